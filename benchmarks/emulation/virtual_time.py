@@ -241,15 +241,15 @@ class World:
 
     def _branches(self, draft: Draft) -> tuple[Branch, ...]:
         """Grow the first branches together while any is likely enough, as `MultiStep` does."""
-        tree = self.session.tree
-        firsts = {parent: self._candidates(tree[parent].position, self._is_right(parent), draft) for parent in draft.parents}
+        tree, count = self.session.tree, draft.candidates
+        firsts = {parent: self._candidates(tree[parent].position, self._is_right(parent), count) for parent in draft.parents}
         runs = {parent: candidates[:1] for parent, candidates in firsts.items()}
         for level in range(1, draft.steps):
             if all(math.prod(drafted.confidence for drafted in run) < draft.least for run in runs.values()):
                 break
             for parent, run in runs.items():
                 right = self._is_right(parent) and all(drafted.token == RIGHT for drafted in run)
-                best, *others = self._candidates(tree[parent].position + level, right, draft)
+                best, *others = self._candidates(tree[parent].position + level, right, count)
                 run.append(replace(best, siblings=tuple(others) or None))
         proposals = [[tuple(runs[parent]), *((other,) for other in firsts[parent][1:])] for parent in draft.parents]
         return draft.answered(proposals).branches
@@ -262,11 +262,11 @@ class World:
             below = tree[below.parent]
         return below.position <= tree.tip.position
 
-    def _candidates(self, position: int, right: bool, draft: Draft) -> list[DraftedToken]:
+    def _candidates(self, position: int, right: bool, count: int) -> list[DraftedToken]:
         place = position % len(self._acceptance.ranks)
         belief = self._acceptance.beliefs[place] if right else next(self._off_the_path)
         rank = self._acceptance.ranks[place] if right else 0
-        confidences = [belief, *((1 - belief) * share for share in MISSES)][: draft.candidates]
+        confidences = [belief, *((1 - belief) * share for share in MISSES)][:count]
         return [
             DraftedToken(RIGHT if rank == number + 1 else TokenId(1 + number), confidence)
             for number, confidence in enumerate(confidences)

@@ -32,6 +32,7 @@ def pipeline_costs(
         stages_share_cores=len(set(tags)) < len(tags),
         drafter_shares_cores=drafts_locally and not own_gpus and own_tag in tags,
         drafter_stage=next(beside, None),
+        on_gpus=any(stage.description.gpu_tags for stage in stages),
         prefers_chains=any(stage.description.prefers_chains for stage in stages),
         link_row_seconds=_link_row_seconds(stages, extra_row_bytes),
     )

@@ -250,7 +250,7 @@ class Conversation:
                 if link := self._links.get(action.lane):
                     link.prune(action.nodes)
             case Draft():
-                self._start(self._draft, action, self.session.tree.contexts(action.parents))
+                self._start(self._draft, action, self.session.tree.contexts(action.parents, action.group_size))
             case OpenLane():
                 self._start(self._open_lane, action.replica)
             case CloseLane():

@@ -60,6 +60,8 @@ class PipelineCosts:
     """The head drafts all its steps in one pass, so their number costs it nothing."""
     drafter_stage: int | None = None
     """The index of the stage whose GPU the draft model shares, if any. That GPU is idle while the other stages compute."""
+    on_gpus: bool = False
+    """A stage computes on a GPU, which may replay the graph of passes of equal size."""
 
     @property
     def runs_ahead(self) -> bool:
@@ -87,7 +89,8 @@ class PipelineCosts:
         if not total:
             return time
         transfer = min(total, max(0.0, round_trip - time.total - (self.network_seconds or 0.0)))
-        return ComputeTime(time.total + transfer, max(time.slowest, slowest * transfer / total), time.other_sessions)
+        slowest = max(time.slowest, slowest * transfer / total)
+        return ComputeTime(time.total + transfer, slowest, time.other_sessions, sharing=time.sharing)
 
 
 UNKNOWN_COSTS = PipelineCosts()

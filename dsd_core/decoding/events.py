@@ -174,6 +174,8 @@ class Draft:
     steps: int
     candidates: int = 1
     least: float = 0.0
+    group_size: int = field(default=1, repr=False)
+    """See `Contexts.group_size`."""
 
     def answered(self, proposals: Sequence[Sequence[tuple[DraftedToken, ...]]]) -> Drafted:
         """Build the Drafted event from the drafter's branches for each parent, best first."""

@@ -1,7 +1,7 @@
 """The messages between a client and the stages: frames of tree tokens go out, and verdicts come back."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from typing import TypeVar
 
 from dsd_core.decoding.ids import TokenId, TreeTokenId
@@ -14,6 +14,8 @@ MAX_HEAD_DEPTH = 8
 """The maximum number of steps that a draft head drafts after a frame."""
 MAX_HEAD_CANDIDATES = 4
 """The maximum number of candidates that a draft head proposes for one position."""
+MAX_GROUPS = 64
+"""The maximum number of groups into which a stage divides its sessions."""
 
 Node = TypeVar("Node")
 
@@ -36,6 +38,10 @@ class Frame:
     keep: TreeTokenId
     head_depth: int | None = None
     """The most steps that the draft head drafts after this frame: 0 pauses the head, and None means the session's depth."""
+    groups: int = field(default=0, repr=False)
+    """The groups in which the pipeline's sessions should share passes; 0 if this frame is not to wait for any."""
+    wanted_rows: int = field(default=0, repr=False)
+    """The size that its session would like every frame of those groups to have; 0 for no opinion."""
 
 
 def split_into_frames(nodes: Sequence[Node], asked: int, chunk: int) -> list[Sequence[Node]]:
@@ -90,6 +96,23 @@ class HeadDrafts:
 
 
 @dataclass(frozen=True, slots=True)
+class Sharing:
+    """What a frame's passes had in common with other sessions. Earlier releases report zeros."""
+
+    sessions: int = 0
+    """The decoding sessions in its latest pass, including its own."""
+    other_rows: int = 0
+    """The rows of other sessions in its passes: the mean over the stages, weighted by their times."""
+    decoding: int = 0
+    """The fewest decoding sessions at any stage, including its own; 0 if a stage cannot form groups."""
+    usual_rows: int = 0
+    """The median of their `Frame.wanted_rows` at the first stage."""
+
+
+UNSHARED = Sharing()
+
+
+@dataclass(frozen=True, slots=True)
 class ComputeTime:
     """The seconds that the stages have spent computing a frame so far: in total, and at the slowest stage."""
 
@@ -100,14 +123,19 @@ class ComputeTime:
     transfer: float = 0.0
     """The seconds for which the frame occupied the links between stages, as their senders estimate it. Not part of `total`."""
     slowest_transfer: float = 0.0
+    sharing: Sharing = field(default=UNSHARED, repr=False)
 
-    def plus(self, seconds: float, other_sessions: int = 0) -> "ComputeTime":
+    def plus(self, seconds: float, other_sessions: int = 0, sharing: Sharing = UNSHARED) -> "ComputeTime":
+        """Add the pass of one more stage."""
         slowest, others = max(self.slowest, seconds), max(self.other_sessions, other_sessions)
-        return ComputeTime(self.total + seconds, slowest, others, self.transfer, self.slowest_transfer)
+        if self.total:
+            other_rows = (self.total * self.sharing.other_rows + seconds * sharing.other_rows) / (self.total + seconds)
+            decoding = min(self.sharing.decoding, sharing.decoding)
+            sharing = Sharing(sharing.sessions, round(other_rows), decoding, self.sharing.usual_rows)
+        return ComputeTime(self.total + seconds, slowest, others, self.transfer, self.slowest_transfer, sharing)
 
     def plus_transfer(self, seconds: float) -> "ComputeTime":
-        slowest = max(self.slowest_transfer, seconds)
-        return ComputeTime(self.total, self.slowest, self.other_sessions, self.transfer + seconds, slowest)
+        return replace(self, transfer=self.transfer + seconds, slowest_transfer=max(self.slowest_transfer, seconds))
 
 
 NO_TIME = ComputeTime()

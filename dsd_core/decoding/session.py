@@ -410,7 +410,7 @@ class Session:
         request = DraftRequest(self._next_draft, move.parents, move.steps, candidates, now, is_prompt)
         self._next_draft = DraftId(request.id + 1)
         self._drafting = request
-        return Draft(request.id, move.parents, move.steps, candidates, move.min_probability)
+        return Draft(request.id, move.parents, move.steps, candidates, move.min_probability, move.group_size)
 
     def _send(self, move: Verify, now: float, *, is_prompt: bool) -> list[Action]:
         """Send the committed tokens that the lane lacks, followed by the drafts. Only the tip and drafts request verdicts."""
@@ -431,6 +431,8 @@ class Session:
         is_round = not is_prompt and len(path) <= 1
         if is_round:
             lane.clock.sent(rows[-1][0].id, now)
+            if move.groups:
+                frames[0] = replace(frames[0], groups=move.groups, wanted_rows=move.wanted_rows)
         # Drafts sent during the prefill count as frames, but are not timed as rounds.
         self.counts.frames += is_round or not path
         return [Send(lane.id, frame) for frame in frames]

@@ -129,9 +129,9 @@ class TokenTree(CompactTree[TreeToken]):
         """Return the id of the committed token `tokens` positions before the tip, or the root if the path is too short."""
         return self.id_at(self.tip.position - tokens)
 
-    def contexts(self, token_ids: Sequence[TreeTokenId]) -> Contexts:
+    def contexts(self, token_ids: Sequence[TreeTokenId], group_size: int = 1) -> Contexts:
         """Return the drafter's context for each of `token_ids`, which must be the tip or its descendants."""
-        return Contexts(Trunk(self.trunk_values), tuple(map(self._tail, token_ids)))
+        return Contexts(Trunk(self.trunk_values), tuple(map(self._tail, token_ids)), group_size)
 
     def last_tokens(self, token_id: TreeTokenId, count: int) -> list[TokenId]:
         """Return up to `count` tokens that end with `token_id`, which must be the tip or one of its descendants."""

@@ -1,8 +1,9 @@
 """Draft tokens with a small model, using the target's own sampling parameters and noise."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from itertools import chain
 
 import numpy as np
 from numpy.typing import NDArray
@@ -12,15 +13,14 @@ from dsd_core.decoding.choice.target import NO_HISTORY, ChoiceRule
 from dsd_core.decoding.drafting.belief import Sharpness
 from dsd_core.decoding.drafting.contexts import Candidates, Contexts
 from dsd_core.decoding.drafting.draft_tree import DraftTree
-from dsd_core.decoding.drafting.shortlist import Shortlist
 from dsd_core.decoding.drafting.window import FIRST_TOKENS, ContextWindow
-from dsd_core.decoding.frames import Frame, FrameRow
-from dsd_core.decoding.ids import TokenId
+from dsd_core.decoding.frames import Frame
+from dsd_core.decoding.ids import TokenId, TreeTokenId
 from dsd_core.decoding.prefix import as_array, common_prefix, packed
 from dsd_core.decoding.stage_tree import Placement
 from dsd_core.errors import DsdError, OutOfCapacity, UnsupportedModel
 from dsd_core.model.drafter_memory import DrafterMemory, DraftPrefix
-from dsd_core.model.interface import SessionKvCache, Span, TreeRows, compute_alone, samples_of
+from dsd_core.model.interface import Output, SessionKvCache, Span, TreeRows, compute_alone, samples_of
 from dsd_core.model.sampler import Sampler, SampleRequest
 
 KV_GROWTH_TOKENS = 512
@@ -157,17 +157,45 @@ class ModelDrafter:
         self._sampler = replace(self._sampler, skipped=self._window.skipped)
         self._latest_path = self._latest_history = History()
 
-    def _compute(self, contexts: Contexts) -> None:
+    @staticmethod
+    def compute_together(requests: Mapping["ModelDrafter", Contexts]) -> None:
+        """Compute the next guess of several prefilled sessions of one model in one pass. Each `guess` then finds it cached.
+
+        A session whose rows fail loses its KV cache, so that its own `guess` tries again, and raises only there.
+        """
+        batch: list[tuple[ModelDrafter, TreeRows]] = []
+        for drafter, contexts in requests.items():
+            if drafter._kv_cache is not None and contexts.trunk is drafter._window.text:
+                drafter._enter(Contexts(drafter._window.visible, contexts.tails))
+                if drafter._tree.fits_one_frame:
+                    batch += [(drafter, drafter._rows(frame, placement)) for frame, placement in drafter._tree.frames()]
+        failed = {drafter for drafter, _ in batch}
+        try:
+            outputs = list(chain.from_iterable(batch[0][0]._span.compute([rows for _, rows in batch]))) if batch else []
+            for (drafter, rows), output in zip(batch, outputs, strict=True):
+                with suppress(DsdError):
+                    if not isinstance(output, Exception):
+                        drafter._remember(rows, output)
+                        failed.remove(drafter)
+        finally:
+            for drafter in failed:
+                drafter.evict()
+
+    def _enter(self, contexts: Contexts) -> None:
         for belief, choice in self._tree.enter(contexts):
             self._sharpness.learn(belief, choice)
+
+    def _compute(self, contexts: Contexts) -> None:
+        self._enter(contexts)
         try:
             for frame, placement in self._tree.frames():
-                self._forward(frame, placement)
+                rows = self._rows(frame, placement)
+                self._remember(rows, compute_alone(self._span, rows))
         except BaseException:
             self.evict()  # The tree takes the rows to be cached.
             raise
 
-    def _forward(self, frame: Frame, placement: Placement) -> None:
+    def _rows(self, frame: Frame, placement: Placement) -> TreeRows:
         assert self._kv_cache is not None, "the window has its KV cache"
         asked = [row for row in frame.nodes if row.wants_verdict]
         histories: Sequence[HistoryLike] = [NO_HISTORY] * len(asked)
@@ -176,8 +204,7 @@ class ModelDrafter:
         rows = TreeRows.placed(self._kv_cache, frame, placement, sampling=SampleRequest(self._sampler, histories))
         if max([row.token for row in frame.nodes]) >= self._span.vocab_size:
             rows = replace(rows, tokens=_within(rows.tokens, self._span.vocab_size))
-        for row, best in zip(asked, samples_of(rows, compute_alone(self._span, rows)), strict=True):
-            self._remember(row, best)
+        return rows
 
     def _with_skipped(self, path: History) -> History:
         """Return a path of the draft tree with the tokens that the window skips, which the target's penalties count too."""
@@ -189,10 +216,12 @@ class ModelDrafter:
         self._latest_path, self._latest_history = path, self._latest_history.continued(kept + skipped, path[kept:])
         return self._latest_history
 
-    def _remember(self, row: FrameRow, best: Shortlist) -> None:
-        if not best.tokens.size:
-            raise UnsupportedModel("the drafter's logits are not finite; choose another drafter or number format")
-        self._tree.remember(row.id, self._sharpness.believe(best, self._sampler.rule.params.temperature))
+    def _remember(self, rows: TreeRows, output: Output) -> None:
+        for index, best in zip(rows.asked, samples_of(rows, output), strict=True):
+            if not best.tokens.size:
+                raise UnsupportedModel("the drafter's logits are not finite; choose another drafter or number format")
+            belief = self._sharpness.believe(best, self._sampler.rule.params.temperature)
+            self._tree.remember(TreeTokenId(int(rows.ids[index])), belief)
 
 
 def _within(tokens: NDArray[np.int64], vocab_size: int) -> NDArray[np.int64]:

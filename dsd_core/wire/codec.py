@@ -10,7 +10,17 @@ from itertools import pairwise
 
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.decoding.choice.target import MAX_GRAMMAR_CHARS, ChoiceRule, Grammar
-from dsd_core.decoding.frames import MAX_TOP_COUNT, MAX_VERDICT_ROWS, Candidate, ComputeTime, Frame, FrameRow, Verdict
+from dsd_core.decoding.frames import (
+    MAX_GROUPS,
+    MAX_TOP_COUNT,
+    MAX_VERDICT_ROWS,
+    Candidate,
+    ComputeTime,
+    Frame,
+    FrameRow,
+    Sharing,
+    Verdict,
+)
 from dsd_core.decoding.ids import TokenId, TreeTokenId
 from dsd_core.decoding.images import is_image_token
 from dsd_core.decoding.prefix_hashes import BLOCK, HASH_BYTES, PrefixHashes
@@ -70,10 +80,16 @@ def frame_to_wire(
         wants_verdict=[node.wants_verdict for node in frame.nodes],
         keep=frame.keep,
         head_depth=frame.head_depth,
+        groups=frame.groups,
+        wanted_rows=frame.wanted_rows,
         hidden=hidden,
         compute_micros=_micros(time.total),
         slowest_micros=_micros(time.slowest),
         other_sessions=time.other_sessions,
+        pass_sessions=time.sharing.sessions,
+        other_rows=time.sharing.other_rows,
+        decoding_sessions=time.sharing.decoding,
+        usual_rows=time.sharing.usual_rows,
         transfer_micros=_micros(time.transfer),
         slowest_transfer_micros=_micros(time.slowest_transfer),
         draining=draining,
@@ -101,7 +117,8 @@ def frame_from_wire(message: stage_pb2.Frame, *, vocab_size: int, has_images: bo
     nodes = tuple(
         FrameRow(TreeTokenId(node), TreeTokenId(parent), TokenId(token), wants) for node, parent, token, wants in columns
     )
-    return Frame(nodes, TreeTokenId(message.keep), message.head_depth if message.HasField("head_depth") else None)
+    head_depth = message.head_depth if message.HasField("head_depth") else None
+    return Frame(nodes, TreeTokenId(message.keep), head_depth, min(message.groups, MAX_GROUPS), message.wanted_rows)
 
 
 def time_from_wire(message: stage_pb2.Frame | stage_pb2.StreamVerdictsResponse) -> ComputeTime:
@@ -109,7 +126,8 @@ def time_from_wire(message: stage_pb2.Frame | stage_pb2.StreamVerdictsResponse) 
     if message.slowest_micros > message.compute_micros:
         raise ProtocolError(f"one stage claims {message.slowest_micros} of {message.compute_micros} microseconds in all")
     transfer = message.transfer_micros / 1e6, min(message.slowest_transfer_micros, message.transfer_micros) / 1e6
-    return ComputeTime(message.compute_micros / 1e6, message.slowest_micros / 1e6, message.other_sessions, *transfer)
+    sharing = Sharing(message.pass_sessions, message.other_rows, message.decoding_sessions, message.usual_rows)
+    return ComputeTime(message.compute_micros / 1e6, message.slowest_micros / 1e6, message.other_sessions, *transfer, sharing)
 
 
 def verdicts_to_wire(
@@ -124,6 +142,10 @@ def verdicts_to_wire(
         compute_micros=_micros(time.total),
         slowest_micros=_micros(time.slowest),
         other_sessions=time.other_sessions,
+        pass_sessions=time.sharing.sessions,
+        other_rows=time.sharing.other_rows,
+        decoding_sessions=time.sharing.decoding,
+        usual_rows=time.sharing.usual_rows,
         transfer_micros=_micros(time.transfer),
         slowest_transfer_micros=_micros(time.slowest_transfer),
         draining=draining,

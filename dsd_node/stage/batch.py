@@ -4,7 +4,7 @@ import asyncio
 from dataclasses import dataclass, replace
 
 from dsd_core.decoding.choice.target import NO_HISTORY, ChoiceRule
-from dsd_core.decoding.frames import Frame, HeadDrafts, Verdict
+from dsd_core.decoding.frames import UNSHARED, Frame, HeadDrafts, Sharing, Verdict
 from dsd_core.decoding.stage_tree import StageTree
 from dsd_core.errors import PeerLost
 from dsd_core.grammar.matcher import Matcher
@@ -29,6 +29,7 @@ class Computed:
     drafts: HeadDrafts | None = None
     other_sessions: int = 0
     """The other sessions that shared the pass, or were waiting when it ended."""
+    sharing: Sharing = UNSHARED
 
 
 @dataclass(slots=True)
@@ -77,7 +78,7 @@ def prepare_item(waiting: QueuedFrame) -> BatchItem | None:
         return None
     alive = waiting.frame
     if len(live) < len(alive.nodes) or placement.keep != alive.keep:
-        alive = Frame(tuple(alive.nodes[row] for row in live), placement.keep, alive.head_depth)
+        alive = Frame(tuple(alive.nodes[row] for row in live), placement.keep, alive.head_depth, alive.groups)
     hidden = waiting.hidden.only(live) if waiting.hidden else None
     taps = waiting.taps.only(live) if waiting.taps else None
     rows = TreeRows.placed(waiting.kv_cache, alive, placement, hidden, taps, _sampling(waiting, alive))

@@ -1,9 +1,9 @@
 """The stage's scheduler: continuous batching and chunked prefill on one compute thread, off the event loop.
 
 When the span is free, all queued decode frames, one per session, run together as far as the backend can batch them. They go
-before prompts, which wait in a `PrefillQueue` and get a budget of rows in at least every second pass. The scheduler does not
-wait for a batch to fill, apart from a short batch window: see `_schedule`. Where only large prefill passes are efficient, they
-take turns with the decoding sessions instead (`chunk_sizes.py`).
+before prompts, which wait in a `PrefillQueue` and get a budget of rows in at least every second pass. A frame waits only for
+the rest of its group (`groups.py`), or else for a short batch window. Where only large prefill passes are efficient, they take
+turns with the decoding sessions instead (`chunk_sizes.py`).
 """
 
 import asyncio
@@ -29,6 +29,7 @@ from dsd_node.stage.batch import BatchItem, Computed, QueuedFrame, prepare_item,
 from dsd_node.stage.batch_window import BatchWindow
 from dsd_node.stage.chunk_sizes import MIN_BUDGET_ROWS, MIN_CHUNK_TOKENS, PassDemands, prefill_budget, turn_rows, turn_seconds
 from dsd_node.stage.decoding_sessions import DecodingSessions
+from dsd_node.stage.groups import Groups
 from dsd_node.stage.head_drafter import HeadDrafter
 from dsd_node.stage.inbox import MAX_QUEUED_BYTES, SharedBytes
 from dsd_node.stage.pass_costs import PassCosts
@@ -95,6 +96,9 @@ class Scheduler:
         """Whether a job has gone before the waiting prompts since the last prefill pass."""
         self._is_busy = False
         self._batch_window = BatchWindow()
+        self._groups = Groups(is_first=span.starts)
+        self._batch_passes = 0
+        """The forward passes that the running batch has taken so far."""
         self._window_timer: asyncio.TimerHandle | None = None
         self._computed_at = -math.inf
         self._started_at = self._stalls_at = math.inf
@@ -119,6 +123,7 @@ class Scheduler:
         taps: Taps | None = None,
         drafter: HeadDrafter | None = None,
         prompt: Backlog | None = None,
+        upstream_sessions: int = 0,
     ) -> Computed | None:
         """Queue a frame that is registered in `tree` and return its result, or None if all of its tokens are pruned first.
 
@@ -133,8 +138,10 @@ class Scheduler:
         else:
             self._decoding.discard(tree)
         if prompt is None:
+            self._groups.on_frame(tree, loop.time(), frame, upstream_sessions)
             self._enqueue(waiting)
             return await waiting.result
+        self._groups.discard(tree)
         self._prompts.put(prompt, waiting, loop.time())
         self._schedule()
         try:
@@ -149,6 +156,9 @@ class Scheduler:
     def note_closed(self, tree: StageTree, prompt: Backlog) -> None:
         self._decoding.discard(tree)
         self._prompts.forget(prompt)
+        self._groups.discard(tree)
+        if self._window_timer is not None:
+            self._schedule()
 
     async def run(self, work: Callable[[], Result]) -> Result:
         """Queue `work` for the compute thread and return its result. It is skipped if the caller is cancelled first."""
@@ -271,26 +281,32 @@ class Scheduler:
                 return
 
     def _queue_ready_at(self, now: float) -> float:
-        """Return when the head of the queue may run. A frame waits until the batch window closes."""
+        """Return when the head of the queue may run. A frame waits for its group, or until the batch window closes."""
         if not self._queue:
             return math.inf
+        if isinstance(self._queue[0], QueuedFrame) and self._queue[0].frame.groups:
+            if self._prompts and now >= self._held_until(now):  # The span must not idle while a prompt waits.
+                return now
+            return self._groups.ready_at(self._waiting_sessions(), self.costs.typical_seconds)
         if isinstance(self._queue[0], _Work) or not self._batch_window:
             return now
         return self._batch_window.closes_at(now, BATCH_WINDOW_SHARE * self.costs.typical_seconds)
 
     def _dispatch(self) -> None:
-        """Run the head of the queue: an exclusive job alone, or a frame batched with all other queued frames."""
+        """Run the head of the queue: an exclusive job alone, or a frame batched with other queued frames."""
         if isinstance(self._queue[0], _Work):
             self._start_work(self._queue.popleft())  # type: ignore[arg-type]
         else:
             self._start_batch(self._take_frames())
 
+    def _waiting_sessions(self) -> list[StageTree]:
+        return [waiting.tree for waiting in self._queue if isinstance(waiting, QueuedFrame)]
+
     def _take_frames(self) -> list[QueuedFrame]:
-        frames = [waiting for waiting in self._queue if isinstance(waiting, QueuedFrame)]
-        if len(frames) == len(self._queue):
-            self._queue.clear()
-        else:
-            self._queue = deque(waiting for waiting in self._queue if isinstance(waiting, _Work))
+        """Take the queued frames, except those that belong to the next group."""
+        taken = self._groups.take(self._waiting_sessions(), asyncio.get_running_loop().time(), self.costs.typical_seconds)
+        frames = [waiting for waiting in self._queue if isinstance(waiting, QueuedFrame) and waiting.tree in taken]
+        self._queue = deque(waiting for waiting in self._queue if isinstance(waiting, _Work) or waiting.tree not in taken)
         return frames
 
     def _take_prompts(self, now: float, decode_rows: int) -> list[QueuedFrame]:
@@ -371,6 +387,9 @@ class Scheduler:
 
     def _start_batch(self, frames: Sequence[QueuedFrame]) -> None:
         items = [item for waiting in frames if (item := prepare_item(waiting)) is not None]
+        for waiting in frames:
+            if waiting.result.done():
+                self._groups.on_result(waiting.tree, asyncio.get_running_loop().time())
         if not items:
             return
         seconds = self.prefill_costs.seconds(sum(len(item.frame.nodes) for item in items))
@@ -385,7 +404,9 @@ class Scheduler:
             log.error("the backend failed, ending every session in the batch: %s", error)
         for item in items:
             _copy_outcome(done, item.waiting.result)  # still pending only if the whole batch failed
-        self._is_busy, self.prefill_seconds = False, 0.0
+        if all(item.waiting.prompt is None for item in items):
+            self._groups.on_batch(len(items), self._batch_passes)
+        self._is_busy, self.prefill_seconds, self._batch_passes = False, 0.0, 0
         self._schedule()
 
     def _record_pass(self, items: Sequence[BatchItem], seconds: float) -> None:
@@ -447,10 +468,13 @@ class Scheduler:
         if not any(isinstance(result, Exception) for result in found):
             self._record_pass(items, seconds)
         others = len(items) - 1 + len(self._prompts) + sum(isinstance(job, QueuedFrame) for job in self._queue)
+        rows, sessions = sum(len(item.frame.nodes) for item in items), sum(item.waiting.prompt is None for item in items)
+        self._batch_passes += 1
         for item, outcome in zip(items, found, strict=True):
             prompt = item.waiting.prompt
             if prompt is None:
                 self._batch_window.on_result(item.waiting.tree, now)
+                self._groups.on_result(item.waiting.tree, now)
             elif prompt.rows > prompt.taken_rows:
                 self._prompts.expect(prompt, until=now + NEXT_CHUNK_SHARE * seconds)
             self._begin_turn(item, seconds, now)
@@ -461,6 +485,7 @@ class Scheduler:
                 result.set_exception(outcome)
             else:
                 outcome.seconds, outcome.other_sessions = seconds, others
+                outcome.sharing = self._groups.sharing(item.waiting.tree, sessions, rows - len(item.frame.nodes))
                 if outcome.drafts:
                     outcome.drafts = replace(outcome.drafts, seconds=head_seconds)
                 result.set_result(outcome)

@@ -369,6 +369,7 @@ class ServedSession:
             taps=part.taps,
             drafter=self._drafter,
             prompt=prompt,
+            upstream_sessions=part.time.sharing.sessions,
         )
         rows = prompt.taken_rows if prompt else len(part.frame.nodes)
         self._backlog.rows -= rows
@@ -418,7 +419,8 @@ class ServedSession:
             await self._verdicts.put(stage_pb2.StreamVerdictsResponse(waiting=True, draining=draining))
 
     async def _forward(self, computed: Computed, arrived: InboundFrame, seconds: float) -> None:
-        spent, draining = arrived.time.plus(seconds, computed.other_sessions), arrived.draining or self.draining
+        spent = arrived.time.plus(seconds, computed.other_sessions, computed.sharing)
+        draining = arrived.draining or self.draining
         if self._outbox is not None:
             outgoing = Outgoing(computed, spent, draining, later_rows=self._backlog.rows + self._backlog.announced_rows)
             await self._outbox.send_pass(outgoing, self._tree, is_indivisible=arrived.is_indivisible)

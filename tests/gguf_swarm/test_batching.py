@@ -71,6 +71,32 @@ async def test_a_frame_waits_for_a_session_that_returns_within_the_batch_window(
     assert passes == [[1, 1]]
 
 
+async def test_a_group_shares_its_pass_and_goes_on_without_a_closed_or_stalled_session(one_stage, passes, monkeypatch) -> None:
+    [node] = one_stage.nodes
+
+    async def take_round(*sessions):
+        for session in sessions:
+            session.next_id += 1
+            await session.send(nodes=[session.next_id], parents=[0], tokens=[9], wants_verdict=[True], groups=1)
+        return [await asyncio.wait_for(session.answers.read(), 20) for session in sessions]
+
+    monkeypatch.setattr(PassCosts, "typical_seconds", 600.0)
+    async with open_raw([node]) as one, open_raw([node]) as stalled:
+        async with open_raw([node]) as closed:
+            async with node.engine.held_up():
+                answers = asyncio.create_task(take_round(one, stalled, closed))
+                await eventually(lambda: len(node.engine._queue) == 3)
+            assert {(each.pass_sessions, each.other_rows, each.decoding_sessions) for each in await answers} == {(3, 2, 3)}
+            answers = asyncio.create_task(take_round(one, stalled))
+            await eventually(lambda: len(node.engine._queue) == 2)
+            assert len(passes) == 1
+        await answers
+        for pass_seconds in (0.3, 600.0):
+            monkeypatch.setattr(PassCosts, "typical_seconds", pass_seconds)
+            await take_round(one)
+    assert passes == [[1, 1, 1], [1, 1], [1], [1]]
+
+
 async def test_a_decode_frame_goes_before_an_earlier_prompt_which_is_cut_to_the_budget(one_stage, passes, monkeypatch) -> None:
     [node] = one_stage.nodes
     monkeypatch.setattr(scheduler, "prefill_budget", lambda _, load, rows=6: 64 if load.decode_seconds is None else rows)

@@ -33,6 +33,8 @@ class Contexts:
 
     trunk: Sequence[TokenId]
     tails: tuple[tuple[TokenId, ...], ...]
+    group_size: int = 1
+    """The sessions that got their verdicts together with this one, itself included. They are all about to ask for drafts."""
 
     @classmethod
     def after(cls, *tokens: TokenId) -> "Contexts":

@@ -58,6 +58,10 @@ class DraftTree:
         self._ends = [self._end_of(tail) for tail in contexts.tails]
         return decided
 
+    @property
+    def fits_one_frame(self) -> bool:
+        return len(self._pending) <= CHUNK
+
     def frames(self) -> Iterator[tuple[Frame, Placement]]:
         """Yield the frames to compute, in order. The rows at which a context ends want a verdict."""
         rows = [FrameRow(row, parent, token, row in self._ends) for row, (parent, token) in self._pending.items()]

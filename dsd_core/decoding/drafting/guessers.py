@@ -1,6 +1,6 @@
 """N-gram lookup, alone or combined with a draft model, and an adapter from single-step to multi-step drafting."""
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from math import prod
 
@@ -83,6 +83,47 @@ class WithNgrams:
         self._model.close()
 
 
+class Growth:
+    """One request to a drafter, as its branches grow level by level. The arguments are those of `Drafter.propose`."""
+
+    def __init__(self, guesser: Guesser, contexts: Contexts, steps: int, candidates: int, least: float) -> None:
+        self.contexts = self._first_contexts = contexts
+        """The contexts of the next level."""
+        self.steps_left = max(1, steps)
+        self._guesser = guesser
+        self._candidates = candidates
+        self._least = least
+        self._firsts: Sequence[Candidates] = ()
+        self._runs: Sequence[Candidates] = ()
+
+    def add_level(self) -> None:
+        guesses = self._guesser.guess(self.contexts, self._candidates)
+        if not self._firsts:
+            self._firsts, self._runs = guesses, [first[:1] for first in guesses]
+        else:
+            if self._candidates > 1:
+                guesses = tuple((replace(guess[0], siblings=guess[1:]),) if guess else () for guess in guesses)
+            self._runs = [(*run, *guess) for run, guess in zip(self._runs, guesses, strict=True)]
+        self.steps_left = self.steps_left - 1 if any(self._runs) else 0
+        self.contexts = self._first_contexts.beyond(self._runs)
+
+    @property
+    def surplus(self) -> float:
+        """How far the joint probability of its likeliest branch exceeds what another level needs."""
+        return max(prod(drafted.confidence for drafted in run) for run in self._runs if run) - self._least
+
+    @property
+    def proposals(self) -> tuple[Proposal, ...]:
+        pairs = zip(self._runs, self._firsts, strict=True)
+        return tuple((run, *((other,) for other in first[1:])) if run else () for run, first in pairs)
+
+
+def still_growing(requests: Iterable[Growth]) -> list[Growth]:
+    """Return the requests that get another level. They share its pass, so it has to pay only for all of them together."""
+    unfinished = [request for request in requests if request.steps_left]
+    return unfinished if sum(request.surplus for request in unfinished) >= 0 else []
+
+
 class MultiStep:
     """A drafter that builds branches by calling a single-step drafter repeatedly."""
 
@@ -91,18 +132,11 @@ class MultiStep:
 
     def propose(self, contexts: Contexts, *, steps: int, candidates: int, least: float = 0.0) -> tuple[Proposal, ...]:
         """Extend each context's first candidate to up to `steps` tokens, stopping early if there is no likely continuation."""
-        firsts = self._guesser.guess(contexts, candidates)
-        runs = [first[:1] for first in firsts]
-        for _ in range(1, steps):
-            if not any(run and prod(drafted.confidence for drafted in run) >= least for run in runs):
-                break
-            further = self._guesser.guess(contexts.beyond(runs), candidates)
-            if candidates > 1:
-                further = tuple((replace(guess[0], siblings=guess[1:]),) if guess else () for guess in further)
-            runs = [(*run, *guess) for run, guess in zip(runs, further, strict=True)]
-        return tuple(
-            (run, *((other,) for other in first[1:])) if run else () for run, first in zip(runs, firsts, strict=True)
-        )
+        request = Growth(self._guesser, contexts, steps, candidates, least)
+        request.add_level()
+        while still_growing([request]):
+            request.add_level()
+        return request.proposals
 
     def close(self) -> None:
         self._guesser.close()

@@ -1,9 +1,11 @@
 """The cost of a forward pass: an advertised curve, corrected by the passes that are measured.
 
     seconds = prior(rows) * correction(rows) * (1 + concurrent frames)^a * (1 + concurrent draft steps)^b
+              * (1 + depth / DEPTH_TOKENS)^(c + d log rows) * exp(-g prior(1) / prior(rows) if its graph is replayed)
 
-An exponent is 0 for work on separate cores, and 1 for work that competes for the same ones. The logarithm of the model is
-linear in its unknowns, so one Kalman filter tracks false curves, missing curves, slowdowns and shared cores alike.
+a and b are 0 for work on separate cores, and 1 for work that competes for the same ones. c and d say how much a pass and its
+rows cost more in a long context, and g is the price of a new graph. The logarithm of the model is linear in its unknowns, so
+one Kalman filter tracks false curves, missing curves, slowdowns and shared cores alike.
 """
 
 from collections import Counter
@@ -26,17 +28,26 @@ FAST_SECONDS, STRIDE = 0.025, 8
 """After the first passes of a size, only every eighth that is so fast is learnt from. An update takes about 0.2 ms."""
 MAX_LOG_CORRECTION = 30.0
 """Keeps the curve finite, whatever times a stage claims."""
+DEPTH_TOKENS, DEPTH_EXPONENT = 32768, 0.3
+"""The unit of depth, and the assumed c. In llama.cpp's published benchmarks, so many tokens make a pass a quarter longer."""
+NEW_GRAPH_SHARE = 0.11
+"""The assumed g of a GPU, which is what CUDA graphs gain. A CPU's is 0."""
+REVERSION = 0.01
+"""How far a GPU's curve returns to its advertised shape per pass. Frames of a steady size would never correct the others."""
+REPLAY_SMOOTHING = 1 / 4
+"""The weight of the latest pass in the share of replayed graphs that the curve assumes."""
 
+_LOG_ROWS = np.log(np.arange(1, MAX_ROWS + 1))
 _LOG_SIZES = np.log(SIZES)
-_WEIGHTS = np.array([np.interp(np.log(np.arange(1, MAX_ROWS + 1)), _LOG_SIZES, unit) for unit in np.eye(len(SIZES))]).T
+_WEIGHTS = np.array([np.interp(_LOG_ROWS, _LOG_SIZES, unit) for unit in np.eye(len(SIZES))]).T
 """[MAX_ROWS, len(SIZES)]: the interpolation weights of each row count."""
 
 
-def _covariance(*, scale: float, shape: float, exponents: float) -> np.ndarray:
+def _covariance(*, scale: float, shape: float, exponents: float, context: float = 0.0) -> np.ndarray:
     """Build the state's covariance from standard deviations. A curve is likelier to err in its slope than to have a kink."""
-    covariance = exponents**2 * np.eye(len(SIZES) + 2)
+    covariance = np.diag(np.square([0.0] * len(SIZES) + [context, context / 3, context / 3, exponents, exponents]))
     slope, kinks = np.outer(_LOG_SIZES, _LOG_SIZES), np.minimum.outer(_LOG_SIZES, _LOG_SIZES)
-    covariance[:-2, :-2] = scale**2 + shape**2 * slope + (shape / 2) ** 2 * kinks
+    covariance[: len(SIZES), : len(SIZES)] = scale**2 + shape**2 * slope + (shape / 2) ** 2 * kinks
     return covariance
 
 
@@ -46,39 +57,72 @@ _GUESSED = _covariance(scale=10.0, shape=0.4, exponents=0.2)
 """The uncertainty of a guessed or refuted curve: the next pass sets its scale."""
 _DRIFT = _covariance(scale=0.01, shape=0.005, exponents=0.01)
 """The uncertainty that each pass adds, so that the filter follows a growing context within about twenty passes."""
+_CONTEXT = _covariance(scale=0.0, shape=0.0, exponents=0.0, context=0.25)
+"""The first uncertainty of c, d and g."""
 
 
 class CostModel:
     """Predicts the seconds of a pass that runs alone, and how much concurrent work slows it down."""
 
     def __init__(
-        self, prior: Callable[[int], float], *, advertised: bool = False, shared: tuple[bool, bool] = (False, False)
+        self,
+        prior: Callable[[int], float],
+        *,
+        advertised: bool = False,
+        shared: tuple[bool, bool] = (False, False),
+        on_gpus: bool = False,
     ) -> None:
         """`prior` gives seconds by rows. `shared` says whether frames, and draft steps, are expected to compete with a pass."""
         self._prior = np.array([prior(rows) for rows in range(1, MAX_ROWS + 1)])
-        self._state = np.append(np.zeros(len(SIZES)), shared)
-        self._covariance = _ADVERTISED if advertised else _GUESSED
+        self._state = np.append(np.zeros(len(SIZES)), (DEPTH_EXPONENT, 0.0, NEW_GRAPH_SHARE * on_gpus, *shared))
+        """The log corrections, and then c, d, g, a and b."""
+        self._covariance = (_ADVERTISED if advertised else _GUESSED) + _CONTEXT
+        self._graph_weights = -self._prior[0] / self._prior * on_gpus
+        self._reversion = REVERSION * on_gpus
+        self._log_depth = self._replayed_share = 0.0
+        self.new_graph_seconds = NEW_GRAPH_SHARE * on_gpus * prior(1)
+        """What a pass takes longer if it cannot replay the graph of those before."""
         self._was_outlier = True  # A prior that fails its first test gets no second one.
         self.passes = Counter[int]()
         """The number of measured passes of each size."""
         self.exponents = [float(each) for each in shared]
         """How strongly a pass competes with frames, and with draft steps; from 0 to 1, and 0 for what may be noise."""
         self.curve: tuple[float, ...] = tuple(self._prior.tolist())
-        """Seconds of a pass of 1 to MAX_ROWS rows."""
+        """Seconds of a pass of 1 to MAX_ROWS rows, at the present depth and with as many replayed graphs as lately."""
         self.max_rows = FIRST_ROWS
         """The largest pass that the evidence supports: it grows to twice the largest one measured."""
 
     def seconds(self, rows: int) -> float:
         return self.curve[rows - 1] if rows <= MAX_ROWS else self.curve[-1] * rows / MAX_ROWS
 
-    def add(self, rows: int, seconds: float, frames: float = 0.0, drafts: float = 0.0) -> None:
-        """Learn from a pass during which, on average, so many other `frames` and `drafts` were being computed."""
-        self.passes[rows] += 1
+    def set_depth(self, tokens: int) -> None:
+        """Predict and learn for a context of so many tokens from now on."""
+        if abs((log_depth := log1p(tokens / DEPTH_TOKENS)) - self._log_depth) > NOISE / 2:
+            self._log_depth = log_depth
+            self._predict()
+
+    def add(
+        self,
+        rows: int,
+        seconds: float,
+        frames: float = 0.0,
+        drafts: float = 0.0,
+        *,
+        is_replayed: bool = False,
+        is_crowded: bool = False,
+    ) -> None:
+        """Learn from a pass during which, on average, so many other `frames` and `drafts` were being computed.
+
+        In a pipeline that `is_crowded`, other sessions' drafts may have run beside it too.
+        """
+        self.passes[min(rows, MAX_ROWS + 1)] += 1
+        self._replayed_share += REPLAY_SMOOTHING * (is_replayed - self._replayed_share)
         if rows > MAX_ROWS or (seconds < FAST_SECONDS and self.passes[rows] > STRIDE and self.passes[rows] % STRIDE):
             return
-        features = np.append(_WEIGHTS[rows - 1], (log1p(frames), log1p(drafts)))
+        context = self._log_depth, self._log_depth * log(rows), is_replayed * self._graph_weights[rows - 1]
+        features = np.append(_WEIGHTS[rows - 1], (*context, log1p(frames), log1p(drafts)))
         error = log(seconds / self._prior[rows - 1]) - features @ self._state
-        noise = NOISE**2 + (COLLISION_NOISE * (log1p(frames) + log1p(drafts))) ** 2
+        noise = NOISE**2 + (COLLISION_NOISE * (log1p(frames) + log1p(drafts) + is_crowded / 2)) ** 2
         is_outlier = bool(error**2 > OUTLIER**2 * (features @ self._covariance @ features + noise))
         was_outlier, self._was_outlier = self._was_outlier, is_outlier
         if is_outlier and error > 0 and not was_outlier:
@@ -88,8 +132,16 @@ class CostModel:
         gain = spread / (features @ spread + noise)
         self._state += gain * error
         self._state[-2:] *= 1 - FORGETTING * (features[-2:] == 0)
+        corrections = self._state[: len(SIZES)]
+        corrections += self._reversion * (_WEIGHTS[rows - 1] @ corrections - corrections)
         self._covariance = covariance - np.outer(gain, spread)
         self.exponents = [min(each, 1.0) if each > NOISE else 0.0 for each in self._state[-2:].tolist()]
         self.max_rows = min(max(self.max_rows, 2 * rows), MAX_ROWS)
-        correction = np.exp(np.clip(_WEIGHTS @ self._state[:-2], -MAX_LOG_CORRECTION, MAX_LOG_CORRECTION))
+        self._predict()
+
+    def _predict(self) -> None:
+        c, d, g = self._state[len(SIZES) : -2].tolist()
+        context = self._log_depth * (c + d * _LOG_ROWS) + g * self._replayed_share * self._graph_weights
+        correction = np.exp(np.clip(_WEIGHTS @ self._state[: len(SIZES)] + context, -MAX_LOG_CORRECTION, MAX_LOG_CORRECTION))
         self.curve = tuple((self._prior * correction).tolist())
+        self.new_graph_seconds = min(max(g, 0.0), 1.0) * self.curve[0]

@@ -3,13 +3,15 @@
 from collections import deque
 from copy import deepcopy
 from dataclasses import dataclass, field, replace
+from math import ceil
 from statistics import fmean
 
 from dsd_core.decoding.costs import UNKNOWN_COSTS, PipelineCosts
-from dsd_core.decoding.frames import ComputeTime
-from dsd_core.decoding.lookahead.cost_model import CostModel
+from dsd_core.decoding.frames import UNSHARED, ComputeTime, Sharing
+from dsd_core.decoding.lookahead.cost_model import FIRST_ROWS, CostModel
+from dsd_core.decoding.lookahead.frame_size import FrameSize
 from dsd_core.decoding.lookahead.plan import Measurements
-from dsd_core.decoding.lookahead.reliability import MAX_CONFIDENCE, Reliability
+from dsd_core.decoding.lookahead.reliability import MAX_CONFIDENCE, PRIOR_ACCEPTANCE, Reliability
 
 ROW_SHARE, BRANCH_SHARE = 0.2, 0.1
 """The assumed relative cost of one more row in a pass without an advertised curve, and of one more branch in a draft step."""
@@ -65,6 +67,11 @@ class Estimates:
     """Each stage's advertised share of it."""
     _other_sessions: float = 0.0
     _network: LowQuantile = field(default_factory=LowQuantile)
+    sharing: Sharing = UNSHARED
+    """What the latest frame's passes had in common with other sessions."""
+    frame_size: FrameSize = field(default_factory=FrameSize)
+    _latest_rows: tuple[int, int] = (0, 0)
+    """The rows of the latest two frames' passes."""
 
     def assume(self, costs: PipelineCosts) -> None:
         """Start over from what a pipeline advertises. A stage without a curve counts as the average of the others."""
@@ -78,6 +85,7 @@ class Estimates:
                 lambda rows: scale * sum(curve.seconds(rows) for curve in curves) + costs.transfer_seconds(rows),
                 advertised=True,
                 shared=self._shared,
+                on_gpus=costs.on_gpus,
             )
             slowest = max([*(curve.seconds(1) for curve in curves), *costs.link_row_seconds])
             self._slowest_share = slowest / self.target.seconds(1)
@@ -145,11 +153,33 @@ class Estimates:
             other_sessions=self._other_sessions,
             runs_ahead=self.costs.runs_ahead,
             gpu_share=self._shares[self.costs.drafter_stage or 0] if has_drafter and self.shares_gpu else 0.0,
+            new_graph_seconds=self.target.new_graph_seconds,
         )
+
+    def in_groups(self, measured: Measurements) -> Measurements:
+        """Return `measured` for rounds that share their passes with the pipeline's other sessions, if there are any."""
+        sessions, groups = self._division()
+        if sessions < 2:
+            return measured
+        size = sessions / groups
+        rows = range(1, max(FIRST_ROWS, int(self.target.max_rows / size)) + 1)
+        curve = tuple(self._hop_seconds + self.target.seconds(ceil(size * each)) for each in rows)
+        if self.sharing.usual_rows > 1:  # The others draft, so a few rejections must not stop this one for good.
+            measured = replace(measured, acceptance=max(measured.acceptance, PRIOR_ACCEPTANCE))
+        graph = 0.0 if sessions % groups else size * measured.new_graph_seconds  # Unequal groups replay no graph.
+        return replace(measured, curve=curve, other_sessions=0.0, runs_ahead=False, new_graph_seconds=graph, groups=groups)
+
+    def _division(self) -> tuple[int, int]:
+        """Return the pipeline's sessions and their groups. Each device keeps one busy, and each pass's worth of latency."""
+        sessions = min(max(self.sharing.decoding, 1), MAX_OTHER_SESSIONS)
+        devices = 1 if self.costs.stages_share_cores else max(1, len(self.costs.stages))
+        latency = min(self._network.seconds, self.costs.network_seconds or 0.0)  # The measured one includes host work.
+        on_links = int(latency / (self._bottleneck_share * self.target.seconds(FIRST_ROWS)))
+        return sessions, min(sessions, devices + on_links)
 
     def without_drafts(self) -> "Estimates":
         """Copy what is known about machines and links for another caller, without anything that depends on the text."""
-        return replace(deepcopy(self), reliability=Reliability(), undrafted=0)
+        return replace(deepcopy(self), reliability=Reliability(), frame_size=FrameSize(), undrafted=0)
 
     def on_drafted(self, branches: int, seconds: float, *, alone: bool = False) -> None:
         """Record a draft step. Unless it ran `alone`, it may have waited for a pass, and its time is only an upper bound."""
@@ -166,6 +196,10 @@ class Estimates:
         total = max(time.total, MIN_SECONDS)
         share = max(time.slowest, MIN_SECONDS) / total
         self._other_sessions += SMOOTHING * (min(time.other_sessions, MAX_OTHER_SESSIONS) - self._other_sessions)
+        self.sharing, rows = time.sharing, rows + time.sharing.other_rows
+        is_replayed, self._latest_rows = self._latest_rows == (rows, rows), (self._latest_rows[1], rows)
+        sessions, groups = self._division()
+        is_replayed &= sessions == 1 or rows * groups == sessions * time.sharing.usual_rows
         if not self.known:
             self.known, self._network.seconds = True, max(0.0, seconds - total)
             if not any(self.costs.stages):
@@ -173,6 +207,8 @@ class Estimates:
                 self.target = CostModel(lambda rows: one * (1 + ROW_SHARE * (rows - 1)), shared=self._shared)
                 self._slowest_share = share
         if is_usual:
-            self._network.add(seconds - total)
+            if time.sharing.decoding < 2 or seconds - total < self._network.seconds:  # A wait for others is no latency.
+                self._network.add(seconds - total)
             self._slowest_share += SMOOTHING * (share - self._slowest_share)
-            self.target.add(rows, total, frames * (1 - self._slowest_share), drafts)  # Only other stages compete.
+            frames *= 1 - self._slowest_share  # Only other stages compete.
+            self.target.add(rows, total, frames, drafts, is_replayed=is_replayed, is_crowded=sessions > 1)

@@ -17,6 +17,8 @@ from dsd_core.decoding.lookahead.policy import Lookahead, Move, Propose, View
 
 MIN_PROBABILITY = 0.01
 """A less likely token is not drafted after, even by an idle GPU. Each branch costs the CPU a row of logits."""
+MAX_BRANCH_SHARE = 0.15
+"""The most that a branch is taken to add to a step. A higher estimate would never be corrected, since no branch would pay."""
 MAX_IDLE_LEVELS = 3
 """The most levels of a request to an idle GPU. Only first candidates grow within one, and the next may choose better leaves."""
 MAX_OTHER_SESSIONS = 0.5
@@ -39,7 +41,7 @@ class IdleDrafting(Lookahead):
         """Whether a draft model shares a stage's GPU, and its drafts pay."""
         pays = self._estimates.shares_gpu and view.asks and self._rounds.rounds.lookahead > 0
         if not pays or not view.is_prompt:
-            return pays
+            return pays and not self._rounds.grouped.groups  # Another group's pass fills the idle time.
         # The GPU of a later stage is idle when the prompt leaves, and so its drafter prefills at once.
         return self._estimates.costs.drafter_stage == 0 and len(view.lanes) == 1
 
@@ -97,13 +99,18 @@ class IdleDrafting(Lookahead):
         return [self._propose(view, leaves, min(levels, MAX_IDLE_LEVELS), 0.0)] if levels else []
 
     def _leaves(self, view: View, deepest: int, first: float, others: float) -> list[Prospect]:
-        """Return the likeliest leaves of at least the probability `others`, or none if their sum is below `first`."""
+        """Return the likeliest leaves of at least the probability `others`, or none if their sum is below `first`.
+
+        Each further leaf must also gain more than the others lose by the longer step.
+        """
         queue, leaves = DraftQueue(view.tree, self._estimates.reliability, view.draft_after), list[Prospect]()
         view.last_forced_token()
         queue.refresh()
+        step = self._estimates.drafter.seconds
+        branch_share = min((step(MAX_CONTEXTS) / step(1) - 1) / (MAX_CONTEXTS - 1), MAX_BRANCH_SHARE)
         while len(leaves) < MAX_CONTEXTS:
             leaf = queue.best_end(lambda token: token.expanded or token.position >= deepest)
-            if leaf is None or leaf.probability < others:
+            if leaf is None or leaf.probability < max(others, branch_share * sum(each.probability for each in leaves)):
                 break
             queue.take_end()
             leaves.append(leaf)

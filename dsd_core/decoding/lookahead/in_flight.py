@@ -101,6 +101,7 @@ class InFlight:
             if self._leading is not None or not self.estimates.target.passes:
                 self.estimates.assume(self.advertised.get(view.lanes[0].id, UNKNOWN_COSTS))
             self._leading = view.lanes[0].id
+        self.estimates.target.set_depth(view.tree.tip.position)
 
     def send(self, view: View, lane: Lane, drafts: Sequence[TreeTokenId]) -> None:
         """Record that `drafts` are sent now, behind any of their ancestors that the lane lacks."""
@@ -128,7 +129,8 @@ class InFlight:
         seconds = max(now - passage.sent_at, MIN_SECONDS)
         frames = max(0.0, round((self._frame_seconds - passage.work_before[0]) / seconds - passage.load, ndigits=3))
         drafts = (self._draft_seconds - passage.work_before[1]) / seconds
-        time = self.advertised.get(lane, UNKNOWN_COSTS).with_transfer(time, len(passage.rows), seconds)
+        costs = self.advertised.get(lane, UNKNOWN_COSTS)
+        time = costs.with_transfer(time, len(passage.rows) + time.sharing.other_rows, seconds)
         self.estimates.on_answered(len(passage.rows), seconds, time, is_usual=passage.is_usual, frames=frames, drafts=drafts)
 
     def gpu_idle(self, lane: LaneId, now: float) -> tuple[float, float]:

@@ -2,7 +2,7 @@
 (Leviathan et al., arXiv 2211.17192).
 
 A frame of n rows takes L(n) seconds and is expected to commit 1 + sum of P(x) tokens, over its drafts x. Unless the length is
-fixed, the size with the most tokens per second wins.
+fixed, `frame_size.py` chooses n. Beside other sessions, such rounds travel in groups that share their passes.
 """
 
 from collections.abc import Sequence
@@ -11,7 +11,7 @@ from math import inf
 from dsd_core.decoding.costs import PipelineCosts
 from dsd_core.decoding.events import DraftKind
 from dsd_core.decoding.frames import ComputeTime
-from dsd_core.decoding.ids import LaneId, TokenId, TreeTokenId
+from dsd_core.decoding.ids import ROOT, LaneId, TokenId, TreeTokenId
 from dsd_core.decoding.lookahead.cost_model import MAX_ROWS
 from dsd_core.decoding.lookahead.draft_queue import DraftQueue
 from dsd_core.decoding.lookahead.estimates import MIN_SHARING, Estimates
@@ -34,6 +34,8 @@ MAX_TTFT_SHARE, MAX_TTFT_DELAY = 0.15, 0.1
 """The share by which speculation may raise TTFT, or else the seconds, if they are fewer than the round trip that it saves."""
 MAX_CATCH_UP = 16
 """From this many unseen tokens on, a request to the drafter counts as a prefill."""
+MAX_STEP_GROWTH = 1.2
+"""Beside other sessions, a draft step counts as at most so many times as long as was expected."""
 REPLAN_SECONDS = 0.05
 """The shortest time between two plans, which keeps planning below 1 % of a core."""
 
@@ -41,7 +43,11 @@ REPLAN_SECONDS = 0.05
 class OneAtATime(Lookahead):
     """Sends `length` drafts per frame, or if that is None as many as pay in frames of up to `max_rows` rows."""
 
-    def __init__(self, length: int | None = None, estimates: Estimates | None = None, max_rows: int = MAX_ROWS) -> None:
+    def __init__(
+        self, length: int | None = None, estimates: Estimates | None = None, max_rows: int = MAX_ROWS, candidates: int = 1
+    ) -> None:
+        """In a group, each position gets up to `candidates` drafts."""
+        self._candidates = candidates
         self._length = length
         self._estimates = estimates or Estimates()
         self._max_rows = max_rows
@@ -51,7 +57,7 @@ class OneAtATime(Lookahead):
         """The position up to which the drafter has seen the text."""
         self.is_prefilling = False
         """Whether the latest draft request includes a prefill, so that its duration says nothing about draft steps."""
-        self._replan_at = 0.0
+        self._replan_at, self._asked_at_tip, self._asked_steps = 0.0, ROOT, 0
         self._replan(has_drafter=True)
         self.plan = Plan(threshold=1.0, first_threshold=0.0, frame_rows=1)  # Until costs are known, send the tip alone.
 
@@ -64,9 +70,13 @@ class OneAtATime(Lookahead):
 
     def _replan(self, *, has_drafter: bool) -> None:
         self.measured = self._estimates.measurements(has_drafter=has_drafter)
-        self.plan, self.blocking = plan(self.measured), best_blocking(self.measured)
-        self.rounds = best_rounds(self.measured) if self.measured.gpu_share else self.blocking
-        self._optimistic = best_blocking(self._estimates.measurements(optimism=TEXT_SPREAD))
+        self.grouped = self._estimates.in_groups(self.measured)
+        """The measurements for rounds, which differ from `measured` if there are sessions to form groups with."""
+        self.plan, self.blocking = plan(self.measured), best_blocking(self.grouped)
+        self.rounds = best_rounds(self.measured) if self.measured.gpu_share and not self.grouped.groups else self.blocking
+        self._optimistic = self.blocking
+        if not self.blocking.lookahead or self._estimates.drafter_sharing >= MIN_SHARING:
+            self._optimistic = best_blocking(self._estimates.in_groups(self._estimates.measurements(optimism=TEXT_SPREAD)))
 
     def moves(self, view: View) -> Sequence[Move]:
         self.wake_at = None
@@ -83,16 +93,23 @@ class OneAtATime(Lookahead):
         """Send the tip with the drafts that pay. Drafts in the prompt's frame would delay the first token."""
         drafts = self._choose(view) if (view.tree.tip.children or view.draft_after) and not view.is_prompt else ()
         self.in_flight.send(view, view.lanes[0], drafts)
-        return Verify(view.lanes[0].id, drafts)
+        wanted_rows = self._estimates.frame_size.usual if drafts and self._length is None else 1 + len(drafts)
+        return Verify(view.lanes[0].id, drafts, self.grouped.groups, wanted_rows if self.grouped.groups else 0)
 
     def _propose(self, view: View) -> tuple[Propose, ...]:
         if view.drafting or not self.may_draft(view):
             return ()
         end = view.last_forced_token()
+        if self.grouped.groups and self._length is None and self._asked_at_tip != view.tree.tip.id:
+            while end.children and view.tree[end.children[0]].kind is not DraftKind.HEAD:  # The group drafts anyway.
+                end = view.tree[end.children[0]]
         steps, min_probability = (0, 0.0) if end.expanded or end.children else self._draft_limit()
         if (steps := min(steps, view.deepest - end.position)) <= 0:
             return ()
         self.expect_drafts(view, steps)
+        self._asked_at_tip = view.tree.tip.id
+        if self.grouped.groups:
+            return (Propose((end.id,), steps, self._candidates, min_probability, self._estimates.sharing.sessions),)
         return (Propose((end.id,), steps, min_probability=min_probability),)
 
     def _draft_limit(self) -> tuple[int, float]:
@@ -112,20 +129,25 @@ class OneAtATime(Lookahead):
         """Choose the frame's drafts, parents first."""
         if self._length is not None and view.asks:
             return tuple(token.id for token in view.tree.drafts())[: view.free_slots]
-        queue, measured = DraftQueue(view.tree, self._estimates.reliability, view.draft_after), self.measured
+        queue = DraftQueue(view.tree, self._estimates.reliability, view.draft_after)
         queue.refresh()
-        limit = min(self._length or min(self._max_rows, len(measured.curve)) - 1, view.free_slots)
-        drafts, tokens, best_rate, best_count = list[TreeTokenId](), 1.0, 1 / measured.plain_seconds, 0
+        measured, size = self.grouped, self._estimates.frame_size
+        limit = max(0, min(self._length or min(self._max_rows, len(measured.curve)) - 1, view.free_slots))
+        least = 0.0 if self._length else measured.pipeline_row_seconds * max(size.rate, 1 / measured.plain_seconds) / 2
+        agreed = min(self._estimates.sharing.usual_rows, limit + 1) if measured.groups else 0
+        drafts, tokens = list[TreeTokenId](), [1.0]
         while len(drafts) < limit and (best := queue.best_unsent(lambda token: token.position > view.deepest)):
-            if self._length is None and best.probability < measured.pipeline_row_seconds * best_rate / 2:
+            if best.probability < least and len(tokens) >= max(size.usual, agreed):
                 break  # Not even a row of half the mean cost would pay.
             queue.take_unsent()
             drafts.append(best.token.id)
-            tokens += best.probability
-            if self._length is None:
-                rate = tokens / (measured.round_trip_seconds + MIN_GAIN_RATIO * measured.extra(1 + len(drafts)))
-                best_rate, best_count = max((best_rate, best_count), (rate, len(drafts)))
-        return tuple(drafts[: self._length or best_count])
+            tokens.append(tokens[-1] + best.probability)
+        if self._length is not None:
+            return tuple(drafts)
+        drafting, sizes = self.rounds.drafting_seconds, range(2, min(limit + 1, max(len(tokens), 2 * size.usual)) + 1)
+        seconds = [measured.round_seconds(0.0, drafting) if drafting else measured.plain_seconds]
+        seconds += [measured.round_seconds(MIN_GAIN_RATIO * measured.extra(rows), drafting) for rows in sizes]
+        return tuple(drafts[: size.choose(tokens, seconds, measured.new_graph_seconds, agreed) - 1])
 
     def raises_ttft(self, view: View, sharing: float) -> bool:
         """Whether work that competes so strongly with the prefill would delay the first token noticeably."""
@@ -155,7 +177,7 @@ class OneAtATime(Lookahead):
         is_needless = not self.rounds.lookahead and self._estimates.drafter_sharing < MIN_SHARING
         patience = 0.0 if self.is_prefilling or draft > trip or is_needless else max(2 * steps * draft, trip)
         self.drafts_overdue_at = view.now + patience if self._length is None else inf
-        self._drafts_asked_at = view.now
+        self._drafts_asked_at, self._asked_steps = view.now, steps
         self._drafted_to, self.in_flight.is_drafting = tip + steps, True
         self.in_flight.is_disturbed = self.is_prefilling and self._estimates.drafter_sharing >= MIN_SHARING
 
@@ -165,7 +187,11 @@ class OneAtATime(Lookahead):
     def on_drafted(self, levels: int, seconds: float, *, branches: int = 1) -> None:
         if not self.is_prefilling:
             alone = self.in_flight.was_alone(self._drafts_asked_at, seconds)
-            self._estimates.on_drafted(branches, seconds / max(1, levels), alone=alone)
+            step = seconds / max(1, levels)
+            if self.grouped.groups:  # It has waited about a step for others, and at its limit also for their further levels.
+                growth = 1.0 if levels >= self._asked_steps else MAX_STEP_GROWTH
+                step = min(seconds / (levels + 1), growth * self._estimates.draft_seconds)
+            self._estimates.on_drafted(branches, step, alone=alone)
 
     def on_verdicts(self, lane: LaneId, rows: Sequence[TreeTokenId | None], time: ComputeTime, now: float) -> None:
         self.in_flight.answer(lane, rows, time, now)

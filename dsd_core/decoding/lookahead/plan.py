@@ -5,6 +5,9 @@ Pipelined speculation takes about  p max(t_d, tau) + (1 - p) L  per token, and b
 
 The bottleneck tau is the slowest stage on separate machines, and all stages together on shared cores, where unlikely drafts
 therefore get no frame of their own. If n other sessions wait at a stage, drafts cost n + 1 times as much.
+
+Sessions that travel in groups plan rounds as if the whole group sent the same frame: a draft costs a row of the shared pass for
+each of them, and a draft step is paid once. A round then ends when the busiest device has served every group.
 """
 
 import math
@@ -28,10 +31,8 @@ HOLD_WEIGHT, HARM_WEIGHT, MAX_HOLD_ROWS = 0.7, 2.5, 5
 longest run that a frame waits for, since the links are idle meanwhile."""
 MIN_IDLE_SHARE = 0.25
 """The least share of a round trip for which the bottleneck counts as idle, which keeps the floor finite without latency."""
-BUSY_GPU_SHARE = 0.18
-"""The share of a round trip from which the drafter's GPU is busy. Simulated, unlikely drafts paid at 0.14, and not at 0.23."""
-BUSY_GPU_THRESHOLD = 0.5
-"""The least probability of a pipelined draft there. With experts in host memory, the usual thresholds were 15 % slower."""
+BUSY_GPU_SHARE = 0.21
+"""The share of a round trip from which the drafter's GPU is busy. Simulated, unlikely drafts paid at 0.18, and not at 0.23."""
 FORESEEN_SHARE = 0.6
 """The share of a round's drafts that can be made before the verdicts that it follows, if there is time. It was simulated."""
 
@@ -57,6 +58,10 @@ class Measurements:
     runs_ahead: bool = False
     gpu_share: float = 0.0
     """The share of the compute time that falls on the drafter's GPU."""
+    new_graph_seconds: float = 0.0
+    """What a frame's passes take longer if their size differs from that of the passes before."""
+    groups: int = 0
+    """The groups that take turns at the stages, if the session travels in one. `curve` is then that of the whole group."""
 
     @property
     def round_trip_seconds(self) -> float:
@@ -66,7 +71,15 @@ class Measurements:
     @property
     def plain_seconds(self) -> float:
         """The time per token without drafts. A node that runs ahead computes while its verdict and the next frame travel."""
-        return max(self.network_seconds, self.curve[0]) if self.runs_ahead else self.round_trip_seconds
+        return max(self.network_seconds, self.curve[0]) if self.runs_ahead else self.round_seconds(0.0, 0.0)
+
+    def round_seconds(self, extra: float, drafting: float) -> float:
+        """Return the time of a round that drafts for so many seconds, and whose drafts add `extra` seconds to its passes."""
+        alone, compute = self.round_trip_seconds + extra + drafting, self.curve[0] + extra
+        if not self.groups:
+            return alone
+        busiest = max(self.bottleneck_share * compute + self.drafter_sharing * drafting, self.gpu_share * compute + drafting)
+        return max(alone, self.groups * busiest)
 
     @property
     def is_gpu_busy(self) -> bool:
@@ -125,8 +138,6 @@ def plan(measured: Measurements) -> Plan:
     stolen = min(measured.stage_sharing + measured.other_sessions, 1.0) * service(1) + measured.drafter_sharing * draft
     floor = min(HARM_WEIGHT * stolen * service(1) / trip / max(trip - service(1), MIN_IDLE_SHARE * trip), MAX_FLOOR)
     threshold = max(threshold, floor * row / max(service(1), row))
-    if measured.is_gpu_busy:
-        threshold, floor = max(threshold, BUSY_GPU_THRESHOLD), max(floor, BUSY_GPU_THRESHOLD)
 
     # There a draft that joins a frame also saves the fixed cost of another pass through every stage.
     saved = p * measured.stage_sharing * (service(1) - (service(rows) - service(1)) / (rows - 1)) if rows > 1 else 0.0
@@ -146,6 +157,13 @@ def plan(measured: Measurements) -> Plan:
     return Plan(threshold, max(FIRST_ROW_SHARE * threshold, floor), rows, seconds, hold, min(max(best, 2), MAX_HOLD_ROWS))
 
 
+def single_row_seconds(measured: Measurements) -> float:
+    """Predict the time per token of `single_rows.py`. After a rejection, the tip may wait for the pass of a refuted draft."""
+    p, own, trip = measured.acceptance, measured.gpu_share * measured.curve[0], measured.round_trip_seconds
+    interval = max(measured.service(1), own + measured.draft_seconds)
+    return p * interval + (1 - p) * max(trip, own + interval)
+
+
 @dataclass(frozen=True, slots=True)
 class BestBlocking:
     """The best draft length for blocking speculation; 0 is plain decoding."""
@@ -155,16 +173,19 @@ class BestBlocking:
     token_seconds: float
     min_probability: float
     """The joint probability that a run of drafts needs for one more draft to pay."""
+    drafting_seconds: float = 0.0
+    """The part of a round for which its frame waits for drafts."""
 
 
 def best_blocking(measured: Measurements) -> BestBlocking:
     """Find the draft length with the least time per token. All are tried, since a cost curve may have steps."""
     p, best = measured.acceptance, BestBlocking(0, measured.plain_seconds, measured.plain_seconds, 1.0)
     for k in range(1, min(len(measured.curve), MAX_DRAFT_LENGTH + 1)):
-        cost = k * measured.draft_seconds + measured.extra(k + 1)
-        seconds = (measured.round_trip_seconds + cost) * (1 - p) / (1 - p ** (k + 1))
-        if seconds < best.token_seconds:
-            best = BestBlocking(k, measured.round_trip_seconds + cost, seconds, min(cost / (k * p * seconds), 1.0))
+        drafting = k * measured.draft_seconds
+        seconds = measured.round_seconds(measured.extra(k + 1), drafting)
+        if (token_seconds := seconds * (1 - p) / (1 - p ** (k + 1))) < best.token_seconds:
+            cost = seconds - measured.round_seconds(0.0, 0.0)
+            best = BestBlocking(k, seconds, token_seconds, min(cost / (k * p * token_seconds), 1.0), drafting)
     return best
 
 
@@ -178,5 +199,5 @@ def best_rounds(measured: Measurements) -> BestBlocking:
         seconds = verifying + k * draft - FORESEEN_SHARE * min(k * draft, idle)
         if (token_seconds := seconds * (1 - p) / (1 - p ** (k + 1))) < best.token_seconds:
             row = max(measured.extra(min(k + 2, len(measured.curve))) - measured.extra(k), 0.0) / 2
-            best = BestBlocking(k, seconds, token_seconds, min((draft + row) / (p * token_seconds), 1.0))
+            best = BestBlocking(k, seconds, token_seconds, min((draft + row) / (p * token_seconds), 1.0), seconds - verifying)
     return best

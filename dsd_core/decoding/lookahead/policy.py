@@ -82,6 +82,8 @@ class Propose:
     steps: int
     candidates: int = 1
     min_probability: float = 0.0
+    group_size: int = 1
+    """See `Contexts.group_size`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,6 +92,9 @@ class Verify:
 
     lane: LaneId
     drafts: tuple[TreeTokenId, ...] = ()
+    groups: int = 0
+    wanted_rows: int = 0
+    """See `Frame` for both."""
 
 
 Move = Propose | Verify

@@ -16,14 +16,16 @@ from dsd_core.decoding.drafting.contexts import CANDIDATES as CANDIDATES
 from dsd_core.decoding.frames import ComputeTime
 from dsd_core.decoding.ids import LaneId, TokenId, TreeTokenId
 from dsd_core.decoding.lane import Lane
-from dsd_core.decoding.lookahead.cost_model import FIRST_ROWS, MAX_ROWS
+from dsd_core.decoding.lookahead.cost_model import MAX_ROWS
 from dsd_core.decoding.lookahead.draft_queue import DraftQueue, Prospect
 from dsd_core.decoding.lookahead.estimates import Estimates
 from dsd_core.decoding.lookahead.guard import SlowdownGuard
 from dsd_core.decoding.lookahead.head_depth import HeadDepth
 from dsd_core.decoding.lookahead.idle_drafting import IdleDrafting
 from dsd_core.decoding.lookahead.one_at_a_time import OneAtATime
+from dsd_core.decoding.lookahead.plan import single_row_seconds
 from dsd_core.decoding.lookahead.policy import Lookahead, Move, Propose, Verify, View
+from dsd_core.decoding.lookahead.single_rows import SingleRows
 from dsd_core.decoding.tree import TreeToken
 
 MAX_STEP_BRANCHES, MAX_DRAFTS = 8, 1024
@@ -32,9 +34,9 @@ MAX_LEVELS = 4
 """The most levels of one draft request. A longer one delays the next request when a verdict comes early."""
 LIKELY_PARENT = 0.05
 """A less likely token is drafted after only if its child can join a frame. This halves the draft steps at the same speed."""
-MAX_TREE_COST = 2.0
-"""On a busy GPU, rounds win unless the drafts of a frame of FIRST_ROWS rows cost more than so many round trips. They cost 1.4
-with a mixture on CUDA, where rounds were 8 % faster, and 2.5 with experts in host memory, where they were 9 % slower."""
+GROUP_LOAD, GROUP_FRAME_ROWS = 0.5, 4
+"""Sessions travel in groups if frames of so many rows would occupy the bottleneck for this share of a round trip. Pipelined
+frames would then mostly displace each other."""
 
 
 @dataclass(slots=True)
@@ -53,10 +55,11 @@ class Streaming(Lookahead):
     def __init__(self, candidates: int = CANDIDATES, lookahead: int | None = None, state: WarmState | None = None) -> None:
         state = state or WarmState()
         self._estimates, self._guard = state.estimates, state.guard
-        self._fallback = OneAtATime(None, state.estimates, lookahead or MAX_ROWS)
+        self._fallback = OneAtATime(None, state.estimates, lookahead or MAX_ROWS, candidates)
         """It also keeps the estimates and plans up to date, and tracks the drafter."""
         self._in_flight = self._fallback.in_flight
         self._idle = IdleDrafting(self._fallback, state.estimates, candidates, lookahead or MAX_ROWS)
+        self._single_rows = SingleRows(self._fallback, state.estimates, candidates)
         self._candidates = candidates
         self._lookahead = lookahead
         self._is_pipelined = self._has_committed = False
@@ -72,8 +75,7 @@ class Streaming(Lookahead):
         self._leaves = self._leaves if view.drafting else []
         self._fallback.observe(view)
         self._choose_mode(view)
-        if not self._is_pipelined or self._idle.awaits_prefill(view):
-            policy = self._idle if self._idle.applies(view) else self._fallback
+        if policy := self._other_policy(view):
             moves = policy.moves(view)
             self._queue, self.wake_at = None, policy.wake_at
             return moves
@@ -82,6 +84,12 @@ class Streaming(Lookahead):
         self._queue.refresh()
         proposals = self._propose(view, self._queue)
         return [*self._verify(view, self._queue), *proposals]
+
+    def _other_policy(self, view: View) -> Lookahead | None:
+        """Return the policy that acts now, or None if trees are pipelined."""
+        if not self._is_pipelined or self._idle.awaits_prefill(view):
+            return self._idle if self._idle.applies(view) else self._fallback
+        return self._single_rows if self._fallback.measured.is_gpu_busy and len(view.lanes) == 1 else None
 
     def _choose_mode(self, view: View) -> None:
         """Choose between pipelining and one frame at a time."""
@@ -94,10 +102,11 @@ class Streaming(Lookahead):
 
     def _pipelining_pays(self, view: View) -> bool:
         """Lookups make many cheap branches, which no prediction credits. With them it need only beat plain decoding."""
-        fallback, measured = self._fallback, self._fallback.measured
-        if fallback.rounds.lookahead and measured.is_gpu_busy:
-            is_costly = measured.curve[FIRST_ROWS - 1] - measured.curve[0] > MAX_TREE_COST * measured.round_trip_seconds
-            return is_costly and fallback.plan.token_seconds < fallback.rounds.token_seconds
+        fallback, measured, grouped = self._fallback, self._fallback.measured, self._fallback.grouped
+        if grouped.groups * grouped.service(GROUP_FRAME_ROWS) > GROUP_LOAD * grouped.round_trip_seconds:
+            return False
+        if measured.is_gpu_busy:
+            return not view.is_prompt and not grouped.groups and single_row_seconds(measured) < fallback.rounds.token_seconds
         return fallback.plan.token_seconds < (fallback.blocking.token_seconds if view.asks else measured.plain_seconds)
 
     @property
@@ -237,6 +246,8 @@ class Streaming(Lookahead):
             "drafter_sharing": measured.drafter_sharing,
             "gpu_share": measured.gpu_share,
             "pipelined": int(self._is_pipelined),
+            "groups": 0 if self._is_pipelined else self._fallback.grouped.groups,
+            "new_graph_seconds": measured.new_graph_seconds,
             "threshold": self._fallback.plan.threshold,
             "frame_nodes": self._frame_rows,
             "guard_engagements": self._guard.engagements,

@@ -1026,6 +1026,12 @@ class Frame(google.protobuf.message.Message):
     COMPUTE_MICROS_FIELD_NUMBER: builtins.int
     SLOWEST_MICROS_FIELD_NUMBER: builtins.int
     OTHER_SESSIONS_FIELD_NUMBER: builtins.int
+    PASS_SESSIONS_FIELD_NUMBER: builtins.int
+    OTHER_ROWS_FIELD_NUMBER: builtins.int
+    DECODING_SESSIONS_FIELD_NUMBER: builtins.int
+    GROUPS_FIELD_NUMBER: builtins.int
+    WANTED_ROWS_FIELD_NUMBER: builtins.int
+    USUAL_ROWS_FIELD_NUMBER: builtins.int
     TRANSFER_MICROS_FIELD_NUMBER: builtins.int
     SLOWEST_TRANSFER_MICROS_FIELD_NUMBER: builtins.int
     DRAINING_FIELD_NUMBER: builtins.int
@@ -1044,6 +1050,19 @@ class Frame(google.protobuf.message.Message):
     slowest_micros: builtins.int
     other_sessions: builtins.int
     """The most other sessions that shared this frame's pass, or waited for it, at any upstream stage."""
+    pass_sessions: builtins.int
+    """The decoding sessions in this frame's pass at the previous stage, including its own."""
+    other_rows: builtins.int
+    """The rows of other sessions in its passes: the mean over the upstream stages, weighted by their times."""
+    decoding_sessions: builtins.int
+    """The fewest decoding sessions at any upstream stage, including its own; 0 if one of them cannot form groups."""
+    groups: builtins.int
+    """The groups in which the pipeline's sessions should share passes. With 0, this frame waits for no group."""
+    wanted_rows: builtins.int
+    """The size that this session would like every frame of those groups to have, and the median of all such wishes at the
+    first stage. Passes of equal size replay their graph.
+    """
+    usual_rows: builtins.int
     transfer_micros: builtins.int
     """The time that this frame occupies the links between stages, at the rates that their senders see: in total, and at the
     slowest link. A link that has never been full counts as 0.
@@ -1106,6 +1125,12 @@ class Frame(google.protobuf.message.Message):
         compute_micros: builtins.int = ...,
         slowest_micros: builtins.int = ...,
         other_sessions: builtins.int = ...,
+        pass_sessions: builtins.int = ...,
+        other_rows: builtins.int = ...,
+        decoding_sessions: builtins.int = ...,
+        groups: builtins.int = ...,
+        wanted_rows: builtins.int = ...,
+        usual_rows: builtins.int = ...,
         transfer_micros: builtins.int = ...,
         slowest_transfer_micros: builtins.int = ...,
         draining: builtins.bool = ...,
@@ -1119,7 +1144,7 @@ class Frame(google.protobuf.message.Message):
         ready_rows: builtins.int | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_head_depth", b"_head_depth", "_ready_rows", b"_ready_rows", "_replayed_from", b"_replayed_from", "head_depth", b"head_depth", "hidden", b"hidden", "image_rows", b"image_rows", "ready_rows", b"ready_rows", "replayed_from", b"replayed_from", "taps", b"taps"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_head_depth", b"_head_depth", "_ready_rows", b"_ready_rows", "_replayed_from", b"_replayed_from", "compute_micros", b"compute_micros", "draining", b"draining", "head_depth", b"head_depth", "hidden", b"hidden", "image_rows", b"image_rows", "keep", b"keep", "later_rows", b"later_rows", "nodes", b"nodes", "other_sessions", b"other_sessions", "parents", b"parents", "ready_rows", b"ready_rows", "replay_to", b"replay_to", "replayed_from", b"replayed_from", "slowest_micros", b"slowest_micros", "slowest_transfer_micros", b"slowest_transfer_micros", "taps", b"taps", "tokens", b"tokens", "transfer_micros", b"transfer_micros", "waiting", b"waiting", "wants_verdict", b"wants_verdict"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_head_depth", b"_head_depth", "_ready_rows", b"_ready_rows", "_replayed_from", b"_replayed_from", "compute_micros", b"compute_micros", "decoding_sessions", b"decoding_sessions", "draining", b"draining", "groups", b"groups", "head_depth", b"head_depth", "hidden", b"hidden", "image_rows", b"image_rows", "keep", b"keep", "later_rows", b"later_rows", "nodes", b"nodes", "other_rows", b"other_rows", "other_sessions", b"other_sessions", "parents", b"parents", "pass_sessions", b"pass_sessions", "ready_rows", b"ready_rows", "replay_to", b"replay_to", "replayed_from", b"replayed_from", "slowest_micros", b"slowest_micros", "slowest_transfer_micros", b"slowest_transfer_micros", "taps", b"taps", "tokens", b"tokens", "transfer_micros", b"transfer_micros", "usual_rows", b"usual_rows", "waiting", b"waiting", "wanted_rows", b"wanted_rows", "wants_verdict", b"wants_verdict"]) -> None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_head_depth", b"_head_depth"]) -> typing.Literal["head_depth"] | None: ...
     @typing.overload
@@ -1185,6 +1210,10 @@ class StreamVerdictsResponse(google.protobuf.message.Message):
     COMPUTE_MICROS_FIELD_NUMBER: builtins.int
     SLOWEST_MICROS_FIELD_NUMBER: builtins.int
     OTHER_SESSIONS_FIELD_NUMBER: builtins.int
+    PASS_SESSIONS_FIELD_NUMBER: builtins.int
+    OTHER_ROWS_FIELD_NUMBER: builtins.int
+    DECODING_SESSIONS_FIELD_NUMBER: builtins.int
+    USUAL_ROWS_FIELD_NUMBER: builtins.int
     TRANSFER_MICROS_FIELD_NUMBER: builtins.int
     SLOWEST_TRANSFER_MICROS_FIELD_NUMBER: builtins.int
     DRAINING_FIELD_NUMBER: builtins.int
@@ -1197,8 +1226,12 @@ class StreamVerdictsResponse(google.protobuf.message.Message):
     slowest_micros: builtins.int
     other_sessions: builtins.int
     """As in `Frame`, over all stages. A client drafts less while it is above 0."""
-    transfer_micros: builtins.int
+    pass_sessions: builtins.int
     """As in `Frame`."""
+    other_rows: builtins.int
+    decoding_sessions: builtins.int
+    usual_rows: builtins.int
+    transfer_micros: builtins.int
     slowest_transfer_micros: builtins.int
     draining: builtins.bool
     """A stage of the lane is draining, so the client should migrate the session."""
@@ -1240,6 +1273,10 @@ class StreamVerdictsResponse(google.protobuf.message.Message):
         compute_micros: builtins.int = ...,
         slowest_micros: builtins.int = ...,
         other_sessions: builtins.int = ...,
+        pass_sessions: builtins.int = ...,
+        other_rows: builtins.int = ...,
+        decoding_sessions: builtins.int = ...,
+        usual_rows: builtins.int = ...,
         transfer_micros: builtins.int = ...,
         slowest_transfer_micros: builtins.int = ...,
         draining: builtins.bool = ...,
@@ -1250,7 +1287,7 @@ class StreamVerdictsResponse(google.protobuf.message.Message):
         drafts: global___HeadDrafts | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_replayed_from", b"_replayed_from", "drafts", b"drafts", "replayed_from", b"replayed_from"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_replayed_from", b"_replayed_from", "choices", b"choices", "compute_micros", b"compute_micros", "drafts", b"drafts", "draining", b"draining", "margins", b"margins", "nodes", b"nodes", "other_sessions", b"other_sessions", "prefilled", b"prefilled", "replayed_from", b"replayed_from", "scored_log_probs", b"scored_log_probs", "slowest_micros", b"slowest_micros", "slowest_transfer_micros", b"slowest_transfer_micros", "statistics", b"statistics", "transfer_micros", b"transfer_micros", "waiting", b"waiting"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_replayed_from", b"_replayed_from", "choices", b"choices", "compute_micros", b"compute_micros", "decoding_sessions", b"decoding_sessions", "drafts", b"drafts", "draining", b"draining", "margins", b"margins", "nodes", b"nodes", "other_rows", b"other_rows", "other_sessions", b"other_sessions", "pass_sessions", b"pass_sessions", "prefilled", b"prefilled", "replayed_from", b"replayed_from", "scored_log_probs", b"scored_log_probs", "slowest_micros", b"slowest_micros", "slowest_transfer_micros", b"slowest_transfer_micros", "statistics", b"statistics", "transfer_micros", b"transfer_micros", "usual_rows", b"usual_rows", "waiting", b"waiting"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_replayed_from", b"_replayed_from"]) -> typing.Literal["replayed_from"] | None: ...
 
 global___StreamVerdictsResponse = StreamVerdictsResponse

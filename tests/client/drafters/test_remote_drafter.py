@@ -399,13 +399,13 @@ async def test_an_abandoned_request_does_not_count_as_a_peer_failure(
 async def test_a_drafter_node_prefills_only_the_new_tokens_of_the_same_caller(
     start_drafter, two_stages, target, drafter, monkeypatch, caller, keep, is_cached
 ):
-    node, rows, forward = await start_drafter(drafter), [], ModelDrafter._forward
+    node, rows, forward = await start_drafter(drafter), [], ModelDrafter._rows
 
     def counted(self, frame, placement):
         rows.append(len(frame.nodes))
-        forward(self, frame, placement)
+        return forward(self, frame, placement)
 
-    monkeypatch.setattr(ModelDrafter, "_forward", counted)
+    monkeypatch.setattr(ModelDrafter, "_rows", counted)
     prompt = [5 + index % 40 for index in range(150)]
     async with Client([*two_stages.addresses, node.address], str(target), "swarm", keep=keep) as client:
         first = await client.generate(prompt, max_new_tokens=4, caller="ann", **BLOCKING)

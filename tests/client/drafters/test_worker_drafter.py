@@ -6,13 +6,17 @@ import signal
 import sys
 import threading
 from contextlib import closing
+from dataclasses import replace
 
 import psutil
 import pytest
 
 from dsd_client.drafters.local import DraftModelSource, load_drafter
 from dsd_core.backends.find import find_model
+from dsd_core.backends.llama_cpp.drafter.server import DraftServer
+from dsd_core.backends.llama_cpp.ipc.messages import Message
 from dsd_core.backends.llama_cpp.native.linked_stream import can_stream
+from dsd_core.backends.llama_cpp.passes.sampling import sampler_fields
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.decoding.drafting.contexts import Contexts
@@ -23,6 +27,7 @@ from dsd_core.model import drafter_memory
 from dsd_core.model.compute_thread import ComputeThread
 from dsd_core.model.drafter import ModelDrafter
 from dsd_core.model.drafter_memory import DrafterMemory
+from dsd_core.model.sampler import Sampler
 from tests.conftest import LAYERS
 from tests.core.gguf.twin import Twin
 
@@ -56,10 +61,15 @@ def source(twin):
 
 @pytest.fixture
 def requests(source, monkeypatch):
-    """The requests that the worker gets."""
+    """The requests that the worker gets, with those of a batch one by one."""
     sent, process = [], source._span.process
     send = process.send
-    monkeypatch.setattr(process, "send", lambda request: (sent.append(request), send(request)))
+
+    def record(message):
+        sent.extend(Message(message.kind, fields) for fields in message.fields.get("requests", [message.fields]))
+        send(message)
+
+    monkeypatch.setattr(process, "send", record)
     return sent
 
 
@@ -95,6 +105,54 @@ async def test_several_levels_take_one_request_and_no_thread_or_further_process(
     assert "worker drafter" not in [thread.name for thread in threading.enumerate()]
     assert psutil.Process(source._span.process.pid).children() == []
     await drafter.close()
+
+
+async def test_a_group_is_drafted_for_in_one_message_and_gets_the_same_drafts_as_alone(source, monkeypatch):
+    alone, group = [[await source.open(rule, 100) for rule in (GREEDY, SAMPLED)] for _ in range(2)]
+    for each in (*alone, *group):
+        await each.propose(REQUESTS[0], steps=1, candidates=1)
+    expected = [await each.propose(asked, steps=3, candidates=2) for each, asked in zip(alone, REQUESTS[1:3], strict=True)]
+    sent, send = [], source._span.process.send
+    monkeypatch.setattr(source._span.process, "send", lambda message: (sent.append(message), send(message)))
+    source._span._queue._pass_seconds = 60.0
+    pairs = zip(group, [replace(asked, group_size=2) for asked in REQUESTS[1:3]], strict=True)
+    drafted = await asyncio.gather(*(each.propose(asked, steps=3, candidates=2) for each, asked in pairs))
+    assert len(sent) == 1
+    assert list(map(tokens_of, drafted)) == list(map(tokens_of, expected))
+    for each in (*alone, *group):
+        await each.close()
+
+
+async def test_a_session_drafts_although_the_rest_of_its_group_never_asks(source):
+    one, stalled = await source.open(GREEDY, 100), await source.open(GREEDY, 100)
+    for each in (one, stalled):
+        await each.propose(REQUESTS[0], steps=1, candidates=1)
+    assert all(await asyncio.wait_for(one.propose(replace(REQUESTS[1], group_size=2), steps=1, candidates=1), 10))
+    for each in (one, stalled):
+        await each.close()
+
+
+def test_a_batch_takes_one_pass_per_level_and_one_sessions_failure_spares_the_others(twin):
+    server, sampler = DraftServer(str(twin), "cpu", 1 << 24), sampler_fields(Sampler(GREEDY))
+
+    def ask(kind, **fields):
+        return server.answers()[kind](Message(kind, fields)).fields
+
+    def propose(kept, added):
+        wanted = {"kept": kept, "added": added, "tails": [[]], "steps": 3, "candidates": 1, "least": 0.0}
+        return ask("drafter propose", requests=[{"session": session, **wanted} for session in range(4)])["replies"]
+
+    def fail(*_):
+        raise OutOfCapacity("no memory")
+
+    with closing(server._span) as span:
+        for session in range(4):
+            ask("drafter open", session=session, sampler=sampler, capacity=100, caller=None, continues=None)
+        before = span.graph_counts().passes
+        assert [len(reply["proposals"][0][0]) for reply in propose(0, TRUNK)] == [3] * 4
+        assert span.graph_counts().passes - before == 3
+        server._sessions[1].model._remember = fail
+        assert [key for reply in propose(len(TRUNK), (1, 2)) for key in reply] == ["proposals", "error", *["proposals"] * 2]
 
 
 async def test_another_session_drafts_between_the_chunks_of_a_prompt(source, requests, monkeypatch):

@@ -5,9 +5,11 @@ import sys
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from itertools import count
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
+from dsd_core.backends.llama_cpp.drafter.request_queue import MAX_BATCH_TOKENS, PROPOSE, Fields, RequestQueue
 from dsd_core.backends.llama_cpp.ipc.messages import Message
 from dsd_core.backends.llama_cpp.passes.sampling import sampler_fields
 from dsd_core.decoding.drafting.contexts import Contexts, Proposal
@@ -25,10 +27,8 @@ from dsd_core.tasks import TaskSet
 if TYPE_CHECKING:
     from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess
 
-Result = TypeVar("Result")
-
-MAX_ADDED_TOKENS = 1024
-"""The committed tokens of one request. It then fits the pipe's buffer, so that sending never blocks the event loop."""
+MAX_ADDED_TOKENS = MAX_BATCH_TOKENS
+"""The committed tokens of one request."""
 CLOSE_SECONDS = 1.0
 """How long the end of a request waits for a busy or frozen worker. The session is closed later all the same."""
 
@@ -36,7 +36,7 @@ _KINDS = {kind.value: kind for kind in DraftKind}
 
 
 class DraftWorker:
-    """A worker that holds a draft model. Sessions take turns, one request at a time, on one event loop."""
+    """A worker that holds a draft model. All its sessions are on one event loop."""
 
     def __init__(self, start: Callable[[], "WorkerProcess"], thread: ComputeThread) -> None:
         """Call `start`, which returns a worker with the model loaded. It is called again in `thread` if that one dies."""
@@ -49,8 +49,7 @@ class DraftWorker:
         """The caller, id and committed tokens of the latest closed sessions. The worker holds their tokens too."""
         self.closing = TaskSet()
         """The requests that close sessions. They end with the process at the latest."""
-        self._last_turn: asyncio.Future[Any] | None = None
-        """Done once the work that was queued last has ended. Each session queues at most one request."""
+        self._queue = RequestQueue(partial(self._send, self.process))
 
     def open(self, sampler: Sampler, capacity: int, caller: str | None = None) -> "DraftSession":
         """Return a session of `capacity` tree tokens, which continues a cached prefix of `caller` and leaves one."""
@@ -72,30 +71,13 @@ class DraftWorker:
                 return session_id, committed
         return None, ()
 
-    async def revive(self) -> "WorkerProcess":
-        """Return the worker, after replacing a dead one. Raises what loading raises."""
+    async def revive(self) -> RequestQueue:
+        """Return the queue of the worker's process, after replacing a dead one. Raises what loading raises."""
         if self.process.ended and not self._is_closed:
-            await self._take_turn(lambda: self._thread.submit(self._restart))
-        return self.process
-
-    async def ask(self, process: "WorkerProcess", request: Message) -> Message:
-        """Return the reply of `process`, within its watchdog's deadline. Raises PeerLost, TimedOut or the worker's error."""
-        return await self._take_turn(lambda: self._send(process, request))
-
-    async def _take_turn(self, begin: Callable[[], asyncio.Future[Result]]) -> Result:
-        """Begin work once all earlier work has ended. It outlasts a cancelled caller, so that no reply goes to another."""
-        earlier, own = self._last_turn, asyncio.get_running_loop().create_future()
-        self._last_turn, work = own, earlier
-        try:
-            if earlier is not None and not earlier.done():
-                await asyncio.shield(earlier)
-            work = begun = begin()
-            return await asyncio.shield(begun)
-        finally:
-            if work is None or work.done():
-                own.set_result(None)
-            else:
-                work.add_done_callback(lambda _: own.set_result(None))
+            with suppress(DsdError):  # Its pipe may be closed only once no reply is awaited.
+                await self._queue.ask("drafter close", {"session": None})
+            await self._thread.submit(self._restart)
+        return self._queue
 
     def _send(self, process: "WorkerProcess", request: Message) -> asyncio.Future[Message]:
         if process is not self.process or self._is_closed:
@@ -119,7 +101,8 @@ class DraftWorker:
     def _restart(self) -> None:
         if self.process.ended:  # Another session may have asked first.
             self.process.close()
-            self.process = self._start()
+            process = self._start()
+            self._queue, self.process = RequestQueue(partial(self._send, process)), process
 
 
 class DraftSession:
@@ -129,17 +112,18 @@ class DraftSession:
         self._worker = worker
         self._id = session_id
         self._settings = settings
-        self._process: WorkerProcess | None = None
-        """The process that holds the session, once it has been asked to."""
+        self._queue: RequestQueue | None = None
+        """The queue of the process that holds the session, once it has been asked to."""
         self._committed: Sequence[TokenId] = ()
 
     async def propose(self, contexts: Contexts, *, steps: int, candidates: int, least: float = 0.0) -> tuple[Proposal, ...]:
         """Do what `Drafter.propose` does, in one request after any prefill. Raises a DsdError if the worker fails."""
-        if self._process is None:
-            self._process = await self._worker.revive()
+        if self._queue is None:
+            self._queue = await self._worker.revive()
+            self._queue.sessions.add(self._id)
             previous, committed = self._worker.take_previous_turn(self._settings["caller"], contexts.trunk)
             opened = await self._ask("drafter open", continues=previous, **self._settings)
-            self._committed = committed if opened.fields["held"] else ()
+            self._committed = committed if opened["held"] else ()
         trunk, kept = contexts.trunk, common_prefix(self._committed, contexts.trunk)
         if kept < len(self._committed):  # The worker holds at least these tokens, even after a cancellation.
             self._committed = Trunk(as_array(trunk, 0, kept))
@@ -147,13 +131,16 @@ class DraftSession:
             await self._ask("drafter append", kept=kept, added=trunk[kept : kept + MAX_ADDED_TOKENS])
             kept += MAX_ADDED_TOKENS
         wanted = {"tails": contexts.tails, "steps": steps, "candidates": candidates, "least": least}
-        while not (reply := await self._ask("drafter propose", kept=kept, added=trunk[kept:], **wanted)).fields:
+        while not (reply := await self._ask(PROPOSE, contexts.group_size, kept=kept, added=trunk[kept:], **wanted)):
             kept = len(trunk)
+        if "error" in reply:
+            raise DsdError(reply["error"])
         self._committed = trunk
-        return tuple(tuple(map(_decode, proposal)) for proposal in reply.fields["proposals"])
+        return tuple(tuple(map(_decode, proposal)) for proposal in reply["proposals"])
 
     async def close(self) -> None:
-        if self._process is not None and not self._process.ended:
+        if self._queue is not None:
+            self._queue.sessions.discard(self._id)
             await asyncio.wait([self._worker.closing.start(self._close())], timeout=CLOSE_SECONDS)
 
     async def _close(self) -> None:
@@ -163,9 +150,9 @@ class DraftSession:
         with suppress(DsdError):  # A dead worker has freed the session too.
             await self._ask("drafter close", keeps=keeps)
 
-    async def _ask(self, kind: str, **fields: Any) -> Message:
-        assert self._process is not None, "the session is open"
-        return await self._worker.ask(self._process, Message(kind, {"session": self._id, **fields}))
+    async def _ask(self, kind: str, group_size: int = 1, **fields: Any) -> Fields:
+        assert self._queue is not None, "the session is open"
+        return await self._queue.ask(kind, {"session": self._id, **fields}, group_size)
 
 
 def _decode(encoded: Sequence[Sequence[Any]]) -> tuple[DraftedToken, ...]:

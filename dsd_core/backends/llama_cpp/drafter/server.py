@@ -7,28 +7,34 @@ neither a pipe nor the client's GIL.
     drafter open     session, sampler, capacity, caller; continues: a closed session, whose committed tokens it starts with
                      -> held: their number, or 0 if they are gone
     drafter append   session; kept, added: the committed tokens, as a change of those of the session's previous request
-    drafter propose  the same, and tails, steps, candidates, least: as for `Drafter.propose`
-                     -> proposals: for each tail, its branches of [token, confidence, kind, siblings]
-                     or no fields, if it has prefilled one chunk instead and must be repeated
+    drafter propose  requests, which share each level's pass. Each has the same, and tails, steps, candidates, least: as for
+                     `Drafter.propose` -> level_seconds: the time of the last level; and replies, of which each has
+                         proposals: for each tail, its branches of [token, confidence, kind, siblings]
+                         or error: why the session cannot draft
+                         or no fields, if it has prefilled one chunk instead and must be repeated
     drafter close    session; keeps: whether a later session may continue it
 
 A request has as many levels as fit before the next frame or verdict, since nothing can use or refute them sooner. llama.cpp's
 sampler on the device is not used: it ties the graph to sequence ids, which change with every branch.
 """
 
-from collections.abc import Sequence
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
 
 from dsd_core.backends.llama_cpp.ipc.messages import Message, RequestHandler
 from dsd_core.backends.llama_cpp.source import GgufModel, find
 from dsd_core.backends.llama_cpp.worker.sampler import sampler_of
 from dsd_core.decoding.drafting.belief import Sharpness
-from dsd_core.decoding.drafting.contexts import Contexts, Drafter
-from dsd_core.decoding.drafting.guessers import MultiStep, WithNgrams
+from dsd_core.decoding.drafting.contexts import Contexts, Guesser
+from dsd_core.decoding.drafting.guessers import Growth, WithNgrams, still_growing
 from dsd_core.decoding.drafting.text_index import IndexCache
 from dsd_core.decoding.events import DraftedToken
 from dsd_core.decoding.prefix import Trunk
+from dsd_core.errors import DsdError
 from dsd_core.gguf.linked_file import SUFFIX, LinkedModel
 from dsd_core.gguf.weights import Weights
 from dsd_core.model.drafter import ModelDrafter
@@ -39,12 +45,12 @@ from dsd_core.model.memory_options import MemoryOptions
 @dataclass(slots=True)
 class _Session:
     model: ModelDrafter
-    drafter: Drafter
+    drafter: Guesser
     committed: Trunk = field(default_factory=Trunk)
 
-    def follow(self, request: Message) -> Trunk:
+    def follow(self, fields: Mapping[str, Any]) -> Trunk:
         """Apply a request's change of the committed tokens, and return them."""
-        self.committed = self.committed.continued(request.fields["kept"], request.fields["added"])
+        self.committed = self.committed.continued(fields["kept"], fields["added"])
         return self.committed
 
 
@@ -89,23 +95,39 @@ class DraftServer:
         )
         indexes = None if caller is None else self._indexes.of(caller)
         committed = self._closed.pop(request.fields["continues"], Trunk())
-        self._sessions[request.fields["session"]] = _Session(model, MultiStep(WithNgrams(model, indexes)), committed)
+        self._sessions[request.fields["session"]] = _Session(model, WithNgrams(model, indexes), committed)
         return Message("opened", {"held": len(committed)})
 
     def _append(self, request: Message) -> Message:
-        self._sessions[request.fields["session"]].follow(request)
+        self._sessions[request.fields["session"]].follow(request.fields)
         return Message("done")
 
     def _propose(self, request: Message) -> Message:
-        fields = request.fields
-        session = self._sessions[fields["session"]]
-        contexts = Contexts(session.follow(request), tuple(map(tuple, fields["tails"])))
-        if session.model.prefill(contexts.trunk):  # Between two chunks, other sessions draft and a cancellation acts.
-            return Message("prefilled")
-        proposals = session.drafter.propose(
-            contexts, steps=fields["steps"], candidates=fields["candidates"], least=fields["least"]
-        )
-        return Message("proposed", {"proposals": [list(map(_encode, proposal)) for proposal in proposals]})
+        replies: list[dict[str, Any]] = [{} for _ in request.fields["requests"]]
+        begun: dict[Growth, tuple[ModelDrafter, dict[str, Any]]] = {}
+        for fields, reply in zip(request.fields["requests"], replies, strict=True):
+            session = self._sessions[fields["session"]]
+            contexts = Contexts(session.follow(fields), tuple(map(tuple, fields["tails"])))
+            with _error_into(reply):
+                if not session.model.prefill(contexts.trunk):  # Between two chunks, others draft and a cancellation acts.
+                    growth = Growth(session.drafter, contexts, fields["steps"], fields["candidates"], fields["least"])
+                    begun[growth] = session.model, reply
+
+        growing, level_seconds = list(begun), 0.0
+        while growing:
+            level_began = time.perf_counter()
+            if len(growing) > 1:
+                ModelDrafter.compute_together({begun[growth][0]: growth.contexts for growth in growing})
+            for growth in growing:
+                with _error_into(begun[growth][1]):
+                    growth.add_level()
+            level_seconds = time.perf_counter() - level_began
+            growing = still_growing(growth for growth in growing if "error" not in begun[growth][1])
+
+        for growth, (_, reply) in begun.items():
+            if "error" not in reply:
+                reply["proposals"] = [list(map(_encode, proposal)) for proposal in growth.proposals]
+        return Message("proposed", {"replies": replies, "level_seconds": level_seconds})
 
     def _close(self, request: Message) -> Message:
         if (session := self._sessions.pop(request.fields["session"], None)) is not None:
@@ -115,6 +137,15 @@ class DraftServer:
             if len(self._closed) > MAX_PREFIXES:
                 del self._closed[next(iter(self._closed))]
         return Message("done")
+
+
+@contextmanager
+def _error_into(reply: dict[str, Any]) -> Iterator[None]:
+    """Keep one session's failure from the others of its batch."""
+    try:
+        yield
+    except DsdError as error:
+        reply["error"] = str(error)
 
 
 def _encode(drafts: Sequence[DraftedToken]) -> list[tuple[object, ...]]:

@@ -61,8 +61,8 @@ def test_two_callers_in_turns_compute_their_new_tokens_and_draft_like_a_new_pref
 def test_four_agents_that_drop_long_answers_keep_one_prefix_each(span, monkeypatch):
     for name in ("decoding.drafting.window.MIN_TAIL_TOKENS", "model.drafter_memory.MIN_SHARE_TOKENS"):
         monkeypatch.setattr(f"dsd_core.{name}", 8)
-    rows, forward = [], ModelDrafter._forward
-    monkeypatch.setattr(ModelDrafter, "_forward", lambda *given: (rows.append(len(given[1].nodes)), forward(*given)))
+    rows, forward = [], ModelDrafter._rows
+    monkeypatch.setattr(ModelDrafter, "_rows", lambda *given: (rows.append(len(given[1].nodes)), forward(*given))[1])
     memory, system = DrafterMemory(span), [7] * 40
     texts = [system + np.random.default_rng(seed).integers(2, VOCABULARY, 400).tolist() for seed in range(4)]
     for length in range(TURN, 401, TURN):  # The window moves in the third turn.

@@ -24,7 +24,7 @@ def answered(policy, gpus, rate=0.8, **options):
 def test_drafts_fill_the_time_in_which_the_other_machine_computes(profile, drafter_at):
     gpus = Gpus(PROFILES[profile], drafter_at=drafter_at)
     world, tpot = answered(Streaming(), gpus)
-    assert world.stage_delay < 0.03 * world.now
+    assert world.rig.stages[drafter_at].delay < 0.03 * world.now
     assert tpot < answered(OneAtATime(), gpus)[1] / 1.05
 
 
@@ -32,7 +32,7 @@ def test_expensive_rows_are_pipelined_with_only_likely_drafts():
     gpus = Gpus(PROFILES["host"])
     world, tpot = answered(Streaming(), gpus)
     assert world.session.report()["pipelined"]
-    assert world.draft_passes < 1.6 * TOKENS
+    assert world.drafter.model.passes < 1.6 * TOKENS
     assert tpot < answered(OneAtATime(), gpus)[1] / 1.05
 
 

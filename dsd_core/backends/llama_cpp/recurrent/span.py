@@ -199,6 +199,11 @@ class RecurrentSpan(LlamaSpan, ReplayingSpan):
             cells = round_cells(max(occupancy.capacities, default=0) + occupancy.truncated)
         return CacheSize(cells, max(self._size.sequences, len(occupancy.capacities) * STATES_PER_SESSION))
 
+    def _may_grow_for(self, occupancy: Occupancy) -> bool:
+        """Separate caches lose every state when their number changes, so a cached prefix never raises it."""
+        keeps_states = self._file.family.shares_cells or self._needs(occupancy).sequences == self._size.sequences
+        return keeps_states and super()._may_grow_for(occupancy)
+
     def _with_headroom(self, size: CacheSize, sessions: int = 0) -> CacheSize:
         count = size.sequences // STATES_PER_SESSION
         count += count // 4 * (size.sequences > self._size.sequences)

@@ -6,6 +6,7 @@ from dsd_client.bench.comparison import OFF, Comparison
 from dsd_client.bench.report import times
 from dsd_client.bench.swarm_facts import CLIENT, LinkFacts, MachineFacts, SwarmFacts, public_drafter_name
 from dsd_client.bench.timed_run import Ending, Prefill, TimedRun
+from dsd_client.results import Stats
 from dsd_core.activations.choice import AMPLE_BANDWIDTH
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.decoding.costs import CostCurve
@@ -42,6 +43,8 @@ def render(facts: SwarmFacts, run: TimedRun) -> str:
         _cuts(run),
         *(_speed(run, comparison) if comparison.figures else ["No completion was measured."]),
         _prefill(run.prefill),
+        "## An agent's turn",
+        *_deep_turns(run.deep_turns.timed),
         "## Hardware",
         _table(("machine", "system", "CPU", "max threads", "device", "GPU", "memory"), map(_hardware_row, machines)),
         "The client's memory is its RAM, and its device is the draft model's. A stage's memory is its budget for weights "
@@ -137,6 +140,26 @@ def _prefill(prefill: Prefill | None) -> str:
         return f"A prefill of {prefill.tokens} tokens did not finish in {prefill.seconds:.0f} s."
     speed = prefill.tokens / prefill.seconds
     return f"A prefill of {prefill.tokens} tokens took {prefill.seconds:.2f} s: {speed:.0f} tokens/s."
+
+
+def _deep_turns(turns: Sequence[Stats]) -> list[str]:
+    if not turns:
+        return ["No turn was measured: the run ended first, or the context is too short."]
+    rows = [
+        (
+            str(turn.prompt_tokens),
+            str(turn.cached_tokens),
+            str(turn.new_tokens),
+            f"{1e3 * turn.seconds_to_first_token:.0f}",
+            _tpot(1e3 * (turn.seconds - turn.seconds_to_first_token) / (turn.new_tokens - 1) if turn.new_tokens > 1 else 0),
+        )
+        for turn in turns
+    ]
+    return [
+        _table(("prompt tokens", "cached tokens", "new tokens", "TTFT (ms)", "TPOT (ms)"), rows),
+        "The next turn of a conversation about code, which grew as far as time and context allowed. It offers a tool, "
+        "and samples at temperature 1 and top-p 0.95 in the default mode. TTFT leaves out tokenizing.",
+    ]
 
 
 def _plot(comparison: Comparison) -> str:

@@ -8,6 +8,7 @@ from enum import Enum, auto
 from itertools import cycle, islice
 
 from dsd_client.bench.comparison import OFF, STREAMING, Answer, Comparison, Mode
+from dsd_client.bench.deep_turns import DeepTurns
 from dsd_client.chat.messages import Message
 from dsd_client.chat.request import ToolChoice, prepare_chat
 from dsd_client.client import Client, ConversationOptions
@@ -35,8 +36,8 @@ WARM_UP_TOKENS, WARM_UP_SECONDS = 16, 20.0
 MAX_DECODE_SECONDS = 20.0
 """The longest that one completion may decode, so that a slow swarm still gets to several prompts."""
 PREFILL_TOKENS = 2000
-PREFILL = "prefill"
-"""The name of the long prompt among the modes that failed."""
+PREFILL, DEPTH = "prefill", "depth"
+"""The names of the long prompt and of the turns at depth among the modes that failed."""
 
 
 class Ending(Enum):
@@ -101,6 +102,7 @@ class TimedRun:
     count_graphs: Callable[[], Awaitable[GraphCounts]] | None = None
     """Reads the last stage's counts."""
     prefill: Prefill | None = None
+    deep_turns: DeepTurns = field(default_factory=DeepTurns)
 
     @property
     def paired(self) -> dict[str, dict[str, Timing]]:

@@ -3,7 +3,8 @@
 import asyncio
 import sys
 import time
-from contextlib import AsyncExitStack
+from collections.abc import Callable
+from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 from functools import partial
 from itertools import count
@@ -16,15 +17,15 @@ from dsd_client.bench.markdown_report import render
 from dsd_client.bench.report import require_writable_directory, unwritable
 from dsd_client.bench.stage_profile import graph_counts
 from dsd_client.bench.swarm_facts import gather_facts
-from dsd_client.bench.timed_run import PROMPTS, Ending, TimedRun
+from dsd_client.bench.timed_run import DEPTH, PROMPTS, Ending, TimedRun
 from dsd_client.client import Client
 from dsd_client.commands.options import GenerationOptions
-from dsd_core.errors import TimedOut
+from dsd_core.errors import DsdError, TimedOut
 
 BUDGET_SECONDS = 240.0
 """The time for loading, connecting and measuring. The rest of five minutes is left for closing stalled sessions."""
-PREFILL_SHARE = 0.25
-"""The share of the measuring time that is left for the long prompt. It goes last, since its pass outlasts a timeout."""
+PREFILL_SHARE = 0.5
+"""The share of the measuring time that is left for long prompts. They go last, since their passes outlast a timeout."""
 NEW_TOKENS = 128
 """The default length of a completion: enough for speculation to settle, and short enough for all prompts at 10 tokens/s."""
 SEED = 1
@@ -60,11 +61,25 @@ async def bench_report(options: GenerationOptions, directory: Path, max_prompts:
             if run.ending is not Ending.FAILURE:
                 status.update("a long prompt")
                 await run.measure_prefill(client, deadline)
+            if run.prefill and run.prefill.is_finished:
+                await stack.aclose()  # Two drafters may not fit.
+                status.start()
+                await _measure_depth(run, options, deadline, status.update)
         finally:
             status.stop()
             _publish(render(facts, run), directory)
     if run.failures:
         raise next(iter(run.failures.values()))
+
+
+async def _measure_depth(run: TimedRun, options: GenerationOptions, deadline: float, say: Callable[[str], None]) -> None:
+    """Time an agent's turns with a client of their own, since they need the prefix cache that the modes must not have."""
+    try:
+        with suppress(TimeoutError):
+            async with asyncio.timeout_at(deadline), Client(**options.client) as client:
+                await run.deep_turns.measure(client, run.max_new_tokens, deadline, say)
+    except DsdError as error:
+        run.failures[DEPTH] = error
 
 
 def _publish(report: str, directory: Path) -> None:

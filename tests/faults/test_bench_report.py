@@ -13,7 +13,8 @@ from itertools import count
 import pytest
 
 from dsd_client import Client
-from dsd_client.bench import timed_run
+from benchmarks.emulation.thin_model import write_pair
+from dsd_client.bench import deep_turns, timed_run
 from dsd_client.commands.bench_report import bench_report
 from dsd_client.commands.options import GenerationOptions
 from dsd_client.emulation.local_swarm import LocalSwarm
@@ -75,6 +76,19 @@ async def test_the_report_describes_a_private_swarm_and_names_nothing_private(tm
         assert re.search(rf"^\| {stage} \| .* \| 1 \| `cpu` \| - \| [\d.]+ .iB \|$", report, re.MULTILINE)
         assert re.search(rf"^\| {stage} \| {layers} \| [\d.]+ \| ", report, re.MULTILINE)
         assert re.search(rf"^\| client to {stage} \| [\d.]+ \| ", report, re.MULTILINE)
+
+
+async def test_the_turn_at_depth_finds_its_conversation_cached(tmp_path, monkeypatch):
+    model = str(write_pair(tmp_path, 1000).target)
+    monkeypatch.setattr(deep_turns, "FIRST_CHARACTERS", 200)
+    monkeypatch.setattr(deep_turns, "MAX_DEPTH", 5000)
+    async with LocalSwarm(model, ["0:6"], threads=1, options=[["--no-lan", "--keep", "5"]]) as swarm:
+        options = GenerationOptions({"join": swarm.joins, "model": model, "drafter": "none"}, {}, {}, 8, ())
+        await bench_report(options, tmp_path, 1, time.monotonic())
+    report = (tmp_path / "dsd-report.md").read_text("utf-8")
+    rows = re.findall(r"^\| (\d+) \| (\d+) \| 8 \| \d+ \| [\d.]+ \|$", report, re.MULTILINE)
+    (shallow, _), (deep, cached) = (map(int, row) for row in rows)
+    assert shallow < 4000 < cached < deep < cached + 1500
 
 
 async def test_a_run_that_is_short_of_time_and_then_cancelled_writes_its_first_turn(tmp_path, monkeypatch):

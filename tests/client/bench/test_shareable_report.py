@@ -12,7 +12,7 @@ import pytest
 from markdown_it import MarkdownIt
 
 from dsd_client.__main__ import cli
-from dsd_client.bench import timed_run
+from dsd_client.bench import deep_turns, timed_run
 from dsd_client.bench.comparison import MODES
 from dsd_client.bench.markdown_report import render
 from dsd_client.bench.swarm_facts import CLIENT, MachineFacts, facts_of, public_drafter_name, public_model_name
@@ -206,6 +206,57 @@ def test_graph_reuse_is_the_difference_of_the_counts_around_a_completion(measure
 
     run, _ = measure(lambda *_: (0.5, 0.1), count_graphs=count_graphs)
     assert f"| off (no speculation) | 500 | 100.0 | 10.0 | 1.00 | - | yes | {shown} |" in render(facts(), run)
+
+
+class CachingClient:
+    """Prefills only the new tokens, ever more slowly with depth, and then decodes 20 tokens per second."""
+
+    def __init__(self, context, tokens_per_second):
+        self._context, self._speed, self._cached = context, tokens_per_second, 0
+
+    async def context_length(self):
+        return self._context
+
+    @asynccontextmanager
+    async def question(self, prompt, *, max_new_tokens, grammar, **_):
+        assert grammar == "read"
+        assert len(prompt) + max_new_tokens <= self._context
+        ttft = (len(prompt) - self._cached) / self._speed * (1 + len(prompt) / 32_000)
+        counts = {"prompt_tokens": len(prompt), "cached_tokens": self._cached, "new_tokens": max_new_tokens}
+        stats = replace(STATS, **counts, seconds_to_first_token=ttft, seconds=ttft + (max_new_tokens - 1) / 20)
+        self._cached = len(prompt)
+
+        async def chunks():
+            await asyncio.sleep(stats.seconds)
+            yield None
+
+        yield chunks(), SimpleNamespace(result=SimpleNamespace(stats=stats))
+
+
+@pytest.mark.parametrize(
+    ("context", "tokens_per_second", "depths"),
+    [(131_072, 2000, range(31_900, 32_500)), (131_072, 100, range(6000, 10_000)), (8192, 2000, range(7000, 8192))],
+)
+def test_the_deep_turn_is_as_deep_as_time_and_context_allow(monkeypatch, context, tokens_per_second, depths):
+    async def prepare_chat(client, messages, choice):
+        return SimpleNamespace(prompt=range(sum(len(m.content) for m in messages) // 4), grammar=choice.tools[0].function.name)
+
+    async def inline(function):
+        return function()
+
+    monkeypatch.setattr(deep_turns, "prepare_chat", prepare_chat)
+    monkeypatch.setattr(asyncio, "to_thread", inline)
+    selector, run = JumpingSelector(), TimedRun([], MODES, 128, SamplingParams())
+    loop = asyncio.SelectorEventLoop(selector)
+    loop.time = lambda: selector.now
+    with asyncio.Runner(loop_factory=lambda: loop) as runner:
+        runner.run(run.deep_turns.measure(CachingClient(context, tokens_per_second), 128, 120, lambda _: None))
+    shallow, deep = run.deep_turns.timed
+    assert selector.now < 120
+    assert shallow.prompt_tokens < 1400
+    assert deep.prompt_tokens in depths
+    assert deep.prompt_tokens - deep.cached_tokens < 140
+    assert f"| {deep.cached_tokens} | 128 | {1e3 * deep.seconds_to_first_token:.0f} | 50.0 |" in render(facts(), run)
 
 
 def test_plain_llama_cpp_stands_below_the_last_stage():

@@ -28,7 +28,7 @@ CHANNELS, COMPUTED_LOGITS = 32, 4096
 """The shape of an LM head in skipped_layers.c."""
 DRAFTER_ERROR = 0.11
 """The noise in a row of the drafter's LM head, relative to the row's length."""
-ACCEPTANCE = 0.78
+ACCEPTANCE = 0.79
 """How often rejection sampling accepts a draft at temperature 1, as a result."""
 LOGIT_SCALE = 8
 WORD = re.compile("[Ġ▁]?[A-Za-z]{2,}")

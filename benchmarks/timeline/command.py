@@ -22,6 +22,8 @@ from benchmarks.timeline import probes
 MIN_SHARE = 0.25
 """Rarer gaps, and rarer steps within a gap, are no part of a typical round."""
 BAR_COLUMNS = 50
+PAUSES = probes.COLLECTION, "step the session", "render and tokenize a turn"
+"""The steps that hold the GIL, and may be long enough for other streams to notice."""
 
 
 class Step(NamedTuple):
@@ -59,7 +61,7 @@ def read_steps(log: Path) -> list[Step]:
 
 
 def timeline(steps: Sequence[Step]) -> Iterator[str]:
-    """Yield the lines of the drawing: each usual kind of gap with its steps, and the longest garbage collection."""
+    """Yield the lines of the drawing: each usual kind of gap with its steps, and the longest pauses."""
     kinds = _gaps(steps)
     for kind, gaps in sorted(kinds.items()):
         if len(gaps) >= MIN_SHARE * max(map(len, kinds.values())):
@@ -68,9 +70,10 @@ def timeline(steps: Sequence[Step]) -> Iterator[str]:
             for offset, length, label in sorted(_usual_steps(gaps)):
                 bar = " " * round(BAR_COLUMNS * offset / seconds) + "#" * max(1, round(BAR_COLUMNS * length / seconds))
                 yield f"{1000 * offset:7.2f}{1000 * length:7.2f}  {label:<36}|{bar[:BAR_COLUMNS]:<{BAR_COLUMNS}}|"
-    if pauses := [(step.end - step.start, step.process) for step in steps if step.name == probes.COLLECTION]:
-        seconds, process = max(pauses)
-        yield f"longest of {len(pauses)} garbage collections: {1000 * seconds:.1f} ms, {process}"
+    for name in PAUSES:
+        if pauses := [(step.end - step.start, step.process) for step in steps if step.name == name]:
+            seconds, process = max(pauses)
+            yield f"{name}: {len(pauses)} times, at most {1000 * seconds:.1f} ms ({process})"
 
 
 def _gaps(steps: Sequence[Step]) -> dict[str, list[Gap]]:
@@ -80,7 +83,9 @@ def _gaps(steps: Sequence[Step]) -> dict[str, list[Gap]]:
     for following in passes[1:]:
         if last.end < following.start:
             within = steps[bisect_left(starts, last.end) : bisect_left(starts, following.start)]
-            by_drafter = " -> drafter" if any(step.name == probes.PASS for step in within) else ""
+            sent = max((step.start for step in within if step[2:] == ("gateway", "encode the frame")), default=0.0)
+            by_drafter = " -> drafter" if any(step.name == probes.PASS and step.end < sent for step in within) else ""
+            within = [step for step in within if by_drafter or step.process != "drafter"]
             kinds[f"{last.process}{by_drafter} -> {following.process}"].append(Gap(last.end, following.start, within))
         last = max(last, following, key=lambda step: step.end)
     return kinds

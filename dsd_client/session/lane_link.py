@@ -291,6 +291,7 @@ class LaneLink:
                 self._speed_check.on_answered(self._answered_to, time.monotonic())
                 replayed_from = message.replayed_from if message.HasField("replayed_from") else None
                 deliver(VerdictsArrived(self.lane, verdicts, time_from_wire(message), drafts, replayed_from=replayed_from))
+                await asyncio.sleep(0)  # The next frame leaves before gRPC is asked for another message.
         except grpc.aio.AioRpcError as failure:
             raise await self._reason(error_of(failure, f"the stage at {self.route[-1]}")) from None
         raise await self._reason()

@@ -16,6 +16,7 @@ function, which may keep state between requests, and add it to the tuple:
     reply = process.ask("tokenize", text="...")
 """
 
+import gc
 import os
 import select
 import sys
@@ -50,6 +51,7 @@ def serve(path: Path, requests: Iterator[Message], replies: BinaryIO) -> None:
     except DsdError as error:
         return write(replies, _refusal(error))
     handlers = _Handlers(library, requests)
+    gc.freeze()  # A full collection of the imported modules takes as long as a pass.
     write(replies, handlers.handle(Message("ready")))
     for request in requests:
         write(replies, handlers.handle(request))
@@ -83,6 +85,7 @@ class _Handlers:
 
         WorkerProcess.own_handler = lambda: _Handlers(self._library, iter(())).handle
         self._answers |= DraftServer(**request.fields).answers()
+        gc.freeze()
         return Message("done")
 
     def _load_encoder(self, request: Message) -> Message:

@@ -58,7 +58,7 @@ class Scores:
     def entropy(self) -> float:
         """The entropy of the sampling distribution, in nats."""
         if self.tokens.size <= MAX_LISTED_TOKENS:
-            return max(0.0, -sum([math.exp(each) * each for each in self.log_probs.tolist() if each > -math.inf]))
+            return max(0.0, -math.fsum([math.exp(each) * each for each in self.log_probs.tolist() if each > -math.inf]))
         possible = self.log_probs[self.log_probs > -np.inf]
         return max(0.0, float(-(np.exp(possible) * possible).sum()))  # a lone log-probability may round above 0
 

@@ -41,7 +41,7 @@ class MaskedLogits:
 
 def are_allowed(mask: TokenMask, tokens: NDArray[np.int64]) -> NDArray[np.bool_]:
     """Return for each of the vocabulary's `tokens` whether the mask allows it."""
-    return (mask[tokens >> 3] >> (tokens & 7) & 1).astype(np.bool_)
+    return np.asarray(mask[tokens >> 3] >> (tokens & 7) & 1, np.bool_)
 
 
 @lru_cache(maxsize=CACHED_MASKS)

@@ -28,8 +28,8 @@ CHANNELS, COMPUTED_LOGITS = 32, 4096
 """The shape of an LM head in skipped_layers.c."""
 DRAFTER_ERROR = 0.11
 """The noise in a row of the drafter's LM head, relative to the row's length."""
-ACCEPTANCE = 0.79
-"""How often rejection sampling accepts a draft at temperature 1, as a result."""
+ACCEPTANCE = 0.75
+"""How often llama-server accepts a draft with the agents' sampling, as measured over 1,000 tokens."""
 LOGIT_SCALE = 8
 WORD = re.compile("[Ġ▁]?[A-Za-z]{2,}")
 """The tokens that the models write. So an answer neither ends early nor calls a tool."""

@@ -15,6 +15,7 @@ from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack
 from dataclasses import replace
+from itertools import product
 from pathlib import Path
 from statistics import fmean, median
 
@@ -44,7 +45,7 @@ def _parser() -> argparse.ArgumentParser:
     add("--host-only", action="store_true", help="narrow rows, free attention and fast prefill: depth then costs only the host")
     add("--link", choices=LINKS, default="lan", help="(%(default)s)")
     add("--machines", type=positive, default=2, metavar="N", help="(%(default)s)")
-    add("--agents", type=positive, default=1, metavar="N", help="(%(default)s)")
+    add("--agents", type=list_of(positive), default="1", metavar="N,...", help="at the same time (%(default)s)")
     add("--depths", type=list_of(positive), default="500,90000", metavar="N,...", help="about, in tokens (%(default)s)")
     add("--runs", type=positive, default=4, metavar="N", help="of each program at each depth (%(default)s)")
     add("--attempts", type=positive, default=MAX_ATTEMPTS, metavar="N", help="at a run without steal (%(default)s)")
@@ -65,15 +66,15 @@ async def main(arguments: Sequence[str]) -> None:
     profile = _host_only(PROFILES[given.profile]) if given.host_only else PROFILES[given.profile]
     models = cached_models(given.models, given.tokenizer, given.template, profile.width)
     bed = Bed(models, profile, given.machines, LINKS[given.link])
-    asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(given.agents + 1))
+    asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(max(given.agents) + 1))
     async with AsyncExitStack() as stack:
         gateways = {}
         for suffix, checkout in settings.checkouts(given.against).items():
             machines = stack.enter_context(bed.machines(checkout))
             gateways[f"DSD{suffix}"] = await stack.enter_async_context(gateway(machines, models, given.flags))
-        for depth in given.depths:
-            contenders = await _measure(bed, gateways, depth, given)
-            title = f"Emulated: {settings.Setting(given.profile, given.machines, given.link)}; agents: {given.agents}"
+        for depth, agents in product(given.depths, given.agents):
+            contenders = await _measure(bed, gateways, agents, depth, given)
+            title = f"Emulated: {settings.Setting(given.profile, given.machines, given.link)}; agents: {agents}"
             Console(width=settings.TABLE_WIDTH).print(_times(contenders, title), _work(contenders))
 
 
@@ -84,8 +85,10 @@ def _host_only(profile: Profile) -> Profile:
     return Profile(BLOCK_VALUES, decode | {64: fixed_ms, 4096: fixed_ms + 200}, profile.drafter)
 
 
-async def _measure(bed: Bed, gateways: Mapping[str, Server], depth: int, given: argparse.Namespace) -> list[Contender]:
-    work, numbers = Work(given.turns, given.result_tokens, given.tokens), range(given.agents)
+async def _measure(
+    bed: Bed, gateways: Mapping[str, Server], agents: int, depth: int, given: argparse.Namespace
+) -> list[Contender]:
+    work, numbers = Work(given.turns, given.result_tokens, given.tokens), range(agents)
     contenders = [Contender(name, server, [Agent(number, depth) for number in numbers]) for name, server in gateways.items()]
     if given.without_tools:
         plain = [Agent(number, depth, tools=[]) for number in numbers]
@@ -99,7 +102,7 @@ async def _measure(bed: Bed, gateways: Mapping[str, Server], depth: int, given: 
         await contender.run(replace(work, turns=1))  # DSD learns what passes cost at this depth.
     async with AsyncExitStack() as stack:
         if given.rpc:
-            rival = LlamaServer(given.rpc, bed, stack.enter_context(bed.machines()), given.agents, depth)
+            rival = LlamaServer(given.rpc, bed, stack.enter_context(bed.machines()), agents, depth)
             contenders.append(await stack.enter_async_context(rival.at_its_best(given.rpc_drafts)))
         await alternate(contenders, work, given.runs, given.attempts)
     return contenders

@@ -267,7 +267,6 @@ class ServedSession:
         request: stage_pb2.StreamFramesRequest | None = first
         while request is not None and not request.continues_in_pieces:
             await self._accept(request.frame)
-            await asyncio.sleep(0)  # The frame's pass starts before gRPC is asked for another message.
             request = await anext(requests, None)
         if request is not None:
             await first_of(self._read_pieces(), _expect_end(requests))

@@ -27,7 +27,7 @@
 
 #include "tensor.h"
 
-enum { MAX_POINTS = 16, MAX_PASSES = 16, MAX_DECODE_ROWS = 32 };
+enum { MAX_POINTS = 16, MAX_PASSES = 16, MIN_FREE_ROWS = 16 };
 /* The index of the pointer `synchronize` in the struct ggml_backend. */
 enum { SYNCHRONIZE_INDEX = 8 };
 /* A pass with less than this many seconds left has finished. */
@@ -210,7 +210,7 @@ int ggml_graph_compute(void *graph, void *plan) {
         us += layer_us(model, rows);
     }
     if (!model) return real(graph, plan);
-    if (model->rows > MAX_DECODE_ROWS && !access(getenv("FREE_PREFILL"), F_OK)) us = 0;
+    if (model->rows >= MIN_FREE_ROWS && !access(getenv("FREE_PREFILL"), F_OK)) us = 0;
     start_pass(us / 1e6);
     int status = real(graph, plan);
     dprintf(log_file, "%.6f %d %d %d %d %.6f %.6f\n",

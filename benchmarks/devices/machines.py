@@ -93,7 +93,7 @@ class Machines:
 
     @contextmanager
     def free_prefill(self) -> Iterator[None]:
-        """Let passes of more than 32 rows take no time on the GPUs during the block."""
+        """Let passes of 16 rows or more take no time on the GPUs during the block."""
         switch = Path(self.all[0].environment["FREE_PREFILL"])
         switch.touch()
         try:

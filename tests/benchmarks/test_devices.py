@@ -165,7 +165,7 @@ async def test_decode_and_prefill_report_each_selected_setting(tmp_path, capsys)
 async def test_deep_agent_turns_cost_the_stages_and_the_drafter_only_their_new_tokens(quiet, tmp_path, capsys):
     vocabulary, template = build_family("bpe-gguf", tmp_path).file, tmp_path / "chat.jinja"
     template.write_text(TEMPLATE)
-    sizes = f"--agents 2 --depths 1,6000 --runs 2 --attempts 1 --tokens 32 --models {tmp_path}"
+    sizes = f"--agents 2 --depths 1,3000 --runs 2 --attempts 1 --tokens 32 --models {tmp_path}"
     files = f"--tokenizer={vocabulary}", f"--template={template}"
     await main(["agent_turns", *files, *sizes.split(), "--flags=--speculation blocking --lookahead 2"])
     shallow, shallow_work, deep, deep_work = rows_of(capsys.readouterr().out)

@@ -23,6 +23,8 @@ ENVIRONMENT = {"OPENBLAS_NUM_THREADS": "1", "MKL_NUM_THREADS": "1"}
 """The variables with which the worker must start."""
 MIN_ROWS = 128
 """The smallest pass for BLAS, which first needs all weights converted to float32."""
+TEST_ROWS, TEST_MARGIN = 256, 1.2
+"""The rows of the speed test, and the factor by which BLAS may lose it: it gains in a full pass, and a short test is noisy."""
 ALL_THREADS = -1
 """GGML_N_TASKS_MAX."""
 

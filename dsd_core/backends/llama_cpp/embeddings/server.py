@@ -95,12 +95,13 @@ class EncoderServer:
 
     @cached_property
     def _is_blas_faster(self) -> bool:
-        """Time a pass both ways, twice. With many threads, or on a CPU that computes in F16, llama.cpp's kernels may win."""
+        """Time a pass both ways, in turns. With many threads, or on a CPU that computes in F16, llama.cpp's kernels may win."""
         if self._blas is None or not self._blas.is_applicable:
             return False
-        lengths = np.full(MAX_SEQUENCES, blas.MIN_ROWS // MAX_SEQUENCES, np.int32)
-        tokens = np.zeros(blas.MIN_ROWS, np.int32)
-        return min((True, False) * 2, key=lambda choice: self._run_pass(tokens, lengths, lengths, uses_blas=choice))
+        lengths = np.full(MAX_SEQUENCES, blas.TEST_ROWS // MAX_SEQUENCES, np.int32)
+        tokens = np.zeros(blas.TEST_ROWS, np.int32)
+        seconds = [self._run_pass(tokens, lengths, lengths, uses_blas=choice) for choice in (True, False, True, False, True)]
+        return min(seconds[::2]) < blas.TEST_MARGIN * min(seconds[1::2])
 
     def _run_pass(
         self, tokens: NDArray[np.int32], lengths: NDArray[np.int32], first_lengths: NDArray[np.int32], *, uses_blas: bool

@@ -253,7 +253,7 @@ def _refuse_report_conflicts(what: str, max_new_tokens: int | None) -> None:
 @click.option(
     "--queue",
     type=click.IntRange(0),
-    default=64,
+    default=1024,
     show_default=True,
     metavar="N",
     help="Maximum number of queued completions; further requests get HTTP 429.",

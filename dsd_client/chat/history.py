@@ -97,6 +97,11 @@ class ChatHistory:
         return self._as_prompt(self._encode(self._text, context))
 
     @property
+    def image_count(self) -> int:
+        """The number of images in the last prompt."""
+        return len(tuple(images_in(self._text, self._images))) if self._images else 0
+
+    @property
     def output_format(self) -> OutputFormat:
         """The output format for the last prompt, which may already have started the assistant's turn."""
         if self.ending is Ending.CONTINUED:

@@ -36,6 +36,7 @@ class InvalidRequest(UsageError):
 
 
 Text = Annotated[str, Field(strict=True)]
+Role = Literal["system", "developer", "user", "assistant", "tool", "function"]
 ToolName = Annotated[str, Field(strict=True, pattern=r"^[a-zA-Z0-9_.-]{1,128}$")]
 
 MEDIA = {
@@ -228,7 +229,7 @@ class MessageBody(Body):
 
 
 class Message(MessageBody):
-    role: Literal["system", "developer", "user", "assistant", "tool", "function"]
+    role: Role
     tool_calls: list[AnyToolCall] | None = None
     tool_call_id: Text | None = None
     reasoning_content: Text | None = Field(None, description="DSD extension. The assistant's reasoning.")

@@ -9,7 +9,7 @@ from typing import Any
 
 from dsd_client.chat.generator import TextGenerator
 from dsd_client.chat.history import ChatHistory
-from dsd_client.chat.messages import FunctionTool, InvalidRequest, Message, to_template_messages
+from dsd_client.chat.messages import FunctionTool, InvalidRequest, Message, has_image, to_template_messages
 from dsd_client.chat.output_format import OutputFormat, tag_ids
 from dsd_client.chat.output_parser import OutputParser
 from dsd_client.chat.output_structure import OutputStructure
@@ -46,6 +46,9 @@ class PreparedChat:
     schema: Schema | None = None
     """The JSON schema of a completion without tool calls."""
     is_tool_step: bool = False
+    dropped_messages: int = 0
+    dropped_images: int = 0
+    """The images that became notes, or went with their messages."""
 
     @property
     def structure(self) -> OutputStructure:
@@ -108,12 +111,14 @@ async def prepare_chat(
     truncate_to: int | None = None,
     context: int | None = None,
     token_cache: TokenCache | None = None,
+    fills_context: bool = False,
+    allow_oversized: bool = False,
 ) -> PreparedChat:
     """Render and tokenize a chat request, and build its grammar. Messages in `token_cache` are not tokenized again.
 
     `answer` is the JSON schema of a completion without tool calls, and `template` holds extra chat template variables. Old
-    turns are dropped from a prompt of more than `truncate_to` tokens. Raises PromptTooLong for one of far more than `context`
-    tokens, InvalidRequest, which names the field at fault, or another DsdError.
+    turns are dropped from a prompt of more than `truncate_to` tokens; see `truncate` for `fills_context`. Raises PromptTooLong
+    for one of far more than `context` tokens unless `allow_oversized`, InvalidRequest with the field at fault, or a DsdError.
     """
     if not messages:
         raise InvalidRequest("there are no messages; write one", "messages")
@@ -132,8 +137,8 @@ async def prepare_chat(
         if images is not None:
             await history.read_images()
         if truncate_to is not None:
-            history = await asyncio.to_thread(truncate, history, truncate_to, context)
-        prompt = await asyncio.to_thread(history.whole_prompt, context)
+            history = await asyncio.to_thread(truncate, history, truncate_to, context, fills_context=fills_context)
+        prompt = await asyncio.to_thread(history.whole_prompt, None if allow_oversized else context)
     except UsageError as error:
         raise InvalidRequest(str(error), "messages") from None
     form = history.output_format
@@ -155,7 +160,9 @@ async def prepare_chat(
         grammar = no_call_grammar(form, tag_ids(target.tokenizer), calls)
     else:
         grammar = completion_grammar(form, tag_ids(target.tokenizer)) if form.budget else None
-    return PreparedChat(prompt, history.stop, form, grammar, schemas, form.marks(target.tokenizer), answer, is_tool_step(turns))
+    sent_images = sum(has_image(part) for message in messages if isinstance(message.content, list) for part in message.content)
+    marks, dropped = form.marks(target.tokenizer), (len(turns) - len(history.messages), sent_images - history.image_count)
+    return PreparedChat(prompt, history.stop, form, grammar, schemas, marks, answer, is_tool_step(turns), *dropped)
 
 
 def _require_continuable(last: Message, *, is_constrained: bool) -> None:

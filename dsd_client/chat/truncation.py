@@ -16,6 +16,8 @@ from dsd_core.errors import PromptTooLong, UsageError
 
 COMPLETION_DIVISOR = 8
 """Truncation reserves at most the context length divided by this number for the completion."""
+MIN_COMPLETION_DIVISOR = 32
+"""The same where the input may fill the context, and reserving more would cost most of it."""
 STEP_SHARE = 0.6
 """The distance between cuts, as a share of the turns that fill the context. Each cut prefills the rest again, so in the long
 run a token is prefilled 1 / STEP_SHARE times."""
@@ -25,13 +27,16 @@ MESSAGE_CHARACTERS, IMAGE_CHARACTERS = 16, 2048
 """The characters of text that take about as many tokens as a message's tags, and as an image."""
 
 
-def truncate(history: ChatHistory, max_tokens: int, context: int | None = None) -> ChatHistory:
+def truncate(history: ChatHistory, max_tokens: int, context: int | None = None, *, fills_context: bool = False) -> ChatHistory:
     """Drop old turns to make the prompt fit `max_tokens`, or all that may be dropped.
 
     System messages, the last user message and the last turn stay. A tool result goes with its call. Requests for one `context`
     length have the same cuts, whatever their `max_tokens`.
+
+    With `fills_context`, the prompt may exceed `max_tokens` to keep a whole history, a long document or the previous turn.
     """
-    if _fits(history, max_tokens):
+    most_tokens = max(max_tokens, context - context // MIN_COMPLETION_DIVISOR) if fills_context and context else max_tokens
+    if _fits(history, most_tokens):
         return history
     roles = [message["role"] for message in history.messages]
     last_user = max((index for index, role in enumerate(roles) if role == "user"), default=-1)
@@ -47,14 +52,23 @@ def truncate(history: ChatHistory, max_tokens: int, context: int | None = None) 
         return replace(history, messages=kept)
 
     fitting = _first_true(starts[:-1], lambda start: _fits(starting_at(start), max_tokens))
-    if fitting == len(starts) - 1:
-        return starting_at(starts[-1])
-    offsets = list(accumulate(map(_size, history.messages), initial=0))
-    prompt_budget = max_tokens if context is None else context - context // COMPLETION_DIVISOR
-    overflow = _first_overflow(history, prompt_budget)
-    step = prompt_budget if overflow is None else int(STEP_SHARE * offsets[overflow])
-    cut = stable_cut([offsets[start] for start in starts], offsets[-1], fitting, step=step, max_share=MAX_DROPPED_SHARE)
-    return starting_at(starts[cut])
+    offsets, cut = list(accumulate(map(_size, history.messages), initial=0)), starts[-1]
+    if fitting < len(starts) - 1:
+        prompt_budget = max_tokens if context is None else context - context // COMPLETION_DIVISOR
+        overflow = _first_overflow(history, prompt_budget)
+        step = prompt_budget if overflow is None else int(STEP_SHARE * offsets[overflow])
+        places = [offsets[start] for start in starts]
+        cut = starts[stable_cut(places, offsets[-1], fitting, step=step, max_share=MAX_DROPPED_SHARE)]
+    if fills_context and context and len(starts) > 1:
+        if cut == starts[-1] and _fits(starting_at(starts[-2]), context - 1):
+            cut = starts[-2]
+        # A document is a message that is longer than all that follows the cut.
+        kept_size = offsets[-1] - offsets[cut]
+        documents = [index for index in range(cut) if offsets[index + 1] - offsets[index] > kept_size]
+        if documents:
+            turn = starts[max(0, bisect_right(starts, documents[-1]) - 1)]
+            cut = next((start for start in (turn, documents[-1]) if _fits(starting_at(start), most_tokens)), cut)
+    return starting_at(cut)
 
 
 def stable_cut(offsets: Sequence[int], total: int, fitting: int, *, step: int, max_share: float) -> int:

@@ -162,7 +162,7 @@ def _version_error(stage: Stage, wishes: RouteConstraints) -> Refused:
     if objection := wishes.image_objection(stage):
         return Refused(f"the peer at {stage.address} {objection}")
     if description.protocol_version < wishes.protocol:
-        features = {4: "prompt log-probabilities", 5: "this model's schemas and tools"}
+        features = {4: "prompt log-probabilities", 5: "this model's schemas and tools", 8: "a penalty's window"}
         feature = features.get(wishes.protocol, "the requested sampling options")
         return Refused(f"the peer at {stage.address} is too old for {feature}; update DSD there")
     theirs = f"llguidance {description.llguidance}" if description.llguidance else "no llguidance"

@@ -25,6 +25,7 @@ from dsd_core.decoding.ids import TokenId, TreeTokenId
 from dsd_core.decoding.images import is_image_token
 from dsd_core.decoding.prefix_hashes import BLOCK, HASH_BYTES, PrefixHashes
 from dsd_core.errors import ProtocolError, UsageError
+from dsd_core.wire import PENALTY_WINDOW_PROTOCOL
 from dsd_core.wire.v1 import stage_pb2
 
 MAX_FRAME_ROWS = 512
@@ -212,6 +213,8 @@ def _statistics_to_wire(verdict: Verdict, entropy: float) -> stage_pb2.Statistic
 
 def protocol_of(rule: ChoiceRule) -> int:
     """Return the oldest protocol version that can express a sampling rule. An older stage would silently ignore parts."""
+    if rule.params.penalty_window and rule.params.counts_tokens:
+        return PENALTY_WINDOW_PROTOCOL
     if rule.grammar and rule.grammar.tags_as_text:
         return 5
     if rule.scored_tokens:
@@ -238,6 +241,7 @@ def rule_to_wire(rule: ChoiceRule) -> stage_pb2.Sampling:
         frequency_penalty=params.frequency_penalty,
         presence_penalty=params.presence_penalty,
         min_p=params.min_p,
+        penalty_window=params.penalty_window,
         biased_tokens=[token for token, _ in params.logit_bias],
         biases=[bias for _, bias in params.logit_bias],
         grammar=grammar,
@@ -262,6 +266,7 @@ def rule_from_wire(message: stage_pb2.Sampling) -> ChoiceRule:
             frequency_penalty=message.frequency_penalty,
             presence_penalty=message.presence_penalty,
             min_p=message.min_p,
+            penalty_window=message.penalty_window,
             logit_bias=tuple(zip(message.biased_tokens, message.biases, strict=True)),
         )
     except UsageError as error:

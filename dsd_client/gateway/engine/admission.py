@@ -24,7 +24,11 @@ class AdmissionConfig:
     """The maximum numbers of running and of queued completions."""
 
     running: int = 32
-    waiting: int = 64
+    waiting: int = 1024
+
+
+MAX_ADMITTED = AdmissionConfig().running + AdmissionConfig().waiting
+"""The most requests that a gateway with the default limits admits. The queues before admission take as many."""
 
 
 class Admission:

@@ -61,8 +61,8 @@ class FimTokens:
         files: Sequence[tuple[str, str]],
         max_tokens: int,
         context_length: int | None = None,
-    ) -> list[int]:
-        """Return the prompt's token ids, with the last `files` (name, text), within `max_tokens`.
+    ) -> tuple[list[int], int]:
+        """Return the prompt's token ids, with the last `files` (name, text) within `max_tokens`, and how many were dropped.
 
         A control token that the text spells out stays text. Raises UsageError for invalid Unicode, and PromptTooLong if
         `prefix` and `suffix` have far more than `context_length` tokens.
@@ -78,7 +78,7 @@ class FimTokens:
         after = [self.ids[form.suffix], *encode(suffix)]
         gap = [*(after + before if form.suffix_first else before + after), *([self.ids[form.middle]] if form.middle else [])]
         if not files:
-            return bos + gap
+            return bos + gap, 0
         repository, separator = self._first_of(REPOSITORY_TOKENS), self._first_of(FILE_TOKENS)
         header = repository + encode("project\n") if repository and separator else []
         current = separator + encode("file\n") if separator else []
@@ -97,7 +97,7 @@ class FimTokens:
         offsets = list(accumulate((len(name) + len(text) for name, text in files), initial=0))
         first = stable_cut(offsets, offsets[-1], len(files) - len(chunks), step=1, max_share=MAX_DROPPED_SHARE)
         context = [token for chunk in reversed(chunks[: len(files) - first]) for token in chunk]
-        return bos + header + context + current + gap if context else bos + gap
+        return (bos + header + context + current + gap if context else bos + gap), first
 
     def _first_of(self, names: Sequence[str]) -> list[int]:
         return [self.ids[name] for name in names if name in self.ids][:1]

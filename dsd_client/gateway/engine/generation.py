@@ -1,9 +1,9 @@
 """Runs the completions of one request, one swarm session per choice, and merges their events in order of arrival."""
 
 import asyncio
-from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 
 from dsd_client.capacity import KvCacheTooSmall, prompt_too_long, reduced_capacity
@@ -68,6 +68,8 @@ class GenerationRequest:
     reports_encoding: bool = False
     """Whether the encoding of images yields events. They open a stream before the stages may refuse it with a status."""
     prepared_for: ServedModel | None = None
+    truncated: Mapping[str, int] = field(default_factory=dict)
+    """The numbers of `messages`, `images`, `files` and `tokens` that were cut from the input, where any were."""
 
     @property
     def model(self) -> ServedModel:
@@ -217,7 +219,7 @@ class CompletionGroup:
                 is_scored = self._request.prompt_logprobs is not None
                 if choice > 0 and (is_scored or len(self._request.prompts[prompt]) >= MIN_SHARED_PREFILL):
                     await self._prefilled[prompt].wait()  # If the first choice fails instead, the whole request ends.
-                await self._events.put(await self._complete_in_turn(index))
+                await self._events.put(replace(await self._complete_in_turn(index), truncated=self._request.truncated))
         except Exception as error:  # Unexpected errors must reach the reader too, or it would wait forever.
             await self._events.put(error)
 

@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import NoReturn, TypeVar
 
+from dsd_client.gateway.engine.admission import MAX_ADMITTED
 from dsd_client.gateway.protocol.inference import Chat, InferenceRequest, Infill, RawPrompts
 from dsd_core.errors import DsdError, OutOfCapacity
 from dsd_core.tasks import first_of
@@ -12,7 +13,7 @@ MAX_SHORT_CHARACTERS = 32 << 10
 """The longest request that is prepared at once, in characters. That takes some tens of milliseconds."""
 ITEM_CHARACTERS = 100
 """The characters of text that cost as much to prepare as one more message, tool, prompt or file."""
-MAX_WAITING = 96
+MAX_WAITING = MAX_ADMITTED
 """The most requests in a queue: as many as a gateway with the default limits admits."""
 RETRY_SECONDS = 2.0
 """The retry delay for a request that finds the queue full. Several places have become free by then."""

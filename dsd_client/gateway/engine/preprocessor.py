@@ -1,9 +1,11 @@
 """Turns an InferenceRequest into a GenerationRequest: renders and tokenises the prompts, and applies defaults and limits."""
 
 import asyncio
+import logging
 import secrets
+from collections import Counter
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 
@@ -17,10 +19,14 @@ from dsd_client.gateway.engine.fim import detect_fim_tokens
 from dsd_client.gateway.engine.generation import GenerationRequest
 from dsd_client.gateway.engine.line_stops import LineStops
 from dsd_client.gateway.engine.long_requests import MAX_SHORT_CHARACTERS, Queues
+from dsd_client.gateway.engine.prompt_cuts import after_preceding, cut_preceding, cut_prompt
 from dsd_client.gateway.models.served_model import ServedModel
 from dsd_client.gateway.protocol.inference import MAX_BATCH, Chat, InferenceRequest, Infill, RawPrompts
 from dsd_client.prompt_length import Encode, refuse_oversized
-from dsd_core.errors import PromptTooLong, UsageError
+from dsd_core.errors import DsdError, PromptTooLong, UsageError
+from dsd_core.wire import PENALTY_WINDOW_PROTOCOL
+
+log = logging.getLogger(__name__)
 
 MAX_BATCH_SCORED_TOKENS = 1 << 18
 """Maximum number of prompt tokens with log-probabilities in one response, which is held in RAM."""
@@ -43,6 +49,7 @@ class Preprocessor:
     async def prepare(self, request: InferenceRequest, caller: str) -> GenerationRequest:
         """Validate and tokenise a request. Raises InvalidRequest, which names the field at fault, or PromptTooLong."""
         context = await self._client.context_length()
+        request = await self._with_default_window(request)
         match request.prompt:
             case Chat() as chat:
                 job = partial(self._chat, request, chat, caller, context)
@@ -54,6 +61,8 @@ class Preprocessor:
             try:
                 return await self._queues.run(request, job)
             except PromptTooLong as error:
+                if request.fills_context:  # The cut needs the prompt's end, so all of it is tokenized after all.
+                    return await self._queues.oversized.run(partial(job, allow_oversized=True))
                 if error.limit == context or error.prompt_tokens is None:
                     raise
                 # It exceeds even the model's limit, but an agent has to compact it to the swarm's.
@@ -88,11 +97,27 @@ class Preprocessor:
             return await self._queues.oversized.run(whole)
         return await self._queues.long.run(whole)
 
-    async def _chat(self, request: InferenceRequest, chat: Chat, caller: str, context: int) -> GenerationRequest:
+    async def _with_default_window(self, request: InferenceRequest) -> InferenceRequest:
+        """Apply the API's window for penalties, unless every last stage is too old for one."""
+        window = request.default_penalty_window
+        if not window or "penalty_window" in request.sampling or not self._sampling(request).counts_tokens:
+            return request
+        with suppress(DsdError):  # The request itself reports an outage, or waits for its end.
+            records = (await self._client.listing()).holders(self._client.target.shape)
+            last_stages = [record for record in records if record.holding.span.stop == record.holding.num_layers]
+            if last_stages and all(max(record.protocol_versions) < PENALTY_WINDOW_PROTOCOL for record in last_stages):
+                log.warning("a penalty covers the whole context, not its last %d tokens; update DSD on the last stage", window)
+                return request
+        return replace(request, sampling={**request.sampling, "penalty_window": window})
+
+    async def _chat(
+        self, request: InferenceRequest, chat: Chat, caller: str, context: int, allow_oversized: bool = False
+    ) -> GenerationRequest:
         if request.max_tokens is None:
             request = replace(request, max_tokens=self._config.max_new_tokens or -1)
-        rendered = await self._render(request, chat, caller, context)
-        generation = self._generation(request, [rendered.prompt], caller, context)
+        rendered = await self._render(request, chat, caller, context, allow_oversized)
+        dropped = Counter(messages=rendered.dropped_messages, images=rendered.dropped_images)
+        generation = await self._generation(request, [rendered.prompt], caller, context, dropped)
         generation.options["grammar"] = rendered.grammar
         generation.options["is_tool_step"] = rendered.is_tool_step
         return replace(generation, stop=(*generation.stop, *rendered.stop), marks=rendered.marks, structure=rendered.structure)
@@ -109,31 +134,41 @@ class Preprocessor:
             ending=chat.ending,
             truncate_to=_truncated_length(request, context) if chat.truncate else None,
             # Truncation spaces its cuts by the swarm's context length.
-            context=None if allow_oversized else context if chat.truncate else self._max_positions,
+            context=context if chat.truncate else self._max_positions,
             token_cache=self._client.token_cache(caller),
+            fills_context=request.fills_context,
+            allow_oversized=allow_oversized,
         )
 
-    async def _raw(self, request: InferenceRequest, raw: RawPrompts, caller: str, context: int) -> GenerationRequest:
+    async def _raw(
+        self, request: InferenceRequest, raw: RawPrompts, caller: str, context: int, allow_oversized: bool = False
+    ) -> GenerationRequest:
         _require_batch_size(len(raw.prompts), request.choices)
-        target, most = self._client.target, self._max_positions
+        target, most = self._client.target, None if allow_oversized else self._max_positions
         with _blaming("prompt"):
             prompts = await asyncio.to_thread(lambda: [target.tokens(prompt, context=most) for prompt in raw.prompts])
         if request.prompt_logprobs and (tokens := sum(map(len, prompts)) * request.choices) > MAX_BATCH_SCORED_TOKENS:
             message = f"prompt has {tokens} tokens to score, but the limit is {MAX_BATCH_SCORED_TOKENS}; send a smaller batch"
             raise InvalidRequest(message, "prompt")
-        return await self._with_constraints(request, self._generation(request, prompts, caller, context))
+        return await self._with_constraints(request, await self._generation(request, prompts, caller, context, Counter()))
 
-    async def _infill(self, request: InferenceRequest, infill: Infill, caller: str, context: int) -> GenerationRequest:
+    async def _infill(
+        self, request: InferenceRequest, infill: Infill, caller: str, context: int, allow_oversized: bool = False
+    ) -> GenerationRequest:
         _require_batch_size(len(infill.prefixes), request.choices)
-        target, length, most = self._client.target, _truncated_length(request, context), self._max_positions
+        target, length = self._client.target, _truncated_length(request, context)
+        most = None if allow_oversized else self._max_positions
         fim = await asyncio.to_thread(detect_fim_tokens, target.tokenizer)
+        if fim is None and infill.fallback:
+            return await self._chat(request, infill.fallback, caller, context, allow_oversized)
         if fim is None:
             raise InvalidRequest("this model has no fill-in-the-middle tokens; serve a code model, or send no suffix", "suffix")
         with _blaming("prompt"):
-            prompts = await asyncio.to_thread(
+            built = await asyncio.to_thread(
                 lambda: [fim.prompt(target, prefix, infill.suffix, infill.files, length, most) for prefix in infill.prefixes]
             )
-        generation = await self._with_constraints(request, self._generation(request, prompts, caller, context))
+        prompts, dropped = [prompt for prompt, _ in built], Counter(files=max(files for _, files in built))
+        generation = await self._with_constraints(request, await self._generation(request, prompts, caller, context, dropped))
         return replace(generation, stop=(*generation.stop, *fim.stop), marks=frozenset(fim.ids.values()) - target.end_tokens)
 
     async def _with_constraints(self, request: InferenceRequest, generation: GenerationRequest) -> GenerationRequest:
@@ -146,9 +181,25 @@ class Preprocessor:
             await self._client.compile_constraint(schema=request.schema)
         return replace(generation, options={**generation.options, "schema": request.schema})
 
-    def _generation(
-        self, request: InferenceRequest, prompts: Sequence[Sequence[int]], caller: str, context: int
+    def _fitted(self, request: InferenceRequest, prompt: Sequence[int], context: int) -> tuple[Sequence[int], int]:
+        """Return a prompt after the request's preceding tokens and cut as it allows, and the number of tokens that were cut."""
+        target, preceding = self._client.target, request.preceding_tokens
+        if preceding:
+            with _blaming("context"):
+                preceding = target.tokens(preceding)
+        length = len(preceding) + len(prompt)
+        if request.fills_context:
+            preceding = cut_preceding(preceding, len(prompt), context)
+            prompt = cut_prompt(prompt, _truncated_length(request, context), context)
+        return after_preceding(prompt, preceding, target) if preceding else prompt, length - len(preceding) - len(prompt)
+
+    async def _generation(
+        self, request: InferenceRequest, prompts: Sequence[Sequence[int]], caller: str, context: int, dropped: Counter[str]
     ) -> GenerationRequest:
+        """Apply the defaults and limits. `dropped` counts what has been cut from the input so far, by its kind."""
+        if request.fills_context or request.preceding_tokens:
+            fitted = await asyncio.to_thread(lambda: [self._fitted(request, prompt, context) for prompt in prompts])
+            prompts, dropped["tokens"] = [prompt for prompt, _ in fitted], sum(cut for _, cut in fitted)
         options = ConversationOptions(**self._config.options)
         options["caller"] = caller
         options["sampling"] = self._sampling(request)
@@ -158,6 +209,9 @@ class Preprocessor:
         remaining = context - longest
         if remaining < (0 if request.prompt_logprobs and request.max_tokens == 0 else 1):
             raise prompt_too_long(longest, context, self._max_positions)
+        if truncated := dict(+dropped):
+            counts = ", ".join(f"{count} of its {kind}" for kind, count in truncated.items())
+            log.warning("a request was truncated: the model does not see %s (the context length is %d)", counts, context)
         default_limit = min(self._config.max_new_tokens or MAX_NEW_TOKENS, remaining)
         limit = default_limit if request.max_tokens is None else request.max_tokens
         max_tokens = remaining if limit < 0 else min(limit, remaining)
@@ -169,6 +223,7 @@ class Preprocessor:
             is_unlimited=limit < 0 or longest + limit >= context,
             context_length=context,
             prepared_for=self._model,
+            truncated=truncated,
             stop=(*self._config.stop, *request.stop),
             options=options,
             prompt_logprobs=request.logprobs if request.prompt_logprobs else None,

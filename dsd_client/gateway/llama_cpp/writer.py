@@ -59,7 +59,7 @@ class NativeWriter:
             "stop": True,
             "stop_type": "word" if word else "eos" if result.finish_reason is FinishReason.STOP else "limit",
             "stopping_word": word or "",
-            "truncated": False,
+            "truncated": bool(finished.truncated),
             "tokens_evaluated": stats.prompt_tokens,
             "tokens_predicted": stats.new_tokens,
             "tokens_cached": stats.cached_tokens,

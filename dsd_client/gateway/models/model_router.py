@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
+from dsd_client.gateway.engine.admission import MAX_ADMITTED
 from dsd_client.gateway.models.model_pool import ModelPool
 from dsd_client.gateway.models.served_model import ServedModel, advertised_name, is_name_of
 from dsd_client.gateway.protocol.errors import NotReady
@@ -23,7 +24,7 @@ MAX_LISTED_MODELS = 32
 """The most models that are offered, the most widespread first. Strangers in a public swarm may advertise very many."""
 MAX_FORMER_MODELS = 16
 """The number of earlier default models whose names still reach the default."""
-MAX_WAITING = 96
+MAX_WAITING = MAX_ADMITTED
 """The most requests that wait for a switch: as many as a gateway with the default limits admits."""
 SWITCH_SECONDS = 300.0
 """Seconds that a request waits while the nodes load the next model. Most clients give up after 600."""

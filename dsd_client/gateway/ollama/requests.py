@@ -1,15 +1,17 @@
 """The request bodies of Ollama's API, and their translation to the internal request."""
 
 from collections.abc import Mapping, Sequence
-from typing import Annotated, Any, Literal
+from dataclasses import replace
+from typing import Annotated, Any, Literal, get_args
 
-from pydantic import Field, StrictBool, model_validator
+from pydantic import Field, StrictBool, WithJsonSchema, model_validator
 
-from dsd_client.chat.messages import Body, FunctionTool, InvalidRequest, Message, Text
+from dsd_client.chat.messages import Body, FunctionTool, InvalidRequest, Message, Role, Text
 from dsd_client.chat.rendering import Ending
 from dsd_client.chat.request import ToolChoice
+from dsd_client.gateway.ollama.options import DEFAULT_PENALTY_WINDOW, Options
+from dsd_client.gateway.ollama.templates import OWN_TEMPLATE, render_template
 from dsd_client.gateway.protocol.inference import (
-    MAX_STOPS,
     MAX_TOOLS,
     Chat,
     InferenceRequest,
@@ -17,44 +19,14 @@ from dsd_client.gateway.protocol.inference import (
     RawPrompts,
     reasoning_variables,
 )
-from dsd_client.gateway.protocol.unsupported import refused
 from dsd_core.decoding.frames import MAX_TOP_COUNT
 from dsd_core.grammar.schema import ANY_OBJECT
 
 UNLOAD = (0, "0", "0s", "0m", "0h")
 """The values of `keep_alive` that ask for an unload."""
-
-
-class Options(Body):
-    """The sampling options. Those that say how to load a model, such as `num_ctx`, are up to the nodes, and are ignored."""
-
-    num_predict: int | None = Field(None, le=2**31 - 1, description="Maximum number of tokens to generate; below 1, no limit.")
-    temperature: float | None = Field(None, ge=0, le=2)
-    top_k: int | None = Field(None, le=2**31 - 1)
-    top_p: float | None = Field(None, ge=0, le=1)
-    min_p: float | None = Field(None, ge=0, le=1)
-    repeat_penalty: float | None = Field(None, ge=0.01, le=100)
-    repeat_last_n: int | None = Field(None, description="0 switches the penalties off. Otherwise they cover the whole context.")
-    presence_penalty: float | None = Field(None, ge=-2, le=2)
-    frequency_penalty: float | None = Field(None, ge=-2, le=2)
-    seed: int | None = Field(None, le=2**64 - 1, description="A negative one draws a random seed.")
-    stop: Annotated[list[Text], Field(max_length=MAX_STOPS)] | None = None
-
-    @model_validator(mode="before")
-    @classmethod
-    def _refuse_other_samplers(cls, options: Any) -> Any:
-        return refused({"mirostat": (0,), "typical_p": (0, 1), "tfs_z": (0, 1)}, options, "options.")
-
-    @property
-    def sampling(self) -> dict[str, Any]:
-        given = self.model_dump(include={"temperature", "top_p", "min_p", "presence_penalty", "frequency_penalty"})
-        given |= {"repetition_penalty": self.repeat_penalty, "top_k": self.top_k and max(0, self.top_k)}
-        sampling = {name: value for name, value in given.items() if value is not None}
-        if self.repeat_last_n == 0:
-            sampling |= {"repetition_penalty": 1.0, "presence_penalty": 0.0, "frequency_penalty": 0.0}
-        if self.seed is not None:
-            sampling["seed"] = self.seed if self.seed >= 0 else None
-        return sampling
+ROLES = get_args(Role)
+MAX_TEMPLATE_CHARACTERS = 1 << 16
+"""The longest template of a request. Those of published models have a few thousand characters."""
 
 
 class ModelRequest(Body):
@@ -87,7 +59,7 @@ class GenerationFields(ModelRequest):
     think: StrictBool | Literal["minimal", "low", "medium", "high", "xhigh", "max"] | None = None
     options: Options | None = None
     keep_alive: float | Text | None = Field(None, description="Has no effect: the swarm keeps its model loaded.")
-    truncate: StrictBool | None = Field(None, description="Defaults to true, which drops old turns that do not fit.")
+    truncate: StrictBool | None = Field(None, description="Defaults to true, which cuts an input that does not fit.")
     logprobs: StrictBool | None = None
     top_logprobs: int | None = Field(None, ge=0, le=MAX_TOP_COUNT)
 
@@ -106,7 +78,7 @@ class GenerationFields(ModelRequest):
 
     def _inference(self, prompt: Chat | RawPrompts | Infill, default_limit: int, names: Mapping[str, str]) -> InferenceRequest:
         options = self.options or Options.model_validate({})
-        limit = default_limit if options.num_predict is None else options.num_predict
+        limit = default_limit if options.num_predict is None else int(options.num_predict)
         return InferenceRequest(
             prompt,
             model=self.model,
@@ -115,6 +87,8 @@ class GenerationFields(ModelRequest):
             stop=tuple(filter(None, options.stop or ())),
             schema=self.format if isinstance(self.format, dict) else ANY_OBJECT if self.format else None,
             logprobs=(self.top_logprobs or 0) if self.logprobs else None,
+            fills_context=self.truncate is not False,
+            default_penalty_window=DEFAULT_PENALTY_WINDOW,
             field_names={"response_format": "format", "reasoning": "think", **names},
         )
 
@@ -122,15 +96,18 @@ class GenerationFields(ModelRequest):
 class OllamaMessage(Message):
     """A message as Ollama has it. Its `images` are a list of files in base64."""
 
+    role: Annotated[Role, WithJsonSchema({"type": "string"})] = Field(description="An unknown role counts as user.")
     thinking: Text | None = None
     tool_name: Text | None = Field(None, description="The tool whose result this is.")
 
     @model_validator(mode="before")
     @classmethod
     def _fill_in(cls, message: Any) -> Any:
-        """Ollama's clients leave an empty content out."""
+        """Ollama's clients leave an empty content out, and Ollama takes any role in any case."""
         if not isinstance(message, dict):
             return message
+        if isinstance(role := message.get("role"), str):
+            message = {**message, "role": role.lower() if role.lower() in ROLES else "user"}
         thinking = message.get("thinking")
         return {"content": "", **({"reasoning_content": thinking} if isinstance(thinking, str) else {}), **message}
 
@@ -164,11 +141,8 @@ class GenerateRequest(GenerationFields):
     system: Text | None = None
     images: list[Text] | None = Field(None, description="Files in base64.")
     raw: StrictBool | None = Field(None, description="Complete the prompt as it is, without the chat template.")
-
-    @model_validator(mode="before")
-    @classmethod
-    def _refuse_unsupported_fields(cls, body: Any) -> Any:
-        return refused({"template": ("",), "context": ([],)}, body)
+    template: Annotated[Text, Field(max_length=MAX_TEMPLATE_CHARACTERS)] | None = Field(None, description="A Go template.")
+    context: Annotated[list[int], Field(fail_fast=True)] | None = Field(None, description="That of the previous response.")
 
     @property
     def is_empty(self) -> bool:
@@ -176,15 +150,30 @@ class GenerateRequest(GenerationFields):
 
     def as_inference(self, default_limit: int) -> InferenceRequest:
         """Return the internal request. Raises InvalidRequest for contradictory fields."""
+        if self.raw and (field := next((name for name in ("system", "context") if getattr(self, name)), None)):
+            raise InvalidRequest("it needs the chat template, which `raw` bypasses; leave one out", field)
+        prompt = self._prompt()
+        if self.images and not isinstance(prompt, Chat):
+            raise InvalidRequest("they need the chat template, not `raw`, `suffix` or `template`; leave one out", "images")
+        return replace(self._inference(prompt, default_limit, {"messages": "prompt"}), preceding_tokens=self.context or ())
+
+    def _prompt(self) -> Chat | RawPrompts | Infill:
         prompt = self.prompt or ""
-        if self.raw or self.suffix:
-            if self.images or (self.raw and self.system):
-                field = "images" if self.images else "system"
-                raise InvalidRequest("it needs the chat template, which `raw` and `suffix` bypass; leave one out", field)
-            return self._inference(Infill([prompt], self.suffix) if self.suffix else RawPrompts([prompt]), default_limit, {})
+        if self.template and not self.template.startswith(OWN_TEMPLATE):
+            if self.raw:
+                raise InvalidRequest("`raw` bypasses every template; leave one out", "template")
+            values = {".Prompt": prompt, ".System": self.system or "", ".Suffix": self.suffix or ""}
+            return RawPrompts([render_template(self.template, values)])
+        if self.suffix:
+            return Infill([prompt], self.suffix)
+        if self.raw:
+            return RawPrompts([prompt])
         turns = [{"role": "system", "content": self.system}] * bool(self.system)
         messages = map(Message.model_validate, [*turns, {"role": "user", "content": prompt, "images": self.images}])
-        return self._inference(self._chat(list(messages), ToolChoice()), default_limit, {"messages": "prompt"})
+        chat = self._chat(list(messages), ToolChoice())
+        # An editor sends an empty suffix at the end of a file. Ollama's Go client sends one with every question, and a system.
+        is_question = self.system is not None or self.images or self.context or self.format or self.think
+        return Infill([prompt], "", fallback=chat) if self.suffix == "" and not is_question else chat
 
 
 def _with_call_ids(messages: Sequence[OllamaMessage]) -> list[Message]:

@@ -13,13 +13,13 @@ from dsd_client.gateway.gateway import Gateway
 from dsd_client.gateway.http.edge import while_connected
 from dsd_client.gateway.http.endpoint import StreamForm, caller_of, error_responses, generate
 from dsd_client.gateway.models.embedding_cards import DEFAULT_IN_OLLAMA, embedding_cards, find_any_card
-from dsd_client.gateway.models.model_cards import ModelCard, find_card, list_cards
+from dsd_client.gateway.models.model_cards import ModelCard, list_cards
 from dsd_client.gateway.ollama.embeddings import embed_routes
 from dsd_client.gateway.ollama.errors import OllamaError
 from dsd_client.gateway.ollama.models import listed_model, running_model, shown_model, with_ollama_names
 from dsd_client.gateway.ollama.requests import GenerateRequest, OllamaChatRequest, PullRequest, ShowRequest
 from dsd_client.gateway.ollama.schemas import ChatResponse, GenerateResponse, ModelList, OllamaVersion, PullResponse, ShownModel
-from dsd_client.gateway.ollama.writer import NDJSON, OllamaWriter, empty_response, encode_line
+from dsd_client.gateway.ollama.writer import NDJSON, OllamaWriter, empty_response, encode_line, shown_name
 from dsd_client.gateway.protocol.errors import NotReady
 from dsd_core.errors import ModelNotFound, UsageError
 
@@ -106,7 +106,7 @@ async def _generate(gateway: Gateway, body: OllamaChatRequest | GenerateRequest,
     async def translate() -> tuple[GenerationRequest, OllamaWriter]:
         inference = await asyncio.to_thread(body.as_inference, gateway.config.max_new_tokens or -1)
         generation = await gateway.prepare(inference, caller_of(request))
-        return generation, OllamaWriter(body, generation, asked_at)
+        return generation, await asyncio.to_thread(OllamaWriter, body, generation, asked_at)
 
     form = StreamForm(OllamaWriter.fail, lambda: encode_line(empty_response(body, body.model or "")), media_type=NDJSON)
     return await generate(gateway, request, translate, is_stream=body.is_stream, form=form)
@@ -115,9 +115,10 @@ async def _generate(gateway: Gateway, body: OllamaChatRequest | GenerateRequest,
 async def _load(gateway: Gateway, body: OllamaChatRequest | GenerateRequest) -> dict[str, Any]:
     """Answer a request without input, with which Ollama's apps load a model ahead of time, or unload it."""
     if body.asks_to_unload:  # Others may be using the swarm's model.
-        return empty_response(body, (await find_card(gateway, body.model)).name) | {"done": True, "done_reason": "unload"}
+        card = await find_any_card(gateway, body.model)
+        return empty_response(body, body.model or card.name) | {"done": True, "done_reason": "unload"}
     async with gateway.using(body.model) as model:
-        return empty_response(body, model.name) | {"done": True, "done_reason": "load"}
+        return empty_response(body, shown_name(body, model)) | {"done": True, "done_reason": "load"}
 
 
 def _refuse(routes: APIRouter, path: str, refusal: str) -> None:

@@ -107,4 +107,5 @@ class ChatResponse(Generated):
 
 class GenerateResponse(Generated):
     response: str
+    context: NotRequired[list[int]]
     thinking: NotRequired[str]

@@ -9,13 +9,16 @@ from datetime import UTC, datetime
 from dsd_client.chat.output_parser import OutputPart, reasoning_in, text_in
 from dsd_client.chat.tools.parser import ToolCallFragment
 from dsd_client.gateway.engine.generation import GenerationRequest
+from dsd_client.gateway.engine.prompt_cuts import without_bos
+from dsd_client.gateway.models.served_model import ServedModel
 from dsd_client.gateway.ollama.errors import ollama_error
-from dsd_client.gateway.ollama.requests import GenerationFields, OllamaChatRequest
+from dsd_client.gateway.ollama.requests import GenerateRequest, GenerationFields, OllamaChatRequest
 from dsd_client.gateway.openai.log_probabilities import LogProbabilities
 from dsd_client.gateway.protocol.errors import Failure
 from dsd_client.gateway.protocol.events import ChunkEvent, CompletionEvent, Finished, IdleEvent, Prefilling, Stalled
 from dsd_client.gateway.protocol.telemetry import Json, telemetry
-from dsd_client.results import Token
+from dsd_client.images.prompt import without_images
+from dsd_client.results import Result, Token
 from dsd_core.decoding.events import FinishReason
 
 NDJSON = "application/x-ndjson"
@@ -25,9 +28,12 @@ class OllamaWriter:
     """Serialises the one completion of a request. Ollama sends each tool call whole, so its fragments are collected."""
 
     def __init__(self, request: GenerationFields, generation: GenerationRequest, asked_at: float) -> None:
-        """`asked_at` is the `time.monotonic` at which the request arrived."""
+        """`asked_at` is the `time.monotonic` at which the request arrived. Call it in a thread, since it copies the prompt."""
         self._request = request
-        self._model = generation.model.name
+        self._model = shown_name(request, generation.model)
+        self._target = generation.model.client.target
+        returns_context = isinstance(request, GenerateRequest) and not request.raw
+        self._prompt = without_bos(without_images(generation.prompts[0]), self._target) if returns_context else None
         self._parser = generation.parser()
         self._log_probabilities = LogProbabilities(generation.model.client.target.tokenizer, request.top_logprobs or 0)
         self._asked_at, self._prepared_at = asked_at, time.monotonic()
@@ -107,7 +113,20 @@ class OllamaWriter:
             "eval_count": stats.new_tokens,
             "eval_duration": nanoseconds(stats.seconds - stats.seconds_to_first_token),
             "dsd": telemetry([finished]),
+            **({} if self._prompt is None else {"context": [*self._prompt, *self._without_ending(result)]}),
         }
+
+    def _without_ending(self, result: Result) -> list[int]:
+        """Return a completion's token ids without its end token or stop string."""
+        tokens = list(result.tokens)
+        while tokens and result.finish_reason is FinishReason.STOP and not tokens[-1].text:
+            tokens.pop()
+        return [token.id for token in tokens]
+
+
+def shown_name(request: GenerationFields, model: ServedModel) -> str:
+    """Return the model's name as the request spells it, unless another model answers."""
+    return request.model if request.model and model.is_called(request.model) else model.name
 
 
 def empty_response(request: GenerationFields, model: str) -> Json:

@@ -14,6 +14,7 @@ from dsd_client.chat.messages import Body, Message, Text
 from dsd_client.chat.rendering import Ending
 from dsd_client.chat.request import ToolChoice
 from dsd_client.gateway.protocol.inference import MAX_STOPS, Chat, InferenceRequest, Infill, RawPrompts, reasoning_variables
+from dsd_client.gateway.protocol.numbers import NumericBody
 from dsd_client.gateway.protocol.unsupported import is_reasoning_disabled, refusal, refuse_unsupported, refused
 from dsd_client.surrogates import replace_surrogates
 from dsd_core.decoding.choice.sampling import MAX_LOGIT_BIAS
@@ -118,7 +119,7 @@ class ThinkingSwitch(Body):
     budget_tokens: ReasoningBudget | None = None
 
 
-class GenerationFields(Body):
+class GenerationFields(NumericBody):
     """The generation fields shared by /v1/chat/completions, /v1/completions, /v1/responses and llama.cpp's routes."""
 
     model: Text | None = Field(None, description="Defaults to the served model.")
@@ -130,6 +131,7 @@ class GenerationFields(Body):
     top_k: int | None = Field(None, ge=-1, le=2**31 - 1, description="Extension. 0 and -1 switch it off.")
     repetition_penalty: float | None = Field(None, ge=0.01, le=100, description="Extension. 1 switches it off.")
     repeat_penalty: float | None = Field(None, ge=0.01, le=100, description="llama.cpp's repetition_penalty.")
+    repeat_last_n: int | None = Field(None, ge=-1, le=2**31 - 1, description="llama.cpp's. The tokens that penalties cover.")
     min_p: float | None = Field(None, ge=0, le=1, description="Extension. 0 switches it off.")
     frequency_penalty: float | None = Field(None, ge=-2, le=2)
     presence_penalty: float | None = Field(None, ge=-2, le=2)
@@ -199,6 +201,8 @@ class GenerationFields(Body):
         sampling = {name: value for name in names if (value := getattr(self, name)) is not None}
         if self.repeat_penalty is not None and self.repetition_penalty in (None, 1):
             sampling["repetition_penalty"] = self.repeat_penalty
+        if self.repeat_last_n is not None and self.repeat_last_n > 0:
+            sampling["penalty_window"] = self.repeat_last_n
         if self.logit_bias:
             sampling["logit_bias"] = _summed_biases(self.logit_bias)
         if self.top_k == -1:

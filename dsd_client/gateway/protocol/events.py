@@ -1,7 +1,7 @@
 """The internal event stream of a request, and the interface of the writers that translate it for an API."""
 
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Any, Protocol
 
 from dsd_client.gateway.protocol.errors import Failure
@@ -58,6 +58,8 @@ class Finished:
     result: Result
     route: Sequence[str]
     scores: PromptScores | None = None
+    truncated: Mapping[str, int] = field(default_factory=dict)
+    """What was cut from the request's input; see `GenerationRequest.truncated`."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -44,6 +44,8 @@ class Infill:
     suffix: str
     files: Sequence[tuple[str, str]] = ()
     """The name and text of further files for context. The first ones are dropped if the prompt does not fit."""
+    fallback: Chat | None = None
+    """The prompt for a model without fill-in-the-middle tokens. With None, such a model refuses the request."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,6 +70,12 @@ class InferenceRequest:
     """A raw or infill completion ends at a new line that is indented by fewer characters."""
     line_deadline_seconds: float | None = None
     """A raw or infill completion ends at the first line end that comes this long after its first token."""
+    preceding_tokens: Sequence[int] = ()
+    """The token ids of earlier turns, which come before the prompt."""
+    fills_context: bool = False
+    """Whether the input is cut as late as in Ollama: it may take most of the completion's space, and is never too long."""
+    default_penalty_window: int = 0
+    """The API's `penalty_window` if `sampling` has none. It is left out rather than refuse a swarm that is too old for it."""
     field_names: Mapping[str, str] = field(default_factory=dict)
     """The API's names for the fields that errors name, such as `messages`, where they differ."""
 

@@ -96,8 +96,6 @@ def refuse_unsupported(body: Any, obeyed: Collection[str], of_route: NeutralValu
     body = sampler_chain.without_skipped_samplers(body, chain)
     unsupported = {**NEUTRAL_VALUES, **_settings_in_use(body, obeyed, chain), **of_route}
     refused({name: values for name, values in unsupported.items() if name not in obeyed}, body)
-    if sampler_chain.is_on("penalties", body) and body.get("repeat_last_n") not in (None, -1):
-        raise refusal("repeat_last_n", "cannot limit a penalty here; send -1 for the whole context, or 0 for no penalty")
     if chain is None:
         return body
     if "infill" in chain:

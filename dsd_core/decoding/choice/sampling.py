@@ -1,7 +1,7 @@
 """Sampling parameters and logit processing.
 
 The order is that of transformers: repetition penalty, temperature, top-k, top-p, min-p. Logit biases come first. Frequency
-and presence penalties count only completion tokens, and are applied before the temperature.
+and presence penalties count only completion tokens, unless there is a window, and are applied before the temperature.
 """
 
 import math
@@ -39,6 +39,8 @@ class SamplingParams:
     presence_penalty: float = 0.0
     min_p: float = 0.0
     logit_bias: tuple[tuple[int, float], ...] = ()
+    penalty_window: int = 0
+    """If positive, all three penalties cover this many latest tokens, of the prompt too, like llama.cpp's `repeat_last_n`."""
 
     def __post_init__(self) -> None:
         _require(math.isfinite(self.temperature) and self.temperature >= 0, "temperature", self.temperature, "at least 0")
@@ -55,6 +57,7 @@ class SamplingParams:
         for name in ("frequency_penalty", "presence_penalty"):
             nats = getattr(self, name)
             _require(abs(nats) <= MAX_PENALTY, name.replace("_", "-"), nats, f"between -{MAX_PENALTY:g} and {MAX_PENALTY:g}")
+        _require(0 <= self.penalty_window < 2**32, "penalty-window", self.penalty_window, "between 0 and 2^32 - 1")
         _require(0 <= self.min_p <= 1, "min-p", self.min_p, "between 0 and 1")
         for token, bias in self.logit_bias:
             _require(token >= 0, "a token of logit-bias", token, "at least 0")
@@ -86,12 +89,13 @@ def adjusted(
     result = _biased(logits, params.logit_bias) if params.logit_bias else logits
     if not params.counts_tokens:
         return result
+    window_at = max(0, len(history) - params.penalty_window) if params.penalty_window else 0
     if params.repetition_penalty != 1.0:
-        seen = History.of(history).seen()
+        seen = history[window_at:] if window_at else History.of(history).seen()
         result = penalised(result, seen[seen < result.size], params.repetition_penalty)
     if params.frequency_penalty or params.presence_penalty:
-        completion = history[answer_at:]
-        said, times = np.unique(completion[completion < result.size], return_counts=True)
+        counted = history[window_at if params.penalty_window else answer_at :]
+        said, times = np.unique(counted[counted < result.size], return_counts=True)
         result = logits.copy() if result is logits else result
         result[said] -= (times * params.frequency_penalty + params.presence_penalty).astype(np.float32)
     return result

@@ -692,6 +692,7 @@ class Sampling(google.protobuf.message.Message):
     BIASES_FIELD_NUMBER: builtins.int
     GRAMMAR_FIELD_NUMBER: builtins.int
     SCORED_TOKENS_FIELD_NUMBER: builtins.int
+    PENALTY_WINDOW_FIELD_NUMBER: builtins.int
     temperature: builtins.float
     top_p: builtins.float
     top_k: builtins.int
@@ -713,6 +714,8 @@ class Sampling(google.protobuf.message.Message):
     presence_penalty: builtins.float
     min_p: builtins.float
     """Excludes tokens whose probability is below this fraction of the top token's."""
+    penalty_window: builtins.int
+    """Needs protocol 8. If positive, all three penalties cover this many latest tokens, including those of the prompt."""
     @property
     def biased_tokens(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
         """Logit bias, as columns of equal length in increasing token order."""
@@ -745,9 +748,10 @@ class Sampling(google.protobuf.message.Message):
         biases: collections.abc.Iterable[builtins.float] | None = ...,
         grammar: global___Grammar | None = ...,
         scored_tokens: collections.abc.Iterable[builtins.int] | None = ...,
+        penalty_window: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["grammar", b"grammar"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["answer_at", b"answer_at", "biased_tokens", b"biased_tokens", "biases", b"biases", "choice_index", b"choice_index", "frequency_penalty", b"frequency_penalty", "grammar", b"grammar", "min_p", b"min_p", "presence_penalty", b"presence_penalty", "repetition_penalty", b"repetition_penalty", "scored_tokens", b"scored_tokens", "seed", b"seed", "temperature", b"temperature", "top_count", b"top_count", "top_k", b"top_k", "top_p", b"top_p"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["answer_at", b"answer_at", "biased_tokens", b"biased_tokens", "biases", b"biases", "choice_index", b"choice_index", "frequency_penalty", b"frequency_penalty", "grammar", b"grammar", "min_p", b"min_p", "penalty_window", b"penalty_window", "presence_penalty", b"presence_penalty", "repetition_penalty", b"repetition_penalty", "scored_tokens", b"scored_tokens", "seed", b"seed", "temperature", b"temperature", "top_count", b"top_count", "top_k", b"top_k", "top_p", b"top_p"]) -> None: ...
 
 global___Sampling = Sampling
 

@@ -36,6 +36,7 @@ MORE_OPERATIONS = [
     ("/api/chat", "POST"),
     ("/api/generate", "POST"),
     ("/api/show", "POST"),
+    ("/api/pull", "POST"),
     ("/api/tags", "GET"),
     ("/api/ps", "GET"),
 ]
@@ -57,6 +58,7 @@ PLAIN = {
     "/api/chat": {"messages": [{"role": "user", "content": "hi"}]},
     "/api/generate": {"prompt": "hi"},
     "/api/show": {},
+    "/api/pull": {},
     "/v1/embeddings": {"input": "hi"},
     "/v1/rerank": {"query": "hi", "documents": ["a", "b"]},
     "/api/embed": {"input": "hi"},

@@ -90,7 +90,6 @@ async def test_an_unsupported_or_conflicting_field_is_refused_by_name(api, path)
         ("ignore_eos", {"ignore_eos": True}),
         ("min_tokens", {"min_tokens": 4}),
         ("structured_outputs.choice", {"structured_outputs": {"choice": ["a"]}}),
-        ("repeat_last_n", {"repeat_last_n": 64, "repeat_penalty": 1.1}),
         ("repeat_penalty", {"repetition_penalty": 1.2, "repeat_penalty": 1.1}),
         ("guided_json", {"json_schema": SCHEMA, "guided_json": {"const": 1}}),
         ("guided_json", {"guided_json": "{"}),

@@ -83,7 +83,7 @@ def test_each_family_orders_its_tokens_after_one_bos(names, expected):
 
     tokenizer = Tokenizer()
     target = SimpleNamespace(tokenizer=tokenizer, encode=tokenizer.encode)
-    assert detect_fim_tokens(tokenizer).prompt(target, "a", "b", (), 99) == expected
+    assert detect_fim_tokens(tokenizer).prompt(target, "a", "b", (), 99) == (expected, 0)
 
 
 async def test_infill_is_refused_where_it_cannot_work(scripted, served_gateway):

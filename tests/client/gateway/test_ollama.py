@@ -51,7 +51,7 @@ async def test_thinking_content_and_whole_tool_calls_are_returned_apart(scripted
     assert "".join(line.message.content for line in lines) == "On it."
     calls = [(each.function.name, each.function.arguments) for line in lines for each in line.message.tool_calls or ()]
     assert calls == [("weather", {"city": "Oslo", "days": 2}), ("clock", {})]
-    assert (last.model, last.done, last.done_reason, any(line.done for line in earlier)) == ("tiny", True, "stop", False)
+    assert (last.model, last.done, last.done_reason, any(line.done for line in earlier)) == ("tiny:latest", True, "stop", False)
     assert last.prompt_eval_count == len(scripted.client.last_ids)
     assert last.total_duration > last.eval_duration > 0 < last.eval_count
 
@@ -142,12 +142,12 @@ async def test_models_are_described_as_copilot_reads_them(scripted, api):
         (lambda api: api.push("tiny"), 400, "uploads no models"),
         (lambda api: api.show("other"), 404, "not found"),
         (lambda api: api.chat("other", HELLO), 404, "'tiny'"),
-        (lambda api: api.chat("tiny", HELLO, options={"mirostat": 2}), 400, "options.mirostat"),
-        (lambda api: api.chat("tiny", HELLO, options={"temperature": -1}), 400, "options.temperature: "),
+        (lambda api: api.chat("tiny", HELLO, options={"temperature": "hot"}), 400, "options.temperature: "),
         (lambda api: api.chat("tiny", HELLO, format={"not": {"type": "null"}}), 400, "format: "),
-        (lambda api: api.generate("tiny", "Hi", template="{{ .Prompt }}"), 400, "template"),
-        (lambda api: api.generate("tiny", "Hi", context=[1]), 400, "context"),
-        (lambda api: api.generate("tiny", "\x01" * 3 * CONTEXT), 400, str(CONTEXT)),
+        (lambda api: api.generate("tiny", "Hi", template="{{ range .Messages }}{{ end }}"), 400, "template"),
+        (lambda api: api.generate("tiny", "Hi", context=[10**9]), 400, "context: "),
+        (lambda api: api.generate("tiny", "Hi", context=[-1]), 400, "context: "),
+        (lambda api: api.generate("tiny", "Hi", context=[1], raw=True), 400, "context: "),
     ],
 )
 async def test_bad_input_gets_an_error_in_ollama_s_format(api, act, status, words):

@@ -76,8 +76,6 @@ def test_every_value_that_switches_a_feature_off_passes(name, off, on):
         (ChatRequest, {"typical_p": 0.5}, {"samplers": "kt"}, {"samplers": "kyt"}),
         (ChatRequest, {"adaptive_target": 0.5}, {"samplers": ["min_p"]}, {"samplers": ["min_p", "adaptive-p"]}),
         (ChatRequest, {"min_keep": 5}, {"top_p": 1, "min_p": 0}, {"top_p": 1, "min_p": 0.1}),
-        (ChatRequest, {"repeat_last_n": 64}, {"repeat_penalty": 1}, {"presence_penalty": 1}),
-        (ChatRequest, {"repeat_last_n": 64}, {"repeat_penalty": 2, "samplers": "k"}, {"repeat_penalty": 2, "samplers": "ek"}),
         (ChatRequest, {"best_of": 3}, {"n": 3}, {"n": 2}),
         (ChatRequest, {"functions": [FUNCTION]}, {"function_call": "none"}, {"function_call": "auto"}),
         (ChatRequest, {"include_stop_str_in_output": True}, {"stop": []}, {"stop": ["x"]}),
@@ -165,6 +163,11 @@ def test_repeat_last_n_0_switches_all_penalties_off():
     assert sampling(repeat_last_n=0, repeat_penalty=1.2, **penalties) == off
     assert sampling(repeat_last_n=0) == off  # which overrides the model's own penalty
     assert sampling(repeat_last_n=-1, **penalties) == penalties
+
+
+def test_repeat_last_n_is_the_window_of_the_penalties_and_may_have_a_fraction():
+    assert sampling(repeat_last_n=64.0, repeat_penalty=1.1) == {"repetition_penalty": 1.1, "penalty_window": 64}
+    assert sampling(repeat_penalty=1.1) == {"repetition_penalty": 1.1}
 
 
 @pytest.mark.parametrize("temperature", [0.3, 1, 2])

@@ -112,6 +112,7 @@ def test_verdicts_round_trip(verdicts: tuple[Verdict, ...]) -> None:
         top_p=st.floats(0.001, 1),
         top_k=st.integers(0, LARGE),
         repetition_penalty=st.floats(0.001, 100),
+        penalty_window=st.integers(0, 2**32 - 1),
         seed=st.integers(0, 2**64 - 1),
         frequency_penalty=st.floats(-2, 2),
         presence_penalty=st.floats(-2, 2),

@@ -6,7 +6,11 @@ from hypothesis import strategies as st
 
 from dsd_client import Client
 from dsd_client.peers import stage
+from dsd_core import wire
+from dsd_core.decoding.choice.sampling import SamplingParams
+from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.errors import Refused
+from dsd_core.wire.codec import protocol_of
 from dsd_core.wire.versions import Versions, versions_from_wire
 from dsd_node.rpc import stage as service
 from tests.conftest import LAYERS, InProcessSwarm, TinyModel
@@ -57,3 +61,12 @@ async def test_a_client_generates_if_versions_overlap_and_is_refused_otherwise(
         with pytest.raises(Refused, match="update DSD on"):
             await client.__aenter__()
         assert node.sessions == 0
+
+
+def test_a_window_needs_protocol_8_only_while_a_penalty_is_on() -> None:
+    rules = (ChoiceRule(SamplingParams(repetition_penalty=penalty, penalty_window=64)) for penalty in (1, 1.1))
+    assert list(map(protocol_of, rules)) == [1, 8]
+
+
+def test_a_record_lists_no_more_versions_than_released_peers_accept() -> None:
+    assert wire.VERSIONS.newest - wire.VERSIONS.oldest + 1 <= 8

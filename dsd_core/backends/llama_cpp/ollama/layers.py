@@ -30,7 +30,7 @@ OLLAMA_SAMPLING = {"temperature": 0.8, "top_k": 40, "top_p": 0.9}
 """Ollama's values for the parameters that a model leaves out."""
 RUNTIME_PARAMETERS = ("num_ctx", "num_batch", "num_gpu", "num_thread", "num_keep", "main_gpu", "use_mmap", "draft_num_predict")
 NEUTRAL_PARAMETERS = {"repeat_penalty": 1, "presence_penalty": 0, "frequency_penalty": 0, "typical_p": 1, "num_predict": -1}
-"""The values that switch a parameter off. Ollama's penalties cover the last 64 tokens, which DSD's cannot."""
+"""The values that switch a parameter off. Ollama's penalties cover the last 64 tokens, which a model's defaults cannot."""
 LLAMA3_END, LLAMA3_END_ID = "<|eot_id|>", 128_009
 """The token by which Llama 3 is known. Ollama's early files do not name its pre-tokenizer."""
 

@@ -7,7 +7,8 @@ import numpy as np
 import pytest
 
 from dsd_core.decoding.choice.filters import kept_tokens
-from dsd_core.decoding.choice.sampling import SamplingParams, log_probs, penalised
+from dsd_core.decoding.choice.history import History
+from dsd_core.decoding.choice.sampling import SamplingParams, adjusted, log_probs, penalised
 from dsd_core.errors import UsageError
 
 VOCABULARY = 50
@@ -143,3 +144,11 @@ def test_invalid_sampling_parameters_are_refused_by_name(name: str, values: list
 def test_boundary_values_of_sampling_parameters_are_accepted() -> None:
     SamplingParams(temperature=0.0, top_p=1.0, top_k=0, repetition_penalty=0.01, seed=0)
     SamplingParams(temperature=5.0, top_p=1e-9, top_k=10**6, repetition_penalty=50.0, seed=2**64 - 1)
+
+
+@pytest.mark.parametrize(("window", "expected"), [(1, [8, 8, 2.5, 8]), (3, [8, 1.5, 2.5, 8]), (9999, [-2996.5, 1.5, 2.5, 8])])
+def test_every_penalty_covers_the_window_including_the_prompt(window: int, expected: list[float]) -> None:
+    params = SamplingParams(repetition_penalty=2, frequency_penalty=1, presence_penalty=0.5, penalty_window=window)
+    tokens = np.array([0] * 3000 + [1, 1, 2])
+    for history in (tokens, History().continued(0, tokens)):
+        assert adjusted(np.full(4, 8, np.float32), history, params, answer_at=len(tokens)).tolist() == expected

@@ -1,0 +1,43 @@
+"""Joins a prompt to the tokens of earlier turns, and cuts one that exceeds the context length."""
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from dsd_client.chat.history import added_prefix
+from dsd_client.chat.truncation import MIN_COMPLETION_DIVISOR
+from dsd_client.images.prompt import ImagePrompt, tiles_of
+from dsd_client.target_model import TargetModel
+
+HEAD_DIVISOR = 4
+"""A cut keeps the first tokens, up to this fraction of its result, since they hold the system prompt and the instructions."""
+
+
+def without_bos(tokens: Sequence[int], target: TargetModel) -> Sequence[int]:
+    bos = added_prefix(target.tokenizer)
+    return tokens[len(bos) :] if tuple(tokens[: len(bos)]) == bos else tokens
+
+
+def after_preceding(prompt: Sequence[int], preceding: Sequence[int], target: TargetModel) -> Sequence[int]:
+    """Return `prompt` after the `preceding` tokens, with one BOS if the model takes one."""
+    joined = [*added_prefix(target.tokenizer), *without_bos(preceding, target), *without_bos(prompt, target)]
+    if not tiles_of(prompt):
+        return joined
+    with_images, shift = ImagePrompt(joined, ()), len(joined) - len(prompt)
+    with_images.tiles = tuple(replace(t, place=replace(t.place, start=t.place.start + shift)) for t in tiles_of(prompt))
+    return with_images
+
+
+def cut_preceding(preceding: Sequence[int], prompt_tokens: int, context: int) -> Sequence[int]:
+    """Cut earlier turns that leave no space for a completion to half of what fits, so that the next turns hit the cache."""
+    free_tokens = max(0, context - context // MIN_COMPLETION_DIVISOR - prompt_tokens)
+    return preceding if len(preceding) <= free_tokens else _without_middle(preceding, free_tokens // 2)
+
+
+def cut_prompt(prompt: Sequence[int], max_tokens: int, context: int) -> Sequence[int]:
+    """Cut a prompt that does not fit the context to `max_tokens`. One with images stays whole."""
+    return prompt if len(prompt) < context or tiles_of(prompt) else _without_middle(prompt, max_tokens)
+
+
+def _without_middle(tokens: Sequence[int], length: int) -> list[int]:
+    head = length // HEAD_DIVISOR
+    return [*tokens[:head], *tokens[len(tokens) - (length - head) :]]

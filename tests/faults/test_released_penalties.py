@@ -1,0 +1,37 @@
+"""A penalty's window in a swarm with the latest release, whose stages would ignore it."""
+
+import httpx
+import pytest
+
+from dsd_client import Client
+from tests.client.gateway.conftest import served
+from tests.releases import QUESTION, RELEASES, ROOT, node
+
+pytestmark = pytest.mark.faults("releases")
+
+
+async def responses(first, last, directory):
+    """Return the responses of a pipeline of two releases for a window of 1, the whole context, and Ollama's default."""
+    with (
+        node(first, directory / "first", "--layers", "0:4") as seed,
+        node(last, directory / "last", "--layers", "4:8", "--join", seed) as other,
+    ):
+        async with Client([seed, other]) as client, served(client) as gateway, httpx.AsyncClient(timeout=120) as http:
+            body = {"prompt": QUESTION, "raw": True, "stream": False}
+            options = {"temperature": 0, "num_predict": 24, "repeat_penalty": 5}
+            return [
+                await http.post(f"{gateway.url}/api/generate", json=body | {"options": options | {"repeat_last_n": window}})
+                for window in (1, -1, None)
+            ]
+
+
+@pytest.mark.parametrize("released", RELEASES[-1:], indirect=True)
+async def test_only_the_last_stage_needs_to_know_a_window(released, tmp_path, caplog):
+    windowed, whole, _ = (each.json()["response"] for each in await responses(released, ROOT, tmp_path / "new"))
+    assert windowed != whole
+    assert "update DSD" not in caplog.text
+
+    refused, *others = await responses(ROOT, released, tmp_path / "old")
+    assert "too old for a penalty's window; update DSD there" in refused.json()["error"]
+    assert [each.json()["response"] for each in others] == [whole, whole]
+    assert "a penalty covers the whole context" in caplog.text

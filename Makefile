@@ -42,7 +42,7 @@ types: $(INSTALLED)
 bench: $(INSTALLED)
 	$(BIN)/python -m benchmarks
 
-GROUPS := core grammars sessions commands failover load audits gguf depth nat clients agents web openapi releases benchmarks install windows home weights images week
+GROUPS := core grammars sessions commands failover load audits gguf depth nat clients differential agents web openapi releases benchmarks install windows home weights images week
 FAULTS := $(addprefix faults-,$(GROUPS))
 .PHONY: $(FAULTS)
 SIZE = faults
@@ -53,6 +53,8 @@ faults-failover: WORKERS = 3
 faults-nat faults-week: WORKERS = 4
 # A swarm of full size takes both cores, and much of the memory.
 faults-depth: WORKERS = 1
+# The tests share one set of servers.
+faults-differential: WORKERS = 0
 # One file has most of their tests.
 faults-failover faults-audits faults-openapi faults-releases faults-week: PYTEST += --dist load --maxschedchunk 1
 $(FAULTS): faults-%: $(INSTALLED) $(FETCHED)

@@ -15,7 +15,7 @@ import pytest
 
 TESTS = Path(__file__).parent
 GROUPS = (
-    "core", "grammars", "sessions", "commands", "failover", "load", "audits", "gguf", "depth", "nat",
+    "core", "grammars", "sessions", "commands", "failover", "load", "audits", "gguf", "depth", "nat", "differential",
     "clients", "agents", "web", "openapi", "releases", "benchmarks", "install", "windows", "home", "weights", "images", "week",
 )  # fmt: skip
 FOLDER_MARKERS = {
@@ -23,7 +23,7 @@ FOLDER_MARKERS = {
     **dict.fromkeys(("client/chat", "client/terminal", "test_layers.py"), pytest.mark.quick),
     **{
         f"faults/{group}": pytest.mark.faults(group)
-        for group in ("gguf", "depth", "nat", "install", "windows", "home", "weights", "images", "week")
+        for group in ("gguf", "depth", "nat", "differential", "install", "windows", "home", "weights", "images", "week")
     },
 }
 SLOW_FILES = {TESTS / "end_to_end" / name for name in ("test_mixed_releases.py", "test_failover.py", "test_short_week.py")}

@@ -125,7 +125,8 @@ async def test_the_messages_api_states_the_excess_as_anthropic_does(small, strea
 @pytest.mark.parametrize("path", ["/v1/chat/completions", "/v1/messages", "/api/chat"])
 @pytest.mark.parametrize(("text", "would_fit"), [(LONG, True), (20 * LONG, False)], ids=["within the model's", "beyond it"])
 async def test_a_refusal_names_a_setting_only_if_the_model_has_that_context(small, path, text, would_fit):
-    response = await small.post(path, json={"model": "", "messages": [{"role": "user", "content": text}], "max_tokens": 1})
+    body = {"model": "", "messages": [{"role": "user", "content": text}], "max_tokens": 1, "truncate": False}
+    response = await small.post(path, json=body)
     assert (response.status_code, f" {SMALL} " in response.text) == (400, True)
     assert ("`dsd up --context-length 2048`" in response.text) == would_fit
 

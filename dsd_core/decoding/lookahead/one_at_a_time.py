@@ -28,6 +28,8 @@ MIN_GAIN_RATIO = 1.1
 """The minimum gain of drafts as a multiple of their cost. It is above 1 because costs are measured with noise."""
 PROBE_AFTER, PROBE_SHARE = 64, 0.015
 """Tokens without a draft after which one is made to measure the drafter, and the share of that time that its prefill gets."""
+GROUP_PROBE_AFTER = 2
+"""The same tokens while drafts pay for the other sessions, since this one has probably mistaken a wait for a slow drafter."""
 TEXT_SPREAD = 0.07
 """How much the acceptance rate varies between texts. An idle drafter is judged by a rate that is higher by this much."""
 MAX_TTFT_SHARE, MAX_TTFT_DELAY = 0.15, 0.1
@@ -121,7 +123,8 @@ class OneAtATime(Lookahead):
             return min(FIRST_DRAFTS, longest), 0.0
         best = self.blocking if self.blocking.lookahead else self._optimistic
         if not best.lookahead:
-            return min(estimates.undrafted // PROBE_AFTER, 1, longest), 0.0
+            others_draft = self.grouped.groups and estimates.sharing.usual_rows > 1
+            return min(estimates.undrafted // (GROUP_PROBE_AFTER if others_draft else PROBE_AFTER), 1, longest), 0.0
         factor = max(1.0, MAX_RUN_FACTOR * min(estimates.reliability.trust(DraftKind.MODEL, 0), 1.0))
         return min(round(factor * best.lookahead), longest), best.min_probability
 

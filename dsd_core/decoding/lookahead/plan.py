@@ -33,6 +33,8 @@ MIN_IDLE_SHARE = 0.25
 """The least share of a round trip for which the bottleneck counts as idle, which keeps the floor finite without latency."""
 BUSY_GPU_SHARE = 0.21
 """The share of a round trip from which the drafter's GPU is busy. Simulated, unlikely drafts paid at 0.18, and not at 0.23."""
+UNSEEN_DRAFT_SHARE = 0.5
+"""The share of a group's drafting that adds to its GPU's load. The rest is host work, or is in the passes that it slows."""
 FORESEEN_SHARE = 0.6
 """The share of a round's drafts that can be made before the verdicts that it follows, if there is time. It was simulated."""
 
@@ -78,7 +80,8 @@ class Measurements:
         alone, compute = self.round_trip_seconds + extra + drafting, self.curve[0] + extra
         if not self.groups:
             return alone
-        busiest = max(self.bottleneck_share * compute + self.drafter_sharing * drafting, self.gpu_share * compute + drafting)
+        own_gpu = self.gpu_share * compute + UNSEEN_DRAFT_SHARE * drafting
+        busiest = max(self.bottleneck_share * compute + self.drafter_sharing * drafting, own_gpu, drafting)
         return max(alone, self.groups * busiest)
 
     @property

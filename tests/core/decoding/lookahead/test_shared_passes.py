@@ -9,7 +9,7 @@ import pytest
 from benchmarks.devices.profiles import PROFILES
 from benchmarks.emulation.gpu_world import Gpus, GpuWorld, Rig
 from benchmarks.emulation.virtual_time import RIGHT, acceptance
-from dsd_core.decoding.lookahead.streaming import Streaming
+from dsd_core.decoding.lookahead.streaming import Streaming, WarmState
 
 LAN = Gpus(PROFILES["dense"])
 HOMES = replace(LAN, shares=(1 / 3,) * 3, delay=19, link_row=2.1)
@@ -52,6 +52,14 @@ def test_a_session_whose_first_drafts_fail_goes_on_drafting_with_its_group():
     unlucky = GpuWorld(Streaming(), replace(text, ranks=[0] * 12 + list(text.ranks)[12:]), rig)
     rig.answer(2 * TOKENS)
     assert len(unlucky.committed) > 1.8 * unlucky.session.counts.frames
+
+
+def test_a_session_that_has_mistaken_a_wait_for_a_slow_drafter_soon_drafts_again():
+    rig, state = rig_of(LAN, 3), WarmState()
+    state.estimates.on_drafted(1, 0.3, alone=True)
+    misled = GpuWorld(Streaming(state=state), acceptance(0.8), rig)
+    rig.answer(2 * TOKENS)
+    assert len(misled.committed) > 1.8 * misled.session.counts.frames
 
 
 def test_a_stalled_session_delays_the_others_by_at_most_one_pass():

@@ -1,7 +1,7 @@
 """Several sessions on the same GPUs, in virtual time."""
 
+from collections import Counter
 from dataclasses import replace
-from itertools import pairwise
 from statistics import fmean
 
 import pytest
@@ -62,12 +62,17 @@ def test_a_session_that_has_mistaken_a_wait_for_a_slow_drafter_soon_drafts_again
     assert len(misled.committed) > 1.8 * misled.session.counts.frames
 
 
-def test_a_stalled_session_delays_the_others_by_at_most_one_pass():
-    def longest_gap(rig):
-        rig.answer(TOKENS)
-        return max(late - early for each in rig.sessions[:3] for early, late in pairwise(each.committed_at) if late > 1)
-
-    stalling = rig_of(LAN)
-    stalling.call_at(1.0, lambda: setattr(stalling.sessions[3], "_transmit", lambda *_: None))
-    assert longest_gap(stalling) <= longest_gap(rig_of(LAN)) + stalling.stages[0].advertised.seconds(8)
-    assert stalling.sessions[3].committed_at[-1] < 1.2 < stalling.now
+@pytest.mark.parametrize("stalls_at", [0.6, 1.0, 1.3])
+def test_a_stalled_session_keeps_a_frame_waiting_at_an_idle_stage_for_at_most_one_pass(stalls_at):
+    rig, waits = rig_of(LAN), Counter()
+    rig.call_at(stalls_at, lambda: setattr(rig.sessions[3], "_transmit", lambda *_: None))
+    for session in rig.sessions:
+        session.ask(4 * TOKENS)
+    while (before := rig.now) < 3:
+        held = [(stage, len(stage.batches)) for stage in rig.stages if stage._waiting and not stage._is_busy]
+        rig.advance()
+        for stage, number in held if before > stalls_at else ():
+            waits[stage, number] += (rig.now - before) / stage._costs.typical_seconds
+    assert max(waits.values()) == pytest.approx(1.0)
+    assert sum(passes > 0.99 for passes in waits.values()) == 1
+    assert [session.committed_at[-1] > 2.5 for session in rig.sessions] == [True, True, True, False]

@@ -110,18 +110,21 @@ class WorkerDrafter:
         self._session = session
         self._thread = thread
         self._fallback: LocalDrafter | None = None
+        self._turn = asyncio.Lock()
+        """A stopped answer's request may outlast it, and each request tells the worker only how the text has changed."""
 
     async def opened(self) -> None:
         """Return immediately, because a local drafter needs no discovery."""
 
     async def propose(self, contexts: Contexts, *, steps: int, candidates: int, least: float = 0.0) -> tuple[Proposal, ...]:
-        if self._fallback is None:
-            try:
-                return await self._session.propose(contexts, steps=steps, candidates=candidates, least=least)
-            except DsdError as error:
-                self.name, self.device = _fallback_name(error), ""
-                self._fallback = LocalDrafter(self.name, lambda: MultiStep(NgramGuesser()), self._thread)
-                await self._session.close()
+        async with self._turn:
+            if self._fallback is None:
+                try:
+                    return await self._session.propose(contexts, steps=steps, candidates=candidates, least=least)
+                except DsdError as error:
+                    self.name, self.device = _fallback_name(error), ""
+                    self._fallback = LocalDrafter(self.name, lambda: MultiStep(NgramGuesser()), self._thread)
+                    await self._session.close()
         return await self._fallback.propose(contexts, steps=steps, candidates=candidates, least=least)
 
     async def close(self) -> None:

@@ -71,6 +71,10 @@ class ModelDrafter:
     def nbytes(self) -> int:
         return self._kv_cache.nbytes if self._kv_cache else 0
 
+    @property
+    def has_kv_cache(self) -> bool:
+        return self._kv_cache is not None
+
     def guess(self, contexts: Contexts, count: int) -> tuple[Candidates, ...]:
         """Return the `count` best next-token candidates for each context, batched; none beyond the session's capacity.
 
@@ -85,13 +89,17 @@ class ModelDrafter:
 
     def prefill(self, trunk: Sequence[TokenId]) -> bool:
         """Compute one chunk of the committed tokens. Return False instead if `guess` can compute the rest in its first pass."""
-        if not 0 < len(trunk) <= self._capacity:
-            return False
-        if trunk is not self._window.text or self._kv_cache is None:
-            self._follow(trunk)
-        if part := self._tree.next_chunk(self._window.visible):
+        if part := self.next_chunk(trunk):
             self._compute(Contexts(part, ()))
         return bool(part)
+
+    def next_chunk(self, trunk: Sequence[TokenId]) -> Sequence[TokenId]:
+        """Allocate for `trunk`, which may evict another session. Return its window up to the end of the chunk to prefill."""
+        if not 0 < len(trunk) <= self._capacity:
+            return ()
+        if trunk is not self._window.text or self._kv_cache is None:
+            self._follow(trunk)
+        return self._tree.next_chunk(self._window.visible)
 
     def evict(self) -> None:
         if self._kv_cache is not None:

@@ -92,7 +92,7 @@ class Growth:
         self.steps_left = max(1, steps)
         self._guesser = guesser
         self._candidates = candidates
-        self._least = least
+        self.least = least
         self._firsts: Sequence[Candidates] = ()
         self._runs: Sequence[Candidates] = ()
 
@@ -110,7 +110,7 @@ class Growth:
     @property
     def surplus(self) -> float:
         """How far the joint probability of its likeliest branch exceeds what another level needs."""
-        return max(prod(drafted.confidence for drafted in run) for run in self._runs if run) - self._least
+        return max(prod(drafted.confidence for drafted in run) for run in self._runs if run) - self.least
 
     @property
     def proposals(self) -> tuple[Proposal, ...]:
@@ -119,9 +119,13 @@ class Growth:
 
 
 def still_growing(requests: Iterable[Growth]) -> list[Growth]:
-    """Return the requests that get another level. They share its pass, so it has to pay only for all of them together."""
+    """Return the requests that get another level. They share its pass, so it has to pay only for all of them together.
+
+    A request without a least probability, such as one of a fixed length, gets all its levels whatever the others gain.
+    """
     unfinished = [request for request in requests if request.steps_left]
-    return unfinished if sum(request.surplus for request in unfinished) >= 0 else []
+    pays = sum(request.surplus for request in unfinished) >= 0
+    return [request for request in unfinished if pays or not request.least]
 
 
 class MultiStep:

@@ -132,27 +132,70 @@ async def test_a_session_drafts_although_the_rest_of_its_group_never_asks(source
         await each.close()
 
 
-def test_a_batch_takes_one_pass_per_level_and_one_sessions_failure_spares_the_others(twin):
-    server, sampler = DraftServer(str(twin), "cpu", 1 << 24), sampler_fields(Sampler(GREEDY))
+@pytest.fixture
+def server(twin):
+    """A worker's side, with the sessions 0 to 3 open."""
+    server = DraftServer(str(twin), "cpu", 1 << 24)
+    settings = {"sampler": sampler_fields(Sampler(GREEDY)), "capacity": 100, "caller": None, "continues": None}
+    with closing(server._span):
+        for session in range(4):
+            server.answers()["drafter open"](Message("drafter open", {"session": session, **settings}))
+        yield server
 
-    def ask(kind, **fields):
-        return server.answers()[kind](Message(kind, fields)).fields
 
-    def propose(kept, added):
-        wanted = {"kept": kept, "added": added, "tails": [[]], "steps": 3, "candidates": 1, "least": 0.0}
-        return ask("drafter propose", requests=[{"session": session, **wanted} for session in range(4)])["replies"]
+def serve(server, *requests):
+    """Return each reply's number of drafts, or else its error or None, and the passes that the batch took."""
+    usual = {"kept": 0, "added": TRUNK, "tails": [[]], "steps": 3, "candidates": 1, "least": 0.0}
+    fields = {"requests": [{"session": session, **usual, **request} for session, request in enumerate(requests)]}
+    before = server._span.graph_counts().passes
+    replies = server.answers()["drafter propose"](Message("drafter propose", fields)).fields["replies"]
+    outcomes = [len(reply["proposals"][0][0]) if "proposals" in reply else reply.get("error") for reply in replies]
+    return outcomes, server._span.graph_counts().passes - before
 
+
+def test_a_batch_takes_one_pass_per_level_and_one_sessions_failure_spares_the_others(server):
     def fail(*_):
         raise OutOfCapacity("no memory")
 
-    with closing(server._span) as span:
-        for session in range(4):
-            ask("drafter open", session=session, sampler=sampler, capacity=100, caller=None, continues=None)
-        before = span.graph_counts().passes
-        assert [len(reply["proposals"][0][0]) for reply in propose(0, TRUNK)] == [3] * 4
-        assert span.graph_counts().passes - before == 3
-        server._sessions[1].model._remember = fail
-        assert [key for reply in propose(len(TRUNK), (1, 2)) for key in reply] == ["proposals", "error", *["proposals"] * 2]
+    assert serve(server, {}, {}, {}, {}) == ([3] * 4, 3)
+    server._sessions[1].model._remember = fail
+    assert serve(server, *[{"added": (*TRUNK, 1, 2)}] * 4) == ([3, None, 3, 3], 3)
+    assert serve(server, {"session": 1}) == (["no memory"], 1)
+
+
+def test_a_batch_waits_for_no_chunk_of_a_prompt(server, monkeypatch):
+    monkeypatch.setattr("dsd_core.decoding.drafting.draft_tree.CHUNK", 8)
+    assert serve(server, {"added": TRUNK * 6}, {}, {"added": TRUNK * 6}) == ([None, 3, None], 3)
+
+
+def test_a_session_that_another_of_its_batch_evicts_prefills_later(server, monkeypatch):
+    serve(server, {"added": TRUNK * 6})
+    monkeypatch.setattr("dsd_core.decoding.drafting.draft_tree.CHUNK", 8)
+    monkeypatch.setattr(server._memory, "make_room", lambda *_: server._sessions[0].model.evict())
+    assert serve(server, {"added": TRUNK * 6}, {}) == ([None, 3], 3)
+
+
+def test_a_fixed_draft_length_is_not_cut_short_by_the_rest_of_its_batch(server):
+    assert serve(server, {}, *[{"least": 1.0}] * 3) == ([3, 1, 1, 1], 3)
+
+
+async def test_a_prefill_advances_beside_a_session_that_keeps_drafting(source):
+    long, busy = await source.open(GREEDY, 400), await source.open(GREEDY, 100)
+    prefill = asyncio.create_task(long.propose(Contexts(TRUNK * 42, ((),)), steps=1, candidates=1))
+    for _ in range(6):
+        await busy.propose(REQUESTS[0], steps=1, candidates=1)
+    assert all(prefill.result())
+    for each in (long, busy):
+        await each.close()
+
+
+async def test_a_request_that_overtakes_a_stopped_answers_prefill_leaves_the_worker_the_right_text(source):
+    reused, fresh = await source.open(GREEDY, 400), await source.open(GREEDY, 400)
+    stopped, edited = (Contexts(text, ((),)) for text in (TRUNK * 42, tuple(range(1, 101)) * 3))
+    _, drafted = await asyncio.gather(*(reused.propose(each, steps=3, candidates=2) for each in (stopped, edited)))
+    assert tokens_of(drafted) == tokens_of(await fresh.propose(edited, steps=3, candidates=2))
+    for each in (reused, fresh):
+        await each.close()
 
 
 async def test_another_session_drafts_between_the_chunks_of_a_prompt(source, requests, monkeypatch):

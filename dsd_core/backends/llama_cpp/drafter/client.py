@@ -9,7 +9,7 @@ from functools import partial
 from itertools import count
 from typing import TYPE_CHECKING, Any
 
-from dsd_core.backends.llama_cpp.drafter.request_queue import MAX_BATCH_TOKENS, PROPOSE, Fields, RequestQueue
+from dsd_core.backends.llama_cpp.drafter.request_queue import ALONE, MAX_BATCH_TOKENS, PROPOSE, Fields, RequestQueue
 from dsd_core.backends.llama_cpp.ipc.messages import Message
 from dsd_core.backends.llama_cpp.passes.sampling import sampler_fields
 from dsd_core.decoding.drafting.contexts import Contexts, Proposal
@@ -131,8 +131,9 @@ class DraftSession:
             await self._ask("drafter append", kept=kept, added=trunk[kept : kept + MAX_ADDED_TOKENS])
             kept += MAX_ADDED_TOKENS
         wanted = {"tails": contexts.tails, "steps": steps, "candidates": candidates, "least": least}
-        while not (reply := await self._ask(PROPOSE, contexts.group_size, kept=kept, added=trunk[kept:], **wanted)):
-            kept = len(trunk)
+        reply = await self._ask(PROPOSE, max(1, contexts.group_size), kept=kept, added=trunk[kept:], **wanted)
+        while not reply:
+            reply = await self._ask(PROPOSE, ALONE, kept=len(trunk), added=(), **wanted)
         if "error" in reply:
             raise DsdError(reply["error"])
         self._committed = trunk
@@ -150,7 +151,7 @@ class DraftSession:
         with suppress(DsdError):  # A dead worker has freed the session too.
             await self._ask("drafter close", keeps=keeps)
 
-    async def _ask(self, kind: str, group_size: int = 1, **fields: Any) -> Fields:
+    async def _ask(self, kind: str, group_size: int = ALONE, **fields: Any) -> Fields:
         assert self._queue is not None, "the session is open"
         return await self._queue.ask(kind, {"session": self._id, **fields}, group_size)
 

@@ -14,6 +14,8 @@ Fields = dict[str, Any]
 PROPOSE = "drafter propose"
 MAX_BATCH_SESSIONS, MAX_BATCH_TOKENS = 16, 1024
 """The sessions and the committed tokens of one message. It then fits the pipe's buffer, so that sending never blocks."""
+ALONE = 0
+"""The group size of a request that shares no message, as when it prefills."""
 
 
 @dataclass(slots=True, eq=False)
@@ -38,7 +40,7 @@ class RequestQueue:
         self._pass_seconds = 0.0
         """The time of the drafter's latest pass, which is the longest that a request waits for the rest of its group."""
 
-    def ask(self, kind: str, fields: Fields, group_size: int = 1) -> asyncio.Future[Fields]:
+    def ask(self, kind: str, fields: Fields, group_size: int = ALONE) -> asyncio.Future[Fields]:
         """Queue a request, and return the future of its reply or of the worker's DsdError."""
         request = _Request(kind, fields, group_size, asyncio.get_running_loop().time())
         self._waiting.append(request)
@@ -57,7 +59,7 @@ class RequestQueue:
         if len(self._waiting) < min(first.group_size, len(self.sessions)) and loop.time() < deadline:
             self._timer = loop.call_at(deadline, self._dispatch)
             return
-        batch = self._batch() if first.kind == PROPOSE else [first]
+        batch = self._batch() if first.group_size != ALONE else [first]
         self._waiting = [request for request in self._waiting if request not in batch]
         fields = {"requests": [request.fields for request in batch]} if first.kind == PROPOSE else first.fields
         try:
@@ -71,7 +73,7 @@ class RequestQueue:
     def _batch(self) -> list[_Request]:
         batch, tokens = list[_Request](), 0
         for request in self._waiting:
-            if request.kind == PROPOSE and (not batch or tokens + len(request.fields["added"]) <= MAX_BATCH_TOKENS):
+            if request.group_size != ALONE and (not batch or tokens + len(request.fields["added"]) <= MAX_BATCH_TOKENS):
                 batch.append(request)
                 tokens += len(request.fields["added"])
         return batch[:MAX_BATCH_SESSIONS]

@@ -11,7 +11,7 @@ neither a pipe nor the client's GIL.
                      `Drafter.propose` -> level_seconds: the time of the last level; and replies, of which each has
                          proposals: for each tail, its branches of [token, confidence, kind, siblings]
                          or error: why the session cannot draft
-                         or no fields, if it has prefilled one chunk instead and must be repeated
+                         or no fields, if it needs a prefill and must be repeated alone. A lone request computes one chunk of it
     drafter close    session; keeps: whether a later session may continue it
 
 A request has as many levels as fit before the next frame or verdict, since nothing can use or refute them sooner. llama.cpp's
@@ -105,11 +105,13 @@ class DraftServer:
     def _propose(self, request: Message) -> Message:
         replies: list[dict[str, Any]] = [{} for _ in request.fields["requests"]]
         begun: dict[Growth, tuple[ModelDrafter, dict[str, Any]]] = {}
+        is_shared = len(replies) > 1
         for fields, reply in zip(request.fields["requests"], replies, strict=True):
             session = self._sessions[fields["session"]]
             contexts = Contexts(session.follow(fields), tuple(map(tuple, fields["tails"])))
             with _error_into(reply):
-                if not session.model.prefill(contexts.trunk):  # Between two chunks, others draft and a cancellation acts.
+                # Between two chunks, others draft and a cancellation acts.
+                if not (session.model.next_chunk(contexts.trunk) if is_shared else session.model.prefill(contexts.trunk)):
                     growth = Growth(session.drafter, contexts, fields["steps"], fields["candidates"], fields["least"])
                     begun[growth] = session.model, reply
 
@@ -118,6 +120,9 @@ class DraftServer:
             level_began = time.perf_counter()
             if len(growing) > 1:
                 ModelDrafter.compute_together({begun[growth][0]: growth.contexts for growth in growing})
+            if is_shared:  # A session that has lost its KV cache would prefill its whole window while the others wait.
+                begun = {growth: (model, reply) for growth, (model, reply) in begun.items() if model.has_kv_cache}
+                growing = [growth for growth in growing if growth in begun]
             for growth in growing:
                 with _error_into(begun[growth][1]):
                     growth.add_level()

@@ -5,6 +5,7 @@ A step is an assistant's message with all that follows until the next. An agent'
 
 import re
 from collections.abc import Hashable, Iterator, Sequence
+from itertools import pairwise
 
 from dsd_client.chat.normalisation import Message
 
@@ -19,13 +20,9 @@ class Abridgement:
     """The `messages` that represent a chat, and a test that a prompt also has the others."""
 
     def __init__(self, messages: Sequence[Message]) -> None:
-        steps: list[list[Message]] = [[]]
-        for message in messages:
-            if message["role"] == "assistant":
-                steps.append([])
-            steps[-1].append(message)
+        steps = _steps(messages)
         self.messages: list[Message] = []
-        self._omitted: list[list[Message]] = []
+        self._omitted: list[Sequence[Message]] = []
         forms = set()
         for index, step in enumerate(steps):
             form = _form(step)
@@ -46,12 +43,26 @@ class Abridgement:
         return True
 
 
+def _steps(messages: Sequence[Message]) -> list[Sequence[Message]]:
+    """Split a chat before each assistant's message, but not between a call and its result, which alone would need repairs."""
+    starts, called_at = [0], dict[str | None, int]()
+    for index, message in enumerate(messages):
+        if message["role"] == "assistant":
+            starts.append(index)
+            called_at |= {call.get("id"): index for call in message.get("tool_calls") or ()}
+        elif message["role"] == "tool":
+            while starts[-1] > called_at.get(message.get("tool_call_id"), index):
+                starts.pop()
+    return [messages[start:stop] for start, stop in pairwise([*starts, len(messages)])]
+
+
 def _form(step: Sequence[Message]) -> Hashable:
     """Return all about a step that a repair could change: roles, blank fields, and the shape and order of call ids."""
-    ids = [call.get("id") or "" for call in step[0].get("tool_calls") or ()] if step else []
+    ids = [call.get("id") or "" for message in step for call in message.get("tool_calls") or ()]
     form: list[Hashable] = [(len(each), each.isalnum()) for each in ids]
     for message in step:
         answered = message.get("tool_call_id")
+        form.append(len(message.get("tool_calls") or ()))
         form += message["role"], ids.index(answered) if answered in ids else len(answered or "") + len(ids)
         form += [(name, not value or (isinstance(value, str) and value.isspace())) for name, value in message.items()]
     return tuple(form)

@@ -134,6 +134,16 @@ def test_a_long_chat_is_rendered_once_and_as_after_a_whole_trial(name, monkeypat
     assert abridged == [rendered(TEMPLATES[name], long_chat(seed)) for seed in (0, 2)]
 
 
+def test_results_that_come_after_further_turns_keep_a_long_chats_calls_native():
+    """Like Gemma 4's, this template shows a result only directly behind its call."""
+    source, messages = template(shows="m.role != 'tool' or messages[loop.index0 - 1].tool_calls"), []
+    for step in range(20):
+        *called, result = calling(f"f{step % 10}")
+        called[-1]["tool_calls"][0]["id"] = result["tool_call_id"] = f"call{step:05}"
+        messages += [*called, *turns("A"), result, *turns("A")]
+    assert rendered(source, messages).count("[ARGS]{}[tool]F") == 20
+
+
 def test_a_template_that_forgets_old_turns_is_noticed_in_a_long_chat():
     with pytest.raises(UsageError, match="drops"):
         rendered(template(shows="loop.index < 12 or loop.revindex < 20"), long_chat(0))

@@ -19,7 +19,7 @@ from dsd_client.gateway.engine.fim import detect_fim_tokens
 from dsd_client.gateway.engine.generation import GenerationRequest
 from dsd_client.gateway.engine.line_stops import LineStops
 from dsd_client.gateway.engine.long_requests import MAX_SHORT_CHARACTERS, Queues
-from dsd_client.gateway.engine.prompt_cuts import after_preceding, cut_preceding, cut_prompt
+from dsd_client.gateway.engine.prompt_cuts import after_preceding, cut_infill, cut_preceding, cut_prompt
 from dsd_client.gateway.models.served_model import ServedModel
 from dsd_client.gateway.protocol.inference import MAX_BATCH, Chat, InferenceRequest, Infill, RawPrompts
 from dsd_client.prompt_length import Encode, refuse_oversized
@@ -168,6 +168,9 @@ class Preprocessor:
                 lambda: [fim.prompt(target, prefix, infill.suffix, infill.files, length, most) for prefix in infill.prefixes]
             )
         prompts, dropped = [prompt for prompt, _ in built], Counter(files=max(files for _, files in built))
+        if request.fills_context:
+            prompts = await asyncio.to_thread(lambda: [cut_infill(prompt, fim, length, context) for prompt, _ in built])
+            dropped["tokens"] = sum(len(prompt) for prompt, _ in built) - sum(map(len, prompts))
         generation = await self._with_constraints(request, await self._generation(request, prompts, caller, context, dropped))
         return replace(generation, stop=(*generation.stop, *fim.stop), marks=frozenset(fim.ids.values()) - target.end_tokens)
 
@@ -199,7 +202,8 @@ class Preprocessor:
         """Apply the defaults and limits. `dropped` counts what has been cut from the input so far, by its kind."""
         if request.fills_context or request.preceding_tokens:
             fitted = await asyncio.to_thread(lambda: [self._fitted(request, prompt, context) for prompt in prompts])
-            prompts, dropped["tokens"] = [prompt for prompt, _ in fitted], sum(cut for _, cut in fitted)
+            prompts = [prompt for prompt, _ in fitted]
+            dropped["tokens"] += sum(cut for _, cut in fitted)
         options = ConversationOptions(**self._config.options)
         options["caller"] = caller
         options["sampling"] = self._sampling(request)

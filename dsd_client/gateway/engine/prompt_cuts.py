@@ -5,11 +5,14 @@ from dataclasses import replace
 
 from dsd_client.chat.history import added_prefix
 from dsd_client.chat.truncation import MIN_COMPLETION_DIVISOR
+from dsd_client.gateway.engine.fim import FimTokens
 from dsd_client.images.prompt import ImagePrompt, tiles_of
 from dsd_client.target_model import TargetModel
 
 HEAD_DIVISOR = 4
 """A cut keeps the first tokens, up to this fraction of its result, since they hold the system prompt and the instructions."""
+SUFFIX_DIVISOR = 4
+"""The fraction of a cut infill that the suffix gets if the prefix could fill it alone, as in llama-server."""
 
 
 def without_bos(tokens: Sequence[int], target: TargetModel) -> Sequence[int]:
@@ -36,6 +39,19 @@ def cut_preceding(preceding: Sequence[int], prompt_tokens: int, context: int) ->
 def cut_prompt(prompt: Sequence[int], max_tokens: int, context: int) -> Sequence[int]:
     """Cut a prompt that does not fit the context to `max_tokens`. One with images stays whole."""
     return prompt if len(prompt) < context or tiles_of(prompt) else _without_middle(prompt, max_tokens)
+
+
+def cut_infill(prompt: list[int], fim: FimTokens, max_tokens: int, context: int) -> list[int]:
+    """Cut an infill that does not fit the context to `max_tokens`. Its control tokens and the text around the cursor stay."""
+    if len(prompt) < context:
+        return prompt
+    first, second = sorted(prompt.index(fim.ids[name]) for name in (fim.form.prefix, fim.form.suffix))
+    end, order = len(prompt) - bool(fim.form.middle), -1 if fim.form.suffix_first else 1
+    prefix, suffix = [prompt[first + 1 : second], prompt[second + 1 : end]][::order]
+    room = max(0, len(prefix) + len(suffix) - (len(prompt) - max_tokens))
+    suffix = suffix[: max(room // SUFFIX_DIVISOR, room - len(prefix))]
+    earlier, later = [_without_middle(prefix, room - len(suffix)), suffix][::order]
+    return [*prompt[: first + 1], *earlier, prompt[second], *later, *prompt[end:]]
 
 
 def _without_middle(tokens: Sequence[int], length: int) -> list[int]:

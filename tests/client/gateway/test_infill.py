@@ -7,6 +7,7 @@ import pytest
 
 from dsd_client.gateway.engine.fim import detect_fim_tokens
 from dsd_client.gateway.engine.line_stops import LineStops
+from dsd_client.gateway.engine.prompt_cuts import cut_infill
 from tests.client.gateway.model_lists import chat_models
 from tests.client.gateway.scripted import CONTEXT, FIM_TOKENS
 from tests.conftest import END
@@ -84,6 +85,8 @@ def test_each_family_orders_its_tokens_after_one_bos(names, expected):
     tokenizer = Tokenizer()
     target = SimpleNamespace(tokenizer=tokenizer, encode=tokenizer.encode)
     assert detect_fim_tokens(tokenizer).prompt(target, "a", "b", (), 99) == (expected, 0)
+    long, _ = (fim := detect_fim_tokens(tokenizer)).prompt(target, "xxxxaaa", "byyyy", (), 99)
+    assert bytes(cut_infill(long, fim, len(expected) + 2, len(long))) == bytes(expected).replace(b"a", b"aaa")
 
 
 async def test_infill_is_refused_where_it_cannot_work(scripted, served_gateway):

@@ -71,6 +71,14 @@ async def test_a_prompt_beyond_the_context_loses_its_middle_unless_truncate_is_f
     assert str(CONTEXT) in (await scripted.post("/api/generate", 400, prompt=prompt, truncate=False, **fields))["error"]
 
 
+@pytest.mark.parametrize(("before", "after"), [(3000, 3000), (600, 3000), (3000, 600), (0, 3000)])
+async def test_an_infill_beyond_the_context_keeps_both_sides_of_the_cursor(scripted, before, after):
+    request = await prepared(scripted, prompt=f"import a{TOKEN * before}def f(", suffix=f"):{TOKEN * after}")
+    kept = scripted.client.target.tokenizer.decode(request.prompts[0])
+    assert kept.replace(TOKEN, "").endswith("<|fim_prefix|>import adef f(<|fim_suffix|>):<|fim_middle|>")
+    assert (len(request.prompts[0]), request.truncated) == (CONTEXT * 7 // 8, {"tokens": before + after - kept.count(TOKEN)})
+
+
 async def test_a_full_context_is_halved_and_the_question_stays(scripted):
     request = await prepared(scripted, prompt="Its name?", context=[40] * CONTEXT)
     assert scripted.client.target.tokenizer.decode(request.prompts[0]).endswith("[user]Its name?[assistant]")

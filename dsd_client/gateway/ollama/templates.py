@@ -12,6 +12,8 @@ OWN_TEMPLATE = "{{/* The model's own chat template renders "
 """The start of the template in /api/show. A request that sends it back gets the model's own."""
 MAX_RENDERED_CHARACTERS = 4 << 20
 """The longest prompt that a template may write, which is the longest that a request can hold."""
+MAX_COPIES = 4
+"""How often a template may repeat its fields. The memory of waiting requests is bounded by the size of their bodies."""
 ACTION = re.compile(r"\{\{(-\s)?([^{}]*?)(\s-)?\}\}")
 UNSUPPORTED = "only .System, .Prompt, .Suffix, .Response, and `if`, `else` and `end` are supported; send the text with `raw`"
 
@@ -43,6 +45,7 @@ def render_template(template: str, values: Mapping[str, str]) -> str:
                 is_written.pop()
             case _ if not action.strip().startswith("/*"):
                 raise InvalidRequest(UNSUPPORTED, "template")
-    if sum(map(len, parts)) > MAX_RENDERED_CHARACTERS:
-        raise InvalidRequest(f"it writes more than {MAX_RENDERED_CHARACTERS} characters; send less", "template")
+    limit = min(MAX_RENDERED_CHARACTERS, len(template) + MAX_COPIES * sum(map(len, values.values())))
+    if sum(map(len, parts)) > limit:
+        raise InvalidRequest(f"it writes more than {limit} characters; repeat its fields less often", "template")
     return "".join(parts)

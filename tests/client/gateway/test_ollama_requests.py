@@ -42,7 +42,7 @@ def test_a_template_writes_a_raw_prompt(template, fields, prompt):
     assert translated(template=template, **fields).prompt == RawPrompts([prompt])
 
 
-@pytest.mark.parametrize("template", ["{{ end }}", "{{ .Prompt", "{{ json .Prompt }}", "{{.Prompt}}" * 5000], ids=range(4))
+@pytest.mark.parametrize("template", ["{{ end }}", "{{ .Prompt", "{{ json .Prompt }}", "{{.Prompt}}" * 5], ids=range(4))
 def test_a_malformed_or_costly_template_is_refused(template):
     with pytest.raises(InvalidRequest):
         translated(template=template, prompt="." * 1000)

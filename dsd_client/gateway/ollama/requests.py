@@ -32,6 +32,11 @@ MAX_TEMPLATE_CHARACTERS = 1 << 16
 class ModelRequest(Body):
     model: Text | None = Field(None, description="Defaults to the served model.")
 
+    @model_validator(mode="before")
+    @classmethod
+    def _ignore_case(cls, body: Any) -> Any:
+        return _with_lower_case_names(body) if isinstance(body, dict) else body
+
 
 class ShowRequest(ModelRequest):
     name: Text | None = Field(None, description="The earlier name of `model`.")
@@ -106,6 +111,7 @@ class OllamaMessage(Message):
         """Ollama's clients leave an empty content out, and Ollama takes any role in any case."""
         if not isinstance(message, dict):
             return message
+        message = _with_lower_case_names(message)
         if isinstance(role := message.get("role"), str):
             message = {**message, "role": role.lower() if role.lower() in ROLES else "user"}
         thinking = message.get("thinking")
@@ -113,7 +119,7 @@ class OllamaMessage(Message):
 
 
 class OllamaTool(FunctionTool):
-    type: Literal["function"] = "function"
+    type: Any = Field(None, description="Has no effect. Typed clients send an empty one.")
 
 
 class OllamaChatRequest(GenerationFields):
@@ -125,13 +131,14 @@ class OllamaChatRequest(GenerationFields):
         return not self.messages
 
     def as_inference(self, default_limit: int) -> InferenceRequest:
-        """Return the internal request. A last message from the assistant is continued. Raises InvalidRequest."""
+        """Return the internal request. A last message from the assistant is continued, unless there is a `format`."""
         messages = _with_call_ids(self.messages or ())
         is_prefilled = messages[-1].role == "assistant" and not messages[-1].tool_calls
         if is_prefilled and not messages[-1].text and len(messages) > 1:  # Apps send the empty bubble of the answer.
             messages, is_prefilled = messages[:-1], False
-        ending = Ending.CONTINUED if is_prefilled else Ending.NEW_TURN
-        chat = self._chat(messages, ToolChoice.of(self.tools or (), "auto"), ending)
+        ending = Ending.CONTINUED if is_prefilled and not self.format else Ending.NEW_TURN
+        tools = {tool.function.name: tool for tool in self.tools or ()}  # Two plugins of an app may offer the same tool.
+        chat = self._chat(messages, ToolChoice.of(list(tools.values()), "auto"), ending)
         return self._inference(chat, default_limit, {"continue_final_message": "messages"})
 
 
@@ -174,6 +181,11 @@ class GenerateRequest(GenerationFields):
         # An editor sends an empty suffix at the end of a file. Ollama's Go client sends one with every question, and a system.
         is_question = self.system is not None or self.images or self.context or self.format or self.think
         return Infill([prompt], "", fallback=chat) if self.suffix == "" and not is_question else chat
+
+
+def _with_lower_case_names(fields: dict[str, Any]) -> dict[str, Any]:
+    """Ollama reads `Prompt` as `prompt`, and programs in C# and Go write the former unless they are told otherwise."""
+    return {name.lower(): value for name, value in fields.items()}
 
 
 def _with_call_ids(messages: Sequence[OllamaMessage]) -> list[Message]:

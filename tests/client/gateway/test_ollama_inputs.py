@@ -100,6 +100,11 @@ async def test_a_cut_is_reported_in_the_response_and_the_log(scripted, caplog, p
     assert f"does not see {count} of its {kind}" in caplog.text
 
 
+async def test_a_format_after_an_answer_begins_a_new_turn(scripted):
+    await scripted.post("/api/chat", messages=turns(1, 2), format="json", **ONE)
+    assert scripted.prompt.endswith(f"[assistant]{TOKEN * 2}[assistant]")
+
+
 async def test_an_empty_suffix_fills_in_the_middle_if_the_model_can(scripted, served_gateway):
     await scripted.post("/api/generate", prompt="a", suffix="", **ONE)
     assert scripted.prompt.endswith("<|fim_prefix|>a<|fim_suffix|><|fim_middle|>")

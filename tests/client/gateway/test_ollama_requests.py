@@ -61,3 +61,15 @@ def test_an_empty_suffix_is_an_infill_unless_the_request_has_the_fields_of_a_que
 def test_a_role_may_have_any_case_and_name():
     request = OllamaChatRequest.model_validate({"messages": [{"role": role} for role in ("System", "page")]})
     assert [message.role for message in request.messages] == ["system", "user"]
+
+
+def test_the_names_of_fields_may_have_any_case():
+    assert GenerateRequest.model_validate({"Prompt": "Hi", "RAW": True}).as_inference(-1) == translated(raw=True)
+    [message] = OllamaChatRequest.model_validate({"Messages": [{"Role": "system", "Content": "Hi"}]}).messages
+    assert (message.role, message.text) == ("system", "Hi")
+
+
+def test_a_tool_may_lack_its_type_and_come_twice():
+    tools = [{"type": kind, "function": {"name": name}} for kind, name in (("", "a"), (None, "b"), ("function", "a"))]
+    chat = OllamaChatRequest.model_validate({"messages": [{"role": "user"}], "tools": tools}).as_inference(-1).prompt
+    assert [tool.function.name for tool in chat.tools.told] == ["a", "b"]

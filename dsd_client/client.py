@@ -52,6 +52,7 @@ from dsd_client.images.prompt import ImagePrompt
 from dsd_client.peers.draft_head import usable_head
 from dsd_client.peers.model_choice import find_target, open_served
 from dsd_client.peers.peer_view import PeerView, Survey, survey
+from dsd_client.peers.pipeline_choice import RouteConstraints
 from dsd_client.peers.pipeline_health import require_healthy_pipeline
 from dsd_client.peers.swarm import Swarm
 from dsd_client.peers.swarm_listing import SwarmListing
@@ -358,6 +359,13 @@ class Client:
         """Return whether the best pipeline has a usable MTP or EAGLE-3 head. Raise DsdError if there is no pipeline."""
         shape = self.target.shape
         return usable_head(await self._open_swarm.pipeline(shape, patience=self._timeout)) is not None
+
+    async def is_too_old_for(self, protocol: int) -> bool:
+        """Return whether only last stages from before `protocol` can serve this client. Raise DsdError without any peer."""
+        shape = self.target.shape
+        last_stages = (each for each in (await self.listing()).holders(shape) if each.holding.span.stop == shape.num_layers)
+        has_older = any(max(record.protocol_versions) < protocol for record in last_stages)
+        return has_older and not await self._open_swarm.has_pipeline(shape, RouteConstraints(protocol=protocol))
 
     async def context_length(self) -> int:
         """Return the most tokens that a prompt and its completion may have together.

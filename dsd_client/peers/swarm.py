@@ -21,7 +21,7 @@ from dsd_client.peers.load import SwarmLoad
 from dsd_client.peers.missing_machines import describe_outage
 from dsd_client.peers.other_models import refusals_of_other_models
 from dsd_client.peers.peer_list import FOR_MODELS, FOR_ROUTING, FOR_STATUS, WHOLE, PeerList
-from dsd_client.peers.pipeline_choice import ANY, RouteConstraints
+from dsd_client.peers.pipeline_choice import ANY, RouteConstraints, select_pipeline
 from dsd_client.peers.pipeline_finder import PipelineFinder, Selection
 from dsd_client.peers.revocation_watch import RevocationWatch
 from dsd_client.peers.stage import Stage
@@ -171,6 +171,14 @@ class Swarm:
         candidates = (await self._select(model, wishes, patience)).candidates
         usable = [stage for stage in candidates if stage.peer not in self._excluded]
         return self._limits.context_length(usable, wishes, model.max_positions, asyncio.get_running_loop().time())
+
+    async def has_pipeline(self, model: ModelShape, wishes: RouteConstraints) -> bool:
+        """Return whether the usable stages form a pipeline that meets `wishes` now. It shares the probes of `pipeline`."""
+        try:
+            candidates = (await self._select(model, ANY, 0.0)).candidates
+            return bool(select_pipeline([stage for stage in candidates if stage.peer not in self._excluded], wishes=wishes))
+        except DsdError:
+            return False
 
     def note_refusal(self, stages: Sequence[Stage], tokens: int, error: DsdError) -> None:
         """Record that a pipeline failed to open a session of `tokens` tokens, which may reveal its context length."""

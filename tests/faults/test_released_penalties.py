@@ -35,3 +35,17 @@ async def test_only_the_last_stage_needs_to_know_a_window(released, tmp_path, ca
     assert "too old for a penalty's window; update DSD there" in refused.json()["error"]
     assert [each.json()["response"] for each in others] == [whole, whole]
     assert "a penalty covers the whole context" in caplog.text
+
+
+@pytest.mark.parametrize("released", RELEASES[-1:], indirect=True)
+@pytest.mark.parametrize(("layers", "is_usable"), [("4:8", False), ("0:8", True)])
+async def test_the_default_window_needs_a_whole_pipeline_that_has_it(released, tmp_path, caplog, layers, is_usable):
+    with (
+        node(released, tmp_path / "old", "--layers", "0:8") as old,
+        node(ROOT, tmp_path / "new", "--layers", layers, "--join", old) as new,
+    ):
+        async with Client([old, new]) as client, served(client) as gateway, httpx.AsyncClient(timeout=120) as http:
+            body = {"prompt": QUESTION, "raw": True, "stream": False, "options": {"num_predict": 2, "repeat_penalty": 1.1}}
+            response = (await http.post(f"{gateway.url}/api/generate", json=body)).raise_for_status()
+    assert response.json()["dsd"]["route"] == [new if is_usable else old]
+    assert ("a penalty covers the whole context" in caplog.text) != is_usable

@@ -98,14 +98,12 @@ class Preprocessor:
         return await self._queues.long.run(whole)
 
     async def _with_default_window(self, request: InferenceRequest) -> InferenceRequest:
-        """Apply the API's window for penalties, unless every last stage is too old for one."""
+        """Apply the API's window for penalties, unless every usable last stage is too old for one."""
         window = request.default_penalty_window
         if not window or "penalty_window" in request.sampling or not self._sampling(request).counts_tokens:
             return request
         with suppress(DsdError):  # The request itself reports an outage, or waits for its end.
-            records = (await self._client.listing()).holders(self._client.target.shape)
-            last_stages = [record for record in records if record.holding.span.stop == record.holding.num_layers]
-            if last_stages and all(max(record.protocol_versions) < PENALTY_WINDOW_PROTOCOL for record in last_stages):
+            if await self._client.is_too_old_for(PENALTY_WINDOW_PROTOCOL):
                 log.warning("a penalty covers the whole context, not its last %d tokens; update DSD on the last stage", window)
                 return request
         return replace(request, sampling={**request.sampling, "penalty_window": window})

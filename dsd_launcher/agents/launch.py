@@ -45,7 +45,9 @@ def launch(home: Home, name: str, arguments: Sequence[str], url: str | None, mod
     endpoint = _ask_gateway(url, key or NO_KEY, model)
     if endpoint.context_length < agent.min_context:
         problem = f"a context of {endpoint.context_length:,} tokens is too short for {name}, which needs {agent.min_context:,}"
-        advice = f"run `dsd up --context-length {agent.min_context}`, add a machine, or use another model"
+        advice = f"run `dsd up --context-length {agent.min_context}`, or add a machine"
+        if endpoint.max_positions < agent.min_context:
+            advice = f"the model's limit is {endpoint.max_positions:,}, so choose another with `dsd use MODEL`"
         click.echo(f"warning: {problem}; {advice}", err=True)
     settings, environment = agent.settings(endpoint, home.directory)
     direct = ",".join(filter(None, [os.environ.get("no_proxy") or os.environ.get("NO_PROXY"), urlsplit(url).hostname]))
@@ -70,7 +72,8 @@ def _ask_gateway(url: str, key: str, model: str | None) -> Endpoint:
         for entry in [listed] if model else listed["data"]:
             kinds = entry.get("architecture", {})
             if kinds.get("output_modalities") != ["embeddings"] and (context := int(entry["context_length"])):
-                return Endpoint(url, key, entry["id"], context, "image" in kinds.get("input_modalities", ()))
+                takes_images = "image" in kinds.get("input_modalities", ())
+                return Endpoint(url, key, entry["id"], context, takes_images, entry.get("meta", {}).get("n_ctx_train", context))
     except HTTPError as error:
         raise _refusal(url, error) from None
     except (OSError, HTTPException, ValueError, LookupError, TypeError):

@@ -19,6 +19,8 @@ class Endpoint:
     model: str
     context_length: int
     takes_images: bool
+    max_positions: int
+    """The model's own context length, which no swarm exceeds."""
 
     @property
     def output_tokens(self) -> int:

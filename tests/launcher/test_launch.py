@@ -35,7 +35,9 @@ async def test_a_short_context_gets_a_warning_and_the_key_is_on_no_command_line(
             command, _ = await start(agent, f"{gateway.url}/v1/")
             assert (command[0], command[-1]) == (agent, "--mine")
             assert KEY not in str(command)
-            assert f"{await client.context_length():,} tokens is too short for {agent}" in capsys.readouterr().err
+            warning = capsys.readouterr().err
+            assert f"{await client.context_length():,} tokens is too short for {agent}" in warning
+            assert warning.endswith("choose another with `dsd use MODEL`\n")
         with pytest.raises(ModelNotFound):
             await start("codex", gateway.url, "unknown")
 

@@ -296,6 +296,15 @@ async def test_a_killed_worker_gives_way_to_ngram_lookup_and_is_replaced_for_the
         await second.close()
 
 
+async def test_a_worker_is_replaced_after_an_unfinished_restart_has_closed_its_pipes(twin):
+    with closing(ComputeThread("restarts")) as thread, load(twin, thread) as source:
+        source._span.process.close()
+        drafter = await source.open(GREEDY, 100)
+        assert await drafter.propose(REQUESTS[0], steps=2, candidates=1)
+        assert not drafter.name.startswith("ngram")
+        await drafter.close()
+
+
 @pytest.mark.skipif(not can_stream(), reason="not applicable: this platform copies its spans")
 async def test_a_drafter_uses_the_layers_that_are_stored_and_releases_them_when_it_is_closed(tmp_path, monkeypatch):
     model = find_model("dsd-embedded-drafter:Q8_0")

@@ -123,7 +123,11 @@ class WorkerProcess:
 
     @property
     def reply_fd(self) -> int:
-        return self._process.stdout.fileno()  # type: ignore[union-attr]
+        """The pipe on which replies arrive. Raises PeerLost once the worker has been closed."""
+        try:
+            return self._process.stdout.fileno()  # type: ignore[union-attr]
+        except ValueError:
+            raise self._lost(WORKER_TIMEOUT_SECONDS) from None
 
     def end(self, reason: str) -> None:
         """Kill the worker from any thread, and wait until its memory is free. Its caller gets PeerLost with `reason`."""

@@ -525,8 +525,10 @@ class Client:
         """
         require(PATH, model=model)
         require(WHOLE, dimensions=dimensions)
-        name = None if model is None else os.fspath(model)
-        embedded = await self._open_embedder.embed(texts_of("texts", texts), name, truncate=truncate, dimensions=dimensions)
+        name, inputs = None if model is None else os.fspath(model), texts_of("texts", texts)
+        if not any(inputs):
+            raise UsageError("there is nothing to embed; pass at least one text that is not empty")
+        embedded = await self._open_embedder.embed(inputs, name, truncate=truncate, dimensions=dimensions)
         vectors: NDArray[np.float32] = embedded.vectors[0] if isinstance(texts, str) else embedded.vectors
         return vectors
 

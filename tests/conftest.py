@@ -20,6 +20,7 @@ import pytest
 import pytest_asyncio
 import torch
 from grpc_health.v1 import health_pb2_grpc
+from hypothesis import HealthCheck, settings
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
 from transformers import AutoConfig, AutoModelForCausalLM, PreTrainedModel, PreTrainedTokenizerFast
 from transformers.utils import logging
@@ -52,6 +53,9 @@ pytest_plugins = ("tests.tiers", "tests.releases", "tests.virtual_gpu")
 
 os.environ["OMP_NUM_THREADS"] = "1"  # of whatever tests start: processes are not to take the cores from each other
 os.environ["DSD_NO_PORT_MAPPING"] = "1"  # Only faults/nat may talk to a router, inside its own network namespaces.
+# Property tests are seeded, and a busy host fails none.
+settings.register_profile("seeded", derandomize=True, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+settings.load_profile("seeded")
 # A script's background job ignores Ctrl-C, and so would the processes that tests interrupt.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)

@@ -72,6 +72,8 @@ async def _is_ready(http):
 def _running(namespace, home, command, settings):
     enter = ["nsenter", f"--target={namespace.pid}", "--user", "--net", "--preserve-credentials"]
     enter += ["unshare", "--pid", "--fork", "--kill-child"]  # Ollama's runners then end with it, even if it crashes.
+    # LLVM's OpenMP registers itself in /dev/shm under its process id, which is 1 for every server, and aborts on a clash.
+    enter += ["--mount-proc", "sh", "-c", 'mount -t tmpfs tmpfs /dev/shm && exec "$@"', "sh"]
     env = {"PATH": os.environ["PATH"], "HOME": str(home), "TMPDIR": str(home), "OMP_NUM_THREADS": "1", **settings}
     with (home / "log").open("a") as log:
         process = subprocess.Popen([*enter, *command], cwd=home, env=env, stdout=log, stderr=log)

@@ -20,7 +20,7 @@ from dsd_core.backends.llama_cpp.passes.session_frame import SessionFrame
 from dsd_core.backends.llama_cpp.recurrent.archive import archived_tree, restored_tree
 from dsd_core.backends.llama_cpp.recurrent.planner import StatePlanner, state_tree
 from dsd_core.backends.llama_cpp.recurrent.states import Checkpoint, StateTree
-from dsd_core.backends.llama_cpp.span import MAX_RESIDENT_WITH_STATE, MAX_SEQUENCES, LlamaSpan
+from dsd_core.backends.llama_cpp.span import INITIAL_SEQUENCES, MAX_RESIDENT_WITH_STATE, MAX_SEQUENCES, LlamaSpan
 from dsd_core.decoding.images import PlacedImages
 from dsd_core.errors import OutOfCapacity, PeerLost
 from dsd_core.gguf.recurrent import STATES_PER_SESSION
@@ -31,6 +31,8 @@ from dsd_core.model.replay import ReplayingCache, ReplayingSpan
 
 MAX_EMBEDDING_BYTES = 1 << 30
 """The host memory for the image rows that a first span keeps for replay: about 50 images of 1,024 rows for a large model."""
+BUFFERED_LAYER_STATES = 2
+"""The compute buffer per sequence, in states of an average layer. Qwen3.5-27B took about this on a virtual GPU."""
 
 
 class RecurrentCache(LlamaSessionCache, ReplayingCache):
@@ -212,6 +214,15 @@ class RecurrentSpan(LlamaSpan, ReplayingSpan):
     def _cache_bytes(self, size: CacheSize) -> int:
         copies = 1 if self._file.family.shares_cells else max(1, size.sequences // STATES_PER_SESSION)
         return super()._cache_bytes(replace(size, cells=size.cells * copies))
+
+    def _fits(self, size: CacheSize, copied_bytes: int) -> bool:
+        """Each sequence widens a GPU's compute buffers. Beyond the initial number, that counts against the KV cache."""
+        further = max(0, size.sequences - INITIAL_SEQUENCES) if self._gpus else 0
+        logit_bytes = 4 * self.vocab_size if self.ends else 0
+        buffers = further * (logit_bytes + BUFFERED_LAYER_STATES * self._file.state_bytes // len(self._file.layers))
+        if buffers and not self._offload.fits(self._cache_bytes(size) + buffers, self._allocated_bytes, copied_bytes):
+            return False
+        return super()._fits(size, copied_bytes)
 
     def _refusal(self, tokens: int, size: CacheSize) -> OutOfCapacity:
         if size.sequences > self._size.sequences and size.cells <= self._cells:

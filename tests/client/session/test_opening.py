@@ -5,6 +5,7 @@ import gc
 import logging
 from collections import Counter
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -18,10 +19,11 @@ PROMPT = [5, 6, 7]
 
 
 def reserve_once_it_is_awaited(node: InProcessNode) -> None:
-    reserve = node.engine.reserve
+    reserve, find_session = node.engine.reserve, Mock(wraps=node.service._session)
+    node.service._session = find_session
 
     async def reserve_later(slots: int) -> Any:
-        await eventually(lambda: node.service._early_streams._awaited)
+        await eventually(lambda: find_session.called)
         return await reserve(slots)
 
     node.engine.reserve = reserve_later  # type: ignore[method-assign]
@@ -31,9 +33,10 @@ def reserve_once_it_is_awaited(node: InProcessNode) -> None:
 @pytest.mark.parametrize("stages", [1, 2, 4])
 @pytest.mark.parametrize("speculation", ["off", "streaming"])
 async def test_frames_are_streamed_before_the_session_has_opened(
-    new_swarm: InProcessSwarm, target: TinyModel, drafter: TinyModel, stages: int, speculation: str
+    new_swarm: InProcessSwarm, target: TinyModel, drafter: TinyModel, stages: int, speculation: str, monkeypatch
 ) -> None:
     """The stages reserve memory only after the stream arrives, so a client that waited for the open would fail."""
+    monkeypatch.setattr("dsd_node.rpc.promised_sessions.MAX_OPENING_WAIT_SECONDS", 600)  # A promise would end its wait.
     per_stage = LAYERS // stages
     for start in range(0, LAYERS, per_stage):
         reserve_once_it_is_awaited(await new_swarm.start(target, range(start, start + per_stage)))

@@ -97,7 +97,7 @@ class HeadDrafts:
 
 @dataclass(frozen=True, slots=True)
 class Sharing:
-    """What a frame's passes had in common with other sessions. Earlier releases report zeros."""
+    """Describes how a frame's passes were shared with other sessions. Earlier releases report zeros."""
 
     sessions: int = 0
     """The decoding sessions in its latest pass, including its own."""

@@ -28,7 +28,7 @@ from dsd_launcher.saved_setup import chosen
 
 ANSWER_SECONDS = 60
 NO_KEY = "none"
-"""What an agent sends to a gateway without a key. With an empty one, it would ask its user to log in."""
+"""An agent's key for a gateway that needs none. With an empty one, it would ask its user to log in."""
 
 
 def launch(home: Home, name: str, arguments: Sequence[str], url: str | None, model: str | None) -> NoReturn:

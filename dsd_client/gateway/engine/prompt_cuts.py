@@ -48,9 +48,9 @@ def cut_infill(prompt: list[int], fim: FimTokens, max_tokens: int, context: int)
     first, second = sorted(prompt.index(fim.ids[name]) for name in (fim.form.prefix, fim.form.suffix))
     end, order = len(prompt) - bool(fim.form.middle), -1 if fim.form.suffix_first else 1
     prefix, suffix = [prompt[first + 1 : second], prompt[second + 1 : end]][::order]
-    room = max(0, len(prefix) + len(suffix) - (len(prompt) - max_tokens))
-    suffix = suffix[: max(room // SUFFIX_DIVISOR, room - len(prefix))]
-    earlier, later = [_without_middle(prefix, room - len(suffix)), suffix][::order]
+    left = max(0, len(prefix) + len(suffix) - (len(prompt) - max_tokens))
+    suffix = suffix[: max(left // SUFFIX_DIVISOR, left - len(prefix))]
+    earlier, later = [_without_middle(prefix, left - len(suffix)), suffix][::order]
     return [*prompt[: first + 1], *earlier, prompt[second], *later, *prompt[end:]]
 
 

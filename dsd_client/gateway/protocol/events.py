@@ -59,7 +59,7 @@ class Finished:
     route: Sequence[str]
     scores: PromptScores | None = None
     truncated: Mapping[str, int] = field(default_factory=dict)
-    """What was cut from the request's input; see `GenerationRequest.truncated`."""
+    """The cuts made to the request's input; see `GenerationRequest.truncated`."""
 
 
 @dataclass(frozen=True, slots=True)

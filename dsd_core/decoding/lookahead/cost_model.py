@@ -81,7 +81,7 @@ class CostModel:
         self._reversion = REVERSION * on_gpus
         self._log_depth = self._replayed_share = 0.0
         self.new_graph_seconds = NEW_GRAPH_SHARE * on_gpus * prior(1)
-        """What a pass takes longer if it cannot replay the graph of those before."""
+        """The extra time of a pass if it cannot replay the graph of those before."""
         self._was_outlier = True  # A prior that fails its first test gets no second one.
         self.passes = Counter[int]()
         """The number of measured passes of each size."""

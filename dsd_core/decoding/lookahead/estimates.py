@@ -68,7 +68,7 @@ class Estimates:
     _other_sessions: float = 0.0
     _network: LowQuantile = field(default_factory=LowQuantile)
     sharing: Sharing = UNSHARED
-    """What the latest frame's passes had in common with other sessions."""
+    """Describes how the latest frame's passes were shared with other sessions."""
     frame_size: FrameSize = field(default_factory=FrameSize)
     _latest_rows: tuple[int, int] = (0, 0)
     """The rows of the latest two frames' passes."""

@@ -61,7 +61,7 @@ class Measurements:
     gpu_share: float = 0.0
     """The share of the compute time that falls on the drafter's GPU."""
     new_graph_seconds: float = 0.0
-    """What a frame's passes take longer if their size differs from that of the passes before."""
+    """The extra time of a frame's passes if their size differs from that of the passes before."""
     groups: int = 0
     """The groups that take turns at the stages, if the session travels in one. `curve` is then that of the whole group."""
 

@@ -49,14 +49,14 @@ class InputBuilder:
         """
         template = self.template
         special = len(template.before) + len(template.between) + len(template.after)
-        room = max(0, limit - special)
+        left = max(0, limit - special)
         asked = [] if query is None else self.tokenize(template.spaces[0] + query)
         for text in texts:
             whole = self.tokenize(template.spaces[1] + text)
             second = whole[:max_text_tokens]
-            first = asked[: max(room // 2, room - len(second))]
+            first = asked[: max(left // 2, left - len(second))]
             beginning = [*template.before, *first, *template.between]
-            tokens = [*beginning, *second[: room - len(first)], *template.after]
+            tokens = [*beginning, *second[: left - len(first)], *template.after]
             yield tokens, len(beginning) if template.second_type else len(tokens), special + len(asked) + len(whole)
 
 

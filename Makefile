@@ -42,7 +42,7 @@ types: $(INSTALLED)
 bench: $(INSTALLED)
 	$(BIN)/python -m benchmarks
 
-GROUPS := core grammars sessions commands failover load audits gguf depth nat clients differential agents web openapi releases benchmarks install windows home weights images week
+GROUPS := core grammars sessions commands failover load audits gguf depth nat differential clients agents web openapi releases benchmarks install windows home weights images week
 FAULTS := $(addprefix faults-,$(GROUPS))
 .PHONY: $(FAULTS)
 SIZE = faults

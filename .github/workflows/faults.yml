@@ -21,7 +21,7 @@ jobs:
       matrix:
         group:
           [core, grammars, sessions, commands, failover, load, audits, gguf, depth, nat,
-           clients, differential, agents, web, openapi, releases, benchmarks, install, windows, home, weights, images, week]
+           differential, clients, agents, web, openapi, releases, benchmarks, install, windows, home, weights, images, week]
     # Network namespaces and mounts need root. Debian has the packages under the names that tests/faults/README.md gives.
     container:
       image: python:3.11-bookworm

@@ -101,7 +101,7 @@ class GenerationFields(ModelRequest):
 class OllamaMessage(Message):
     """A message as Ollama has it. Its `images` are a list of files in base64."""
 
-    role: Annotated[Role, WithJsonSchema({"type": "string"})] = Field(description="An unknown role counts as user.")
+    role: Annotated[Role, WithJsonSchema({"type": "string"})] = Field("user", description="An unknown role counts as user.")
     thinking: Text | None = None
     tool_name: Text | None = Field(None, description="The tool whose result this is.")
 
@@ -112,7 +112,8 @@ class OllamaMessage(Message):
         if not isinstance(message, dict):
             return message
         message = _with_lower_case_names(message)
-        if isinstance(role := message.get("role"), str):
+        role = "" if message.get("role") is None else message["role"]
+        if isinstance(role, str):
             message = {**message, "role": role.lower() if role.lower() in ROLES else "user"}
         thinking = message.get("thinking")
         return {"content": "", **({"reasoning_content": thinking} if isinstance(thinking, str) else {}), **message}

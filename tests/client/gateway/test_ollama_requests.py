@@ -58,6 +58,11 @@ def test_an_empty_suffix_is_an_infill_unless_the_request_has_the_fields_of_a_que
     assert translated(suffix="", raw=True).prompt == RawPrompts(["Hi"])
 
 
+def test_a_message_without_a_role_is_the_users():
+    request = OllamaChatRequest.model_validate({"messages": [{"content": "Hi"}, {"role": None}]})
+    assert [message.role for message in request.messages] == ["user", "user"]
+
+
 def test_a_role_may_have_any_case_and_name():
     request = OllamaChatRequest.model_validate({"messages": [{"role": role} for role in ("System", "page")]})
     assert [message.role for message in request.messages] == ["system", "user"]

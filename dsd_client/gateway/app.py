@@ -52,7 +52,7 @@ def create_app(gateway: Gateway, paired_key: str | None = None) -> FastAPI:
     app.include_router(_open_routes(readiness))
     app.include_router(page.routes())
     keys, large_bodies = Keys([paired_key]) if paired_key else gateway.config.keys, Depends(LargeBodies(gateway))
-    backlog = Depends(Backlog(gateway.admission))
+    backlog = Depends(Backlog(gateway.admission, gateway.remembered))
     apis = (openai_routes, responses_routes, anthropic_routes, ollama_routes, llama_cpp_routes, tokenization_routes)
     for routes in (*apis, embedding_routes, partial(_monitoring_routes, is_owner=not paired_key)):
         app.include_router(routes(gateway), dependencies=[*_key_required(keys), backlog, large_bodies])

@@ -2,10 +2,14 @@
 
 import re
 from collections.abc import AsyncIterator
+from contextlib import suppress
 
 from fastapi import Request
 
 from dsd_client.gateway.engine.admission import Admission
+from dsd_client.gateway.http.endpoint import caller_of
+from dsd_client.gateway.openai_responses.store import ResponseStore
+from dsd_client.gateway.protocol.errors import NotRemembered
 from dsd_core.errors import OutOfCapacity
 
 MAX_BACKLOG_BYTES = 64 << 20
@@ -20,7 +24,8 @@ GENERATION_PATH = re.compile(
 class Backlog:
     """A dependency of the APIs' routes, which lasts until the response has been sent. Raises OutOfCapacity."""
 
-    def __init__(self, admission: Admission) -> None:
+    def __init__(self, admission: Admission, responses: ResponseStore) -> None:
+        self._responses = responses
         self._admission = admission
         self._requests = 0
         self._bytes = 0
@@ -29,7 +34,7 @@ class Backlog:
         if request.method != "POST" or not GENERATION_PATH.match(request.scope["path"]):
             yield
             return
-        size = len(await request.body())
+        size = len(await request.body()) + await self._continued_bytes(request)
         if self._requests >= MIN_BACKLOG_REQUESTS and self._bytes + size > MAX_BACKLOG_BYTES:
             message = f"{self._requests} requests of {self._bytes >> 20} MiB are open, which is this gateway's limit"
             raise OutOfCapacity(f"{message}; try again later", retry_after=self._admission.retry_seconds)
@@ -38,3 +43,12 @@ class Backlog:
             yield
         finally:
             self._requests, self._bytes = self._requests - 1, self._bytes - size
+
+    async def _continued_bytes(self, request: Request) -> int:
+        """Return the size of the stored conversation that a request continues, which becomes part of its prompt."""
+        if request.scope["path"].startswith("/v1/responses"):
+            with suppress(ValueError, RecursionError, NotRemembered):  # The route reports these.
+                match await request.json():
+                    case {"previous_response_id": str(previous)}:
+                        return self._responses.find(caller_of(request), previous).characters
+        return 0

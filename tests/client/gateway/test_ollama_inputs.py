@@ -113,6 +113,15 @@ async def test_an_empty_suffix_fills_in_the_middle_if_the_model_can(scripted, se
     assert empty.prompts == absent.prompts
 
 
+async def test_a_continued_response_counts_with_its_stored_conversation(scripted, monkeypatch):
+    stored = await scripted.http.post("/v1/responses", json={"input": TOKEN * 10, "max_output_tokens": 16})
+    monkeypatch.setattr(backlog, "MIN_BACKLOG_REQUESTS", 0)
+    monkeypatch.setattr(backlog, "MAX_BACKLOG_BYTES", 200)
+    for previous, status in ((None, 200), (stored.json()["id"], 429)):
+        response = await scripted.http.post("/v1/responses/input_tokens", json={"input": "a", "previous_response_id": previous})
+        assert response.status_code == status
+
+
 @pytest.mark.faults("sessions")
 async def test_a_burst_waits_until_its_bodies_reach_the_bound(scripted, monkeypatch):
     gateway, body = scripted.gateway.gateway, b'{"prompt": "a", "raw": true}'

@@ -1,0 +1,38 @@
+"""Concurrent sessions on node processes of today and of the latest release: each gets the tokens of plain decoding."""
+
+import asyncio
+
+import pytest
+
+from dsd_client import Client, SamplingParams
+from tests.releases import QUESTION, RELEASES, ROOT, answer, node
+
+TARGET, DRAFTER = "dsd-embedded:Q8_0", "dsd-embedded-drafter:Q8_0"
+MODEL = ("--model", TARGET)
+
+
+@pytest.mark.parametrize("released", RELEASES[-1:], indirect=True)
+@pytest.mark.parametrize("old_stage", [None, 0, 1])
+async def test_sessions_form_groups_unless_a_stage_is_released(released, tmp_path, old_stage):
+    first, last = (released if stage == old_stage else ROOT for stage in range(2))
+    with (
+        node(first, tmp_path / "0", *MODEL, "--deterministic", "--layers", "0:4") as seed,
+        node(last, tmp_path / "1", *MODEL, "--deterministic", "--layers", "4:8", "--join", seed),
+    ):
+        async with Client([seed], TARGET, DRAFTER) as client:
+
+            def generate(number, **options):
+                sampling = SamplingParams(temperature=0.8, seed=number)
+                return client.generate(QUESTION, max_new_tokens=48, sampling=sampling, **options)
+
+            plain = [(await generate(number, speculation="off")).token_ids for number in range(4)]
+            old_client = asyncio.create_task(
+                asyncio.to_thread(answer, released, tmp_path / "old", seed, *MODEL, "--temperature", "0.8", "--seed", "0")
+            )
+            groups = set()
+            while not old_client.done():
+                together = await asyncio.gather(*map(generate, range(4)))
+                assert [each.token_ids for each in together] == plain
+                groups |= {each.stats.policy["groups"] for each in together}
+    assert old_client.result()["token_ids"] == list(plain[0])
+    assert any(groups) is (old_stage is None)

@@ -257,9 +257,9 @@ async def test_a_ban_outlives_the_client(new_swarm: InProcessSwarm, target: Tiny
             pass
 
 
-@pytest.mark.parametrize("work", ["reserve", "compute"])
+@pytest.mark.parametrize("work", [("reserve", "allocate_with"), ("compute",)], ids=["allocation", "pass"])
 async def test_an_audit_is_abandoned_when_its_channel_closes_and_the_next_one_runs(
-    new_swarm: InProcessSwarm, target: TinyModel, work: str, monkeypatch: pytest.MonkeyPatch
+    new_swarm: InProcessSwarm, target: TinyModel, work: Sequence[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     nodes = await start(new_swarm, target, 2)
     asked = asyncio.Event()
@@ -274,7 +274,8 @@ async def test_an_audit_is_abandoned_when_its_channel_closes_and_the_next_one_ru
             async with client.conversation(positions=100, speculation="off") as answers:
                 async for chunk in answers.ask(PROMPT, max_new_tokens=12):
                     [checker] = [node for node in nodes if node.address not in chunk.route]
-                    patch.setattr(checker.engine, work, stalls)
+                    for method in work:
+                        patch.setattr(checker.engine, method, stalls)
                 await asyncio.wait_for(asked.wait(), 10)
                 await client._swarm._channels._shared.pop((Address.parse(checker.address), checker.peer)).close()
                 await heard(auditor)

@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from dsd_client import Client, SamplingParams
+from tests.conftest import eventually
 from tests.releases import QUESTION, RELEASES, ROOT, answer, node
 
 TARGET, DRAFTER = "dsd-embedded:Q8_0", "dsd-embedded-drafter:Q8_0"
@@ -29,8 +30,10 @@ async def test_sessions_form_groups_unless_a_stage_is_released(released, tmp_pat
             old_client = asyncio.create_task(
                 asyncio.to_thread(answer, released, tmp_path / "old", seed, *MODEL, "--temperature", "0.8", "--seed", "0")
             )
+            # Running sessions would starve its imports of CPU time.
+            await eventually(lambda: (tmp_path / "old").exists() or old_client.done(), 120)
             groups = set()
-            while not old_client.done():
+            while not groups or not old_client.done():
                 together = await asyncio.gather(*map(generate, range(4)))
                 assert [each.token_ids for each in together] == plain
                 groups |= {each.stats.policy["groups"] for each in together}

@@ -84,7 +84,7 @@ from dsd_core.grammar.grammars import Grammars
 from dsd_core.home_files import HomeFiles
 from dsd_core.model.compute_thread import ComputeThread
 from dsd_core.network.banned_peers import BannedPeers, StruckPeers
-from dsd_core.network.last_swarm import LastSwarm
+from dsd_core.network.joining.last_swarm import LastSwarm
 from dsd_core.network.transport import transport
 from dsd_core.pipelines.needs import SwarmModel
 from dsd_core.tasks import run_shielded

@@ -16,10 +16,10 @@ from dsd_core.address import Address
 from dsd_core.errors import UsageError
 from dsd_core.file_lock import lock_file
 from dsd_core.network import private_file
-from dsd_core.network.founder import founders_invitation
+from dsd_core.network.access.founder import founders_invitation
 from dsd_core.network.identity import Identity
-from dsd_core.network.join_token import JoinToken
-from dsd_core.network.last_swarm import LastSwarm
+from dsd_core.network.joining.join_token import JoinToken
+from dsd_core.network.joining.last_swarm import LastSwarm
 from dsd_core.network.seeds import Seeds
 
 MAX_FILE_BYTES = 1 << 16

@@ -6,7 +6,7 @@ from enum import StrEnum
 from typing import TypeVar
 
 from dsd_core.errors import DsdError, ModelUnavailable, NoPeers, NotCovered, PeerLost, Refused, TimedOut
-from dsd_core.network.local_host import AddressNotLocal
+from dsd_core.network.links.local_host import AddressNotLocal
 
 Result = TypeVar("Result")
 

@@ -12,9 +12,9 @@ from typing import Any
 
 from dsd_core.home_files import SETUP_VERSION, HomeFiles, Setup, State
 from dsd_core.network import private_file
-from dsd_core.network.founder import create_swarm
+from dsd_core.network.access.founder import create_swarm
 from dsd_core.network.identity import Identity
-from dsd_core.network.join_code import JoinCode
+from dsd_core.network.joining.join_code import JoinCode
 
 
 class Wish(StrEnum):

@@ -13,7 +13,7 @@ from dsd_core.errors import DsdError
 from dsd_core.home_files import Setup
 from dsd_core.hub.catalogue import CATALOGUE
 from dsd_core.membership.record import PeerRecord
-from dsd_core.network.last_swarm import LastSwarm
+from dsd_core.network.joining.last_swarm import LastSwarm
 from dsd_core.network.seeds import Seeds
 from dsd_core.network.transport import transport
 from dsd_core.sizes import GIB, format_bytes, parse_gib

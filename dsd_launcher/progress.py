@@ -6,7 +6,7 @@ from functools import partial
 
 from dsd_core.address import Address
 from dsd_core.home_files import Phase, State
-from dsd_core.network.interfaces import local_hosts
+from dsd_core.network.links.interfaces import local_hosts
 from dsd_core.sizes import format_bytes
 from dsd_core.waiting import Reason
 from dsd_launcher.advice import for_up

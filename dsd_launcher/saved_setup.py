@@ -19,8 +19,8 @@ from dsd_core.errors import UsageError
 from dsd_core.fetched_drafter import needs_fetching
 from dsd_core.home_files import HOW_TO_START, Setup
 from dsd_core.hub.names import expand_short_name
-from dsd_core.network.join_code import JoinCode
-from dsd_core.network.pasted_codes import unwrapped
+from dsd_core.network.joining.join_code import JoinCode
+from dsd_core.network.joining.pasted_codes import unwrapped
 from dsd_core.network.seeds import Seeds
 from dsd_core.sizes import parse_gib
 from dsd_node.limits.hours import Hours

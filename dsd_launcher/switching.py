@@ -7,9 +7,9 @@ from dsd_core import data_dirs
 from dsd_core.address import DEFAULT_PORT
 from dsd_core.errors import DsdError, ProcessFailed, UsageError
 from dsd_core.home_files import Phase, Setup
-from dsd_core.network.founder import PROOFS_FILE, saved_proof
+from dsd_core.network.access.founder import PROOFS_FILE, saved_proof
 from dsd_core.network.identity import KEY_FILE, Identity
-from dsd_core.network.last_swarm import LastSwarm
+from dsd_core.network.joining.last_swarm import LastSwarm
 from dsd_core.network.seeds import Seeds
 from dsd_launcher.advice import for_use
 from dsd_launcher.home import Home, Wish

@@ -7,7 +7,7 @@ import grpc.aio
 
 from dsd_core.address import Address
 from dsd_core.errors import AddressInUse
-from dsd_core.network.local_host import require_local
+from dsd_core.network.links.local_host import require_local
 from dsd_core.network.transport import Transport
 from dsd_node.node_config import NodeConfig
 from dsd_node.node_status import NodeStatus

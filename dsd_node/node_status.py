@@ -10,7 +10,7 @@ from dsd_core import waiting
 from dsd_core.address import Address
 from dsd_core.cli.events import Events
 from dsd_core.membership.ids import PeerId
-from dsd_core.network.join_token import JoinToken
+from dsd_core.network.joining.join_token import JoinToken
 from dsd_core.waiting import Reason
 from dsd_node.node_config import NodeConfig
 

@@ -7,7 +7,7 @@ from dsd_core.activations.choice import AUTO, fixed_format
 from dsd_core.errors import DsdError
 from dsd_core.membership.orders import OrderedModel
 from dsd_core.membership.record import PeerRecord, Reachability
-from dsd_core.network.join_token import JoinToken
+from dsd_core.network.joining.join_token import JoinToken
 from dsd_core.network.transport import Transport
 from dsd_core.wire.activations import Activations
 from dsd_node.listening import addresses_of

@@ -9,7 +9,7 @@ from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import Role
 from dsd_core.model.draft_head import head_of
 from dsd_core.model.interface import Model, Span
-from dsd_core.network.join_token import JoinToken
+from dsd_core.network.joining.join_token import JoinToken
 from dsd_node.membership.endpoints import Endpoints
 from dsd_node.node_config import NodeConfig
 

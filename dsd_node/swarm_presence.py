@@ -16,7 +16,7 @@ from dsd_core.membership.orders import OrderedModel
 from dsd_core.membership.record import PeerRecord, Role
 from dsd_core.network.banned_peers import BannedPeers
 from dsd_core.network.channels import RELAYED_SERVER_OPTIONS
-from dsd_core.network.join_token import JoinToken
+from dsd_core.network.joining.join_token import JoinToken
 from dsd_core.network.seeds import Seeds
 from dsd_core.network.transport import Secure
 from dsd_core.tasks import cancel_all, first_of, in_background

@@ -27,10 +27,10 @@ from benchmarks.overhead import relay_peers
 from benchmarks.overhead.relay_peers import COPY_BYTES, ECHO, relayed_echo
 from dsd_core.address import Address
 from dsd_core.membership.ids import PeerId
-from dsd_core.network.forwarding import DIAL_BACK_PREFIX
-from dsd_core.network.leaf import relayed_name
-from dsd_core.network.paths import RelayAddress
-from dsd_core.network.stubs import peer_stub, relay_stub
+from dsd_core.network.links.paths import RelayAddress
+from dsd_core.network.relaying.forwarding import DIAL_BACK_PREFIX
+from dsd_core.network.rpc.stubs import peer_stub, relay_stub
+from dsd_core.network.tls.leaf import relayed_name
 from dsd_core.network.transport import Secure
 from dsd_core.wire.v1 import peer_pb2, relay_pb2
 

@@ -29,10 +29,10 @@ from dsd_core.membership.record import Capacity, Holding, MachineInfo, PeerRecor
 from dsd_core.membership.traffic import MAX_DISTANT_PEERS, Traffic
 from dsd_core.model.shape import ModelShape
 from dsd_core.network.access.control import AccessControl
+from dsd_core.network.access.signed_record import sign
 from dsd_core.network.channels import SERVER_OPTIONS
 from dsd_core.network.identity import Identity
 from dsd_core.network.seeds import Seeds
-from dsd_core.network.signed_record import sign
 from dsd_core.network.transport import Secure
 from dsd_core.pipelines.memory.tiers import profile_of
 from dsd_core.wire.records import MAX_ROUND_TRIPS

@@ -2,8 +2,8 @@
 
 from dsd_client.peers.stage import CALL_SECONDS, Stage
 from dsd_core.errors import DsdError
+from dsd_core.network.rpc.stubs import stage_stub
 from dsd_core.network.status import errors_of
-from dsd_core.network.stubs import stage_stub
 from dsd_core.wire.profile import GraphCounts, PlainTimes, profile_from_wire
 from dsd_core.wire.v1 import stage_pb2
 

@@ -16,7 +16,7 @@ def with_home_swarm(given: Mapping[str, Any], *, before_last_swarm: bool = False
     if given["join"] or given["data_dir"] or given["insecure_loopback"]:
         return dict(given)
     from dsd_core.home_files import HomeFiles  # `--help` should not wait for the imports of cryptography.
-    from dsd_core.network.last_swarm import LastSwarm
+    from dsd_core.network.joining.last_swarm import LastSwarm
 
     home = HomeFiles()
     with suppress(UsageError):  # `dsd` itself reports damaged files.

@@ -18,7 +18,7 @@ from dsd_client.terminal import status_table
 from dsd_core.membership.record import PeerRecord
 from dsd_core.model.interface import Model
 from dsd_core.network.banned_peers import BannedPeers
-from dsd_core.network.last_swarm import LastSwarm
+from dsd_core.network.joining.last_swarm import LastSwarm
 from dsd_core.network.transport import transport
 
 MAX_TABLE_WIDTH = 80

@@ -16,8 +16,8 @@ from dsd_client.peers.drafter_peer import OPEN_SECONDS, DrafterPeer
 from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.decoding.drafting.contexts import Contexts, Proposal
 from dsd_core.errors import DsdError, NoPeers, PeerLost, Refused, TimedOut
+from dsd_core.network.rpc.stubs import draft_stub
 from dsd_core.network.status import errors_of
-from dsd_core.network.stubs import draft_stub
 from dsd_core.wire.codec import rule_to_wire
 from dsd_core.wire.drafts import TrunkSender, proposals_from_wire
 from dsd_core.wire.v1 import drafter_pb2

@@ -12,10 +12,10 @@ from dsd_core.address import Address
 from dsd_core.errors import DsdError, PeerLost
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord, Reachability
-from dsd_core.network.first_contact import meet
-from dsd_core.network.join_code import JoinCode
-from dsd_core.network.paths import advertised_paths
-from dsd_core.network.shared_channels import SharedChannel, SharedChannels
+from dsd_core.network.joining.first_contact import meet
+from dsd_core.network.joining.join_code import JoinCode
+from dsd_core.network.links.paths import advertised_paths
+from dsd_core.network.rpc.shared_channels import SharedChannel, SharedChannels
 from dsd_core.network.status import unreachable
 from dsd_core.network.transport import Transport
 from dsd_core.pipelines.routes.round_trips import RoundTrips

@@ -5,9 +5,9 @@ from dataclasses import dataclass
 from dsd_client.peers.contact import PeerName, name_of
 from dsd_core.address import Address
 from dsd_core.membership.ids import PeerId
-from dsd_core.network.shared_channels import SharedChannel
+from dsd_core.network.rpc.shared_channels import SharedChannel
+from dsd_core.network.rpc.stubs import draft_stub
 from dsd_core.network.status import errors_of
-from dsd_core.network.stubs import draft_stub
 from dsd_core.wire import VERSIONS
 from dsd_core.wire.v1 import drafter_pb2
 from dsd_core.wire.versions import versions_from_wire

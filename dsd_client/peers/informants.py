@@ -76,7 +76,7 @@ class PeerDiscovery:
     async def _stages_on_lan(self, list_at: Callable[[Contact], Coroutine[object, object, PeerList]], delay: float) -> PeerList:
         """Search the LAN after `delay` seconds, and return the first peer list of a node that is found there."""
         await asyncio.sleep(delay)
-        from dsd_core.network import mdns  # imported lazily: most clients do not need zeroconf
+        from dsd_core.network.joining import mdns  # imported lazily: most clients do not need zeroconf
 
         queries, answers = TaskSet(), asyncio.Queue[PeerList](1)
 

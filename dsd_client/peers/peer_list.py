@@ -15,10 +15,10 @@ from dsd_core.errors import DsdError, ProtocolError
 from dsd_core.membership.departures import MAX_DEPARTURES, Departure
 from dsd_core.membership.ids import PeerId, handle_of
 from dsd_core.membership.record import PeerRecord, Role, State
-from dsd_core.network.shared_channels import MAX_CHANNELS
-from dsd_core.network.signed_record import require_signature
+from dsd_core.network.access.signed_record import require_signature
+from dsd_core.network.rpc.shared_channels import MAX_CHANNELS
+from dsd_core.network.rpc.stubs import peer_stub
 from dsd_core.network.status import errors_of
-from dsd_core.network.stubs import peer_stub
 from dsd_core.pipelines.partition.sample import MAX_WANTED, WHOLE_LIST
 from dsd_core.wire.records import MAX_LISTED_RELAYS, signed_from_wire
 from dsd_core.wire.v1 import peer_pb2, stage_pb2

@@ -26,8 +26,8 @@ from dsd_core.errors import DsdError, NoPeers, Refused
 from dsd_core.membership.ids import PeerId
 from dsd_core.model.shape import ModelShape
 from dsd_core.network.channels import wait_for_disconnect
-from dsd_core.network.paths import advertised_paths
-from dsd_core.network.shared_channels import SharedChannel
+from dsd_core.network.links.paths import advertised_paths
+from dsd_core.network.rpc.shared_channels import SharedChannel
 from dsd_core.pipelines.routes.routing import traversal_seconds
 from dsd_core.pipelines.routes.ways import may_be_moving
 from dsd_core.tasks import cancel_all

@@ -18,9 +18,9 @@ from dsd_core.membership.record import PeerRecord, is_same_model
 from dsd_core.model.shape import ModelShape
 from dsd_core.network.channels import settled
 from dsd_core.network.cpu_tag import TAG_BYTES
-from dsd_core.network.shared_channels import SharedChannel
+from dsd_core.network.rpc.shared_channels import SharedChannel
+from dsd_core.network.rpc.stubs import stage_stub
 from dsd_core.network.status import errors_of, unreachable
-from dsd_core.network.stubs import stage_stub
 from dsd_core.pipelines.routes.routing import Offer
 from dsd_core.pipelines.routes.ways import has_kv_capacity, stage_seconds
 from dsd_core.wire import VERSIONS

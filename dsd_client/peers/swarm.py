@@ -35,12 +35,12 @@ from dsd_core.membership.recommendation import recommended_drafter
 from dsd_core.membership.record import PeerRecord, is_same_model
 from dsd_core.model.shape import ModelShape
 from dsd_core.network.access.control import FORGED
+from dsd_core.network.access.founder import latest_order
 from dsd_core.network.banned_peers import BannedPeers
-from dsd_core.network.founder import latest_order
-from dsd_core.network.last_swarm import LastSwarm
-from dsd_core.network.seed_records import seed_records, stale_token_message
+from dsd_core.network.joining.last_swarm import LastSwarm
+from dsd_core.network.joining.seed_records import seed_records, stale_token_message
+from dsd_core.network.rpc.shared_channels import SharedChannels
 from dsd_core.network.seeds import Seeds
-from dsd_core.network.shared_channels import SharedChannels
 from dsd_core.network.transport import Secure, Transport
 from dsd_core.pipelines.needs import SwarmModel, held_models
 from dsd_core.pipelines.partition.sample import sample_pipelines

@@ -10,8 +10,8 @@ from dsd_client.peers.swarm_listing import SwarmListing
 from dsd_core.errors import DsdError, NoPeers, ProtocolError
 from dsd_core.membership.orders import OrderedModel
 from dsd_core.membership.record import PeerRecord, State
+from dsd_core.network.rpc.stubs import switch_stub
 from dsd_core.network.status import errors_of
-from dsd_core.network.stubs import switch_stub
 from dsd_core.pipelines.switch.stored import StoredModel, stored_models
 from dsd_core.pipelines.switch.switch_leader import machine_name
 from dsd_core.wire.orders import model_to_wire, one_line

@@ -42,8 +42,8 @@ from dsd_core.errors import DsdError, OutOfCapacity, UsageError
 from dsd_core.membership.ids import PeerId
 from dsd_core.model.shape import ModelShape
 from dsd_core.network.banned_peers import BannedPeers, StruckPeers
+from dsd_core.network.rpc.stubs import peer_stub
 from dsd_core.network.status import errors_of
-from dsd_core.network.stubs import peer_stub
 from dsd_core.tasks import first_of
 from dsd_core.wire.codec import MAX_TOP_COUNT_V1
 from dsd_core.wire.v1 import peer_pb2

@@ -26,9 +26,9 @@ from dsd_core.decoding.lookahead.head_depth import FIRST_DEPTH
 from dsd_core.errors import DsdError, OutOfCapacity, PeerLost, ProtocolError, TimedOut
 from dsd_core.membership.ids import PeerId, public_bytes_of
 from dsd_core.network.channels import wait_for_disconnect
+from dsd_core.network.rpc.stubs import stage_stub
+from dsd_core.network.rpc.write_watchdog import WriteWatchdog
 from dsd_core.network.status import error_of, errors_of
-from dsd_core.network.stubs import stage_stub
-from dsd_core.network.write_watchdog import WriteWatchdog
 from dsd_core.tasks import cancel_all, first_of
 from dsd_core.wire.activations import activations_to_wire, compress
 from dsd_core.wire.codec import (

@@ -14,8 +14,8 @@ from typing import Self
 from dsd_client.peers.stage import CALL_SECONDS, Stage
 from dsd_client.session.lane_link import close_session, new_session_id
 from dsd_core.errors import DsdError, OutOfCapacity
+from dsd_core.network.rpc.stubs import stage_stub
 from dsd_core.network.status import errors_of
-from dsd_core.network.stubs import stage_stub
 from dsd_core.tasks import TaskSet, cancel_all, run_shielded
 from dsd_core.wire.v1 import stage_pb2
 

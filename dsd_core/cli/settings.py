@@ -240,9 +240,9 @@ def _shown(option: click.Option, value: Any) -> Any:
     if isinstance(value, Path):
         return str(value)
     if key_of(option) == "join" and isinstance(value, str):
-        from dsd_core.network.join_code import JoinCode
-        from dsd_core.network.join_token import JoinToken
-        from dsd_core.network.pasted_codes import unwrapped
+        from dsd_core.network.joining.join_code import JoinCode
+        from dsd_core.network.joining.join_token import JoinToken
+        from dsd_core.network.joining.pasted_codes import unwrapped
 
         value = unwrapped(value)
         if JoinCode.looks_like_one(value):

@@ -9,10 +9,10 @@ from dsd_core.address import Address
 from dsd_core.errors import UsageError
 from dsd_core.membership.ids import PeerId
 from dsd_core.network.access.invitation import Anchor, Invitation
-from dsd_core.network.join_code import JoinCode
-from dsd_core.network.join_token import MAX_ADDRESSES_PER_SEED, MAX_SEEDS, JoinToken
-from dsd_core.network.pasted_codes import unwrapped
-from dsd_core.network.swarm_secret import swarm_id
+from dsd_core.network.access.swarm_secret import swarm_id
+from dsd_core.network.joining.join_code import JoinCode
+from dsd_core.network.joining.join_token import MAX_ADDRESSES_PER_SEED, MAX_SEEDS, JoinToken
+from dsd_core.network.joining.pasted_codes import unwrapped
 
 NOT_ON_LAN = (
     "no machine with this join code answers on the LAN; check that one is running, and if it is in another network or "

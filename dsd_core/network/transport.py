@@ -14,14 +14,14 @@ from dsd_core.errors import UsageError
 from dsd_core.membership.ids import PeerId, peer_id_of
 from dsd_core.network.access.control import AccessControl, Right
 from dsd_core.network.access.invitation import Invitation
-from dsd_core.network.certificates import CHANNEL_OPTIONS, caller, channel_credentials, peer_id_at, server_credentials
+from dsd_core.network.access.swarm_secret import ProofInEachCall, membership_proof
 from dsd_core.network.channels import CLIENT_OPTIONS, GOSSIP_OPTIONS, RELAYED_GOSSIP_OPTIONS, STAGE_OPTIONS, Options
 from dsd_core.network.identity import Identity
-from dsd_core.network.known_peers import KnownPeers
-from dsd_core.network.leaf import relayed_name
-from dsd_core.network.link_table import LinkTable
-from dsd_core.network.paths import RelayAddress
-from dsd_core.network.swarm_secret import ProofInEachCall, membership_proof
+from dsd_core.network.links.link_table import LinkTable
+from dsd_core.network.links.paths import RelayAddress
+from dsd_core.network.tls.certificates import CHANNEL_OPTIONS, caller, channel_credentials, peer_id_at, server_credentials
+from dsd_core.network.tls.known_peers import KnownPeers
+from dsd_core.network.tls.leaf import relayed_name
 
 log = logging.getLogger(__name__)
 

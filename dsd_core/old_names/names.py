@@ -429,7 +429,7 @@ NAMES: Final = {
     "dsd_node.limits.retry_hints.LONGEST_SECONDS": "MAX_HINT_SECONDS",
     "dsd_node.limits.retry_hints.UNKNOWN_SECONDS": "INITIAL_INTERVAL_SECONDS",
     "dsd_node.limits.retry_hints.WIDEST_SECONDS": "MAX_SPACING_SECONDS",
-    "dsd_node.membership.lan.ASK_MILLIS": "dsd_core.network.mdns:LOOKUP_MILLIS",
+    "dsd_node.membership.lan.ASK_MILLIS": "dsd_core.network.joining.mdns:LOOKUP_MILLIS",
     "dsd_node.membership.layer_choice.LOOK_ROUNDS": "dsd_core.pipelines.partition.rebalancing:REBALANCE_ROUNDS",
     "dsd_node.membership.layer_choice.needed_elsewhere": "dsd_core.old_names.retired.moves:wait_for_rebalance",
     "dsd_node.membership.newcomer.Newcomer": "LayerChoice",

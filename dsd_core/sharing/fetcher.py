@@ -14,7 +14,7 @@ from dsd_core.errors import DsdError, NoPeers, PeerLost, ProtocolError
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord
 from dsd_core.network.banned_peers import BannedPeers
-from dsd_core.network.shared_channels import SharedChannels
+from dsd_core.network.rpc.shared_channels import SharedChannels
 from dsd_core.network.transport import Transport
 from dsd_core.sharing.hash_list import CHUNK_BYTES, Chunk
 from dsd_core.sharing.source import RETRY_SECONDS, Outcome, Source

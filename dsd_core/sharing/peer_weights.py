@@ -10,10 +10,10 @@ from functools import partial
 from dsd_core.errors import DsdError
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import ModelIdentity, PeerRecord, Role, SharingInfo, is_same_model
+from dsd_core.network.access.founder import latest_order
 from dsd_core.network.access.invitation import Anchor
 from dsd_core.network.banned_peers import BannedPeers
-from dsd_core.network.first_contact import meet
-from dsd_core.network.founder import latest_order
+from dsd_core.network.joining.first_contact import meet
 from dsd_core.network.seeds import Seeds
 from dsd_core.network.transport import Secure, Transport
 from dsd_core.sharing.fetcher import Fetcher, Records, result_of

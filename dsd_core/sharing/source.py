@@ -11,11 +11,11 @@ from enum import Enum, auto
 from dsd_core.address import Address
 from dsd_core.errors import DsdError, ProtocolError
 from dsd_core.membership.record import PeerRecord
-from dsd_core.network.paths import Paths, advertised_paths
-from dsd_core.network.scopes import Scope, scope_of
-from dsd_core.network.shared_channels import SharedChannels
+from dsd_core.network.links.paths import Paths, advertised_paths
+from dsd_core.network.links.scopes import Scope, scope_of
+from dsd_core.network.rpc.shared_channels import SharedChannels
+from dsd_core.network.rpc.stubs import weight_stub
 from dsd_core.network.status import errors_of
-from dsd_core.network.stubs import weight_stub
 from dsd_core.sharing.hash_list import MAX_LIST_BYTES, Chunk
 from dsd_core.sharing.pacing import Pace
 from dsd_core.wire.v1 import weights_pb2

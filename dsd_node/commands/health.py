@@ -6,7 +6,7 @@ import grpc.aio
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from dsd_core.errors import Refused, UsageError
-from dsd_core.network.first_contact import meet, one_address_each
+from dsd_core.network.joining.first_contact import meet, one_address_each
 from dsd_core.network.seeds import Seeds
 from dsd_core.network.status import error_of, unreachable
 from dsd_core.network.transport import transport

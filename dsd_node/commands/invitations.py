@@ -16,16 +16,16 @@ from dsd_core.errors import DsdError, UsageError
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord
 from dsd_core.network.access.exchange import exchange_revocations
+from dsd_core.network.access.founder import founders_key
 from dsd_core.network.access.invitation import checked_name
 from dsd_core.network.access.ledger import Ledger
-from dsd_core.network.first_contact import one_address_each
-from dsd_core.network.founder import founders_key
-from dsd_core.network.join_token import JoinToken
-from dsd_core.network.known_peers import KnownPeers
-from dsd_core.network.last_swarm import LastSwarm
-from dsd_core.network.scopes import Scope, scope_of
-from dsd_core.network.seed_records import seed_records
+from dsd_core.network.joining.first_contact import one_address_each
+from dsd_core.network.joining.join_token import JoinToken
+from dsd_core.network.joining.last_swarm import LastSwarm
+from dsd_core.network.joining.seed_records import seed_records
+from dsd_core.network.links.scopes import Scope, scope_of
 from dsd_core.network.seeds import addresses_by_peer
+from dsd_core.network.tls.known_peers import KnownPeers
 from dsd_core.network.transport import Secure
 
 MAX_SEED_PEERS = 6

@@ -12,11 +12,11 @@ from dsd_core.model.host_memory import trim_heap
 from dsd_core.model.interface import Span
 from dsd_core.model.loading_bar import load_with_bar
 from dsd_core.network.access.control import AccessControl
+from dsd_core.network.access.founder import create_swarm, saved_proof
 from dsd_core.network.access.invitation import Invitation
-from dsd_core.network.founder import create_swarm, saved_proof
-from dsd_core.network.known_peers import KnownPeers
+from dsd_core.network.access.swarm_secret import swarm_id
 from dsd_core.network.seeds import Seeds
-from dsd_core.network.swarm_secret import swarm_id
+from dsd_core.network.tls.known_peers import KnownPeers
 from dsd_core.network.transport import Secure, transport
 from dsd_core.waiting import Reason
 from dsd_node.commands.libraries import require_sound_libraries

@@ -5,7 +5,7 @@ import asyncio
 from dsd_core.address import Address
 from dsd_core.errors import DsdError
 from dsd_core.membership.ids import PeerId
-from dsd_core.network.certificates import peer_id_at
+from dsd_core.network.tls.certificates import peer_id_at
 from dsd_core.tasks import TaskSet, cancel_all
 
 ATTEMPTS, ATTEMPT_SECONDS = 2, 3.0

@@ -38,11 +38,11 @@ from dsd_core.membership.membership import Membership, MembershipConfig
 from dsd_core.membership.orders import SwitchInfo
 from dsd_core.membership.record import Holding, MachineInfo, PeerRecord, SharingInfo, SignedRecord, State
 from dsd_core.network.access.exchange import exchange_revocations
-from dsd_core.network.paths import paths_of
-from dsd_core.network.shared_channels import SharedChannel, SharedChannels
-from dsd_core.network.signed_record import require_signature, sign
+from dsd_core.network.access.signed_record import require_signature, sign
+from dsd_core.network.links.paths import paths_of
+from dsd_core.network.rpc.shared_channels import SharedChannel, SharedChannels
+from dsd_core.network.rpc.stubs import peer_stub
 from dsd_core.network.status import errors_of
-from dsd_core.network.stubs import peer_stub
 from dsd_core.network.transport import Secure
 from dsd_core.pipelines.routes.round_trips import RoundTrips
 from dsd_core.tasks import TaskSet, cancel_all

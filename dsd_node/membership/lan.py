@@ -48,7 +48,7 @@ class LanDiscovery:
         if not self._addresses:
             await self._changed.wait()
             return
-        from dsd_core.network import mdns  # imported lazily: loopback nodes do not need zeroconf
+        from dsd_core.network.joining import mdns  # imported lazily: loopback nodes do not need zeroconf
 
         level = logging.WARNING
         while True:

@@ -9,8 +9,8 @@ from dsd_core.address import Address
 from dsd_core.membership.ids import Handle, handle_of
 from dsd_core.membership.links import MAX_ADAPTER_PEERS, Adapter
 from dsd_core.membership.nat_report import NatReport, Saturation
-from dsd_core.network.link_table import LinkTable
-from dsd_core.network.paths import RelayAddress
+from dsd_core.network.links.link_table import LinkTable
+from dsd_core.network.links.paths import RelayAddress
 
 
 class OwnLinks:

@@ -14,9 +14,9 @@ from dsd_core.membership.ids import HANDLE_BYTES, Handle, PeerId, peer_id_of
 from dsd_core.membership.membership import MAX_RECORDS
 from dsd_core.membership.record import Role, SignedRecord
 from dsd_core.network.access.exchange import answer_exchange
-from dsd_core.network.certificates import caller, peer_id_at
-from dsd_core.network.origins import origin_of
-from dsd_core.network.swarm_secret import PROOF_KEY
+from dsd_core.network.access.swarm_secret import PROOF_KEY
+from dsd_core.network.relaying.origins import origin_of
+from dsd_core.network.tls.certificates import caller, peer_id_at
 from dsd_core.pipelines.partition.sample import MAX_WANTED, WHOLE_LIST, sample_pipelines
 from dsd_core.wire.gossip import request_from_wire, response_to_wire
 from dsd_core.wire.records import MAX_LISTED_RELAYS, ROLE_TO_WIRE, signed_to_wire

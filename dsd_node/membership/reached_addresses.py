@@ -3,7 +3,7 @@
 from dsd_core.address import Address
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.table import MAX_MEMBERS
-from dsd_core.network.paths import Paths, RelayAddress
+from dsd_core.network.links.paths import Paths, RelayAddress
 
 
 class ReachedAddresses:

@@ -14,11 +14,11 @@ from dsd_core.errors import DsdError, Refused, StorageFull, UsageError
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.membership import MembershipConfig
 from dsd_core.membership.record import NOT_DIALLABLE, PeerRecord
-from dsd_core.network.first_contact import meet
-from dsd_core.network.join_token import JoinToken
-from dsd_core.network.last_swarm import LastSwarm
+from dsd_core.network.access.swarm_secret import SECRET_BYTES, swarm_id
+from dsd_core.network.joining.first_contact import meet
+from dsd_core.network.joining.join_token import JoinToken
+from dsd_core.network.joining.last_swarm import LastSwarm
 from dsd_core.network.seeds import Seeds, addresses_by_peer
-from dsd_core.network.swarm_secret import SECRET_BYTES, swarm_id
 from dsd_core.network.transport import Secure
 from dsd_node.membership.endpoints import Endpoints
 from dsd_node.membership.gossip import Gossiper

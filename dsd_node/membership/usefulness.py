@@ -11,10 +11,10 @@ from dsd_core.errors import DsdError, NoPeers, Refused, UsageError
 from dsd_core.membership.events import ForwardedRecord, Gossip
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord, Role, is_same_model
-from dsd_core.network.certificates import peer_id_at
-from dsd_core.network.seed_records import seed_records, stale_token_message
+from dsd_core.network.joining.seed_records import seed_records, stale_token_message
+from dsd_core.network.rpc.stubs import peer_stub
 from dsd_core.network.status import errors_of
-from dsd_core.network.stubs import peer_stub
+from dsd_core.network.tls.certificates import peer_id_at
 from dsd_core.network.transport import Secure
 from dsd_core.pipelines.model_mismatch import find_mismatch
 from dsd_core.tasks import in_background

@@ -12,8 +12,8 @@ from dsd_core.membership.ids import PeerId, handle_of
 from dsd_core.membership.record import Role, State, is_same_model
 from dsd_core.membership.traffic import Traffic
 from dsd_core.model.shape import ModelShape
-from dsd_core.network.origins import Origin
-from dsd_core.network.paths import Paths, advertised_paths
+from dsd_core.network.links.paths import Paths, advertised_paths
+from dsd_core.network.relaying.origins import Origin
 from dsd_core.network.transport import Secure
 from dsd_core.pipelines.memory.layout import PASS_ROWS
 from dsd_core.tasks import cancel_all, first_of

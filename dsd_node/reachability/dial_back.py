@@ -11,12 +11,12 @@ from ipaddress import ip_address
 from dsd_core.address import Address
 from dsd_core.errors import DsdError, NoPeers, OutOfCapacity
 from dsd_core.membership.ids import PeerId
-from dsd_core.network.first_contact import working_address
-from dsd_core.network.paths import Paths
-from dsd_core.network.scopes import Scope, scope_of
+from dsd_core.network.joining.first_contact import working_address
+from dsd_core.network.links.paths import Paths
+from dsd_core.network.links.scopes import Scope, scope_of
+from dsd_core.network.rpc.stubs import peer_stub
 from dsd_core.network.seeds import addresses_by_peer
 from dsd_core.network.status import errors_of
-from dsd_core.network.stubs import peer_stub
 from dsd_core.network.transport import Secure
 from dsd_core.wire.v1 import peer_pb2
 from dsd_node.membership.peer_service import DIAL_SECONDS, PAUSE_SECONDS

@@ -5,8 +5,8 @@ import socket
 from collections.abc import Sequence
 
 from dsd_core.address import DEFAULT_PORT, Address
-from dsd_core.network.interfaces import local_hosts
-from dsd_core.network.scopes import Scope, scope_of
+from dsd_core.network.links.interfaces import local_hosts
+from dsd_core.network.links.scopes import Scope, scope_of
 from dsd_core.network.seeds import Seeds
 from dsd_core.wire.records import MAX_ADDRESSES
 

@@ -10,7 +10,7 @@ from dsd_core.address import Address
 from dsd_core.errors import DsdError, NoPeers, OutOfCapacity
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import NOT_DIALLABLE, PeerRecord, Reachability
-from dsd_core.network.scopes import Scope, scope_of
+from dsd_core.network.links.scopes import Scope, scope_of
 from dsd_core.network.seeds import addresses_by_peer
 from dsd_core.network.transport import Secure
 from dsd_core.tasks import TaskSet, cancel_all, first_of, run_shielded

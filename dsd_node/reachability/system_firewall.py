@@ -13,7 +13,7 @@ from typing import Any
 
 import psutil
 
-from dsd_core.network.interfaces import local_hosts
+from dsd_core.network.links.interfaces import local_hosts
 
 TOOL_SECONDS = 30.0
 MDNS_GROUP = ("224.0.0.251", 5353)

@@ -2,9 +2,9 @@
 
 from dsd_core.address import Address
 from dsd_core.errors import NoPeers
+from dsd_core.network.rpc.stubs import peer_stub
 from dsd_core.network.seeds import Seeds
 from dsd_core.network.status import errors_of
-from dsd_core.network.stubs import peer_stub
 from dsd_core.network.transport import Secure
 from dsd_core.tasks import TaskSet, cancel_all
 from dsd_core.wire.records import record_from_wire

@@ -12,18 +12,18 @@ from dsd_core.address import Address
 from dsd_core.errors import DsdError, PeerLost, ProtocolError, TimedOut
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord, Reachability, Role, State
-from dsd_core.network.certificates import peer_id_at
 from dsd_core.network.channels import settled
-from dsd_core.network.first_contact import working_address
-from dsd_core.network.forwarding import CONNECT_SECONDS, DIAL_BACK_PREFIX, IDLE_SECONDS, TICKET_BYTES, Forwarder
-from dsd_core.network.leaf import relayed_name
-from dsd_core.network.origins import Origin
+from dsd_core.network.joining.first_contact import working_address
+from dsd_core.network.links.scopes import Scope, scope_of
 from dsd_core.network.punching.introduction import Greeting
 from dsd_core.network.punching.puncher import exchange_heartbeats
-from dsd_core.network.scopes import Scope, scope_of
+from dsd_core.network.relaying.forwarding import CONNECT_SECONDS, DIAL_BACK_PREFIX, IDLE_SECONDS, TICKET_BYTES, Forwarder
+from dsd_core.network.relaying.origins import Origin
+from dsd_core.network.relaying.token_bucket import Bandwidth
+from dsd_core.network.rpc.stubs import relay_stub
 from dsd_core.network.status import errors_of
-from dsd_core.network.stubs import relay_stub
-from dsd_core.network.token_bucket import Bandwidth
+from dsd_core.network.tls.certificates import peer_id_at
+from dsd_core.network.tls.leaf import relayed_name
 from dsd_core.network.transport import Secure
 from dsd_core.tasks import TaskSet, cancel_all, first_of
 from dsd_core.wire.records import MAX_RELAYS

@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterable
 from dsd_core.address import Address
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import NOT_DIALLABLE, PeerRecord
-from dsd_core.network.paths import paths_of
-from dsd_core.network.shared_channels import SharedChannels
+from dsd_core.network.links.paths import paths_of
+from dsd_core.network.rpc.shared_channels import SharedChannels
 
 
 async def watch_dropped_relays(channels: SharedChannels, records: Callable[[], Iterable[PeerRecord]], every: float) -> None:

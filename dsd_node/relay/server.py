@@ -13,11 +13,11 @@ import grpc.aio
 from dsd_core.address import Address
 from dsd_core.errors import AddressInUse, DsdError, NoPeers, OutOfCapacity, ProtocolError, Refused
 from dsd_core.membership.nat_report import Saturation
-from dsd_core.network.forwarding import CONNECT_SECONDS, DIAL_BACK_PREFIX, TICKET_BYTES, Connection, Forwarder, splice
-from dsd_core.network.leaf import SERVER_NAME, relayed_name
-from dsd_core.network.origins import Origin, origin_of
 from dsd_core.network.punching.introduction import REQUEST_PREFIX, introduction_to_bytes, name_hash
-from dsd_core.network.token_bucket import Bandwidth
+from dsd_core.network.relaying.forwarding import CONNECT_SECONDS, DIAL_BACK_PREFIX, TICKET_BYTES, Connection, Forwarder, splice
+from dsd_core.network.relaying.origins import Origin, origin_of
+from dsd_core.network.relaying.token_bucket import Bandwidth
+from dsd_core.network.tls.leaf import SERVER_NAME, relayed_name
 from dsd_core.network.transport import Transport
 from dsd_core.tasks import TaskSet, cancel_all
 from dsd_core.wire.v1 import relay_pb2, relay_pb2_grpc

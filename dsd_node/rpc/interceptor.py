@@ -17,7 +17,7 @@ from dsd_core.errors import DsdError, ProtocolError, Refused
 from dsd_core.membership.ids import PeerId
 from dsd_core.network.access.control import Right
 from dsd_core.network.banned_peers import BannedPeers
-from dsd_core.network.origins import Origin, origin_of
+from dsd_core.network.relaying.origins import Origin, origin_of
 from dsd_core.network.status import abort
 from dsd_core.network.transport import Transport
 from dsd_node.limits.quotas import Quotas

@@ -8,7 +8,7 @@ from dsd_core.errors import ProtocolError, Refused, UsageError
 from dsd_core.membership.ids import PeerId, peer_id_of
 from dsd_core.model.images import image_support_of
 from dsd_core.model.interface import Span
-from dsd_core.network.paths import Paths, paths_of
+from dsd_core.network.links.paths import Paths, paths_of
 from dsd_core.network.status import LOADING
 from dsd_core.wire.activations import activations_from_wire
 from dsd_core.wire.codec import rule_from_wire

@@ -19,9 +19,9 @@ from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import State
 from dsd_core.model.host_memory import trim_heap
 from dsd_core.model.interface import Model, SessionKvCache, Span, tokens_within
-from dsd_core.network.origins import origin_of
-from dsd_core.network.paths import Paths
-from dsd_core.network.shared_channels import SharedChannels
+from dsd_core.network.links.paths import Paths
+from dsd_core.network.relaying.origins import origin_of
+from dsd_core.network.rpc.shared_channels import SharedChannels
 from dsd_core.network.status import LOADING
 from dsd_core.network.transport import PLAINTEXT_PEER_ID, Transport
 from dsd_core.tasks import cancel_all, first_of

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Any
 
 from dsd_core.errors import InvalidWeights, ProtocolError
-from dsd_core.network.token_bucket import Bandwidth
+from dsd_core.network.relaying.token_bucket import Bandwidth
 from dsd_core.network.transport import Transport
 from dsd_core.sharing.hash_list import CHUNK_BYTES, HASH_BYTES
 from dsd_core.sharing.offer import FileRange

@@ -14,8 +14,8 @@ from dsd_core.errors import ModelNotFound
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import Holding, PeerRecord, Role, SharingInfo
 from dsd_core.model.interface import Model, Span
+from dsd_core.network.access.founder import latest_order
 from dsd_core.network.banned_peers import BannedPeers
-from dsd_core.network.founder import latest_order
 from dsd_core.network.seeds import Seeds
 from dsd_core.network.transport import Transport
 from dsd_core.pipelines.needs import SwarmModel

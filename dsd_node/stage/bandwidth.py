@@ -17,10 +17,10 @@ import grpc.aio
 from dsd_core.errors import DsdError
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import ModelIdentity, PeerRecord, Role, State, is_same_model
-from dsd_core.network.paths import Paths, advertised_paths
-from dsd_core.network.shared_channels import SharedChannels
+from dsd_core.network.links.paths import Paths, advertised_paths
+from dsd_core.network.rpc.shared_channels import SharedChannels
+from dsd_core.network.rpc.stubs import stage_stub
 from dsd_core.network.status import errors_of
-from dsd_core.network.stubs import stage_stub
 from dsd_core.network.transport import Transport
 from dsd_core.tasks import first_of
 from dsd_core.wire import VERSIONS

@@ -5,10 +5,10 @@ from contextlib import ExitStack, suppress
 
 from dsd_core.address import Address
 from dsd_core.errors import DsdError, PeerLost, TimedOut
-from dsd_core.network.shared_channels import SharedChannel
+from dsd_core.network.rpc.shared_channels import SharedChannel
+from dsd_core.network.rpc.stubs import stage_stub
+from dsd_core.network.rpc.write_watchdog import WriteWatchdog
 from dsd_core.network.status import errors_of
-from dsd_core.network.stubs import stage_stub
-from dsd_core.network.write_watchdog import WriteWatchdog
 from dsd_core.wire.v1 import stage_pb2
 from dsd_node.uplink.links import NextStage
 from dsd_node.uplink.schedule import Flow

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from dsd_core.backends.model_list import local_models
 from dsd_core.hub.catalogue import CATALOGUE
 from dsd_core.membership.record import PeerRecord, Role, State, is_same_model
+from dsd_core.network.access.founder import latest_order
 from dsd_core.network.access.invitation import Anchor
-from dsd_core.network.founder import latest_order
 from dsd_core.pipelines.needs import held_models
 from dsd_core.pipelines.partition.shortfall import missing_memory
 from dsd_core.pipelines.switch.switching import holders

@@ -15,7 +15,7 @@ from dsd_core.errors import DsdError, InvalidWeights, OutOfCapacity, StorageFull
 from dsd_core.membership.orders import Order, OrderedModel
 from dsd_core.membership.record import PeerRecord, Role, State, is_same_model
 from dsd_core.model.interface import Model
-from dsd_core.network.founder import sign_order
+from dsd_core.network.access.founder import sign_order
 from dsd_core.network.identity import Identity
 from dsd_core.pipelines.switch.switch_leader import Downloads, SwitchLeader, TooLarge, Turn, machine_name
 from dsd_core.tasks import first_of, in_background

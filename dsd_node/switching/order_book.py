@@ -9,7 +9,7 @@ from dsd_core.errors import StorageFull, UsageError
 from dsd_core.hub.names import is_commit
 from dsd_core.membership.orders import Order, OrderedModel
 from dsd_core.network import private_file
-from dsd_core.network.founder import verified_order
+from dsd_core.network.access.founder import verified_order
 from dsd_node.membership.gossip import Gossiper
 from dsd_node.placement.serving_plan import ServingPlan
 

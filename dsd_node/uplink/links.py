@@ -8,10 +8,10 @@ from functools import partial
 
 from dsd_core.errors import DsdError, PeerLost, TimedOut
 from dsd_core.membership.ids import PeerId
-from dsd_core.network.paths import RACE_SECONDS, Paths, parallel_paths
-from dsd_core.network.shared_channels import SharedChannel, SharedChannels
+from dsd_core.network.links.paths import RACE_SECONDS, Paths, parallel_paths
+from dsd_core.network.rpc.shared_channels import SharedChannel, SharedChannels
+from dsd_core.network.rpc.stubs import stage_stub
 from dsd_core.network.status import errors_of
-from dsd_core.network.stubs import stage_stub
 from dsd_core.network.transport import Transport
 from dsd_core.tasks import TaskSet, cancel_all
 from dsd_core.wire.v1 import stage_pb2

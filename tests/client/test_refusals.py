@@ -30,9 +30,9 @@ from dsd_core.errors import (
     VocabularyMismatch,
 )
 from dsd_core.network.channels import SERVER_OPTIONS
-from dsd_core.network.join_token import JoinToken
-from dsd_core.network.known_peers import KnownPeers
-from dsd_core.network.stubs import stage_stub
+from dsd_core.network.joining.join_token import JoinToken
+from dsd_core.network.rpc.stubs import stage_stub
+from dsd_core.network.tls.known_peers import KnownPeers
 from dsd_core.network.transport import Secure
 from dsd_core.wire.v1 import stage_pb2, stage_pb2_grpc
 from dsd_node.limits import retry_hints

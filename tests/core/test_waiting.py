@@ -5,7 +5,7 @@ from itertools import islice
 import pytest
 
 from dsd_core import errors, waiting
-from dsd_core.network.local_host import AddressNotLocal, require_local
+from dsd_core.network.links.local_host import AddressNotLocal, require_local
 from dsd_core.waiting import Reason
 
 

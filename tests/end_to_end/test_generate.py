@@ -15,7 +15,7 @@ import pytest
 
 from dsd_client.emulation.local_swarm import LocalSwarm
 from dsd_core.address import Address
-from dsd_core.network.join_token import JoinToken
+from dsd_core.network.joining.join_token import JoinToken
 from tests.conftest import TinyModel, build_tokenizer
 from tests.end_to_end.conftest import SECONDS, Commands, Generate, ended
 

@@ -9,7 +9,7 @@ from dsd_client import Client
 from dsd_client.emulation.local_swarm import LocalNode, LocalSwarm
 from dsd_core.address import Address
 from dsd_core.membership.ids import PeerId
-from dsd_core.network.last_swarm import LastSwarm
+from dsd_core.network.joining.last_swarm import LastSwarm
 from tests.conftest import TinyModel
 
 SECONDS = 60.0

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from dsd_core.address import Address
 from dsd_core.network.identity import Identity
-from dsd_core.network.leaf import client_leaf
+from dsd_core.network.tls.leaf import client_leaf
 from tests.core.network.trust.conftest import tls_context
 
 AT_ONCE = 64

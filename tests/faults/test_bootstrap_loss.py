@@ -8,7 +8,7 @@ import pytest
 
 from dsd_client import Client
 from dsd_client.emulation.local_swarm import LocalSwarm
-from dsd_core.network.last_swarm import LastSwarm
+from dsd_core.network.joining.last_swarm import LastSwarm
 from tests.conftest import TinyModel, eventually
 
 pytestmark = pytest.mark.faults("failover")

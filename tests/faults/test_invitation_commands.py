@@ -8,7 +8,7 @@ import pytest
 import pytest_asyncio
 
 from benchmarks.weights.machines import node_command, run
-from dsd_core.network.last_swarm import LastSwarm
+from dsd_core.network.joining.last_swarm import LastSwarm
 from tests.conftest import eventually
 
 pytestmark = pytest.mark.faults("commands")

@@ -21,9 +21,9 @@ from dsd_core.backends.pytorch.span import Span
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.errors import OutOfCapacity
-from dsd_core.network.join_token import JoinToken
+from dsd_core.network.joining.join_token import JoinToken
+from dsd_core.network.rpc.stubs import stage_stub
 from dsd_core.network.status import error_of
-from dsd_core.network.stubs import stage_stub
 from dsd_core.network.transport import Secure
 from dsd_core.wire.codec import SESSION_ID_BYTES, rule_to_wire
 from dsd_core.wire.v1 import stage_pb2

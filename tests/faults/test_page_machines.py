@@ -20,7 +20,7 @@ from dsd_core.errors import NoPeers, TimedOut
 from dsd_core.membership.departures import Departure
 from dsd_core.membership.record import Capacity, MachineInfo, PlacementInfo, State
 from dsd_core.network.identity import Identity
-from dsd_core.network.last_swarm import LastSwarm
+from dsd_core.network.joining.last_swarm import LastSwarm
 from dsd_core.tasks import cancel_all
 from dsd_core.waiting import Reason
 from dsd_core.wire.records import record_from_wire, record_to_wire

@@ -9,8 +9,8 @@ import pytest
 from dsd_core.address import Address
 from dsd_core.membership.events import ForwardedRecord, Gossip
 from dsd_core.membership.record import NO_HOLDING, Capacity, MachineInfo, PlacementInfo, Reachability, Role
+from dsd_core.network.access.signed_record import require_signature
 from dsd_core.network.identity import Identity
-from dsd_core.network.signed_record import require_signature
 from dsd_core.wire import VERSIONS
 from dsd_core.wire.gossip import response_from_wire, response_to_wire
 from dsd_core.wire.records import MAX_ADDRESSES, MAX_RELAYS

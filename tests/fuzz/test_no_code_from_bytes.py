@@ -18,7 +18,7 @@ from dsd_core.backends.pytorch.weight_file import read_header
 from dsd_core.errors import DsdError
 from dsd_core.hub.names import is_hub_id
 from dsd_core.network.identity import Identity
-from dsd_core.network.join_token import JoinToken
+from dsd_core.network.joining.join_token import JoinToken
 from dsd_core.wire.v1 import stage_pb2
 from tests.scale import count
 

@@ -7,7 +7,7 @@ from click.testing import CliRunner
 
 from dsd_core.address import Address
 from dsd_core.home_files import Setup, State
-from dsd_core.network.join_code import JoinCode
+from dsd_core.network.joining.join_code import JoinCode
 from dsd_launcher import live_settings, up
 from dsd_launcher.__main__ import cli
 from dsd_launcher.home import Home, Wish

@@ -13,8 +13,8 @@ from dsd_core.cli import settings
 from dsd_core.errors import UsageError
 from dsd_core.network.access.invitation import Invitation, checked_name
 from dsd_core.network.identity import Identity
-from dsd_core.network.join_code import JoinCode
-from dsd_core.network.join_token import JoinToken
+from dsd_core.network.joining.join_code import JoinCode
+from dsd_core.network.joining.join_token import JoinToken
 from dsd_core.network.seeds import Seeds
 from dsd_launcher.saved_setup import updated
 

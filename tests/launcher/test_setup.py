@@ -11,8 +11,8 @@ from dsd_core.address import Address
 from dsd_core.errors import UsageError
 from dsd_core.home_files import Setup
 from dsd_core.membership.ids import peer_id_of
-from dsd_core.network.join_code import JoinCode
-from dsd_core.network.join_token import JoinToken
+from dsd_core.network.joining.join_code import JoinCode
+from dsd_core.network.joining.join_token import JoinToken
 from dsd_launcher.__main__ import cli
 from dsd_launcher.home import Home
 from dsd_launcher.invitation import invitation

@@ -12,9 +12,9 @@ from dsd_core.gguf.local_file import LocalFile
 from dsd_core.gguf.weights import Weights
 from dsd_core.membership.orders import OrderedModel
 from dsd_core.network import private_file
-from dsd_core.network.founder import saved_proof, verified_order
+from dsd_core.network.access.founder import saved_proof, verified_order
 from dsd_core.network.identity import Identity
-from dsd_core.network.join_code import JoinCode
+from dsd_core.network.joining.join_code import JoinCode
 from dsd_core.sharing.hash_list import decode_list
 from dsd_core.sharing.offer import OwnFiles, hash_and_offer
 from dsd_core.sharing.peer_files import MODEL

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from dsd_core.network import private_file
+from dsd_core.network.access.founder import founders_key
 from dsd_core.network.access.ledger import Ledger
-from dsd_core.network.founder import founders_key
 from dsd_core.network.seeds import Seeds
 
 pytestmark = pytest.mark.quick

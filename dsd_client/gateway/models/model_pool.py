@@ -14,7 +14,7 @@ from dsd_client.client import Client
 from dsd_client.gateway.models.served_model import ServedModel
 from dsd_core.errors import NoPeers, OutOfCapacity, PeerLost, TimedOut, UsageError, VocabularyMismatch
 from dsd_core.membership.record import ModelIdentity, PeerRecord, is_same_model
-from dsd_core.network.last_swarm import LastSwarm
+from dsd_core.network.joining.last_swarm import LastSwarm
 from dsd_core.pipelines.needs import SwarmModel
 from dsd_core.tasks import cancel_all
 

@@ -1,1 +1,1 @@
-"""Who may use or serve a private swarm: the founder's invitations and revocations, and each peer's checks of them."""
+"""Who may use or serve a swarm: its secret, signed records, and the founder's invitations and revocations."""

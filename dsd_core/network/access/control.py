@@ -17,10 +17,10 @@ from dsd_core.errors import Refused, StorageFull, UsageError
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord
 from dsd_core.network import private_file
+from dsd_core.network.access.founder import is_founder_of
 from dsd_core.network.access.invitation import Anchor, Grant, Invitation, grant_in
 from dsd_core.network.access.revocations import MAX_SIGNED_BYTES, Revocations, verified_revocations
-from dsd_core.network.founder import is_founder_of
-from dsd_core.network.swarm_secret import PROOF_KEY, Metadata, proof, require_proof, swarm_id
+from dsd_core.network.access.swarm_secret import PROOF_KEY, Metadata, proof, require_proof, swarm_id
 
 log = logging.getLogger(__name__)
 

@@ -5,8 +5,8 @@ import asyncio
 import grpc.aio
 
 from dsd_core.network.access.control import AccessControl
+from dsd_core.network.rpc.stubs import peer_stub
 from dsd_core.network.status import errors_of
-from dsd_core.network.stubs import peer_stub
 from dsd_core.wire.v1 import peer_pb2
 
 CALL_SECONDS = 5.0

@@ -14,8 +14,8 @@ from dsd_core.network import private_file
 from dsd_core.network.access.control import AccessControl
 from dsd_core.network.access.invitation import FOUNDER_NAME, Invitation, checked_name
 from dsd_core.network.access.revocations import MAX_INVITATIONS, Revocations, sign_revocations
+from dsd_core.network.access.swarm_secret import swarm_id
 from dsd_core.network.identity import Identity
-from dsd_core.network.swarm_secret import swarm_id
 
 DIRECTORY = "invitations"
 """It has a JSON file for each swarm, named by the swarm's id."""

@@ -4,8 +4,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from ipaddress import IPv4Interface, IPv6Interface, ip_address, ip_network
 
-from dsd_core.network.origins import Origin
-from dsd_core.network.scopes import Scope, scope_of
+from dsd_core.network.links.scopes import Scope, scope_of
+from dsd_core.network.relaying.origins import Origin
 
 OwnAddress = IPv4Interface | IPv6Interface
 

@@ -11,11 +11,11 @@ from functools import partial
 from dsd_core.address import Address
 from dsd_core.errors import DsdError, OutOfCapacity
 from dsd_core.membership.ids import PeerId
-from dsd_core.network.forwarding import Connection, Forwarder, splice
-from dsd_core.network.paths import PunchedAddress
+from dsd_core.network.links.paths import PunchedAddress
 from dsd_core.network.punching.introduction import Greeting
 from dsd_core.network.punching.puncher import NoHole, Puncher, exchange_heartbeats
-from dsd_core.network.token_bucket import Bandwidth
+from dsd_core.network.relaying.forwarding import Connection, Forwarder, splice
+from dsd_core.network.relaying.token_bucket import Bandwidth
 from dsd_core.tasks import TaskSet, cancel_all
 
 log = logging.getLogger(__name__)

@@ -10,8 +10,7 @@ from ipaddress import ip_interface
 from dsd_core.address import Address
 from dsd_core.errors import NoPeers, OutOfCapacity, ProtocolError, Refused
 from dsd_core.membership.ids import PeerId
-from dsd_core.network.interfaces import own_addresses
-from dsd_core.network.leaf import relayed_name
+from dsd_core.network.links.interfaces import own_addresses
 from dsd_core.network.punching.guard import FIRST_PORT, AttemptLimit, OwnAddress, is_remote
 from dsd_core.network.punching.history import PunchHistory
 from dsd_core.network.punching.introduction import (
@@ -22,6 +21,7 @@ from dsd_core.network.punching.introduction import (
     introduction_from_bytes,
     name_hash,
 )
+from dsd_core.network.tls.leaf import relayed_name
 
 STEP_SECONDS = 2.5
 """The deadline for an introduction, and again for the direct connection. Each survives one lost SYN."""

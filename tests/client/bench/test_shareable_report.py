@@ -31,9 +31,9 @@ from dsd_core.home_files import State as LauncherState
 from dsd_core.membership.record import Capacity, Holding, MachineInfo, PeerRecord, Role, State
 from dsd_core.model.shape import ModelShape
 from dsd_core.network.identity import Identity
-from dsd_core.network.join_code import JoinCode
-from dsd_core.network.join_token import JoinToken
-from dsd_core.network.last_swarm import LastSwarm
+from dsd_core.network.joining.join_code import JoinCode
+from dsd_core.network.joining.join_token import JoinToken
+from dsd_core.network.joining.last_swarm import LastSwarm
 from dsd_core.wire.profile import GraphCounts, PlainTimes
 from dsd_core.wire.v1 import stage_pb2
 from dsd_launcher.home import Home

@@ -16,8 +16,8 @@ from dsd_core.decoding.drafting.guessers import MultiStep, WithNgrams
 from dsd_core.decoding.ids import TokenId
 from dsd_core.errors import DsdError, OutOfCapacity, ProtocolError, Refused, TimedOut
 from dsd_core.model.drafter import ModelDrafter
+from dsd_core.network.rpc.stubs import draft_stub
 from dsd_core.network.status import error_of
-from dsd_core.network.stubs import draft_stub
 from dsd_core.wire.codec import rule_to_wire
 from dsd_core.wire.drafts import TrunkSender, proposals_from_wire
 from dsd_core.wire.v1.drafter_pb2 import (

@@ -20,9 +20,9 @@ from dsd_core.membership.ids import PeerId
 from dsd_core.model.compute_thread import ComputeThread
 from dsd_core.model.drafter import ModelDrafter
 from dsd_core.model.tokenizer import vocabulary_hash
-from dsd_core.network import shared_channels
 from dsd_core.network.banned_peers import BannedPeers
-from dsd_core.network.shared_channels import SharedChannel
+from dsd_core.network.rpc import shared_channels
+from dsd_core.network.rpc.shared_channels import SharedChannel
 from dsd_core.network.transport import Secure
 from dsd_core.tasks import in_background
 from dsd_core.wire.v1.drafter_pb2 import DraftContexts, StreamDraftsResponse

@@ -31,9 +31,9 @@ from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.errors import ModelNotFound, NoPeers, OutOfCapacity, ProtocolError, Refused, UsageError
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import Capacity, Holding, PeerRecord, Role, State
-from dsd_core.network import shared_channels
-from dsd_core.network.join_token import JoinToken
-from dsd_core.network.last_swarm import LastSwarm
+from dsd_core.network.joining.join_token import JoinToken
+from dsd_core.network.joining.last_swarm import LastSwarm
+from dsd_core.network.rpc import shared_channels
 from dsd_core.network.seeds import Seeds
 from dsd_core.network.transport import Secure
 from dsd_core.pipelines.needs import SwarmModel

@@ -9,7 +9,7 @@ from dsd_client.peers.trust_list import trusted_nodes
 from dsd_core.cli.settings import config_file
 from dsd_core.errors import NotCovered, UsageError
 from dsd_core.home_files import HomeFiles
-from dsd_core.network.join_code import JoinCode
+from dsd_core.network.joining.join_code import JoinCode
 from dsd_core.network.seeds import Seeds
 from tests.client.peers.test_discovery import members  # noqa: F401
 from tests.client.peers.test_trusted_nodes import club, token

@@ -14,7 +14,7 @@ from dsd_core.address import Address
 from dsd_core.errors import DsdError, NoPeers, NotCovered, Refused, UsageError
 from dsd_core.network.access.invitation import Invitation
 from dsd_core.network.identity import Identity
-from dsd_core.network.join_token import JoinToken
+from dsd_core.network.joining.join_token import JoinToken
 from dsd_node.membership import audit_reports
 from tests.client.drafters.conftest import start_drafter  # noqa: F401
 from tests.client.peers.test_discovery import members  # noqa: F401

@@ -14,9 +14,9 @@ from dsd_client.__main__ import cli as client_cli
 from dsd_core.address import Address
 from dsd_core.cli.settings import Program, config
 from dsd_core.errors import UsageError
+from dsd_core.network.access.swarm_secret import swarm_id
 from dsd_core.network.identity import Identity
-from dsd_core.network.join_token import JoinToken
-from dsd_core.network.swarm_secret import swarm_id
+from dsd_core.network.joining.join_token import JoinToken
 from dsd_node.__main__ import cli as node_cli
 from dsd_node.commands.sizing_options import with_sizing_options
 

@@ -4,7 +4,7 @@ import pytest
 
 from dsd_core.gguf.choice import choose
 from dsd_core.hub.names import HubName, strip_hub_url
-from dsd_core.network.join_code import JoinCode
+from dsd_core.network.joining.join_code import JoinCode
 from dsd_core.network.seeds import Seeds
 from dsd_launcher.saved_setup import model_name
 

@@ -5,8 +5,8 @@ from typing import Any
 
 from dsd_core.address import Address
 from dsd_core.membership.record import Capacity, Holding, PeerRecord, Role, SignedRecord, State
+from dsd_core.network.access.signed_record import sign
 from dsd_core.network.identity import Identity
-from dsd_core.network.signed_record import sign
 
 HOLDING = Holding("target", "ab" * 32, "float32", range(1, 3), 4, 32, 320, 512)
 

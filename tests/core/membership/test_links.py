@@ -11,7 +11,7 @@ from dsd_core.address import Address
 from dsd_core.membership.ids import Handle
 from dsd_core.membership.links import Adapter, Link, LinkKind, link_in_use, shared_links
 from dsd_core.network.identity import Identity
-from dsd_core.network.interfaces import Interface, link_of
+from dsd_core.network.links.interfaces import Interface, link_of
 from dsd_core.wire.links import adapters_from_bytes, adapters_to_bytes
 from dsd_core.wire.records import record_from_wire, record_to_wire
 from tests.core.membership.conftest import record_of

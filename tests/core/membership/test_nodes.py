@@ -17,13 +17,13 @@ from dsd_core.membership.events import ForwardedRecord, Gossip, GossipDigest
 from dsd_core.membership.ids import Handle, handle_of, public_bytes_of
 from dsd_core.membership.membership import MembershipConfig
 from dsd_core.membership.record import SignedRecord, State
+from dsd_core.network.access.signed_record import require_signature
+from dsd_core.network.access.swarm_secret import PROOF_KEY, proof, swarm_id
 from dsd_core.network.identity import Identity
-from dsd_core.network.join_token import JoinToken
-from dsd_core.network.last_swarm import LastSwarm
-from dsd_core.network.signed_record import require_signature
+from dsd_core.network.joining.join_token import JoinToken
+from dsd_core.network.joining.last_swarm import LastSwarm
+from dsd_core.network.rpc.stubs import peer_stub
 from dsd_core.network.status import error_of
-from dsd_core.network.stubs import peer_stub
-from dsd_core.network.swarm_secret import PROOF_KEY, proof, swarm_id
 from dsd_core.network.transport import Secure
 from dsd_core.wire.gossip import request_to_wire, response_from_wire
 from dsd_core.wire.records import record_to_wire, signed_from_wire

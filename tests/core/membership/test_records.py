@@ -12,8 +12,8 @@ from dsd_core.address import Address
 from dsd_core.errors import DsdError, ProtocolError, Refused
 from dsd_core.membership.ids import HANDLE_BYTES, Handle, handle_of
 from dsd_core.membership.record import Capacity, PeerRecord, Role, State
+from dsd_core.network.access.signed_record import DOMAIN, require_signature
 from dsd_core.network.identity import Identity
-from dsd_core.network.signed_record import DOMAIN, require_signature
 from dsd_core.wire import records
 from dsd_core.wire.records import record_from_wire, record_to_wire, signed_from_wire, signed_to_wire
 from dsd_core.wire.v1 import peer_pb2

@@ -11,8 +11,8 @@ from dsd_core.membership import table as table_module
 from dsd_core.membership.ids import Handle, handle_of
 from dsd_core.membership.record import SignedRecord
 from dsd_core.membership.table import MOVE_SECONDS, Table
+from dsd_core.network.access.signed_record import require_signature
 from dsd_core.network.identity import Identity
-from dsd_core.network.signed_record import require_signature
 from tests.core.membership.conftest import signed_by
 
 ALICE, BOB, MALLORY = (Identity.ephemeral() for _ in range(3))

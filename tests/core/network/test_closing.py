@@ -8,7 +8,7 @@ import grpc.aio
 
 from dsd_core.address import Address
 from dsd_core.network.identity import Identity
-from dsd_core.network.known_peers import KnownPeers
+from dsd_core.network.tls.known_peers import KnownPeers
 from dsd_core.network.transport import Secure
 
 # It needs a process of its own: any other channel or server would keep gRPC's threads alive.

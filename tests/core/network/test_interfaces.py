@@ -5,8 +5,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from dsd_core.network import interfaces
-from dsd_core.network.interfaces import Interface, rank
+from dsd_core.network.links import interfaces
+from dsd_core.network.links.interfaces import Interface, rank
 
 LINUX = [
     ("lo", "127.0.0.1"),

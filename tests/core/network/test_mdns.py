@@ -6,8 +6,8 @@ from zeroconf.asyncio import AsyncServiceInfo
 
 from dsd_core.address import Address
 from dsd_core.network.identity import Identity
-from dsd_core.network.join_code import JoinCode
-from dsd_core.network.mdns import MAX_ADDRESSES, PEER, PROOF, SERVICE, SWARM, announcement, member_in
+from dsd_core.network.joining.join_code import JoinCode
+from dsd_core.network.joining.mdns import MAX_ADDRESSES, PEER, PROOF, SERVICE, SWARM, announcement, member_in
 from dsd_core.network.seeds import Seeds
 
 CODE = JoinCode.generate()

@@ -1,5 +1,5 @@
 from dsd_core.address import Address
-from dsd_core.network.paths import PunchedAddress, parallel_paths, paths_of
+from dsd_core.network.links.paths import PunchedAddress, parallel_paths, paths_of
 
 OWN, FIRST, SECOND = PATHS = paths_of([Address("192.168.1.2", 4100)], [Address("a.example", 5100), Address("b.example", 5100)])
 

@@ -7,8 +7,8 @@ import pytest
 
 from dsd_core.address import Address
 from dsd_core.errors import OutOfCapacity, PeerLost
-from dsd_core.network import shared_channels
-from dsd_core.network.shared_channels import SharedChannels
+from dsd_core.network.rpc import shared_channels
+from dsd_core.network.rpc.shared_channels import SharedChannels
 from dsd_core.network.transport import Secure
 
 HERE, THERE, ELSEWHERE = (Address("127.0.0.1", port) for port in (1, 2, 3))

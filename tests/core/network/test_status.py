@@ -15,8 +15,8 @@ from dsd_core import errors
 from dsd_core.address import Address
 from dsd_core.errors import DsdError, Fault, NoPeers, OutOfCapacity, PeerLost, ProtocolError, Refused, TimedOut
 from dsd_core.network.channels import MAX_MESSAGE_BYTES, SERVER_OPTIONS
+from dsd_core.network.rpc.stubs import stage_stub
 from dsd_core.network.status import MAX_RETRY_SECONDS, abort, error_of, errors_of, unreachable
-from dsd_core.network.stubs import stage_stub
 from dsd_core.network.transport import Plaintext
 from dsd_core.wire.v1 import stage_pb2, stage_pb2_grpc
 

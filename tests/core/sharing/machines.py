@@ -14,12 +14,12 @@ from dsd_core.backends.llama_cpp.planning.devices import CPU, Device
 from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.membership.orders import Order, OrderedModel
 from dsd_core.membership.record import NO_HOLDING, Capacity, PeerRecord, Role, State
+from dsd_core.network.access.founder import create_swarm, sign_order
 from dsd_core.network.banned_peers import BannedPeers
 from dsd_core.network.channels import SERVER_OPTIONS
-from dsd_core.network.founder import create_swarm, sign_order
 from dsd_core.network.identity import Identity
-from dsd_core.network.known_peers import KnownPeers
 from dsd_core.network.seeds import Seeds
+from dsd_core.network.tls.known_peers import KnownPeers
 from dsd_core.network.transport import Secure
 from dsd_core.pipelines.needs import SwarmModel
 from dsd_node.limits.quotas import Limits, Quotas

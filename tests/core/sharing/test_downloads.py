@@ -14,8 +14,8 @@ from dsd_core.errors import ModelNotFound, NoPeers, UsageError
 from dsd_core.gguf.local_file import LocalFile
 from dsd_core.gguf.weights import Weights
 from dsd_core.membership.record import SharingInfo
-from dsd_core.network.join_token import JoinToken
-from dsd_core.network.stubs import weight_stub
+from dsd_core.network.joining.join_token import JoinToken
+from dsd_core.network.rpc.stubs import weight_stub
 from dsd_core.pipelines.needs import SwarmModel
 from dsd_core.sharing import hashing
 from dsd_core.sharing.peer_files import LanFirstFile

@@ -14,7 +14,7 @@ from dsd_core.errors import ModelUnavailable, UsageError
 from dsd_core.fetched_drafter import FetchedDrafter
 from dsd_core.gguf.weights import Weights
 from dsd_core.membership.record import SharingInfo, State
-from dsd_core.network.founder import sign_order, verified_order
+from dsd_core.network.access.founder import sign_order, verified_order
 from dsd_core.network.identity import Identity
 from dsd_node.sharing import gateway_drafter
 from dsd_node.sharing.gateway_drafter import Candidate, Request, next_candidate

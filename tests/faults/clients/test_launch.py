@@ -10,7 +10,7 @@ import pytest_asyncio
 
 from dsd_core.file_lock import lock_file
 from dsd_core.home_files import LOCK_FILE, Setup, State
-from dsd_core.network.join_code import JoinCode
+from dsd_core.network.joining.join_code import JoinCode
 from dsd_launcher.home import Home
 from tests.faults.clients.isolated_gateway import API_KEY, scripted_gateway
 from tests.faults.clients.scripted_model import CONTEXT_TOKENS, answer

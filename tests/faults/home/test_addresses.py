@@ -4,7 +4,7 @@ import time
 
 import pytest
 
-from dsd_core.network.join_token import JoinToken
+from dsd_core.network.joining.join_token import JoinToken
 from tests.faults.home.networks import (
     EVERYWHERE,
     FIRST_HALF,

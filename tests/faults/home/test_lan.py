@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from dsd_core.network.join_code import JoinCode
+from dsd_core.network.joining.join_code import JoinCode
 from dsd_core.network.seeds import NOT_ON_LAN
 from tests.faults.home.networks import (
     EVERYWHERE,

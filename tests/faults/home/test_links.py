@@ -2,7 +2,7 @@
 
 import json
 
-from dsd_core.network.join_code import JoinCode
+from dsd_core.network.joining.join_code import JoinCode
 from tests.faults.home.networks import (
     EVERYWHERE,
     SECOND_HALF,

@@ -11,12 +11,12 @@ import pytest
 from benchmarks.emulation.internet import ROUTER_IP, Nat
 from dsd_core.address import Address
 from dsd_core.errors import DsdError, Refused
-from dsd_core.network.forwarding import DIAL_BACK_PREFIX
 from dsd_core.network.identity import Identity
 from dsd_core.network.punching import puncher as punching
 from dsd_core.network.punching.guard import HOST_FAILURES
 from dsd_core.network.punching.introduction import Greeting, introduction_to_bytes
 from dsd_core.network.punching.puncher import Puncher
+from dsd_core.network.relaying.forwarding import DIAL_BACK_PREFIX
 
 PEER = Identity.ephemeral().peer_id
 PORT = 4444

@@ -19,9 +19,9 @@ MBITS = 2, 16, 16
 """The founder's uplink is the slowest. Alone, it takes the first layers."""
 LIST_RECORDS = """
 import asyncio, json, sys
-from dsd_core.network.seed_records import seed_records
+from dsd_core.network.joining.seed_records import seed_records
 from dsd_core.network.seeds import Seeds
-from dsd_core.network.shared_channels import SharedChannels
+from dsd_core.network.rpc.shared_channels import SharedChannels
 from dsd_core.network.transport import transport
 
 async def main():

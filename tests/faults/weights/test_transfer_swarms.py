@@ -12,7 +12,7 @@ from dsd_core.backends.llama_cpp.projector.source import find_projector, local_p
 from dsd_core.gguf import span_files
 from dsd_core.gguf.local_file import LocalFile
 from dsd_core.gguf.weights import Weights
-from dsd_core.network.founder import create_swarm
+from dsd_core.network.access.founder import create_swarm
 from dsd_core.network.identity import Identity
 from dsd_core.sharing.peer_files import PeerFile
 from dsd_core.sharing.projector import has_shared_projector, shared_projector

@@ -22,8 +22,8 @@ from dsd_core.errors import OutOfCapacity, ProtocolError, Refused
 from dsd_core.hub.repository import Directory
 from dsd_core.install_command import install_command
 from dsd_core.network.identity import Identity
-from dsd_core.network.origins import Origin, forwarding
-from dsd_core.network.stubs import peer_stub
+from dsd_core.network.relaying.origins import Origin, forwarding
+from dsd_core.network.rpc.stubs import peer_stub
 from dsd_core.network.transport import Secure
 from dsd_core.wire.v1 import peer_pb2
 from dsd_node.commands.doctor import _device, doctor

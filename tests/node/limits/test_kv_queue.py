@@ -7,7 +7,7 @@ import pytest
 
 from dsd_core.errors import OutOfCapacity, Refused
 from dsd_core.membership.ids import PeerId
-from dsd_core.network.origins import Origin
+from dsd_core.network.relaying.origins import Origin
 from dsd_node.limits import kv_queue
 from dsd_node.limits.kv_queue import KvQueue
 from dsd_node.limits.quotas import Limits, Quotas

@@ -8,10 +8,10 @@ from dsd_core.address import Address
 from dsd_core.errors import PeerLost, Refused
 from dsd_core.membership.events import Exchange, Gossip, Introduced, Tick
 from dsd_core.membership.table import Table
-from dsd_core.network.first_contact import meet
-from dsd_core.network.join_code import JoinCode
-from dsd_core.network.join_token import JoinToken
-from dsd_core.network.paths import RelayAddress
+from dsd_core.network.joining.first_contact import meet
+from dsd_core.network.joining.join_code import JoinCode
+from dsd_core.network.joining.join_token import JoinToken
+from dsd_core.network.links.paths import RelayAddress
 from dsd_core.network.seeds import Seeds
 from dsd_core.network.transport import Secure
 from dsd_node.membership.gossip import Gossiper

@@ -17,8 +17,8 @@ from dsd_core.backends.pytorch.span import Span
 from dsd_core.errors import DsdError, ModelNotFound, OutOfCapacity, Refused
 from dsd_core.membership.record import PeerRecord, State
 from dsd_core.network.identity import Identity
+from dsd_core.network.rpc.stubs import stage_stub
 from dsd_core.network.status import error_of
-from dsd_core.network.stubs import stage_stub
 from dsd_core.wire import VERSIONS
 from dsd_core.wire.hidden import DType
 from dsd_core.wire.v1 import stage_pb2

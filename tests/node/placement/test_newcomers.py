@@ -15,7 +15,7 @@ from dsd_client import Client
 from dsd_core.address import Address
 from dsd_core.errors import ModelNotFound, NoPeers
 from dsd_core.membership.record import Role
-from dsd_core.network.last_swarm import LastSwarm
+from dsd_core.network.joining.last_swarm import LastSwarm
 from dsd_core.pipelines.partition import rebalancing
 from dsd_node.commands.start import serve
 from dsd_node.node_config import NodeConfig

@@ -15,7 +15,7 @@ from dsd_core.membership.ids import handle_of
 from dsd_core.membership.links import Adapter, Link, LinkKind
 from dsd_core.membership.traffic import Traffic
 from dsd_core.model.shape import ModelShape
-from dsd_core.network.origins import Origin
+from dsd_core.network.relaying.origins import Origin
 from dsd_core.network.transport import Secure
 from dsd_core.tasks import in_background
 from dsd_node.placement import local_use

@@ -9,8 +9,8 @@ import pytest
 from dsd_core.address import Address
 from dsd_core.errors import PeerLost
 from dsd_core.membership.record import Reachability
-from dsd_core.network.paths import paths_of
-from dsd_core.network.shared_channels import SharedChannels
+from dsd_core.network.links.paths import paths_of
+from dsd_core.network.rpc.shared_channels import SharedChannels
 from dsd_core.network.transport import Secure
 from dsd_core.tasks import cancel_all
 from dsd_core.wire.v1 import stage_pb2

@@ -4,7 +4,7 @@ from collections import Counter
 import pytest
 
 from dsd_core.errors import UsageError
-from dsd_core.network.token_bucket import Bandwidth
+from dsd_core.network.relaying.token_bucket import Bandwidth
 from dsd_node.relay.limits import RelayConfig, parse_nodes
 
 SECONDS = 20

@@ -12,18 +12,18 @@ from benchmarks.overhead.relay_peers import ANY_PORT, ECHO, relayed_echo
 from dsd_client.emulation.link import Link
 from dsd_core.address import Address
 from dsd_core.errors import OutOfCapacity, Refused
-from dsd_core.network import shared_channels
 from dsd_core.network.banned_peers import BannedPeers
 from dsd_core.network.channels import SERVER_OPTIONS
-from dsd_core.network.forwarding import DIAL_BACK_PREFIX
-from dsd_core.network.leaf import relayed_name
-from dsd_core.network.paths import RelayAddress, paths_of
+from dsd_core.network.links.paths import RelayAddress, paths_of
 from dsd_core.network.punching import history
 from dsd_core.network.punching.introduction import INTRODUCTION_BYTES, REQUEST_PREFIX, introduction_from_bytes, name_hash
 from dsd_core.network.punching.puncher import NoHole
-from dsd_core.network.shared_channels import SharedChannels
+from dsd_core.network.relaying.forwarding import DIAL_BACK_PREFIX
+from dsd_core.network.rpc import shared_channels
+from dsd_core.network.rpc.shared_channels import SharedChannels
+from dsd_core.network.rpc.stubs import relay_stub
 from dsd_core.network.status import errors_of
-from dsd_core.network.stubs import relay_stub
+from dsd_core.network.tls.leaf import relayed_name
 from dsd_core.network.transport import Secure
 from dsd_core.wire.v1.relay_pb2 import RegisterRequest
 from dsd_node.limits.quotas import Limits, Quotas

@@ -19,8 +19,8 @@ from dsd_core.address import Address
 from dsd_core.errors import DsdError, OutOfCapacity, PeerLost, Refused
 from dsd_core.network.banned_peers import BannedPeers
 from dsd_core.network.channels import CLIENT_OPTIONS
+from dsd_core.network.rpc.stubs import stage_stub
 from dsd_core.network.status import error_of
-from dsd_core.network.stubs import stage_stub
 from dsd_core.network.transport import Secure
 from dsd_core.wire import VERSIONS
 from dsd_core.wire.codec import rule_to_wire

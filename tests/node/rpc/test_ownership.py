@@ -7,8 +7,8 @@ import pytest
 
 from dsd_core.errors import Refused
 from dsd_core.membership.ids import public_bytes_of
+from dsd_core.network.rpc.stubs import stage_stub
 from dsd_core.network.status import error_of
-from dsd_core.network.stubs import stage_stub
 from dsd_core.network.transport import Secure
 from dsd_core.wire.codec import rule_to_wire
 from dsd_core.wire.v1 import stage_pb2

@@ -11,11 +11,11 @@ from dsd_core.address import Address
 from dsd_core.backends.pytorch import kv_cache
 from dsd_core.errors import DsdError, OutOfCapacity, ProtocolError, Refused, TimedOut
 from dsd_core.membership.ids import PeerId, public_bytes_of
-from dsd_core.network import shared_channels
 from dsd_core.network.identity import Identity
-from dsd_core.network.shared_channels import SharedChannels
+from dsd_core.network.rpc import shared_channels
+from dsd_core.network.rpc.shared_channels import SharedChannels
+from dsd_core.network.rpc.stubs import stage_stub
 from dsd_core.network.status import abort, error_of
-from dsd_core.network.stubs import stage_stub
 from dsd_core.network.transport import Secure
 from dsd_core.wire import VERSIONS
 from dsd_core.wire.v1 import stage_pb2, stage_pb2_grpc

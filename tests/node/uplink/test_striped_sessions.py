@@ -12,9 +12,9 @@ import pytest_asyncio
 from dsd_client.emulation.link import Link
 from dsd_core.address import Address
 from dsd_core.errors import ProtocolError, Refused, TimedOut
-from dsd_core.network.paths import RelayAddress
-from dsd_core.network.shared_channels import SharedChannel
-from dsd_core.network.stubs import stage_stub
+from dsd_core.network.links.paths import RelayAddress
+from dsd_core.network.rpc.shared_channels import SharedChannel
+from dsd_core.network.rpc.stubs import stage_stub
 from dsd_core.wire.v1 import stage_pb2
 from dsd_node.rpc.stage import StageService
 from dsd_node.stage import inbox

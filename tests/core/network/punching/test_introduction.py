@@ -6,7 +6,6 @@ import pytest
 
 from dsd_core.address import Address
 from dsd_core.errors import ProtocolError
-from dsd_core.network.forwarding import DIAL_BACK_PREFIX, TICKET_BYTES
 from dsd_core.network.punching.introduction import (
     INTRODUCTION_BYTES,
     REQUEST_PREFIX,
@@ -16,6 +15,7 @@ from dsd_core.network.punching.introduction import (
     introduction_to_bytes,
     name_hash,
 )
+from dsd_core.network.relaying.forwarding import DIAL_BACK_PREFIX, TICKET_BYTES
 from tests.scale import count
 
 pytestmark = pytest.mark.scaled("core")

@@ -17,12 +17,12 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from dsd_core.address import Address
 from dsd_core.errors import Refused
-from dsd_core.network import signed_key
-from dsd_core.network.certificates import CHANNEL_OPTIONS, caller
 from dsd_core.network.channels import CLIENT_OPTIONS, SERVER_OPTIONS
-from dsd_core.network.leaf import SERVER_NAME, Leaf
 from dsd_core.network.status import abort
-from dsd_core.network.trust_anchor import OPEN_CA_NAME, open_ca_key, unsigned_certificate
+from dsd_core.network.tls import signed_key
+from dsd_core.network.tls.certificates import CHANNEL_OPTIONS, caller
+from dsd_core.network.tls.leaf import SERVER_NAME, Leaf
+from dsd_core.network.tls.trust_anchor import OPEN_CA_NAME, open_ca_key, unsigned_certificate
 
 WHO = "/dsd.test/Who"
 USAGES = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]

@@ -18,12 +18,12 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from dsd_core.address import Address
 from dsd_core.errors import Refused
 from dsd_core.membership.ids import PeerId, peer_id_of
-from dsd_core.network import signed_key
-from dsd_core.network.certificates import CHANNEL_OPTIONS, caller, channel_credentials, server_credentials
 from dsd_core.network.channels import CLIENT_OPTIONS
 from dsd_core.network.identity import Identity
-from dsd_core.network.leaf import Leaf, client_leaf, peer_behind_client, server_leaf
-from dsd_core.network.trust_anchor import OPEN_CA_NAME, anchor_of, open_ca, open_ca_key, unsigned_certificate
+from dsd_core.network.tls import signed_key
+from dsd_core.network.tls.certificates import CHANNEL_OPTIONS, caller, channel_credentials, server_credentials
+from dsd_core.network.tls.leaf import Leaf, client_leaf, peer_behind_client, server_leaf
+from dsd_core.network.tls.trust_anchor import OPEN_CA_NAME, anchor_of, open_ca, open_ca_key, unsigned_certificate
 from tests.core.network.trust.conftest import (
     WHO,
     Peer,

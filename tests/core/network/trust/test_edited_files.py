@@ -7,9 +7,9 @@ import pytest
 from dsd_core.address import Address
 from dsd_core.network.banned_peers import BannedPeers
 from dsd_core.network.identity import Identity
-from dsd_core.network.join_token import JoinToken
-from dsd_core.network.known_peers import KnownPeers
-from dsd_core.network.last_swarm import LastSwarm
+from dsd_core.network.joining.join_token import JoinToken
+from dsd_core.network.joining.last_swarm import LastSwarm
+from dsd_core.network.tls.known_peers import KnownPeers
 from dsd_node.placement.revision_pin import read_pin, write_pin
 
 HERE, PEER = Address("127.0.0.1", 4100), Identity.ephemeral().peer_id

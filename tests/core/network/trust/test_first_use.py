@@ -15,11 +15,11 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from dsd_core.address import Address
 from dsd_core.errors import DsdError, NoPeers, ProtocolError, Refused, TimedOut
 from dsd_core.membership.ids import peer_id_of
-from dsd_core.network.certificates import channel_credentials, peer_id_at, server_credentials
 from dsd_core.network.identity import Identity
-from dsd_core.network.known_peers import KnownPeers
-from dsd_core.network.leaf import Leaf, server_leaf
-from dsd_core.network.trust_anchor import OPEN_CA_NAME, open_ca, open_ca_key
+from dsd_core.network.tls.certificates import channel_credentials, peer_id_at, server_credentials
+from dsd_core.network.tls.known_peers import KnownPeers
+from dsd_core.network.tls.leaf import Leaf, server_leaf
+from dsd_core.network.tls.trust_anchor import OPEN_CA_NAME, open_ca, open_ca_key
 from tests.core.network.trust.conftest import ask, listening, new_key, pem_of, posing_as, server_form, tls_context
 from tests.ports import free_port
 

@@ -7,9 +7,9 @@ import pytest
 
 from dsd_core.membership.orders import Order, OrderedModel, SwitchInfo
 from dsd_core.membership.record import MachineInfo, PlacementInfo, SharingInfo
-from dsd_core.network.founder import create_swarm, latest_order, saved_proof, sign_order, verified_order
+from dsd_core.network.access.founder import create_swarm, latest_order, saved_proof, sign_order, verified_order
 from dsd_core.network.identity import Identity
-from dsd_core.network.join_code import JoinCode
+from dsd_core.network.joining.join_code import JoinCode
 from dsd_core.wire.records import record_from_wire, record_to_wire
 from tests.core.membership.conftest import HOLDING, record_of
 

@@ -11,9 +11,9 @@ from dsd_core.errors import Refused, StorageFull
 from dsd_core.network import private_file
 from dsd_core.network.banned_peers import BannedPeers, StruckPeers
 from dsd_core.network.identity import Identity
-from dsd_core.network.join_token import JoinToken
-from dsd_core.network.known_peers import KnownPeers
-from dsd_core.network.last_swarm import LastSwarm
+from dsd_core.network.joining.join_token import JoinToken
+from dsd_core.network.joining.last_swarm import LastSwarm
+from dsd_core.network.tls.known_peers import KnownPeers
 
 HERE = Address("127.0.0.1", 4100)
 ALICE, BOB = (Identity.ephemeral().peer_id for _ in range(2))

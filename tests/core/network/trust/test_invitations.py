@@ -9,14 +9,14 @@ from dsd_core.address import Address
 from dsd_core.errors import Refused, UsageError
 from dsd_core.membership.ids import handle_of
 from dsd_core.network.access.control import AccessControl, Right
+from dsd_core.network.access.founder import create_swarm
 from dsd_core.network.access.invitation import Invitation, checked_name, grant_in
 from dsd_core.network.access.ledger import Ledger
 from dsd_core.network.access.revocations import Revocations, sign_revocations, verified_revocations
-from dsd_core.network.founder import create_swarm
+from dsd_core.network.access.swarm_secret import swarm_id
 from dsd_core.network.identity import Identity
-from dsd_core.network.join_token import JoinToken
+from dsd_core.network.joining.join_token import JoinToken
 from dsd_core.network.seeds import Seeds
-from dsd_core.network.swarm_secret import swarm_id
 from dsd_core.wire.records import record_from_wire, record_to_wire
 from tests.core.membership.conftest import record_of
 

@@ -9,11 +9,11 @@ import pytest
 
 from dsd_core.address import Address
 from dsd_core.errors import UsageError
+from dsd_core.network.access.swarm_secret import swarm_id
 from dsd_core.network.identity import Identity
-from dsd_core.network.join_code import ALPHABET, RANDOM_CHARACTERS, JoinCode, check_character
-from dsd_core.network.join_token import JoinToken
+from dsd_core.network.joining.join_code import ALPHABET, RANDOM_CHARACTERS, JoinCode, check_character
+from dsd_core.network.joining.join_token import JoinToken
 from dsd_core.network.seeds import Seeds
-from dsd_core.network.swarm_secret import swarm_id
 from dsd_node.reachability.hosts import default_listen
 
 

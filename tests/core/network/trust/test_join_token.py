@@ -11,7 +11,7 @@ from dsd_core.address import Address
 from dsd_core.errors import UsageError
 from dsd_core.membership.ids import PeerId, public_bytes_of
 from dsd_core.network.identity import Identity
-from dsd_core.network.join_token import MAX_CHARACTERS, MAX_SEEDS, JoinToken
+from dsd_core.network.joining.join_token import MAX_CHARACTERS, MAX_SEEDS, JoinToken
 from dsd_core.network.seeds import Seeds
 
 PEERS = [Identity.ephemeral().peer_id for _ in range(4)]

@@ -13,7 +13,7 @@ from dsd_core.address import Address
 from dsd_core.errors import Refused, UsageError
 from dsd_core.membership.ids import PeerId
 from dsd_core.network.identity import Identity
-from dsd_core.network.known_peers import DIRECTORY, KnownPeers
+from dsd_core.network.tls.known_peers import DIRECTORY, KnownPeers
 
 HERE = Address("127.0.0.1", 4100)
 THERE = Address("::1", 4100)

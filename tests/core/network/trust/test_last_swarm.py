@@ -9,8 +9,8 @@ import pytest
 from dsd_core.address import Address
 from dsd_core.errors import UsageError
 from dsd_core.network.identity import Identity
-from dsd_core.network.join_token import MAX_SEEDS, JoinToken
-from dsd_core.network.last_swarm import FILE, LastSwarm
+from dsd_core.network.joining.join_token import MAX_SEEDS, JoinToken
+from dsd_core.network.joining.last_swarm import FILE, LastSwarm
 from dsd_core.network.seeds import Seeds
 from dsd_node.membership.swarm_membership import find_seeds
 

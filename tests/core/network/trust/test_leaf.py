@@ -16,10 +16,10 @@ from hypothesis import strategies as st
 
 from dsd_core.errors import ProtocolError, Refused
 from dsd_core.membership.ids import PeerId
-from dsd_core.network import signed_key
 from dsd_core.network.identity import Identity
-from dsd_core.network.leaf import MAX_CERTIFICATE_BYTES, client_leaf, peer_behind_client, peer_behind_server, server_leaf
-from dsd_core.network.trust_anchor import anchor_of, named, open_ca, open_ca_key
+from dsd_core.network.tls import signed_key
+from dsd_core.network.tls.leaf import MAX_CERTIFICATE_BYTES, client_leaf, peer_behind_client, peer_behind_server, server_leaf
+from dsd_core.network.tls.trust_anchor import anchor_of, named, open_ca, open_ca_key
 from tests.core.network.trust.conftest import client_leaf_with, new_key, server_form
 
 ME = Identity.ephemeral()

@@ -7,8 +7,8 @@ from contextlib import closing
 from typing import cast
 
 from dsd_core.address import Address
-from dsd_core.network.origins import Origin, forwarding
-from dsd_core.network.token_bucket import Bandwidth
+from dsd_core.network.relaying.origins import Origin, forwarding
+from dsd_core.network.relaying.token_bucket import Bandwidth
 
 DIAL_BACK_PREFIX = b"DSD1"
 """The first bytes of a node's connection to its relay, followed by the ticket. No TLS record begins with them."""

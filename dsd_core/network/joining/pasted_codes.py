@@ -5,8 +5,8 @@ import unicodedata
 from contextlib import suppress
 
 from dsd_core.errors import UsageError
-from dsd_core.network.join_code import JoinCode
-from dsd_core.network.join_token import JoinToken
+from dsd_core.network.joining.join_code import JoinCode
+from dsd_core.network.joining.join_token import JoinToken
 from dsd_core.pasted_text import without_invisible
 
 _TOKEN_START = re.compile(r"(?<![A-Za-z0-9])[Dd]sd1(?=A)")

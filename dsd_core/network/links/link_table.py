@@ -15,9 +15,9 @@ from dsd_core.membership.links import Adapter, Link, shared_links
 from dsd_core.membership.nat_report import MAX_REPORTED_PEERS
 from dsd_core.membership.record import PeerRecord
 from dsd_core.membership.table import MAX_MEMBERS
-from dsd_core.network.interfaces import local_adapters
+from dsd_core.network.links.interfaces import local_adapters
+from dsd_core.network.links.scopes import Scope, scope_of
 from dsd_core.network.punching.puncher import Puncher
-from dsd_core.network.scopes import Scope, scope_of
 
 REFRESH_SECONDS = 0.5
 """How long the list of this machine's adapters is kept. Reading it takes tens of milliseconds on Windows."""

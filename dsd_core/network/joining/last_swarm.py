@@ -8,7 +8,7 @@ from pathlib import Path
 
 from dsd_core.errors import UsageError
 from dsd_core.network import private_file
-from dsd_core.network.join_token import JoinToken
+from dsd_core.network.joining.join_token import JoinToken
 from dsd_core.network.seeds import Seeds
 
 FILE = "swarm.token"

@@ -6,13 +6,13 @@ from collections.abc import Iterable
 from dsd_core.address import Address
 from dsd_core.errors import DsdError, Refused
 from dsd_core.membership.ids import PeerId
-from dsd_core.network.certificates import peer_id_at
-from dsd_core.network.join_code import JoinCode
-from dsd_core.network.paths import Paths, race
+from dsd_core.network.access.swarm_secret import PRIVATE, PROOF_KEY, is_member
+from dsd_core.network.joining.join_code import JoinCode
+from dsd_core.network.links.paths import Paths, race
+from dsd_core.network.rpc.stubs import peer_stub
 from dsd_core.network.seeds import addresses_by_peer
 from dsd_core.network.status import errors_of, unreachable
-from dsd_core.network.stubs import peer_stub
-from dsd_core.network.swarm_secret import PRIVATE, PROOF_KEY, is_member
+from dsd_core.network.tls.certificates import peer_id_at
 from dsd_core.network.transport import Transport
 from dsd_core.wire.v1 import peer_pb2
 

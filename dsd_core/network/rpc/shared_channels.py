@@ -11,7 +11,7 @@ import grpc.aio
 from dsd_core.address import Address
 from dsd_core.errors import OutOfCapacity, PeerLost, Refused
 from dsd_core.membership.ids import PeerId
-from dsd_core.network.paths import HEAD_START_SECONDS, Paths, RelayAddress, paths_of, race
+from dsd_core.network.links.paths import HEAD_START_SECONDS, Paths, RelayAddress, paths_of, race
 from dsd_core.network.punching.punched_path import PunchedPath
 from dsd_core.network.transport import Transport
 from dsd_core.tasks import cancel_all

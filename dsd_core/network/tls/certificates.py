@@ -17,8 +17,8 @@ from dsd_core.address import Address
 from dsd_core.errors import NoPeers, ProtocolError, Refused, TimedOut
 from dsd_core.membership.ids import PeerId
 from dsd_core.network.identity import Identity
-from dsd_core.network.leaf import SERVER_NAME, client_leaf, peer_behind_client, peer_behind_server, server_leaf
-from dsd_core.network.trust_anchor import anchor_of, open_ca
+from dsd_core.network.tls.leaf import SERVER_NAME, client_leaf, peer_behind_client, peer_behind_server, server_leaf
+from dsd_core.network.tls.trust_anchor import anchor_of, open_ca
 
 if TYPE_CHECKING:
     import grpc.aio

@@ -5,8 +5,8 @@ import grpc.aio
 from dsd_core.address import Address
 from dsd_core.errors import Refused
 from dsd_core.membership.record import PeerRecord
+from dsd_core.network.rpc.stubs import peer_stub
 from dsd_core.network.status import errors_of
-from dsd_core.network.stubs import peer_stub
 from dsd_core.wire.records import signed_from_wire
 from dsd_core.wire.v1 import peer_pb2
 

@@ -17,9 +17,9 @@ from zeroconf.asyncio import AsyncServiceBrowser, AsyncServiceInfo, AsyncZerocon
 from dsd_core.address import Address
 from dsd_core.errors import UsageError
 from dsd_core.membership.ids import PeerId, parse_peer_id
-from dsd_core.network.interfaces import local_adapters, local_hosts
+from dsd_core.network.access.swarm_secret import is_member, membership_proof
+from dsd_core.network.links.interfaces import local_adapters, local_hosts
 from dsd_core.network.seeds import Seeds
-from dsd_core.network.swarm_secret import is_member, membership_proof
 from dsd_core.tasks import TaskSet, cancel_all
 
 log = logging.getLogger(__name__)

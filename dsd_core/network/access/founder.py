@@ -20,7 +20,7 @@ from dsd_core.membership.record import PeerRecord
 from dsd_core.network import private_file
 from dsd_core.network.access.invitation import SIGNATURE_BYTES, Anchor, Founder, Invitation
 from dsd_core.network.identity import KEY_FILE, Identity, verify
-from dsd_core.network.join_code import JoinCode
+from dsd_core.network.joining.join_code import JoinCode
 from dsd_core.wire.orders import order_from_bytes, order_to_bytes
 
 PROOFS_FILE = "founded"

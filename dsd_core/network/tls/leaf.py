@@ -15,9 +15,9 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from dsd_core.errors import ProtocolError, UsageError
 from dsd_core.membership.ids import PeerId, parse_peer_id
-from dsd_core.network import signed_key
 from dsd_core.network.identity import Identity, public_key_of
-from dsd_core.network.trust_anchor import (
+from dsd_core.network.tls import signed_key
+from dsd_core.network.tls.trust_anchor import (
     OPEN_CA_NAME,
     open_ca_key,
     require_secret,

@@ -1,0 +1,1 @@
+"""This machine's addresses and adapters, and the paths from them to a peer."""

@@ -1,0 +1,1 @@
+"""Forwarded TCP connections: their bytes, their bandwidth cap, and where they came from."""

@@ -1,0 +1,1 @@
+"""Calling a peer: pooled channels, typed stubs, and the deadline for writes."""

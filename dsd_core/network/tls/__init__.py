@@ -1,0 +1,1 @@
+"""Mutual TLS by peer id: certificates, their roots, and trust on first use."""

@@ -1,0 +1,113 @@
+"""The swarm of a random run, and what has been done to it. The seed chooses its machines and their settings."""
+
+import math
+import time
+from collections import Counter
+from dataclasses import replace
+from random import Random
+from typing import Any
+
+from dsd_core.network.access.founder import founders_key
+from dsd_core.network.access.ledger import Ledger
+from dsd_core.network.joining.join_token import JoinToken
+from dsd_core.network.seeds import Seeds
+from dsd_node.sizing import Sizing
+from tests.simulation.machine import Computer, Load, Machine
+from tests.simulation.model import MIB, FakeModel
+from tests.simulation.world import World
+
+# A layer weighs as much as 1,000 tokens of its KV cache, so that short texts fill a node.
+MODELS = (
+    FakeModel("sim/first", num_layers=8, layer_bytes=100 * MIB, token_bytes=MIB // 10, end_bytes=10 * MIB),
+    FakeModel("sim/second", num_layers=6, layer_bytes=120 * MIB, token_bytes=MIB // 8, end_bytes=10 * MIB),
+)
+SIZING = Sizing(context_length=512, sessions=1)
+MEMORIES = (900 * MIB, 900 * MIB, 1100 * MIB, 1700 * MIB)
+"""Any two of these hold a model, and the last does so alone."""
+NAMES = ("desk", "attic", "cellar", "garage")
+RECOVERY_SECONDS = 120.0
+"""How long after a fault the swarm may lack a pipeline."""
+SURE_KV_SHARE = 0.5
+"""The share of a node's free memory that even a stranger's session may take."""
+
+
+class Household:
+    def __init__(self, world: World, random: Random) -> None:
+        self.world, self.random = world, random
+        self.is_private = random.random() < 0.7
+        has_homes = random.random() < 0.25
+        self.machines = [world.add(name, self._computer(has_homes)) for name in NAMES[: random.choice((2, 2, 3, 3, 4))]]
+        self.founder = self.machines[0]
+        self.model = MODELS[0]
+        """The model that had a pipeline last."""
+        self.users: list[Any] = []
+        self.leaving: list[Machine] = []
+        self.revoked_at: dict[Machine, float] = {}
+        self.faulty_at = self.switching_at = self.skipped_at = -math.inf
+        """The last moments at which a machine was away, a switch was under way, and days passed."""
+        self.moved_at = self.answered_at = -math.inf
+        """When `layout` last changed, and when a user last got a token."""
+        self.changes = 0
+        """How often a machine, its settings or the model have been changed."""
+        self.counts = Counter[str]()
+
+    def _computer(self, has_homes: bool) -> Computer:
+        random = self.random
+        return Computer(
+            memory=random.choice(MEMORIES),
+            layer_seconds=random.choice((0.002, 0.004, 0.004, 0.012)),
+            speed_test_error=3 ** random.uniform(-1, 1),
+            noise=random.choice((1.0, 3.0)),
+            gpu=random.choice(("", "GPU")),
+            place=random.choice((0j, 0.02 + 0j, 0.015j)) * has_homes,
+            download_bytes_per_second=random.choice((50e6, 1e9)),
+        )
+
+    async def start(self) -> None:
+        settings = {"sizing": SIZING, "prefix_cache_disk_bytes": self.random.choice((MIB // 8, 4 * MIB))}
+        self.founder.start(self.model, private=self.is_private, **settings)
+        await self.world.until(lambda: self.founder.served, what="the founder has not loaded")
+        for machine in self.machines[1:]:
+            machine.start(join=[await self.invite(machine.name, may_serve=True)], **settings)
+        await self.world.until_served()
+        self.note_fault()
+
+    async def ledger(self) -> Ledger:
+        secret = Seeds.parse([await self.world.join_token()]).secret
+        return Ledger(self.founder.data_dir, *founders_key(self.founder.data_dir, secret), secret)
+
+    async def invite(self, name: str, *, may_serve: bool) -> str:
+        """Return a join token that lists all machines, in a private swarm with an invitation."""
+        seeds = Seeds.parse([await self.world.join_token()])
+        token = JoinToken(tuple((each.address, each.peer_id) for each in self.machines if each.name != name), seeds.swarm)
+        if self.is_private:
+            invitation = (await self.ledger()).invite(name, may_serve=may_serve)
+            token = replace(token, secret=seeds.secret if may_serve else None, invitation=invitation)
+        return token.encode()
+
+    def note_fault(self) -> None:
+        self.faulty_at = time.monotonic()
+        self.changes += 1
+
+    @property
+    def healthy(self) -> list[Machine]:
+        return [each for each in self.machines if each.is_reachable and each not in (*self.leaving, *self.revoked_at)]
+
+    @property
+    def is_disturbed(self) -> bool:
+        return time.monotonic() - self.faulty_at < RECOVERY_SECONDS
+
+    @property
+    def layout(self) -> tuple[int, ...]:
+        """A value that changes whenever the swarm's context length may."""
+        return self.changes, *(machine.moves for machine in self.machines)
+
+    def has_pipeline(self, model: FakeModel, among: list[Machine], tokens: int) -> bool:
+        """Return whether some of these machines are healthy, and surely hold a session of `tokens` tokens."""
+
+        def holds(machine: Machine, load: Load) -> bool:
+            free = (machine.config.memory or machine.computer.memory) - load.model.parts.size().span_bytes(load.layers)
+            return tokens * len(load.layers) * model.token_bytes <= SURE_KV_SHARE * free
+
+        able = [each for each in self.healthy if each in among and each.served and holds(each, each.served)]
+        return bool(self.world.pipelines(model, able))

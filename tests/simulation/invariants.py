@@ -1,0 +1,119 @@
+"""What must hold after each step of a random run, and in each virtual second. `users.py` judges the answers."""
+
+import asyncio
+import time
+from contextlib import suppress
+
+from dsd_core.errors import DsdError
+from dsd_node.switching.requests import read_report
+from tests.simulation.household import Household
+from tests.simulation.machine import Machine
+
+DAY = 86_400.0
+PROMPT_SECONDS = 7 * DAY + 2 * 3600
+"""How long a prompt may be on a disk: the week that TRUST.md promises, and the interval of the check."""
+CLEANUP_SECONDS = 30.0
+"""The time that a node has to free or delete what is due."""
+REVOCATION_SECONDS = 60.0
+STANDSTILL_SECONDS = 300.0
+"""The longest time in which requests wait although there is a pipeline, and nobody gets a token."""
+MAX_MOVES = 3
+"""The moves of one machine after the last change: to close a gap, to find a better split, and to correct its speed test."""
+
+
+class Invariants:
+    def __init__(self, home: Household) -> None:
+        self._home, self._users, self._require = home, home.users, home.world.require
+        self._layout = self._layout_at_change = home.layout
+        self._observed_at = self._busy_at = time.monotonic()
+        self._unready_at = dict.fromkeys(home.machines, time.monotonic())
+        self._listed_at = dict.fromkeys(home.machines, 0.0)
+
+    async def watch(self) -> None:
+        while True:
+            self.check()
+            await asyncio.sleep(1.0)
+
+    def check(self) -> None:
+        now = time.monotonic()
+        self._observe(now)
+        self._queue_advances(now)
+        self._layers_stop_moving()
+        for machine in self._home.machines:
+            self._require(not machine.error or machine in self._home.revoked_at, f"the node of {machine} has exited")
+            self._only_trusted_nodes_see_prompts(machine, now)
+            if now - max(self._unready_at[machine], self._home.skipped_at) > CLEANUP_SECONDS:
+                self._kv_cache_is_freed(machine, now)
+                self._prompts_expire(machine, now)
+
+    async def check_books(self) -> None:
+        """Ask the nodes of a swarm without requests whether they count all of their KV cache as free."""
+        for machine in self._home.healthy:
+            if time.monotonic() - max(self._busy_at, self._unready_at[machine]) > CLEANUP_SECONDS:
+                with suppress(DsdError):  # It is moving.
+                    said = await machine.describe()
+                    is_free = not (said.load.sessions or said.load.waiting) and said.load.free_tokens >= said.most_capacity
+                    self._require(is_free, f"without any request {machine} reports {' '.join(str(said.load).split())}")
+                    self._home.counts["checks of an idle node's books"] += 1
+
+    def _observe(self, now: float) -> None:
+        """Note what may excuse a failure."""
+        home, elapsed, self._observed_at = self._home, now - self._observed_at, now
+        if home.healthy != home.machines:
+            home.faulty_at = now
+        if home.layout != self._layout:
+            home.moved_at, self._layout = now, home.layout
+        if home.changes != self._layout_at_change[0]:
+            self._layout_at_change = home.layout
+        self._observe_switch(now)
+        self._unready_at |= {machine: now for machine in home.machines if not machine.served}
+        for user in self._users:
+            self._busy_at = now if user.tasks else self._busy_at
+            if home.is_disturbed or user.trusted != home.machines:  # Placement knows nothing of a user's trust.
+                user.unserved_at = user.unserved_at if home.has_pipeline(home.model, user.trusted, 0) else now
+                for request in user.requests:
+                    request.outage_seconds += elapsed * (not home.has_pipeline(request.model, user.trusted, request.tokens))
+
+    def _observe_switch(self, now: float) -> None:
+        home, models = self._home, self._home.world.models.values()
+        if len(models) > 1:
+            home.model = next((model for model in (home.model, *models) if home.world.pipelines(model)), home.model)
+            is_mixed = any(load.model != home.model for machine in home.healthy for load in machine.loads[-1:])
+            if is_mixed or not read_report(home.founder.data_dir).has_ended:
+                home.switching_at = now
+
+    def _queue_advances(self, now: float) -> None:
+        for user in self._users:
+            for request in user.requests:
+                waited = now - max(request.started_at, self._home.answered_at) - request.outage_seconds
+                self._require(waited < STANDSTILL_SECONDS, f"{user}'s request of {request.started_at:.0f} s stands still")
+
+    def _layers_stop_moving(self) -> None:
+        for machine, before in zip(self._home.machines, self._layout_at_change[1:], strict=True):
+            self._require(machine.moves - before <= MAX_MOVES, f"{machine} keeps moving although nothing changes")
+
+    def _only_trusted_nodes_see_prompts(self, machine: Machine, now: float) -> None:
+        home = self._home
+        for user in self._users:
+            is_allowed = machine in user.trusted or user.mark not in machine.prompted_at
+            self._require(is_allowed, f"{machine} has seen a prompt of {user}, who does not trust it")
+        if machine in home.revoked_at:
+            if not (machine.is_reachable and home.founder.is_reachable):
+                home.revoked_at[machine] = now
+            since = max(home.revoked_at[machine], home.skipped_at)
+            self._require(now - since < REVOCATION_SECONDS, f"{machine} still serves a minute after its revocation")
+
+    def _kv_cache_is_freed(self, machine: Machine, now: float) -> None:
+        for cache in machine.span.caches if machine.span else ():
+            is_due = now - self._busy_at > CLEANUP_SECONDS + cache.is_prefix * machine.config.keep_seconds
+            self._require(not is_due, f"{machine} holds {cache.capacity} tokens of KV cache for nobody")
+
+    def _prompts_expire(self, machine: Machine, now: float) -> None:
+        if now - self._listed_at[machine] < CLEANUP_SECONDS:
+            return
+        self._listed_at[machine] = now
+        files = list(machine.data_dir.glob("prefix-cache/*"))
+        entries = [path for path in files if path.suffix == ".prefix"]
+        # A block is as old as the latest entry that uses it.
+        ages = [time.time() - path.stat().st_mtime for path in entries or files]
+        self._require(max(ages, default=0) < PROMPT_SECONDS, f"a prompt is on the disk of {machine} after more than a week")

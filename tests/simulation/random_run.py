@@ -1,0 +1,101 @@
+"""One seed's run: a random household, random steps, and at the end a swarm that must recover and stay calm."""
+
+import asyncio
+import logging
+import time
+from collections import Counter
+from collections.abc import Collection
+from dataclasses import dataclass, field
+from random import Random
+
+from dsd_core.tasks import in_background
+from tests.simulation.household import Household
+from tests.simulation.invariants import Invariants
+from tests.simulation.steps import WEIGHTS, Step, chat, repair, wait
+from tests.simulation.users import User
+from tests.simulation.world import Violation, World, simulate
+
+log = logging.getLogger("steps")
+
+PAUSES = (0.0, 0.01, 0.1, 0.5, 1.0, 3.0)
+"""The virtual seconds after a step."""
+STEPS_PER_MIX = 100
+"""After this many steps, another half of the kinds is left out. With all at once, faults would hide the slower bugs."""
+CALM_SECONDS = 90.0
+
+
+@dataclass
+class Outcome:
+    steps: Counter[str] = field(default_factory=Counter)
+    counts: Counter[str] = field(default_factory=Counter)
+    trace: str = ""
+    """The hash of all messages and their times."""
+    violation: str = ""
+
+
+def run_seed(seed: int, steps: int, kinds: Collection[str] = ()) -> Outcome:
+    """Take `steps` steps, only of these `kinds` if any are given. A shorter run takes the first steps of a longer one."""
+    outcome = Outcome()
+
+    async def scenario(world: World) -> None:
+        home = Household(world, Random(seed))
+        outcome.counts = home.counts
+        await home.start()
+        home.users += [
+            User(home, "owner", home.machines, drafter="ngram"),
+            User(home, "guest", home.machines, drafter="none", keep=False),
+            User(home, "wary", home.machines[: max(2, len(home.machines) - 1)], drafter="none"),
+        ]
+        invariants = Invariants(home)
+        async with in_background(invariants.watch()):
+            for number in range(steps):
+                if number % STEPS_PER_MIX == 0:
+                    mix = _choose_mix(home.random, kinds)
+                outcome.steps[await _take_step(home, mix, number)] += 1
+                invariants.check()
+                await invariants.check_books()
+                await asyncio.sleep(home.random.choice(PAUSES))
+            await _recover(home, invariants)
+        home.counts["moves"] = sum(machine.moves for machine in home.machines)
+        home.counts["unloads"] = sum(event["event"] == "unloaded" for machine in home.machines for event in machine.events)
+        outcome.trace = world.network.trace.hexdigest()[:16]
+
+    try:
+        simulate(scenario, seed)
+    except Violation as violation:
+        outcome.violation = str(violation)
+    return outcome
+
+
+def _choose_mix(random: Random, kinds: Collection[str]) -> list[Step]:
+    chosen = kinds or [step.__name__ for step in WEIGHTS if random.random() < 0.5]
+    return [step for step in WEIGHTS if step.__name__ in chosen or step in (chat, repair, wait)]
+
+
+async def _take_step(home: Household, mix: list[Step], number: int) -> str:
+    random = home.random
+    while True:
+        [step] = random.choices(mix, [WEIGHTS[each] for each in mix])
+        if (affected := await step(home, random.choice(home.users), random.choice(home.machines))) is not None:
+            log.info("step %d: %s %s", number + 1, step.__name__, affected)
+            return step.__name__
+
+
+async def _recover(home: Household, invariants: Invariants) -> None:
+    """Undo all faults. The layers must then come to rest, and serve the whole advertised context."""
+    world, owner, deadline = home.world, home.users[0], time.monotonic() + 3600.0
+    log.info("repairing all machines")
+    while home.healthy != home.machines or any(user.tasks for user in home.users):
+        world.require(time.monotonic() < deadline, "requests or machines that were to leave still run after an hour")
+        for user in home.users:
+            if user.conversation:
+                user.conversation.put_nowait(False)
+        for machine in home.machines:
+            await repair(home, owner, machine)
+        await asyncio.sleep(1.0)
+    await world.until_served()
+    await world.until_calm(CALM_SECONDS)
+    await invariants.check_books()
+    answers = home.counts["whole answers"]
+    await owner.tasks.start(owner.ask(1.0, 2))
+    world.require(home.counts["whole answers"] > answers, "the repaired swarm does not answer")

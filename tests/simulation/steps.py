@@ -1,0 +1,203 @@
+"""The steps of a random run. Most only start something, so that it overlaps with the next ones."""
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+
+from dsd_node import control
+from tests.simulation.household import MEMORIES, MODELS, Household
+from tests.simulation.invariants import CLEANUP_SECONDS, DAY
+from tests.simulation.machine import Machine
+from tests.simulation.users import User
+
+Step = Callable[[Household, User, Machine], Awaitable[object]]
+"""It gets a random user and machine, and returns whom it has affected, or None if it does not apply."""
+WEIGHTS: dict[Step, float] = {}
+MAX_REQUESTS = 3
+"""The concurrent requests of one user, beyond which no further one starts."""
+
+
+def step(weight: float) -> Callable[[Step], Step]:
+    def register(function: Step) -> Step:
+        WEIGHTS[function] = weight
+        return function
+
+    return register
+
+
+# -- requests ----------------------------------------------------------------------------------------------------------
+
+
+def _ask(user: User, share: float, new_tokens: int, times: int = 1, **options) -> User | None:
+    if len(user.tasks) >= MAX_REQUESTS:
+        return None
+    for _ in range(times):
+        user.tasks.start(user.ask(share, new_tokens, **options))
+    return user
+
+
+@step(20)
+async def chat(home, user, machine):
+    return _ask(user, home.random.uniform(0.01, 0.15), home.random.choice((1, 3, 8, 20)), continues=True)
+
+
+@step(3)
+async def abandon(home, user, machine):
+    return _ask(user, 0.1, 100, reads=home.random.randint(1, 4))
+
+
+@step(2)
+async def cancel(home, user, machine):
+    """Cancel a request wherever it is: connecting, in a queue or decoding."""
+    if user.tasks:
+        home.random.choice(sorted(user.tasks, key=hash)).cancel()
+        return user
+
+
+@step(3)
+async def fill_context(home, user, machine):
+    return _ask(user, 1.0, 2)
+
+
+@step(1)
+async def queue_up(home, user, machine):
+    return _ask(user, 0.5, 3, times=4)
+
+
+@step(0.5)
+async def outgrow(home, user, machine):
+    """Start two answers that are admitted together, and then need more than the whole KV cache."""
+    return _ask(user, 0.15, 1000, times=2)
+
+
+@step(4)
+async def converse(home, user, machine):
+    if user.conversation is None:
+        user.conversation = asyncio.Queue()
+        user.tasks.start(user.converse(home.random.uniform(0.2, 0.6)))
+    else:
+        user.conversation.put_nowait(home.random.random() < 0.7)
+    return user
+
+
+# -- the owners --------------------------------------------------------------------------------------------------------
+
+
+@step(1)
+async def switch(home, user, machine):
+    if home.is_private and home.founder in home.healthy:
+        home.world.switch(model := MODELS[home.model is MODELS[0]])
+        home.changes += 1
+        return model.name
+
+
+def _reload(home: Household, machine: Machine, **settings) -> Machine | None:
+    if machine not in home.healthy or not machine.served:
+        return None
+    config = machine.config = replace(machine.config, **settings)
+    control.ask(machine.data_dir, control.Reload(config.memory, idle_unload_seconds=config.idle_unload_seconds))
+    return machine
+
+
+@step(1)
+async def resize(home, user, machine):
+    """Change --memory, which reloads the node and may move layers."""
+    if _reload(home, machine, memory=min(machine.computer.memory, home.random.choice(MEMORIES))):
+        home.note_fault()
+        return machine
+
+
+@step(2)
+async def unload_when_idle(home, user, machine):
+    return _reload(home, machine, idle_unload_seconds=home.random.choice((2.0, 10.0, None)))
+
+
+@step(1)
+async def slow_down(home, user, machine):
+    machine.slowdown = 3.0 if machine.slowdown == 1.0 else 1.0
+    home.changes += 1
+    return machine
+
+
+@step(1)
+async def pause(home, user, machine):
+    if machine in home.healthy and machine.served:
+        control.ask(machine.data_dir, control.Leave(home.random.choice((0.0, 20.0))))
+        home.leaving.append(machine)
+        home.note_fault()
+        return machine
+
+
+@step(0.5)
+async def revoke(home, user, machine):
+    if home.is_private and machine is not home.founder and machine in home.healthy:
+        (await home.ledger()).revoke([machine.name])
+        home.revoked_at[machine] = time.monotonic()
+        home.note_fault()
+        return machine
+
+
+# -- faults ------------------------------------------------------------------------------------------------------------
+
+
+@step(1)
+async def kill(home, user, machine):
+    if machine.process:
+        machine.kill()
+        home.note_fault()
+        return machine
+
+
+@step(1)
+async def freeze(home, user, machine):
+    if machine.is_reachable:
+        machine.freeze()
+        home.note_fault()
+        return machine
+
+
+@step(1)
+async def partition(home, user, machine):
+    if machine not in (cut_off := home.world.network.cut_off):
+        home.world.network.partition([*cut_off, machine])
+        home.note_fault()
+        return machine
+
+
+@step(25)
+async def repair(home, user, machine):
+    """Start, thaw and reconnect a machine. A revoked one gets a new invitation."""
+    if machine.is_reachable:
+        return None
+    home.world.network.partition(each for each in home.world.network.cut_off if each is not machine)
+    if machine.process:
+        machine.thaw()
+    else:
+        join = machine.config.join
+        if home.revoked_at.pop(machine, None):
+            join = [await home.invite(machine.name, may_serve=True)]
+        home.leaving = [each for each in home.leaving if each is not machine]
+        machine.start(join=join)
+    home.note_fault()
+    return machine
+
+
+# -- time --------------------------------------------------------------------------------------------------------------
+
+
+@step(1)
+async def wait(home, user, machine):
+    await asyncio.sleep(seconds := home.random.choice((12, 12, 40, 70)))
+    return f"{seconds} s"
+
+
+@step(0.5)
+async def pass_days(home, user, machine):
+    """Skip days, once no request runs. To the nodes it is as if all machines had slept."""
+    await home.world.until(lambda: not any(each.requests for each in home.users), 3600.0, "requests still run")
+    home.world.skip((days := home.random.choice((1, 4, 8))) * DAY)
+    home.skipped_at = time.monotonic()
+    home.note_fault()
+    await asyncio.sleep(CLEANUP_SECONDS + 2)
+    return days

@@ -1,0 +1,153 @@
+"""The people of a random run. Each request runs in the background, and is judged token by token and at its end."""
+
+import asyncio
+import time
+from collections.abc import AsyncIterator, Iterator
+from contextlib import aclosing, contextmanager
+from dataclasses import dataclass
+from typing import Any
+
+from dsd_client.client import Client
+from dsd_core.errors import DsdError, PromptTooLong
+from dsd_core.tasks import TaskSet
+from tests.simulation.household import Household
+from tests.simulation.machine import Machine
+from tests.simulation.model import FakeModel
+from tests.simulation.span import LETTERS
+
+BRIDGED_OUTAGE_SECONDS = 30.0
+"""An answer that has begun must outlast this long without a pipeline: half of the client's timeout."""
+NEWS_SECONDS = 20.0
+"""How long after a change a new request may fail, because its client or the nodes have not heard of it."""
+
+
+@dataclass(eq=False)
+class Request:
+    model: FakeModel
+    layout: tuple[int, ...]
+    started_at: float
+    tokens: int = 0
+    """The length of its prompt and its answer together."""
+    received: int = 0
+    outage_seconds: float = 0.0
+    """How long faults have left it without a pipeline."""
+
+
+class User:
+    """One client for each model. All texts of a user begin with `mark`, by which a span recognises them."""
+
+    def __init__(self, home: Household, name: str, trusted: list[Machine], **options: Any) -> None:
+        self.name, self.trusted, self.mark = name, trusted, ord(name[0].upper())
+        self.requests: list[Request] = []
+        self.tasks = TaskSet()
+        self.conversation: asyncio.Queue[bool] | None = None
+        """While one is open, True asks for its next turn, and False closes it."""
+        self.unserved_at = 0.0
+        """The last moment at which faults left this user without a pipeline."""
+        self._home = home
+        self._options = options
+        if trusted != home.machines:
+            self._options["trust"] = [machine.peer_id for machine in trusted]
+        self._clients: dict[FakeModel, Client] = {}
+        self._opening = asyncio.Lock()
+        self._history = [self.mark]
+        self._advertised: dict[tuple[FakeModel, tuple[int, ...]], int] = {}
+
+    def __repr__(self) -> str:
+        return self.name
+
+    async def ask(self, share: float, new_tokens: int, *, continues: bool = False, reads: int | None = None) -> None:
+        """Send a prompt of `share` of the context, or add that much to the last text. Leave after `reads` tokens."""
+        with self._request() as request:
+            client, context = await self._connect(request)
+            new_tokens = min(new_tokens, context // 2)
+            prompt = (self._history if continues else [self.mark]) + self._text(int(share * context))
+            prompt = prompt[: context - new_tokens]
+            chunks = client.stream(prompt, max_new_tokens=new_tokens, on_queue=self._on_queue)
+            text = await self._read(request, prompt, new_tokens, chunks, reads)
+            self._history = text if 2 * len(text) < context else [self.mark]
+
+    async def converse(self, share: float) -> None:
+        """Keep a session open that takes `share` of the context, and is idle between its turns."""
+        try:
+            with self._request() as request:
+                client, context = await self._connect(request)
+                text, request.tokens = [self.mark, *self._text(int(share * context))], context
+                async with client.conversation(positions=context, beginning=text) as answers:
+                    while len(text) + 8 <= context:
+                        text = await self._read(request, text, 4, answers.ask(text, max_new_tokens=4)) + self._text(4)
+                        request.received = 0
+                        self.requests.remove(request)
+                        if not await self.conversation.get():
+                            break
+                        request.started_at = time.monotonic()
+                        self.requests.append(request)
+        finally:
+            self.conversation = None
+
+    def _text(self, length: int) -> list[int]:
+        first, stride = self._home.random.randrange(len(LETTERS)), self._home.random.randrange(20, 200)
+        return [LETTERS[(first + index + index // stride) % len(LETTERS)] for index in range(length)]
+
+    def _on_queue(self, position: int | None) -> None:
+        self._home.counts["waits in a queue"] += position is None
+
+    async def _connect(self, request: Request) -> tuple[Client, int]:
+        """Return the model's client, and the longest context that it was told since the machines last changed."""
+        home, model = self._home, request.model
+        async with self._opening:
+            if model not in self._clients:
+                join, data_dir = await home.invite(self.name, may_serve=False), home.world.directory / self.name / model.name
+                self._clients[model] = await Client([join], model.name, data_dir=data_dir, **self._options).__aenter__()
+        context, key = await self._clients[model].context_length(), (model, request.layout)
+        if not home.is_disturbed and request.started_at - home.moved_at > NEWS_SECONDS:
+            context = self._advertised[key] = max(context, self._advertised.get(key, 0))
+        return self._clients[model], context
+
+    async def _read(
+        self, request: Request, prompt: list[int], new_tokens: int, chunks: AsyncIterator, reads: int | None = None
+    ) -> list[int]:
+        """Compare an answer with the model's, and return the whole text."""
+        world, expected, answer = self._home.world, request.model.answer(prompt, new_tokens), []
+        request.tokens = max(request.tokens, len(prompt) + new_tokens)
+        async with aclosing(chunks):
+            async for chunk in chunks:
+                answer += [token.id for token in chunk.tokens]
+                request.received, self._home.answered_at = len(answer), time.monotonic()
+                world.require(answer == expected[: len(answer)], f"an answer to {self} is not the model's")
+                if reads is not None and len(answer) >= reads:
+                    return prompt + answer
+        world.require(answer == expected, f"an answer to {self} has ended after {len(answer)} of {new_tokens} tokens")
+        self._home.counts["whole answers"] += 1
+        return prompt + answer
+
+    @contextmanager
+    def _request(self) -> Iterator[Request]:
+        home = self._home
+        self.requests.append(request := Request(home.model, home.layout, time.monotonic()))
+        try:
+            yield request
+        except DsdError as error:
+            if excuse := self._excuse(request, error):
+                home.counts[f"failures {excuse}"] += 1
+            else:
+                what = f"broke off after {request.received} tokens" if request.received else "was not served"
+                home.world.report(f"{self}'s request of {request.started_at:.0f} s {what} ({type(error).__name__}: {error})")
+        except Exception as error:
+            home.world.report(f"the client of {self} has crashed", error)
+        finally:
+            if request in self.requests:
+                self.requests.remove(request)
+
+    def _excuse(self, request: Request, error: DsdError) -> str:
+        """Return why a request was allowed to fail, or ""."""
+        home, since = self._home, request.started_at - NEWS_SECONDS
+        if request.received:
+            return "in a long outage" if request.outage_seconds >= BRIDGED_OUTAGE_SECONDS else ""
+        if home.switching_at >= since or request.model != home.model:
+            return "to start in a switch"
+        if request.outage_seconds or self.unserved_at >= since:
+            return "to start without a pipeline"
+        if isinstance(error, PromptTooLong) and (request.layout != home.layout or home.moved_at >= since):
+            return "to fit a changed swarm"
+        return ""

@@ -42,7 +42,7 @@ types: $(INSTALLED)
 bench: $(INSTALLED)
 	$(BIN)/python -m benchmarks
 
-GROUPS := core grammars sessions commands failover load audits gguf depth nat differential clients agents web openapi releases benchmarks install windows home weights images week
+GROUPS := core simulation grammars sessions commands failover load audits gguf depth nat differential clients agents web openapi releases benchmarks install windows home weights images week
 FAULTS := $(addprefix faults-,$(GROUPS))
 .PHONY: $(FAULTS)
 SIZE = faults
@@ -56,7 +56,7 @@ faults-depth: WORKERS = 1
 # The tests share one set of servers.
 faults-differential: WORKERS = 0
 # One file has most of their tests.
-faults-failover faults-audits faults-openapi faults-releases faults-week: PYTEST += --dist load --maxschedchunk 1
+faults-simulation faults-failover faults-audits faults-openapi faults-releases faults-week: PYTEST += --dist load --maxschedchunk 1
 $(FAULTS): faults-%: $(INSTALLED) $(FETCHED)
 	DSD_TEST_SIZE=$(SIZE) $(PYTEST) -o faulthandler_timeout=$(if $(filter night,$(SIZE)),7200,1800) --tier=$*
 

@@ -15,8 +15,9 @@ import pytest
 
 TESTS = Path(__file__).parent
 GROUPS = (
-    "core", "grammars", "sessions", "commands", "failover", "load", "audits", "gguf", "depth", "nat", "differential",
-    "clients", "agents", "web", "openapi", "releases", "benchmarks", "install", "windows", "home", "weights", "images", "week",
+    "core", "simulation", "grammars", "sessions", "commands", "failover", "load", "audits", "gguf", "depth", "nat",
+    "differential", "clients", "agents", "web", "openapi", "releases", "benchmarks", "install", "windows", "home", "weights",
+    "images", "week",
 )  # fmt: skip
 FOLDER_MARKERS = {
     **{f"core/{name}": pytest.mark.quick for name in ("activations", "cli", "decoding", "membership", "pipelines", "wire")},

@@ -20,7 +20,7 @@ jobs:
       fail-fast: false
       matrix:
         group:
-          [core, grammars, sessions, commands, failover, load, audits, gguf, depth, nat,
+          [core, simulation, grammars, sessions, commands, failover, load, audits, gguf, depth, nat,
            differential, clients, agents, web, openapi, releases, benchmarks, install, windows, home, weights, images, week]
     # Network namespaces and mounts need root. Debian has the packages under the names that tests/faults/README.md gives.
     container:

@@ -52,6 +52,8 @@ from tests.simulation.rpc import Channel, Server
 
 EPOCH = 1_767_225_600.0
 """The wall clock when the loop's clock is 0: the start of 2026."""
+TORCH_PASS_SECONDS, TORCH_ROW_SECONDS = 2e-3, 2e-4
+"""The virtual time that a test's real model takes."""
 
 
 class Patches(pytest.MonkeyPatch):
@@ -127,6 +129,14 @@ def _patch_clocks(patches: Patches, loop: VirtualLoop) -> None:
     patches.function(os, "utime", utime)
     patches.function(os, "fsync", utime)  # DSD syncs each file that it writes, which so gets the virtual time.
     patches.function(Path, "touch", touch)
+    if pytorch := sys.modules.get("dsd_core.backends.pytorch.span"):
+        real_compute = pytorch.Span.compute
+
+        def compute(span, batch):
+            loop.sleep(sum(TORCH_PASS_SECONDS + TORCH_ROW_SECONDS * len(rows.ids) for rows in batch))
+            return real_compute(span, batch)
+
+        patches.function(pytorch.Span, "compute", compute)
 
 
 def _patch_randomness(patches: Patches, seed: int) -> None:

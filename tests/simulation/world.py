@@ -11,15 +11,15 @@
 
 import asyncio
 import gc
-import inspect
 import logging
 import tempfile
 import time
 import traceback
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
-from contextlib import asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from contextvars import Context
 from functools import partial, wraps
+from inspect import Parameter, Signature
 from pathlib import Path
 from typing import Any
 
@@ -29,6 +29,7 @@ from dsd_core.network.joining.seed_records import seed_records
 from dsd_core.network.seeds import Seeds
 from dsd_core.network.transport import Secure
 from dsd_node.switching.requests import submit
+from tests.simulation.fixtures import Fixtures
 from tests.simulation.loop import PROCESS, Process, VirtualLoop
 from tests.simulation.machine import Computer, Machine
 from tests.simulation.model import FakeModel
@@ -215,13 +216,17 @@ def simulate(scenario: Callable[[World], Awaitable[Any]], seed: int = 0) -> Any:
 
 
 def simulated(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
-    """Run an async test on the virtual clock. It may take `world`, and any synchronous fixture."""
-    parameters = inspect.signature(test).parameters
+    """Run an async test and its async fixtures on the virtual clock. It may take `world`, and a `seed` as a parameter."""
+    fixtures = Fixtures(test)
+
+    async def scenario(given: dict[str, Any], world: World) -> None:
+        async with AsyncExitStack() as teardown:
+            await fixtures.call(test, given | {"world": world}, teardown)
 
     @wraps(test)
-    def run(**fixtures: Any) -> None:
-        simulate(lambda world: test(**fixtures, **{"world": world} if "world" in parameters else {}), fixtures.get("seed", 0))
+    def run(**given: Any) -> None:
+        simulate(partial(scenario, given), given.get("seed", 0))
 
     del run.__wrapped__  # or pytest would take it for a coroutine function
-    run.__signature__ = inspect.Signature([each for name, each in parameters.items() if name != "world"])
+    run.__signature__ = Signature([Parameter(name, Parameter.KEYWORD_ONLY) for name in fixtures.from_pytest(test)])
     return run

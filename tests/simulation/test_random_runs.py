@@ -1,0 +1,33 @@
+"""Random runs break no invariant, and a seed replays exactly. They use the command, which fixes Python's hash seed."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.scale import count
+
+SEEDS_PER_TEST, STEPS = count(3, 2, 10), count(40, 1000)
+
+
+def run(*arguments):
+    command = [sys.executable, "-m", "tests.simulation", *map(str, arguments)]
+    done = subprocess.run(command, cwd=Path(__file__).parents[2], capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout.splitlines()
+
+
+@pytest.mark.scaled("simulation")
+@pytest.mark.parametrize("first", range(0, count(3, 20, 200), SEEDS_PER_TEST))
+def test_random_steps_break_no_invariant(first):
+    lines = run("--seed", first, "--seeds", SEEDS_PER_TEST, "--steps", STEPS)
+    assert lines[-1].startswith(f"0 violations in {SEEDS_PER_TEST * STEPS} steps")
+
+
+@pytest.mark.scaled("simulation")
+def test_a_seed_replays_every_message_in_another_process_and_with_logs():
+    steps = count(20, 500)
+    first, second, *_ = run("--seed", 1000, "--seeds", 2, "--steps", steps)
+    assert second in run("--seed", 1001, "--steps", steps, "--log", "info")
+    assert first.split("trace ")[1] != second.split("trace ")[1]

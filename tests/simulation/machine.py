@@ -13,8 +13,8 @@ from dsd_core.errors import DsdError
 from dsd_core.network.identity import Identity
 from dsd_core.network.rpc.stubs import stage_stub
 from dsd_core.network.status import errors_of
+from dsd_core.wire import VERSIONS
 from dsd_core.wire.v1 import stage_pb2
-from dsd_core.wire.versions import VERSIONS
 from dsd_node.commands.start import serve
 from dsd_node.node_config import NodeConfig
 from dsd_node.relay.limits import RelayConfig

@@ -16,7 +16,7 @@ from tests.simulation.loop import PROCESS
 @click.option("--seed", "first", default=0, show_default=True, help="The first seed.")
 @click.option("--seeds", default=1, show_default=True, help="The number of seeds.")
 @click.option("--steps", default=1000, show_default=True, help="The steps of each seed.")
-@click.option("--only", "kinds", multiple=True, metavar="STEP", help="Take only this kind of step, besides chats and repairs.")
+@click.option("--only", "kinds", multiple=True, metavar="STEP", help="Take only this kind of step, besides repairs.")
 @click.option("--log", "level", type=click.Choice(["info", "debug"]), help="Print the steps, and the logs of all machines.")
 def main(first: int, seeds: int, steps: int, kinds: tuple[str, ...], level: str | None) -> None:
     from tests.simulation.random_run import WEIGHTS, run_seed

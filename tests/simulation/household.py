@@ -16,14 +16,16 @@ from tests.simulation.machine import Computer, Load, Machine
 from tests.simulation.model import MIB, FakeModel
 from tests.simulation.world import World
 
-# A layer weighs as much as 1,000 tokens of its KV cache, so that short texts fill a node.
+# A layer weighs as much as 500 tokens of its KV cache, so that short texts fill a node.
 MODELS = (
-    FakeModel("sim/first", num_layers=8, layer_bytes=100 * MIB, token_bytes=MIB // 10, end_bytes=10 * MIB),
-    FakeModel("sim/second", num_layers=6, layer_bytes=120 * MIB, token_bytes=MIB // 8, end_bytes=10 * MIB),
+    FakeModel("sim/first", num_layers=8, layer_bytes=100 * MIB, token_bytes=MIB // 5, end_bytes=10 * MIB),
+    FakeModel("sim/second", num_layers=6, layer_bytes=120 * MIB, token_bytes=MIB // 4, end_bytes=10 * MIB),
 )
-SIZING = Sizing(context_length=512, sessions=1)
+SIZING = Sizing(context_length=400, sessions=1)
 MEMORIES = (900 * MIB, 900 * MIB, 1100 * MIB, 1700 * MIB)
 """Any two of these hold a model, and the last does so alone."""
+HEADROOM = {"ANSWER_TOKENS": 16, "INITIAL_KV_TOKENS": 24, "GROWTH_TOKENS": 16}
+"""The steps in which sessions reserve KV cache, scaled down like the cache."""
 NAMES = ("desk", "attic", "cellar", "garage")
 RECOVERY_SECONDS = 120.0
 """How long after a fault the swarm may lack a pipeline."""
@@ -36,7 +38,7 @@ class Household:
         self.world, self.random = world, random
         self.is_private = random.random() < 0.7
         has_homes = random.random() < 0.25
-        self.machines = [world.add(name, self._computer(has_homes)) for name in NAMES[: random.choice((2, 2, 3, 3, 4))]]
+        self.machines = [world.add(name, self._computer(has_homes)) for name in NAMES[: random.choice((2, 2, 2, 3, 3, 3, 4))]]
         self.founder = self.machines[0]
         self.model = MODELS[0]
         """The model that had a pipeline last."""
@@ -55,7 +57,8 @@ class Household:
         random = self.random
         return Computer(
             memory=random.choice(MEMORIES),
-            layer_seconds=random.choice((0.002, 0.004, 0.004, 0.012)),
+            layer_seconds=random.choice((0.01, 0.015, 0.015, 0.03)),
+            row_share=0.01,
             speed_test_error=3 ** random.uniform(-1, 1),
             noise=random.choice((1.0, 3.0)),
             gpu=random.choice(("", "GPU")),
@@ -64,6 +67,8 @@ class Household:
         )
 
     async def start(self) -> None:
+        for name, tokens in HEADROOM.items():
+            self.world.patches.constant(name, tokens)
         settings = {"sizing": SIZING, "prefix_cache_disk_bytes": self.random.choice((MIB // 8, 4 * MIB))}
         self.founder.start(self.model, private=self.is_private, **settings)
         await self.world.until(lambda: self.founder.served, what="the founder has not loaded")

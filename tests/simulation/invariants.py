@@ -32,6 +32,7 @@ class Invariants:
     async def watch(self) -> None:
         while True:
             self.check()
+            self._home.counts["virtual seconds"] += 1
             await asyncio.sleep(1.0)
 
     def check(self) -> None:

@@ -13,7 +13,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
-from functools import partial
+from functools import lru_cache, partial
 from ipaddress import IPv4Interface
 from pathlib import Path
 from threading import get_ident
@@ -29,6 +29,7 @@ from dsd_core.backends.find import find_model
 from dsd_core.backends.llama_cpp.ipc.process import SPIN_SHARED, SPIN_VARIABLE
 from dsd_core.backends.model_files import source_files
 from dsd_core.cli import stop_signals
+from dsd_core.membership.ids import handle_of, parse_peer_id, peer_id_of, public_bytes_of
 from dsd_core.membership.links import Adapter, Link, LinkKind
 from dsd_core.model.block_files import Background
 from dsd_core.model.compute_thread import ComputeThread
@@ -37,11 +38,13 @@ from dsd_core.model.loading_bar import loading_bar
 from dsd_core.model.platform_info import describe_platform
 from dsd_core.network import cpu_tag
 from dsd_core.network.channels import CLIENT_OPTIONS
+from dsd_core.network.identity import verify
 from dsd_core.network.links import local_host
 from dsd_core.network.links.interfaces import local_adapters, local_hosts
 from dsd_core.network.tls import certificates
 from dsd_core.network.tls.leaf import server_leaf
 from dsd_core.network.transport import Plaintext, Secure
+from dsd_core.wire.records import signed_from_wire
 from dsd_core.wire.v1 import stage_pb2
 from dsd_node.commands.libraries import require_sound_libraries
 from dsd_node.gpu_setup.unused_gpu import warn_about_gpu
@@ -74,6 +77,12 @@ class Patches(pytest.MonkeyPatch):
             if getattr(found := names.get(real.__name__), "real", found) is real:
                 self.setitem(names, real.__name__, either)
 
+    def constant(self, name: str, value: object) -> None:
+        holders = [names for names in self._modules if name in names]
+        assert holders, f"no module has {name}"
+        for names in holders:
+            self.setitem(names, name, value)
+
     def undo(self) -> None:
         self._thread = None  # A module that was imported meanwhile keeps the replacement.
         super().undo()
@@ -87,7 +96,7 @@ class Patches(pytest.MonkeyPatch):
 
 
 @contextmanager
-def virtualised(world: Any, loop: VirtualLoop) -> Iterator[None]:
+def virtualised(world: Any, loop: VirtualLoop) -> Iterator[Patches]:
     random_state = random.getstate()
     gc.collect(1)
     gc.disable()
@@ -98,7 +107,8 @@ def virtualised(world: Any, loop: VirtualLoop) -> Iterator[None]:
             _patch_process(patches)
             _patch_network(patches, world.network)
             _patch_machine(patches, world)
-            yield
+            _memoise(patches)
+            yield patches
     finally:
         gc.enable()
         random.setstate(random_state)
@@ -198,6 +208,14 @@ def _patch_network(patches: Patches, network: Network) -> None:
         patches.function(owner, name, partial(_forbid, "a real socket"))
     for name in ("secure_channel", "insecure_channel"):
         patches.function(grpc.aio, name, partial(_forbid, "a channel without a transport"))
+
+
+def _memoise(patches: Patches) -> None:
+    """Let the machines share the results of pure functions, which would take a fifth of the CPU time."""
+    for function in (verify, handle_of, parse_peer_id, peer_id_of, public_bytes_of):
+        patches.everywhere(function, lru_cache(function))
+    parse = lru_cache(lambda kind, content: signed_from_wire(kind.FromString(content)))
+    patches.everywhere(signed_from_wire, lambda message: parse(type(message), message.SerializeToString()))
 
 
 def _patch_machine(patches: Patches, world: Any) -> None:

@@ -11,17 +11,17 @@ from random import Random
 from dsd_core.tasks import in_background
 from tests.simulation.household import Household
 from tests.simulation.invariants import Invariants
-from tests.simulation.steps import WEIGHTS, Step, chat, repair, wait
+from tests.simulation.steps import WEIGHTS, Step, chat, repair, tick, wait
 from tests.simulation.users import User
 from tests.simulation.world import Violation, World, simulate
 
 log = logging.getLogger("steps")
 
-PAUSES = (0.0, 0.01, 0.1, 0.5, 1.0, 3.0)
+PAUSES = (0.0, 0.01, 0.05, 0.2, 0.5, 1.5)
 """The virtual seconds after a step."""
 STEPS_PER_MIX = 100
 """After this many steps, another half of the kinds is left out. With all at once, faults would hide the slower bugs."""
-CALM_SECONDS = 90.0
+CALM_SECONDS = 60.0
 
 
 @dataclass
@@ -69,7 +69,7 @@ def run_seed(seed: int, steps: int, kinds: Collection[str] = ()) -> Outcome:
 
 def _choose_mix(random: Random, kinds: Collection[str]) -> list[Step]:
     chosen = kinds or [step.__name__ for step in WEIGHTS if random.random() < 0.5]
-    return [step for step in WEIGHTS if step.__name__ in chosen or step in (chat, repair, wait)]
+    return [step for step in WEIGHTS if step.__name__ in chosen or step in (repair, tick) or (not kinds and step in (chat, wait))]
 
 
 async def _take_step(home: Household, mix: list[Step], number: int) -> str:

@@ -14,8 +14,6 @@ from tests.simulation.users import User
 Step = Callable[[Household, User, Machine], Awaitable[object]]
 """It gets a random user and machine, and returns whom it has affected, or None if it does not apply."""
 WEIGHTS: dict[Step, float] = {}
-MAX_REQUESTS = 3
-"""The concurrent requests of one user, beyond which no further one starts."""
 
 
 def step(weight: float) -> Callable[[Step], Step]:
@@ -30,7 +28,7 @@ def step(weight: float) -> Callable[[Step], Step]:
 
 
 def _ask(user: User, share: float, new_tokens: int, times: int = 1, **options) -> User | None:
-    if len(user.tasks) >= MAX_REQUESTS:
+    if not user.wants_to_ask():
         return None
     for _ in range(times):
         user.tasks.start(user.ask(share, new_tokens, **options))
@@ -39,7 +37,7 @@ def _ask(user: User, share: float, new_tokens: int, times: int = 1, **options) -
 
 @step(20)
 async def chat(home, user, machine):
-    return _ask(user, home.random.uniform(0.01, 0.15), home.random.choice((1, 3, 8, 20)), continues=True)
+    return _ask(user, home.random.uniform(0.0, 0.1), home.random.choice((1, 2, 4, 12)), continues=True)
 
 
 @step(3)
@@ -68,12 +66,14 @@ async def queue_up(home, user, machine):
 @step(0.5)
 async def outgrow(home, user, machine):
     """Start two answers that are admitted together, and then need more than the whole KV cache."""
-    return _ask(user, 0.15, 1000, times=2)
+    return _ask(user, 0.52, 50, times=2)
 
 
 @step(4)
 async def converse(home, user, machine):
     if user.conversation is None:
+        if not user.wants_to_ask():
+            return None
         user.conversation = asyncio.Queue()
         user.tasks.start(user.converse(home.random.uniform(0.2, 0.6)))
     else:
@@ -186,13 +186,19 @@ async def repair(home, user, machine):
 # -- time --------------------------------------------------------------------------------------------------------------
 
 
-@step(1)
+@step(3)
+async def tick(home, user, machine):
+    await asyncio.sleep(0.5)
+    return ""
+
+
+@step(0.4)
 async def wait(home, user, machine):
     await asyncio.sleep(seconds := home.random.choice((12, 12, 40, 70)))
     return f"{seconds} s"
 
 
-@step(0.5)
+@step(0.2)
 async def pass_days(home, user, machine):
     """Skip days, once no request runs. To the nodes it is as if all machines had slept."""
     await home.world.until(lambda: not any(each.requests for each in home.users), 3600.0, "requests still run")

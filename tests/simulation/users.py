@@ -15,6 +15,7 @@ from tests.simulation.machine import Machine
 from tests.simulation.model import FakeModel
 from tests.simulation.span import LETTERS
 
+MAX_REQUESTS = 3
 BRIDGED_OUTAGE_SECONDS = 30.0
 """An answer that has begun must outlast this long without a pipeline: half of the client's timeout."""
 NEWS_SECONDS = 20.0
@@ -55,6 +56,11 @@ class User:
 
     def __repr__(self) -> str:
         return self.name
+
+    def wants_to_ask(self) -> bool:
+        """Return False for most requests that would only wait, which costs much CPU time and shows little."""
+        is_hopeless = time.monotonic() - self.unserved_at <= 1.0
+        return len(self.tasks) < MAX_REQUESTS and (not is_hopeless or (not self.tasks and self._home.random.random() < 0.02))
 
     async def ask(self, share: float, new_tokens: int, *, continues: bool = False, reads: int | None = None) -> None:
         """Send a prompt of `share` of the context, or add that much to the last text. Leave after `reads` tokens."""

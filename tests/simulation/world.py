@@ -34,7 +34,7 @@ from tests.simulation.loop import PROCESS, Process, VirtualLoop
 from tests.simulation.machine import Computer, Machine
 from tests.simulation.model import FakeModel
 from tests.simulation.network import Network
-from tests.simulation.patches import virtualised
+from tests.simulation.patches import Patches, virtualised
 
 POLL_SECONDS = 0.25
 GOSSIP_SECONDS = 3.0
@@ -56,6 +56,7 @@ class World:
         self.founder: Machine | None = None
         self.laptop = self.network.machines["10.0.0.1"] = Machine(self, "user", "10.0.0.1", Computer())
         self.violation: Violation | None = None
+        self.patches: Patches
         self._homes = {0j: 0}
         self._processes: list[Process] = []
         self._observer: Secure | None = None
@@ -206,7 +207,7 @@ def simulate(scenario: Callable[[World], Awaitable[Any]], seed: int = 0) -> Any:
     """Run `scenario` in a new world, and return its result. Raises Violation."""
     with tempfile.TemporaryDirectory(prefix="dsd-simulation-") as directory:
         world, loop = World(seed, Path(directory)), VirtualLoop(seed)
-        with virtualised(world, loop):
+        with virtualised(world, loop) as world.patches:
             logging.root.addHandler(tracebacks := _Tracebacks(world))
             try:
                 return loop.run_until_complete(world.run(scenario))

@@ -69,6 +69,7 @@ class Invariants:
         self._observe_switch(now)
         self._unready_at |= {machine: now for machine in home.machines if not machine.served}
         for user in self._users:
+            user.follow_switch()
             self._busy_at = now if user.tasks else self._busy_at
             if home.is_disturbed or user.trusted != home.machines:  # Placement knows nothing of a user's trust.
                 user.unserved_at = user.unserved_at if home.has_pipeline(home.model, user.trusted, 0) else now

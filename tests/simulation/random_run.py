@@ -67,15 +67,16 @@ def run_seed(seed: int, steps: int, kinds: Collection[str] = ()) -> Outcome:
     return outcome
 
 
-def _choose_mix(random: Random, kinds: Collection[str]) -> list[Step]:
-    chosen = kinds or [step.__name__ for step in WEIGHTS if random.random() < 0.5]
-    return [step for step in WEIGHTS if step.__name__ in chosen or step in (repair, tick) or (not kinds and step in (chat, wait))]
+def _choose_mix(random: Random, kinds: Collection[str]) -> dict[Step, float]:
+    if kinds:
+        return {step: 1.0 for step in WEIGHTS if step.__name__ in kinds or step in (repair, tick)}
+    return {step: weight for step, weight in WEIGHTS.items() if random.random() < 0.5 or step in (chat, repair, tick, wait)}
 
 
-async def _take_step(home: Household, mix: list[Step], number: int) -> str:
+async def _take_step(home: Household, mix: dict[Step, float], number: int) -> str:
     random = home.random
     while True:
-        [step] = random.choices(mix, [WEIGHTS[each] for each in mix])
+        [step] = random.choices(list(mix), list(mix.values()))
         if (affected := await step(home, random.choice(home.users), random.choice(home.machines))) is not None:
             log.info("step %d: %s %s", number + 1, step.__name__, affected)
             return step.__name__
@@ -88,7 +89,7 @@ async def _recover(home: Household, invariants: Invariants) -> None:
     while home.healthy != home.machines or any(user.tasks for user in home.users):
         world.require(time.monotonic() < deadline, "requests or machines that were to leave still run after an hour")
         for user in home.users:
-            if user.conversation:
+            if user.conversation and not any(each.requests for each in home.users):
                 user.conversation.put_nowait(False)
         for machine in home.machines:
             await repair(home, owner, machine)

@@ -66,7 +66,7 @@ async def queue_up(home, user, machine):
 @step(0.5)
 async def outgrow(home, user, machine):
     """Start two answers that are admitted together, and then need more than the whole KV cache."""
-    return _ask(user, 0.52, 50, times=2)
+    return _ask(user, 0.44, 100, times=2)
 
 
 @step(4)
@@ -108,9 +108,11 @@ async def resize(home, user, machine):
         return machine
 
 
-@step(2)
+@step(1.5)
 async def unload_when_idle(home, user, machine):
-    return _reload(home, machine, idle_unload_seconds=home.random.choice((2.0, 10.0, None)))
+    if _reload(home, machine, idle_unload_seconds=home.random.choice((2.0, 2.0, 2.0, 10.0, None))):
+        await asyncio.sleep(home.random.uniform(1.0, 8.0))  # The next step comes before, during or after the unloading.
+        return machine
 
 
 @step(1)

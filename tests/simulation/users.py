@@ -4,7 +4,7 @@ import asyncio
 import time
 from collections.abc import AsyncIterator, Iterator
 from contextlib import aclosing, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from dsd_client.client import Client
@@ -27,6 +27,7 @@ class Request:
     model: FakeModel
     layout: tuple[int, ...]
     started_at: float
+    task: asyncio.Task = field(default_factory=asyncio.current_task)
     tokens: int = 0
     """The length of its prompt and its answer together."""
     received: int = 0
@@ -61,6 +62,12 @@ class User:
         """Return False for most requests that would only wait, which costs much CPU time and shows little."""
         is_hopeless = time.monotonic() - self.unserved_at <= 1.0
         return len(self.tasks) < MAX_REQUESTS and (not is_hopeless or (not self.tasks and self._home.random.random() < 0.02))
+
+    def follow_switch(self) -> None:
+        """Give up the requests that wait to start on a model which has been replaced, as a gateway does."""
+        for request in self.requests:
+            if request.model != self._home.model and not (request.received or request.task.cancelling()):
+                request.task.cancel()
 
     async def ask(self, share: float, new_tokens: int, *, continues: bool = False, reads: int | None = None) -> None:
         """Send a prompt of `share` of the context, or add that much to the last text. Leave after `reads` tokens."""
@@ -106,7 +113,7 @@ class User:
                 join, data_dir = await home.invite(self.name, may_serve=False), home.world.directory / self.name / model.name
                 self._clients[model] = await Client([join], model.name, data_dir=data_dir, **self._options).__aenter__()
         context, key = await self._clients[model].context_length(), (model, request.layout)
-        if not home.is_disturbed and request.started_at - home.moved_at > NEWS_SECONDS:
+        if request.started_at - max(home.faulty_at, home.moved_at) > NEWS_SECONDS:
             context = self._advertised[key] = max(context, self._advertised.get(key, 0))
         return self._clients[model], context
 

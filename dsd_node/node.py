@@ -130,7 +130,7 @@ class Node:
         self._is_stopped = False
 
     def _is_busy(self) -> bool:
-        return self._service is not None and not self._service.is_idle()
+        return self._service is not None and not self._service.sessions.is_idle()
 
     def _has_work(self) -> bool:
         """Return whether a request runs, or weights are being loaded, downloaded or sent."""
@@ -312,7 +312,7 @@ class Node:
         self._service, scheduler = loaded.service, loaded.scheduler
         async with asyncio.TaskGroup() as tasks:
             jobs = [
-                loaded.service.close_idle(),
+                loaded.service.sessions.close_idle(),
                 loaded.service.trim_heap(),
                 self._admission.watch_bans(),
                 loaded.health.watch(),
@@ -322,7 +322,7 @@ class Node:
                 self._presence.watch(),
             ]
             if mover := self._presence.mover:
-                jobs.append(mover.speed.time_when_idle(scheduler, loaded.service.is_idle))
+                jobs.append(mover.speed.time_when_idle(scheduler, loaded.service.sessions.is_idle))
             watching = [tasks.create_task(job) for job in jobs]
             stop = stop_signal()
             change = await first_of(self._end(stop), self._next_change(scheduler.costs), self._until_idle(loaded.service))
@@ -332,9 +332,8 @@ class Node:
                     stage = UnloadedStage(description, scheduler.device, uses_cpu=scheduler.uses_cpu)
                     self._unloaded = _Unloaded(stage, scheduler.costs, change)
                 self._begin(change)
-                loaded.service.is_reloading = True
                 seconds = _drain_seconds(change.cause)
-                await first_of(drain(loaded.service, loaded.health, seconds), _after_stop(stop, DRAIN_SECONDS))
+                await first_of(drain(loaded.service, loaded.health, seconds, reloads=True), _after_stop(stop, DRAIN_SECONDS))
             else:
                 await self._leave(change, stop)
                 await drain(loaded.service, loaded.health, DRAIN_SECONDS)
@@ -354,12 +353,12 @@ class Node:
     async def _until_idle(self, service: StageService) -> Move:
         """Wait until no request has run for as long as --idle-unload says."""
         clock = asyncio.get_running_loop().time
-        busy_at, admitted = clock(), service.admitted
+        busy_at, admitted = clock(), service.sessions.admitted
         while True:
             await asyncio.sleep(self._config.round_seconds)
             limit = self._current.config.idle_unload_seconds
-            if service.admitted != admitted or service.has_arrivals or not service.is_idle():
-                busy_at, admitted = clock(), service.admitted
+            if service.sessions.admitted != admitted or service.sessions.has_arrivals or not service.sessions.is_idle():
+                busy_at, admitted = clock(), service.sessions.admitted
             elif limit is not None and clock() - busy_at >= limit:
                 return self._current.as_move(Cause.IDLE)
 
@@ -478,13 +477,13 @@ async def _after_stop(stop: asyncio.Event, seconds: float) -> None:
     await asyncio.sleep(seconds)
 
 
-async def drain(service: StageService, health: HealthService, seconds: float = DRAIN_SECONDS) -> None:
+async def drain(service: StageService, health: HealthService, seconds: float = DRAIN_SECONDS, *, reloads: bool = False) -> None:
     """Stop admitting sessions, and wait up to `seconds` for the active ones to end or to migrate."""
     log.info("draining; open sessions have %.0f s to migrate", seconds)
     await health.drain()
     try:
         async with asyncio.timeout(seconds):
-            await service.drain()
+            await service.sessions.drain(reloads=reloads)
     except TimeoutError:
         level = logging.WARNING if seconds >= DRAIN_SECONDS else logging.INFO  # After a move, clients reopen them here.
         log.log(level, "draining timed out; closing the remaining sessions")

@@ -86,7 +86,7 @@ class Presence:
 
     async def measure_links(self, loaded: Loaded) -> None:
         """Keep the bandwidths of the stage's links current, until cancelled."""
-        await loaded.service.links.run(dict, loaded.service.is_idle)
+        await loaded.service.links.run(dict, loaded.service.sessions.is_idle)
 
     def keep_place(self) -> None:
         """Go on announcing the span as it is now, although it is about to be unloaded."""

@@ -240,7 +240,7 @@ class SwarmPresence(Presence):
         self._report.use(loaded.plan.runtime.gpus, loaded.plan.memory, layout)
 
         def own_record() -> OwnRecord:
-            record = serving_record(config.role, addresses, service.state, source, scheduler, self._quotas)
+            record = serving_record(config.role, addresses, service.sessions.state, source, scheduler, self._quotas)
             return record.recommending(drafter, self.records())
 
         if self.mover:

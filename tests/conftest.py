@@ -308,7 +308,7 @@ class InProcessNode:
 
     @property
     def sessions(self) -> int:
-        return len(self.service._sessions)
+        return len(self.service.sessions.running)
 
     async def kill(self) -> None:
         """Go away without a word to anybody: connections break, as when a process dies."""

@@ -9,7 +9,9 @@ from typing import Any
 import structlog
 from structlog.typing import EventDict
 
-ROUTINE = ("dsd_node.rpc.stage", "dsd_node.rpc.drafter", "dsd_node.stage.kv_allocator", "dsd_node.placement.revision_pin")
+ROUTINE = (
+    "dsd_node.stage.session_table", "dsd_node.rpc.drafter", "dsd_node.stage.kv_allocator", "dsd_node.placement.revision_pin",
+)  # fmt: skip
 """Loggers whose INFO records need no attention, such as two for each session. Only -v and JSON logs show them."""
 SHORT_ID_CHARACTERS = 8
 _PEER_ID = re.compile(r"(?<![\w/\\.-])[a-z2-7]{52}(?![\w/\\-])")

@@ -448,7 +448,7 @@ NAMES: Final = {
     "dsd_node.rpc.early_streams.MOST_OF_ONE_PEER": "MAX_PEER_SHARE",
     "dsd_node.rpc.health.AGAIN_SECONDS": "CANARY_RETRY_SECONDS",
     "dsd_node.rpc.health.LIMIT_SECONDS": "CANARY_TIMEOUT_SECONDS",
-    "dsd_node.rpc.stage.DRAIN_LOOK_SECONDS": "DRAIN_POLL_SECONDS",
+    "dsd_node.rpc.stage.DRAIN_LOOK_SECONDS": "dsd_node.stage.session_table:DRAIN_POLL_SECONDS",
     "dsd_node.rpc.stage.KV_MEMORY": "KV_MEMORY_FRACTION",
     "dsd_node.rpc.stage.session_bytes": "kv_budget_bytes",
     "dsd_node.stage.batch_window.Absences": "BatchWindow",

@@ -1,30 +1,16 @@
 """The KV cache budget: which sessions fit, and which may grow.
 
 An **elastic** session reserves only what it holds, which at first is its prompt and some headroom. It grows into free memory,
-and waits if there is none. Such waits can deadlock, so the stage suspends the latest of them (`to_suspend`). Nothing is
-admitted while one waits.
+and waits if there is none. Nothing is admitted while one waits. Any other session reserves its maximum; see `OldPeers`.
 
-Clients of 0.4.0 and earlier cannot resume a suspended session, and stages of those releases cannot suspend one. With either, a
-session has `held` bytes allocated, and a reservation that lets it grow to `most` bytes. These sessions are ordered by their
-ids, which start with a timestamp, so the order is the same on all nodes. A node's state is safe if each reservation fits
-alongside the allocations of all younger sessions:
-
-    most[i] + held[i + 1] + held[i + 2] + ... <= total        for every session i, oldest first
-
-Each session can then reach its maximum from free memory and the memory that older and elastic sessions release (the banker's
-algorithm with a fixed order). A new session is refused, and a growing one waits, unless the resulting state is safe. The oldest
-session therefore waits for no other of its kind at any stage, which rules out deadlock. A false early timestamp gives priority
-in growing until the session ends, but none in admission.
-
-Fairness quotas further limit the same sums. They can delay a session, but cannot keep it from finishing:
+Fairness quotas can delay a session, but cannot keep it from finishing:
 
     per-peer share    counts allocated bytes. A peer above its share may still open sessions, within a budget reduced to
                       `REQUEST_SHARE`. A fixed-size session must fit in the share, since it uses little of its allocation.
     unknown peers     must be safe among themselves within three quarters of the budget, which leaves the rest to known peers.
     one session       has at most `REQUEST_SHARE`. Otherwise it could lock out all others.
 
-The prefix cache counts as free memory here. A session that makes no progress should count as idle, whatever it sends;
-`to_preempt` selects the idle sessions to preempt for a waiting one.
+The prefix cache counts as free memory here.
 """
 
 from collections.abc import Collection, Sequence
@@ -34,6 +20,7 @@ from enum import Enum, auto
 from dsd_core.errors import OutOfCapacity
 from dsd_core.membership.ids import PeerId
 from dsd_core.pipelines.memory.memory_plan import REQUEST_SHARE
+from dsd_node.limits.old_peers import OldPeers
 
 UNKNOWN_PEERS_SHARE = 0.75
 """The fraction of a resource that all unknown peers may hold together. Identities are free to create, so the rest is reserved
@@ -85,20 +72,20 @@ class KvBudget:
     def __init__(self, total: int, peer_share: float) -> None:
         self.total = total
         self._peer_share = peer_share
-        self._sessions: dict[bytes, KvAllocation] = {}
+        self.sessions: dict[bytes, KvAllocation] = {}
+        self.old_peers = OldPeers()
 
     @property
     def free(self) -> int:
-        return self.total - sum(holding.held for holding in self._sessions.values())
+        return self.total - sum(holding.held for holding in self.sessions.values())
 
     @property
     def waiting(self) -> list[bytes]:
         """The ids of the sessions that are waiting to grow, oldest first. Elastic ones follow, in order of admission."""
-        waiting = [session_id for session_id, holding in self._sessions.items() if holding.wanted > holding.held]
-        return sorted(waiting, key=lambda each: (True, b"") if self._sessions[each].is_elastic else (False, each))
+        return self.old_peers.oldest_first(each for each, holding in self.sessions.items() if holding.wanted > holding.held)
 
     def holds(self, peer: PeerId) -> int:
-        return sum(holding.held for holding in self._sessions.values() if holding.owner == peer)
+        return sum(holding.held for holding in self.sessions.values() if holding.owner == peer)
 
     def max_reservation(self, *, stranger: bool) -> int:
         """Return the maximum bytes that one session may reserve."""
@@ -121,12 +108,14 @@ class KvBudget:
 
     def open(self, session_id: bytes, asked: KvAllocation) -> Full | None:
         """Admit a session and return None, or return the reason for refusing it."""
-        if any(asked.is_elastic or self._sessions[waiting].is_elastic for waiting in self.waiting):
+        if any(asked.is_elastic or self.sessions[waiting].is_elastic for waiting in self.waiting):
             return Full("running sessions are waiting for KV cache", by_share=False)
         full = self._obstacle(session_id, asked)
         if full is None:
             asked.held = asked.wanted
-            self._sessions[session_id] = asked
+            self.sessions[session_id] = asked
+            if not asked.is_elastic:
+                self.old_peers.reservations[session_id] = asked.most
         return full
 
     def blocked(self, session_id: bytes, asked: KvAllocation) -> Blocked | None:
@@ -135,38 +124,31 @@ class KvBudget:
             return Blocked.EVERYONE
         if self._obstacle(session_id, asked) is None:
             return None
-        others = {other_id for other_id, holding in self._sessions.items() if holding.owner != asked.owner}
+        others = {other_id for other_id, holding in self.sessions.items() if holding.owner != asked.owner}
         if self._obstacle(session_id, asked, without=others):
             return Blocked.PEER
-        known = {other_id for other_id, holding in self._sessions.items() if not holding.stranger}
+        known = {other_id for other_id, holding in self.sessions.items() if not holding.stranger}
         return Blocked.STRANGERS if asked.stranger and self._obstacle(session_id, asked, without=known) else Blocked.EVERYONE
-
-    def to_suspend(self, *, has_stalled: bool) -> tuple[bytes, KvAllocation] | None:
-        """Return the latest elastic session that waits to grow, if all sessions wait or none is being computed."""
-        waiting = self.waiting
-        if not has_stalled and len(waiting) < len(self._sessions):
-            return None
-        latest_first = reversed(self._sessions.items())
-        return next(((each, held) for each, held in latest_first if held.is_elastic and each in waiting), None)
 
     def grow(self, session_id: bytes, nbytes: int) -> bool:
         """Try to grow a session's allocation to `nbytes` in total, and return whether that succeeded.
 
         If not, the session waits until `close` reports that it has grown. Raises OutOfCapacity beyond its reservation.
         """
-        holding = self._sessions[session_id]
+        holding = self.sessions[session_id]
         if nbytes > holding.most:
             raise OutOfCapacity(f"the session reserved {holding.most} bytes, not {nbytes}; open a larger one")
         holding.wanted = max(nbytes, holding.held)
         return self._try_to_grow(session_id)
 
     def stop_waiting(self, session_id: bytes) -> None:
-        holding = self._sessions[session_id]
+        holding = self.sessions[session_id]
         holding.wanted = holding.held
 
     def close(self, session_id: bytes) -> list[bytes]:
         """Free a session's allocation. Return the waiting sessions that have grown as a result, oldest first."""
-        del self._sessions[session_id]
+        del self.sessions[session_id]
+        self.old_peers.reservations.pop(session_id, None)
         return [waiting for waiting in self.waiting if self._try_to_grow(waiting)]
 
     def to_preempt(self, quiet: Sequence[bytes], session_id: bytes, asked: KvAllocation | None = None) -> list[bytes]:
@@ -174,7 +156,7 @@ class KvBudget:
 
         Earlier entries of `quiet` are preferred. The list is empty if preemption is unnecessary or would not be enough.
         """
-        holding = asked or self._sessions[session_id]
+        holding = asked or self.sessions[session_id]
         closed = [other_id for other_id in quiet if other_id != session_id]
         if self._obstacle(session_id, holding) is None or self._obstacle(session_id, holding, without=closed) is not None:
             return []
@@ -185,7 +167,7 @@ class KvBudget:
         return closed
 
     def _try_to_grow(self, session_id: bytes) -> bool:
-        holding = self._sessions[session_id]
+        holding = self.sessions[session_id]
         if self._obstacle(session_id, holding) is not None:
             return False
         holding.held = holding.wanted
@@ -194,7 +176,7 @@ class KvBudget:
     def _obstacle(self, session_id: bytes, asking: KvAllocation, *, without: Collection[bytes] = ()) -> Full | None:
         """Return why a new or growing session cannot be granted its request, or None. Sessions in `without` are ignored."""
         more = asking.wanted - asking.held
-        others = {other_id: holding for other_id, holding in self._sessions.items() if other_id not in without}
+        others = {other_id: holding for other_id, holding in self.sessions.items() if other_id not in without}
         own = sum(holding.held for holding in others.values() if holding.owner == asking.owner)
         share = share_of(self.total, self._peer_share, stranger=asking.stranger)
         by_share = own + more > share
@@ -214,22 +196,11 @@ class KvBudget:
         return None
 
     def _needed(self, others: dict[bytes, KvAllocation], session_id: bytes, asking: KvAllocation) -> int:
-        """Return the budget in bytes that keeps the state safe if the request is granted.
-
-        This is the largest affected sum: those of older sessions, and the session's own if it is new. It is 0 for the oldest
-        open session. An elastic session needs only the sum of all allocations.
-        """
+        """Return the budget in bytes that `others` need if the request is granted."""
+        held, more = {other_id: holding.held for other_id, holding in others.items()}, asking.wanted - asking.held
         if asking.is_elastic:
-            return asking.wanted - asking.held + sum(holding.held for holding in others.values())
-        others = {other_id: holding for other_id, holding in others.items() if not holding.is_elastic}
-        needed, younger = 0, 0
-        if session_id not in self._sessions:
-            needed = asking.most + sum(holding.held for other_id, holding in others.items() if other_id > session_id)
-        for other_id in sorted(others, reverse=True):
-            if other_id < session_id:
-                needed = max(needed, others[other_id].most + younger + asking.wanted - asking.held)
-            younger += others[other_id].held
-        return needed
+            return sum(held.values()) + more
+        return self.old_peers.safe_budget(held, session_id, more, asking.most)
 
     def _capacity(self, stranger: bool) -> float:
         return self.total * (UNKNOWN_PEERS_SHARE if stranger else 1.0)

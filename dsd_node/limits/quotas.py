@@ -10,12 +10,11 @@ Streams can last for hours, so they have their own pool. Gossip uses short unary
 appear dead to its swarm.
 """
 
-import asyncio
 from collections import Counter, OrderedDict
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 
-from dsd_core.errors import OutOfCapacity, Refused, UsageError
+from dsd_core.errors import OutOfCapacity, UsageError
 from dsd_core.membership.ids import PeerId
 from dsd_node.limits.kv_budget import UNKNOWN_PEERS_SHARE, Blocked, KvAllocation, KvBudget, share_of
 from dsd_node.limits.retry_hints import Refusals
@@ -118,23 +117,19 @@ class Quotas:
     """Tracks each peer's use of a node's resources. Every claim must be released here, even after a failure."""
 
     def __init__(self, limits: Limits) -> None:
-        self._memory = KvBudget(limits.kv_bytes, limits.peer_share)
+        self.budget = KvBudget(limits.kv_bytes, limits.peer_share)
         self._memory_refusals = Refusals()
-        self._growing: dict[bytes, asyncio.Future[None]] = {}
-        """A future for each session that is waiting for more KV capacity."""
         self._session_slots = Pool("sessions", limits.sessions, limits.peer_share)
         self._streams = Pool("streams", limits.calls, limits.peer_share)
         self._calls = Pool("calls", limits.calls, limits.peer_share)
         self._places = Pool("places in the queue", limits.waiting, limits.peer_share)
-        self.on_freed: Callable[[bytes], None] = lambda session_id: None
-        """Called when a session has been closed."""
         self._sessions: dict[bytes, Claim] = {}
         self._known: OrderedDict[PeerId, None] = OrderedDict()
         self.is_private = limits.is_private
 
     def grant(self, kv_bytes: int) -> None:
         """Set the KV cache budget in bytes, which is known only after the weights have been loaded."""
-        self._memory.total = kv_bytes
+        self.budget.total = kv_bytes
 
     def __contains__(self, session_id: bytes) -> bool:
         """Return whether a session with this id is open or being opened."""
@@ -148,91 +143,54 @@ class Quotas:
     @property
     def total_bytes(self) -> int:
         """The node's total KV cache budget in bytes."""
-        return self._memory.total
+        return self.budget.total
 
     @property
     def free_bytes(self) -> int:
-        return self._memory.free
-
-    @property
-    def is_growth_blocked(self) -> bool:
-        """Whether a session is waiting for more KV cache."""
-        return bool(self._growing)
+        return self.budget.free
 
     def max_reservation(self, peer: PeerId) -> int:
         """Return the maximum bytes of KV cache that one session of `peer` may reserve."""
-        return self._memory.max_reservation(stranger=self.is_stranger(peer))
+        return self.budget.max_reservation(stranger=self.is_stranger(peer))
 
     def ask(self, owner: PeerId, first: int, most: int | None = None, *, is_elastic: bool = False) -> KvAllocation:
         """Describe a new session, as `KvBudget.ask` does. Raises OutOfCapacity if it could never fit."""
-        return self._memory.ask(owner, first, most, stranger=self.is_stranger(owner), is_elastic=is_elastic)
+        return self.budget.ask(owner, first, most, stranger=self.is_stranger(owner), is_elastic=is_elastic)
 
     def blocked(self, session_id: bytes, owner: PeerId, nbytes: int) -> Blocked | None:
         """Return who else has to wait if a new elastic session of `nbytes` does, or None if it can be opened now."""
         asked = self.ask(owner, nbytes, nbytes, is_elastic=True)
-        return self._session_slots.blocked(owner, 1, stranger=asked.stranger) or self._memory.blocked(session_id, asked)
+        return self._session_slots.blocked(owner, 1, stranger=asked.stranger) or self.budget.blocked(session_id, asked)
 
     def take_place(self, peer: PeerId) -> Claim:
         """Count a place in the queue against the peer's quota. Raises OutOfCapacity at the limit."""
         return self._places.claim(peer, 1, stranger=self.is_stranger(peer))
 
-    def refusal(self, why: str) -> OutOfCapacity:
-        """Return a refusal for lack of KV cache, with the next retry time."""
-        return self._memory_refusals.later(why)
-
     def open_session(
         self, session_id: bytes, owner: PeerId, first: int, most: int | None = None, *, is_elastic: bool = False
     ) -> None:
         """Admit a session with `first` bytes of KV cache, which may grow to `most`. Raises OutOfCapacity if it does not fit."""
-        stranger = self.is_stranger(owner)
-        place = self._session_slots.claim(owner, 1, stranger=stranger)
-        try:
-            full = self._memory.open(session_id, self.ask(owner, first, most, is_elastic=is_elastic))
-            if full is not None:
-                raise self._memory_refusals.later(full.why, owner if full.by_share else None)
-        except OutOfCapacity:
-            self._session_slots.release(place)
-            raise
-        self._sessions[session_id] = place
+        self.admit(session_id, self.ask(owner, first, most, is_elastic=is_elastic))
 
-    async def grow(self, session_id: bytes, nbytes: int) -> None:
-        """Wait until the session's allocation has grown to `nbytes` in total, which may require other sessions to finish.
-
-        A session may have only one such call pending. Raises OutOfCapacity beyond its reservation, and Refused if it is closed
-        while waiting.
-        """
-        if self._memory.grow(session_id, nbytes):
-            return
-        grown = self._growing[session_id] = asyncio.get_running_loop().create_future()
-        try:
-            await grown
-        except asyncio.CancelledError:
-            if self._growing.pop(session_id, None) is not None:
-                self._memory.stop_waiting(session_id)
-            raise
+    def admit(self, session_id: bytes, asked: KvAllocation) -> None:
+        slot = self._session_slots.claim(asked.owner, 1, stranger=asked.stranger)
+        if full := self.budget.open(session_id, asked):
+            self._session_slots.release(slot)
+            raise self._memory_refusals.later(full.why, asked.owner if full.by_share else None)
+        self._sessions[session_id] = slot
 
     def close_session(self, session_id: bytes) -> None:
-        place = self._sessions.pop(session_id)
-        self._session_slots.release(place)
-        if (waiting := self._growing.pop(session_id, None)) is not None and not waiting.done():
-            waiting.set_exception(Refused("the session was closed while it waited for memory; open a new one"))
-        for grown_id in self._memory.close(session_id):
-            grown = self._growing.pop(grown_id)
-            if not grown.done():
-                grown.set_result(None)
-        self._memory_refusals.freed(place.peer, holds_more=self._memory.holds(place.peer) > 0)
-        self.on_freed(session_id)
-
-    def to_suspend(self, *, has_stalled: bool) -> tuple[bytes, KvAllocation] | None:
-        """Return the session to suspend because the waits for KV cache cannot end otherwise, if there is one."""
-        return self._memory.to_suspend(has_stalled=has_stalled)
+        slot = self._sessions.pop(session_id)
+        self._session_slots.release(slot)
+        self.budget.close(session_id)
+        self._memory_refusals.freed(slot.peer, holds_more=self.budget.holds(slot.peer) > 0)
 
     def to_preempt(self, quiet: Sequence[bytes]) -> list[bytes]:
         """Return the idle sessions to preempt for the oldest waiting session that this would unblock.
 
         Earlier entries of `quiet` are preferred.
         """
-        return next(filter(None, (self._memory.to_preempt(quiet, waiting) for waiting in self._memory.waiting)), [])
+        return next(filter(None, (self.budget.to_preempt(quiet, waiting) for waiting in self.budget.waiting)), [])
 
     def to_preempt_for(
         self,
@@ -245,7 +203,15 @@ class Quotas:
         is_elastic: bool = False,
     ) -> list[bytes]:
         """Return the idle sessions to preempt to admit a new session. Raises OutOfCapacity if it could never fit."""
-        return self._memory.to_preempt(quiet, session_id, self.ask(owner, first, most, is_elastic=is_elastic))
+        asked = self.ask(owner, first, most, is_elastic=is_elastic)
+        match self._session_slots.blocked(owner, 1, stranger=asked.stranger):
+            case Blocked.PEER:
+                return [each for each in quiet if self._sessions[each].peer == owner][:1]
+            case Blocked.STRANGERS:
+                return [each for each in quiet if self._sessions[each].stranger][:1]
+            case Blocked.EVERYONE:
+                return list(quiet[:1])
+        return self.budget.to_preempt(quiet, session_id, asked)
 
     def begin_call(self, peer: PeerId, *, streams: bool) -> Claim:
         """Count an RPC against the peer's quota and return a claim for `end_call`. Raises OutOfCapacity at the limit."""

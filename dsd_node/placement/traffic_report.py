@@ -93,12 +93,13 @@ class TrafficReport:
             curve = scheduler.costs.curve()
             row_seconds = curve.seconds(PASS_ROWS) / PASS_ROWS if curve else 0.0
             self._observe(shape, service.links)
-            self._choice.report(self._traffic(shape, span.hidden_size, row_seconds, service.cached_tokens, sends=not span.ends))
+            cached_tokens = service.sessions.allocator.cached_tokens
+            self._choice.report(self._traffic(shape, span.hidden_size, row_seconds, cached_tokens, sends=not span.ends))
 
         def peers() -> dict[PeerId, Paths]:
             return successors_of(span.layers, shape, self._choice.all_records) | self._paths()
 
-        await first_of(service.links.run(peers, service.is_idle), self._repeat(update))
+        await first_of(service.links.run(peers, service.sessions.is_idle), self._repeat(update))
 
     async def close(self) -> None:
         await cancel_all(self._while_loading)

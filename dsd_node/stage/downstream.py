@@ -103,6 +103,11 @@ class Downstream:
             await self._watchdog.until_expired()
         raise error
 
+    async def idle_seconds(self) -> float | None:
+        """Return how long no later stage has worked on the session, or None if the next one does not say."""
+        reply = await self._watchdog.check_progress()
+        return reply.idle_seconds if reply.HasField("idle_seconds") and reply.idle_seconds >= 0 else None
+
     async def watch_link(self) -> None:
         """Raise TimedOut once a striped link delivers nothing any more."""
         await self._is_striped.wait()

@@ -27,10 +27,11 @@ from dsd_core.membership.ids import PeerId
 from dsd_core.model.draft_head import head_of
 from dsd_core.model.interface import SessionKvCache
 from dsd_core.model.swapping import LONG_PREFIX_TOKENS, PREFILL_COST, Allocation, SwappingSpan
-from dsd_node.limits.kv_queue import KvQueue
 from dsd_node.limits.quotas import Quotas
 from dsd_node.limits.retry_hints import RETRY_SECONDS
+from dsd_node.limits.session_scheduler import SessionScheduler
 from dsd_node.stage.disk.cache import DiskPrefixCache
+from dsd_node.stage.kv_waits import KvWaits
 from dsd_node.stage.prefix_cache import CachedPrefix, Caller, PrefixCache
 from dsd_node.stage.scheduler import Scheduler
 from dsd_node.stage.session import ServedSession
@@ -129,7 +130,8 @@ class KvAllocator:
         self._scheduler = scheduler
         self._swapping = scheduler.span if isinstance(scheduler.span, SwappingSpan) else None
         self._quotas = quotas
-        self.queue = KvQueue(quotas)
+        self.admission = SessionScheduler(quotas)
+        self.waits = KvWaits(self.admission)
         self.kept = PrefixCache(keep_seconds)
         self.disk = disk
         if disk is not None:
@@ -154,19 +156,15 @@ class KvAllocator:
             blocks.update(text.blocks[bisect_left(text.blocks, True, key=lambda block: block not in blocks) :])
         return BLOCK * len(blocks)
 
-    @property
-    def _spare_bytes(self) -> int:
-        """The KV cache that cached prefixes may occupy."""
-        return self._quotas.free_bytes + self.queue.unused_bytes
-
     def admit(self, session_id: bytes, wanted: KvRequest, read: int, context: CachedPrefix | None) -> int:
         """Reserve KV capacity for a session that expects `read` cached tokens, and return it in tokens.
 
         `context` holds them, unless they are on the disk. Raises OutOfCapacity if the session does not fit, or others wait.
         """
         tokens = wanted.reserved_tokens or self._initial_tokens(wanted, read, context)
-        first, most = self._nbytes(tokens, wanted.max_tokens)
-        self.queue.open(session_id, wanted.owner, first, most, is_elastic=wanted.reserved_tokens > 0, is_owner=wanted.is_owners)
+        asked = self._quotas.ask(wanted.owner, *self._nbytes(tokens, wanted.max_tokens), is_elastic=wanted.reserved_tokens > 0)
+        with self.waits.event() as now:
+            self.admission.open(session_id, asked, now, is_owner=wanted.is_owners)
         return tokens
 
     async def load_from_disk(self, wanted: KvRequest, in_memory: Callable[[], int]) -> None:
@@ -174,7 +172,7 @@ class KvAllocator:
         assert self.disk is not None, "there is a prefix cache on disk"
         assert wanted.caller is not None, "the session uses the prefix cache"
         needed = self._scheduler.span.kv_bytes(self.disk.match(wanted.caller, wanted.prefix))
-        await self._free(self.kept.evict(self.kept.nbytes + needed - self._spare_bytes, wanted.owner))
+        await self._free(self.kept.evict(self.kept.nbytes + needed - self.admission.spare_bytes, wanted.owner))
         await self.disk.load(wanted.caller, wanted.prefix, in_memory, lambda new: self._replaced.extend(self.kept.insert(new)))
 
     def claim(
@@ -187,10 +185,10 @@ class KvAllocator:
         if wanted.is_expected and read < len(wanted.prefix):
             raise _prefix_evicted()
         first = min(tokens, wanted.reserved_tokens or self._initial_tokens(wanted, read, context))
-        self.queue.note_allocating(session_id)
+        self.admission.opening[session_id] = 0
         takes_context = context is not None and context in self.kept and self._may_take(context, read)
         if context is not None and context in self.kept and not takes_context:
-            self.queue.note_allocating(session_id, min(context.kv_cache.nbytes, self._shared_bytes(context, read)))
+            self.admission.opening[session_id] = min(context.kv_cache.nbytes, self._shared_bytes(context, read))
         if takes_context and context is not None:
             self.kept.take(context, read)
         numbering = self._renumberings.get(context.kv_cache, 0) if context else 0
@@ -210,14 +208,15 @@ class KvAllocator:
         is_cheap_to_keep = self._swapping is None and read < LONG_PREFIX_TOKENS  # In a shared KV cache it would slow others.
         if rest == 0 or (read >= context.prompt_tokens - GENERATION_PROMPT_TOKENS and not is_cheap_to_keep):
             return True
-        return rest < max(read, BLOCK) and context.kv_cache.nbytes - self._shared_bytes(context, read) > self._spare_bytes
+        unshared_bytes = context.kv_cache.nbytes - self._shared_bytes(context, read)
+        return rest < max(read, BLOCK) and unshared_bytes > self.admission.spare_bytes
 
     def _shared_bytes(self, context: CachedPrefix, read: int) -> int:
         return self._swapping.shared_bytes(context.kv_cache, read) if self._swapping else 0
 
     def to_preempt_for(self, session_id: bytes, wanted: KvRequest, quiet: Sequence[bytes]) -> Sequence[bytes]:
         """Return the idle sessions in `quiet` that must be preempted to admit a new session."""
-        if self.queue.waiting or session_id in self._quotas:
+        if self.admission.queue.waiting or session_id in self._quotas:
             return []
         nbytes = self._nbytes(wanted.reserved_tokens or self._initial_tokens(wanted, 0), wanted.max_tokens)
         return self._quotas.to_preempt_for(quiet, session_id, wanted.owner, *nbytes, is_elastic=wanted.reserved_tokens > 0)
@@ -237,7 +236,7 @@ class KvAllocator:
                 self.kept.end(claim.context.kv_cache)  # The backend has dropped it for another session since the claim.
                 claim.takes_context = False
         kv_cache = await self._open_copy(claim)
-        self.queue.note_allocating(claim.session_id)
+        self.admission.opening[claim.session_id] = 0
         try:
             await swap_in(self._scheduler, kv_cache)
         except asyncio.CancelledError:
@@ -254,7 +253,7 @@ class KvAllocator:
         is_short = rest < read if span.would_lose(context.kv_cache) else max(PREFILL_COST * rest, LONG_PREFIX_TOKENS) <= read
         if is_short and await self._scheduler.run(partial(span.would_move_source, claim.allocation)) and context in self.kept:
             self.kept.take(context, read)
-            self.queue.note_allocating(claim.session_id)
+            self.admission.opening[claim.session_id] = 0
             claim.takes_context = True
 
     async def _open_empty(self, claim: KvClaim) -> SessionKvCache:
@@ -353,7 +352,8 @@ class KvAllocator:
         nodes, span = min(claim.wanted.max_tokens, needed + GROWTH_TOKENS), self._scheduler.span
         if claim.wanted.reserved_tokens and needed <= claim.admitted_tokens:
             nodes = min(nodes, claim.admitted_tokens)
-        await self._quotas.grow(claim.session_id, span.kv_bytes(nodes))
+        allocation = self.admission.grow(claim.session_id, nbytes := span.kv_bytes(nodes))
+        await self.waits.until(lambda: allocation.held >= nbytes)
         await self._evict_to_fit(claim.wanted.owner)
 
         def grow() -> SessionKvCache:
@@ -373,9 +373,8 @@ class KvAllocator:
         kept = await self._cache_prefix(session)
         if not kept:
             await self._scheduler.release(session.kv_cache)
-        if session.has_computed:
-            self.queue.note_served(session_id)
-        self._quotas.close_session(session_id)
+        with self.waits.event() as now:
+            self.admission.close(session_id, now, has_computed=session.has_computed)
         await self._evict_to_fit(session.options.owner)
         return kept
 
@@ -451,7 +450,7 @@ class KvAllocator:
         except DsdError as error:
             log.info("a session's prefix was not cached: %s", error)
             return 0
-        if kv_cache.closed or session.caller is None:  # the backend could not retain it, or the node is draining
+        if kv_cache.closed or session.caller is None:  # the backend could not retain it, or the stage is closing
             return 0
         text, prompt = HashedTokens(tokens), session.prompt()
         prompt_tokens = len(prompt.text if prompt else text)
@@ -478,7 +477,7 @@ class KvAllocator:
 
     async def _evict_to_fit(self, peer: PeerId | None = None, spared: CachedPrefix | None = None) -> None:
         # An evicted prefix frees less than its size if an older one shares its cells.
-        while evicted := self.kept.evict(self.kept.nbytes - self._spare_bytes, peer, spared):
+        while evicted := self.kept.evict(self.kept.nbytes - self.admission.spare_bytes, peer, spared):
             await self._free(evicted)
 
     async def _free(self, contexts: Sequence[CachedPrefix], unwritten_share: float = MAX_UNWRITTEN_SHARE) -> None:

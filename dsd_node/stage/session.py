@@ -30,6 +30,7 @@ from dsd_core.wire.codec import MAX_FRAME_ROWS, frame_from_wire, time_from_wire,
 from dsd_core.wire.heads import head_drafts_to_wire
 from dsd_core.wire.hidden import HiddenStates
 from dsd_core.wire.v1 import stage_pb2
+from dsd_node.limits.session_scheduler import QUIET_SECONDS
 from dsd_node.metrics import Metrics
 from dsd_node.stage.batch import Computed, kv_cache_lost
 from dsd_node.stage.chunk_sizes import MIN_BUDGET_ROWS
@@ -58,6 +59,8 @@ KEEPALIVE_SECONDS = 1.0
 """Seconds between the keepalives of a session that is waiting for KV capacity."""
 Grow = Callable[[int], Coroutine[Any, Any, None]]
 """A coroutine function that grows a session's KV cache to hold at least the given number of tokens."""
+FOLLOW_SECONDS = 2.0
+"""The interval at which a session that is about to count as idle asks the next stage. Each hop adds this much delay."""
 END_SECONDS = 1.0
 """Seconds to wait, after a session's stream ends, for its owner to report the last committed token."""
 
@@ -91,7 +94,7 @@ class ServedSession:
         self.last_frame_at = self._now()
         """The event loop time at which a frame last arrived or finished."""
         self.progress_at = self.last_frame_at
-        """The event loop time of the last commit, or of the last keepalive from an earlier stage."""
+        """The event loop time of the last commit, prefill or growth, or of the last sign of work on another stage."""
         self.computed_at = self.last_frame_at
         """The event loop time at which the session was opened, or a frame of it was last computed."""
         self.frames_here = 0
@@ -150,10 +153,13 @@ class ServedSession:
         jobs = [self._read(requests, first), self._compute(), self.until_closed()]
         if self._downstream is not None:
             jobs += [self._downstream.watch(), self._downstream.watch_writes(), self._downstream.watch_link()]
+            jobs.append(self._follow(self._downstream))
         self._is_serving = True
         try:
             try:
                 await first_of(*jobs)
+            except PeerLost as lost:  # Closing a session also breaks its stream to the next stage.
+                raise self._closed.result() if self._closed.done() else lost from None
             finally:
                 self._is_serving = False
                 await self._ahead.close()
@@ -186,6 +192,10 @@ class ServedSession:
     def is_advancing(self) -> bool:
         """Whether queued frames will be computed. Waits for memory and for the next stage have deadlines of their own."""
         return not self._scheduler.has_stalled and not self._verdicts.full()
+
+    @property
+    def idle_seconds(self) -> float:
+        return 0.0 if self.frames_here else self._now() - self.progress_at
 
     @property
     def prefill_rows(self) -> int:
@@ -343,6 +353,16 @@ class ServedSession:
             self.frames_here -= self._inbox.consume(rows)
             self.last_frame_at = self._now()
 
+    async def _follow(self, downstream: Downstream) -> None:
+        """Keep the session from counting as idle while a later stage prefills it, or waits for KV cache."""
+        while True:
+            await asyncio.sleep(FOLLOW_SECONDS)
+            asked_at = self._now()
+            is_due = not self.frames_here and FOLLOW_SECONDS / 2 <= asked_at - self.last_frame_at < QUIET_SECONDS
+            if is_due and (seconds := await downstream.idle_seconds()) is not None:
+                self.progress_at = max(self.progress_at, asked_at - seconds)
+                self.last_frame_at = max(self.last_frame_at, self.progress_at)
+
     async def _next_chunk(self, first: InboundFrame) -> InboundFrame:
         """Return as many of the queued rows as one pass should take. The rest of a prompt's pass may have to arrive first."""
         scheduler = self._scheduler
@@ -382,7 +402,7 @@ class ServedSession:
             self.has_computed, self._computed_to = True, computed.frame.nodes[-1].id
             self.last_frame_at = self.computed_at = self._now()
             if prefilled := [row.id for row in computed.frame.nodes if not row.wants_verdict]:
-                self._prefilled_to, self._prompt = prefilled[-1], None
+                self._prefilled_to, self._prompt, self.progress_at = prefilled[-1], None, self.computed_at
             self._ahead.begin(self._tree, arrived.frame, () if arrived.taps else computed.verdicts)  # it skips the head
             since = time.perf_counter() - arrived.at
             seconds = min(since, computed.seconds)  # a run-ahead pass starts before its frame arrives
@@ -401,6 +421,7 @@ class ServedSession:
         finally:
             await cancel_all([growing])
         growing.result()
+        self.progress_at = self._now()
 
     async def _restore_state(self, arrived: InboundFrame, row: TreeTokenId) -> None:
         """Bring recurrent layers to the committed token `row`, sending keepalives if that takes a long replay."""

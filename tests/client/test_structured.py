@@ -88,7 +88,7 @@ async def test_a_grammar_may_wait_for_others_for_longer_than_a_call_may_take(
         await client.generate(prompt, max_new_tokens=1, schema={"type": "boolean"})  # loads the vocabulary
         monkeypatch.setattr(promised_sessions, "MAX_COMPILING_WAIT_SECONDS", 0.05)
         monkeypatch.setattr(lane_link, "CALL_SECONDS", 0.8)
-        turn = node.service._grammars._turn
+        turn = node.service._opener.grammars._turn
         await turn.acquire()
         asyncio.get_running_loop().call_later(1.5, turn.release)
         result = await client.generate(prompt, max_new_tokens=200, schema=SCHEMA)
@@ -104,7 +104,7 @@ async def test_a_stages_compile_timeout_is_a_refusal_and_not_a_lost_stage(
         raise UsageError("the schema takes too long to compile; simplify it")
 
     node = await new_swarm.start(target, range(LAYERS))
-    monkeypatch.setattr(node.service._grammars, "_compile", time_out)
+    monkeypatch.setattr(node.service._opener.grammars, "_compile", time_out)
     monkeypatch.setattr(promised_sessions, "MAX_OPENING_WAIT_SECONDS", 0.05)
     async with Client(new_swarm.addresses, str(target), "none") as client:
         with pytest.raises(Refused, match="too long to compile"):

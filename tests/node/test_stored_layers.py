@@ -138,10 +138,10 @@ async def test_an_unloaded_stage_does_not_report_the_load_that_it_last_had():
 async def test_a_node_stays_loaded_while_a_request_waits_for_its_kv_cache():
     config = SimpleNamespace(round_seconds=0.001, idle_unload_seconds=0.01)
     idle = SimpleNamespace(_config=config, _current=SimpleNamespace(config=config, as_move=lambda cause: cause))
-    service = SimpleNamespace(admitted=0, has_arrivals=True, is_idle=lambda: True)
+    service = SimpleNamespace(sessions=SimpleNamespace(admitted=0, has_arrivals=True, is_idle=lambda: True))
     unloading = asyncio.create_task(node.Node._until_idle(idle, service))
     assert not (await asyncio.wait([unloading], timeout=0.2))[0]
-    service.has_arrivals = False
+    service.sessions.has_arrivals = False
     assert await unloading is node.Cause.IDLE
 
 
@@ -173,8 +173,7 @@ async def test_an_unloaded_node_without_memory_survives_a_switch(started, failur
 
 async def test_a_session_that_races_a_reload_is_told_to_wait(new_swarm, target):
     stage = await new_swarm.start(target, range(LAYERS))
-    stage.service.is_reloading = True
-    await stage.service.drain()
+    await stage.service.sessions.drain(reloads=True)
     with pytest.raises(grpc.aio.AioRpcError, match=LOADING):
         async with open_raw([stage], capacity=16):
             pass

@@ -41,7 +41,10 @@ class WriteWatchdog:
             await asyncio.sleep(interval)
             if self._blocked_since is None or self._now() - self._blocked_since < interval:
                 continue
-            with suppress(grpc.aio.AioRpcError, grpc.aio.UsageError):  # An older stage lacks the call.
-                reply = await stage_stub(self._channel).CheckProgress(self._request, timeout=self._seconds)
-                if reply.advancing and self._blocked_since is not None:
-                    self._blocked_since = self._now()
+            if (await self.check_progress()).advancing and self._blocked_since is not None:
+                self._blocked_since = self._now()
+
+    async def check_progress(self) -> stage_pb2.CheckProgressResponse:
+        with suppress(grpc.aio.AioRpcError, grpc.aio.UsageError):  # An older stage lacks the call.
+            return await stage_stub(self._channel).CheckProgress(self._request, timeout=self._seconds)
+        return stage_pb2.CheckProgressResponse()

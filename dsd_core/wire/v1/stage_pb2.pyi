@@ -955,14 +955,20 @@ class CheckProgressResponse(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     ADVANCING_FIELD_NUMBER: builtins.int
+    IDLE_SECONDS_FIELD_NUMBER: builtins.int
     advancing: builtins.bool
     """The stage is completing passes, or waits for memory or for its own downstream stage."""
+    idle_seconds: builtins.float
+    """How long neither this stage nor a later one has worked on the session. An earlier stage asks once it has no frames."""
     def __init__(
         self,
         *,
         advancing: builtins.bool = ...,
+        idle_seconds: builtins.float | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["advancing", b"advancing"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_idle_seconds", b"_idle_seconds", "idle_seconds", b"idle_seconds"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_idle_seconds", b"_idle_seconds", "advancing", b"advancing", "idle_seconds", b"idle_seconds"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["_idle_seconds", b"_idle_seconds"]) -> typing.Literal["idle_seconds"] | None: ...
 
 global___CheckProgressResponse = CheckProgressResponse
 

@@ -139,7 +139,7 @@ async def test_a_node_with_a_full_queue_returns_429_with_retry_after(target: Tin
     ):
         running = await begun(openai, gateway.model)
         waiting = asyncio.create_task(openai.completions.create(model=gateway.model, **LONG | {"max_tokens": 4}))
-        await eventually(lambda: node.service._queue.waiting == 1)
+        await eventually(lambda: len(node.service._admission.queue.waiting) == 1)
         for stream in (False, True):
             with pytest.raises(sdk.RateLimitError, match="try again later") as refused:
                 await openai.completions.create(model=gateway.model, stream=stream, **LONG)

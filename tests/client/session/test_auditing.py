@@ -238,7 +238,7 @@ async def test_a_dishonest_stage_that_drains_mid_request_is_still_banned(new_swa
             if not drained:
                 [liar] = [node for node in nodes if node.address == chunk.route[0]]
                 make_liar(liar)
-                drained.append(asyncio.create_task(liar.service.drain()))
+                drained.append(asyncio.create_task(liar.service.sessions.drain()))
         assert answers.result.stats.reroutes == 1
         assert len(answers._conversation.heard) == 2
         await heard(auditor)

@@ -624,8 +624,8 @@ async def test_a_session_closed_by_its_stage_is_reopened(
         chunks = 0
         async for _ in answers.ask([5, 6, 7], max_new_tokens=60):
             chunks += 1
-            for session_id in list(service._sessions) if chunks in (5, 20) else ():
-                await service._close(session_id, session_ended())
+            for session_id in list(service.sessions.running) if chunks in (5, 20) else ():
+                await service.sessions.close(session_id, session_ended())
         target.greedy([5, 6, 7], 60).assert_same(answers.result.token_ids)
         assert answers.result.stats.reroutes == 2
     await swarms[2].is_free()

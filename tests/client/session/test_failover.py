@@ -18,7 +18,6 @@ from dsd_core.errors import NoPeers, OutOfCapacity, PeerLost, PromptTooLong, Ref
 from dsd_core.membership.ids import PeerId
 from dsd_node.limits import retry_hints
 from dsd_node.limits.quotas import Limits
-from dsd_node.rpc import stage
 from tests.conftest import LAYERS, InProcessNode, InProcessSwarm, TinyModel, eventually
 
 PROMPT = [5, 6, 7, 40, 41]
@@ -201,7 +200,7 @@ async def test_sessions_move_off_a_draining_stage(
 
         async def drain(answers: AnswerStream) -> None:
             leaving = serving(replicas, answers._conversation.route)[position]
-            drained.append(asyncio.create_task(leaving.service.drain()))
+            drained.append(asyncio.create_task(leaving.service.sessions.drain()))
 
         result = await disturbed(client, drain, speculation=speculation, lookahead=2)
         target.greedy(PROMPT, TOKENS).assert_same(result.token_ids)
@@ -216,7 +215,7 @@ async def test_sessions_move_off_a_draining_stage(
 async def test_a_draining_node_refuses_new_sessions(new_swarm: InProcessSwarm, target: TinyModel) -> None:
     node = await new_swarm.start(target, range(LAYERS))
     async with Client(new_swarm.addresses, str(target), "none") as client:
-        await node.service.drain()
+        await node.service.sessions.drain()
         with pytest.raises(Refused, match="is being shut down; join another"):
             await client.generate(PROMPT, max_new_tokens=5)
 
@@ -225,7 +224,7 @@ async def test_a_drain_waits_for_the_last_session(new_swarm: InProcessSwarm, tar
     node = await new_swarm.start(target, range(LAYERS))
     async with Client(new_swarm.addresses, str(target), "none") as client:
         async with client.conversation(positions=100, speculation="off") as answers:
-            draining = asyncio.create_task(node.service.drain())
+            draining = asyncio.create_task(node.service.sessions.drain())
             async for _ in answers.ask(PROMPT, max_new_tokens=40):
                 assert not draining.done()
             target.greedy(PROMPT, 40).assert_same(answers.result.token_ids)
@@ -235,13 +234,13 @@ async def test_a_drain_waits_for_the_last_session(new_swarm: InProcessSwarm, tar
 async def test_a_drain_waits_for_a_long_prompt(
     new_swarm: InProcessSwarm, target: TinyModel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(stage, "QUIET_SECONDS", 0.1)
+    monkeypatch.setattr("dsd_node.limits.session_scheduler.QUIET_SECONDS", 0.1)
     node = await new_swarm.start(target, range(LAYERS))
     async with Client(new_swarm.addresses, str(target), "none") as client:
         slow_down(node, 0.5)
         answering = asyncio.create_task(client.generate(PROMPT, max_new_tokens=1))
         await eventually(lambda: node.sessions == 1)
-        await node.service.drain()
+        await node.service.sessions.drain()
         await node.kill()
         target.greedy(PROMPT, 1).assert_same((await answering).token_ids)
 
@@ -272,7 +271,7 @@ async def test_the_only_lane_may_be_replaced_by_a_pipeline_that_shares_a_stage(
     async with Client(new_swarm.addresses, str(target), "none", timeout=10) as client:
 
         async def drain(answers: AnswerStream) -> None:
-            drained.append(asyncio.create_task(serving(new_swarm, answers._conversation.route)[0].service.drain()))
+            drained.append(asyncio.create_task(serving(new_swarm, answers._conversation.route)[0].service.sessions.drain()))
 
         async def all_gone(_: AnswerStream) -> None:
             await eventually(drained[0].done)
@@ -339,8 +338,8 @@ async def test_losing_a_lane_interrupts_the_backoff_of_the_standby_search(
 
     async def reset(_: AnswerStream) -> None:
         await asyncio.sleep(0.2)  # the stand-in has been looked for
-        [session] = node.service._sessions
-        await node.service._close(session, PeerLost("reset"))
+        [session] = node.service.sessions.running
+        await node.service.sessions.close(session, PeerLost("reset"))
 
     async with Client(new_swarm.addresses, str(target), "none", timeout=20) as client:
         slow_down(node, seconds=0.01)

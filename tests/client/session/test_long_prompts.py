@@ -195,7 +195,7 @@ async def test_a_blocked_write_ends_the_session_only_when_the_next_stage_stalls(
     monkeypatch.setattr(scheduler, "STALL_SECONDS", 0.1)
     async with open_raw(caching.nodes) as session:
         await session.greedy([5, 6], 1)
-        with caching.nodes[0].service._sessions[session.session_id]._downstream._watchdog:
+        with caching.nodes[0].service.sessions.running[session.session_id]._downstream._watchdog:
             await asyncio.sleep(0.7)
             assert caching.sessions == 2
             async with caching.nodes[1].engine.held_up():

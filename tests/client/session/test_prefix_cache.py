@@ -227,14 +227,14 @@ async def test_eviction_while_a_session_opens_does_not_change_the_output(
     async with Client(keeping.addresses, str(target), "none") as client:
         first = await ask(client, prompt)
         service = keeping.nodes[0].service
-        dial, dialled = service._channels.to, list[int]()
+        dial, dialled = service.channels.to, list[int]()
 
         async def slowly(*given: Any) -> Any:
             dialled.append(len(service._kv_allocator.kept))
             await service._kv_allocator.drop_all()
             return await dial(*given)
 
-        service._channels.to = slowly  # type: ignore[method-assign]
+        service.channels.to = slowly  # type: ignore[method-assign]
         longer = [*prompt, *(first.token_ids if is_whole else ()), *prompt[:5]]
         async with client.conversation(positions=len(longer) + NEW, beginning=longer) as answers:
             async for _ in answers.ask(longer, max_new_tokens=NEW):
@@ -347,7 +347,7 @@ async def test_draining_empties_the_prefix_cache(target: TinyModel, prompt: list
     async with swarm_of(target, 1, keep_seconds=600.0) as swarm, Client(swarm.addresses, str(target), "none") as client:
         await ask(client, prompt)
         assert kept(swarm) == [1]
-        await swarm.nodes[0].service.drain()
+        await swarm.nodes[0].service.sessions.drain()
         assert kept(swarm) == [0]
         await swarm.is_free()
 
@@ -356,7 +356,7 @@ async def test_cached_prefixes_expire(target: TinyModel, prompt: list[int]) -> N
     async with swarm_of(target, 1, keep_seconds=0.05) as swarm, Client(swarm.addresses, str(target), "none") as client:
         await ask(client, prompt)
         assert kept(swarm) == [1], "nothing expires until the periodic task runs"
-        tidying = asyncio.create_task(swarm.nodes[0].service.close_idle(every=0.01))
+        tidying = asyncio.create_task(swarm.nodes[0].service.sessions.close_idle(every=0.01))
         await eventually(lambda: kept(swarm) == [0])
         tidying.cancel()
         await swarm.is_free()

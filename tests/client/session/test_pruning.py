@@ -32,7 +32,7 @@ async def test_a_prune_overtakes_frames_queued_at_a_later_stage(four_stages, tar
     busy, events = four_stages.nodes[2], []
     async with Client(four_stages.addresses, str(target), "none") as client:
         link = await LaneLink(1, await client._swarm.pipeline(client.target.shape), GREEDY, 8).opened()
-        session = busy.service._sessions[link._session_id]
+        session = busy.service.sessions.running[link._session_id]
 
         async def refute():
             async with busy.engine.held_up():
@@ -54,7 +54,7 @@ async def test_the_first_stage_prunes_only_rows_queued_behind_another_frame(one_
     [node], events = one_stage.nodes, []
     async with Client(one_stage.addresses, str(target), "none") as client:
         link = await LaneLink(1, await client._swarm.pipeline(client.target.shape), GREEDY, 8).opened()
-        session = node.service._sessions[link._session_id]
+        session = node.service.sessions.running[link._session_id]
 
         async def refute():
             async with node.engine.held_up():

@@ -13,6 +13,7 @@ from dsd_client.gateway.engine import generation
 from dsd_client.session import lane_link, lane_source, queueing
 from dsd_core.errors import OutOfCapacity
 from dsd_core.tasks import cancel_all
+from dsd_node.limits.session_scheduler import SessionScheduler
 from dsd_node.rpc import stage
 from dsd_node.stage import kv_allocator, session
 from tests.client.gateway.conftest import served
@@ -30,7 +31,7 @@ def small_steps(monkeypatch):
     monkeypatch.setattr(lane_source, "ANSWER_TOKENS", 16)
     monkeypatch.setattr(kv_allocator, "GROWTH_TOKENS", 16)
     monkeypatch.setattr(session, "KEEPALIVE_SECONDS", 0.02)
-    monkeypatch.setattr(stage, "QUEUE_POLL_SECONDS", 0.05)
+    monkeypatch.setattr("dsd_node.stage.kv_waits.QUEUE_POLL_SECONDS", 0.05)
 
 
 @asynccontextmanager
@@ -39,7 +40,7 @@ async def tight(target, stages=2, **options):
         for node in swarm.nodes:
             node.service._quotas.is_private = True
             node.service._quotas.grant(node.engine.span.kv_bytes(ROOM))
-        upkeep = [asyncio.create_task(node.service.close_idle(every=0.05)) for node in swarm.nodes]
+        upkeep = [asyncio.create_task(node.service.sessions.close_idle(every=0.05)) for node in swarm.nodes]
         try:
             yield swarm
         finally:
@@ -56,7 +57,7 @@ def holding(client):
 
 
 def waiting(swarm):
-    return sum(node.service._queue.waiting for node in swarm.nodes)
+    return sum(len(node.service._admission.queue.waiting) for node in swarm.nodes)
 
 
 async def test_separate_clients_are_served_in_order_whatever_their_clocks_and_see_their_positions(target, monkeypatch):
@@ -142,8 +143,9 @@ async def test_a_queued_request_does_not_block_a_session_that_cannot_be_suspende
         first.open_session(b"of 0.4.0", "peer", size(20), size(150))
         last.open_session(b"of 0.4.0", "peer", last.total_bytes * 3 // 4, last.total_bytes * 3 // 4)
         request = asyncio.create_task(client.generate(LONG, **PLAIN))
-        await eventually(lambda: swarm.nodes[1].service._queue.waiting == 1)
-        await asyncio.wait_for(first.grow(b"of 0.4.0", size(150)), 5)
+        await eventually(lambda: len(swarm.nodes[1].service._admission.queue.waiting) == 1)
+        assert not first.budget.grow(b"of 0.4.0", size(150))
+        await eventually(lambda: not first.budget.waiting, 5)
         for quotas in (first, last):
             quotas.close_session(b"of 0.4.0")
         target.greedy(LONG, 2).assert_same((await request).token_ids)
@@ -152,10 +154,10 @@ async def test_a_queued_request_does_not_block_a_session_that_cannot_be_suspende
 async def test_the_timeout_counts_only_while_the_queue_stands_still(target, monkeypatch):
     async with tight(target, 1) as swarm, client_of(swarm, target) as other, client_of(swarm, target, timeout=0.3) as client:
         async with holding(other):
-            monkeypatch.setattr(stage.StageService, "_is_computing", lambda _: True)
+            monkeypatch.setattr(SessionScheduler, "_is_computing", lambda *_: True)
             request = asyncio.create_task(client.generate(LONG, **PLAIN))
             assert not (await asyncio.wait([request], timeout=0.7))[0]
-            monkeypatch.setattr(stage.StageService, "_is_computing", lambda _: False)
+            monkeypatch.setattr(SessionScheduler, "_is_computing", lambda *_: False)
             with pytest.raises(OutOfCapacity, match="stands still") as refused:
                 await request
         assert refused.value.retry_after
@@ -266,7 +268,7 @@ async def test_a_queued_request_moves_to_a_replica_that_has_room_first(target, m
         async with client_of(swarm, target) as client:
             request = asyncio.create_task(client.generate(LONG, **PLAIN))
             await eventually(lambda: waiting(swarm) == 1)
-            [free] = [node for node in swarm.nodes if not node.service._queue.waiting]
+            [free] = [node for node in swarm.nodes if not node.service._admission.queue.waiting]
             free.service._quotas.close_session(b"other")
             await request
-            assert (free.service.admitted, waiting(swarm)) == (1, 0)
+            assert (free.service.sessions.admitted, waiting(swarm)) == (1, 0)

@@ -47,11 +47,11 @@ def test_only_default_lines_omit_modules_whole_ids_and_sessions(capsys, how, is_
     peer = Identity.ephemeral().peer_id
     logs.configure(**how)
     logging.getLogger("dsd_node.test").info("%s is in the swarm", peer)
-    logging.getLogger("dsd_node.rpc.stage").info("session opened")
+    logging.getLogger("dsd_node.stage.session_table").info("session opened")
     err = capsys.readouterr().err
     assert f"{peer[:8] if is_brief else peer} is in the swarm" in err
     assert [text in err for text in (peer, "dsd_node.test", "session opened")] == [not is_brief] * 3
-    logging.getLogger("dsd_node.rpc.stage").warning("ban %s", peer)
+    logging.getLogger("dsd_node.stage.session_table").warning("ban %s", peer)
     assert peer in capsys.readouterr().err
 
 

@@ -29,7 +29,7 @@ async def start_stage(rig, new_swarm):
         machine.card.set_time_scale(0)
         with machine.entered():
             node = await new_swarm.start(model, layers, limits_of, keep_seconds=600)
-        sweeps.append(asyncio.create_task(node.service.close_idle()))
+        sweeps.append(asyncio.create_task(node.service.sessions.close_idle()))
         return node, machine.card
 
     yield start

@@ -63,7 +63,7 @@ async def test_racing_turns_match_a_cold_prefill_and_leak_no_kv_cache(model, see
             keep_seconds=600.0,
             disk_cache=(tmp_path / str(sessions), 1 << 30),
         )
-    ticks = [asyncio.create_task(node.service.close_idle(every=0.05)) for node in new_swarm.nodes]
+    ticks = [asyncio.create_task(node.service.sessions.close_idle(every=0.05)) for node in new_swarm.nodes]
     workers = [node.engine.span._worker for node in new_swarm.nodes]
     try:
         async with Client(new_swarm.addresses, str(model), "ngram", data_dir=tmp_path / "client") as client:

@@ -1,13 +1,12 @@
 """Per-peer quotas: each peer gets at most a share, unknown peers get less, and released capacity is reusable."""
 
-import asyncio
 from collections import Counter
 
 import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from dsd_core.errors import OutOfCapacity, Refused, UsageError
+from dsd_core.errors import OutOfCapacity, UsageError
 from dsd_core.membership.ids import PeerId
 from dsd_node.limits.quotas import MAX_KNOWN_PEERS, RETRY_SECONDS, Claim, Limits, Quotas
 
@@ -126,42 +125,15 @@ def test_a_growing_session_may_have_a_limit_above_the_peer_share() -> None:
     assert refusal(quotas, ALICE).retry_after == RETRY_SECONDS, "of sessions it may only have two"
 
 
-async def test_a_session_waiting_to_grow_resumes_when_another_closes() -> None:
+def test_a_session_waiting_to_grow_resumes_when_another_closes() -> None:
     quotas = Quotas(LIMITS)
     quotas.open_session(b"a", ALICE, 100, 5000)
     quotas.open_session(b"b", BOB, 100, 5000)
-    await quotas.grow(b"b", 1000)
-    growing = asyncio.create_task(quotas.grow(b"b", 5000))
-    await asyncio.sleep(0)
-    assert not growing.done()
+    assert quotas.budget.grow(b"b", 1000)
+    assert not quotas.budget.grow(b"b", 5000)
     assert quotas.to_preempt([b"a"]) == [b"a"]
     quotas.close_session(b"a")
-    await growing
     assert quotas.free_bytes == 3000
-
-
-async def test_closing_a_session_fails_its_pending_growth() -> None:
-    quotas = Quotas(LIMITS)
-    quotas.open_session(b"a", ALICE, 100, 5000)
-    quotas.open_session(b"b", BOB, 100, 5000)
-    growing = asyncio.create_task(quotas.grow(b"b", 5000))
-    await asyncio.sleep(0)
-    quotas.close_session(b"b")
-    with pytest.raises(Refused, match="closed while it waited"):
-        await growing
-    assert quotas.free_bytes == 7900
-
-
-async def test_cancelled_growth_reserves_no_memory() -> None:
-    quotas = Quotas(LIMITS)
-    quotas.open_session(b"a", ALICE, 100, 5000)
-    quotas.open_session(b"b", BOB, 100, 5000)
-    growing = asyncio.create_task(quotas.grow(b"b", 5000))
-    await asyncio.sleep(0)
-    growing.cancel()
-    await asyncio.wait([growing])
-    quotas.close_session(b"a")
-    assert quotas.free_bytes == 7900
 
 
 PEERS = st.sampled_from([PeerId(name) for name in "abcdefgh"])

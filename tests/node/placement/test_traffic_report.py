@@ -50,7 +50,8 @@ class Node:
         self.choice = LayerChoice(transport.peer_id, self.gossiper, ROUND_SECONDS)
         self.report = TrafficReport(SimpleNamespace(data_dir=None, layers=None), transport, self.gossiper, self.choice)
         self.meter = SimpleNamespace(bandwidths={}, run=self._run_meter)
-        self.service = SimpleNamespace(links=self.meter, cached_tokens=0, is_idle=lambda: True)
+        sessions = SimpleNamespace(allocator=SimpleNamespace(cached_tokens=0), is_idle=lambda: True)
+        self.service = SimpleNamespace(links=self.meter, sessions=sessions)
         shape = ModelShape(holding.manifest_hash, 12, 8192, 1000, 4096, quantisation="Q4_K_M")
         span = SimpleNamespace(layers=range(4), hidden_size=8192, ends=False)
         costs = SimpleNamespace(curve=lambda: CostCurve(((1, 0.02), (512, 0.512))))
@@ -89,7 +90,7 @@ async def test_peers_on_the_lan_are_neither_probed_nor_listed_however_slowly_the
 @pytest.mark.parametrize(("tokens", "seconds"), [(0, 0.0), (30_000, 32.0), (120_000, 128.0)])
 async def test_a_cache_is_worth_the_time_of_its_prefill(tokens, seconds):
     node = Node([peer_at("127.0.0.1")])
-    node.service.cached_tokens = tokens
+    node.service.sessions.allocator.cached_tokens = tokens
     assert (await node.traffic()).cache_seconds == seconds
 
 

@@ -86,8 +86,8 @@ async def test_a_restarted_node_never_continues_a_session(one_stage: InProcessSw
     absent = await unheard_of(node)
     async with open_raw([node]) as session:
         await session.greedy(PROMPT, 2)
-        for session_id in list(node.service._sessions):
-            await node.service._close(session_id, session_ended())
+        for session_id in list(node.service.sessions.running):
+            await node.service.sessions.close(session_id, session_ended())
         stage, next_frame = session.stubs[0], stage_pb2.Frame(nodes=[5], parents=[4], tokens=[9], wants_verdict=[True], keep=4)
         for _ in range(500):
             frames = stage.StreamFrames()

@@ -44,7 +44,7 @@ async def test_a_running_and_an_opening_session_outlast_a_copy(target, slow, mon
             assert not running.done()
         await running
         target.greedy(PROMPT[:25], 2).assert_same((await opening).token_ids)
-        assert [node.service.admitted for node in swarm.nodes] == [2, 2], "no session was opened again"
+        assert [node.service.sessions.admitted for node in swarm.nodes] == [2, 2], "no session was opened again"
 
 
 async def test_a_close_behind_a_copy_still_reports_the_cached_answer(target):
@@ -70,4 +70,4 @@ async def test_a_request_outlasts_a_slow_load_from_the_disk(target, tmp_path, mo
     await machines.ask(PROMPT)
     monkeypatch.setattr(DiskPrefixCache, "load", slowly)
     assert (await machines.ask(PROMPT, timeout=DEADLINE_SECONDS)).stats.cached_tokens == len(PROMPT) - 1
-    assert [node.service.admitted for node in machines.swarm.nodes] == [1, 1]
+    assert [node.service.sessions.admitted for node in machines.swarm.nodes] == [1, 1]

@@ -80,7 +80,7 @@ async def test_a_pending_run_ahead_is_dropped_when_a_different_token_arrives(
         *text, expected = PROMPT + await plainly(session, 5)
         await session.send_run([expected + 1], node - 1, keep=node - 1)
         assert (await session.verdict()).choice == target.greedy([*text, expected + 1], 1).token_ids[0]
-        assert list(one_stage.nodes[0].service._sessions.values())[-1]._tree.held == node
+        assert list(one_stage.nodes[0].service.sessions.running.values())[-1]._tree.held == node
 
 
 async def test_stages_with_part_of_the_model_do_not_run_ahead(two_stages: InProcessSwarm, computed: list[int]) -> None:

@@ -157,7 +157,7 @@ async def test_a_cancelled_close_still_releases_all_memory(one_stage: InProcessS
     """The call is cancelled while the close waits for the scheduler."""
     [node] = one_stage.nodes
     async with open_raw([node]) as session, node.engine.held_up():
-        closing = asyncio.create_task(node.service._close(session.session_id, served_session.session_ended()))
+        closing = asyncio.create_task(node.service.sessions.close(session.session_id, served_session.session_ended()))
         await asyncio.sleep(0)
         closing.cancel()
         await asyncio.wait([closing])
@@ -188,7 +188,7 @@ async def test_a_client_disconnect_frees_every_stage(four_stages: InProcessSwarm
 
 async def test_an_idle_session_is_closed(new_swarm: InProcessSwarm, target: TinyModel) -> None:
     node = await new_swarm.start(target, range(LAYERS))
-    watch = asyncio.create_task(node.service.close_idle(every=0.02))
+    watch = asyncio.create_task(node.service.sessions.close_idle(every=0.02))
     try:
         async with open_raw([node], idle_seconds=1) as idle, open_raw([node], idle_seconds=60) as busy:
             await busy.greedy(PROMPT, 2)
@@ -208,7 +208,7 @@ async def test_a_session_without_a_first_frame_times_out_early(
 ) -> None:
     monkeypatch.setattr(served_session, "FIRST_FRAME_SECONDS", 0.5)
     node = await new_swarm.start(target, range(LAYERS))
-    watch = asyncio.create_task(node.service.close_idle(every=0.02))
+    watch = asyncio.create_task(node.service.sessions.close_idle(every=0.02))
     try:
         async with open_raw([node], idle_seconds=60) as silent, open_raw([node], idle_seconds=60) as begun:
             await begun.greedy(PROMPT, 2)
@@ -222,7 +222,7 @@ async def test_a_session_without_a_first_frame_times_out_early(
 
 async def test_a_session_with_frames_is_not_idle(new_swarm: InProcessSwarm, target: TinyModel) -> None:
     node = await new_swarm.start(target, range(LAYERS))
-    watch = asyncio.create_task(node.service.close_idle(every=0.02))
+    watch = asyncio.create_task(node.service.sessions.close_idle(every=0.02))
     try:
         async with open_raw([node], idle_seconds=1) as session:
             for _ in range(6):
@@ -238,7 +238,7 @@ async def test_closing_a_session_clears_its_token_tree(one_stage: InProcessSwarm
     (node,) = one_stage.nodes
     async with open_raw([node]) as session:
         await session.greedy(PROMPT, 2)
-        (served,) = node.service._sessions.values()
+        (served,) = node.service.sessions.running.values()
         assert served._tree.held
         await close_session(node, session.session_id)
         await eventually(lambda: not served._tree.held)

@@ -69,7 +69,7 @@ async def test_concurrent_sessions_share_the_connections_and_decode_exactly(two_
         async with open_raw(nodes) as session:
             await eventually(lambda: connections_up(nodes[0]) == CONNECTIONS)
             target.greedy(prompt, 6).assert_same(await session.greedy(prompt, 6))
-            assert nodes[1].service._sessions[session.session_id].pieces.limit > reassembly.MAX_WAITING_PIECES + 50
+            assert nodes[1].service.sessions.running[session.session_id].pieces.limit > reassembly.MAX_WAITING_PIECES + 50
 
     async with distant(two_stages) as (nodes, link):
         await asyncio.gather(*(decode(PROMPT[start:]) for start in range(3)))
@@ -85,7 +85,7 @@ async def test_a_first_session_moves_to_pieces_in_the_middle_of_its_answer(two_s
         open_raw([first, replace(second, address=str(link.address))]) as session,
     ):
         target.greedy(PROMPT[:8], 30).assert_same(await session.greedy(PROMPT[:8], 30))
-        assert second.service._sessions[session.session_id].pieces.limit > reassembly.MAX_WAITING_PIECES
+        assert second.service.sessions.running[session.session_id].pieces.limit > reassembly.MAX_WAITING_PIECES
 
 
 @pytest.mark.parametrize(
@@ -175,7 +175,7 @@ async def test_a_link_that_delivers_nothing_ends_the_session(two_stages, monkeyp
 async def test_a_slow_stage_holds_back_its_own_session_only(two_stages, target, monkeypatch):
     monkeypatch.setattr(inbox, "MAX_QUEUED_ROWS", 1)
     async with distant(two_stages) as (nodes, _), open_raw(nodes, capacity=512) as slow, open_raw(nodes) as other:
-        served, may_go_on = nodes[1].service._sessions[slow.session_id], asyncio.Event()
+        served, may_go_on = nodes[1].service.sessions.running[slow.session_id], asyncio.Event()
         compute_chunk = served._compute_chunk
 
         async def held(part):
@@ -196,7 +196,7 @@ async def test_rejected_drafts_are_dropped_while_they_wait_for_the_link(two_stag
     async with distant(two_stages) as (nodes, _), open_raw(nodes) as session:
         tip = (await session.send_run(PROMPT, 0))[-1]
         await session.verdict()
-        first, second = (node.service._sessions[session.session_id] for node in nodes)
+        first, second = (node.service.sessions.running[session.session_id] for node in nodes)
         with monkeypatch.context() as full_link:
             full_link.setattr(Schedule, "has_room_for_drafts", lambda *_: False)
             good, bad, child = ids = [tip + 1, tip + 2, tip + 3]

@@ -6,7 +6,7 @@ MIN_SECONDS = 1.0
 """Shorter waits pace the work, like a batch's window. No user sits through them."""
 BY_DESIGN = {
     "CompletionGroup._next_event": "it times the keep-alive comments of a response",
-    "KvQueue.wait": "it is a long poll that reports a queued request's position, and an admission ends it at once",
+    "KvWaits.poll": "it is a long poll that reports a queued request's position, and an admission ends it at once",
 }
 """The waits whose normal end is their deadline, each with the reason."""
 

@@ -46,7 +46,7 @@ class Machines:
                 data_dir = self._folder / f"node-{number}"
                 settings = {"transport": Secure.from_data_dir(data_dir), "disk_cache": (data_dir, budget)}
                 node = await self.swarm.start(self.model, layers, keep_seconds=600.0, **settings)
-                ticks.append(asyncio.create_task(node.service.close_idle(every=0.05)))
+                ticks.append(asyncio.create_task(node.service.sessions.close_idle(every=0.05)))
             options = {"data_dir": self._folder / "client", "audit": None} | client_options
             async with Client(self.swarm.addresses, str(self.model), "none", **options) as client:
                 yield client

@@ -55,7 +55,7 @@ async def test_a_turn_copies_only_its_new_blocks_and_stays_in_memory(machines, m
         copied.clear()
         assert (await client.generate(longer, max_new_tokens=1)).stats.cached_tokens == 300
         await machines.until_saved(len(longer))
-        assert [node.service.cached_tokens for node in machines.swarm.nodes] == [384, 384]
+        assert [node.service.sessions.allocator.cached_tokens for node in machines.swarm.nodes] == [384, 384]
         restarted = machines.after_a_power_cut()
     assert min(copied) > 256
     assert "loaded a prefix" not in caplog.text

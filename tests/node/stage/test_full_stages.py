@@ -1,0 +1,98 @@
+"""Real nodes whose KV cache is full, on the virtual clock: drains wait for answers, and idle sessions give way."""
+
+import asyncio
+from dataclasses import replace
+
+import pytest
+
+from dsd_node.placement.serving_plan import ServingPlan
+from dsd_node.stage.session_table import SessionTable
+from tests.simulation.machine import Computer
+from tests.simulation.model import SMALL
+from tests.simulation.world import simulated
+
+OTHER = replace(SMALL, name="sim/other")
+TIGHT, AMPLE = 1200, 8000
+"""KV tokens. The smaller cache admits two prompts of 250 tokens, but cannot let both answers grow."""
+
+
+@pytest.fixture(autouse=True)
+def checked(monkeypatch):
+    """Check the KV accounting whenever a node asks if its stage is idle, which is several times a second."""
+    is_idle = SessionTable.is_idle
+    monkeypatch.setattr(SessionTable, "is_idle", lambda table: table.check_integrity() or is_idle(table))
+
+
+@pytest.fixture(autouse=True)
+def silent_lan(monkeypatch):
+    monkeypatch.setattr("dsd_core.network.joining.mdns.search", lambda *_: asyncio.Event().wait())
+
+
+async def pipeline(world, monkeypatch, *kv_tokens):
+    """Start a stage with each of these KV caches."""
+    each = SMALL.num_layers // len(kv_tokens)
+    monkeypatch.setattr(ServingPlan, "kv_budget", lambda _, span, *__: span.kv_bytes(kv_tokens[span.layers.start // each]))
+    machines = [world.add(f"stage{index}") for index in range(len(kv_tokens))]
+    for index, machine in enumerate(machines):
+        machine.start(SMALL, layers=f"{index * each}:{(index + 1) * each}", prefix_cache_disk_bytes=1 << 20)
+    await world.until_served()
+    return machines
+
+
+async def ask(client, prompt, tokens):
+    result = await client.generate(list(prompt), max_new_tokens=tokens, speculation="off")
+    assert list(result.token_ids) == SMALL.answer(prompt, tokens)
+    return result
+
+
+@pytest.mark.faults("simulation")
+@pytest.mark.parametrize("kv_tokens", [(TIGHT, AMPLE), (AMPLE, TIGHT)])
+@simulated
+async def test_a_suspended_answer_ends_on_draining_stages_without_another_prefill(world, monkeypatch, kv_tokens):
+    machines = await pipeline(world, monkeypatch, *kv_tokens)
+    async with world.client() as client:
+        answers = asyncio.gather(ask(client, b"a" * 250, 460), ask(client, b"b" * 250, 460))
+        await world.until(lambda: machines[-1].computed_rows > 950)
+        results, *_ = await asyncio.gather(answers, *(machine.stop() for machine in machines))
+    assert sorted(result.stats.reroutes for result in results) == [0, 1]
+    assert all(machine.computed_rows < 2 * (250 + 460) + 128 for machine in machines)
+
+
+@pytest.mark.faults("simulation")
+@simulated
+async def test_a_switch_waits_for_a_suspended_answer(world, monkeypatch):
+    monkeypatch.setattr(ServingPlan, "kv_budget", lambda _, span, *__: span.kv_bytes(TIGHT))
+    machine = world.add("desk", Computer(layer_seconds=0.01))
+    machine.start(SMALL)
+    await world.until_served()
+    async with world.client() as client:
+        answers = asyncio.gather(ask(client, b"a" * 250, 460), ask(client, b"b" * 250, 460))
+        await world.until(lambda: machine.computed_rows > 500)
+        world.switch(OTHER)
+        assert sorted(result.stats.reroutes for result in await answers) == [0, 1]
+    await world.until_served(OTHER, seconds=30)
+
+
+@simulated
+async def test_an_idle_conversation_without_prefix_caching_gives_way_and_then_goes_on(world, monkeypatch):
+    await pipeline(world, monkeypatch, TIGHT)
+    async with world.client(keep=False) as client, client.conversation(positions=900, speculation="off") as chat:
+        text = []
+        for turn in (b"a" * 700, b"b"):
+            async for _ in chat.ask(list(turn), max_new_tokens=4):
+                pass
+            text += [*turn, *chat.result.token_ids]
+            assert text[-4:] == SMALL.answer(text[:-4], 4)
+            await ask(client, b"c" * 700, 4)
+
+
+@pytest.mark.parametrize("threat", ["drain", "preemption"])
+@simulated
+async def test_a_session_is_not_idle_while_a_later_stage_prefills_it(world, monkeypatch, threat):
+    first, last = await pipeline(world, monkeypatch, TIGHT, TIGHT)
+    async with world.client() as client:
+        last.slowdown = 35
+        answer = asyncio.create_task(ask(client, b"a" * 700, 4))
+        await world.until(lambda: first.computed_rows == 700)
+        result, _ = await asyncio.gather(answer, first.stop() if threat == "drain" else ask(client, b"b" * 700, 4))
+    assert result.stats.reroutes == 0

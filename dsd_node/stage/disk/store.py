@@ -74,7 +74,7 @@ class PrefixStore:
         self._scan()
         self.expire()
         with self._lock:
-            self._make_room(0, ())
+            self._make_room(0)
 
     @property
     def nbytes(self) -> int:
@@ -123,7 +123,7 @@ class PrefixStore:
             entry.prompt_tokens = prompt_tokens
             self._users.update(set(names))
             needed = _entry_bytes(entry) + sum(_on_disk(fitting.blocks[index].nbytes) for index in new.values())
-            if not self._make_room(needed, self._superseded_by(entry)):
+            if not self._make_room(needed, entry):
                 _delete(self._release_blocks(entry), "no prefix uses it")
                 raise StorageFull(f"the disk of {self._directory} is nearly full; make room, or set --prefix-cache-disk 0")
             return PendingWrite(entry, {fitting.blocks[index]: str(self._path(name, BLOCK)) for name, index in new.items()})
@@ -204,17 +204,23 @@ class PrefixStore:
                 return saved.covering(block.start) if saved.is_divisible and block.start >= max(1, saved.min_length) else None
         return saved
 
-    def _make_room(self, nbytes: int, first: Collection[Entry]) -> bool:
-        """Evict entries until `nbytes` more fit: those of `first`, then the oldest of the caller that holds the most."""
+    def _make_room(self, nbytes: int, new: Entry | None = None) -> bool:
+        """Evict the oldest entries of the caller that holds the most, until `nbytes` more fit, or none if they never would.
+
+        The entry that `new` continues goes last, since it is all that its conversation has if the write is interrupted.
+        """
+        shared = {file.name for file in new.files if file.name in self._blocks} if new else set()
+        overlaps = {entry: count for entry in self._entries if (count := sum(file.name in shared for file in entry.files))}
+        continued = max(overlaps, key=lambda entry: (overlaps[entry], entry.used_at), default=None)
         disk = shutil.disk_usage(self._directory)
         limit = min(self._budget_bytes, self.nbytes + disk.free - min(SPARE_DISK_BYTES, int(SPARE_DISK_SHARE * disk.total)))
-        if nbytes > max(0, limit):
+        if nbytes + sum(_on_disk(self._blocks[name].nbytes) for name in shared) > max(0, limit):
             return False
         while self._entries and (self.nbytes + nbytes > limit or len(self._entries) + bool(nbytes) > MAX_ENTRIES):
             held = Counter[str]()
             for entry in self._entries:
                 held[entry.caller] += sum(file.nbytes // self._users[file.name] for file in entry.files)
-            evicted = max(self._entries, key=lambda entry: (entry in first, held[entry.caller], -entry.used_at))
+            evicted = max(self._entries, key=lambda entry: (entry is not continued, held[entry.caller], -entry.used_at))
             self._remove(evicted, "the prefix cache is full")
         return self.nbytes + nbytes <= limit
 

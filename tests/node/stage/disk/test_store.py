@@ -109,6 +109,25 @@ def test_a_failed_entry_leaves_the_one_that_it_would_have_replaced(tmp_path, mon
     assert found(PrefixStore(tmp_path, 1 << 30, "span"), text(600)) == 256
 
 
+@pytest.mark.parametrize("next_turn", [text(1400), text(900) + [7] * 500], ids=["continued", "regenerated"])
+@pytest.mark.parametrize("other_caller", ["a", "b"])
+def test_an_interrupted_write_to_a_full_cache_leaves_the_previous_turn(tmp_path, next_turn, other_caller):
+    store = PrefixStore(tmp_path, 14 * BLOCK_BYTES, "span")
+    save(store, text(1024))
+    save(store, text(512, first=2), other_caller)
+    assert save(store, next_turn, commits=False)
+    assert found(PrefixStore(tmp_path, 14 * BLOCK_BYTES, "span"), text(1024)) == 1024
+
+
+def test_a_turn_that_cannot_fit_the_disk_evicts_nothing(tmp_path, monkeypatch):
+    store = PrefixStore(tmp_path, 1 << 30, "span")
+    save(store, text(1024))
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(total=0, free=BLOCK_BYTES))
+    with pytest.raises(StorageFull):
+        save(store, text(1400))
+    assert found(store, text(1024)) == 1024
+
+
 def test_a_start_deletes_expired_entries_and_what_a_kill_has_left(tmp_path):
     store = PrefixStore(tmp_path, 1 << 30, "span")
     save(store, text(300))

@@ -19,7 +19,7 @@ from dsd_core.activations.choice import (
 )
 from dsd_core.activations.formats import Activations, most_precise
 from dsd_core.membership.ids import public_bytes_of
-from dsd_core.membership.links import link_in_use
+from dsd_core.membership.links import are_neighbours
 from dsd_core.membership.record import PeerRecord, Reachability
 from dsd_core.pipelines.routes.ways import advertised_round_trips
 from dsd_core.wire.activations import ROTATED_PROTOCOL, activations_from_wire
@@ -118,7 +118,7 @@ def _round_trip(sender: Stage, receiver: Stage) -> float:
 
 
 def _share_a_lan(one: PeerRecord, other: PeerRecord) -> bool:
-    return any(link_in_use(near.adapters, near.handle, far.adapters, far.handle) for near, far in ((one, other), (other, one)))
+    return are_neighbours(one.adapters, one.handle, other.adapters, other.handle)
 
 
 def _has_router_between(one: PeerRecord, other: PeerRecord) -> bool:

@@ -94,3 +94,8 @@ def link_in_use(own: Iterable[Adapter], own_handle: Handle, theirs: Iterable[Ada
     ends = [each for each in theirs if near and near.reaches(each)]
     far = min(ends, key=lambda each: (own_handle not in each.peers, link_rank(each.link)), default=None)
     return max(near.link, far.link, key=link_rank) if near and far else None
+
+
+def are_neighbours(own: Iterable[Adapter], own_handle: Handle, theirs: Iterable[Adapter], their_handle: Handle) -> bool:
+    """Return whether either node calls the other within a subnet. That is a LAN, however late a busy machine answers."""
+    return any(their_handle in each.peers for each in own) or any(own_handle in each.peers for each in theirs)

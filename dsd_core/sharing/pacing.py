@@ -9,6 +9,7 @@ import math
 from collections import deque
 from dataclasses import dataclass, field
 
+from dsd_core.activations.choice import LAN_ROUND_TRIP
 from dsd_core.sharing.hash_list import CHUNK_BYTES
 
 MIN_REQUEST_BYTES, FIRST_REQUEST_BYTES = 8 << 10, 32 << 10
@@ -20,8 +21,6 @@ BUSY_SHARE = 0.2
 """The fraction of the time for which a download then occupies the link."""
 MAX_PAUSE_SECONDS = 1.0
 MAX_GROWTH, MAX_CUT = 2.0, 8.0
-LAN_ROUND_TRIP = 0.01
-"""Seconds. A farther source is behind an uplink, whose queue other downloads share, and every delay counts."""
 LAN_FILTER_REPLIES = 16
 """Enough to contain a reply that neither machine has held up."""
 

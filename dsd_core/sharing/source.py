@@ -8,6 +8,7 @@ from collections.abc import Callable
 from contextlib import nullcontext
 from enum import Enum, auto
 
+from dsd_core.activations.choice import LAN_ROUND_TRIP
 from dsd_core.address import Address
 from dsd_core.errors import DsdError, ProtocolError
 from dsd_core.membership.record import PeerRecord
@@ -34,8 +35,8 @@ LAN_RETRY_SECONDS = 300.0
 """How long the hub stands in for a source that failed. Another network's private address fails only by a timeout."""
 DISTRUST_SECONDS = 600.0
 """How long a source that broke the protocol or sent wrong bytes is not asked. Its disk may have been repaired by then."""
-MAX_LAN_ROUND_TRIP = 0.03
-"""Seconds. A VPN has private addresses too, but a peer this far away is rarely faster than the hub."""
+MAX_LAN_ROUND_TRIP = 3 * LAN_ROUND_TRIP
+"""Seconds. A VPN has private addresses too, but is rarely faster than the hub. The margin keeps a busy LAN in use."""
 
 
 class Outcome(Enum):

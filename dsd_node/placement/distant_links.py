@@ -1,21 +1,18 @@
 """The links from this node to members in other homes: which those are, and the best that each has recently carried."""
 
-import math
-from collections import deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from dsd_core.activations.choice import LAN_ROUND_TRIP
 from dsd_core.membership.ids import Handle, PeerId
-from dsd_core.membership.links import Adapter
+from dsd_core.membership.links import Adapter, are_neighbours
 from dsd_core.membership.record import PeerRecord
 from dsd_core.membership.traffic import MAX_DISTANT_PEERS
 from dsd_core.pipelines.partition.outlook import SLOWDOWN_ROUNDS
 from dsd_core.pipelines.partition.recent_minimum import RecentMinimum
 
-BANDWIDTH_SAMPLES = 4
-"""How many samples must all be low before a link counts as slower, since other traffic and loss only ever lower one. A sample
-is the best of the measurements within SLOWDOWN_ROUNDS."""
+BANDWIDTH_ROUNDS = 5400.0
+"""How long a link's estimate must stay low to count. This outlasts one bad probe of an unused link, which is hourly."""
 
 
 @dataclass(slots=True)
@@ -23,27 +20,16 @@ class DistantLink:
     record: PeerRecord
     round_trip: float = 0.0
     """The lowest recent round-trip time in seconds; 0 until one is known."""
+    bandwidth: float | None = None
+    """The highest recent estimate in bytes per second; None until measured."""
     _round_trips: RecentMinimum = field(default_factory=lambda: RecentMinimum(SLOWDOWN_ROUNDS))
-    _bandwidths: deque[float] = field(default_factory=lambda: deque(maxlen=BANDWIDTH_SAMPLES))
-    _latest: float = 0.0
-    _sampled_at: float = -math.inf
-
-    @property
-    def bandwidth(self) -> float | None:
-        """Bytes per second; None until measured."""
-        return max(self._bandwidths, default=None)
+    _byte_seconds: RecentMinimum = field(default_factory=lambda: RecentMinimum(BANDWIDTH_ROUNDS))
 
     def observe(self, round_trips: Iterable[float | None], bandwidth: float | None, now: float) -> None:
         if known := [seconds for seconds in round_trips if seconds]:
             self.round_trip = self._round_trips.add(min(known), now)
-        if not bandwidth or bandwidth == self._latest:
-            return
-        self._latest = bandwidth
-        if now - self._sampled_at < SLOWDOWN_ROUNDS:
-            self._bandwidths[-1] = max(self._bandwidths[-1], bandwidth)
-        else:
-            self._sampled_at = now
-            self._bandwidths.append(bandwidth)
+        if bandwidth:
+            self.bandwidth = 1 / self._byte_seconds.add(1 / bandwidth, now)
 
 
 class DistantLinks:
@@ -69,18 +55,15 @@ class DistantLinks:
     def observe(
         self,
         members: Iterable[PeerRecord],
-        adapters: Iterable[Adapter],
+        adapters: Sequence[Adapter],
         round_trips: Mapping[Handle, float],
         bandwidths: Mapping[PeerId, float],
         now: float,
     ) -> None:
         """Note the other `members`, and this node's adapters and latest measurements. `now` is in gossip rounds."""
-        neighbours = {peer for adapter in adapters for peer in adapter.peers}
         earlier, self._links = self._links, {}
         for record in members:
-            # A busy machine answers as slowly as a distant one, so the network that connects two decides first.
-            is_on_lan = record.handle in neighbours or any(self._handle in adapter.peers for adapter in record.adapters)
-            if is_on_lan or record.addresses[0].is_loopback:
+            if are_neighbours(adapters, self._handle, record.adapters, record.handle) or record.addresses[0].is_loopback:
                 continue
             link = self._links[record.peer] = earlier.get(record.peer) or DistantLink(record)
             link.record = record

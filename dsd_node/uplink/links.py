@@ -1,4 +1,4 @@
-"""A node's links to its next stages: which of them are striped, and what they carry."""
+"""A node's links to its next stages: all are striped but a LAN, where one connection repairs losses fast enough."""
 
 import asyncio
 import logging
@@ -6,6 +6,7 @@ import time
 from dataclasses import dataclass
 from functools import partial
 
+from dsd_core.activations.choice import LAN_ROUND_TRIP
 from dsd_core.errors import DsdError, PeerLost, TimedOut
 from dsd_core.membership.ids import PeerId
 from dsd_core.network.links.paths import RACE_SECONDS, Paths, parallel_paths
@@ -19,8 +20,6 @@ from dsd_node.uplink.striped_link import CONNECTIONS, StripedLink
 
 log = logging.getLogger(__name__)
 
-NEAR_SECONDS = 0.008
-"""The round trip below which a link is a LAN. One connection repairs its losses fast enough there, and costs less CPU time."""
 MIN_PINGS, MIN_PING_SECONDS = 3, 0.1
 """The evidence that a link is long. A busy processor delays single pings on a LAN too."""
 RECHECK_SECONDS = 60.0
@@ -78,7 +77,7 @@ class Uplink:
             return stage
         self._stages[shared] = stage
         link = stage.striped
-        if link and not stage.sessions and (link.is_refused or link.schedule.window.base_seconds < NEAR_SECONDS):
+        if link and not stage.sessions and (link.is_refused or link.schedule.window.base_seconds < LAN_ROUND_TRIP):
             self._closing.start(link.close())
             stage.striped = None
         # A refusal is not remembered, since an older stage gives the same one as a stage that is loading.
@@ -134,7 +133,7 @@ class Uplink:
         except DsdError as error:  # An older stage refuses the call.
             log.debug("frames to %s go on one connection: %s", shared.address, error)
             return
-        stage.near_at = time.perf_counter() if round_trip < NEAR_SECONDS else None
+        stage.near_at = time.perf_counter() if round_trip < LAN_ROUND_TRIP else None
         if stage.near_at is None:
             stage.striped = StripedLink(shared, partial(self._dial, shared, stage), round_trip, self._largest_prompt_window)
 
@@ -155,7 +154,7 @@ async def _least_round_trip(shared: SharedChannel) -> float:
                 if await anext(answers, None) is None:
                     raise PeerLost(f"the stage at {shared.address} ended the call")
                 times.append(time.perf_counter() - began)
-                if times[-1] < NEAR_SECONDS:
+                if times[-1] < LAN_ROUND_TRIP:
                     break
         finally:
             call.cancel()

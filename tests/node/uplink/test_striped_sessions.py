@@ -107,7 +107,7 @@ async def test_only_relayed_connections_that_have_carried_no_session_close_at_on
 
 
 async def test_a_lan_keeps_one_connection(two_stages, target, monkeypatch):
-    monkeypatch.setattr(links, "NEAR_SECONDS", 1.0)  # A busy test machine delays every ping.
+    monkeypatch.setattr(links, "LAN_ROUND_TRIP", 1.0)  # A busy test machine delays every ping.
     first, second = two_stages.nodes
     async with (
         Link(Address.parse(second.address)) as link,

@@ -33,7 +33,8 @@ def test_an_exception_group_is_reported_as_its_first_error_in_one_line(
 
 
 HANGS_UP = """
-import asyncio, os, signal
+import asyncio, os, signal, sys
+signal.signal(signal.SIGHUP, signal.Handlers[sys.argv[1]])
 from dsd_core import command
 async def hang_up():
     os.kill(os.getpid(), signal.SIGHUP)
@@ -43,11 +44,10 @@ command.run(hang_up())
 """
 
 
-@pytest.mark.parametrize(("before", "said"), [("trap '' HUP;", "still here\n"), ("", "")])
+@pytest.mark.parametrize(("before", "said"), [("SIG_IGN", "still here\n"), ("SIG_DFL", "")])
 def test_sighup_stops_a_command_unless_it_was_started_with_sighup_ignored(before: str, said: str) -> None:
-    """nohup starts commands with SIGHUP ignored."""
-    line = f'{before} exec "$0" -c "$1"'
-    done = subprocess.run(["sh", "-c", line, sys.executable, HANGS_UP], capture_output=True, text=True, check=False)
+    """nohup starts commands with SIGHUP ignored. The child sets that itself, since this test may run under nohup."""
+    done = subprocess.run([sys.executable, "-c", HANGS_UP, before], capture_output=True, text=True, check=False)
     assert done.stdout == said
 
 

@@ -110,9 +110,11 @@ class Coordinator:
 
     async def _next_wanted(self, data_dir: Path) -> Report | OrderedModel:
         """Wait for the owner's request, or for the turn of a model that API requests wait for."""
-        while not (wanted := await self._take_request(data_dir) or self._demand.next_model(self._latest().current)):
+        while True:
+            request = await self._take_request(data_dir)
+            if wanted := request or self._demand.next_model(self._latest().current, self._choice.known_records):
+                return wanted
             await self._sleep(POLL_ROUNDS)
-        return wanted
 
     async def _next_request(self, data_dir: Path) -> Report:
         while not (request := await self._take_request(data_dir)):

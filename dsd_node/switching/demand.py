@@ -1,12 +1,13 @@
 """The shell around `Turns`: the gRPC service through which gateways list the stored models, and ask the founder for one."""
 
 import asyncio
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
 from dsd_core.errors import Refused
 from dsd_core.membership.orders import OrderedModel
-from dsd_core.membership.record import ModelIdentity
+from dsd_core.membership.record import ModelIdentity, PeerRecord, is_same_model
 from dsd_core.pipelines.switch.stored import MAX_STORED_MODELS
 from dsd_core.pipelines.switch.turns import Turns
 from dsd_core.wire.stored_spans import stored_to_wire
@@ -41,8 +42,10 @@ class SwitchService(switch_pb2_grpc.SwitchServiceServicer):
         refusals = [self._turns.on_demand(key, self._rounds()) if key in self._models else unknown for key in keys]
         return switch_pb2.ReportDemandResponse(refusals=refusals)
 
-    def next_model(self, served: ModelIdentity) -> OrderedModel | None:
+    def next_model(self, served: ModelIdentity, records: Iterable[PeerRecord]) -> OrderedModel | None:
         """Return the model whose turn it is now, if that is another than `served`."""
+        stages = (record for record in records if is_same_model(record.holding, served))
+        self._turns.on_work({stage.peer: stage.machine.computed_tokens for stage in stages}, self._rounds())
         return self._models.get(self._turns.next_model(_key(served), self._rounds()) or "")
 
     def on_switched(self, model: ModelIdentity, stopped_rounds: float) -> None:

@@ -18,6 +18,7 @@ from dsd_launcher.home import Home, Wish
 from dsd_launcher.programs import GATEWAY, NODE
 from dsd_launcher.progress import Progress
 from dsd_node import control
+from dsd_node.directory_lock import DirectoryLock
 
 POLL_SECONDS = 0.2
 """The interval at which the owner's wishes are read, and the state is published."""
@@ -74,9 +75,17 @@ class Supervisor:
                     self._stop_node.clear()  # It is to restart, or was resumed while it drained.
                 continue
             self._progress.enter(Phase.PAUSED, "its memory is free; `dsd resume` rejoins")
-            while self._home.has_wish(Wish.PAUSE) and not self._stop.is_set():
-                await _wait(self._stop, POLL_SECONDS)
+            await self._stay_paused()
             self._stop_node.clear()
+
+    async def _stay_paused(self) -> None:
+        """Wait for `dsd resume` or a stop. No node runs meanwhile, so the launcher expires the prompts on its disk."""
+        from dsd_node.prefix_expiry import expire_hourly  # It imports numpy.
+
+        with DirectoryLock(self._home.node_dir) as lock:
+            async with in_background(expire_hourly(self._home.node_dir, lock)):
+                while self._home.has_wish(Wish.PAUSE) and not self._stop.is_set():
+                    await _wait(self._stop, POLL_SECONDS)
 
     async def _keep_running(self, name: str, stop: asyncio.Event, on_event: Callable[[Message], None]) -> None:
         """Run a program, and restart it with backoff until `stop` is set."""

@@ -29,7 +29,7 @@ from dsd_core.network.seeds import Seeds
 from dsd_core.network.transport import Secure, Transport
 from dsd_core.pipelines.needs import SwarmModel
 from dsd_core.pipelines.partition.leaving import HAND_OVER_SECONDS
-from dsd_core.tasks import cancel_all, first_of, in_background
+from dsd_core.tasks import first_of, in_background
 from dsd_core.wake_lock import stay_awake_while
 from dsd_node.control import Leave
 from dsd_node.directory_lock import DirectoryLock
@@ -42,6 +42,7 @@ from dsd_node.membership.machine_report import published_name
 from dsd_node.metrics import Metrics
 from dsd_node.node_config import NodeConfig, parse_layers
 from dsd_node.node_status import LoadAbandoned, NodeStatus
+from dsd_node.phase import Phase
 from dsd_node.placement.current_model import Cause, CurrentModel, Move
 from dsd_node.placement.last_layers import write_last_layers
 from dsd_node.placement.revision_pin import read_pin, write_pin
@@ -54,13 +55,13 @@ from dsd_node.rpc.health import HealthService
 from dsd_node.rpc.interceptor import Admission
 from dsd_node.rpc.late_services import DRAFT_SERVICE, HEALTH_SERVICE, STAGE_SERVICE, LateServices
 from dsd_node.rpc.stage import StageService
-from dsd_node.rpc.unloaded_stage import UnloadedStage
 from dsd_node.span_loader import Load, SpanLoader
 from dsd_node.span_services import Loaded, SpanServices
 from dsd_node.stage.calibration import recalibrate_when_idle
 from dsd_node.stage.pass_costs import PassCosts
 from dsd_node.swarm_presence import SwarmPresence
 from dsd_node.switching.stored_spans import write_stored_span
+from dsd_node.unloaded_stage import UnloadedStage
 
 __all__ = ["Load", "Loaded", "Node"]
 
@@ -88,7 +89,7 @@ class _Unloaded:
 
 
 class Node:
-    """Serves a span of one model at a time. Its server and its presence in the swarm outlive each span."""
+    """Serves a span of one model at a time. Its server, its presence in the swarm and its upkeep outlive each span."""
 
     def __init__(self, config: NodeConfig, seeds: Seeds, ends: Transport, metrics: Metrics, status: NodeStatus) -> None:
         self._config = config
@@ -99,7 +100,8 @@ class Node:
         self._quotas = Quotas(Limits(peer_share=config.peer_share, is_private=seeds.secret is not None))
         banned = BannedPeers(config.data_dir)
         self._admission = Admission(ends, self._quotas, banned, metrics)
-        self._late = LateServices(DRAFT_SERVICE if config.role is Role.DRAFTER else STAGE_SERVICE, HEALTH_SERVICE)
+        awaited = DRAFT_SERVICE if config.role is Role.DRAFTER else STAGE_SERVICE
+        self._late = LateServices(awaited, HEALTH_SERVICE, is_moving=lambda: status.phase is Phase.MOVING)
         self._service: StageService | None = None
         """The service of the span that is loaded now."""
         self._presence = Presence(config, ends, status)
@@ -125,9 +127,6 @@ class Node:
         """The move back to the span that was served last, in case the current one does not load."""
         self._unloaded: _Unloaded | None = None
         """Set from the moment a span is unloaded for lack of requests, until the next one has loaded."""
-        self._has_loaded = asyncio.Event()
-        self._off_hours = asyncio.Event()
-        self._is_stopped = False
 
     def _is_busy(self) -> bool:
         return self._service is not None and not self._service.sessions.is_idle()
@@ -143,20 +142,19 @@ class Node:
             async with asyncio.timeout(None) as deadline, in_background(self._watch_hours(deadline)):
                 await self._run(load, lock)
         except (TimeoutError, LoadAbandoned):
-            if not self._off_hours.is_set():
+            if not self._status.off_hours.is_set():
                 raise
-        if self._is_stopped or not self._off_hours.is_set():
+        if self._status.phase is Phase.STOPPED:
             return None
-        return self._current.config if self._has_loaded.is_set() else self._config
+        return self._config if self._status.phase is Phase.STARTING else self._current.config
 
     async def _watch_hours(self, deadline: asyncio.Timeout) -> None:
         """At the end of the node's hours, make it leave if it serves, and else give up its load."""
         if self._config.hours:
             await self._config.hours.wait_for_end()
             log.info("this machine's --hours have ended")
-            self._status.is_off_hours = True
-            self._off_hours.set()
-            grace = HAND_OVER_SECONDS + DRAIN_SECONDS + 2 * GRACE_SECONDS if self._has_loaded.is_set() else 0.0
+            self._status.off_hours.set()
+            grace = 0.0 if self._status.phase is Phase.STARTING else HAND_OVER_SECONDS + DRAIN_SECONDS + 2 * GRACE_SECONDS
             deadline.reschedule(asyncio.get_running_loop().time() + grace)
 
     async def _run(self, load: Load, lock: DirectoryLock) -> None:
@@ -164,7 +162,7 @@ class Node:
         config = self._config
         async with AsyncExitStack() as cleanup:
             await self._listen(lock, cleanup)
-            await cleanup.enter_async_context(in_background(self._sweep()))
+            await cleanup.enter_async_context(in_background(self._upkeep()))
             node = self._transport.peer_id if config.data_dir else f"port {config.listen.port}"
             record = cleanup.enter_context(closing(await asyncio.to_thread(last_served, node, config.data_dir)))
             await self._presence.require_reachable()  # An unreachable node should neither claim layers nor download them.
@@ -180,9 +178,12 @@ class Node:
             await cleanup.enter_async_context(in_background(stay_awake_while(self._has_work)))
             await self._serve_spans()
 
-    async def _sweep(self) -> None:
-        await self._has_loaded.wait()  # Until then, nothing may say that the node needs its layers.
-        await sweep_daily()
+    async def _upkeep(self) -> None:
+        """Do what needs no span, in every phase."""
+        async with in_background(self._admission.watch_bans()):
+            while self._status.phase is Phase.STARTING:  # noqa: ASYNC110 - until then, nothing says that it needs its layers
+                await asyncio.sleep(self._config.round_seconds)
+            await sweep_daily()
 
     async def _listen(self, lock: DirectoryLock, cleanup: AsyncExitStack) -> None:
         """Start the gRPC server and gossip. This precedes loading, so that peers learn which layers the node will serve."""
@@ -235,14 +236,17 @@ class Node:
 
     async def _serve_spans(self) -> None:
         """Load and serve the current span, and after each move the next, until the node should exit."""
-        while await self._load_and_serve():
+        while not self._status.phase.has_left:
+            await self._load_and_serve()
+            if self._status.phase.has_left:
+                return
             gc.unfreeze()
             gc.collect()  # The next span, or the owner, needs the memory of this one.
-            if self._unloaded and not await self._rest(self._unloaded):
-                return
+            if self._unloaded:
+                await self._rest(self._unloaded)
 
-    async def _load_and_serve(self) -> bool:
-        """Serve the current span, and unload it. Return False if the node should exit."""
+    async def _load_and_serve(self) -> None:
+        """Serve the current span, and unload it."""
         earlier, self._earlier = self._earlier, None
         async with AsyncExitStack() as unload:
             unload.callback(self._late.remove_awaited)
@@ -258,16 +262,14 @@ class Node:
                     self._refuse_wake(self._unloaded, error)
                 else:
                     raise
-                return True
+                return
             self._unloaded = None
-            self._has_loaded.set()
             await self._announce(loaded)
             if earlier and earlier.cause is Cause.SETTINGS:
                 await self._requests.finish(None)
-            goes_on = await self._serve(loaded)
-        if goes_on:
+            await self._serve(loaded)
+        if not self._status.phase.has_left:
             del loaded.scheduler.span  # Calls that are still ending refer to the scheduler, and would keep the weights alive.
-        return goes_on
 
     def _refuse_wake(self, unloaded: _Unloaded, error: DsdError) -> None:
         """Tell the waiting requests why the span did not load again. Lending its memory is what --idle-unload is for."""
@@ -307,29 +309,27 @@ class Node:
         print_ready(current.config, loaded.plan.source, span, presence.endpoints, self._transport.peer_id, token, summary)
         log.info("memory: %s", summary["layout"])
 
-    async def _serve(self, loaded: Loaded) -> bool:
-        """Serve until a move, a long idle spell or a stop, and then drain. Return False if the node should exit."""
+    async def _serve(self, loaded: Loaded) -> None:
+        """Serve until a move, a long idle spell or a stop, and then drain."""
         self._service, scheduler = loaded.service, loaded.scheduler
         async with asyncio.TaskGroup() as tasks:
             jobs = [
                 loaded.service.sessions.close_idle(),
                 loaded.service.trim_heap(),
-                self._admission.watch_bans(),
                 loaded.health.watch(),
                 self._presence.measure_links(loaded),
                 watch_dropped_relays(loaded.service.channels, self._presence.records, every=1.0),
                 recalibrate_when_idle(scheduler),
-                self._presence.watch(),
             ]
             if mover := self._presence.mover:
                 jobs.append(mover.speed.time_when_idle(scheduler, loaded.service.sessions.is_idle))
             watching = [tasks.create_task(job) for job in jobs]
             stop = stop_signal()
-            change = await first_of(self._end(stop), self._next_change(scheduler.costs), self._until_idle(loaded.service))
+            change = await first_of(self._stay(Phase.SERVING, scheduler.costs, stop), self._until_idle(loaded.service))
             if isinstance(change, Move):
+                self._status.phase = Phase.DRAINING
                 if change.cause is Cause.IDLE:
-                    description = loaded.service.describe(self._transport.peer_id)
-                    stage = UnloadedStage(description, scheduler.device, uses_cpu=scheduler.uses_cpu)
+                    stage = UnloadedStage(loaded, self._transport, self._quotas, self._current.config)
                     self._unloaded = _Unloaded(stage, scheduler.costs, change)
                 self._begin(change)
                 seconds = _drain_seconds(change.cause)
@@ -340,15 +340,16 @@ class Node:
             for task in watching:
                 task.cancel()
         self._service = None
-        return self._goes_on(stop)
+        self._go_on(Phase.MOVING, stop)
 
-    def _goes_on(self, stop: asyncio.Event) -> bool:
-        self._is_stopped = stop.is_set()
+    def _go_on(self, phase: Phase, stop: asyncio.Event) -> None:
+        """Enter `phase`, unless the node has been stopped or its hours have ended."""
+        if stop.is_set():
+            phase = Phase.STOPPED
+        elif self._status.off_hours.is_set():
+            phase = Phase.OFF_HOURS
+        self._status.phase = phase
         stop.set()  # A stop signal while the next span loads should end the process immediately.
-        return not (self._is_stopped or self._off_hours.is_set())
-
-    async def _end(self, stop: asyncio.Event) -> None:
-        await first_of(stop.wait(), self._off_hours.wait())
 
     async def _until_idle(self, service: StageService) -> Move:
         """Wait until no request has run for as long as --idle-unload says."""
@@ -362,21 +363,20 @@ class Node:
             elif limit is not None and clock() - busy_at >= limit:
                 return self._current.as_move(Cause.IDLE)
 
-    async def _rest(self, unloaded: _Unloaded) -> bool:
-        """Keep this node's place without a span, until a request or a move needs one. Return False if it should exit."""
+    async def _rest(self, unloaded: _Unloaded) -> None:
+        """Keep this node's place without a span, until a request or a move needs one."""
         await asyncio.to_thread(trim_heap)
         await unloaded.stage.add_to(self._late)
         self._presence.keep_place()  # A move that has failed may have replaced the record.
         self._status.report_unloaded()
         stop = stop_signal()
-        async with in_background(self._presence.watch()), in_background(self._admission.watch_bans()):
-            change = await first_of(self._end(stop), self._next_change(unloaded.costs), unloaded.stage.is_wanted.wait())
-            unloaded.stage.refusal = ""
-            if isinstance(change, Move):
-                self._begin(change)
-            elif stop.is_set() or self._off_hours.is_set() or isinstance(change, Leave):
-                await self._leave(change, stop)
-        return self._goes_on(stop)
+        change = await first_of(self._stay(Phase.UNLOADED, unloaded.costs, stop), unloaded.stage.is_wanted.wait())
+        unloaded.stage.refusal = ""
+        if isinstance(change, Move):
+            self._begin(change)
+        elif stop.is_set() or self._status.off_hours.is_set() or isinstance(change, Leave):
+            await self._leave(change, stop)
+        self._go_on(Phase.MOVING if isinstance(change, Move) else Phase.WAKING, stop)
 
     def _context_tokens(self, loaded: Loaded) -> int:
         """Return the context length that clients get. It exceeds the plan's if more memory has turned out to be free."""
@@ -389,35 +389,26 @@ class Node:
         if self._presence.mover:
             write_last_layers(data_dir, source.shape.manifest_hash, self._current.layers)
             write_stored_span(data_dir, loaded.plan, loaded.scheduler.span, self._context_tokens(loaded))
-        if self._late.is_moving or self._current.has_switched:
+        if self._status.phase is Phase.MOVING or self._current.has_switched:
             write_pin(data_dir, source.name, source.revision)
 
     # -- move ----------------------------------------------------------------------------------------------------------
 
-    async def _next_change(self, costs: PassCosts) -> Move | Leave:
-        """Wait until the swarm or the owner wants another span here, or none."""
-        return await first_of(self._next_move(costs), self._requests.next())
-
-    async def _next_move(self, costs: PassCosts) -> Move:
-        """Admit sessions again if the node has moved, and wait until the swarm needs its next move."""
+    async def _stay(self, phase: Phase, costs: PassCosts, stop: asyncio.Event) -> Move | Leave | bool:
+        """Enter `phase`, and wait for a move or the owner's request. A stop signal or the end of the hours returns True."""
         mover = self._presence.mover
-        if mover is None:
-            self._late.is_moving = False
-            return await asyncio.Future[Move]()
 
-        async def admit() -> None:
-            await mover.wait_for_neighbours()
-            self._late.is_moving = False
+        async def enter() -> None:
+            if mover and self._status.phase is Phase.MOVING:
+                await mover.wait_for_neighbours()
+            self._status.phase = phase
 
-        admitting = [asyncio.create_task(admit())] if self._late.is_moving else []
-        try:
-            return await mover.next_move(costs)
-        finally:
-            await cancel_all(admitting)
+        async with in_background(enter()):
+            moves = [mover.next_move(costs)] if mover else []
+            return await first_of(stop.wait(), self._status.off_hours.wait(), *moves, self._requests.next())
 
     def _begin(self, move: Move) -> None:
-        """Announce `move`, and make new requests wait for it."""
-        self._late.is_moving = True
+        """Make `move` the current one, and announce it."""
         if move.cause is Cause.IDLE:
             self._presence.keep_place()
         else:
@@ -427,7 +418,7 @@ class Node:
 
     async def _leave(self, request: object, stop: asyncio.Event) -> None:
         """Let the peers take over, on the owner's `request`, a stop signal or the end of its hours, and say that it leaves."""
-        self._late.is_moving = False
+        self._status.phase = Phase.LEAVING
         if isinstance(request, Leave):
             await self._requests.confirm_leave()
             await first_of(self._presence.hand_over(self._current.plan, request.seconds), _after_stop(stop, 0.0))

@@ -1,5 +1,6 @@
-"""A node's status: the cause of its wait, its loading progress, and any problem that makes it useless to its swarm."""
+"""A node's status: its phase, the cause of its wait, its loading progress, and any problem that makes it useless."""
 
+import asyncio
 import logging
 import math
 import time
@@ -13,6 +14,7 @@ from dsd_core.membership.ids import PeerId
 from dsd_core.network.joining.join_token import JoinToken
 from dsd_core.waiting import Reason
 from dsd_node.node_config import NodeConfig
+from dsd_node.phase import Phase
 
 log = logging.getLogger(__name__)
 
@@ -33,14 +35,16 @@ class NodeStatus:
         self._waits = config.wait
         # Scripts read the first line that `start --json` prints as the ready message, so only --wait adds others.
         self._events = Events(as_json=config.json and config.wait)
+        self.phase = Phase.STARTING
+        """Only `Node` changes it."""
         self.progress = (0, 0)
         """The loaded and total bytes of the span that is being loaded, or (0, 0)."""
         self.fell_back_to_toy = False
         """Whether the toy model was chosen for want of another, and the user has not been warned yet."""
         self.abandoned_layers: range | None = None
         """A span whose load should stop at its next progress report."""
-        self.is_off_hours = False
-        """Whether the node is leaving because its --hours have ended."""
+        self.off_hours = asyncio.Event()
+        """Set when the node's --hours end. Like a stop signal, that may happen in any phase."""
         self._reported_at = -math.inf
         self._lacks_hub = False
         self._problem = ""
@@ -48,7 +52,7 @@ class NodeStatus:
     @property
     def problem(self) -> str:
         """The Reason why this node is of no use to its swarm, or "" if none is known."""
-        return Reason.HOURS if self.is_off_hours else self._problem or (Reason.HUB if self._lacks_hub else "")
+        return Reason.HOURS if self.off_hours.is_set() else self._problem or (Reason.HUB if self._lacks_hub else "")
 
     async def retry(self, attempt: Callable[[], Awaitable[Result]]) -> Result:
         """Run one step of the start. With --wait, repeat it while it fails for a reason that may pass."""
@@ -71,7 +75,7 @@ class NodeStatus:
 
     def report_progress(self, layers: range, loaded: int, total: int) -> None:
         """Record the progress of a load, in bytes. It is called by the loading thread, and may raise LoadAbandoned."""
-        if layers == self.abandoned_layers or self.is_off_hours:
+        if layers == self.abandoned_layers or self.off_hours.is_set():
             raise LoadAbandoned
         if self._lacks_hub and loaded <= self.progress[0]:
             return  # A retry first counts what it already has, even while the hub is away.

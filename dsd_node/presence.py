@@ -1,6 +1,5 @@
 """What a node shows to the network beside its stage. Without TLS that is only an address: there are no signed records."""
 
-import asyncio
 from contextlib import AsyncExitStack
 
 from dsd_core.activations.choice import AUTO, fixed_format
@@ -90,10 +89,6 @@ class Presence:
 
     def keep_place(self) -> None:
         """Go on announcing the span as it is now, although it is about to be unloaded."""
-
-    async def watch(self) -> None:
-        """Wait until cancelled. Raises the error that ends the node's membership."""
-        await asyncio.Event().wait()
 
     def begin(self, current: CurrentModel, move: Move) -> None:
         """Make `move` the current one, and announce that the node is reloading."""

@@ -19,7 +19,7 @@ from dsd_core.network.channels import RELAYED_SERVER_OPTIONS
 from dsd_core.network.joining.join_token import JoinToken
 from dsd_core.network.seeds import Seeds
 from dsd_core.network.transport import Secure
-from dsd_core.tasks import cancel_all, first_of, in_background
+from dsd_core.tasks import first_of, in_background
 from dsd_core.wire.activations import Activations
 from dsd_core.wire.v1 import peer_pb2_grpc
 from dsd_node.limits.quotas import Quotas
@@ -101,8 +101,7 @@ class SwarmPresence(Presence):
         self._kept_record: Callable[[], OwnRecord]
         """The record of the span that was last unloaded for lack of requests."""
         self._reachability: ReachabilityMonitor
-        self._membership_task: asyncio.Task[None]
-        """Runs gossip, peer discovery and the reachability tests. Both exist once `join` has returned."""
+        """It exists once `join` has returned."""
 
     @property
     def endpoints(self) -> Endpoints:
@@ -142,8 +141,7 @@ class SwarmPresence(Presence):
         cleanup.push_async_callback(server.stop, None)  # Its tunnels have ended by then.
         await cleanup.enter_async_context(relay.beside(Address(config.listen.host, port)))
         self._reachability = ReachabilityMonitor(config, transport, membership, port, relay, relayed)
-        self._membership_task = asyncio.create_task(self._stay_in_swarm())
-        cleanup.push_async_callback(cancel_all, [self._membership_task, asyncio.create_task(self._report.run())])
+        await cleanup.enter_async_context(in_background(self._stay_in_swarm()))
         cleanup.push_async_callback(self._traffic.close)
         address = self.endpoints.addresses[0]
         self._status.report_listening(address, transport.peer_id, membership.token(address))
@@ -151,13 +149,11 @@ class SwarmPresence(Presence):
         await cleanup.enter_async_context(watch.running())
 
     async def _stay_in_swarm(self) -> None:
-        await first_of(self._membership.run(self.endpoints.addresses[0], on_lan=self._config.lan), self._reachability.run())
+        gossip = self._membership.run(self.endpoints.addresses[0], on_lan=self._config.lan)
+        await first_of(gossip, self._reachability.run(), self._report.run())
 
     async def require_reachable(self) -> None:
         await self._status.retry(self._reachability.require_reachable)
-
-    async def watch(self) -> None:
-        await asyncio.shield(self._membership_task)  # It outlives the span.
 
     # -- choose --------------------------------------------------------------------------------------------------------
 

@@ -18,6 +18,7 @@ from dsd_core.network.access.swarm_secret import swarm_id
 from dsd_core.network.seeds import Seeds
 from dsd_core.network.tls.known_peers import KnownPeers
 from dsd_core.network.transport import Secure, transport
+from dsd_core.tasks import in_background
 from dsd_core.waiting import Reason
 from dsd_node.commands.libraries import require_sound_libraries
 from dsd_node.directory_lock import DirectoryLock
@@ -29,6 +30,7 @@ from dsd_node.node import Load, Node
 from dsd_node.node_config import NodeConfig
 from dsd_node.node_status import NodeStatus
 from dsd_node.placement.serving_plan import ServingPlan
+from dsd_node.prefix_expiry import expire_hourly
 
 
 async def serve(config: NodeConfig, load: Load | None = None) -> None:
@@ -51,13 +53,15 @@ async def _serve_until_off_hours(config: NodeConfig, load: Load | None) -> NodeC
     if isinstance(ends, Secure) and seeds.secret:
         seeds, ends = _as_founder(seeds, ends, config.data_dir)
     metrics, status = Metrics(), NodeStatus(config)
-    with DirectoryLock(config.data_dir) as lock:
+    async with AsyncExitStack() as cleanup:
+        lock = cleanup.enter_context(DirectoryLock(config.data_dir))
+        await cleanup.enter_async_context(in_background(expire_hourly(config.data_dir, lock)))
         if config.hours and not config.hours.are_now:
             lock.take()
             await asyncio.to_thread(_free_memory)
             status.report_waiting(Reason.HOURS, f"outside this machine's --hours; it serves from {config.hours.next_start()}")
             await config.hours.wait_for_start()
-        async with while_admitted(ends.access, status, config.round_seconds), AsyncExitStack() as cleanup:
+        async with while_admitted(ends.access, status, config.round_seconds):
             await wait_for_addresses(config, status)
             if config.metrics:
                 await cleanup.enter_async_context(metrics.served(config.metrics))

@@ -22,10 +22,10 @@ class LateServices(grpc.GenericRpcHandler):
     Calls to an `awaited` service are refused with a "loading" error until that service is added.
     """
 
-    def __init__(self, *awaited: str) -> None:
+    def __init__(self, *awaited: str, is_moving: Callable[[], bool] = lambda: False) -> None:
         self._awaited = awaited
         self._handlers: list[grpc.GenericRpcHandler] = []
-        self.is_moving = False
+        self._is_moving = is_moving
         """While true, no session can start. Clients take the refusal for that of a loading node, and wait."""
         self.is_outdated: Callable[[], bool] = lambda: False
         """Whether the loaded weights may have been replaced elsewhere in the pipeline. It has the same effect."""
@@ -45,7 +45,7 @@ class LateServices(grpc.GenericRpcHandler):
         """Ignore this duplicate registration by generated code, which is only usable before a server starts."""
 
     def service(self, handler_call_details: grpc.HandlerCallDetails) -> "grpc.RpcMethodHandler[Any, Any] | None":
-        if handler_call_details.method in _STARTING_CALLS and (self.is_moving or self.is_outdated()):
+        if handler_call_details.method in _STARTING_CALLS and (self._is_moving() or self.is_outdated()):
             return _while_loading(handler_call_details.method)
         handlers = (handler.service(handler_call_details) for handler in self._handlers)
         found = next((handler for handler in handlers if handler is not None), None)

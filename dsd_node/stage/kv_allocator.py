@@ -388,7 +388,6 @@ class KvAllocator:
         await self._evict_to_fit()
         if self.disk is not None:
             self.disk.save_due(now)
-            self.disk.expire(now)
         with suppress(DsdError):  # The next session restarts a dead backend.
             await self._tidy_device(now)
 

@@ -15,10 +15,9 @@ from dsd_core.disk.stored_models import remove_model, root, stored_models
 from dsd_core.errors import OutOfCapacity, Refused, StorageFull, UsageError
 from dsd_core.gguf import span_files
 from dsd_core.network.status import LOADING
-from dsd_core.wire.v1.stage_pb2 import DescribeRequest, DescribeResponse, Load
 from dsd_node import control, node
-from dsd_node.rpc.unloaded_stage import REFUSAL_SECONDS, UnloadedStage
 from dsd_node.switching.requests import Step
+from dsd_node.unloaded_stage import REFUSAL_SECONDS
 from tests.conftest import LAYERS, eventually
 from tests.node.conftest import open_raw
 from tests.node.switching.swarm import LARGE, MEMORY, PROMPT, SMALL, started
@@ -127,12 +126,6 @@ async def test_a_request_that_queues_wakes_an_unloaded_node(started, caplog, mon
         monkeypatch.setattr(LaneSource, "_must_queue", lambda *_: True)
         async with asyncio.timeout(30):
             assert await swarm.answer(SMALL) == expected
-
-
-async def test_an_unloaded_stage_does_not_report_the_load_that_it_last_had():
-    description = DescribeResponse(most_capacity=512, load=Load(sessions=1, waiting=2, prefill_rows=300))
-    stage = UnloadedStage(description, "cpu", uses_cpu=False)
-    assert (await stage._describe(DescribeRequest(), None)).load == Load(free_tokens=512)
 
 
 async def test_a_node_stays_loaded_while_a_request_waits_for_its_kv_cache():

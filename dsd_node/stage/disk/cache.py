@@ -10,7 +10,6 @@ Nothing here fails a request. Whatever goes wrong with a file, the prompt is pre
 import asyncio
 import hashlib
 import logging
-import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
@@ -51,7 +50,6 @@ MIN_DISK_BYTES_PER_SECOND, DISK_PATIENCE_SECONDS = 5e6, 60.0
 """A write or a read is given up when it takes this much longer than on the slowest disk."""
 FLUSH_SECONDS = 60.0
 """How long a stage that closes waits for its prefixes to be written."""
-EXPIRY_INTERVAL_SECONDS = 3600.0
 
 
 class DiskPrefixCache:
@@ -73,7 +71,6 @@ class DiskPrefixCache:
         self._writing, self._loading = asyncio.Lock(), asyncio.Lock()
         self._pending_tokens = 0
         """The tokens that the write under way has yet to copy."""
-        self._expired_at = -math.inf
         self._has_warned = False
 
     @classmethod
@@ -144,12 +141,6 @@ class DiskPrefixCache:
     ) -> None:
         """Load the best match if it is longer than `in_memory`, and give it to `on_loaded`, even after a cancellation."""
         await asyncio.shield(self._tasks.start(self._load(caller, prefix, in_memory, on_loaded)))
-
-    def expire(self, now: float) -> None:
-        """Start deleting old entries, unless that was done lately."""
-        if now - self._expired_at >= EXPIRY_INTERVAL_SECONDS:
-            self._expired_at = now
-            self._tasks.start(asyncio.to_thread(self._store.expire))
 
     async def close(self) -> None:
         """Wait for what is being written or loaded, but at most FLUSH_SECONDS."""

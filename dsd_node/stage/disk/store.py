@@ -18,6 +18,7 @@ from collections.abc import Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
+from weakref import WeakValueDictionary
 
 from dsd_core import atomic_file
 from dsd_core.decoding.prefix_hashes import HashedTokens, PrefixHashes
@@ -43,6 +44,10 @@ SPARE_DISK_BYTES, SPARE_DISK_SHARE = 2 << 30, 0.05
 FILE_SYSTEM_BLOCK = 4096
 ENTRY_BYTES_PER_BLOCK = 200
 """An upper bound on the JSON of one block in an entry."""
+
+_open_stores: "WeakValueDictionary[Path, PrefixStore]" = WeakValueDictionary()
+"""The latest store of each data directory, while a span uses it. Only that store knows which files are being written."""
+_opening = threading.RLock()
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,7 +76,9 @@ class PrefixStore:
         private_file.make_directory(self._directory)
         if sys.platform != "win32":
             self._directory.chmod(0o700)
-        self._scan()
+        with _opening:
+            self._scan()
+            _open_stores[data_dir] = self
         self.expire()
         with self._lock:
             self._make_room(0)
@@ -246,6 +253,13 @@ class PrefixStore:
 
     def _path(self, name: str, suffix: str) -> Path:
         return self._directory / (name + suffix)
+
+
+def expire_prefixes(data_dir: Path) -> None:
+    """Delete the expired prefixes of a data directory, whether or not a span has it open. Raises OSError."""
+    with _opening:
+        store = _open_stores.get(data_dir) or PrefixStore(data_dir, sys.maxsize, span="")
+        store.expire()
 
 
 def delete_all(data_dir: Path) -> None:

@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from dsd_node.rpc.unloaded_stage import REFUSAL_SECONDS
+from dsd_node.unloaded_stage import REFUSAL_SECONDS
 from tests.faults.home.machines import LIGHT_INSTALL, MODEL, lan  # noqa: F401
 from tests.faults.home.test_up_running import WHOLE_MODEL_GIB, ask
 from tests.faults.nat.programs import wait_until

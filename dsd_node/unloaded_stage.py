@@ -11,12 +11,18 @@ from grpc_health.v1._async import HealthServicer
 from grpc_health.v1.health_pb2 import HealthCheckResponse
 
 from dsd_core.errors import Refused
+from dsd_core.model.interface import tokens_within
 from dsd_core.network.cpu_tag import cpu_tag, gpu_tags
 from dsd_core.network.status import WAKING
+from dsd_core.network.transport import Transport
 from dsd_core.wire.v1 import stage_pb2
+from dsd_node.kv_capacity import context_length
+from dsd_node.limits.quotas import Quotas
+from dsd_node.node_config import NodeConfig
 from dsd_node.rpc.health import SERVICES
 from dsd_node.rpc.late_services import STAGE_SERVICE, LateServices
 from dsd_node.rpc.stage import Context
+from dsd_node.span_services import Loaded
 
 _TRY_AGAIN = f"{WAKING}; try again in a moment"
 REFUSAL_SECONDS = 2.0
@@ -29,13 +35,18 @@ class UnloadedStage:
     A session gets the refusal of a loading node, after which clients of every release wait and try again.
     """
 
-    def __init__(self, description: stage_pb2.DescribeResponse, device: str, *, uses_cpu: bool) -> None:
+    def __init__(self, loaded: Loaded, transport: Transport, quotas: Quotas, config: NodeConfig) -> None:
+        """Keep nothing of `loaded` that refers to its span."""
+        span, budget = loaded.scheduler.span, quotas.total_bytes
         self.is_wanted = asyncio.Event()
         """Set by the first request for a session."""
-        self._description = description
-        description.load.CopyFrom(stage_pb2.Load(free_tokens=description.most_capacity))  # Its sessions end with the span.
-        self._device = device
-        self._uses_cpu = uses_cpu
+        self._transport = transport
+        self._quotas = quotas
+        self._description = loaded.service.describe(transport.peer_id)
+        self._description.load.CopyFrom(stage_pb2.Load(free_tokens=tokens_within(span, budget)))  # Its sessions end with it.
+        self._context_tokens = {stranger: context_length(span, budget, config, stranger=stranger) for stranger in (False, True)}
+        self._device = loaded.scheduler.device
+        self._uses_cpu = loaded.scheduler.uses_cpu
         self.refusal = ""
         """Why the last wake has failed. After `add_to`, the requests that waited for it get this, and later ones wake again."""
         self._added_at = -math.inf
@@ -62,6 +73,7 @@ class UnloadedStage:
             raise Refused(_TRY_AGAIN)
         description = stage_pb2.DescribeResponse()
         description.CopyFrom(self._description)
+        description.most_capacity = self._context_tokens[self._quotas.is_stranger(self._transport.caller(context))]
         description.cpu_tag = cpu_tag(request.cpu_salt) if self._uses_cpu else b""
         description.gpu_tags[:] = gpu_tags(request.cpu_salt, self._device)
         return description

@@ -1,0 +1,31 @@
+"""The phases of a node. Its server, gossip, relay and upkeep run in all of them; only its span comes and goes.
+
+    a start              STARTING -> SERVING
+    a move or a switch   SERVING -> DRAINING -> MOVING -> SERVING
+    --idle-unload        SERVING -> DRAINING -> MOVING -> UNLOADED -> WAKING -> SERVING
+    a stop               SERVING or UNLOADED -> LEAVING -> STOPPED or OFF_HOURS
+"""
+
+from enum import Enum, auto
+
+
+class Phase(Enum):
+    STARTING = auto()
+    """The node chooses and loads its first span."""
+    SERVING = auto()
+    DRAINING = auto()
+    """The running requests finish. The stage tells new ones to wait."""
+    MOVING = auto()
+    """The node unloads its span, loads the next if there is one, and waits for its neighbours. No session can start."""
+    UNLOADED = auto()
+    """The node keeps its place in the swarm without a span."""
+    WAKING = auto()
+    """It loads that span again, for a request."""
+    LEAVING = auto()
+    """The node serves on while its peers take over, and then drains."""
+    STOPPED = auto()
+    OFF_HOURS = auto()
+
+    @property
+    def has_left(self) -> bool:
+        return self in (Phase.STOPPED, Phase.OFF_HOURS)

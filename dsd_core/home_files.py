@@ -6,7 +6,7 @@
 import json
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field, fields, replace
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from pathlib import Path
 from typing import Any
@@ -20,9 +20,9 @@ from dsd_core.network.access.founder import founders_invitation
 from dsd_core.network.identity import Identity
 from dsd_core.network.joining.join_token import JoinToken
 from dsd_core.network.joining.last_swarm import LastSwarm
+from dsd_core.network.private_json import MAX_FILE_BYTES, read_json
 from dsd_core.network.seeds import Seeds
 
-MAX_FILE_BYTES = 1 << 16
 SETUP_VERSION = 1
 """The format of setup.json. A file without a version has format 1."""
 LOCK_FILE = "node.lock"
@@ -137,10 +137,7 @@ class HomeFiles:
 
     def read_state(self) -> State:
         """Return the last published state, which is stale unless `is_running`."""
-        with suppress(ValueError, TypeError, UsageError):
-            content = json.loads(private_file.read(self.state_file, MAX_FILE_BYTES) or "{}")
-            return State(**{each.name: content[each.name] for each in fields(State) if each.name in content})
-        return State()
+        return read_json(self.state_file, State) or State()
 
     def is_running(self) -> bool:
         """Return whether a launcher holds this directory's lock."""

@@ -4,17 +4,16 @@ The owner's wishes are marker files, and the launcher publishes its state as a f
 no port, and they work while the gateway is down. docs/HOME.md lists the files.
 """
 
-import json
 from dataclasses import asdict
 from enum import StrEnum
 from pathlib import Path
-from typing import Any
 
 from dsd_core.home_files import SETUP_VERSION, HomeFiles, Setup, State
 from dsd_core.network import private_file
 from dsd_core.network.access.founder import create_swarm
 from dsd_core.network.identity import Identity
 from dsd_core.network.joining.join_code import JoinCode
+from dsd_core.network.private_json import write_json
 
 
 class Wish(StrEnum):
@@ -63,8 +62,3 @@ class Home(HomeFiles):
             private_file.create(self.directory / wish, b"")
         else:
             (self.directory / wish).unlink(missing_ok=True)
-
-
-def write_json(file: Path, content: Any) -> None:
-    """Write an owner-only JSON file atomically. Raises StorageFull or UsageError."""
-    private_file.replace(file, json.dumps(content, indent=2).encode() + b"\n")

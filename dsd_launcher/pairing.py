@@ -13,7 +13,8 @@ from dsd_client.gateway.web.controls import Pairing, PairingLink
 from dsd_core.errors import AddressInUse, UsageError
 from dsd_core.network import private_file
 from dsd_core.network.links.interfaces import local_hosts
-from dsd_launcher.home import Home, write_json
+from dsd_core.network.private_json import write_json
+from dsd_launcher.home import Home
 from dsd_launcher.output import show
 from dsd_launcher.ports import free_port
 

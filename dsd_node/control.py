@@ -3,7 +3,6 @@
 They work like those of a switch (`switching/requests.py`). A node takes no request while it loads.
 """
 
-import json
 import secrets
 from collections.abc import Mapping
 from contextlib import suppress
@@ -11,9 +10,8 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any, TypeAlias
 
-from dsd_core.errors import UsageError
-from dsd_core.network import private_file
-from dsd_node.switching.requests import MAX_FILE_BYTES, Report, Step, latest_report, write_file
+from dsd_core.network.private_json import read_json, write_json
+from dsd_node.switching.requests import Report, Step, latest_report
 
 __all__ = ["Leave", "Reload", "Report", "Request", "Step", "ask", "pending", "read_report", "write_report"]
 
@@ -47,7 +45,7 @@ def ask(data_dir: Path, request: Request) -> Report:
     """Make a request, in place of any earlier one. Raises UsageError or StorageFull."""
     report = Report(secrets.token_hex(8), model="")
     content = {"version": VERSION, "id": report.id, "kind": type(request).__name__.lower(), "arguments": asdict(request)}
-    private_file.replace(data_dir / REQUEST_FILE, json.dumps(content).encode() + b"\n")
+    write_json(data_dir / REQUEST_FILE, content)
     return report
 
 
@@ -58,7 +56,7 @@ def read_report(data_dir: Path) -> Report | None:
 
 
 def write_report(data_dir: Path, report: Report) -> None:
-    write_file(data_dir / REPORT_FILE, report)
+    write_json(data_dir / REPORT_FILE, asdict(report))
 
 
 def pending(data_dir: Path) -> tuple[Report, Request] | None:
@@ -71,8 +69,8 @@ def pending(data_dir: Path) -> tuple[Report, Request] | None:
 
 
 def _read_request(data_dir: Path) -> tuple[Report, Request] | None:
-    with suppress(UsageError, ValueError, TypeError, KeyError):
-        content = json.loads(private_file.read(data_dir / REQUEST_FILE, MAX_FILE_BYTES) or b"")
+    content = read_json(data_dir / REQUEST_FILE, dict[str, Any]) or {}
+    with suppress(TypeError, KeyError):
         if content["version"] == VERSION:
             return Report(str(content["id"]), model=""), _KINDS[content["kind"]](**content["arguments"])
     return None

@@ -5,7 +5,7 @@ import gc
 import logging
 import os
 from collections.abc import Sequence
-from contextlib import AsyncExitStack, closing
+from contextlib import AsyncExitStack
 from dataclasses import dataclass, replace
 
 import grpc.aio
@@ -15,7 +15,6 @@ from dsd_core.backends.capabilities import gguf_architecture
 from dsd_core.backends.llama_cpp.ipc.process import SPIN_ALONE, SPIN_SHARED, SPIN_VARIABLE
 from dsd_core.backends.llama_cpp.planning.dry_run import require_loadable
 from dsd_core.cli.stop_signals import stop_signal
-from dsd_core.disk.stored_models import last_served
 from dsd_core.disk.sweeping import sweep_daily
 from dsd_core.errors import DsdError, InvalidSpan, OutOfCapacity
 from dsd_core.hub.names import announced_name
@@ -44,8 +43,6 @@ from dsd_node.node_config import NodeConfig, parse_layers
 from dsd_node.node_status import LoadAbandoned, NodeStatus
 from dsd_node.phase import Phase
 from dsd_node.placement.current_model import Cause, CurrentModel, Move
-from dsd_node.placement.last_layers import write_last_layers
-from dsd_node.placement.revision_pin import read_pin, write_pin
 from dsd_node.placement.serving_plan import PeerSource, ServingPlan, plan_serving
 from dsd_node.presence import Presence
 from dsd_node.ready_message import print_ready
@@ -55,12 +52,12 @@ from dsd_node.rpc.health import HealthService
 from dsd_node.rpc.interceptor import Admission
 from dsd_node.rpc.late_services import DRAFT_SERVICE, HEALTH_SERVICE, STAGE_SERVICE, LateServices
 from dsd_node.rpc.stage import StageService
+from dsd_node.serving_history import open_last_served, read_pin, write_pin, write_placed_span
 from dsd_node.span_loader import Load, SpanLoader
 from dsd_node.span_services import Loaded, SpanServices
 from dsd_node.stage.calibration import recalibrate_when_idle
 from dsd_node.stage.pass_costs import PassCosts
 from dsd_node.swarm_presence import SwarmPresence
-from dsd_node.switching.stored_spans import write_stored_span
 from dsd_node.unloaded_stage import UnloadedStage
 
 __all__ = ["Load", "Loaded", "Node"]
@@ -163,8 +160,8 @@ class Node:
         async with AsyncExitStack() as cleanup:
             await self._listen(lock, cleanup)
             await cleanup.enter_async_context(in_background(self._upkeep()))
-            node = self._transport.peer_id if config.data_dir else f"port {config.listen.port}"
-            record = cleanup.enter_context(closing(await asyncio.to_thread(last_served, node, config.data_dir)))
+            record = await asyncio.to_thread(open_last_served, config.data_dir, self._transport.peer_id, config.listen.port)
+            cleanup.callback(record.close)
             await self._presence.require_reachable()  # An unreachable node should neither claim layers nor download them.
             plan, layers = await self._status.retry(self._choose)
             self._current = CurrentModel(plan, layers, config)
@@ -387,8 +384,7 @@ class Node:
         """Save what the node serves, so that a restart serves the same. Runs in a thread."""
         data_dir, source = self._config.data_dir, self._current.plan.source
         if self._presence.mover:
-            write_last_layers(data_dir, source.shape.manifest_hash, self._current.layers)
-            write_stored_span(data_dir, loaded.plan, loaded.scheduler.span, self._context_tokens(loaded))
+            write_placed_span(data_dir, loaded.plan, loaded.scheduler.span, self._context_tokens(loaded))
         if self._status.phase is Phase.MOVING or self._current.has_switched:
             write_pin(data_dir, source.name, source.revision)
 

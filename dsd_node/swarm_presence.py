@@ -36,7 +36,6 @@ from dsd_node.node_config import NodeConfig, parse_layers
 from dsd_node.node_status import NodeStatus
 from dsd_node.placement.current_model import CurrentModel, Move
 from dsd_node.placement.hand_over import hand_over
-from dsd_node.placement.last_layers import read_last_layers
 from dsd_node.placement.layer_choice import LayerChoice
 from dsd_node.placement.model_choice import choose_model
 from dsd_node.placement.moves import Mover
@@ -48,6 +47,7 @@ from dsd_node.reachability.monitor import ReachabilityMonitor
 from dsd_node.relay.server import Relay
 from dsd_node.rpc.interceptor import Admission
 from dsd_node.rpc.late_services import LateServices
+from dsd_node.serving_history import read_last_layers
 from dsd_node.sharing.weight_sharing import WeightSharing
 from dsd_node.span_loader import SpanLoader
 from dsd_node.span_services import Loaded

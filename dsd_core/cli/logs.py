@@ -10,7 +10,7 @@ import structlog
 from structlog.typing import EventDict
 
 ROUTINE = (
-    "dsd_node.stage.session_table", "dsd_node.rpc.drafter", "dsd_node.stage.kv_allocator", "dsd_node.placement.revision_pin",
+    "dsd_node.stage.session_table", "dsd_node.rpc.drafter", "dsd_node.stage.kv_allocator", "dsd_node.serving_history",
 )  # fmt: skip
 """Loggers whose INFO records need no attention, such as two for each session. Only -v and JSON logs show them."""
 SHORT_ID_CHARACTERS = 8

@@ -5,7 +5,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from dsd_launcher.home import write_json
+from dsd_core.network.private_json import write_json
 
 KEY_VARIABLE = "DSD_AGENT_KEY"
 MAX_OUTPUT_TOKENS = 32_000

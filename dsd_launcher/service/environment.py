@@ -7,9 +7,9 @@ import json
 import os
 
 from dsd_core.errors import UsageError
-from dsd_core.home_files import MAX_FILE_BYTES
 from dsd_core.network import private_file
-from dsd_launcher.home import Home, write_json
+from dsd_core.network.private_json import MAX_FILE_BYTES, write_json
+from dsd_launcher.home import Home
 
 PREFIXES = ("DSD_", "HF_", "GGML_", "OMP_")
 NAMES = (

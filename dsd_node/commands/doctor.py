@@ -45,11 +45,11 @@ from dsd_node.gpu_setup.unused_gpu import outdated_build, unused_gpu
 from dsd_node.listening import bind
 from dsd_node.membership.swarm_membership import find_seeds
 from dsd_node.node_config import NodeConfig, parse_layers
-from dsd_node.placement.revision_pin import read_pin
 from dsd_node.placement.serving_plan import ServingPlan, plan_serving
 from dsd_node.reachability.hosts import resolve
 from dsd_node.reachability.system_firewall import check_system_firewall
 from dsd_node.reachability.trial import ask_running_node, try_paths
+from dsd_node.serving_history import read_pin
 from dsd_node.stage.scheduler import Scheduler
 
 CALL_SECONDS = 5.0

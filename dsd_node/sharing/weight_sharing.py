@@ -23,9 +23,9 @@ from dsd_core.sharing.peer_weights import PeerWeights
 from dsd_core.tasks import in_background
 from dsd_core.wire.v1 import weights_pb2_grpc
 from dsd_node.node_config import NodeConfig
-from dsd_node.placement.revision_pin import read_root, write_root
 from dsd_node.placement.serving_plan import ServingPlan
 from dsd_node.rpc.late_services import LateServices
+from dsd_node.serving_history import read_root, write_root
 from dsd_node.sharing.copy_check import CopyCheck
 from dsd_node.sharing.gateway_drafter import GatewayDrafter, Request
 from dsd_node.sharing.offers import Offers

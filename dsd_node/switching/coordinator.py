@@ -23,9 +23,10 @@ from dsd_node.placement.current_model import CurrentModel
 from dsd_node.placement.layer_choice import LayerChoice
 from dsd_node.placement.serving_plan import ServingPlan
 from dsd_node.placement.shortfall_message import describe_shortfall
+from dsd_node.serving_history import ordered_model_of
 from dsd_node.switching.demand import SwitchService
 from dsd_node.switching.follower import STEP_ROUNDS, as_switch_error
-from dsd_node.switching.order_book import OrderBook, ordered_model_of
+from dsd_node.switching.order_book import OrderBook
 from dsd_node.switching.requests import Report, Step, read_report, write_report
 
 log = logging.getLogger(__name__)

@@ -12,8 +12,8 @@ from dsd_core.pipelines.switch.stored import MAX_STORED_MODELS
 from dsd_core.pipelines.switch.turns import Turns
 from dsd_core.wire.stored_spans import stored_to_wire
 from dsd_core.wire.v1 import switch_pb2, switch_pb2_grpc
+from dsd_node.serving_history import read_stored_spans
 from dsd_node.switching.requests import allows_auto_switch
-from dsd_node.switching.stored_spans import read_stored_spans
 
 
 class SwitchService(switch_pb2_grpc.SwitchServiceServicer):

@@ -18,9 +18,9 @@ from dsd_node.placement.current_model import Cause, CurrentModel, Move
 from dsd_node.placement.downloads import Downloader
 from dsd_node.placement.layer_choice import LayerChoice
 from dsd_node.placement.serving_plan import ServingPlan
+from dsd_node.serving_history import stored_layers
 from dsd_node.span_loader import SpanLoader
 from dsd_node.switching.order_book import OrderBook
-from dsd_node.switching.stored_spans import stored_layers
 
 log = logging.getLogger(__name__)
 

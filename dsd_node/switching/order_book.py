@@ -6,12 +6,10 @@ from contextlib import suppress
 from pathlib import Path
 
 from dsd_core.errors import StorageFull, UsageError
-from dsd_core.hub.names import is_commit
-from dsd_core.membership.orders import Order, OrderedModel
+from dsd_core.membership.orders import Order
 from dsd_core.network import private_file
 from dsd_core.network.access.founder import verified_order
 from dsd_node.membership.gossip import Gossiper
-from dsd_node.placement.serving_plan import ServingPlan
 
 log = logging.getLogger(__name__)
 
@@ -54,9 +52,3 @@ class OrderBook:
                 except (StorageFull, UsageError) as error:  # Peers repeat the order after a restart.
                     log.warning("%s", error)
             await asyncio.sleep(round_seconds)
-
-
-def ordered_model_of(plan: ServingPlan, root: str) -> OrderedModel:
-    source, shape = plan.source, plan.source.shape
-    revision = source.revision if is_commit(source.revision) else ""
-    return OrderedModel(source.name, shape.manifest_hash, shape.fingerprint, revision, plan.runtime.dtype.value, root)

@@ -13,10 +13,10 @@ from dsd_node.membership.swarm_membership import SwarmMembership
 from dsd_node.node_config import NodeConfig
 from dsd_node.node_status import NodeStatus
 from dsd_node.placement.current_model import CurrentModel
-from dsd_node.placement.last_layers import read_last_layers
 from dsd_node.placement.layer_choice import LayerChoice
 from dsd_node.placement.serving_plan import ServingPlan
 from dsd_node.rpc.late_services import LateServices
+from dsd_node.serving_history import read_last_layers
 from dsd_node.sharing.weight_sharing import WeightSharing
 from dsd_node.span_loader import SpanLoader
 from dsd_node.switching.coordinator import Coordinator

@@ -3,7 +3,6 @@
 They are in the node's data directory, so only the owner of the founder's key can ask.
 """
 
-import json
 import secrets
 import time
 from contextlib import suppress
@@ -13,12 +12,12 @@ from pathlib import Path
 
 from dsd_core.errors import TimedOut, UsageError
 from dsd_core.network import private_file
+from dsd_core.network.private_json import read_json, write_json
 
 REQUEST_FILE, REPORT_FILE = "switch-request.json", "switch.json"
 AUTO_SWITCH_FILE = "auto-switch"
 """While this empty file exists, the founder also switches to a stored model that an API request names."""
 MAX_MODEL_CHARACTERS = 1024
-MAX_FILE_BYTES = 1 << 16
 EXPIRY_SECONDS = 60.0
 """How long a request waits for the node. One that starts later must not carry out a request that its owner has given up."""
 
@@ -58,7 +57,7 @@ def submit(data_dir: Path, model: str) -> Report:
     if not (0 < len(model) <= MAX_MODEL_CHARACTERS and model.isprintable()):
         raise UsageError("that is not a model's name; `dsd models` lists some")
     request = Report(secrets.token_hex(8), model)
-    write_file(data_dir / REQUEST_FILE, request)
+    write_json(data_dir / REQUEST_FILE, asdict(request))
     return request
 
 
@@ -75,17 +74,17 @@ def allows_auto_switch(data_dir: Path) -> bool:
 
 
 def write_report(data_dir: Path, report: Report) -> None:
-    write_file(data_dir / REPORT_FILE, report)
+    write_json(data_dir / REPORT_FILE, asdict(report))
 
 
 def read_report(data_dir: Path) -> Report | None:
     """Return the state of the latest request, or None if there has been none."""
-    return latest_report(_read(data_dir / REQUEST_FILE), data_dir / REQUEST_FILE, data_dir / REPORT_FILE)
+    return latest_report(read_json(data_dir / REQUEST_FILE, Report), data_dir / REQUEST_FILE, data_dir / REPORT_FILE)
 
 
 def latest_report(request: Report | None, request_path: Path, report_path: Path) -> Report | None:
     """Return the node's report on `request`, which was read from `request_path`, or else whether it still waits."""
-    report = _read(report_path)
+    report = read_json(report_path, Report)
     if request is None or (report is not None and report.id == request.id):
         return report
     with suppress(OSError):
@@ -93,14 +92,3 @@ def latest_report(request: Report | None, request_path: Path, report_path: Path)
             return request
     detail = f"this machine's node has not taken the request within {EXPIRY_SECONDS:.0f} s; `dsd status` shows what it does"
     return Report(request.id, request.model, Step.FAILED, detail, exit_code=TimedOut.exit_code)
-
-
-def write_file(path: Path, report: Report) -> None:
-    private_file.replace(path, json.dumps(asdict(report)).encode() + b"\n")
-
-
-def _read(path: Path) -> Report | None:
-    with suppress(UsageError, ValueError, TypeError):
-        report = Report(**json.loads(private_file.read(path, MAX_FILE_BYTES) or b""))
-        return report if isinstance(report.model, str) else None
-    return None

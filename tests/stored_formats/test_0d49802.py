@@ -21,8 +21,7 @@ from dsd_core.sharing.peer_files import MODEL
 from dsd_launcher.home import Home
 from dsd_launcher.service.environment import restore_environment
 from dsd_node.membership.swarm_membership import find_seeds
-from dsd_node.placement.last_layers import read_last_layers
-from dsd_node.placement.revision_pin import read_root
+from dsd_node.serving_history import read_last_layers, read_root
 from dsd_node.switching import order_book, requests
 
 pytestmark = pytest.mark.quick

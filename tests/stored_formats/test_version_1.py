@@ -17,7 +17,7 @@ from dsd_core.sharing.peer_files import MODEL
 from dsd_launcher.home import Home
 from dsd_launcher.pairing import read_pairing
 from dsd_node import control
-from dsd_node.switching.stored_spans import read_stored_spans
+from dsd_node.serving_history import read_stored_spans
 from tests.stored_formats.test_0d49802 import FROZEN, TENSOR_BYTES
 
 pytestmark = pytest.mark.quick

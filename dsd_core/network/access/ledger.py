@@ -16,6 +16,7 @@ from dsd_core.network.access.invitation import FOUNDER_NAME, Invitation, checked
 from dsd_core.network.access.revocations import MAX_INVITATIONS, Revocations, sign_revocations
 from dsd_core.network.access.swarm_secret import swarm_id
 from dsd_core.network.identity import Identity
+from dsd_core.network.private_json import write_json
 
 DIRECTORY = "invitations"
 """It has a JSON file for each swarm, named by the swarm's id."""
@@ -94,7 +95,7 @@ class Ledger:
 
     def _write(self, entries: Sequence[Entry]) -> None:
         stored = [{"invitation": entry.invitation.encode().hex(), "created_at": entry.created_at} for entry in entries]
-        private_file.replace(self._path, json.dumps({"version": VERSION, "invitations": stored}, indent=2).encode() + b"\n")
+        write_json(self._path, {"version": VERSION, "invitations": stored})
 
     @contextmanager
     def _locked(self) -> Iterator[None]:

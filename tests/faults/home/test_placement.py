@@ -18,7 +18,7 @@ from dsd_core.pipelines.partition.members import Speed
 from dsd_core.pipelines.partition.own_speed import OwnSpeed
 from dsd_node import control
 from dsd_node.commands.start import serve
-from dsd_node.placement.last_layers import FILE
+from dsd_node.serving_history import LAYERS_FILE
 from tests.conftest import LAYERS, eventually
 from tests.node.placement.test_newcomers import ROUND_SECONDS, Nodes, config, room_for, stopped
 from tests.ports import free_port
@@ -181,14 +181,14 @@ async def test_a_restarted_node_takes_the_layers_that_it_had(target, nodes, tmp_
     async with stopped(nodes):
         for content, layers in ((f"{manifest_hash} 1:3\n", 2), ("damaged", 3)):
             await nodes.start(machine(target, FAST, 3, data_dir=tmp_path))
-            await eventually(lambda: (tmp_path / FILE).exists())
+            await eventually(lambda: (tmp_path / LAYERS_FILE).exists())
             await nodes.end(0)
-            assert (tmp_path / FILE).read_text() == "{} {}:{}\n".format(manifest_hash, *nodes.ready[-1]["layers"])
-            (tmp_path / FILE).write_text(content)
+            assert (tmp_path / LAYERS_FILE).read_text() == "{} {}:{}\n".format(manifest_hash, *nodes.ready[-1]["layers"])
+            (tmp_path / LAYERS_FILE).write_text(content)
             (again,) = await nodes.start(machine(target, FAST, 3, data_dir=tmp_path))
             assert width(again) == layers
             await nodes.end(0)
-            (tmp_path / FILE).unlink()
+            (tmp_path / LAYERS_FILE).unlink()
 
 
 async def test_a_peer_that_lies_about_its_speed_is_reported_and_a_ban_restores_the_layers(

@@ -9,7 +9,7 @@ from dsd_client import Client
 from dsd_core.backends.find import find_model, find_pinned, find_wanted
 from dsd_core.errors import ModelUnavailable, UsageError
 from dsd_core.pipelines.needs import SwarmModel
-from dsd_node.placement.revision_pin import FILE, read_pin, write_pin
+from dsd_node.serving_history import PIN_FILE, read_pin, write_pin
 from tests.core.gguf.hub import CHECKPOINT, COMMIT, REPOSITORY, serving
 from tests.core.gguf.small_model import write_model
 from tests.node.placement.test_newcomers import Nodes, config, stopped
@@ -79,7 +79,7 @@ def test_a_missing_or_unannounced_commit_falls_back_to_the_current_one(hub):
 def test_a_pin_holds_for_its_model_only(tmp_path):
     write_pin(tmp_path, NAME, COMMIT)
     assert [read_pin(tmp_path, name) for name in (NAME, f"hf.co/{NAME}", "someone/else")] == [COMMIT, COMMIT, ""]
-    (tmp_path / FILE).write_text(f"{NAME} main")
+    (tmp_path / PIN_FILE).write_text(f"{NAME} main")
     with pytest.raises(UsageError, match="is damaged; delete it"):
         read_pin(tmp_path, NAME)
 

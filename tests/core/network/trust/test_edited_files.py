@@ -10,7 +10,7 @@ from dsd_core.network.identity import Identity
 from dsd_core.network.joining.join_token import JoinToken
 from dsd_core.network.joining.last_swarm import LastSwarm
 from dsd_core.network.tls.known_peers import KnownPeers
-from dsd_node.placement.revision_pin import read_pin, write_pin
+from dsd_node.serving_history import read_pin, write_pin
 
 HERE, PEER = Address("127.0.0.1", 4100), Identity.ephemeral().peer_id
 TOKEN = JoinToken(((HERE, PEER),))

@@ -8,6 +8,7 @@ import click
 
 from dsd_core.cli.option_types import UserPath
 from dsd_core.errors import UsageError
+from dsd_launcher.up_options import UP_OPTIONS
 from dsd_node.commands.invitation_options import invitation_commands
 
 if TYPE_CHECKING:
@@ -55,30 +56,8 @@ def cli() -> None:
     """
 
 
-@cli.command()
+@cli.command(params=list(UP_OPTIONS))
 @click.argument("model", required=False)
-@click.option("--model", "named_model", hidden=True)  # Errors of the node and the gateway advise --model.
-@click.option("--join", multiple=True, metavar="CODE[@HOST]|TOKEN", help="The swarm to join. On a LAN its code is enough.")
-@click.option("--new", is_flag=True, help="Leave the saved swarm, and create one with a new code.")
-@click.option("--memory", metavar="GIB", help="Memory for weights and KV cache, such as 8 or 8GB. [default: the free memory]")
-@click.option("--device", metavar="DEVICE", help="Device to compute on: cpu, cuda:1, all, ... [default: auto]")
-@click.option("--context-length", metavar="TOKENS", help="Session length to leave KV cache for. [default: 32768 if it fits]")
-@click.option("--drafter", metavar="MODEL|none", help="Draft model for speculation. [default: auto, a small one of its family]")
-@click.option("--idle-unload", metavar="MINUTES", help="Free the model's memory after this long without a request.")
-@click.option("--auto-switch", metavar="on|off", help="Switch to a stored model that a request names. [default: on]")
-@click.option("--hours", metavar="FROM-TO", help="Lend this machine only at these local times, such as 22-7.")
-@click.option("--prefix-cache-disk", metavar="GIB", help="Disk space for cached prompts; 0 for none. [default: 20]")
-@click.option("--name", metavar="TEXT", help="This machine's name in the swarm. [default: the host name]")
-@click.option("--upload-limit", metavar="MBITS", help="Cap on the weights sent to other machines, in Mbit/s.")
-@click.option("--listen", metavar="HOST:PORT", help="Address of the node. [default: all, on port 4100 or the next free one]")
-@click.option("--announce", metavar="HOST:PORT", help="Public address of the node, if the router forwards a port to it.")
-@click.option("--trust", metavar="NAMES", help="Send prompts only to these nodes: invitation names or peer ids, with commas.")
-@click.option("--host", metavar="HOST", help="Address of the page and API; others need --api-key. [default: localhost]")
-@click.option("--port", metavar="PORT", help="Port of the page and API. [default: 4180, or the next free one]")
-@click.option("--api-key", metavar="KEY", help="Key that the page and API require. [default: $DSD_API_KEY]")
-@click.option("--no-browser", is_flag=True, help="Do not open the page.")
-@click.option("--service", "is_service", is_flag=True, hidden=True)
-@click.option("-v", "--verbose", is_flag=True, help="Also print the logs of the node and the gateway.")
 @DATA_DIR
 def up(
     model: str | None,

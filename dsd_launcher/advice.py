@@ -2,11 +2,8 @@
 
 import re
 
-UP_FLAGS = frozenset({
-    "--model", "--join", "--new", "--memory", "--device", "--context-length", "--drafter", "--name", "--upload-limit",
-    "--listen", "--host", "--port", "--api-key", "--no-browser", "--service", "--verbose", "--data-dir",
-    "--idle-unload", "--hours", "--auto-switch", "--prefix-cache-disk", "--announce", "--trust",
-})  # fmt: skip
+from dsd_launcher.up_options import UP_FLAGS
+
 _FLAG = re.compile(r"(?<![\w-])--[a-z][a-z-]*")
 _COMMAND = re.compile(r"`[^`]*`|pip install .*")
 """A quoted command, or an `install_command`, which ends its message."""

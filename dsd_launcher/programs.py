@@ -8,19 +8,19 @@ from dsd_launcher.child import Program
 from dsd_launcher.home import Home
 from dsd_launcher.ports import Ports
 from dsd_launcher.saved_setup import chosen
+from dsd_launcher.up_options import UP_FLAGS
 from dsd_node.__main__ import cli as node_cli
 
 NODE, GATEWAY = "node", "gateway"
-NODE_OPTIONS = ("memory", "device", "context-length", "name", "upload-limit", "idle-unload", "announce", "hours")
-"""The saved options that go to `dsd-node start` as they are."""
 PREFIX_CACHE_GIB = "20"
 """The disk budget of cached prefixes: a few long conversations of a large model."""
 
 
 def node_program(home: Home, setup: Setup, ports: Ports) -> Program:
-    arguments = ["start", *_common_arguments(setup.model), f"--data-dir={home.node_dir}", f"--listen={ports.node}"]
-    arguments += [f"--{flag}={setup.options[flag]}" for flag in NODE_OPTIONS if flag in setup.options]
-    arguments.append(f"--prefix-cache-disk={chosen(setup, node_cli, 'prefix-cache-disk') or PREFIX_CACHE_GIB}")
+    disk = chosen(setup, node_cli, "prefix-cache-disk") or PREFIX_CACHE_GIB
+    options = {**setup.options, "data-dir": home.node_dir, "listen": ports.node, "prefix-cache-disk": disk}
+    arguments = ["start", *_common_arguments(setup.model)]
+    arguments += [f"--{key}={value}" for key, value in options.items() if key in node_cli.options and f"--{key}" in UP_FLAGS]
     if needs_fetching(drafter := drafter_of(setup)):
         arguments.append(f"--reserve-for-drafter={drafter}")
     return Program(NODE, "dsd_node", arguments, {"DSD_JOIN": " ".join(setup.join)})

@@ -1,8 +1,10 @@
 """The `dsd-node` command line. Heavy imports are deferred until a command needs them."""
 
 import logging
+from collections.abc import Callable
+from copy import copy
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -10,22 +12,21 @@ from dsd_core.cli.grouped_help import GroupedCommand
 from dsd_core.cli.log_options import with_log_options
 from dsd_core.cli.option_types import MEMORY, MODEL_NAME, MODEL_NAMES, UserPath
 from dsd_core.cli.settings import NodeProgram, config
+from dsd_core.model.memory_options import KV_CACHE_BITS
 from dsd_node.commands.invitation_options import invitation_commands
 from dsd_node.commands.setup import setup
-from dsd_node.commands.sizing_options import with_sizing_options
-from dsd_node.sizing import Sizing
+from dsd_node.sizing import SESSION_POSITIONS, SESSIONS
 
 if TYPE_CHECKING:
     from dsd_node.commands.invitations import Invitations
 
 PROGRAM = "dsd-node"
-GIB = 1 << 30
 MEMORY_HELP = "Memory budget for weights and KV cache. [default: the free memory]"
 BANDWIDTH_HELP = "Cap on the traffic relayed for other nodes, in Mbit/s."
 DEVICE_HELP = "Device to compute on: cpu, cuda, cuda:1, ...; for GGUF also cuda:1,cpu. auto fills all GPUs, then RAM."
 JOIN_HELP = "The swarm to join: HOST[:PORT] of a node, a join code as CODE[@HOST], or a join token. [default: the last swarm]"
 LISTEN_DEFAULT = "[default: 0.0.0.0:4100 if --join has a code or names another machine, or else 127.0.0.1:4100]"
-NO_PORT_MAPPING = click.option("--no-port-mapping", is_flag=True, help="Never ask the router to open a port by UPnP.")
+SIZING = ("--memory", "--context-length", "--sessions", "--kv-cache-type", "--cpu-moe", "--swa-full", "--reserve-for-drafter")
 DTYPES = click.Choice(["auto", "fp32", "bf16", "fp16"])
 
 
@@ -56,7 +57,31 @@ cli.command_class = GroupedCommand
 )
 @click.option("--layers", metavar="A:B|auto", help="Layers to serve, from A up to but excluding B. [default: auto]")
 @click.option("--memory", type=MEMORY, metavar="GIB", help=MEMORY_HELP)
-@with_sizing_options
+@click.option(
+    "--context-length",
+    type=click.IntRange(1),
+    default=SESSION_POSITIONS,
+    show_default=True,
+    metavar="TOKENS",
+    help="Session length to leave KV cache for when choosing layers. Spare memory allows longer ones.",
+)
+@click.option(
+    "--sessions",
+    type=click.IntRange(1, 128),
+    default=SESSIONS,
+    metavar="N",
+    help=f"Number of such sessions to leave KV cache for. [default: {SESSIONS}, or one if that fits more layers]",
+)
+@click.option(
+    "--kv-cache-type",
+    type=click.Choice(list(KV_CACHE_BITS), case_sensitive=False),
+    default="f16",
+    show_default=True,
+    help="q8_0 nearly halves the KV cache. GGUF only.",
+)
+@click.option("--cpu-moe", is_flag=True, help="Keep a mixture's experts in host memory, not on the GPU. GGUF only.")
+@click.option("--swa-full", is_flag=True, help="Keep all tokens in sliding-window layers, for more prefix cache hits.")
+@click.option("--reserve-for-drafter", metavar="auto|NAME", hidden=True, help="Leave memory free for this draft model.")
 @click.option(
     "--role",
     type=click.Choice(["target", "drafter"]),
@@ -91,9 +116,11 @@ cli.command_class = GroupedCommand
     default=None,
     help="Let peers download the model from this node, if its licence allows that. [default: in a private swarm]",
 )
-@click.option("--upload-limit", type=float, metavar="MBITS", help="Cap on the weights sent to peers, in Mbit/s.")
-@NO_PORT_MAPPING
-@click.option("--no-lan", is_flag=True, help="Disable mDNS discovery and announcements on the LAN.")
+@click.option(
+    "--upload-limit", "upload_megabits", type=float, metavar="MBITS", help="Cap on the weights sent to peers, in Mbit/s."
+)
+@click.option("--no-port-mapping", "port_mapping", is_flag=True, help="Never ask the router to open a port by UPnP.")
+@click.option("--no-lan", "lan", is_flag=True, help="Disable mDNS discovery and announcements on the LAN.")
 @click.option(
     "--data-dir",
     type=UserPath(),
@@ -110,7 +137,7 @@ cli.command_class = GroupedCommand
 @click.option(
     "--keep",
     "--prefix-cache-minutes",
-    "keep",
+    "keep_seconds",
     type=click.FloatRange(0, 30),
     default=30,
     show_default=True,
@@ -119,6 +146,7 @@ cli.command_class = GroupedCommand
 )
 @click.option(
     "--prefix-cache-disk",
+    "prefix_cache_disk_bytes",
     type=click.FloatRange(0, 1 << 20),
     default=0,
     metavar="GIB",
@@ -126,6 +154,7 @@ cli.command_class = GroupedCommand
 )
 @click.option(
     "--idle-unload",
+    "idle_unload_seconds",
     type=click.FloatRange(0, min_open=True),
     metavar="MINUTES",
     help="Free the model's memory after this long without a request; the next one waits for the reload. [default: never]",
@@ -148,240 +177,106 @@ cli.command_class = GroupedCommand
 )
 @click.option("--metrics", metavar="HOST:PORT", help="Serve Prometheus metrics over plain HTTP. [default: off]")
 @click.option("--wait", is_flag=True, help="Retry while the network, the peers or the hub are not up, instead of exiting.")
-@click.option("--json", "as_json", is_flag=True, help="Print one line of JSON when ready; with --wait, one for each state.")
+@click.option("--json", is_flag=True, help="Print one line of JSON when ready; with --wait, one for each state.")
 @with_log_options
-def start(
-    model: str | None,
-    layers: str | None,
-    memory: float | None,
-    sizing: Sizing,
-    role: str,
-    listen: str | None,
-    announce: str | None,
-    join: tuple[str, ...],
-    recommend_drafter: str | None,
-    name: str | None,
-    private: bool,
-    relay_nodes: str | None,
-    relay_bandwidth: float,
-    relay_port: int | None,
-    share_weights: bool | None,
-    upload_limit: float | None,
-    no_port_mapping: bool,
-    no_lan: bool,
-    data_dir: Path | None,
-    peer_share: float,
-    keep: float,
-    prefix_cache_disk: float,
-    idle_unload: float | None,
-    hours: str | None,
-    insecure_loopback: bool,
-    device: str,
-    dtype: str,
-    activations: str | None,
-    deterministic: bool,
-    draft_head: str,
-    metrics: str | None,
-    wait: bool,
-    as_json: bool,
-) -> None:
+def start(**given: Any) -> None:
     """Load a span of layers and serve it until Ctrl-C.
 
     When ready, the node prints a join token with the addresses and keys of itself and its known peers. Pass it to --join of
     other nodes and of dsd-client. Peers are saved, so --join is needed only once.
     """
-    from dsd_core import data_dirs
-    from dsd_core.address import Address
     from dsd_core.cli import command
-    from dsd_core.hub.names import expand_short_name, strip_hub_url
-    from dsd_core.membership.record import Role
-    from dsd_node.reachability.hosts import default_listen
+    from dsd_node.commands.node_options import node_config
 
-    here = Address.parse(listen) if listen is not None else default_listen(() if insecure_loopback else join)
-    if insecure_loopback:
-        here.require_loopback()
-    there = Address.parse(announce) if announce else None
-    watched = Address.parse(metrics) if metrics else None
+    node = node_config(given)
     from dsd_node.commands.start import serve  # importing torch, transformers and grpc takes seconds
-    from dsd_node.limits.hours import Hours
-    from dsd_node.node_config import NodeConfig
-    from dsd_node.relay.limits import RelayConfig, parse_nodes
 
-    node = NodeConfig(
-        model=model,
-        layers=None if layers == "auto" else layers,
-        role=Role(role),
-        memory=None if memory is None else int(memory * GIB),
-        sizing=sizing,
-        listen=here,
-        announce=there,
-        device=device,
-        dtype=dtype,
-        json=as_json,
-        data_dir=data_dir or data_dirs.of_node(here.port),
-        insecure_loopback=insecure_loopback,
-        peer_share=peer_share,
-        keep_seconds=keep * 60,
-        prefix_cache_disk_bytes=int(prefix_cache_disk * GIB),
-        idle_unload_seconds=idle_unload and idle_unload * 60,
-        hours=Hours.parse(hours) if hours else None,
-        join=join,
-        recommend_drafter=recommend_drafter and expand_short_name(strip_hub_url(recommend_drafter)),
-        name=name,
-        private=private,
-        lan=not no_lan,
-        port_mapping=not no_port_mapping,
-        relay=RelayConfig(None if relay_nodes is None else parse_nodes(relay_nodes), relay_bandwidth, relay_port),
-        metrics=watched,
-        deterministic=deterministic,
-        activations=activations,
-        draft_head=draft_head,
-        wait=wait,
-        share_weights=share_weights,
-        upload_megabits=upload_limit,
-    )
     command.run(serve(node))
 
 
+def _as_for_start(*flags: str, **changes: Any) -> Callable[[click.Command], click.Command]:
+    """Give a command these options of `start`, perhaps with another default or help."""
+
+    def add(command: click.Command) -> click.Command:
+        for flag in reversed(flags):
+            option = copy(next(option for option in start.params if flag in option.opts))
+            vars(option).update(changes)
+            command.params.insert(0, option)
+        return command
+
+    return add
+
+
+@_as_for_start("--listen", default="0.0.0.0:4100", show_default=True, help="Address to listen on.")
+@_as_for_start("--announce", "--join", "--private")
+@_as_for_start("--relay", default="256", show_default=True, help="Relay for up to N nodes.")
+@_as_for_start("--relay-bandwidth", default=200)
+@_as_for_start("--data-dir", help="Directory for the relay's key and known peers.")
+@_as_for_start("--metrics")
+@_as_for_start("--wait", help="Retry while the address is not up or cannot be dialled, instead of exiting.")
+@_as_for_start("--json")
 @cli.command()
-@click.option("--listen", metavar="HOST:PORT", default="0.0.0.0:4100", show_default=True, help="Address to listen on.")
-@click.option("--announce", metavar="HOST:PORT", help="Address to advertise to peers. [default: the --listen address]")
-@click.option("--join", multiple=True, metavar="ADDRESS|CODE|TOKEN", help=JOIN_HELP)
-@click.option("--private", is_flag=True, help="Start a private swarm, which admits only holders of its join token.")
-@click.option("--relay", "relay_nodes", default="256", show_default=True, metavar="N|off", help="Relay for up to N nodes.")
-@click.option("--relay-bandwidth", type=float, default=200, show_default=True, metavar="MBITS", help=BANDWIDTH_HELP)
-@click.option("--data-dir", type=UserPath(), metavar="DIR", help="Directory for the relay's key and known peers.")
-@click.option("--metrics", metavar="HOST:PORT", help="Serve Prometheus metrics over plain HTTP. [default: off]")
-@click.option("--wait", is_flag=True, help="Retry while the address is not up or cannot be dialled, instead of exiting.")
-@click.option("--json", "as_json", is_flag=True, help="Print one line of JSON when ready; with --wait, one for each state.")
 @with_log_options
-def relay(
-    listen: str,
-    announce: str | None,
-    join: tuple[str, ...],
-    private: bool,
-    relay_nodes: str,
-    relay_bandwidth: float,
-    data_dir: Path | None,
-    metrics: str | None,
-    wait: bool,
-    as_json: bool,
-) -> None:
+def relay(**given: Any) -> None:
     """Bootstrap a swarm and relay for nodes behind home routers.
 
     Run it on a machine that everyone can reach, and give them its join token. It loads no model, needs one open TCP port, and
     cannot read the traffic that it forwards.
     """
-    from dsd_core import data_dirs
-    from dsd_core.address import Address
     from dsd_core.cli import command
+    from dsd_node.commands.node_options import node_config
     from dsd_node.commands.relay import serve_relay
-    from dsd_node.node_config import NodeConfig
-    from dsd_node.relay.limits import RelayConfig, parse_nodes
 
-    here = Address.parse(listen)
-    node = NodeConfig(
-        model=None,
-        layers=None,
-        listen=here,
-        announce=Address.parse(announce) if announce else None,
-        json=as_json,
-        data_dir=data_dir or data_dirs.of_node(here.port),
-        join=join,
-        private=private,
-        metrics=Address.parse(metrics) if metrics else None,
-        relay=RelayConfig(parse_nodes(relay_nodes), relay_bandwidth),
-        wait=wait,
-    )
-    command.run(serve_relay(node))
+    command.run(serve_relay(node_config(given)))
 
 
+@_as_for_start("--model", help=f"{MODEL_NAMES} [default: the embedded one]")
+@_as_for_start("--layers", help="Layers to check, from A up to but excluding B. [default: auto]")
+@_as_for_start(*SIZING)
+@_as_for_start("--listen", help=f"Listen address to check. {LISTEN_DEFAULT}")
+@_as_for_start("--no-port-mapping", "--announce")
+@_as_for_start("--join", metavar="ADDRESS|TOKEN", help="Peer to test the network with. [default: the last swarm]")
+@_as_for_start("--data-dir", help="Directory with the node's key and known peers.")
+@_as_for_start("--device", "--dtype")
+@_as_for_start("--json", help="Print the findings as one JSON object.")
 @cli.command()
-@click.option("--model", metavar=MODEL_NAME, help=f"{MODEL_NAMES} [default: the embedded one]")
-@click.option("--layers", metavar="A:B|auto", help="Layers to check, from A up to but excluding B. [default: auto]")
-@click.option("--memory", type=MEMORY, metavar="GIB", help=MEMORY_HELP)
-@with_sizing_options
-@click.option("--listen", metavar="HOST:PORT", help=f"Listen address to check. {LISTEN_DEFAULT}")
-@NO_PORT_MAPPING
-@click.option("--announce", metavar="HOST:PORT", help="Address to advertise to peers. [default: the --listen address]")
-@click.option("--join", multiple=True, metavar="ADDRESS|TOKEN", help="Peer to test the network with. [default: the last swarm]")
-@click.option("--data-dir", type=UserPath(), metavar="DIR", help="Directory with the node's key and known peers.")
-@click.option("--device", default="auto", show_default=True, help=DEVICE_HELP)
-@click.option("--dtype", type=DTYPES, default="auto", show_default=True, help="Compute precision. PyTorch backend only.")
-@click.option("--json", "as_json", is_flag=True, help="Print the findings as one JSON object.")
 @with_log_options
-@click.pass_context
-def doctor(
-    ctx: click.Context,
-    model: str | None,
-    layers: str | None,
-    memory: float | None,
-    sizing: Sizing,
-    listen: str | None,
-    no_port_mapping: bool,
-    announce: str | None,
-    join: tuple[str, ...],
-    data_dir: Path | None,
-    device: str,
-    dtype: str,
-    as_json: bool,
-) -> None:
+def doctor(**given: Any) -> None:
     """Check whether `start` would work with the same options, and suggest fixes.
 
     Known peers are asked to dial this machine back. If they cannot, port mapping and relays are tried, and then undone.
     Exits with 1 if a check fails.
     """
-    from dsd_core import data_dirs
-    from dsd_core.address import Address
     from dsd_core.cli import command
-    from dsd_node.reachability.hosts import default_listen
+    from dsd_node.commands.node_options import node_config
 
-    here = Address.parse(listen) if listen is not None else default_listen(join)
-    there = Address.parse(announce) if announce else None
+    node = node_config(given)
     from dsd_node.commands.doctor import doctor  # importing torch, transformers and grpc takes seconds
-    from dsd_node.node_config import NodeConfig
 
-    node = NodeConfig(
-        model=model,
-        layers=None if layers == "auto" else layers,
-        memory=None if memory is None else int(memory * GIB),
-        sizing=sizing,
-        listen=here,
-        announce=there,
-        device=device,
-        dtype=dtype,
-        json=as_json,
-        data_dir=data_dir or data_dirs.of_node(here.port),
-        join=join,
-        port_mapping=not no_port_mapping,
-    )
     is_healthy = command.run(doctor(node))
-    _warn_of_toy(model)
+    _warn_of_toy(node.model)
     if not is_healthy:
-        ctx.exit(1)
+        click.get_current_context().exit(1)
 
 
+@_as_for_start("--model", help=f"{MODEL_NAMES} [default: the embedded one]")
+@_as_for_start(*SIZING, "--device", "--dtype")
+@_as_for_start("--draft-head", show_default=True, help="Draft head, as for start.")
+@_as_for_start("--json", help="Print the plan as one JSON object.")
 @cli.command()
-@click.option("--model", metavar=MODEL_NAME, help=f"{MODEL_NAMES} [default: the embedded one]")
-@click.option("--memory", type=MEMORY, metavar="GIB", help=MEMORY_HELP)
-@with_sizing_options
-@click.option("--device", default="auto", show_default=True, help=DEVICE_HELP)
-@click.option("--dtype", type=DTYPES, default="auto", show_default=True, help="Compute precision. PyTorch backend only.")
-@click.option("--draft-head", default="auto", show_default=True, metavar="NAME|auto|off", help="Draft head, as for start.")
-@click.option("--json", "as_json", is_flag=True, help="Print the plan as one JSON object.")
 @with_log_options
-def plan(
-    model: str | None, memory: float | None, sizing: Sizing, device: str, dtype: str, draft_head: str, as_json: bool
-) -> None:
+def plan(**given: Any) -> None:
     """Show what a model takes, without downloading it.
 
     Says whether it is supported, its memory at several context lengths, the layers that fit this machine, and how many such
     machines hold all of it. Exits with 7 if it is not supported.
     """
+    from dsd_node.commands.node_options import node_config
     from dsd_node.commands.plan import print_plan
 
-    print_plan(model, device, dtype, None if memory is None else int(memory * GIB), sizing, draft_head, as_json=as_json)
-    _warn_of_toy(model)
+    node = node_config(given)
+    print_plan(node.model, node.device, node.dtype, node.memory, node.sizing, node.draft_head, as_json=node.json)
+    _warn_of_toy(node.model)
 
 
 def _warn_of_toy(model: str | None) -> None:

@@ -1,0 +1,53 @@
+"""Turns the options of `dsd-node` into a `NodeConfig`. An option sets the field that it is named after."""
+
+import operator
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import click
+
+from dsd_core import data_dirs
+from dsd_core.address import Address
+from dsd_core.hub.names import expand_short_name, strip_hub_url
+from dsd_core.membership.record import Role
+from dsd_core.model.memory_options import MemoryOptions
+from dsd_core.sizes import GIB
+from dsd_node.limits.hours import Hours
+from dsd_node.node_config import NodeConfig
+from dsd_node.reachability.hosts import default_listen
+from dsd_node.relay.limits import RelayConfig, parse_nodes
+from dsd_node.sizing import Sizing
+
+_CONVERSIONS: dict[str, Callable[[Any], object]] = {
+    "layers": lambda text: None if text == "auto" else text,
+    "role": Role,
+    "listen": Address.parse,
+    "relay_nodes": parse_nodes,
+    "hours": lambda text: Hours.parse(text) if text else None,
+    "recommend_drafter": lambda name: name and expand_short_name(strip_hub_url(name)),
+    **dict.fromkeys(("announce", "metrics"), lambda text: Address.parse(text) if text else None),
+    **dict.fromkeys(("memory", "prefix_cache_disk_bytes"), lambda gib: int(gib * GIB)),
+    **dict.fromkeys(("keep_seconds", "idle_unload_seconds"), lambda minutes: 60 * minutes),
+    **dict.fromkeys(("lan", "port_mapping"), operator.not_),
+}
+"""For the fields whose type or unit differs from their option's. click must not convert, since `config show` prints options."""
+
+
+def node_config(given: Mapping[str, Any]) -> NodeConfig:
+    """Return the settings for the running command's arguments. Raises UsageError."""
+    fields: dict[str, Any] = {"model": None, "layers": None, **given}
+    fields |= {name: convert(given[name]) for name, convert in _CONVERSIONS.items() if given.get(name) is not None}
+    is_plain = given.get("insecure_loopback")
+    listen = fields["listen"] = fields.get("listen") or default_listen(() if is_plain else given.get("join", ()))
+    if is_plain:
+        listen.require_loopback()
+    fields["data_dir"] = given.get("data_dir") or data_dirs.of_node(listen.port)
+    take = fields.pop
+    if "relay_nodes" in given:
+        fields["relay"] = RelayConfig(take("relay_nodes"), take("relay_bandwidth"), take("relay_port", None))
+    if "sessions" in given:
+        is_default = click.get_current_context().get_parameter_source("sessions") is click.core.ParameterSource.DEFAULT
+        min_sessions = 1 if is_default else given["sessions"]
+        options = MemoryOptions(take("kv_cache_type"), take("cpu_moe"), take("swa_full"))
+        fields["sizing"] = Sizing(take("context_length"), take("sessions"), options, min_sessions, take("reserve_for_drafter"))
+    return NodeConfig(**fields)

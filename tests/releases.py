@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.processes import spawn
+
 ROOT = Path(__file__).parents[1]
 RELEASES = ("4dd0394", "a4d195b", "4ee3588", "0d49802", "5111c3e3", "60bcc9ec")
 """The released commits, oldest first."""
@@ -33,13 +35,9 @@ def released(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFa
 def node(source: Path, home: Path, *options: str) -> Iterator[str]:
     """A node of the release in `source`; yields its address."""
     command = [*PYTHON, "dsd_node", "start", "--listen", "127.0.0.1:0", "--json", "--data-dir", str(home), *options]
-    process = subprocess.Popen(command, cwd=source, env=environment(source), stdout=subprocess.PIPE, text=True)
-    try:
+    with spawn(command, cwd=source, env=environment(source), stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
         yield json.loads(process.stdout.readline())["address"]
-    finally:
-        process.terminate()
-        process.communicate()
 
 
 def answer(source: Path, home: Path, address: str, *options: str) -> dict[str, object]:

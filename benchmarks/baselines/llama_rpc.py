@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.emulation.link_process import LinkProcess
+from benchmarks.processes import KILL, spawn_async
 from dsd_client.emulation.local_swarm import spans
 from dsd_core.address import Address
 from dsd_core.backends.find import find_model
@@ -118,11 +119,11 @@ class RpcClient:
     async def _run(self, name: str, arguments: Sequence[str], on_loaded: Callable[[], Awaitable[None]]) -> tuple[Output, str]:
         """Return a client's output in timed pieces, and its log."""
         async with AsyncExitStack() as stack, asyncio.timeout(RUN_SECONDS), asyncio.TaskGroup() as tasks:
-            client = await asyncio.create_subprocess_exec(
-                *self._launcher, _program(self._programs, name), *arguments, env=OPENMP | os.environ,
+            starting = spawn_async(
+                *self._launcher, _program(self._programs, name), *arguments, env=OPENMP | os.environ, stop=KILL,
                 stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
             )  # fmt: skip
-            stack.push_async_callback(_stop, client)
+            client = await stack.enter_async_context(starting)
             assert client.stdout is not None
             assert client.stderr is not None
             log, printed = tasks.create_task(client.stderr.read()), list[tuple[float, bytes]]()
@@ -143,11 +144,10 @@ async def rpc_server(
     new_socket: Callable[[], socket.socket] = socket.socket,
 ) -> AsyncIterator[None]:
     """Run a server during the block. If `launcher` runs it on another host, `new_socket` must make sockets that reach it."""
-    server = await asyncio.create_subprocess_exec(
+    async with spawn_async(
         *launcher, _program(programs, SERVER), "--host", address.host, "--port", str(address.port), "--threads", str(threads),
-        env=OPENMP | os.environ, stdout=asyncio.subprocess.DEVNULL, stderr=asyncio.subprocess.DEVNULL,
-    )  # fmt: skip
-    try:
+        env=OPENMP | os.environ, stdout=asyncio.subprocess.DEVNULL, stderr=asyncio.subprocess.DEVNULL, stop=KILL,
+    ):  # fmt: skip
         async with asyncio.timeout(START_SECONDS):
             while True:
                 with new_socket() as probe:
@@ -155,8 +155,6 @@ async def rpc_server(
                         break
                 await asyncio.sleep(POLL_SECONDS)
         yield
-    finally:
-        await _stop(server)
 
 
 class LlamaRpc:
@@ -243,9 +241,3 @@ def _program(programs: Path, name: str) -> Path:
     if not (programs / name).exists():
         raise UsageError(f"{programs} has no {name}; build llama.cpp with -DGGML_RPC=ON")
     return programs / name
-
-
-async def _stop(process: asyncio.subprocess.Process) -> None:
-    if process.returncode is None:
-        process.kill()
-    await process.wait()

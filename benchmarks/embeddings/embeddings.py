@@ -29,6 +29,7 @@ from rich.table import Table
 from benchmarks.embeddings.burst import post_at_once
 from benchmarks.embeddings.portable_file import write_portable
 from benchmarks.overhead.gateway import gateway
+from benchmarks.processes import spawn_async
 from dsd_core.backends.llama_cpp.embeddings.catalogue import DEFAULT_EMBEDDER
 from dsd_core.backends.llama_cpp.embeddings.source import ModelSource, provide
 from dsd_core.model.cpu_cores import THREADS_VARIABLE, default_threads
@@ -122,18 +123,13 @@ async def _llama_server(command: Sequence[str]) -> AsyncIterator[str]:
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
     url = f"http://127.0.0.1:{port}"
-    process = await asyncio.create_subprocess_exec(*command, "--port", str(port), stdout=subprocess.DEVNULL)
-    try:
+    async with spawn_async(*command, "--port", str(port), stdout=subprocess.DEVNULL) as process:
         async with asyncio.timeout(START_SECONDS), httpx.AsyncClient() as http:
             while not await _is_healthy(http, url):
                 if process.returncode is not None:
                     raise RuntimeError(f"{command[0]} has ended with {process.returncode}")
                 await asyncio.sleep(0.1)
         yield url
-    finally:
-        with suppress(ProcessLookupError):
-            process.terminate()
-        await process.wait()
 
 
 async def _is_healthy(http: httpx.AsyncClient, url: str) -> bool:

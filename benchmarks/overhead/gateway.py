@@ -10,6 +10,8 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from typing import Any
 
+from benchmarks.processes import spawn_async
+
 OUTPUT_TOKENS = re.compile(rb'"completion_tokens":([0-9]+)')
 
 
@@ -31,15 +33,11 @@ Requester = Callable[[str, int], Coroutine[Any, Any, Timing]]
 async def gateway(joins: Sequence[str], *options: str) -> AsyncIterator[str]:
     """Start a gateway process with these command-line options and yield its URL."""
     options = (*(word for join in joins for word in ("--join", join)), *options, "--port", "0", "--json")
-    process = await asyncio.create_subprocess_exec(
+    async with spawn_async(
         sys.executable, "-m", "dsd_client", "serve", *options, stdout=asyncio.subprocess.PIPE
-    )
-    assert process.stdout is not None
-    try:
+    ) as process:
+        assert process.stdout is not None
         yield json.loads(await process.stdout.readline())["url"]
-    finally:
-        process.terminate()
-        await process.wait()
 
 
 def of_http(url: str, **fields: object) -> Requester:

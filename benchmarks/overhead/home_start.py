@@ -27,6 +27,7 @@ import psutil
 from rich.console import Console
 from rich.table import Table
 
+from benchmarks.processes import run_to_end, spawn_async
 from dsd_core.cli.child_process import start_child, stop_child
 
 ROUND_SECONDS = 180.0
@@ -116,14 +117,9 @@ async def on_half_the_cores(*command: str) -> AsyncIterator[asyncio.StreamReader
     threads = max(1, (psutil.cpu_count(logical=False) or 1) // 2)
     # A node that may give up sessions would take the whole model, and nothing would be split.
     environment = {"OMP_NUM_THREADS": str(threads), "DSD_SESSIONS": "4", **os.environ}
-    process = await asyncio.create_subprocess_exec(*command, stdout=subprocess.PIPE, env=environment)
-    assert process.stdout
-    try:
+    async with spawn_async(*command, stdout=subprocess.PIPE, env=environment) as process:
+        assert process.stdout
         yield process.stdout
-    finally:
-        if process.returncode is None:
-            process.terminate()
-        await process.communicate()
 
 
 async def printed(output: asyncio.StreamReader, pattern: str) -> str:
@@ -137,9 +133,8 @@ async def printed(output: asyncio.StreamReader, pattern: str) -> str:
 async def _ask(namespace: str) -> None:
     body = {"messages": [{"role": "user", "content": "Name the capital of France."}], "max_tokens": ANSWER_TOKENS}
     command = ("ip", "netns", "exec", namespace, sys.executable, "-S", "-c", ASK, json.dumps(body))
-    process = await asyncio.create_subprocess_exec(*command, stdout=subprocess.PIPE)
-    answer, _ = await process.communicate()
-    if process.returncode or not json.loads(answer)["usage"]["completion_tokens"]:
+    done = await run_to_end(*command)
+    if done.returncode or not json.loads(done.stdout)["usage"]["completion_tokens"]:
         raise SystemExit("the gateway gave no answer")
 
 

@@ -25,6 +25,7 @@ from rich.table import Table
 
 from benchmarks.overhead import relay_peers
 from benchmarks.overhead.relay_peers import COPY_BYTES, ECHO, relayed_echo
+from benchmarks.processes import KILL, spawn_async
 from dsd_core.address import Address
 from dsd_core.membership.ids import PeerId
 from dsd_core.network.links.paths import RelayAddress
@@ -41,13 +42,9 @@ TIMEOUT_SECONDS = 60.0
 @asynccontextmanager
 async def process(*arguments: str) -> AsyncIterator[dict[str, Any]]:
     """Run one of relay_peers.py, and yield its ready message and pid."""
-    child = await asyncio.create_subprocess_exec(sys.executable, "-m", relay_peers.__name__, *arguments, stdout=PIPE)
-    try:
+    async with spawn_async(sys.executable, "-m", relay_peers.__name__, *arguments, stdout=PIPE, stop=KILL) as child:
         assert child.stdout
         yield json.loads(await asyncio.wait_for(child.stdout.readline(), TIMEOUT_SECONDS)) | {"pid": child.pid}
-    finally:
-        child.kill()
-        await child.wait()
 
 
 async def call_milliseconds(relay: Address, relay_id: PeerId, calls: int) -> dict[str, float]:

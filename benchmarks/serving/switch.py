@@ -12,7 +12,6 @@ import asyncio
 import json
 import socket
 import statistics
-import subprocess
 import sys
 import tempfile
 import time
@@ -26,6 +25,7 @@ from rich.console import Console
 from rich.table import Table
 
 from benchmarks.overhead.home_start import on_half_the_cores, printed
+from benchmarks.processes import run_to_end
 from dsd_core.home_files import Phase
 from dsd_core.tasks import in_background
 from dsd_launcher.home import Home
@@ -117,8 +117,7 @@ def up(home: Path, *arguments: str) -> AbstractAsyncContextManager[asyncio.Strea
 
 
 async def use(home: Path, model: str) -> None:
-    process = await asyncio.create_subprocess_exec(*_dsd("use", home), model, stdout=subprocess.DEVNULL)
-    if await asyncio.wait_for(process.wait(), STEP_SECONDS):
+    if (await run_to_end(*_dsd("use", home), model, seconds=STEP_SECONDS)).returncode:
         raise SystemExit(f"`dsd use {model}` has failed")
 
 

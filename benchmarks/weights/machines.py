@@ -5,12 +5,13 @@ import json
 import os
 import sys
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 import dsd_core
+from benchmarks.processes import KILL, spawn_async
 from dsd_core.errors import DsdError
 
 SOURCE = Path(dsd_core.__file__).parents[1]
@@ -45,13 +46,8 @@ async def run(home: Path, *command: str, source: Path = SOURCE, threads: int = 1
     environment = os.environ | own | settings
     with (home / "log").open("wb") as log:
         pipes: dict[str, Any] = {"stdin": asyncio.subprocess.DEVNULL, "stdout": asyncio.subprocess.PIPE, "stderr": log}
-        process = await asyncio.create_subprocess_exec(sys.executable, "-s", "-m", *command, cwd=home, env=environment, **pipes)
-    try:
-        yield Machine(home, process)
-    finally:
-        with suppress(ProcessLookupError):
-            process.kill()
-        await process.communicate()
+        async with spawn_async(sys.executable, "-s", "-m", *command, cwd=home, env=environment, **pipes, stop=KILL) as process:
+            yield Machine(home, process)
 
 
 def node_command(*options: str) -> list[str]:

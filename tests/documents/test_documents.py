@@ -20,6 +20,7 @@ import pytest
 from packaging.requirements import Requirement
 
 from benchmarks.__main__ import MODULES as BENCHMARKS
+from benchmarks.processes import spawn
 from dsd_client.__main__ import cli as client_cli
 from dsd_core.cli.settings import settable
 from dsd_launcher.__main__ import cli as launcher_cli
@@ -134,21 +135,14 @@ def test_named_files_exist(document: str) -> None:
 @contextmanager
 def nodes(starts: list[list[str]]) -> Iterator[None]:
     """Each with a key of its own, as on machines of their own, and one after the other."""
-    homes, started = tempfile.TemporaryDirectory(), list[subprocess.Popen[str]]()
-    try:
+    with tempfile.TemporaryDirectory() as homes, ExitStack() as running:
         for number, start in enumerate(starts):
             command = [sys.executable, "-m", "dsd_node", *start[1:]]
-            environment = os.environ | {"XDG_DATA_HOME": f"{homes.name}/{number}"}
-            node = subprocess.Popen(command, stderr=subprocess.PIPE, text=True, env=environment)
-            started.append(node)
+            environment = os.environ | {"XDG_DATA_HOME": f"{homes}/{number}"}
+            node = running.enter_context(spawn(command, stderr=subprocess.PIPE, text=True, env=environment))
             assert node.stderr is not None
             assert any("ready" in line for line in node.stderr)
         yield
-    finally:
-        for node in started:
-            node.terminate()
-            node.communicate()
-        homes.cleanup()
 
 
 PORTS = dict(zip(("4100", "4101", "9100", "4318"), (str(free_port()) for _ in range(4)), strict=True))
@@ -253,9 +247,7 @@ def test_a_swarm_across_machines_forms_on_loopback(block: str, tmp_path: Path) -
                 assert done.returncode == 0, done.stderr
                 continue
             command = [sys.executable, "-m", "dsd_node", *line[1:], "--json"]
-            node = subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=os.environ | environment)
-            running.callback(node.communicate)
-            running.callback(node.terminate)
+            node = running.enter_context(spawn(command, stdout=subprocess.PIPE, text=True, env=os.environ | environment))
             ready = json.loads(node.stdout.readline())
             assert ready["event"] == "ready"
             token = token or ready["join"]
@@ -264,11 +256,7 @@ def test_a_swarm_across_machines_forms_on_loopback(block: str, tmp_path: Path) -
 def _starts_and_stops(line: list[str], environment: dict[str, str]) -> None:
     module, *arguments = line[0].replace("-", "_"), *line[1:]
     command = [sys.executable, "-m", module, *arguments]
-    with subprocess.Popen(command, stderr=subprocess.PIPE, text=True, env=os.environ | environment) as process:
+    with spawn(command, stderr=subprocess.PIPE, text=True, env=os.environ | environment) as process:
         assert process.stderr is not None
-        try:
-            assert any("ready" in words for words in process.stderr)
-        finally:
-            process.terminate()
-            process.communicate()
+        assert any("ready" in words for words in process.stderr)
     assert process.returncode == 0

@@ -12,6 +12,7 @@ import httpx
 import pytest
 import pytest_asyncio
 
+from benchmarks.processes import spawn
 from dsd_client.emulation.local_swarm import LocalSwarm
 from dsd_core import embedded
 from dsd_core.network.http_server import listen
@@ -34,12 +35,9 @@ def gateway(nodes: LocalSwarm) -> Iterator[str]:
     """Start a gateway and yield its URL."""
     joins = [word for join in nodes.joins for word in ("--join", join)]
     command = [sys.executable, "-m", "dsd_client", "serve", *joins, "--port", "0", "--json"]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
+    with spawn(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
-        try:
-            yield json.loads(process.stdout.readline())["url"]
-        finally:
-            process.terminate()
+        yield json.loads(process.stdout.readline())["url"]
 
 
 @pytest.mark.faults("commands")
@@ -77,16 +75,13 @@ def test_the_web_app_serves_on_after_browsers_leave_and_reports_errors(nodes: Lo
     question = {"question": "Mia has 17 shells. She finds 25 more. How many shells does Mia have?"}
     with listen("127.0.0.1", 0) as listener, httpx.Client(base_url=f"http://127.0.0.1:{listener.getsockname()[1]}") as http:
         command = [sys.executable, "-m", "uvicorn", "--app-dir", ROOT / "examples", "--fd", str(listener.fileno())]
-        with subprocess.Popen([*command, "web_app:app"], env=env, pass_fds=[listener.fileno()]) as app:
-            try:
-                http.timeout = 60
-                for _ in range(10):
-                    with http.stream("GET", "/ask", params=question) as response:
-                        assert next(response.iter_text())
-                assert "#### 42" in http.get("/ask", params=question).text
-                assert http.get("/ask", params={"question": "1 2 3 " * 2000}).status_code == 413
-                wrong = http.post("/chat", json={"messages": [{"role": "nobody"}]})
-                assert wrong.status_code == 400
-                assert "messages.0" in wrong.json()["error"]
-            finally:
-                app.terminate()
+        with spawn([*command, "web_app:app"], env=env, pass_fds=[listener.fileno()]):
+            http.timeout = 60
+            for _ in range(10):
+                with http.stream("GET", "/ask", params=question) as response:
+                    assert next(response.iter_text())
+            assert "#### 42" in http.get("/ask", params=question).text
+            assert http.get("/ask", params={"question": "1 2 3 " * 2000}).status_code == 413
+            wrong = http.post("/chat", json={"messages": [{"role": "nobody"}]})
+            assert wrong.status_code == 400
+            assert "messages.0" in wrong.json()["error"]

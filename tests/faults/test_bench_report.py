@@ -13,6 +13,7 @@ from itertools import count
 import pytest
 
 from benchmarks.emulation.thin_model import write_pair
+from benchmarks.processes import run_to_end
 from dsd_client import Client
 from dsd_client.bench import deep_turns, timed_run
 from dsd_client.commands.bench_report import bench_report
@@ -26,19 +27,14 @@ SECONDS = 300
 
 
 async def bench(directory, *arguments):
-    process = await asyncio.create_subprocess_exec(
+    done = await run_to_end(
         *(sys.executable, "-m", "dsd_client", "bench", "--report", *arguments),
         cwd=directory,
         env=os.environ | {"XDG_DATA_HOME": str(directory), "HF_HUB_OFFLINE": "1"},
-        stdout=asyncio.subprocess.PIPE,
+        seconds=SECONDS,
         stderr=asyncio.subprocess.PIPE,
     )
-    try:
-        out, err = await asyncio.wait_for(process.communicate(), SECONDS)
-    finally:
-        if process.returncode is None:
-            process.kill()
-    return process.returncode, out.decode(), err.decode()
+    return done.returncode, done.stdout, done.stderr
 
 
 async def test_the_report_describes_a_private_swarm_and_names_nothing_private(tmp_path):

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.processes import KILL, spawn_async
 from dsd_client import Client
 from dsd_client.emulation.local_swarm import LocalNode, LocalSwarm
 from dsd_core.errors import OutOfCapacity
@@ -97,10 +98,9 @@ async def test_sessions_of_a_killed_or_frozen_client_are_freed_in_time(
     async with LocalSwarm(str(target), ["0:4"], threads=1) as swarm:
         [join] = swarm.joins
         # A client of its own key takes the most that a peer may hold; that of the same key has nothing left.
-        process = await asyncio.create_subprocess_exec(
-            sys.executable, "-m", holder.__name__, join, str(target), str(tmp_path), stdout=asyncio.subprocess.PIPE
-        )
-        try:
+        async with spawn_async(
+            sys.executable, "-m", holder.__name__, join, str(target), str(tmp_path), stdout=asyncio.subprocess.PIPE, stop=KILL
+        ) as process:
             assert process.stdout is not None
             held = int(await process.stdout.readline())
             assert held > 1
@@ -111,10 +111,6 @@ async def test_sessions_of_a_killed_or_frozen_client_are_freed_in_time(
                 seconds = await _seconds_until_free(client, held)
             print(f"{held} sessions free after {seconds:.2f} s")
             assert seconds <= promised_seconds
-        finally:
-            if process.returncode is None:
-                process.kill()
-            await process.wait()
 
 
 async def _hold(client: Client, sessions: int) -> None:

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.processes import run_to_end
 from dsd_client import Client
 from dsd_client.emulation.local_swarm import LocalNode, LocalSwarm
 from dsd_core.network.channels import SERVER_OPTIONS
@@ -81,15 +82,5 @@ async def test_silent_connections_are_closed_while_real_requests_succeed(target:
 async def _silent(address: str, directory: Path) -> list[list[float]]:
     """A process of its own, so that it does not slow the honest."""
     arguments = (address, str(CONNECTIONS), str(directory))
-    process = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", silent.__name__, *arguments, stdout=asyncio.subprocess.PIPE
-    )
-    try:
-        async with asyncio.timeout(DEADLINE_SECONDS):
-            said, _ = await process.communicate()
-        lists: list[list[float]] = json.loads(said)
-        return lists
-    finally:
-        if process.returncode is None:
-            process.kill()
-            await process.wait()
+    done = await run_to_end(sys.executable, "-m", silent.__name__, *arguments, seconds=DEADLINE_SECONDS)
+    return json.loads(done.stdout)

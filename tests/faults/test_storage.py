@@ -9,10 +9,12 @@ import subprocess
 import sys
 import threading
 from collections.abc import Iterator
+from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
 
+from benchmarks.processes import spawn_async
 from dsd_client import Client
 from dsd_client.emulation.local_swarm import LocalSwarm
 from dsd_core.errors import StorageFull
@@ -47,32 +49,29 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
     subprocess.run(["umount", "--lazy", str(place)], check=True)
 
 
-async def start_node(hub: Hub, home: Path, *, max_file_bytes: int | None = None) -> asyncio.subprocess.Process:
+@asynccontextmanager
+async def start_node(hub: Hub, home: Path, *, max_file_bytes: int | None = None):
     """A node that fetches its model from the hub into `home`."""
-    node = await asyncio.create_subprocess_exec(
+    async with spawn_async(
         sys.executable, "-m", "dsd_node", "start", "--model", MODEL, "--layers", "0:4", "--listen", "127.0.0.1:0", "--json",
         "--data-dir", f"{home}-data",
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.PIPE,
         env=os.environ | {"HF_ENDPOINT": hub.address, "HF_HOME": str(home)},
-    )  # fmt: skip
-    if max_file_bytes is not None:
-        resource.prlimit(node.pid, resource.RLIMIT_FSIZE, (max_file_bytes, resource.RLIM_INFINITY))
-    return node
+    ) as node:  # fmt: skip
+        if max_file_bytes is not None:
+            resource.prlimit(node.pid, resource.RLIMIT_FSIZE, (max_file_bytes, resource.RLIM_INFINITY))
+        yield node
 
 
 async def assert_serves(hub: Hub, home: Path, target: TinyModel) -> None:
     """The same command as before, and the text is that of sound weights."""
-    node = await start_node(hub, home)
-    try:
+    async with start_node(hub, home) as node:
         assert node.stdout is not None
         async with asyncio.timeout(DEADLINE_SECONDS):
             ready = json.loads(await node.stdout.readline())
         async with Client([ready["join"]], str(target), "none") as client:
             target.greedy(PROMPT, TOKENS).assert_same((await client.generate(PROMPT, max_new_tokens=TOKENS)).token_ids)
-    finally:
-        node.terminate()
-        await node.communicate()
 
 
 async def test_a_node_killed_during_its_download_recovers_on_restart(hub: Hub, target: TinyModel, tmp_path: Path) -> None:
@@ -89,11 +88,10 @@ async def test_a_node_killed_during_its_download_recovers_on_restart(hub: Hub, t
     for _ in range(KILLS):
         amid.clear()
         over.clear()
-        node = await start_node(hub, tmp_path / "home")
-        async with asyncio.timeout(DEADLINE_SECONDS):
+        async with start_node(hub, tmp_path / "home") as node, asyncio.timeout(DEADLINE_SECONDS):
             await amid.wait()
-        node.kill()
-        await node.communicate()
+            node.kill()
+            await node.wait()
         over.set()
     assert hits == KILLS
     assert not list((tmp_path / "home").rglob("model.safetensors"))
@@ -102,8 +100,7 @@ async def test_a_node_killed_during_its_download_recovers_on_restart(hub: Hub, t
 
 
 async def assert_refused_for_room(hub: Hub, home: Path, *, max_file_bytes: int | None = None) -> None:
-    node = await start_node(hub, home, max_file_bytes=max_file_bytes)
-    async with asyncio.timeout(DEADLINE_SECONDS):
+    async with start_node(hub, home, max_file_bytes=max_file_bytes) as node, asyncio.timeout(DEADLINE_SECONDS):
         out, said = await node.communicate()
     assert node.returncode == StorageFull.exit_code
     assert not out

@@ -3,13 +3,14 @@
 import asyncio
 import subprocess
 import sys
-from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 
 import grpc
 import grpc.aio
 import pytest
 
+from benchmarks.processes import KILL, spawn
 from tests.fuzz import bomb_victim
 from tests.fuzz.bomb_victim import METHOD
 
@@ -25,23 +26,14 @@ COMPRESSIONS = pytest.mark.parametrize(
 )
 
 
-def start(*arguments: str) -> "subprocess.Popen[str]":
+def start(*arguments: str):
     command = [sys.executable, "-m", bomb_victim.__name__, *arguments]
-    return subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
-
-
-@contextmanager
-def ended(process: "subprocess.Popen[str]") -> Iterator["subprocess.Popen[str]"]:
-    try:
-        yield process
-    finally:
-        process.kill()
-        process.communicate()
+    return spawn(command, stop=KILL, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
 
 
 @COMPRESSIONS
 async def test_a_node_refuses_a_decompression_bomb_within_bounded_memory(compression: grpc.Compression) -> None:
-    with ended(start("serve")) as victim:
+    with start("serve") as victim:
         assert victim.stdout is not None
         port = int(await asyncio.to_thread(victim.stdout.readline))
         async with grpc.aio.insecure_channel(f"127.0.0.1:{port}", options=UNLIMITED, compression=compression) as channel:
@@ -72,7 +64,7 @@ async def bomber(compression: grpc.Compression) -> AsyncIterator[str]:
 @COMPRESSIONS
 async def test_a_client_refuses_a_decompression_bomb_within_bounded_memory(compression: grpc.Compression) -> None:
     async with bomber(compression) as address:
-        with ended(start("call", address)) as victim:
+        with start("call", address) as victim:
             said, grown = (await asyncio.to_thread(victim.communicate, ""))[0].split()
     assert said in ("RESOURCE_EXHAUSTED", "INTERNAL", "UNIMPLEMENTED")
     assert int(grown) <= ALLOWED, f"{int(grown) / (1 << 20):.1f} MiB"

@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 from huggingface_hub import constants
 
+from benchmarks.processes import KILL, spawn
 from dsd_core.backends.llama_cpp.planning.devices import CPU, Device
 from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.backends.llama_cpp.source import find
@@ -180,12 +181,11 @@ def test_a_node_that_is_killed_leaves_no_lock(runtime: GgufRuntime) -> None:
         print("serving", flush=True)
         input()
     """
-    with subprocess.Popen([sys.executable, "-c", script], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as node:
+    with spawn([sys.executable, "-c", script], stop=KILL, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as node:
         assert node.stdout is not None
         assert node.stdout.readline() == "serving\n"
         span_files.remove_stale(0)
         assert path.exists()
-        node.kill()
     span_files.remove_stale(0)
     assert not path.exists()
 

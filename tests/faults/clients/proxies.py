@@ -16,6 +16,8 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
+from benchmarks.processes import KILL, spawn_async
+
 DEPLOY = Path(__file__).parents[3] / "deploy"
 NAME = "llm.example.org"
 """The name in the examples. No test resolves it: every client connects to 127.0.0.1."""
@@ -137,19 +139,14 @@ async def _running(directory, port, name, *arguments):
     environment = dict.fromkeys(("HOME", "XDG_DATA_HOME", "XDG_CONFIG_HOME"), str(directory))
     log = directory / "server.log"
     with log.open("wb") as output:
-        process = await asyncio.create_subprocess_exec(
-            program, *arguments, cwd=directory, env=environment, stdout=output, stderr=output
-        )
-    try:
-        async with asyncio.timeout(SECONDS):
-            while not _listens(port):
-                assert process.returncode is None, log.read_text()
-                await asyncio.sleep(0.05)
-        yield
-    finally:
-        with suppress(ProcessLookupError):
-            process.kill()
-        await process.wait()
+        async with spawn_async(
+            program, *arguments, cwd=directory, env=environment, stdout=output, stderr=output, stop=KILL
+        ) as process:
+            async with asyncio.timeout(SECONDS):
+                while not _listens(port):
+                    assert process.returncode is None, log.read_text()
+                    await asyncio.sleep(0.05)
+            yield
 
 
 def _listens(port):

@@ -15,6 +15,7 @@ import httpx
 import pytest
 import pytest_asyncio
 
+from benchmarks.processes import run_to_end, spawn_async
 from dsd_client import Client
 from dsd_client.emulation.local_swarm import LocalSwarm, spans
 from dsd_client.gateway.protocol.inference import InferenceRequest
@@ -66,12 +67,9 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 async def run(*command: str | Path, home: Path) -> str:
     environment = {"PATH": os.environ["PATH"], "HOME": str(home), **QUIET}
-    asking = await asyncio.create_subprocess_exec(
-        *command, env=environment, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT
-    )
-    said, _ = await asking.communicate()
-    assert asking.returncode == 0, said.decode()
-    return said.decode()
+    done = await run_to_end(*command, env=environment, stderr=asyncio.subprocess.STDOUT)
+    assert done.returncode == 0, done.stdout
+    return done.stdout
 
 
 @pytest.mark.parametrize("library", PYTHON)
@@ -107,17 +105,14 @@ async def open_webui(python: Path, api: str, directory: Path) -> AsyncIterator[h
     port, log = free_port(), directory / "log"
     command = [python.with_name("open-webui"), "serve", "--host", "127.0.0.1", "--port", str(port)]
     with log.open("wb") as said:
-        serving = await asyncio.create_subprocess_exec(*command, cwd=directory, env=environment, stdout=said, stderr=said)
-    try:
-        async with httpx.AsyncClient(base_url=f"http://127.0.0.1:{port}", timeout=60) as page:
+        async with (
+            spawn_async(*command, cwd=directory, env=environment, stdout=said, stderr=said) as serving,
+            httpx.AsyncClient(base_url=f"http://127.0.0.1:{port}", timeout=60) as page,
+        ):
             while not await is_up(page):
                 assert serving.returncode is None, log.read_text()
                 await asyncio.sleep(0.5)
             yield page
-    finally:
-        if serving.returncode is None:
-            serving.terminate()
-        await serving.wait()
 
 
 async def is_up(page: httpx.AsyncClient) -> bool:

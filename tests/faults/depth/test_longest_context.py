@@ -11,6 +11,7 @@ from benchmarks.emulation.virtual_gpu.card import MIB
 from benchmarks.emulation.virtual_gpu.counts import Role
 from benchmarks.emulation.virtual_gpu.machine import pc
 from benchmarks.emulation.virtual_gpu.swarm import Conversation, dsd_up
+from benchmarks.processes import run_to_end
 from dsd_core.errors import DsdError
 
 
@@ -61,6 +62,6 @@ async def test_a_refusal_keeps_the_cache_and_names_a_setting_that_fits_the_promp
         advised = re.search(r"run `dsd (.*)` on each machine", str(refusal.value))[1].split()
         for member in members:
             command = sys.executable, "-m", "dsd_launcher", *advised, f"--data-dir={member.home.directory}"
-            process = await asyncio.create_subprocess_exec(*command, env=os.environ | member.machine.environment)
-            assert await process.wait() == 0
+            done = await run_to_end(*command, env=os.environ | member.machine.environment)
+            assert done.returncode == 0, done.stdout
         assert (await agent.turn(context * 3 // 2, max_tokens=1)).prompt_tokens > context * 3 // 2

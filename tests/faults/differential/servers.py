@@ -10,6 +10,7 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 import httpx
 import pytest
 
+from benchmarks.processes import KILL, spawn
 from tests.faults.clients.namespace import loopback_namespace
 
 PACKAGES = {"ollama": "ollama=0.24.0=cpu*", "llama-server": "llama.cpp=9222=cpu*"}
@@ -75,10 +76,8 @@ def _running(namespace, home, command, settings):
     # LLVM's OpenMP registers itself in /dev/shm under its process id, which is 1 for every server, and aborts on a clash.
     enter += ["--mount-proc", "sh", "-c", 'mount -t tmpfs tmpfs /dev/shm && exec "$@"', "sh"]
     env = {"PATH": os.environ["PATH"], "HOME": str(home), "TMPDIR": str(home), "OMP_NUM_THREADS": "1", **settings}
-    with (home / "log").open("a") as log:
-        process = subprocess.Popen([*enter, *command], cwd=home, env=env, stdout=log, stderr=log)
-    try:
+    with (
+        (home / "log").open("a") as log,
+        spawn([*enter, *command], cwd=home, env=env, stdout=log, stderr=log, stop=KILL) as process,
+    ):
         yield process
-    finally:
-        process.kill()
-        process.wait()

@@ -15,6 +15,7 @@ from huggingface_hub import constants
 
 from benchmarks.images.mtmd_loop import MARKER, MtmdLoop
 from benchmarks.images.pictures import picture
+from benchmarks.processes import run_to_end
 from dsd_client import Client, SamplingParams, image_part
 from dsd_client.chat.history import ChatHistory
 from dsd_client.images.prompt import tiles_of, without_images
@@ -378,5 +379,4 @@ with SyncClient(sys.argv[2:], sys.argv[1]) as client:
 
 async def test_a_client_that_sends_no_image_loads_neither_pillow_nor_the_projector(rig):
     command = sys.executable, "-c", TEXT_ONLY, str(rig.model), *rig.swarm.addresses
-    process = await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE)
-    assert (await process.communicate())[0].decode().splitlines() == ["[]", "True None False"]
+    assert (await run_to_end(*command)).stdout.splitlines() == ["[]", "True None False"]

@@ -1,11 +1,11 @@
 """SmolVLM with real weights, converted on load, on two node processes."""
 
-import asyncio
 import sys
 
 import pytest
 
 from benchmarks.images.pictures import picture
+from benchmarks.processes import run_to_end
 from dsd_client import Client, SamplingParams, image_part
 from dsd_client.emulation.local_swarm import LocalSwarm, spans
 from dsd_core.backends.find import find_model
@@ -48,5 +48,4 @@ async def test_both_sdks_get_a_description_of_a_picture_from_two_nodes(smolvlm, 
 
         (tmp_path / "sign.png").write_bytes(picture(1))
         command = sys.executable, "-c", BLOCKING, str(tmp_path / "sign.png"), *swarm.joins
-        process = await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE)
-        assert b"stop" in (await process.communicate())[0].lower()
+        assert "stop" in (await run_to_end(*command)).stdout.lower()

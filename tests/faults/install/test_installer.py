@@ -12,6 +12,7 @@ import time
 import pytest
 
 from benchmarks.overhead.installed_size import CHECKOUT, user_environment
+from benchmarks.processes import spawn
 from tests.ports import free_port
 
 PROJECT = """
@@ -167,7 +168,7 @@ def test_a_full_disk_keeps_the_install(user):
 
 def test_an_upgrade_is_refused_while_a_node_runs(upgrading):
     command = [upgrading.home / ".local/bin/dsd-node", "start"]
-    with subprocess.Popen(command, env=upgrading.environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as node:
+    with spawn(command, stop=None, env=upgrading.environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as node:
         node.stdout.readline()
         upgrading.assert_refused(upgrading.install(), f"DSD is running (process {node.pid})")
         assert node.poll() is None

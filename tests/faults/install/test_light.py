@@ -13,6 +13,7 @@ import pytest
 from huggingface_hub import constants
 
 from benchmarks.overhead import installed_size
+from benchmarks.processes import spawn
 from dsd_core import embedded
 from tests.end_to_end.test_demo import compared
 from tests.ports import free_port
@@ -38,13 +39,8 @@ class Install:
         assert ended.returncode == 0, ended
         return ended.stdout
 
-    @contextmanager
     def started(self, *command, **streams):
-        with subprocess.Popen(command, env=self.environment, cwd=self.home, text=True, **streams) as process:
-            try:
-                yield process
-            finally:
-                process.terminate()
+        return spawn(command, env=self.environment, cwd=self.home, text=True, **streams)
 
     @contextmanager
     def serving(self, *options):

@@ -14,6 +14,7 @@ from subprocess import PIPE
 import psutil
 import pytest
 
+from benchmarks.processes import spawn
 from dsd_core.backends.llama_cpp.ipc.messages import read
 from tests.core.backends.llama_cpp.test_library_choice import compiled
 from tests.faults.software_gpu import driver_environment, vulkan_libraries
@@ -93,20 +94,17 @@ class Machine:
         options = ["--model", MODEL, "--listen", "127.0.0.1:0", "--no-lan", "--json"]
         command = [sys.executable, "-m", "tests.without_torch", "dsd_node", "start", *options]
         log = self.folder / "node.log"
-        with log.open("w") as errors, subprocess.Popen(command, env=self.environment, stdout=PIPE, stderr=errors) as node:
-            try:
-                ready = next((event for event in map(json.loads, node.stdout) if event["event"] == "ready"), None)
-                assert ready, log.read_text()
+        with log.open("w") as errors, spawn(command, env=self.environment, stdout=PIPE, stderr=errors) as node:
+            ready = next((event for event in map(json.loads, node.stdout) if event["event"] == "ready"), None)
+            assert ready, log.read_text()
 
-                def generate():
-                    options = ["--join", ready["join"], "--drafter", "ngram", "--max-new-tokens", "4"]
-                    done = self.run("dsd_client", "generate", *options, "Question:")
-                    assert (done.returncode, bool(done.stdout.strip())) == (0, True), done.stderr
+            def generate():
+                options = ["--join", ready["join"], "--drafter", "ngram", "--max-new-tokens", "4"]
+                done = self.run("dsd_client", "generate", *options, "Question:")
+                assert (done.returncode, bool(done.stdout.strip())) == (0, True), done.stderr
 
-                library = psutil.Process(node.pid).children()[-1].cmdline()[-1]
-                yield generate, Path(library), [line for line in log.read_text().splitlines() if "dsd-node setup" in line]
-            finally:
-                node.terminate()
+            library = psutil.Process(node.pid).children()[-1].cmdline()[-1]
+            yield generate, Path(library), [line for line in log.read_text().splitlines() if "dsd-node setup" in line]
 
 
 @pytest.fixture
@@ -210,5 +208,5 @@ def test_backends_in_the_working_directory_are_never_loaded(libraries, tmp_path)
     compiled(tmp_path / "libggml-cpu.so", "void abort(void); void *ggml_backend_init(void) { abort(); }")
     command = [sys.executable, "-m", "dsd_core.backends.llama_cpp.worker", str(build / "libllama.so")]
     environment = os.environ | {"PYTHONPATH": str(Path(__file__).parents[3])}
-    with subprocess.Popen(command, cwd=tmp_path, env=environment, stdin=PIPE, stdout=PIPE) as worker:
+    with spawn(command, stop=None, cwd=tmp_path, env=environment, stdin=PIPE, stdout=PIPE) as worker:
         assert read(worker.stdout).kind == "ready"

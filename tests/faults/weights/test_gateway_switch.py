@@ -6,6 +6,7 @@ import sys
 from asyncio.subprocess import PIPE
 
 from benchmarks.overhead.home_start import printed
+from benchmarks.processes import KILL, spawn_async
 from benchmarks.serving.switch import Users, up
 from dsd_core.tasks import in_background
 from tests.client.gateway.chat_page import ask, browser, change_setting, screenshot
@@ -22,8 +23,7 @@ async def test_the_gateway_page_and_chat_follow_a_switch_from_the_picker(browser
         url = await printed(output, r"page: (\S+)")
         await printed(output, r"(ready): .*")
         command = sys.executable, "-m", "dsd_launcher", "chat", f"--data-dir={home}", "--max-new-tokens=4"
-        chat = await asyncio.create_subprocess_exec(*command, stdin=PIPE, stdout=PIPE, stderr=PIPE)
-        try:
+        async with spawn_async(*command, stdin=PIPE, stdout=PIPE, stderr=PIPE, stop=KILL) as chat:
             chat.stdin.write(b"One.\n")
             await chat.stdout.readline()
             async with browser.page(url) as page, in_background(users.keep_asking(url)):
@@ -43,10 +43,6 @@ async def test_the_gateway_page_and_chat_follow_a_switch_from_the_picker(browser
                 await ask(page, "Hello")
                 assert (await page.texts(".turn .error"), page.complaints) == ([], [])
             _, notes = await chat.communicate(f"Two.\n/save {exported}\n".encode())
-        finally:
-            if chat.returncode is None:
-                chat.kill()
-                await chat.wait()
     assert users.answers
     assert users.failures == []
     assert f"The swarm has switched to {MODEL}." in notes.decode()

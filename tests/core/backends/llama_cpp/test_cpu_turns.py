@@ -8,6 +8,7 @@ import time
 
 import pytest
 
+from benchmarks.processes import KILL, spawn
 from dsd_core.backends.llama_cpp.worker import cpu_turns
 from dsd_core.backends.llama_cpp.worker.cpu_turns import CpuTurns
 
@@ -59,15 +60,12 @@ def test_passes_that_do_not_compete_run_at_once(queue, cores, threads):
 
 @pytest.mark.parametrize("fate", [signal.SIGKILL, signal.SIGSTOP])
 def test_a_killed_or_stopped_process_does_not_block_the_queue(queue, fate):
-    with subprocess.Popen([sys.executable, "-c", HOLDER, queue], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as holder:
-        try:
-            holder.stdout.readline()
-            done = start_pass(queue)
-            assert not done.wait(0.05)
-            holder.send_signal(fate)
-            assert done.wait(20)
-        finally:
-            holder.kill()
+    with spawn([sys.executable, "-c", HOLDER, queue], stdin=subprocess.PIPE, stdout=subprocess.PIPE, stop=KILL) as holder:
+        holder.stdout.readline()
+        done = start_pass(queue)
+        assert not done.wait(0.05)
+        holder.send_signal(fate)
+        assert done.wait(20)
 
 
 def test_an_expired_ticket_does_not_block_the_queue(queue, monkeypatch):

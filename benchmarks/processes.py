@@ -1,0 +1,65 @@
+"""Starts the processes of benchmarks and tests, and ends them with their block, whatever happens in it.
+
+`stop` is the signal that ends a process, or None for one that ends with its input. Other options are those of `Popen`.
+"""
+
+import asyncio
+import signal
+import subprocess
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+KILL = getattr(signal, "SIGKILL", signal.SIGTERM)
+"""On Windows, SIGTERM kills."""
+STOP_SECONDS = 120.0
+"""A process that has not ended this long after `stop` is killed, and its block fails. A node may drain for 100 s."""
+
+
+@contextmanager
+def spawn(
+    command: Sequence[str | Path], *, stop: int | None = signal.SIGTERM, **options: Any
+) -> Iterator["subprocess.Popen[Any]"]:
+    with subprocess.Popen(command, **options) as process:
+        try:
+            yield process
+        finally:
+            try:
+                if process.poll() is None:
+                    if stop:
+                        process.send_signal(stop)
+                    process.communicate(timeout=STOP_SECONDS)  # A full pipe would block it.
+            finally:
+                process.kill()
+
+
+@asynccontextmanager
+async def spawn_async(
+    *command: str | Path, stop: int | None = signal.SIGTERM, **options: Any
+) -> AsyncIterator[asyncio.subprocess.Process]:
+    process = await asyncio.create_subprocess_exec(*command, **options)
+    try:
+        yield process
+    finally:
+        try:
+            if stop:
+                _send(process, stop)
+            if process.stdin:
+                process.stdin.close()
+            await asyncio.wait_for(process.communicate(), STOP_SECONDS)
+        finally:
+            _send(process, KILL)
+
+
+async def run_to_end(*command: str | Path, seconds: float | None = None, **options: Any) -> "subprocess.CompletedProcess[str]":
+    """Run a command, and return its exit code and output. Raises TimeoutError after `seconds`."""
+    async with spawn_async(*command, stop=KILL, stdout=subprocess.PIPE, **options) as process:
+        output, errors = await asyncio.wait_for(process.communicate(), seconds)
+        return subprocess.CompletedProcess(command, await process.wait(), output.decode(), (errors or b"").decode())
+
+
+def _send(process: asyncio.subprocess.Process, number: int) -> None:
+    if process.returncode is None:
+        with suppress(ProcessLookupError):
+            process.send_signal(number)

@@ -1,0 +1,38 @@
+"""No process outlives the block that has started it."""
+
+import subprocess
+import sys
+from subprocess import PIPE
+
+import psutil
+import pytest
+
+from benchmarks import processes
+from benchmarks.processes import run_to_end, spawn, spawn_async
+
+PYTHON = (sys.executable, "-S", "-c")
+FILLS_ITS_PIPE = "import sys; sys.stdin.read(); print('x' * 1_000_000)"
+SLEEPS = "import time; time.sleep(60)"
+
+
+async def test_a_process_that_writes_much_as_it_ends_is_not_blocked():
+    with spawn([*PYTHON, FILLS_ITS_PIPE], stop=None, stdin=PIPE, stdout=PIPE) as first:
+        async with spawn_async(*PYTHON, FILLS_ITS_PIPE, stop=None, stdin=PIPE, stdout=PIPE) as second:
+            assert (first.poll(), second.returncode) == (None, None)
+    assert (first.returncode, second.returncode) == (0, 0)
+
+
+def test_a_process_that_does_not_end_is_killed_and_fails_its_block(monkeypatch):
+    monkeypatch.setattr(processes, "STOP_SECONDS", 0.01)
+    with pytest.raises(subprocess.TimeoutExpired), spawn([*PYTHON, SLEEPS], stop=None) as process:
+        pass
+    assert not psutil.pid_exists(process.pid)
+
+
+async def test_a_command_gives_its_output_or_is_killed_at_its_deadline():
+    done = await run_to_end(*PYTHON, "print('out'); raise SystemExit('error')", stderr=PIPE)
+    assert (done.returncode, done.stdout.strip(), done.stderr.strip()) == (1, "out", "error")
+    before = set(psutil.Process().children())
+    with pytest.raises(TimeoutError):
+        await run_to_end(*PYTHON, SLEEPS, seconds=0.01)
+    assert set(psutil.Process().children()) <= before

@@ -5,12 +5,12 @@ import math
 
 from dsd_core.errors import OutOfCapacity
 from dsd_core.model.interface import Span, tokens_within
+from dsd_core.sizes import GIB
 from dsd_node.limits.kv_budget import KvBudget
 from dsd_node.node_config import NodeConfig
 
 log = logging.getLogger(__name__)
 
-GIB = 1 << 30
 MIN_CONTEXT_TOKENS = 256
 """The shortest context length that is worth serving. A chat template and a short exchange take about this much."""
 

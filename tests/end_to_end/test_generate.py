@@ -307,16 +307,15 @@ def test_ctrl_c_interrupts_a_stalled_hub_request(commands: Commands, tmp_path: P
 # -- help --------------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("program", ["dsd_node", "dsd_client"])
-@pytest.mark.parametrize("arguments", [["--help"], ["--version"], ["start", "--help"], ["generate", "--help"]], ids=" ".join)
-def test_help_and_version_import_no_heavy_modules(program: str, arguments: list[str]) -> None:
-    if arguments[0] == ("generate" if program == "dsd_node" else "start"):
-        pytest.skip("the other program's")
+@pytest.mark.parametrize(("program", "command"), [("dsd_node", "start"), ("dsd_client", "generate"), ("dsd_launcher", "up")])
+@pytest.mark.parametrize("line", ["--help", "--version", "COMMAND --help"])
+def test_help_and_version_import_no_heavy_modules(program: str, command: str, line: str) -> None:
+    arguments = line.replace("COMMAND", command).split()
     code = (
         f"import sys, {program}.__main__ as m; sys.argv[1:] = {arguments!r}\n"
         "try: m.main()\n"
         "except SystemExit as left: assert not left.code, left.code\n"
-        "heavy = {'torch', 'grpc', 'transformers', 'numpy', 'rich', 'google.protobuf'} & set(sys.modules)\n"
+        "heavy = {'torch', 'grpc', 'transformers', 'numpy', 'rich', 'google.protobuf', 'pydantic'} & set(sys.modules)\n"
         "assert not heavy, heavy\n"
     )
     found = subprocess.run([sys.executable, "-W", "error", "-c", code], capture_output=True, text=True, timeout=SECONDS)

@@ -1,6 +1,7 @@
 """Restarts, pause and resume, with scripted children."""
 
 import asyncio
+import os
 from contextlib import asynccontextmanager, closing
 from dataclasses import replace
 
@@ -18,6 +19,9 @@ from dsd_launcher.programs import GATEWAY, NODE
 from dsd_launcher.progress import Progress
 from dsd_launcher.supervisor import Supervisor
 from dsd_node import control
+from dsd_node.directory_lock import DirectoryLock
+from dsd_node.stage.disk.store import DIRECTORY, PrefixStore
+from tests.node.stage.disk.test_store import save, text
 
 READY = {"event": "ready", "layers": [0, 4], "model": "a/b", "peer_id": "id"}
 CRASH = Exit(-9, "it was killed")
@@ -122,6 +126,21 @@ async def test_pause_ends_only_the_node_and_resume_starts_it_again(home, childre
         home.set_wish(Wish.PAUSE, False)
         await phase(home, "serving")
     assert (children.node_runs, children.running) == (2, set())
+
+
+async def test_prompts_expire_during_a_pause_and_the_resumed_node_gets_its_directory(home, children):
+    home.node_dir.mkdir(0o700)
+    save(PrefixStore(home.node_dir, 1 << 30, "span"), text(300))
+    [entry] = (home.node_dir / DIRECTORY).glob("*.prefix")
+    os.utime(entry, (0, 0))
+    home.set_wish(Wish.PAUSE, True)
+    async with supervised(home):
+        await until(lambda: not any(entry.parent.iterdir()))
+        home.set_wish(Wish.PAUSE, False)
+        await phase(home, "serving")
+        with DirectoryLock(home.node_dir) as lock:
+            lock.take()
+    assert children.node_runs == 1
 
 
 async def test_a_resume_during_the_drain_is_not_lost(home, children):

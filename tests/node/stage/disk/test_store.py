@@ -16,7 +16,7 @@ from dsd_core.errors import InvalidWeights, StorageFull
 from dsd_core.model.block_files import Background, read_blocks, write_blocks
 from dsd_core.model.prefix_archive import Block, SavedPrefix, block_ranges
 from dsd_node.stage.disk import entry as entries
-from dsd_node.stage.disk.store import DIRECTORY, MAX_AGE_SECONDS, PrefixStore
+from dsd_node.stage.disk.store import DIRECTORY, MAX_AGE_SECONDS, PrefixStore, expire_prefixes
 
 pytestmark = pytest.mark.quick
 
@@ -138,6 +138,16 @@ def test_a_start_deletes_expired_entries_and_what_a_kill_has_left(tmp_path):
         (tmp_path / DIRECTORY / name).write_text("half")
     PrefixStore(tmp_path, 1 << 30, "span")
     assert [path.name for path in (tmp_path / DIRECTORY).iterdir()] == ["notes.txt"]
+
+
+def test_expiry_spares_the_blocks_that_a_span_is_writing_until_that_span_is_gone(tmp_path):
+    store = PrefixStore(tmp_path, 1 << 30, "span")
+    save(store, text(256), commits=False)
+    expire_prefixes(tmp_path)
+    assert used_bytes(tmp_path) == 2 * BLOCK_BYTES
+    del store
+    expire_prefixes(tmp_path)
+    assert used_bytes(tmp_path) == 0
 
 
 def test_no_change_to_an_entry_goes_unnoticed():

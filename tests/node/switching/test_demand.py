@@ -1,0 +1,47 @@
+"""A client that is no gateway keeps its model's turn, and learns which model has replaced it."""
+
+import asyncio
+import time
+
+import pytest
+
+from dsd_core.network.rpc.stubs import switch_stub
+from dsd_core.pipelines.switch.turns import MIN_TURN_ROUNDS
+from dsd_core.tasks import in_background
+from dsd_core.wire.v1.switch_pb2 import ListStoredRequest, ReportDemandRequest
+from dsd_node.switching.requests import allow_auto_switch
+from tests.simulation.model import SMALL, FakeModel
+from tests.simulation.world import simulated
+
+OTHER = FakeModel("sim/other")
+
+
+async def keep_demanding(world, model):
+    """Report a waiting request to the founder, as a gateway does."""
+    allow_auto_switch(world.founder.data_dir, True)
+    async with await world.channel_to(world.founder) as channel:
+        stored = await switch_stub(channel).ListStored(ListStoredRequest())
+        request = ReportDemandRequest(models=[span.model for span in stored.spans if span.model.name == model.name])
+        while True:
+            await switch_stub(channel).ReportDemand(request)
+            await asyncio.sleep(0.5)
+
+
+@pytest.mark.parametrize("used", ["founder", "follower"])
+@simulated
+async def test_a_busy_client_keeps_its_turn_on_any_node_and_the_other_model_gets_the_next(world, used):
+    world.add("founder").start(OTHER)
+    await world.until_served()
+    if used == "follower":
+        world.add("follower").start()
+        await world.until(lambda: len(world.pipelines(OTHER)) == 2)
+    world.switch(SMALL)
+    await world.until(lambda: len(world.pipelines(SMALL)) == len(world.machines))
+    ends_at = time.monotonic() + MIN_TURN_ROUNDS - 5
+    await asyncio.sleep(1)
+    trusted = [world.machines[used].peer_id]
+    async with world.client(model=SMALL.name, trust=trusted) as client, in_background(keep_demanding(world, OTHER)):
+        while time.monotonic() < ends_at:
+            assert list((await client.generate([1, 2], max_new_tokens=4)).token_ids) == SMALL.answer([1, 2], 4)
+            await asyncio.sleep(1)
+        await world.until_served(OTHER, seconds=20)

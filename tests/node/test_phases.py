@@ -1,0 +1,86 @@
+"""A node's phases, and what it does in those that have no span."""
+
+import asyncio
+import time
+
+import pytest
+
+from dsd_core.wire.v1.stage_pb2 import Load
+from dsd_node.limits.hours import Hours, minute_of_day
+from dsd_node.node_status import NodeStatus
+from dsd_node.stage.disk.store import DIRECTORY, MAX_AGE_SECONDS, PrefixStore
+from tests.node.stage.disk.test_store import save, text
+from tests.simulation.machine import Computer
+from tests.simulation.model import GIB, MIB, SMALL, FakeModel
+from tests.simulation.world import simulated
+
+HOUR = 3600.0
+
+
+@simulated
+async def test_a_node_passes_through_its_phases_in_order(world, monkeypatch):
+    seen = []
+    recorder = property(lambda _: seen[-1], lambda _, phase: seen.append(phase))
+    monkeypatch.setattr(NodeStatus, "phase", recorder, raising=False)
+    desk, other = world.add("desk"), FakeModel("sim/other")
+    desk.start(SMALL, idle_unload_seconds=20)
+    await world.until_served()
+    world.switch(other)
+    await world.until(lambda: desk.state == "unloaded")
+    async with world.client() as client:
+        assert list((await client.generate([1, 2], max_new_tokens=4)).token_ids) == other.answer([1, 2], 4)
+    await desk.stop()
+    assert " ".join(phase.name for phase in seen) == (
+        "STARTING SERVING DRAINING MOVING SERVING DRAINING MOVING UNLOADED WAKING SERVING LEAVING STOPPED"
+    )
+
+
+@pytest.mark.parametrize("case", ["serving", "unloaded", "off hours", "downloading"])
+@simulated
+async def test_a_prompt_leaves_the_disk_after_its_week_in_every_phase(world, case):
+    desk = world.add("desk", Computer(download_bytes_per_second=1.0 if case == "downloading" else 1e9))
+    desk.data_dir.mkdir(0o700, parents=True)
+    save(PrefixStore(desk.data_dir, GIB, "an earlier span"), text(300))
+    expires_at = time.monotonic() + MAX_AGE_SECONDS
+    hours = Hours(frozenset({(minute_of_day() + 12 * 60) % (24 * 60)})) if case == "off hours" else None
+    desk.start(SMALL, prefix_cache_disk_bytes=GIB, hours=hours, idle_unload_seconds=1.0 if case == "unloaded" else None)
+    await asyncio.sleep(20)
+    for now, files in ((expires_at - HOUR, 4), (expires_at + HOUR, 0)):
+        world.skip(now - time.monotonic())
+        await asyncio.sleep(5)
+        assert desk.state == {"serving": "ready", "unloaded": "unloaded"}.get(case, "loading")
+        assert len(list((desk.data_dir / DIRECTORY).iterdir())) == files
+
+
+@simulated
+async def test_an_unloaded_public_node_gives_each_caller_the_context_that_it_had(world):
+    desk = world.add("desk", Computer(memory=2600 * MIB))
+    model = FakeModel("sim/long", token_bytes=16384)
+    desk.start(model, layers="0:8", private=False, idle_unload_seconds=10)
+    await world.until_served()
+    async with world.client() as client:
+        await client.generate([1, 2], max_new_tokens=4)
+        await asyncio.sleep(3)
+        known, strangers = await client.context_length(), await desk.describe()
+        assert strangers.most_capacity < known < model.max_positions
+        await world.until(lambda: desk.state == "unloaded")
+        await asyncio.sleep(3)
+        unloaded = await desk.describe()
+        assert (await client.context_length(), unloaded.most_capacity) == (known, strangers.most_capacity)
+        assert unloaded.load == strangers.load
+        prompt = [7] * (known - 100)
+        assert list((await client.generate(prompt, max_new_tokens=4)).token_ids) == model.answer(prompt, 4)
+
+
+@simulated
+async def test_an_unloaded_node_does_not_report_the_sessions_that_it_last_had(world):
+    desk = world.add("desk")
+    desk.start(SMALL, idle_unload_seconds=10)
+    await world.until_served()
+    free_tokens = (await desk.describe()).load.free_tokens
+    async with world.client(keep=False) as client, client.conversation(positions=64) as conversation:
+        assert [chunk async for chunk in conversation.ask([1, 2], max_new_tokens=4)]
+        assert (await desk.describe()).load.sessions == 1
+        await world.until(lambda: desk.state == "unloaded")
+        await asyncio.sleep(3)
+        assert (await desk.describe()).load == Load(free_tokens=free_tokens)

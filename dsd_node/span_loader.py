@@ -77,6 +77,7 @@ class SpanLoader:
             span = await self._load_latest(mover)
         finally:
             self._next = []
+        self._loaded.close()  # A call that is still ending may refer to the earlier span.
         self._loaded = Claim.of(span)
         await asyncio.to_thread(self._last_served.note, "layers", self._loaded)
         if not self._current.plan.sizing.drafter:  # An earlier run may have had one.

@@ -35,10 +35,10 @@ async def test_a_node_passes_through_its_phases_in_order(world, monkeypatch):
     )
 
 
-@pytest.mark.parametrize("case", ["serving", "unloaded", "off hours", "downloading"])
+@pytest.mark.parametrize("case", ["serving", "unloaded", "off hours", "loading"])
 @simulated
 async def test_a_prompt_leaves_the_disk_after_its_week_in_every_phase(world, case):
-    desk = world.add("desk", Computer(download_bytes_per_second=1.0 if case == "downloading" else 1e9))
+    desk = world.add("desk", Computer(load_seconds=2 * MAX_AGE_SECONDS if case == "loading" else 2.0))
     desk.data_dir.mkdir(0o700, parents=True)
     save(PrefixStore(desk.data_dir, GIB, "an earlier span"), text(300))
     expires_at = time.monotonic() + MAX_AGE_SECONDS

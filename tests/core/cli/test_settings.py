@@ -18,7 +18,7 @@ from dsd_core.network.access.swarm_secret import swarm_id
 from dsd_core.network.identity import Identity
 from dsd_core.network.joining.join_token import JoinToken
 from dsd_node.__main__ import cli as node_cli
-from dsd_node.commands.sizing_options import with_sizing_options
+from dsd_node.commands.node_options import node_config
 
 
 @pytest.fixture
@@ -220,11 +220,19 @@ def test_a_flag_alias_does_not_rename_the_setting(file: Path, monkeypatch: pytes
     assert settings()["no-keep"] == {"value": True, "origin": "$DSD_NO_KEEP"}
 
 
-def test_config_show_gives_a_number_of_sessions_and_only_the_default_yields_to_layers(file: Path) -> None:
-    @click.command()
-    @with_sizing_options
-    def sized(sizing):
-        click.echo(f"{sizing.sessions} {sizing.min_sessions}")
+def config_of(command: str, *arguments: str):
+    with node_cli.commands[command].make_context(command, list(arguments)) as context:
+        return node_config({key: context.params[key] for key in context.params.keys() - {"verbose", "quiet", "log_format"}})
 
+
+def test_config_show_gives_a_number_of_sessions_and_only_the_default_yields_to_layers(file: Path) -> None:
     assert settings(cli=node_cli)["sessions"] == {"value": 4, "origin": "default"}
-    assert (run(sized), run(sized, "--sessions", "4")) == ("4 1\n", "4 4\n")
+    for command in ("start", "doctor", "plan"):
+        sizings = config_of(command).sizing, config_of(command, "--sessions", "4").sizing
+        assert [(sizing.sessions, sizing.min_sessions) for sizing in sizings] == [(4, 1), (4, 4)]
+
+
+def test_options_reach_their_fields_in_bytes_and_seconds_and_a_relay_has_its_own_defaults(file: Path) -> None:
+    node, relay = config_of("start", "--memory=2", "--keep=1", "--idle-unload=2", "--no-lan"), config_of("relay")
+    assert (node.memory, node.keep_seconds, node.idle_unload_seconds, node.lan) == (2 << 30, 60, 120, False)
+    assert (node.listen.host, node.relay.nodes, relay.listen.host, relay.relay.nodes) == ("127.0.0.1", None, "0.0.0.0", 256)

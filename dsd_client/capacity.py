@@ -1,6 +1,10 @@
 """Requests that exceed the stages' KV capacity: the error, and the token limit to retry with."""
 
+from typing import TypeVar
+
 from dsd_core.errors import Fault, OutOfCapacity, PromptTooLong
+
+TooLong = TypeVar("TooLong", bound=PromptTooLong)
 
 CONTEXT_STEP = 4096
 """An advised context length is a multiple of this, and leaves at least as many tokens for the answer and the next turns."""
@@ -23,32 +27,31 @@ class KvCacheTooSmall(PromptTooLong, OutOfCapacity):
         if prompt_tokens is not None:
             needs = f"the prompt has {prompt_tokens} tokens"
             needs += f" and the completion may have {positions - prompt_tokens}" if positions > prompt_tokens else ""
-        remedies = ["shorten the prompt or the completion", *_longer_context(positions, max_positions)]
-        message = f"{needs}, but the nodes' KV cache limits the context length to {limit}; {', or '.join(remedies)}"
-        return cls(message, prompt_tokens=prompt_tokens, limit=limit)
+        message = f"{needs}, but the nodes' KV cache limits the context length to {limit}; shorten the prompt or the completion"
+        return _offering_longer_context(cls(message, prompt_tokens=prompt_tokens, limit=limit), positions, max_positions)
 
 
 def prompt_too_long(prompt_tokens: int, limit: int, max_positions: int) -> PromptTooLong:
     """Return the error for a prompt that fills the swarm's context of `limit` tokens. The model's own has `max_positions`."""
-    parts = [str(PromptTooLong.of(prompt_tokens, limit)), *_longer_context(prompt_tokens + 1, max_positions)]
-    return PromptTooLong(", or ".join(parts), prompt_tokens=prompt_tokens, limit=limit)
+    return _offering_longer_context(PromptTooLong.of(prompt_tokens, limit), prompt_tokens + 1, max_positions)
 
 
 def with_longer_context(advice: str, error: PromptTooLong) -> str:
     """Return `advice`, followed by the setting that `error` names for a longer context, if any."""
-    remedy = str(error).rpartition(", or ")[2]
-    return f"{advice}, or {remedy}" if "--context-length" in remedy else advice
+    return f"{advice}, or {error.longer_context}" if error.longer_context else advice
 
 
-def _longer_context(tokens: int, max_positions: int) -> list[str]:
-    """Return the remedy that gives a session `tokens` tokens, or none if the model has fewer.
+def _offering_longer_context(error: TooLong, tokens: int, max_positions: int) -> TooLong:
+    """Add the remedy that gives a session `tokens` tokens, unless the model has fewer.
 
     Only a node knows its memory. It spills or gives up layers for this setting, or else says how many bytes the swarm lacks.
     """
     if tokens > max_positions:
-        return []
+        return error
     length = min(max_positions, (-(-tokens // CONTEXT_STEP) + 1) * CONTEXT_STEP)
-    return [f"run `dsd up --context-length {length}` on each machine, which may be slower or ask for more memory"]
+    error.longer_context = f"run `dsd up --context-length {length}` on each machine, which may be slower or ask for more memory"
+    error.args = (with_longer_context(str(error), error),)
+    return error
 
 
 def reduced_capacity(full: OutOfCapacity, most: int, enough: int) -> int:

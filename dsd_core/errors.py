@@ -1,11 +1,13 @@
-"""User-facing errors, each with an exit code and the party at fault.
+"""User-facing errors, each with a cause, remedies, a code, an exit code and the party at fault.
 
-A message is one line: the cause, then what to do. Commands print it without a traceback and exit with `exit_code`.
+A message is the line `CAUSE; REMEDY, or REMEDY`, and travels between processes and peers in that form. Programs decide by an
+error's class and `code`, never by its words. Commands print it without a traceback and exit with `exit_code`.
 """
 
 import errno
 import re
-from enum import IntEnum
+from enum import IntEnum, StrEnum, auto
+from typing import NamedTuple, Self
 
 _JOIN_TOKEN = re.compile(r"[Dd]sd1A[\w-]{8,}")
 _JOIN_CODE = re.compile(r"(?<![^\W_])([^\W_]{5}[-\u2010-\u2015]){3}[^\W_]{4,7}(?![^\W_])")
@@ -19,6 +21,45 @@ def without_codes(text: str) -> str:
         return found[0] if is_words else "(a join code)"
 
     return _JOIN_CODE.sub(hidden, _JOIN_TOKEN.sub("(a join code)", text))
+
+
+class ErrorText(NamedTuple):
+    """The parts of a message. Any one of the remedies should help."""
+
+    cause: str
+    remedies: tuple[str, ...] = ()
+
+    @classmethod
+    def of(cls, message: str | BaseException) -> Self:
+        line = " ".join(str(message).split())
+        cause, _, remedy = line.rpartition("; ")  # A cause may quote text with semicolons.
+        return cls(cause, tuple(remedy.split(", or "))) if cause else cls(line)
+
+    @property
+    def remedy(self) -> str:
+        return ", or ".join(self.remedies)
+
+    def __str__(self) -> str:
+        return f"{self.cause}; {self.remedy}" if self.remedies else self.cause
+
+
+class Code(StrEnum):
+    """The cases that callers tell apart within one class of errors."""
+
+    LOADING = auto()
+    """The peer is still loading its model and will serve later."""
+    WAKING = auto()
+    """It loads because a request came after it had unloaded for lack of them."""
+    IMPOSTOR = auto()
+    """A different key answers at the peer's address. The peer may just have left, so this is no proof of an attack."""
+    OTHER_MODEL = auto()
+    """The peer is healthy but serves another of the swarm's models."""
+    ONLY_RELAYS = auto()
+    PRIVATE_SWARM = auto()
+    FORGED_INVITATION = auto()
+    UNTRUSTED = auto()
+    MEMORY_RECALLED = auto()
+    """The draft model was ended because its node needs the memory."""
 
 
 class Fault(IntEnum):
@@ -42,11 +83,41 @@ class DsdError(Exception):
 
     exit_code = 1
     fault = Fault.OURS
+    code: str = "dsd_error"
+    """A `Code`, or else the name of the class in snake case."""
     text: str = ""
     token_ids: tuple[int, ...] = ()
 
+    def __init_subclass__(cls) -> None:
+        super().__init_subclass__()
+        cls.code = vars(cls).get("code", re.sub(r"(?<!^)(?=[A-Z])", "_", cls.__name__).lower())
+
+    def __init__(self, *args: object, code: str | None = None) -> None:
+        super().__init__(*args)
+        if code:
+            self.code = code
+
     def __str__(self) -> str:
         return without_codes(super().__str__())
+
+    @property
+    def cause(self) -> str:
+        return ErrorText.of(self).cause
+
+    @property
+    def remedy(self) -> str:
+        """What to do, or "" if the error does not say."""
+        return ErrorText.of(self).remedy
+
+
+class _HasCode:
+    """An attribute that is true if an error has one of `codes`."""
+
+    def __init__(self, *codes: Code) -> None:
+        self._codes = codes
+
+    def __get__(self, error: DsdError | None, owner: type) -> bool:
+        return error is not None and error.code in self._codes
 
 
 class ProcessFailed(DsdError):
@@ -76,16 +147,11 @@ class Refused(DsdError):
 
     exit_code = 4
     fault = Fault.PEER
-    is_loading = False
-    """True if the peer is still loading its model and will serve later."""
-    is_waking = False
-    """True if it loads because a request came after it had unloaded for lack of them."""
-    is_impostor = False
-    """True if a different key answers at the peer's address. The peer may just have left, so this is no proof of an attack."""
-    serves_another_model = False
-    """True if the peer is healthy but serves another of the swarm's models."""
-    is_relay = False
-    """True if the peer only relays and has no model."""
+    is_loading = _HasCode(Code.LOADING, Code.WAKING)
+    is_waking = _HasCode(Code.WAKING)
+    is_impostor = _HasCode(Code.IMPOSTOR)
+    serves_another_model = _HasCode(Code.OTHER_MODEL)
+    is_relay = _HasCode(Code.ONLY_RELAYS)
 
 
 class ModelNotFound(DsdError):
@@ -131,6 +197,8 @@ class PromptTooLong(DsdError):
 
     exit_code = 10
     fault = Fault.USER
+    longer_context = ""
+    """The remedy that makes the swarm's context long enough, if the model allows that."""
 
     def __init__(self, *args: object, prompt_tokens: int | None = None, limit: int | None = None, message: str = "") -> None:
         super().__init__(*args, *([message] if message else []))

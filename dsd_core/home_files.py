@@ -205,5 +205,5 @@ def _parse_setup(content: bytes) -> Setup:
     try:
         _ = setup.seeds
     except UsageError as error:
-        raise ValueError(f"in 'join', {str(error).partition(';')[0]}") from None
+        raise ValueError(f"in 'join', {error.cause}") from None
     return setup

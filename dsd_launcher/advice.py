@@ -2,28 +2,26 @@
 
 import re
 
+from dsd_core.errors import ErrorText
 from dsd_launcher.up_options import UP_FLAGS
 
 _FLAG = re.compile(r"(?<![\w-])--[a-z][a-z-]*")
 _COMMAND = re.compile(r"`[^`]*`|pip install .*")
 """A quoted command, or an `install_command`, which ends its message."""
-_BETWEEN_REMEDIES = re.compile(r",? or (?=[a-z-])|, (?![^()]*\))")
 
 
 def for_up(message: str) -> str:
     """Leave out the remedies that need a flag which `dsd up` lacks. If none is left, say where such a flag is set."""
-    cause, _, advice = message.rpartition("; ")
-    if not cause or not _flags_in(advice) - UP_FLAGS:
+    text = ErrorText.of(message)
+    if _flags_in(text.remedy) <= UP_FLAGS:
         return message
-    purpose = found[0] if (found := re.match(r"for [^,]*, ", advice)) else ""
-    remedies = _BETWEEN_REMEDIES.split(advice.removeprefix(purpose))
-    if kept := [remedy for remedy in remedies if _flags_in(remedy) <= UP_FLAGS]:
-        return f"{cause}; {purpose}{', or '.join(kept)}"
+    if kept := tuple(remedy for remedy in text.remedies if _flags_in(remedy) <= UP_FLAGS):
+        return str(ErrorText(text.cause, kept))
 
     def as_setting(flag: re.Match[str]) -> str:
         return flag[0] if flag[0] in UP_FLAGS else f"the setting `{flag[0].removeprefix('--')}`"
 
-    return f"{cause}; {_FLAG.sub(as_setting, advice)} (`dsd-node config show` lists the settings)"
+    return f"{text.cause}; {_FLAG.sub(as_setting, text.remedy)} (`dsd-node config show` lists the settings)"
 
 
 def for_use(message: str) -> str:

@@ -39,8 +39,7 @@ def _load_both(load: Callable[[ServingPlan, range], Result], plan: ServingPlan, 
     try:
         return load(plan, layers)
     except (InvalidWeights, UnsupportedModel) as error:
-        cause = str(error).rpartition("; ")[0] or str(error)
-        raise type(error)(f"with the draft head, {cause}; choose another head, or pass --draft-head off") from error
+        raise type(error)(f"with the draft head, {error.cause}; choose another head, or pass --draft-head off") from error
 
 
 def _with_head(plan: ServingPlan, layers: range, name: str | None) -> ServingPlan | None:

@@ -270,7 +270,7 @@ class Node:
 
     def _refuse_wake(self, unloaded: _Unloaded, error: DsdError) -> None:
         """Tell the waiting requests why the span did not load again. Lending its memory is what --idle-unload is for."""
-        cause, _, advice = " ".join(str(error).split()).partition("; ")
+        cause, advice = error.cause, error.remedy
         if isinstance(error, OutOfCapacity):
             advice = "free memory on that machine, and ask again"
         machine = self._name or f"the node at {self._presence.endpoints.addresses[0]}"

@@ -44,6 +44,6 @@ def open_client(options: GenerationOptions, cleanup: ExitStack, note: Callable[[
             if not is_switching or reason_to_wait(error) is None:
                 raise
             if given["model"] is not None:
-                note(f"{str(error).partition(';')[0]}; waiting for it.")
+                note(f"{error.cause}; waiting for it.")
             given["model"] = None  # If the load fails, the swarm returns to its old model.
         time.sleep(next(pauses))

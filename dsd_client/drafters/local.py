@@ -13,7 +13,7 @@ from dsd_core.decoding.drafting.belief import Sharpness
 from dsd_core.decoding.drafting.contexts import Contexts, Drafter, Proposal
 from dsd_core.decoding.drafting.guessers import MultiStep, NgramGuesser, WithNgrams
 from dsd_core.decoding.drafting.text_index import IndexCache
-from dsd_core.errors import DsdError, VocabularyMismatch
+from dsd_core.errors import Code, DsdError, ErrorText, VocabularyMismatch
 from dsd_core.model.compute_thread import ComputeThread
 from dsd_core.model.drafter_memory import UNPLANNED_BYTES, DrafterMemory
 from dsd_core.model.sampler import Sampler
@@ -133,9 +133,9 @@ class WorkerDrafter:
 
 def _fallback_name(error: Exception) -> str:
     """Log that n-gram lookup replaces a failed drafter, and return its name."""
-    if GAVE_WAY in str(error):
+    if isinstance(error, DsdError) and error.code == Code.MEMORY_RECALLED:
         return f"ngram: {GAVE_WAY}"
-    cause = " ".join(str(error).split()).partition(";")[0]
+    cause = ErrorText.of(error).cause
     log.warning("the drafter failed (%s); drafting with n-gram lookup", cause)
     return f"ngram: {cause}"
 

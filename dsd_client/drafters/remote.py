@@ -171,7 +171,7 @@ class SwarmDrafter:
                 self._start_search()
             await self.opened()
             if self._remote is not None and (exclusion := self._exclusion_of(self._remote.peer)):
-                self._give_up(Refused(str(exclusion).partition(";")[0]))  # Its advice concerns stages.
+                self._give_up(Refused(exclusion.cause))  # Its advice concerns stages.
             if self._remote is not None:
                 try:
                     return await self._remote.propose(contexts, steps=steps, candidates=candidates, least=least)

@@ -1,6 +1,5 @@
 """A swarm's context length: the most KV cache tokens that one session of this client can reserve on any pipeline."""
 
-import re
 from bisect import bisect_left
 from collections.abc import Sequence
 
@@ -8,11 +7,10 @@ from dsd_client.peers.contact import PeerName
 from dsd_client.peers.pipeline_choice import RouteConstraints, select_pipeline
 from dsd_client.peers.stage import Stage
 from dsd_core.errors import DsdError
+from dsd_core.network.status import tokens_within_quota
 
 REFUSAL_SECONDS = 300.0
 """Seconds for which a limit that was inferred from a refusal applies. A node raises the quota of a peer that it has served."""
-
-_OVER_QUOTA = re.compile(r"you may hold (\d{1,19}) bytes [A-Za-z ]+ here, not ([1-9]\d{0,18});")
 
 
 class ContextLimits:
@@ -24,8 +22,7 @@ class ContextLimits:
 
     def note_refusal(self, stages: Sequence[Stage], tokens: int, error: DsdError, now: float) -> None:
         """Infer a limit if `error` says that a session of `tokens` tokens exceeds the quota on the pipeline `stages`."""
-        quota = _OVER_QUOTA.match(str(error))
-        limit = tokens * int(quota[1]) // int(quota[2]) if quota else 0
+        limit = tokens_within_quota(error, tokens)
         if limit > 0:  # A stage without any KV cache is at fault itself; no prompt is too long for it.
             self._inferred = {name: entry for name, entry in self._inferred.items() if entry[1] > now}
             silent = (stage.name for stage in stages if stage.max_session_tokens is None)

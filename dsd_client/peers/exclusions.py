@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 
 from dsd_core.address import Address
-from dsd_core.errors import DsdError, NotCovered, Refused, UsageError, without_codes
+from dsd_core.errors import Code, DsdError, NotCovered, Refused, UsageError, without_codes
 from dsd_core.membership.ids import PeerId, parse_peer_id
 from dsd_core.membership.record import PeerRecord
 from dsd_core.network.access.control import AccessControl
@@ -62,7 +62,8 @@ class Exclusions:
             return NotCovered(f"the swarm no longer admits the peer at {address}; add a machine for its layers")
         if not self._is_trusted(peer):
             name = self.person_of(peer) or peer
-            return NotCovered(f"the peer at {address} ({name}) is not in --trust; add it there, or start a trusted machine")
+            message = f"the peer at {address} ({name}) is not in --trust; add it there, or start a trusted machine"
+            return NotCovered(message, code=Code.UNTRUSTED)
         return None
 
     def person_of(self, peer: PeerId) -> str | None:

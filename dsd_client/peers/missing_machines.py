@@ -10,10 +10,14 @@ from dsd_core.waiting import Reason
 MAX_NAMED_MACHINES = 3
 
 
+def machine_name(record: PeerRecord) -> str:
+    return record.machine.name or f"the node at {record.addresses[0]}"
+
+
 def describe_machine(record: PeerRecord) -> str:
     """Return words such as "laptop (layers 14:30)"."""
     span = record.holding.span
-    return f"{record.machine.name or f'the node at {record.addresses[0]}'} (layers {span.start}:{span.stop})"
+    return f"{machine_name(record)} (layers {span.start}:{span.stop})"
 
 
 def describe_departure(departure: Departure) -> str:

@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 
 from dsd_client.peers.contact import Contact
-from dsd_core.errors import Refused
+from dsd_core.errors import Code, Refused
 from dsd_core.membership.record import PeerRecord, State, is_same_model
 from dsd_core.model.shape import ModelShape
 from dsd_core.pipelines.model_mismatch import MAX_NAME_CHARACTERS, covers, has_same_dimensions
@@ -28,9 +28,8 @@ def refusals_of_other_models(records: Iterable[PeerRecord], model: ModelShape) -
 def _refusal(record: PeerRecord, model: ModelShape) -> Refused:
     holding = record.holding
     what = "another quantisation or fine-tune" if has_same_dimensions(holding, model) else "another model"
-    refusal = Refused(
+    return Refused(
         f"the peer at {record.addresses[0]} holds layers {holding.span.start}:{holding.span.stop} of "
-        f"{holding.model[:MAX_NAME_CHARACTERS]!r}, {what}; to add it to this pipeline, restart it with the same --model"
+        f"{holding.model[:MAX_NAME_CHARACTERS]!r}, {what}; to add it to this pipeline, restart it with the same --model",
+        code=Code.OTHER_MODEL,
     )
-    refusal.serves_another_model = True
-    return refusal

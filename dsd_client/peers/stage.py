@@ -11,7 +11,7 @@ from dsd_core import embedded
 from dsd_core.address import Address
 from dsd_core.backends.torch_support import has_torch
 from dsd_core.decoding.costs import CostCurve
-from dsd_core.errors import DsdError, ProtocolError, Refused
+from dsd_core.errors import Code, DsdError, ProtocolError, Refused
 from dsd_core.install_command import torch_install_command
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord, is_same_model
@@ -168,9 +168,7 @@ def are_near(stages: Sequence[Stage]) -> bool:
 def _require_current(record: PeerRecord, said: stage_pb2.DescribeResponse, address: Address) -> None:
     """Raise the refusal of a loading peer if a node with automatic placement has moved since `record`, so that callers wait."""
     if record.placement.reach and record.holding.span != range(said.first_layer, said.end_layer):
-        moved = Refused(f"the peer at {address} is moving to other layers; try again in a moment")
-        moved.is_loading = True
-        raise moved
+        raise Refused(f"the peer at {address} is moving to other layers; try again in a moment", code=Code.LOADING)
 
 
 def require_valid_description(said: stage_pb2.DescribeResponse, address: Address) -> None:
@@ -194,9 +192,7 @@ def require_model(said: stage_pb2.DescribeResponse, address: Address, model: Mod
         advice = "name that one with --model, or join peers that serve yours"
         if said.model == embedded.TARGET_NAME and not has_torch():  # Here that name means the llama.cpp variant.
             detail, advice = " on PyTorch", f"run: {torch_install_command()}"
-        other = Refused(f"the peer at {address} serves another model, {said.model!r}{detail}; {advice}")
-        other.serves_another_model = True
-        raise other
+        raise Refused(f"the peer at {address} serves another model, {said.model!r}{detail}; {advice}", code=Code.OTHER_MODEL)
     if replace(_model(said), max_positions=model.max_positions, fingerprint=model.fingerprint) != model:
         raise ProtocolError(f"the peer at {address} reports a shape that differs from the model's files; join another")
 

@@ -27,14 +27,13 @@ from dsd_client.peers.revocation_watch import RevocationWatch
 from dsd_client.peers.stage import Stage
 from dsd_client.peers.swarm_listing import SwarmListing
 from dsd_core.address import Address
-from dsd_core.errors import DsdError, NoPeers, NotCovered, Refused, StorageFull, TimedOut, UsageError
+from dsd_core.errors import Code, DsdError, NoPeers, NotCovered, Refused, StorageFull, TimedOut, UsageError
 from dsd_core.membership.departures import Departure
 from dsd_core.membership.ids import PeerId, handle_of
 from dsd_core.membership.orders import Order
 from dsd_core.membership.recommendation import recommended_drafter
 from dsd_core.membership.record import PeerRecord, is_same_model
 from dsd_core.model.shape import ModelShape
-from dsd_core.network.access.control import FORGED
 from dsd_core.network.access.founder import latest_order
 from dsd_core.network.banned_peers import BannedPeers
 from dsd_core.network.joining.last_swarm import LastSwarm
@@ -201,7 +200,7 @@ class Swarm:
                     raise
                 if type(gap) not in logged:
                     whom = "it" if isinstance(gap, Refused) else "one that may be coming"
-                    log.info("%s; waiting for %s, %.0f s at most", str(gap).partition(";")[0], whom, seconds)
+                    log.info("%s; waiting for %s, %.0f s at most", gap.cause, whom, seconds)
                     logged.add(type(gap))
                 if isinstance(gap, NotCovered) or lacks_relay:
                     self._looked_at = -math.inf  # The cached list lacks peers that have joined since.
@@ -222,8 +221,8 @@ class Swarm:
                 await self._refresh_peers(model)
         if outage := describe_outage(model, self._listed.alive, self._listed.departed):
             error.args = (outage,)
-        elif isinstance(error, NotCovered) and self._seeds.code and "--trust" not in str(error):
-            error.args = (f"{str(error).partition(';')[0]}; run `dsd up` on the machine that had them, or add a machine",)
+        elif isinstance(error, NotCovered) and self._seeds.code and error.code != Code.UNTRUSTED:
+            error.args = (f"{error.cause}; run `dsd up` on the machine that had them, or add a machine",)
 
     def _seconds_worth_waiting(self, gap: DsdError) -> float:
         if isinstance(gap, Refused):
@@ -398,7 +397,7 @@ class Swarm:
         errors = await asyncio.gather(*map(self._error_at, self._dialler.known(self._directory.candidates)))
         if not errors or not all(errors):
             return None
-        forged = (error for error in errors if error and FORGED.partition(";")[0] in str(error))
+        forged = (error for error in errors if error and error.code == Code.FORGED_INVITATION)
         return next(forged, None) or min(filter(None, errors), key=lambda error: isinstance(error, Refused))
 
     async def follow(self) -> SwarmListing:
@@ -446,9 +445,7 @@ class Swarm:
             with channel as used:
                 await seed_records(used, contact.address, self._seeds.swarm or b"")
         except Refused as error:
-            named = Refused(stale_token_message(error))
-            named.is_impostor = error.is_impostor
-            return named
+            return Refused(stale_token_message(error), code=error.code)
         except DsdError as error:
             log.debug("%s", error)
             return NoPeers(f"no node of the swarm answers at {contact.address}; start it, or check the network")

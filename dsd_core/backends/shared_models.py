@@ -94,7 +94,7 @@ class PeerModels:
             root = self.peers.vouched_for(model, HUB_WAIT_SECONDS if waits else 0.0).root
             return SharedModel(self.peers.fetcher, name, root, lan_only=True) if root else None
         except (NoPeers, InvalidWeights) as error:
-            log.info("downloading from the hub, since %s", str(error).partition(";")[0])
+            log.info("downloading from the hub, since %s", error.cause)
             return None
 
 

@@ -139,7 +139,7 @@ class Matcher:
         if self._matcher.is_error():
             reason = _reason(self._matcher.get_error())
             self._reset()
-            raise UsageError(f"the schema cannot be enforced: {reason}; change it")
+            raise UsageError(f"the schema cannot be enforced: {reason}; change it") from UsageError(reason)
 
     def _reset(self) -> None:
         self._matcher, self._path = self._at_start.deep_copy(), b""

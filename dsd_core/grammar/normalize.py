@@ -105,7 +105,8 @@ class _Normalizer:
             except Unenforceable:
                 raise
             except UsageError as error:
-                self._give_up(f"{place}/{keyword}", str(error).removeprefix("the schema cannot be enforced: ").split("; ")[0])
+                origin = error.__cause__ if isinstance(error.__cause__, UsageError) else error  # llguidance's own reason
+                self._give_up(f"{place}/{keyword}", origin.cause)
                 continue
             if keyword == "oneOf":
                 self._one_ofs.append((normal, rewritten["allOf"][0], f"{place}/oneOf"))

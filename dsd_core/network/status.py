@@ -1,7 +1,11 @@
-"""Maps DSD errors to and from gRPC statuses: the class name goes in trailing metadata, the message in the status text."""
+"""Maps DSD errors to and from gRPC statuses: the class name goes in trailing metadata, the message in the status text.
+
+Released peers and gRPC tell some cases apart only in that text. This module alone reads it, and gives the error its `code`.
+"""
 
 import asyncio
 import math
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -9,7 +13,10 @@ import grpc
 import grpc.aio
 
 from dsd_core import errors
-from dsd_core.errors import DsdError, Fault, NoPeers, OutOfCapacity, PeerLost, ProtocolError, Refused, TimedOut
+from dsd_core.address import Address
+from dsd_core.errors import Code, DsdError, Fault, NoPeers, OutOfCapacity, PeerLost, ProtocolError, Refused, TimedOut
+from dsd_core.network.access.control import FORGED
+from dsd_core.network.access.swarm_secret import PRIVATE
 
 ERROR_KEY = "dsd-error"
 RETRY_KEY = "dsd-retry-after"
@@ -18,7 +25,7 @@ RETRY_KEY = "dsd-retry-after"
 MAX_RETRY_SECONDS = 600.0
 """The cap on a peer's retry-after hint, in seconds."""
 
-_CODES: dict[type[DsdError], grpc.StatusCode] = {
+_STATUSES: dict[type[DsdError], grpc.StatusCode] = {
     OutOfCapacity: grpc.StatusCode.RESOURCE_EXHAUSTED,
     ProtocolError: grpc.StatusCode.INVALID_ARGUMENT,
     PeerLost: grpc.StatusCode.UNAVAILABLE,
@@ -33,6 +40,15 @@ WAKING = f"{LOADING}, which it had unloaded while idle"
 ONLY_RELAYS = "this node only relays"
 """The prefix of the refusal of a node without a model."""
 
+_CODE_BY_PREFIX = {
+    WAKING: Code.WAKING,
+    LOADING: Code.LOADING,
+    ONLY_RELAYS: Code.ONLY_RELAYS,
+    PRIVATE: Code.PRIVATE_SWARM,
+    FORGED: Code.FORGED_INVITATION,
+}
+_OVER_QUOTA = re.compile(r"you may hold (\d{1,19}) bytes [A-Za-z ]+ here, not ([1-9]\d{0,18});")
+
 _BROKEN_WRITE = "Internal error from Core"
 """gRPC's message for a write that finds the connection gone before the call's status has come."""
 
@@ -43,7 +59,7 @@ _CLASSES: dict[str, type[DsdError]] = {
 
 async def abort(context: "grpc.aio.ServicerContext[object, object]", error: DsdError) -> None:
     """Abort an RPC with a DSD error. Never returns."""
-    code = _CODES.get(type(error), grpc.StatusCode.INTERNAL)
+    code = _STATUSES.get(type(error), grpc.StatusCode.INTERNAL)
     await context.abort(code, str(error), trailing_metadata=((ERROR_KEY, type(error).__name__), *_retry_hint(error)))
 
 
@@ -57,15 +73,25 @@ def error_of(failure: grpc.aio.AioRpcError, peer: str) -> DsdError:
     if kind is None:
         return _transport_error(failure, peer)
     details = failure.details() or "the peer gave no reason"
-    if details.startswith(LOADING):
-        loading = Refused(f"{peer} is still loading its layers; try again in a moment, or another node")
-        loading.is_loading, loading.is_waking = True, details.startswith(WAKING)
-        return loading
-    error = (kind if kind.fault >= Fault.PEER else Refused)(details)
-    if isinstance(error, Refused):
-        error.is_relay = details.startswith(ONLY_RELAYS)
+    code = next((code for prefix, code in _CODE_BY_PREFIX.items() if details.startswith(prefix)), None)
+    if code in (Code.LOADING, Code.WAKING):
+        return Refused(f"{peer} is still loading its layers; try again in a moment, or another node", code=code)
+    error = Refused(details, code=code) if code or kind.fault < Fault.PEER else kind(details)
     if isinstance(error, OutOfCapacity):
         error.retry_after = _seconds(metadata.get(RETRY_KEY))
+    return error
+
+
+def tokens_within_quota(error: DsdError, tokens: int) -> int:
+    """Return how many of a refused session's `tokens` the peer's quota allows, or 0 if `error` does not say."""
+    quota = _OVER_QUOTA.match(str(error))
+    return tokens * int(quota[1]) // int(quota[2]) if quota else 0
+
+
+def naming_stage(error: DsdError, address: Address) -> DsdError:
+    """Put a stage's address before its error, unless that already names it or a later stage. Class and attributes stay."""
+    if "stage at" not in str(error):
+        error.args = (f"the stage at {address}: {error}",)
     return error
 
 
@@ -116,9 +142,8 @@ def _seconds(hint: str | bytes | None) -> float | None:
 def _transport_error(failure: grpc.aio.AioRpcError, peer: str) -> DsdError:
     match failure.code():
         case grpc.StatusCode.UNAVAILABLE if _is_impostor(failure.details()):
-            impostor = Refused(f"what answers as {peer} is not the peer that was named; ask for its address or its token again")
-            impostor.is_impostor = True
-            return impostor
+            message = f"what answers as {peer} is not the peer that was named; ask for its address or its token again"
+            return Refused(message, code=Code.IMPOSTOR)
         case grpc.StatusCode.UNAVAILABLE:
             return PeerLost(f"{peer} cannot be reached or went away; check that its dsd-node is running")
         case grpc.StatusCode.INTERNAL if failure.details() == _BROKEN_WRITE:

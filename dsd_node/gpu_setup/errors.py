@@ -13,8 +13,3 @@ class BuildUnusable(DsdError):
 
 class NotPublished(BuildUnusable):
     """A release, or one of its archives, does not exist. Another release may have it."""
-
-
-def cause_of(error: DsdError) -> str:
-    """Return an error's message without its advice, for a message that gives its own."""
-    return str(error).rpartition("; ")[0] or str(error)

@@ -21,7 +21,6 @@ from dsd_core.backends.llama_cpp.native import library
 from dsd_core.errors import DsdError, PeerLost
 from dsd_core.model.interface import Runtime, TreeRows, compute_alone
 from dsd_node.cut_check import TOLERANCE, relative_error, run_spans
-from dsd_node.gpu_setup.errors import cause_of
 from dsd_node.gpu_setup.unused_gpu import NO_DEVICE, load_error
 
 SAMPLE_GGUF = f"{embedded.TARGET_NAME}:Q8_0"
@@ -55,7 +54,7 @@ def compare_with_cpu(device: str) -> Outcome:
         _run_growing_batches(runtime, layers)
     except DsdError as failure:
         has_crashed = any(isinstance(each, PeerLost) for each in (failure, failure.__cause__))
-        return Outcome(False, f"{listed}; the self-test did not finish: {cause_of(failure)}", is_faulty=has_crashed)
+        return Outcome(False, f"{listed}; the self-test did not finish: {failure.cause}", is_faulty=has_crashed)
     says = f"{listed}; three spans of {SAMPLE_GGUF} on {runtime.device} differ from the whole on the CPU by {error:.1%}"
     return Outcome(error <= TOLERANCE, says, is_faulty=not error <= TOLERANCE)  # NaN is wrong too
 
@@ -88,7 +87,7 @@ def main() -> None:
     try:
         outcome = compare_with_cpu("auto")
     except DsdError as error:  # Its advice is about DSD_LLAMA_LIBRARY, which the user has not set.
-        outcome = Outcome(False, cause_of(error))
+        outcome = Outcome(False, error.cause)
     print(json.dumps(asdict(outcome)))
 
 

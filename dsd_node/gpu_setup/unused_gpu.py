@@ -10,7 +10,6 @@ from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess, gpus_of, pref
 from dsd_core.backends.llama_cpp.native import library
 from dsd_core.backends.llama_cpp.native.gpu_build import RELEASE_TAGS, SETUP, read_record
 from dsd_core.errors import DsdError
-from dsd_node.gpu_setup.errors import cause_of
 from dsd_node.gpu_setup.hardware import gpu_vendors
 
 NO_DEVICE = "the driver is missing, or lists no GPU"
@@ -49,7 +48,7 @@ def unused_gpu() -> str | None:
     try:
         cause = load_error(library.find()) or "the installed llama.cpp finds none"
     except DsdError as error:
-        cause = cause_of(error)
+        cause = error.cause
     return f"{unused}: {cause}; {f'unset {library.VARIABLE} and ' if named else ''}run {SETUP}"
 
 
@@ -67,4 +66,4 @@ def load_error(path: Path) -> str:
         with closing(WorkerProcess.start(path)) as worker:
             return str(worker.ask("backend_error").fields["error"])
     except DsdError as error:
-        return cause_of(error)
+        return error.cause

@@ -41,7 +41,7 @@ class CopyCheck:
             founders = self._models.open(model.name, root, is_only_compared=True)
         except NoPeers as error:
             self._retry_at = time.monotonic() + RETRY_SECONDS
-            log.info("this node's copy of the model cannot be checked yet: %s", str(error).partition(";")[0])
+            log.info("this node's copy of the model cannot be checked yet: %s", error.cause)
             return model
         self._reported_at = time.monotonic()
         try:
@@ -49,7 +49,7 @@ class CopyCheck:
         except InvalidWeights as error:
             if not (may_replace and is_complete(founders.weights)):
                 raise
-            log.warning("%s; this node takes its layers from its peers instead", str(error).partition(";")[0])
+            log.warning("%s; this node takes its layers from its peers instead", error.cause)
             return founders
         self._passed.add(local_identity(model))
         log.info("this node's copy of the model matches the founder's root")

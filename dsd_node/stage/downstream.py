@@ -8,7 +8,7 @@ from dsd_core.errors import DsdError, PeerLost, TimedOut
 from dsd_core.network.rpc.shared_channels import SharedChannel
 from dsd_core.network.rpc.stubs import stage_stub
 from dsd_core.network.rpc.write_watchdog import WriteWatchdog
-from dsd_core.network.status import errors_of
+from dsd_core.network.status import errors_of, naming_stage
 from dsd_core.wire.v1 import stage_pb2
 from dsd_node.uplink.links import NextStage
 from dsd_node.uplink.schedule import Flow
@@ -125,16 +125,10 @@ class Downstream:
             with errors_of(f"the stage at {self._address}"):
                 await self._call
         except DsdError as error:
-            raise self._named(error) from None
+            raise naming_stage(error, self._address) from None
         raise PeerLost(f"the stage at {self._address} ended the session")
 
     def close(self) -> None:
         """Cancel the stream and release the channel, which makes the next stage close its session."""
         self._call.cancel()
         self._using.close()
-
-    def _named(self, error: DsdError) -> DsdError:
-        """Prefix the error's message with the stage's address, keeping its type and attributes such as `retry_after`."""
-        if "stage at" not in str(error):
-            error.args = (f"the stage at {self._address}: {error}",)
-        return error

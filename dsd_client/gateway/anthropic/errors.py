@@ -54,5 +54,4 @@ def _too_long(error: PromptTooLong) -> str:
         return f"prompt is too long: {error}"
     # A prompt that fills the context exactly is one token too long.
     excess = f"prompt is too long: {error.prompt_tokens} tokens > {min(error.limit, error.prompt_tokens - 1)} maximum"
-    remedies = str(error).rpartition("; ")[2]
-    return f"{excess}; {remedies}" if "--context-length" in remedies else excess
+    return f"{excess}; {error.remedy}" if error.longer_context else excess

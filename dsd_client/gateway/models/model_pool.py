@@ -118,5 +118,5 @@ async def _open_client(options: dict[str, Any], cleanup: AsyncExitStack) -> Clie
     except (VocabularyMismatch, UsageError) as error:
         if options.get("drafter") is None:
             raise
-        log.info("%s; this model gets the default drafter", str(error).partition(";")[0])
+        log.info("%s; this model gets the default drafter", error.cause)
     return await cleanup.enter_async_context(Client(**options | {"drafter": None}))

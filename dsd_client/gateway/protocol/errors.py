@@ -118,7 +118,7 @@ def _code(error: DsdError) -> str | None:
         case InvalidRequest() | UsageError():
             return "invalid_value"
         case _:
-            return re.sub(r"(?<!^)(?=[A-Z])", "_", type(error).__name__).lower()
+            return type(error).code
 
 
 def _param(error: DsdError) -> str | None:

@@ -189,7 +189,7 @@ class GgufRuntime:
             except DsdError as error:
                 if not _is_out_of_memory(error) or (layout := next(attempts, None)) is None:
                     raise
-                cause = str(error).rpartition("; ")[0] or str(error)
+                cause = error.cause
                 log.warning("%s; trying a smaller plan: %s, passes of %d rows", cause, layout.describe(), layout.pass_rows)
 
     def _attempts(self, layers: range) -> Iterator[MemoryLayout]:

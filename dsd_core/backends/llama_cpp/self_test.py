@@ -23,7 +23,7 @@ def check_rollback(span: Span, architecture: str) -> None:
     try:
         failure = _first_failure(span)
     except DsdError as error:
-        failure = str(error).partition("; ")[0]
+        failure = error.cause
     if failure:
         span.close()
         raise UnsupportedModel(f"{architecture} failed the self-test of rollback ({failure}); choose another architecture")

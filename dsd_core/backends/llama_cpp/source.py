@@ -45,7 +45,7 @@ def find(name: str) -> GgufModel | None:
         if name not in SHORT_NAMES or "gguf" in SHORT_NAMES[name].lower():  # That would fetch every quantisation.
             raise
         repository_id = SHORT_NAMES[name].partition(":")[0]
-        raise type(error)(f"{str(error).partition(';')[0]}; fetch it once with: hf download {repository_id}") from error
+        raise type(error)(f"{error.cause}; fetch it once with: hf download {repository_id}") from error
     if not files:
         return None
     weights = Weights.of(files)

@@ -190,7 +190,7 @@ class LlamaSpan(ResizingSpan):
                 self.draft_head.check()
         except PeerLost as error:  # llama.cpp aborted: the file is not what it expects
             self._worker.close()
-            what, layers = str(error).rpartition("; ")[0], f"{self.layers.start}:{self.layers.stop}"
+            what, layers = error.cause, f"{self.layers.start}:{self.layers.stop}"
             raise UnsupportedModel(f"layers {layers} cannot be served: {what}; choose others") from error
         except BaseException:
             self._worker.close()

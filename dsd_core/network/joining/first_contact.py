@@ -4,9 +4,9 @@ import asyncio
 from collections.abc import Iterable
 
 from dsd_core.address import Address
-from dsd_core.errors import DsdError, Refused
+from dsd_core.errors import Code, DsdError, Refused
 from dsd_core.membership.ids import PeerId
-from dsd_core.network.access.swarm_secret import PRIVATE, PROOF_KEY, is_member
+from dsd_core.network.access.swarm_secret import PROOF_KEY, is_member
 from dsd_core.network.joining.join_code import JoinCode
 from dsd_core.network.links.paths import Paths, race
 from dsd_core.network.rpc.stubs import peer_stub
@@ -35,7 +35,7 @@ async def meet(transport: Transport, address: Address, code: JoinCode | None) ->
                 await call
                 shown = dict(await call.trailing_metadata()).get(PROOF_KEY)
     except DsdError as error:
-        raise stranger if str(error).startswith(PRIVATE) else unreachable(error) from None
+        raise stranger if error.code == Code.PRIVATE_SWARM else unreachable(error) from None
     if not is_member(code.secret, peer, shown):
         raise stranger
     return peer

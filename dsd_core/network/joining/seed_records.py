@@ -23,10 +23,8 @@ async def seed_records(channel: grpc.aio.Channel, address: Address, swarm: bytes
         with errors_of(f"the node at {address}"):
             answer = await peer_stub(channel).ListPeers(peer_pb2.ListPeersRequest(), timeout=CALL_SECONDS)
     except Refused as error:
-        cause = "has another key by now" if error.is_impostor else f"refuses: {str(error).partition(';')[0][:200]!r}"
-        refusal = Refused(f"the node at {address} {cause}")
-        refusal.is_impostor = error.is_impostor
-        raise refusal from None
+        cause = "has another key by now" if error.is_impostor else f"refuses: {error.cause[:200]!r}"
+        raise Refused(f"the node at {address} {cause}", code=error.code) from None
     records = [signed_from_wire(message).record for message in (*answer.records, *answer.relays)]
     if any(record.swarm != swarm for record in records):
         raise Refused(f"the node at {address} belongs to another swarm")
@@ -34,5 +32,4 @@ async def seed_records(channel: grpc.aio.Channel, address: Address, swarm: bytes
 
 
 def stale_token_message(refusal: Refused) -> str:
-    cause = str(refusal).partition(";")[0]
-    return f"what --join names is wrong or out of date: {cause}; ask a member of the swarm for its join token or code"
+    return f"what --join names is wrong or out of date: {refusal.cause}; ask a member of the swarm for its join token or code"

@@ -13,6 +13,7 @@ from contextlib import closing
 from pathlib import Path
 
 from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess
+from dsd_core.errors import Code
 from dsd_core.file_lock import lock_file
 from dsd_core.gguf.span_file import SpanFile
 from dsd_core.model.memory_options import MemoryOptions
@@ -93,10 +94,10 @@ def borrow(directory: Path, process: WorkerProcess) -> None:
         with closing(lease):
             while not process.ended:
                 if is_recalled(directory):
-                    process.end(GAVE_WAY)
+                    process.end(GAVE_WAY, Code.MEMORY_RECALLED)
                 else:
                     time.sleep(POLL_SECONDS)
 
     if is_recalled(directory):
-        process.end(GAVE_WAY)
+        process.end(GAVE_WAY, Code.MEMORY_RECALLED)
     threading.Thread(target=watch, name="drafter loan", daemon=True).start()

@@ -100,8 +100,7 @@ class Encoder:
         except (PeerLost, TimedOut) as error:
             self._stop()
             self._require_open()
-            cause = str(error).rpartition("; ")[0]
-            raise DsdError(f"{self.source.name} has failed: {cause}; free memory, or use another model") from None
+            raise DsdError(f"{self.source.name} has failed: {error.cause}; free memory, or use another model") from None
 
     def _start(self) -> WorkerProcess:
         self._stop()

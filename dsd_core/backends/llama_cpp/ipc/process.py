@@ -20,7 +20,7 @@ from dsd_core.backends.llama_cpp.ipc.watchdog import Watchdog
 from dsd_core.backends.llama_cpp.ipc.worker_warnings import WARNING_MARK, log_warning
 from dsd_core.backends.llama_cpp.native import library
 from dsd_core.backends.llama_cpp.planning.devices import CPU, Device, devices_in
-from dsd_core.errors import DsdError, PeerLost, TimedOut
+from dsd_core.errors import Code, DsdError, PeerLost, TimedOut
 from dsd_core.gguf.quirks import NO_QUIRKS, Quirks
 
 WORKER_MODULE = "dsd_core.backends.llama_cpp.worker"
@@ -69,6 +69,7 @@ class WorkerProcess:
         self._process = piped_process.spawn(WORKER_MODULE, str(path), stderr=subprocess.PIPE, defaults=defaults)
         self._watchdog = Watchdog(self._process.kill)
         self._lock = threading.Lock()
+        self._end_code: Code | None = None
         self._stderr_tail: deque[str] = deque(maxlen=8)
         self._listener = threading.Thread(target=self._read_stderr, name="llama.cpp stderr", daemon=True)
         self._listener.start()
@@ -129,9 +130,10 @@ class WorkerProcess:
         except ValueError:
             raise self._lost(WORKER_TIMEOUT_SECONDS) from None
 
-    def end(self, reason: str) -> None:
+    def end(self, reason: str, code: Code | None = None) -> None:
         """Kill the worker from any thread, and wait until its memory is free. Its caller gets PeerLost with `reason`."""
         self._stderr_tail.append(reason)
+        self._end_code = code
         self._process.kill()
         self._process.wait()
 
@@ -175,7 +177,7 @@ class WorkerProcess:
             self._watchdog.has_timed_out = False
             return TimedOut(f"llama.cpp did not answer for {patience:.0f} seconds and was ended; restart with fewer layers")
         text = self._stderr_tail[-1] if self._stderr_tail else _cause(code)
-        return PeerLost(f"llama.cpp ended ({text}); open the session again")
+        return PeerLost(f"llama.cpp ended ({text}); open the session again", code=self._end_code)
 
     def _read_stderr(self) -> None:
         for line in self._process.stderr:  # type: ignore[union-attr]

@@ -175,4 +175,4 @@ def _check_projector(manifest: Manifest, model: GgufModel) -> Iterator[str]:
             require_projector_of(model.cutter.model, projector)
             refuse_projector_dialect(projector)
     except DsdError as error:
-        yield f"its projector, because {str(error).partition(';')[0]}"
+        yield f"its projector, because {error.cause}"

@@ -80,8 +80,7 @@ def _dry_runs(name: str) -> Iterator[_DryRun]:
             except (OSError, StorageFull) as error:  # A file system without holes may have no space for a blank file.
                 log.info("%s cannot be checked before it is loaded: %s", name, error)
     except PeerLost as error:  # a failed assertion
-        cause = str(error).rpartition("; ")[0]
-        raise UnsupportedModel(f"{name} cannot be loaded: {cause}; choose another model, or update DSD") from None
+        raise UnsupportedModel(f"{name} cannot be loaded: {error.cause}; choose another model, or update DSD") from None
 
 
 def _shortest_spans(cutter: Cutter) -> list[range]:

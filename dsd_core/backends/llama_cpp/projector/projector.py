@@ -135,7 +135,7 @@ class GgufProjector:
             except DsdError as error:
                 self._stop()
                 self._require_open()
-                cause = str(error).rpartition("; ")[0]
+                cause = error.cause
                 if may_retry and self._is_on_gpu:
                     log.warning("the projector failed on the GPU (%s); using the CPU", cause)
                     self._may_use_gpu = False

@@ -106,7 +106,7 @@ class VocabularyProcess:
         except BaseException as error:
             self._stop(worker)
             if isinstance(error, PeerLost):
-                message = f"{self._path} has no usable tokenizer ({_cause_of(error)}); take another file of the model"
+                message = f"{self._path} has no usable tokenizer ({error.cause}); take another file of the model"
                 raise ModelNotFound(message) from error
             raise
 
@@ -118,9 +118,4 @@ class VocabularyProcess:
 
 
 def _untokenizable(crash: PeerLost) -> UsageError:
-    return UsageError(f"the text cannot be turned into tokens ({_cause_of(crash)}); shorten it or leave out long runs")
-
-
-def _cause_of(error: PeerLost) -> str:
-    """Return the cause in a worker's error message without the advice, which applies only to nodes."""
-    return str(error).rpartition("; ")[0]
+    return UsageError(f"the text cannot be turned into tokens ({crash.cause}); shorten it or leave out long runs")

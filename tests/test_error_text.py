@@ -1,0 +1,45 @@
+"""Programs decide by an error's class and code. Its words are read only where nothing else is available."""
+
+import re
+from pathlib import Path
+
+import pytest
+
+pytestmark = pytest.mark.quick
+
+ROOT = Path(__file__).parents[1]
+READERS = {
+    "dsd_core/errors.py": "defines the format of a message",
+    "dsd_core/network/status.py": "released peers and gRPC send only text",
+    "dsd_client/chat/rendering.py": "removes its own markers from a chat template's error",
+    "dsd_client/chat/tools/functions.py": "shortens pydantic's error",
+    "dsd_client/gateway/http/large_bodies.py": "cuts a Content-Type, which is no error",
+    "dsd_core/backends/llama_cpp/native/backend_libraries.py": "shortens ctypes' error",
+    "dsd_core/backends/llama_cpp/runtime.py": "a crashed llama.cpp leaves only its last words",
+    "dsd_core/chat/template.py": "Jinja raises a plain TypeError",
+    "dsd_launcher/service/launchd.py": "launchctl sends only text",
+}
+TEXT = r"(?:str\([\w.]*(?:error|failure|refusal|exclusion|gap|full|lost)\)|\w+\.(?:cause\b|remedy\b|details\(\)|args\[0\]))"
+PARSING = re.compile(
+    rf"""(?:partition|split|find|index)\(["'](?:; ?|, or )["']"""
+    rf"""|{TEXT}\.(?:startswith|endswith|remove|replace|r?partition|r?find|lower|r?split\([^)])"""
+    rf"""| in {TEXT}|{TEXT} [=!]= f?["']|\.(?:search|match|fullmatch|findall|sub)\([^)]*{TEXT}"""
+)
+
+
+def parses(source):
+    hints = ("str(", ".cause", ".remedy", ".details", ".args", "partition(", "split(", "find(", "index(")  # for speed
+    return any(PARSING.search(line) for hint in hints if hint in source for line in source.splitlines() if hint in line)
+
+
+def test_only_the_listed_modules_read_the_words_of_an_error():
+    found = {path.relative_to(ROOT).as_posix() for path in ROOT.glob("dsd_*/**/*.py") if parses(path.read_text("utf-8"))}
+    assert found == READERS.keys()
+
+
+@pytest.mark.parametrize(
+    "planted",
+    ['message.rpartition("; ")', '"--trust" not in str(error)', "error.cause.startswith(PRIVATE)", "QUOTA.match(str(refusal))"],
+)
+def test_planted_parsing_is_found(planted):
+    assert parses(planted)

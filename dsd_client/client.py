@@ -344,16 +344,16 @@ class Client:
 
     async def listing(self) -> SwarmListing:
         """Return the records of the model's nodes, and those that have left. No node is probed."""
-        return await self._open_swarm.listing_of(self.target.shape)
+        return await self._open_swarm.roster.listing_of(self.target.shape)
 
     def peers_at(self, route: Sequence[str]) -> tuple[str, ...]:
         """Return the peer ids of a `Chunk.route`, since a node may have several addresses. An unknown address stays."""
         assert self._swarm is not None
-        return tuple(self._swarm.peer_at(Address.parse(address)) or address for address in route)
+        return tuple(self._swarm.roster.peer_at(Address.parse(address)) or address for address in route)
 
     async def successor(self) -> SwarmModel | None:
         """Return the model that has replaced this client's as the swarm's default, or None. `Client(model=...)` takes it."""
-        return await self._open_swarm.successor(self.target.shape)
+        return await self._open_swarm.roster.successor(self.target.shape)
 
     async def has_draft_head(self) -> bool:
         """Return whether the best pipeline has a usable MTP or EAGLE-3 head. Raise DsdError if there is no pipeline."""

@@ -83,7 +83,7 @@ async def _records(seeds: Seeds) -> Sequence[PeerRecord]:
     try:
         with suppress(DsdError, TimeoutError):
             async with asyncio.timeout(SWARM_SECONDS):
-                return await swarm.list_nodes()
+                return (await swarm.roster.list_nodes()).alive
         return []
     finally:
         await swarm.close()

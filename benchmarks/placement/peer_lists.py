@@ -89,11 +89,11 @@ async def fetches(members: Members, seeds: Seeds) -> dict[str, tuple[int, int]]:
         found[what], members.sent_bytes = (members.sent_bytes, len(records)), 0
 
     try:
-        await swarm.served_models()
+        await swarm.roster.served_models()
         await asyncio.sleep(LATE_ANSWER_SECONDS)
         note("finding the model, once", ())
-        note("each request", (await swarm.listing_of(cast(ModelShape, HOLDING))).records)
-        note("the whole list, from one peer", await unsampled.list_nodes())
+        note("each request", (await swarm.roster.listing_of(cast(ModelShape, HOLDING))).records)
+        note("the whole list, from one peer", (await unsampled.roster.list_nodes()).alive)
     finally:
         await swarm.close()
         await unsampled.close()

@@ -67,7 +67,7 @@ async def _move(folder: Path, model: GgufModel) -> None:
         swarm = Swarm(seeds, Secure.from_data_dir(None, seeds.secret))
         try:
             with patch.object(constants, "HF_HOME", str(folder / "joiner")):
-                await swarm.served_models()
+                await swarm.roster.served_models()
                 runtime = await asyncio.to_thread((await find_target(None, swarm)).runtime, "cpu")
                 await asyncio.to_thread(runtime.download, before)
                 sent, stored = await asyncio.to_thread(sent_bytes, metrics), size_of(folder / "joiner")

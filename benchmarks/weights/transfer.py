@@ -95,7 +95,7 @@ async def _download(founder: Machine, token: str, layers: range, metrics: Addres
     processes = {"joiner": psutil.Process(), "founder": psutil.Process(founder.process.pid)}
     swarm = Swarm(seeds, Secure.from_data_dir(None, seeds.secret))
     try:
-        await swarm.served_models()
+        await swarm.roster.served_models()
         with _memory_growth(processes) as growth:
             model = await find_target(None, swarm)
             assert isinstance(model, GgufModel)

@@ -41,7 +41,7 @@ async def status(
     swarm = Swarm(seeds, connections, last, BannedPeers(data_dir), trusted_nodes(trust, seeds))
     try:
         source = await find_target(model, swarm)
-        found, drafters = await asyncio.gather(survey(swarm, source.shape), swarm.known_drafters())
+        found, drafters = await asyncio.gather(survey(swarm, source.shape), swarm.roster.informants.drafters())
         if found.problem is not None:
             await swarm.explain(found.problem, source.shape)
     finally:

@@ -40,7 +40,7 @@ def choose_drafter(
         drafter = None if name == embedded.TARGET_NAME else "recall"
     if not drafter or drafter == "auto":
         if name != embedded.TARGET_NAME:
-            names = drafter_candidates(model, target.tokenizer, swarm.recommended_drafter(target.shape))
+            names = drafter_candidates(model, target.tokenizer, swarm.roster.recommended_drafter(target.shape))
             found = load_auto_drafter(names, target, thread, download=drafter == "auto")
             return with_recall(beside=found)
         drafter = embedded.DRAFTER_NAME + colon + quantisation
@@ -53,7 +53,7 @@ def choose_drafter(
         return with_recall(Path(file).expanduser() if file else None)
     drafts: DrafterSource
     if drafter == "swarm":
-        peers = partial(swarm.drafters, vocabulary_hash(target.tokenizer))
+        peers = partial(swarm.roster.drafters, vocabulary_hash(target.tokenizer))
         drafts = SwarmSource(peers, NgramSource(thread), target.shape.vocab_size, keep=keep, exclusion_of=swarm.ban_error)
     else:
         drafts = load_drafter(drafter, target.tokenizer, target.shape.vocab_size, thread)

@@ -28,8 +28,8 @@ async def find_target(model: str | None, swarm: Swarm) -> Model:
     """
     if model:
         return await _find_named(model, swarm)
-    served = await swarm.served_models()
-    if ordered := swarm.ordered(served):
+    served = await swarm.roster.served_models()
+    if ordered := swarm.roster.ordered(served):
         return await open_served(ordered, swarm)
     if len(served) > 1:
         ours = await asyncio.to_thread(find_wanted, None)
@@ -40,7 +40,7 @@ async def find_target(model: str | None, swarm: Swarm) -> Model:
             f"the swarm serves several models; name one of them with --model: {names}; "
             "nodes that should form one pipeline need the same model and quantisation"
         )
-    if not served and swarm.has_answered:  # Otherwise the error that follows says more.
+    if not served and swarm.roster.has_answered:  # Otherwise the error that follows says more.
         log.warning("no --model was given and no peer names one, so the toy model is assumed")
     return await open_served(served[0], swarm) if served else await asyncio.to_thread(find_wanted, None)
 
@@ -54,12 +54,12 @@ async def open_served(wanted: SwarmModel, swarm: Swarm) -> Model:
 
 
 async def _find_named(name: str, swarm: Swarm) -> Model:
-    served = await swarm.served_models(wait=False) if pinnable(name) else []
+    served = await swarm.roster.served_models(wait=False) if pinnable(name) else []
     try:
         return await asyncio.to_thread(find_pinned, name, served)
     except ModelNotFound as error:
         with suppress(DsdError):  # The missing model is the better hint.
-            served = served or await swarm.served_models(wait=False)
+            served = served or await swarm.roster.served_models(wait=False)
         if (wanted := served_as(name, served)) is None:
             raise
         return await asyncio.to_thread(_peer_models(swarm).instead_of, error, wanted, name)

@@ -270,7 +270,7 @@ async def survey(swarm: Swarm, model: ModelShape) -> Survey:
             is_suspected=swarm.is_suspected(contact.peer),
             quantisation=model.quantisation,
         )
-        if contact.peer not in records and (other := swarm.record_of(contact.peer)):  # It holds another model.
+        if contact.peer not in records and (other := swarm.dialler.record_of(contact.peer)):  # It holds another model.
             peer = replace(peer, **_machine(other.machine))
         if chosen := route.get(contact):
             peer = replace(peer, activations=chosen.value)
@@ -288,10 +288,10 @@ async def survey(swarm: Swarm, model: ModelShape) -> Survey:
     relayed = Counter(relay for peer in peers for relay in peer.relays)
     relays = {str(contact.address): 0 for contact in relay_only} | relayed
     serving = {peer.peer_id for peer in peers if peer.state == State.SERVING.value}  # Its answer outweighs any suspicion.
-    departed = [departure for departure in swarm.departed if departure.record.peer not in serving]
+    departed = [departure for departure in swarm.roster.informants.departed if departure.record.peer not in serving]
     limits = [stage.max_session_tokens for stage in answers.values() if isinstance(stage, Stage) and stage.contact in route]
     context = min([model.max_positions, *(limit for limit in limits if limit is not None)]) if route else None
-    return Survey(listing(peers), problem, relays, missing, departed, context, saturated_relays(relays, swarm.known_records))
+    return Survey(listing(peers), problem, relays, missing, departed, context, saturated_relays(relays, swarm.dialler.records))
 
 
 def _with_weak_points(peers: Sequence[PeerView], records: Mapping[PeerId, PeerRecord], num_layers: int) -> list[PeerView]:

@@ -1,58 +1,38 @@
-"""The client's entry point to a swarm: peer discovery, connections and pipeline selection."""
+"""The client's entry point to a swarm: its connections, and the choice of pipelines among the listed peers."""
 
 import asyncio
 import logging
 import math
-import secrets
-from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
-from contextlib import aclosing, asynccontextmanager, suppress
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
-
-import grpc.aio
 
 from dsd_client.peers.contact import Contact, PeerName
 from dsd_client.peers.context_length import ContextLimits
+from dsd_client.peers.diagnosis import name_outage
 from dsd_client.peers.dialler import Dialler
-from dsd_client.peers.directory import Directory
 from dsd_client.peers.drafter_peer import DrafterPeer
 from dsd_client.peers.exclusions import Exclusions
-from dsd_client.peers.informants import PeerDiscovery
 from dsd_client.peers.load import SwarmLoad
-from dsd_client.peers.missing_machines import describe_outage
-from dsd_client.peers.other_models import refusals_of_other_models
-from dsd_client.peers.peer_list import FOR_MODELS, FOR_ROUTING, FOR_STATUS, WHOLE, PeerList
+from dsd_client.peers.peer_list import FOR_STATUS
 from dsd_client.peers.pipeline_choice import ANY, RouteConstraints, select_pipeline
 from dsd_client.peers.pipeline_finder import PipelineFinder, Selection
-from dsd_client.peers.revocation_watch import RevocationWatch
+from dsd_client.peers.roster import PAUSE_SECONDS, Roster, is_recent
 from dsd_client.peers.stage import Stage
-from dsd_client.peers.swarm_listing import SwarmListing
 from dsd_core.address import Address
-from dsd_core.errors import Code, DsdError, NoPeers, NotCovered, Refused, StorageFull, TimedOut, UsageError
-from dsd_core.membership.departures import Departure
-from dsd_core.membership.ids import PeerId, handle_of
-from dsd_core.membership.orders import Order
-from dsd_core.membership.recommendation import recommended_drafter
-from dsd_core.membership.record import PeerRecord, is_same_model
+from dsd_core.errors import DsdError, NoPeers, NotCovered, Refused, TimedOut
+from dsd_core.membership.ids import PeerId
+from dsd_core.membership.record import PeerRecord
 from dsd_core.model.shape import ModelShape
-from dsd_core.network.access.founder import latest_order
 from dsd_core.network.banned_peers import BannedPeers
 from dsd_core.network.joining.last_swarm import LastSwarm
-from dsd_core.network.joining.seed_records import seed_records, stale_token_message
 from dsd_core.network.rpc.shared_channels import SharedChannels
 from dsd_core.network.seeds import Seeds
-from dsd_core.network.transport import Secure, Transport
-from dsd_core.pipelines.needs import SwarmModel, held_models
-from dsd_core.pipelines.partition.sample import sample_pipelines
+from dsd_core.network.transport import Transport
 from dsd_core.sharing.peer_weights import PeerWeights
 
 log = logging.getLogger(__name__)
 
-PEER_CACHE_SECONDS = 2.0
-"""The time for which a peer list and a selected pipeline stay cached unless something fails, in seconds."""
-WHOLE_LIST_SECONDS = 10.0
-"""The least time between two fetches of a large swarm's whole list, for requests that its sample cannot serve."""
-PAUSE_SECONDS = 0.3
-"""The polling interval while waiting for peers to load or join, in seconds."""
 DISCOVERY_WAIT_SECONDS = 3.0
 """The time to wait for uncovered layers before a client's first pipeline, in seconds.
 
@@ -63,19 +43,12 @@ RELAY_WAIT_SECONDS = 20.0
 """The time to wait for a needed peer whose relays have all failed, in seconds. It must notice, and register with another."""
 WAKE_WAIT_SECONDS = 600.0
 """How long a request waits for a node that reloads after --idle-unload: tens of gigabytes from a slow disk."""
-MAX_USED = FOR_ROUTING // 2
-"""How many of its recent stages a client keeps in its sample of a large swarm."""
 EXPLAIN_SECONDS = 1.0
 """The time that an error waits for a new peer list, which may name the machine that has left."""
-CHOOSING_SECONDS = 35.0
-"""The time that a client without a model name waits for reachable peers to advertise a model, in seconds.
-
-A restarted node looks for its former peers for up to 30 s (SEED_ROUNDS) before it chooses one.
-"""
 
 
 class Swarm:
-    """The seed peers, the peers discovered through them, and a channel to each. It must be closed after use."""
+    """Selects pipelines among the peers of its `roster`, and has a channel to each. It must be closed after use."""
 
     def __init__(
         self,
@@ -86,55 +59,32 @@ class Swarm:
         trusted: frozenset[str] | None = None,
     ) -> None:
         """Start from `seeds`, and save discovered peers in `last`. Only `trusted` peers that are not `banned` see requests."""
-        self._seeds = seeds
-        self._last = last or LastSwarm(None)
-        self._banned = banned or BannedPeers(None)
-        self._gossips = isinstance(transport, Secure)
+        banned = banned or BannedPeers(None)
+        self._has_code = seeds.code is not None
         self._channels = SharedChannels(transport)
-        self._dialler = Dialler(transport, self._channels, seeds.code)
-        self._directory = Directory(seeds.peers)
-        self._excluded = Exclusions(self._banned, transport.access, self._dialler.record_of, trusted)
-        self._revocations = RevocationWatch(self._directory, self._dialler, transport.access)
-        self._finder = PipelineFinder(self._directory, self._dialler, self._excluded)
-        self._informants = PeerDiscovery(self._directory, self._dialler, seeds)
-        self.weights = PeerWeights(transport, seeds, self._weight_sources, banned=self._banned)
-        self._key = str(transport.peer_id)
-        self._looked_at = self._widened_at = -math.inf
-        self._listed, self._listed_limit = PeerList(), WHOLE
-        """The last list of a model's peers, and the size that was asked for."""
-        self._used: dict[PeerId, None] = {}
-        """The stages of this client's pipelines, the latest last. They may have cached its prefixes."""
+        self.dialler = Dialler(transport, self._channels, seeds.code)
+        self._excluded = Exclusions(banned, transport.access, self.dialler.record_of, trusted)
+        self.roster = Roster(seeds, transport, self.dialler, self._excluded, last or LastSwarm(None))
+        self._finder = PipelineFinder(self.roster.directory, self.dialler, self._excluded)
+        self.weights = PeerWeights(transport, seeds, self.roster.weight_sources, banned=banned)
         self._chosen: dict[tuple[ModelShape, RouteConstraints], tuple[float, Selection]] = {}
         """The cached (time, selection) for each model and set of requirements."""
         self._limits = ContextLimits()
         self.load = SwarmLoad()
         self._has_found = False
         """Whether this client has ever found a pipeline."""
-        self._is_closed = False
-        self._order: Order | None = None
-        """The founder's latest order that any peer list has shown. A peer that lags behind may pass on an older one."""
-
-    @property
-    def has_answered(self) -> bool:
-        """Whether any peer is known to answer. Without TLS nothing is known before a probe, and this is assumed."""
-        return bool(self._dialler.answered) or (not self._gossips and bool(self._directory.candidates))
-
-    @property
-    def departed(self) -> tuple[Departure, ...]:
-        """The nodes that had recently left or stopped answering according to the last peer list, the latest first."""
-        return self._informants.departed
 
     async def close(self) -> None:
-        self._is_closed = True
+        self.roster.is_closed = True
         self._chosen.clear()
-        await self._revocations.close()
+        await self.roster.revocations.close()
         await self.weights.fetcher.close()
         await self._channels.close()
 
     async def pause(self) -> None:
         """Close all connections, and open none until `resume` is called."""
         self._chosen.clear()
-        await self._revocations.close()
+        await self.roster.revocations.close()
         await self.weights.fetcher.pause()
         await self._channels.pause()
 
@@ -158,8 +108,7 @@ class Swarm:
         found = await self._select(model, wishes, patience)
         usable = [stage for stage in found.candidates if stage.peer not in self._excluded and not stage.channel.is_closed]
         pipeline = self.load.choose(found.pipeline, usable, wishes, reserved_tokens)
-        peers = [stage.peer for stage in pipeline]
-        self._used = dict.fromkeys([*(peer for peer in self._used if peer not in peers), *peers][-MAX_USED:])
+        self.roster.note_used([stage.peer for stage in pipeline])
         return pipeline
 
     async def context_length(self, model: ModelShape, wishes: RouteConstraints = ANY, *, patience: float = 0.0) -> int:
@@ -193,7 +142,7 @@ class Swarm:
             except (Refused, NoPeers, NotCovered) as gap:
                 if patience and isinstance(gap, Refused) and gap.is_waking:
                     patience = max(patience, WAKE_WAIT_SECONDS)
-                lacks_relay = self._dialler.relay_failed_at >= tried_at
+                lacks_relay = self.dialler.relay_failed_at >= tried_at
                 seconds = min(patience, max(self._seconds_worth_waiting(gap), RELAY_WAIT_SECONDS if lacks_relay else 0.0))
                 if clock() + PAUSE_SECONDS > began + seconds:
                     await self.explain(gap, model)
@@ -203,7 +152,7 @@ class Swarm:
                     log.info("%s; waiting for %s, %.0f s at most", gap.cause, whom, seconds)
                     logged.add(type(gap))
                 if isinstance(gap, NotCovered) or lacks_relay:
-                    self._looked_at = -math.inf  # The cached list lacks peers that have joined since.
+                    self.roster.looked_at = -math.inf  # The cached list lacks peers that have joined since.
             except TimedOut as silence:
                 await self.explain(silence, model)
                 raise
@@ -214,20 +163,17 @@ class Swarm:
 
     async def explain(self, error: DsdError, model: ModelShape) -> None:
         """Reword the error of a swarm without a pipeline, if a machine has left with layers that no other has."""
-        if self._is_closed or (isinstance(error, Refused) and error.is_loading):
+        if self.roster.is_closed or (isinstance(error, Refused) and error.is_loading):
             return
         with suppress(DsdError, TimeoutError):
             async with asyncio.timeout(EXPLAIN_SECONDS):  # A silent machine may have been noticed while it was probed.
-                await self._refresh_peers(model)
-        if outage := describe_outage(model, self._listed.alive, self._listed.departed):
-            error.args = (outage,)
-        elif isinstance(error, NotCovered) and self._seeds.code and error.code != Code.UNTRUSTED:
-            error.args = (f"{error.cause}; run `dsd up` on the machine that had them, or add a machine",)
+                await self.roster.refresh(model)
+        name_outage(error, model, self.roster.listed, has_code=self._has_code)
 
     def _seconds_worth_waiting(self, gap: DsdError) -> float:
         if isinstance(gap, Refused):
             return math.inf if gap.is_loading else 0.0
-        return DISCOVERY_WAIT_SECONDS if isinstance(gap, NotCovered) and self._gossips and not self._has_found else 0.0
+        return DISCOVERY_WAIT_SECONDS if isinstance(gap, NotCovered) and self.roster.gossips and not self._has_found else 0.0
 
     async def _chain(self, model: ModelShape, wishes: RouteConstraints) -> Selection:
         # The fastest pipeline under fewer requirements is also the fastest under these, if it meets them.
@@ -242,7 +188,7 @@ class Swarm:
 
     def _cached(self, model: ModelShape, wishes: RouteConstraints) -> Selection | None:
         chosen_at, chosen = self._chosen.get((model, wishes), (-math.inf, None))
-        if chosen is None or asyncio.get_running_loop().time() - chosen_at >= PEER_CACHE_SECONDS:
+        if chosen is None or not is_recent(chosen_at):
             return None
         return None if any(stage.peer in self._excluded or stage.channel.is_closed for stage in chosen.pipeline) else chosen
 
@@ -251,17 +197,17 @@ class Swarm:
         self._chosen.clear()
 
     async def _choose(self, model: ModelShape, wishes: RouteConstraints) -> Selection:
-        self._require_peers()
-        refreshed = await self._refresh_peers(model)
+        self.roster.require_peers()
+        refreshed = await self.roster.refresh(model)
         try:
             return await self._finder.find(model, wishes)
         except DsdError:
-            if not await self._widen(model):
+            if not await self.roster.widen(model):
                 raise
             return await self._finder.find(model, wishes)
         finally:
             if refreshed:
-                await self._save_seeds()
+                await self.roster.save_seeds()
 
     def cache_aware_pipeline(
         self, soonest: tuple[Stage, ...], known: Mapping[tuple[PeerName, ...], int], wishes: RouteConstraints, tokens: int = 0
@@ -289,36 +235,13 @@ class Swarm:
 
         The results include a refusal for each node that was probably meant to serve the model, but holds another.
         """
-        self._require_peers()
-        refreshed, others = await asyncio.gather(self._refresh_peers(model, FOR_STATUS), self._other_models(model))
-        answers = await self._finder.answers(self._directory.all_contacts, model)
+        self.roster.require_peers()
+        refreshed, others = await asyncio.gather(self.roster.refresh(model, FOR_STATUS), self.roster.other_models(model))
+        answers = await self._finder.answers(self.roster.directory.all_contacts, model)
         if refreshed:
-            await self._save_seeds()
-        probed = {contact.peer or self._dialler.holders.get(contact.address) for contact in answers}
-        return self._directory.records, answers | {one: error for one, error in others.items() if one.peer not in probed}
-
-    async def _other_models(self, model: ModelShape) -> dict[Contact, Refused]:
-        found = await self._informants.stages("", FOR_STATUS) if self._gossips else None
-        return refusals_of_other_models(found.alive if found else (), model)
-
-    async def listing_of(self, model: ModelShape) -> SwarmListing:
-        """Return the latest list of a model's nodes. It is refreshed unless it is recent."""
-        await self._refresh_peers(model)
-        return SwarmListing(self._listed.alive, self._order, self._listed.departed)
-
-    def peer_at(self, address: Address) -> PeerId | None:
-        """Return the peer that has answered at an address, or else the one that advertises it."""
-        advertising = (peer for peer, record in self._directory.records.items() if address in record.addresses)
-        return self._dialler.holders.get(address) or next(advertising, None)
-
-    @property
-    def known_records(self) -> list[PeerRecord]:
-        """The last listed record of every peer, including relays and the nodes of other models."""
-        return list(self._dialler.records)
-
-    def record_of(self, peer: PeerId | None) -> PeerRecord | None:
-        """Return the last listed record of a peer, whichever model it holds."""
-        return self._dialler.record_of(peer)
+            await self.roster.save_seeds()
+        probed = {contact.peer or self.dialler.holders.get(contact.address) for contact in answers}
+        return self.roster.directory.records, answers | {one: error for one, error in others.items() if one.peer not in probed}
 
     def ban_error(self, stage: Stage | DrafterPeer) -> DsdError | None:
         """Return the error that excludes a banned, revoked or untrusted stage or drafter, or None if it may be used."""
@@ -326,205 +249,12 @@ class Swarm:
 
     def exclusion_of(self, stages: Sequence[Stage]) -> DsdError | None:
         """Return why a pipeline in use is now excluded, if it is. This also asks for the revocations, for the next call."""
-        self._revocations.refresh()
+        self.roster.revocations.refresh()
         return next(filter(None, map(self.ban_error, stages)), None)
-
-    def reader_at(self, peer: PeerId, address: Address) -> dict[str, str | None]:
-        """Describe a node that has seen a request, for `Stats.seen_by`."""
-        record = self.record_of(peer)
-        name = record.machine.name or None if record else None
-        return {"peer_id": peer, "address": str(address), "name": name, "invitation": self._excluded.person_of(peer)}
 
     def is_suspected(self, peer: PeerId | Address | None) -> bool:
         """Test whether other peers report a peer, or any peer at an address, as unresponsive.
 
         Callers should trust a direct response over this report.
         """
-        return self._directory.is_suspected(peer)
-
-    async def served_models(self, *, wait: bool = True) -> list[SwarmModel]:
-        """List the models that the swarm serves, or none if no peer responds or advertises one.
-
-        With `wait`, newly started nodes get time to choose their model.
-        """
-        clock = asyncio.get_running_loop().time
-        until, is_logged = clock() + CHOOSING_SECONDS, False
-        while self._gossips:
-            if found := await self._list_models():
-                return self._listing(found).served
-            await self._revocations.explain_silence()
-            if not wait or not self._dialler.answered or clock() + PAUSE_SECONDS > until:
-                break
-            if not is_logged:
-                if not self._seeds.code and isinstance(error := await self._error_of_all(), Refused):
-                    raise error
-                log.info("the swarm does not say yet which model it serves; waiting for that, %.0f s at most", CHOOSING_SECONDS)
-                is_logged = True
-            await asyncio.sleep(PAUSE_SECONDS)
-        return []
-
-    async def _list_models(self) -> PeerList | None:
-        """List enough nodes to tell which models the swarm serves, and which of them is the most widespread."""
-        found = await self._informants.stages("", FOR_MODELS)
-        if found and found.omitted and len(held_models(found.alive)) > 1:
-            return await self._informants.stages("", FOR_STATUS)
-        return found
-
-    async def list_nodes(self) -> tuple[PeerRecord, ...]:
-        """Return the records of the live target nodes of all models.
-
-        If no known peer answers, raises Refused if all of them refuse this client, and otherwise NoPeers.
-        """
-        return (await self._list_all(WHOLE)).alive
-
-    async def _weight_sources(self) -> tuple[PeerRecord, ...]:
-        """List some nodes like `list_nodes`, and among them the founder, which vouches for the weights."""
-        known, listing = self._order, self._listing(found := await self._list_all(FOR_MODELS))
-        return (await self._list_all(FOR_MODELS)).alive if found.omitted and listing.order != known else found.alive
-
-    async def _list_all(self, limit: int) -> PeerList:
-        self._revocations.refresh()
-        if found := await self._informants.stages("", limit, self._wanted()):
-            return found
-        await self._revocations.explain_silence()
-        self._require_peers()
-        if error := await self._error_of_all():
-            raise error
-        return PeerList()
-
-    async def _error_of_all(self) -> DsdError | None:
-        """Return why no known peer lists the swarm, or None if one does. It is Refused only if waiting cannot help."""
-        errors = await asyncio.gather(*map(self._error_at, self._dialler.known(self._directory.candidates)))
-        if not errors or not all(errors):
-            return None
-        forged = (error for error in errors if error and error.code == Code.FORGED_INVITATION)
-        return next(forged, None) or min(filter(None, errors), key=lambda error: isinstance(error, Refused))
-
-    async def follow(self) -> SwarmListing:
-        """List the nodes, or a sample of a large swarm, and ask them in later calls too, so that the list outlasts the seeds.
-
-        This mixes the peers of all models, so it is for a `Swarm` that selects no pipelines.
-        """
-        found = await self._list_all(FOR_ROUTING)
-        if found:
-            self._directory.update_from(found, asyncio.get_running_loop().time())
-        return self._listing(found)
-
-    @asynccontextmanager
-    async def calling(self, node: PeerRecord, seconds: float) -> AsyncIterator[grpc.aio.Channel]:
-        """Yield a channel to a listed node. Raises DsdError, and TimedOut if connecting and the block take `seconds`."""
-        try:
-            async with asyncio.timeout(seconds):
-                _, channel = await self._dialler.dial(Contact.of(node))
-                with self._dialler.asking(Contact.of(node), channel) as used:
-                    yield used
-        except TimeoutError:
-            raise TimedOut(f"{node.addresses[0]} did not answer in time; it may be overloaded or frozen") from None
-
-    def ordered(self, served: Sequence[SwarmModel]) -> SwarmModel | None:
-        """Return the model that the founder has ordered, if it is in `served`, which comes from `served_models`."""
-        return next((model for model in served if self._order and is_same_model(model, self._order.current)), None)
-
-    async def successor(self, model: ModelShape) -> SwarmModel | None:
-        """Return the model that has replaced `model` as a private swarm's default, or None, also if no peer answers."""
-        if self._seeds.anchor is None:  # Nobody can switch a public swarm, so the round trip is saved.
-            return None
-        with suppress(DsdError):
-            if found := await self._list_models():
-                return self._listing(found).successor(model)
-        return None
-
-    def _listing(self, found: PeerList) -> SwarmListing:
-        orders = filter(None, (self._order, latest_order(found.alive, self._seeds.anchor)))
-        self._order = max(orders, key=lambda order: order.sequence, default=None)
-        return SwarmListing(found.alive, self._order, found.departed)
-
-    async def _error_at(self, contact: Contact) -> DsdError | None:
-        try:
-            _, channel = await self._dialler.dial(contact)
-            with channel as used:
-                await seed_records(used, contact.address, self._seeds.swarm or b"")
-        except Refused as error:
-            return Refused(stale_token_message(error), code=error.code)
-        except DsdError as error:
-            log.debug("%s", error)
-            return NoPeers(f"no node of the swarm answers at {contact.address}; start it, or check the network")
-        return None
-
-    def recommended_drafter(self, model: ModelShape) -> str:
-        """Return what the known peers of `model` recommend as its drafter, unchecked; it may be empty."""
-        records = [record for record in self._directory.records.values() if record.peer not in self._excluded]
-        return recommended_drafter(records, model)
-
-    async def known_drafters(self) -> list[PeerRecord]:
-        """List the records of the swarm's drafters, regardless of vocabulary."""
-        return await self._informants.drafters()
-
-    async def drafters(self, vocabulary_hash: str) -> AsyncGenerator[DrafterPeer, None]:
-        """Yield the drafters with this vocabulary in the order in which they respond, except excluded ones."""
-        async with aclosing(self._informants.drafting_in(vocabulary_hash)) as found:
-            async for drafter in found:
-                if drafter.peer and drafter.peer not in self._excluded:
-                    yield drafter
-
-    def _require_peers(self) -> None:
-        if self._is_closed:
-            raise UsageError("the client is closed; ask inside `async with Client(...) as client`")
-        self._revocations.require_admitted()
-        if not (self._directory.candidates or self._seeds.code):
-            raise NoPeers("no peer was named; pass --join HOST:PORT of a running dsd-node, or try `dsd-client demo`")
-
-    async def _refresh_peers(self, model: ModelShape, limit: int = FOR_ROUTING) -> bool:
-        """Refresh the peer list unless it is recent and long enough, and return whether a new list arrived."""
-        now = asyncio.get_running_loop().time()
-        is_too_short = self._listed.omitted and limit > self._listed_limit
-        if (now - self._looked_at < PEER_CACHE_SECONDS and not is_too_short) or not self._gossips:
-            return False
-        self._revocations.refresh()
-        found = await self._informants.stages(model.manifest_hash, limit, self._wanted())
-        if found is None:
-            await self._revocations.explain_silence()
-            self._directory.forget_expired(now)
-            return False
-        self._looked_at = now
-        await self._adopt(found.of(lambda record: is_same_model(record.holding, model)), limit, self._key)
-        return True
-
-    async def _widen(self, model: ModelShape) -> bool:
-        """Replace a sample that has no usable pipeline by another, drawn from the whole list. Return whether that happened."""
-        now = asyncio.get_running_loop().time()
-        if not self._listed.omitted or now - self._widened_at < WHOLE_LIST_SECONDS:
-            return False
-        self._widened_at = now
-        if found := await self._informants.stages(model.manifest_hash):
-            usable = found.of(lambda record: is_same_model(record.holding, model) and record.peer not in self._excluded)
-            self._looked_at, others = now, len(found.alive) - len(usable.alive)
-            await self._adopt(replace(usable, omitted=found.omitted + others), FOR_STATUS, secrets.token_hex(8))
-        return bool(found)
-
-    async def _adopt(self, found: PeerList, limit: int, key: str) -> None:
-        """Make `found` the known list. It is sampled here if it is whole, as are the lists of earlier releases."""
-        if len(found.alive) > limit:
-            wanted = set(map(handle_of, self._wanted()))
-            alive = tuple(await asyncio.to_thread(sample_pipelines, found.alive, limit, key, wanted))
-            found = replace(found, alive=alive, omitted=found.omitted + len(found.alive) - len(alive))
-        self._listed, self._listed_limit = found, limit
-        kept = self._excluded.trusted_among(found.alive) or self._used
-        self._directory.update_from(found, asyncio.get_running_loop().time(), kept)
-
-    def _wanted(self) -> list[PeerId]:
-        """Return the peers that every sample should have: the founder, the one that the user joined, and recent stages."""
-        joined = (peer for _, peer in self._seeds.peers[:1] if peer)
-        return [*([self._order.founder] if self._order else ()), *joined, *self._used]
-
-    async def _save_seeds(self) -> None:
-        """Save the serving peers as seeds for the next run."""
-        known = [
-            (contact.address, contact.peer) for contact in self._directory.seeds_to_save(self._dialler.answered) if contact.peer
-        ]
-        if not known and not any(peer for _, peer in self._seeds.peers):
-            return  # The peers may still be loading, so only the seed address is known.
-        try:
-            await asyncio.to_thread(self._last.keep, self._seeds.token(known))
-        except (StorageFull, UsageError) as error:
-            log.warning("%s", error)
+        return self.roster.directory.is_suspected(peer)

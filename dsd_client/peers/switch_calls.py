@@ -1,13 +1,17 @@
 """Asks a private swarm's nodes which models they have stored, and tells its founder which ones are in demand."""
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
 
+import grpc.aio
+
+from dsd_client.peers.contact import Contact
 from dsd_client.peers.peer_list import MAX_PROBED_PEERS
 from dsd_client.peers.swarm import Swarm
 from dsd_client.peers.swarm_listing import SwarmListing
-from dsd_core.errors import DsdError, NoPeers, ProtocolError
+from dsd_core.errors import DsdError, NoPeers, ProtocolError, TimedOut
 from dsd_core.membership.orders import OrderedModel
 from dsd_core.membership.record import PeerRecord, State
 from dsd_core.network.rpc.stubs import switch_stub
@@ -58,7 +62,7 @@ async def report_demand(swarm: Swarm, listing: SwarmListing, models: Sequence[Or
     if (founder := _founder_in(listing)) is None:
         raise NoPeers(FOUNDER_IS_AWAY)
     request = switch_pb2.ReportDemandRequest(models=map(model_to_wire, models))
-    async with swarm.calling(founder, CALL_SECONDS) as channel:
+    async with _calling(swarm, founder) as channel:
         with errors_of("the founder"):
             response = await switch_stub(channel).ReportDemand(request)
     if len(response.refusals) != len(models):
@@ -68,7 +72,7 @@ async def report_demand(swarm: Swarm, listing: SwarmListing, models: Sequence[Or
 
 async def _list_stored(swarm: Swarm, node: PeerRecord) -> switch_pb2.ListStoredResponse | DsdError:
     try:
-        async with swarm.calling(node, CALL_SECONDS) as channel:
+        async with _calling(swarm, node) as channel:
             with errors_of(machine_name(node)):
                 return await switch_stub(channel).ListStored(switch_pb2.ListStoredRequest())
     except DsdError as error:
@@ -77,3 +81,15 @@ async def _list_stored(swarm: Swarm, node: PeerRecord) -> switch_pb2.ListStoredR
 
 def _founder_in(listing: SwarmListing) -> PeerRecord | None:
     return next((each for each in listing.records if listing.order and each.peer == listing.order.founder), None)
+
+
+@asynccontextmanager
+async def _calling(swarm: Swarm, node: PeerRecord) -> AsyncIterator[grpc.aio.Channel]:
+    """Yield a channel to a listed node. Raises DsdError, and TimedOut if connecting and the block take too long."""
+    try:
+        async with asyncio.timeout(CALL_SECONDS):
+            _, channel = await swarm.dialler.dial(Contact.of(node))
+            with swarm.dialler.asking(Contact.of(node), channel) as used:
+                yield used
+    except TimeoutError:
+        raise TimedOut(f"{node.addresses[0]} did not answer in time; it may be overloaded or frozen") from None

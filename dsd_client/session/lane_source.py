@@ -149,7 +149,7 @@ class LaneSource:
     def seen_by(self, drafters: Sequence[DrafterPeer] = ()) -> tuple[dict[str, str | None], ...]:
         """Describe the stages of all lanes so far, and `drafters`."""
         nodes: list[Stage | DrafterPeer] = [*self._used.values(), *drafters]
-        return tuple(self._swarm.reader_at(node.peer, node.address) for node in nodes if node.peer)
+        return tuple(self._swarm.roster.reader_at(node.peer, node.address) for node in nodes if node.peer)
 
     async def fit(self, slack: int = 0) -> None:
         """Raise KvCacheTooSmall unless some pipeline can hold the session, and add up to `slack` tokens to its capacity.
@@ -364,7 +364,7 @@ class LaneSource:
     async def what_is_missing(self) -> str | None:
         """Return the machines or layers that the model lacks according to the peer list, or None if that shows no gap."""
         try:
-            listing = await self._swarm.listing_of(self._model)
+            listing = await self._swarm.roster.listing_of(self._model)
         except DsdError:
             return None
         if outage := describe_outage(self._model, listing.records, listing.departed):

@@ -151,7 +151,7 @@ NAMES: Final = {
     "dsd_client.peers.swarm.ASKED": "dsd_client.peers.informants:QUERY_FANOUT",
     "dsd_client.peers.swarm.CALL_SECONDS": "dsd_client.peers.stage:CALL_SECONDS",
     "dsd_client.peers.swarm.Found": "dsd_client.peers.informants:Found",
-    "dsd_client.peers.swarm.LOOK_SECONDS": "PEER_CACHE_SECONDS",
+    "dsd_client.peers.swarm.LOOK_SECONDS": "dsd_client.peers.roster:PEER_CACHE_SECONDS",
     "dsd_client.peers.swarm.MAX_PROVEN": "dsd_client.peers.dialler:MAX_ANSWERED",
     "dsd_client.peers.swarm.MEETING_SECONDS": "DISCOVERY_WAIT_SECONDS",
     "dsd_client.peers.swarm.SOON_SECONDS": "dsd_client.peers.pipeline_finder:PROBE_WAIT_SECONDS",

@@ -150,7 +150,7 @@ async def _peer_lists(
         on_connect(swarm)
         try:
             while True:
-                yield await swarm.follow()
+                yield await swarm.roster.follow()
                 pauses = backoff(MAX_REDIAL_SECONDS)
                 await asyncio.sleep(interval())
         except DsdError as error:

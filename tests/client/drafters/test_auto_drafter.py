@@ -124,7 +124,7 @@ async def test_a_drafter_recommendation_outlives_the_founder(target, hub, ask, c
         [joiner] = await nodes.start(config([founder["join"]], layers="0:4"))
         await nodes.end(0)
         async with Client([joiner["address"]], drafter="none") as client:
-            holding = client._swarm._directory.records[joiner["peer_id"]].holding
+            holding = client._swarm.roster.directory.records[joiner["peer_id"]].holding
         assert (holding.drafter, holding.drafter_is_inherited) == (CHECKPOINT, True)
         assert await ask([joiner["address"]], "auto") == (f"{CHECKPOINT} and ngram", [])
 

@@ -239,9 +239,9 @@ async def test_a_false_claim_to_a_drafters_address_does_not_disturb_drafting(
 
     async def meanwhile() -> StreamDraftsResponse:
         await swarm._choose(client.target.shape, ANY)
-        held.append(swarm._dialler.holders[address])
+        held.append(swarm.dialler.holders[address])
         for _ in range(3):
-            await swarm._dialler.dial(Contact(address, Secure.from_data_dir(None).peer_id))
+            await swarm.dialler.dial(Contact(address, Secure.from_data_dir(None).peer_id))
         return said(node.service.asked[-1], 5)
 
     node = await script(lambda _: meanwhile())
@@ -254,8 +254,8 @@ async def test_a_false_claim_to_a_drafters_address_does_not_disturb_drafting(
         assert result.stats.drafter == f"the drafter at {node.address}"
         assert set(held) == {node.peer}
         await node.kill()
-        while address in swarm._dialler.holders:
-            assert [peer async for peer in swarm.drafters(vocabulary_hash(target.tokenizer))] == []
+        while address in swarm.dialler.holders:
+            assert [peer async for peer in swarm.roster.drafters(vocabulary_hash(target.tokenizer))] == []
 
 
 async def test_a_full_peer_is_skipped(

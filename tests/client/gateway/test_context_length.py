@@ -11,7 +11,6 @@ from click.testing import CliRunner
 
 from dsd_client import Client
 from dsd_client.__main__ import cli
-from dsd_client.peers import swarm as swarm_module
 from dsd_client.peers.stage import Stage
 from dsd_core.errors import OutOfCapacity, PromptTooLong
 from dsd_node.limits.quotas import Limits
@@ -158,7 +157,7 @@ async def test_prompt_too_long_is_also_out_of_capacity_in_the_sdk(small):
 async def test_a_request_probes_each_stage_once(small, monkeypatch):
     probes, at = [], Stage.at
     monkeypatch.setattr(Stage, "at", lambda *given: probes.append(given[0]) or at(*given))
-    monkeypatch.setattr(swarm_module, "PEER_CACHE_SECONDS", 600.0)
+    monkeypatch.setattr("dsd_client.peers.roster.PEER_CACHE_SECONDS", 600.0)
     small.sdk._swarm.invalidate_pipelines()
     assert (await complete(small, 5, temperature=1.0, min_p=0.1, presence_penalty=0.5)).status_code == 200
     assert len(probes) == len(set(probes)) == 2
@@ -170,7 +169,7 @@ async def test_a_blank_model_name_counts_as_absent(small, name):
 
 
 async def test_the_context_follows_the_largest_pipeline(new_swarm, coder, monkeypatch):
-    monkeypatch.setattr(swarm_module, "PEER_CACHE_SECONDS", 0.0)
+    monkeypatch.setattr("dsd_client.peers.roster.PEER_CACHE_SECONDS", 0.0)
     fast, slow = await start(new_swarm, coder, SMALL), await start(new_swarm, coder, 0)
     monkeypatch.setattr(Stage, "offer", property(lambda stage, offer=Stage.offer.fget: _slowed(offer(stage), stage, slow)))
     async with gateway_of(new_swarm, coder) as http:

@@ -15,7 +15,6 @@ import pytest_asyncio
 from dsd_client import Client
 from dsd_client.emulation.link import Link
 from dsd_client.peers import peer_list, pipeline_finder
-from dsd_client.peers import swarm as swarm_module
 from dsd_client.peers.contact import Contact
 from dsd_client.peers.model_choice import find_target
 from dsd_client.peers.peer_list import PeerList, list_drafters
@@ -195,7 +194,7 @@ async def test_a_swarm_with_several_models_requires_a_model_name(
 async def test_the_embedded_model_is_the_default_among_several(monkeypatch: pytest.MonkeyPatch) -> None:
     toy = find_model(embedded.TARGET_NAME)
     served = [SwarmModel("ab" * 32, ("org/chat",), "float32"), SwarmModel(toy.shape.manifest_hash, ("toy",), "float32")]
-    monkeypatch.setattr(Swarm, "served_models", AsyncMock(return_value=served))
+    monkeypatch.setattr("dsd_client.peers.roster.Roster.served_models", AsyncMock(return_value=served))
     swarm = Swarm(Seeds.parse(["127.0.0.1:1"]), Secure.from_data_dir(None))
     try:
         assert (await find_target(None, swarm)).shape.manifest_hash == toy.shape.manifest_hash
@@ -240,8 +239,8 @@ def known(client: Client) -> Swarm:
 
 
 def hear(swarm: Swarm, *records: PeerRecord) -> None:
-    swarm._dialler.learn(records)
-    swarm._directory.update_from(PeerList(records), asyncio.get_running_loop().time())
+    swarm.dialler.learn(records)
+    swarm.roster.directory.update_from(PeerList(records), asyncio.get_running_loop().time())
 
 
 async def test_false_records_do_not_evict_the_channel_of_a_lane(
@@ -265,7 +264,7 @@ async def test_known_good_peers_get_channels_first_when_records_exceed_the_limit
     node, holding = one_stage.nodes[0], members.holding(range(LAYERS))
     async with Client([node.address], str(target), "none") as client:
         swarm, shape = known(client), client.target.shape
-        swarm._directory.named.clear()
+        swarm.roster.directory.named.clear()
         claims = [claim(Address("127.0.0.1", port), holding) for port in range(1, 8)]
         hear(swarm, *claims, claim(Address.parse(node.address), holding, node.peer))
         [stage] = (await swarm._choose(shape, ANY)).pipeline
@@ -345,11 +344,11 @@ async def test_a_false_record_neither_displaces_a_node_nor_replaces_a_dead_one(
         swarm, shape = known(client), client.target.shape
         hear(swarm, claim(address, members.holding(range(2, LAYERS))))
         assert [stage.peer for stage in (await swarm._choose(shape, ANY)).pipeline] == [first.peer, last.peer]
-        assert swarm._dialler.holders[address] == last.peer
+        assert swarm.dialler.holders[address] == last.peer
         await last.kill()
         with pytest.raises(NoPeers):
             await swarm._choose(shape, ANY)
-        assert address not in swarm._dialler.holders
+        assert address not in swarm.dialler.holders
 
 
 async def test_known_peers_survive_an_incomplete_list_from_a_restarted_node(
@@ -360,7 +359,7 @@ async def test_known_peers_survive_an_incomplete_list_from_a_restarted_node(
     async with Client([first.address], str(target), "none") as client:
         swarm, shape = known(client), client.target.shape
         monkeypatch.setattr(pipeline_finder, "PROBE_WAIT_SECONDS", SECONDS)  # for whoever answers, however busy this machine is
-        monkeypatch.setattr(swarm_module, "PEER_CACHE_SECONDS", math.inf)
+        monkeypatch.setattr("dsd_client.peers.roster.PEER_CACHE_SECONDS", math.inf)
         hear(swarm, claim(Address.parse(first.address), members.holding(range(2)), first.peer))
         assert [stage.peer for stage in (await swarm._choose(shape, ANY)).pipeline] == [first.peer, last.peer]
 

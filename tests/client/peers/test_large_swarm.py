@@ -60,12 +60,13 @@ async def test_a_sample_without_a_usable_pipeline_is_widened_once(monkeypatch):
         swarm, sizes = Swarm(seeds, Secure.from_data_dir(None)), []
 
         async def find(model, wishes):
-            sizes.append(len(swarm._listed.alive))
+            sizes.append(len(swarm.roster.listed.alive))
             if len(sizes) != 2:
                 raise NotCovered("none of them answers")
             return Selection((), ())
 
-        monkeypatch.setattr(swarm._informants, "_sample_contacts", lambda: swarm._directory.named)  # The others do not exist.
+        # The others do not exist.
+        monkeypatch.setattr(swarm.roster.informants, "_sample_contacts", lambda: swarm.roster.directory.named)
         monkeypatch.setattr(swarm._finder, "find", find)
         await swarm.pipeline(HOLDING)
         swarm.invalidate_pipelines()

@@ -9,7 +9,6 @@ import pytest
 
 from dsd_client import Client
 from dsd_client.emulation.link import Link
-from dsd_client.peers import swarm
 from dsd_client.peers.pipeline_choice import RouteConstraints, links_of
 from dsd_client.peers.stage import Stage
 from dsd_client.peers.swarm import Swarm
@@ -91,7 +90,7 @@ async def test_new_conversations_follow_changes_in_link_latency(
         other.delay = FAR
         client = await stack.enter_async_context(Client([str(one.address), str(other.address)], str(target), "none"))
         assert await route(client, prompt) == [str(one.address)]
-        monkeypatch.setattr(swarm, "PEER_CACHE_SECONDS", 0.0)  # else a chain is good for a moment
+        monkeypatch.setattr("dsd_client.peers.roster.PEER_CACHE_SECONDS", 0.0)  # else a chain is good for a moment
         one.delay, other.delay = FAR, 0.0
         routes = [await route(client, prompt) for _ in range(RTT_SAMPLES)]
         assert routes[-1] == [str(other.address)]

@@ -9,7 +9,7 @@ import pytest
 
 from dsd_client import Client
 from dsd_client.commands.status import status
-from dsd_client.peers.swarm import PEER_CACHE_SECONDS
+from dsd_client.peers.roster import PEER_CACHE_SECONDS
 from dsd_core.address import Address
 from dsd_core.errors import NoPeers, NotCovered, Refused
 from dsd_core.membership.ids import handle_of

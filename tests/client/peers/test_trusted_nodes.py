@@ -9,7 +9,6 @@ import pytest
 
 from dsd_client import Client
 from dsd_client.commands.status import status
-from dsd_client.peers import swarm as swarm_module
 from dsd_core.address import Address
 from dsd_core.errors import DsdError, NoPeers, NotCovered, Refused, UsageError
 from dsd_core.network.access.invitation import Invitation
@@ -98,14 +97,14 @@ async def test_a_guest_trusts_people_by_the_names_that_the_founder_signed(member
 
 
 async def test_a_running_client_stops_using_a_revoked_node_that_serves_on(members, target, monkeypatch):
-    monkeypatch.setattr(swarm_module, "PEER_CACHE_SECONDS", 0.0)
+    monkeypatch.setattr("dsd_client.peers.roster.PEER_CACHE_SECONDS", 0.0)
     monkeypatch.setattr("dsd_client.peers.revocation_watch.INTERVAL_SECONDS", 0.0)
     north, south = await club(members, "north", "south")
     async with Client([token(GUEST, [south, north])], str(target), "none", trust=["south"], timeout=0.2) as client:
         assert readers(await client.generate(PROMPT, max_new_tokens=2)) == [south.peer]
         members.memberships[0].gossiper.access.learn(revoking(INVITATIONS["south"]))
         await eventually(lambda: south.peer in members.memberships[0].gossiper.expelled)
-        await client._swarm.list_nodes()
+        await client._swarm.roster.list_nodes()
         await eventually(lambda: south.peer in client._swarm._excluded)
         sessions = len(south.engine.stores)
         with pytest.raises((NotCovered, NoPeers)):

@@ -144,7 +144,7 @@ async def test_an_fp32_stage_passes_audits_by_bf16_stages(
     nodes = [await new_swarm.start(target, WHOLE, dtype=dtype) for dtype in ("fp32", "bf16", "bf16")]
     async with auditing(nodes[:1], target, audit=1.0) as (client, auditor):
         assert client._swarm is not None
-        client._swarm._directory.named += [Contact(Address.parse(node.address), node.peer) for node in nodes[1:]]
+        client._swarm.roster.directory.named += [Contact(Address.parse(node.address), node.peer) for node in nodes[1:]]
         for first in range(20):
             await answer_at(client, nodes[0], nodes, [first, *PROMPT])
         await heard(auditor)

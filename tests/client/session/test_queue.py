@@ -258,7 +258,7 @@ async def test_the_disk_is_read_once_and_only_after_admission(target, tmp_path, 
 
 async def test_a_queued_request_moves_to_a_replica_that_has_room_first(target, monkeypatch):
     monkeypatch.setattr(lane_source, "REROUTE_SECONDS", 0.2)
-    monkeypatch.setattr("dsd_client.peers.swarm.PEER_CACHE_SECONDS", 0.0)
+    monkeypatch.setattr("dsd_client.peers.roster.PEER_CACHE_SECONDS", 0.0)
     async with tight(target, 1) as swarm:
         replica = await swarm.start(target, range(LAYERS))
         replica.service._quotas.is_private = True

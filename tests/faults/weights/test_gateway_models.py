@@ -11,7 +11,6 @@ import pytest_asyncio
 from dsd_client.gateway.gateway import Gateway, GatewayConfig
 from dsd_client.gateway.models import model_pool, model_router, waiting
 from dsd_client.gateway.server import serve
-from dsd_client.peers import swarm
 from dsd_core.address import Address
 from dsd_core.hub.names import announced_name
 from dsd_core.membership.orders import Order, OrderedModel
@@ -105,7 +104,7 @@ class Nodes:
 @pytest_asyncio.fixture(loop_scope="session")
 async def nodes(members, models, monkeypatch):
     started = Nodes(members, models)
-    monkeypatch.setattr(swarm, "latest_order", lambda records, secret: started.order)
+    monkeypatch.setattr("dsd_client.peers.roster.latest_order", lambda records, secret: started.order)
     # With shorter gossip rounds, a busy machine makes the nodes suspect each other.
     monkeypatch.setattr(test_discovery, "SwarmMembership", lambda *arguments, round_seconds: SwarmMembership(*arguments))
     for interval in ("POLL_SECONDS", "SWITCHABLE_POLL_SECONDS", "STEADY_POLL_SECONDS"):
@@ -156,7 +155,7 @@ async def test_an_idle_model_is_evicted_at_the_limit_and_a_busy_one_is_not(nodes
             assert await listed(http) == {"alpha": 256, "beta": 257, "gamma": 258}
         assert await answering(http, "gamma") == "gamma"
         assert [model.name for model in gateway.router.pool.loaded] == ["alpha", "gamma"]
-        assert beta.client._swarm._is_closed
+        assert beta.client._swarm.roster.is_closed
         assert await answering(http, "beta") == "beta"
 
 
@@ -176,10 +175,10 @@ async def test_no_request_fails_during_a_switch(nodes):
                 await nodes.start("beta")
                 nodes.announce("alpha", "beta", State.DRAINING)
                 assert await asyncio.gather(*early, *late) == ["beta"] * 5
-                assert not old._swarm._is_closed
+                assert not old._swarm.roster.is_closed
             events = events_in([line async for line in running.aiter_lines()])
         assert (events[-1]["model"], events[-1]["dsd"]["new_tokens"]) == ("alpha", 100)
-        await eventually(lambda: old._swarm._is_closed)
+        await eventually(lambda: old._swarm.roster.is_closed)
         assert list(await listed(http)) == ["beta"]
 
 

@@ -1,0 +1,44 @@
+"""Finds out why a swarm is of no use, and words that for the user."""
+
+import asyncio
+import logging
+from collections.abc import Sequence
+
+from dsd_client.peers.contact import Contact
+from dsd_client.peers.dialler import Dialler
+from dsd_client.peers.missing_machines import describe_outage
+from dsd_client.peers.peer_list import PeerList
+from dsd_core.errors import Code, DsdError, NoPeers, NotCovered, Refused
+from dsd_core.model.shape import ModelShape
+from dsd_core.network.joining.seed_records import seed_records, stale_token_message
+
+log = logging.getLogger(__name__)
+
+
+def name_outage(error: DsdError, model: ModelShape, listed: PeerList, *, has_code: bool) -> None:
+    """Let an error name the machines that have left. A swarm with a join code is run by `dsd up`, which has no --layers."""
+    if outage := describe_outage(model, listed.alive, listed.departed):
+        error.args = (outage,)
+    elif isinstance(error, NotCovered) and has_code and error.code != Code.UNTRUSTED:
+        error.args = (f"{error.cause}; run `dsd up` on the machine that had them, or add a machine",)
+
+
+async def why_unlisted(dialler: Dialler, contacts: Sequence[Contact], swarm: bytes) -> DsdError | None:
+    """Return why none of `contacts` lists the swarm, or None if one does. It is Refused only if waiting cannot help."""
+    errors = await asyncio.gather(*(_error_at(dialler, contact, swarm) for contact in dialler.known(contacts)))
+    if not errors or not all(errors):
+        return None
+    return min(filter(None, errors), key=lambda error: (error.code != Code.FORGED_INVITATION, isinstance(error, Refused)))
+
+
+async def _error_at(dialler: Dialler, contact: Contact, swarm: bytes) -> DsdError | None:
+    try:
+        _, channel = await dialler.dial(contact)
+        with channel as used:
+            await seed_records(used, contact.address, swarm)
+    except Refused as error:
+        return Refused(stale_token_message(error), code=error.code)
+    except DsdError as error:
+        log.debug("%s", error)
+        return NoPeers(f"no node of the swarm answers at {contact.address}; start it, or check the network")
+    return None

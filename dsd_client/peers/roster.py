@@ -1,0 +1,260 @@
+"""A client's peer list: which nodes the swarm has, which models they serve, and when to ask again."""
+
+import asyncio
+import logging
+import math
+import secrets
+from collections.abc import AsyncGenerator, Sequence
+from contextlib import aclosing, suppress
+from dataclasses import replace
+
+from dsd_client.peers.contact import Contact
+from dsd_client.peers.diagnosis import why_unlisted
+from dsd_client.peers.dialler import Dialler
+from dsd_client.peers.directory import Directory
+from dsd_client.peers.drafter_peer import DrafterPeer
+from dsd_client.peers.exclusions import Exclusions
+from dsd_client.peers.informants import PeerDiscovery
+from dsd_client.peers.other_models import refusals_of_other_models
+from dsd_client.peers.peer_list import FOR_MODELS, FOR_ROUTING, FOR_STATUS, WHOLE, PeerList
+from dsd_client.peers.revocation_watch import RevocationWatch
+from dsd_client.peers.swarm_listing import SwarmListing
+from dsd_core.address import Address
+from dsd_core.errors import DsdError, NoPeers, Refused, StorageFull, UsageError
+from dsd_core.membership.ids import PeerId, handle_of
+from dsd_core.membership.orders import Order
+from dsd_core.membership.recommendation import recommended_drafter
+from dsd_core.membership.record import PeerRecord, is_same_model
+from dsd_core.model.shape import ModelShape
+from dsd_core.network.access.founder import latest_order
+from dsd_core.network.joining.last_swarm import LastSwarm
+from dsd_core.network.seeds import Seeds
+from dsd_core.network.transport import Secure, Transport
+from dsd_core.pipelines.needs import SwarmModel, held_models
+from dsd_core.pipelines.partition.sample import sample_pipelines
+
+log = logging.getLogger(__name__)
+
+PEER_CACHE_SECONDS = 2.0
+"""The time for which a peer list and a selected pipeline stay cached unless something fails, in seconds."""
+WHOLE_LIST_SECONDS = 10.0
+"""The least time between two fetches of a large swarm's whole list, for requests that its sample cannot serve."""
+PAUSE_SECONDS = 0.3
+"""The polling interval while waiting for peers to load or join, in seconds."""
+MAX_USED = FOR_ROUTING // 2
+"""How many of its recent stages a client keeps in its sample of a large swarm."""
+CHOOSING_SECONDS = 35.0
+"""The time that a client without a model name waits for reachable peers to advertise a model, in seconds.
+
+A restarted node looks for its former peers for up to 30 s (SEED_ROUNDS) before it chooses one.
+"""
+
+
+def is_recent(at: float) -> bool:
+    return asyncio.get_running_loop().time() - at < PEER_CACHE_SECONDS
+
+
+class Roster:
+    """The seed peers and the peers that they list, or a sample of a large swarm. Those that answer are saved in `last`."""
+
+    def __init__(self, seeds: Seeds, transport: Transport, dialler: Dialler, excluded: Exclusions, last: LastSwarm) -> None:
+        self._seeds = seeds
+        self._dialler = dialler
+        self._excluded = excluded
+        self._last = last
+        self.gossips = isinstance(transport, Secure)
+        self.directory = Directory(seeds.peers)
+        self.revocations = RevocationWatch(self.directory, dialler, transport.access)
+        self.informants = PeerDiscovery(self.directory, dialler, seeds)
+        self._key = str(transport.peer_id)
+        self.looked_at = self._widened_at = -math.inf
+        self.listed, self._listed_limit = PeerList(), WHOLE
+        """The last list of a model's peers, and the size that was asked for."""
+        self._used: dict[PeerId, None] = {}
+        """The stages of this client's pipelines, the latest last. They may have cached its prefixes."""
+        self.is_closed = False
+        self._order: Order | None = None
+        """The founder's latest order that any peer list has shown. A peer that lags behind may pass on an older one."""
+
+    @property
+    def has_answered(self) -> bool:
+        """Whether any peer is known to answer. Without TLS nothing is known before a probe, and this is assumed."""
+        return bool(self._dialler.answered) or (not self.gossips and bool(self.directory.candidates))
+
+    def require_peers(self) -> None:
+        if self.is_closed:
+            raise UsageError("the client is closed; ask inside `async with Client(...) as client`")
+        self.revocations.require_admitted()
+        if not (self.directory.candidates or self._seeds.code):
+            raise NoPeers("no peer was named; pass --join HOST:PORT of a running dsd-node, or try `dsd-client demo`")
+
+    def peer_at(self, address: Address) -> PeerId | None:
+        """Return the peer that has answered at an address, or else the one that advertises it."""
+        advertising = (peer for peer, record in self.directory.records.items() if address in record.addresses)
+        return self._dialler.holders.get(address) or next(advertising, None)
+
+    def reader_at(self, peer: PeerId, address: Address) -> dict[str, str | None]:
+        """Describe a node that has seen a request, for `Stats.seen_by`."""
+        record = self._dialler.record_of(peer)
+        name = record.machine.name or None if record else None
+        return {"peer_id": peer, "address": str(address), "name": name, "invitation": self._excluded.person_of(peer)}
+
+    # -- the nodes of one model ----------------------------------------------------------------------------------------
+
+    async def listing_of(self, model: ModelShape) -> SwarmListing:
+        """Return the latest list of a model's nodes. It is refreshed unless it is recent."""
+        await self.refresh(model)
+        return SwarmListing(self.listed.alive, self._order, self.listed.departed)
+
+    async def refresh(self, model: ModelShape, limit: int = FOR_ROUTING) -> bool:
+        """Refresh the peer list unless it is recent and long enough, and return whether a new list arrived."""
+        now = asyncio.get_running_loop().time()
+        is_too_short = self.listed.omitted and limit > self._listed_limit
+        if (is_recent(self.looked_at) and not is_too_short) or not self.gossips:
+            return False
+        self.revocations.refresh()
+        found = await self.informants.stages(model.manifest_hash, limit, self._wanted())
+        if found is None:
+            await self.revocations.explain_silence()
+            self.directory.forget_expired(now)
+            return False
+        self.looked_at = now
+        await self._adopt(found.of(lambda record: is_same_model(record.holding, model)), limit, self._key)
+        return True
+
+    async def widen(self, model: ModelShape) -> bool:
+        """Replace a sample that has no usable pipeline by another, drawn from the whole list. Return whether that happened."""
+        now = asyncio.get_running_loop().time()
+        if not self.listed.omitted or now - self._widened_at < WHOLE_LIST_SECONDS:
+            return False
+        self._widened_at = now
+        if found := await self.informants.stages(model.manifest_hash):
+            usable = found.of(lambda record: is_same_model(record.holding, model) and record.peer not in self._excluded)
+            self.looked_at, others = now, len(found.alive) - len(usable.alive)
+            await self._adopt(replace(usable, omitted=found.omitted + others), FOR_STATUS, secrets.token_hex(8))
+        return bool(found)
+
+    async def _adopt(self, found: PeerList, limit: int, key: str) -> None:
+        """Make `found` the known list. It is sampled here if it is whole, as are the lists of earlier releases."""
+        if len(found.alive) > limit:
+            wanted = set(map(handle_of, self._wanted()))
+            alive = tuple(await asyncio.to_thread(sample_pipelines, found.alive, limit, key, wanted))
+            found = replace(found, alive=alive, omitted=found.omitted + len(found.alive) - len(alive))
+        self.listed, self._listed_limit = found, limit
+        kept = self._excluded.trusted_among(found.alive) or self._used
+        self.directory.update_from(found, asyncio.get_running_loop().time(), kept)
+
+    def note_used(self, peers: Sequence[PeerId]) -> None:
+        self._used = dict.fromkeys([*(peer for peer in self._used if peer not in peers), *peers][-MAX_USED:])
+
+    def _wanted(self) -> list[PeerId]:
+        """Return the peers that every sample should have: the founder, the one that the user joined, and recent stages."""
+        joined = (peer for _, peer in self._seeds.peers[:1] if peer)
+        return [*([self._order.founder] if self._order else ()), *joined, *self._used]
+
+    async def save_seeds(self) -> None:
+        """Save the serving peers as seeds for the next run."""
+        known = [
+            (contact.address, contact.peer) for contact in self.directory.seeds_to_save(self._dialler.answered) if contact.peer
+        ]
+        if not known and not any(peer for _, peer in self._seeds.peers):
+            return  # The peers may still be loading, so only the seed address is known.
+        try:
+            await asyncio.to_thread(self._last.keep, self._seeds.token(known))
+        except (StorageFull, UsageError) as error:
+            log.warning("%s", error)
+
+    # -- the nodes of all models ---------------------------------------------------------------------------------------
+
+    async def served_models(self, *, wait: bool = True) -> list[SwarmModel]:
+        """List the models that the swarm serves, or none if no peer responds or advertises one.
+
+        With `wait`, newly started nodes get time to choose their model.
+        """
+        clock = asyncio.get_running_loop().time
+        until, is_logged = clock() + CHOOSING_SECONDS, False
+        while self.gossips:
+            if found := await self._list_models():
+                return self._listing(found).served
+            await self.revocations.explain_silence()
+            if not wait or not self._dialler.answered or clock() + PAUSE_SECONDS > until:
+                break
+            if not is_logged:
+                if not self._seeds.code and isinstance(error := await self._why_unlisted(), Refused):
+                    raise error
+                log.info("the swarm does not say yet which model it serves; waiting for that, %.0f s at most", CHOOSING_SECONDS)
+                is_logged = True
+            await asyncio.sleep(PAUSE_SECONDS)
+        return []
+
+    async def _list_models(self) -> PeerList | None:
+        """List enough nodes to tell which models the swarm serves, and which of them is the most widespread."""
+        found = await self.informants.stages("", FOR_MODELS)
+        if found and found.omitted and len(held_models(found.alive)) > 1:
+            return await self.informants.stages("", FOR_STATUS)
+        return found
+
+    async def list_nodes(self, limit: int = WHOLE) -> PeerList:
+        """List the target nodes. If no known peer answers, raise Refused if all refuse this client, and otherwise NoPeers."""
+        self.revocations.refresh()
+        if found := await self.informants.stages("", limit, self._wanted()):
+            return found
+        await self.revocations.explain_silence()
+        self.require_peers()
+        if error := await self._why_unlisted():
+            raise error
+        return PeerList()
+
+    async def _why_unlisted(self) -> DsdError | None:
+        return await why_unlisted(self._dialler, self.directory.candidates, self._seeds.swarm or b"")
+
+    async def weight_sources(self) -> tuple[PeerRecord, ...]:
+        """List some nodes like `list_nodes`, and among them the founder, which vouches for the weights."""
+        known, listing = self._order, self._listing(found := await self.list_nodes(FOR_MODELS))
+        return (await self.list_nodes(FOR_MODELS)).alive if found.omitted and listing.order != known else found.alive
+
+    async def follow(self) -> SwarmListing:
+        """List the nodes, or a sample of a large swarm, and ask them in later calls too, so that the list outlasts the seeds.
+
+        This mixes the peers of all models, so it is for a `Swarm` that selects no pipelines.
+        """
+        found = await self.list_nodes(FOR_ROUTING)
+        if found:
+            self.directory.update_from(found, asyncio.get_running_loop().time())
+        return self._listing(found)
+
+    def ordered(self, served: Sequence[SwarmModel]) -> SwarmModel | None:
+        """Return the model that the founder has ordered, if it is in `served`, which comes from `served_models`."""
+        return next((model for model in served if self._order and is_same_model(model, self._order.current)), None)
+
+    async def successor(self, model: ModelShape) -> SwarmModel | None:
+        """Return the model that has replaced `model` as a private swarm's default, or None, also if no peer answers."""
+        if self._seeds.anchor is None:  # Nobody can switch a public swarm, so the round trip is saved.
+            return None
+        with suppress(DsdError):
+            if found := await self._list_models():
+                return self._listing(found).successor(model)
+        return None
+
+    def _listing(self, found: PeerList) -> SwarmListing:
+        orders = filter(None, (self._order, latest_order(found.alive, self._seeds.anchor)))
+        self._order = max(orders, key=lambda order: order.sequence, default=None)
+        return SwarmListing(found.alive, self._order, found.departed)
+
+    async def other_models(self, model: ModelShape) -> dict[Contact, Refused]:
+        found = await self.informants.stages("", FOR_STATUS) if self.gossips else None
+        return refusals_of_other_models(found.alive if found else (), model)
+
+    # -- drafters ------------------------------------------------------------------------------------------------------
+
+    def recommended_drafter(self, model: ModelShape) -> str:
+        """Return what the known peers of `model` recommend as its drafter, unchecked; it may be empty."""
+        records = [record for record in self.directory.records.values() if record.peer not in self._excluded]
+        return recommended_drafter(records, model)
+
+    async def drafters(self, vocabulary_hash: str) -> AsyncGenerator[DrafterPeer, None]:
+        """Yield the drafters with this vocabulary in the order in which they respond, except excluded ones."""
+        async with aclosing(self.informants.drafting_in(vocabulary_hash)) as found:
+            async for drafter in found:
+                if drafter.peer and drafter.peer not in self._excluded:
+                    yield drafter

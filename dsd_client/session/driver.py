@@ -10,7 +10,7 @@ import asyncio
 import logging
 import time
 from collections.abc import AsyncGenerator, Callable, Coroutine, Sequence
-from contextlib import suppress
+from functools import partial
 from typing import Any, TypeVarTuple
 
 from dsd_client.drafters.local import SessionDrafter
@@ -21,8 +21,7 @@ from dsd_client.peers.stage import Stage, are_near
 from dsd_client.session.alarm import Alarm
 from dsd_client.session.auditing import Auditor
 from dsd_client.session.lane_link import LaneLink
-from dsd_client.session.lane_source import LaneSource
-from dsd_client.session.queueing import NotAdmitted
+from dsd_client.session.lane_source import LaneRequest, LaneSource
 from dsd_client.session.tracing import RequestTrace
 from dsd_core.decoding.drafting.contexts import Contexts
 from dsd_core.decoding.events import (
@@ -56,8 +55,6 @@ log = logging.getLogger(__name__)
 
 Given = TypeVarTuple("Given")
 
-RETRY_SECONDS, MAX_RETRY_SECONDS = 0.1, 2.0
-"""The initial and maximum delay between attempts to open a lane, in seconds. The delay doubles after each attempt."""
 WAIT_REPORT_SECONDS = 0.5
 """Seconds between looks at why a request has no lane. A failover that takes less is not reported."""
 REPLAN_SECONDS = 15.0
@@ -122,10 +119,6 @@ class Conversation:
         self._closed_links_bytes = (0, 0)
         self._looking = {replica: asyncio.Lock() for replica in (True, False)}
         """Locks that allow one search for a replica, and one for any other lane, at a time."""
-        self._opening = asyncio.Lock()
-        """Serializes the opening of lanes, so that each choice of stages takes the other lanes into account."""
-        self._lane_lost = asyncio.Event()
-        """Set when the next lane is lost. Searches then retry immediately, because its stages may have become eligible."""
         self._answering = asyncio.Event()
         """Set while a request is running. Failed searches for a lane are retried only then."""
         self._tasks = TaskSet()
@@ -134,7 +127,6 @@ class Conversation:
         """The time at which the last serving lane was lost. It is reset by a commit, or by a prefill that gets further."""
         self._furthest_prefill = 0
         """The most tokens that any lane has prefilled since the last commit."""
-        self._last_failure: DsdError | None = None
 
     @property
     def drafter_name(self) -> str:
@@ -342,9 +334,19 @@ class Conversation:
             await asyncio.sleep(REPLAN_SECONDS)
 
     async def _open_lane(self, replica: bool) -> None:
-        link = await self._first_lane() or await self._another_lane(replica)
+        async with self._looking[replica]:
+            link = await self._source.open(partial(self._wanted_lane, replica))
+        self._links[link.lane] = link
         self._follow(link)
         self._on_event(self._opened(link))
+
+    async def _wanted_lane(self, replica: bool) -> LaneRequest:
+        if not (self._links or self._source.has_opened):  # A refusal of the first lane is raised to the caller.
+            return LaneRequest(self.session.tree.tokens)
+        if self._source.failures.suspended_on and self._closing:
+            await asyncio.wait(self._closing)  # The stages cache its prefix as it closes.
+        may_queue = self.session.answering and not (replica or self.session.has_serving_lane)
+        return LaneRequest(self.session.tree.tokens, list(self._links.values()), replica, may_queue, self._answering)
 
     def _opened(self, link: LaneLink) -> LaneOpened:
         is_short = link.capacity < self.session.config.capacity
@@ -354,53 +356,13 @@ class Conversation:
         costs = with_head_costs(costs, link.stages, link.head)
         return LaneOpened(link.lane, *link.held, capacity=link.capacity if is_short else None, costs=costs)
 
-    async def _first_lane(self) -> LaneLink | None:
-        """Open the conversation's first lane, or return None if it has had one. A stage's refusal is raised to the caller."""
-        async with self._opening:
-            if self._links or self._source.has_opened:
-                return None
-            link = await self._source.open_first(self._timeout, self.session.tree.tokens)
-            self._links[link.lane] = link
-            return link
-
-    async def _another_lane(self, replica: bool) -> LaneLink:
-        """Open an additional or replacement lane, retrying with exponential backoff until one is available."""
-        pause = RETRY_SECONDS
-        async with self._looking[replica]:
-            while True:
-                lane_lost = self._lane_lost
-                try:
-                    return await self._found_lane(replica)
-                except DsdError as error:
-                    if error.fault < Fault.PEER or isinstance(error, NotAdmitted):
-                        raise
-                    is_first = pause == RETRY_SECONDS and not self._links  # Generation is stalled.
-                    log.log(logging.WARNING if is_first else logging.DEBUG, "waiting for other peers: %s", error)
-                    if not lane_lost.is_set():  # Otherwise the search has avoided that lane, and would hide why it failed.
-                        self._last_failure = error
-                pause = RETRY_SECONDS if await _wait_for_event(lane_lost, pause) else min(2 * pause, MAX_RETRY_SECONDS)
-                await self._answering.wait()
-
-    async def _found_lane(self, replica: bool) -> LaneLink:
-        async with self._opening:
-            if self._source.is_suspended and self._closing:
-                await asyncio.wait(self._closing)  # The stages cache its prefix as it closes.
-            text = self.session.tree.tokens
-            may_queue = self.session.answering and not (replica or self.session.has_serving_lane)
-            link = await self._source.open(list(self._links.values()), disjoint=replica, text=text, may_queue=may_queue)
-            self._links[link.lane] = link
-        return link
-
     def _lose(self, lane: LaneId, error: DsdError) -> None:
         """Close a failed lane. Its stages are reused only if there is no alternative."""
         link = self._links.get(lane)
         if link is None:
             return
         log.debug("the lane by %s failed: %s", " -> ".join(link.route), error)
-        self._last_failure = error
         self._source.lost(link, error, is_answering=self.session.answering)
-        self._lane_lost.set()
-        self._lane_lost = asyncio.Event()
         if link.refuted and self._auditor is not None:
             self._auditor.report_invalid_verdict(link.stages[-1].peer, link.refuted)
         self._close(lane)
@@ -433,7 +395,7 @@ class Conversation:
         if self._on_wait and not self._is_reporting_wait:
             self._is_reporting_wait = True
             self._start(self._report_wait, self._on_wait)
-        return max(self._no_lane_since, self._source.queued_until) + self._timeout
+        return max(self._no_lane_since, self._source.queue.left_at) + self._timeout
 
     async def _report_wait(self, on_wait: Callable[[str | None], None]) -> None:
         """Say what the swarm lacks while no lane serves. The search for a lane learns that later: it probes a lost machine."""
@@ -448,7 +410,7 @@ class Conversation:
         self._is_reporting_wait = False
 
     def _no_lane(self) -> NoPeers:
-        why = f": {self._last_failure}" if self._last_failure else "; a stage may be frozen"
+        why = f": {self._source.last_failure}" if self._source.last_failure else "; a stage may be frozen"
         return NoPeers(f"no replacement stages were found within {self._timeout:g} s{why}")
 
     # -- tasks ---------------------------------------------------------------------------------------------------------
@@ -473,11 +435,3 @@ class Conversation:
             await work(*given)
         except Exception as error:
             self._fail(error)
-
-
-async def _wait_for_event(event: asyncio.Event, seconds: float) -> bool:
-    """Wait up to `seconds` for `event`, and return whether it was set."""
-    with suppress(TimeoutError):
-        async with asyncio.timeout(seconds):
-            return await event.wait()
-    return False

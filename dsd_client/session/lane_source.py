@@ -1,12 +1,11 @@
 """Open lanes for a conversation, preferring stages that have not failed recently and are not already serving it."""
 
 import asyncio
-import math
-import random
+import logging
 import time
-from collections.abc import Callable, Collection, Sequence
-from contextlib import AsyncExitStack, ExitStack
-from dataclasses import replace
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
 
 from dsd_client.capacity import KvCacheTooSmall
 from dsd_client.peers.contact import PeerName
@@ -20,11 +19,12 @@ from dsd_client.peers.swarm_wait import wait_for
 from dsd_client.peers.transfer import slow_links
 from dsd_client.session.image_frames import NO_IMAGES, SessionImages
 from dsd_client.session.lane_link import LaneLink, PrefixCaching
+from dsd_client.session.lane_search import LaneFailures, LaneSearch, is_full
 from dsd_client.session.prefix_index import PrefixIndex
-from dsd_client.session.queueing import NotAdmitted, QueuedRequest
+from dsd_client.session.queueing import NotAdmitted, QueueWait
 from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.decoding.ids import LaneId, TokenId
-from dsd_core.errors import DsdError, Fault, NoPeers, OutOfCapacity, PeerLost, Refused
+from dsd_core.errors import DsdError, Fault, NoPeers, OutOfCapacity
 from dsd_core.model.shape import ModelShape
 from dsd_core.model.swapping import LONG_PREFIX_TOKENS
 from dsd_core.network.status import unreachable
@@ -32,8 +32,7 @@ from dsd_core.pipelines.routes.load import ROUNDS
 from dsd_core.pipelines.routes.routing import is_worth_migrating
 from dsd_core.wire.hidden import DType
 
-AVOID_SECONDS = 30.0
-"""Seconds for which a stage of a lane that failed is used only if there is no other."""
+log = logging.getLogger(__name__)
 
 KV_HEADROOM_TOKENS = 1024
 """KV tokens reserved beyond the current context on stages whose sessions cannot grow.
@@ -44,19 +43,23 @@ ANSWER_TOKENS = 256
 """KV tokens reserved beyond the prompt on stages with a queue. A longer answer grows as KV cache is free."""
 RESUMED_SHARE = 0.25
 """The share of its context that a resumed answer reserves in addition, so that it is suspended ever more rarely."""
-REROUTE_SECONDS = 5.0
-"""The shortest interval at which a queued request looks for a pipeline with capacity. It varies at random, so that a
-client's requests use each other's probes instead of all making their own at once."""
-MAX_FALSE_ADMISSIONS = 32
-"""How often a stage may refuse a request that its queue has admitted. A backend can lack memory that the budget counts on."""
 NODES_ARE_FULL = "the nodes are full, and too old to keep a queue"
 CACHE_LOOKUP_MIN_TOKENS = 512
 """The prompt length from which the client waits for a prefix cache lookup. Such a prefill takes longer than a round trip."""
 CACHE_LOOKUP_MIN_ROUND_TRIPS, CACHE_LOOKUP_MIN_SECONDS = 25, 2.0
 """Stages are also asked about a shorter prompt if its predicted prefill time exceeds both of these."""
 
-BROKEN_SECONDS, BROKEN_PAUSE_SECONDS = 5.0, 0.25
-"""The retry period and retry interval, in seconds, for opening a first lane on live stages whose connections broke."""
+
+@dataclass(frozen=True, slots=True)
+class LaneRequest:
+    """A lane for the context `text`, on another pipeline than `others`. Their peers are avoided, strictly if `is_disjoint`."""
+
+    text: Sequence[TokenId]
+    others: Collection[LaneLink] = ()
+    is_disjoint: bool = False
+    may_queue: bool = True
+    retries_while: asyncio.Event | None = None
+    """With it, any peer's failure is retried whenever the event is set. Without it, a lasting one is raised."""
 
 
 class LaneSource:
@@ -98,12 +101,12 @@ class LaneSource:
         self._patience = patience
         self._first: LaneLink | None = None
         """The first lane that was opened. Later lanes must use its dtype."""
-        self._refused: dict[tuple[PeerName, ...], DsdError] = {}
-        """The errors of pipelines that have just refused a session. The next attempt skips them."""
-        self._last_tried: tuple[Stage, ...] = ()
-        """The pipeline that was selected last, when every candidate had been tried."""
-        self._failed: dict[PeerName, float] = {}
-        """The time at which each stage was last part of a failed lane."""
+        self.failures = LaneFailures()
+        self.last_failure: DsdError | None = None
+        self._opening = asyncio.Lock()
+        """Serializes the attempts, so that each choice of stages takes the other lanes into account."""
+        self._lane_lost = asyncio.Event()
+        """Set when the next lane is lost. Searches then retry immediately, because its stages may have become eligible."""
         self._left: set[tuple[PeerName, ...]] = set()
         """The pipelines whose latest lane was lost or replaced."""
         self._used: dict[PeerName, Stage] = {}
@@ -114,32 +117,13 @@ class LaneSource:
         self._uses_head = uses_head
         self._failed_resumes = 0
         """How many lanes have resumed from a cached prefix, and failed before their first verdict."""
-        self._on_queue, self._on_wait = on_queue, on_wait
-        self._position: int | None = None
-        self._queued_until = -math.inf
-        self._false_admissions = 0
-        self._resumes = b""
-        """The id of the session in which the present answer was interrupted."""
-        self._suspended_on: tuple[Stage, ...] = ()
-        """The pipeline that has suspended the session for lack of KV cache, and keeps its place."""
-
-    @property
-    def queued_until(self) -> float:
-        """The `time.perf_counter` at which the request was last in a queue. That wait has its own deadline."""
-        return min(self._queued_until, time.perf_counter())
-
-    @property
-    def is_suspended(self) -> bool:
-        return bool(self._suspended_on)
+        self._on_wait = on_wait
+        self.queue = QueueWait(swarm, patience, on_queue)
 
     @property
     def _skip_cache(self) -> bool:
         """Whether to prefill the whole prompt. A single failure is more often a broken connection than a bad prefix."""
         return self._failed_resumes > 1
-
-    @property
-    def _usual(self) -> RouteConstraints:
-        return replace(self._required, tokens=self.capacity)
 
     @property
     def has_opened(self) -> bool:
@@ -171,112 +155,88 @@ class LaneSource:
         faster one. If none is known and the prompt is long, this waits for a prefix cache lookup.
         """
         stages = await self._choose((), text)
-        if self._must_queue(stages, text):
-            return await self.open_first(self._patience, text, stages)
-        if self._kept is not None and (known := self._kept.known(text)):
-            length = known.get(names_of(stages), 0)
-            # A known system prompt must not hide a conversation that the index has forgotten. A next turn is not looked up,
-            # since that finds only whole blocks.
-            has_unknown_rest = length > 0 and _is_worth_asking(stages, len(text) - length)
-            is_long = length >= min(LONG_PREFIX_TOKENS, len(text) / 2)
-            if has_unknown_rest and not (is_long and self._kept.follows_prompt(names_of(stages), text)):
-                return await self.open_first(self._patience, text, stages)
-            if length:
-                return self._begin(stages, text, text[:length], is_expected=True).expect_frames()
-        if self._kept is not None and _is_worth_asking(stages, len(text)):
-            return await self.open_first(self._patience, text, stages)
-        return self._begin(stages, text).expect_frames()
+        length = self._kept.known(text).get(names_of(stages), 0) if self._kept is not None else 0
+        if self._must_queue(stages, text) or self._must_look_up(stages, text, length):
+            return await self.open_first(text, stages)
+        return self._begin(stages, text, text[:length], is_expected=length > 0).expect_frames()
 
-    async def open_first(self, patience: float, text: Sequence[TokenId] = (), first: tuple[Stage, ...] = ()) -> LaneLink:
-        """Open the first lane like `open`, retrying for up to `patience` seconds outside a queue.
+    def _must_look_up(self, stages: Sequence[Stage], text: Sequence[TokenId], known_tokens: int) -> bool:
+        if self._kept is None or not _is_worth_asking(stages, len(text) - known_tokens):
+            return False
+        # A known system prompt must not hide a conversation that the index has forgotten. A next turn is not looked up,
+        # since that finds only whole blocks.
+        is_long = known_tokens > 0 and known_tokens >= min(LONG_PREFIX_TOKENS, len(text) / 2)
+        return not (is_long and self._kept.follows_prompt(names_of(stages), text))
 
-        A full node without a queue is retried after its `retry_after` hint. Broken connections are retried after a short pause,
-        by which time a failed stage is no longer selected. So are stages that are moving to other layers.
-        """
-        now = time.perf_counter
-        began, broke_at, is_reported = now(), math.inf, False
-        retry_stages = first
+    async def open_first(self, text: Sequence[TokenId] = (), first: tuple[Stage, ...] = ()) -> LaneLink:
+        """Open a lane for a caller that has no other, trying the pipeline `first` before any routing."""
 
-        def until() -> float:
-            return max(began, self.queued_until) + patience
+        async def wanted() -> LaneRequest:
+            return LaneRequest(text)
 
-        while True:
+        return await self.open(wanted, first)
+
+    async def open(self, wanted: Callable[[], Awaitable[LaneRequest]], first: tuple[Stage, ...] = ()) -> LaneLink:
+        """Retry until a lane opens or the search gives up. The conversation goes on, so each attempt asks what is `wanted`."""
+        search, is_reported = LaneSearch(self.failures, time.perf_counter(), first), False
+        link = None
+        while link is None:
+            lane_lost = self._lane_lost
             try:
-                link = await self.open(first=retry_stages, text=text, may_queue=True)
-                if is_reported and self._on_wait:
-                    self._on_wait(None)
-                return link
-            except NotAdmitted:
-                raise
-            except OutOfCapacity as full:
-                if full.retry_after is None:
-                    await self._checked_context_length()  # The refusal may have revealed a lower limit.
+                async with self._opening:
+                    request = await wanted()
+                    link = await self._attempt(search, request)
+            except DsdError as error:
+                if _is_final(error):
                     raise
-                if now() + full.retry_after > until():
-                    raise
-                if self._on_wait and not is_reported and not have_queues(self._last_tried):
+                if request.retries_while is not None:
+                    await self._back_off(search, error, lane_lost, is_stalled=not request.others)
+                    await request.retries_while.wait()
+                    continue
+                pause = search.pause_of_first_lane(error, time.perf_counter(), self._patience, self.queue.left_at)
+                if pause is None:
+                    if isinstance(error, OutOfCapacity) and not is_full(error):
+                        await self._checked_context_length()  # The refusal may have revealed a lower limit.
+                    raise unreachable(error) from None
+                if self._on_wait and not is_reported and not have_queues(search.preferred):
                     is_reported = True
                     self._on_wait(NODES_ARE_FULL)
-                await asyncio.sleep(full.retry_after)
-                retry_stages = self._last_tried
-            except Refused as refusal:
-                if not refusal.is_loading or now() > until():
-                    raise
-                await asyncio.sleep(BROKEN_PAUSE_SECONDS)  # A stage began to move after it was chosen.
-                retry_stages = ()
-            except PeerLost as lost:
-                broke_at = min(broke_at, now())  # The attempt may have waited long for stages that were moving.
-                if now() > min(until(), max(broke_at, self.queued_until) + BROKEN_SECONDS):
-                    raise unreachable(lost) from None
-                await asyncio.sleep(BROKEN_PAUSE_SECONDS)
-                retry_stages = ()
+                await asyncio.sleep(pause)
+        if is_reported and self._on_wait:
+            self._on_wait(None)
+        self.queue.resumes, self.queue.false_admissions = b"", 0
+        return link
 
-    async def open(
-        self,
-        others: Collection[LaneLink] = (),
-        *,
-        disjoint: bool = False,
-        first: tuple[Stage, ...] = (),
-        text: Sequence[TokenId] = (),
-        may_queue: bool = False,
-    ) -> LaneLink:
-        """Open a lane on a different pipeline than `others`, and look up `text` in its prefix caches.
+    async def _attempt(self, search: LaneSearch, request: LaneRequest) -> LaneLink | None:
+        """Try the next pipeline, and return None if it fails. Once all have failed, raise the preferred one's error."""
+        others, text = request.others, request.text
+        # A lane that is too small is replaced by a larger one, possibly on the same stages.
+        taken = {names_of(link.stages): _taken(link) for link in others if link.capacity == self.capacity}
+        best = search.preferred or await self._choose(others, text)
+        attempt = search.next_attempt(best, taken, may_queue=request.may_queue, looks_full=self._must_queue(best, text))
+        if attempt is None:
+            return None
+        stages, names = attempt.stages, names_of(attempt.stages)
+        if request.is_disjoint and (shared := [link for link in others if set(names) & set(names_of(link.stages))]):
+            raise _taken(shared[0])
+        try:
+            return await (self._open_in_turn(stages, others, text) if attempt.queues else self._open_at_once(stages, text))
+        except DsdError as error:
+            if _is_final(error):
+                raise
+            search.tried[names] = error
+            self._swarm.note_refusal(stages, self._capacity_on(stages, text), error)
+            self._blame(names)
+            return None
 
-        The peers of `others` are avoided where possible, or strictly if `disjoint`. The pipeline `first`, which gave a retry
-        hint, is tried before any discovery. Once all candidates have failed, raise the preferred one's error.
-        With `may_queue`, wait in the queue of a full pipeline instead.
-        """
-        tried: dict[tuple[PeerName, ...], DsdError] = {
-            names_of(link.stages): _taken(link)
-            for link in others
-            if link.capacity == self.capacity  # Otherwise a larger session is needed, possibly on the same stages.
-        } | self._refused
-        self._refused = {}
-        self._last_tried = ()
-        suspended_on, self._suspended_on = self._suspended_on, ()
-        first = first or suspended_on
-        while True:
-            stages, first = first or await self._choose(others, text), ()
-            names = names_of(stages)
-            queues = may_queue and (stages is suspended_on or self._must_queue(stages, text))
-            if may_queue and _is_full(tried.get(names)) and have_queues(stages):
-                stages, queues = await self._best_queue(others, text, tried, stages), True
-                names = names_of(stages)
-            elif names in tried:
-                self._last_tried = stages
-                raise tried[names]
-            if disjoint and (shared := [link for link in others if set(names) & set(names_of(link.stages))]):
-                raise _taken(shared[0])
-            try:
-                link = await (self._open_in_turn(stages, others, text) if queues else self._open_at_once(stages, text))
-                self._resumes, self._false_admissions = b"", 0
-                return link
-            except DsdError as error:
-                if error.fault < Fault.PEER or isinstance(error, NotAdmitted):
-                    raise
-                tried[names] = error
-                self._swarm.note_refusal(stages, self._capacity_on(stages, text), error)
-                self._blame(names)
+    async def _back_off(self, search: LaneSearch, error: DsdError, lane_lost: asyncio.Event, *, is_stalled: bool) -> None:
+        log.log(logging.WARNING if is_stalled and not search.backoff else logging.DEBUG, "waiting for other peers: %s", error)
+        if not lane_lost.is_set():  # Otherwise the search has avoided that lane, and would hide why it failed.
+            self.last_failure = error
+        with suppress(TimeoutError):
+            async with asyncio.timeout(search.pause_of_further_lane()):
+                await lane_lost.wait()
+            search.backoff = 0.0
 
     async def _open_at_once(self, stages: tuple[Stage, ...], text: Sequence[TokenId]) -> LaneLink:
         return await self._begin(stages, text, text[:-1]).opened()
@@ -285,81 +245,17 @@ class LaneSource:
         tokens = self._reserved_tokens(text)
         return have_queues(stages) and any(self._swarm.load.of(stage, tokens).is_full for stage in stages)
 
-    async def _best_queue(
-        self,
-        others: Collection[LaneLink],
-        text: Sequence[TokenId],
-        tried: dict[tuple[PeerName, ...], DsdError],
-        otherwise: tuple[Stage, ...],
-    ) -> tuple[Stage, ...]:
-        """Choose among pipelines that are all full. That is no failure of their stages, so they are no longer avoided."""
-        full = [names for names, error in tried.items() if _is_full(error)]
-        for names in full:
-            del tried[names]
-            self._failed = {name: at for name, at in self._failed.items() if name not in names}
-        if len(full) == 1:  # There is no choice, and further probes would take time from a busy node.
-            return otherwise
-        stages = await self._choose(others, text)
-        return stages if have_queues(stages) and names_of(stages) not in tried else otherwise
-
     async def _open_in_turn(self, stages: tuple[Stage, ...], others: Collection[LaneLink], text: Sequence[TokenId]) -> LaneLink:
-        """Queue on `stages` and open a lane there, or on another pipeline if that has capacity first."""
-        async with AsyncExitStack() as undo:  # The caller may hang up while the place is being given up.
-            with ExitStack() as waiting:
-                waiting.callback(self._leave_queue)
-                waiting.callback(self._swarm.load.add(stages))
-                self._queued_until = math.inf
-                tokens = self._reserved_tokens(text)
-                async with QueuedRequest(stages, tokens, self._patience, self._report_position, self._resumes) as request:
-                    link = await self._await_turn(request, stages, others, text)
-                    undo.push_async_callback(link.close)
-            undo.pop_all()
-        try:
-            return await link.opened()
-        except OutOfCapacity as full:
-            if _is_full(full):
-                self._false_admissions += 1
-                if self._false_admissions > MAX_FALSE_ADMISSIONS:
-                    raise NotAdmitted(str(full), retry_after=full.retry_after) from None
-                await asyncio.sleep(BROKEN_PAUSE_SECONDS)
-            raise
+        def begin(session_id: bytes) -> LaneLink:
+            return self._begin(stages, text, text[:-1], session_id=session_id)
 
-    async def _await_turn(
-        self, request: QueuedRequest, stages: tuple[Stage, ...], others: Collection[LaneLink], text: Sequence[TokenId]
-    ) -> LaneLink:
-        while not await request.is_admitted(within=REROUTE_SECONDS * random.uniform(1, 2)):
-            if link := await self._open_elsewhere(stages, others, text):
-                return link
-        if error := self._swarm.exclusion_of(stages):  # The wait may have been long.
-            raise error
-        link, request.is_taken = self._begin(stages, text, text[:-1], request=request), True
-        self._resumes = request.session_id  # A backend that refuses after all keeps the place.
-        return link
+        async def open_elsewhere(seconds: float) -> LaneLink | None:
+            async with asyncio.timeout(seconds):
+                best = await self._choose(others, text)
+            is_free = names_of(best) != names_of(stages) and not self._must_queue(best, text)
+            return await self._open_at_once(best, text) if is_free else None
 
-    async def _open_elsewhere(
-        self, queued_on: Sequence[Stage], others: Collection[LaneLink], text: Sequence[TokenId]
-    ) -> LaneLink | None:
-        try:
-            async with asyncio.timeout(REROUTE_SECONDS):
-                stages = await self._choose(others, text)
-            if names_of(stages) != names_of(queued_on) and not self._must_queue(stages, text):
-                return await self._open_at_once(stages, text)
-        except DsdError as error:
-            if error.fault < Fault.PEER:
-                raise
-        except TimeoutError:
-            pass
-        return None
-
-    def _report_position(self, position: int | None) -> None:
-        if position != self._position:
-            self._position = position
-            if self._on_queue:
-                self._on_queue(position)
-
-    def _leave_queue(self) -> None:
-        self._queued_until = time.perf_counter()
-        self._report_position(None)
+        return await self.queue.open(stages, self._reserved_tokens(text), begin, open_elsewhere)
 
     async def what_is_missing(self) -> str | None:
         """Return the machines or layers that the model lacks according to the peer list, or None if that shows no gap."""
@@ -395,12 +291,15 @@ class LaneSource:
 
     def lost(self, link: LaneLink, error: DsdError, *, is_answering: bool = False) -> None:
         """Record a lane's failure and avoid its stages for a while, unless a prefix cache miss may be the only cause."""
-        if not _is_full(error):
+        self.last_failure = error
+        self._lane_lost.set()
+        self._lane_lost = asyncio.Event()
+        if not is_full(error):
             self.left(link)
         if is_answering and link.is_open:
-            self._resumes = link.session_id
-        if _is_full(error) and link.is_open and have_queues(link.stages):
-            self._suspended_on = tuple(link.stages)
+            self.queue.resumes = link.session_id
+        if is_full(error) and link.is_open and have_queues(link.stages):
+            self.failures.suspended_on = tuple(link.stages)
             return None
         if not isinstance(error, OutOfCapacity) and self._kept is not None and link.held[0] and not link.answered.is_set():
             self._kept.forget(names_of(link.stages), link.held[0])
@@ -408,7 +307,7 @@ class LaneSource:
                 return self._swarm.invalidate_pipelines()
             self._failed_resumes += 1
         if not link.is_open:
-            self._refused = {names_of(link.stages): error}
+            self.failures.refused = {names_of(link.stages): error}
             self._swarm.note_refusal(link.stages, link.capacity, error)
         self._blame(names_of(link.stages))
 
@@ -417,15 +316,14 @@ class LaneSource:
         self._left.add(names_of(link.stages))
 
     def _blame(self, names: Collection[PeerName]) -> None:
-        self._failed |= dict.fromkeys(names, asyncio.get_running_loop().time())
+        self.failures.failed_at |= dict.fromkeys(names, time.perf_counter())
         self._swarm.invalidate_pipelines()
 
     async def _choose(self, others: Collection[LaneLink], text: Sequence[TokenId] = ()) -> tuple[Stage, ...]:
         """Return the pipeline that is expected to finish first, given its load and what it has cached of `text`."""
-        since = asyncio.get_running_loop().time() - AVOID_SECONDS
-        failed = frozenset(name for name, failed_at in self._failed.items() if failed_at > since)
+        failed = self.failures.avoided(time.perf_counter())
         serving = frozenset(name for link in others for name in names_of(link.stages))
-        wishes = replace(self._usual, dtype=self._dtype(others), failed=failed, serving=serving)
+        wishes = replace(self._required, tokens=self.capacity, dtype=self._dtype(others), failed=failed, serving=serving)
         patience = 0.0 if self.has_opened else self._patience
         tokens = self._reserved_tokens(text)
         stages = await self._swarm.pipeline(self._model, wishes, patience=patience, reserved_tokens=tokens)
@@ -458,7 +356,7 @@ class LaneSource:
         beginning: Sequence[TokenId] = (),
         *,
         is_expected: bool = False,
-        request: QueuedRequest | None = None,
+        session_id: bytes = b"",
     ) -> LaneLink:
         """Start opening a lane for the context `text`, whose prefix `beginning` may be cached on the stages."""
         lane, self._next = self._next, LaneId(self._next + 1)
@@ -472,7 +370,7 @@ class LaneSource:
         capacity = self._capacity_on(stages, text)
         link = LaneLink(
             lane, stages, self._rule, capacity, keeping=keeping, head=head, images=self.images,
-            reserved_tokens=self._reserved_tokens(text), session_id=request.session_id if request else b"",
+            reserved_tokens=self._reserved_tokens(text), session_id=session_id,
         )  # fmt: skip
         link.on_close(self._swarm.load.add(stages))
         if not self.has_opened:
@@ -502,9 +400,8 @@ def _is_worth_asking(stages: Sequence[Stage], tokens: int) -> bool:
     )
 
 
-def _is_full(error: DsdError | None) -> bool:
-    """Return whether `error` is a lack of KV cache that will pass."""
-    return isinstance(error, OutOfCapacity) and error.retry_after is not None
+def _is_final(error: DsdError) -> bool:
+    return error.fault < Fault.PEER or isinstance(error, NotAdmitted)
 
 
 def _taken(link: LaneLink) -> NoPeers:

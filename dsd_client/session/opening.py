@@ -95,7 +95,7 @@ class SessionOpener:
                 raise PromptTooLong.of(len(beginning), self.target.shape.max_positions)
             await images.encode(self.images, given["on_encode"])
         text = packed(beginning)
-        link = await (source.begin(text) if at_once else source.open_first(self.timeout, text))
+        link = await (source.begin(text) if at_once else source.open_first(text))
         drafter: SessionDrafter | None = None
         try:
             await asyncio.sleep(0)  # Lets the OpenSession calls go out before the first frame is built.

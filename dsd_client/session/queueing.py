@@ -6,14 +6,17 @@ so no two can each hold what the other waits for.
 
 import asyncio
 import math
+import random
 import time
-from collections.abc import Callable, Sequence
-from contextlib import ExitStack, suppress
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AsyncExitStack, ExitStack, suppress
 from typing import Self
 
 from dsd_client.peers.stage import CALL_SECONDS, Stage
-from dsd_client.session.lane_link import close_session, new_session_id
-from dsd_core.errors import DsdError, OutOfCapacity
+from dsd_client.peers.swarm import Swarm
+from dsd_client.session.lane_link import LaneLink, close_session, new_session_id
+from dsd_client.session.lane_search import BROKEN_PAUSE_SECONDS, is_full
+from dsd_core.errors import DsdError, Fault, OutOfCapacity
 from dsd_core.network.rpc.stubs import stage_stub
 from dsd_core.network.status import errors_of
 from dsd_core.tasks import TaskSet, cancel_all, run_shielded
@@ -27,6 +30,14 @@ MAX_POSITION_SECONDS = 3600.0
 """The longest wait without moving up. A long answer may take that long, but a stage's word does not count for ever."""
 STALLED_RETRY_SECONDS = 30.0
 """The retry time of a request whose queue has stood still."""
+REROUTE_SECONDS = 5.0
+"""The shortest interval at which a queued request looks for a pipeline with capacity. It varies at random, so that a
+client's requests use each other's probes instead of all making their own at once."""
+MAX_FALSE_ADMISSIONS = 32
+"""How often a stage may refuse a request that its queue has admitted. A backend can lack memory that the budget counts on."""
+
+OpenElsewhere = Callable[[float], Awaitable[LaneLink | None]]
+"""Opens a lane on another pipeline, if routing finds one with capacity within so many seconds."""
 
 
 class NotAdmitted(OutOfCapacity):
@@ -130,3 +141,72 @@ class QueuedRequest:
     async def _call(self, index: int) -> stage_pb2.QueueSessionResponse:
         with errors_of(f"the stage at {self._stages[index].address}"):
             return await stage_stub(self._channels[index]).QueueSession(self._request, timeout=CALL_SECONDS)
+
+
+class QueueWait:
+    """Takes a conversation through queues, and reports its position to `on_position`."""
+
+    def __init__(self, swarm: Swarm, patience: float, on_position: Callable[[int | None], None] | None) -> None:
+        self._swarm = swarm
+        self._patience = patience
+        self._on_position = on_position
+        self._position: int | None = None
+        self._left_at = -math.inf
+        self.false_admissions = 0
+        self.resumes = b""
+        """The id of the session in which the present answer was interrupted."""
+
+    @property
+    def left_at(self) -> float:
+        """The `time.perf_counter` at which the request was last in a queue. That wait has its own deadline."""
+        return min(self._left_at, time.perf_counter())
+
+    async def open(
+        self, stages: tuple[Stage, ...], tokens: int, begin: Callable[[bytes], LaneLink], open_elsewhere: OpenElsewhere
+    ) -> LaneLink:
+        """Queue on `stages` and `begin` a lane there with the admitted session id, unless one opens elsewhere first."""
+        async with AsyncExitStack() as undo:  # The caller may hang up while the place is being given up.
+            with ExitStack() as waiting:
+                waiting.callback(self._leave)
+                waiting.callback(self._swarm.load.add(stages))
+                self._left_at = math.inf
+                async with QueuedRequest(stages, tokens, self._patience, self._report, self.resumes) as request:
+                    if (link := await _lane_before_admission(request, open_elsewhere)) is None:
+                        if error := self._swarm.exclusion_of(stages):  # The wait may have been long.
+                            raise error
+                        link, request.is_taken = begin(request.session_id), True
+                        self.resumes = request.session_id  # A backend that refuses after all keeps the place.
+                    undo.push_async_callback(link.close)
+            undo.pop_all()
+        try:
+            return await link.opened()
+        except OutOfCapacity as full:
+            if is_full(full):
+                self.false_admissions += 1
+                if self.false_admissions > MAX_FALSE_ADMISSIONS:
+                    raise NotAdmitted(str(full), retry_after=full.retry_after) from None
+                await asyncio.sleep(BROKEN_PAUSE_SECONDS)
+            raise
+
+    def _report(self, position: int | None) -> None:
+        if position != self._position:
+            self._position = position
+            if self._on_position:
+                self._on_position(position)
+
+    def _leave(self) -> None:
+        self._left_at = time.perf_counter()
+        self._report(None)
+
+
+async def _lane_before_admission(request: QueuedRequest, open_elsewhere: OpenElsewhere) -> LaneLink | None:
+    while not await request.is_admitted(within=REROUTE_SECONDS * random.uniform(1, 2)):
+        try:
+            if link := await open_elsewhere(REROUTE_SECONDS):
+                return link
+        except DsdError as error:
+            if error.fault < Fault.PEER:
+                raise
+        except TimeoutError:
+            pass
+    return None

@@ -65,7 +65,7 @@ class PromptScorer:
             source.max_cached_tokens = scored - 1
             previous = link
             try:
-                link = await (source.begin(prompt) if link is None else source.open_first(self._timeout, prompt))
+                link = await (source.begin(prompt) if link is None else source.open_first(prompt))
                 reroutes += previous is not None and previous.is_open
                 cached = min(cached, len(link.held[0]))
                 await self._score_on(link, source)

@@ -159,7 +159,7 @@ NAMES: Final = {
     "dsd_client.session.auditing.FindChain": "FindPipeline",
     "dsd_client.session.auditing.WAITING": "MAX_QUEUED_AUDITS",
     "dsd_client.capacity.less_room": "reduced_capacity",
-    "dsd_client.session.driver.LONGEST_RETRY_SECONDS": "MAX_RETRY_SECONDS",
+    "dsd_client.session.driver.LONGEST_RETRY_SECONDS": "dsd_client.session.lane_search:MAX_RETRY_SECONDS",
     "dsd_client.session.lane_link.FIRST_POSITIONS": "INITIAL_KV_TOKENS",
     "dsd_client.session.lane_link.Keeping": "PrefixCaching",
     "dsd_client.session.lane_source.POSITIONS_AHEAD": "KV_HEADROOM_TOKENS",

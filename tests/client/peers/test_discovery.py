@@ -324,7 +324,7 @@ async def test_a_lane_does_not_move_to_another_address_of_its_peers(
         link.delay = 0.05
         swarm = Swarm(Seeds.parse([str(link.address)]), Secure.from_data_dir(None))
         source = LaneSource(swarm, target.source.shape, ChoiceRule(SamplingParams()), 16)
-        lane = await source.open()
+        lane = await source.open_first()
         try:
             hear(swarm, claim(Address.parse(node.address), members.holding(range(LAYERS)), node.peer))
             [nearer] = await swarm.pipeline(target.source.shape, RouteConstraints(serving=frozenset({node.peer})))

@@ -125,7 +125,7 @@ async def test_a_long_conversation_stays_where_it_is_cached(target: TinyModel, n
         peers = Swarm(Seeds.parse([str(one.address), str(other.address)]), CALLER)
         stack.push_async_callback(peers.close)
         source = LaneSource(peers, target.source.shape, ChoiceRule(SamplingParams()), 16)
-        lane = await source.open()
+        lane = await source.open_first()
         stack.push_async_callback(lane.close)
         one.delay, other.delay = FAR, 0.0
         for _ in range(2 * RTT_SAMPLES):

@@ -16,7 +16,7 @@ from dsd_client import Client
 from dsd_client.emulation.link import Link, Way
 from dsd_client.peers import pipeline_finder
 from dsd_client.peers.swarm import Swarm
-from dsd_client.session import lane_source
+from dsd_client.session import lane_search
 from dsd_client.session.lane_source import LaneSource
 from dsd_core.address import Address
 from dsd_core.decoding.choice.sampling import SamplingParams
@@ -136,7 +136,7 @@ async def test_a_session_is_closed_even_if_the_connection_breaks_during_the_clos
 
     async with Link(Address.parse(node.address)) as link:
         swarm = Swarm(Seeds.parse([str(link.address)]), Secure.from_data_dir(None))
-        lane = await LaneSource(swarm, target.source.shape, ChoiceRule(SamplingParams()), 16).open()
+        lane = await LaneSource(swarm, target.source.shape, ChoiceRule(SamplingParams()), 16).open_first()
         assert node.sessions == 1
         link.black_hole(Way.THERE)
         asyncio.get_running_loop().call_later(0.1, break_and_resume)
@@ -148,7 +148,7 @@ async def test_a_session_is_closed_even_if_the_connection_breaks_during_the_clos
 async def test_opening_a_session_gives_up_when_the_connection_keeps_breaking(
     new_swarm: InProcessSwarm, target: TinyModel, prompt: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(lane_source, "BROKEN_SECONDS", 0.5)
+    monkeypatch.setattr(lane_search, "BROKEN_SECONDS", 0.5)
     node = await new_swarm.start(target, range(LAYERS))
     reserve = node.engine.reserve
 

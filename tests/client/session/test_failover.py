@@ -10,7 +10,7 @@ import pytest
 import pytest_asyncio
 
 from dsd_client import Client, Result
-from dsd_client.session import driver as conversation
+from dsd_client.session import lane_search
 from dsd_client.session.lane_source import LaneSource
 from dsd_client.session.output_stream import AnswerStream
 from dsd_core.address import Address
@@ -288,16 +288,16 @@ async def test_the_only_lane_may_be_replaced_by_a_pipeline_that_shares_a_stage(
 async def test_missing_lanes_are_searched_for_only_during_a_request(
     new_swarm: InProcessSwarm, target: TinyModel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(conversation, "RETRY_SECONDS", 0.02)
-    monkeypatch.setattr(conversation, "MAX_RETRY_SECONDS", 0.02)
+    monkeypatch.setattr(lane_search, "RETRY_SECONDS", 0.02)
+    monkeypatch.setattr(lane_search, "MAX_RETRY_SECONDS", 0.02)
     looks = Counter[str]()
-    open_lane = LaneSource.open
+    open_lane = LaneSource._attempt
 
     async def look(source: LaneSource, *others: Any, **wishes: Any) -> Any:
         looks[when] += 1
         return await open_lane(source, *others, **wishes)
 
-    monkeypatch.setattr(LaneSource, "open", look)
+    monkeypatch.setattr(LaneSource, "_attempt", look)
     await new_swarm.start(target, range(LAYERS))
     async with Client(new_swarm.addresses, str(target), "none", timeout=10) as client:
         when = "opening"
@@ -323,7 +323,7 @@ async def test_losing_a_lane_interrupts_the_backoff_of_the_standby_search(
     new_swarm: InProcessSwarm, target: TinyModel, monkeypatch: pytest.MonkeyPatch, look_seconds: float
 ) -> None:
     """The only pipeline cannot be its own lane's standby, but can replace that lane."""
-    open_lane = LaneSource.open
+    open_lane = LaneSource._attempt
 
     async def look(source: LaneSource, *others: Any, **wishes: Any) -> Any:
         try:
@@ -331,9 +331,9 @@ async def test_losing_a_lane_interrupts_the_backoff_of_the_standby_search(
         finally:
             await asyncio.sleep(look_seconds)
 
-    monkeypatch.setattr(LaneSource, "open", look)
-    monkeypatch.setattr(conversation, "RETRY_SECONDS", 600.0)
-    monkeypatch.setattr(conversation, "MAX_RETRY_SECONDS", 600.0)
+    monkeypatch.setattr(LaneSource, "_attempt", look)
+    monkeypatch.setattr(lane_search, "RETRY_SECONDS", 600.0)
+    monkeypatch.setattr(lane_search, "MAX_RETRY_SECONDS", 600.0)
     node = await new_swarm.start(target, range(LAYERS))
 
     async def reset(_: AnswerStream) -> None:

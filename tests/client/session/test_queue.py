@@ -10,7 +10,7 @@ import pytest
 
 from dsd_client import Client
 from dsd_client.gateway.engine import generation
-from dsd_client.session import lane_link, lane_source, queueing
+from dsd_client.session import lane_link, lane_search, lane_source, queueing
 from dsd_core.errors import OutOfCapacity
 from dsd_core.tasks import cancel_all
 from dsd_node.limits.session_scheduler import SessionScheduler
@@ -102,7 +102,7 @@ async def test_the_owner_overtakes_a_remote_user(target, monkeypatch):
 
 
 async def test_a_lone_request_makes_no_call_to_a_queue(target, monkeypatch):
-    monkeypatch.setattr(lane_source, "QueuedRequest", None)
+    monkeypatch.setattr(queueing, "QueuedRequest", None)
     async with tight(target) as swarm, client_of(swarm, target) as client:
         for token in (1, 2, 3):
             await client.generate([token, *LONG], **PLAIN)
@@ -167,8 +167,8 @@ async def test_a_stage_that_admits_and_then_refuses_is_not_asked_for_ever(target
     async def refuse(*_):
         raise OutOfCapacity("no memory left", retry_after=1.0)
 
-    monkeypatch.setattr(lane_source, "MAX_FALSE_ADMISSIONS", 1)
-    monkeypatch.setattr(lane_source, "BROKEN_PAUSE_SECONDS", 0.0)
+    monkeypatch.setattr(queueing, "MAX_FALSE_ADMISSIONS", 1)
+    monkeypatch.setattr(queueing, "BROKEN_PAUSE_SECONDS", 0.0)
     monkeypatch.setattr(stage.StageService, "_open", refuse)
     async with tight(target, 1) as swarm, client_of(swarm, target) as client:
         with pytest.raises(OutOfCapacity, match="no memory left"):
@@ -226,7 +226,7 @@ async def test_a_stream_shows_its_position_at_a_node(target, path, fields, shown
 @pytest.mark.faults("load")
 async def test_a_stream_that_older_nodes_refuse_has_its_status(target, monkeypatch):
     monkeypatch.setattr(generation, "KEEP_ALIVE_SECONDS", 1.0)  # after the first refusal, and before the timeout
-    for module in (lane_link, lane_source):
+    for module in (lane_link, lane_search, lane_source):
         monkeypatch.setattr(module, "have_queues", lambda stages: False)
     async with (
         tight(target, 1) as swarm,
@@ -257,7 +257,7 @@ async def test_the_disk_is_read_once_and_only_after_admission(target, tmp_path, 
 
 
 async def test_a_queued_request_moves_to_a_replica_that_has_room_first(target, monkeypatch):
-    monkeypatch.setattr(lane_source, "REROUTE_SECONDS", 0.2)
+    monkeypatch.setattr(queueing, "REROUTE_SECONDS", 0.2)
     monkeypatch.setattr("dsd_client.peers.roster.PEER_CACHE_SECONDS", 0.0)
     async with tight(target, 1) as swarm:
         replica = await swarm.start(target, range(LAYERS))

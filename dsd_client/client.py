@@ -9,9 +9,8 @@
 import asyncio
 import os
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Mapping, Sequence
-from contextlib import AsyncExitStack, aclosing, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager, closing, suppress
 from functools import partial
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, Unpack
 
 import numpy as np
@@ -50,71 +49,39 @@ from dsd_client.forks import closed, opened, require_own
 from dsd_client.images.encoder import ImageEncoder
 from dsd_client.images.prompt import ImagePrompt
 from dsd_client.peers.draft_head import usable_head
-from dsd_client.peers.model_choice import find_target, open_served
 from dsd_client.peers.peer_view import PeerView, Survey, survey
-from dsd_client.peers.pipeline_choice import RouteConstraints
 from dsd_client.peers.pipeline_health import require_healthy_pipeline
 from dsd_client.peers.swarm import Swarm
+from dsd_client.peers.swarm_choice import SwarmChoice
 from dsd_client.peers.swarm_listing import SwarmListing
-from dsd_client.peers.trust_list import trusted_nodes
 from dsd_client.results import Chunk, PromptScores, Result, Token
 from dsd_client.session.auditing import Auditor, pipeline_without
 from dsd_client.session.opening import SessionOpener
 from dsd_client.session.output_stream import AnswerStream
 from dsd_client.session.prefix_index import PrefixIndex
-from dsd_client.session.relaxation import Relaxer
 from dsd_client.session.scoring import PromptScorer
-from dsd_client.session.setup import (
-    AUTO_LANES,
-    BRANCH_SLACK,
-    FRAME_BYTES,
-    MIN_PREFILL_CHUNK,
-    NEAR_TIE_NATS,
-    PIPELINED_PREFILL_CHUNK,
-)
-from dsd_client.session.warm_start import MAX_PIPELINES, WarmStartCache
+from dsd_client.session.warm_start import WarmStartCache
 from dsd_client.target_model import TargetModel
 from dsd_client.token_cache import TokenCache
 from dsd_core.address import Address
-from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.decoding.choice.target import Grammar
 from dsd_core.disk.sweeping import sweep_if_due
 from dsd_core.errors import DsdError, TimedOut, UsageError
-from dsd_core.grammar.grammars import Grammars
-from dsd_core.home_files import HomeFiles
 from dsd_core.model.compute_thread import ComputeThread
-from dsd_core.network.banned_peers import BannedPeers, StruckPeers
-from dsd_core.network.joining.last_swarm import LastSwarm
-from dsd_core.network.transport import transport
+from dsd_core.network.banned_peers import StruckPeers
 from dsd_core.pipelines.needs import SwarmModel
-from dsd_core.tasks import run_shielded
+from dsd_core.tasks import cancel_all, run_shielded
 
 if TYPE_CHECKING:
     from dsd_client.chat.chat_answer import ChatAnswer, ChatChunk
     from dsd_client.chat.chat_arguments import ChatMessage, Tool
     from dsd_client.embeddings.embedder import Embedder
 
-__all__ = [
-    "AUTO_LANES",
-    "BRANCH_SLACK",
-    "FRAME_BYTES",
-    "MAX_NEW_TOKENS",
-    "MAX_PIPELINES",
-    "MIN_PREFILL_CHUNK",
-    "NEAR_TIE_NATS",
-    "PIPELINED_PREFILL_CHUNK",
-    "TIMEOUT_SECONDS",
-    "Client",
-    "ConversationOptions",
-    "SamplingParams",
-    "SchemaClass",
-]
-"""The exported names, including some that are defined elsewhere and re-exported for compatibility."""
-
 UNWINDING_SECONDS = 0.05
 """Seconds allowed for in-flight calls to release their closed connections."""
 CONTEXT_PROBE_SECONDS = 3.0
 """Seconds that `context_length` waits for the peers. Routing waits 1 s for a silent one, and may list the peers first."""
+NOT_OPEN = "the client is not open; use `async with Client(...) as client`"
 OTHER_LOOP = "this Client was opened on another event loop, such as an earlier asyncio.run; use SyncClient, which has its own"
 
 
@@ -171,106 +138,76 @@ class Client:
             raise UsageError(f"the token limit of an image is {image_max_tokens}; it must be at least {MIN_IMAGE_TOKENS}")
         self._mmproj = None if mmproj is None else os.fspath(mmproj)
         self._image_max_tokens = image_max_tokens
-        self._images: ImageEncoder | None = None
         join = join.split() if isinstance(join, str) else texts_of("join", join)
-        if not (join or data_dir or insecure_loopback) and (home := HomeFiles()).is_running():
-            found = home.client_options()
-            join, data_dir, model = found["join"], found["data_dir"], model or found["model"]
-            trust = found.get("trust") if trust is None else trust
-        data_dir = Path(data_dir).expanduser() if data_dir else None
-        self._audits, self._audit_rate = audit is not None, audit_rate
-        self._auditor: Auditor | None = None
-        self._auditing: asyncio.Task[None] | None = None
-        self._banned = BannedPeers(data_dir)
-        self._last = LastSwarm(data_dir)
-        self._seeds = self._last.seeds(join)
-        self._trusted = None if insecure_loopback and trust is None else trusted_nodes(trust, self._seeds)
-        if self._trusted and insecure_loopback:
-            raise UsageError("nodes without TLS have no ids to trust; leave out --trust or --insecure-loopback")
-        self._data_dir = data_dir
-        self._insecure_loopback = insecure_loopback
-        self._model = model if model is None or isinstance(model, SwarmModel) else os.fspath(model)
+        self._choice = SwarmChoice(join, model, data_dir, insecure_loopback, trust)
+        # Without TLS all peers share one identity, so a wrong verdict cannot be attributed.
+        self._audits, self._audit_rate = audit is not None and not insecure_loopback, audit_rate
         self._drafts = os.path.abspath(os.path.expanduser(drafter)) if isinstance(drafter, os.PathLike) else drafter
         self._timeout = timeout
         self._memory_of_answers = memory_of_answers
         self._keeps = keep
         self._token_cache = TokenCache()
-        self._kept_texts: PrefixIndex | None = None
         self._process = os.getpid()
-        self._thread: ComputeThread
         self._swarm: Swarm | None = None
-        self._target: TargetModel | None = None
+        self._opened: SessionOpener | None = None
         self._drafter: DrafterSource | None = None
-        self._load_drafter: Callable[[str | DrafterSource | None], DrafterSource | None]
-        self._relaxer: Relaxer | None = None
-        self._grammars: Grammars | None = None
-        self._experiences = WarmStartCache()
-        self._context_length = 0
         self._embedder: Embedder | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._is_open = False
+        self._cleanup: AsyncExitStack | None = None
 
     async def __aenter__(self) -> "Client":
-        self._process, self._loop, self._is_open = os.getpid(), asyncio.get_running_loop(), True
-        secret, invitation = self._seeds.secret, self._seeds.invitation
-        ends = transport(self._data_dir, insecure_loopback=self._insecure_loopback, secret=secret, invitation=invitation)
-        self._thread = ComputeThread("drafter")
-        self._swarm = Swarm(self._seeds, ends, self._last, self._banned, self._trusted)
+        self._process, self._loop, cleanup = os.getpid(), asyncio.get_running_loop(), AsyncExitStack()
         try:
-            opened(self)
-            self._kept_texts = PrefixIndex.load(self._data_dir) if self._keeps else None
-            if isinstance(self._model, SwarmModel):
-                model = await open_served(self._model, self._swarm)
-            else:
-                model = await find_target(self._model, self._swarm)
-            self._images = ImageEncoder.of(model, self._mmproj, self._image_max_tokens)
-            if self._mmproj is not None:
-                await asyncio.to_thread(self._images.projector)  # A wrong name is reported now, not at the first image.
-            self._target = await asyncio.to_thread(TargetModel.of, model)
-            self._relaxer = Relaxer(self._target, self._swarm)
-            tokenizer = self._target.tokenizer
-            self._grammars = Grammars(lambda: tokenizer, self._target.shape.vocab_size)
-            self._context_length = await self._swarm.context_length(self._target.shape, patience=self._timeout)
-            self._start_auditing()
-            await asyncio.to_thread(sweep_if_due)  # A machine without a node has caches too.
-            self._load_drafter = partial(
-                choose_drafter,
-                model=model,
-                target=self._target,
-                swarm=self._swarm,
-                thread=self._thread,
-                keep=self._keeps,
-                lasting=self._memory_of_answers,
-            )
-            self._drafter = await asyncio.to_thread(self._load_drafter, self._drafts)
+            await self._open(cleanup)
         except BaseException:
-            await self.__aexit__()
+            await run_shielded(cleanup.aclose())
             raise
+        self._cleanup = cleanup
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        if self._is_open and asyncio.get_running_loop() is not self._loop:
+        if self._cleanup is None:
+            return
+        if asyncio.get_running_loop() is not self._loop:
             raise UsageError(OTHER_LOOP)
-        await run_shielded(self._close())
-
-    async def _close(self) -> None:
-        embedder, self._embedder, self._is_open = self._embedder, None, False
-        if embedder is not None:
-            await embedder.close()
-        if self._auditor is not None and self._auditing is not None:
-            await self._auditor.finish()
-            self._auditing.cancel()
-            await asyncio.wait([self._auditing])
-        if self._swarm is not None:
-            await self._swarm.close()
-        self._thread.close()
+        cleanup, self._cleanup, self._embedder = self._cleanup, None, None
         self._token_cache = TokenCache()  # The next `async with` may find another model.
-        if self._images is not None:
-            await asyncio.to_thread(self._images.close)
-        await self._unload_draft_model()
-        if self._target is not None:
-            await asyncio.to_thread(self._target.close)
-        closed(self)
+        await run_shielded(cleanup.aclose())
+
+    async def _open(self, cleanup: AsyncExitStack) -> None:
+        opened(self)
+        cleanup.callback(closed, self)
+        models = await cleanup.enter_async_context(AsyncExitStack())  # Requests use them until the connections have closed.
+        thread = cleanup.enter_context(closing(ComputeThread("drafter")))
+        swarm = self._swarm = self._choice.connect()
+        cleanup.push_async_callback(swarm.close)
+        prefixes = PrefixIndex.load(self._choice.data_dir) if self._keeps else None
+        model = await self._choice.open_model(swarm)
+        images = ImageEncoder.of(model, self._mmproj, self._image_max_tokens)
+        models.push_async_callback(asyncio.to_thread, images.close)
+        if self._mmproj is not None:
+            await asyncio.to_thread(images.projector)  # A wrong name is reported now, not at the first image.
+        target = await asyncio.to_thread(TargetModel.of, model)
+        models.push_async_callback(asyncio.to_thread, target.close)
+        self._context_length = await swarm.context_length(target.shape, patience=self._timeout)
+        auditor = self._start_auditor(swarm, target, cleanup) if self._audits else None
+        self._opened = SessionOpener(swarm, target, images, prefixes, auditor, self._timeout)
+        await asyncio.to_thread(sweep_if_due)  # A machine without a node has caches too.
+        lasting, keep = self._memory_of_answers, self._keeps
+        self._load_drafter = partial(
+            choose_drafter, model=model, target=target, swarm=swarm, thread=thread, keep=keep, lasting=lasting
+        )
+        self._drafter = await asyncio.to_thread(self._load_drafter, self._drafts)
+        models.push_async_callback(self._unload_draft_model)
+
+    def _start_auditor(self, swarm: Swarm, target: TargetModel, cleanup: AsyncExitStack) -> Auditor:
+        auditor = Auditor(
+            partial(pipeline_without, swarm, target.shape), self._choice.banned, StruckPeers(self._choice.data_dir),
+            floor=self._audit_rate, arithmetic=target.arithmetic, exclusion_of=swarm.exclusion_of,
+        )  # fmt: skip
+        cleanup.push_async_callback(cancel_all, [asyncio.create_task(auditor.run())])
+        cleanup.push_async_callback(auditor.finish)
+        return auditor
 
     async def _unload_draft_model(self) -> None:
         if (loaded := draft_model_in(self._drafter)) and self._drafter is not self._drafts:  # The caller's own stays open.
@@ -281,7 +218,7 @@ class Client:
         """Let later sessions draft with `drafter`. A loaded draft model is unloaded first, so no session may be using it."""
         await self._unload_draft_model()
         self._drafter, self._drafts = await asyncio.to_thread(self._load_drafter, drafter), drafter
-        self._experiences = WarmStartCache()  # They hold the costs and acceptance rates of the last drafter.
+        self._shared.warm_starts = WarmStartCache()  # They hold the costs and acceptance rates of the last drafter.
 
     @property
     def has_draft_model(self) -> bool:
@@ -295,17 +232,12 @@ class Client:
     @property
     def target(self) -> TargetModel:
         """The target's tokenizer and settings."""
-        require_own(self._process)
-        if self._target is None:
-            raise UsageError("the client is not open; use `async with Client(...) as client`")
-        return self._target
+        return self._shared.target
 
     @property
     def images(self) -> ImageEncoder:
         """The encoder that chat prompts with images are built with."""
-        if self._images is None:
-            raise UsageError("the client is not open; use `async with Client(...) as client`")
-        return self._images
+        return self._shared.images
 
     async def takes_images(self) -> bool:
         """Return whether the model has a projector, without loading it. Otherwise a note takes the place of each image."""
@@ -336,36 +268,32 @@ class Client:
 
     async def survey(self) -> Survey:
         """Return `peers()` together with what keeps the swarm from serving the model, if anything."""
-        return await survey(self._open_swarm, self.target.shape)
+        return await survey(self._opener.swarm, self.target.shape)
 
     async def require_healthy(self) -> None:
         """Raise DsdError unless the stages of some pipeline pass their health checks. No node computes or wakes for this."""
-        await require_healthy_pipeline(self._open_swarm, self.target.shape)
+        await require_healthy_pipeline(self._opener.swarm, self.target.shape)
 
     async def listing(self) -> SwarmListing:
         """Return the records of the model's nodes, and those that have left. No node is probed."""
-        return await self._open_swarm.roster.listing_of(self.target.shape)
+        return await self._opener.swarm.roster.listing_of(self.target.shape)
 
     def peers_at(self, route: Sequence[str]) -> tuple[str, ...]:
         """Return the peer ids of a `Chunk.route`, since a node may have several addresses. An unknown address stays."""
-        assert self._swarm is not None
-        return tuple(self._swarm.roster.peer_at(Address.parse(address)) or address for address in route)
+        return tuple(self._shared.swarm.roster.peer_at(Address.parse(address)) or address for address in route)
 
     async def successor(self) -> SwarmModel | None:
         """Return the model that has replaced this client's as the swarm's default, or None. `Client(model=...)` takes it."""
-        return await self._open_swarm.roster.successor(self.target.shape)
+        return await self._opener.swarm.roster.successor(self.target.shape)
 
     async def has_draft_head(self) -> bool:
         """Return whether the best pipeline has a usable MTP or EAGLE-3 head. Raise DsdError if there is no pipeline."""
         shape = self.target.shape
-        return usable_head(await self._open_swarm.pipeline(shape, patience=self._timeout)) is not None
+        return usable_head(await self._opener.swarm.pipeline(shape, patience=self._timeout)) is not None
 
     async def is_too_old_for(self, protocol: int) -> bool:
         """Return whether only last stages from before `protocol` can serve this client. Raise DsdError without any peer."""
-        shape = self.target.shape
-        last_stages = (each for each in (await self.listing()).holders(shape) if each.holding.span.stop == shape.num_layers)
-        has_older = any(max(record.protocol_versions) < protocol for record in last_stages)
-        return has_older and not await self._open_swarm.has_pipeline(shape, RouteConstraints(protocol=protocol))
+        return await self._opener.swarm.is_too_old_for(self.target.shape, protocol)
 
     async def context_length(self) -> int:
         """Return the most tokens that a prompt and its completion may have together.
@@ -373,7 +301,7 @@ class Client:
         This is the model's context length, or less if no pipeline can reserve that much KV cache for this client. It follows
         the swarm as nodes come and go. While there is no pipeline, it keeps its last value.
         """
-        shape, swarm = self.target.shape, self._open_swarm
+        shape, swarm = self.target.shape, self._opener.swarm
         with suppress(DsdError, TimeoutError):
             async with asyncio.timeout(CONTEXT_PROBE_SECONDS):
                 self._context_length = await swarm.context_length(shape)
@@ -452,7 +380,7 @@ class Client:
         require(FUNCTION, on_prefill=on_prefill)
         tokens = await self._opener.tokens(raw_prompt(prompt))
         scorer = PromptScorer(tokens, logprobs=logprobs, start=start, timeout=self._timeout, on_prefill=on_prefill)
-        return await scorer.run(self._open_swarm, self.target.shape, self._kept_texts.of(caller) if self._kept_texts else None)
+        return await scorer.run(self._opener.swarm, self.target.shape, self._opener.prefixes_of(caller))
 
     async def chat(
         self,
@@ -594,7 +522,7 @@ class Client:
         """
         require(WHOLE, positions=positions, answer_at=answer_at)
         given = complete(conversation_options(options, self.target.sampling))
-        async with self._opener.open(given, positions, at_once, answer_at, beginning) as answers:
+        async with self._opener.open(given, self._drafter, positions, at_once, answer_at, beginning) as answers:
             yield answers
 
     async def compile_constraint(
@@ -604,45 +532,31 @@ class Client:
         return await self._opener.compile_constraint(schema, grammar)
 
     @property
-    def _opener(self) -> SessionOpener:
-        target = self.target
-        assert self._relaxer is not None
-        assert self._grammars is not None
-        return SessionOpener(
-            self._open_swarm, target, self._drafter, self._relaxer, self._grammars, self.images, self._kept_texts,
-            self._experiences, self._auditor, self._timeout,
-        )  # fmt: skip
+    def _shared(self) -> SessionOpener:
+        require_own(self._process)
+        if self._opened is None:
+            raise UsageError(NOT_OPEN)
+        return self._opened
 
     @property
-    def _open_swarm(self) -> Swarm:
-        """The swarm, for a call on the event loop that opened the client. gRPC's connections work on no other."""
+    def _opener(self) -> SessionOpener:
+        """The same, for a call on the event loop that opened the client. gRPC's connections work on no other."""
+        self._require_own_loop()
+        return self._shared
+
+    def _require_own_loop(self) -> None:
         require_own(self._process)
-        if self._swarm is None:
-            raise UsageError("the client is not open; use `async with Client(...) as client`")
-        if asyncio.get_running_loop() is not self._loop:
+        if self._loop not in (None, asyncio.get_running_loop()):
             raise UsageError(OTHER_LOOP)
-        return self._swarm
 
     @property
     def _open_embedder(self) -> "Embedder":
         from dsd_client.embeddings.embedder import Embedder  # Imported late: most programs do not need it.
 
-        if not self._is_open:
-            raise UsageError("the client is not open; use `async with Client(...) as client`")
-        if asyncio.get_running_loop() is not self._loop:
-            raise UsageError(OTHER_LOOP)
-        require_own(self._process)
-        self._embedder = self._embedder or Embedder()
+        if self._cleanup is None:
+            raise UsageError(NOT_OPEN)
+        self._require_own_loop()
+        if self._embedder is None:
+            self._embedder = Embedder()
+            self._cleanup.push_async_callback(self._embedder.close)
         return self._embedder
-
-    def _start_auditing(self) -> None:
-        # Without TLS all peers share one identity, so a wrong verdict cannot be attributed.
-        if not self._audits or self._insecure_loopback:
-            return
-        assert self._swarm is not None
-        struck, find_pipeline = StruckPeers(self._data_dir), partial(pipeline_without, self._swarm, self.target.shape)
-        self._auditor = Auditor(
-            find_pipeline, self._banned, struck,
-            floor=self._audit_rate, arithmetic=self.target.arithmetic, exclusion_of=self._swarm.exclusion_of,
-        )  # fmt: skip
-        self._auditing = asyncio.create_task(self._auditor.run())

@@ -15,7 +15,8 @@ from numpy.typing import NDArray
 from dsd_client import forks
 from dsd_client.arguments import RequestOptions, SessionOptions
 from dsd_client.chat.output_structure import OutputStructure
-from dsd_client.client import MAX_NEW_TOKENS, TIMEOUT_SECONDS, Client
+from dsd_client.client import Client
+from dsd_client.conversation_options import MAX_NEW_TOKENS, TIMEOUT_SECONDS
 from dsd_client.embeddings.results import RankedDocument
 from dsd_client.images.encoder import ImageEncoder
 from dsd_client.peers.peer_view import PeerView

@@ -23,7 +23,7 @@ from numpy.typing import NDArray
 from rich.console import Console
 from rich.table import Table
 
-from dsd_client.client import NEAR_TIE_NATS
+from dsd_client.session.setup import NEAR_TIE_NATS
 from dsd_core import embedded
 from dsd_core.backends.find import find_model
 from dsd_core.decoding.choice.audit import AUDIT_TOLERANCE_NATS, BLOCK_TOKENS, Severity, near_cuts, severity, severity_at_edge

@@ -103,7 +103,7 @@ async def measure(given: argparse.Namespace, folder: Path) -> tuple[list[Compari
         Client(two.joins, given.model, **options) as split,
         Client(one.joins, given.model, mmproj="none", audit=None) as plain,
     ):
-        split._images = whole.images
+        split._shared.images = whole.images
         ChatHistory(whole.target, images=whole.images).prompt("", [image_part(picture(0, (8, 8)))["image_url"]["url"]])
         projector = whole.images.projector()
         assert isinstance(projector, GgufProjector), f"{given.model} has no projector"

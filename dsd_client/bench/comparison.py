@@ -7,7 +7,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
-from dsd_client.client import Client, ConversationOptions
+from dsd_client.client import Client
+from dsd_client.conversation_options import ConversationOptions
 from dsd_client.results import Stats
 from dsd_client.target_model import TargetModel
 from dsd_core.decoding.choice.sampling import SamplingParams

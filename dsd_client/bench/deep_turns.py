@@ -9,7 +9,8 @@ from pathlib import Path
 
 from dsd_client.chat.messages import FunctionTool, Message
 from dsd_client.chat.request import ToolChoice, prepare_chat
-from dsd_client.client import Client, ConversationOptions
+from dsd_client.client import Client
+from dsd_client.conversation_options import ConversationOptions
 from dsd_client.results import Stats
 from dsd_core.decoding.choice.sampling import SamplingParams
 

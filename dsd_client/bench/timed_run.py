@@ -11,7 +11,8 @@ from dsd_client.bench.comparison import OFF, STREAMING, Answer, Comparison, Mode
 from dsd_client.bench.deep_turns import DeepTurns
 from dsd_client.chat.messages import Message
 from dsd_client.chat.request import ToolChoice, prepare_chat
-from dsd_client.client import Client, ConversationOptions
+from dsd_client.client import Client
+from dsd_client.conversation_options import ConversationOptions
 from dsd_client.results import Result
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.errors import DsdError

@@ -13,9 +13,10 @@ from dsd_client.bench.acceptance_report import AcceptanceReport
 from dsd_client.bench.comparison import HEAD_MODES, LINEAR, MODES, OFF, STREAMING, Comparison, Mode, Plan, compare, fitting
 from dsd_client.bench.questions import EvalSet, read_eval_set, read_prompts, synthetic_problems
 from dsd_client.bench.report import ComparisonReport, require_report_directory
-from dsd_client.client import Client, ConversationOptions
+from dsd_client.client import Client
 from dsd_client.commands.demo import PROMPTS
 from dsd_client.commands.options import GenerationOptions
+from dsd_client.conversation_options import ConversationOptions
 from dsd_core import embedded
 from dsd_core.decoding.choice.acceptance import MODES as ACCEPTANCE_MODES
 from dsd_core.errors import UsageError

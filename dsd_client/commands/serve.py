@@ -9,8 +9,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any, cast
 
-from dsd_client.client import Client, ConversationOptions
+from dsd_client.client import Client
 from dsd_client.commands.options import GenerationOptions
+from dsd_client.conversation_options import ConversationOptions
 from dsd_client.gateway.engine.admission import AdmissionConfig
 from dsd_client.gateway.gateway import Gateway, GatewayConfig
 from dsd_client.gateway.http.keys import read_keys

@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from dsd_client.client import ConversationOptions
+from dsd_client.conversation_options import ConversationOptions
 from dsd_client.gateway.engine.admission import AdmissionConfig
 from dsd_client.gateway.http.keys import Keys
 from dsd_client.gateway.web.controls import Controls

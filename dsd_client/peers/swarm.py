@@ -120,13 +120,16 @@ class Swarm:
         usable = [stage for stage in candidates if stage.peer not in self._excluded]
         return self._limits.context_length(usable, wishes, model.max_positions, asyncio.get_running_loop().time())
 
-    async def has_pipeline(self, model: ModelShape, wishes: RouteConstraints) -> bool:
-        """Return whether the usable stages form a pipeline that meets `wishes` now. It shares the probes of `pipeline`."""
-        try:
-            candidates = (await self._select(model, ANY, 0.0)).candidates
-            return bool(select_pipeline([stage for stage in candidates if stage.peer not in self._excluded], wishes=wishes))
-        except DsdError:
+    async def is_too_old_for(self, model: ModelShape, protocol: int) -> bool:
+        """Return whether only last stages from before `protocol` can serve now. It shares the probes of `pipeline`."""
+        holders = (await self.roster.listing_of(model)).holders(model)
+        if all(max(each.protocol_versions) >= protocol for each in holders if each.holding.span.stop == model.num_layers):
             return False
+        try:
+            usable = [stage for stage in (await self._select(model, ANY, 0.0)).candidates if stage.peer not in self._excluded]
+            return not select_pipeline(usable, wishes=RouteConstraints(protocol=protocol))
+        except DsdError:
+            return True
 
     def note_refusal(self, stages: Sequence[Stage], tokens: int, error: DsdError) -> None:
         """Record that a pipeline failed to open a session of `tokens` tokens, which may reveal its context length."""

@@ -47,30 +47,36 @@ MIN_DEFAULT_COMPLETION_TOKENS = 4096
 """A completion without a token limit goes to a slower, larger pipeline if the fastest leaves it fewer tokens than this."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass
 class SessionOpener:
     """Opens a client's sessions with the state that they share."""
 
     swarm: Swarm
     target: TargetModel
-    drafter: DrafterSource | None
-    relaxer: Relaxer
-    grammars: Grammars
     images: ImageEncoder
     prefixes: PrefixIndex | None
-    warm_starts: WarmStartCache
     auditor: Auditor | None
     timeout: float
 
+    def __post_init__(self) -> None:
+        tokenizer = self.target.tokenizer
+        self.relaxer = Relaxer(self.target, self.swarm)
+        self.grammars = Grammars(lambda: tokenizer, self.target.shape.vocab_size)
+        self.warm_starts = WarmStartCache()
+
+    def prefixes_of(self, caller: str) -> PrefixIndex | None:
+        return self.prefixes.of(caller) if self.prefixes is not None else None
+
     @asynccontextmanager
     async def open(
-        self, given: ConversationOptions, positions: int, at_once: bool, answer_at: int | None, beginning: Sequence[int]
-    ) -> AsyncIterator[AnswerStream]:
+        self, given: ConversationOptions, drafts: DrafterSource | None, positions: int, at_once: bool, answer_at: int | None,
+        beginning: Sequence[int],
+    ) -> AsyncIterator[AnswerStream]:  # fmt: skip
         """Open a session with the complete options `given`. `Client.conversation` describes the other arguments."""
         called_at = asyncio.get_running_loop().time() if at_once else None
         if positions < 1:
             raise UsageError(f"the session's context length is {positions}; ask for at least 1 token")
-        drafts = self.drafter if given["speculation"] != "off" and given["head_drafts"] != "only" else None
+        drafts = drafts if given["speculation"] != "off" and given["head_drafts"] != "only" else None
         if isinstance(drafts, RecallSource):
             drafts = drafts.of(given["caller"])
         uses_head = may_use_head(given, drafts)
@@ -81,7 +87,7 @@ class SessionOpener:
         rule = choice_rule(given, self.target, asked, drafts, grammar, answer_at)
         matcher = await self.grammars.matcher(grammar) if grammar else None
         guide = Guide(matcher.copy(), rule.answer_at) if matcher and (drafts or uses_head) else None
-        kept = self.prefixes.of(given["caller"]) if self.prefixes is not None else None
+        kept = self.prefixes_of(given["caller"])
         tiles = tiles_of(beginning)
         images = SessionImages(tiles, self.images.width) if tiles else NO_IMAGES
         source = LaneSource(

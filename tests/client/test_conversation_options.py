@@ -2,7 +2,6 @@
 
 import pytest
 
-from dsd_client import client
 from dsd_client.__main__ import cli
 from dsd_client.conversation_options import OPTIONS, complete
 from dsd_core.errors import UsageError
@@ -24,8 +23,3 @@ def test_commands_have_the_same_defaults_as_the_sdk(command: str) -> None:
         offered = {name: value for name, value in context.params.items() if name in OPTIONS}
     assert {"lookahead", "lanes", "standby", "drift_budget"} <= offered.keys()
     assert offered == {name: OPTIONS[name].default for name in offered}
-
-
-@pytest.mark.parametrize("name", client.__all__)
-def test_every_exported_name_exists(name: str) -> None:
-    assert hasattr(client, name)

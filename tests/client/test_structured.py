@@ -163,17 +163,17 @@ async def test_requests_and_audits_with_a_schema_avoid_old_stages(
     await start_old()
     new = [await new_swarm.start(target, range(LAYERS)) for _ in range(2)]
     async with Client(new_swarm.addresses, str(target), "none", audit=1.0) as client:
-        assert client._auditor is not None
+        assert client._shared.auditor is not None
         routes = set()
         for _ in range(4):
             async for chunk in client.stream(prompt, max_new_tokens=200, schema=SCHEMA):
                 routes.add(chunk.route)
-            await heard(client._auditor)
+            await heard(client._shared.auditor)
             await client.generate(prompt, max_new_tokens=8)
-            await heard(client._auditor)
+            await heard(client._shared.auditor)
         assert routes <= {(node.address,) for node in new}
-        assert client._auditor.blocks_passed == client._auditor.blocks_checked > 0
-        assert {client._auditor.book.standing(node.peer).strikes for node in new_swarm.nodes} == {0}
+        assert client._shared.auditor.blocks_passed == client._shared.auditor.blocks_checked > 0
+        assert {client._shared.auditor.book.standing(node.peer).strikes for node in new_swarm.nodes} == {0}
 
 
 async def test_a_schema_is_refused_when_every_stage_is_too_old(

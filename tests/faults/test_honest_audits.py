@@ -34,7 +34,7 @@ async def test_honest_nodes_get_no_audit_strikes(new_swarm: InProcessSwarm, dtyp
         model = SimpleNamespace(source=source, runtime=partial(source.runtime, "cpu"))
         await new_swarm.start(model, range(source.num_layers), dtype=dtype)  # type: ignore[arg-type]
     async with Client(new_swarm.addresses, audit=1.0) as client:
-        auditor = client._auditor
+        auditor = client._shared.auditor
         assert auditor is not None
         for prompt in PROMPTS:
             for sampling in SAMPLINGS:

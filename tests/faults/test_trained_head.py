@@ -9,7 +9,7 @@ import pytest_asyncio
 import torch
 
 from benchmarks.drafts import heads
-from dsd_client.client import Client, SamplingParams
+from dsd_client.client import Client
 from dsd_client.commands.bench import Bench, bench
 from dsd_client.commands.demo import PROMPTS
 from dsd_client.commands.options import GenerationOptions
@@ -17,6 +17,7 @@ from dsd_client.emulation.local_swarm import LocalSwarm
 from dsd_client.session import lane_link
 from dsd_client.session.warm_start import WarmStartCache
 from dsd_core import embedded
+from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_training.eagle.export import export_head
 from dsd_training.eagle.head import EagleHead
 from dsd_training.eagle.traces import Trace, generate_traces
@@ -85,7 +86,7 @@ async def test_the_head_is_used_by_default_unless_disabled(swarm):
 async def test_the_prefix_cache_keeps_the_heads_state(swarm):
     async with Client(swarm.joins, MODEL, "none") as client:
         first = (await client.generate(PROMPT * 3, max_new_tokens=48, **FIXED)).stats
-        client._experiences = WarmStartCache()  # A warm client would choose other drafts.
+        client._shared.warm_starts = WarmStartCache()  # A warm client would choose other drafts.
         again = (await client.generate(PROMPT * 3, max_new_tokens=48, **FIXED)).stats
     assert (first.cached_tokens, again.cached_tokens) == (0, again.prompt_tokens - 1)
     assert again.drafts == first.drafts

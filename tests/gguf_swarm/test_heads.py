@@ -7,7 +7,7 @@ import pytest
 import pytest_asyncio
 
 from dsd_client import Client
-from dsd_client.client import SamplingParams
+from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_node.stage.head_drafter import SHORTLIST
 from dsd_node.stage.session import ServedSession
 from tests.conftest import InProcessSwarm, eventually
@@ -106,7 +106,7 @@ async def test_stats_report_the_heads_drafts(client, headed):
 
 async def test_drafts_obey_the_schema(client, drafted):
     await client.generate(TEXT[:30], max_new_tokens=48, schema=SCHEMA, **FIXED)
-    matcher = await client._grammars.matcher(await client.compile_constraint(schema=SCHEMA))
+    matcher = await client._shared.grammars.matcher(await client.compile_constraint(schema=SCHEMA))
     assert drafted
     for text, steps in drafted:
         path = text[30:]

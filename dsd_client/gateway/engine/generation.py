@@ -10,7 +10,8 @@ from dsd_client.capacity import KvCacheTooSmall, prompt_too_long, reduced_capaci
 from dsd_client.chat.output_format import OutputFormat
 from dsd_client.chat.output_parser import OutputParser
 from dsd_client.chat.output_structure import OutputStructure
-from dsd_client.client import Client, ConversationOptions
+from dsd_client.client import Client
+from dsd_client.conversation_options import ConversationOptions
 from dsd_client.gateway.engine.admission import Admission
 from dsd_client.gateway.engine.score_cache import ScoreCache
 from dsd_client.gateway.models.served_model import ServedModel

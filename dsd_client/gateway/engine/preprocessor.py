@@ -13,7 +13,7 @@ from dsd_client.capacity import prompt_too_long
 from dsd_client.chat.messages import InvalidRequest
 from dsd_client.chat.request import PreparedChat, ToolChoice, prepare_chat
 from dsd_client.chat.truncation import COMPLETION_DIVISOR
-from dsd_client.client import MAX_NEW_TOKENS, ConversationOptions, SamplingParams
+from dsd_client.conversation_options import MAX_NEW_TOKENS, ConversationOptions
 from dsd_client.gateway.config import GatewayConfig
 from dsd_client.gateway.engine.fim import detect_fim_tokens
 from dsd_client.gateway.engine.generation import GenerationRequest
@@ -23,6 +23,7 @@ from dsd_client.gateway.engine.prompt_cuts import after_preceding, cut_infill, c
 from dsd_client.gateway.models.served_model import ServedModel
 from dsd_client.gateway.protocol.inference import MAX_BATCH, Chat, InferenceRequest, Infill, RawPrompts
 from dsd_client.prompt_length import Encode, refuse_oversized
+from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.errors import DsdError, PromptTooLong, UsageError
 from dsd_core.wire import PENALTY_WINDOW_PROTOCOL
 

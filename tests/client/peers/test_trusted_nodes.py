@@ -53,7 +53,7 @@ async def test_routing_failover_and_audits_use_only_trusted_nodes(new_swarm, tar
     trust = [node.peer for node in trusted]
     async with Client(new_swarm.addresses, str(target), "none", trust=trust, timeout=10, audit=0.05) as client:
         result = await disturbed(client, kill, speculation="off")
-        await heard(client._auditor)
+        await heard(client._shared.auditor)
     target.greedy(PROMPT, TOKENS).assert_same(result.token_ids)
     assert len(set(readers(result)) & set(trust)) == len(readers(result)) == 2
     assert all(node.engine.stores for node in trusted), "the third has audited"
@@ -185,7 +185,7 @@ async def test_a_contradicted_node_logs_the_claim_and_serves_on(members, target,
     with caplog.at_level(logging.WARNING, audit_reports.__name__):
         async with Client([token(GUEST, nodes)], str(target), "none", audit=1.0) as client:
             await answer_at(client, damaged, nodes)
-            await heard(client._auditor)
+            await heard(client._shared.auditor)
     (claim,) = [record.getMessage() for record in caplog.records if record.name == audit_reports.__name__]
     assert claim.startswith("a client of guest claims that this node's results differ from those of two other pipelines")
     async with Client([token(GUEST, nodes)], str(target), "none", trust=["south"]) as client:

@@ -47,8 +47,8 @@ def make_liar(node: InProcessNode) -> None:
 @asynccontextmanager
 async def auditing(nodes: Sequence[InProcessNode], model: TinyModel, **options: Any) -> AsyncIterator[tuple[Client, Auditor]]:
     async with Client([node.address for node in nodes], str(model), "none", **{"audit": 0.05} | options) as client:
-        assert client._auditor is not None
-        yield client, client._auditor
+        assert client._shared.auditor is not None
+        yield client, client._shared.auditor
 
 
 async def heard(auditor: Auditor, seconds: float = 10) -> None:
@@ -100,7 +100,7 @@ async def test_a_dishonest_stage_is_banned_after_one_request_and_then_avoided(
         assert await answer_at(client, liar, nodes) != expected.token_ids
         await heard(auditor)
         assert auditor.book.banned == {liar.peer}
-        assert liar.peer in client._banned
+        assert liar.peer in client._choice.banned
         for _ in range(5):
             answer = await client.generate(PROMPT, max_new_tokens=12, speculation="off")
             expected.assert_same(answer.token_ids)
@@ -180,7 +180,7 @@ async def test_relaxed_output_from_two_lanes_passes_audits(
     lax: Any = {"acceptance": "adaptive", "tolerance": 20.0, "latency_factor": 1.0, "speculation": "blocking", "lookahead": 4}
     claims: list[Claim] = []
     async with Client([node.address for node in nodes], str(target), str(drafter), audit=1.0) as client:
-        auditor = client._auditor
+        auditor = client._shared.auditor
         assert auditor is not None
         hear = auditor.submit_claim
         monkeypatch.setattr(auditor, "submit_claim", lambda claim: [claims.append(claim), hear(claim)])
@@ -287,7 +287,7 @@ async def test_an_audit_is_abandoned_when_its_channel_closes_and_the_next_one_ru
 async def test_audit_none_disables_the_auditor(one_stage: InProcessSwarm, target: TinyModel) -> None:
     async with Client(one_stage.addresses, str(target), "none", audit=None) as client:
         await client.generate(PROMPT, max_new_tokens=2)
-        assert client._auditor is None
+        assert client._shared.auditor is None
 
 
 @pytest.mark.parametrize("share", [0.0, -0.1, 1.1, math.nan])

@@ -193,11 +193,11 @@ async def test_cancellation_during_cleanup_frees_every_stage(
 
 async def test_an_abandoned_stream_still_fills_the_warm_start_cache(clients: Clients, prompt: list[int]) -> None:
     client = await clients(2)
-    client._experiences = WarmStartCache()
+    client._shared.warm_starts = WarmStartCache()
     answer = client.stream(prompt, max_new_tokens=40)
     await anext(answer)
     await answer.aclose()
-    assert len(client._experiences) == 1
+    assert len(client._shared.warm_starts) == 1
 
 
 async def test_ttft_includes_the_time_to_find_a_pipeline(

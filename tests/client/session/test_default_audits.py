@@ -52,8 +52,8 @@ def pin_route(client, lasts):
 async def turn(client, prompt):
     sampling = SamplingParams(temperature=1.0, seed=len(prompt), logit_bias=((0, -100.0),))
     result = await client.generate(prompt, max_new_tokens=ANSWER, sampling=sampling)
-    if client._auditor:
-        await heard(client._auditor, 60)
+    if client._shared.auditor:
+        await heard(client._shared.auditor, 60)
     return result
 
 
@@ -66,7 +66,7 @@ async def test_a_spare_computes_nothing_until_an_audit_checks_all_answers_in_one
         assert rows(lasts[1]) == 0, "neither a standby lane nor a probation"
         draw.value = 0
         await turn(client, TEXT[:384])
-        assert client._auditor.blocks_passed == client._auditor.blocks_heard == 6
+        assert client._shared.auditor.blocks_passed == client._shared.auditor.blocks_heard == 6
         assert rows(lasts[1]) == 384 + 3 * (ANSWER - 1)
 
 
@@ -88,9 +88,9 @@ async def test_a_later_audit_bans_a_stage_that_lied_in_one_earlier_turn(new_swar
         make_liar(lasts[0])
         await turn(client, TEXT[:256])
         lasts[0].engine._verdicts, draw.value = honest, 0
-        assert not client._auditor.book.banned
+        assert not client._shared.auditor.book.banned
         await turn(client, TEXT[:320])
-        assert client._auditor.book.banned == {lasts[0].peer}
+        assert client._shared.auditor.book.banned == {lasts[0].peer}
 
 
 @pytest.mark.parametrize("audit", ["auto", 0.05])
@@ -104,7 +104,7 @@ async def test_an_audit_leaves_the_conversations_prefix_on_a_shared_stage(new_sw
         assert len({prefix.caller for prefix in first.service._kv_allocator.kept}) == 2
         following = await turn(client, [*TEXT[:256], *answer.token_ids, 7])
         assert following.stats.cached_tokens == 256 + ANSWER - 1
-        assert client._auditor.blocks_passed == 4
+        assert client._shared.auditor.blocks_passed == 4
 
 
 @pytest.mark.faults("audits")
@@ -122,9 +122,9 @@ async def test_an_audit_evicts_no_running_conversation_and_is_not_skipped(new_sw
         pin_route(client, lasts)
         await turn(client, TEXT[:384])
         assert (await turn(client, TEXT[:448])).stats.cached_tokens == 384
-        assert client._auditor.blocks_checked == (4 if limit == "explicit rate" else 0)
+        assert client._shared.auditor.blocks_checked == (4 if limit == "explicit rate" else 0)
         clock.now = auditing.PREFIX_TTL_SECONDS if limit == "idle" else 60
-        await eventually(lambda: client._auditor.blocks_passed == 4)
+        await eventually(lambda: client._shared.auditor.blocks_passed == 4)
 
 
 async def test_each_chunk_renews_an_audits_deadline_and_single_rows_do_not():

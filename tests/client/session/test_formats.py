@@ -144,6 +144,6 @@ async def test_audits_pass_between_the_coarsest_format_and_an_uncompressed_stage
     async with Client([node.address for node in (*nodes, whole)], MODEL, "none", audit=1.0) as client:
         sampling = SamplingParams(temperature=1.0, top_k=20, seed=1)
         await client.generate("Tom has 3 apples and", max_new_tokens=48, sampling=sampling)
-        await client._auditor._claims.join()
-        assert client._auditor.blocks_passed == client._auditor.blocks_checked > 0
+        await client._shared.auditor._claims.join()
+        assert client._shared.auditor.blocks_passed == client._shared.auditor.blocks_checked > 0
     assert "rot4" in sent

@@ -152,7 +152,7 @@ async def test_cached_prefixes_are_private_to_their_caller(
         assert (await ask(client, prompt, caller="mia")).stats.cached_tokens == 0
         assert (await ask(client, prompt, caller="tom")).stats.cached_tokens == 0
         assert (await ask(other, prompt, caller="mia")).stats.cached_tokens == 0
-        other._kept_texts = deepcopy(client._kept_texts)
+        other._shared.prefixes = deepcopy(client._shared.prefixes)
         assert (await ask(other, prompt, caller="tom")).stats.cached_tokens == 0, "a tag opens nothing for another peer"
         again = await ask(client, prompt, caller="mia")
         assert again.stats.cached_tokens == len(prompt) - 1
@@ -267,8 +267,8 @@ async def test_the_number_of_cached_prefixes_is_bounded(
                 async for _ in answers.ask([token, *prompt], max_new_tokens=NEW):
                     break  # and leaves
         assert kept(keeping) == [3, 3]
-        assert client._kept_texts is not None
-        assert len(client._kept_texts._texts) <= 3
+        assert client._shared.prefixes is not None
+        assert len(client._shared.prefixes._texts) <= 3
         assert (await ask(client, [8, *prompt])).stats.cached_tokens == len(prompt)
         assert (await ask(client, [1, *prompt])).stats.cached_tokens == 0
 
@@ -367,9 +367,9 @@ async def test_an_auditing_pipeline_caches_the_prefix_too(target: TinyModel, pro
         await swarm.start(target, range(LAYERS), keep_seconds=600.0)
         async with Client(swarm.addresses, str(target), "none", audit=1.0) as client:
             await ask(client, prompt)
-            assert client._auditor is not None
-            await client._auditor._claims.join()
-            assert client._auditor.blocks_passed > 0
+            assert client._shared.auditor is not None
+            await client._shared.auditor._claims.join()
+            assert client._shared.auditor.blocks_passed > 0
             assert kept(swarm) == [1, 1]
 
 

@@ -286,8 +286,8 @@ async def test_a_stage_that_sends_invalid_statistics_gets_a_strike_and_is_replac
         first = answers.result
         assert first.stats.reroutes == 1
         assert_follows_from_itself(first, target)
-        assert two_chains._auditor is not None
-        strikes = {node.address: two_chains._auditor.book.standing(node.peer).strikes for node in new_swarm.nodes}
+        assert two_chains._shared.auditor is not None
+        strikes = {node.address: two_chains._shared.auditor.book.standing(node.peer).strikes for node in new_swarm.nodes}
         assert {address: count for address, count in strikes.items() if count} == {routes[0][-1]: 1}
         again = {chunk.route async for chunk in answers.ask([*LONG, *first.token_ids, 5], max_new_tokens=20)}
     assert all(set(route).isdisjoint({routes[0][-1]}) for route in {routes[-1], *again})

@@ -51,7 +51,7 @@ async def test_a_new_client_estimates_the_draft_cost_from_the_drafters_size(one_
     for name, share in ((str(drafter), 1.0), ("ngram", DRAFT_SHARE)):
         async with Client(one_stage.addresses, str(target), name) as client:
             await client.generate([5, 6, 7], max_new_tokens=2)
-            assert [each.estimates.draft_share for each in client._experiences._of_callers.values()] == [share]
+            assert [each.estimates.draft_share for each in client._shared.warm_starts._of_callers.values()] == [share]
 
 
 def test_a_models_size_is_estimated_from_its_layers_and_width():

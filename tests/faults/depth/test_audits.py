@@ -30,8 +30,8 @@ async def test_an_audit_computes_the_context_once_and_leaves_the_conversation_on
                 shared.reset_counts()
                 spare.reset_counts()
             result = await client.generate(TEXT[: DEPTH + turn * STEP], max_new_tokens=ANSWER, temperature=0)
-            await heard(client._auditor, 300)
-        assert client._auditor.blocks_passed == 6
+            await heard(client._shared.auditor, 300)
+        assert client._shared.auditor.blocks_passed == 6
     assert result.stats.cached_tokens == DEPTH + 2 * STEP
     assert DEPTH < spare.counts().rows <= DEPTH + 3 * STEP
     # Each move of a sliding window copies one token.

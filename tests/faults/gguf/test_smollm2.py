@@ -11,8 +11,8 @@ import pytest
 import pytest_asyncio
 
 from dsd_client import Client, Result, SamplingParams
-from dsd_client.client import NEAR_TIE_NATS
 from dsd_client.emulation.local_swarm import LocalSwarm, spans
+from dsd_client.session.setup import NEAR_TIE_NATS
 from tests.conftest import Reference
 
 MODEL, LAYERS = "smollm2", 30

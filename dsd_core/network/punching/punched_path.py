@@ -24,6 +24,8 @@ MAX_TUNNELS = 16
 """The maximum number of connections on one path."""
 SILENT_SECONDS = 5.0
 """How long the heartbeat may be missing before the path counts as broken."""
+REPUNCH_SECONDS = 2.0
+"""The least pause before the heartbeat is punched again. A busy relay causes no backoff."""
 
 
 class PunchedPath:
@@ -79,8 +81,10 @@ class PunchedPath:
 
     async def _watch(self) -> None:
         """Close the tunnels when the heartbeat stops, so that gRPC dials again. End when there are none left."""
-        if (direct := await self._punch(Greeting.HEARTBEAT)) is None:
-            return
+        while (direct := await self._punch(Greeting.HEARTBEAT)) is None:  # The tunnels may work while the relay does not.
+            await asyncio.sleep(REPUNCH_SECONDS)
+            if not self.is_used:
+                return
         with direct:
             await exchange_heartbeats(direct, SILENT_SECONDS, lambda: self.is_used)
         for tunnel in self._tunnels:

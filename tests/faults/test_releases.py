@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from dsd_core.old_names import MODULES
-from tests.faults.released_names import missing_names
+from tests.faults import public_api
 from tests.releases import PYTHON, QUESTION, ROOT, answer, environment, node
 
 pytestmark = pytest.mark.faults("releases")
@@ -58,7 +58,11 @@ def test_an_old_path_works_as_the_first_import_of_a_process(old: str) -> None:
     assert done.returncode == 0, done.stderr
 
 
-def test_only_the_listed_internals_of_a_release_are_missing(released: Path) -> None:
-    removed = (Path(__file__).parent / "removed_internals.txt").read_text().splitlines()
-    expected = [name for release, name in map(str.split, removed) if released.name.startswith(release)]
-    assert list(missing_names(released)) == expected
+def test_the_public_api_of_a_release_still_works(released: Path) -> None:
+    command = [sys.executable, "-s", "-P", public_api.__file__]
+    old = set(subprocess.check_output(command, cwd=released, env=environment(released), text=True).splitlines())
+    new = set(public_api.public_api())
+    assert "Client.generate(prompt@1)" in old
+    removed = [line for line in old - new if "(+" not in line]
+    newly_required = [line for line in new - old if "(+" in line and line.partition("(")[0] in old]
+    assert sorted(removed + newly_required) == []

@@ -100,7 +100,7 @@ async def gather_facts(client: Client) -> tuple[SwarmFacts, Sequence[Stage]]:
     opener = client._opener  # The SDK offers neither its stages nor its drafter.
     pipeline = await opener.swarm.pipeline(client.target.shape, patience=opener.timeout)
     stages = await opener.swarm.remeasure(pipeline, PROBES)
-    drafter = opener.drafter.beside if isinstance(opener.drafter, RecallSource) else opener.drafter
+    drafter = client._drafter.beside if isinstance(client._drafter, RecallSource) else client._drafter
     own = await asyncio.to_thread(_client_facts, drafter.runtime if isinstance(drafter, DraftModelSource) else None)
     return replace(facts_of(client.target, own, stages), plain=await plain_times(stages[-1])), stages
 

@@ -72,7 +72,7 @@ async def test_separate_clients_are_served_in_order_whatever_their_clocks_and_se
         first, *others = [await stack.enter_async_context(client_of(swarm, target)) for _ in range(4)]
         async with holding(first):
             for number, client in enumerate(others):
-                slow_clock = SimpleNamespace(time=lambda behind=number: time.time() - 1e6 * behind, monotonic=time.monotonic)
+                slow_clock = SimpleNamespace(**vars(time) | {"time": lambda behind=number: time.time() - 1e6 * behind})
                 monkeypatch.setattr(queueing, "time", slow_clock)
                 requests.append(asyncio.create_task(ask(client, number)))
                 await eventually(positions[number].__len__)

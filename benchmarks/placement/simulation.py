@@ -15,7 +15,7 @@ from dsd_core.pipelines.memory.model_parts import LayerParts, ModelParts, ModelS
 from dsd_core.pipelines.memory.tiers import SpanEstimate, profile_of
 from dsd_core.pipelines.partition.flow import Connections
 from dsd_core.pipelines.partition.members import SpanHolder, Speed
-from dsd_core.pipelines.partition.own_speed import OwnSpeed, Probation
+from dsd_core.pipelines.partition.own_speed import MIN_SAMPLES, OwnSpeed
 from dsd_core.pipelines.partition.rebalancing import Rebalancer
 from dsd_core.pipelines.partition.splits import STAGE_SECONDS
 from dsd_core.pipelines.routes.routing import ROWS_PER_ROUND
@@ -51,11 +51,13 @@ class Computer:
     fast_memory: float = math.inf
     """The part of `memory` with the speed `speed`. Layers beyond it take `spill_factor` times as long."""
     spill_factor: float = 1.0
+    spill_error: float = 1.0
+    """The factor by which its plan misses what spilling adds."""
     kv_bytes: float = 0.0
     """The KV cache of one token in one layer, beyond the MIN_CONTEXT tokens that a layer's size includes."""
     is_earlier_release: bool = False
     load_rounds: float = LOAD_ROUNDS
-    """The time that its first load takes."""
+    """The time that a load takes."""
     place: complex = 0j
     """Where its home is. The distance between two is their one-way delay in seconds; machines at one place share a LAN."""
     row_seconds: float = USUAL_ROW_SECONDS
@@ -73,10 +75,13 @@ class Computer:
         nbytes = size.span_bytes(span)
         if nbytes > self.memory or span in size.refused:
             return None
-        spilled = max(0.0, 1 - self.fast_memory / nbytes)
         free = max(0.0, min(self.memory, self.fast_memory) - nbytes)
         context = min(MAX_CONTEXT, MIN_CONTEXT + free / self.kv_bytes / len(span)) if self.kv_bytes else MAX_CONTEXT
-        return SpanEstimate(len(span) * (1 + spilled * (self.spill_factor - 1)), int(context), spilled > 0)
+        return SpanEstimate(len(span) + self.spill_error * self.spilling(size, span), int(context), nbytes > self.fast_memory)
+
+    def spilling(self, size: ModelSize, span: range) -> float:
+        """Return what spilling adds to the time of `span`, in layers."""
+        return len(span) * max(0.0, 1 - self.fast_memory / size.span_bytes(span)) * (self.spill_factor - 1)
 
 
 @dataclass(slots=True)
@@ -99,8 +104,8 @@ class SimulatedNode:
     """The factor by which other programs slow it down at present."""
     own_speed: OwnSpeed | None = None
     """Its timings, if a test lets it time its layers in every round."""
-    serves_since: float = math.inf
-    probation: Probation = field(default_factory=partial(Probation, is_returning=False))
+    used_since: float = math.inf
+    """When its present span became part of a pipeline."""
     fetched_layers: int = 0
     link_errors: dict[str, float] = field(default_factory=dict)
     """For some peers, the factor by which its last measurement misses the time of a row."""
@@ -109,7 +114,10 @@ class SimulatedNode:
 
 
 class Home:
-    """The nodes of one model. Each sees the others' records one or two rounds late."""
+    """The nodes of one model. Each sees the others' records one or two rounds late.
+
+    Requests time every pipeline all the time, and yet never delay a move.
+    """
 
     def __init__(self, size: ModelSize, seed: int = 0, layer_bytes: float = 0.0) -> None:
         """`layer_bytes` is what a layer's download weighs in the decisions, whatever unit `size` has."""
@@ -120,6 +128,7 @@ class Home:
         self.changed_at = 0
         """The last round in which a node claimed, switched or began to serve."""
         self.unserved_rounds = 0
+        self._used = self.connections()
         self._delays = random.Random(seed)
 
     def join(
@@ -147,7 +156,7 @@ class Home:
         node.record = replace(node.record, span=claim or computer.is_fixed_to or self._first_span(node))
         node.busy_until, self.changed_at = self.now + CLAIM_ROUNDS, self.now
         if earlier:
-            node.on_disk, node.probation = earlier.on_disk, Probation(is_returning=node.record.span == last)
+            node.on_disk = earlier.on_disk
         return node
 
     def place(self, computer: Computer, span: range) -> SimulatedNode:
@@ -168,7 +177,8 @@ class Home:
                     self._advance(node)
             for node in self.nodes.values():
                 node.published = [*node.published[-MAX_GOSSIP_ROUNDS:], node.record]
-            self.unserved_rounds += not self.connections().has_pipeline
+            self._used = self.connections()
+            self.unserved_rounds += not self._used.has_pipeline
 
     def run_quickly(self, rounds: int) -> None:
         """Like `run`, but skip SKIPPED_ROUNDS whenever all nodes have seen the latest records. Timers may fire that late."""
@@ -225,21 +235,28 @@ class Home:
             return
         if is_done and not node.record.is_serving:
             _store(node, node.record.span)
-            node.serves_since = min(node.serves_since, self.now)
+            node.used_since = math.inf
             speed = computer.speed.scaled(computer.calibration_error)
             node.record = replace(node.record, speed=speed, is_serving=True, next_span=None, is_ready=False)
+            node.record = replace(node.record, is_provisional=node.record.profile is not None)
             self.changed_at = self.now
         elif is_done and node.record.next_span:
             _store(node, node.record.next_span)
             node.record = replace(node.record, is_ready=True)
-        if node.own_speed and node.record.is_serving:
-            seconds = computer.speed.seconds(node.record.span, len(self.size.layers), node.record.profile) * node.load
-            node.record = replace(node.record, speed=node.own_speed.observe(node.record.span, seconds))
-        is_timed = node.record.is_provisional and self.now >= node.serves_since
-        if is_timed and not node.probation.lasts(self.now - node.serves_since, set(self.nodes)):
-            node.record = replace(node.record, is_provisional=False)
+        if node.record.is_serving and node.record.span in self._used:
+            self._time_requests(node)
         if not (computer.is_fixed_to or node.record.is_leaving):
             self._rebalance(node)
+
+    def _time_requests(self, node: SimulatedNode) -> None:
+        node.used_since, span = min(node.used_since, self.now), node.record.span
+        if own := node.own_speed:
+            seconds = node.computer.speed.seconds(span, len(self.size.layers))
+            seconds += node.computer.speed.layer_seconds * node.computer.spilling(self.size, span)
+            own.observe(span, seconds * node.load)
+            node.record = replace(node.record, speed=own.speed, profile=own.profile or node.record.profile)
+        if node.record.is_provisional and self.now - node.used_since >= MIN_SAMPLES:
+            node.record = replace(node.record, is_provisional=False)
 
     def _revise_claim(self, node: SimulatedNode) -> None:
         span = node.computer.is_fixed_to or self._first_span(node)
@@ -254,7 +271,7 @@ class Home:
         if decision.switch and wanted:
             is_ready = node.record.is_ready and node.record.next_span == wanted
             node.record = replace(node.record, span=wanted, is_serving=False, next_span=wanted, is_ready=is_ready)
-            node.busy_until = self.now + _download_rounds(node, wanted) + LOAD_ROUNDS
+            node.busy_until = self.now + _download_rounds(node, wanted) + node.computer.load_rounds
             node.moves, self.changed_at = node.moves + 1, self.now
         elif node.record.is_serving and wanted != node.record.next_span:
             node.record = replace(node.record, next_span=wanted, is_ready=False)

@@ -161,6 +161,8 @@ class PlacementInfo:
     """The node has not timed its layers for long enough to rule out that it was only busy."""
     traffic: Traffic | None = None
     """What the node's links and its prefix cache cost; None from releases that plan without them."""
+    is_estimated: bool = False
+    """Too few requests have been timed on the node's span, so its speed may be far off."""
 
 
 @dataclass(frozen=True, slots=True)

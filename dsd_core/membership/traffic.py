@@ -21,5 +21,3 @@ class Traffic:
     """How long the peer would take to prefill again the conversations in its prefix cache."""
     has_user: bool = False
     """Requests regularly come from the peer's own machine or LAN."""
-    shares_gpu: bool = False
-    """A local user's draft model computes on the peer's GPU."""

@@ -122,6 +122,7 @@ def _placement_fields(placement: PlacementInfo) -> peer_pb2.PeerRecord:
         model_bytes=placement.model_bytes,
         is_leaving=placement.is_leaving,
         is_speed_provisional=placement.is_provisional,
+        is_speed_estimated=placement.is_estimated,
     )
 
 
@@ -328,6 +329,7 @@ def _placement(said: peer_pb2.PeerRecord) -> PlacementInfo:
         is_leaving=said.is_leaving,
         profile=profile_from_bytes(said.profile),
         is_provisional=said.is_speed_provisional,
+        is_estimated=said.is_speed_estimated,
         traffic=traffic_from_bytes(said.traffic),
     )
 

@@ -18,7 +18,6 @@ def traffic_to_bytes(traffic: Traffic | None) -> bytes:
         usual_row_micros=_micros(traffic.usual_row_seconds),
         cache_seconds=min(round(traffic.cache_seconds), MAX_UINT32),
         has_user=traffic.has_user,
-        shares_gpu=traffic.shares_gpu,
     ).SerializeToString(deterministic=True)
 
 
@@ -32,7 +31,7 @@ def traffic_from_bytes(content: bytes) -> Traffic | None:
         return None
     peers = (Handle(said.peers[cut : cut + HANDLE_BYTES]) for cut in range(0, len(said.peers), HANDLE_BYTES))
     row_seconds = {peer: micros / 1e6 for peer, micros in zip(peers, said.row_micros, strict=True)}
-    return Traffic(row_seconds, said.usual_row_micros / 1e6, float(said.cache_seconds), said.has_user, said.shares_gpu)
+    return Traffic(row_seconds, said.usual_row_micros / 1e6, float(said.cache_seconds), said.has_user)
 
 
 def _micros(seconds: float) -> int:

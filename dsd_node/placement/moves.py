@@ -60,7 +60,9 @@ class Mover:
         fetch: Fetch,
         claim: Callable[[range], OwnRecord],
         orders: OrderedMoves | None = None,
+        quiet_rounds: Callable[[], float] = lambda: math.inf,
     ) -> None:
+        """`quiet_rounds` returns the time since the node last worked for a request."""
         self.decision = Decision()
         """The latest decision."""
         self._choice = choice
@@ -68,24 +70,24 @@ class Mover:
         self._downloader = Downloader(fetch)
         self._claim = claim
         self._orders = orders
+        self._quiet_rounds = quiet_rounds
         self._switched_at = self._published_at = self._changed_model_at = -math.inf
-        self._forget_plan(is_returning=current.layers == self.plan.last_layers != self.plan.all_layers)
+        self._forget_plan()
 
     @property
     def plan(self) -> ServingPlan:
         return self._current.plan
 
-    def _forget_plan(self, *, is_returning: bool = False) -> None:
+    def _forget_plan(self) -> None:
         """Forget all that was learnt about placing an earlier plan."""
         self._rebalancer = self.plan.rebalancer(self._choice.peer)
         self._reach = self._choice.placement.reach
-        self.speed = SpeedWatch(self._choice, self.plan, is_returning=is_returning)
+        self._speed = SpeedWatch(self._choice, self.plan)
         self._withdrawn_until = -math.inf
 
     def note_speed(self, layers: range, costs: PassCosts) -> None:
         """Advertise the speed of the passes over `layers`, in place of the speed test's."""
-        if curve := costs.curve():
-            self.speed.note(layers, curve.seconds(1))
+        self._speed.note(layers, costs, self._rounds())
 
     async def next_move(self, costs: PassCosts | None = None) -> Move:
         """Take part in placement until the node should load another span, and return the move. The caller announces it.
@@ -111,7 +113,7 @@ class Mover:
             if costs is not None:
                 # A faster split of a model that is about to be replaced is not worth a download.
                 proposal = None if self._orders and self._orders.holds_back_moves else decision.next_span
-                is_ready = self._prepare(proposal)
+                is_ready = self._prepare(proposal) and not decision.awaits_idle
                 self._choice.advertise(next_span=proposal, is_ready=is_ready, is_spare=decision.is_spare)
             await asyncio.sleep(self._choice.round_seconds)
 
@@ -169,7 +171,9 @@ class Mover:
             self._choice.republish()
         if not any(member.peer == self._choice.peer for member in members) or self._awaits_followers():
             return Decision()
-        decision = await asyncio.to_thread(self._rebalancer.step, members, self._rounds(), self._choice.left)
+        decision = await asyncio.to_thread(
+            self._rebalancer.step, members, self._rounds(), self._choice.left, self._quiet_rounds()
+        )
         return replace(decision, next_span=None, switch=False) if is_withdrawn else decision
 
     def _awaits_followers(self) -> bool:
@@ -178,7 +182,7 @@ class Mover:
         return is_recent and bool(followers_to_move(self._choice.known_records, self.plan.source.shape))
 
     def _prepare(self, layers: range | None) -> bool:
-        """Download `layers` and nothing else, and return whether they are on the disk."""
+        """Start or continue the download of `layers`, cancel any other, and return whether it is complete."""
         try:
             return self._downloader.prepare(layers)
         except DsdError as error:

@@ -23,7 +23,6 @@ from dsd_node.node_config import NodeConfig
 from dsd_node.placement.distant_links import DistantLink, DistantLinks
 from dsd_node.placement.layer_choice import LayerChoice
 from dsd_node.placement.local_use import LocalUse
-from dsd_node.placement.serving_plan import ServingPlan
 from dsd_node.rpc.stage import StageService
 from dsd_node.stage.bandwidth import BandwidthMeter, successors_of
 from dsd_node.stage.scheduler import Scheduler
@@ -44,7 +43,7 @@ class TrafficReport:
         self._gossiper = gossiper
         self._choice = choice
         self._links = DistantLinks(handle_of(transport.peer_id))
-        self._plans_gpu_drafter = self._has_served = self._has_served_itself = False
+        self._used_at = -math.inf
         self._while_loading: list[asyncio.Task[None]] = []
 
     def on_session(self, origin: Origin) -> None:
@@ -52,14 +51,13 @@ class TrafficReport:
         host = ip_address(origin.host.partition("%")[0]) if not origin.relay else None
         records = (record for record in self._choice.all_records if record.peer == self._choice.peer)
         is_own = any(address.host == origin.host for record in records for address in record.addresses)
-        self._has_served = True
-        self._has_served_itself |= host is not None and (is_own or host.is_loopback)
+        self._used_at = asyncio.get_running_loop().time()
         if host and (is_own or host.is_loopback or any(host in each.interface.network for each in self._transport.links.own)):
             self.use.count_session()
 
-    def follow(self, plan: ServingPlan) -> None:
-        """Note whether `plan` leaves a part of the GPU to a draft model."""
-        self._plans_gpu_drafter = bool(plan.drafter_bytes and plan.runtime.gpus)
+    def quiet_rounds(self) -> float:
+        """Return the gossip rounds since this node last worked for a request."""
+        return (asyncio.get_running_loop().time() - self._used_at) / self._choice.round_seconds
 
     def begin(self, shape: ModelShape) -> None:
         """Measure and report in the background, until the node serves."""
@@ -90,6 +88,8 @@ class TrafficReport:
         span = scheduler.span
 
         def update() -> None:
+            if not service.is_idle():
+                self._used_at = asyncio.get_running_loop().time()
             curve = scheduler.costs.curve()
             row_seconds = curve.seconds(PASS_ROWS) / PASS_ROWS if curve else 0.0
             self._observe(shape, service.links)
@@ -143,6 +143,4 @@ class TrafficReport:
         cache_seconds = cached_tokens * max(compute_seconds, usual if sends and links else 0.0)
         # A power of two changes seldom, and tells peers little about the conversations.
         rounded = 2.0 ** round(math.log2(cache_seconds)) if cache_seconds >= 1 else 0.0
-        # A user elsewhere on the LAN drafts on another GPU. Before the first session, any user is taken to sit here.
-        is_user_here = self.use.has_user and (self._has_served_itself or not self._has_served)
-        return Traffic(dict(sorted(rows.items())), usual, rounded, self.use.has_user, is_user_here and self._plans_gpu_drafter)
+        return Traffic(dict(sorted(rows.items())), usual, rounded, self.use.has_user)

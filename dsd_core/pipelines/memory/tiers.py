@@ -4,8 +4,9 @@ A node samples its own memory planner by span length, and advertises the few poi
 """
 
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import lru_cache
+from itertools import pairwise
 
 import numpy as np
 from numpy.typing import NDArray
@@ -68,6 +69,23 @@ def span_tables(profile: Profile | None, num_layers: int) -> tuple[Table, Table]
 def layer_units(profile: Profile | None, span: range, num_layers: int) -> float:
     """Return one token's time in `span`, in layers of the machine's fastest memory."""
     return float(span_tables(profile, num_layers)[0][span.start, span.stop]) if profile and span else len(span)
+
+
+def spill_cost(profile: Profile) -> float:
+    """Return the most that spilling adds to the time of a layer, in layers of the machine's fastest memory."""
+    steps = ((more.layer_units - less.layer_units) / (more.length - less.length) for less, more in pairwise(profile.last))
+    return max(steps, default=1.0) - 1
+
+
+def with_spill_scaled(profile: Profile, factor: float) -> Profile:
+    """Return the profile of a machine on which spilling adds `factor` times as much."""
+
+    def scaled(point: Point) -> Point:
+        spilling = max(0.0, point.layer_units - point.length)
+        return replace(point, layer_units=round(point.layer_units + (factor - 1) * spilling, 2))
+
+    first, middle, last = (tuple(map(scaled, curve)) for curve in (profile.first, profile.middle, profile.last))
+    return replace(profile, first=first, middle=middle, last=last)
 
 
 def _interpolated(curve: Sequence[Point], lengths: NDArray[np.int_]) -> tuple[Table, Table]:

@@ -10,15 +10,17 @@ from dsd_core.membership.names import clean_name
 from dsd_core.membership.profile import Profile
 from dsd_core.membership.record import PeerRecord, State
 from dsd_core.membership.traffic import Traffic
-from dsd_core.pipelines.memory.tiers import layer_units
+from dsd_core.pipelines.memory.tiers import layer_units, spill_cost, with_spill_scaled
 from dsd_core.pipelines.needs import DEFAULT_LAYER_SECONDS
 from dsd_core.pipelines.partition.flow import HeldSpan
 from dsd_core.pipelines.routes.routing import ROWS_PER_ROUND
 
 MIN_LAYER_SECONDS, MAX_LAYER_SECONDS = 1e-6, 60.0
 """Advertised compute times are clamped to these. No real layer is outside them."""
-SPEED_NOISE, PROVISIONAL_SPEED_NOISE = 1.15, 4.0
-"""The factor by which timings of equal machines may differ: after some time, and while one may just be busy."""
+SPEED_NOISE = 1.15
+"""The factor by which the passes of requests may differ between equal machines."""
+ESTIMATE_ERROR = 3.2
+"""The factor by which a speed test or a synthetic pass may err either way: three, and the rounding of advertised speeds."""
 DEFAULT_BYTES_PER_SECOND, MAX_BYTES_PER_SECOND = 50e6, 500e6
 """The assumed download rate of a node whose link is unknown, which is that of good Wi-Fi, and the most that a disk takes."""
 
@@ -60,7 +62,7 @@ class SpanHolder:
     gpu: str = ""
     """The GPUs that the node computes on; "" on a CPU."""
     is_provisional: bool = False
-    """`speed` may have been measured while the machine was busy."""
+    """`speed` is an estimate: too few requests have been timed on `span`."""
     is_leaving: bool = False
     layer_bytes: float = 0.0
     """The mean size of a layer's weights."""
@@ -73,8 +75,6 @@ class SpanHolder:
     cache_seconds: float = 0.0
     """The time to prefill again what the node has cached, all of which a move loses."""
     has_user: bool = False
-    shares_gpu: bool = False
-    """A user's draft model computes on the node's GPU."""
     user_seconds: float | None = None
     """The mean one-way delay to the members that have users; None on a LAN. `hops.with_traffic` sets it."""
 
@@ -111,7 +111,6 @@ class SpanHolder:
             usual_row_seconds=traffic.usual_row_seconds,
             cache_seconds=traffic.cache_seconds,
             has_user=traffic.has_user,
-            shares_gpu=traffic.shares_gpu,
         )
 
 
@@ -136,7 +135,7 @@ def members_of(records: Iterable[PeerRecord]) -> list[SpanHolder]:
             round_trips={peers[handle]: seconds for handle, seconds in record.round_trips.items() if handle in peers},
             profile=record.placement.profile,
             gpu=clean_name(record.machine.gpu),  # as peers read it, also in the node's own record
-            is_provisional=record.placement.is_provisional,
+            is_provisional=record.placement.is_provisional or record.placement.is_estimated,
             is_leaving=record.placement.is_leaving,
             layer_bytes=record.placement.model_bytes / record.holding.num_layers,
             bytes_per_second=_download_rate(record),
@@ -165,27 +164,32 @@ def among(members: Sequence[SpanHolder]) -> list[SpanHolder]:
 
 
 def without_speed_noise(members: Sequence[SpanHolder]) -> list[SpanHolder]:
-    """Give a node the speed of a faster one with the same kind of processor, if noise or load can explain the difference.
+    """Give machines that may be equal the same speed, so that they split evenly and have no reason to swap layers.
 
-    Load only ever adds time. Equal machines thus get equal speeds, so that they split evenly and have no reason to swap.
+    A measured speed counts before an estimate, and then the fastest, since load only ever adds time.
     """
     if not all(member.profile for member in members if member.reach):
         return list(members)  # Nodes of earlier releases plan with the speeds as they are.
     distinct: list[SpanHolder] = []
-    speeds: dict[str, Speed] = {}
-    for member in sorted((each for each in members if each.profile), key=lambda each: each.speed.layer_seconds):
-        least = member.speed.layer_seconds / (PROVISIONAL_SPEED_NOISE if member.is_provisional else SPEED_NOISE)
-        if equal := next((each for each in distinct if each.gpu == member.gpu and each.speed.layer_seconds >= least), None):
-            speeds[member.peer] = equal.speed
+    equalised: dict[str, SpanHolder] = {}
+    for member in sorted(members, key=lambda each: (each.is_provisional, each.speed.layer_seconds)):
+        if (profile := member.profile) is None:
+            continue
+        if equal := next((each for each in distinct if _may_be_equal(each, member)), None):
+            own, other = spill_cost(profile), spill_cost(equal.profile or profile)
+            if min(own, other) > SPEED_NOISE - 1:  # The cost of spilling comes from speed tests too.
+                profile = with_spill_scaled(profile, other / own)
+            equalised[member.peer] = replace(member, speed=equal.speed, profile=profile)
         else:
             distinct.append(member)
-    return [replace(member, speed=speeds.get(member.peer, member.speed)) for member in members]
+    return [equalised.get(member.peer, member) for member in members]
 
 
-def may_be_equal(members: Sequence[SpanHolder]) -> bool:
-    """Return whether the nodes have the same kind of processor, and a busy spell could explain their different speeds."""
-    times = [member.speed.layer_seconds for member in members]
-    return len({member.gpu for member in members}) == 1 and max(times) <= PROVISIONAL_SPEED_NOISE * min(times)
+def _may_be_equal(one: SpanHolder, other: SpanHolder) -> bool:
+    """Two GPUs of one name are equal unless one is far slower. Their passes also differ by depth and by spilling."""
+    faster, slower = sorted(each.speed.layer_seconds for each in (one, other))
+    doubtful = sum(each.is_provisional or bool(each.gpu) for each in (one, other))
+    return one.gpu == other.gpu and slower <= max(SPEED_NOISE, ESTIMATE_ERROR**doubtful) * faster
 
 
 def median_speed(members: Iterable[SpanHolder]) -> Speed:

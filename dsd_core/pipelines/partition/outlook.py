@@ -18,8 +18,7 @@ from dsd_core.pipelines.partition.split_choice import choose_split
 from dsd_core.pipelines.partition.splits import MAX_SEARCHED, Split, SplitSearch
 
 SLOWDOWN_ROUNDS = 300.0
-"""How long a peer or a link must be slow before that counts, and how long a faster split must persist if it only shifts layers
-between machines that may be equal, or that are distant from each other."""
+"""How long a peer or a link must be slow before that counts."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,8 +33,6 @@ class Outlook:
     """Every such pipeline has a stage that is leaving or flapping."""
     members: Sequence[SpanHolder] = ()
     """The nodes that were planned with, without the noise in their figures."""
-    guessed: frozenset[str] = frozenset()
-    """Those of them that were given the speed of a faster one."""
 
 
 def candidates(members: Sequence[SpanHolder], layout: DisjointPipelines) -> list[SpanHolder]:
@@ -71,17 +68,30 @@ class FastestPipeline:
 
     def outlook(self, members: Sequence[SpanHolder], layout: DisjointPipelines, avoided: Set[str], now: float) -> Outlook:
         """`avoided` are the members that leave or flap, and `layout` is that of all others."""
-        planned, guessed = candidates(members, layout), frozenset[str]()
+        planned = candidates(members, layout)
         if not any(each.peer == self._peer for each in planned):
             stages = layout.pipelines[0]
             serves = all(stage.is_serving for stage in stages)
             return Outlook(frozenset(stage.peer for stage in stages if serves), is_claimed=True)
         self._balances = len(layout.pipelines) > 1 and all(each.usual_row_seconds for each in planned if each.reach)
         if len(planned) <= MAX_SEARCHED:
-            measured = with_traffic(self._without_brief_slowdowns(planned, now))
-            planned = without_speed_noise(measured)
-            guessed = frozenset(each.peer for each, was in zip(planned, measured, strict=True) if each.speed != was.speed)
-        return replace(self._plan(planned, avoided, now), members=planned, guessed=guessed)
+            planned = without_speed_noise(with_traffic(self._without_brief_slowdowns(planned, now)))
+        return replace(self._plan(planned, avoided, now), members=planned)
+
+    def rests_on_estimates(self, outlook: Outlook) -> bool:
+        """Return whether the serving stages would stay if those that no requests have timed were as fast as any machine.
+
+        A gain from a longer context, from less spilling or from a GPU in place of a CPU needs no such timing.
+        """
+
+        def at_best(stage: SpanHolder) -> SpanHolder:
+            rivals = (each.speed for each in outlook.members if stage.gpu or not each.gpu)
+            return replace(stage, speed=min(rivals, key=lambda speed: speed.layer_seconds))
+
+        members = [at_best(each) if each.is_provisional and each.peer in outlook.serving else each for each in outlook.members]
+        if members == outlook.members or (split := self.choose(members)) is None:
+            return False
+        return all(split.spans.get(each.peer, each.span) == each.span for each in members)
 
     def _plan(self, members: Sequence[SpanHolder], avoided: Set[str], now: float) -> Outlook:
         """Find the split that relies on as few doubtful peers as possible, and on no leaving one."""
@@ -113,7 +123,7 @@ class FastestPipeline:
         return Connections(self._search.num_layers, (each.span for each in members)).has_pipeline
 
     def _without_brief_slowdowns(self, members: Sequence[SpanHolder], now: float) -> list[SpanHolder]:
-        """Replace the times of links, and the compute times of serving nodes, with their recent minima."""
+        """Replace the times of links, and the measured compute times of serving nodes, with their recent minima."""
         earlier, self._minima = self._minima, {}
 
         def least(peer: str, what: Hashable, seconds: float) -> float:
@@ -123,7 +133,7 @@ class FastestPipeline:
         steady = []
         for member in members:
             speed = member.speed
-            if member.is_serving:
+            if member.is_serving and not member.is_provisional:
                 speed = speed.scaled(least(member.peer, member.span, speed.layer_seconds) / speed.layer_seconds)
             round_trips = {other: least(member.peer, other, seconds) for other, seconds in member.round_trips.items()}
             row_seconds = {other: least(member.peer, (other, "row"), seconds) for other, seconds in member.row_seconds.items()}

@@ -88,19 +88,25 @@ def choose_span(machine: Resources, held: Sequence[HeldSpan]) -> range:
 def better_span(machine: Resources, current: HeldSpan, others: Sequence[HeldSpan], margin: float = 1.0) -> range | None:
     """Return the span that a serving machine should switch to, or None if it should keep its current one.
 
-    A move must leave fewer layers uncovered, put the machine into a pipeline, or raise throughput by the factor
-    MIN_REBALANCE_GAIN times `margin`. An undisturbed swarm therefore converges.
+    A move must leave fewer layers uncovered, or raise throughput by the factor MIN_REBALANCE_GAIN times `margin`. An undisturbed
+    swarm therefore converges.
     """
     span, num_layers = choose_span(machine, others), machine.planner.num_layers
     stay, move = [*others, current], [*others, machine.holding(span)]
     uncovered, uncovered_then = (uncovered_layers(num_layers, held, machine.planner.allowed) for held in (stay, move))
     if uncovered or uncovered_then:
         return span if uncovered_then < uncovered else None
-    connections = Connections(num_layers, (one.span for one in others))
-    if current.span not in connections and span in connections:
-        return span
     gains = throughput(num_layers, move) >= margin * MIN_REBALANCE_GAIN * throughput(num_layers, stay)
     return span if gains else None
+
+
+def spare_span(machine: Resources, others: Sequence[HeldSpan]) -> range | None:
+    """Return a span for a machine that is in no pipeline, if it adds throughput or gives some layer its first replica."""
+    span, num_layers = choose_span(machine, others), machine.planner.num_layers
+    connections = Connections(num_layers, (one.span for one in others))
+    useful = [one.span for one in others if one.span in connections]
+    protects = span in connections and any(sum(layer in each for each in useful) == 1 for layer in span)
+    return span if protects or Flow(num_layers, others).gain(machine.holding(span)) else None
 
 
 def throughput(num_layers: int, held: Iterable[HeldSpan]) -> float:

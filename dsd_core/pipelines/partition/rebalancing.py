@@ -3,7 +3,7 @@
 There is no coordinator. Each node computes the same splits from the peer records, and acts on its own part:
 
     propose    it advertises `next_span`, and downloads those layers while it serves the old ones
-    ready      it advertises that the download is complete
+    ready      it advertises that the download is complete and, if the move is optional, that it is idle
     switch     once the ready and the unmoved nodes form the better pipeline, it drains and reloads
 
 If the model is not served anyway, a node switches at once. The layers of a node that is leaving, or that flaps, are taken over
@@ -24,16 +24,19 @@ from dsd_core.pipelines.partition.disjoint import DisjointPipelines
 from dsd_core.pipelines.partition.flow import Connections
 from dsd_core.pipelines.partition.hops import LINK_NOISE, with_traffic
 from dsd_core.pipelines.partition.joint_move import JointMove
-from dsd_core.pipelines.partition.members import SpanHolder, may_be_equal, without_speed_noise
-from dsd_core.pipelines.partition.outlook import SLOWDOWN_ROUNDS, FastestPipeline, Outlook, candidates
-from dsd_core.pipelines.partition.placement import LayerClaim, Resources, better_span, choose_span, fixed_spans
+from dsd_core.pipelines.partition.members import SpanHolder, without_speed_noise
+from dsd_core.pipelines.partition.outlook import FastestPipeline, Outlook, candidates
+from dsd_core.pipelines.partition.placement import LayerClaim, Resources, better_span, choose_span, fixed_spans, spare_span
 from dsd_core.pipelines.partition.reliability import Reliability
-from dsd_core.pipelines.partition.split_choice import AGREEMENT_MARGIN, AGREEMENT_SLACK, PAYBACK_SECONDS
+from dsd_core.pipelines.partition.split_choice import AGREEMENT_MARGIN, AGREEMENT_SLACK
 from dsd_core.pipelines.partition.splits import MAX_SEARCHED, Bounds, Split, SplitSearch
 from dsd_core.pipelines.partition.teams import TeamPlanner
 
 PROPOSAL_ROUNDS = 6.0
 """How long a faster split must persist before a node proposes it."""
+IDLE_ROUNDS, IDLE_ROUNDS_PER_CACHE_SECOND = 60.0, 10.0
+"""How long a node must have had no request before an optional move. The more a conversation would take to prefill again, the
+longer a pause in it is respected. The stages of a pipeline see the same requests, so they become idle together."""
 REPAIR_ROUNDS = 30.0
 """How long nodes wait for a lost stage to return if the model is not served without it. Clients wait for 60 s by default."""
 SPARE_REPAIR_ROUNDS = 20.0
@@ -64,6 +67,8 @@ class Decision:
     """The node is part of a split, so its clients may have no other pipeline to migrate to."""
     awaits_peers: bool = False
     """The node has its part of a split, but the advertised spans form no pipeline until others have moved."""
+    awaits_idle: bool = False
+    """The node must not say that it is ready, since its neighbours would switch."""
 
 
 class Rebalancer:
@@ -87,6 +92,7 @@ class Rebalancer:
         """The split that this node was part of in the last round."""
         self._team: Split | None = None
         self._team_since = self._team_planned_at = -math.inf
+        self._is_idle = True
         self._faster_since: float | None = None
         self._moves = _MoveHistory(MOVE_HISTORY_ROUNDS)
         self._repairs = _MoveHistory(REPAIR_HISTORY_ROUNDS)
@@ -120,14 +126,17 @@ class Rebalancer:
         earlier = [each for each in members if each.is_serving or each.peer in elders or each.peer <= self._peer]
         if team := self._plan_team(earlier, layout, set(split.spans if split else ())):
             return team.spans[self._peer]
-        claimants = (each for each in members if each.span)
+        claimants = (each for each in _credible(members) if each.span)
         claims = [LayerClaim(each.peer, each.holding(each.span, self._num_layers), not each.is_serving) for each in claimants]
         return choose_span(self._machine(me), fixed_spans(claims, self._peer, elders))
 
-    def step(self, members: Sequence[SpanHolder], now: float, left: Set[str] = frozenset()) -> Decision:
+    def step(
+        self, members: Sequence[SpanHolder], now: float, left: Set[str] = frozenset(), quiet: float = math.inf
+    ) -> Decision:
         """Decide from the current records, which include this node's own. Call it every round, and obey each `switch`.
 
-        `left` are peers that have announced their leave and are no longer members.
+        `left` are peers that have announced their leave and are no longer members. `quiet` is the time since this node last
+        worked for a request.
         """
         self._reliability.observe(members, now)
         avoided = self._reliability.flapping | {each.peer for each in members if each.is_leaving}
@@ -137,6 +146,7 @@ class Rebalancer:
         self._note_stages(members, outlook, avoided | left, now)
 
         me, split = next(member for member in members if member.peer == self._peer), outlook.split
+        self._is_idle = quiet >= IDLE_ROUNDS + IDLE_ROUNDS_PER_CACHE_SECOND * me.cache_seconds
         is_planned = split is not None and me.peer in split.spans
         is_spare = not is_planned and me.peer not in outlook.serving and (split is not None or outlook.is_claimed)
         if self._aim and (move := JointMove.of(self._aim, self._reliability.wary(staying))).is_under_way:
@@ -155,7 +165,7 @@ class Rebalancer:
         self, members: Sequence[SpanHolder], outlook: Outlook, split: Split, avoided: Set[str], now: float
     ) -> Decision:
         """Move towards this node's part of the fastest pipeline, as soon as the reason for the move allows."""
-        planned, serving = outlook.members, outlook.serving
+        planned = outlook.members
         me = next(each for each in planned if each.peer == self._peer)
         if not outlook.is_claimed:
             self._faster_since = None
@@ -163,13 +173,7 @@ class Rebalancer:
         self._reliability.wait_for((), now)
         if outlook.is_hand_over:
             return self._take_over(me, [each for each in planned if each.peer not in avoided], split, now)
-        # Wait for the timings of stages that may just be busy, and of newcomers that were given the benefit of the doubt.
-        weighed = {*(serving or split.spans), *self._needed_at, *(outlook.guessed & split.spans.keys())}
-        is_unsure = any(each.is_provisional for each in planned if each.peer in weighed)
-        stages = [each for each in planned if each.peer in split.spans]
-        may_be_noise = serving == split.spans.keys() and (may_be_equal(stages) or any(each.row_seconds for each in stages))
-        evidence = math.inf if is_unsure else SLOWDOWN_ROUNDS if may_be_noise else PROPOSAL_ROUNDS
-        return self._speed_up(me, planned, split, now, evidence, awaits_return=self._absence(members, now) < AWAY_ROUNDS)
+        return self._speed_up(me, outlook, split, now, awaits_return=self._absence(members, now) < AWAY_ROUNDS)
 
     def _serve_elsewhere(self, me: SpanHolder, members: Sequence[SpanHolder], outlook: Outlook, now: float) -> Decision:
         """Move towards this node's part of a further pipeline, or else alone."""
@@ -195,7 +199,10 @@ class Rebalancer:
         """Plan without the nodes of the `fastest` pipeline. Beyond MAX_SEARCHED nodes, not all know its next split."""
         if sum(map(len, (*layout.pipelines, layout.free))) > MAX_SEARCHED:
             fastest = {stage.peer for pipeline in layout.pipelines[:1] for stage in pipeline}
-        others = [each.as_follower() for each in members if each.peer not in fastest]
+        members = _credible(members)
+        untimed = {stage.peer for stages in layout.pipelines for stage in stages if stage.is_provisional and stage.is_serving}
+        free = (each for each in members if each.peer not in fastest)
+        others = [each.pinned(each.span) if each.peer in untimed else each.as_follower() for each in free]
         return self._teams.split_for(self._peer, others, [each for each in members if each.peer in fastest])
 
     # -- the reasons to move -------------------------------------------------------------------------------------------
@@ -236,30 +243,33 @@ class Rebalancer:
             self._repairs.add(now)
         return Decision(wanted, switch, is_planned=True)
 
-    def _speed_up(
-        self, me: SpanHolder, members: Sequence[SpanHolder], split: Split, now: float, evidence: float, *, awaits_return: bool
-    ) -> Decision:
-        """Propose this node's part of `split` once that has been better for `evidence` rounds. Switch when all are ready."""
+    def _speed_up(self, me: SpanHolder, outlook: Outlook, split: Split, now: float, *, awaits_return: bool) -> Decision:
+        """Propose this node's part of a better split once the swarm is at rest, and switch when all are ready."""
         wanted = split.spans[me.peer]
-        # A newcomer's speed is an estimate until it serves, and it may never do so.
-        has_newcomer = any(each.peer in split.spans and not (each.is_serving or each.is_ready) for each in members)
-        is_held_back = me.is_serving and (has_newcomer or awaits_return)
-        if wanted == me.span or is_held_back:
+        if me.is_serving:
+            # One move ends before another begins. A newcomer may also never finish loading.
+            stages = (each for each in outlook.members if each.peer in split.spans)
+            is_at_rest = outlook.serving and all(each.is_serving for each in stages) and not awaits_return
+            may_move = wanted == me.next_span or (is_at_rest and not self._fastest.rests_on_estimates(outlook))
+        else:  # A node that is still downloading may drop layers, since that wastes nothing.
+            may_move = not (me.is_ready or me.span == self._place) and set(wanted) < set(me.span)
+        if wanted == me.span or not may_move:
             self._faster_since = None
             return Decision(is_planned=True)
         if self._faster_since is None:
             self._faster_since = now
-        # A node that is still downloading may drop layers, since that wastes nothing.
-        is_downloading = not (me.is_serving or me.is_ready or me.span == self._place)
-        only_drops = is_downloading and me.span.start <= wanted.start < wanted.stop <= me.span.stop
-        if only_drops or wanted == me.next_span:
-            evidence = PROPOSAL_ROUNDS
-        if now - self._faster_since < evidence or not self._moves.is_rested(now):
+        if now - self._faster_since < PROPOSAL_ROUNDS or not self._moves.is_rested(now):
             return Decision(is_planned=True)
-        switch = self._may_switch(me, members, split)
-        if switch:
+        return self._when_idle(me, Decision(wanted, self._may_switch(me, outlook.members, split), is_planned=True), now)
+
+    def _when_idle(self, me: SpanHolder, decision: Decision, now: float) -> Decision:
+        """Put off an optional move while this node is in use. A download that has begun goes on."""
+        if not self._is_idle:
+            begun = me.next_span if decision.next_span == me.next_span else None
+            return replace(decision, next_span=begun, switch=False, awaits_idle=True)
+        if decision.switch:
             self._moves.add(now)
-        return Decision(wanted, switch, is_planned=True)
+        return decision
 
     def _may_switch(self, me: SpanHolder, members: Sequence[SpanHolder], split: Split) -> bool:
         """Return whether the ready and the serving nodes would form a pipeline through this one that is as good as `split`."""
@@ -275,9 +285,9 @@ class Rebalancer:
     def _join_team(self, me: SpanHolder, move: JointMove, now: float) -> Decision:
         """Propose this node's part of a further pipeline once its team has lasted. `step` switches when all are ready."""
         wanted = move.split.spans[me.peer]
-        is_sure = now - self._team_since >= REBALANCE_ROUNDS and not any(stage.is_provisional for stage in move.stages)
+        is_sure = now - self._team_since >= REBALANCE_ROUNDS and all(stage.is_serving for stage in move.stages)
         proposes = wanted == me.next_span or (is_sure and self._moves.is_rested(now))
-        return Decision(wanted if proposes and wanted != me.span else None, is_planned=True)
+        return self._when_idle(me, Decision(wanted if proposes and wanted != me.span else None, is_planned=True), now)
 
     def _seek_throughput(self, me: SpanHolder, members: Sequence[SpanHolder], now: float) -> Decision:
         """Move alone to where the swarm needs this node much more."""
@@ -286,17 +296,20 @@ class Rebalancer:
         # The download may have taken long, so the move is checked again when it has finished.
         is_due = me.is_ready or now - self._checked_at >= REBALANCE_ROUNDS * (1 + _jitter(me.peer))
         if is_due and me.is_serving:
-            others = [each.holding(each.target, self._num_layers) for each in members if each is not me]
-            machine = self._machine(me)
-            noise = LINK_NOISE if any(each.row_seconds for each in members) else 1.0
-            found = better_span(machine, machine.holding(me.span), others, noise * (1 + me.cache_seconds / PAYBACK_SECONDS))
-            self._checked_at, self._checks = now, (self._checks[1], found)
+            self._checked_at, self._checks = now, (self._checks[1], self._better_alone(me, members))
         before, found = self._checks
         if found is None or found != before:
             return Decision()
-        if me.is_ready:
-            self._moves.add(now)
-        return Decision(found, switch=me.is_ready)
+        return self._when_idle(me, Decision(found, switch=me.is_ready), now)
+
+    def _better_alone(self, me: SpanHolder, members: Sequence[SpanHolder]) -> range | None:
+        machine = self._machine(me)
+        others = [each.holding(each.target, self._num_layers) for each in _credible(members) if each.peer != me.peer]
+        connections = Connections(self._num_layers, (each.span for each in others))
+        if connections.has_pipeline and me.span not in connections:
+            return spare_span(machine, others)
+        noise = LINK_NOISE if any(each.row_seconds for each in members) else 1.0
+        return better_span(machine, machine.holding(me.span), others, math.inf if me.is_provisional else noise)
 
     def _end_span(self, reach: bytes, *, with_head: bool) -> range | None:
         """Return the widest span at one end of the model whose remainder another node can serve, if any fits.
@@ -361,6 +374,11 @@ class _MoveHistory:
     def is_rested(self, now: float) -> bool:
         recent = sum(now - time < self._window for time in self._times)
         return now - self.rests_from >= PAUSE_ROUNDS[min(recent, len(PAUSE_ROUNDS) - 1)]
+
+
+def _credible(members: Sequence[SpanHolder]) -> Sequence[SpanHolder]:
+    """Remove the noise of estimates. Measured speeds stay as they are, since released nodes plan their teams with those."""
+    return without_speed_noise(members) if any(each.is_provisional for each in members) else members
 
 
 def _jitter(peer: str) -> float:

@@ -4,14 +4,14 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
-from dsd_core.pipelines.partition.members import SpanHolder
+from dsd_core.pipelines.partition.members import DEFAULT_BYTES_PER_SECOND, SpanHolder
 
 FOLLOW_ROUNDS, DISTRUST_ROUNDS = 15.0, 1800.0
 """A peer that leaves the model unserved by not taking its part within the first is not counted on to move for the second."""
 MAX_DESERTIONS = 2
 """A stage that has forced this many repairs within DISTRUST_ROUNDS, by changing its layers unasked, is avoided if possible."""
 LOAD_ROUNDS = 120.0
-"""After a peer has been loading for this long, the others do without it if they can."""
+"""Serving nodes do without a peer, if they can, once it has been loading for this much longer than its download may take."""
 FLAP_OUTAGES, FLAP_OUTAGE_ROUNDS, FLAP_WINDOW_ROUNDS = 3, 30.0, 600.0
 """A peer flaps if it has had this many outages, of this length in all, within the window. A busy machine is also suspected now
 and then, but only for a round or two."""
@@ -29,7 +29,7 @@ class Reliability:
 
     def __init__(self, peer: str) -> None:
         self._peer = peer
-        self._loading_since: dict[str, float] = {}
+        self._loaded_by: dict[str, float] = {}
         self._awaited_since: dict[str, float] = {}
         self._distrusted_until: dict[str, float] = {}
         self._desertions: list[tuple[str, float]] = []
@@ -40,7 +40,12 @@ class Reliability:
 
     def observe(self, members: Sequence[SpanHolder], now: float) -> None:
         others = [each for each in members if each.peer != self._peer]
-        self._loading_since = {each.peer: self._loading_since.get(each.peer, now) for each in others if not each.is_serving}
+        me = next(each for each in members if each.peer == self._peer)
+        # Two nodes that both load must not give up on each other.
+        loading = (each for each in others if not each.is_serving and (me.is_serving or self._is_overdue(each.peer, now)))
+        layer_rounds = me.layer_bytes / min(me.bytes_per_second, DEFAULT_BYTES_PER_SECOND)
+        due = {each.peer: now + LOAD_ROUNDS + len(each.span) * layer_rounds for each in loading}
+        self._loaded_by = {peer: self._loaded_by.get(peer, time) for peer, time in due.items()}
         self._distrusted_until = {peer: until for peer, until in self._distrusted_until.items() if now < until}
         self._desertions = [(peer, at) for peer, at in self._desertions if now - at < DISTRUST_ROUNDS]
         self._observe_outages(others, now)
@@ -49,7 +54,7 @@ class Reliability:
         """Return the members to plan with, from the most reliable ones to all of them."""
         wary = self.wary(members)
         desertions = Counter(peer for peer, _ in self._desertions)
-        prompt = (each for each in wary if now - self._loading_since.get(each.peer, now) < LOAD_ROUNDS)
+        prompt = (each for each in wary if not self._is_overdue(each.peer, now))
         return [[each for each in prompt if desertions[each.peer] < MAX_DESERTIONS], wary, list(members)]
 
     def wary(self, members: Sequence[SpanHolder]) -> list[SpanHolder]:
@@ -65,6 +70,9 @@ class Reliability:
 
     def note_desertions(self, peers: Iterable[str], now: float) -> None:
         self._desertions += [(peer, now) for peer in peers if peer != self._peer]
+
+    def _is_overdue(self, peer: str, now: float) -> bool:
+        return now > self._loaded_by.get(peer, now)
 
     def _observe_outages(self, others: Sequence[SpanHolder], now: float) -> None:
         """An outage lasts from a serving peer's loss or restart until it serves again. A reload for a move is none."""

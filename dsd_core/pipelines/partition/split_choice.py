@@ -4,6 +4,7 @@
     stay     the present spans are kept if they are nearly as good
     pay      otherwise each fetched layer, each reload and each lost prefix cache is priced, so that only moves that pay
              for themselves remain
+    spare    a further machine is left out unless it clearly gains
     agree    the claims and proposals of peers are adopted if they are nearly as good, since views differ a little
 
 The result depends only on the members' records, so all nodes find the same.
@@ -18,8 +19,8 @@ import numpy as np
 from dsd_core.pipelines.memory.memory_plan import TARGET_CONTEXT
 from dsd_core.pipelines.memory.tiers import layer_units, span_tables
 from dsd_core.pipelines.partition.hops import transfer_noise
-from dsd_core.pipelines.partition.members import SpanHolder
-from dsd_core.pipelines.partition.splits import DRAFT_SHARE, STAGE_SECONDS, Bounds, Prices, Split, SplitSearch
+from dsd_core.pipelines.partition.members import ESTIMATE_ERROR, SpanHolder
+from dsd_core.pipelines.partition.splits import STAGE_SECONDS, Bounds, Prices, Split, SplitSearch
 
 ABOUT_EQUAL = 1.05
 """Splits within this factor of the fastest count as equally fast."""
@@ -34,8 +35,10 @@ MIN_TOKEN_SECONDS = 0.01
 """These shares are of at least this time per token. Otherwise a fast mixture would not pay one hop on a LAN for any context."""
 MIN_SPEEDUP, MIN_GAIN_SECONDS = 1.08, 0.001
 """Serving nodes move for speed only if both the ratio and the difference between the two times per token are at least these."""
+CLEAR_SPEEDUP = 1.25
+"""The same ratio for a split with a further machine. As a stage it can stop the model, whereas as a spare it protects it."""
 MIN_CONTEXT_GAIN = 1.5
-"""They move for a longer context if it reaches TARGET_CONTEXT, or else is longer by this factor."""
+"""Nodes move for a longer context if it reaches TARGET_CONTEXT, or else is longer by this factor."""
 MIN_BALANCE_GAIN, BALANCED_SLOWDOWN = 1.15, 1.02
 """In a swarm of several pipelines, the fastest is cut anew for this much more throughput, at this much more time per token."""
 AGREEMENT_MARGIN, AGREEMENT_SLACK = 1.04, 1.1
@@ -82,12 +85,24 @@ class SplitChoice:
         split = self._search.fastest(members, needed, prices) or ideal
         if present and _best_case(present, split) <= AGREEMENT_MARGIN * split.seconds:
             return self._balanced(members, present, present.seconds) if balances else present
+        if present and (spares := self._spares(members, present, split)):
+            return self.choose([each for each in members if each.peer not in spares], balances=balances)
         bounds = Bounds()
         if weighs_context:
             split = self._with_best_cuts(members, split, target)
             context = max(needed.context, min(split.context, ideal.context) / AGREEMENT_SLACK)
             bounds = Bounds(min(context, split.context), AGREEMENT_SLACK * split.slowest_stage_seconds)
         return self._agreed(members, split, limit, bounds, prices)
+
+    def _spares(self, members: Sequence[SpanHolder], present: Split, split: Split) -> set[str]:
+        """Return the machines that `split` adds to `present`, unless they clearly gain even if their estimates flatter them."""
+        further = split.spans.keys() - present.spans.keys()
+        seconds, slowest = split.seconds, max(each.speed.layer_seconds for each in members if each.peer in present.spans)
+        for each in members:
+            if each.peer in further and each.is_provisional:
+                error = min(ESTIMATE_ERROR, max(1.0, slowest / each.speed.layer_seconds))
+                seconds += (error - 1) * each.speed.seconds(split.spans[each.peer], self._num_layers, each.profile)
+        return further if CLEAR_SPEEDUP * seconds > present.seconds else set()
 
     def _balanced(self, members: Sequence[SpanHolder], split: Split, limit: float) -> Split:
         """Return cuts for the stages of `split` that carry more requests and a lone one as fast, or else `split`."""
@@ -138,8 +153,7 @@ class SplitChoice:
         if len(stages) == 1 or len({(stage.speed, stage.gpu) for stage in stages}) > 1:
             return split
         context = max(split.context / AGREEMENT_SLACK, min(split.context, target))
-        do_only_some_draft = len({stage.shares_gpu for stage in stages}) > 1
-        layers = math.ceil(self._num_layers * (1 + DRAFT_SHARE * do_only_some_draft) / len(stages))
+        layers = math.ceil(self._num_layers / len(stages))
         even = self._search.fastest(stages, Bounds(context, layers=layers), in_order=in_order)
         return even if even and even.seconds <= EVEN_SLOWDOWN * best.seconds else split
 

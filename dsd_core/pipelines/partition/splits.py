@@ -25,9 +25,6 @@ STAGE_SECONDS = 0.0005
 """The time that a stage adds to a round besides its forward pass: decoding, scheduling and encoding the frame."""
 EVEN_SHARE = 1e-4
 """The weight of a stage's time multiplied by its share of the layers. It only picks the most even of equally fast splits."""
-DRAFT_SHARE = 0.1
-"""A drafter's work on a stage's GPU, as a share of the whole model's. It is about twice that while decoding, but next to
-nothing in a prefill, which the slowest stage limits."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,9 +131,7 @@ class SplitSearch:
         kept = np.maximum(0, np.minimum(self._stops, held.stop) - np.maximum(self._starts, held.start))
         change = prices.reload + (self._lengths - kept) * prices.new_layer
         change[held.start, held.stop] = change[target.start, target.stop] = 0
-        drafting = member.shares_gpu * DRAFT_SHARE * self.num_layers * member.speed.layer_seconds
-        # The sum of these is least where all GPUs are equally busy, with passes and drafts together.
-        unevenness = EVEN_SHARE * (compute + 2 * drafting) * self._divisors / self.num_layers
+        unevenness = EVEN_SHARE * compute * self._divisors / self.num_layers
         return np.where(fits, compute + STAGE_SECONDS + change + unevenness, math.inf)
 
 

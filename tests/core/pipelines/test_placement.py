@@ -276,6 +276,15 @@ def test_moves_converge_and_each_improves_the_swarm(crowd: tuple[ModelSize, list
     assert [*itertools.islice(moves_until_rest(size, machines, spans), 1)] == []
 
 
+def test_a_machine_in_no_pipeline_moves_only_for_throughput_or_for_a_first_replica() -> None:
+    """The last eight layers limit the swarm to 125 frames a second, and the machine fits only six."""
+    size, machine = ModelSize((8,) * 11, Ends(0, 5)), Machine(52, layer_seconds=0.001)
+    first, last, stray = map(machine.holding, (range(3), range(3, 11), range(1)))
+    assert better_span(machine, size, stray, [first, last]) is None
+    assert placement.spare_span(resources(machine, size), [first, last]) == range(3)
+    assert placement.spare_span(resources(machine, size), [first, first, last]) is None
+
+
 def settled(size: ModelSize, machines: Sequence[Machine]) -> float:
     """What a swarm does whose machines joined one after another and then moved until they came to rest."""
     spans: list[range] = []

@@ -6,8 +6,7 @@ import pytest
 
 from benchmarks.placement.simulation import Computer
 from dsd_core.pipelines.partition import reliability
-from dsd_core.pipelines.partition.outlook import SLOWDOWN_ROUNDS
-from dsd_core.pipelines.partition.own_speed import RETURN_ROUNDS, OwnSpeed
+from dsd_core.pipelines.partition.own_speed import MIN_SAMPLES, OwnSpeed
 from tests.core.pipelines.test_rebalancing import CPU, GPU, home_of, widths
 
 PAIR = Computer("a", 26, CPU, layers_per_round=9), Computer("b", 26, CPU, layers_per_round=9)
@@ -63,7 +62,7 @@ def test_a_survivor_that_could_serve_alone_does_not_move_on_one_speed_test():
 def test_a_machine_that_stays_slow_after_its_return_loses_layers_in_the_end():
     home = home_of(*PAIR, apart=0)
     restart(home, "a", 90, 6.0)
-    home.run(int(RETURN_ROUNDS + SLOWDOWN_ROUNDS) // 2 + 60)
+    home.run(MIN_SAMPLES + 60)
     assert widths(home) == {"a": 10, "b": 26}
 
 

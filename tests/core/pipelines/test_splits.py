@@ -8,14 +8,12 @@ import pytest
 
 from benchmarks.placement.homes import random_home
 from benchmarks.placement.simulation import best_seconds, reach_of, true_seconds
-from dsd_core.membership.profile import Point, Profile
 from dsd_core.membership.record import Capacity, PlacementInfo, State
 from dsd_core.network.identity import Identity
 from dsd_core.pipelines.memory.model_parts import Ends, ModelSize
 from dsd_core.pipelines.partition.members import MIN_LAYER_SECONDS, SpanHolder, Speed, members_of
-from dsd_core.pipelines.partition.own_speed import SLOWDOWN_SAMPLES, OwnSpeed
+from dsd_core.pipelines.partition.own_speed import MIN_SAMPLES, SLOWDOWN_SAMPLES, OwnSpeed
 from dsd_core.pipelines.partition.shortfall import missing_memory
-from dsd_core.pipelines.partition.split_choice import SplitChoice
 from dsd_core.pipelines.partition.splits import SplitSearch
 from tests.core.membership.conftest import HOLDING, record_of
 
@@ -97,30 +95,20 @@ def test_the_missing_memory_is_unknown_if_no_node_states_the_size():
 
 
 def test_a_node_advertises_a_slowdown_only_once_it_has_lasted():
-    speed = OwnSpeed(12, head_layers=2.0)
-    assert speed.observe(range(4, 12), 0.1) == Speed(0.01, 0.02)
-    busy = [speed.observe(range(4, 12), 0.5 + sample * 1e-9).layer_seconds for sample in range(SLOWDOWN_SAMPLES + 1)]
-    assert busy == pytest.approx([0.01] * SLOWDOWN_SAMPLES + [0.05])
-    assert speed.observe(range(6), 0.06).layer_seconds == pytest.approx(0.01)
+    own = OwnSpeed(12, head_layers=2.0)
+    own.observe(range(4, 12), 0.1)
+    for _ in range(SLOWDOWN_SAMPLES):
+        own.observe(range(4, 12), 0.5)
+    assert own.speed == Speed(0.01, 0.02)
+    own.observe(range(4, 12), 0.5)
+    assert own.speed == Speed(0.05, 0.1)
 
 
-def test_the_last_slow_timing_of_an_idle_node_does_not_become_its_speed():
-    speed = OwnSpeed(12, head_layers=0.0)
-    speed.observe(range(10), 0.1)
-    assert {speed.observe(range(10), 0.5) for _ in range(2 * SLOWDOWN_SAMPLES)} == {Speed(0.01)}
-
-
-@pytest.mark.parametrize(("drafting", "layers"), [("", [40, 40]), ("a", [36, 44]), ("b", [44, 36]), ("ab", [40, 40])])
-def test_a_gpu_that_also_drafts_gets_fewer_layers(drafting, layers):
-    size = ModelSize((100,) * 80, Ends(0, 0))
-    profile = Profile(*[(Point(1, 1.0, 32768), Point(60, 60.0, 32768))] * 3)
-    members = [member(peer, 6000, 0.0007, size, shares_gpu=peer in drafting, profile=profile, gpu="3090") for peer in "ab"]
-    spans = SplitChoice(80).choose(members).spans
-    assert [len(spans[peer]) for peer in "ab"] == layers
-
-
-def test_no_layers_move_because_a_user_begins_to_draft():
-    size = ModelSize((100,) * 80, Ends(0, 0))
-    first, second = (member(peer, 6000, 0.0007, size) for peer in "ab")
-    members = [replace(first, span=range(40), shares_gpu=True), replace(second, span=range(40, 80))]
-    assert SplitChoice(80).choose(members).spans == {"a": range(40), "b": range(40, 80)}
+def test_requests_replace_an_estimate_and_measure_only_the_span_that_they_ran_on():
+    own = OwnSpeed(12, head_layers=0.0)
+    for _ in range(MIN_SAMPLES):
+        assert not own.is_measured(range(10))
+        own.estimate(range(10), 0.03)
+        own.observe(range(10), 0.1)
+    own.estimate(range(10), 0.5)
+    assert (own.speed, own.is_measured(range(10)), own.is_measured(range(8))) == (Speed(0.01), True, False)

@@ -64,6 +64,28 @@ def test_a_move_is_made_only_if_its_gain_outweighs_its_download(layer_bytes, spe
     assert (widths(home) != {"a": 26, "b": 10}) == is_moved
 
 
+@pytest.mark.parametrize(("speedup", "error", "is_spare"), [(1.5, 1.0, True), (1.0, 1 / 3, True), (20.0, 3.0, False)])
+def test_a_further_machine_is_a_spare_unless_it_clearly_gains(speedup, error, is_spare):
+    home = home_of(Computer("a", 36, CPU, gpu="one"))
+    further = home.join(Computer("b", 18, CPU.scaled(1 / speedup), gpu="other", estimate_error=error, calibration_error=error))
+    home.run_quickly(1000)
+    assert (further.is_spare, moves(home)) == (is_spare, 0 if is_spare else 1)
+
+
+def test_a_joint_move_ends_before_the_next_begins():
+    home = home_of(Computer("a", 26, CPU.scaled(0.2), gpu="one"), Computer("b", 26, CPU, gpu="other"))
+    for node, rounds in zip(home.nodes.values(), (50, 100), strict=True):
+        node.computer = replace(node.computer, load_rounds=rounds)
+    lie(home, "b", speed=GPU)
+    home.run(30)
+    assert (widths(home), moves(home), home.pipelines()) == ({"a": 10, "b": 26}, 2, [])
+    lie(home, "b", speed=CPU)
+    while not home.pipelines():
+        assert moves(home) == 2
+        assert all(node.record.target == node.record.span for node in home.nodes.values())
+        home.run(1)
+
+
 def test_a_faster_head_is_not_worth_a_swap():
     speed = Speed(0.001, 0.004)
     home = Home(SIZE, layer_bytes=2e9)

@@ -5,7 +5,7 @@ from functools import partial
 
 import pytest
 
-from benchmarks.placement.simulation import Computer, reach_of
+from benchmarks.placement.simulation import Computer, Home, reach_of
 from dsd_core.membership.profile import MAX_POINTS
 from dsd_core.pipelines.memory.hardware import Gpu, Hardware
 from dsd_core.pipelines.memory.memory_plan import TARGET_CONTEXT, MemoryPlanner, Workload
@@ -49,10 +49,15 @@ def test_a_short_profile_gives_the_time_and_context_of_every_span():
         assert contexts[span.start, span.stop] == pytest.approx(exact.context, rel=0.03), span
 
 
-def test_a_span_that_spills_does_not_make_its_machine_look_slow():
-    spilling = replace(PC, memory=60_000, fast_memory=24_500, spill_factor=5)
-    seconds = 0.001 * (spilling.estimate(SIZE, range(48)).layer_units + 1)
-    assert OwnSpeed(48, 1.0, profile(spilling)).observe(range(48), seconds).layer_seconds == pytest.approx(0.001)
+@pytest.mark.parametrize("true_factor", [5, 15], ids=["as planned", "slower than planned"])
+def test_a_span_that_spills_corrects_the_cost_of_spilling_and_does_not_make_its_machine_look_slow(true_factor):
+    planned = replace(PC, memory=60_000, fast_memory=24_500, spill_factor=5)
+    true, own = replace(planned, spill_factor=true_factor), OwnSpeed(48, 1.0, profile(planned), 0.001)
+    own.observe(range(48), 0.001 * (true.estimate(SIZE, range(48)).layer_units + 1))
+    for span in (range(20), range(36)):
+        assert own.speed.seconds(span, 48, own.profile) == pytest.approx(
+            0.001 * true.estimate(SIZE, span).layer_units, rel=0.03
+        )
 
 
 @pytest.mark.parametrize(
@@ -86,6 +91,19 @@ def test_equal_machines_split_evenly_where_every_split_has_the_whole_context(cou
     home = home_of(*(Computer(name, 42 // count, GPU) for name in "abc"[:count]), size=size, apart=0)
     assert set(widths(home).values()) == {30 // count}
     assert moves(home) == 0
+
+
+@pytest.mark.parametrize("apart", [0, 400], ids=["at once", "later"])
+@pytest.mark.parametrize("errors", [(3, 1 / 3), (1 / 3, 3), (3, 3)], ids=str)
+def test_equal_machines_that_spill_and_load_slowly_keep_their_first_split(errors, apart):
+    """A speed test that finds the GPU slow also makes spilling look cheap."""
+    spilling, home = replace(PC, memory=60_000, fast_memory=18_000, spill_factor=8, kv_bytes=0, load_rounds=150), Home(SIZE)
+    for name, error in zip("ab", errors, strict=True):
+        node = home.join(replace(spilling, name=name, estimate_error=error, calibration_error=error, spill_error=1 / error))
+        node.own_speed = OwnSpeed(48, 1.0, node.record.profile, node.record.speed.layer_seconds)
+        home.run(apart)
+    home.run(900)
+    assert (widths(home), moves(home)) == ({"a": 24, "b": 24}, 1 if apart else 0)
 
 
 def test_of_equally_fast_splits_the_one_with_the_longest_context_is_taken():

@@ -9,7 +9,7 @@ from dsd_core.wire.records import record_from_wire, record_to_wire
 from dsd_core.wire.traffic import traffic_from_bytes, traffic_to_bytes
 from tests.core.pipelines.test_splits import record
 
-TRAFFIC = Traffic({Handle(b"a" * 10): 0.00215, Handle(b"b" * 10): 0.0004}, 0.001, 64.0, has_user=True, shares_gpu=True)
+TRAFFIC = Traffic({Handle(b"a" * 10): 0.00215, Handle(b"b" * 10): 0.0004}, 0.001, 64.0, has_user=True)
 
 
 def test_a_record_carries_its_traffic_and_one_of_an_earlier_release_has_none():

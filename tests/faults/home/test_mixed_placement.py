@@ -1,10 +1,11 @@
-"""Simulated swarms in which every other node decides with the code of the last release. They settle, and stay so."""
+"""Simulated swarms in which every other node decides with the code of a release. They settle, and stay so."""
 
 import pickle
 import random
 import subprocess
 import sys
-from dataclasses import replace
+from dataclasses import astuple, replace
+from itertools import product
 
 import pytest
 
@@ -17,50 +18,96 @@ from tests.releases import RELEASES, environment, released
 __all__ = ["released"]
 
 SIZE = ModelSize((1,) * 12)
+WITHOUT_TRAFFIC = "0d49802", "5111c3e3"
 DECIDER = """
 import dataclasses, pickle, sys
-from dsd_core.pipelines.members import Member, Speed
-from dsd_core.pipelines.placement import ModelSize
-from dsd_core.pipelines.rebalancing import Rebalancer
+try:
+    from benchmarks.placement.simulation import ModelSize, planner_of
+    from dsd_core.pipelines.partition.members import SpanHolder as Member, Speed
+    from dsd_core.pipelines.partition.rebalancing import Rebalancer
+    resources = lambda *given: [planner_of(*given)]
+except ImportError:
+    from dsd_core.pipelines.members import Member, Speed
+    from dsd_core.pipelines.placement import ModelSize
+    from dsd_core.pipelines.rebalancing import Rebalancer
+    resources = lambda *given: given
 
-nodes, names = {}, [field.name for field in dataclasses.fields(Member)]
+def member(record):
+    known = {field.name: record[field.name] for field in dataclasses.fields(Member) if field.name in record}
+    if "profile" in known:
+        known["profile"] = pickle.loads(known["profile"])
+    return Member(**known | {"speed": Speed(*record["speed"])})
+
+nodes = {}
 while sys.stdin.buffer.peek(1):
-    peer, memory, records, now = pickle.load(sys.stdin.buffer)
-    members = [Member(**{name: each[name] for name in names} | {"speed": Speed(*each["speed"])}) for each in records]
+    peer, memory, method, records, argument = pickle.load(sys.stdin.buffer)
     if peer not in nodes:
-        nodes[peer] = Rebalancer(peer, ModelSize((1,) * 12), memory)
-    pickle.dump(dataclasses.astuple(nodes[peer].step(members, now)), sys.stdout.buffer)
+        nodes[peer] = Rebalancer(peer, *resources(ModelSize((1,) * 12), memory))
+    result = getattr(nodes[peer], method)(list(map(member, records)), argument)
+    pickle.dump(dataclasses.astuple(result) if method == "step" else result, sys.stdout.buffer)
     sys.stdout.buffer.flush()
 """
 
 
 class ReleasedRebalancer:
-    def __init__(self, process, computer, first_span):
-        self._process, self._computer, self.first_span = process, computer, first_span
+    def __init__(self, process, computer):
+        self._process, self._computer = process, computer
+
+    def first_span(self, members, elders, on_gpu):
+        return self._call("first_span", members, elders)
 
     def step(self, members, now):
-        speeds = ((each, (each.speed.layer_seconds, each.speed.head_seconds)) for each in members)
-        records = [{name: getattr(each, name) for name in each.__slots__} | {"speed": speed} for each, speed in speeds]
-        pickle.dump((self._computer.name, self._computer.memory, records, now), self._process.stdin)
+        return Decision(*self._call("step", members, now))
+
+    def _call(self, method, members, argument):
+        records = [{name: getattr(each, name) for name in each.__slots__} for each in members]
+        for record in records:  # A release takes the speed of a serving node as measured, even without requests.
+            is_provisional, speed = not record["is_serving"], astuple(record["speed"])
+            record.update(speed=speed, profile=pickle.dumps(record["profile"]), is_provisional=is_provisional)
+        pickle.dump((self._computer.name, self._computer.memory, method, records, argument), self._process.stdin)
         self._process.stdin.flush()
-        return Decision(*pickle.load(self._process.stdout))
+        return pickle.load(self._process.stdout)
 
 
-@pytest.mark.parametrize("released", RELEASES[-2:], indirect=True)
-@pytest.mark.parametrize(("count", "seed"), [(6, 0), (10, 1), (12, 2)])
-def test_old_and_new_nodes_do_not_fight_over_layers(released, count, seed):
-    draw, home = random.Random(seed), Home(SIZE, seed)
+@pytest.fixture
+def join(released):
+    """A function that adds a computer to a home, with the release's code if `is_old`."""
+
+    def join(home, computer, is_old):
+        node = home.join(replace(computer, reports_traffic=not (is_old and released.name.startswith(WITHOUT_TRAFFIC))))
+        if is_old:
+            node.rebalancer = ReleasedRebalancer(process, computer)
+
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
     with subprocess.Popen([sys.executable, "-s", "-c", DECIDER], cwd=released, env=environment(released), **pipes) as process:
-        for number in range(count):
-            speed = Speed(draw.choice((0.001, 0.002, 0.003)))
-            computer = Computer(f"node{number:02}", draw.randint(4, 7), speed, gpu=str(number))
-            node = home.join(replace(computer, reports_traffic=number % 2 == 0))
-            if number % 2:
-                node.rebalancer = ReleasedRebalancer(process, computer, node.rebalancer.first_span)
-            home.run_quickly(20)
-        home.run_quickly(1500)
-        settled, home.unserved_rounds = home.changed_at, 0
-        home.run_quickly(4000)  # longer than the longest rest between two moves
+        yield join
+
+
+@pytest.mark.parametrize("released", RELEASES[-3:], indirect=True)
+@pytest.mark.parametrize(("count", "seed"), [(6, 0), (10, 1), (12, 2)])
+def test_old_and_new_nodes_do_not_fight_over_layers(join, count, seed):
+    draw, home = random.Random(seed), Home(SIZE, seed)
+    for number in range(count):
+        speed = Speed(draw.choice((0.001, 0.002, 0.003)))
+        join(home, Computer(f"node{number:02}", draw.randint(4, 7), speed, gpu=str(number)), is_old=number % 2)
+        home.run_quickly(20)
+    home.run_quickly(1500)
+    settled, home.unserved_rounds = home.changed_at, 0
+    home.run_quickly(4000)  # longer than the longest rest between two moves
     assert (home.changed_at, home.unserved_rounds) == (settled, 0)
     assert max(node.moves for node in home.nodes.values()) <= 4
+
+
+@pytest.mark.parametrize("released", RELEASES[-1:], indirect=True)
+def test_an_old_and_a_new_node_soon_serve_although_only_the_new_one_takes_them_for_equal(join):
+    for number, (old, lucky, apart) in enumerate(product("ab", "ab", (0, 30))):
+        home = Home(SIZE)
+        for name in "ab":
+            error = 1 / 3 if name == lucky else 3
+            join(home, Computer(f"{name}{number}", 9, Speed(0.004), gpu="RTX", estimate_error=error), is_old=name == old)
+            home.run(apart)
+        home.run(30)
+        home.unserved_rounds = 0
+        home.run_quickly(1000)
+        assert home.unserved_rounds == 0, (old, lucky, apart)
+        assert max(node.moves for node in home.nodes.values()) <= 1, (old, lucky, apart)

@@ -112,24 +112,3 @@ def test_a_user_outlasts_a_restart_and_is_forgotten_after_a_week(tmp_path):
     restarted = LocalUse(tmp_path)
     restarted.presume_user()
     assert not restarted.has_user
-
-
-@pytest.mark.parametrize(
-    ("has_user", "drafter_bytes", "gpus", "shares"),
-    [(True, 900, ("gpu",), True), (False, 900, ("gpu",), False), (True, 0, ("gpu",), False), (True, 900, (), False)],
-)
-async def test_a_gpu_is_shared_if_it_has_a_drafter_and_a_user(has_user, drafter_bytes, gpus, shares):
-    node = Node([peer_at("127.0.0.1")])
-    node.report.follow(SimpleNamespace(drafter_bytes=drafter_bytes, runtime=SimpleNamespace(gpus=gpus)))
-    if has_user:
-        node.report.use.presume_user()
-    assert (await node.traffic()).shares_gpu is shares
-
-
-@pytest.mark.parametrize(("host", "shares"), [("127.0.0.1", True), ("192.168.1.3", False)])
-async def test_a_user_at_another_machine_does_not_share_the_gpu(host, shares):
-    node = Node([peer_at("127.0.0.1")])
-    node.report.follow(SimpleNamespace(drafter_bytes=900, runtime=SimpleNamespace(gpus=("gpu",))))
-    node.report.use.presume_user()
-    node.report.on_session(Origin(host))
-    assert (await node.traffic()).shares_gpu is shares

@@ -11,6 +11,8 @@ from dsd_core.model.interface import Output, Progress, Runtime, Span, TreeRows
 from dsd_node.placement.serving_plan import ServingPlan, plan_serving
 
 EMULATED = "emulated:"
+GPU_LAYER_SECONDS = 0.005
+"""A faster device says that it is a GPU."""
 
 
 def device(layer_seconds: float) -> str:
@@ -37,6 +39,10 @@ class SlowRuntime:
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._runtime, name)
+
+    @property
+    def gpus(self) -> list[str]:
+        return [device(self._layer_seconds)] if self._layer_seconds < GPU_LAYER_SECONDS else []
 
     def load(self, layers: range, progress: Progress | None = None) -> Span:
         return self._slowed(self._runtime.load(layers, progress))

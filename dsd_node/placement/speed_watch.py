@@ -8,7 +8,7 @@ from dsd_node.placement.serving_plan import ServingPlan
 from dsd_node.stage.pass_costs import RECENT_PASSES, PassCosts
 
 PROVISIONAL_ROUNDS = 40.0
-"""How long nodes of 0.5.0 and earlier are told to wait for this node's speed. They would wait for a spare's requests forever."""
+"""How long nodes up to 0.5.0 are told to wait for this node's speed. They would wait for a spare's requests forever."""
 
 
 class SpeedWatch:

@@ -88,8 +88,8 @@ def choose_span(machine: Resources, held: Sequence[HeldSpan]) -> range:
 def better_span(machine: Resources, current: HeldSpan, others: Sequence[HeldSpan], margin: float = 1.0) -> range | None:
     """Return the span that a serving machine should switch to, or None if it should keep its current one.
 
-    A move must leave fewer layers uncovered, or raise throughput by the factor MIN_REBALANCE_GAIN times `margin`. An undisturbed
-    swarm therefore converges.
+    A move must leave fewer layers uncovered, or raise throughput by the factor MIN_REBALANCE_GAIN times `margin`. An
+    undisturbed swarm therefore converges.
     """
     span, num_layers = choose_span(machine, others), machine.planner.num_layers
     stay, move = [*others, current], [*others, machine.holding(span)]

@@ -135,8 +135,8 @@ class Rebalancer:
     ) -> Decision:
         """Decide from the current records, which include this node's own. Call it every round, and obey each `switch`.
 
-        `left` are peers that have announced their leave and are no longer members. `quiet` is the time since this node last
-        worked for a request.
+        `left` are peers that have announced their leave and are no longer members. `quiet` is the time since this node
+        last worked for a request.
         """
         self._reliability.observe(members, now)
         avoided = self._reliability.flapping | {each.peer for each in members if each.is_leaving}

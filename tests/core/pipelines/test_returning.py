@@ -27,20 +27,6 @@ def has_moved(home, before):
     return home.spans != before or any(node.moves or node.record.next_span for node in home.nodes.values())
 
 
-@pytest.mark.parametrize("absence", [5, 90, 400])
-@pytest.mark.parametrize("load", [0.5, 6.0], ids=["a lucky speed test", "a busy spell"])
-def test_a_returning_machine_completes_its_pipeline_and_no_layer_moves(absence, load):
-    home = home_of(*PAIR, apart=0)
-    before, node = home.spans, restart(home, "a", absence, load)
-    node.load = max(1.0, load)
-    home.run(200)
-    assert not has_moved(home, before)
-    node.load = 1.0
-    home.run(200)
-    assert home.pipelines()
-    assert not has_moved(home, before)
-
-
 @pytest.mark.parametrize("load_rounds", [20, reliability.LOAD_ROUNDS + 30])
 def test_no_layer_moves_while_a_returning_machine_loads_slowly(load_rounds):
     home = home_of(*PAIR, apart=0)

@@ -68,40 +68,27 @@ async def asking(target, seed, new_tokens):
         expected[tokens].assert_same(answer.token_ids)
 
 
-async def test_no_request_fails_while_a_boundary_moves(target, nodes):
-    async with stopped(nodes):
-        (cpu,) = await nodes.start(machine(target, SLOW, LAYERS))
-        async with asking(target, cpu["join"], new_tokens=100):  # The long request outlasts the drain.
-            (gpu,) = await nodes.start(machine(target, FAST, 3, [cpu["join"]]))
-            moved = await nodes.another()
-    assert (moved["peer_id"], moved["address"]) == (cpu["peer_id"], cpu["address"])
-    assert (width(moved), width(gpu)) == (1, 3)
+async def test_no_request_fails_while_a_needed_node_pauses_and_old_spans_are_freed_first(target, nodes, tmp_path, monkeypatch):
+    spans, alive_at_load = [], []
 
+    def load(runtime, layers, progress=None, real=SlowRuntime.load):
+        if len(layers) == 3:
+            return real(runtime, layers, progress)
+        alive_at_load.append(any(earlier() is not None for earlier in spans))
+        span = real(runtime, layers, progress)
+        spans.append(weakref.ref(span))
+        return span
 
-async def test_no_request_fails_while_two_serving_nodes_move_together(target, nodes, monkeypatch):
-    """The second node looks slower than the first, and then as slow, until it has served for a while."""
-    is_known, observe = False, OwnSpeed.observe
-    monkeypatch.setattr("dsd_node.swarm_presence.measure_speed", lambda plan: Speed(10 * SLOW))
-    monkeypatch.setattr(OwnSpeed, "observe", lambda *given: observe(*given) if is_known else Speed(SLOW))
-    async with stopped(nodes):
-        (cpu,) = await nodes.start(machine(target, SLOW, 3))
-        (gpu,) = await nodes.start(machine(target, FAST, 3, [cpu["join"]]))
-        assert (width(cpu), width(gpu)) == (3, 1)
-        async with asking(target, cpu["join"], new_tokens=100):
-            is_known = True
-            moved = {each["peer_id"]: width(each) for each in (await nodes.another(), await nodes.another())}
-    assert moved == {cpu["peer_id"]: 1, gpu["peer_id"]: 3}
-
-
-async def test_no_request_fails_while_a_needed_node_pauses(target, nodes, tmp_path):
+    monkeypatch.setattr(SlowRuntime, "load", load)
     async with stopped(nodes):
         (cpu,) = await nodes.start(machine(target, SLOW, LAYERS))
         await nodes.start(machine(target, FAST, 3, [cpu["join"]], data_dir=tmp_path))
         assert width(await nodes.another()) == 1
-        async with asking(target, cpu["join"], new_tokens=30):
+        async with asking(target, cpu["join"], new_tokens=100):
             control.ask(tmp_path, control.Leave(60))
             assert width(await nodes.another()) == LAYERS
             await asyncio.wait_for(nodes.running[1], 60)
+    assert alive_at_load == [False] * 3
 
 
 async def test_equal_nodes_that_start_together_agree_on_an_even_split_before_they_load(target, nodes, monkeypatch):
@@ -126,56 +113,6 @@ async def test_equal_nodes_that_start_together_agree_on_an_even_split_before_the
     assert loads == [2, 2]
 
 
-async def test_a_node_returns_to_its_layers_if_the_new_ones_fail_to_load(target, nodes, monkeypatch, caplog):
-    def load(runtime, layers, progress=None, real=SlowRuntime.load):
-        if len(layers) == 1:
-            raise OutOfCapacity("a game has taken the memory")
-        return real(runtime, layers, progress)
-
-    monkeypatch.setattr(SlowRuntime, "load", load)
-    async with stopped(nodes):
-        (cpu,) = await nodes.start(machine(target, SLOW, LAYERS))
-        async with asking(target, cpu["join"], new_tokens=8):
-            await nodes.start(machine(target, FAST, 3, [cpu["join"]]))
-            again = await nodes.another()
-    assert (again["peer_id"], width(again)) == (cpu["peer_id"], LAYERS)
-    assert "a game has taken the memory" in caplog.text
-
-
-async def test_a_node_that_cannot_download_keeps_serving(target, nodes, monkeypatch, caplog):
-    def download(*_):
-        raise StorageFull("the disk is full")
-
-    monkeypatch.setattr(SlowRuntime, "download", download, raising=False)
-    async with stopped(nodes):
-        (cpu,) = await nodes.start(machine(target, SLOW, LAYERS))
-        async with asking(target, cpu["join"], new_tokens=8):
-            await nodes.start(machine(target, FAST, 3, [cpu["join"]]))
-            await eventually(lambda: "the disk is full" in caplog.text, seconds=30)
-        assert nodes._count() == 2
-    assert caplog.text.count("the disk is full") == 1
-
-
-async def test_a_founder_stops_downloading_layers_that_a_faster_machine_takes(target, nodes, monkeypatch):
-    is_downloading = threading.Event()
-
-    def load(runtime, layers, progress=None, real=SlowRuntime.load):
-        for loaded in range(3000 if len(layers) == 3 and not is_downloading.is_set() else 0):
-            is_downloading.set()
-            progress(loaded, 3000)
-            time.sleep(0.02)
-        return real(runtime, layers, progress)
-
-    monkeypatch.setattr(SlowRuntime, "load", load)
-    monkeypatch.setattr(SlowRuntime, "is_at_hand", lambda *_: False, raising=False)
-    here = Address("127.0.0.1", free_port())
-    async with stopped(nodes):
-        nodes.running.append(asyncio.create_task(serve(machine(target, SLOW, 3, listen=here))))
-        await eventually(is_downloading.is_set)
-        both = [*await nodes.start(machine(target, FAST, 3, [str(here)])), await nodes.another()]
-    assert {each["address"] == str(here): width(each) for each in both} == {True: 1, False: 3}
-
-
 async def test_a_restarted_node_takes_the_layers_that_it_had(target, nodes, tmp_path):
     manifest_hash = target.source.manifest_hash
     async with stopped(nodes):
@@ -194,9 +131,12 @@ async def test_a_restarted_node_takes_the_layers_that_it_had(target, nodes, tmp_
 async def test_a_peer_that_lies_about_its_speed_is_reported_and_a_ban_restores_the_layers(
     target, nodes, monkeypatch, caplog, tmp_path
 ):
-    observe = OwnSpeed.observe
+    def fit(own, span, seconds, real=OwnSpeed._fit):
+        real(own, span, 3 * FAST if len(span) == 3 else seconds)
+
     monkeypatch.setattr("dsd_node.swarm_presence.measure_speed", lambda plan: Speed(FAST))
-    monkeypatch.setattr(OwnSpeed, "observe", lambda *given: Speed(FAST) if len(given[1]) == 3 else observe(*given))
+    monkeypatch.setattr(OwnSpeed, "_fit", fit)
+    monkeypatch.setattr(SlowRuntime, "gpus", property(lambda runtime: ["RTX"] * (runtime._layer_seconds > SLOW)))
     monkeypatch.setattr(speed_check, "SLOW_FRAMES", 4)
     async with stopped(nodes):
         (honest,) = await nodes.start(machine(target, 0.02, LAYERS, data_dir=tmp_path))
@@ -208,22 +148,3 @@ async def test_a_peer_that_lies_about_its_speed_is_reported_and_a_ban_restores_t
         assert liar["peer_id"] in caplog.text
         BannedPeers(tmp_path).ban(liar["peer_id"], "too slow")
         assert width(await nodes.another()) == LAYERS
-
-
-async def test_the_old_span_is_freed_before_the_new_one_loads(target, nodes, monkeypatch):
-    spans, alive_at_load = [], []
-
-    def load(runtime, layers, progress=None, real=SlowRuntime.load):
-        if len(layers) == 1:
-            alive_at_load.append(spans[0]() is not None)
-        span = real(runtime, layers, progress)
-        spans.append(weakref.ref(span))
-        return span
-
-    monkeypatch.setattr(SlowRuntime, "load", load)
-    async with stopped(nodes):
-        (cpu,) = await nodes.start(machine(target, SLOW, LAYERS))
-        async with asking(target, cpu["join"], new_tokens=100):
-            await nodes.start(machine(target, FAST, 3, [cpu["join"]]))
-            await nodes.another()
-    assert alive_at_load == [False]

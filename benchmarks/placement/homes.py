@@ -24,7 +24,9 @@ from dsd_core.pipelines.partition.members import Speed
 
 LAYER_BYTES = 1000
 TARGET_RATIO = 1.15
-SETTLE_ROUNDS = 150
+GPU_LAYER_SECONDS = 0.003
+"""A faster machine has a GPU, each of another kind."""
+SETTLE_ROUNDS = 450
 """The rounds that are simulated after the last machine has joined."""
 
 
@@ -67,10 +69,11 @@ def simulate(seed: int) -> Outcome:
         home.run(draw.choice((0, 1, 5, 20, 60)))
         home.join(computer)
     seconds, rounds = home.seconds_per_token(), 0
-    for elapsed in range(1, SETTLE_ROUNDS + 1):
-        home.run(1)
+    began = home.now
+    while home.now < began + SETTLE_ROUNDS:
+        home.run_quickly(5)
         if (now := home.seconds_per_token()) != seconds:
-            seconds, rounds = now, elapsed
+            seconds, rounds = now, home.now - began
     return Outcome(len(computers), seconds / best, rounds, max(node.moves for node in home.nodes.values()))
 
 
@@ -89,6 +92,7 @@ def random_home(draw: random.Random) -> tuple[ModelSize, list[Computer]]:
             name=f"{draw.getrandbits(32):08x}",
             memory=max(2 * LAYER_BYTES, int(total * share / sum(shares))),
             speed=Speed(layer_seconds, head_layers * layer_seconds),
+            gpu=f"GPU {len(computers)}" if layer_seconds < GPU_LAYER_SECONDS else "",
             link_seconds=draw.uniform(0.002, 0.008) if draw.random() < 1 / 3 else 0.0005,
             estimate_error=1.5 ** draw.uniform(-1, 1),
             calibration_error=1.05 ** draw.uniform(-1, 1),

@@ -25,7 +25,7 @@ from dsd_core.pipelines.partition.flow import Connections
 from dsd_core.pipelines.partition.hops import LINK_NOISE, with_traffic
 from dsd_core.pipelines.partition.joint_move import JointMove
 from dsd_core.pipelines.partition.members import SpanHolder, without_speed_noise
-from dsd_core.pipelines.partition.outlook import FastestPipeline, Outlook, candidates
+from dsd_core.pipelines.partition.outlook import SLOWDOWN_ROUNDS, FastestPipeline, Outlook, candidates
 from dsd_core.pipelines.partition.placement import LayerClaim, Resources, better_span, choose_span, fixed_spans, spare_span
 from dsd_core.pipelines.partition.reliability import Reliability
 from dsd_core.pipelines.partition.split_choice import AGREEMENT_MARGIN, AGREEMENT_SLACK
@@ -246,9 +246,9 @@ class Rebalancer:
     def _speed_up(self, me: SpanHolder, outlook: Outlook, split: Split, now: float, *, awaits_return: bool) -> Decision:
         """Propose this node's part of a better split once the swarm is at rest, and switch when all are ready."""
         wanted = split.spans[me.peer]
+        stages = [each for each in outlook.members if each.peer in split.spans]
         if me.is_serving:
             # One move ends before another begins. A newcomer may also never finish loading.
-            stages = (each for each in outlook.members if each.peer in split.spans)
             is_at_rest = outlook.serving and all(each.is_serving for each in stages) and not awaits_return
             may_move = wanted == me.next_span or (is_at_rest and not self._fastest.rests_on_estimates(outlook))
         else:  # A node that is still downloading may drop layers, since that wastes nothing.
@@ -258,7 +258,10 @@ class Rebalancer:
             return Decision(is_planned=True)
         if self._faster_since is None:
             self._faster_since = now
-        if now - self._faster_since < PROPOSAL_ROUNDS or not self._moves.is_rested(now):
+        # A busy spell or a congested link may explain a better cut between the same machines.
+        may_be_noise = len({each.gpu for each in stages}) == 1 or any(each.row_seconds for each in stages)
+        evidence = SLOWDOWN_ROUNDS if may_be_noise and outlook.serving == split.spans.keys() else PROPOSAL_ROUNDS
+        if (wanted != me.next_span and now - self._faster_since < evidence) or not self._moves.is_rested(now):
             return Decision(is_planned=True)
         return self._when_idle(me, Decision(wanted, self._may_switch(me, outlook.members, split), is_planned=True), now)
 

@@ -147,6 +147,7 @@ class PeerRecord(google.protobuf.message.Message):
     IS_LEAVING_FIELD_NUMBER: builtins.int
     LINKS_FIELD_NUMBER: builtins.int
     TRAFFIC_FIELD_NUMBER: builtins.int
+    IS_SPEED_ESTIMATED_FIELD_NUMBER: builtins.int
     NAT_REPORT_FIELD_NUMBER: builtins.int
     CREDENTIAL_FIELD_NUMBER: builtins.int
     peer: builtins.bytes
@@ -229,6 +230,8 @@ class PeerRecord(google.protobuf.message.Message):
     """A serialised Links."""
     traffic: builtins.bytes
     """A serialised Traffic."""
+    is_speed_estimated: builtins.bool
+    """Too few requests have been timed on the peer's span, so its speed may be far off."""
     nat_report: builtins.bytes
     """A serialised NatReport."""
     credential: builtins.bytes
@@ -302,11 +305,12 @@ class PeerRecord(google.protobuf.message.Message):
         is_leaving: builtins.bool = ...,
         links: builtins.bytes = ...,
         traffic: builtins.bytes = ...,
+        is_speed_estimated: builtins.bool = ...,
         nat_report: builtins.bytes = ...,
         credential: builtins.bytes = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["capacity", b"capacity", "holding", b"holding"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["addresses", b"addresses", "bytes_to_load", b"bytes_to_load", "capacity", b"capacity", "computed_tokens", b"computed_tokens", "credential", b"credential", "drafter_root", b"drafter_root", "end_bytes", b"end_bytes", "follows_orders", b"follows_orders", "gateway_drafter", b"gateway_drafter", "gpu", b"gpu", "hashed_percent", b"hashed_percent", "head_micros", b"head_micros", "holding", b"holding", "is_hashing", b"is_hashing", "is_leaving", b"is_leaving", "is_ready", b"is_ready", "is_spare", b"is_spare", "is_speed_provisional", b"is_speed_provisional", "layer_bytes", b"layer_bytes", "layer_micros", b"layer_micros", "layout", b"layout", "links", b"links", "loaded_bytes", b"loaded_bytes", "measured_peers", b"measured_peers", "memory_bytes", b"memory_bytes", "model_bytes", b"model_bytes", "name", b"name", "nat_report", b"nat_report", "next_end_layer", b"next_end_layer", "next_first_layer", b"next_first_layer", "order", b"order", "peer", b"peer", "problem", b"problem", "profile", b"profile", "protocol_versions", b"protocol_versions", "reach", b"reach", "reachability", b"reachability", "relay_round_trip_micros", b"relay_round_trip_micros", "relays", b"relays", "role", b"role", "round_trip_micros", b"round_trip_micros", "sequence", b"sequence", "served_requests", b"served_requests", "shares_weights", b"shares_weights", "state", b"state", "swarm", b"swarm", "switch_info", b"switch_info", "traffic", b"traffic", "ttl_seconds", b"ttl_seconds", "weights_root", b"weights_root"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["addresses", b"addresses", "bytes_to_load", b"bytes_to_load", "capacity", b"capacity", "computed_tokens", b"computed_tokens", "credential", b"credential", "drafter_root", b"drafter_root", "end_bytes", b"end_bytes", "follows_orders", b"follows_orders", "gateway_drafter", b"gateway_drafter", "gpu", b"gpu", "hashed_percent", b"hashed_percent", "head_micros", b"head_micros", "holding", b"holding", "is_hashing", b"is_hashing", "is_leaving", b"is_leaving", "is_ready", b"is_ready", "is_spare", b"is_spare", "is_speed_estimated", b"is_speed_estimated", "is_speed_provisional", b"is_speed_provisional", "layer_bytes", b"layer_bytes", "layer_micros", b"layer_micros", "layout", b"layout", "links", b"links", "loaded_bytes", b"loaded_bytes", "measured_peers", b"measured_peers", "memory_bytes", b"memory_bytes", "model_bytes", b"model_bytes", "name", b"name", "nat_report", b"nat_report", "next_end_layer", b"next_end_layer", "next_first_layer", b"next_first_layer", "order", b"order", "peer", b"peer", "problem", b"problem", "profile", b"profile", "protocol_versions", b"protocol_versions", "reach", b"reach", "reachability", b"reachability", "relay_round_trip_micros", b"relay_round_trip_micros", "relays", b"relays", "role", b"role", "round_trip_micros", b"round_trip_micros", "sequence", b"sequence", "served_requests", b"served_requests", "shares_weights", b"shares_weights", "state", b"state", "swarm", b"swarm", "switch_info", b"switch_info", "traffic", b"traffic", "ttl_seconds", b"ttl_seconds", "weights_root", b"weights_root"]) -> None: ...
 
 global___PeerRecord = PeerRecord
 
@@ -380,7 +384,6 @@ class Traffic(google.protobuf.message.Message):
     USUAL_ROW_MICROS_FIELD_NUMBER: builtins.int
     CACHE_SECONDS_FIELD_NUMBER: builtins.int
     HAS_USER_FIELD_NUMBER: builtins.int
-    SHARES_GPU_FIELD_NUMBER: builtins.int
     peers: builtins.bytes
     """The distant peers: the first 10 bytes of each key, concatenated."""
     usual_row_micros: builtins.int
@@ -388,8 +391,6 @@ class Traffic(google.protobuf.message.Message):
     """How long the peer would take to prefill its cached conversations again, rounded to a power of two."""
     has_user: builtins.bool
     """Requests regularly come from the peer's own machine or LAN."""
-    shares_gpu: builtins.bool
-    """That user's draft model computes on the peer's GPU."""
     @property
     def row_micros(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
         """The time to send one row of hidden states to each of them, and to any other distant peer. The last is never zero."""
@@ -402,9 +403,8 @@ class Traffic(google.protobuf.message.Message):
         usual_row_micros: builtins.int = ...,
         cache_seconds: builtins.int = ...,
         has_user: builtins.bool = ...,
-        shares_gpu: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["cache_seconds", b"cache_seconds", "has_user", b"has_user", "peers", b"peers", "row_micros", b"row_micros", "shares_gpu", b"shares_gpu", "usual_row_micros", b"usual_row_micros"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["cache_seconds", b"cache_seconds", "has_user", b"has_user", "peers", b"peers", "row_micros", b"row_micros", "usual_row_micros", b"usual_row_micros"]) -> None: ...
 
 global___Traffic = Traffic
 

@@ -53,7 +53,7 @@ def test_a_gpu_takes_all_that_it_fits_from_a_cpu(order, apart):
 
 
 def test_neighbours_download_first_and_then_move_their_boundary_together():
-    slow_download = Computer("b", 24, GPU, layers_per_round=0.25)
+    slow_download = Computer("b", 24, GPU, gpu="RTX", layers_per_round=0.25)
     home = home_of(Computer("a", 24, CPU), replace(slow_download, speed=CPU.scaled(5)), apart=60)
     assert widths(home) == {"a": 24, "b": 12}
     home.nodes["b"].computer = slow_download
@@ -134,7 +134,7 @@ def test_a_random_home_settles_near_the_best_split(seed):
 
 @pytest.mark.parametrize("fixed_to", [None, range(12, 36)], ids=["automatic", "fixed"])
 def test_a_slowdown_moves_layers_only_once_it_has_lasted(fixed_to):
-    home = home_of(Computer("cpu", 36, CPU), Computer("gpu", 24, GPU, is_fixed_to=fixed_to))
+    home = home_of(Computer("cpu", 36, CPU), Computer("gpu", 24, GPU, is_fixed_to=fixed_to), apart=60)
     lie(home, "gpu", speed=CPU.scaled(10))
     home.run(int(SLOWDOWN_ROUNDS) - 5)
     assert widths(home)["cpu"] == 12

@@ -6,6 +6,7 @@ import pytest
 
 from benchmarks.placement.simulation import Computer
 from dsd_core.pipelines.partition import reliability
+from dsd_core.pipelines.partition.outlook import SLOWDOWN_ROUNDS
 from dsd_core.pipelines.partition.own_speed import MIN_SAMPLES, OwnSpeed
 from tests.core.pipelines.test_rebalancing import CPU, GPU, home_of, widths
 
@@ -41,14 +42,14 @@ def test_a_survivor_that_could_serve_alone_does_not_move_on_one_speed_test():
     home = home_of(Computer("cpu", 36, CPU), Computer("gpu", 24, GPU, gpu="RTX"))
     before = home.spans
     restart(home, "gpu", 5, 100.0, load_rounds=30)
-    home.run(100)
+    home.run(30 + MIN_SAMPLES)
     assert not has_moved(home, before)
 
 
 def test_a_machine_that_stays_slow_after_its_return_loses_layers_in_the_end():
     home = home_of(*PAIR, apart=0)
     restart(home, "a", 90, 6.0)
-    home.run(MIN_SAMPLES + 60)
+    home.run(MIN_SAMPLES + int(SLOWDOWN_ROUNDS) + 60)
     assert widths(home) == {"a": 10, "b": 26}
 
 

@@ -40,12 +40,11 @@ def test_a_restart_in_a_busy_spell_swaps_no_layers():
 
 
 @pytest.mark.parametrize("age", [10, 600], ids=["just started", "settled"])
-@pytest.mark.parametrize(("gpu", "speed"), [("RTX", GPU), ("", CPU.scaled(0.5))], ids=["a GPU", "a faster CPU"])
-def test_a_faster_machine_is_used_within_a_minute(age, gpu, speed):
+def test_a_gpu_that_joins_an_idle_cpu_is_used_within_a_minute(age):
     home = Home(SIZE)
     home.join(Computer("old", 36, CPU, layers_per_round=100))
     home.run(age)
-    home.join(Computer("new", 24, speed, gpu=gpu, layers_per_round=100))
+    home.join(Computer("new", 24, GPU, gpu="RTX", layers_per_round=100))
     home.run(60)
     assert {name: len(span) for stages in home.pipelines() for name, span in stages.items()} == {"old": 12, "new": 24}
 

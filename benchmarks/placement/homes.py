@@ -23,7 +23,8 @@ from dsd_core.pipelines.memory.model_parts import Ends, ModelSize
 from dsd_core.pipelines.partition.members import Speed
 
 LAYER_BYTES = 1000
-TARGET_RATIO = 1.15
+TARGET_RATIO = 1.25
+"""A further machine that would gain less stays a spare."""
 GPU_LAYER_SECONDS = 0.003
 """A faster machine has a GPU, each of another kind."""
 SETTLE_ROUNDS = 450

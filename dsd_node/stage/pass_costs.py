@@ -29,6 +29,8 @@ class PassCosts:
         self._confirmed: set[int] = set()
         """The sizes whose fastest probe was repeated. Such a pass may really cost more than a larger one."""
         self._recent: deque[tuple[int, float]] = deque(maxlen=RECENT_PASSES)
+        self.request_passes = 0
+        """The decode passes that sessions have run, without health checks."""
 
     def add_probe(self, rows: int, seconds: float) -> None:
         """Record a synthetic pass. The fastest one of each size counts."""

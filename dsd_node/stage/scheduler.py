@@ -414,6 +414,7 @@ class Scheduler:
         rows = sum(len(item.frame.nodes) for item in items)
         if all(item.waiting.prompt is None for item in items):
             self.costs.add_pass(rows, seconds)
+            self.costs.request_passes += 1
         elif rows >= MIN_BUDGET_ROWS:
             has_logits = 8 * sum(len(item.rows.asked) for item in items) > rows
             largest = max(items, key=lambda item: len(item.frame.nodes))

@@ -247,13 +247,15 @@ class Rebalancer:
         """Propose this node's part of a better split once the swarm is at rest, and switch when all are ready."""
         wanted = split.spans[me.peer]
         stages = [each for each in outlook.members if each.peer in split.spans]
-        if me.is_serving:
+        if wanted == me.span:
+            may_move = False
+        elif me.is_serving:
             # One move ends before another begins. A newcomer may also never finish loading.
             is_at_rest = outlook.serving and all(each.is_serving for each in stages) and not awaits_return
             may_move = wanted == me.next_span or (is_at_rest and not self._fastest.rests_on_estimates(outlook))
         else:  # A node that is still downloading may drop layers, since that wastes nothing.
             may_move = not (me.is_ready or me.span == self._place) and set(wanted) < set(me.span)
-        if wanted == me.span or not may_move:
+        if not may_move:
             self._faster_since = None
             return Decision(is_planned=True)
         if self._faster_since is None:

@@ -1,17 +1,19 @@
 """What a node has learnt about its peers' conduct, and so which of them a split may rely on. Times are in gossip rounds."""
 
+import math
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
-from dsd_core.pipelines.partition.members import DEFAULT_BYTES_PER_SECOND, SpanHolder
+from dsd_core.pipelines.partition.members import SpanHolder
 
 FOLLOW_ROUNDS, DISTRUST_ROUNDS = 15.0, 1800.0
 """A peer that leaves the model unserved by not taking its part within the first is not counted on to move for the second."""
 MAX_DESERTIONS = 2
 """A stage that has forced this many repairs within DISTRUST_ROUNDS, by changing its layers unasked, is avoided if possible."""
 LOAD_ROUNDS = 120.0
-"""Serving nodes do without a peer, if they can, once it has been loading for this much longer than its download may take."""
+"""A serving node does without a peer, if it can, once that has been loading for this much longer than it ever has itself.
+Otherwise two machines that load slowly would give up on each other in turn."""
 FLAP_OUTAGES, FLAP_OUTAGE_ROUNDS, FLAP_WINDOW_ROUNDS = 3, 30.0, 600.0
 """A peer flaps if it has had this many outages, of this length in all, within the window. A busy machine is also suspected now
 and then, but only for a round or two."""
@@ -29,6 +31,7 @@ class Reliability:
 
     def __init__(self, peer: str) -> None:
         self._peer = peer
+        self._served_at, self._longest_load = math.inf, 0.0
         self._loaded_by: dict[str, float] = {}
         self._awaited_since: dict[str, float] = {}
         self._distrusted_until: dict[str, float] = {}
@@ -40,12 +43,11 @@ class Reliability:
 
     def observe(self, members: Sequence[SpanHolder], now: float) -> None:
         others = [each for each in members if each.peer != self._peer]
-        me = next(each for each in members if each.peer == self._peer)
-        # Two nodes that both load must not give up on each other.
-        loading = (each for each in others if not each.is_serving and (me.is_serving or self._is_overdue(each.peer, now)))
-        layer_rounds = me.layer_bytes / min(me.bytes_per_second, DEFAULT_BYTES_PER_SECOND)
-        due = {each.peer: now + LOAD_ROUNDS + len(each.span) * layer_rounds for each in loading}
-        self._loaded_by = {peer: self._loaded_by.get(peer, time) for peer, time in due.items()}
+        serves = any(each.is_serving for each in members if each.peer == self._peer)
+        self._served_at = now if serves else min(self._served_at, now)
+        self._longest_load = max(self._longest_load, now - self._served_at)
+        loading = (each.peer for each in others if not each.is_serving and (serves or self._is_overdue(each.peer, now)))
+        self._loaded_by = {peer: self._loaded_by.get(peer, now + LOAD_ROUNDS + self._longest_load) for peer in loading}
         self._distrusted_until = {peer: until for peer, until in self._distrusted_until.items() if now < until}
         self._desertions = [(peer, at) for peer, at in self._desertions if now - at < DISTRUST_ROUNDS]
         self._observe_outages(others, now)

@@ -18,6 +18,7 @@ import numpy as np
 
 from dsd_core.pipelines.memory.memory_plan import TARGET_CONTEXT
 from dsd_core.pipelines.memory.tiers import layer_units, span_tables
+from dsd_core.pipelines.partition.flow import Connections
 from dsd_core.pipelines.partition.hops import transfer_noise
 from dsd_core.pipelines.partition.members import ESTIMATE_ERROR, SpanHolder
 from dsd_core.pipelines.partition.splits import STAGE_SECONDS, Bounds, Prices, Split, SplitSearch
@@ -158,10 +159,12 @@ class SplitChoice:
         return even if even and even.seconds <= EVEN_SLOWDOWN * best.seconds else split
 
     def _with_best_cuts(self, members: Sequence[SpanHolder], split: Split, target: float) -> Split:
-        """Keep the order of the stages of `split`. If one has yet to get its layers, cut between them as if none had any."""
+        """Keep the order of the stages of `split`. If one is a newcomer, cut between them as if none had any layers."""
         by_peer = {each.peer: each for each in members}
         stages = [by_peer[peer] for peer in split.spans]
-        if all(stage.is_serving or stage.is_ready for stage in stages):
+        connections = Connections(self._num_layers, (each.span for each in members))
+        joins = connections.has_pipeline and any(stage.span not in connections for stage in stages)
+        if not joins and all(stage.is_serving or stage.is_ready for stage in stages):
             return split
         best = self._search.fastest(stages, in_order=True) or split
         recut = self._ideal(stages, best, target, in_order=True)
@@ -183,9 +186,11 @@ class SplitChoice:
                 split = undisturbed
             else:
                 limit, candidates = AGREEMENT_MARGIN * split.seconds, list(members)
-        # Proposals and claims are adopted in the order of the peer ids, so that conflicting ones converge.
-        for index, each in enumerate(candidates):
-            if each.reach and each.target and (each.next_span or not each.is_serving):
+        # Proposals and claims are adopted in the order of the peer ids, so that conflicting ones converge. Then come the
+        # layers that stages have loaded, which a newcomer chose for this very split.
+        has_claim = [bool(each.next_span) or not each.is_serving for each in candidates]
+        for index, each in sorted(enumerate(candidates), key=lambda entry: not has_claim[entry[0]]):
+            if each.reach and each.target and (has_claim[index] or each.peer in split.spans):
                 trial = [*candidates[:index], each.pinned(each.target), *candidates[index + 1 :]]
                 if adopted := (split if split.spans.get(each.peer) == each.target else acceptable(trial)):
                     candidates, split = trial, adopted

@@ -201,7 +201,8 @@ def test_the_layers_of_a_peer_that_never_finishes_loading_are_taken_over():
     lie(home, "liar", span=range(12, 36), next_span=range(12, 36), is_ready=True, is_serving=False)
     home.run(300)
     assert home.spans["honest"] == range(36)
-    assert home.unserved_rounds <= reliability.LOAD_ROUNDS + RELOAD
+    own_load = 36 / home.nodes["honest"].computer.layers_per_round + LOAD_ROUNDS
+    assert home.unserved_rounds <= reliability.LOAD_ROUNDS + own_load + RELOAD
 
 
 def test_a_peer_that_keeps_changing_its_claims_causes_ever_fewer_moves():

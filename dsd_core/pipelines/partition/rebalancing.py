@@ -4,7 +4,7 @@ There is no coordinator. Each node computes the same splits from the peer record
 
     propose    it advertises `next_span`, and downloads those layers while it serves the old ones
     ready      it advertises that the download is complete and, if the move is optional, that it is idle
-    switch     once the ready and the unmoved nodes form the better pipeline, it drains and reloads
+    switch     once all movers are ready, it drains and reloads
 
 If the model is not served anyway, a node switches at once. The layers of a node that is leaving, or that flaps, are taken over
 without delay. In a swarm of any size, a node takes the first of these that has a place for it:
@@ -32,8 +32,6 @@ from dsd_core.pipelines.partition.split_choice import AGREEMENT_MARGIN, AGREEMEN
 from dsd_core.pipelines.partition.splits import MAX_SEARCHED, Bounds, Split, SplitSearch
 from dsd_core.pipelines.partition.teams import TeamPlanner
 
-PROPOSAL_ROUNDS = 6.0
-"""How long a faster split must persist before a node proposes it."""
 IDLE_ROUNDS, IDLE_ROUNDS_PER_CACHE_SECOND = 60.0, 10.0
 """How long a node must have had no request before an optional move. The more a conversation would take to prefill again, the
 longer a pause in it is respected. The stages of a pipeline see the same requests, so they become idle together."""
@@ -44,9 +42,9 @@ SPARE_REPAIR_ROUNDS = 20.0
 AWAY_ROUNDS = 300.0
 """How long they wait if a slower pipeline serves the model meanwhile. A reboot takes less."""
 PAUSE_ROUNDS = (0.0, 0.0, 5.0, 15.0, 45.0, 135.0, 405.0, 1215.0, 3600.0)
-"""The rest before a node's next move, by the number of its recent moves. It bounds what false advertisements can cause."""
-MOVE_HISTORY_ROUNDS, REPAIR_HISTORY_ROUNDS = 86_400.0, 600.0
-"""How long a move counts as recent. Repairs are counted apart, so that other moves never delay one."""
+"""The rest before an optional move, by the number of recent ones. It bounds what false advertisements can cause."""
+MOVE_HISTORY_ROUNDS = 86_400.0
+"""How long a move counts as recent."""
 REBALANCE_ROUNDS = 60.0
 """The minimum interval between checks for more throughput; jitter can double it. Two consecutive checks must agree, so a
 shorter interval would move nodes to replace peers that are only briefly away."""
@@ -94,8 +92,7 @@ class Rebalancer:
         self._team_since = self._team_planned_at = -math.inf
         self._is_idle = True
         self._faster_since: float | None = None
-        self._moves = _MoveHistory(MOVE_HISTORY_ROUNDS)
-        self._repairs = _MoveHistory(REPAIR_HISTORY_ROUNDS)
+        self._moved_at: list[float] = []
         self._checked_at: float | None = None
         self._checks: tuple[range | None, range | None] = (None, None)
         """The results of the last two checks for more throughput."""
@@ -156,13 +153,13 @@ class Rebalancer:
                 return replace(self._join_team(me, move, now), is_spare=is_spare)
         if split and is_planned:
             self._aim, self._team, self._checks = split, None, (None, None)
-            return self._serve_fastest(members, outlook, split, avoided, now)
+            return self._serve_fastest(members, outlook, split, now)
         self._faster_since = None
         self._reliability.wait_for((), now)
         return replace(self._serve_elsewhere(me, members, outlook, now), is_spare=is_spare)
 
     def _serve_fastest(
-        self, members: Sequence[SpanHolder], outlook: Outlook, split: Split, avoided: Set[str], now: float
+        self, members: Sequence[SpanHolder], outlook: Outlook, split: Split, now: float
     ) -> Decision:
         """Move towards this node's part of the fastest pipeline, as soon as the reason for the move allows."""
         planned = outlook.members
@@ -172,7 +169,8 @@ class Rebalancer:
             return self._repair(me, members, JointMove.of(split, planned), now)
         self._reliability.wait_for((), now)
         if outlook.is_hand_over:
-            return self._take_over(me, [each for each in planned if each.peer not in avoided], split, now)
+            wanted = split.spans[me.peer]
+            return Decision(is_planned=True) if wanted == me.span else Decision(wanted, not me.is_serving, is_planned=True)
         return self._speed_up(me, outlook, split, now, awaits_return=self._absence(members, now) < AWAY_ROUNDS)
 
     def _serve_elsewhere(self, me: SpanHolder, members: Sequence[SpanHolder], outlook: Outlook, now: float) -> Decision:
@@ -224,27 +222,13 @@ class Rebalancer:
         if wanted == me.span:
             return Decision(is_planned=True, awaits_peers=bool(awaited))
         if wanted == me.next_span:  # It is a joint move that this node has prepared.
-            self._moves.add(now)
-        elif self._repairs.is_rested(now):
-            self._repairs.add(now)
-            self._note_desertions(members, now)
-            self._moves.rests_from = now  # or a move could follow at once, and its repair would have to wait
+            self._moved_at.append(now)
         else:
-            return Decision(is_planned=True)
+            self._note_desertions(members, now)
         return Decision(wanted, switch=True, is_planned=True)
 
-    def _take_over(self, me: SpanHolder, staying: Sequence[SpanHolder], split: Split, now: float) -> Decision:
-        """Propose this node's part of `split` while a stage that is about to go still serves, and switch when all are ready."""
-        wanted = split.spans[me.peer]
-        if wanted == me.span or not self._repairs.is_rested(now):
-            return Decision(is_planned=True)
-        switch = self._may_switch(me, staying, split)
-        if switch:
-            self._repairs.add(now)
-        return Decision(wanted, switch, is_planned=True)
-
     def _speed_up(self, me: SpanHolder, outlook: Outlook, split: Split, now: float, *, awaits_return: bool) -> Decision:
-        """Propose this node's part of a better split once the swarm is at rest, and switch when all are ready."""
+        """Propose this node's part of a better split once the swarm is at rest. `step` switches when all are ready."""
         wanted = split.spans[me.peer]
         stages = [each for each in outlook.members if each.peer in split.spans]
         if wanted == me.span:
@@ -262,10 +246,10 @@ class Rebalancer:
             self._faster_since = now
         # A busy spell or a congested link may explain a better cut between the same machines.
         may_be_noise = len({each.gpu for each in stages}) == 1 or any(each.row_seconds for each in stages)
-        evidence = SLOWDOWN_ROUNDS if may_be_noise and outlook.serving == split.spans.keys() else PROPOSAL_ROUNDS
-        if (wanted != me.next_span and now - self._faster_since < evidence) or not self._moves.is_rested(now):
+        evidence = SLOWDOWN_ROUNDS if may_be_noise and outlook.serving == split.spans.keys() else 0.0
+        if (wanted != me.next_span and now - self._faster_since < evidence) or not self._is_rested(now):
             return Decision(is_planned=True)
-        return self._when_idle(me, Decision(wanted, self._may_switch(me, outlook.members, split), is_planned=True), now)
+        return self._when_idle(me, Decision(wanted, switch=not me.is_serving, is_planned=True), now)
 
     def _when_idle(self, me: SpanHolder, decision: Decision, now: float) -> Decision:
         """Put off an optional move while this node is in use. A download that has begun goes on."""
@@ -273,30 +257,19 @@ class Rebalancer:
             begun = me.next_span if decision.next_span == me.next_span else None
             return replace(decision, next_span=begun, switch=False, awaits_idle=True)
         if decision.switch:
-            self._moves.add(now)
+            self._moved_at.append(now)
         return decision
-
-    def _may_switch(self, me: SpanHolder, members: Sequence[SpanHolder], split: Split) -> bool:
-        """Return whether the ready and the serving nodes would form a pipeline through this one that is as good as `split`."""
-        if not me.is_serving:
-            return True
-        if not me.is_ready or me.next_span != split.spans[me.peer] or len(members) > MAX_SEARCHED:
-            return False
-        able = (each for each in members if each.is_ready or each.is_serving)
-        pinned = [each.pinned(each.target if each.is_ready else each.span) for each in able]
-        agreed = self._search.fastest(pinned, Bounds(split.context / AGREEMENT_SLACK if split.context < math.inf else 0.0))
-        return agreed is not None and me.peer in agreed.spans and agreed.seconds <= AGREEMENT_MARGIN * split.seconds
 
     def _join_team(self, me: SpanHolder, move: JointMove, now: float) -> Decision:
         """Propose this node's part of a further pipeline once its team has lasted. `step` switches when all are ready."""
         wanted = move.split.spans[me.peer]
         is_sure = now - self._team_since >= REBALANCE_ROUNDS and all(stage.is_serving for stage in move.stages)
-        proposes = wanted == me.next_span or (is_sure and self._moves.is_rested(now))
+        proposes = wanted == me.next_span or (is_sure and self._is_rested(now))
         return self._when_idle(me, Decision(wanted if proposes and wanted != me.span else None, is_planned=True), now)
 
     def _seek_throughput(self, me: SpanHolder, members: Sequence[SpanHolder], now: float) -> Decision:
         """Move alone to where the swarm needs this node much more."""
-        if self._checked_at is None or not me.is_serving or not self._moves.is_rested(now):
+        if self._checked_at is None or not me.is_serving or not self._is_rested(now):
             self._checked_at, self._checks = now, (None, None)
         # The download may have taken long, so the move is checked again when it has finished.
         is_due = me.is_ready or now - self._checked_at >= REBALANCE_ROUNDS * (1 + _jitter(me.peer))
@@ -363,22 +336,9 @@ class Rebalancer:
         present = {member.peer for member in members}
         return min((now - at for peer, at in self._needed_at.items() if peer not in present), default=math.inf)
 
-
-class _MoveHistory:
-    """The times of a node's recent moves."""
-
-    def __init__(self, window: float) -> None:
-        self._window = window
-        self._times: list[float] = []
-        self.rests_from = -math.inf
-
-    def add(self, now: float) -> None:
-        self._times = [*(time for time in self._times if now - time < self._window), now]
-        self.rests_from = now
-
-    def is_rested(self, now: float) -> bool:
-        recent = sum(now - time < self._window for time in self._times)
-        return now - self.rests_from >= PAUSE_ROUNDS[min(recent, len(PAUSE_ROUNDS) - 1)]
+    def _is_rested(self, now: float) -> bool:
+        recent = self._moved_at = [time for time in self._moved_at if now - time < MOVE_HISTORY_ROUNDS]
+        return not recent or now - recent[-1] >= PAUSE_ROUNDS[min(len(recent), len(PAUSE_ROUNDS) - 1)]
 
 
 def _credible(members: Sequence[SpanHolder]) -> Sequence[SpanHolder]:

@@ -63,6 +63,11 @@ def test_neighbours_download_first_and_then_move_their_boundary_together():
     assert 0 < home.unserved_rounds <= RELOAD
 
 
+def test_a_founder_that_is_downloading_the_whole_model_drops_the_layers_that_a_gpu_takes():
+    home = home_of(Computer("cpu", 36, CPU, layers_per_round=0.5), Computer("gpu", 24, GPU), apart=5)
+    assert home.nodes["cpu"].fetched_layers == 12
+
+
 def test_a_machine_that_would_slow_the_pipeline_is_a_spare():
     home = home_of(Computer("gpu", 36, GPU), Computer("cpu", 20, CPU))
     assert [node.is_spare for node in home.nodes.values()] == [False, True]
@@ -203,6 +208,16 @@ def test_the_layers_of_a_peer_that_never_finishes_loading_are_taken_over():
     assert home.spans["honest"] == range(36)
     own_load = 36 / home.nodes["honest"].computer.layers_per_round + LOAD_ROUNDS
     assert home.unserved_rounds <= reliability.LOAD_ROUNDS + own_load + RELOAD
+
+
+def test_a_gpu_that_comes_and_goes_under_new_keys_causes_ever_fewer_moves():
+    home = home_of(Computer("cpu", 36, CPU))
+    for turn in range(12):
+        home.place(Computer(f"gpu{turn}", 24, GPU, gpu="RTX"), range(12, 36))
+        home.run_quickly(60)
+        home.leave(f"gpu{turn}")
+        home.run_quickly(int(AWAY_ROUNDS))
+    assert 0 < moves(home) <= 16
 
 
 def test_a_peer_that_keeps_changing_its_claims_causes_ever_fewer_moves():

@@ -28,6 +28,15 @@ def has_moved(home, before):
     return home.spans != before or any(node.moves or node.record.next_span for node in home.nodes.values())
 
 
+def test_a_machine_that_returns_late_with_a_wrong_speed_test_finds_its_place_kept():
+    home = home_of(*(replace(each, gpu=each.name) for each in PAIR), apart=0)
+    before = home.spans
+    restart(home, "a", 300, 6.0)
+    home.run(20)
+    assert home.pipelines()
+    assert not has_moved(home, before)
+
+
 @pytest.mark.parametrize("load_rounds", [20, reliability.LOAD_ROUNDS + 30])
 def test_no_layer_moves_while_a_returning_machine_loads_slowly(load_rounds):
     home = home_of(*PAIR, apart=0)

@@ -318,8 +318,6 @@ class Node:
                 watch_dropped_relays(loaded.service.channels, self._presence.records, every=1.0),
                 recalibrate_when_idle(scheduler),
             ]
-            if mover := self._presence.mover:
-                jobs.append(mover.speed.time_when_idle(scheduler, loaded.service.sessions.is_idle))
             watching = [tasks.create_task(job) for job in jobs]
             stop = stop_signal()
             change = await first_of(self._stay(Phase.SERVING, scheduler.costs, stop), self._until_idle(loaded.service))

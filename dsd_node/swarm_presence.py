@@ -183,7 +183,6 @@ class SwarmPresence(Presence):
         membership.gossiper.activations = self._advertised_activations
         self._report.use(plan.runtime.gpus, plan.memory)  # Peers compare their GPUs while they claim layers.
         claim = partial(self._claim, plan)
-        self._traffic.follow(plan)
         self._traffic.begin(plan.source.shape)
         if config.layers is not None:
             layers = parse_layers(config.layers)
@@ -220,7 +219,14 @@ class SwarmPresence(Presence):
                 await cleanup.enter_async_context(in_background(job))
             follower = self._switching.follower
         if self._config.role is Role.TARGET and self._config.layers is None:
-            self.mover = Mover(self._choice, current, loader.download, lambda span: self._claim(current.plan, span), follower)
+            self.mover = Mover(
+                self._choice,
+                current,
+                loader.download,
+                lambda span: self._claim(current.plan, span),
+                follower,
+                self._traffic.quiet_rounds,
+            )
             cleanup.push_async_callback(self.mover.close)
         cleanup.push_async_callback(self._membership.gossiper.leave)
 
@@ -247,7 +253,6 @@ class SwarmPresence(Presence):
 
     async def measure_links(self, loaded: Loaded) -> None:
         if self._config.role is Role.TARGET:
-            self._traffic.follow(loaded.plan)
             await self._traffic.while_serving(loaded.plan.source.shape, loaded.scheduler, loaded.service)
 
     def keep_place(self) -> None:

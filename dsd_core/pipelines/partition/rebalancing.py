@@ -28,8 +28,7 @@ from dsd_core.pipelines.partition.members import SpanHolder, without_speed_noise
 from dsd_core.pipelines.partition.outlook import SLOWDOWN_ROUNDS, FastestPipeline, Outlook, candidates
 from dsd_core.pipelines.partition.placement import LayerClaim, Resources, better_span, choose_span, fixed_spans, spare_span
 from dsd_core.pipelines.partition.reliability import Reliability
-from dsd_core.pipelines.partition.split_choice import AGREEMENT_MARGIN, AGREEMENT_SLACK
-from dsd_core.pipelines.partition.splits import MAX_SEARCHED, Bounds, Split, SplitSearch
+from dsd_core.pipelines.partition.splits import MAX_SEARCHED, Split, SplitSearch
 from dsd_core.pipelines.partition.teams import TeamPlanner
 
 IDLE_ROUNDS, IDLE_ROUNDS_PER_CACHE_SECOND = 60.0, 10.0
@@ -158,9 +157,7 @@ class Rebalancer:
         self._reliability.wait_for((), now)
         return replace(self._serve_elsewhere(me, members, outlook, now), is_spare=is_spare)
 
-    def _serve_fastest(
-        self, members: Sequence[SpanHolder], outlook: Outlook, split: Split, now: float
-    ) -> Decision:
+    def _serve_fastest(self, members: Sequence[SpanHolder], outlook: Outlook, split: Split, now: float) -> Decision:
         """Move towards this node's part of the fastest pipeline, as soon as the reason for the move allows."""
         planned = outlook.members
         me = next(each for each in planned if each.peer == self._peer)

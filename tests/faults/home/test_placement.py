@@ -1,7 +1,6 @@
 """Live nodes of unequal, emulated speeds that move their layers."""
 
 import asyncio
-import threading
 import time
 import weakref
 from contextlib import asynccontextmanager
@@ -12,12 +11,10 @@ from benchmarks.emulation.slow_runtime import SlowRuntime, device, emulated_devi
 from dsd_client import Client
 from dsd_client.session import speed_check
 from dsd_core.address import Address
-from dsd_core.errors import OutOfCapacity, StorageFull
 from dsd_core.network.banned_peers import BannedPeers
 from dsd_core.pipelines.partition.members import Speed
 from dsd_core.pipelines.partition.own_speed import OwnSpeed
 from dsd_node import control
-from dsd_node.commands.start import serve
 from dsd_node.serving_history import LAYERS_FILE
 from tests.conftest import LAYERS, eventually
 from tests.node.placement.test_newcomers import ROUND_SECONDS, Nodes, config, room_for, stopped

@@ -17,7 +17,7 @@ from tests.simulation.world import simulated
 
 pytestmark = pytest.mark.faults("simulation")
 
-MODEL = FakeModel("sim/twelve", num_layers=12, token_bytes=16)
+MODEL = FakeModel("sim/twelve", num_layers=12, token_bytes=16, end_bytes=1024)
 """Every span has the whole context, so that speed alone decides the split."""
 SLOW, FAST = 0.03, 0.001
 TIMED_SECONDS, IDLE_SECONDS = MIN_SAMPLES + 45, IDLE_ROUNDS + 45

@@ -33,6 +33,8 @@ REPUBLISH_ROUNDS = 4.0
 """The interval between records in a small swarm. Round-trip times that were measured during a load must not stand for long."""
 NEIGHBOUR_ROUNDS = 45.0
 """The longest that a node that has moved keeps clients waiting for its neighbours to follow."""
+MAX_STEP_ROUNDS = 5.0
+"""The most time that counts between two decisions. A node that wakes from sleep has not yet waited for its peers at all."""
 STALE_ROUTE_SECONDS = 3.0
 """The least time between a switch and the next session. Clients reuse a pipeline for 2 s, and those of earlier releases do not
 say which layers they expect, so they would skip or repeat some."""
@@ -72,6 +74,7 @@ class Mover:
         self._orders = orders
         self._quiet_rounds = quiet_rounds
         self._switched_at = self._published_at = self._changed_model_at = -math.inf
+        self._decided_at = self._awake_rounds = 0.0
         self._forget_plan()
 
     @property
@@ -171,9 +174,9 @@ class Mover:
             self._choice.republish()
         if not any(member.peer == self._choice.peer for member in members) or self._awaits_followers():
             return Decision()
-        decision = await asyncio.to_thread(
-            self._rebalancer.step, members, self._rounds(), self._choice.left, self._quiet_rounds()
-        )
+        self._awake_rounds += min(self._rounds() - self._decided_at, MAX_STEP_ROUNDS)
+        self._decided_at, quiet = self._rounds(), self._quiet_rounds()
+        decision = await asyncio.to_thread(self._rebalancer.step, members, self._awake_rounds, self._choice.left, quiet)
         return replace(decision, next_span=None, switch=False) if is_withdrawn else decision
 
     def _awaits_followers(self) -> bool:

@@ -146,6 +146,17 @@ async def test_a_returning_machine_completes_its_pipeline_and_no_layer_moves(wor
 
 
 @simulated
+async def test_machines_that_wake_from_sleep_wait_for_each_other(world):
+    await start(world, cpu=CPU, gpu=GPU)
+    await world.until_calm(20)
+    before = widths(world)
+    for _ in range(3):
+        world.skip(86_400)
+        await asyncio.sleep(20)
+    assert (widths(world), before["cpu"][-1]) == (before, 3)
+
+
+@simulated
 async def test_a_node_returns_to_its_layers_if_the_new_ones_fail_to_load(world, monkeypatch, caplog):
     def load(runtime, layers, progress=None, real=FakeRuntime.load):
         if len(layers) == 3:

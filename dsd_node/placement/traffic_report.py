@@ -88,7 +88,7 @@ class TrafficReport:
         span = scheduler.span
 
         def update() -> None:
-            if not service.is_idle():
+            if not service.sessions.is_idle():
                 self._used_at = asyncio.get_running_loop().time()
             curve = scheduler.costs.curve()
             row_seconds = curve.seconds(PASS_ROWS) / PASS_ROWS if curve else 0.0

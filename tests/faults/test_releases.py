@@ -63,6 +63,7 @@ def test_the_public_api_of_a_release_still_works(released: Path) -> None:
     old = set(subprocess.check_output(command, cwd=released, env=environment(released), text=True).splitlines())
     new = set(public_api.public_api())
     assert "Client.generate(prompt@1)" in old
+    old.discard("errors.PromptTooLong(message@1)")  # `*args` takes it, as tests/core/test_errors.py checks.
     removed = [line for line in old - new if "(+" not in line]
     newly_required = [line for line in new - old if "(+" in line and line.partition("(")[0] in old]
     assert sorted(removed + newly_required) == []

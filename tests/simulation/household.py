@@ -77,7 +77,7 @@ class Household:
         for machine in self.machines[1:]:
             machine.start(join=[await self.invite(machine.name, may_serve=True)], **settings)
         await self.world.until_served()
-        self.moved_at = time.monotonic()
+        self.moved_at, self.changes = time.monotonic(), 1
 
     async def ledger(self) -> Ledger:
         secret = Seeds.parse([await self.world.join_token()]).secret

@@ -5,8 +5,10 @@ import time
 from contextlib import suppress
 
 from dsd_core.errors import DsdError
+from dsd_node.stage.session_table import SessionTable
 from dsd_node.switching.requests import read_report
 from tests.simulation.household import Household
+from tests.simulation.loop import PROCESS
 from tests.simulation.machine import Machine
 
 DAY = 86_400.0
@@ -22,12 +24,24 @@ MAX_MOVES = 3
 
 
 class Invariants:
+    """Create it before the nodes start."""
+
     def __init__(self, home: Household) -> None:
         self._home, self._users, self._require = home, home.users, home.world.require
         self._layout = self._layout_at_change = home.layout
         self._observed_at = self._busy_at = time.monotonic()
         self._unready_at = dict.fromkeys(home.machines, time.monotonic())
         self._listed_at = dict.fromkeys(home.machines, 0.0)
+        self._tables: dict[Machine, tuple[object, SessionTable]] = {}
+        """The latest span of each machine, with its sessions."""
+        create = SessionTable.__init__
+
+        def create_and_note(table: SessionTable, *given, **options) -> None:
+            create(table, *given, **options)
+            machine = PROCESS.get().machine
+            self._tables[machine] = machine.span, table
+
+        home.world.patches.function(SessionTable, "__init__", create_and_note)
 
     async def watch(self) -> None:
         while True:
@@ -40,6 +54,7 @@ class Invariants:
         self._observe(now)
         self._queue_advances(now)
         self._layers_stop_moving()
+        self._kv_cache_is_accounted_for()
         for machine in self._home.machines:
             self._require(not machine.error or machine in self._home.revoked_at, f"the node of {machine} has exited")
             self._only_trusted_nodes_see_prompts(machine, now)
@@ -104,6 +119,14 @@ class Invariants:
                 home.revoked_at[machine] = now
             since = max(home.revoked_at[machine], home.skipped_at)
             self._require(now - since < REVOCATION_SECONDS, f"{machine} still serves a minute after its revocation")
+
+    def _kv_cache_is_accounted_for(self) -> None:
+        for machine, (span, table) in self._tables.items():
+            try:
+                if machine.span is span:
+                    table.check_integrity()
+            except AssertionError as error:
+                self._home.world.report(f"the books of {machine} are wrong", error)
 
     def _kv_cache_is_freed(self, machine: Machine, now: float) -> None:
         for cache in machine.span.caches if machine.span else ():

@@ -39,6 +39,7 @@ from dsd_core.model.platform_info import describe_platform
 from dsd_core.network import cpu_tag
 from dsd_core.network.channels import CLIENT_OPTIONS
 from dsd_core.network.identity import verify
+from dsd_core.network.joining import mdns
 from dsd_core.network.links import local_host
 from dsd_core.network.links.interfaces import local_adapters, local_hosts
 from dsd_core.network.tls import certificates
@@ -200,6 +201,7 @@ def _patch_network(patches: Patches, network: Network) -> None:
     patches.function(Plaintext, "listen", lambda ends, server, address: server.listen(address, None))
     patches.function(Plaintext, "channel", lambda ends, address, peer: Channel(network, address, CLIENT_OPTIONS))
     patches.function(certificates, "_certificate_at", certificate_at)
+    patches.function(mdns, "search", lambda seeds, introduce: asyncio.Event().wait())
     patches.function(local_host, "_can_bind", lambda host: True)
     patches.everywhere(local_adapters, adapters)
     patches.everywhere(local_hosts, lambda: [PROCESS.get().machine.host])

@@ -40,13 +40,13 @@ def run_seed(seed: int, steps: int, kinds: Collection[str] = ()) -> Outcome:
     async def scenario(world: World) -> None:
         home = Household(world, Random(seed))
         outcome.counts = home.counts
+        invariants = Invariants(home)
         await home.start()
         home.users += [
             User(home, "owner", home.machines, drafter="ngram"),
             User(home, "guest", home.machines, drafter="none", keep=False),
             User(home, "wary", home.machines[: max(2, len(home.machines) - 1)], drafter="none"),
         ]
-        invariants = Invariants(home)
         async with in_background(invariants.watch()):
             for number in range(steps):
                 if number % STEPS_PER_MIX == 0:

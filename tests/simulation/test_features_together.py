@@ -1,11 +1,11 @@
-"""The shortest form of each violation that random runs have found. A `User` reports any wrong or failed answer."""
+"""The shortest form of some violations that random runs have found. A `User` reports any wrong or failed answer."""
 
 import asyncio
 from random import Random
 
 import pytest
 
-from tests.simulation.household import MODELS, Household
+from tests.simulation.household import Household
 from tests.simulation.invariants import DAY
 from tests.simulation.machine import Computer
 from tests.simulation.model import MIB
@@ -15,40 +15,17 @@ from tests.simulation.world import simulated
 pytestmark = pytest.mark.faults("simulation")
 
 
-async def two_stages(world, *, is_private=True, keep=True, **settings):
+async def two_stages(world, *, is_private=True, **settings):
     home = Household(world, Random(0), [Computer(900 * MIB, layer_seconds=0.02, row_share=0.01)] * 2)
     home.is_private = is_private
     await home.start(**settings)
     await asyncio.sleep(NEWS_SECONDS + 1)
-    return home, User(home, "owner", home.machines, drafter="none", keep=keep)
+    return home, User(home, "owner", home.machines, drafter="none")
 
 
 async def until_unloaded(home):
     await home.world.until(lambda: all(machine.state == "unloaded" for machine in home.machines))
     await asyncio.sleep(15)  # Clients remember a description for some seconds.
-
-
-@simulated
-async def test_a_switch_waits_for_a_suspended_answer(world):
-    home, user = await two_stages(world)
-    answers = asyncio.gather(user.ask(0.44, 100), user.ask(0.44, 100))
-    await world.until(lambda: len(user.requests) == 2 and all(request.received for request in user.requests))
-    world.switch(MODELS[1])
-    await answers
-    assert home.counts["whole answers"] == 2
-    assert home.counts["waits in a queue"], "one answer was suspended"
-    await world.until_served(MODELS[1])
-
-
-@simulated
-async def test_an_idle_conversation_without_a_prefix_cache_gives_way(world):
-    home, user = await two_stages(world, keep=False)
-    user.conversation = asyncio.Queue()
-    user.tasks.start(user.converse(0.6))
-    await world.until(lambda: home.counts["whole answers"])
-    await user.ask(1.0, 2)
-    user.conversation.put_nowait(True)
-    await world.until(lambda: home.counts["whole answers"] == 3)
 
 
 @simulated

@@ -8,7 +8,7 @@ A figure is the processor time of the model's last layers, relative to that with
 import argparse
 import time
 from collections.abc import Sequence
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from statistics import median
 from unittest import mock
 
@@ -21,7 +21,7 @@ from dsd_core.backends.pytorch import decoder, fast_paths, linear
 from dsd_core.model.interface import Span
 from dsd_node.stage.synthetic_pass import time_synthetic_pass
 
-WITHOUT = {
+WITHOUT: dict[str, AbstractContextManager[object]] = {
     "nothing": nullcontext(),
     "weight layouts": mock.patch.object(linear, "_is_tuned", return_value=False),
     "all fast paths": mock.patch.object(fast_paths, "apply_fast_paths", lambda base: base.forward),

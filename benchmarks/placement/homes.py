@@ -86,7 +86,7 @@ def random_home(draw: random.Random) -> tuple[ModelSize, list[Computer]]:
     size = ModelSize(layers, Ends(outer, outer, shared=outer * (draw.random() < 0.3)), buffers=LAYER_BYTES // 2)
     shares = [draw.uniform(1, 4) for _ in range(draw.randint(2, 5))]
     total = draw.uniform(1.0, 2.5) * size.span_bytes(range(len(layers)))
-    computers = []
+    computers: list[Computer] = []
     for share in shares:
         layer_seconds = 0.0003 * 40 ** draw.random()
         computer = Computer(

@@ -232,7 +232,7 @@ class Rebalancer:
             may_move = False
         elif me.is_serving:
             # One move ends before another begins. A newcomer may also never finish loading.
-            is_at_rest = outlook.serving and all(each.is_serving for each in stages) and not awaits_return
+            is_at_rest = bool(outlook.serving) and all(each.is_serving for each in stages) and not awaits_return
             may_move = wanted == me.next_span or (is_at_rest and not self._fastest.rests_on_estimates(outlook))
         else:  # A node that is still downloading may drop layers, since that wastes nothing.
             may_move = not (me.is_ready or me.span == self._place) and set(wanted) < set(me.span)

@@ -11,6 +11,8 @@ from dsd_client.peers.peer_list import PeerList
 from dsd_core.errors import Code, DsdError, NoPeers, NotCovered, Refused
 from dsd_core.model.shape import ModelShape
 from dsd_core.network.joining.seed_records import seed_records, stale_token_message
+from dsd_core.pipelines.model_mismatch import MAX_NAME_CHARACTERS
+from dsd_core.pipelines.needs import SwarmModel
 
 log = logging.getLogger(__name__)
 
@@ -21,6 +23,11 @@ def name_outage(error: DsdError, model: ModelShape, listed: PeerList, *, has_cod
         error.args = (outage,)
     elif isinstance(error, NotCovered) and has_code and error.code != Code.UNTRUSTED:
         error.args = (f"{error.cause}; run `dsd up` on the machine that had them, or add a machine",)
+
+
+def name_successor(error: DsdError, successor: SwarmModel) -> None:
+    cause = f"the swarm now serves {successor.names[0][:MAX_NAME_CHARACTERS]!r}, and has no pipeline for this client's model"
+    error.args = (f"{cause}; ask for that model, or run `dsd use` on the founder",)
 
 
 async def why_unlisted(dialler: Dialler, contacts: Sequence[Contact], swarm: bytes) -> DsdError | None:

@@ -9,7 +9,7 @@ from dataclasses import replace
 
 from dsd_client.peers.contact import Contact, PeerName
 from dsd_client.peers.context_length import ContextLimits
-from dsd_client.peers.diagnosis import name_outage
+from dsd_client.peers.diagnosis import name_outage, name_successor
 from dsd_client.peers.dialler import Dialler
 from dsd_client.peers.drafter_peer import DrafterPeer
 from dsd_client.peers.exclusions import Exclusions
@@ -20,7 +20,7 @@ from dsd_client.peers.pipeline_finder import PipelineFinder, Selection
 from dsd_client.peers.roster import PAUSE_SECONDS, Roster, is_recent
 from dsd_client.peers.stage import Stage
 from dsd_core.address import Address
-from dsd_core.errors import DsdError, NoPeers, NotCovered, Refused, TimedOut
+from dsd_core.errors import DsdError, NoPeers, NotCovered, ProtocolError, Refused, TimedOut
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord
 from dsd_core.model.shape import ModelShape
@@ -156,8 +156,8 @@ class Swarm:
                     logged.add(type(gap))
                 if isinstance(gap, NotCovered) or lacks_relay:
                     self.roster.looked_at = -math.inf  # The cached list lacks peers that have joined since.
-            except TimedOut as silence:
-                await self.explain(silence, model)
+            except (TimedOut, ProtocolError) as error:  # After a switch, a node contradicts its cached record.
+                await self.explain(error, model)
                 raise
             else:
                 self._has_found = True
@@ -165,8 +165,15 @@ class Swarm:
             await asyncio.sleep(PAUSE_SECONDS)
 
     async def explain(self, error: DsdError, model: ModelShape) -> None:
-        """Reword the error of a swarm without a pipeline, if a machine has left with layers that no other has."""
-        if self.roster.is_closed or (isinstance(error, Refused) and error.is_loading):
+        """Reword the error of a swarm without a pipeline, if it has switched its model, or a needed machine has left."""
+        if self.roster.is_closed:
+            return
+        is_loading = isinstance(error, Refused) and error.is_loading
+        with suppress(TimeoutError):
+            async with asyncio.timeout(EXPLAIN_SECONDS):
+                if (self._has_found or is_loading) and (successor := await self.roster.successor(model)):
+                    return name_successor(error, successor)
+        if is_loading:
             return
         with suppress(DsdError, TimeoutError):
             async with asyncio.timeout(EXPLAIN_SECONDS):  # A silent machine may have been noticed while it was probed.

@@ -5,11 +5,13 @@ import time
 
 import pytest
 
+from dsd_core.errors import DsdError
 from dsd_core.network.rpc.stubs import switch_stub
 from dsd_core.pipelines.switch.turns import MIN_TURN_ROUNDS
 from dsd_core.tasks import in_background
 from dsd_core.wire.v1.switch_pb2 import ListStoredRequest, ReportDemandRequest
 from dsd_node.switching.requests import allow_auto_switch
+from tests.simulation.machine import Computer
 from tests.simulation.model import SMALL, FakeModel
 from tests.simulation.world import simulated
 
@@ -27,7 +29,7 @@ async def keep_demanding(world, model):
             await asyncio.sleep(0.5)
 
 
-@pytest.mark.parametrize("used", ["founder", "follower"])
+@pytest.mark.parametrize("used", ["founder", pytest.param("follower", marks=pytest.mark.faults("simulation"))])
 @simulated
 async def test_a_busy_client_keeps_its_turn_on_any_node_and_the_other_model_gets_the_next(world, used):
     world.add("founder").start(OTHER)
@@ -45,3 +47,18 @@ async def test_a_busy_client_keeps_its_turn_on_any_node_and_the_other_model_gets
             assert list((await client.generate([1, 2], max_new_tokens=4)).token_ids) == SMALL.answer([1, 2], 4)
             await asyncio.sleep(1)
         await world.until_served(OTHER, seconds=20)
+
+
+@pytest.mark.parametrize("load_seconds", [1, 300], ids=["loaded", "loading"])
+@simulated
+async def test_the_error_after_a_switch_names_the_new_model(world, load_seconds):
+    desk = world.add("desk")
+    desk.start(SMALL)
+    await world.until_served()
+    async with world.client(timeout=5) as client:
+        await client.generate([1, 2], max_new_tokens=4)
+        desk.computer = Computer(load_seconds=load_seconds)
+        world.switch(OTHER)
+        await asyncio.sleep(20)
+        with pytest.raises(DsdError, match="the swarm now serves 'sim/other', "):
+            await client.generate([1, 2], max_new_tokens=4)

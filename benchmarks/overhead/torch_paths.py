@@ -1,6 +1,6 @@
 """Time a pass of the PyTorch backend on one core, without each of its optimisations in turn.
 
-    python -m benchmarks torch_paths [--model smollm2] [--layers 4] [--repeats 30]
+    python -m benchmarks torch_paths [--model dsd-embedded] [--layers 8] [--repeats 100]
 
 A figure is the processor time of the model's last layers, relative to that with all optimisations. The variants take turns.
 """
@@ -26,14 +26,10 @@ WITHOUT: dict[str, AbstractContextManager[object]] = {
     "weight layouts": mock.patch.object(linear, "_is_tuned", return_value=False),
     "all fast paths": mock.patch.object(fast_paths, "apply_fast_paths", lambda base: base.forward),
     "fast norm": mock.patch.object(fast_paths, "fast_norm", lambda norm: norm),
-    "rotary table": mock.patch.object(fast_paths.RotaryTable, "suits", return_value=False),
     "direct calls": mock.patch.object(fast_paths, "_called_directly", lambda kind: kind),
-    "unwrapping": mock.patch.object(fast_paths, "_unwrapped", lambda forward: forward),
-    "plain config": mock.patch.object(fast_paths, "_look_up_plainly", return_value=None),
-    "whole layers": mock.patch.object(fast_paths, "WholeLayers", lambda layers: layers),
     "selected rows": mock.patch.object(decoder, "_replace_last_mlp", return_value=None),
 }
-PROMPT_ROWS = 128
+PROMPT_ROWS = 64
 
 
 def pass_seconds(span: Span, rows: int) -> float:

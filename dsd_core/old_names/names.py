@@ -217,7 +217,7 @@ NAMES: Final = {
     "dsd_core.backends.pytorch.fast_paths.AskedRows": "SelectedRowsMlp",
     "dsd_core.backends.pytorch.fast_paths.CLOSE": "NORM_TOLERANCE",
     "dsd_core.backends.pytorch.fast_paths.FEW": "MAX_SELECTED_FRACTION",
-    "dsd_core.backends.pytorch.fast_paths.ROWS": "ROPE_TABLE_STEP",
+    "dsd_core.backends.pytorch.fast_paths.ROWS": "dsd_core.old_names.retired.constants:ROPE_TABLE_STEP",
     "dsd_core.backends.pytorch.fast_paths.take": "apply_fast_paths",
     "dsd_core.backends.pytorch.linear.ByColumns": "ColumnMajor",
     "dsd_core.backends.pytorch.linear.FRAME_NODES": "TIMED_FRAME_ROWS",

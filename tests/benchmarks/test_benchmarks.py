@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.drafts import drafters
-from benchmarks.overhead import relay, row_coding
+from benchmarks.overhead import relay, row_coding, torch_paths
 from benchmarks.papers import communication, law, table1
 from benchmarks.serving import disk_prefixes, fairness, memory, prefill_passes, streams
 from dsd_core import embedded
@@ -40,6 +40,11 @@ async def test_prefill_passes_benchmark_has_a_row_for_every_device(capsys: pytes
     await prefill_passes.main(["--tokens", "2000"])
     printed = capsys.readouterr().out
     assert all(device in printed for device in prefill_passes.DEVICES)
+
+
+async def test_torch_paths_benchmark_has_a_row_for_every_optimisation(capsys: pytest.CaptureFixture[str]) -> None:
+    await torch_paths.main(["--layers", "1", "--repeats", "1"])
+    assert table_rows(capsys.readouterr().out).keys() == torch_paths.WITHOUT.keys()
 
 
 async def test_law_benchmark_predicts_linear_and_streaming_modes(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -5,6 +5,9 @@ NAME = "/[a-zA-Z0-9_.-]+/"
 PLAIN = {"null": '"null"', "boolean": '"true" | "false"', "integer": "/0|-?[1-9][0-9]*/"}
 PLAIN["number"] = r"/-?(0|[1-9][0-9]*)(\.[0-9]+)?([eE][+-]?[0-9]+)?/"
 
+# dsd_core.backends.pytorch.fast_paths
+ROPE_TABLE_STEP = 1024
+
 # dsd_core.decoding.lookahead.estimates
 ENOUGH_FRAMES = 8
 FEW_ROWS = 4.0

@@ -119,7 +119,10 @@ class SessionTable:
         await self.allocator.close()
 
     def check_integrity(self) -> None:
-        """Raise AssertionError unless the KV cache is accounted for. This holds whenever the event loop runs another task."""
+        """Raise AssertionError unless the KV cache is accounted for. Any task may call this at any time.
+
+        PyTorch can fail it: rather than copy a prefix that a session takes over, it leaves it its larger capacity.
+        """
         self.admission.check_integrity()
         cached = {id(prefix.kv_cache) for prefix in self.allocator.kept}
         for session_id, session in self.running.items():

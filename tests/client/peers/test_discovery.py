@@ -252,7 +252,7 @@ async def test_false_records_do_not_evict_the_channel_of_a_lane(
     async with Client(two_stages.addresses, str(target), "none", timeout=20) as client:
         async with client.conversation(positions=80, speculation="off") as answers:
             async for _ in answers.ask([5, 6, 7], max_new_tokens=40):
-                await known(client)._dialler.dial(Contact(address, Secure.from_data_dir(None).peer_id))
+                await known(client).dialler.dial(Contact(address, Secure.from_data_dir(None).peer_id))
             assert answers.result.stats.reroutes == 0
         assert len(known(client)._channels._shared) == 3
 

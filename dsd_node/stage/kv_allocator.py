@@ -315,7 +315,8 @@ class KvAllocator:
             claim.context, claim.numbering = context, self._renumberings.get(context.kv_cache, 0)
         if claim.wanted.is_expected:
             raise _prefix_evicted()
-        claim.context, claim.cached_tokens = None, 0
+        claim.context, claim.cached_tokens, self.admission.opening[claim.session_id] = None, 0, 0
+        await self._evict_to_fit(claim.wanted.owner)  # The prefix was spared for the copy, and may be what left no room for it.
         return await self._open_empty(claim)
 
     def _copy(self, claim: KvClaim) -> SessionKvCache:

@@ -3,7 +3,6 @@
 import math
 import time
 from collections import Counter
-from collections.abc import Sequence
 from dataclasses import replace
 from random import Random
 from typing import Any
@@ -35,11 +34,11 @@ SURE_KV_SHARE = 0.5
 
 
 class Household:
-    def __init__(self, world: World, random: Random, computers: Sequence[Computer] = ()) -> None:
+    def __init__(self, world: World, random: Random) -> None:
         self.world, self.random = world, random
         self.is_private = random.random() < 0.7
         has_homes = random.random() < 0.25
-        computers = computers or [self._computer(has_homes) for _ in range(random.choice((2, 2, 2, 3, 3, 3, 4)))]
+        computers = [self._computer(has_homes) for _ in range(random.choice((2, 2, 2, 3, 3, 3, 4)))]
         self.machines = list(map(world.add, NAMES, computers))
         self.founder = self.machines[0]
         self.model = MODELS[0]
@@ -68,10 +67,10 @@ class Household:
             download_bytes_per_second=random.choice((50e6, 1e9)),
         )
 
-    async def start(self, **settings: Any) -> None:
+    async def start(self) -> None:
         for name, tokens in HEADROOM.items():
             self.world.patches.constant(name, tokens)
-        settings |= {"sizing": SIZING, "prefix_cache_disk_bytes": self.random.choice((MIB // 8, 4 * MIB))}
+        settings = {"sizing": SIZING, "prefix_cache_disk_bytes": self.random.choice((MIB // 8, 4 * MIB))}
         self.founder.start(self.model, private=self.is_private, **settings)
         await self.world.until(lambda: self.founder.served, what="the founder has not loaded")
         for machine in self.machines[1:]:

@@ -41,7 +41,7 @@ class FakeKvCache:
         self.capacity = capacity
         self.paths: dict[int, int] = {}
         """The path hash of each tree token."""
-        self.is_prefix = False
+        self.is_prefix = self.is_on_host = False
         self.used_at = time.monotonic()
         self._span = span
 
@@ -79,7 +79,8 @@ class FakeSpan:
         return tokens * len(self.layers) * self.model.token_bytes
 
     def free_bytes(self) -> int:
-        return self._machine.computer.memory - self.weight_bytes - sum(cache.nbytes for cache in self.caches)
+        held = sum(cache.nbytes for cache in self.caches if not cache.is_on_host)
+        return self._machine.computer.memory - self.weight_bytes - held
 
     def reserve(self, tokens: int) -> FakeKvCache:
         self._require_free(tokens)
@@ -94,7 +95,7 @@ class FakeSpan:
         kv_cache.hold_only([kv_cache.paths[row] for row in line], is_prefix=True)
 
     def resume(self, kv_cache: FakeKvCache, kept: int, tokens: int) -> None:
-        self.grow(kv_cache, max(tokens, kv_cache.capacity))
+        self.grow(kv_cache, tokens)
         kv_cache.hold_only([kv_cache.paths[row] for row in range(1, kept + 1)], is_prefix=False)
 
     def copy(self, kv_cache: FakeKvCache, line: Sequence[int], tokens: int) -> FakeKvCache:
@@ -186,7 +187,8 @@ class FakeArchive:
         return lambda: write_blocks((path, np.array(hashes, np.int64)) for path, hashes in blocks.items())
 
     def move_to_host(self, kv_cache: FakeKvCache) -> bool:
-        return False
+        kv_cache.is_on_host = True
+        return True
 
     def read(self, saved: SavedPrefix, files: Sequence[BlockFile]):
         def poll() -> FakeKvCache:

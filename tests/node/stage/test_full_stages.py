@@ -6,6 +6,7 @@ from dataclasses import replace
 import pytest
 
 from dsd_node.placement.serving_plan import ServingPlan
+from dsd_node.sizing import Sizing
 from dsd_node.stage.session_table import SessionTable
 from tests.simulation.machine import Computer
 from tests.simulation.model import SMALL
@@ -21,11 +22,6 @@ def checked(monkeypatch):
     """Check the KV accounting whenever a node asks if its stage is idle, which is several times a second."""
     is_idle = SessionTable.is_idle
     monkeypatch.setattr(SessionTable, "is_idle", lambda table: table.check_integrity() or is_idle(table))
-
-
-@pytest.fixture(autouse=True)
-def silent_lan(monkeypatch):
-    monkeypatch.setattr("dsd_core.network.joining.mdns.search", lambda *_: asyncio.Event().wait())
 
 
 async def pipeline(world, monkeypatch, *kv_tokens):
@@ -96,3 +92,14 @@ async def test_a_session_is_not_idle_while_a_later_stage_prefills_it(world, monk
         await world.until(lambda: first.computed_rows == 700)
         result, _ = await asyncio.gather(answer, first.stop() if threat == "drain" else ask(client, b"b" * 700, 4))
     assert result.stats.reroutes == 0
+
+
+@simulated
+async def test_a_cached_prefix_that_cannot_be_copied_gives_way_to_a_prompt_that_fills_the_context(world):
+    world.add("desk", Computer(SMALL.parts.size(600).span_bytes(range(8)))).start(SMALL, sizing=Sizing(400, 1))
+    await world.until_served()
+    async with world.client() as client:
+        length = await client.context_length() - 2
+        for letter in (b"a", b"b"):
+            prompt = list(b"shared".ljust(length, letter))
+            assert list((await client.generate(prompt, max_new_tokens=2)).token_ids) == SMALL.answer(prompt, 2)

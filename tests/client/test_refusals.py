@@ -39,6 +39,7 @@ from dsd_node.limits import retry_hints
 from dsd_node.limits.quotas import Limits
 from tests.client.conftest import Clients
 from tests.conftest import LAYERS, POSITIONS, InProcessSwarm, TinyModel, build_model, build_tokenizer, dial, save
+from tests.simulation.world import simulated
 
 
 async def opening(join: list[str], model: object, drafter: object = "ngram") -> DsdError:
@@ -131,6 +132,7 @@ async def test_a_swarm_of_another_model_is_refused(two_stages: InProcessSwarm, s
 
 
 @pytest.mark.parametrize(("held", "missing"), [([0, 1, 3], "2:4"), ([1, 2, 3], "0:4"), ([0, 1, 2], "3:4")])
+@simulated
 async def test_uncovered_layers_raise_not_covered_with_the_layers_to_serve(
     four_stages: InProcessSwarm, target: TinyModel, held: list[int], missing: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -155,10 +157,11 @@ async def place_for_one(new_swarm: InProcessSwarm, target: TinyModel) -> InProce
     return new_swarm
 
 
+@simulated
 async def test_a_queue_that_stands_still_raises_out_of_capacity_with_retry_after(
     place_for_one: InProcessSwarm, target: TinyModel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dsd_node.limits.session_scheduler.QUIET_SECONDS", 0.0)
+    monkeypatch.setattr("dsd_node.limits.session_scheduler.SessionScheduler._is_computing", lambda *_: False)
     async with Client(place_for_one.addresses, str(target), "none", timeout=0.3) as client:
         async with client.conversation(positions=8):
             with pytest.raises(OutOfCapacity, match="try again later") as refusal:
@@ -167,6 +170,7 @@ async def test_a_queue_that_stands_still_raises_out_of_capacity_with_retry_after
         assert len((await client.generate([5, 6, 7], max_new_tokens=3)).token_ids) == 3
 
 
+@simulated
 async def test_a_request_to_a_full_node_is_retried_until_there_is_room(
     place_for_one: InProcessSwarm, target: TinyModel, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -23,6 +23,7 @@ from dsd_node.stage.session_options import SessionOptions
 from tests.client.conftest import Clients
 from tests.client.session.test_auditing import heard
 from tests.conftest import LAYERS, InProcessNode, InProcessSwarm, TinyModel
+from tests.simulation.world import simulated
 
 SCHEMA: dict[str, Any] = {
     "type": "object",
@@ -62,6 +63,7 @@ async def test_an_answer_obeys_its_schema_and_is_the_same_in_every_mode(
     assert text == json.dumps(said)
 
 
+@simulated
 async def test_a_stage_may_load_its_vocabulary_for_longer_than_a_call_may_take(
     new_swarm: InProcessSwarm, target: TinyModel, prompt: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -80,6 +82,7 @@ async def test_a_stage_may_load_its_vocabulary_for_longer_than_a_call_may_take(
     assert result.stats.reroutes == 0
 
 
+@simulated
 async def test_a_grammar_may_wait_for_others_for_longer_than_a_call_may_take(
     new_swarm: InProcessSwarm, target: TinyModel, prompt: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -96,6 +99,7 @@ async def test_a_grammar_may_wait_for_others_for_longer_than_a_call_may_take(
     assert result.stats.reroutes == 0
 
 
+@simulated
 async def test_a_stages_compile_timeout_is_a_refusal_and_not_a_lost_stage(
     new_swarm: InProcessSwarm, target: TinyModel, prompt: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:

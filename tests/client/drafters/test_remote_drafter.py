@@ -31,6 +31,7 @@ from dsd_node.rpc import drafter as draft_service
 from tests.client.conftest import PROMPT
 from tests.client.drafters.conftest import Answer, DrafterNode
 from tests.conftest import LAYERS, InProcessSwarm, TinyModel, eventually
+from tests.simulation.world import simulated
 
 Start = Callable[..., Awaitable[DrafterNode]]
 Script = Callable[[Answer], Awaitable[DrafterNode]]
@@ -144,10 +145,10 @@ async def test_wrong_drafts_do_not_change_the_output(
     assert result.stats.drafter == f"the drafter at {node.address}"
 
 
+@simulated
 async def test_a_stalled_peer_is_dropped(
-    script: Script, two_stages: InProcessSwarm, target: TinyModel, reference: Any, monkeypatch: pytest.MonkeyPatch
+    script: Script, two_stages: InProcessSwarm, target: TinyModel, reference: Any
 ) -> None:
-    monkeypatch.setattr(module, "ANSWER_SECONDS", 0.1)
     node = await script(lambda _: asyncio.Event().wait())
     result = await answer(two_stages, target, node)
     reference.assert_same(result.token_ids)
@@ -183,6 +184,7 @@ async def test_drafting_falls_back_to_ngram_lookup_when_the_peer_dies(
     reference.assert_same(tokens)
 
 
+@simulated
 async def test_drafting_resumes_after_the_peer_closed_an_idle_session(
     start_drafter: Start,
     two_stages: InProcessSwarm,
@@ -191,7 +193,6 @@ async def test_drafting_resumes_after_the_peer_closed_an_idle_session(
     reference: Any,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(draft_service, "MAX_IDLE_SECONDS", 0.5)
     monkeypatch.setattr(module, "SEARCH_INTERVAL_SECONDS", 0.0)
     node = await start_drafter(drafter)
     async with (
@@ -204,6 +205,7 @@ async def test_drafting_resumes_after_the_peer_closed_an_idle_session(
             reference.assert_same([token async for chunk in chunks for token in chunk.token_ids])
             assert answers.result.stats.drafter == f"the drafter at {node.address}"
             assert answers.result.stats.accepted > NEW / 4
+            await asyncio.sleep(draft_service.MAX_IDLE_SECONDS)
             await eventually(lambda: drafts._remote.has_ended)
 
 
@@ -270,6 +272,7 @@ async def test_a_full_peer_is_skipped(
 
 
 @pytest.mark.parametrize("where", ["describing", "opening"])
+@simulated
 async def test_streaming_does_not_wait_for_peer_discovery(
     script: Script,
     two_stages: InProcessSwarm,
@@ -288,13 +291,13 @@ async def test_streaming_does_not_wait_for_peer_discovery(
     assert result.stats.drafter == "ngram: searching for a drafter peer"
 
 
+@simulated
 async def test_adaptive_acceptance_falls_back_to_exact_when_peer_discovery_stalls(
     script: Script, two_stages: InProcessSwarm, target: TinyModel, reference: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The tolerance depends on the drafter's speed, which is unknown until one is found."""
     monkeypatch.setattr(module, "OPEN_SECONDS", 600.0)
     monkeypatch.setattr(module, "SEARCH_SECONDS", 600.0)
-    monkeypatch.setattr(relaxation, "DRAFTER_SECONDS", 0.1)
     node = await script(lambda _: None)
     node.service.stalls_at = "describing"
     async with asyncio.timeout(60):
@@ -332,6 +335,7 @@ async def test_stalled_peers_share_one_search_deadline(
     assert sum(len(node.service.opened) for node in nodes) == 1
 
 
+@simulated
 async def test_a_stalled_peer_does_not_delay_a_responsive_one(
     script: Script, start_drafter: Start, two_stages: InProcessSwarm, target: TinyModel, drafter: TinyModel,
     monkeypatch: pytest.MonkeyPatch,

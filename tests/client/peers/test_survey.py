@@ -18,6 +18,7 @@ from dsd_node.limits.session_scheduler import Phase
 from tests.client.peers.test_discovery import Members, members
 from tests.conftest import LAYERS, InProcessNode, InProcessSwarm, TinyModel
 from tests.ports import free_port
+from tests.simulation.world import simulated
 
 __all__ = ["members"]
 
@@ -108,6 +109,7 @@ async def test_a_banned_peer_is_not_in_the_route(
     assert "is banned here" in (await seen(target, [whole.address], capsys, tmp_path))["problem"]
 
 
+@simulated
 async def test_client_peers_reports_serving_suspected_and_draining_states(members: Members, target: TinyModel) -> None:
     first = await members.start(range(LAYERS))
     gone = await members.start(range(2), [first.address])

@@ -21,6 +21,7 @@ from tests.client.session.test_auditing import answer_at, heard, make_liar
 from tests.client.session.test_failover import PROMPT, TOKENS, disturbed, slow_down
 from tests.conftest import LAYERS, eventually
 from tests.core.network.trust.test_invitations import CODE, FOUNDER, GUEST, PROOF, SWARM, revoking
+from tests.simulation.world import simulated
 
 # ruff: noqa: F811
 
@@ -96,6 +97,7 @@ async def test_a_guest_trusts_people_by_the_names_that_the_founder_signed(member
         assert readers(result, "invitation") == [name]
 
 
+@simulated
 async def test_a_running_client_stops_using_a_revoked_node_that_serves_on(members, target, monkeypatch):
     monkeypatch.setattr("dsd_client.peers.roster.PEER_CACHE_SECONDS", 0.0)
     monkeypatch.setattr("dsd_client.peers.revocation_watch.INTERVAL_SECONDS", 0.0)
@@ -112,8 +114,8 @@ async def test_a_running_client_stops_using_a_revoked_node_that_serves_on(member
         assert len(south.engine.stores) == sessions
 
 
+@simulated
 async def test_an_open_conversation_leaves_a_revoked_node_that_serves_on(members, target, monkeypatch):
-    monkeypatch.setattr("dsd_client.session.driver.EXCLUSION_SECONDS", 0.02)
     monkeypatch.setattr("dsd_client.peers.revocation_watch.INTERVAL_SECONDS", 0.0)
     nodes = await club(members, "north", "south")
     async with (

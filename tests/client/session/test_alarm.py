@@ -8,6 +8,7 @@ from collections.abc import Sequence
 import pytest
 
 from dsd_client.session.alarm import Alarm
+from tests.simulation.world import simulated
 
 SOON, LATE = 0.02, 0.06
 
@@ -21,6 +22,7 @@ class Rung:
 
 
 @pytest.mark.parametrize("settings", [[SOON], [LATE, SOON], [SOON, LATE], [LATE, SOON, LATE], [SOON, SOON]])
+@simulated
 async def test_an_alarm_fires_once_and_not_before_its_last_deadline(settings: Sequence[float]) -> None:
     rung, began = Rung(), time.perf_counter()
     for due in settings:
@@ -31,6 +33,7 @@ async def test_an_alarm_fires_once_and_not_before_its_last_deadline(settings: Se
 
 
 @pytest.mark.parametrize(("delay", "is_replaced"), [(SOON, True), (60.0, False)])
+@simulated
 async def test_postponing_replaces_only_a_timer_that_would_soon_wake_the_loop(delay: float, is_replaced: bool) -> None:
     alarm = Rung().alarm
     alarm.set(time.perf_counter() + delay)
@@ -40,6 +43,7 @@ async def test_postponing_replaces_only_a_timer_that_would_soon_wake_the_loop(de
     alarm.stop()
 
 
+@simulated
 async def test_a_past_deadline_fires_immediately() -> None:
     rung = Rung()
     rung.alarm.set(time.perf_counter() - 1)
@@ -47,6 +51,7 @@ async def test_a_past_deadline_fires_immediately() -> None:
     assert len(rung.times) == 1
 
 
+@simulated
 async def test_a_stopped_alarm_does_not_fire_until_it_is_set_again() -> None:
     rung = Rung()
     rung.alarm.set(time.perf_counter() + SOON)
@@ -59,6 +64,7 @@ async def test_a_stopped_alarm_does_not_fire_until_it_is_set_again() -> None:
     assert len(rung.times) == 1
 
 
+@simulated
 async def test_an_alarm_can_be_set_again_from_its_callback() -> None:
     rung: list[float] = []
 

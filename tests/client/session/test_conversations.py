@@ -28,6 +28,7 @@ from dsd_core.model.drafter import ModelDrafter
 from dsd_node.stage.session import session_ended
 from tests.client.conftest import Clients
 from tests.conftest import END, LAYERS, POSITIONS, InProcessSwarm, TinyModel, build_model, eventually, save
+from tests.simulation.world import simulated
 
 OtherFiles = Callable[..., Path]
 
@@ -370,6 +371,7 @@ async def test_losing_a_stage_raises_an_error_with_the_partial_output(
         await new_swarm.is_free()
 
 
+@simulated
 async def test_a_frozen_stage_raises_an_error_with_the_partial_output(
     new_swarm: InProcessSwarm, target: TinyModel, prompt: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -18,7 +18,9 @@ from dsd_core.errors import NoPeers, OutOfCapacity, PeerLost, PromptTooLong, Ref
 from dsd_core.membership.ids import PeerId
 from dsd_node.limits import retry_hints
 from dsd_node.limits.quotas import Limits
+from dsd_node.limits.session_scheduler import QUIET_SECONDS
 from tests.conftest import LAYERS, InProcessNode, InProcessSwarm, TinyModel, eventually
+from tests.simulation.world import simulated
 
 PROMPT = [5, 6, 7, 40, 41]
 TOKENS = 80
@@ -68,6 +70,7 @@ async def disturbed(client: Client, disturb: Disturb, *, at_chunks: tuple[int, .
 # -- stages that die ---------------------------------------------------------------------------------------------------
 
 
+@simulated
 async def test_a_stage_unreachable_from_its_predecessor_is_replaced(replicas: InProcessSwarm, target: TinyModel) -> None:
     """The client reaches both stages and the last one just waits for frames, so only the first can detect the fault."""
     await replicas.nodes[2].kill()
@@ -105,6 +108,7 @@ async def test_a_dead_stage_is_replaced_without_changing_the_output(
 
 
 @pytest.mark.faults("sessions")
+@simulated
 async def test_failover_to_a_standby_lane_does_not_resend_the_prompt(replicas: InProcessSwarm, target: TinyModel) -> None:
     long = list(range(60, 260))
     async with (
@@ -124,6 +128,7 @@ async def test_failover_to_a_standby_lane_does_not_resend_the_prompt(replicas: I
     await replicas.is_free()
 
 
+@simulated
 async def test_failover_repeats_until_no_pipeline_is_left(replicas: InProcessSwarm, target: TinyModel) -> None:
     reference = target.greedy(PROMPT, TOKENS)
     async with Client(replicas.addresses, str(target), "none", timeout=0.5) as client:
@@ -142,6 +147,7 @@ async def test_failover_repeats_until_no_pipeline_is_left(replicas: InProcessSwa
 
 
 @pytest.mark.faults("sessions")
+@simulated
 async def test_the_client_waits_for_its_only_pipeline_to_recover(
     new_swarm: InProcessSwarm, target: TinyModel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -154,7 +160,8 @@ async def test_the_client_waits_for_its_only_pipeline_to_recover(
 
             with monkeypatch.context() as patch:
                 patch.setattr(node.engine, "reserve", refuse)
-                await node.service.close()
+                [session] = node.service.sessions.running
+                await node.service.sessions.close(session, PeerLost("reset"))
                 await asyncio.sleep(0.3)
 
         result = await disturbed(client, refuse_for_a_while, speculation="off")
@@ -168,6 +175,7 @@ async def test_the_client_waits_for_its_only_pipeline_to_recover(
 
 @pytest.mark.faults("sessions")
 @pytest.mark.parametrize(("position", "standby"), [(0, 0), (1, 1)])
+@simulated
 async def test_a_frozen_stage_is_replaced_without_changing_the_output(
     replicas: InProcessSwarm, target: TinyModel, monkeypatch: pytest.MonkeyPatch, position: int, standby: int
 ) -> None:
@@ -176,7 +184,7 @@ async def test_a_frozen_stage_is_replaced_without_changing_the_output(
         async def freeze(answers: AnswerStream) -> None:
             frozen = serving(replicas, answers._conversation.route)[position]
 
-            async def for_ever(*_: object) -> Any:
+            async def for_ever(*_: object, **__: object) -> Any:
                 await asyncio.sleep(3600)
 
             monkeypatch.setattr(frozen.engine, "compute", for_ever)
@@ -192,6 +200,7 @@ async def test_a_frozen_stage_is_replaced_without_changing_the_output(
 
 
 @pytest.mark.parametrize(("position", "speculation"), [(0, "blocking"), (1, "streaming")])
+@simulated
 async def test_sessions_move_off_a_draining_stage(
     replicas: InProcessSwarm, target: TinyModel, drafter: TinyModel, position: int, speculation: str
 ) -> None:
@@ -212,6 +221,7 @@ async def test_sessions_move_off_a_draining_stage(
     await replicas.is_free()
 
 
+@simulated
 async def test_a_draining_node_refuses_new_sessions(new_swarm: InProcessSwarm, target: TinyModel) -> None:
     node = await new_swarm.start(target, range(LAYERS))
     async with Client(new_swarm.addresses, str(target), "none") as client:
@@ -220,6 +230,7 @@ async def test_a_draining_node_refuses_new_sessions(new_swarm: InProcessSwarm, t
             await client.generate(PROMPT, max_new_tokens=5)
 
 
+@simulated
 async def test_a_drain_waits_for_the_last_session(new_swarm: InProcessSwarm, target: TinyModel) -> None:
     node = await new_swarm.start(target, range(LAYERS))
     async with Client(new_swarm.addresses, str(target), "none") as client:
@@ -231,13 +242,13 @@ async def test_a_drain_waits_for_the_last_session(new_swarm: InProcessSwarm, tar
         await eventually(draining.done)
 
 
+@simulated
 async def test_a_drain_waits_for_a_long_prompt(
-    new_swarm: InProcessSwarm, target: TinyModel, monkeypatch: pytest.MonkeyPatch
+    new_swarm: InProcessSwarm, target: TinyModel
 ) -> None:
-    monkeypatch.setattr("dsd_node.limits.session_scheduler.QUIET_SECONDS", 0.1)
     node = await new_swarm.start(target, range(LAYERS))
     async with Client(new_swarm.addresses, str(target), "none") as client:
-        slow_down(node, 0.5)
+        slow_down(node, 2 * QUIET_SECONDS)
         answering = asyncio.create_task(client.generate(PROMPT, max_new_tokens=1))
         await eventually(lambda: node.sessions == 1)
         await node.service.sessions.drain()
@@ -250,6 +261,7 @@ async def test_a_drain_waits_for_a_long_prompt(
 
 @pytest.mark.faults("sessions")
 @pytest.mark.parametrize(("asked", "had"), [(2, 2), (5, 2)])
+@simulated
 async def test_the_lane_count_is_capped_by_the_available_pipelines(
     replicas: InProcessSwarm, target: TinyModel, asked: int, had: int
 ) -> None:
@@ -261,6 +273,7 @@ async def test_the_lane_count_is_capped_by_the_available_pipelines(
     await replicas.is_free()
 
 
+@simulated
 async def test_the_only_lane_may_be_replaced_by_a_pipeline_that_shares_a_stage(
     new_swarm: InProcessSwarm, target: TinyModel
 ) -> None:
@@ -285,6 +298,7 @@ async def test_the_only_lane_may_be_replaced_by_a_pipeline_that_shares_a_stage(
     await new_swarm.is_free()
 
 
+@simulated
 async def test_missing_lanes_are_searched_for_only_during_a_request(
     new_swarm: InProcessSwarm, target: TinyModel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -319,6 +333,7 @@ async def test_missing_lanes_are_searched_for_only_during_a_request(
 
 
 @pytest.mark.parametrize("look_seconds", [0.0, 0.5], ids=["after a look", "during a look"])
+@simulated
 async def test_losing_a_lane_interrupts_the_backoff_of_the_standby_search(
     new_swarm: InProcessSwarm, target: TinyModel, monkeypatch: pytest.MonkeyPatch, look_seconds: float
 ) -> None:
@@ -350,6 +365,7 @@ async def test_losing_a_lane_interrupts_the_backoff_of_the_standby_search(
 
 
 @pytest.mark.faults("sessions")
+@simulated
 async def test_a_request_for_two_lanes_waits_for_a_full_node_and_completes(
     new_swarm: InProcessSwarm, target: TinyModel, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -15,6 +15,7 @@ from dsd_node.rpc import stage
 from dsd_node.stage import kv_allocator, session
 from tests.client.gateway.conftest import served
 from tests.conftest import POSITIONS, InProcessSwarm, TinyModel, build_model, save, swarm_of
+from tests.simulation.world import simulated
 
 ROOM = 400
 """Positions of each node, for sessions that may have 300 each."""
@@ -112,6 +113,7 @@ async def test_a_request_that_can_never_fit_is_refused_without_retry_after(
 
 
 @pytest.mark.faults("sessions")
+@simulated
 async def test_an_idle_conversation_is_preempted_and_resumes_correctly(
     small: InProcessSwarm, target: TinyModel, prompt: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:

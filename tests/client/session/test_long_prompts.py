@@ -14,6 +14,7 @@ from dsd_core.tasks import first_of
 from dsd_node.stage import downstream, scheduler
 from tests.conftest import eventually, swarm_of
 from tests.node.conftest import open_raw
+from tests.simulation.world import simulated
 
 PROMPT = [1 + 7 * index % 300 for index in range(200)]
 
@@ -61,6 +62,7 @@ async def give_up_early(client):
 
 
 @pytest.mark.parametrize("slow", [0, 1])
+@simulated
 async def test_a_retried_prefill_resumes_where_the_last_one_stopped(caching, target, slow, monkeypatch):
     async with Client(caching.addresses, str(target), "none") as client:
         await client.generate([*PROMPT[:5], 310], max_new_tokens=1)  # A cached template header must not hide the rest.
@@ -190,6 +192,7 @@ async def test_a_stalled_prefill_times_out(caching, target):
                 await request
 
 
+@simulated
 async def test_a_blocked_write_ends_the_session_only_when_the_next_stage_stalls(caching, monkeypatch):
     monkeypatch.setattr(downstream, "WRITE_SECONDS", 0.3)
     monkeypatch.setattr(scheduler, "STALL_SECONDS", 0.1)

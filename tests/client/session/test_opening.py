@@ -14,6 +14,7 @@ from dsd_client.peers.stage import Stage
 from dsd_client.session import lane_link
 from dsd_core.errors import OutOfCapacity, UsageError
 from tests.conftest import LAYERS, InProcessNode, InProcessSwarm, TinyModel, eventually
+from tests.simulation.world import simulated
 
 PROMPT = [5, 6, 7]
 
@@ -32,6 +33,7 @@ def reserve_once_it_is_awaited(node: InProcessNode) -> None:
 @pytest.mark.faults("sessions")
 @pytest.mark.parametrize("stages", [1, 2, 4])
 @pytest.mark.parametrize("speculation", ["off", "streaming"])
+@simulated
 async def test_frames_are_streamed_before_the_session_has_opened(
     new_swarm: InProcessSwarm, target: TinyModel, drafter: TinyModel, stages: int, speculation: str, monkeypatch
 ) -> None:

@@ -18,6 +18,7 @@ from dsd_node.rpc import stage
 from dsd_node.stage import kv_allocator, session
 from tests.client.gateway.conftest import served
 from tests.conftest import LAYERS, eventually, swarm_of
+from tests.simulation.world import simulated
 
 ROOM = 200
 """The KV tokens of each stage. They hold one request for LONG."""
@@ -60,6 +61,7 @@ def waiting(swarm):
     return sum(len(node.service._admission.queue.waiting) for node in swarm.nodes)
 
 
+@simulated
 async def test_separate_clients_are_served_in_order_whatever_their_clocks_and_see_their_positions(target, monkeypatch):
     positions, finished, requests = [[], [], []], [], []
 
@@ -82,6 +84,7 @@ async def test_separate_clients_are_served_in_order_whatever_their_clocks_and_se
     assert [(seen[0], seen[-1]) for seen in positions] == [(1, None), (2, None), (3, None)]
 
 
+@simulated
 async def test_the_owner_overtakes_a_remote_user(target, monkeypatch):
     finished = []
     async with tight(target, 1) as swarm, client_of(swarm, target) as client:
@@ -101,6 +104,7 @@ async def test_the_owner_overtakes_a_remote_user(target, monkeypatch):
     assert finished == ["owner", "guest"]
 
 
+@simulated
 async def test_a_lone_request_makes_no_call_to_a_queue(target, monkeypatch):
     monkeypatch.setattr(queueing, "QueuedRequest", None)
     async with tight(target) as swarm, client_of(swarm, target) as client:
@@ -119,6 +123,7 @@ async def test_a_cancelled_request_frees_its_place_and_what_earlier_stages_have_
         assert (waiting(swarm), first.sessions) == (0, 0)
 
 
+@simulated
 async def test_a_request_that_is_cancelled_as_it_is_admitted_leaves_no_session(target, monkeypatch):
     leave = queueing.QueuedRequest._leave
 
@@ -135,8 +140,8 @@ async def test_a_request_that_is_cancelled_as_it_is_admitted_leaves_no_session(t
         assert (request.cancelled(), swarm.nodes[0].service._quotas.sessions) == (True, 0)
 
 
-async def test_a_queued_request_does_not_block_a_session_that_cannot_be_suspended(target, monkeypatch):
-    monkeypatch.setattr(queueing, "RENEW_SECONDS", 0.05)
+@simulated
+async def test_a_queued_request_does_not_block_a_session_that_cannot_be_suspended(target):
     async with tight(target) as swarm, client_of(swarm, target) as client:
         first, last = (node.service._quotas for node in swarm.nodes)
         size = swarm.nodes[0].engine.span.kv_bytes
@@ -151,6 +156,7 @@ async def test_a_queued_request_does_not_block_a_session_that_cannot_be_suspende
         target.greedy(LONG, 2).assert_same((await request).token_ids)
 
 
+@simulated
 async def test_the_timeout_counts_only_while_the_queue_stands_still(target, monkeypatch):
     async with tight(target, 1) as swarm, client_of(swarm, target) as other, client_of(swarm, target, timeout=0.3) as client:
         async with holding(other):
@@ -163,6 +169,7 @@ async def test_the_timeout_counts_only_while_the_queue_stands_still(target, monk
         assert refused.value.retry_after
 
 
+@simulated
 async def test_a_stage_that_admits_and_then_refuses_is_not_asked_for_ever(target, monkeypatch):
     async def refuse(*_):
         raise OutOfCapacity("no memory left", retry_after=1.0)
@@ -240,6 +247,7 @@ async def test_a_stream_that_older_nodes_refuse_has_its_status(target, monkeypat
     assert (response.status_code, "Retry-After" in response.headers) == (429, True)
 
 
+@simulated
 async def test_the_disk_is_read_once_and_only_after_admission(target, tmp_path, monkeypatch):
     loads, load = [], kv_allocator.KvAllocator.load_from_disk
     monkeypatch.setattr(kv_allocator.KvAllocator, "load_from_disk", lambda *given: loads.append(1) or load(*given))
@@ -256,8 +264,8 @@ async def test_the_disk_is_read_once_and_only_after_admission(target, tmp_path, 
         assert ((await request).stats.cached_tokens >= 128, loads) == (True, [1])
 
 
+@simulated
 async def test_a_queued_request_moves_to_a_replica_that_has_room_first(target, monkeypatch):
-    monkeypatch.setattr(queueing, "REROUTE_SECONDS", 0.2)
     monkeypatch.setattr("dsd_client.peers.roster.PEER_CACHE_SECONDS", 0.0)
     async with tight(target, 1) as swarm:
         replica = await swarm.start(target, range(LAYERS))

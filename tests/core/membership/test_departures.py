@@ -15,6 +15,7 @@ from tests.core.membership import simulation
 from tests.core.membership.conftest import signed_by
 from tests.core.membership.nodes import GossipNode
 from tests.core.membership.test_membership import ALICE, BOB, hear, membership_of
+from tests.simulation.world import simulated
 
 
 def departed(membership, now):
@@ -68,6 +69,7 @@ def test_every_member_of_a_home_names_a_machine_within_ten_rounds_of_its_power_c
             assert [peer for peer, _ in departed(swarm.peers[other], swarm.now)] == [lost], seed
 
 
+@simulated
 async def test_a_client_learns_from_any_member_which_node_has_died():
     first = await GossipNode.start()
     second = await GossipNode.start([first.token])

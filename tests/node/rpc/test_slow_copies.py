@@ -6,30 +6,28 @@ import pytest
 
 from dsd_client import Client
 from dsd_client.session import lane_link, lane_source
-from dsd_node.rpc import promised_sessions, stage
+from dsd_node.rpc import stage
 from dsd_node.stage import scheduler
 from dsd_node.stage.disk.cache import DiskPrefixCache
 from tests.conftest import eventually, swarm_of
 from tests.node.stage.disk.restarts import Machines
+from tests.simulation.world import simulated
 
 pytestmark = pytest.mark.faults("sessions")
 
 PROMPT = [1 + 7 * index % 90 for index in range(200)]
-DEADLINE_SECONDS = 3.0
+DEADLINE_SECONDS = max(stage.OPENING_SECONDS, lane_link.CALL_SECONDS, scheduler.STALL_SECONDS)
 COPY_SECONDS = 1.5 * DEADLINE_SECONDS
 
 
 @pytest.fixture(autouse=True)
-def short_deadlines(monkeypatch):
-    monkeypatch.setattr(promised_sessions, "MAX_OPENING_WAIT_SECONDS", 0.2)
-    monkeypatch.setattr(stage, "OPENING_SECONDS", DEADLINE_SECONDS)
-    monkeypatch.setattr(lane_link, "CALL_SECONDS", DEADLINE_SECONDS)
+def short_prompts_are_looked_up(monkeypatch):
     monkeypatch.setattr(lane_source, "CACHE_LOOKUP_MIN_TOKENS", 100)
 
 
 @pytest.mark.parametrize("slow", [0, 1])
+@simulated
 async def test_a_running_and_an_opening_session_outlast_a_copy(target, slow, monkeypatch):
-    monkeypatch.setattr(scheduler, "STALL_SECONDS", 0.5)
     monkeypatch.setattr(scheduler.Scheduler, "_copy_seconds", 60.0)
     async with (
         swarm_of(target, 2, keep_seconds=60.0) as swarm,
@@ -47,6 +45,7 @@ async def test_a_running_and_an_opening_session_outlast_a_copy(target, slow, mon
         assert [node.service.sessions.admitted for node in swarm.nodes] == [2, 2], "no session was opened again"
 
 
+@simulated
 async def test_a_close_behind_a_copy_still_reports_the_cached_answer(target):
     async with swarm_of(target, 1, keep_seconds=60.0) as swarm, Client(swarm.addresses, str(target), "none") as client:
         copying = swarm.nodes[0].engine.held_up()
@@ -60,6 +59,7 @@ async def test_a_close_behind_a_copy_still_reports_the_cached_answer(target):
         assert (await turn).stats.cached_tokens == 27
 
 
+@simulated
 async def test_a_request_outlasts_a_slow_load_from_the_disk(target, tmp_path, monkeypatch):
     machines, load = Machines(target, [range(2), range(2, 4)], tmp_path), DiskPrefixCache.load
 

@@ -25,6 +25,7 @@ from dsd_node.stage import session as served_session
 from dsd_node.stage.downstream import Downstream
 from tests.conftest import LAYERS, POSITIONS, InProcessNode, InProcessSwarm, TinyModel, dial, eventually
 from tests.node.conftest import RawSession, close_session, failure_of, open_raw, refusal
+from tests.simulation.world import simulated
 
 PROMPT = [5, 6, 7, 8]
 NOWHERE: dict[str, Any] = {"downstream": "127.0.0.1:1", "downstream_peer": public_bytes_of(Identity.ephemeral().peer_id)}
@@ -203,15 +204,16 @@ async def test_an_idle_session_is_closed(new_swarm: InProcessSwarm, target: Tiny
         await asyncio.wait([watch])
 
 
+@simulated
 async def test_a_session_without_a_first_frame_times_out_early(
-    new_swarm: InProcessSwarm, target: TinyModel, monkeypatch: pytest.MonkeyPatch
+    new_swarm: InProcessSwarm, target: TinyModel
 ) -> None:
-    monkeypatch.setattr(served_session, "FIRST_FRAME_SECONDS", 0.5)
     node = await new_swarm.start(target, range(LAYERS))
     watch = asyncio.create_task(node.service.sessions.close_idle(every=0.02))
     try:
-        async with open_raw([node], idle_seconds=60) as silent, open_raw([node], idle_seconds=60) as begun:
+        async with open_raw([node], idle_seconds=600) as silent, open_raw([node], idle_seconds=600) as begun:
             await begun.greedy(PROMPT, 2)
+            await asyncio.sleep(served_session.FIRST_FRAME_SECONDS - 1)
             assert isinstance(await silent.verdict_failure(), TimedOut)
             await begun.send_run([9], 0)
             await begun.verdict()
@@ -220,6 +222,7 @@ async def test_a_session_without_a_first_frame_times_out_early(
         await asyncio.wait([watch])
 
 
+@simulated
 async def test_a_session_with_frames_is_not_idle(new_swarm: InProcessSwarm, target: TinyModel) -> None:
     node = await new_swarm.start(target, range(LAYERS))
     watch = asyncio.create_task(node.service.sessions.close_idle(every=0.02))
@@ -244,6 +247,7 @@ async def test_closing_a_session_clears_its_token_tree(one_stage: InProcessSwarm
         await eventually(lambda: not served._tree.held)
 
 
+@simulated
 async def test_the_heap_is_trimmed_once_after_the_last_session_closes(
     new_swarm: InProcessSwarm, target: TinyModel, monkeypatch: pytest.MonkeyPatch
 ) -> None:

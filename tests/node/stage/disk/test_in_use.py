@@ -13,6 +13,7 @@ from dsd_core.tasks import in_background
 from dsd_node.stage.disk import cache
 from tests.conftest import eventually
 from tests.node.stage.disk.restarts import Machines, longest_entry, real_nodes
+from tests.simulation.world import simulated
 
 PROMPT = [1 + 7 * index % 300 for index in range(300)]
 
@@ -84,6 +85,7 @@ async def test_agents_that_never_pause_are_saved(machines, monkeypatch):
         await eventually(lambda: all(len(machines.files("*.prefix", node)) >= 2 for node in range(2)), 60.0)
 
 
+@simulated
 async def test_a_full_disk_is_reported_in_one_line_and_the_node_serves_on(machines, monkeypatch, caplog):
     async with machines.running() as client:
         monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(total=1 << 40, free=1 << 20))

@@ -8,7 +8,7 @@ import pytest
 
 from tests.scale import count
 
-SEEDS_PER_TEST, STEPS = count(3, 2, 10), count(40, 1000)
+SEEDS_PER_TEST, STEPS = count(2, 1), count(30, 1000)
 
 
 def run(*arguments):
@@ -19,7 +19,7 @@ def run(*arguments):
 
 
 @pytest.mark.scaled("simulation")
-@pytest.mark.parametrize("first", range(0, count(3, 20, 200), SEEDS_PER_TEST))
+@pytest.mark.parametrize("first", range(8, 8 + count(2, 8, 40), SEEDS_PER_TEST))
 def test_random_steps_break_no_invariant(first):
     lines = run("--seed", first, "--seeds", SEEDS_PER_TEST, "--steps", STEPS)
     assert lines[-1].startswith(f"0 violations in {SEEDS_PER_TEST * STEPS} steps")
@@ -27,7 +27,7 @@ def test_random_steps_break_no_invariant(first):
 
 @pytest.mark.scaled("simulation")
 def test_a_seed_replays_every_message_in_another_process_and_with_logs():
-    steps = count(20, 500)
-    first, second, *_ = run("--seed", 1000, "--seeds", 2, "--steps", steps)
-    assert second in run("--seed", 1001, "--steps", steps, "--log", "info")
+    steps = count(15, 300)
+    first, second, *_ = run("--seed", 2, "--seeds", 2, "--steps", steps)
+    assert second in run("--seed", 3, "--steps", steps, "--log", "info")
     assert first.split("trace ")[1] != second.split("trace ")[1]

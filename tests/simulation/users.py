@@ -1,6 +1,7 @@
 """The people of a random run. Each request runs in the background, and is judged token by token and at its end."""
 
 import asyncio
+import logging
 import time
 from collections.abc import AsyncIterator, Iterator
 from contextlib import aclosing, contextmanager
@@ -14,6 +15,8 @@ from tests.simulation.household import Household
 from tests.simulation.machine import Machine
 from tests.simulation.model import FakeModel
 from tests.simulation.span import LETTERS
+
+log = logging.getLogger("users")
 
 MAX_REQUESTS = 3
 BRIDGED_OUTAGE_SECONDS = 30.0
@@ -142,6 +145,7 @@ class User:
             yield request
         except DsdError as error:
             if excuse := self._excuse(request, error):
+                log.info("%s's request of %.0f s has failed %s: %s", self, request.started_at, excuse, error)
                 home.counts[f"failures {excuse}"] += 1
             else:
                 what = f"broke off after {request.received} tokens" if request.received else "was not served"

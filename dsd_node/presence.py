@@ -1,13 +1,12 @@
 """What a node shows to the network beside its stage. Without TLS that is only an address: there are no signed records."""
 
-import asyncio
 from contextlib import AsyncExitStack
 
 from dsd_core.activations.choice import AUTO, fixed_format
 from dsd_core.errors import DsdError
 from dsd_core.membership.orders import OrderedModel
 from dsd_core.membership.record import PeerRecord, Reachability
-from dsd_core.network.join_token import JoinToken
+from dsd_core.network.joining.join_token import JoinToken
 from dsd_core.network.transport import Transport
 from dsd_core.wire.activations import Activations
 from dsd_node.listening import addresses_of
@@ -86,14 +85,10 @@ class Presence:
 
     async def measure_links(self, loaded: Loaded) -> None:
         """Keep the bandwidths of the stage's links current, until cancelled."""
-        await loaded.service.links.run(dict, loaded.service.is_idle)
+        await loaded.service.links.run(dict, loaded.service.sessions.is_idle)
 
     def keep_place(self) -> None:
         """Go on announcing the span as it is now, although it is about to be unloaded."""
-
-    async def watch(self) -> None:
-        """Wait until cancelled. Raises the error that ends the node's membership."""
-        await asyncio.Event().wait()
 
     def begin(self, current: CurrentModel, move: Move) -> None:
         """Make `move` the current one, and announce that the node is reloading."""

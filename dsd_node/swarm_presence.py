@@ -16,10 +16,10 @@ from dsd_core.membership.orders import OrderedModel
 from dsd_core.membership.record import PeerRecord, Role
 from dsd_core.network.banned_peers import BannedPeers
 from dsd_core.network.channels import RELAYED_SERVER_OPTIONS
-from dsd_core.network.join_token import JoinToken
+from dsd_core.network.joining.join_token import JoinToken
 from dsd_core.network.seeds import Seeds
 from dsd_core.network.transport import Secure
-from dsd_core.tasks import cancel_all, first_of, in_background
+from dsd_core.tasks import first_of, in_background
 from dsd_core.wire.activations import Activations
 from dsd_core.wire.v1 import peer_pb2_grpc
 from dsd_node.limits.quotas import Quotas
@@ -36,7 +36,6 @@ from dsd_node.node_config import NodeConfig, parse_layers
 from dsd_node.node_status import NodeStatus
 from dsd_node.placement.current_model import CurrentModel, Move
 from dsd_node.placement.hand_over import hand_over
-from dsd_node.placement.last_layers import read_last_layers
 from dsd_node.placement.layer_choice import LayerChoice
 from dsd_node.placement.model_choice import choose_model
 from dsd_node.placement.moves import Mover
@@ -48,6 +47,7 @@ from dsd_node.reachability.monitor import ReachabilityMonitor
 from dsd_node.relay.server import Relay
 from dsd_node.rpc.interceptor import Admission
 from dsd_node.rpc.late_services import LateServices
+from dsd_node.serving_history import read_last_layers
 from dsd_node.sharing.weight_sharing import WeightSharing
 from dsd_node.span_loader import SpanLoader
 from dsd_node.span_services import Loaded
@@ -101,8 +101,7 @@ class SwarmPresence(Presence):
         self._kept_record: Callable[[], OwnRecord]
         """The record of the span that was last unloaded for lack of requests."""
         self._reachability: ReachabilityMonitor
-        self._membership_task: asyncio.Task[None]
-        """Runs gossip, peer discovery and the reachability tests. Both exist once `join` has returned."""
+        """It exists once `join` has returned."""
 
     @property
     def endpoints(self) -> Endpoints:
@@ -142,8 +141,7 @@ class SwarmPresence(Presence):
         cleanup.push_async_callback(server.stop, None)  # Its tunnels have ended by then.
         await cleanup.enter_async_context(relay.beside(Address(config.listen.host, port)))
         self._reachability = ReachabilityMonitor(config, transport, membership, port, relay, relayed)
-        self._membership_task = asyncio.create_task(self._stay_in_swarm())
-        cleanup.push_async_callback(cancel_all, [self._membership_task, asyncio.create_task(self._report.run())])
+        await cleanup.enter_async_context(in_background(self._stay_in_swarm()))
         cleanup.push_async_callback(self._traffic.close)
         address = self.endpoints.addresses[0]
         self._status.report_listening(address, transport.peer_id, membership.token(address))
@@ -151,13 +149,11 @@ class SwarmPresence(Presence):
         await cleanup.enter_async_context(watch.running())
 
     async def _stay_in_swarm(self) -> None:
-        await first_of(self._membership.run(self.endpoints.addresses[0], on_lan=self._config.lan), self._reachability.run())
+        gossip = self._membership.run(self.endpoints.addresses[0], on_lan=self._config.lan)
+        await first_of(gossip, self._reachability.run(), self._report.run())
 
     async def require_reachable(self) -> None:
         await self._status.retry(self._reachability.require_reachable)
-
-    async def watch(self) -> None:
-        await asyncio.shield(self._membership_task)  # It outlives the span.
 
     # -- choose --------------------------------------------------------------------------------------------------------
 
@@ -187,7 +183,6 @@ class SwarmPresence(Presence):
         membership.gossiper.activations = self._advertised_activations
         self._report.use(plan.runtime.gpus, plan.memory)  # Peers compare their GPUs while they claim layers.
         claim = partial(self._claim, plan)
-        self._traffic.follow(plan)
         self._traffic.begin(plan.source.shape)
         if config.layers is not None:
             layers = parse_layers(config.layers)
@@ -224,7 +219,14 @@ class SwarmPresence(Presence):
                 await cleanup.enter_async_context(in_background(job))
             follower = self._switching.follower
         if self._config.role is Role.TARGET and self._config.layers is None:
-            self.mover = Mover(self._choice, current, loader.download, lambda span: self._claim(current.plan, span), follower)
+            self.mover = Mover(
+                self._choice,
+                current,
+                loader.download,
+                lambda span: self._claim(current.plan, span),
+                follower,
+                self._traffic.quiet_rounds,
+            )
             cleanup.push_async_callback(self.mover.close)
         cleanup.push_async_callback(self._membership.gossiper.leave)
 
@@ -240,7 +242,7 @@ class SwarmPresence(Presence):
         self._report.use(loaded.plan.runtime.gpus, loaded.plan.memory, layout)
 
         def own_record() -> OwnRecord:
-            record = serving_record(config.role, addresses, service.state, source, scheduler, self._quotas)
+            record = serving_record(config.role, addresses, service.sessions.state, source, scheduler, self._quotas)
             return record.recommending(drafter, self.records())
 
         if self.mover:
@@ -251,7 +253,6 @@ class SwarmPresence(Presence):
 
     async def measure_links(self, loaded: Loaded) -> None:
         if self._config.role is Role.TARGET:
-            self._traffic.follow(loaded.plan)
             await self._traffic.while_serving(loaded.plan.source.shape, loaded.scheduler, loaded.service)
 
     def keep_place(self) -> None:

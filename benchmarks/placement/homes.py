@@ -23,8 +23,11 @@ from dsd_core.pipelines.memory.model_parts import Ends, ModelSize
 from dsd_core.pipelines.partition.members import Speed
 
 LAYER_BYTES = 1000
-TARGET_RATIO = 1.15
-SETTLE_ROUNDS = 150
+TARGET_RATIO = 1.25
+"""A further machine that would gain less stays a spare."""
+GPU_LAYER_SECONDS = 0.003
+"""A faster machine has a GPU, each of another kind."""
+SETTLE_ROUNDS = 450
 """The rounds that are simulated after the last machine has joined."""
 
 
@@ -67,10 +70,11 @@ def simulate(seed: int) -> Outcome:
         home.run(draw.choice((0, 1, 5, 20, 60)))
         home.join(computer)
     seconds, rounds = home.seconds_per_token(), 0
-    for elapsed in range(1, SETTLE_ROUNDS + 1):
-        home.run(1)
+    began = home.now
+    while home.now < began + SETTLE_ROUNDS:
+        home.run_quickly(5)
         if (now := home.seconds_per_token()) != seconds:
-            seconds, rounds = now, elapsed
+            seconds, rounds = now, home.now - began
     return Outcome(len(computers), seconds / best, rounds, max(node.moves for node in home.nodes.values()))
 
 
@@ -82,13 +86,14 @@ def random_home(draw: random.Random) -> tuple[ModelSize, list[Computer]]:
     size = ModelSize(layers, Ends(outer, outer, shared=outer * (draw.random() < 0.3)), buffers=LAYER_BYTES // 2)
     shares = [draw.uniform(1, 4) for _ in range(draw.randint(2, 5))]
     total = draw.uniform(1.0, 2.5) * size.span_bytes(range(len(layers)))
-    computers = []
+    computers: list[Computer] = []
     for share in shares:
         layer_seconds = 0.0003 * 40 ** draw.random()
         computer = Computer(
             name=f"{draw.getrandbits(32):08x}",
             memory=max(2 * LAYER_BYTES, int(total * share / sum(shares))),
             speed=Speed(layer_seconds, head_layers * layer_seconds),
+            gpu=f"GPU {len(computers)}" if layer_seconds < GPU_LAYER_SECONDS else "",
             link_seconds=draw.uniform(0.002, 0.008) if draw.random() < 1 / 3 else 0.0005,
             estimate_error=1.5 ** draw.uniform(-1, 1),
             calibration_error=1.05 ** draw.uniform(-1, 1),

@@ -9,8 +9,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any, cast
 
-from dsd_client.client import Client, ConversationOptions
+from dsd_client.client import Client
 from dsd_client.commands.options import GenerationOptions
+from dsd_client.conversation_options import ConversationOptions
 from dsd_client.gateway.engine.admission import AdmissionConfig
 from dsd_client.gateway.gateway import Gateway, GatewayConfig
 from dsd_client.gateway.http.keys import read_keys
@@ -25,7 +26,7 @@ from dsd_client.peers.swarm_wait import SwarmWait
 from dsd_core.cli.events import Events
 from dsd_core.cli.interpreter import prepare_to_serve
 from dsd_core.network.http_server import listening
-from dsd_core.network.local_host import require_local
+from dsd_core.network.links.local_host import require_local
 from dsd_core.tasks import in_background
 from dsd_core.waiting import retry
 from dsd_core.wake_lock import stay_awake_while

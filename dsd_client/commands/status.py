@@ -18,7 +18,7 @@ from dsd_client.terminal import status_table
 from dsd_core.membership.record import PeerRecord
 from dsd_core.model.interface import Model
 from dsd_core.network.banned_peers import BannedPeers
-from dsd_core.network.last_swarm import LastSwarm
+from dsd_core.network.joining.last_swarm import LastSwarm
 from dsd_core.network.transport import transport
 
 MAX_TABLE_WIDTH = 80
@@ -41,7 +41,7 @@ async def status(
     swarm = Swarm(seeds, connections, last, BannedPeers(data_dir), trusted_nodes(trust, seeds))
     try:
         source = await find_target(model, swarm)
-        found, drafters = await asyncio.gather(survey(swarm, source.shape), swarm.known_drafters())
+        found, drafters = await asyncio.gather(survey(swarm, source.shape), swarm.roster.informants.drafters())
         if found.problem is not None:
             await swarm.explain(found.problem, source.shape)
     finally:

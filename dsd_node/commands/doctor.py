@@ -28,14 +28,14 @@ from dsd_core.install_command import install_command
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import Reachability
 from dsd_core.model.interface import Runtime
-from dsd_core.network.certificates import peer_id_at
+from dsd_core.network.access.founder import founders_invitation
 from dsd_core.network.channels import SERVER_OPTIONS
-from dsd_core.network.first_contact import one_address_each
-from dsd_core.network.founder import founders_invitation
-from dsd_core.network.interfaces import local_hosts
+from dsd_core.network.joining.first_contact import one_address_each
+from dsd_core.network.links.interfaces import local_hosts
+from dsd_core.network.rpc.stubs import peer_stub
 from dsd_core.network.seeds import Seeds
 from dsd_core.network.status import error_of
-from dsd_core.network.stubs import peer_stub
+from dsd_core.network.tls.certificates import peer_id_at
 from dsd_core.network.transport import Secure
 from dsd_core.wire.v1 import peer_pb2
 from dsd_node.commands.libraries import require_sound_libraries
@@ -45,11 +45,11 @@ from dsd_node.gpu_setup.unused_gpu import outdated_build, unused_gpu
 from dsd_node.listening import bind
 from dsd_node.membership.swarm_membership import find_seeds
 from dsd_node.node_config import NodeConfig, parse_layers
-from dsd_node.placement.revision_pin import read_pin
 from dsd_node.placement.serving_plan import ServingPlan, plan_serving
 from dsd_node.reachability.hosts import resolve
 from dsd_node.reachability.system_firewall import check_system_firewall
 from dsd_node.reachability.trial import ask_running_node, try_paths
+from dsd_node.serving_history import read_pin
 from dsd_node.stage.scheduler import Scheduler
 
 CALL_SECONDS = 5.0

@@ -33,6 +33,8 @@ REPUBLISH_ROUNDS = 4.0
 """The interval between records in a small swarm. Round-trip times that were measured during a load must not stand for long."""
 NEIGHBOUR_ROUNDS = 45.0
 """The longest that a node that has moved keeps clients waiting for its neighbours to follow."""
+MAX_STEP_ROUNDS = 5.0
+"""The most time that counts between two decisions. A node that wakes from sleep has not yet waited for its peers at all."""
 STALE_ROUTE_SECONDS = 3.0
 """The least time between a switch and the next session. Clients reuse a pipeline for 2 s, and those of earlier releases do not
 say which layers they expect, so they would skip or repeat some."""
@@ -60,7 +62,9 @@ class Mover:
         fetch: Fetch,
         claim: Callable[[range], OwnRecord],
         orders: OrderedMoves | None = None,
+        quiet_rounds: Callable[[], float] = lambda: math.inf,
     ) -> None:
+        """`quiet_rounds` returns the time since the node last worked for a request."""
         self.decision = Decision()
         """The latest decision."""
         self._choice = choice
@@ -68,24 +72,25 @@ class Mover:
         self._downloader = Downloader(fetch)
         self._claim = claim
         self._orders = orders
+        self._quiet_rounds = quiet_rounds
         self._switched_at = self._published_at = self._changed_model_at = -math.inf
-        self._forget_plan(is_returning=current.layers == self.plan.last_layers != self.plan.all_layers)
+        self._decided_at = self._awake_rounds = 0.0
+        self._forget_plan()
 
     @property
     def plan(self) -> ServingPlan:
         return self._current.plan
 
-    def _forget_plan(self, *, is_returning: bool = False) -> None:
+    def _forget_plan(self) -> None:
         """Forget all that was learnt about placing an earlier plan."""
         self._rebalancer = self.plan.rebalancer(self._choice.peer)
         self._reach = self._choice.placement.reach
-        self.speed = SpeedWatch(self._choice, self.plan, is_returning=is_returning)
+        self._speed = SpeedWatch(self._choice, self.plan)
         self._withdrawn_until = -math.inf
 
     def note_speed(self, layers: range, costs: PassCosts) -> None:
         """Advertise the speed of the passes over `layers`, in place of the speed test's."""
-        if curve := costs.curve():
-            self.speed.note(layers, curve.seconds(1))
+        self._speed.note(layers, costs, self._rounds())
 
     async def next_move(self, costs: PassCosts | None = None) -> Move:
         """Take part in placement until the node should load another span, and return the move. The caller announces it.
@@ -111,7 +116,7 @@ class Mover:
             if costs is not None:
                 # A faster split of a model that is about to be replaced is not worth a download.
                 proposal = None if self._orders and self._orders.holds_back_moves else decision.next_span
-                is_ready = self._prepare(proposal)
+                is_ready = self._prepare(proposal) and not decision.awaits_idle
                 self._choice.advertise(next_span=proposal, is_ready=is_ready, is_spare=decision.is_spare)
             await asyncio.sleep(self._choice.round_seconds)
 
@@ -169,7 +174,9 @@ class Mover:
             self._choice.republish()
         if not any(member.peer == self._choice.peer for member in members) or self._awaits_followers():
             return Decision()
-        decision = await asyncio.to_thread(self._rebalancer.step, members, self._rounds(), self._choice.left)
+        self._awake_rounds += min(self._rounds() - self._decided_at, MAX_STEP_ROUNDS)
+        self._decided_at, quiet = self._rounds(), self._quiet_rounds()
+        decision = await asyncio.to_thread(self._rebalancer.step, members, self._awake_rounds, self._choice.left, quiet)
         return replace(decision, next_span=None, switch=False) if is_withdrawn else decision
 
     def _awaits_followers(self) -> bool:
@@ -178,7 +185,7 @@ class Mover:
         return is_recent and bool(followers_to_move(self._choice.known_records, self.plan.source.shape))
 
     def _prepare(self, layers: range | None) -> bool:
-        """Download `layers` and nothing else, and return whether they are on the disk."""
+        """Start or continue the download of `layers`, cancel any other, and return whether it is complete."""
         try:
             return self._downloader.prepare(layers)
         except DsdError as error:

@@ -14,8 +14,8 @@ from dsd_core.errors import ModelNotFound
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import Holding, PeerRecord, Role, SharingInfo
 from dsd_core.model.interface import Model, Span
+from dsd_core.network.access.founder import latest_order
 from dsd_core.network.banned_peers import BannedPeers
-from dsd_core.network.founder import latest_order
 from dsd_core.network.seeds import Seeds
 from dsd_core.network.transport import Transport
 from dsd_core.pipelines.needs import SwarmModel
@@ -23,9 +23,9 @@ from dsd_core.sharing.peer_weights import PeerWeights
 from dsd_core.tasks import in_background
 from dsd_core.wire.v1 import weights_pb2_grpc
 from dsd_node.node_config import NodeConfig
-from dsd_node.placement.revision_pin import read_root, write_root
 from dsd_node.placement.serving_plan import ServingPlan
 from dsd_node.rpc.late_services import LateServices
+from dsd_node.serving_history import read_root, write_root
 from dsd_node.sharing.copy_check import CopyCheck
 from dsd_node.sharing.gateway_drafter import GatewayDrafter, Request
 from dsd_node.sharing.offers import Offers

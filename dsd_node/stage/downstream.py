@@ -5,10 +5,10 @@ from contextlib import ExitStack, suppress
 
 from dsd_core.address import Address
 from dsd_core.errors import DsdError, PeerLost, TimedOut
-from dsd_core.network.shared_channels import SharedChannel
-from dsd_core.network.status import errors_of
-from dsd_core.network.stubs import stage_stub
-from dsd_core.network.write_watchdog import WriteWatchdog
+from dsd_core.network.rpc.shared_channels import SharedChannel
+from dsd_core.network.rpc.stubs import stage_stub
+from dsd_core.network.rpc.write_watchdog import WriteWatchdog
+from dsd_core.network.status import errors_of, naming_stage
 from dsd_core.wire.v1 import stage_pb2
 from dsd_node.uplink.links import NextStage
 from dsd_node.uplink.schedule import Flow
@@ -103,6 +103,11 @@ class Downstream:
             await self._watchdog.until_expired()
         raise error
 
+    async def idle_seconds(self) -> float | None:
+        """Return how long no later stage has worked on the session, or None if the next one does not say."""
+        reply = await self._watchdog.check_progress()
+        return reply.idle_seconds if reply.HasField("idle_seconds") and reply.idle_seconds >= 0 else None
+
     async def watch_link(self) -> None:
         """Raise TimedOut once a striped link delivers nothing any more."""
         await self._is_striped.wait()
@@ -120,16 +125,10 @@ class Downstream:
             with errors_of(f"the stage at {self._address}"):
                 await self._call
         except DsdError as error:
-            raise self._named(error) from None
+            raise naming_stage(error, self._address) from None
         raise PeerLost(f"the stage at {self._address} ended the session")
 
     def close(self) -> None:
         """Cancel the stream and release the channel, which makes the next stage close its session."""
         self._call.cancel()
         self._using.close()
-
-    def _named(self, error: DsdError) -> DsdError:
-        """Prefix the error's message with the stage's address, keeping its type and attributes such as `retry_after`."""
-        if "stage at" not in str(error):
-            error.args = (f"the stage at {self._address}: {error}",)
-        return error

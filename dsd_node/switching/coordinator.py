@@ -15,7 +15,7 @@ from dsd_core.errors import DsdError, InvalidWeights, OutOfCapacity, StorageFull
 from dsd_core.membership.orders import Order, OrderedModel
 from dsd_core.membership.record import PeerRecord, Role, State, is_same_model
 from dsd_core.model.interface import Model
-from dsd_core.network.founder import sign_order
+from dsd_core.network.access.founder import sign_order
 from dsd_core.network.identity import Identity
 from dsd_core.pipelines.switch.switch_leader import Downloads, SwitchLeader, TooLarge, Turn, machine_name
 from dsd_core.tasks import first_of, in_background
@@ -23,9 +23,10 @@ from dsd_node.placement.current_model import CurrentModel
 from dsd_node.placement.layer_choice import LayerChoice
 from dsd_node.placement.serving_plan import ServingPlan
 from dsd_node.placement.shortfall_message import describe_shortfall
+from dsd_node.serving_history import ordered_model_of
 from dsd_node.switching.demand import SwitchService
 from dsd_node.switching.follower import STEP_ROUNDS, as_switch_error
-from dsd_node.switching.order_book import OrderBook, ordered_model_of
+from dsd_node.switching.order_book import OrderBook
 from dsd_node.switching.requests import Report, Step, read_report, write_report
 
 log = logging.getLogger(__name__)
@@ -110,9 +111,11 @@ class Coordinator:
 
     async def _next_wanted(self, data_dir: Path) -> Report | OrderedModel:
         """Wait for the owner's request, or for the turn of a model that API requests wait for."""
-        while not (wanted := await self._take_request(data_dir) or self._demand.next_model(self._latest().current)):
+        while True:
+            request = await self._take_request(data_dir)
+            if wanted := request or self._demand.next_model(self._latest().current, self._choice.known_records):
+                return wanted
             await self._sleep(POLL_ROUNDS)
-        return wanted
 
     async def _next_request(self, data_dir: Path) -> Report:
         while not (request := await self._take_request(data_dir)):

@@ -23,6 +23,7 @@ from dsd_node.stage.session_options import SessionOptions
 from tests.client.conftest import Clients
 from tests.client.session.test_auditing import heard
 from tests.conftest import LAYERS, InProcessNode, InProcessSwarm, TinyModel
+from tests.simulation.world import simulated
 
 SCHEMA: dict[str, Any] = {
     "type": "object",
@@ -62,6 +63,7 @@ async def test_an_answer_obeys_its_schema_and_is_the_same_in_every_mode(
     assert text == json.dumps(said)
 
 
+@simulated
 async def test_a_stage_may_load_its_vocabulary_for_longer_than_a_call_may_take(
     new_swarm: InProcessSwarm, target: TinyModel, prompt: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -80,6 +82,7 @@ async def test_a_stage_may_load_its_vocabulary_for_longer_than_a_call_may_take(
     assert result.stats.reroutes == 0
 
 
+@simulated
 async def test_a_grammar_may_wait_for_others_for_longer_than_a_call_may_take(
     new_swarm: InProcessSwarm, target: TinyModel, prompt: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -88,7 +91,7 @@ async def test_a_grammar_may_wait_for_others_for_longer_than_a_call_may_take(
         await client.generate(prompt, max_new_tokens=1, schema={"type": "boolean"})  # loads the vocabulary
         monkeypatch.setattr(promised_sessions, "MAX_COMPILING_WAIT_SECONDS", 0.05)
         monkeypatch.setattr(lane_link, "CALL_SECONDS", 0.8)
-        turn = node.service._grammars._turn
+        turn = node.service._opener.grammars._turn
         await turn.acquire()
         asyncio.get_running_loop().call_later(1.5, turn.release)
         result = await client.generate(prompt, max_new_tokens=200, schema=SCHEMA)
@@ -96,6 +99,7 @@ async def test_a_grammar_may_wait_for_others_for_longer_than_a_call_may_take(
     assert result.stats.reroutes == 0
 
 
+@simulated
 async def test_a_stages_compile_timeout_is_a_refusal_and_not_a_lost_stage(
     new_swarm: InProcessSwarm, target: TinyModel, prompt: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -104,7 +108,7 @@ async def test_a_stages_compile_timeout_is_a_refusal_and_not_a_lost_stage(
         raise UsageError("the schema takes too long to compile; simplify it")
 
     node = await new_swarm.start(target, range(LAYERS))
-    monkeypatch.setattr(node.service._grammars, "_compile", time_out)
+    monkeypatch.setattr(node.service._opener.grammars, "_compile", time_out)
     monkeypatch.setattr(promised_sessions, "MAX_OPENING_WAIT_SECONDS", 0.05)
     async with Client(new_swarm.addresses, str(target), "none") as client:
         with pytest.raises(Refused, match="too long to compile"):
@@ -163,17 +167,17 @@ async def test_requests_and_audits_with_a_schema_avoid_old_stages(
     await start_old()
     new = [await new_swarm.start(target, range(LAYERS)) for _ in range(2)]
     async with Client(new_swarm.addresses, str(target), "none", audit=1.0) as client:
-        assert client._auditor is not None
+        assert client._shared.auditor is not None
         routes = set()
         for _ in range(4):
             async for chunk in client.stream(prompt, max_new_tokens=200, schema=SCHEMA):
                 routes.add(chunk.route)
-            await heard(client._auditor)
+            await heard(client._shared.auditor)
             await client.generate(prompt, max_new_tokens=8)
-            await heard(client._auditor)
+            await heard(client._shared.auditor)
         assert routes <= {(node.address,) for node in new}
-        assert client._auditor.blocks_passed == client._auditor.blocks_checked > 0
-        assert {client._auditor.book.standing(node.peer).strikes for node in new_swarm.nodes} == {0}
+        assert client._shared.auditor.blocks_passed == client._shared.auditor.blocks_checked > 0
+        assert {client._shared.auditor.book.standing(node.peer).strikes for node in new_swarm.nodes} == {0}
 
 
 async def test_a_schema_is_refused_when_every_stage_is_too_old(

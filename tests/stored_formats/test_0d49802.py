@@ -12,17 +12,16 @@ from dsd_core.gguf.local_file import LocalFile
 from dsd_core.gguf.weights import Weights
 from dsd_core.membership.orders import OrderedModel
 from dsd_core.network import private_file
-from dsd_core.network.founder import saved_proof, verified_order
+from dsd_core.network.access.founder import saved_proof, verified_order
 from dsd_core.network.identity import Identity
-from dsd_core.network.join_code import JoinCode
+from dsd_core.network.joining.join_code import JoinCode
 from dsd_core.sharing.hash_list import decode_list
 from dsd_core.sharing.offer import OwnFiles, hash_and_offer
 from dsd_core.sharing.peer_files import MODEL
 from dsd_launcher.home import Home
 from dsd_launcher.service.environment import restore_environment
 from dsd_node.membership.swarm_membership import find_seeds
-from dsd_node.placement.last_layers import read_last_layers
-from dsd_node.placement.revision_pin import read_root
+from dsd_node.serving_history import read_last_layers, read_root
 from dsd_node.switching import order_book, requests
 
 pytestmark = pytest.mark.quick

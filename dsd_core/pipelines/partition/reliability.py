@@ -1,5 +1,6 @@
 """What a node has learnt about its peers' conduct, and so which of them a split may rely on. Times are in gossip rounds."""
 
+import math
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
@@ -11,7 +12,8 @@ FOLLOW_ROUNDS, DISTRUST_ROUNDS = 15.0, 1800.0
 MAX_DESERTIONS = 2
 """A stage that has forced this many repairs within DISTRUST_ROUNDS, by changing its layers unasked, is avoided if possible."""
 LOAD_ROUNDS = 120.0
-"""After a peer has been loading for this long, the others do without it if they can."""
+"""A serving node does without a peer, if it can, once that has been loading for this much longer than it ever has itself.
+Otherwise two machines that load slowly would give up on each other in turn."""
 FLAP_OUTAGES, FLAP_OUTAGE_ROUNDS, FLAP_WINDOW_ROUNDS = 3, 30.0, 600.0
 """A peer flaps if it has had this many outages, of this length in all, within the window. A busy machine is also suspected now
 and then, but only for a round or two."""
@@ -29,7 +31,8 @@ class Reliability:
 
     def __init__(self, peer: str) -> None:
         self._peer = peer
-        self._loading_since: dict[str, float] = {}
+        self._served_at, self._longest_load = math.inf, 0.0
+        self._loaded_by: dict[str, float] = {}
         self._awaited_since: dict[str, float] = {}
         self._distrusted_until: dict[str, float] = {}
         self._desertions: list[tuple[str, float]] = []
@@ -40,7 +43,11 @@ class Reliability:
 
     def observe(self, members: Sequence[SpanHolder], now: float) -> None:
         others = [each for each in members if each.peer != self._peer]
-        self._loading_since = {each.peer: self._loading_since.get(each.peer, now) for each in others if not each.is_serving}
+        serves = any(each.is_serving for each in members if each.peer == self._peer)
+        self._served_at = now if serves else min(self._served_at, now)
+        self._longest_load = max(self._longest_load, now - self._served_at)
+        loading = (each.peer for each in others if not each.is_serving and (serves or self._is_overdue(each.peer, now)))
+        self._loaded_by = {peer: self._loaded_by.get(peer, now + LOAD_ROUNDS + self._longest_load) for peer in loading}
         self._distrusted_until = {peer: until for peer, until in self._distrusted_until.items() if now < until}
         self._desertions = [(peer, at) for peer, at in self._desertions if now - at < DISTRUST_ROUNDS]
         self._observe_outages(others, now)
@@ -49,7 +56,7 @@ class Reliability:
         """Return the members to plan with, from the most reliable ones to all of them."""
         wary = self.wary(members)
         desertions = Counter(peer for peer, _ in self._desertions)
-        prompt = (each for each in wary if now - self._loading_since.get(each.peer, now) < LOAD_ROUNDS)
+        prompt = (each for each in wary if not self._is_overdue(each.peer, now))
         return [[each for each in prompt if desertions[each.peer] < MAX_DESERTIONS], wary, list(members)]
 
     def wary(self, members: Sequence[SpanHolder]) -> list[SpanHolder]:
@@ -65,6 +72,9 @@ class Reliability:
 
     def note_desertions(self, peers: Iterable[str], now: float) -> None:
         self._desertions += [(peer, now) for peer in peers if peer != self._peer]
+
+    def _is_overdue(self, peer: str, now: float) -> bool:
+        return now > self._loaded_by.get(peer, now)
 
     def _observe_outages(self, others: Sequence[SpanHolder], now: float) -> None:
         """An outage lasts from a serving peer's loss or restart until it serves again. A reload for a move is none."""

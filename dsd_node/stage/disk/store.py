@@ -18,6 +18,7 @@ from collections.abc import Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
+from weakref import WeakValueDictionary
 
 from dsd_core import atomic_file
 from dsd_core.decoding.prefix_hashes import HashedTokens, PrefixHashes
@@ -43,6 +44,10 @@ SPARE_DISK_BYTES, SPARE_DISK_SHARE = 2 << 30, 0.05
 FILE_SYSTEM_BLOCK = 4096
 ENTRY_BYTES_PER_BLOCK = 200
 """An upper bound on the JSON of one block in an entry."""
+
+_open_stores: "WeakValueDictionary[Path, PrefixStore]" = WeakValueDictionary()
+"""The latest store of each data directory, while a span uses it. Only that store knows which files are being written."""
+_opening = threading.RLock()
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,10 +76,12 @@ class PrefixStore:
         private_file.make_directory(self._directory)
         if sys.platform != "win32":
             self._directory.chmod(0o700)
-        self._scan()
+        with _opening:
+            self._scan()
+            _open_stores[data_dir] = self
         self.expire()
         with self._lock:
-            self._make_room(0, ())
+            self._make_room(0)
 
     @property
     def nbytes(self) -> int:
@@ -123,7 +130,7 @@ class PrefixStore:
             entry.prompt_tokens = prompt_tokens
             self._users.update(set(names))
             needed = _entry_bytes(entry) + sum(_on_disk(fitting.blocks[index].nbytes) for index in new.values())
-            if not self._make_room(needed, self._superseded_by(entry)):
+            if not self._make_room(needed, entry):
                 _delete(self._release_blocks(entry), "no prefix uses it")
                 raise StorageFull(f"the disk of {self._directory} is nearly full; make room, or set --prefix-cache-disk 0")
             return PendingWrite(entry, {fitting.blocks[index]: str(self._path(name, BLOCK)) for name, index in new.items()})
@@ -204,17 +211,23 @@ class PrefixStore:
                 return saved.covering(block.start) if saved.is_divisible and block.start >= max(1, saved.min_length) else None
         return saved
 
-    def _make_room(self, nbytes: int, first: Collection[Entry]) -> bool:
-        """Evict entries until `nbytes` more fit: those of `first`, then the oldest of the caller that holds the most."""
+    def _make_room(self, nbytes: int, new: Entry | None = None) -> bool:
+        """Evict the oldest entries of the caller that holds the most, until `nbytes` more fit, or none if they never would.
+
+        The entry that `new` continues goes last, since it is all that its conversation has if the write is interrupted.
+        """
+        shared = {file.name for file in new.files if file.name in self._blocks} if new else set()
+        overlaps = {entry: count for entry in self._entries if (count := sum(file.name in shared for file in entry.files))}
+        continued = max(overlaps, key=lambda entry: (overlaps[entry], entry.used_at), default=None)
         disk = shutil.disk_usage(self._directory)
         limit = min(self._budget_bytes, self.nbytes + disk.free - min(SPARE_DISK_BYTES, int(SPARE_DISK_SHARE * disk.total)))
-        if nbytes > max(0, limit):
+        if nbytes + sum(_on_disk(self._blocks[name].nbytes) for name in shared) > max(0, limit):
             return False
         while self._entries and (self.nbytes + nbytes > limit or len(self._entries) + bool(nbytes) > MAX_ENTRIES):
             held = Counter[str]()
             for entry in self._entries:
                 held[entry.caller] += sum(file.nbytes // self._users[file.name] for file in entry.files)
-            evicted = max(self._entries, key=lambda entry: (entry in first, held[entry.caller], -entry.used_at))
+            evicted = max(self._entries, key=lambda entry: (entry is not continued, held[entry.caller], -entry.used_at))
             self._remove(evicted, "the prefix cache is full")
         return self.nbytes + nbytes <= limit
 
@@ -240,6 +253,13 @@ class PrefixStore:
 
     def _path(self, name: str, suffix: str) -> Path:
         return self._directory / (name + suffix)
+
+
+def expire_prefixes(data_dir: Path) -> None:
+    """Delete the expired prefixes of a data directory, whether or not a span has it open. Raises OSError."""
+    with _opening:
+        store = _open_stores.get(data_dir) or PrefixStore(data_dir, sys.maxsize, span="")
+        store.expire()
 
 
 def delete_all(data_dir: Path) -> None:

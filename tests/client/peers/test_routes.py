@@ -9,7 +9,6 @@ import pytest
 
 from dsd_client import Client
 from dsd_client.emulation.link import Link
-from dsd_client.peers import swarm
 from dsd_client.peers.pipeline_choice import RouteConstraints, links_of
 from dsd_client.peers.stage import Stage
 from dsd_client.peers.swarm import Swarm
@@ -91,7 +90,7 @@ async def test_new_conversations_follow_changes_in_link_latency(
         other.delay = FAR
         client = await stack.enter_async_context(Client([str(one.address), str(other.address)], str(target), "none"))
         assert await route(client, prompt) == [str(one.address)]
-        monkeypatch.setattr(swarm, "PEER_CACHE_SECONDS", 0.0)  # else a chain is good for a moment
+        monkeypatch.setattr("dsd_client.peers.roster.PEER_CACHE_SECONDS", 0.0)  # else a chain is good for a moment
         one.delay, other.delay = FAR, 0.0
         routes = [await route(client, prompt) for _ in range(RTT_SAMPLES)]
         assert routes[-1] == [str(other.address)]
@@ -126,7 +125,7 @@ async def test_a_long_conversation_stays_where_it_is_cached(target: TinyModel, n
         peers = Swarm(Seeds.parse([str(one.address), str(other.address)]), CALLER)
         stack.push_async_callback(peers.close)
         source = LaneSource(peers, target.source.shape, ChoiceRule(SamplingParams()), 16)
-        lane = await source.open()
+        lane = await source.open_first()
         stack.push_async_callback(lane.close)
         one.delay, other.delay = FAR, 0.0
         for _ in range(2 * RTT_SAMPLES):

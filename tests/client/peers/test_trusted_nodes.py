@@ -9,12 +9,11 @@ import pytest
 
 from dsd_client import Client
 from dsd_client.commands.status import status
-from dsd_client.peers import swarm as swarm_module
 from dsd_core.address import Address
 from dsd_core.errors import DsdError, NoPeers, NotCovered, Refused, UsageError
 from dsd_core.network.access.invitation import Invitation
 from dsd_core.network.identity import Identity
-from dsd_core.network.join_token import JoinToken
+from dsd_core.network.joining.join_token import JoinToken
 from dsd_node.membership import audit_reports
 from tests.client.drafters.conftest import start_drafter  # noqa: F401
 from tests.client.peers.test_discovery import members  # noqa: F401
@@ -22,6 +21,7 @@ from tests.client.session.test_auditing import answer_at, heard, make_liar
 from tests.client.session.test_failover import PROMPT, TOKENS, disturbed, slow_down
 from tests.conftest import LAYERS, eventually
 from tests.core.network.trust.test_invitations import CODE, FOUNDER, GUEST, PROOF, SWARM, revoking
+from tests.simulation.world import simulated
 
 # ruff: noqa: F811
 
@@ -54,7 +54,7 @@ async def test_routing_failover_and_audits_use_only_trusted_nodes(new_swarm, tar
     trust = [node.peer for node in trusted]
     async with Client(new_swarm.addresses, str(target), "none", trust=trust, timeout=10, audit=0.05) as client:
         result = await disturbed(client, kill, speculation="off")
-        await heard(client._auditor)
+        await heard(client._shared.auditor)
     target.greedy(PROMPT, TOKENS).assert_same(result.token_ids)
     assert len(set(readers(result)) & set(trust)) == len(readers(result)) == 2
     assert all(node.engine.stores for node in trusted), "the third has audited"
@@ -97,15 +97,16 @@ async def test_a_guest_trusts_people_by_the_names_that_the_founder_signed(member
         assert readers(result, "invitation") == [name]
 
 
+@simulated
 async def test_a_running_client_stops_using_a_revoked_node_that_serves_on(members, target, monkeypatch):
-    monkeypatch.setattr(swarm_module, "PEER_CACHE_SECONDS", 0.0)
+    monkeypatch.setattr("dsd_client.peers.roster.PEER_CACHE_SECONDS", 0.0)
     monkeypatch.setattr("dsd_client.peers.revocation_watch.INTERVAL_SECONDS", 0.0)
     north, south = await club(members, "north", "south")
     async with Client([token(GUEST, [south, north])], str(target), "none", trust=["south"], timeout=0.2) as client:
         assert readers(await client.generate(PROMPT, max_new_tokens=2)) == [south.peer]
         members.memberships[0].gossiper.access.learn(revoking(INVITATIONS["south"]))
         await eventually(lambda: south.peer in members.memberships[0].gossiper.expelled)
-        await client._swarm.list_nodes()
+        await client._swarm.roster.list_nodes()
         await eventually(lambda: south.peer in client._swarm._excluded)
         sessions = len(south.engine.stores)
         with pytest.raises((NotCovered, NoPeers)):
@@ -113,8 +114,8 @@ async def test_a_running_client_stops_using_a_revoked_node_that_serves_on(member
         assert len(south.engine.stores) == sessions
 
 
+@simulated
 async def test_an_open_conversation_leaves_a_revoked_node_that_serves_on(members, target, monkeypatch):
-    monkeypatch.setattr("dsd_client.session.driver.EXCLUSION_SECONDS", 0.02)
     monkeypatch.setattr("dsd_client.peers.revocation_watch.INTERVAL_SECONDS", 0.0)
     nodes = await club(members, "north", "south")
     async with (
@@ -186,7 +187,7 @@ async def test_a_contradicted_node_logs_the_claim_and_serves_on(members, target,
     with caplog.at_level(logging.WARNING, audit_reports.__name__):
         async with Client([token(GUEST, nodes)], str(target), "none", audit=1.0) as client:
             await answer_at(client, damaged, nodes)
-            await heard(client._auditor)
+            await heard(client._shared.auditor)
     (claim,) = [record.getMessage() for record in caplog.records if record.name == audit_reports.__name__]
     assert claim.startswith("a client of guest claims that this node's results differ from those of two other pipelines")
     async with Client([token(GUEST, nodes)], str(target), "none", trust=["south"]) as client:

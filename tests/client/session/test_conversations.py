@@ -28,6 +28,7 @@ from dsd_core.model.drafter import ModelDrafter
 from dsd_node.stage.session import session_ended
 from tests.client.conftest import Clients
 from tests.conftest import END, LAYERS, POSITIONS, InProcessSwarm, TinyModel, build_model, eventually, save
+from tests.simulation.world import simulated
 
 OtherFiles = Callable[..., Path]
 
@@ -193,11 +194,11 @@ async def test_cancellation_during_cleanup_frees_every_stage(
 
 async def test_an_abandoned_stream_still_fills_the_warm_start_cache(clients: Clients, prompt: list[int]) -> None:
     client = await clients(2)
-    client._experiences = WarmStartCache()
+    client._shared.warm_starts = WarmStartCache()
     answer = client.stream(prompt, max_new_tokens=40)
     await anext(answer)
     await answer.aclose()
-    assert len(client._experiences) == 1
+    assert len(client._shared.warm_starts) == 1
 
 
 async def test_ttft_includes_the_time_to_find_a_pipeline(
@@ -370,6 +371,7 @@ async def test_losing_a_stage_raises_an_error_with_the_partial_output(
         await new_swarm.is_free()
 
 
+@simulated
 async def test_a_frozen_stage_raises_an_error_with_the_partial_output(
     new_swarm: InProcessSwarm, target: TinyModel, prompt: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -624,8 +626,8 @@ async def test_a_session_closed_by_its_stage_is_reopened(
         chunks = 0
         async for _ in answers.ask([5, 6, 7], max_new_tokens=60):
             chunks += 1
-            for session_id in list(service._sessions) if chunks in (5, 20) else ():
-                await service._close(session_id, session_ended())
+            for session_id in list(service.sessions.running) if chunks in (5, 20) else ():
+                await service.sessions.close(session_id, session_ended())
         target.greedy([5, 6, 7], 60).assert_same(answers.result.token_ids)
         assert answers.result.stats.reroutes == 2
     await swarms[2].is_free()

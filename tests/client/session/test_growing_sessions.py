@@ -9,12 +9,13 @@ import pytest
 import pytest_asyncio
 
 from dsd_client import Client
-from dsd_client.session import lane_link, lane_source
+from dsd_client.session import lane_link, lane_search, lane_source
 from dsd_core.errors import OutOfCapacity
 from dsd_node.rpc import stage
 from dsd_node.stage import kv_allocator, session
 from tests.client.gateway.conftest import served
 from tests.conftest import POSITIONS, InProcessSwarm, TinyModel, build_model, save, swarm_of
+from tests.simulation.world import simulated
 
 ROOM = 400
 """Positions of each node, for sessions that may have 300 each."""
@@ -55,7 +56,7 @@ async def test_oversubscribed_sessions_wait_for_memory_and_all_complete(
     small: InProcessSwarm, target: TinyModel, prompt: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Clients of 0.4.0 and earlier reserve their whole limit, and retry."""
-    for module in (lane_link, lane_source):
+    for module in (lane_link, lane_search, lane_source):
         monkeypatch.setattr(module, "have_queues", lambda stages: False)
     waited = 0
     say = session.ServedSession._send_keepalive
@@ -112,10 +113,11 @@ async def test_a_request_that_can_never_fit_is_refused_without_retry_after(
 
 
 @pytest.mark.faults("sessions")
+@simulated
 async def test_an_idle_conversation_is_preempted_and_resumes_correctly(
     small: InProcessSwarm, target: TinyModel, prompt: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(stage, "QUIET_SECONDS", 0.0)
+    monkeypatch.setattr("dsd_node.limits.session_scheduler.QUIET_SECONDS", 0.0)
     async with (
         Client(small.addresses, str(target), "none") as client,
         client.conversation(positions=250, speculation="off") as talk,

@@ -152,7 +152,7 @@ async def test_cached_prefixes_are_private_to_their_caller(
         assert (await ask(client, prompt, caller="mia")).stats.cached_tokens == 0
         assert (await ask(client, prompt, caller="tom")).stats.cached_tokens == 0
         assert (await ask(other, prompt, caller="mia")).stats.cached_tokens == 0
-        other._kept_texts = deepcopy(client._kept_texts)
+        other._shared.prefixes = deepcopy(client._shared.prefixes)
         assert (await ask(other, prompt, caller="tom")).stats.cached_tokens == 0, "a tag opens nothing for another peer"
         again = await ask(client, prompt, caller="mia")
         assert again.stats.cached_tokens == len(prompt) - 1
@@ -227,14 +227,14 @@ async def test_eviction_while_a_session_opens_does_not_change_the_output(
     async with Client(keeping.addresses, str(target), "none") as client:
         first = await ask(client, prompt)
         service = keeping.nodes[0].service
-        dial, dialled = service._channels.to, list[int]()
+        dial, dialled = service.channels.to, list[int]()
 
         async def slowly(*given: Any) -> Any:
             dialled.append(len(service._kv_allocator.kept))
             await service._kv_allocator.drop_all()
             return await dial(*given)
 
-        service._channels.to = slowly  # type: ignore[method-assign]
+        service.channels.to = slowly  # type: ignore[method-assign]
         longer = [*prompt, *(first.token_ids if is_whole else ()), *prompt[:5]]
         async with client.conversation(positions=len(longer) + NEW, beginning=longer) as answers:
             async for _ in answers.ask(longer, max_new_tokens=NEW):
@@ -267,8 +267,8 @@ async def test_the_number_of_cached_prefixes_is_bounded(
                 async for _ in answers.ask([token, *prompt], max_new_tokens=NEW):
                     break  # and leaves
         assert kept(keeping) == [3, 3]
-        assert client._kept_texts is not None
-        assert len(client._kept_texts._texts) <= 3
+        assert client._shared.prefixes is not None
+        assert len(client._shared.prefixes._texts) <= 3
         assert (await ask(client, [8, *prompt])).stats.cached_tokens == len(prompt)
         assert (await ask(client, [1, *prompt])).stats.cached_tokens == 0
 
@@ -347,7 +347,7 @@ async def test_draining_empties_the_prefix_cache(target: TinyModel, prompt: list
     async with swarm_of(target, 1, keep_seconds=600.0) as swarm, Client(swarm.addresses, str(target), "none") as client:
         await ask(client, prompt)
         assert kept(swarm) == [1]
-        await swarm.nodes[0].service.drain()
+        await swarm.nodes[0].service.sessions.drain()
         assert kept(swarm) == [0]
         await swarm.is_free()
 
@@ -356,7 +356,7 @@ async def test_cached_prefixes_expire(target: TinyModel, prompt: list[int]) -> N
     async with swarm_of(target, 1, keep_seconds=0.05) as swarm, Client(swarm.addresses, str(target), "none") as client:
         await ask(client, prompt)
         assert kept(swarm) == [1], "nothing expires until the periodic task runs"
-        tidying = asyncio.create_task(swarm.nodes[0].service.close_idle(every=0.01))
+        tidying = asyncio.create_task(swarm.nodes[0].service.sessions.close_idle(every=0.01))
         await eventually(lambda: kept(swarm) == [0])
         tidying.cancel()
         await swarm.is_free()
@@ -367,9 +367,9 @@ async def test_an_auditing_pipeline_caches_the_prefix_too(target: TinyModel, pro
         await swarm.start(target, range(LAYERS), keep_seconds=600.0)
         async with Client(swarm.addresses, str(target), "none", audit=1.0) as client:
             await ask(client, prompt)
-            assert client._auditor is not None
-            await client._auditor._claims.join()
-            assert client._auditor.blocks_passed > 0
+            assert client._shared.auditor is not None
+            await client._shared.auditor._claims.join()
+            assert client._shared.auditor.blocks_passed > 0
             assert kept(swarm) == [1, 1]
 
 

@@ -10,13 +10,15 @@ import pytest
 
 from dsd_client import Client
 from dsd_client.gateway.engine import generation
-from dsd_client.session import lane_link, lane_source, queueing
+from dsd_client.session import lane_link, lane_search, lane_source, queueing
 from dsd_core.errors import OutOfCapacity
 from dsd_core.tasks import cancel_all
+from dsd_node.limits.session_scheduler import SessionScheduler
 from dsd_node.rpc import stage
 from dsd_node.stage import kv_allocator, session
 from tests.client.gateway.conftest import served
 from tests.conftest import LAYERS, eventually, swarm_of
+from tests.simulation.world import simulated
 
 ROOM = 200
 """The KV tokens of each stage. They hold one request for LONG."""
@@ -30,7 +32,7 @@ def small_steps(monkeypatch):
     monkeypatch.setattr(lane_source, "ANSWER_TOKENS", 16)
     monkeypatch.setattr(kv_allocator, "GROWTH_TOKENS", 16)
     monkeypatch.setattr(session, "KEEPALIVE_SECONDS", 0.02)
-    monkeypatch.setattr(stage, "QUEUE_POLL_SECONDS", 0.05)
+    monkeypatch.setattr("dsd_node.stage.kv_waits.QUEUE_POLL_SECONDS", 0.05)
 
 
 @asynccontextmanager
@@ -39,7 +41,7 @@ async def tight(target, stages=2, **options):
         for node in swarm.nodes:
             node.service._quotas.is_private = True
             node.service._quotas.grant(node.engine.span.kv_bytes(ROOM))
-        upkeep = [asyncio.create_task(node.service.close_idle(every=0.05)) for node in swarm.nodes]
+        upkeep = [asyncio.create_task(node.service.sessions.close_idle(every=0.05)) for node in swarm.nodes]
         try:
             yield swarm
         finally:
@@ -56,9 +58,10 @@ def holding(client):
 
 
 def waiting(swarm):
-    return sum(node.service._queue.waiting for node in swarm.nodes)
+    return sum(len(node.service._admission.queue.waiting) for node in swarm.nodes)
 
 
+@simulated
 async def test_separate_clients_are_served_in_order_whatever_their_clocks_and_see_their_positions(target, monkeypatch):
     positions, finished, requests = [[], [], []], [], []
 
@@ -71,7 +74,7 @@ async def test_separate_clients_are_served_in_order_whatever_their_clocks_and_se
         first, *others = [await stack.enter_async_context(client_of(swarm, target)) for _ in range(4)]
         async with holding(first):
             for number, client in enumerate(others):
-                slow_clock = SimpleNamespace(time=lambda behind=number: time.time() - 1e6 * behind, monotonic=time.monotonic)
+                slow_clock = SimpleNamespace(**vars(time) | {"time": lambda behind=number: time.time() - 1e6 * behind})
                 monkeypatch.setattr(queueing, "time", slow_clock)
                 requests.append(asyncio.create_task(ask(client, number)))
                 await eventually(positions[number].__len__)
@@ -81,6 +84,7 @@ async def test_separate_clients_are_served_in_order_whatever_their_clocks_and_se
     assert [(seen[0], seen[-1]) for seen in positions] == [(1, None), (2, None), (3, None)]
 
 
+@simulated
 async def test_the_owner_overtakes_a_remote_user(target, monkeypatch):
     finished = []
     async with tight(target, 1) as swarm, client_of(swarm, target) as client:
@@ -100,8 +104,9 @@ async def test_the_owner_overtakes_a_remote_user(target, monkeypatch):
     assert finished == ["owner", "guest"]
 
 
+@simulated
 async def test_a_lone_request_makes_no_call_to_a_queue(target, monkeypatch):
-    monkeypatch.setattr(lane_source, "QueuedRequest", None)
+    monkeypatch.setattr(queueing, "QueuedRequest", None)
     async with tight(target) as swarm, client_of(swarm, target) as client:
         for token in (1, 2, 3):
             await client.generate([token, *LONG], **PLAIN)
@@ -118,6 +123,7 @@ async def test_a_cancelled_request_frees_its_place_and_what_earlier_stages_have_
         assert (waiting(swarm), first.sessions) == (0, 0)
 
 
+@simulated
 async def test_a_request_that_is_cancelled_as_it_is_admitted_leaves_no_session(target, monkeypatch):
     leave = queueing.QueuedRequest._leave
 
@@ -134,39 +140,42 @@ async def test_a_request_that_is_cancelled_as_it_is_admitted_leaves_no_session(t
         assert (request.cancelled(), swarm.nodes[0].service._quotas.sessions) == (True, 0)
 
 
-async def test_a_queued_request_does_not_block_a_session_that_cannot_be_suspended(target, monkeypatch):
-    monkeypatch.setattr(queueing, "RENEW_SECONDS", 0.05)
+@simulated
+async def test_a_queued_request_does_not_block_a_session_that_cannot_be_suspended(target):
     async with tight(target) as swarm, client_of(swarm, target) as client:
         first, last = (node.service._quotas for node in swarm.nodes)
         size = swarm.nodes[0].engine.span.kv_bytes
         first.open_session(b"of 0.4.0", "peer", size(20), size(150))
         last.open_session(b"of 0.4.0", "peer", last.total_bytes * 3 // 4, last.total_bytes * 3 // 4)
         request = asyncio.create_task(client.generate(LONG, **PLAIN))
-        await eventually(lambda: swarm.nodes[1].service._queue.waiting == 1)
-        await asyncio.wait_for(first.grow(b"of 0.4.0", size(150)), 5)
+        await eventually(lambda: len(swarm.nodes[1].service._admission.queue.waiting) == 1)
+        assert not first.budget.grow(b"of 0.4.0", size(150))
+        await eventually(lambda: not first.budget.waiting, 5)
         for quotas in (first, last):
             quotas.close_session(b"of 0.4.0")
         target.greedy(LONG, 2).assert_same((await request).token_ids)
 
 
+@simulated
 async def test_the_timeout_counts_only_while_the_queue_stands_still(target, monkeypatch):
     async with tight(target, 1) as swarm, client_of(swarm, target) as other, client_of(swarm, target, timeout=0.3) as client:
         async with holding(other):
-            monkeypatch.setattr(stage.StageService, "_is_computing", lambda _: True)
+            monkeypatch.setattr(SessionScheduler, "_is_computing", lambda *_: True)
             request = asyncio.create_task(client.generate(LONG, **PLAIN))
             assert not (await asyncio.wait([request], timeout=0.7))[0]
-            monkeypatch.setattr(stage.StageService, "_is_computing", lambda _: False)
+            monkeypatch.setattr(SessionScheduler, "_is_computing", lambda *_: False)
             with pytest.raises(OutOfCapacity, match="stands still") as refused:
                 await request
         assert refused.value.retry_after
 
 
+@simulated
 async def test_a_stage_that_admits_and_then_refuses_is_not_asked_for_ever(target, monkeypatch):
     async def refuse(*_):
         raise OutOfCapacity("no memory left", retry_after=1.0)
 
-    monkeypatch.setattr(lane_source, "MAX_FALSE_ADMISSIONS", 1)
-    monkeypatch.setattr(lane_source, "BROKEN_PAUSE_SECONDS", 0.0)
+    monkeypatch.setattr(queueing, "MAX_FALSE_ADMISSIONS", 1)
+    monkeypatch.setattr(queueing, "BROKEN_PAUSE_SECONDS", 0.0)
     monkeypatch.setattr(stage.StageService, "_open", refuse)
     async with tight(target, 1) as swarm, client_of(swarm, target) as client:
         with pytest.raises(OutOfCapacity, match="no memory left"):
@@ -224,7 +233,7 @@ async def test_a_stream_shows_its_position_at_a_node(target, path, fields, shown
 @pytest.mark.faults("load")
 async def test_a_stream_that_older_nodes_refuse_has_its_status(target, monkeypatch):
     monkeypatch.setattr(generation, "KEEP_ALIVE_SECONDS", 1.0)  # after the first refusal, and before the timeout
-    for module in (lane_link, lane_source):
+    for module in (lane_link, lane_search, lane_source):
         monkeypatch.setattr(module, "have_queues", lambda stages: False)
     async with (
         tight(target, 1) as swarm,
@@ -238,6 +247,7 @@ async def test_a_stream_that_older_nodes_refuse_has_its_status(target, monkeypat
     assert (response.status_code, "Retry-After" in response.headers) == (429, True)
 
 
+@simulated
 async def test_the_disk_is_read_once_and_only_after_admission(target, tmp_path, monkeypatch):
     loads, load = [], kv_allocator.KvAllocator.load_from_disk
     monkeypatch.setattr(kv_allocator.KvAllocator, "load_from_disk", lambda *given: loads.append(1) or load(*given))
@@ -254,9 +264,9 @@ async def test_the_disk_is_read_once_and_only_after_admission(target, tmp_path, 
         assert ((await request).stats.cached_tokens >= 128, loads) == (True, [1])
 
 
+@simulated
 async def test_a_queued_request_moves_to_a_replica_that_has_room_first(target, monkeypatch):
-    monkeypatch.setattr(lane_source, "REROUTE_SECONDS", 0.2)
-    monkeypatch.setattr("dsd_client.peers.swarm.PEER_CACHE_SECONDS", 0.0)
+    monkeypatch.setattr("dsd_client.peers.roster.PEER_CACHE_SECONDS", 0.0)
     async with tight(target, 1) as swarm:
         replica = await swarm.start(target, range(LAYERS))
         replica.service._quotas.is_private = True
@@ -266,7 +276,7 @@ async def test_a_queued_request_moves_to_a_replica_that_has_room_first(target, m
         async with client_of(swarm, target) as client:
             request = asyncio.create_task(client.generate(LONG, **PLAIN))
             await eventually(lambda: waiting(swarm) == 1)
-            [free] = [node for node in swarm.nodes if not node.service._queue.waiting]
+            [free] = [node for node in swarm.nodes if not node.service._admission.queue.waiting]
             free.service._quotas.close_session(b"other")
             await request
-            assert (free.service.admitted, waiting(swarm)) == (1, 0)
+            assert (free.service.sessions.admitted, waiting(swarm)) == (1, 0)

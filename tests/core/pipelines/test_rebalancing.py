@@ -53,7 +53,7 @@ def test_a_gpu_takes_all_that_it_fits_from_a_cpu(order, apart):
 
 
 def test_neighbours_download_first_and_then_move_their_boundary_together():
-    slow_download = Computer("b", 24, GPU, layers_per_round=0.25)
+    slow_download = Computer("b", 24, GPU, gpu="RTX", layers_per_round=0.25)
     home = home_of(Computer("a", 24, CPU), replace(slow_download, speed=CPU.scaled(5)), apart=60)
     assert widths(home) == {"a": 24, "b": 12}
     home.nodes["b"].computer = slow_download
@@ -61,6 +61,11 @@ def test_neighbours_download_first_and_then_move_their_boundary_together():
     home.run(80)
     assert widths(home) == {"a": 12, "b": 24}
     assert 0 < home.unserved_rounds <= RELOAD
+
+
+def test_a_founder_that_is_downloading_the_whole_model_drops_the_layers_that_a_gpu_takes():
+    home = home_of(Computer("cpu", 36, CPU, layers_per_round=0.5), Computer("gpu", 24, GPU), apart=5)
+    assert home.nodes["cpu"].fetched_layers == 12
 
 
 def test_a_machine_that_would_slow_the_pipeline_is_a_spare():
@@ -134,7 +139,7 @@ def test_a_random_home_settles_near_the_best_split(seed):
 
 @pytest.mark.parametrize("fixed_to", [None, range(12, 36)], ids=["automatic", "fixed"])
 def test_a_slowdown_moves_layers_only_once_it_has_lasted(fixed_to):
-    home = home_of(Computer("cpu", 36, CPU), Computer("gpu", 24, GPU, is_fixed_to=fixed_to))
+    home = home_of(Computer("cpu", 36, CPU), Computer("gpu", 24, GPU, is_fixed_to=fixed_to), apart=60)
     lie(home, "gpu", speed=CPU.scaled(10))
     home.run(int(SLOWDOWN_ROUNDS) - 5)
     assert widths(home)["cpu"] == 12
@@ -201,7 +206,18 @@ def test_the_layers_of_a_peer_that_never_finishes_loading_are_taken_over():
     lie(home, "liar", span=range(12, 36), next_span=range(12, 36), is_ready=True, is_serving=False)
     home.run(300)
     assert home.spans["honest"] == range(36)
-    assert home.unserved_rounds <= reliability.LOAD_ROUNDS + RELOAD
+    own_load = 36 / home.nodes["honest"].computer.layers_per_round + LOAD_ROUNDS
+    assert home.unserved_rounds <= reliability.LOAD_ROUNDS + own_load + RELOAD
+
+
+def test_a_gpu_that_comes_and_goes_under_new_keys_causes_ever_fewer_moves():
+    home = home_of(Computer("cpu", 36, CPU))
+    for turn in range(12):
+        home.place(Computer(f"gpu{turn}", 24, GPU, gpu="RTX"), range(12, 36))
+        home.run_quickly(60)
+        home.leave(f"gpu{turn}")
+        home.run_quickly(int(AWAY_ROUNDS))
+    assert 0 < moves(home) <= 16
 
 
 def test_a_peer_that_keeps_changing_its_claims_causes_ever_fewer_moves():

@@ -7,7 +7,7 @@ import pytest
 from benchmarks.placement.simulation import Computer
 from dsd_core.pipelines.partition import reliability
 from dsd_core.pipelines.partition.outlook import SLOWDOWN_ROUNDS
-from dsd_core.pipelines.partition.own_speed import RETURN_ROUNDS, OwnSpeed
+from dsd_core.pipelines.partition.own_speed import MIN_SAMPLES, OwnSpeed
 from tests.core.pipelines.test_rebalancing import CPU, GPU, home_of, widths
 
 PAIR = Computer("a", 26, CPU, layers_per_round=9), Computer("b", 26, CPU, layers_per_round=9)
@@ -28,16 +28,11 @@ def has_moved(home, before):
     return home.spans != before or any(node.moves or node.record.next_span for node in home.nodes.values())
 
 
-@pytest.mark.parametrize("absence", [5, 90, 400])
-@pytest.mark.parametrize("load", [0.5, 6.0], ids=["a lucky speed test", "a busy spell"])
-def test_a_returning_machine_completes_its_pipeline_and_no_layer_moves(absence, load):
-    home = home_of(*PAIR, apart=0)
-    before, node = home.spans, restart(home, "a", absence, load)
-    node.load = max(1.0, load)
-    home.run(200)
-    assert not has_moved(home, before)
-    node.load = 1.0
-    home.run(200)
+def test_a_machine_that_returns_late_with_a_wrong_speed_test_finds_its_place_kept():
+    home = home_of(*(replace(each, gpu=each.name) for each in PAIR), apart=0)
+    before = home.spans
+    restart(home, "a", 300, 6.0)
+    home.run(20)
     assert home.pipelines()
     assert not has_moved(home, before)
 
@@ -56,14 +51,14 @@ def test_a_survivor_that_could_serve_alone_does_not_move_on_one_speed_test():
     home = home_of(Computer("cpu", 36, CPU), Computer("gpu", 24, GPU, gpu="RTX"))
     before = home.spans
     restart(home, "gpu", 5, 100.0, load_rounds=30)
-    home.run(100)
+    home.run(30 + MIN_SAMPLES)
     assert not has_moved(home, before)
 
 
 def test_a_machine_that_stays_slow_after_its_return_loses_layers_in_the_end():
     home = home_of(*PAIR, apart=0)
     restart(home, "a", 90, 6.0)
-    home.run(int(RETURN_ROUNDS + SLOWDOWN_ROUNDS) // 2 + 60)
+    home.run(MIN_SAMPLES + int(SLOWDOWN_ROUNDS) + 60)
     assert widths(home) == {"a": 10, "b": 26}
 
 

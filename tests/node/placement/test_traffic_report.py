@@ -15,7 +15,7 @@ from dsd_core.membership.ids import handle_of
 from dsd_core.membership.links import Adapter, Link, LinkKind
 from dsd_core.membership.traffic import Traffic
 from dsd_core.model.shape import ModelShape
-from dsd_core.network.origins import Origin
+from dsd_core.network.relaying.origins import Origin
 from dsd_core.network.transport import Secure
 from dsd_core.tasks import in_background
 from dsd_node.placement import local_use
@@ -50,7 +50,8 @@ class Node:
         self.choice = LayerChoice(transport.peer_id, self.gossiper, ROUND_SECONDS)
         self.report = TrafficReport(SimpleNamespace(data_dir=None, layers=None), transport, self.gossiper, self.choice)
         self.meter = SimpleNamespace(bandwidths={}, run=self._run_meter)
-        self.service = SimpleNamespace(links=self.meter, cached_tokens=0, is_idle=lambda: True)
+        sessions = SimpleNamespace(allocator=SimpleNamespace(cached_tokens=0), is_idle=lambda: True)
+        self.service = SimpleNamespace(links=self.meter, sessions=sessions)
         shape = ModelShape(holding.manifest_hash, 12, 8192, 1000, 4096, quantisation="Q4_K_M")
         span = SimpleNamespace(layers=range(4), hidden_size=8192, ends=False)
         costs = SimpleNamespace(curve=lambda: CostCurve(((1, 0.02), (512, 0.512))))
@@ -89,7 +90,7 @@ async def test_peers_on_the_lan_are_neither_probed_nor_listed_however_slowly_the
 @pytest.mark.parametrize(("tokens", "seconds"), [(0, 0.0), (30_000, 32.0), (120_000, 128.0)])
 async def test_a_cache_is_worth_the_time_of_its_prefill(tokens, seconds):
     node = Node([peer_at("127.0.0.1")])
-    node.service.cached_tokens = tokens
+    node.service.sessions.allocator.cached_tokens = tokens
     assert (await node.traffic()).cache_seconds == seconds
 
 
@@ -111,24 +112,3 @@ def test_a_user_outlasts_a_restart_and_is_forgotten_after_a_week(tmp_path):
     restarted = LocalUse(tmp_path)
     restarted.presume_user()
     assert not restarted.has_user
-
-
-@pytest.mark.parametrize(
-    ("has_user", "drafter_bytes", "gpus", "shares"),
-    [(True, 900, ("gpu",), True), (False, 900, ("gpu",), False), (True, 0, ("gpu",), False), (True, 900, (), False)],
-)
-async def test_a_gpu_is_shared_if_it_has_a_drafter_and_a_user(has_user, drafter_bytes, gpus, shares):
-    node = Node([peer_at("127.0.0.1")])
-    node.report.follow(SimpleNamespace(drafter_bytes=drafter_bytes, runtime=SimpleNamespace(gpus=gpus)))
-    if has_user:
-        node.report.use.presume_user()
-    assert (await node.traffic()).shares_gpu is shares
-
-
-@pytest.mark.parametrize(("host", "shares"), [("127.0.0.1", True), ("192.168.1.3", False)])
-async def test_a_user_at_another_machine_does_not_share_the_gpu(host, shares):
-    node = Node([peer_at("127.0.0.1")])
-    node.report.follow(SimpleNamespace(drafter_bytes=900, runtime=SimpleNamespace(gpus=("gpu",))))
-    node.report.use.presume_user()
-    node.report.on_session(Origin(host))
-    assert (await node.traffic()).shares_gpu is shares

@@ -11,11 +11,11 @@ from dsd_core.address import Address
 from dsd_core.backends.pytorch import kv_cache
 from dsd_core.errors import DsdError, OutOfCapacity, ProtocolError, Refused, TimedOut
 from dsd_core.membership.ids import PeerId, public_bytes_of
-from dsd_core.network import shared_channels
 from dsd_core.network.identity import Identity
-from dsd_core.network.shared_channels import SharedChannels
+from dsd_core.network.rpc import shared_channels
+from dsd_core.network.rpc.shared_channels import SharedChannels
+from dsd_core.network.rpc.stubs import stage_stub
 from dsd_core.network.status import abort, error_of
-from dsd_core.network.stubs import stage_stub
 from dsd_core.network.transport import Secure
 from dsd_core.wire import VERSIONS
 from dsd_core.wire.v1 import stage_pb2, stage_pb2_grpc
@@ -25,6 +25,7 @@ from dsd_node.stage import session as served_session
 from dsd_node.stage.downstream import Downstream
 from tests.conftest import LAYERS, POSITIONS, InProcessNode, InProcessSwarm, TinyModel, dial, eventually
 from tests.node.conftest import RawSession, close_session, failure_of, open_raw, refusal
+from tests.simulation.world import simulated
 
 PROMPT = [5, 6, 7, 8]
 NOWHERE: dict[str, Any] = {"downstream": "127.0.0.1:1", "downstream_peer": public_bytes_of(Identity.ephemeral().peer_id)}
@@ -157,7 +158,7 @@ async def test_a_cancelled_close_still_releases_all_memory(one_stage: InProcessS
     """The call is cancelled while the close waits for the scheduler."""
     [node] = one_stage.nodes
     async with open_raw([node]) as session, node.engine.held_up():
-        closing = asyncio.create_task(node.service._close(session.session_id, served_session.session_ended()))
+        closing = asyncio.create_task(node.service.sessions.close(session.session_id, served_session.session_ended()))
         await asyncio.sleep(0)
         closing.cancel()
         await asyncio.wait([closing])
@@ -188,7 +189,7 @@ async def test_a_client_disconnect_frees_every_stage(four_stages: InProcessSwarm
 
 async def test_an_idle_session_is_closed(new_swarm: InProcessSwarm, target: TinyModel) -> None:
     node = await new_swarm.start(target, range(LAYERS))
-    watch = asyncio.create_task(node.service.close_idle(every=0.02))
+    watch = asyncio.create_task(node.service.sessions.close_idle(every=0.02))
     try:
         async with open_raw([node], idle_seconds=1) as idle, open_raw([node], idle_seconds=60) as busy:
             await busy.greedy(PROMPT, 2)
@@ -203,15 +204,16 @@ async def test_an_idle_session_is_closed(new_swarm: InProcessSwarm, target: Tiny
         await asyncio.wait([watch])
 
 
+@simulated
 async def test_a_session_without_a_first_frame_times_out_early(
-    new_swarm: InProcessSwarm, target: TinyModel, monkeypatch: pytest.MonkeyPatch
+    new_swarm: InProcessSwarm, target: TinyModel
 ) -> None:
-    monkeypatch.setattr(served_session, "FIRST_FRAME_SECONDS", 0.5)
     node = await new_swarm.start(target, range(LAYERS))
-    watch = asyncio.create_task(node.service.close_idle(every=0.02))
+    watch = asyncio.create_task(node.service.sessions.close_idle(every=0.02))
     try:
-        async with open_raw([node], idle_seconds=60) as silent, open_raw([node], idle_seconds=60) as begun:
+        async with open_raw([node], idle_seconds=600) as silent, open_raw([node], idle_seconds=600) as begun:
             await begun.greedy(PROMPT, 2)
+            await asyncio.sleep(served_session.FIRST_FRAME_SECONDS - 1)
             assert isinstance(await silent.verdict_failure(), TimedOut)
             await begun.send_run([9], 0)
             await begun.verdict()
@@ -220,9 +222,10 @@ async def test_a_session_without_a_first_frame_times_out_early(
         await asyncio.wait([watch])
 
 
+@simulated
 async def test_a_session_with_frames_is_not_idle(new_swarm: InProcessSwarm, target: TinyModel) -> None:
     node = await new_swarm.start(target, range(LAYERS))
-    watch = asyncio.create_task(node.service.close_idle(every=0.02))
+    watch = asyncio.create_task(node.service.sessions.close_idle(every=0.02))
     try:
         async with open_raw([node], idle_seconds=1) as session:
             for _ in range(6):
@@ -238,12 +241,13 @@ async def test_closing_a_session_clears_its_token_tree(one_stage: InProcessSwarm
     (node,) = one_stage.nodes
     async with open_raw([node]) as session:
         await session.greedy(PROMPT, 2)
-        (served,) = node.service._sessions.values()
+        (served,) = node.service.sessions.running.values()
         assert served._tree.held
         await close_session(node, session.session_id)
         await eventually(lambda: not served._tree.held)
 
 
+@simulated
 async def test_the_heap_is_trimmed_once_after_the_last_session_closes(
     new_swarm: InProcessSwarm, target: TinyModel, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -13,6 +13,7 @@ from dsd_core.tasks import in_background
 from dsd_node.stage.disk import cache
 from tests.conftest import eventually
 from tests.node.stage.disk.restarts import Machines, longest_entry, real_nodes
+from tests.simulation.world import simulated
 
 PROMPT = [1 + 7 * index % 300 for index in range(300)]
 
@@ -55,7 +56,7 @@ async def test_a_turn_copies_only_its_new_blocks_and_stays_in_memory(machines, m
         copied.clear()
         assert (await client.generate(longer, max_new_tokens=1)).stats.cached_tokens == 300
         await machines.until_saved(len(longer))
-        assert [node.service.cached_tokens for node in machines.swarm.nodes] == [384, 384]
+        assert [node.service.sessions.allocator.cached_tokens for node in machines.swarm.nodes] == [384, 384]
         restarted = machines.after_a_power_cut()
     assert min(copied) > 256
     assert "loaded a prefix" not in caplog.text
@@ -84,6 +85,7 @@ async def test_agents_that_never_pause_are_saved(machines, monkeypatch):
         await eventually(lambda: all(len(machines.files("*.prefix", node)) >= 2 for node in range(2)), 60.0)
 
 
+@simulated
 async def test_a_full_disk_is_reported_in_one_line_and_the_node_serves_on(machines, monkeypatch, caplog):
     async with machines.running() as client:
         monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(total=1 << 40, free=1 << 20))

@@ -16,7 +16,7 @@ from dsd_core.errors import InvalidWeights, StorageFull
 from dsd_core.model.block_files import Background, read_blocks, write_blocks
 from dsd_core.model.prefix_archive import Block, SavedPrefix, block_ranges
 from dsd_node.stage.disk import entry as entries
-from dsd_node.stage.disk.store import DIRECTORY, MAX_AGE_SECONDS, PrefixStore
+from dsd_node.stage.disk.store import DIRECTORY, MAX_AGE_SECONDS, PrefixStore, expire_prefixes
 
 pytestmark = pytest.mark.quick
 
@@ -109,6 +109,25 @@ def test_a_failed_entry_leaves_the_one_that_it_would_have_replaced(tmp_path, mon
     assert found(PrefixStore(tmp_path, 1 << 30, "span"), text(600)) == 256
 
 
+@pytest.mark.parametrize("next_turn", [text(1400), text(900) + [7] * 500], ids=["continued", "regenerated"])
+@pytest.mark.parametrize("other_caller", ["a", "b"])
+def test_an_interrupted_write_to_a_full_cache_leaves_the_previous_turn(tmp_path, next_turn, other_caller):
+    store = PrefixStore(tmp_path, 14 * BLOCK_BYTES, "span")
+    save(store, text(1024))
+    save(store, text(512, first=2), other_caller)
+    assert save(store, next_turn, commits=False)
+    assert found(PrefixStore(tmp_path, 14 * BLOCK_BYTES, "span"), text(1024)) == 1024
+
+
+def test_a_turn_that_cannot_fit_the_disk_evicts_nothing(tmp_path, monkeypatch):
+    store = PrefixStore(tmp_path, 1 << 30, "span")
+    save(store, text(1024))
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(total=0, free=BLOCK_BYTES))
+    with pytest.raises(StorageFull):
+        save(store, text(1400))
+    assert found(store, text(1024)) == 1024
+
+
 def test_a_start_deletes_expired_entries_and_what_a_kill_has_left(tmp_path):
     store = PrefixStore(tmp_path, 1 << 30, "span")
     save(store, text(300))
@@ -119,6 +138,16 @@ def test_a_start_deletes_expired_entries_and_what_a_kill_has_left(tmp_path):
         (tmp_path / DIRECTORY / name).write_text("half")
     PrefixStore(tmp_path, 1 << 30, "span")
     assert [path.name for path in (tmp_path / DIRECTORY).iterdir()] == ["notes.txt"]
+
+
+def test_expiry_spares_the_blocks_that_a_span_is_writing_until_that_span_is_gone(tmp_path):
+    store = PrefixStore(tmp_path, 1 << 30, "span")
+    save(store, text(256), commits=False)
+    expire_prefixes(tmp_path)
+    assert used_bytes(tmp_path) == 2 * BLOCK_BYTES
+    del store
+    expire_prefixes(tmp_path)
+    assert used_bytes(tmp_path) == 0
 
 
 def test_no_change_to_an_entry_goes_unnoticed():

@@ -1,0 +1,54 @@
+"""Saves the most recently joined swarm as a join token, so that `--join` is needed only once."""
+
+import os
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+from dsd_core.errors import UsageError
+from dsd_core.network import private_file
+from dsd_core.network.joining.join_token import JoinToken
+from dsd_core.network.seeds import Seeds
+
+FILE = "swarm.token"
+
+
+class LastSwarm:
+    """An atomically written file with the last swarm's join token and, below it, the model that the node served.
+
+    Users can read it, copy it, or delete it to forget the swarm.
+    """
+
+    def __init__(self, data_dir: Path | None) -> None:
+        """Store the token in `data_dir`, or nowhere if it is None."""
+        self._path = data_dir / FILE if data_dir else None
+
+    def read(self) -> JoinToken | None:
+        """Return the saved join token, or None. Raises UsageError for a damaged file."""
+        return self._read()[0]
+
+    def seeds(self, join: Sequence[str]) -> Seeds:
+        """Return the seeds given by `--join`, or else those of the last swarm. Raises UsageError if they are invalid."""
+        if not join:
+            token, model = self._read()
+            return replace(Seeds.of(token), model=model)
+        seeds = Seeds.parse(join)
+        # The saved peers may be beyond the LAN of a code, and more recent than those of an invitation.
+        if (seeds.code and not seeds.peers) or (seeds.invitation and not seeds.code):
+            with suppress(UsageError):
+                return seeds.merged_with(self.seeds(()))
+        return seeds
+
+    def keep(self, token: JoinToken, model: str | None = None) -> None:
+        """Save the join token and the served model. Raises StorageFull or UsageError if the write fails."""
+        if self._path is not None:
+            private_file.replace(self._path, os.fsencode(f"{token.encode()}\n{model or ''}"))
+
+    def _read(self) -> tuple[JoinToken | None, str | None]:
+        kept = private_file.read_text(self._path) if self._path else None
+        text, _, model = os.fsdecode(kept or b"").partition("\n")
+        try:
+            return JoinToken.decode(text) if text else None, model or None
+        except UsageError:
+            raise UsageError(f"{self._path} is damaged; delete it, and join again with --join") from None

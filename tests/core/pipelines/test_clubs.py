@@ -59,6 +59,12 @@ def test_a_newcomer_that_fits_no_stage_ends_up_in_a_pipeline():
     assert all(span in home.connections() for span in home.spans.values())
 
 
+def test_a_lone_node_in_no_pipeline_becomes_a_replica():
+    home = club(range(3), range(3, 6), range(1, 4))
+    home.run_quickly(600)
+    assert (len(home.pipelines()), moves(home)) == (2, 1)
+
+
 def test_nodes_whose_layers_connect_to_nothing_form_a_pipeline():
     home = club(*[range(3), range(3, 6)] * 3, range(1, 3), range(2, 4), range(3, 5))
     home.run_quickly(600)

@@ -203,7 +203,11 @@ def test_a_node_returns_to_its_layers_if_its_neighbour_does_not_follow():
 
 def test_the_layers_of_a_peer_that_never_finishes_loading_are_taken_over():
     home = home_with_liar()
-    lie(home, "liar", span=range(12, 36), next_span=range(12, 36), is_ready=True, is_serving=False)
+    lie(home, "liar", span=range(12, 36))
+    home.run(40)
+    assert home.spans["honest"] == range(12)
+    home.unserved_rounds = 0
+    lie(home, "liar", next_span=range(12, 36), is_ready=True, is_serving=False)
     home.run(300)
     assert home.spans["honest"] == range(36)
     own_load = 36 / home.nodes["honest"].computer.layers_per_round + LOAD_ROUNDS

@@ -1,7 +1,7 @@
 """Where the parts of a span lie on one machine.
 
-    layers    | on the CPU | on GPUs, with their experts on the host | wholly on GPUs | LM head
-              0        cpu_layers                               host_experts      len(span)
+layers    | on the CPU | on GPUs, with their experts on the host | wholly on GPUs | LM head
+          0        cpu_layers                               host_experts      len(span)
 """
 
 from dataclasses import dataclass

@@ -85,18 +85,18 @@ def choose_span(machine: Resources, held: Sequence[HeldSpan]) -> range:
     return min(list(_adjacent_spans(completable, num_layers, held)) or completable, key=rank)
 
 
-def better_span(machine: Resources, current: HeldSpan, others: Sequence[HeldSpan], margin: float = 1.0) -> range | None:
+def better_span(machine: Resources, current: HeldSpan, others: Sequence[HeldSpan]) -> range | None:
     """Return the span that a serving machine should switch to, or None if it should keep its current one.
 
-    A move must leave fewer layers uncovered, or raise throughput by the factor MIN_REBALANCE_GAIN times `margin`. An
-    undisturbed swarm therefore converges.
+    A move must leave fewer layers uncovered, or raise throughput by the factor MIN_REBALANCE_GAIN. An undisturbed swarm
+    therefore converges.
     """
     span, num_layers = choose_span(machine, others), machine.planner.num_layers
     stay, move = [*others, current], [*others, machine.holding(span)]
     uncovered, uncovered_then = (uncovered_layers(num_layers, held, machine.planner.allowed) for held in (stay, move))
     if uncovered or uncovered_then:
         return span if uncovered_then < uncovered else None
-    gains = throughput(num_layers, move) >= margin * MIN_REBALANCE_GAIN * throughput(num_layers, stay)
+    gains = throughput(num_layers, move) >= MIN_REBALANCE_GAIN * throughput(num_layers, stay)
     return span if gains else None
 
 

@@ -14,7 +14,6 @@ without delay. In a swarm of any size, a node takes the first of these that has 
     a replica               of the stages that limit the swarm most (placement.py)
 """
 
-import hashlib
 import math
 from collections.abc import Sequence, Set
 from dataclasses import dataclass, replace
@@ -22,7 +21,7 @@ from dataclasses import dataclass, replace
 from dsd_core.pipelines.memory.memory_plan import MemoryPlanner
 from dsd_core.pipelines.partition.disjoint import DisjointPipelines
 from dsd_core.pipelines.partition.flow import Connections
-from dsd_core.pipelines.partition.hops import LINK_NOISE, with_traffic
+from dsd_core.pipelines.partition.hops import with_traffic
 from dsd_core.pipelines.partition.joint_move import JointMove
 from dsd_core.pipelines.partition.members import SpanHolder, without_speed_noise
 from dsd_core.pipelines.partition.outlook import SLOWDOWN_ROUNDS, FastestPipeline, Outlook, candidates
@@ -45,7 +44,7 @@ PAUSE_ROUNDS = (0.0, 0.0, 5.0, 15.0, 45.0, 135.0, 405.0, 1215.0, 3600.0)
 MOVE_HISTORY_ROUNDS = 86_400.0
 """How long a move counts as recent."""
 REBALANCE_ROUNDS = 60.0
-"""The minimum interval between checks for more throughput; jitter can double it. Two consecutive checks must agree, so a
+"""The interval between checks for more throughput. Two consecutive checks must agree, so a
 shorter interval would move nodes to replace peers that are only briefly away."""
 TEAM_PLAN_ROUNDS = 10.0
 """The interval at which further pipelines are planned. A team must persist for REBALANCE_ROUNDS before it moves."""
@@ -269,7 +268,7 @@ class Rebalancer:
         if self._checked_at is None or not me.is_serving or not self._is_rested(now):
             self._checked_at, self._checks = now, (None, None)
         # The download may have taken long, so the move is checked again when it has finished.
-        is_due = me.is_ready or now - self._checked_at >= REBALANCE_ROUNDS * (1 + _jitter(me.peer))
+        is_due = me.is_ready or now - self._checked_at >= REBALANCE_ROUNDS
         if is_due and me.is_serving:
             self._checked_at, self._checks = now, (self._checks[1], self._better_alone(me, members))
         before, found = self._checks
@@ -283,8 +282,9 @@ class Rebalancer:
         connections = Connections(self._num_layers, (each.span for each in others))
         if connections.has_pipeline and me.span not in connections:
             return spare_span(machine, others)
-        noise = LINK_NOISE if any(each.row_seconds for each in members) else 1.0
-        return better_span(machine, machine.holding(me.span), others, math.inf if me.is_provisional else noise)
+        if connections.has_pipeline and me.is_provisional:
+            return None
+        return better_span(machine, machine.holding(me.span), others)
 
     def _end_span(self, reach: bytes, *, with_head: bool) -> range | None:
         """Return the widest span at one end of the model whose remainder another node can serve, if any fits.
@@ -341,8 +341,3 @@ class Rebalancer:
 def _credible(members: Sequence[SpanHolder]) -> Sequence[SpanHolder]:
     """Remove the noise of estimates. Measured speeds stay as they are, since released nodes plan their teams with those."""
     return without_speed_noise(members) if any(each.is_provisional for each in members) else members
-
-
-def _jitter(peer: str) -> float:
-    """Hash a peer id to [0, 1). This staggers the checks, so that later peers see the moves of earlier ones."""
-    return int.from_bytes(hashlib.sha256(peer.encode()).digest()[:4], "big") / 2**32

@@ -34,8 +34,8 @@ DOUBLING_SLOWDOWN = 1.25
 """How much slower a split may be for twice the context, up to TARGET_SLOWDOWN in all."""
 MIN_TOKEN_SECONDS = 0.01
 """These shares are of at least this time per token. Otherwise a fast mixture would not pay one hop on a LAN for any context."""
-MIN_SPEEDUP, MIN_GAIN_SECONDS = 1.08, 0.001
-"""Serving nodes move for speed only if both the ratio and the difference between the two times per token are at least these."""
+MIN_SPEEDUP = 1.08
+"""Serving nodes move for speed only if the ratio between the two times per token is at least this."""
 CLEAR_SPEEDUP = 1.25
 """The same ratio for a split with a further machine. As a stage it can stop the model, whereas as a spare it protects it."""
 MIN_CONTEXT_GAIN = 1.5
@@ -72,20 +72,14 @@ class SplitChoice:
         enough = max(target, _valued_context(members, ideal) / MIN_CONTEXT_GAIN)
         needed = Bounds(enough if ideal.context >= target else ideal.context / MIN_CONTEXT_GAIN)
 
-        limit = max(MIN_SPEEDUP * best.seconds, best.seconds + MIN_GAIN_SECONDS, AGREEMENT_MARGIN * ideal.seconds)
+        limit = max(MIN_SPEEDUP * best.seconds, AGREEMENT_MARGIN * ideal.seconds)
         pinned = [each.pinned(each.span) for each in members]
         present = self._search.fastest(pinned, needed)
         if present and _best_case(present, best) <= max(limit, MIN_SPEEDUP * _fair_seconds(members, present, best)):
             return self._balanced(members, present, limit / BALANCED_SLOWDOWN) if balances else present
-        # Without this hysteresis, noise around TARGET_SLOWDOWN would trade context for speed and back.
-        long = self._search.fastest(pinned, Bounds(enough)) if best.context < target else None
-        if long and _best_case(long, best) <= MIN_SPEEDUP * TARGET_SLOWDOWN * best.seconds:
-            return self._balanced(members, long, TARGET_SLOWDOWN * best.seconds) if balances else long
 
         prices = [prices_of(each, best.seconds, self._num_layers) for each in members]
         split = self._search.fastest(members, needed, prices) or ideal
-        if present and _best_case(present, split) <= AGREEMENT_MARGIN * split.seconds:
-            return self._balanced(members, present, present.seconds) if balances else present
         if present and (spares := self._spares(members, present, split)):
             return self.choose([each for each in members if each.peer not in spares], balances=balances)
         bounds = Bounds()
@@ -115,8 +109,7 @@ class SplitChoice:
                 break
             even = found
         slowest = max([even.slowest_stage_seconds, *(stage.send_seconds for stage in stages[:-1])])
-        cache = 1 + max(stage.cache_seconds for stage in stages) / PAYBACK_SECONDS
-        return even if MIN_BALANCE_GAIN * cache * slowest <= split.slowest_stage_seconds else split
+        return even if MIN_BALANCE_GAIN * slowest <= split.slowest_stage_seconds else split
 
     def _ideal(self, members: Sequence[SpanHolder], best: Split, target: float, *, in_order: bool = False) -> Split:
         """Return the split with the longest context that is worth its time beside `best`, or one that reaches `target`."""
@@ -186,11 +179,9 @@ class SplitChoice:
                 split = undisturbed
             else:
                 limit, candidates = AGREEMENT_MARGIN * split.seconds, list(members)
-        # Proposals and claims are adopted in the order of the peer ids, so that conflicting ones converge. Then come the
-        # layers that stages have loaded, which a newcomer chose for this very split.
-        has_claim = [bool(each.next_span) or not each.is_serving for each in candidates]
-        for index, each in sorted(enumerate(candidates), key=lambda entry: not has_claim[entry[0]]):
-            if each.reach and each.target and (has_claim[index] or each.peer in split.spans):
+        # Proposals and claims are adopted in the order of the peer ids, so that conflicting ones converge.
+        for index, each in enumerate(candidates):
+            if each.reach and each.target and (each.next_span or not each.is_serving):
                 trial = [*candidates[:index], each.pinned(each.target), *candidates[index + 1 :]]
                 if adopted := (split if split.spans.get(each.peer) == each.target else acceptable(trial)):
                     candidates, split = trial, adopted

@@ -19,7 +19,7 @@ from dsd_core.pipelines.partition.flow import MIN_RATE, Connections, Flow
 from dsd_core.pipelines.partition.gaps import fill_gaps
 from dsd_core.pipelines.partition.hops import LINK_NOISE
 from dsd_core.pipelines.partition.members import SpanHolder, among, round_trip
-from dsd_core.pipelines.partition.split_choice import PAYBACK_SECONDS, TARGET_SLOWDOWN, prices_of, target_context
+from dsd_core.pipelines.partition.split_choice import TARGET_SLOWDOWN, prices_of, target_context
 from dsd_core.pipelines.partition.splits import MAX_SEARCHED, Bounds, Split, SplitSearch
 
 MIN_TEAM_GAIN = 1.15
@@ -93,7 +93,7 @@ class TeamPlanner:
             before = self._rate(team.present) if team.present and not team.joiners else team.rate
             seconds = len(team.order) / before + sum(map(round_trip, team.order, team.order[1:])) / 2
             detour = min(round_trip(joiner, stage) for stage in team.order) / 2
-            gain = rate / before * seconds / (seconds + detour) / _cache_factor(team.present)
+            gain = rate / before * seconds / (seconds + detour)
             if rate >= team.rate and gain >= least_gain and (best is None or gain > best[0]):
                 best = gain, team, order, rate
         if best:
@@ -128,7 +128,7 @@ class TeamPlanner:
         """Return the rate that is worth a move. An uplink that limits the pipeline may only seem slow."""
         compute = max(stage.speed.seconds(stage.span, self._num_layers, stage.profile) for stage in pipeline)
         sending = max((stage.send_seconds for stage in pipeline[:-1]), default=0.0) / LINK_NOISE
-        return MIN_TEAM_GAIN * _cache_factor(pipeline) / max(compute, sending)
+        return MIN_TEAM_GAIN / max(compute, sending)
 
     def _evenness(self, pipeline: Pipeline) -> float:
         """Return the share of its stages' compute time that a busy pipeline uses."""
@@ -152,8 +152,3 @@ class TeamPlanner:
 def _is_one_move(order: Sequence[SpanHolder], split: Split) -> bool:
     """Return whether one node completes the pipeline. The others then keep their layers and their caches."""
     return sum(each.span != split.spans[each.peer] for each in order) == 1
-
-
-def _cache_factor(pipeline: Pipeline) -> float:
-    """Return the gain that repays the prefills of a pipeline's lost prefix caches."""
-    return 1 + max((stage.cache_seconds for stage in pipeline), default=0.0) / PAYBACK_SECONDS

@@ -1,4 +1,7 @@
-"""A home cluster in simulated gossip rounds. The decisions are the real ones; machines, gossip and downloads are modelled."""
+"""Placement alone, in simulated gossip rounds. The decisions are the real ones; machines, gossip and downloads are modelled.
+
+It reaches what the real nodes of tests/simulation do not: hours of large clubs, spilling, lying peers and released code.
+"""
 
 import math
 import random

@@ -158,7 +158,7 @@ class PlacementInfo:
     profile: Profile | None = None
     """The speed and the context that the spans within `reach` would have; None from earlier releases."""
     is_provisional: bool = False
-    """The node has not timed its layers for long enough to rule out that it was only busy."""
+    """The node has not timed its loaded layers yet or, up to 0.5.0, only briefly."""
     traffic: Traffic | None = None
     """What the node's links and its prefix cache cost; None from releases that plan without them."""
     is_estimated: bool = False

@@ -90,7 +90,7 @@ class Mover:
 
     def note_speed(self, layers: range, costs: PassCosts) -> None:
         """Advertise the speed of the passes over `layers`, in place of the speed test's."""
-        self._speed.note(layers, costs, self._rounds())
+        self._speed.note(layers, costs)
 
     async def next_move(self, costs: PassCosts | None = None) -> Move:
         """Take part in placement until the node should load another span, and return the move. The caller announces it.

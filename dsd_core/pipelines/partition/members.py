@@ -170,14 +170,16 @@ def without_speed_noise(members: Sequence[SpanHolder]) -> list[SpanHolder]:
     """
     if not all(member.profile for member in members if member.reach):
         return list(members)  # Nodes of earlier releases plan with the speeds as they are.
+    is_mixed = any(map(_is_released, members))
+    may_be_equal = _were_equal if is_mixed else _may_be_equal
     distinct: list[SpanHolder] = []
     equalised: dict[str, SpanHolder] = {}
-    for member in sorted(members, key=lambda each: (each.is_provisional, each.speed.layer_seconds)):
+    for member in sorted(members, key=lambda each: (each.is_provisional and not is_mixed, each.speed.layer_seconds)):
         if (profile := member.profile) is None:
             continue
-        if equal := next((each for each in distinct if _may_be_equal(each, member)), None):
+        if equal := next((each for each in distinct if may_be_equal(each, member)), None):
             own, other = spill_cost(profile), spill_cost(equal.profile or profile)
-            if min(own, other) > SPEED_NOISE - 1:  # The cost of spilling comes from speed tests too.
+            if min(own, other) > SPEED_NOISE - 1 and not is_mixed:  # The cost of spilling comes from speed tests too.
                 profile = with_spill_scaled(profile, other / own)
             equalised[member.peer] = replace(member, speed=equal.speed, profile=profile)
         else:
@@ -190,6 +192,17 @@ def _may_be_equal(one: SpanHolder, other: SpanHolder) -> bool:
     faster, slower = sorted(each.speed.layer_seconds for each in (one, other))
     doubtful = sum(each.is_provisional or bool(each.gpu) for each in (one, other))
     return one.gpu == other.gpu and slower <= max(SPEED_NOISE, ESTIMATE_ERROR**doubtful) * faster
+
+
+def _is_released(member: SpanHolder) -> bool:
+    return member.profile is not None and not member.profile.valued_context
+
+
+def _were_equal(faster: SpanHolder, slower: SpanHolder) -> bool:
+    """The rule of 0.5.0 and earlier. Their nodes would not take their part of a split that another rule gives."""
+    is_doubtful = slower.is_provisional and (_is_released(slower) or not slower.is_serving)
+    noise = 4.0 if is_doubtful else SPEED_NOISE
+    return faster.gpu == slower.gpu and slower.speed.layer_seconds <= noise * faster.speed.layer_seconds
 
 
 def median_speed(members: Iterable[SpanHolder]) -> Speed:

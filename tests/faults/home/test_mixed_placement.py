@@ -61,8 +61,9 @@ class ReleasedRebalancer:
 
     def _call(self, method, members, argument):
         records = [{name: getattr(each, name) for name in each.__slots__} for each in members]
-        for record in records:  # A release takes the speed of a serving node as measured, even without requests.
-            is_provisional, speed = not record["is_serving"], astuple(record["speed"])
+        for record in records:  # A release takes the speed of a new node that serves as measured, even without requests.
+            is_new, speed = record["profile"].valued_context, astuple(record["speed"])
+            is_provisional = record["is_provisional"] and not (is_new and record["is_serving"])
             record.update(speed=speed, profile=pickle.dumps(record["profile"]), is_provisional=is_provisional)
         pickle.dump((self._computer.name, self._computer.memory, method, records, argument), self._process.stdin)
         self._process.stdin.flush()
@@ -77,6 +78,7 @@ def join(released):
         node = home.join(replace(computer, reports_traffic=not (is_old and released.name.startswith(WITHOUT_TRAFFIC))))
         if is_old:
             node.rebalancer = ReleasedRebalancer(process, computer)
+            node.record = replace(node.record, profile=replace(node.record.profile, valued_context=0))
 
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
     with subprocess.Popen([sys.executable, "-s", "-c", DECIDER], cwd=released, env=environment(released), **pipes) as process:
@@ -99,7 +101,7 @@ def test_old_and_new_nodes_do_not_fight_over_layers(join, count, seed):
 
 
 @pytest.mark.parametrize("released", RELEASES[-1:], indirect=True)
-def test_an_old_and_a_new_node_soon_serve_although_only_the_new_one_takes_them_for_equal(join):
+def test_an_old_and_a_new_node_agree_on_a_first_split_whatever_their_speed_tests_say(join):
     for number, (old, lucky, apart) in enumerate(product("ab", "ab", (0, 30))):
         home = Home(SIZE)
         for name in "ab":
@@ -108,6 +110,6 @@ def test_an_old_and_a_new_node_soon_serve_although_only_the_new_one_takes_them_f
             home.run(apart)
         home.run(30)
         home.unserved_rounds = 0
-        home.run_quickly(1000)
+        home.run(200)
         assert home.unserved_rounds == 0, (old, lucky, apart)
         assert max(node.moves for node in home.nodes.values()) <= 1, (old, lucky, apart)

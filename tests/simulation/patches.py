@@ -153,6 +153,7 @@ def _patch_clocks(patches: Patches, loop: VirtualLoop) -> None:
 def _patch_randomness(patches: Patches, seed: int) -> None:
     entropy = random.Random(f"entropy {seed}")
     random.seed(seed)
+    patches.constant("CPU_SALT", bytes(cpu_tag.TAG_BYTES))  # It is drawn at import.
     patches.function(random, "_urandom", entropy.randbytes)  # the source of `secrets` and `SystemRandom`
     patches.function(secrets, "randbits", entropy.getrandbits)
     patches.function(Ed25519PrivateKey, "generate", lambda: Ed25519PrivateKey.from_private_bytes(entropy.randbytes(32)))

@@ -104,7 +104,8 @@ class SessionOpener:
         try:
             return await self._kv_allocator.open(claim)
         except OutOfCapacity as full:
-            if full.retry_after is None and self._table.running:
+            # Another opening session may have evicted a prefix that has yet to leave the device.
+            if full.retry_after is None and (self._table.running or len(self._table.admission.opening) > 1):
                 full.retry_after = RETRY_SECONDS
                 self._table.admission.on_backend_full(claim.session_id, asyncio.get_running_loop().time())
             raise

@@ -14,6 +14,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from functools import lru_cache, partial
+from importlib import import_module
 from ipaddress import IPv4Interface
 from pathlib import Path
 from threading import get_ident
@@ -98,6 +99,8 @@ class Patches(pytest.MonkeyPatch):
 
 @contextmanager
 def virtualised(world: Any, loop: VirtualLoop) -> Iterator[Patches]:
+    for name in ("numpy.random", "dsd_core.hub.listing"):
+        import_module(name)  # An import may draw random numbers, which only a process's first seed would then lack.
     random_state = random.getstate()
     gc.collect(1)
     gc.disable()

@@ -58,7 +58,7 @@ class SwarmNews:
             self._outages.append(now)
             if self._is_unsteady and not was_unsteady:
                 self._told_outage = outage
-                who = self._report["last_departed"]
+                who = self._report["missed_machine"]
                 self._say(f"warning: {who} keeps leaving and returning; check its network, or take it out with `dsd down`")
         self._outage = outage
 

@@ -35,13 +35,18 @@ def gone_from(model: ModelIdentity, departed: Iterable[Departure]) -> list[Depar
     return [each for each in departed if each.record.role is Role.TARGET and is_same_model(each.record.holding, model)]
 
 
-def describe_outage(model: ModelIdentity, records: Sequence[PeerRecord], departed: Iterable[Departure]) -> str | None:
-    """Name the machines that have left with layers that no other holds or loads, and say what to do; None if there is none."""
+def missed_machines(model: ModelIdentity, records: Sequence[PeerRecord], departed: Iterable[Departure]) -> list[Departure]:
+    """Return the machines that have left with layers that no other holds or loads."""
     gone = gone_from(model, departed)
     absent = {each.record.peer for each in gone}
     present = (record for record in records if record.peer not in absent and record.state is not State.DRAINING)
     held = {layer for record in present if is_same_model(record.holding, model) for layer in record.holding.span}
-    missed = [each for each in gone if not held.issuperset(each.record.holding.span)][:MAX_NAMED_MACHINES]
+    return [each for each in gone if not held.issuperset(each.record.holding.span)]
+
+
+def describe_outage(model: ModelIdentity, records: Sequence[PeerRecord], departed: Iterable[Departure]) -> str | None:
+    """Name the `missed_machines` and say what to do, or return None if there is none."""
+    missed = missed_machines(model, records, departed)[:MAX_NAMED_MACHINES]
     if not missed:
         return None
     it = "it" if len(missed) == 1 else "them"

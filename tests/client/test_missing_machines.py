@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from dsd_client.peers.missing_machines import describe_outage
+from dsd_client.peers.missing_machines import describe_outage, missed_machines
 from dsd_client.peers.swarm_wait import what_is_missing
 from dsd_core.membership.departures import Departure
 from dsd_core.membership.record import MachineInfo, State
@@ -40,3 +40,8 @@ def test_a_machine_is_not_blamed_if_others_hold_its_layers_or_it_had_another_mod
     gone = [Departure(LAPTOP, EVENING)]
     assert describe_outage(HOLDING, [DESK, machine("attic", range(2, 4), state=State.JOINING)], gone) is None
     assert describe_outage(replace(HOLDING, manifest_hash="cd" * 32), [], gone) is None
+
+
+def test_a_spare_that_left_later_is_not_blamed_for_an_outage():
+    spare, stage = Departure(machine("attic", range(2)), EVENING + 1), Departure(LAPTOP, EVENING)
+    assert missed_machines(HOLDING, [DESK], [spare, stage]) == [stage]

@@ -21,7 +21,7 @@ WELL = {"is_ready": True, "outage": None, "departed": {}, "context_length": 3276
 WELL |= {"context_limits": {}}
 WELL |= {"draft_model": None}
 DOWN = WELL | {"is_ready": False, "outage": f"{LEFT}; do this", "departed": {"id": LEFT}, "context_length": None}
-DOWN |= {"last_departed": "laptop"}
+DOWN |= {"missed_machine": "laptop"}
 
 
 @pytest.mark.parametrize(

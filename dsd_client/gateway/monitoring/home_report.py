@@ -7,7 +7,14 @@ from typing import Any
 
 from dsd_client.gateway.gateway import Gateway
 from dsd_client.gateway.monitoring.drafts import drafts_of
-from dsd_client.peers.missing_machines import describe_departure, describe_machine, describe_outage, gone_from, machine_name
+from dsd_client.peers.missing_machines import (
+    describe_departure,
+    describe_machine,
+    describe_outage,
+    gone_from,
+    machine_name,
+    missed_machines,
+)
 from dsd_core.cli.events import Events
 from dsd_core.errors import DsdError
 from dsd_core.membership.record import PeerRecord, State
@@ -50,12 +57,12 @@ class HomeReport:
                     "context_limits": _context_limits(listing.holders(shape)),
                     "needed": await asyncio.to_thread(_needed_peers, listing.records) if is_ready else [],
                 }
-        gone = gone_from(shape, listing.departed)
+        missed = missed_machines(shape, listing.records, listing.departed)
         return {
             "is_ready": is_ready,
             "outage": outage,
-            "departed": {each.record.peer: describe_departure(each) for each in gone},
-            "last_departed": machine_name(gone[0].record) if gone else None,
+            "departed": {each.record.peer: describe_departure(each) for each in gone_from(shape, listing.departed)},
+            "missed_machine": machine_name(missed[0].record) if missed else None,
             "model_context_length": shape.max_positions,
             "draft_model": client.drafter_name if client.has_draft_model else None,
             "drafts": drafts_of(client, self._gateway.metrics.recent),

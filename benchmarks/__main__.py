@@ -14,7 +14,7 @@ GROUPS = {
     "embeddings": ("embeddings",),
     "overhead": ("row_coding", "torch_paths", "thin", "relay", "home_start", "hub_start", "installed_size", "windows"),
     "speculation": ("ablation", "planner"),
-    "placement": ("homes", "staying", "returning", "distant_homes", "clubs", "peer_lists", "what_fits"),
+    "placement": ("homes", "settling", "staying", "returning", "distant_homes", "clubs", "peer_lists", "what_fits"),
     "papers": ("law", "table1", "communication"),
     "acceptance": ("margins", "activations", "rotated_error"),
     "drafts": ("drafters", "heads", "record", "fit_ranking"),

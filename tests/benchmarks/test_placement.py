@@ -2,7 +2,7 @@
 
 import pytest
 
-from benchmarks.placement import clubs, distant_homes, homes, returning, staying
+from benchmarks.placement import clubs, distant_homes, homes, returning, settling, staying
 from tests.faults.home.machines import MEMORY_GIB, MODEL
 
 pytestmark = pytest.mark.faults("benchmarks")
@@ -15,6 +15,13 @@ def rows_of(printed):
 async def test_homes_benchmark_reports_a_summary_of_all_homes(capsys):
     await homes.main(["--homes", "10"])
     assert rows_of(capsys.readouterr().out)[-1][:3] == ["all", "10", "100.0%"]
+
+
+async def test_settling_benchmark_reaches_the_expected_split_without_failed_requests(capsys):
+    await settling.main(["--homes", "cpu30+gpu24", "--quiet-seconds", "90"])
+    [[_, layers, _, _, requests, failed, _]] = rows_of(capsys.readouterr().out)
+    assert layers in ("0:12 12:36", "24:36 0:24")
+    assert (int(requests) > 0, failed) == (True, "0")
 
 
 async def test_staying_benchmark_counts_no_move_of_equal_machines(capsys):

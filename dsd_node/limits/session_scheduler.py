@@ -205,7 +205,9 @@ class SessionScheduler:
         return not any(each.frames_here or now - each.last_frame_at < QUIET_SECONDS for each in self._running.values())
 
     def is_advancing(self, now: float) -> bool:
-        return bool(self.queue.admitted or self.opening) or self._is_computing(now)
+        """Return whether waiting is worthwhile. A slower stage may prefill a session for minutes after this one has."""
+        has_progress = any(now - each.progress_at < QUIET_SECONDS for each in self._running.values())
+        return bool(self.queue.admitted or self.opening) or has_progress or self._is_computing(now)
 
     def idle_sessions(self, now: float) -> list[bytes]:
         """Return the preemptible sessions, longest idle first. One that makes no progress is idle, whatever it sends."""

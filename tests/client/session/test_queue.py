@@ -160,10 +160,10 @@ async def test_a_queued_request_does_not_block_a_session_that_cannot_be_suspende
 async def test_the_timeout_counts_only_while_the_queue_stands_still(target, monkeypatch):
     async with tight(target, 1) as swarm, client_of(swarm, target) as other, client_of(swarm, target, timeout=0.3) as client:
         async with holding(other):
-            monkeypatch.setattr(SessionScheduler, "_is_computing", lambda *_: True)
+            monkeypatch.setattr(SessionScheduler, "is_advancing", lambda *_: True)
             request = asyncio.create_task(client.generate(LONG, **PLAIN))
             assert not (await asyncio.wait([request], timeout=0.7))[0]
-            monkeypatch.setattr(SessionScheduler, "_is_computing", lambda *_: False)
+            monkeypatch.setattr(SessionScheduler, "is_advancing", lambda *_: False)
             with pytest.raises(OutOfCapacity, match="stands still") as refused:
                 await request
         assert refused.value.retry_after

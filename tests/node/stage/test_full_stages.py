@@ -103,3 +103,15 @@ async def test_a_cached_prefix_that_cannot_be_copied_gives_way_to_a_prompt_that_
         for letter in (b"a", b"b"):
             prompt = list(b"shared".ljust(length, letter))
             assert list((await client.generate(prompt, max_new_tokens=2)).token_ids) == SMALL.answer(prompt, 2)
+
+
+@pytest.mark.faults("simulation")
+@simulated
+async def test_a_queue_does_not_stand_still_while_a_later_stage_prefills(world, monkeypatch):
+    first, last = await pipeline(world, monkeypatch, TIGHT, AMPLE)
+    async with world.client(timeout=15) as client:
+        last.slowdown = 80
+        answer = asyncio.create_task(ask(client, b"a" * 700, 1))
+        await world.until(lambda: first.computed_rows == 700)
+        await asyncio.gather(answer, ask(client, b"b" * 700, 1))
+    assert first.computed_rows == last.computed_rows == 2 * 700

@@ -30,6 +30,8 @@ MARK = "DSD_TEST_RUN"
 """The variable by which a test finds and kills its own processes."""
 HF_HOME = os.environ.get("HF_HOME")
 """The cache that the zygote uses. huggingface_hub reads this variable and HF_ENDPOINT when it is imported."""
+ONLINE_PYTHON = (sys.executable, "-s")
+"""Starts a program that downloads models. It is not forked from the zygote, which is offline."""
 
 _fork_exec: Any = subprocess._fork_exec  # type: ignore[attr-defined]
 

@@ -26,6 +26,7 @@ from dsd_core.cli.settings import settable
 from dsd_launcher.__main__ import cli as launcher_cli
 from dsd_node.__main__ import cli as node_cli
 from tests.ports import free_port
+from tests.zygote import ONLINE_PYTHON
 
 ROOT = Path(__file__).parents[2]
 DOCUMENTS = (
@@ -192,7 +193,7 @@ def test_first_swarm_and_programs() -> None:
             done = run_line(line)
             assert done.returncode == 0, done.stderr
             assert done.stdout.strip() or "chat" in line
-        started = [subprocess.Popen([sys.executable, "-c", program], stdout=subprocess.PIPE, text=True) for program in programs]
+        started = [subprocess.Popen([*ONLINE_PYTHON, "-c", program], stdout=subprocess.PIPE, text=True) for program in programs]
         for program in started:
             said, _ = program.communicate(timeout=120)
             assert program.returncode == 0

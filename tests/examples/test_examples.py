@@ -16,6 +16,7 @@ from benchmarks.processes import spawn
 from dsd_client.emulation.local_swarm import LocalSwarm
 from dsd_core import embedded
 from dsd_core.network.http_server import listen
+from tests.zygote import ONLINE_PYTHON
 
 ROOT = Path(__file__).parents[2]
 EXAMPLES = sorted({path.name for path in (ROOT / "examples").glob("*.py")} - {"chain.py", "search.py"})
@@ -60,7 +61,7 @@ def test_the_document_search_finds_the_paragraph_that_answers(nodes: LocalSwarm,
     (tmp_path / "beach.md").write_text("The tide is low at noon.\n\nMia has 17 shells. She finds 25 more.\n\n\n\nTom swims.")
     (tmp_path / "ships.txt").write_text("\n\n".join(f"On day {day} the ship sailed {day * 7} miles." for day in range(40)))
     (tmp_path / "long.txt").write_text("Bread needs flour, water and salt. " * 200)
-    command = [sys.executable, str(ROOT / "examples/search.py"), str(tmp_path), "How many shells does Mia have?", *nodes.joins]
+    command = [*ONLINE_PYTHON, str(ROOT / "examples/search.py"), str(tmp_path), "How many shells does Mia have?", *nodes.joins]
     done = subprocess.run(command, env=os.environ | {"PYTHONPATH": str(ROOT)}, capture_output=True, text=True, timeout=180)
     assert done.returncode == 0, done.stderr
     best, second, *answer = done.stdout.splitlines()

@@ -14,6 +14,7 @@ from tests.client.session.test_failover import replicas  # noqa: F401  # a fixtu
 from tests.conftest import InProcessSwarm
 from tests.core.gguf.twin import Twin
 from tests.node.stage import test_run_ahead as run_ahead
+from tests.simulation.world import in_real_time
 
 
 @pytest.mark.faults("gguf")
@@ -27,7 +28,7 @@ async def test_a_dead_stage_is_replaced_without_changing_the_output(
 async def test_sessions_move_off_a_draining_stage(
     replicas: InProcessSwarm, target: Twin, drafter: Twin  # noqa: F811
 ) -> None:
-    await failover.test_sessions_move_off_a_draining_stage(replicas, target, drafter, 0, "blocking")
+    await in_real_time(failover.test_sessions_move_off_a_draining_stage)(replicas, target, drafter, 0, "blocking")
 
 
 async def test_a_dishonest_stage_is_banned_and_honest_ones_get_no_strikes(new_swarm: InProcessSwarm, target: Twin) -> None:

@@ -230,4 +230,12 @@ def simulated(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
 
     del run.__wrapped__  # or pytest would take it for a coroutine function
     run.__signature__ = Signature([Parameter(name, Parameter.KEYWORD_ONLY) for name in fixtures.from_pytest(test)])
+    run.body = test
     return run
+
+
+def in_real_time(test: Callable[..., Any]) -> Callable[..., Any]:
+    """Undo `simulated`, to repeat a test on llama.cpp, whose worker processes do not follow the virtual clock."""
+    body = getattr(test, "body", test)
+    body.pytestmark = getattr(test, "pytestmark", [])
+    return body

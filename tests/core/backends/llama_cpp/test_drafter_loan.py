@@ -10,7 +10,7 @@ from dsd_core.retention.lease import Lease
 class Worker:
     ended = False
 
-    def end(self, reason):
+    def end(self, reason, code):
         self.ended = True
 
 

@@ -5,6 +5,7 @@ import json
 import time
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -36,8 +37,20 @@ NOT_FOUNDER = (
 )
 
 
+@dataclass(frozen=True, slots=True)
+class Issued:
+    """A person's name as signed, their code for `--join`, and what limits its use."""
+
+    name: str
+    code: str = field(repr=False)
+    notes: list[str]
+
+
 class Invitations:
-    """The founder's commands. They raise UsageError or StorageFull."""
+    """The founder's commands. They raise UsageError or StorageFull.
+
+    `invite`, `revoke` and `show` print what `issue`, `withdraw` and `members` return, which the web page shows too.
+    """
 
     def __init__(self, node_dir: Path, secret: bytes | None = None) -> None:
         """`secret` is that of the swarm, if the node may not have saved it yet."""
@@ -55,36 +68,54 @@ class Invitations:
     # -- invite --------------------------------------------------------------------------------------------------------
 
     def invite(self, name: str, *, may_serve: bool, as_json: bool) -> None:
+        issued = self.issue(name, may_serve=may_serve)
+        if as_json:
+            click.echo(json.dumps({"name": issued.name, "may_serve": may_serve, "join": issued.code}))
+            return
+        purpose = "use and serve the swarm" if may_serve else "use the swarm"
+        click.echo(f"With this command {issued.name} can {purpose}. Send it privately:\n\n    dsd up --join {issued.code}\n")
+        for note in issued.notes:
+            _note(note)
+
+    def issue(self, name: str, *, may_serve: bool) -> Issued:
         invitation = self._ledger.invite(name, may_serve=may_serve)
         peers = sorted(addresses_by_peer(self._seeds.peers), key=lambda each: not any(map(_is_public, each[0])))
         seeds = tuple((address, peer) for addresses, peer in peers[:MAX_SEED_PEERS] if peer for address in addresses)
         code = JoinToken(seeds, self._seeds.swarm, self._seeds.secret if may_serve else None, invitation).encode()
-        name = invitation.grant.name
-        if as_json:
-            click.echo(json.dumps({"name": name, "may_serve": may_serve, "join": code}))
-            return
-        purpose = "use and serve the swarm" if may_serve else "use the swarm"
-        click.echo(f"With this command {name} can {purpose}. Send it privately:\n\n    dsd up --join {code}\n")
+        notes = []
         if not any(_is_public(address) for address, _ in seeds):
-            _note("it has no public address, so it works only in your LAN or VPN; for others start this node with --announce")
+            notes.append(
+                "it has no public address, so it works only in your LAN or VPN; for others start this node with --announce"
+            )
         elif {peer for address, peer in seeds if _is_public(address)} == {self._transport.peer_id}:
-            _note("it needs this machine on, since no other can be reached yet; once one can, repeat this command")
+            notes.append("it needs this machine on, since no other can be reached yet; once one can, repeat this command")
+        return Issued(invitation.grant.name, code, notes)
 
     # -- revoke --------------------------------------------------------------------------------------------------------
 
     def revoke(self, names: Sequence[str], *, shared_code: bool) -> None:
+        outcome, *notes = command.run(self.withdraw(names, shared_code=shared_code))
+        click.echo(outcome)
+        for note in notes:
+            _note(note)
+
+    async def withdraw(self, names: Sequence[str], *, shared_code: bool) -> list[str]:
+        """Revoke, and tell the swarm. Return the outcome as one line, followed by any notes."""
         if not names and not shared_code:
             raise UsageError("name the person whose invitation to revoke, or retire the swarm's shared code with --shared")
-        command.run(self._exchange_with_seeds())  # A directory from a backup may lack earlier revocations.
+        await self._exchange_with_seeds()  # A directory from a backup may lack earlier revocations.
         self._ledger.revoke(names, shared_code=shared_code)
         revoked = ", ".join([*map(checked_name, names), *(["the shared code"] if shared_code else [])])
-        if command.run(self._exchange_with_seeds()):
-            click.echo(f"revoked: {revoked}; the swarm has been told, and enforces that within a minute")
+        if await self._exchange_with_seeds():
+            lines = [f"revoked: {revoked}; the swarm has been told, and enforces that within a minute"]
         else:
-            click.echo(f"revoked: {revoked}; no machine of the swarm answers, so it learns that when this node runs again")
+            lines = [f"revoked: {revoked}; no machine of the swarm answers, so it learns that when this node runs again"]
         servers = {entry.invitation.grant.name for entry in self._ledger.entries() if entry.invitation.grant.may_serve}
         if servers.intersection(map(checked_name, names)) and not self._access.revocations.is_code_retired:
-            _note("an invitation to serve contains the swarm's shared secret, which still admits; `revoke --shared` ends that")
+            lines.append(
+                "an invitation to serve contains the swarm's shared secret, which still admits; `revoke --shared` ends that"
+            )
+        return lines
 
     async def _exchange_with_seeds(self) -> bool:
         """Exchange the revocations with the saved peers, and return whether a node now has the founder's latest."""
@@ -103,9 +134,10 @@ class Invitations:
 
     # -- list ----------------------------------------------------------------------------------------------------------
 
-    def show(self, *, as_json: bool) -> None:
+    async def members(self) -> dict[str, Any]:
+        """Return the invitations and the shared code, each with its nodes, as `invitations --json` prints them."""
         nodes: dict[PeerId | None, list[str]] = {}
-        for record in command.run(self._records()):
+        for record in await self._records():
             grant = self._access.grant_of(record.peer, record.credential)
             nodes.setdefault(grant.key if grant else None, []).append(record.machine.name or str(record.addresses[0]))
         revocations = self._access.revocations
@@ -120,15 +152,20 @@ class Invitations:
             for entry in self._ledger.entries()
         ]
         shared = {"is_retired": revocations.is_code_retired, "nodes": nodes.get(None, [])}
+        return {"invitations": people, "shared_code": shared}
+
+    def show(self, *, as_json: bool) -> None:
+        members = command.run(self.members())
+        people, shared = members["invitations"], members["shared_code"]
         if as_json:
-            click.echo(json.dumps({"invitations": people, "shared_code": shared}))
+            click.echo(json.dumps(members))
             return
         rows = [("name", "may", "invited", "state", "nodes")]
         for each in people:
             day, state = time.strftime("%Y-%m-%d", time.localtime(each["created_at"])), ("valid", "revoked")[each["is_revoked"]]
             rows.append((each["name"], "serve" if each["may_serve"] else "use", day, state, ", ".join(each["nodes"])))
-        state = "retired" if revocations.is_code_retired else "valid"
-        rows.append(("(shared code)", "serve", "", state, ", ".join(nodes.get(None, []))))
+        state = "retired" if shared["is_retired"] else "valid"
+        rows.append(("(shared code)", "serve", "", state, ", ".join(shared["nodes"])))
         widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
         for row in rows:
             click.echo("  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip())

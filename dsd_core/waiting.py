@@ -28,6 +28,7 @@ class Reason(StrEnum):
     STALE_TOKEN = "stale_token"
     FIREWALL = "firewall"
     HOURS = "hours"
+    PAUSED = "paused"
 
 
 _PROBLEMS: dict[str, str] = {
@@ -37,6 +38,7 @@ _PROBLEMS: dict[str, str] = {
     Reason.STALE_TOKEN: "its join token is out of date, so it is alone; restart it with a new one",
     Reason.FIREWALL: "it cannot connect to a machine on its LAN, whose firewall may block DSD's port",
     Reason.HOURS: "its hours have ended for now",
+    Reason.PAUSED: "its owner has paused it",
 }
 
 

@@ -20,7 +20,7 @@ class Role(Enum):
     TARGET = "target"
     DRAFTER = "drafter"
     RELAY = "relay"
-    """The peer has no model. It only bootstraps and relays."""
+    """The peer has no model, or is paused. It only bootstraps and relays."""
 
 
 class Reachability(StrEnum):
@@ -221,6 +221,11 @@ class PeerRecord:
     @property
     def handle(self) -> Handle:
         return handle_of(self.peer)
+
+    @property
+    def is_paused(self) -> bool:
+        """Whether its owner or its --hours keep the peer from serving. Once it has drained, it has the role of a relay."""
+        return self.machine.problem in ("paused", "hours")
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,7 +8,11 @@ import re
 from enum import Enum
 from typing import Any
 
+import numpy as np
+from numpy.typing import NDArray
+
 from dsd_core.decoding.choice.importance import KeyTokens
+from dsd_core.decoding.choice.zones import SPECIAL
 from dsd_core.decoding.ids import TokenId
 
 
@@ -18,7 +22,9 @@ class TokenClass(Enum):
     WORD = "word"
     """Ordinary words and punctuation. This is the only class whose tokens are not key tokens by default."""
     NUMBER = "number"
-    """Digits and number words. They count as fully key against another number, and half as much against a word."""
+    """Digits, number words, and the bare space with which many tokenizers start a number."""
+    QUANTIFIER = "quantifier"
+    """They count as fully key against another quantifier, and half as much against a word."""
     OPERATOR = "operator"
     NEGATION = "negation"
     NAME = "name"
@@ -34,16 +40,19 @@ def _words(text: str) -> frozenset[str]:
 
 
 _NUMBERS = _words(
-    """zero one two three four five six seven eight nine ten eleven twelve twenty thirty forty fifty hundred thousand
-    million billion first second third half twice double triple quarter dozen each every all both"""
+    """zero one two three four five six seven eight nine ten eleven twelve thirteen fourteen fifteen sixteen seventeen eighteen
+    nineteen twenty thirty forty fifty sixty seventy eighty ninety hundred hundreds thousand thousands million millions billion
+    billions trillion first second third thirds fourth fifth sixth seventh eighth ninth tenth half twice thrice double triple
+    quarter quarters dozen dozens"""
 )
+_QUANTIFIERS = _words("each Each every Every all All both Both First")
 _NEGATIONS = _words("no not nor never none neither nothing nobody without cannot t except unless less fewer")
 _OPERATORS = _words("plus minus times divided multiplied equals percent")
 _NAMES = _words(
     """assert async await def del elif else False finally global import lambda None nonlocal raise return self True yield
     int str len range"""
 )
-_STRUCTURE = re.compile(r"[\n\t(){}\[\]\"`#@\\:\ufffd]| {2}|^ ?'$")
+_STRUCTURE = re.compile(r"[\n\t(){}\[\]\"“”`#@\\:\ufffd]| {2}|^ ?'$")
 _IDENTIFIER = re.compile(r"_|[a-z][A-Z]")
 _PROSE = re.compile(r"[\w\s.,;!?'’“”–-]*[^\W_]?[.,;!?'’“”]*")
 
@@ -51,9 +60,11 @@ _PROSE = re.compile(r"[\w\s.,;!?'’“”–-]*[^\W_]?[.,;!?'’“”]*")
 def classify(text: str) -> TokenClass:
     """Return the lexical class of a token, given its decoded text."""
     word = text.strip()
-    if not text:
+    if text in ("", SPECIAL):
         return TokenClass.END
-    if any(character.isnumeric() for character in word) or word.lower() in _NUMBERS:
+    if word in _QUANTIFIERS:
+        return TokenClass.QUANTIFIER
+    if text == " " or any(character.isnumeric() for character in word) or word.lower() in _NUMBERS:
         return TokenClass.NUMBER
     if word.lower() in _NEGATIONS or word.lower().endswith(("n't", "n’t", "'t")):
         return TokenClass.NEGATION
@@ -65,17 +76,28 @@ def classify(text: str) -> TokenClass:
     return TokenClass.WORD if is_prose else TokenClass.OPERATOR
 
 
+def token_texts(tokenizer: Any, vocab_size: int) -> NDArray[np.object_]:
+    """Return each token's text within a sentence, shape [vocab_size + 1]. Special tokens and unused ids have SPECIAL."""
+    # SentencePiece drops the space at the start of a text, so each token is decoded after another.
+    anchor = tokenizer.encode("a", add_special_tokens=False)[-1:]
+    known = min(vocab_size, len(tokenizer))
+    start, *decoded = tokenizer.batch_decode([anchor, *([*anchor, token] for token in range(known))])
+    texts = np.array([text.removeprefix(start) for text in decoded] + [SPECIAL] * (vocab_size + 1 - known), object)
+    added = [token for token, entry in getattr(tokenizer, "added_tokens_decoder", {}).items() if entry.special]
+    for token in (*tokenizer.all_special_ids, *added):
+        texts[min(token, vocab_size)] = SPECIAL
+    return texts
+
+
 def key_tokens(tokenizer: Any, vocab_size: int) -> KeyTokens | None:
-    """Return a vocabulary's number tokens and its always-key tokens: all other non-words, including ids without text.
+    """Return a vocabulary's quantifiers and its always-key tokens: all other non-words, including ids without text.
 
     Returns None if at least half of the tokens do not decode to valid text on their own.
     """
-    texts = tokenizer.batch_decode([[token] for token in range(min(vocab_size, len(tokenizer)))])
-    if 2 * sum("\ufffd" in text or not text for text in texts) >= len(texts):
+    texts = token_texts(tokenizer, vocab_size)[:-1]
+    if 2 * sum("\ufffd" in text or not text for text in texts) >= min(vocab_size, len(tokenizer)):
         return None
-    special = set(tokenizer.all_special_ids)
-    classes = {TokenId(token): classify(text) for token, text in enumerate(texts) if token not in special}
-    every = frozenset(map(TokenId, range(vocab_size)))
-    numbers = frozenset(token for token, found in classes.items() if found is TokenClass.NUMBER)
+    classes = {TokenId(token): classify(text) for token, text in enumerate(texts)}
+    quantifiers = frozenset(token for token, found in classes.items() if found is TokenClass.QUANTIFIER)
     words = frozenset(token for token, found in classes.items() if found is TokenClass.WORD)
-    return KeyTokens(every - numbers - words, numbers)
+    return KeyTokens(frozenset(classes) - quantifiers - words, quantifiers)

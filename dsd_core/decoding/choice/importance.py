@@ -7,15 +7,10 @@ tolerance. It gives no formulas. The formulas below, the use of the largest sign
     top-1 match and gap      p(choice) - p(draft)              the target prefers its choice by far
     distribution agreement   1 - sum of min(p, draft's) / sum of draft's      over the drafter's candidates
     importance               between words: how far the largest of the three exceeds 1/2, scaled to [0, 1]
-                             where a number stands against a word: the largest of the three, and at least 1/2
-                             1 where a number stands against another, or anything against a key token
+                             where a quantifier stands against a word: the largest of the three, and at least 1/2
+                             1 between two quantifiers, and where either token is a key token, such as a number
 
 Each value lies in [0, 1]. The target's probabilities are taken after temperature; the drafter's are its confidences.
-
-A number in place of a word usually rephrases a sentence, while a number in place of another changes the result. The target
-solved 1,193 of 1,200 synthetic problems. Substituting 3,529 drafts within 3 nats of its choice, one at a time, broke 34
-solutions: 17 of 17 for number against number, at any tolerance; for number against word, 2 of 509 within one nat and 8 of 9
-beyond two; and 3 of 2,923 for word against word.
 """
 
 import math
@@ -32,16 +27,15 @@ class KeyTokens:
 
     always: frozenset[TokenId] = frozenset()
     """Tokens that relaxed acceptance never inserts or replaces."""
-    numbers: frozenset[TokenId] = frozenset()
-    """Number tokens, which relaxed acceptance never substitutes for one another."""
+    quantifiers: frozenset[TokenId] = frozenset()
+    """Words such as "each" and "all", which relaxed acceptance never substitutes for one another."""
 
 
 CLASSES_UNKNOWN = KeyTokens()
 """No key tokens, for vocabularies that cannot be classified. Importance then depends on probabilities alone."""
 
-NUMBER_AGAINST_WORD = 0.5
-"""The minimum importance of swapping a number and a word. Most such drafts are harmless within one nat, and harmful beyond
-two."""
+QUANTIFIER_AGAINST_WORD = 0.5
+"""The minimum importance of swapping a quantifier and another word, which usually rephrases a sentence, but not always."""
 NEAR_TIE_SIGNAL = 0.5
 """The signal that an ordinary choice of wording produces. Between SmolLM2-1.7B and 135M, near ties such as "he" against
 "Albert" score about this much, because a real model spreads its probability over many synonyms."""
@@ -53,14 +47,14 @@ def importance(verdict: Verdict, draft: TokenId, beliefs: Mapping[TokenId, float
     `beliefs` maps the drafter's candidates at that position to their confidences. The verdict must include top tokens.
     """
     pair = (verdict.choice, draft)
-    numbers = sum(token in key_tokens.numbers for token in pair)
-    if numbers == 2 or any(token in key_tokens.always for token in pair):
+    quantifiers = sum(token in key_tokens.quantifiers for token in pair)
+    if quantifiers == 2 or any(token in key_tokens.always for token in pair):
         return 1.0
     target_probs = {candidate.token: math.exp(candidate.log_prob) for candidate in verdict.top}
     gap = _clipped(target_probs[verdict.choice] - target_probs.get(draft, 0.0))
     signal = max(_contrast(verdict.entropy or 0.0, beliefs), gap, _disagreement(target_probs, beliefs))
-    if numbers:
-        return max(signal, NUMBER_AGAINST_WORD)
+    if quantifiers:
+        return max(signal, QUANTIFIER_AGAINST_WORD)
     if key_tokens == CLASSES_UNKNOWN:  # Either token may be a digit.
         return signal
     return _clipped((signal - NEAR_TIE_SIGNAL) / (1 - NEAR_TIE_SIGNAL))

@@ -10,12 +10,13 @@ from dsd_core.model.token_classes import TokenClass, classify, key_tokens
 @pytest.mark.parametrize(
     ("expected", "texts"),
     [
-        (TokenClass.WORD, [" the", "apples", " That", ".", ", ", "'s", "well-known", " “", " é", " "]),
-        (TokenClass.NUMBER, ["7", " 12", "x2", " three", "Half", "½", " dozen"]),
+        (TokenClass.WORD, [" the", "apples", " That", ".", ", ", "'s", "well-known", " é"]),
+        (TokenClass.NUMBER, ["7", " 12", "x2", " three", "Half", "½", " dozen", " ", " sixty"]),
+        (TokenClass.QUANTIFIER, [" each", "All"]),
         (TokenClass.OPERATOR, ["+", " -", " * ", "=", "<", "%", " $", "**", " minus", "≤"]),
         (TokenClass.NEGATION, [" not", "No", "n't", " never", " without"]),
         (TokenClass.NAME, [" return", "self", "is_prime", "maxValue", "True"]),
-        (TokenClass.STRUCTURE, ["\n", "    ", "(", '"', " '", "####", "\\", ":", "\ufffd"]),
+        (TokenClass.STRUCTURE, ["\n", "    ", "(", '"', " '", " “", "####", "\\", ":", "\ufffd"]),
         (TokenClass.END, [""]),
     ],
 )
@@ -23,14 +24,14 @@ def test_token_texts_are_assigned_their_classes(expected: TokenClass, texts: lis
     assert {text: classify(text) for text in texts} == dict.fromkeys(texts, expected)
 
 
-def test_all_but_words_and_numbers_are_always_key() -> None:
+def test_all_but_words_and_quantifiers_are_always_key() -> None:
     tokenizer = AutoTokenizer.from_pretrained(embedded.TARGET)
     key = key_tokens(tokenizer, len(tokenizer) + 3)
     assert key is not None
     assert {*tokenizer.all_special_ids, *tokenizer.encode("+ = (not)")} <= key.always
-    assert {*tokenizer.encode("127")} <= key.numbers
-    assert not key.always & key.numbers
-    assert not (key.always | key.numbers) & {*tokenizer.encode("That is how many apples there are")}
+    assert {*tokenizer.encode("127 5")} <= key.always
+    assert not key.always & key.quantifiers
+    assert not (key.always | key.quantifiers) & {*tokenizer.encode("That is how many apples there are")}
     assert set(range(len(tokenizer), len(tokenizer) + 3)) <= key.always
 
 
@@ -40,6 +41,9 @@ def test_a_byte_level_vocabulary_has_no_key_token_classes() -> None:
 
         def __len__(self) -> int:
             return 256
+
+        def encode(self, text: str, add_special_tokens: bool) -> list[int]:
+            return list(text.encode())
 
         def batch_decode(self, tokens: list[list[int]]) -> list[str]:
             return [bytes(token).decode("utf-8", "replace") for token in tokens]

@@ -37,7 +37,7 @@ def test_zero_tolerance_equals_exact_acceptance_at_any_temperature(seed: int, te
     said = verdict(TreeTokenId(1), logits, choice, position=5)
     wrong = drafts(*(set(tokens) - {said.choice}))
     every_token = frozenset(map(TokenId, range(VOCABULARY)))
-    all_key = (KeyTokens(always=every_token), KeyTokens(numbers=every_token))
+    all_key = (KeyTokens(always=every_token), KeyTokens(quantifiers=every_token))
     strict = (Exact(), Adaptive(0.0), Adaptive(5.0, latency_factor=0.0), *(Adaptive(5.0, key_tokens=key) for key in all_key))
     assert [rule.forgive(said, wrong, 0.0) for rule in strict] == [None] * len(strict)
 
@@ -104,8 +104,8 @@ def test_only_drafts_ranked_above_the_targets_token_are_considered(tokens, expec
     assert [draft.token for draft in contenders(scored(5.0, 4.5), sent)] == expected
 
 
-@pytest.mark.parametrize(("numbers", "stands"), [({9}, True), ({1}, False), ({0, 1}, False), (set(), False)])
-def test_a_word_gets_the_full_tolerance_and_a_number_does_not(numbers, stands):
+@pytest.mark.parametrize(("quantifiers", "stands"), [({9}, True), ({1}, False), ({0, 1}, False), (set(), False)])
+def test_a_word_gets_the_full_tolerance_and_a_quantifier_does_not(quantifiers, stands):
     """The drafter gives its token twice the target's probability, and the target prefers another by 1.5 nats."""
-    rule = Adaptive(2.0, key_tokens=KeyTokens(numbers=frozenset(numbers)))
+    rule = Adaptive(2.0, key_tokens=KeyTokens(quantifiers=frozenset(quantifiers)))
     assert (rule.forgive(scored(5.0, 3.5), drafts(1, confidence=0.25), 0.0) is not None) == stands

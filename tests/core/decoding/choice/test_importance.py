@@ -31,11 +31,11 @@ def test_a_key_token_has_full_importance_as_draft_or_as_target() -> None:
     assert importance(torn, B, {B: 0.5, A: 0.5}, only(C)) < 0.1
 
 
-def test_a_number_has_full_importance_against_a_number_and_half_against_a_word() -> None:
+def test_a_quantifier_has_full_importance_against_a_quantifier_and_half_against_a_word() -> None:
     torn, beliefs = says({A: 0.5, B: 0.5}), {B: 0.5, A: 0.5}
-    assert importance(torn, B, beliefs, KeyTokens(numbers=frozenset({A, B}))) == 1
-    for number in (A, B):
-        assert importance(torn, B, beliefs, KeyTokens(numbers=frozenset({number}))) == pytest.approx(0.5)
+    assert importance(torn, B, beliefs, KeyTokens(quantifiers=frozenset({A, B}))) == 1
+    for quantifier in (A, B):
+        assert importance(torn, B, beliefs, KeyTokens(quantifiers=frozenset({quantifier}))) == pytest.approx(0.5)
 
 
 def test_importance_is_zero_if_drafter_and_target_are_equally_undecided() -> None:

@@ -1,0 +1,69 @@
+"""Follows a text's Markdown to tell prose from code and quotations. Whatever is in doubt is not prose."""
+
+import re
+
+_FENCE = r"(?P<fence>`{3,}+|~{3,}+)(?P<info>[^`\n]*+)$"
+_STATEMENT = (
+    r"^(?:(?:async |export |pub )?(?:def|fn|func|function) \w+ ?[(<]|class \w+[:(]|import [\w.]+(?:$|[;,]| as | from )"
+    r"|from [\w.]+ import |(?:const|let|var) \w+ = |package [\w.]+;?$|#include\b|#!/|<\?\w|<!DOCTYPE|<html|SELECT |CREATE TABLE"
+    r"|diff --git |@@ -\d|<{7} )|\{$|\w\([^()\n]*+\);$"
+)
+_BLOCK = re.compile(f"{_FENCE}|{_STATEMENT}", re.MULTILINE)
+"""Matches a code fence, or a line that only a program has."""
+_VERBATIM_LINE = re.compile(
+    r"(?: {4}|\t)\s*+(?![-*+] |\d+\. )|\s*(?:>|\$ )|(?:def|class|import|from|const|let|var|fn|func|function)\b|.*~~~"
+)
+"""Matches the start of indented code, a block quote, a shell command, a statement or a fence's first line."""
+_SPAN = re.compile(
+    r"""(?P<ticks>`++).*?(?<!`)(?P=ticks)(?!`)|(?<!\d)"(?:\\.|[^"\\])*+"|(?<!\w)['‘].*?['’](?=\W)"""
+    r"""|“[^”]*+”|„[^“”]*+[“”]|«[^»]*+»|「[^」]*+」|(?P<open>[`“„«「]|(?<!\d)"|(?<!\w)['‘])""",
+    re.DOTALL,
+)
+"""Matches inline code or a quotation, or as `open` the start of one that has not ended."""
+
+
+class Markup:
+    """The Markdown state at the end of a text that arrives in arbitrary pieces."""
+
+    def __init__(self) -> None:
+        self.line = ""
+        """The unfinished last line."""
+        self._paragraph = ""
+        """The finished lines since the last blank line or fence."""
+        self._fences: list[str] = []
+        """The open fences, outermost first. Models nest fences of one length, although Markdown does not."""
+        self._is_program = False
+        """Whether code stood outside any fence. Nothing marks the end of such code."""
+
+    @property
+    def is_prose(self) -> bool:
+        """Whether the next character stands outside code, braces and quotations."""
+        if self._fences or self._is_program or _VERBATIM_LINE.match(self.line) or _BLOCK.match(self.line):
+            return False
+        paragraph = self._paragraph + self.line
+        return paragraph.count("{") <= paragraph.count("}") and not any(span["open"] for span in _SPAN.finditer(paragraph))
+
+    def push(self, text: str) -> None:
+        lines, newline, self.line = (self.line + text.replace("\r", "")).rpartition("\n")
+        if not newline or self._is_program:
+            return
+        paragraph_at = 0
+        for block in _BLOCK.finditer(lines):
+            if block["fence"]:
+                before = lines[lines.rfind("\n", 0, block.start()) + 1 : block.start()]
+                self._read_fence(before, block["fence"], block["info"].strip())
+                self._paragraph, paragraph_at = "", block.end()
+            elif not self._fences:
+                self._is_program = True
+                return
+        self._paragraph = (self._paragraph + lines[paragraph_at:] + newline).rpartition("\n\n")[2]
+
+    def _read_fence(self, before: str, fence: str, info: str) -> None:
+        if not self._fences:
+            if fence not in before:  # Otherwise it ends inline code.
+                self._fences.append(fence)
+        elif not before.strip(" \t>") and fence.startswith(self._fences[-1]):
+            if info:
+                self._fences.append(fence)
+            else:
+                self._fences.pop()

@@ -1,0 +1,88 @@
+"""Where in a text a draft may stand for the target's choice. A case reads `text so far[choice|draft]`."""
+
+import re
+
+import numpy as np
+import pytest
+
+from dsd_core.decoding.choice.zones import SPECIAL, Zones
+
+QUESTION = (
+    "Janet keeps 16 ducks, see src/birds.py, notes.txt, `make`, kubectl and max_eggs. "
+    "She sells the rest at the market every day. 他叫欧阳修文。\n```\nnever closed"
+)
+PROSE = [
+    "[So|Then]",
+    "Well.[ She| The]",
+    "She sells the[ rest| remainder]",
+    "Janet[ keeps| has]",
+    "Janet's ducks' eggs are[ big| large]",
+    "She has 16[ ducks| birds]",
+    "She sells ducks[.|,]",
+    "Read src/birds.py[ now| today]",
+    "```python\ndef f():\n    '\n```\nIt is[ big| large]",
+    "1. Run:\n   ~~~\r\n   x\r\n   ~~~\r\nIt is[ big| large]",
+    "Use `x`, ``a`b`` or ```y```\nas[ big| large]",
+    'He said "no" and \'yes\' to a 5" nail, a[ big| large]',
+    "A stray ` here.\n\nIt is[ big| large]",
+    "- a\n    - It is[ big| large]",
+    "天气[很好|不错]",
+]
+EXACT = [
+    "```\n[big|large]",
+    "```[python|bash]",
+    "~~~ a[ big| large]",
+    "~~~\n```\n\na[ big| large]",
+    "````\n```\na[ big| large]",
+    "Like so: ```sh\n\necho[ big| large]",
+    "```md\n```sh\necho[ big| large]",
+    "```md\n```sh\n```\na[ big| large]",
+    "```\nx = 1 # ```\na[ big| large]",
+    "Run `echo[ big| large]",
+    "Run ``a ` b[ big| large]",
+    "So:\n\n    echo[ big| large]",
+    "import os\n\n# a[ big| large]",
+    "def[ big| large]",
+    "{a: 1, b:[ big| large]",
+    'It says "a \\" very[ big| large]',
+    "It says “a\nvery[ big| large]",
+    "It says 'it's[ big| large]",
+    "> a[ big| large]",
+    "She sells the rest at the[ market| shop]",
+    "[Jan|She]",
+    "Then[ she| Mary]",
+    "Then Jan[et|ice]",
+    "Then Janet[ is|te]",
+    "Open[ src| the]",
+    "Open src/[birds|ducks]",
+    "Open[ notes| the]",
+    "Open notes[.| and]",
+    "Open notes.[txt| Then]",
+    "Set[ max| the]",
+    "Run[ make| it]",
+    "Run[ kub| it]",
+    "It costs 16[.| dollars]",
+    "欧阳[修|明]",
+]
+
+
+def allows(case: str, prefilled: int) -> bool:
+    """Every character is a token, and the first `prefilled` belong to the prompt."""
+    text, choice, draft = re.fullmatch(r"(.*)\[(.*)\|(.*)\]", case, re.DOTALL).groups()
+    texts = np.array([choice, draft, QUESTION, SPECIAL, *text, SPECIAL], object)
+    tokens = range(4, 4 + len(text))
+    zones = Zones(texts, [2, 3, *tokens[:prefilled]])
+    for token in tokens[prefilled:]:
+        zones.allows(1, 0)
+        zones.push(token)
+    return zones.allows(1, 0)
+
+
+@pytest.mark.parametrize("case", PROSE)
+def test_prose_may_be_relaxed_wherever_the_prompt_ends(case):
+    assert all(allows(case, prefilled) for prefilled in range(len(case)))
+
+
+@pytest.mark.parametrize("case", EXACT)
+def test_code_and_copies_are_exact_wherever_the_prompt_ends(case):
+    assert not any(allows(case, prefilled) for prefilled in range(len(case)))

@@ -297,3 +297,4 @@ class StageTree(CompactTree[_Row]):
         if row.placed:
             self.held -= 1
             self._freed.append(row.id)
+

@@ -111,7 +111,9 @@ def near_cuts(params: SamplingParams, arithmetic: str = "") -> tuple[SamplingPar
         return replace(params, top_k=1), replace(params, top_k=top_k, top_p=top_p, min_p=params.min_p / ratio)
     at_edge = max(EDGE_TOKENS, round(params.top_k * EDGE_SHARE)) if params.top_k else 0  # 0 means no cut, and stays so
     least_k, least_p = params.top_k and max(1, params.top_k - at_edge), max(params.top_p - EDGE, params.top_p / 2)
-    more = replace(params, top_k=params.top_k + at_edge, top_p=min(params.top_p + EDGE, 1.0), min_p=params.min_p / EDGE_RATIO)
+    more = replace(
+        params, top_k=params.top_k + at_edge, top_p=min(params.top_p + EDGE, 1.0), min_p=params.min_p / EDGE_RATIO
+    )
     return replace(params, top_k=least_k, top_p=least_p, min_p=min(params.min_p * EDGE_RATIO, 1.0)), more
 
 

@@ -30,7 +30,9 @@ def run(cell: Cell, p: float, *, candidates: int = 4, tokens: int = 300, weather
 # -- moves -------------------------------------------------------------------------------------------------------------
 
 
-def begun(candidates: int = 4, remaining: int = 20, state: WarmState | None = None) -> tuple[Session, list[object]]:
+def begun(
+    candidates: int = 4, remaining: int = 20, state: WarmState | None = None
+) -> tuple[Session, list[object]]:
     """A session that was asked for something and got its prompt's verdict."""
     session = Session(Streaming(candidates, state=state), SessionConfig(200, draft_slack=100))
     session.step(Ask((5, 6, 7), remaining), 0.0)

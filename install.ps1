@@ -94,7 +94,7 @@ try {
     Set-Location -LiteralPath $root
     $ErrorActionPreference = 'Continue'
     & (Join-Path $bin "dsd-node$exe") @(if ($Yes) { 'setup', '--yes' } else { 'setup' })
-    if ($LASTEXITCODE) { Write-Host 'DSD is installed and runs on the CPU. To try the GPU again, run: dsd-node setup' }
+    if ($LASTEXITCODE) { Write-Host 'DSD is installed and runs on the CPU. To try the GPU again, run: dsd setup' }
     $env:PATH, $env:UV_TOOL_BIN_DIR = $saved['PATH'], $bin
     if ($env:PATH.Split([IO.Path]::PathSeparator) -contains $bin) { Write-Host 'Installed. Next: dsd up smollm2'; exit 0 }
     & $uv tool update-shell 2>&1 | Out-Null

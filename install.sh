@@ -76,6 +76,7 @@ else
     run "clone the repository" git clone --quiet --depth 1 -- "${source#git+}" "$work/source"
 fi
 
+started_in=$PWD
 cd "$work/source"
 if [ "$torch" = yes ]; then
     echo "Installing DSD with llama.cpp and PyTorch, which takes several GB for a GPU ..."
@@ -91,12 +92,14 @@ run "set up Python" uv venv --quiet --no-project --python "${UV_PYTHON:->=3.11,<
 run "install DSD" uv pip install --quiet --python "$venv/bin/python" --only-binary :all: --no-binary dsd \
     --constraints constraints.txt "$@" '.[gguf,upnp]'
 run "start the new version" "$venv/bin/python" -I -c 'import dsd_client.client, dsd_node.node'
+# This is where dsd upgrade finds the source. Releases up to 0.5.0 have neither.
+(cd "$started_in" && "$venv/bin/python" -I -m dsd_launcher.upgrade.source "$source" "$work/source") >/dev/null 2>&1 || true
 for name in $commands; do run "link $bin/$name" ln -sf "$venv/bin/$name" "$bin/$name"; done
 cd "$root"
 mv "$previous" "$work/previous"
 restore
 
-"$bin/dsd-node" setup $yes || echo "DSD is installed and runs on the CPU. To try the GPU again, run: dsd-node setup"
+"$bin/dsd-node" setup $yes || echo "DSD is installed and runs on the CPU. To try the GPU again, run: dsd setup"
 case :$user_path: in
     *:"$bin":*) echo "Installed. Next: dsd up smollm2" ;;
     *) PATH=$user_path UV_TOOL_BIN_DIR=$bin "$(command -v uv)" tool update-shell >/dev/null 2>&1 || echo "Add $bin to PATH."

@@ -88,7 +88,7 @@ def generate(prompt: str | None, logprobs: int, schema: Path | None, form: str |
     command.run(generate(options, text, logprobs, form, schema))
 
 
-@cli.command(cls=_GenerateCommand)
+@cli.command(cls=_GenerateCommand, common="--system --resume --model --temperature --max-new-tokens --trust")
 @with_generation_options
 @with_image_options
 @click.option("--system", type=UnsplitString(), metavar="TEXT", help="System prompt of the conversation.")
@@ -116,7 +116,8 @@ def chat(words: tuple[str, ...], system: str | None, resume: bool, no_history: b
     "--report",
     is_flag=True,
     help="Time built-in chat prompts for under five minutes, and write dsd-report.md to --out or the current directory. "
-    "It describes the hardware, holds no address, key or machine name, and is not sent anywhere.",
+    "It describes the hardware, holds no address, key or machine name, and is not sent anywhere. "
+    "[default in `dsd bench`, unless you name a comparison or one of its options]",
 )
 @click.option(
     "--prompts",

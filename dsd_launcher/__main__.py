@@ -6,9 +6,10 @@ from typing import TYPE_CHECKING
 
 import click
 
+from dsd_core.cli.grouped_help import GroupedCommand
 from dsd_core.cli.option_types import UserPath
 from dsd_core.errors import UsageError
-from dsd_launcher.up_options import UP_OPTIONS
+from dsd_launcher.up_options import COMMON_UP_FLAGS, UP_OPTIONS
 from dsd_node.commands.invitation_options import invitation_commands
 
 if TYPE_CHECKING:
@@ -26,9 +27,17 @@ OTHER_NAMES = {
     "list": "`dsd models` lists the models",
     "ls": "`dsd models` lists the models",
     "ps": "`dsd status` shows what runs where",
+    "update": "`dsd upgrade` installs the latest version",
     "stop": "`dsd pause` frees the memory, and `dsd down` stops everything",
 }
 """What to type instead of Ollama's commands."""
+SECTIONS = {
+    "Common commands": "up chat status use models launch down",
+    "People and devices": "invite invitations revoke pair relay",
+    "This machine": "pause resume service upgrade setup backup restore rm",
+    "Troubleshooting": "doctor logs bench plan config",
+}
+"""The commands under each heading of `--help`. Any others come last."""
 
 
 class _Commands(click.Group):
@@ -36,6 +45,16 @@ class _Commands(click.Group):
         if args[0] in OTHER_NAMES and not ctx.resilient_parsing:
             raise UsageError(f"there is no `dsd {args[0]}`; {OTHER_NAMES[args[0]]}")
         return super().resolve_command(ctx, args)
+
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """List the commands by `SECTIONS`, each with its whole first sentence, and then the options."""
+        rest, width = dict(self.commands), max(map(len, self.commands))
+        for heading, names in {**SECTIONS, "Other commands": " ".join(rest)}.items():
+            rows = [(name.ljust(width), rest.pop(name).get_short_help_str(200)) for name in names.split() if name in rest]
+            if rows:
+                with formatter.section(heading):
+                    formatter.write_dl(rows)
+        click.Command.format_options(self, ctx, formatter)
 
 
 @click.group(cls=_Commands, context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 110})
@@ -56,7 +75,7 @@ def cli() -> None:
     """
 
 
-@cli.command(params=list(UP_OPTIONS))
+@cli.command(cls=GroupedCommand, common=COMMON_UP_FLAGS, params=list(UP_OPTIONS))
 @click.argument("model", required=False)
 @DATA_DIR
 def up(
@@ -74,11 +93,11 @@ def up(
 
     MODEL is a Hugging Face model id, a directory or a GGUF file. The first run creates a private swarm, or joins one.
 
-    The swarm, the model and the options from --memory to --api-key are saved, so `dsd up` alone resumes. An empty value, as in
+    The swarm, the model and the options that take a value are saved, so `dsd up` alone resumes. An empty value, as in
     --memory=, forgets an option. While it runs, a second `dsd up` changes --memory, --context-length, --drafter,
     --idle-unload or --auto-switch.
 
-    The settings of dsd-node and dsd-client in config.toml apply too.
+    The further settings in config.toml apply too; `dsd config show` lists them.
     """
     from dsd_launcher.home import Home
     from dsd_launcher.saved_setup import updated
@@ -222,6 +241,84 @@ def status(arguments: tuple[str, ...], data_dir: Path | None) -> None:
     from dsd_launcher.home import Home
 
     run_client(Home(data_dir), "status", arguments)
+
+
+@cli.command(context_settings=PASS_ON)
+@click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
+@DATA_DIR
+def bench(arguments: tuple[str, ...], data_dir: Path | None) -> None:
+    """Measure the swarm's speed, and write a report to share."""
+    from dsd_launcher.clients import run_client, with_report
+    from dsd_launcher.home import Home
+
+    run_client(Home(data_dir), "bench", with_report(arguments))
+
+
+@cli.command(context_settings=PASS_ON)
+@click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
+@DATA_DIR
+def remember(arguments: tuple[str, ...], data_dir: Path | None) -> None:
+    """Build a draft cache for --drafter recall:FILE."""
+    from dsd_launcher.clients import run_client
+    from dsd_launcher.home import Home
+
+    run_client(Home(data_dir), "remember", arguments)
+
+
+@cli.command(context_settings=PASS_ON)
+@click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
+@DATA_DIR
+def plan(arguments: tuple[str, ...], data_dir: Path | None) -> None:
+    """Show what a model takes, without downloading it."""
+    from dsd_launcher.home import Home
+    from dsd_launcher.node_commands import plan
+
+    plan(Home(data_dir), arguments)
+
+
+@cli.command(context_settings=PASS_ON)
+@click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
+def setup(arguments: tuple[str, ...]) -> None:
+    """Install the llama.cpp build for this machine's GPU."""
+    from dsd_launcher.node_commands import run_node
+
+    run_node("setup", *arguments)
+
+
+@cli.group()
+def config() -> None:
+    """Inspect the settings that `dsd up` has no option for."""
+
+
+@config.command("show")
+@click.option("--origin", is_flag=True, help="Show the source of each setting.")
+def show_config(origin: bool) -> None:
+    """Print the node's and the gateway's settings, in the form of config.toml. The options of `dsd up` override them."""
+    from dsd_client.__main__ import cli as client_cli
+    from dsd_node.__main__ import cli as node_cli
+
+    for program in (node_cli, client_cli):
+        program.main(["config", "show", *["--origin"] * origin], prog_name=PROGRAM, standalone_mode=False)
+
+
+@cli.command()
+@click.argument("source", required=False)
+@click.option("-y", "--yes", is_flag=True, help="Download a newer GPU build of llama.cpp without asking.")
+@click.option("--self-test", is_flag=True, hidden=True)
+@DATA_DIR
+def upgrade(source: str | None, yes: bool, self_test: bool, data_dir: Path | None) -> None:
+    """Install the latest DSD from where this one came from.
+
+    SOURCE is another checkout, git URL or wheel, which later upgrades then use. Run `dsd down` first. The installed version
+    stays until the new one has started; keys, models, added packages and GPU builds are kept.
+    """
+    from dsd_launcher.home import Home
+    from dsd_launcher.upgrade import command
+
+    if self_test:
+        command.self_test()
+    else:
+        command.upgrade(Home(data_dir), source, yes=yes)
 
 
 @cli.command(context_settings={"ignore_unknown_options": True})

@@ -1,14 +1,23 @@
-"""`dsd chat` and `dsd status`: the commands of `dsd-client`, pointed at this machine's swarm."""
+"""`dsd chat`, `status`, `bench` and `remember`: the commands of `dsd-client`, pointed at this machine's swarm."""
 
 import os
 from collections.abc import Sequence
 
+from dsd_client.__main__ import NOT_IN_REPORT
 from dsd_client.__main__ import cli as client_cli
 from dsd_core.errors import NoPeers
 from dsd_core.home_files import Phase, State
 from dsd_launcher.home import Home
 from dsd_launcher.output import printable, show
 from dsd_launcher.programs import client_drafter
+
+
+def with_report(arguments: Sequence[str]) -> list[str]:
+    """Add --report to the arguments of `bench` unless they ask for a comparison, which has no time limit."""
+    options = (option for option in client_cli.commands["bench"].params if option.name in NOT_IN_REPORT)
+    of_comparison = {"modes", "adaptive", *(flag for option in options for flag in option.opts)}
+    is_comparison = any(argument.partition("=")[0] in of_comparison for argument in arguments)
+    return [*arguments] if is_comparison else ["--report", *arguments]
 
 
 def run_client(home: Home, name: str, arguments: Sequence[str]) -> None:

@@ -18,7 +18,7 @@ UP_OPTIONS = (
     Option(["--upload-limit"], metavar="MBITS", help="Cap on the weights sent to other machines, in Mbit/s."),
     Option(["--listen"], metavar="HOST:PORT", help="Address of the node. [default: all, on port 4100 or the next free one]"),
     Option(["--announce"], metavar="HOST:PORT", help="Public address of the node, if the router forwards a port to it."),
-    Option(["--trust"], metavar="NAMES", help="Send prompts only to these nodes: invitation names or peer ids, with commas."),
+    Option(["--trust"], metavar="NAMES", help="Send prompts only to these: the founder, invited people or peer ids, as A,B."),
     Option(["--host"], metavar="HOST", help="Address of the page and API; others need --api-key. [default: localhost]"),
     Option(["--port"], metavar="PORT", help="Port of the page and API. [default: 4180, or the next free one]"),
     Option(["--api-key"], metavar="KEY", help="Key that the page and API require. [default: $DSD_API_KEY]"),
@@ -26,4 +26,5 @@ UP_OPTIONS = (
     Option(["--service", "is_service"], is_flag=True, hidden=True),
     Option(["-v", "--verbose"], is_flag=True, help="Also print the logs of the node and the gateway."),
 )
+COMMON_UP_FLAGS = "--join --memory --context-length --name --announce --no-browser --new"
 UP_FLAGS = frozenset({"--data-dir", *(option.opts[-1] for option in UP_OPTIONS)})

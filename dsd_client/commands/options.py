@@ -91,10 +91,11 @@ _TIMEOUT = click.option(
 )
 with_trust = click.option(
     "--trust",
+    type=UnsplitString(),
     callback=whole_lists,
     multiple=True,
     metavar="NAME|PEER_ID",
-    help="Send prompts only to these nodes, by the name of their invitation or by id; repeatable. [default: all nodes]",
+    help="Send prompts only to these nodes: the founder's name, an invitation's name or an id; repeatable. [default: all]",
 )
 _SWARM_OPTIONS = [
     click.option(
@@ -266,7 +267,11 @@ _ANSWER_OPTIONS = [
         "--stop", type=UnsplitString(), multiple=True, metavar="TEXT", help="Stop generating when TEXT appears; repeatable."
     ),
     click.option(
-        "--seed", type=int, metavar="S", help="Sampling seed; the same seed gives the same text. [default: random, reported]"
+        "--seed",
+        type=int,
+        metavar="S",
+        help="Sampling seed. It repeats a text exactly only with fp32 safetensors, or on nodes with the setting "
+        "`deterministic`. [default: random, reported]",
     ),
 ]
 

@@ -1,5 +1,7 @@
 """Lists a command's options under headings in `--help`."""
 
+from typing import Any
+
 import click
 
 MIN_GROUPED_OPTIONS = 12
@@ -7,7 +9,7 @@ MIN_GROUPED_OPTIONS = 12
 
 GROUPS = {
     "Swarm": "--join --private --name --hours --data-dir --timeout",
-    "Model": "--model --layers --role --draft-head --recommend-drafter --share-weights --upload-limit",
+    "Model": "--model --layers --role --draft-head --recommend-drafter --share-weights --upload-limit --auto-switch",
     "Images": "--mmproj --image-max-tokens",
     "Hardware": (
         "--device --dtype --deterministic --memory --context-length --sessions --kv-cache-type --cpu-moe --swa-full "
@@ -29,16 +31,22 @@ GROUPS = {
 
 
 class GroupedCommand(click.Command):
-    """A command whose help lists its options by `GROUPS`."""
+    """A command whose help lists its options by `GROUPS`. The flags in `common` come first instead, with its own options."""
+
+    def __init__(self, *args: Any, common: str = "", **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self._common = common.split()
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         rows = {param: row for param in self.get_params(ctx) if (row := param.get_help_record(ctx))}
         sections: dict[str, list[tuple[str, str]]] = {}
-        if len(rows) >= MIN_GROUPED_OPTIONS:
-            by_flag = {flag: param for param in rows for flag in param.opts}
+        by_flag = {flag: param for param in rows for flag in param.opts}
+        is_long = len(rows) >= MIN_GROUPED_OPTIONS
+        first = [rows.pop(by_flag.pop(flag)) for flag in self._common]
+        if is_long:
             for heading, flags in GROUPS.items():
                 sections[heading] = [rows.pop(by_flag[flag]) for flag in flags.split() if flag in by_flag]
-        for heading, listed in {"Options": list(rows.values()), **sections}.items():
+        for heading, listed in {"Common options" if first else "Options": [*first, *rows.values()], **sections}.items():
             if listed:
                 with formatter.section(heading):
                     formatter.write_dl(listed)

@@ -7,9 +7,10 @@ from click.testing import CliRunner
 
 from dsd_client.__main__ import cli as client
 from dsd_core.cli.grouped_help import GROUPS
+from dsd_launcher.__main__ import cli as launcher
 from dsd_node.__main__ import cli as node
 
-COMMANDS = [(program, name) for program in (node, client) for name in program.commands if name != "config"]
+COMMANDS = [(program, name) for program in (node, client) for name in program.commands if name != "config"] + [(launcher, "up")]
 
 
 def sections(program, name):
@@ -28,10 +29,19 @@ def test_every_option_is_listed_once_and_no_list_is_long(program, name):
     assert max(map(len, listed.values())) < 12
 
 
-def test_a_commands_own_options_come_first():
-    listed = sections(client, "chat")
-    assert next(iter(listed.items())) == ("Options", ["--system", "--resume", "--no-history", "--help"])
-    assert "--temperature" in listed["Sampling"]
+def test_common_options_and_a_commands_own_come_first():
+    listed = sections(launcher, "chat")
+    common = ["--system", "--resume", "--model", "--temperature", "--max-new-tokens", "--trust", "--no-history", "--help"]
+    assert next(iter(listed.items())) == ("Common options", common)
+    assert "--top-p" in listed["Sampling"]
+    heading, flags = next(iter(sections(launcher, "up").items()))
+    assert (heading, flags[:2]) == ("Common options", ["--join", "--memory"])
+
+
+def test_dsd_lists_each_command_once_and_the_common_ones_first():
+    text = CliRunner().invoke(launcher, ["--help"]).output.partition("Common commands:")[2]
+    names = re.findall(r"^  (\w+)", text, re.MULTILINE)
+    assert (names[:3], sorted(names)) == (["up", "chat", "status"], sorted(launcher.commands))
 
 
 def test_groups_name_only_existing_flags():

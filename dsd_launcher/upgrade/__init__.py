@@ -1,0 +1,1 @@
+"""`dsd upgrade`: builds the new version beside the installed one, and switches to it once it starts."""

@@ -1,0 +1,39 @@
+"""Runs the programs of an upgrade: git, uv or pip, and the new version."""
+
+import re
+import subprocess
+from pathlib import Path
+
+from dsd_core.errors import DsdError
+
+STEP_SECONDS = 4 * 3600.0
+"""Enough for PyTorch's GPU build at 2 Mbit/s."""
+_CREDENTIALS = re.compile(r"(https?://)[^/@\s]+@")
+
+
+class UpgradeFailed(DsdError):
+    """An upgrade has failed before it changed the installed version."""
+
+    def __init__(self, what: str, cause: str) -> None:
+        super().__init__(f"cannot {what}: {without_credentials(cause)}; the installed version is unchanged")
+
+
+def run_step(what: str, *command: str | Path, directory: Path | None = None) -> str:
+    """Run a program and return its stdout. Raises UpgradeFailed with the first and the last line of its error."""
+    try:
+        done = subprocess.run(
+            command, cwd=directory, input="", capture_output=True, text=True, errors="replace", timeout=STEP_SECONDS
+        )
+    except FileNotFoundError:
+        raise UpgradeFailed(what, f"{Path(command[0]).name} is not installed") from None
+    except subprocess.TimeoutExpired:
+        raise UpgradeFailed(what, f"it has not ended in {STEP_SECONDS / 3600:.0f} hours") from None
+    if done.returncode == 0:
+        return done.stdout.strip()
+    lines = [line.strip() for line in done.stderr.splitlines() if not re.match(r"Traceback|\s*(hint:|warning:|$)", line)]
+    ends = lines[-1:] if done.stderr.startswith("Traceback") else lines[:1] + lines[1:][-1:]
+    raise UpgradeFailed(what, " ... ".join(ends) or f"exit code {done.returncode}")
+
+
+def without_credentials(text: str) -> str:
+    return _CREDENTIALS.sub(r"\1", text)

@@ -1,0 +1,76 @@
+"""Which source `dsd upgrade` takes, and when it refuses. tests/faults/install upgrades a real installation."""
+
+import json
+from importlib.metadata import Distribution
+
+import pytest
+
+from dsd_core.errors import UsageError
+from dsd_launcher.home import Home
+from dsd_launcher.service.installation import manager_of
+from dsd_launcher.upgrade.command import upgrade
+from dsd_launcher.upgrade.environment import installed_extras
+from dsd_launcher.upgrade.source import Kind, Source
+from dsd_node.directory_lock import DirectoryLock
+
+URL = "https://git.example.org/dsd"
+
+
+def installed(directory, record):
+    (directory / "direct_url.json").write_text(json.dumps(record))
+    return Distribution.at(directory)
+
+
+@pytest.mark.parametrize(
+    ("text", "source"),
+    [
+        (f"git+{URL}@release/1", Source(Kind.REPOSITORY, URL, "release/1")),
+        ("git@example.org:me/dsd.git", Source(Kind.REPOSITORY, "git@example.org:me/dsd.git")),
+        ("ssh://git@example.org/dsd", Source(Kind.REPOSITORY, "ssh://git@example.org/dsd")),
+        (f"{URL}-1-py3-none-any.whl", Source(Kind.ARCHIVE, f"{URL}-1-py3-none-any.whl")),
+    ],
+)
+def test_urls_are_read_as_git_and_pip_write_them(text, source):
+    assert Source.parse(text) == source
+
+
+@pytest.mark.parametrize("text", ["", "dsd", "0.6.0", "missing.whl"])
+def test_a_name_is_never_looked_up_in_an_index(text):
+    with pytest.raises(UsageError, match="is not a source of DSD"):
+        Source.parse(text)
+
+
+def test_an_installation_stays_on_its_branch(tmp_path):
+    record = {"url": URL, "vcs_info": {"vcs": "git", "commit_id": "0" * 40, "requested_revision": "stable"}}
+    assert Source.of(installed(tmp_path, record)) == Source(Kind.REPOSITORY, URL, "stable")
+
+
+@pytest.mark.parametrize(
+    ("record", "message"),
+    [
+        (None, "has not recorded its source"),
+        ({"url": 1, "dir_info": {}}, "has not recorded its source"),
+        ({"url": "file:///moved%20away", "dir_info": {}}, "moved away, is gone"),
+        ({"url": "file:///", "dir_info": {"editable": True}}, "run `git pull` there"),
+    ],
+)
+def test_a_source_that_cannot_be_used_is_explained(tmp_path, record, message):
+    with pytest.raises(UsageError, match=message):
+        Source.of(installed(tmp_path, record))
+
+
+def test_a_running_home_is_told_how_to_stop_and_to_start_again(tmp_path, monkeypatch):
+    for variable in ("HOME", "XDG_CONFIG_HOME"):
+        monkeypatch.setenv(variable, str(tmp_path))
+    home = Home(tmp_path)
+    with DirectoryLock(tmp_path) as lock:
+        lock.take()
+        for start in ("dsd up", "dsd service install"):
+            with pytest.raises(UsageError, match=f"run `dsd down`, .*, and then `{start}`"):
+                upgrade(home, tmp_path.as_uri(), yes=False)
+            manager_of(home).file.parent.mkdir(parents=True, exist_ok=True)
+            manager_of(home).file.touch()
+
+
+def test_extras_are_inferred_from_the_installed_packages():
+    assert installed_extras() == ["bench", "gguf", "telemetry", "upnp"]

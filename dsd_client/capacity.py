@@ -2,7 +2,7 @@
 
 from typing import TypeVar
 
-from dsd_core.errors import Fault, OutOfCapacity, PromptTooLong
+from dsd_core.errors import ErrorText, Fault, OutOfCapacity, PromptTooLong
 
 TooLong = TypeVar("TooLong", bound=PromptTooLong)
 
@@ -50,7 +50,7 @@ def _offering_longer_context(error: TooLong, tokens: int, max_positions: int) ->
         return error
     length = min(max_positions, (-(-tokens // CONTEXT_STEP) + 1) * CONTEXT_STEP)
     error.longer_context = f"run `dsd up --context-length {length}` on each machine, which may be slower or ask for more memory"
-    error.args = (with_longer_context(str(error), error),)
+    error.args = (ErrorText(error.cause, error.remedy, error.longer_context),)
     return error
 
 

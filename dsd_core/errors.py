@@ -1,14 +1,19 @@
 """User-facing errors, each with a cause, remedies, a code, an exit code and the party at fault.
 
-A message is the line `CAUSE; REMEDY, or REMEDY`, and travels between processes and peers in that form. Programs decide by an
-error's class and `code`, never by its words. Commands print it without a traceback and exit with `exit_code`.
+An error is built from its parts, as in `NoPeers(cause, remedy, another_remedy)`, and reads `CAUSE; REMEDY, or REMEDY`. Programs
+decide by its class and `code`, never by its words. Commands print it without a traceback and exit with `exit_code`.
 """
 
 import errno
+import os
 import re
 from enum import IntEnum, StrEnum, auto
-from typing import NamedTuple, Self
+from typing import Self
 
+ABSENT_FLAGS_VARIABLE = "_DSD_ABSENT_FLAGS"
+"""Lists the flags of this program that the command which the user typed does not have."""
+
+_FLAG = re.compile(r"(?<![\w-])--[a-z][a-z-]*")
 _JOIN_TOKEN = re.compile(r"[Dd]sd1A[\w-]{8,}")
 _JOIN_CODE = re.compile(r"(?<![^\W_])([^\W_]{5}[-\u2010-\u2015]){3}[^\W_]{4,7}(?![^\W_])")
 
@@ -23,28 +28,42 @@ def without_codes(text: str) -> str:
     return _JOIN_CODE.sub(hidden, _JOIN_TOKEN.sub("(a join code)", text))
 
 
-class ErrorText(NamedTuple):
-    """The parts of a message. Any one of the remedies should help."""
+def flags_in(text: str) -> list[str]:
+    """Return the command line flags that a text names, except within a quoted command."""
+    return _FLAG.findall(" ".join(text.split("`")[::2]))
+
+
+class ErrorText(str):
+    """A message that keeps its parts. Any one of the remedies should help, so those that the user cannot apply are left out."""
 
     cause: str
-    remedies: tuple[str, ...] = ()
+    remedies: tuple[str, ...]
 
-    @classmethod
-    def of(cls, message: str | BaseException) -> Self:
-        line = " ".join(str(message).split())
-        cause, _, remedy = line.rpartition("; ")  # A cause may quote text with semicolons.
-        return cls(cause, tuple(remedy.split(", or "))) if cause else cls(line)
+    def __new__(cls, cause: str, *remedies: str) -> Self:
+        absent = set(os.environ.get(ABSENT_FLAGS_VARIABLE, "").split())
+        remedies = tuple(remedy for remedy in remedies if absent.isdisjoint(flags_in(remedy))) or remedies
+        text = super().__new__(cls, f"{cause}; {', or '.join(remedies)}" if remedies else cause)
+        text.cause, text.remedies = cause, remedies
+        return text
 
-    @property
-    def remedy(self) -> str:
-        return ", or ".join(self.remedies)
+    @staticmethod
+    def of(message: object) -> "ErrorText":
+        """Return the parts of an error or a message. Anything that was not built from parts is all cause."""
+        if isinstance(message, DsdError) and len(message.args) == 1:
+            message = message.args[0]
+        return message if isinstance(message, ErrorText) else ErrorText(str(message))
 
-    def __str__(self) -> str:
-        return f"{self.cause}; {self.remedy}" if self.remedies else self.cause
+    def after(self, context: str) -> "ErrorText":
+        return ErrorText(f"{context}: {self.cause}", *self.remedies)
+
+
+def cause_of(error: object) -> str:
+    """Return the cause of any error or message, on one line."""
+    return " ".join(without_codes(ErrorText.of(error).cause).split())
 
 
 class Code(StrEnum):
-    """The cases that callers tell apart within one class of errors."""
+    """The cases that callers tell apart within one class of errors. The values travel between peers."""
 
     LOADING = auto()
     """The peer is still loading its model and will serve later."""
@@ -93,6 +112,8 @@ class DsdError(Exception):
         cls.code = vars(cls).get("code", re.sub(r"(?<!^)(?=[A-Z])", "_", cls.__name__).lower())
 
     def __init__(self, *args: object, code: str | None = None) -> None:
+        if len(args) > 1 and all(isinstance(part, str) for part in args):
+            args = (ErrorText(*map(str, args)),)
         super().__init__(*args)
         if code:
             self.code = code
@@ -102,12 +123,12 @@ class DsdError(Exception):
 
     @property
     def cause(self) -> str:
-        return ErrorText.of(self).cause
+        return cause_of(self)
 
     @property
     def remedy(self) -> str:
         """What to do, or "" if the error does not say."""
-        return ErrorText.of(self).remedy
+        return without_codes(", or ".join(ErrorText.of(self).remedies))
 
 
 class _HasCode:
@@ -251,8 +272,8 @@ class OutOfCapacity(DsdError):
     exit_code = 15
     fault = Fault.LOAD
 
-    def __init__(self, message: str, *, retry_after: float | None = None) -> None:
-        super().__init__(message)
+    def __init__(self, message: str, *remedies: str, retry_after: float | None = None) -> None:
+        super().__init__(message, *remedies)
         self.retry_after = retry_after
 
 

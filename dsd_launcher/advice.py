@@ -1,35 +1,20 @@
-"""Rewords the advice of the node and the gateway for a user of `dsd`, whose commands have fewer flags."""
+"""Tells a user of `dsd`, whose commands have fewer flags, where to set those that the node and the gateway advise."""
 
-import re
-
-from dsd_core.errors import ErrorText
+from dsd_client.__main__ import cli as client_cli
+from dsd_core.errors import flags_in
 from dsd_launcher.up_options import UP_FLAGS
+from dsd_node.__main__ import cli as node_cli
 
-_FLAG = re.compile(r"(?<![\w-])--[a-z][a-z-]*")
-_COMMAND = re.compile(r"`[^`]*`|pip install .*")
-"""A quoted command, or an `install_command`, which ends its message."""
+ABSENT_FLAGS = frozenset(f"--{key}" for key in (*node_cli.options, *client_cli.options)) - UP_FLAGS
+"""The children of `dsd up` advise these only if they know no other remedy."""
 
 
 def for_up(message: str) -> str:
-    """Leave out the remedies that need a flag which `dsd up` lacks. If none is left, say where such a flag is set."""
-    text = ErrorText.of(message)
-    if _flags_in(text.remedy) <= UP_FLAGS:
-        return message
-    if kept := tuple(remedy for remedy in text.remedies if _flags_in(remedy) <= UP_FLAGS):
-        return str(ErrorText(text.cause, kept))
-
-    def as_setting(flag: re.Match[str]) -> str:
-        return flag[0] if flag[0] in UP_FLAGS else f"the setting `{flag[0].removeprefix('--')}`"
-
-    return f"{text.cause}; {_FLAG.sub(as_setting, text.remedy)} (`dsd-node config show` lists the settings)"
+    absent = " and ".join(sorted(ABSENT_FLAGS.intersection(flags_in(message))))
+    return f"{message} (set {absent} in the settings file, which `dsd config show` names)" if absent else message
 
 
 def for_use(message: str) -> str:
-    """Do the same for `dsd use`, which has none of the flags, and name their command unless the message does."""
-    message = for_up(message)
-    return message if _COMMAND.search(message) else _FLAG.sub(lambda flag: f"`dsd up {flag[0]}`", message)
-
-
-def _flags_in(text: str) -> set[str]:
-    """Return the flags that are not part of a command."""
-    return set(_FLAG.findall(_COMMAND.sub("", text)))
+    """Do the same for `dsd use`, which has none of the flags, and name their command unless the message quotes one."""
+    flags = " and ".join(sorted(UP_FLAGS.intersection(flags_in(message))))
+    return for_up(f"{message} (`dsd up` takes {flags})" if flags and "`" not in message else message)

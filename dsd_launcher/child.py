@@ -9,7 +9,9 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from dsd_core.cli.child_process import start_child, stop_child
+from dsd_core.errors import ABSENT_FLAGS_VARIABLE
 from dsd_core.tasks import cancel_all, first_of
+from dsd_launcher.advice import ABSENT_FLAGS
 
 STOP_SECONDS = 40.0
 """How long a child gets to stop before it is killed. A node drains for up to 30 s."""
@@ -47,7 +49,8 @@ async def run_child(
     line of stderr; the level is "" for a line that is no log record.
     """
     pipe = asyncio.subprocess.PIPE
-    child = await start_child(program.module, *program.arguments, stdout=pipe, stderr=pipe, env=program.environment)
+    environment = {**program.environment, ABSENT_FLAGS_VARIABLE: " ".join(ABSENT_FLAGS)}
+    child = await start_child(program.module, *program.arguments, stdout=pipe, stderr=pipe, env=environment)
     assert child.stdout
     assert child.stderr
     last_words = ""

@@ -10,7 +10,7 @@ from grpc_health.v1 import health_pb2_grpc
 from grpc_health.v1._async import HealthServicer
 from grpc_health.v1.health_pb2 import HealthCheckResponse
 
-from dsd_core.errors import Refused
+from dsd_core.errors import Code, Refused
 from dsd_core.model.interface import tokens_within
 from dsd_core.network.cpu_tag import cpu_tag, gpu_tags
 from dsd_core.network.status import WAKING
@@ -70,7 +70,7 @@ class UnloadedStage:
 
     async def _describe(self, request: stage_pb2.DescribeRequest, context: Context) -> stage_pb2.DescribeResponse:
         if self.is_wanted.is_set():
-            raise Refused(_TRY_AGAIN)
+            raise Refused(_TRY_AGAIN, code=Code.WAKING)
         description = stage_pb2.DescribeResponse()
         description.CopyFrom(self._description)
         description.most_capacity = self._context_tokens[self._quotas.is_stranger(self._transport.caller(context))]
@@ -82,4 +82,4 @@ class UnloadedStage:
         if self.refusal and time.monotonic() < self._added_at + REFUSAL_SECONDS:
             raise Refused(self.refusal)  # Clients would take OutOfCapacity for a limit of the context, and remember it.
         self.is_wanted.set()
-        raise Refused(_TRY_AGAIN)
+        raise Refused(_TRY_AGAIN, code=Code.WAKING)

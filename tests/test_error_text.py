@@ -9,7 +9,6 @@ pytestmark = pytest.mark.quick
 
 ROOT = Path(__file__).parents[1]
 READERS = {
-    "dsd_core/errors.py": "defines the format of a message",
     "dsd_core/network/status.py": "released peers and gRPC send only text",
     "dsd_client/chat/rendering.py": "removes its own markers from a chat template's error",
     "dsd_client/chat/tools/functions.py": "shortens pydantic's error",
@@ -17,7 +16,6 @@ READERS = {
     "dsd_core/backends/llama_cpp/native/backend_libraries.py": "shortens ctypes' error",
     "dsd_core/backends/llama_cpp/runtime.py": "a crashed llama.cpp leaves only its last words",
     "dsd_core/chat/template.py": "Jinja raises a plain TypeError",
-    "dsd_launcher/advice.py": "respells the flags in a remedy, and reads no other word",
     "dsd_launcher/service/launchd.py": "launchctl sends only text",
 }
 TEXT = r"(?:str\([\w.]*(?:error|failure|refusal|exclusion|gap|full|lost)\)|\w+\.(?:cause\b|remedy\b|details\(\)|args\[0\]))"

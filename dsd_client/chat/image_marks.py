@@ -13,7 +13,7 @@ from dsd_client.chat.messages import media_note
 from dsd_client.images.encoder import ImageEncoder
 from dsd_client.images.files import MAX_IMAGES, InvalidImage
 from dsd_client.images.prompt import ImageLayout, PromptImage
-from dsd_core.errors import ErrorText, UsageError
+from dsd_core.errors import UsageError, cause_of
 
 FIRST_MARK = 0xD900
 """The code point that stands for a prompt's first image. The others follow it."""
@@ -79,7 +79,7 @@ class ImageMarks:
             layout = self._layouts[url]
             if is_current and isinstance(layout, str):
                 raise InvalidImage(layout)
-            yield ErrorText.of(layout).cause if isinstance(layout, str) else PromptImage(layout, url)
+            yield cause_of(layout) if isinstance(layout, str) else PromptImage(layout, url)
 
 
 def _shown_urls(messages: Sequence[Message]) -> list[tuple[str, bool]]:

@@ -30,8 +30,8 @@ from dsd_core.errors import UsageError
 class InvalidRequest(UsageError):
     """A request was rejected because of the field named by `param`."""
 
-    def __init__(self, message: str, param: str | None) -> None:
-        super().__init__(message)
+    def __init__(self, message: str, param: str | None, *remedies: str) -> None:
+        super().__init__(message, *remedies)
         self.param = param
 
 

@@ -22,7 +22,7 @@ from dsd_client.chat.reminders import place_reminders
 from dsd_client.chat.tools.system_prompt import inline_tools
 from dsd_core.chat.template import apply_template
 from dsd_core.chat.tool_formats import KIMI, detect_tool_format
-from dsd_core.errors import UsageError
+from dsd_core.errors import ErrorText, UsageError
 
 Tool = Mapping[str, Any]
 
@@ -143,7 +143,7 @@ class _Trial:
     def _judge(self, prompt: str) -> _Outcome:
         ranks = {marker: rank for rank, marker in enumerate(MARKERS.findall(prompt))}
         if lost := next((place for marker, place in self._places.items() if marker not in ranks), None):
-            return _Outcome(f"the model's chat template drops {lost}; leave it out, or use another model")
+            return _Outcome(ErrorText(f"the model's chat template drops {lost}; leave it out, or use another model"))
         return _Outcome(None, is_in_order=self._in_order == sorted(self._in_order, key=ranks.__getitem__))
 
     def _mark_message(self, message: Message, place: str) -> Message:

@@ -22,7 +22,7 @@ from dsd_client.chat.truncation import truncate
 from dsd_client.surrogates import replace_surrogates
 from dsd_client.token_cache import TokenCache
 from dsd_core.chat.tool_formats import TAGGED, detect_tool_format
-from dsd_core.errors import UsageError
+from dsd_core.errors import ErrorText, UsageError
 from dsd_core.grammar.schema import Schema, schema_grammar
 
 MAX_CACHED_CALL_GRAMMARS = 16
@@ -140,7 +140,7 @@ async def prepare_chat(
             history = await asyncio.to_thread(truncate, history, truncate_to, context, fills_context=fills_context)
         prompt = await asyncio.to_thread(history.whole_prompt, None if allow_oversized else context)
     except UsageError as error:
-        raise InvalidRequest(str(error), "messages") from None
+        raise InvalidRequest(ErrorText.of(error), "messages") from None
     form = history.output_format
     grammar: str | None
     schemas: Mapping[str, Schema] = {}
@@ -181,7 +181,7 @@ async def _grammar_of_answer(client: TextGenerator, form: OutputFormat, answer: 
             grammar = await asyncio.to_thread(completion_grammar, form, tag_ids(client.target.tokenizer), answer=answer)
         await client.compile_constraint(grammar=grammar)
     except UsageError as error:
-        raise InvalidRequest(str(error), "response_format") from None
+        raise InvalidRequest(ErrorText.of(error), "response_format") from None
     return grammar
 
 

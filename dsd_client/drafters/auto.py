@@ -8,10 +8,9 @@ from dsd_client.target_model import TargetModel
 from dsd_core.backends.drafter_cache import cached_drafter
 from dsd_core.backends.shared_models import PeerModels
 from dsd_core.backends.siblings import find_sibling
-from dsd_core.errors import DsdError, ErrorText
+from dsd_core.errors import DsdError, cause_of
 from dsd_core.fetched_drafter import FetchedDrafter
 from dsd_core.hub.names import HubName
-from dsd_core.hub.repository import one_line
 from dsd_core.model.compute_thread import ComputeThread
 from dsd_core.model.interface import Model, Tokenizer
 from dsd_core.sharing.peer_weights import PeerWeights
@@ -38,7 +37,7 @@ def load_fetched_drafter(
             device=fetched.device, memory=fetched.memory, loan=Path(fetched.loan) if fetched.loan else None,
         )  # fmt: skip
     except (DsdError, OSError, ImportError) as error:
-        cause = ErrorText.of(one_line(error)).cause
+        cause = cause_of(error)
         log.warning("cannot load the draft model %s (%s); answers are the same without it, but slower", fetched.title, cause)
         return None
 
@@ -65,7 +64,7 @@ def load_auto_drafter(
                 chosen = str(name)
                 break
         except (DsdError, OSError, ImportError) as error:
-            failures.append(f"{name} ({ErrorText.of(one_line(error)).cause})")
+            failures.append(f"{name} ({cause_of(error)})")
     if failures:
         log.warning("cannot draft with %s; continuing with --drafter %s", " or ".join(failures), chosen)
     elif drafter is None:

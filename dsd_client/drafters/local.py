@@ -13,7 +13,7 @@ from dsd_core.decoding.drafting.belief import Sharpness
 from dsd_core.decoding.drafting.contexts import Contexts, Drafter, Proposal
 from dsd_core.decoding.drafting.guessers import MultiStep, NgramGuesser, WithNgrams
 from dsd_core.decoding.drafting.text_index import IndexCache
-from dsd_core.errors import Code, DsdError, ErrorText, VocabularyMismatch
+from dsd_core.errors import Code, DsdError, VocabularyMismatch, cause_of
 from dsd_core.model.compute_thread import ComputeThread
 from dsd_core.model.drafter_memory import UNPLANNED_BYTES, DrafterMemory
 from dsd_core.model.sampler import Sampler
@@ -47,9 +47,7 @@ class SessionDrafter(Protocol):
         """Wait until the drafter or its fallback has been selected. `propose` also waits for this."""
         ...
 
-    async def propose(
-        self, contexts: Contexts, *, steps: int, candidates: int, least: float = 0.0
-    ) -> tuple[Proposal, ...]: ...
+    async def propose(self, contexts: Contexts, *, steps: int, candidates: int, least: float = 0.0) -> tuple[Proposal, ...]: ...
 
     async def close(self) -> None:
         """Free the drafter's memory once its running work has finished."""
@@ -135,7 +133,7 @@ def _fallback_name(error: Exception) -> str:
     """Log that n-gram lookup replaces a failed drafter, and return its name."""
     if isinstance(error, DsdError) and error.code == Code.MEMORY_RECALLED:
         return f"ngram: {GAVE_WAY}"
-    cause = ErrorText.of(error).cause
+    cause = cause_of(error)
     log.warning("the drafter failed (%s); drafting with n-gram lookup", cause)
     return f"ngram: {cause}"
 

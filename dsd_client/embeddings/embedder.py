@@ -16,7 +16,7 @@ from dsd_core.backends.llama_cpp.embeddings import catalogue
 from dsd_core.backends.llama_cpp.embeddings.catalogue import DEFAULT_EMBEDDER, DEFAULT_RERANKER, OfferedModel
 from dsd_core.backends.llama_cpp.embeddings.client import Encoder
 from dsd_core.backends.llama_cpp.embeddings.source import ModelSource, read_shape
-from dsd_core.errors import DsdError, InvalidWeights, ModelNotFound, UnsupportedModel
+from dsd_core.errors import DsdError, ErrorText, InvalidWeights, ModelNotFound, UnsupportedModel
 from dsd_core.hub.names import strip_hub_url
 from dsd_core.tasks import TaskSet
 
@@ -65,7 +65,7 @@ class Embedder:
                 shape = await asyncio.wait_for(asyncio.to_thread(read_shape, source), CHECK_SECONDS)
                 self._offered[source.name] = OfferedModel.of(source, 0, shape)
             except (UnsupportedModel, InvalidWeights) as error:
-                raise type(error)(f"--embedding-model: {error}") from None
+                raise type(error)(ErrorText.of(error).after("--embedding-model")) from None
             except (DsdError, TimeoutError) as error:  # The network or its disk may be back by its first request.
                 log.warning("the embedding model %s is not available now: %s", source.name, str(error) or "it timed out")
 

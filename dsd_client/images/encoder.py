@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 
 from dsd_client.images.files import InvalidImage, file_bytes
 from dsd_client.images.prompt import ImageLayout, Tile
-from dsd_core.errors import DsdError, InvalidWeights, UsageError
+from dsd_core.errors import DsdError, ErrorText, InvalidWeights, UsageError
 from dsd_core.model.interface import Model
 from dsd_core.model.projector import Projector
 from dsd_core.wire.hidden import HiddenStates
@@ -151,7 +151,7 @@ class ImageEncoder:
             try:
                 found = self._lay_out(key, url)
             except InvalidImage as error:
-                found = str(error)
+                found = ErrorText.of(error)
             self._layouts.put(key, found)
         return found
 
@@ -180,7 +180,7 @@ class ImageEncoder:
         try:
             chunks = self._projector.split(_padded(np.frombuffer(image.rgb, np.uint8).reshape(image.height, image.width, 3)))
         except UsageError as error:
-            raise InvalidImage(str(error)) from None
+            raise InvalidImage(ErrorText.of(error)) from None
         self._held = ImageLayout(hashlib.sha256(f"{identity} {max_pixels} ".encode() + key).digest(), max_pixels, tuple(chunks))
         return self._held, image.width * image.height
 

@@ -8,7 +8,7 @@ from dsd_client.peers.contact import Contact
 from dsd_client.peers.dialler import Dialler
 from dsd_client.peers.missing_machines import describe_outage
 from dsd_client.peers.peer_list import PeerList
-from dsd_core.errors import Code, DsdError, NoPeers, NotCovered, Refused
+from dsd_core.errors import Code, DsdError, ErrorText, NoPeers, NotCovered, Refused
 from dsd_core.model.shape import ModelShape
 from dsd_core.network.joining.seed_records import seed_records, stale_token_message
 from dsd_core.pipelines.model_mismatch import MAX_NAME_CHARACTERS
@@ -22,12 +22,12 @@ def name_outage(error: DsdError, model: ModelShape, listed: PeerList, *, has_cod
     if outage := describe_outage(model, listed.alive, listed.departed):
         error.args = (outage,)
     elif isinstance(error, NotCovered) and has_code and error.code != Code.UNTRUSTED:
-        error.args = (f"{error.cause}; run `dsd up` on the machine that had them, or add a machine",)
+        error.args = (ErrorText(error.cause, "run `dsd up` on the machine that had them, or add a machine"),)
 
 
 def name_successor(error: DsdError, successor: SwarmModel) -> None:
     cause = f"the swarm now serves {successor.names[0][:MAX_NAME_CHARACTERS]!r}, and has no pipeline for this client's model"
-    error.args = (f"{cause}; ask for that model, or run `dsd use` on the founder",)
+    error.args = (ErrorText(cause, "ask for that model, or run `dsd use` on the founder"),)
 
 
 async def why_unlisted(dialler: Dialler, contacts: Sequence[Contact], swarm: bytes) -> DsdError | None:

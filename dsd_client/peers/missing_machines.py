@@ -3,6 +3,7 @@
 import time
 from collections.abc import Iterable, Sequence
 
+from dsd_core.errors import ErrorText
 from dsd_core.membership.departures import Departure
 from dsd_core.membership.record import ModelIdentity, PeerRecord, Role, State, is_same_model
 from dsd_core.waiting import Reason
@@ -58,4 +59,4 @@ def describe_outage(model: ModelIdentity, records: Sequence[PeerRecord], departe
         advice = f"run `dsd resume` or `dsd up` on {it}, or add a machine"
     else:
         advice = f"check the power and the network, and run `dsd up` on {it}, or add a machine"
-    return f"{' and '.join(map(describe_departure, missed))}; {advice}"
+    return ErrorText(" and ".join(map(describe_departure, missed)), advice)

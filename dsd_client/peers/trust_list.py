@@ -5,7 +5,7 @@ from collections.abc import Iterable
 
 from dsd_client.peers.exclusions import parse_trusted
 from dsd_core.cli import settings
-from dsd_core.errors import UsageError
+from dsd_core.errors import ErrorText, UsageError
 from dsd_core.home_files import HomeFiles
 from dsd_core.network.seeds import Seeds
 
@@ -23,7 +23,7 @@ def trusted_nodes(given: Iterable[str] | None, seeds: Seeds) -> frozenset[str] |
     try:
         return parse_trusted(entries, has_names=has_names)
     except UsageError as error:
-        raise UsageError(f"{source}: {error}") from None
+        raise UsageError(ErrorText.of(error).after(source)) from None
 
 
 def _configured(seeds: Seeds) -> tuple[str, list[str] | None]:

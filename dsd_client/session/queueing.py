@@ -16,7 +16,7 @@ from dsd_client.peers.stage import CALL_SECONDS, Stage
 from dsd_client.peers.swarm import Swarm
 from dsd_client.session.lane_link import LaneLink, close_session, new_session_id
 from dsd_client.session.lane_search import BROKEN_PAUSE_SECONDS, is_full
-from dsd_core.errors import DsdError, Fault, OutOfCapacity
+from dsd_core.errors import DsdError, ErrorText, Fault, OutOfCapacity
 from dsd_core.network.rpc.stubs import stage_stub
 from dsd_core.network.status import errors_of
 from dsd_core.tasks import TaskSet, cancel_all, run_shielded
@@ -184,7 +184,7 @@ class QueueWait:
             if is_full(full):
                 self.false_admissions += 1
                 if self.false_admissions > MAX_FALSE_ADMISSIONS:
-                    raise NotAdmitted(str(full), retry_after=full.retry_after) from None
+                    raise NotAdmitted(ErrorText.of(full), retry_after=full.retry_after) from None
                 await asyncio.sleep(BROKEN_PAUSE_SECONDS)
             raise
 

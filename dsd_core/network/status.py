@@ -1,6 +1,6 @@
-"""Maps DSD errors to and from gRPC statuses: the class name goes in trailing metadata, the message in the status text.
+"""Maps DSD errors to and from gRPC statuses: the message is the status text, and its class, code and parts are metadata.
 
-Released peers and gRPC tell some cases apart only in that text. This module alone reads it, and gives the error its `code`.
+Peers of 0.5.0 and earlier, and gRPC itself, tell some cases apart only in that text. This module alone reads it.
 """
 
 import asyncio
@@ -14,11 +14,14 @@ import grpc.aio
 
 from dsd_core import errors
 from dsd_core.address import Address
-from dsd_core.errors import Code, DsdError, Fault, NoPeers, OutOfCapacity, PeerLost, ProtocolError, Refused, TimedOut
+from dsd_core.errors import Code, DsdError, ErrorText, Fault, NoPeers, OutOfCapacity, PeerLost, ProtocolError, Refused, TimedOut
 from dsd_core.network.access.control import FORGED
 from dsd_core.network.access.swarm_secret import PRIVATE
 
 ERROR_KEY = "dsd-error"
+CODE_KEY = "dsd-code"
+REMEDY_KEY = "dsd-remedy-bin"
+"""The trailing metadata key for the remedy with which the status text ends, in UTF-8."""
 RETRY_KEY = "dsd-retry-after"
 """The trailing metadata key for the seconds after which a refused caller may retry."""
 
@@ -47,6 +50,7 @@ _CODE_BY_PREFIX = {
     PRIVATE: Code.PRIVATE_SWARM,
     FORGED: Code.FORGED_INVITATION,
 }
+"""The codes that a peer may send, by the words with which released peers send and recognise them."""
 _OVER_QUOTA = re.compile(r"you may hold (\d{1,19}) bytes [A-Za-z ]+ here, not ([1-9]\d{0,18});")
 
 _BROKEN_WRITE = "Internal error from Core"
@@ -60,7 +64,8 @@ _CLASSES: dict[str, type[DsdError]] = {
 async def abort(context: "grpc.aio.ServicerContext[object, object]", error: DsdError) -> None:
     """Abort an RPC with a DSD error. Never returns."""
     code = _STATUSES.get(type(error), grpc.StatusCode.INTERNAL)
-    await context.abort(code, str(error), trailing_metadata=((ERROR_KEY, type(error).__name__), *_retry_hint(error)))
+    parts = (ERROR_KEY, type(error).__name__), (CODE_KEY, str(error.code)), (REMEDY_KEY, error.remedy.encode(errors="replace"))
+    await context.abort(code, str(error), trailing_metadata=(*parts, *_retry_hint(error)))
 
 
 def error_of(failure: grpc.aio.AioRpcError, peer: str) -> DsdError:
@@ -73,7 +78,13 @@ def error_of(failure: grpc.aio.AioRpcError, peer: str) -> DsdError:
     if kind is None:
         return _transport_error(failure, peer)
     details = failure.details() or "the peer gave no reason"
-    code = next((code for prefix, code in _CODE_BY_PREFIX.items() if details.startswith(prefix)), None)
+    if CODE_KEY in metadata:
+        code = next((code for code in _CODE_BY_PREFIX.values() if code == metadata[CODE_KEY]), None)
+        remedy = sent.decode(errors="replace") if isinstance(sent := metadata.get(REMEDY_KEY), bytes) else ""
+    else:
+        code, remedy = _parts_from_released_peer(details)
+    if details.endswith(ending := f"; {remedy}"):
+        details = ErrorText(details.removesuffix(ending), remedy)
     if code in (Code.LOADING, Code.WAKING):
         return Refused(f"{peer} is still loading its layers; try again in a moment, or another node", code=code)
     error = Refused(details, code=code) if code or kind.fault < Fault.PEER else kind(details)
@@ -82,8 +93,13 @@ def error_of(failure: grpc.aio.AioRpcError, peer: str) -> DsdError:
     return error
 
 
+def _parts_from_released_peer(details: str) -> tuple[Code | None, str]:
+    """Return the code and the remedy of an error that came as text alone."""
+    return next((code for prefix, code in _CODE_BY_PREFIX.items() if details.startswith(prefix)), None), details.split("; ")[-1]
+
+
 def tokens_within_quota(error: DsdError, tokens: int) -> int:
-    """Return how many of a refused session's `tokens` the peer's quota allows, or 0 if `error` does not say."""
+    """Return how many of a refused session's `tokens` the peer's quota allows, or 0. The first release tells it only so."""
     quota = _OVER_QUOTA.match(str(error))
     return tokens * int(quota[1]) // int(quota[2]) if quota else 0
 
@@ -91,7 +107,7 @@ def tokens_within_quota(error: DsdError, tokens: int) -> int:
 def naming_stage(error: DsdError, address: Address) -> DsdError:
     """Put a stage's address before its error, unless that already names it or a later stage. Class and attributes stay."""
     if "stage at" not in str(error):
-        error.args = (f"the stage at {address}: {error}",)
+        error.args = (ErrorText.of(error).after(f"the stage at {address}"),)
     return error
 
 
@@ -145,15 +161,15 @@ def _transport_error(failure: grpc.aio.AioRpcError, peer: str) -> DsdError:
             message = f"what answers as {peer} is not the peer that was named; ask for its address or its token again"
             return Refused(message, code=Code.IMPOSTOR)
         case grpc.StatusCode.UNAVAILABLE:
-            return PeerLost(f"{peer} cannot be reached or went away; check that its dsd-node is running")
+            return PeerLost(f"{peer} cannot be reached or went away; check that DSD is running there")
         case grpc.StatusCode.INTERNAL if failure.details() == _BROKEN_WRITE:
-            return PeerLost(f"{peer} went away in the middle of a message; check that its dsd-node is running")
+            return PeerLost(f"{peer} went away in the middle of a message; check that DSD is running there")
         case grpc.StatusCode.DEADLINE_EXCEEDED:
             return TimedOut(f"{peer} did not answer in time; it may be overloaded or frozen")
         case grpc.StatusCode.UNIMPLEMENTED:
             return ProtocolError(f"{peer} does not speak this protocol; run the same release of DSD on all machines")
         case grpc.StatusCode.CANCELLED:
-            return PeerLost(f"{peer} ended the call; check that its dsd-node is running")
+            return PeerLost(f"{peer} ended the call; check that DSD is running there")
         case grpc.StatusCode.RESOURCE_EXHAUSTED:
             return OutOfCapacity(f"{peer} refuses a message of this size or more calls; send less")
         case code:
@@ -163,7 +179,7 @@ def _transport_error(failure: grpc.aio.AioRpcError, peer: str) -> DsdError:
 
 def unreachable(error: DsdError) -> DsdError:
     """Convert PeerLost to NoPeers, for a peer that failed at first contact. Other errors are returned unchanged."""
-    return NoPeers(str(error)) if isinstance(error, PeerLost) else error
+    return NoPeers(ErrorText.of(error)) if isinstance(error, PeerLost) else error
 
 
 def _is_impostor(details: str | None) -> bool:

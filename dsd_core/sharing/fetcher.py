@@ -10,7 +10,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, TypeAlias, TypeVar
 
-from dsd_core.errors import DsdError, NoPeers, PeerLost, ProtocolError
+from dsd_core.errors import DsdError, ErrorText, NoPeers, PeerLost, ProtocolError
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord
 from dsd_core.network.banned_peers import BannedPeers
@@ -178,7 +178,7 @@ def _verified(parts: list[bytes], chunk: Chunk, sender: str) -> bytes:
 
 def _unavailable(sources: Sequence[Source]) -> NoPeers:
     if error := next((source.error for source in sources if source.error), None):
-        return NoPeers(f"no peer delivers the model's weights: {error}")
+        return NoPeers(ErrorText.of(error).after("no peer delivers the model's weights"))
     return NoPeers("no peer offers the weights that this machine needs; start the node that has the model's file")
 
 

@@ -24,7 +24,7 @@ from dsd_core.decoding.frames import (
 from dsd_core.decoding.ids import TokenId, TreeTokenId
 from dsd_core.decoding.images import is_image_token
 from dsd_core.decoding.prefix_hashes import BLOCK, HASH_BYTES, PrefixHashes
-from dsd_core.errors import ProtocolError, UsageError
+from dsd_core.errors import ErrorText, ProtocolError, UsageError
 from dsd_core.wire import PENALTY_WINDOW_PROTOCOL
 from dsd_core.wire.v1 import stage_pb2
 
@@ -270,7 +270,7 @@ def rule_from_wire(message: stage_pb2.Sampling) -> ChoiceRule:
             logit_bias=tuple(zip(message.biased_tokens, message.biases, strict=True)),
         )
     except UsageError as error:
-        raise ProtocolError(str(error)) from None
+        raise ProtocolError(ErrorText.of(error)) from None
     grammar = _grammar(message.grammar) if message.HasField("grammar") else None
     scored_tokens = tuple(map(TokenId, message.scored_tokens))
     return ChoiceRule(params, message.choice_index, message.top_count, message.answer_at, grammar, scored_tokens)

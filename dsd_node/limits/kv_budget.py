@@ -102,8 +102,8 @@ class KvBudget:
         limit = share if most is None else self.max_reservation(stranger=stranger)
         holding = KvAllocation(owner, stranger, max(first, most or 0), most is not None, wanted=first, is_elastic=is_elastic)
         if holding.most > limit:
-            asked = f"{holding.most}; ask for less, or another node"
-            raise OutOfCapacity(f"you may hold {limit} bytes of KV cache here, not {asked}")
+            cause = f"you may hold {limit} bytes of KV cache here, not {holding.most}"
+            raise OutOfCapacity(cause, "ask for less, or another node")
         return holding
 
     def open(self, session_id: bytes, asked: KvAllocation) -> Full | None:

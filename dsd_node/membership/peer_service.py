@@ -8,7 +8,7 @@ from contextlib import suppress
 from typing import Any, TypeAlias
 
 from dsd_core.address import Address
-from dsd_core.errors import DsdError, OutOfCapacity, ProtocolError, Refused, UsageError
+from dsd_core.errors import DsdError, ErrorText, OutOfCapacity, ProtocolError, Refused, UsageError
 from dsd_core.membership.events import Sender
 from dsd_core.membership.ids import HANDLE_BYTES, Handle, PeerId, peer_id_of
 from dsd_core.membership.membership import MAX_RECORDS
@@ -60,7 +60,7 @@ class PeerService(peer_pb2_grpc.PeerServiceServicer):
         try:
             peer = peer_id_of(request.peer)
         except UsageError as error:
-            raise ProtocolError(str(error)) from None
+            raise ProtocolError(ErrorText.of(error)) from None
         return peer_pb2.ProbeResponse(alive=await self._gossiper.is_alive(peer))
 
     async def ListPeers(self, request: peer_pb2.ListPeersRequest, context: Context) -> peer_pb2.ListPeersResponse:

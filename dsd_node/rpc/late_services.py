@@ -6,7 +6,7 @@ from typing import Any
 import grpc
 import grpc.aio
 
-from dsd_core.errors import Refused
+from dsd_core.errors import Code, Refused
 from dsd_core.network.status import LOADING, ONLY_RELAYS
 from dsd_core.wire.v1 import stage_pb2
 
@@ -65,7 +65,7 @@ class NoModel(grpc.GenericRpcHandler):
         return grpc.stream_stream_rpc_method_handler(self._refuse) if needs_model else None
 
     async def _refuse(self, requests: Any, context: Any) -> None:
-        raise Refused(f"{ONLY_RELAYS}; start nodes with a model that join it")
+        raise Refused(f"{ONLY_RELAYS}; start nodes with a model that join it", code=Code.ONLY_RELAYS)
 
 
 def _while_loading(method: str) -> "grpc.RpcMethodHandler[Any, Any]":
@@ -82,7 +82,7 @@ async def _answer_probe(request: stage_pb2.DescribeRequest, context: Any) -> byt
 
 
 async def _refuse(requests: Any, context: Any) -> None:
-    raise Refused(f"{LOADING}; try again in a moment, or another node")
+    raise Refused(f"{LOADING}; try again in a moment, or another node", code=Code.LOADING)
 
 
 async def _refuse_as_drafter(requests: Any, context: Any) -> None:

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 
 from dsd_core.activations.choice import HOME_BANDWIDTH
 from dsd_core.address import Address
-from dsd_core.errors import ProtocolError, Refused, UsageError
+from dsd_core.errors import Code, ErrorText, ProtocolError, Refused, UsageError
 from dsd_core.membership.ids import PeerId, peer_id_of
 from dsd_core.model.images import image_support_of
 from dsd_core.model.interface import Span
@@ -56,7 +56,9 @@ def session_options(
 def require_layers(request: stage_pb2.OpenSessionRequest, layers: range) -> None:
     """Refuse a caller that chose this stage before it moved. The refusal is a loading node's, so the caller chooses again."""
     if request.end_layer and (request.first_layer, request.end_layer) != (layers.start, layers.stop):
-        raise Refused(f"{LOADING}, or has just moved to layers {layers.start}:{layers.stop}; choose a pipeline again")
+        raise Refused(
+            f"{LOADING}, or has just moved to layers {layers.start}:{layers.stop}; choose a pipeline again", code=Code.LOADING
+        )
 
 
 def next_stage_of(request: stage_pb2.OpenSessionRequest) -> tuple[Paths, PeerId] | None:
@@ -70,7 +72,7 @@ def next_stage_of(request: stage_pb2.OpenSessionRequest) -> tuple[Paths, PeerId]
         addresses = map(Address.parse, [request.downstream, *request.downstream_addresses])
         return paths_of(addresses, map(Address.parse, request.downstream_relays)), peer
     except UsageError as error:
-        raise ProtocolError(str(error)) from None
+        raise ProtocolError(ErrorText.of(error)) from None
 
 
 def peer_of(public_key: bytes) -> PeerId:
@@ -78,4 +80,4 @@ def peer_of(public_key: bytes) -> PeerId:
     try:
         return peer_id_of(public_key)
     except UsageError as error:
-        raise ProtocolError(str(error)) from None
+        raise ProtocolError(ErrorText.of(error)) from None

@@ -8,7 +8,7 @@ from functools import partial
 from typing import Any, TypeAlias, TypeVar
 
 from dsd_core.decoding.ids import TreeTokenId
-from dsd_core.errors import DsdError, OutOfCapacity, PeerLost, Refused, TimedOut
+from dsd_core.errors import Code, DsdError, OutOfCapacity, PeerLost, Refused, TimedOut
 from dsd_core.hub.weights_id import weights_id_to_wire
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import State
@@ -138,7 +138,7 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         options = session_options(request, owner, self._scheduler.span, self._source.shape.num_layers, self.links.bandwidths)
         options = replace(options, is_owners=self._is_owners(context))
         if request.weights_id not in (b"", weights_id_to_wire(self._source.weights_id)):
-            raise Refused(f"{LOADING}, or has just restarted with other weights; choose a pipeline again")
+            raise Refused(f"{LOADING}, or has just restarted with other weights; choose a pipeline again", code=Code.LOADING)
         self._require_positions(options.max_tokens or request.capacity)
         opening = Opening(self._kv_request(options, request))
         opener = partial(self._open, session_id, options, opening, next_stage_of(request))

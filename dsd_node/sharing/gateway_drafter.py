@@ -19,7 +19,7 @@ from dsd_core.backends.find import find_model, pinnable
 from dsd_core.backends.shared_models import PeerModels, root_of
 from dsd_core.backends.siblings import AUTO, can_give_way, drafter_cache_bytes, have_same_tokens, sibling_for, vocabulary_of
 from dsd_core.cli.events import Events
-from dsd_core.errors import DsdError, ErrorText, OutOfCapacity, PeerLost, VocabularyMismatch
+from dsd_core.errors import DsdError, OutOfCapacity, PeerLost, VocabularyMismatch, cause_of
 from dsd_core.fetched_drafter import FetchedDrafter
 from dsd_core.hub.names import HubName, is_hub_name
 from dsd_core.membership.ids import PeerId
@@ -160,7 +160,7 @@ class GatewayDrafter:
             except DsdError as error:
                 self._shared = None
                 await self._keep(Claim())
-                self._events.emit("drafter", state="failed", message=f"no draft model: {ErrorText.of(error).cause}")
+                self._events.emit("drafter", state="failed", message=f"no draft model: {cause_of(error)}")
         await self._changed.wait()
 
     async def _supply(self, request: Request) -> None:
@@ -220,7 +220,7 @@ class GatewayDrafter:
         except (DsdError, OSError, ImportError) as error:
             self._shared = shared if shared and shared.root else None
             if not is_quiet:
-                cause = ErrorText.of(error).cause
+                cause = cause_of(error)
                 self._events.emit("drafter", state="failed", message=f"cannot use {candidate.title}: {cause}")
             return error
         finally:

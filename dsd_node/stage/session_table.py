@@ -4,7 +4,7 @@ import asyncio
 import logging
 
 from dsd_core.decoding.ids import ROOT
-from dsd_core.errors import DsdError, OutOfCapacity, Refused
+from dsd_core.errors import Code, DsdError, OutOfCapacity, Refused
 from dsd_core.membership.record import State
 from dsd_core.model.interface import tokens_within
 from dsd_core.network.status import LOADING
@@ -67,7 +67,7 @@ class SessionTable:
         if self.admission.admits(has_begun=has_begun):
             return
         if self.reloads:
-            raise Refused(f"{LOADING}; try again in a moment")
+            raise Refused(f"{LOADING}; try again in a moment", code=Code.LOADING)
         raise Refused("the node is being shut down and takes no more sessions; open this one at another")
 
     async def preempt_for(self, session_id: bytes, wanted: KvRequest) -> None:

@@ -28,19 +28,21 @@ def test_another_process_passes_on_only_the_exit_code_of_an_error(given, expecte
 @pytest.mark.parametrize(
     ("message", "cause", "remedies"),
     [
-        ("it failed", "it failed", ()),
+        ("no file a; b", "no file a; b", ()),
+        ("it failed; run `a; b`", "it failed", ("run `a; b`",)),
         ("it failed; wait, or use bf16 or fp32", "it failed", ("wait", "use bf16 or fp32")),
         ("llama.cpp ended (a; b); try again", "llama.cpp ended (a; b)", ("try again",)),
     ],
 )
 def test_a_message_consists_of_a_cause_and_remedies(message, cause, remedies):
-    assert ErrorText.of(message) == (cause, remedies)
-    assert str(ErrorText(cause, remedies)) == message
-    assert (NoPeers(message).cause, NoPeers(message).remedy) == (cause, ", or ".join(remedies))
+    for built in NoPeers(cause, *remedies), NoPeers(ErrorText(cause, *remedies)):
+        error = pickle.loads(pickle.dumps(built))
+        assert (str(error), error.args, error.cause, error.remedy) == (message, (message,), cause, ", or ".join(remedies))
+        assert type(str(error)) is str
 
 
 def test_a_cause_hides_a_join_code():
-    assert NoPeers("AB12C-DE34F-GH56J-KL78MN is no host; check it").cause == "(a join code) is no host"
+    assert NoPeers("AB12C-DE34F-GH56J-KL78MN is no host", "check it").cause == "(a join code) is no host"
 
 
 def test_the_code_names_the_class_unless_it_names_a_case():

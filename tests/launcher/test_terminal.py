@@ -7,10 +7,11 @@ from click.testing import CliRunner
 
 from dsd_core import install_command
 from dsd_core.backends.torch_support import TorchMissing
+from dsd_core.errors import ABSENT_FLAGS_VARIABLE, ErrorText
 from dsd_core.home_files import State
 from dsd_launcher import logs, progress
 from dsd_launcher.__main__ import cli
-from dsd_launcher.advice import UP_FLAGS, for_up, for_use
+from dsd_launcher.advice import ABSENT_FLAGS, UP_FLAGS, for_up, for_use
 from dsd_launcher.output import Output
 from dsd_launcher.progress import Progress
 from dsd_launcher.swarm_news import SETTLED_SECONDS, SwarmNews
@@ -25,18 +26,19 @@ DOWN |= {"missed_machine": "laptop"}
 
 
 @pytest.mark.parametrize(
-    ("advice", "reworded"),
+    ("remedies", "shown"),
     [
-        ("raise --memory, or serve fewer layers", "raise --memory, or serve fewer layers"),
-        ("choose another head, or pass --draft-head off", "choose another head"),
-        ("use --cpu-moe, or start with --device cpu", "start with --device cpu"),
-        ("for more, raise --memory (9, or 10 for all), or serve fewer --layers", None),
-        ("run `dsd-node setup --yes`", "run `dsd-node setup --yes`"),
-        ("leave --kv-cache-type out", "leave the setting `kv-cache-type` out (`dsd-node config show` lists the settings)"),
+        (["raise --memory", "serve fewer layers"], "raise --memory, or serve fewer layers"),
+        (["choose another head", "pass --draft-head off"], "choose another head"),
+        (["use --cpu-moe", "start with --device cpu"], "start with --device cpu"),
+        (["raise --memory (9, or 10 for all)", "serve fewer --layers"], "raise --memory (9, or 10 for all)"),
+        (["run `dsd plan --layers 0:4`"], "run `dsd plan --layers 0:4`"),
+        (["select fewer --layers"], "select fewer --layers (set --layers in the settings file, which `dsd config show` names)"),
     ],
 )
-def test_advice_names_only_flags_of_dsd_up(advice, reworded):
-    assert for_up(f"it failed; {advice}") == f"it failed; {reworded or advice.removesuffix(', or serve fewer --layers')}"
+def test_advice_prefers_the_flags_of_dsd_up(monkeypatch, remedies, shown):
+    monkeypatch.setenv(ABSENT_FLAGS_VARIABLE, " ".join(ABSENT_FLAGS))
+    assert for_up(ErrorText("it failed", *remedies)) == f"it failed; {shown}"
 
 
 @pytest.mark.parametrize("reword", [for_up, for_use])
@@ -53,7 +55,7 @@ def test_the_list_of_flags_is_that_of_the_command():
 
 
 def test_advice_of_dsd_use_names_the_command_that_has_the_flag():
-    assert for_use("too large; lower --context-length, or lower --sessions") == "too large; lower `dsd up --context-length`"
+    assert for_use("too large; raise --memory") == "too large; raise --memory (`dsd up` takes --memory)"
     assert for_use("too large; run `dsd up` with more --memory") == "too large; run `dsd up` with more --memory"
 
 

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 
 from dsd_client.chat.messages import FunctionTool, InvalidRequest
-from dsd_core.errors import UsageError
+from dsd_core.errors import ErrorText, UsageError
 from dsd_core.grammar.normalize import normalize
 from dsd_core.grammar.schema import ANY_OBJECT, Schema
 
@@ -42,7 +42,7 @@ async def constrain_tools(tools: Sequence[FunctionTool], compile_: Compile) -> t
             return await compile_(schemas), schemas
         except UsageError as error:  # Together they are too large: give up the largest quarter.
             if not lenient:
-                raise InvalidRequest(str(error), "tools") from None
+                raise InvalidRequest(ErrorText.of(error), "tools") from None
         kept = len(lenient) * 3 // 4
         schemas |= dict.fromkeys(lenient[kept:], ANY_OBJECT)
         del lenient[kept:]

@@ -24,7 +24,7 @@ from dsd_client.gateway.models.served_model import ServedModel
 from dsd_client.gateway.protocol.inference import MAX_BATCH, Chat, InferenceRequest, Infill, RawPrompts
 from dsd_client.prompt_length import Encode, refuse_oversized
 from dsd_core.decoding.choice.sampling import SamplingParams
-from dsd_core.errors import DsdError, PromptTooLong, UsageError
+from dsd_core.errors import DsdError, ErrorText, PromptTooLong, UsageError
 from dsd_core.wire import PENALTY_WINDOW_PROTOCOL
 
 log = logging.getLogger(__name__)
@@ -261,7 +261,7 @@ def _blaming(param: str) -> Iterator[None]:
     try:
         yield
     except UsageError as error:
-        raise InvalidRequest(str(error), param) from None
+        raise InvalidRequest(ErrorText.of(error), param) from None
 
 
 @contextmanager
@@ -270,4 +270,4 @@ def _in_api_terms(request: InferenceRequest) -> Iterator[None]:
     try:
         yield
     except InvalidRequest as error:
-        raise InvalidRequest(str(error), request.field_name(error.param)) from None
+        raise InvalidRequest(ErrorText.of(error), request.field_name(error.param)) from None

@@ -15,7 +15,7 @@ from dsd_client.peers.missing_machines import describe_departure, describe_outag
 from dsd_client.peers.peer_list import MAX_PROBED_PEERS
 from dsd_client.peers.peer_view import REFUSED, PeerView, Survey, coverage, listing
 from dsd_client.peers.swarm_wait import SwarmWait, wait_for
-from dsd_core.errors import NotCovered
+from dsd_core.errors import NotCovered, cause_of
 from dsd_core.membership.departures import Departure
 from dsd_core.membership.record import is_same_model
 from dsd_core.pipelines.needs import held_models
@@ -71,6 +71,7 @@ class SwarmView(TypedDict):
     waiting: Waiting | None
     has_controls: bool
     outage: str | None
+    outage_cause: str | None
     departed: list[Departed]
     drafts: Drafts | None
 
@@ -121,6 +122,7 @@ async def swarm_view(gateway: Gateway, wanted: str | None = None) -> SwarmView:
         "waiting": {"reason": wait.reason, "message": wait.message} if wait else None,
         "has_controls": gateway.config.controls is not None,
         "outage": outage,
+        "outage_cause": outage and cause_of(outage),
         "departed": [
             {
                 "peer_id": each.record.peer,

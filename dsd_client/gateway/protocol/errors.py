@@ -4,7 +4,7 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from math import ceil
-from typing import Any
+from typing import Any, NotRequired
 
 from typing_extensions import TypedDict
 
@@ -20,6 +20,7 @@ class ErrorDetail(TypedDict):
     type: str
     param: str | None
     code: str | None
+    longer_context: NotRequired[str]
 
 
 class ErrorBody(TypedDict):
@@ -60,6 +61,8 @@ def failure_of(error: DsdError) -> Failure:
     """Convert a DsdError to an HTTP error. Its message, which gives the cause and the remedy, is kept."""
     status = _status(error)
     converted = failure(status, str(error), param=_param(error), code=_code(error), headers=_headers(error, status))
+    if isinstance(error, PromptTooLong) and error.longer_context:
+        converted.body["error"]["longer_context"] = error.longer_context
     return replace(converted, cause=error)
 
 

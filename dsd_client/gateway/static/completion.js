@@ -73,7 +73,7 @@ export async function complete(turn, request, signal, onProgress) {
       onProgress({ prefill, stall });
     }
   } catch (error) {
-    if (!signal.aborted) turn.error = { message: error.message, code: error.code };
+    if (!signal.aborted) turn.error = { message: error.message, code: error.code, longerContext: error.longer_context };
   }
 }
 

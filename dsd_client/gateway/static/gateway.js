@@ -32,7 +32,7 @@ export async function* streamChat(body, signal) {
     const data = event.slice("data: ".length);
     if (data === "[DONE]") return;
     const chunk = JSON.parse(data);
-    if (chunk.error) throw Object.assign(new Error(chunk.error.message), { code: chunk.error.code });
+    if (chunk.error) throw Object.assign(new Error(chunk.error.message), chunk.error);
     yield chunk;
   }
   throw new Error("the connection to the gateway broke before the answer ended");
@@ -46,7 +46,7 @@ async function request(path, options) {
   if (response.ok) return response;
   const error = (await response.json().catch(() => null))?.error;
   const message = error?.message ?? `the gateway responded with status ${response.status}`;
-  throw Object.assign(new Error(message), { code: error?.code, status: response.status });
+  throw Object.assign(new Error(message), { code: error?.code, longer_context: error?.longer_context, status: response.status });
 }
 
 /** Yield the events of a response body until it ends or breaks. */

@@ -107,6 +107,6 @@ function statsLine(stats, ending) {
 
 /** The swarm's context may be shorter than the model's. The gateway's refusal then names the setting that would fit. */
 function fullNotice(error) {
-  const remedy = error?.message?.match(/run `dsd up --context-length .*/)?.[0];
+  const remedy = error?.longerContext;
   return `This conversation is full: it has reached the context length.${remedy ? ` For a longer one, ${remedy}.` : ""}`;
 }

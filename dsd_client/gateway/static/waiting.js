@@ -22,14 +22,14 @@ export function drawWaiting(swarm, machine) {
 }
 
 /** Return a title and a sentence for what the user should know first. */
-function cause({ waiting, outage, missing_memory_bytes: missing, peers }, machine) {
+function cause({ waiting, outage, outage_cause: departure, missing_memory_bytes: missing, peers }, machine) {
   if (machine?.is_paused) return ["This machine is paused", "The swarm cannot serve the model without it. Resume it, or add another machine."];
   if (machine?.state === "starting") return ["This machine is starting", "It looks for the other machines, and chooses its layers."];
   if (machine?.state === "restarting") return ["This machine is restarting", machine.detail];
   // This machine's row names the cause, and the gateway's advice is for nodes that were started by hand.
   if (waiting?.reason === "peers" && machine && machine.state !== "serving") return [TITLES.peers, "The chat starts by itself when the swarm is ready."];
   if (waiting?.reason in TITLES) return [TITLES[waiting.reason], waiting.message];
-  if (outage && missing === 0) return ["A machine has left", `${outage.split("; ")[0]}. The others are taking over its layers.`];
+  if (outage && missing === 0) return ["A machine has left", `${departure}. The others are taking over its layers.`];
   if (outage) return ["A machine is missing", `${outage}.`];
   if (machine?.problem) return ["A machine cannot be reached", `${machine.problem}.`];
   if (missing > 0) return [`${size(missing)} of memory is missing`, "The model does not fit yet. Add a machine that can spare that much."];

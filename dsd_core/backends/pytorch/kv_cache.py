@@ -14,7 +14,7 @@ import torch
 from numpy.typing import NDArray
 
 from dsd_core.backends.pytorch.slots import TreeSlots
-from dsd_core.errors import OutOfCapacity
+from dsd_core.errors import ErrorText, OutOfCapacity
 from dsd_core.model.host_memory import available_bytes, private_block, release_pages
 
 
@@ -154,7 +154,7 @@ def _require(nbytes: int, slots: int, device: torch.device) -> None:
 
 
 def _refusal(nbytes: int, slots: int) -> str:
-    return f"{slots} slots need {nbytes} bytes, more than is left; close sessions or ask for fewer slots"
+    return ErrorText(f"{slots} slots need {nbytes} bytes, more than is left; close sessions or ask for fewer slots")
 
 
 def _allocate(layout: KvLayout, slots: int, device: torch.device) -> Iterator[torch.Tensor]:

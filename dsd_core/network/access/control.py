@@ -13,7 +13,7 @@ from contextlib import suppress
 from enum import Enum, auto
 from pathlib import Path
 
-from dsd_core.errors import Refused, StorageFull, UsageError
+from dsd_core.errors import Code, ErrorText, Refused, StorageFull, UsageError
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord
 from dsd_core.network import private_file
@@ -29,7 +29,7 @@ DIRECTORY = "revocations"
 """In a data directory. A swarm's file has the list in hex, and is named by its id, or else by the founder's proof."""
 
 FORGED = "this invitation is not from the founder of this swarm; ask the founder for one"
-RETIRED = "the founder has retired this swarm's shared code; ask the founder for an invitation"
+RETIRED = ErrorText("the founder has retired this swarm's shared code; ask the founder for an invitation")
 
 
 class Right(Enum):
@@ -75,7 +75,7 @@ class AccessControl:
         if CREDENTIAL_KEY not in metadata and self.secret:
             require_proof(self.secret, caller, self._peer, metadata.get(PROOF_KEY))
         elif (grant := self.grant_of(caller, metadata.get(CREDENTIAL_KEY))) is None:
-            raise Refused(FORGED)
+            raise Refused(FORGED, code=Code.FORGED_INVITATION)
         if objection := self._objection(grant, right):
             raise Refused(objection)
 
@@ -105,7 +105,7 @@ class AccessControl:
         if grant is None:
             return RETIRED if self.revocations.is_code_retired else ""
         if grant in self.revocations:
-            return f"the founder has revoked the invitation of {grant.name}; ask the founder for a new one"
+            return ErrorText(f"the founder has revoked the invitation of {grant.name}; ask the founder for a new one")
         if right is Right.SERVE and not grant.may_serve:
             return (
                 f"the invitation of {grant.name} is for using the swarm, not for running a node; "

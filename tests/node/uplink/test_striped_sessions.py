@@ -11,7 +11,7 @@ import pytest_asyncio
 
 from dsd_client.emulation.link import Link
 from dsd_core.address import Address
-from dsd_core.errors import ProtocolError, Refused, TimedOut
+from dsd_core.errors import Code, ProtocolError, Refused, TimedOut
 from dsd_core.network.links.paths import RelayAddress
 from dsd_core.network.rpc.shared_channels import SharedChannel
 from dsd_core.network.rpc.stubs import stage_stub
@@ -125,7 +125,7 @@ async def test_a_stage_gets_whole_frames_only_while_it_refuses_pieces(target, mo
 
     async def stream_or_refuse(self, requests, context):
         if refuses:
-            raise Refused("this node is still loading its layers")
+            raise Refused("this node is still loading its layers", code=Code.LOADING)
         async for answer in stream_pieces(self, requests, context):
             yield answer
 

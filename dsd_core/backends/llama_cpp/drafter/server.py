@@ -150,7 +150,7 @@ def _error_into(reply: dict[str, Any]) -> Iterator[None]:
     try:
         yield
     except DsdError as error:
-        reply["error"] = str(error)
+        reply["error"] = error.cause
 
 
 def _encode(drafts: Sequence[DraftedToken]) -> list[tuple[object, ...]]:

@@ -17,7 +17,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dsd_core import errors
-from dsd_core.errors import DsdError
+from dsd_core.errors import DsdError, ErrorText
 
 _LENGTHS = struct.Struct("=II")
 CACHED_LAYOUTS = 256
@@ -71,12 +71,13 @@ def copy_of(message: Message) -> Message:
 
 
 def error_fields(error: DsdError) -> dict[str, str]:
-    return {"error": type(error).__name__, "message": str(error)}
+    text = ErrorText.of(error)
+    return {"error": type(error).__name__, "message": text.cause, "remedies": text.remedies}
 
 
 def error_of(fields: Mapping[str, str]) -> DsdError:
     kind: type[DsdError] = getattr(errors, fields["error"])
-    return kind(fields["message"])
+    return kind(ErrorText(fields["message"], *fields.get("remedies", ())))
 
 
 @lru_cache(maxsize=CACHED_LAYOUTS)

@@ -8,7 +8,7 @@ from dsd_core.backends.llama_cpp.kv_cache.sequences import Pass, Planner
 from dsd_core.backends.llama_cpp.kv_cache.session_kv import MAX_SAVED_INPUTS
 from dsd_core.backends.llama_cpp.passes.sampling import BatchSampling
 from dsd_core.backends.llama_cpp.passes.session_frame import SessionFrame
-from dsd_core.errors import DsdError, OutOfCapacity, PeerLost, ProtocolError, UnsupportedModel, UsageError
+from dsd_core.errors import DsdError, ErrorText, OutOfCapacity, PeerLost, ProtocolError, UnsupportedModel, UsageError
 from dsd_core.model.interface import Output, SessionKvCache, TreeRows
 
 Results = Sequence[Output | DsdError]
@@ -54,7 +54,7 @@ class BatchFrames:
             self._sampling.release(frame.kv_cache)
         # The planner takes the rows that the pass should have recomputed to be cached.
         damaged = {row.branches for row in planned.rows if row.index is None}
-        raise PassTooLarge(str(error), can_shrink, [self.running[tree].kv_cache for tree in damaged]) from None
+        raise PassTooLarge(ErrorText.of(error), can_shrink, [self.running[tree].kv_cache for tree in damaged]) from None
 
     def close(self) -> None:
         """Discard the frames that are left over."""
@@ -101,7 +101,7 @@ def with_retries(
         if error.can_shrink:
             yield from with_retries(batch[done:], compute, clean)
         else:
-            yield [OutOfCapacity(str(error)) for _ in batch[done:]]
+            yield [OutOfCapacity(ErrorText.of(error)) for _ in batch[done:]]
     except UnsupportedModel as error:
         clean()
         if len(batch) == 1:

@@ -193,12 +193,12 @@ def bench(
 def _refuse_report_conflicts(what: str, max_new_tokens: int | None) -> None:
     context = click.get_current_context()
     if what != "modes":
-        raise UsageError(f"--report cannot be combined with `bench {what}`; leave one of them out")
+        raise UsageError(f"--report cannot be combined with `bench {what}`", "leave one of them out")
     for option in context.command.params:
         if option.name in NOT_IN_REPORT and context.get_parameter_source(option.name) is ParameterSource.COMMANDLINE:
-            raise UsageError(f"--report cannot be combined with {option.opts[0]}; leave one of them out")
+            raise UsageError(f"--report cannot be combined with {option.opts[0]}", "leave one of them out")
     if max_new_tokens is not None and max_new_tokens < 2:
-        raise UsageError(f"--max-new-tokens is {max_new_tokens}; --report needs at least 2 to measure TPOT")
+        raise UsageError(f"--max-new-tokens is {max_new_tokens}", "--report needs at least 2 to measure TPOT")
 
 
 @cli.command()

@@ -60,13 +60,13 @@ def require(kind: Kind, /, **arguments: Any) -> None:
     types, description = kind
     for name, value in arguments.items():
         if value is not None and (isinstance(value, bool) or not isinstance(value, types)):
-            raise UsageError(f"{name} is of type {type(value).__name__}; it must be {description}")
+            raise UsageError(f"{name} is of type {type(value).__name__}", f"it must be {description}")
 
 
 def require_timeout(timeout: Any) -> None:
     require(NUMBER, timeout=timeout)
     if timeout is None or not timeout > 0:
-        raise UsageError(f"the timeout is {timeout}; it must be above 0 seconds")
+        raise UsageError(f"the timeout is {timeout}", "it must be above 0 seconds")
 
 
 def texts_of(name: str, value: Any) -> list[str]:
@@ -76,7 +76,7 @@ def texts_of(name: str, value: Any) -> list[str]:
     texts = list(value) if isinstance(value, Iterable) and not isinstance(value, Mapping) else [value]
     for text in texts:
         if not isinstance(text, str):
-            raise UsageError(f"{name} has a value of type {type(text).__name__}; it must be a string or a list of strings")
+            raise UsageError(f"{name} has a value of type {type(text).__name__}", "it must be a string or a list of strings")
     return texts
 
 
@@ -85,7 +85,7 @@ def raw_prompt(prompt: Any) -> str | Sequence[int]:
     prompt = prompt.tolist() if hasattr(prompt, "tolist") else prompt  # an array or a tensor
     is_listed = isinstance(prompt, Sequence) and not isinstance(prompt, bytes | str)
     if not isinstance(prompt, str) and not (is_listed and all(issubclass(kind, Integral) for kind in set(map(type, prompt)))):
-        raise UsageError("the prompt is neither a string nor a list of token ids; pass one of these, or messages to chat")
+        raise UsageError("the prompt is neither a string nor a list of token ids", "pass one of these, or messages to chat")
     return cast(str | Sequence[int], replace_surrogates(prompt))
 
 
@@ -101,7 +101,9 @@ def conversation_options(options: Mapping[str, Any], defaults: SamplingParams) -
     for name in given.keys() & KINDS.keys():
         require(KINDS[name], **{name: given[name]})
     if not isinstance(schema := given.get("schema", {}), Mapping) and not hasattr(schema, "model_json_schema"):
-        raise UsageError(f"schema is of type {type(schema).__name__}; it must be a JSON Schema as a dict, or a pydantic model")
+        raise UsageError(
+            f"schema is of type {type(schema).__name__}", "it must be a JSON Schema as a dict, or a pydantic model"
+        )
     if single := {name: given.pop(name) for name in SAMPLING_NAMES if name in given}:
         given["sampling"] = replace(given.get("sampling", defaults), **single)
     return cast(ConversationOptions, given)
@@ -127,7 +129,7 @@ class Request:
             require_timeout(timeout)
         name, limit = ("max_new_tokens", max_new_tokens) if max_tokens is None else ("max_tokens", max_tokens)
         if limit is not None and limit < 1:
-            raise UsageError(f"{name} is {limit}; it must be at least 1")
+            raise UsageError(f"{name} is {limit}", "it must be at least 1")
         return cls(limit, replace_surrogates(texts_of("stop", stop)), timeout, conversation_options(others, defaults))
 
 
@@ -137,4 +139,4 @@ def _require_known(given: Iterable[Any], known: Iterable[str], what: str) -> Non
         if name not in names:
             near = get_close_matches(str(name), names, n=1)
             advice = f"did you mean {near[0]}?" if near else f"there are {', '.join(names)}"
-            raise UsageError(f"there is no {what} {name!r}; {advice}")
+            raise UsageError(f"there is no {what} {name!r}", advice)

@@ -27,7 +27,9 @@ class KvCacheTooSmall(PromptTooLong, OutOfCapacity):
         if prompt_tokens is not None:
             needs = f"the prompt has {prompt_tokens} tokens"
             needs += f" and the completion may have {positions - prompt_tokens}" if positions > prompt_tokens else ""
-        message = f"{needs}, but the nodes' KV cache limits the context length to {limit}; shorten the prompt or the completion"
+        message = ErrorText(
+            f"{needs}, but the nodes' KV cache limits the context length to {limit}", "shorten the prompt or the completion"
+        )
         return _offering_longer_context(cls(message, prompt_tokens=prompt_tokens, limit=limit), positions, max_positions)
 
 

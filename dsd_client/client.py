@@ -66,7 +66,7 @@ from dsd_client.token_cache import TokenCache
 from dsd_core.address import Address
 from dsd_core.decoding.choice.target import Grammar
 from dsd_core.disk.sweeping import sweep_if_due
-from dsd_core.errors import DsdError, TimedOut, UsageError
+from dsd_core.errors import DsdError, ErrorText, TimedOut, UsageError
 from dsd_core.model.compute_thread import ComputeThread
 from dsd_core.network.banned_peers import StruckPeers
 from dsd_core.pipelines.needs import SwarmModel
@@ -81,8 +81,10 @@ UNWINDING_SECONDS = 0.05
 """Seconds allowed for in-flight calls to release their closed connections."""
 CONTEXT_PROBE_SECONDS = 3.0
 """Seconds that `context_length` waits for the peers. Routing waits 1 s for a silent one, and may list the peers first."""
-NOT_OPEN = "the client is not open; use `async with Client(...) as client`"
-OTHER_LOOP = "this Client was opened on another event loop, such as an earlier asyncio.run; use SyncClient, which has its own"
+NOT_OPEN = ErrorText("the client is not open", "use `async with Client(...) as client`")
+OTHER_LOOP = ErrorText(
+    "this Client was opened on another event loop, such as an earlier asyncio.run", "use SyncClient, which has its own"
+)
 
 
 class Client:
@@ -133,9 +135,9 @@ class Client:
         require(PATH, model=None if isinstance(model, SwarmModel) else model, data_dir=data_dir, mmproj=mmproj)
         require(PATH, drafter=None if hasattr(drafter, "open") else drafter)
         if audit_rate is not None and not 0 < audit_rate <= 1:
-            raise UsageError(f"the share of audited blocks is {audit}; it must be above 0 and at most 1, auto or off")
+            raise UsageError(f"the share of audited blocks is {audit}", "it must be above 0 and at most 1, auto or off")
         if image_max_tokens is not None and image_max_tokens < MIN_IMAGE_TOKENS:
-            raise UsageError(f"the token limit of an image is {image_max_tokens}; it must be at least {MIN_IMAGE_TOKENS}")
+            raise UsageError(f"the token limit of an image is {image_max_tokens}", f"it must be at least {MIN_IMAGE_TOKENS}")
         self._mmproj = None if mmproj is None else os.fspath(mmproj)
         self._image_max_tokens = image_max_tokens
         join = join.split() if isinstance(join, str) else texts_of("join", join)
@@ -455,7 +457,7 @@ class Client:
         require(WHOLE, dimensions=dimensions)
         name, inputs = None if model is None else os.fspath(model), texts_of("texts", texts)
         if not any(inputs):
-            raise UsageError("there is nothing to embed; pass at least one text that is not empty")
+            raise UsageError("there is nothing to embed", "pass at least one text that is not empty")
         embedded = await self._open_embedder.embed(inputs, name, truncate=truncate, dimensions=dimensions)
         vectors: NDArray[np.float32] = embedded.vectors[0] if isinstance(texts, str) else embedded.vectors
         return vectors

@@ -97,17 +97,17 @@ OPTIONS: Final[Mapping[str, Option]] = {
 def complete(options: ConversationOptions) -> ConversationOptions:
     """Return `options` with the defaults filled in. Raise UsageError for unknown, out-of-range or conflicting options."""
     if unknown := options.keys() - OPTIONS.keys():
-        raise UsageError(f"there is no option {min(unknown)!r}; there are {', '.join(OPTIONS)}")
+        raise UsageError(f"there is no option {min(unknown)!r}", f"there are {', '.join(OPTIONS)}")
     given: dict[str, Any] = {name: option.default for name, option in OPTIONS.items()} | options
     if given["speculation"] not in SPECULATIONS:
-        raise UsageError(f"there is no speculation {given['speculation']!r}; use streaming, blocking or off")
+        raise UsageError(f"there is no speculation {given['speculation']!r}", "use streaming, blocking or off")
     if given["head_drafts"] not in HEAD_DRAFTS:
-        raise UsageError(f"head_drafts is {given['head_drafts']!r}; use auto, only or off")
+        raise UsageError(f"head_drafts is {given['head_drafts']!r}", "use auto, only or off")
     for name, option in OPTIONS.items():
         if option.limits is not None and given[name] is not None:
             least, most = option.limits
             if not least <= given[name] <= most:
-                raise UsageError(f"{name} is {given[name]}; it must be between {least} and {most}")
+                raise UsageError(f"{name} is {given[name]}", f"it must be between {least} and {most}")
     if given["schema"] is not None and given["grammar"] is not None:
-        raise UsageError("a request takes a schema or a grammar, not both; leave one of them out")
+        raise UsageError("a request takes a schema or a grammar, not both", "leave one of them out")
     return cast(ConversationOptions, given)

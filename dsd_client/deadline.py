@@ -27,4 +27,4 @@ class Deadline:
             except TimeoutError:
                 if not timer.expired():
                     raise
-        raise TimedOut(f"the request did not finish within {self._seconds:g} seconds; raise its timeout, or ask for less")
+        raise TimedOut(f"the request did not finish within {self._seconds:g} seconds", "raise its timeout, or ask for less")

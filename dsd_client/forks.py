@@ -34,7 +34,7 @@ _was_connected = False
 def opened(client: object, pause: Pause | None = None) -> None:
     """Register an open client. Raise UsageError if this process was forked with open connections."""
     if _was_connected:
-        raise UsageError("this process was forked while a request was running; fork before or after that, or use spawn")
+        raise UsageError("this process was forked while a request was running", "fork before or after that, or use spawn")
     _open[client] = pause
 
 
@@ -45,7 +45,7 @@ def closed(client: object) -> None:
 def require_own(owner: int) -> None:
     """Raise UsageError unless `owner`, the id of the process that opened a client, is the current process."""
     if owner != os.getpid():
-        raise UsageError("this client belongs to the process that opened it; open another one after the fork")
+        raise UsageError("this client belongs to the process that opened it", "open another one after the fork")
 
 
 def _before() -> None:

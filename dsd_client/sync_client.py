@@ -269,13 +269,13 @@ class SyncClient:
         """Run a coroutine on the loop's thread and return its result. Ctrl-C cancels it and waits for its cleanup."""
         if self._thread is None:
             coroutine.close()
-            raise UsageError("the client is not open; use `with SyncClient(...) as client`")
+            raise UsageError("the client is not open", "use `with SyncClient(...) as client`")
         if self._process != os.getpid():
             coroutine.close()
             forks.require_own(self._process)
         if threading.current_thread() is self._thread:
             coroutine.close()
-            raise UsageError("a callback cannot call its own SyncClient, which waits for it; call it from another thread")
+            raise UsageError("a callback cannot call its own SyncClient, which waits for it", "call it from another thread")
         job = _Job(self._after_cancellations(coroutine))
         try:
             self._loop.call_soon_threadsafe(job.start)

@@ -89,7 +89,9 @@ class TargetModel:
         banned = dict.fromkeys(self.suppressed, -MAX_LOGIT_BIAS)
         own = [(token, bias) for token, bias in params.logit_bias if token not in banned]
         if len(own) > (free := MAX_BIASES - len(banned)):
-            raise UsageError(f"logit-bias names {len(own)} tokens, and the model's suppressed tokens leave {free}; name fewer")
+            raise UsageError(
+                f"logit-bias names {len(own)} tokens, and the model's suppressed tokens leave {free}", "name fewer"
+            )
         return replace(params, logit_bias=(*own, *banned.items()))
 
     def tokens(self, prompt: str | Sequence[int], *, context: int | None = None) -> list[int]:
@@ -101,7 +103,7 @@ class TargetModel:
             refuse_oversized(prompt, context, self.encode)
         ids = self._encode_raw(prompt) if isinstance(prompt, str) else list(prompt)
         if not ids:
-            raise UsageError("the prompt is empty; write something")
+            raise UsageError("the prompt is empty", "write something")
         if not _are_below(ids, self.shape.vocab_size):
             raise UsageError(f"the prompt has token ids outside the vocabulary of {self.shape.vocab_size}")
         return ids
@@ -131,7 +133,7 @@ def require_text(text: str) -> None:
         if not text.isascii():
             text.encode()  # Python represents undecodable input bytes as lone surrogates.
     except UnicodeEncodeError:
-        raise UsageError("the text is not UTF-8; save it as UTF-8, or set the terminal to it") from None
+        raise UsageError("the text is not UTF-8", "save it as UTF-8, or set the terminal to it") from None
 
 
 def _are_below(ids: list[int], vocab_size: int) -> bool:

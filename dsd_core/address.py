@@ -28,7 +28,7 @@ class Address:
         found = _ADDRESS.fullmatch(text)
         if found is None or int(found[3]) > 65535:
             shown = repr(without_codes(text)) if len(text) <= MAX_QUOTED else f"a text of {len(text)} characters"
-            raise UsageError(f"{shown} is not an address; write HOST:PORT, as in 127.0.0.1:4100")
+            raise UsageError(f"{shown} is not an address", "write HOST:PORT, as in 127.0.0.1:4100")
         return cls(found[1] or found[2], int(found[3]))
 
     @classmethod
@@ -73,4 +73,4 @@ class Address:
     def require_loopback(self) -> None:
         """Raise UsageError unless this is a loopback address. Without TLS, other traffic could be read or forged."""
         if not self.is_loopback:
-            raise UsageError(f"{self} is not a loopback address; --insecure-loopback is for 127.0.0.1 only, so leave it out")
+            raise UsageError(f"{self} is not a loopback address", "--insecure-loopback is for 127.0.0.1 only, so leave it out")

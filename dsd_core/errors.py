@@ -231,7 +231,7 @@ class PromptTooLong(DsdError):
         """Return the error for a prompt that leaves no token for a completion in a context of `limit` tokens."""
         length = f"at least {prompt_tokens}" if is_lower_bound else prompt_tokens
         # Clients that truncate the prompt or fall back to another model match on the start of this message.
-        message = f"this model's maximum context length is {limit} tokens, but the prompt has {length}; shorten it"
+        message = ErrorText(f"this model's maximum context length is {limit} tokens, but the prompt has {length}", "shorten it")
         return PromptTooLong(message, prompt_tokens=prompt_tokens, limit=limit)
 
 

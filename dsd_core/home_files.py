@@ -127,12 +127,14 @@ class HomeFiles:
         try:
             return _parse_setup(content)
         except ValueError as error:
-            raise UsageError(f"{self.setup_file} is damaged: {error}; repair it, or move it away and {HOW_TO_START}") from None
+            raise UsageError(
+                f"{self.setup_file} is damaged: {error}", f"repair it, or move it away and {HOW_TO_START}"
+            ) from None
 
     def require_setup(self) -> Setup:
         setup = self.read_setup()
         if setup is None:
-            raise UsageError(f"this machine is in no swarm yet; {HOW_TO_START}")
+            raise UsageError("this machine is in no swarm yet", HOW_TO_START)
         return setup
 
     def read_state(self) -> State:
@@ -187,7 +189,7 @@ def _parse_setup(content: bytes) -> Setup:
         raise ValueError("it must be a JSON object")
     version = stored.get("version", SETUP_VERSION)
     if type(version) is int and version > SETUP_VERSION:
-        raise UsageError(f"this machine's setup has format {version}, from a later release; update DSD")
+        raise UsageError(f"this machine's setup has format {version}, from a later release", "update DSD")
     join, options = stored.get("join"), stored.get("options")
     rules = [
         ("version", version == SETUP_VERSION, "a whole number above 0"),

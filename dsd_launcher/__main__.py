@@ -43,7 +43,7 @@ SECTIONS = {
 class _Commands(click.Group):
     def resolve_command(self, ctx: click.Context, args: list[str]) -> tuple[str | None, click.Command | None, list[str]]:
         if args[0] in OTHER_NAMES and not ctx.resilient_parsing:
-            raise UsageError(f"there is no `dsd {args[0]}`; {OTHER_NAMES[args[0]]}")
+            raise UsageError(f"there is no `dsd {args[0]}`", f"{OTHER_NAMES[args[0]]}")
         return super().resolve_command(ctx, args)
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:

@@ -27,13 +27,15 @@ PUBLISH_SECONDS = 0.5
 def change_settings(home: Home, setup: Setup, previous: Setup | None) -> None:
     """Apply `setup` to the running launcher, and return once it is in force. Raises DsdError, and then nothing has changed."""
     if previous is None or replace(setup, model=previous.model, options=previous.options) != previous:
-        raise UsageError("`dsd up` is already running here with another swarm or host; stop it with `dsd down`, and try again")
+        raise UsageError(
+            "`dsd up` is already running here with another swarm or host", "stop it with `dsd down`, and try again"
+        )
     if setup.model != previous.model:
         remedy = "`dsd use MODEL` switches all machines" if setup.is_founder else "stop it with `dsd down`, and try again"
-        raise UsageError(f"`dsd up` is already running here with another model; {remedy}")
+        raise UsageError("`dsd up` is already running here with another model", remedy)
     changed = [flag for flag in {**previous.options, **setup.options} if setup.options.get(flag) != previous.options.get(flag)]
     if fixed := [f"--{flag}" for flag in changed if flag not in LIVE_OPTIONS or not setup.seeds.may_serve]:
-        raise UsageError(f"{' and '.join(fixed)} cannot change while `dsd up` runs; stop it with `dsd down`, and try again")
+        raise UsageError(f"{' and '.join(fixed)} cannot change while `dsd up` runs", "stop it with `dsd down`, and try again")
     if "auto-switch" in changed:  # The node looks it up for each request, so it needs no reload.
         changed.remove("auto-switch")
         apply_auto_switch(home, setup)
@@ -48,7 +50,7 @@ def change_settings(home: Home, setup: Setup, previous: Setup | None) -> None:
     elif state.phase == Phase.SERVING:
         _reload(home, setup, previous, changed)
     elif state.phase == Phase.DRAINING:
-        raise UsageError("this machine is pausing or stopping; try again when `dsd status` shows that it has")
+        raise UsageError("this machine is pausing or stopping", "try again when `dsd status` shows that it has")
     else:  # The node holds no request, and its download resumes.
         home.save_setup(setup)
         home.set_wish(Wish.RESTART, True)
@@ -67,7 +69,7 @@ def _reload(home: Home, setup: Setup, previous: Setup, changed: list[str]) -> No
         lines.show(report)
         time.sleep(POLL_SECONDS)
     if report.id != request.id or not report.has_ended:
-        raise UsageError("this machine was paused, stopped or changed again meanwhile; `dsd status` shows its state")
+        raise UsageError("this machine was paused, stopped or changed again meanwhile", "`dsd status` shows its state")
     if report.step == control.Step.FAILED:
         _save_options(home, previous.options, changed)
         raise ProcessFailed(f"the settings stay as they were: {printable(for_up(report.detail))}", report.exit_code)

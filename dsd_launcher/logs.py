@@ -16,7 +16,7 @@ def print_logs(log_file: Path, lines: int, *, follow: bool) -> None:
     """Print the last `lines` lines. With `follow`, go on until Ctrl-C, also across a rotation of the file."""
     older = log_file.with_name(f"{log_file.name}.1")
     if not log_file.exists():
-        raise UsageError(f"there is no log yet; `dsd up` writes {log_file}")
+        raise UsageError("there is no log yet", f"`dsd up` writes {log_file}")
     content, identity = _read(log_file, 0), _identity(log_file)
     _print(b"".join((_read(older, 0) + content).splitlines(keepends=True)[-lines:] if lines else []))
     position = len(content)

@@ -63,9 +63,9 @@ def down(home: Home) -> bool:
 
 def _require_running(home: Home) -> None:
     if not home.is_running():
-        raise UsageError("this machine serves nothing now; start it with `dsd up`")
+        raise UsageError("this machine serves nothing now", "start it with `dsd up`")
     if home.read_state().phase == Phase.USING:
-        raise UsageError("this machine only uses the swarm, so it has no node to pause; `dsd down` stops its page")
+        raise UsageError("this machine only uses the swarm, so it has no node to pause", "`dsd down` stops its page")
 
 
 def _wait(home: Home, is_done: Callable[[], bool]) -> None:
@@ -73,5 +73,5 @@ def _wait(home: Home, is_done: Callable[[], bool]) -> None:
     deadline = time.monotonic() + WAIT_SECONDS
     while not is_done() and home.is_running():
         if time.monotonic() > deadline:
-            raise TimedOut(f"`dsd up` has not responded in {WAIT_SECONDS:.0f} s; see `dsd logs`")
+            raise TimedOut(f"`dsd up` has not responded in {WAIT_SECONDS:.0f} s", "see `dsd logs`")
         time.sleep(POLL_SECONDS)

@@ -41,14 +41,14 @@ def read_pairing(home: Home) -> Pairing | None:
         match json.loads(content):
             case {"version": 1, "key": str(key), "port": int(port)} if 0 < port < 65536 and KEY.fullmatch(key):
                 return Pairing(key, port)
-    raise UsageError(f"{home.pairing_file} is damaged or from a later release; run `dsd pair --forget`, and pair again")
+    raise UsageError(f"{home.pairing_file} is damaged or from a later release", "run `dsd pair --forget`, and pair again")
 
 
 def pairing_link(home: Home) -> PairingLink:
     """Let devices pair, unless they already can, and return how. Raises DsdError."""
     hosts = [host for host in local_hosts() if ":" not in host][:MAX_LINKS]
     if not hosts:
-        raise UsageError("this machine is on no network that a phone could reach; connect it, and try again")
+        raise UsageError("this machine is on no network that a phone could reach", "connect it, and try again")
     if (pairing := read_pairing(home)) is None:
         pairing = Pairing(secrets.token_urlsafe(KEY_BYTES), free_port(FIRST_PORT))
         write_json(home.pairing_file, {"version": VERSION, "key": pairing.key, "port": pairing.port})
@@ -65,10 +65,10 @@ def forget_pairing(home: Home) -> None:
 def pair(home: Home) -> None:
     """Print the QR code and the link once the gateway answers at it. They hold the key, so they bypass the log."""
     if not home.is_running():
-        raise UsageError("this machine serves nothing now; start it with `dsd up`")
+        raise UsageError("this machine serves nothing now", "start it with `dsd up`")
     offered, pairing = pairing_link(home), read_pairing(home)
     if pairing is None or not _until_gateway_has(home, pairing.port):
-        raise AddressInUse("the gateway does not open the port for paired devices; run `dsd pair --forget`, and pair again")
+        raise AddressInUse("the gateway does not open the port for paired devices", "run `dsd pair --forget`, and pair again")
     with suppress(UnicodeEncodeError):  # The output is a file in a legacy code page.
         show(draw(offered["qr_code"], in_colour=sys.stdout.isatty()))
     show(f"\nScan this with a phone on the same network, or open:\n\n    {offered['link']}\n")

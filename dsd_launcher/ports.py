@@ -32,7 +32,7 @@ def choose_ports(setup: Setup) -> Ports:
     free = {usual: free_port(usual) for usual, given in ((DEFAULT_PORT, listen), (GATEWAY_PORT, port)) if given is None}
     node = Address("0.0.0.0", free[DEFAULT_PORT]) if listen is None else Address.parse_host(listen)
     if not node.port:
-        raise UsageError("the gateway must know the node's port; name one in --listen, or leave the option out")
+        raise UsageError("the gateway must know the node's port", "name one in --listen", "leave the option out")
     replaced = {usual: found for usual, found in free.items() if found != usual}
     return Ports(node, str(free[GATEWAY_PORT]) if port is None else port, replaced)
 
@@ -42,7 +42,7 @@ def free_port(first: int) -> int:
     for port in range(first, first + MAX_TRIED_PORTS):
         if not _is_taken(port):
             return port
-    raise AddressInUse(f"ports {first} to {first + MAX_TRIED_PORTS - 1} are all in use; name others with --listen and --port")
+    raise AddressInUse(f"ports {first} to {first + MAX_TRIED_PORTS - 1} are all in use", "name others with --listen and --port")
 
 
 def _is_taken(port: int) -> bool:

@@ -41,9 +41,9 @@ def updated(
     one. `new_code` creates a swarm.
     """
     if new and join:
-        raise UsageError("--new creates a swarm, and --join enters one; leave out one of them")
+        raise UsageError("--new creates a swarm, and --join enters one", "leave out one of them")
     if argument and argument.startswith(","):
-        raise UsageError("no model begins with a comma; write an option's list without spaces, as in --trust A,B")
+        raise UsageError("no model begins with a comma", "write an option's list without spaces, as in --trust A,B")
     model = None
     if argument and join and _is_host(argument):
         join = [*join, argument]
@@ -57,12 +57,12 @@ def updated(
     else:
         setup = saved
     if options.get("auto-switch") and not setup.is_founder:
-        raise UsageError("only the machine that created this swarm switches its model; pass --auto-switch there")
+        raise UsageError("only the machine that created this swarm switches its model", "pass --auto-switch there")
     merged = {**(saved.options if saved else {}), **checked_options(options)}
     model = None if argument == "" else model or setup.model
     setup = replace(setup, model=model, options={flag: value for flag, value in merged.items() if value})
     if setup.is_founder and setup.model is None:
-        raise UsageError(f"no model is chosen yet; {HOW_TO_START}")
+        raise UsageError("no model is chosen yet", HOW_TO_START)
     return setup if setup.join else replace(setup, join=(new_code().encode(),))
 
 
@@ -74,10 +74,10 @@ def checked_options(given: Mapping[str, str]) -> dict[str, str]:
     if memory := options.get("memory"):
         gib = parse_gib(memory)
         if gib is None:
-            raise UsageError(f"--memory is {memory[:40]!r}; write a size such as 8, 8GB or 512MB")
+            raise UsageError(f"--memory is {memory[:40]!r}", "write a size such as 8, 8GB or 512MB")
         options["memory"] = f"{gib:.12g}"
     if (length := options.get("context-length")) and not (length.isdecimal() and 0 < len(length.lstrip("0")) < 10):
-        raise UsageError(f"--context-length is {length[:40]!r}; write a number of tokens, such as 32768")
+        raise UsageError(f"--context-length is {length[:40]!r}", "write a number of tokens, such as 32768")
     if (disk := options.get("prefix-cache-disk")) and (gib := parse_gib(disk)):
         options["prefix-cache-disk"] = f"{gib:.12g}"
     elif disk:
@@ -85,7 +85,7 @@ def checked_options(given: Mapping[str, str]) -> dict[str, str]:
     if minutes := options.get("idle-unload"):
         options["idle-unload"] = minutes if parse_number("idle-unload", minutes) else ""  # 0 means never.
     if options.get("auto-switch", "") not in ("", "on", "off"):
-        raise UsageError(f"--auto-switch is {options['auto-switch'][:40]!r}; write on or off")
+        raise UsageError(f"--auto-switch is {options['auto-switch'][:40]!r}", "write on or off")
     if trust := options.get("trust"):
         options["trust"] = ",".join(sorted(parse_trusted(trust, has_names=True) or ()))
     if hours := options.get("hours"):
@@ -102,7 +102,7 @@ def parse_number(flag: str, text: str) -> float:
     with suppress(ValueError):
         if 0 <= float(text) < math.inf:
             return float(text)
-    raise UsageError(f"--{flag} is {text[:40]!r}; write a number, such as 10")
+    raise UsageError(f"--{flag} is {text[:40]!r}", "write a number, such as 10")
 
 
 def chosen(setup: Setup, program: click.Group, key: str) -> str | None:
@@ -124,7 +124,7 @@ def _joined(saved: Setup | None, join: Sequence[str]) -> Setup:
     seeds = Seeds.parse(join)
     if seeds.anchor is None and not any(peer for _, peer in seeds.peers):
         if saved is None:
-            raise UsageError("a host alone admits nobody; write --join CODE@HOST with the code that the first machine shows")
+            raise UsageError("a host alone admits nobody", "write --join CODE@HOST with the code that the first machine shows")
         code = None if saved.seeds.invitation else saved.seeds.code
         return replace(saved, join=tuple(dict.fromkeys([*([code.encode()] if code else saved.join), *map(_compact, join)])))
     setup = Setup(tuple(map(_compact, join)))
@@ -162,7 +162,7 @@ def model_name(argument: str) -> str:
     is_secret = JoinCode.looks_like_one(bare.partition("@")[0]) or bare.startswith("dsd1")
     if is_secret and not _is_surely_a_model(argument) and not argument.lower().endswith(".gguf"):
         # As a model name, it would be sent to the hub.
-        raise UsageError("that looks like a join code; write `dsd up --join CODE`, or name a model as OWNER/NAME")
+        raise UsageError("that looks like a join code", "write `dsd up --join CODE`", "name a model as OWNER/NAME")
     return _local_model(argument) or argument
 
 

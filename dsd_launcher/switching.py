@@ -5,7 +5,7 @@ from pathlib import Path
 
 from dsd_core import data_dirs
 from dsd_core.address import DEFAULT_PORT
-from dsd_core.errors import DsdError, ProcessFailed, UsageError
+from dsd_core.errors import DsdError, ErrorText, ProcessFailed, UsageError
 from dsd_core.home_files import Phase, Setup
 from dsd_core.network.access.founder import PROOFS_FILE, saved_proof
 from dsd_core.network.identity import KEY_FILE, Identity
@@ -22,7 +22,7 @@ from dsd_node.switching.requests import Report, Step, allow_auto_switch, read_re
 POLL_SECONDS = 0.1
 QUIET_SECONDS = 2.0
 """A running node takes a request sooner, so a wait is only worth a line after this."""
-NOT_FOUNDER = "only the machine that created this swarm can change its model; run `dsd use` there"
+NOT_FOUNDER = ErrorText("only the machine that created this swarm can change its model", "run `dsd use` there")
 
 
 class StepLines:
@@ -55,7 +55,7 @@ def use(home: Home, model: str, *, is_default_home: bool) -> None:
         lines.show(report)
         time.sleep(POLL_SECONDS)
     if report.id != request.id:
-        raise DsdError(f"a later request has replaced this one; it asks for {report.model}")
+        raise DsdError("a later request has replaced this one", f"it asks for {report.model}")
     if report.step == Step.FAILED:
         raise ProcessFailed(printable(report.detail if plain else for_use(report.detail)), report.exit_code)
     show(printable(report.detail))

@@ -40,7 +40,7 @@ class DirectoryLock:
             return
         if not _try_lock(descriptor):
             os.close(descriptor)
-            raise UsageError(f"another node is running with {self._path.parent}; give each a --data-dir of its own")
+            raise UsageError(f"another node is running with {self._path.parent}", "give each a --data-dir of its own")
         self._descriptor = descriptor
 
     def __enter__(self) -> "DirectoryLock":

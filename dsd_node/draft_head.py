@@ -39,7 +39,7 @@ def _load_both(load: Callable[[ServingPlan, range], Result], plan: ServingPlan, 
     try:
         return load(plan, layers)
     except (InvalidWeights, UnsupportedModel) as error:
-        raise type(error)(f"with the draft head, {error.cause}; choose another head, or pass --draft-head off") from error
+        raise type(error)(f"with the draft head, {error.cause}", "choose another head", "pass --draft-head off") from error
 
 
 def _with_head(plan: ServingPlan, layers: range, name: str | None) -> ServingPlan | None:
@@ -51,6 +51,6 @@ def _with_head(plan: ServingPlan, layers: range, name: str | None) -> ServingPla
     positions = min(plan.source.shape.max_positions, SESSION_POSITIONS)
     missing = runtime.size(positions).span_bytes(layers) - plan.memory
     if missing > 0 and not replace(plan, runtime=runtime).fits(layers):  # It may spill to the host.
-        raise OutOfCapacity(f"the draft head needs {missing} more bytes of memory; serve fewer layers, or raise --memory")
+        raise OutOfCapacity(f"the draft head needs {missing} more bytes of memory", "serve fewer layers", "raise --memory")
     require_loadable_head(runtime)
     return replace(plan, runtime=runtime)

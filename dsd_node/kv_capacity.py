@@ -24,7 +24,8 @@ def require_usable_kv_cache(span: Span, budget: int, max_positions: int, config:
     remedy = "raise --memory" if _is_capped(span, budget, config) else "free some memory"
     raise OutOfCapacity(
         f"layers {span.layers.start}:{span.layers.stop} leave no usable KV cache: they need at least {least} GiB of memory for "
-        f"a context of {tokens} tokens, and {full} GiB for {max_positions}; {remedy}, or serve fewer layers"
+        f"a context of {tokens} tokens, and {full} GiB for {max_positions}",
+        f"{remedy}, or serve fewer layers",
     )
 
 

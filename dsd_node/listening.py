@@ -30,7 +30,7 @@ def bind(server: grpc.aio.Server, ends: Transport, listen: Address) -> int:
     except RuntimeError:
         port = 0
     if port == 0:
-        raise AddressInUse(f"cannot listen on {listen}; the port is in use or the host is not local: try another address")
+        raise AddressInUse(f"cannot listen on {listen}", "the port is in use or the host is not local: try another address")
     return port
 
 

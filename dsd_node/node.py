@@ -206,7 +206,7 @@ class Node:
             return await self._presence.claim_layers(await asyncio.to_thread(self._first_plan, model, records), records)
         plan = await asyncio.to_thread(self._first_plan, config.model or embedded.DRAFTER_NAME, [])
         if config.layers is not None and parse_layers(config.layers) != plan.all_layers:
-            raise InvalidSpan(f"a drafter holds a whole model, and {config.layers} is a part of one; leave --layers out")
+            raise InvalidSpan(f"a drafter holds a whole model, and {config.layers} is a part of one", "leave --layers out")
         self._presence.claim_drafter(plan)
         return plan, plan.all_layers
 

@@ -91,19 +91,21 @@ class NodeConfig:
         if self.recommend_drafter and self.recommend_drafter != WITHDRAWN:
             _require_hub_model(self.recommend_drafter)
         if self.upload_megabits is not None and not self.upload_megabits >= MIN_UPLOAD_MEGABITS:
-            raise UsageError(f"--upload-limit is at least {MIN_UPLOAD_MEGABITS} Mbit/s; for none, use --no-share-weights")
+            raise UsageError(f"--upload-limit is at least {MIN_UPLOAD_MEGABITS} Mbit/s", "for none, use --no-share-weights")
         if self.idle_unload_seconds is not None and not (self.idle_unload_seconds > 0 and self.role is Role.TARGET):
             raise UsageError("--idle-unload takes a positive number of minutes, and does not work with --role drafter")
         if self.announce and (self.announce.is_unspecified or not self.announce.port):
-            raise UsageError(f"nobody can dial {self.announce}; announce the address and port by which others reach this node")
+            raise UsageError(
+                f"nobody can dial {self.announce}", "announce the address and port by which others reach this node"
+            )
 
 
 def _require_hub_model(drafter: str) -> None:
     name = HubName.parse(drafter) if len(drafter) <= MAX_MODEL_CHARACTERS else None
     if name is None or "/" not in name.repository_id or name.repository_id.endswith(".gguf"):
         raise UsageError(
-            f"clients cannot download the drafter {drafter[:100]!r}; "
-            f"recommend a hub model as OWNER/NAME[:QUANTISATION], in at most {MAX_MODEL_CHARACTERS} characters"
+            f"clients cannot download the drafter {drafter[:100]!r}",
+            f"recommend a hub model as OWNER/NAME[:QUANTISATION], in at most {MAX_MODEL_CHARACTERS} characters",
         )
 
 
@@ -111,5 +113,5 @@ def parse_layers(layers: str) -> range:
     """Parse `A:B` into the layer range [A, B). Raises InvalidSpan if the text is malformed."""
     first, separator, end = layers.partition(":")
     if not separator or not (layers.isascii() and first.isdigit() and end.isdigit()):
-        raise InvalidSpan(f"{layers!r} is not a layer range; write A:B for the layers from A up to, not including, B")
+        raise InvalidSpan(f"{layers!r} is not a layer range", "write A:B for the layers from A up to, not including, B")
     return range(int(first), int(end))

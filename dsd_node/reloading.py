@@ -60,7 +60,7 @@ class OwnerRequests:
                 self._report, request = found
                 try:
                     if self._report.step != Step.WAITING and not is_known:
-                        raise DsdError("the node was restarted while it applied other settings; ask again")
+                        raise DsdError("the node was restarted while it applied other settings", "ask again")
                     if isinstance(request, Leave):
                         return request
                     if move := await self._prepare(request):
@@ -88,12 +88,12 @@ class OwnerRequests:
             sizing = replace(old.sizing, **request.sizing)
             config = replace(old, memory=request.memory, sizing=sizing, idle_unload_seconds=request.idle_unload_seconds)
         except TypeError as error:
-            raise UsageError(f"the running node cannot take these settings ({error}); restart it") from None
+            raise UsageError(f"the running node cannot take these settings ({error})", "restart it") from None
         if (config.memory, config.sizing) == (old.memory, old.sizing):
             self._current.begin(replace(self._current.as_move(Cause.SETTINGS), config=config))
             return None
         if self._presence.is_switching:
-            raise Refused("the swarm is switching to another model; change the settings when that is done")
+            raise Refused("the swarm is switching to another model", "change the settings when that is done")
         await self._say(Step.CHECKING, "planning the layers")
         plan = await asyncio.to_thread(self._replan, config)
         layers = self._current.layers
@@ -116,7 +116,7 @@ class OwnerRequests:
         if reach and can_hold(before, plan.size) and not can_hold(after, plan.size):
             shortfall = describe_shortfall(after, plan.size)
             advice = "add a machine, or pass more --memory or a lower --context-length"
-            raise OutOfCapacity(f"with these settings the model would not fit the swarm: {shortfall}; {advice}")
+            raise OutOfCapacity(f"with these settings the model would not fit the swarm: {shortfall}", advice)
         if plan.sizing.context_length > self._current.config.sizing.context_length:
             require_no_shorter_context(before, after, plan.size, plan.sizing.context_length)
         return plan.layers(self._peer, [record for record in records if record.peer != self._peer])

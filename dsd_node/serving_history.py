@@ -77,7 +77,7 @@ def read_pin(data_dir: Path | None, model: str | None) -> str:
             return ""
         case [name, commit] if is_commit(commit):
             return commit if name == strip_hub_url(model) else ""
-    raise UsageError(f"{data_dir / PIN_FILE} is damaged; delete it to serve the swarm's revision, or the newest")
+    raise UsageError(f"{data_dir / PIN_FILE} is damaged", "delete it to serve the swarm's revision, or the newest")
 
 
 def write_pin(data_dir: Path | None, model: str, commit: str) -> None:

@@ -10,7 +10,7 @@ from grpc_health.v1 import health_pb2_grpc
 from grpc_health.v1._async import HealthServicer
 from grpc_health.v1.health_pb2 import HealthCheckResponse
 
-from dsd_core.errors import Code, Refused
+from dsd_core.errors import Code, ErrorText, Refused
 from dsd_core.model.interface import tokens_within
 from dsd_core.network.cpu_tag import cpu_tag, gpu_tags
 from dsd_core.network.status import WAKING
@@ -24,7 +24,7 @@ from dsd_node.rpc.late_services import STAGE_SERVICE, LateServices
 from dsd_node.rpc.stage import Context
 from dsd_node.span_services import Loaded
 
-_TRY_AGAIN = f"{WAKING}; try again in a moment"
+_TRY_AGAIN = ErrorText(WAKING, "try again in a moment")
 REFUSAL_SECONDS = 2.0
 """How long sessions are refused after a failed wake. Clients that wait ask several times a second, so each learns the cause."""
 

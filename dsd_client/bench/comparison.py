@@ -196,7 +196,7 @@ def fitting(target: TargetModel, prompts: Sequence[str], max_new_tokens: int, co
     limit = (context_length or target.shape.max_positions) - max_new_tokens
     short = [prompt for prompt in prompts if len(target.tokens(prompt)) <= limit]
     if not short:
-        raise PromptTooLong(f"each prompt has more than {limit} tokens; shorten them, or set a lower --max-new-tokens")
+        raise PromptTooLong(f"each prompt has more than {limit} tokens", "shorten them", "set a lower --max-new-tokens")
     return short
 
 

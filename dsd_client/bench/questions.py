@@ -99,9 +99,9 @@ def read_records(path: Path, limit: int | None = None) -> list[tuple[str, Any]]:
             filled = ((number, line) for number, line in enumerate(lines, 1) if line.strip()[:1] not in ("", "#"))
             records = [_record(line, f"{path}, line {number}") for number, line in islice(filled, limit)]
     except (OSError, UnicodeError) as error:
-        raise UsageError(f"{path} cannot be read ({error}); name a file of JSON lines") from None
+        raise UsageError(f"{path} cannot be read ({error})", "name a file of JSON lines") from None
     if not records:
-        raise UsageError(f"{path} has no prompts; write one per line, as JSON")
+        raise UsageError(f"{path} has no prompts", "write one per line, as JSON")
     return records
 
 
@@ -109,11 +109,11 @@ def _record(line: str, where: str) -> tuple[str, Any]:
     try:
         record: Any = json.loads(line)
     except (ValueError, RecursionError):
-        raise UsageError(f"{where} is not JSON; write a string, or an object with prompt, text or question") from None
+        raise UsageError(f"{where} is not JSON", "write a string, or an object with prompt, text or question") from None
     match record:
         case str(text) | {"prompt": str(text)} | {"text": str(text)} if text:
             return text, record
         case {"question": str(question)} if question:
             return f"Question: {question}\nAnswer:", record
         case _:
-            raise UsageError(f"{where} holds no prompt; write a string, or an object with prompt, text or question")
+            raise UsageError(f"{where} holds no prompt", "write a string, or an object with prompt, text or question")

@@ -91,7 +91,7 @@ def require_writable_directory(directory: Path) -> None:
 
 
 def unwritable(directory: Path, error: OSError) -> UsageError:
-    return UsageError(f"{directory} cannot be written to ({error.strerror}); name another directory")
+    return UsageError(f"{directory} cannot be written to ({error.strerror})", "name another directory")
 
 
 def require_plots() -> None:
@@ -99,7 +99,7 @@ def require_plots() -> None:
     try:
         import matplotlib  # noqa: F401
     except ImportError:
-        raise UsageError(f"plots need matplotlib; do without --out, or run: {install_command('matplotlib')}") from None
+        raise UsageError("plots need matplotlib", "do without --out", f"run: {install_command('matplotlib')}") from None
 
 
 def _row(comparison: Comparison, name: str) -> Sequence[str]:

@@ -37,7 +37,9 @@ class Call:
         Raises UsageError if the tool was given as a dict, or the arguments do not fit, as after a truncated call.
         """
         if self._tool is None:
-            raise UsageError(f"the tool {self.name} is not a Python function; pass the function in tools, or read call.values")
+            raise UsageError(
+                f"the tool {self.name} is not a Python function", "pass the function in tools, or read call.values"
+            )
         return self._tool.run(self.arguments)
 
     def reply(self, result: Any) -> dict[str, Any]:
@@ -131,7 +133,7 @@ async def chat(
     request = await prepare_chat(client, turns, choice, definition, template, context=context, token_cache=token_cache)
     is_bounded = request.form.budget is not None and request.form.budget.tokens > 0
     if (choice.told or schema is not None or is_bounded) and options.get("grammar"):
-        raise UsageError("grammar cannot be combined with a schema or tools, or with a reasoning budget; leave out grammar")
+        raise UsageError("grammar cannot be combined with a schema or tools, or with a reasoning budget", "leave out grammar")
     reader, answer = request.reader(), ChatAnswer()
     free_context = max(1, await client.context_length() - len(request.prompt))
     floor = min(MAX_NEW_TOKENS, free_context) if max_new_tokens is None else max_new_tokens

@@ -53,12 +53,12 @@ def _name_of(tool: Any) -> str:
         case _ if callable(tool) and hasattr(tool, "__name__"):
             return str(tool.__name__)
     forms = '"auto", "none", "required", a name, a function, or {"type": "function", "function": {"name": ...}}'
-    raise UsageError(f"tool_choice names no tool; it must be {forms}")
+    raise UsageError("tool_choice names no tool", f"it must be {forms}")
 
 
 def _listed(given: Any, name: str, example: str) -> list[Any]:
     if isinstance(given, str | bytes | Mapping) or not isinstance(given, Iterable):
-        raise UsageError(f"{name} is of type {type(given).__name__}; it must be a list, such as {example}")
+        raise UsageError(f"{name} is of type {type(given).__name__}", f"it must be a list, such as {example}")
     return list(given)
 
 
@@ -68,4 +68,4 @@ def _validated(adapter: TypeAdapter[Any], given: list[Any], name: str) -> Any:
     except ValidationError as error:
         first = error.errors(include_input=False, include_url=False)[0]
         place = ".".join(map(str, (name, *first["loc"])))
-        raise UsageError(f"{place}: {first['msg']}; write {name} as OpenAI's API takes them") from None
+        raise UsageError(f"{place}: {first['msg']}", f"write {name} as OpenAI's API takes them") from None

@@ -98,7 +98,7 @@ def _shown_urls(messages: Sequence[Message]) -> list[tuple[str, bool]]:
     ]
     current = sum(is_current for _, is_current in urls)
     if current > MAX_IMAGES:
-        raise InvalidImage(f"the turn has {current} images, and the limit is {MAX_IMAGES}; send fewer")
+        raise InvalidImage(f"the turn has {current} images, and the limit is {MAX_IMAGES}", "send fewer")
     unseen = min(MAX_IMAGES, sum(len(message.get("images", ())) for message in messages[answered + 1 :]))
     excess = max(0, len(urls) - MAX_IMAGES)
     return urls[min(excess + -excess % DROPPED_TOGETHER, len(urls) - unseen) :]
@@ -108,7 +108,7 @@ def images_in(text: str, images: Sequence[PromptImage]) -> list[PromptImage]:
     """Return the images in the order of their marks in a rendered prompt. Raises UsageError if a mark is missing."""
     numbers = [ord(mark) - FIRST_MARK for mark in MARK.findall(text)] if images else []
     if set(numbers) != set(range(len(images))):
-        raise UsageError("the model's chat template drops an image; put it into a user message")
+        raise UsageError("the model's chat template drops an image", "put it into a user message")
     return [images[number] for number in numbers]
 
 

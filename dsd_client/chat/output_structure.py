@@ -53,7 +53,7 @@ def _require_valid(text: str, schema: Schema | None, what: str) -> None:
             return
     except (ValueError, RecursionError):
         pass
-    raise UsageError(f"the model's {what} does not match its schema; retry with another seed, or simplify the schema")
+    raise UsageError(f"the model's {what} does not match its schema", "retry with another seed, or simplify the schema")
 
 
 class _FreeTextScanner(StopScanner):

@@ -11,6 +11,7 @@ from dsd_client.chat.reasoning_effort import EFFORT, SWITCH, has_switch
 from dsd_client.detokenizer import special_ids
 from dsd_core.chat.reasoning_formats import handles_reasoning
 from dsd_core.chat.template import template_source
+from dsd_core.errors import ErrorText
 
 BUDGET = "reasoning_budget"
 """The template variable with the most tokens of reasoning. A negative value leaves even a switch to the template."""
@@ -30,7 +31,9 @@ def with_budget(
         return form
     if form.thoughts is None:
         if not tokens:
-            message = "this model's reasoning cannot be switched off, because its tags are unknown; leave the switch out"
+            message = ErrorText(
+                "this model's reasoning cannot be switched off, because its tags are unknown", "leave the switch out"
+            )
             raise InvalidRequest(message, BUDGET)
         return form
     tags, markup = _markup(tokenizer, form.tags)
@@ -55,5 +58,5 @@ def _requested_tokens(variables: Mapping[str, Any]) -> int:
         switch = next((variables[name] for name in (SWITCH, "thinking") if name in variables), None)
         return 0 if switch is False or (switch is None and variables.get(EFFORT) == "none") else -1
     if type(tokens) is not int:
-        raise InvalidRequest(f"{BUDGET} is not a number of tokens; send an integer", BUDGET)
+        raise InvalidRequest(f"{BUDGET} is not a number of tokens", BUDGET, "send an integer")
     return tokens

@@ -143,7 +143,7 @@ class _Trial:
     def _judge(self, prompt: str) -> _Outcome:
         ranks = {marker: rank for rank, marker in enumerate(MARKERS.findall(prompt))}
         if lost := next((place for marker, place in self._places.items() if marker not in ranks), None):
-            return _Outcome(ErrorText(f"the model's chat template drops {lost}; leave it out, or use another model"))
+            return _Outcome(ErrorText(f"the model's chat template drops {lost}", "leave it out, or use another model"))
         return _Outcome(None, is_in_order=self._in_order == sorted(self._in_order, key=ranks.__getitem__))
 
     def _mark_message(self, message: Message, place: str) -> Message:

@@ -79,13 +79,13 @@ class ToolChoice:
         """
         names = Counter(tool.function.name for tool in tools)
         if twice := next((name for name, count in names.items() if count > 1), None):
-            raise InvalidRequest(f"there are two tools {twice!r}; give each a name of its own", "tools")
+            raise InvalidRequest(f"there are two tools {twice!r}", "tools", "give each a name of its own")
         if choice == "none":
             return cls(told=tools)
         if choice in (None, "auto"):
             return cls(tools, tools, parallel=parallel is not False)
         if not tools:
-            raise InvalidRequest("a call is required, and there are no tools; send some", "tool_choice")
+            raise InvalidRequest("a call is required, and there are no tools", "tool_choice", "send some")
         if choice == "required":
             return cls(tools, tools, required=True, parallel=parallel is True)
         return cls(tools, tools, required=True, parallel=False).only([choice])
@@ -94,9 +94,9 @@ class ToolChoice:
         """Return a copy that allows only the named tools. Raises InvalidRequest if `names` is empty or has an unknown name."""
         known = {tool.function.name: tool for tool in self.tools}
         if unknown := next((name for name in names if name not in known), None):
-            raise InvalidRequest(f"there is no tool {unknown!r}; name one of the request's tools", "tool_choice")
+            raise InvalidRequest(f"there is no tool {unknown!r}", "tool_choice", "name one of the request's tools")
         if not names:
-            raise InvalidRequest("no tool is allowed; name some, or choose none", "tool_choice")
+            raise InvalidRequest("no tool is allowed", "tool_choice", "name some, or choose none")
         return replace(self, tools=[known[name] for name in dict.fromkeys(names)])
 
 
@@ -121,7 +121,7 @@ async def prepare_chat(
     for one of far more than `context` tokens unless `allow_oversized`, InvalidRequest with the field at fault, or a DsdError.
     """
     if not messages:
-        raise InvalidRequest("there are no messages; write one", "messages")
+        raise InvalidRequest("there are no messages", "messages", "write one")
     if ending is Ending.CONTINUED:
         _require_continuable(messages[-1], is_constrained=answer is not None or choice.required)
     target = client.target
@@ -168,9 +168,9 @@ async def prepare_chat(
 def _require_continuable(last: Message, *, is_constrained: bool) -> None:
     param = "continue_final_message"
     if last.role != "assistant" or last.tool_calls:
-        raise InvalidRequest(f"{param} needs an assistant's text as the last message; end with one", param)
+        raise InvalidRequest(f"{param} needs an assistant's text as the last message", param, "end with one")
     if is_constrained:
-        raise InvalidRequest("a message cannot be continued under a schema or a required call; leave out one of them", param)
+        raise InvalidRequest("a message cannot be continued under a schema or a required call", param, "leave out one of them")
 
 
 async def _grammar_of_answer(client: TextGenerator, form: OutputFormat, answer: Schema) -> str:

@@ -75,11 +75,11 @@ class SavedChats:
         """Load a saved conversation. Raises UsageError if its file is corrupt, missing or accessible to other users."""
         content = private_file.read(path, MAX_CHAT_BYTES)
         if content is None:
-            raise UsageError(f"{path} is gone; choose another conversation")
+            raise UsageError(f"{path} is gone", "choose another conversation")
         try:
             return _parsed(content)
         except (ValueError, TypeError, LookupError, AttributeError, RecursionError, UsageError):
-            raise UsageError(f"{path} is not a conversation that this version can read; delete it, or update DSD") from None
+            raise UsageError(f"{path} is not a conversation that this version can read", "delete it, or update DSD") from None
 
     def latest(self, tell: Callable[[str], None]) -> tuple[Path, SavedChat] | None:
         """Return the newest readable conversation and its path, or None. Unreadable files are reported to `tell`."""
@@ -101,7 +101,7 @@ class SavedChats:
         own = self._own or self._folder / f"{time.strftime('%Y-%m-%d-%H%M%S')}-{secrets.token_hex(2)}.json"
         content = json.dumps({"version": VERSION, "checksum": _checksum(saved), **asdict(saved)}).encode()
         if len(content) > MAX_CHAT_BYTES:  # It would replace a file that can be read with one that cannot.
-            raise UsageError(f"the conversation and its images exceed {MAX_CHAT_BYTES >> 20} MiB; /clear starts a new one")
+            raise UsageError(f"the conversation and its images exceed {MAX_CHAT_BYTES >> 20} MiB", "/clear starts a new one")
         private_file.replace(own, content)
         dropped = [self._came_from] if self._came_from else []
         self._own, self._came_from = own, None

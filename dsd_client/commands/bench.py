@@ -112,4 +112,4 @@ def _questions(options: GenerationOptions, bench: Bench) -> EvalSet:
         return read_eval_set(bench.prompts, bench.limit)
     if embedded.name_of(options.client["model"]) == embedded.TARGET_NAME:
         return synthetic_problems(bench.limit)
-    raise UsageError("synthetic problems suit only the embedded target; pass your own file with --prompts")
+    raise UsageError("synthetic problems suit only the embedded target", "pass your own file with --prompts")

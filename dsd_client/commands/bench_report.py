@@ -50,7 +50,7 @@ async def bench_report(options: GenerationOptions, directory: Path, max_prompts:
                 await run.warm_up(client)
                 facts, stages = await gather_facts(client)
         except TimeoutError:
-            raise TimedOut(f"the swarm and the drafter were not ready in {BUDGET_SECONDS:.0f} s; try again later") from None
+            raise TimedOut(f"the swarm and the drafter were not ready in {BUDGET_SECONDS:.0f} s", "try again later") from None
         run.route = tuple(str(stage.address) for stage in stages)
         run.count_graphs = partial(graph_counts, stages[-1])
         if facts.model.draft_head:

@@ -50,9 +50,9 @@ def read_schema(file: Path) -> Mapping[str, Any]:
     try:
         schema = json.loads(file.read_bytes())
     except (OSError, ValueError, RecursionError) as error:
-        raise UsageError(f"the schema {file} cannot be read ({_describe(error)}); check the path and the file") from None
+        raise UsageError(f"the schema {file} cannot be read ({_describe(error)})", "check the path and the file") from None
     if not isinstance(schema, Mapping):
-        raise UsageError(f"{file} holds no JSON schema; a schema must be a JSON object")
+        raise UsageError(f"{file} holds no JSON schema", "a schema must be a JSON object")
     return schema
 
 

@@ -55,7 +55,7 @@ def _piped_text() -> str:
     try:
         text = content.decode(_byte_encoding(content) if encoding == "utf-8-sig" else encoding, "surrogateescape")
     except UnicodeDecodeError:
-        raise UsageError("stdin is not valid text; send UTF-8") from None
+        raise UsageError("stdin is not valid text", "send UTF-8") from None
     return text.removeprefix("\ufeff").removesuffix("\n").removesuffix("\r")
 
 

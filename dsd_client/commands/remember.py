@@ -43,7 +43,7 @@ class Opening:
 async def remember(client_options: Mapping[str, Any], out: Path, minutes: float) -> None:
     """Generate text on the swarm for `minutes`, then write the draft cache to `out`. It is also written on Ctrl-C."""
     if not out.parent.is_dir():
-        raise UsageError(f"there is no directory {out.parent}; name a file in one that exists with --out")
+        raise UsageError(f"there is no directory {out.parent}", "name a file in one that exists with --out")
     memory = DraftCache(Successors(most=MAX_FILE_CONTEXTS))
     source, until = RecallSource(DraftCaches(lambda: memory)), time.monotonic() + 60 * minutes
     async with Client(**{**client_options, "drafter": source}) as client:
@@ -100,4 +100,4 @@ def _write(out: Path, memory: DraftCache, target: TargetModel) -> None:
     try:
         out.write_bytes(to_bytes(memory.successors, origin))
     except OSError as error:
-        raise UsageError(f"{out} cannot be written ({error.strerror}); name another file with --out") from None
+        raise UsageError(f"{out} cannot be written ({error.strerror})", "name another file with --out") from None

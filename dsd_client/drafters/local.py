@@ -242,8 +242,9 @@ def load_drafter(
     source = find_model(model) if isinstance(model, str) else model
     if not have_same_tokens(vocabulary_of(source), target_tokenizer.get_vocab()):
         raise VocabularyMismatch(
-            f"the drafter {auto_name or source.name} uses different token ids than the target; "
-            "choose a drafter of the same family, or --drafter ngram"
+            f"the drafter {auto_name or source.name} uses different token ids than the target",
+            "choose a drafter of the same family",
+            "--drafter ngram",
         )
     runtime = source.runtime(device)
     cache_bytes = drafter_cache_bytes(source, runtime, memory) if memory else UNPLANNED_BYTES

@@ -14,7 +14,7 @@ from dsd_core.decoding.drafting.contexts import Contexts, Proposal
 from dsd_core.decoding.drafting.recall import DraftCache, DraftCacheMerger, Recall
 from dsd_core.decoding.drafting.successors import WIDTH, Successors
 from dsd_core.decoding.drafting.text_index import IndexCache
-from dsd_core.errors import UsageError
+from dsd_core.errors import ErrorText, UsageError
 from dsd_core.model.tokenizer import vocabulary_hash
 
 BUNDLED_CACHES = Path(dsd_core.__file__).parent / "memories"
@@ -161,10 +161,10 @@ def _content(file: Path) -> bytes:
         with file.open("rb") as opened:
             content = opened.read(MAX_DRAFT_CACHE_BYTES + 1)
     except OSError as error:
-        why = f"the draft cache {file} cannot be read ({error.strerror}); name another with --drafter recall:FILE"
+        why = ErrorText(f"the draft cache {file} cannot be read ({error.strerror})", "name another with --drafter recall:FILE")
         raise UsageError(why) from None
     if len(content) > MAX_DRAFT_CACHE_BYTES:
         raise UsageError(
-            f"{file} is not a draft cache (over {MAX_DRAFT_CACHE_BYTES >> 20} MB); make one with `dsd-client remember`"
+            f"{file} is not a draft cache (over {MAX_DRAFT_CACHE_BYTES >> 20} MB)", "make one with `dsd-client remember`"
         )
     return content

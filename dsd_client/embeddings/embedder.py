@@ -93,9 +93,11 @@ class Embedder:
         async with self._using(model, DEFAULT_EMBEDDER) as used:
             shape, name = await used.shape(), used.encoder.source.name
             if shape.is_reranker:
-                raise InvalidRequest(f"{name} is a reranking model; name an embedding model, like {DEFAULT_EMBEDDER}", "model")
+                raise InvalidRequest(
+                    f"{name} is a reranking model", "model", f"name an embedding model, like {DEFAULT_EMBEDDER}"
+                )
             if dimensions is not None and (dimensions < 1 or (dimensions > shape.width and not may_be_narrower)):
-                raise InvalidRequest(f"dimensions is {dimensions}; {name} has from 1 to {shape.width}", "dimensions")
+                raise InvalidRequest(f"dimensions is {dimensions}", "dimensions", f"{name} has from 1 to {shape.width}")
             width = min(dimensions or shape.width, shape.width)
             if reserve is not None:
                 reserve(4 * width * len(texts))
@@ -117,15 +119,17 @@ class Embedder:
     ) -> Ranking:
         """Return the `top_n` documents that are most relevant to `query`. The query and one document are one input."""
         if not documents:
-            raise InvalidRequest("documents is empty; send at least one text", "documents")
+            raise InvalidRequest("documents is empty", "documents", "send at least one text")
         if not query:
-            raise InvalidRequest("the query is empty; write one", "query")
+            raise InvalidRequest("the query is empty", "query", "write one")
         if top_n is not None and top_n < 1:
-            raise InvalidRequest(f"top_n is {top_n}; it must be at least 1", "top_n")
+            raise InvalidRequest(f"top_n is {top_n}", "top_n", "it must be at least 1")
         async with self._using(model, DEFAULT_RERANKER) as used:
             shape, name = await used.shape(), used.encoder.source.name
             if not shape.is_reranker:
-                raise InvalidRequest(f"{name} is an embedding model; name a reranking model, like {DEFAULT_RERANKER}", "model")
+                raise InvalidRequest(
+                    f"{name} is an embedding model", "model", f"name a reranking model, like {DEFAULT_RERANKER}"
+                )
             if reserve is not None:  # Each input repeats the query's tokens.
                 reserve(4 * min(2 * len(query), shape.context_length) * len(documents))
             tokenized = await tokenize(used, documents, query, truncate, max_document_tokens)
@@ -173,7 +177,7 @@ class Embedder:
             return ModelSource(name, may_download=True)
         names = list(dict.fromkeys(source.name for source in (*self._sources, *offered)))[:MAX_NAMED_MODELS]
         advice = f"name one of {', '.join(names)}, or offer it with the gateway's --embedding-model"
-        raise ModelNotFound(f"there is no such embedding or reranking model here; {advice}")
+        raise ModelNotFound("there is no such embedding or reranking model here", advice)
 
     def _unload_later(self, model: _Model) -> None:
         def unload_if_idle() -> None:

@@ -49,7 +49,7 @@ async def tokenize(
                 what = f"input.{index}" if query is None else f"documents.{index} with the query"
                 length = f"{characters:,} characters" if characters > max_characters else f"{each.full_length}"
                 message = f"this model's maximum context length is {context} tokens, but {what} has {length}"
-                raise PromptTooLong(f"{message}; split it, or set truncate", prompt_tokens=each.full_length, limit=context)
+                raise PromptTooLong(message, "split it, or set truncate", prompt_tokens=each.full_length, limit=context)
             if each.full_length > len(each.tokens) or characters > max_characters:
                 result.truncated.append(index)
             result.inputs.append(each)

@@ -127,7 +127,7 @@ async def _ready(process: asyncio.subprocess.Process, log: IO[bytes]) -> LocalNo
         async with asyncio.timeout(START_SECONDS):
             line = await process.stdout.readline()
     except TimeoutError:
-        raise TimedOut(f"a node was not ready after {START_SECONDS:.0f} s; the machine may be overloaded") from None
+        raise TimedOut(f"a node was not ready after {START_SECONDS:.0f} s", "the machine may be overloaded") from None
     if not line:
         raise DsdError(f"a node did not start: {_last_line(log)}")
     ready = json.loads(line)

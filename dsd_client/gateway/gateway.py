@@ -24,7 +24,7 @@ from dsd_client.gateway.protocol.events import ChunkEvent, Finished, ResponseWri
 from dsd_client.gateway.protocol.inference import InferenceRequest
 from dsd_client.images.prompt import release_files
 from dsd_client.peers.swarm_wait import SwarmWait
-from dsd_core.errors import DsdError, PeerLost
+from dsd_core.errors import DsdError, ErrorText, PeerLost
 
 log = logging.getLogger(__name__)
 
@@ -167,7 +167,7 @@ class Gateway:
 
     def stop(self) -> None:
         """Interrupt all running requests with an error that tells their clients that the gateway is stopping."""
-        message = "the gateway was told to stop; ask again when it is back"
+        message = ErrorText("the gateway was told to stop", "ask again when it is back")
         self.router.stop()
         self.picker.stop()
         self._queues.interrupt(PeerLost(message))

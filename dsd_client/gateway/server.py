@@ -26,14 +26,14 @@ The rest are then interrupted, and get the same time again to send their error.
 def require_key_beyond_loopback(host: str, api_key: str | None, api_keys: Sequence[str] = ()) -> None:
     """Raise UsageError if `host` is not loopback and no API key is set: anyone could use the swarm as this client."""
     if not Keys([*api_keys, *([] if api_key is None else [api_key])]) and not is_loopback(host):
-        raise UsageError(f"--host {host} can be reached from other machines; set a key with --api-key, or DSD_API_KEY")
+        raise UsageError(f"--host {host} can be reached from other machines", "set a key with --api-key", "DSD_API_KEY")
 
 
 def require_origins(origins: Sequence[str]) -> None:
     """Raise UsageError unless every CORS origin is `*` or has the form scheme://host[:port] that browsers send."""
     for origin in origins:
         if not re.fullmatch(r"\*|[a-z][a-z0-9+.-]*://[^/\s]+", origin):
-            raise UsageError(f"--cors-origin {origin} is not an origin; write it without a path, as https://chat.example.org")
+            raise UsageError(f"--cors-origin {origin} is not an origin", "write it without a path, as https://chat.example.org")
 
 
 async def serve(gateway: Gateway, listener: socket.socket, *others: socket.socket) -> None:

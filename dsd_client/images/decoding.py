@@ -51,7 +51,7 @@ class Pixels:
 def decode_image(data: bytes, *, max_pixels: int | None = None) -> Pixels:
     """Decode a file's first frame, on a white background, and shrink it to at most `max_pixels`. Raises InvalidImage."""
     if len(data) > MAX_IMAGE_BYTES:
-        raise InvalidImage(f"the image has {len(data):,} bytes, and the limit is {MAX_IMAGE_BYTES:,}; send a smaller one")
+        raise InvalidImage(f"the image has {len(data):,} bytes, and the limit is {MAX_IMAGE_BYTES:,}", "send a smaller one")
     name, open_file = _detect_format(data)
     try:
         image = open_file(data)
@@ -62,7 +62,7 @@ def decode_image(data: bytes, *, max_pixels: int | None = None) -> Pixels:
         rotation = _rotation(image)
         image = _as_rgb(image)
     except (*DECODER_ERRORS, Image.DecompressionBombError):  # The latter is for a GIF's frame that exceeds its canvas.
-        raise InvalidImage(f"the {name} image is truncated or damaged; save it again") from None
+        raise InvalidImage(f"the {name} image is truncated or damaged", "save it again") from None
     if image.size != size:
         image = image.resize(size, Image.Resampling.LANCZOS, reducing_gap=2.0)
     if rotation is not None:
@@ -81,8 +81,8 @@ def _detect_format(data: bytes) -> tuple[str, Callable[[bytes], Image.Image]]:
     if data.startswith((b"GIF87a", b"GIF89a")):
         return "GIF", _open_gif
     if data[4:8] == b"ftyp":
-        raise InvalidImage("the file is HEIC, AVIF or a video, which cannot be read; export it as JPEG")
-    raise InvalidImage("the file is not a PNG, JPEG, WebP or GIF image; convert it to one of them")
+        raise InvalidImage("the file is HEIC, AVIF or a video, which cannot be read", "export it as JPEG")
+    raise InvalidImage("the file is not a PNG, JPEG, WebP or GIF image", "convert it to one of them")
 
 
 def _open_png(data: bytes) -> Image.Image:
@@ -115,7 +115,8 @@ def _require_size(width: int, height: int, limit: int) -> None:
     if width * height > limit or max(width, height) > MAX_SIDE:
         raise InvalidImage(
             f"the image has {width} x {height} pixels, and the limit is {limit // 10**6} million, "
-            f"with at most {MAX_SIDE:,} on a side; scale it down"
+            f"with at most {MAX_SIDE:,} on a side",
+            "scale it down",
         )
 
 

@@ -109,7 +109,7 @@ class ImageEncoder:
     def width(self) -> int:
         """The number of values in an image row. It is known once an image has been laid out."""
         if self._projector is None:
-            raise UsageError("the prompt's images were read by another client; build the prompt with this one")
+            raise UsageError("the prompt's images were read by another client", "build the prompt with this one")
         return self._projector.width
 
     def layout(self, url: str) -> "Future[ImageLayout | str]":
@@ -142,7 +142,7 @@ class ImageEncoder:
         try:
             return self._thread.submit(work)
         except RuntimeError:
-            raise UsageError("the client is closed, so it reads no images; open it again") from None
+            raise UsageError("the client is closed, so it reads no images", "open it again") from None
 
     # -- on the encoder's thread ---------------------------------------------------------------------------------------
 
@@ -197,7 +197,7 @@ class ImageEncoder:
         assert self._projector is not None
         values = self._projector.encode(tile.index)
         if not np.abs(values).max() < MAX_IMAGE_MAGNITUDE:
-            raise InvalidWeights("the projector's output holds NaN or infinity; name another mmproj file with --mmproj")
+            raise InvalidWeights("the projector's output holds NaN or infinity", "name another mmproj file with --mmproj")
         self.encoded_tiles += 1
         return image_rows_of(values)
 

@@ -36,7 +36,7 @@ def image_part(image: str | os.PathLike[str] | bytes) -> dict[str, Any]:
     _require_size(len(content))
     media_type = next((name for magic, name in MEDIA_TYPES.items() if content.startswith(magic)), None)
     if media_type is None:
-        raise InvalidImage("the file is not a PNG, JPEG, WebP or GIF image; save it in one of these formats")
+        raise InvalidImage("the file is not a PNG, JPEG, WebP or GIF image", "save it in one of these formats")
     return {"type": "image_url", "image_url": {"url": f"data:{media_type};base64,{base64.b64encode(content).decode()}"}}
 
 
@@ -50,17 +50,17 @@ def file_bytes(url: str) -> bytes:
     if url.endswith(OVERSIZED):
         _require_size(MAX_IMAGE_BYTES + 1)
     if url.endswith(DROPPED):
-        raise InvalidImage("it was dropped to make room for later images; send it again")
+        raise InvalidImage("it was dropped to make room for later images", "send it again")
     header, comma, _ = url[:MAX_URL_HEADER].partition(",")
     is_data_url = bool(comma) and header.lower().startswith("data:") and header.lower().endswith(";base64")
     if not is_data_url and (comma or not is_inline_image(url)):
-        raise InvalidImage("the image is not inline, and URLs are never fetched; send it as data:image/png;base64,...")
+        raise InvalidImage("the image is not inline, and URLs are never fetched", "send it as data:image/png;base64,...")
     encoded = url[len(header) + 1 if is_data_url else 0 :].translate(_FROM_URL_SAFE).rstrip("=")
     _require_size(len(encoded) * 3 // 4)
     try:
         return base64.b64decode(encoded + "=" * (-len(encoded) % 4), validate=True)
     except (binascii.Error, ValueError):
-        raise InvalidImage("the image's data is not valid base64; encode the file again") from None
+        raise InvalidImage("the image's data is not valid base64", "encode the file again") from None
 
 
 def _read(path: str | os.PathLike[str]) -> bytes:
@@ -69,9 +69,9 @@ def _read(path: str | os.PathLike[str]) -> bytes:
             return file.read(MAX_IMAGE_BYTES + 1)
     except (OSError, ValueError, RuntimeError) as error:  # The last two are for a null byte and an unknown user.
         reason = getattr(error, "strerror", None) or error
-        raise InvalidImage(f"cannot read the image {os.fspath(path)[:200]}: {reason}; check the path") from None
+        raise InvalidImage(f"cannot read the image {os.fspath(path)[:200]}: {reason}", "check the path") from None
 
 
 def _require_size(nbytes: int) -> None:
     if nbytes > MAX_IMAGE_BYTES:
-        raise InvalidImage(f"the image file is larger than {MAX_IMAGE_BYTES >> 20} MiB; scale it down, or save it as JPEG")
+        raise InvalidImage(f"the image file is larger than {MAX_IMAGE_BYTES >> 20} MiB", "scale it down, or save it as JPEG")

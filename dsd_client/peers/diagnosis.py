@@ -47,5 +47,5 @@ async def _error_at(dialler: Dialler, contact: Contact, swarm: bytes) -> DsdErro
         return Refused(stale_token_message(error), code=error.code)
     except DsdError as error:
         log.debug("%s", error)
-        return NoPeers(f"no node of the swarm answers at {contact.address}; start it, or check the network")
+        return NoPeers(f"no node of the swarm answers at {contact.address}", "start it, or check the network")
     return None

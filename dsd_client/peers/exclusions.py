@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 
 from dsd_core.address import Address
-from dsd_core.errors import Code, DsdError, NotCovered, Refused, UsageError, without_codes
+from dsd_core.errors import Code, DsdError, ErrorText, NotCovered, Refused, UsageError, without_codes
 from dsd_core.membership.ids import PeerId, parse_peer_id
 from dsd_core.membership.record import PeerRecord
 from dsd_core.network.access.control import AccessControl
@@ -21,7 +21,7 @@ def parse_trusted(entries: Iterable[str] | None, *, has_names: bool) -> frozense
         return None
     words = [word for entry in ([entries] if isinstance(entries, str) else entries) for word in entry.replace(",", " ").split()]
     if not words:
-        raise UsageError("the list of trusted nodes is empty; name at least one, or leave the list out to trust all")
+        raise UsageError("the list of trusted nodes is empty", "name at least one, or leave the list out to trust all")
     return frozenset(_trusted(word, has_names=has_names) for word in words)
 
 
@@ -32,7 +32,7 @@ def _trusted(word: str, *, has_names: bool) -> str:
         if has_names:
             return checked_name(word)
     fault = "neither a peer id nor an invitation's name" if has_names else "not a peer id, as a public swarm needs"
-    raise UsageError(f"the trusted node {without_codes(word)[:20]!r} is {fault}; `status --json` has the ids")
+    raise UsageError(f"the trusted node {without_codes(word)[:20]!r} is {fault}", "`status --json` has the ids")
 
 
 class Exclusions:
@@ -57,12 +57,14 @@ class Exclusions:
         """Return why a node is excluded, or None if it is not. With NotCovered, a caller may wait for other nodes."""
         if peer in self._banned:
             because = f" ({why})" if (why := self._banned.reason(peer)) else ""
-            return Refused(f"the peer at {address} is banned here{because}; see {peer} in banned_peers of the data directory")
+            return Refused(
+                f"the peer at {address} is banned here{because}", f"see {peer} in banned_peers of the data directory"
+            )
         if not self._is_admitted(peer):
-            return NotCovered(f"the swarm no longer admits the peer at {address}; add a machine for its layers")
+            return NotCovered(f"the swarm no longer admits the peer at {address}", "add a machine for its layers")
         if not self._is_trusted(peer):
             name = self.person_of(peer) or peer
-            message = f"the peer at {address} ({name}) is not in --trust; add it there, or start a trusted machine"
+            message = ErrorText(f"the peer at {address} ({name}) is not in --trust", "add it there, or start a trusted machine")
             return NotCovered(message, code=Code.UNTRUSTED)
         return None
 

@@ -30,6 +30,7 @@ def _refusal(record: PeerRecord, model: ModelShape) -> Refused:
     what = "another quantisation or fine-tune" if has_same_dimensions(holding, model) else "another model"
     return Refused(
         f"the peer at {record.addresses[0]} holds layers {holding.span.start}:{holding.span.stop} of "
-        f"{holding.model[:MAX_NAME_CHARACTERS]!r}, {what}; to add it to this pipeline, restart it with the same --model",
+        f"{holding.model[:MAX_NAME_CHARACTERS]!r}, {what}",
+        "to add it to this pipeline, restart it with the same --model",
         code=Code.OTHER_MODEL,
     )

@@ -116,7 +116,7 @@ def require_matching_record(record: PeerRecord, said: stage_pb2.DescribeResponse
     stated = (holding.manifest_hash, holding.span, holding.num_layers, holding.hidden_size, holding.vocab_size)
     span = range(said.first_layer, said.end_layer)
     if stated != (said.manifest_hash.hex(), span, said.num_layers, said.hidden_size, said.vocab_size):
-        raise ProtocolError(f"the peer at {record.addresses[0]} does not match its advertised record; it is left out")
+        raise ProtocolError(f"the peer at {record.addresses[0]} does not match its advertised record", "it is left out")
 
 
 def _signed_peers(answer: peer_pb2.ListPeersResponse, swarm: bytes) -> PeerList:

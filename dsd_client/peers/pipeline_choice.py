@@ -116,7 +116,7 @@ def select_pipeline(
     """
     offers = {stage: wishes.offer(stage) for stage in stages if wishes.allow(stage)}
     if not offers:
-        raise failures[0] if failures else NoPeers("no peer has answered; check that one is running")
+        raise failures[0] if failures else NoPeers("no peer has answered", "check that one is running")
     try:
         route = fastest_pipeline(offers, stages[0].description.num_layers, links_of(stages))
     except NotCovered:
@@ -145,7 +145,7 @@ def _is_impostor(answer: Stage | BaseException) -> bool:
 def exclusion_errors(stages: Sequence[Stage], wishes: RouteConstraints) -> list[DsdError]:
     """Return an error for each stage that is excluded because it is draining, has an incompatible version or is too small."""
     errors: list[DsdError] = [
-        Refused(f"the peer at {stage.address} is being shut down; join another")
+        Refused(f"the peer at {stage.address} is being shut down", "join another")
         for stage in stages
         if stage.description.draining
     ]
@@ -154,7 +154,9 @@ def exclusion_errors(stages: Sequence[Stage], wishes: RouteConstraints) -> list[
 
 
 def _size_error(stage: Stage) -> OutOfCapacity:
-    return OutOfCapacity(f"the peer at {stage.address} has KV cache for {stage.max_session_tokens} tokens; give it more memory")
+    return OutOfCapacity(
+        f"the peer at {stage.address} has KV cache for {stage.max_session_tokens} tokens", "give it more memory"
+    )
 
 
 def _version_error(stage: Stage, wishes: RouteConstraints) -> Refused:
@@ -164,9 +166,9 @@ def _version_error(stage: Stage, wishes: RouteConstraints) -> Refused:
     if description.protocol_version < wishes.protocol:
         features = {4: "prompt log-probabilities", 5: "this model's schemas and tools", 8: "a penalty's window"}
         feature = features.get(wishes.protocol, "the requested sampling options")
-        return Refused(f"the peer at {stage.address} is too old for {feature}; update DSD there")
+        return Refused(f"the peer at {stage.address} is too old for {feature}", "update DSD there")
     theirs = f"llguidance {description.llguidance}" if description.llguidance else "no llguidance"
-    return Refused(f"the peer at {stage.address} has {theirs}, this side {wishes.llguidance}; install the same on both")
+    return Refused(f"the peer at {stage.address} has {theirs}, this side {wishes.llguidance}", "install the same on both")
 
 
 def no_pipeline_error(failure: DsdError, answers: Answers, spans: Mapping[Contact, range], num_layers: int) -> DsdError:
@@ -236,11 +238,11 @@ def _require_relay_support(offers: Mapping[Stage, Offer]) -> None:
     with suppress(NotCovered):
         for sender, receiver in pairwise(fastest_pipeline(offers, next(iter(offers)).description.num_layers, Links())):
             if receiver.relays and not sender.description.dials_relays:
-                raise Refused(f"the peer at {sender.address} is too old to reach the next stage by a relay; update DSD there")
+                raise Refused(f"the peer at {sender.address} is too old to reach the next stage by a relay", "update DSD there")
 
 
 def _require_one_dtype(stages: Sequence[Stage]) -> None:
     dtypes = {stage.dtype: stage for stage in stages}
     if len(dtypes) > 1:
         named = ", ".join(f"{stage.address} {dtype.value}" for dtype, stage in dtypes.items())
-        raise Refused(f"the stages compute in different types ({named}); start them with one --dtype")
+        raise Refused(f"the stages compute in different types ({named})", "start them with one --dtype")

@@ -42,5 +42,5 @@ async def _failure_of(stage: Stage) -> DsdError | None:
     except DsdError as error:
         return unreachable(error)
     if answer.status != health_pb2.HealthCheckResponse.SERVING:
-        return Refused(f"the node at {stage.address} is not serving: it is draining, unreachable or failing; see its log")
+        return Refused(f"the node at {stage.address} is not serving: it is draining, unreachable or failing", "see its log")
     return None

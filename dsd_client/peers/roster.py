@@ -83,10 +83,10 @@ class Roster:
 
     def require_peers(self) -> None:
         if self.is_closed:
-            raise UsageError("the client is closed; ask inside `async with Client(...) as client`")
+            raise UsageError("the client is closed", "ask inside `async with Client(...) as client`")
         self.revocations.require_admitted()
         if not (self.directory.candidates or self._seeds.code):
-            raise NoPeers("no peer was named; pass --join HOST:PORT of a running dsd-node, or try `dsd-client demo`")
+            raise NoPeers("no peer was named", "pass --join HOST:PORT of a running dsd-node", "try `dsd-client demo`")
 
     def peer_at(self, address: Address) -> PeerId | None:
         """Return the peer that has answered at an address, or else the one that advertises it."""

@@ -168,7 +168,7 @@ def are_near(stages: Sequence[Stage]) -> bool:
 def _require_current(record: PeerRecord, said: stage_pb2.DescribeResponse, address: Address) -> None:
     """Raise the refusal of a loading peer if a node with automatic placement has moved since `record`, so that callers wait."""
     if record.placement.reach and record.holding.span != range(said.first_layer, said.end_layer):
-        raise Refused(f"the peer at {address} is moving to other layers; try again in a moment", code=Code.LOADING)
+        raise Refused(f"the peer at {address} is moving to other layers", "try again in a moment", code=Code.LOADING)
 
 
 def require_valid_description(said: stage_pb2.DescribeResponse, address: Address) -> None:
@@ -178,7 +178,7 @@ def require_valid_description(said: stage_pb2.DescribeResponse, address: Address
     dtype_from_wire(said.dtype)
     has_layers = said.first_layer < said.end_layer <= said.num_layers
     if not (has_layers and said.hidden_size and said.vocab_size and said.max_positions):
-        raise ProtocolError(f"the peer at {address} describes an invalid stage; join another")
+        raise ProtocolError(f"the peer at {address} describes an invalid stage", "join another")
 
 
 def require_model(said: stage_pb2.DescribeResponse, address: Address, model: ModelShape) -> None:
@@ -192,9 +192,9 @@ def require_model(said: stage_pb2.DescribeResponse, address: Address, model: Mod
         advice = "name that one with --model, or join peers that serve yours"
         if said.model == embedded.TARGET_NAME and not has_torch():  # Here that name means the llama.cpp variant.
             detail, advice = " on PyTorch", f"run: {torch_install_command()}"
-        raise Refused(f"the peer at {address} serves another model, {said.model!r}{detail}; {advice}", code=Code.OTHER_MODEL)
+        raise Refused(f"the peer at {address} serves another model, {said.model!r}{detail}", advice, code=Code.OTHER_MODEL)
     if replace(_model(said), max_positions=model.max_positions, fingerprint=model.fingerprint) != model:
-        raise ProtocolError(f"the peer at {address} reports a shape that differs from the model's files; join another")
+        raise ProtocolError(f"the peer at {address} reports a shape that differs from the model's files", "join another")
 
 
 def _model(said: stage_pb2.DescribeResponse) -> ModelShape:

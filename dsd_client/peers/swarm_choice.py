@@ -37,7 +37,7 @@ class SwarmChoice:
         self._seeds = self._last.seeds(join)
         self._trusted = None if insecure_loopback and trust is None else trusted_nodes(trust, self._seeds)
         if self._trusted and insecure_loopback:
-            raise UsageError("nodes without TLS have no ids to trust; leave out --trust or --insecure-loopback")
+            raise UsageError("nodes without TLS have no ids to trust", "leave out --trust or --insecure-loopback")
         self._insecure_loopback = insecure_loopback
         self._model = model if model is None or isinstance(model, SwarmModel) else os.fspath(model)
 

@@ -11,7 +11,7 @@ from dsd_client.peers.contact import Contact
 from dsd_client.peers.peer_list import MAX_PROBED_PEERS
 from dsd_client.peers.swarm import Swarm
 from dsd_client.peers.swarm_listing import SwarmListing
-from dsd_core.errors import DsdError, NoPeers, ProtocolError, TimedOut
+from dsd_core.errors import DsdError, ErrorText, NoPeers, ProtocolError, TimedOut
 from dsd_core.membership.orders import OrderedModel
 from dsd_core.membership.record import PeerRecord, State
 from dsd_core.network.rpc.stubs import switch_stub
@@ -25,7 +25,7 @@ from dsd_core.wire.v1 import switch_pb2
 CALL_SECONDS = 3.0
 """The deadline of a call, with its connection. Open WebUI waits 10 s for a list of models."""
 MAX_REFUSAL_BYTES = 1000
-FOUNDER_IS_AWAY = "the machine that created the swarm is off or paused, and only it can switch; start it"
+FOUNDER_IS_AWAY = ErrorText("the machine that created the swarm is off or paused, and only it can switch", "start it")
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +66,7 @@ async def report_demand(swarm: Swarm, listing: SwarmListing, models: Sequence[Or
         with errors_of("the founder"):
             response = await switch_stub(channel).ReportDemand(request)
     if len(response.refusals) != len(models):
-        raise ProtocolError("the founder has not answered for every model; run the same release of DSD on all machines")
+        raise ProtocolError("the founder has not answered for every model", "run the same release of DSD on all machines")
     return [one_line(refusal, MAX_REFUSAL_BYTES) for refusal in response.refusals]
 
 
@@ -92,4 +92,4 @@ async def _calling(swarm: Swarm, node: PeerRecord) -> AsyncIterator[grpc.aio.Cha
             with swarm.dialler.asking(Contact.of(node), channel) as used:
                 yield used
     except TimeoutError:
-        raise TimedOut(f"{node.addresses[0]} did not answer in time; it may be overloaded or frozen") from None
+        raise TimedOut(f"{node.addresses[0]} did not answer in time", "it may be overloaded or frozen") from None

@@ -25,7 +25,7 @@ class SessionImages:
     def __init__(self, tiles: tuple[Tile, ...] = (), width: int = 0) -> None:
         """Describe a session whose image rows have `width` values. Raises UsageError if no stage takes that many tiles."""
         if len(tiles) > MAX_IMAGES:
-            raise UsageError(f"the images have {len(tiles)} tiles, and the limit is {MAX_IMAGES}; lower --image-max-tokens")
+            raise UsageError(f"the images have {len(tiles)} tiles, and the limit is {MAX_IMAGES}", "lower --image-max-tokens")
         self.tiles = tiles
         self.places = tuple(tile.place for tile in tiles)
         self.width = width
@@ -49,7 +49,7 @@ class SessionImages:
     def require_same(self, prompt: Sequence[int]) -> None:
         """Raise UsageError unless `prompt` has the session's images, at the same positions."""
         if tiles_of(prompt) != self.tiles:
-            raise UsageError("the prompt has other images than the conversation's beginning; open another conversation")
+            raise UsageError("the prompt has other images than the conversation's beginning", "open another conversation")
 
     def rows_at(self, positions: Sequence[int]) -> HiddenStates | None:
         """Return the embeddings at those of the increasing `positions` that lie in a tile, or None if none does."""

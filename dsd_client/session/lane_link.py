@@ -104,7 +104,7 @@ class LaneLink:
         """
         if not is_pipeline(stages):  # No stage can notice that layers are left out or computed twice.
             spans = ", ".join(f"{stage.span.start}:{stage.span.stop}" for stage in stages)
-            raise PeerLost(f"the stages now hold layers {spans}, which are not one pipeline; try again")
+            raise PeerLost(f"the stages now hold layers {spans}, which are not one pipeline", "try again")
         self.lane = lane
         self.stages = stages
         self.capacity = capacity
@@ -332,7 +332,7 @@ class LaneLink:
         return min(kept) if len(kept) == len(self.stages) else 0
 
     def _frozen(self) -> TimedOut:
-        return TimedOut(f"the stage at {self.route[0]} has stopped reading; it may be frozen")
+        return TimedOut(f"the stage at {self.route[0]} has stopped reading", "it may be frozen")
 
     async def _reason(self, otherwise: DsdError | None = None) -> DsdError:
         """Return the error that ended the lane, preferring the frame stream's status, which names the failed hop."""

@@ -406,4 +406,4 @@ def _is_final(error: DsdError) -> bool:
 
 def _taken(link: LaneLink) -> NoPeers:
     route = " -> ".join(link.route)
-    return NoPeers(f"there is no pipeline besides {route}; start more nodes")
+    return NoPeers(f"there is no pipeline besides {route}", "start more nodes")

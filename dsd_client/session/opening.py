@@ -75,7 +75,7 @@ class SessionOpener:
         """Open a session with the complete options `given`. `Client.conversation` describes the other arguments."""
         called_at = asyncio.get_running_loop().time() if at_once else None
         if positions < 1:
-            raise UsageError(f"the session's context length is {positions}; ask for at least 1 token")
+            raise UsageError(f"the session's context length is {positions}", "ask for at least 1 token")
         drafts = drafts if given["speculation"] != "off" and given["head_drafts"] != "only" else None
         if isinstance(drafts, RecallSource):
             drafts = drafts.of(given["caller"])

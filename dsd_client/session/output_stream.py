@@ -72,7 +72,7 @@ class AnswerStream:
     def result(self) -> Result:
         """The most recent completion. Reading it before one has finished raises UsageError."""
         if self._result is None:
-            raise UsageError("there is no result yet; iterate over the chunks first")
+            raise UsageError("there is no result yet", "iterate over the chunks first")
         return self._result
 
     async def ask(
@@ -93,12 +93,12 @@ class AnswerStream:
         whose `text` and `token_ids` hold the output so far.
         """
         if self._conversation.session.answering:
-            raise UsageError("the previous request is still running; wait for it to finish or close it first")
+            raise UsageError("the previous request is still running", "wait for it to finish or close it first")
         if max_new_tokens < 1:
-            raise UsageError(f"max_new_tokens is {max_new_tokens}; it must be at least 1")
+            raise UsageError(f"max_new_tokens is {max_new_tokens}", "it must be at least 1")
         if self._rule.needs_prompt_length and len(prompt) != self._rule.answer_at:
             expected = self._rule.answer_at
-            raise UsageError(f"the conversation is for one prompt of {expected} tokens, not {len(prompt)}; open another")
+            raise UsageError(f"the conversation is for one prompt of {expected} tokens, not {len(prompt)}", "open another")
         images = self._conversation.images
         images.require_same(prompt)
         text_tokens = without_images(prompt) if images else prompt
@@ -152,7 +152,7 @@ class AnswerStream:
         valid = self._matcher.valid_length(self._checked)
         if valid < len(self._checked):
             stage = self._conversation.route[-1]
-            raise ProtocolError(f"token {valid + 1} from the last stage at {stage} breaks the grammar; upgrade that node")
+            raise ProtocolError(f"token {valid + 1} from the last stage at {stage} breaks the grammar", "upgrade that node")
 
     def _relaxed(self) -> dict[str, Any]:
         """Return the fields of `Stats` that describe relaxed acceptance."""

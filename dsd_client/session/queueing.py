@@ -115,7 +115,7 @@ class QueuedRequest:
                     if (said := await self._join(index)).position:
                         await asyncio.sleep(asked_at + MIN_POLL_SECONDS - now())
             except TimeoutError:
-                message = f"the queue for KV cache at {self._stages[index].address} stands still; try again later"
+                message = ErrorText(f"the queue for KV cache at {self._stages[index].address} stands still", "try again later")
                 raise NotAdmitted(message, retry_after=STALLED_RETRY_SECONDS) from None
 
     async def _join(self, index: int) -> stage_pb2.QueueSessionResponse:
@@ -128,7 +128,7 @@ class QueuedRequest:
                 if full.retry_after is None:
                     raise
                 if time.monotonic() >= until:
-                    message = f"the queue for KV cache at {self._stages[index].address} is full; try again later"
+                    message = ErrorText(f"the queue for KV cache at {self._stages[index].address} is full", "try again later")
                     raise NotAdmitted(message, retry_after=full.retry_after) from None
                 await asyncio.sleep(max(RENEW_SECONDS, full.retry_after))
 

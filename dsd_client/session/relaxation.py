@@ -72,9 +72,9 @@ class AcceptanceOptions:
 
     def __post_init__(self) -> None:
         if self.acceptance not in MODES:
-            raise UsageError(f"there is no acceptance {self.acceptance!r}; use {', '.join(MODES[:-1])} or {MODES[-1]}")
+            raise UsageError(f"there is no acceptance {self.acceptance!r}", f"use {', '.join(MODES[:-1])} or {MODES[-1]}")
         if self.drift_budget == math.inf:
-            raise UsageError("the drift budget is inf; leave it out to set no limit")
+            raise UsageError("the drift budget is inf", "leave it out to set no limit")
         self.rule(1.0 if self.latency_factor is None else self.latency_factor, CLASSES_UNKNOWN)
 
     @property

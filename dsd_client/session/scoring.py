@@ -36,9 +36,9 @@ class PromptScorer:
         self, prompt: Sequence[int], *, logprobs: int, start: int, timeout: float, on_prefill: Callable[[int, int], None] | None
     ) -> None:
         if not 0 <= logprobs <= MAX_TOP_COUNT:
-            raise UsageError(f"logprobs is {logprobs}; it must be between 0 and {MAX_TOP_COUNT}")
+            raise UsageError(f"logprobs is {logprobs}", f"it must be between 0 and {MAX_TOP_COUNT}")
         if not 1 <= start <= len(prompt):
-            raise UsageError(f"start is {start}; it must be between 1 and the prompt's length, {len(prompt)}")
+            raise UsageError(f"start is {start}", f"it must be between 1 and the prompt's length, {len(prompt)}")
         self._prompt = tuple(map(TokenId, prompt))
         self._rule = ChoiceRule(SamplingParams(), top_count=logprobs, scored_tokens=self._prompt)
         self._timeout = timeout
@@ -119,7 +119,7 @@ class PromptScorer:
                 for verdict in event.verdicts:
                     node = lane.node(verdict.node)
                     if not node or verdict.scored_log_prob is None:
-                        raise ProtocolError("the last stage sent a verdict without the prompt's log-probability; update it")
+                        raise ProtocolError("the last stage sent a verdict without the prompt's log-probability", "update it")
                     position = self._tree[node].position + 1
                     self._scores.setdefault(position, PromptToken(self._prompt[position], verdict.scored_log_prob, verdict.top))
                     lane.note_prefill(self._tree, verdict.node, self._now())
@@ -132,7 +132,7 @@ class PromptScorer:
         while True:
             await asyncio.sleep(lane.clock.deadline - self._now())
             if lane.clock.is_overdue(self._now()):
-                raise TimedOut(f"the lane by {link.route[0]} made no progress in {self._timeout:g} s; a stage may be frozen")
+                raise TimedOut(f"the lane by {link.route[0]} made no progress in {self._timeout:g} s", "a stage may be frozen")
 
     async def _close(self, link: LaneLink, lane: Lane, source: LaneSource) -> None:
         end, tokens = lane.computed_prefix(self._tree)

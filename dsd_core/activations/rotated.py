@@ -140,7 +140,7 @@ def _decode_segment(coded: NDArray[np.uint8], width: int, bits: int) -> NDArray[
     head = coded[:, :scales_at].copy().view("<u2")
     positions, outliers = head[:, :outlier_count], (head[:, outlier_count:].astype(np.uint32) << 16).view(np.float32)
     if positions.max() >= width:
-        raise ProtocolError("coded hidden states name a value beyond their row; the stage before may be broken")
+        raise ProtocolError("coded hidden states name a value beyond their row", "the stage before may be broken")
     _require_in_range(outliers)
 
     codes = _unpack(coded[:, scales_at + block_count :], block_count * BLOCK_VALUES, bits)
@@ -153,7 +153,7 @@ def _decode_segment(coded: NDArray[np.uint8], width: int, bits: int) -> NDArray[
 
 def _require_in_range(values: NDArray[np.float32]) -> None:
     if not np.abs(values).max() < MAX_MAGNITUDE:
-        raise ProtocolError(f"hidden states hold NaN or values beyond {MAX_MAGNITUDE:.0e}; a stage of the lane may be broken")
+        raise ProtocolError(f"hidden states hold NaN or values beyond {MAX_MAGNITUDE:.0e}", "a stage of the lane may be broken")
 
 
 @cache

@@ -27,7 +27,7 @@ def with_draft_head(model: Model, runtime: Runtime, name: str | None) -> Runtime
     """Return a runtime whose last span has the head `name`, or without a name the model's own. None if it has none."""
     if not isinstance(model, GgufModel) or not isinstance(runtime, GgufRuntime):
         if name is not None:
-            raise UsageError(f"draft heads need a GGUF model, and {model.name} is not one; leave --draft-head out")
+            raise UsageError(f"draft heads need a GGUF model, and {model.name} is not one", "leave --draft-head out")
         return None
     head = find_head(name, model, runtime.cutter)
     return None if head is None else runtime.with_head(head)

@@ -28,7 +28,7 @@ def download_drafter(name: HubName) -> str:
         raise TorchMissing.for_model(str(name))
     nbytes = sum(listing.sizes.get(file) or _file_size(listing, file) for file in files)
     if nbytes > MAX_DRAFTER_BYTES:
-        raise OutOfCapacity(f"its {nbytes / 1e9:.1f} GB exceed {MAX_DRAFTER_BYTES / 1e9:g} GB; name it with --drafter")
+        raise OutOfCapacity(f"its {nbytes / 1e9:.1f} GB exceed {MAX_DRAFTER_BYTES / 1e9:g} GB", "name it with --drafter")
     if not (listing.snapshot / files[-1]).is_file():
         log.info("downloading the drafter %s (%.0f MB)", name, nbytes / 1e6)
     for file in files:
@@ -40,7 +40,7 @@ def _checkpoint_files(listing: Listing) -> list[str]:
     """List the checkpoint files to download. Weights come last, so that an interrupted download does not look complete."""
     weights = [file for file in listing.sizes if file.startswith("model") and file.endswith(".safetensors") and "/" not in file]
     if not weights:
-        raise ModelNotFound(f"{listing.repository_id} has no safetensors weights; choose another drafter")
+        raise ModelNotFound(f"{listing.repository_id} has no safetensors weights", "choose another drafter")
     return [file for file in (CONFIG, INDEX, *TOKENIZER_FILES) if file in listing.sizes] + weights
 
 
@@ -51,5 +51,5 @@ def _file_size(listing: Listing, file: str) -> int:
     with hub_errors(listing.repository_id, file):
         size = get_hf_file_metadata(hf_hub_url(listing.repository_id, file, revision=listing.commit)).size
     if size is None:
-        raise ModelNotFound(f"the hub does not state the size of {file}; name the model with --drafter")
+        raise ModelNotFound(f"the hub does not state the size of {file}", "name the model with --drafter")
     return size

@@ -153,7 +153,9 @@ def find_wanted(wanted: SwarmModel | None, *, or_embedded: bool = True) -> Model
         raise TorchMissing.for_swarm(wanted.names[0])
     if unavailable is not None:
         raise unavailable
-    raise ModelNotFound(f"the swarm serves {wanted.names[0][:100]!r}, which is not available here; name your copy with --model")
+    raise ModelNotFound(
+        f"the swarm serves {wanted.names[0][:100]!r}, which is not available here", "name your copy with --model"
+    )
 
 
 def _may_be_tried(name: str) -> bool:

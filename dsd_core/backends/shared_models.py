@@ -62,13 +62,13 @@ class PeerModels:
         if not root:
             info = self.peers.vouched_for(wanted, self.wait_seconds)
             if info.is_hashing and not info.root:
-                raise NoPeers(f"the founder is still hashing {name[:100]!r}; try again in a few minutes")
+                raise NoPeers(f"the founder is still hashing {name[:100]!r}", "try again in a few minutes")
             root = info.root
         if not root:
             raise error
         model = self.open(name, root)
         if not is_same_model(model.shape, wanted):
-            raise InvalidWeights(f"the founder's hash list is not that of {name[:100]!r}; name your copy with --model")
+            raise InvalidWeights(f"the founder's hash list is not that of {name[:100]!r}", "name your copy with --model")
         if self.needs_tensors and isinstance(error, ModelUnavailable) and not is_complete(model.weights):
             raise error  # Only the hub has the other layers, and it may come back.
         return model
@@ -139,8 +139,9 @@ def require_same_weights(own: Model, founders: GgufModel, on_progress: Callable[
         more = f" and {len(differing) - 1} more" if len(differing) > 1 else ""
         file = own.weights.places[differing[0]].file
         raise InvalidWeights(
-            f"{file} differs from the founder's copy in the tensor {differing[0][:100]}{more}, "
-            "so one of the two is damaged; download it again, or leave out --model to get the founder's weights from peers"
+            f"{file} differs from the founder's copy in the tensor {differing[0][:100]}{more}, so one of the two is damaged",
+            "download it again",
+            "leave out --model to get the founder's weights from peers",
         )
 
 

@@ -160,5 +160,5 @@ def drafter_cache_bytes(drafter: Model, runtime: Runtime, memory: int) -> int:
     least = sum(runtime.size(min(MIN_SHARE_TOKENS, drafter.shape.max_positions)).layers) - sum(size.layers)
     if fixed + least > memory:
         needs = f"it needs {format_bytes(fixed + least)}, and the node has left {format_bytes(memory)}"
-        raise OutOfCapacity(f"{needs}; name it with --drafter, so that the node plans for it")
+        raise OutOfCapacity(needs, "name it with --drafter, so that the node plans for it")
     return memory - fixed

@@ -12,11 +12,11 @@ class TorchMissing(UnsupportedModel):
     @classmethod
     def for_model(cls, name: str) -> "TorchMissing":
         advice = f"name a GGUF model, add :Q8_0 to the name, or run: {torch_install_command()}"
-        return cls(f"{name} is a safetensors model, which needs PyTorch; {advice}")
+        return cls(f"{name} is a safetensors model, which needs PyTorch", advice)
 
     @classmethod
     def for_swarm(cls, name: str) -> "TorchMissing":
-        return cls(f"the swarm serves {name[:100]!r} from safetensors, which needs PyTorch; run: {torch_install_command()}")
+        return cls(f"the swarm serves {name[:100]!r} from safetensors, which needs PyTorch", f"run: {torch_install_command()}")
 
 
 def has_torch() -> bool:

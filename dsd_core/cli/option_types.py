@@ -66,7 +66,7 @@ STRIPPED_STRING = StrippedString()
 def require_whole_list(flag: str, value: str) -> None:
     """Raise UsageError for a list that the shell has split after a comma. Its rest would be taken for a model or a prompt."""
     if value.rstrip().endswith(","):
-        raise UsageError(f"--{flag} ends with a comma; write its list without spaces, as in --{flag} A,B")
+        raise UsageError(f"--{flag} ends with a comma", f"write its list without spaces, as in --{flag} A,B")
 
 
 def whole_lists(context: click.Context, option: click.Parameter, values: tuple[str, ...]) -> tuple[str, ...]:

@@ -115,24 +115,24 @@ def read_table(path: Path, wanted: str) -> dict[str, Any]:
     except FileNotFoundError:
         return {}
     except (OSError, UnicodeDecodeError, tomllib.TOMLDecodeError) as error:
-        raise UsageError(f"{path} cannot be read: {error}; repair it, or move it away") from None
+        raise UsageError(f"{path} cannot be read: {error}", "repair it, or move it away") from None
     for name in content:
         _require_known(name, TABLES, f"{path} has an unknown table {name!r}")
     table = content.get(wanted, {})
     if not isinstance(table, dict):
-        raise UsageError(f"{path}: {wanted} is a table; write [{wanted}] on a line of its own")
+        raise UsageError(f"{path}: {wanted} is a table", f"write [{wanted}] on a line of its own")
     return table
 
 
 def _require_known(name: str, known: Mapping[str, Any] | tuple[str, ...], problem: str) -> None:
     if name not in known:
         near = get_close_matches(name, known, n=1, cutoff=0.5)
-        raise UsageError(f"{problem}; {f'did you mean {near[0]}?' if near else 'valid names are ' + ', '.join(sorted(known))}")
+        raise UsageError(problem, f"{f'did you mean {near[0]}?' if near else 'valid names are ' + ', '.join(sorted(known))}")
 
 
 def _value(value: Any, option: click.Option, where: str) -> Any:
     if key_of(option) in _SECRET and isinstance(value, list | dict):
-        raise UsageError(f"{where} must be a string; write one key in quotes, or name a file of several in api-keys")
+        raise UsageError(f"{where} must be a string", "write one key in quotes, or name a file of several in api-keys")
     if option.is_flag:
         return _require(value, bool, where, "true or false")
     if option.multiple:
@@ -148,7 +148,7 @@ def as_list(value: Any, where: str) -> list[str | int | float]:
 
 def _require(value: Any, kind: Any, where: str, wanted: str) -> Any:
     if not isinstance(value, kind) or (isinstance(value, bool) and kind is not bool):
-        raise UsageError(f"{where} is {value!r}; it must be {wanted}")
+        raise UsageError(f"{where} is {value!r}", f"it must be {wanted}")
     return value
 
 

@@ -55,12 +55,12 @@ class ImageSupport:
         if not image.rows:
             return "an image has no rows"
         if bool(image.columns) != self.has_grid:
-            return ErrorText(f"this model's images have {'a' if self.has_grid else 'no'} grid; use the projector made for it")
+            return ErrorText(f"this model's images have {'a' if self.has_grid else 'no'} grid", "use the projector made for it")
         if image.columns and image.rows % image.columns:
             return f"an image of {image.rows} rows is no grid of {image.columns} columns"
         if not image.is_causal and image.rows > self.max_non_causal_rows:
             limit = f"a non-causal image has at most {self.max_non_causal_rows} rows here, not {image.rows}"
-            return ErrorText(f"{limit}; lower --image-max-tokens")
+            return ErrorText(limit, "lower --image-max-tokens")
         return ""
 
 

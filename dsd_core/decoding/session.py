@@ -208,11 +208,11 @@ class Session:
 
     def _ask(self, ask: Ask) -> None:
         if self._completion is not None:
-            raise UsageError("the session is still answering; wait for its end or stop it first")
+            raise UsageError("the session is still answering", "wait for its end or stop it first")
         if not ask.tokens:
-            raise UsageError("the prompt is empty; write at least one token")
+            raise UsageError("the prompt is empty", "write at least one token")
         if ask.max_new_tokens < 0:
-            raise UsageError(f"max_new_tokens is {ask.max_new_tokens}; it must be at least 0")
+            raise UsageError(f"max_new_tokens is {ask.max_new_tokens}", "it must be at least 0")
         self._check_capacity(len(ask.tokens), ask.max_new_tokens)
         # The last prompt token is always added anew, so that its verdict is requested.
         shared = min(common_prefix(self.tree.tokens, ask.tokens), len(ask.tokens) - 1)
@@ -242,8 +242,8 @@ class Session:
         limit = self.config.capacity - self.config.draft_slack
         if prompt + new > limit:
             raise PromptTooLong(
-                f"the prompt has {prompt} tokens and the completion may have {new}, but the context length is {limit}; "
-                "shorten the prompt, or ask for fewer tokens"
+                f"the prompt has {prompt} tokens and the completion may have {new}, but the context length is {limit}",
+                "shorten the prompt, or ask for fewer tokens",
             )
 
     def _add_drafts(self, drafted: Drafted, now: float) -> None:

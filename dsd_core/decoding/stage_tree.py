@@ -129,7 +129,9 @@ class StageTree(CompactTree[_Row]):
             ids = [row.id for row in frame.nodes if row.token >= FIRST_IMAGE_TOKEN]
             self._embeddings.update(zip(ids, embeddings, strict=True))
         if len(self) - 1 > self.capacity:
-            raise OutOfCapacity(f"the session reserved {self.capacity} positions and needs more; reserve more when opening it")
+            raise OutOfCapacity(
+                f"the session reserved {self.capacity} positions and needs more", "reserve more when opening it"
+            )
 
     def is_indivisible(self, frame: Frame) -> bool:
         """Return whether a registered frame is a non-causal image, which must not be split into chunks."""
@@ -247,7 +249,7 @@ class StageTree(CompactTree[_Row]):
 
     def _check_id(self, row: TreeTokenId) -> None:
         if row <= self._highest:
-            raise ProtocolError(f"tree token {row} comes after tree token {self._highest}; the ids of a session only grow")
+            raise ProtocolError(f"tree token {row} comes after tree token {self._highest}", "the ids of a session only grow")
 
     def _add(self, row: _Row) -> None:
         self.objects[row.id] = row

@@ -84,16 +84,16 @@ def remove_model(name: str) -> list[StoredModel]:
     found = [model for model in stored if _full_name(model.name) == _full_name(name)]
     found = found or [model for model in stored if name in _short_names(model.name)]
     if not found:
-        raise ModelNotFound(f"DSD stores no layers of {name[:200]}; {_where_else(name, stored)}")
+        raise ModelNotFound(f"DSD stores no layers of {name[:200]}", _where_else(name, stored))
     if len({_full_name(model.name) for model in found}) > 1:
-        raise UsageError(f"{name} may be {' or '.join(model.name for model in found)}; name one of them")
+        raise UsageError(f"{name} may be {' or '.join(model.name for model in found)}", "name one of them")
     folders = [folder for model in found for folder in model.folders]
     spans = {lock.with_suffix(".lock") for folder in folders for lock in _locks_in(folder)}
     try:
         if not in_use.delete_spans(sorted(spans), "`dsd rm` asked for it"):
-            raise UsageError(f"{name} is in use on this machine; switch with `dsd use`, or run `dsd down`, and try again")
+            raise UsageError(f"{name} is in use on this machine", "switch with `dsd use`, or run `dsd down`, and try again")
     except OSError as error:
-        raise StorageFull(f"{error.filename} cannot be deleted ({error.strerror}); check its permissions") from None
+        raise StorageFull(f"{error.filename} cannot be deleted ({error.strerror})", "check its permissions") from None
     for folder in folders:
         in_use.delete_span_folder(folder)
     return found

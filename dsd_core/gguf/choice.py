@@ -26,14 +26,14 @@ def choose(files: Iterable[str], wanted: str, place: str) -> list[str]:
     """
     models = models_among(files)
     if not models:
-        raise ModelNotFound(f"{place} has no GGUF model in it; name another")
+        raise ModelNotFound(f"{place} has no GGUF model in it", "name another")
     fitting = matching(models, wanted)
     if len(fitting) == 1:
         return part_names_of(fitting[0])
     if fitting:
         raise _ambiguous(fitting, place)
     known = sorted({quantisation(name) for name in _without_draft_heads(models)})
-    raise ModelNotFound(f"{place} has no {wanted[:100]}; {suggest_name(wanted, known, 'there are: ' + ', '.join(known))}")
+    raise ModelNotFound(f"{place} has no {wanted[:100]}", f"{suggest_name(wanted, known, 'there are: ' + ', '.join(known))}")
 
 
 def matching(files: Iterable[str], wanted: str) -> list[str]:
@@ -69,7 +69,7 @@ def to_convert(files: Iterable[str], wanted: str, place: str) -> str:
     if not models:
         *others, last = QUANTISATIONS
         made = f"its safetensors can be quantised to {', '.join(others)} or {last}"
-        raise ModelNotFound(f"{place} has no {wanted[:100]}; {suggest_name(wanted, QUANTISATIONS, made)}")
+        raise ModelNotFound(f"{place} has no {wanted[:100]}", suggest_name(wanted, QUANTISATIONS, made))
     return ""
 
 
@@ -117,4 +117,4 @@ def _ambiguous(models: list[str], place: str) -> DsdError:
     """List the models by the shortest kind of name that tells them apart."""
     spellings = (set(map(quantisation, models)), set(map(_stem, models)), set(models))
     names = sorted(next(each for each in spellings if len(each) == len(models)))
-    return ModelNotFound(f"{place} has several models: {', '.join(names)}; add the one that you want, as in NAME:{names[0]}")
+    return ModelNotFound(f"{place} has several models: {', '.join(names)}", f"add the one that you want, as in NAME:{names[0]}")

@@ -158,7 +158,7 @@ class Cutter:
 
     def require(self, span: range) -> None:
         if not 0 <= span.start < span.stop <= self.num_layers:
-            raise InvalidSpan(f"there are no layers {span.start}:{span.stop}; the model has 0:{self.num_layers}")
+            raise InvalidSpan(f"there are no layers {span.start}:{span.stop}", f"the model has 0:{self.num_layers}")
         if self.allows(span):
             return
         borders = [
@@ -169,7 +169,7 @@ class Cutter:
         where = f"cut it at {_format_layers(borders)}" if borders else f"serve all of its layers, 0:{self.num_layers}"
         why = f"have no {kind} layer and " if (kind := self._missing_kind(span)) else ""
         raise InvalidSpan(
-            f"layers {span.start}:{span.stop} of a {self.model.architecture} model {why}cannot be served alone; {where}"
+            f"layers {span.start}:{span.stop} of a {self.model.architecture} model {why}cannot be served alone", where
         )
 
     def allows(self, span: range) -> bool:

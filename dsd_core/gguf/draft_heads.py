@@ -90,7 +90,7 @@ def plan_head(head: Weights, target: Weights, cutter: Cutter) -> HeadPlan:
     elif has_mtp_layer(head, model.num_layers):
         plan = _plan_mtp(model, head, target, cutter)
     else:
-        raise UnsupportedModel(f"{head.file} is no MTP, EAGLE-3, DFlash or DSpark head; name one of those with --draft-head")
+        raise UnsupportedModel(f"{head.file} is no MTP, EAGLE-3, DFlash or DSpark head", "name one of those with --draft-head")
     if head is not target:
         _require_same_vocabulary(model, head, target)
     return plan
@@ -106,7 +106,7 @@ def _plan_mtp(model: Hyperparameters, head: Weights, target: Weights, cutter: Cu
         if model.stored.get(model.key(key)) != base.stored.get(base.key(key)):
             raise _mismatch(head, "model", f"its {key} differs")
     if model.architecture not in MTP_ARCHITECTURES:
-        raise UnsupportedModel(f"the MTP layer of {model.architecture} models is not supported; pass --draft-head off")
+        raise UnsupportedModel(f"the MTP layer of {model.architecture} models is not supported", "pass --draft-head off")
     places = {name: place for name, place in target.places.items() if not name.startswith(f"blk.{layer}.")}
     places |= {name: place for name, place in head.places.items() if name.startswith(f"blk.{layer}.")}
     weights = replace(target, places=places)
@@ -129,7 +129,7 @@ def _with_draft_layers(base: Hyperparameters, head: Hyperparameters) -> Hyperpar
 def _plan_eagle3(model: Hyperparameters, head: Weights, target: Weights, cutter: Cutter) -> HeadPlan:
     layers = model.values.get("target_layers")
     if not isinstance(layers, np.ndarray) or layers.dtype.kind not in "iu" or len(layers) != 3 or model.stored_layers != 1:
-        raise UnsupportedModel(f"{head.file} is not an EAGLE-3 head of one layer with three target_layers; choose another")
+        raise UnsupportedModel(f"{head.file} is not an EAGLE-3 head of one layer with three target_layers", "choose another")
     if (width := model.number("target_hidden_size")) != cutter.hidden_size:
         raise _mismatch(head, "model", f"hidden size {width}, not {cutter.hidden_size}")
     if not 0 < layers.min() <= layers.max() < cutter.num_layers:
@@ -142,7 +142,7 @@ def _plan_dflash(model: Hyperparameters, head: Weights, target: Weights, cutter:
     """Plan a DFlash head, or one of its variants: DFlash 2 adds a selector, and DSpark a Markov head."""
     layers, base = model.values.get("target_layers"), cutter.model
     if not isinstance(layers, np.ndarray) or layers.dtype.kind not in "iu" or not 0 < len(layers) <= MAX_TAPS:
-        raise UnsupportedModel(f"{head.file} is not a DFlash head with 1 to {MAX_TAPS} target_layers; choose another")
+        raise UnsupportedModel(f"{head.file} is not a DFlash head with 1 to {MAX_TAPS} target_layers", "choose another")
     if not 0 < model.stored_layers <= MAX_HEAD_LAYERS:
         raise damaged(str(head.file), f"it has {model.stored_layers} layers")
     if (width := model.number("embedding_length")) != base.number("embedding_length"):
@@ -204,4 +204,6 @@ def _tokens(weights: Weights) -> list[str]:
 
 
 def _mismatch(head: Weights, what: str, detail: str) -> UnsupportedModel:
-    return UnsupportedModel(f"{head.file} is a draft head for another {what} ({detail}); use one that was trained for this one")
+    return UnsupportedModel(
+        f"{head.file} is a draft head for another {what} ({detail})", "use one that was trained for this one"
+    )

@@ -50,7 +50,7 @@ class EmbeddingShape:
         if POOLER in weights.places or CLASSIFIER in weights.places:  # The files of most rerankers state no pooling.
             pooling = Pooling.RANK.value
         if type(pooling) is not int or pooling not in list(Pooling):
-            raise UnsupportedModel(f"{name} is no embedding or reranking model, since it states no pooling; name another")
+            raise UnsupportedModel(f"{name} is no embedding or reranking model, since it states no pooling", "name another")
         is_causal = weights.header.value(f"{architecture}.attention.causal") is not False
         width, context_length, layers = map(number, ("embedding_length", "context_length", "block_count"))
         stated = weights.header.value(MAX_SEQ_LENGTH)

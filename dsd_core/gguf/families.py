@@ -143,8 +143,8 @@ def family_of(model: Hyperparameters) -> Family:
         return FAMILIES[name]
     if any(key.startswith(RECURRENT) for key in model.values):
         raise UnsupportedModel(
-            f"{name} keeps a recurrent state whose rollback is untested; choose another hybrid, such as qwen35 or lfm2"
+            f"{name} keeps a recurrent state whose rollback is untested", "choose another hybrid, such as qwen35 or lfm2"
         )
     if name in DRAFT_HEADS or model.values.get("attention.causal") is False:
-        raise UnsupportedModel(f"{name} does not generate text token by token on its own; choose a causal language model")
+        raise UnsupportedModel(f"{name} does not generate text token by token on its own", "choose a causal language model")
     return UNLISTED

@@ -176,13 +176,13 @@ def _check_version(cursor: "_Cursor") -> None:
     if version in VERSIONS:
         return
     if version & 0xFFFF == 0:  # a small version number with its bytes swapped
-        raise InvalidWeights(f"{cursor.name} is a big-endian GGUF file; download the little-endian one")
+        raise InvalidWeights(f"{cursor.name} is a big-endian GGUF file", "download the little-endian one")
     if version < min(VERSIONS):
         raise InvalidWeights(
-            f"{cursor.name} is in version {version} of GGUF, which is no longer read; download a newer conversion"
+            f"{cursor.name} is in version {version} of GGUF, which is no longer read", "download a newer conversion"
         )
     raise UnsupportedModel(
-        f"{cursor.name} is in version {version} of GGUF, which is not supported; update DSD, or choose another"
+        f"{cursor.name} is in version {version} of GGUF, which is not supported", "update DSD, or choose another"
     )
 
 
@@ -236,7 +236,7 @@ def _shape(cursor: "_Cursor", name: str) -> TensorShape:
     kind = cursor.number()
     if kind not in TENSOR_TYPES:
         raise UnsupportedModel(
-            f"{cursor.name} stores {name[:100]!r} in an unsupported type (number {kind}); choose another quantisation"
+            f"{cursor.name} stores {name[:100]!r} in an unsupported type (number {kind})", "choose another quantisation"
         )
     if 0 in shape or shape[0] % TENSOR_TYPES[kind].elements:
         raise damaged(cursor.name, f"its entry for {name[:100]!r} is malformed")
@@ -338,7 +338,7 @@ class _Cursor:
 
 
 def damaged(name: str, why: str) -> DsdError:
-    return InvalidWeights(f"{name} is not a valid GGUF file: {why}; download it again")
+    return InvalidWeights(f"{name} is not a valid GGUF file: {why}", "download it again")
 
 
 # -- values ------------------------------------------------------------------------------------------------------------

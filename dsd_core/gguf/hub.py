@@ -24,7 +24,7 @@ class HubFiles(Listing):
         """
         if name not in self.sizes:
             what_to_do = "go online to fetch it" if constants.HF_HUB_OFFLINE else "choose another quantisation or revision"
-            raise InvalidWeights(f"{self.repository_id} lacks {name}, a part of the model; {what_to_do}")
+            raise InvalidWeights(f"{self.repository_id} lacks {name}, a part of the model", what_to_do)
         blob = download_directory(self.repository_id) / "blobs" / self.checksums.get(name, "-")
         for path in (self.snapshot / name, blob):
             if path.is_file():

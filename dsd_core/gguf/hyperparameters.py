@@ -32,9 +32,9 @@ class Hyperparameters:
         """
         architecture = header.value("general.architecture")
         if not isinstance(architecture, str):
-            raise InvalidWeights(f"{file} does not specify its architecture; name the file of a whole model")
+            raise InvalidWeights(f"{file} does not specify its architecture", "name the file of a whole model")
         if architecture == "clip" or header.value("general.type") in ("mmproj", "adapter", "imatrix"):
-            raise UnsupportedModel(f"{file} is a projector, adapter or importance matrix; name the model's own file")
+            raise UnsupportedModel(f"{file} is a projector, adapter or importance matrix", "name the model's own file")
         stored = {key: value for key, value in header.metadata.items() if key.startswith((f"{architecture}.", *UNPREFIXED))}
         values = {key.removeprefix(f"{architecture}."): decode(value) for key, value in stored.items()}
         return cls(architecture, values, stored, file)

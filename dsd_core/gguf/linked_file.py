@@ -53,7 +53,7 @@ class LinkedFile:
                 return cls(header, index["size"], [Reference(*each) for each in index["references"]], index["stamps"])
         except (OSError, ValueError, TypeError, KeyError):
             pass
-        raise InvalidWeights(f"{path} is missing or damaged; restart the node, which writes it again")
+        raise InvalidWeights(f"{path} is missing or damaged", "restart the node, which writes it again")
 
     def require_unchanged(self) -> None:
         """Raise InvalidWeights if a referenced file has been changed or removed since it was verified."""
@@ -99,9 +99,9 @@ class LinkedReader:
             file.seek(offset)
             count: int = file.readinto(buffer)  # type: ignore[attr-defined]
         except OSError as error:
-            raise InvalidWeights(f"cannot read {path}: {error.strerror or error}; check the file") from error
+            raise InvalidWeights(f"cannot read {path}: {error.strerror or error}", "check the file") from error
         if not count:
-            raise InvalidWeights(f"{path} became shorter while it was read; restart to use the new file")
+            raise InvalidWeights(f"{path} became shorter while it was read", "restart to use the new file")
         return count
 
 

@@ -86,4 +86,4 @@ def is_gguf(path: Path) -> bool:
 
 
 def _unreadable(path: Path, error: OSError) -> InvalidWeights:
-    return InvalidWeights(f"cannot read {path}: {error.strerror or error}; check the file")
+    return InvalidWeights(f"cannot read {path}: {error.strerror or error}", "check the file")

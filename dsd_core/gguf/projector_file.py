@@ -61,13 +61,13 @@ def require_projector_of(model: Hyperparameters, projector: Weights) -> None:
     """Raise UnsupportedModel unless the header of `projector` describes a vision encoder for `model`."""
     header, advice = projector.header, "name this model's mmproj file with --mmproj"
     if header.value("general.architecture") != "clip" or header.value("clip.has_vision_encoder") is not True:
-        raise UnsupportedModel(f"{projector.file} is not a projector for images; {advice}")
+        raise UnsupportedModel(f"{projector.file} is not a projector for images", advice)
     width, expected = header.value("clip.vision.projection_dim"), model.number("embedding_length")
     # In files from before `general.type`, the width may be that of an unused projection. llama.cpp checks those.
     if header.value("general.type") == "mmproj" and width != expected:
-        raise UnsupportedModel(f"{projector.file} is a projector for another model (width {width}, not {expected}); {advice}")
+        raise UnsupportedModel(f"{projector.file} is a projector for another model (width {width}, not {expected})", advice)
     if not _type_of(header).startswith(TYPE_PREFIXES.get(model.architecture.removesuffix("moe"), "")):
-        raise UnsupportedModel(f"{projector.file} is a projector for another model ({_type_of(header)[:40]}); {advice}")
+        raise UnsupportedModel(f"{projector.file} is a projector for another model ({_type_of(header)[:40]})", advice)
 
 
 @dataclass(frozen=True, slots=True)

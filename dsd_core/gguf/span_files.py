@@ -189,8 +189,8 @@ def _start_writeback(file: BinaryIO, tensor: StoredTensor) -> None:
 def _storage_full(path: Path, why: str) -> DsdError:
     layers = ":".join(path.stem.split("-")[:2])
     return StorageFull(
-        f"layers {layers} cannot be stored in {root()} ({why}); "
-        "free disk space there, as with `dsd rm`, or set HF_HOME to a directory with more"
+        f"layers {layers} cannot be stored in {root()} ({why})",
+        "free disk space there, as with `dsd rm`, or set HF_HOME to a directory with more",
     )
 
 

@@ -73,7 +73,7 @@ class Weights:
                 places[name] = Place(file, tensor)
         if len(files) > 1 and (expected := headers[0].value("split.tensors.count")) not in (None, len(places)):
             found = f"the parts of {files[0]} have {len(places)} tensors, and should have {str(expected)[:20]}"
-            raise InvalidWeights(f"{found}; one is from another model or upload, so download them again")
+            raise InvalidWeights(found, "one is from another model or upload, so download them again")
         return cls(files[0], headers[0], places, {file: header.nbytes for file, header in zip(files, headers, strict=True)})
 
     def with_files(self, substitutes: Mapping[StoredFile, StoredFile]) -> "Weights":
@@ -175,7 +175,7 @@ def _require_part(file: StoredFile, header: Header, number: int, count: int) -> 
     stored_number, stored_count = header.value("split.no") or 0, header.value("split.count") or 1
     if stored_count != count and count == 1:
         raise InvalidWeights(
-            f"{file} is one of {stored_count} parts; keep them together under their own names, as NAME-00001-of-0000N.gguf"
+            f"{file} is one of {stored_count} parts", "keep them together under their own names, as NAME-00001-of-0000N.gguf"
         )
     if (stored_number, stored_count) != (number, count):
         raise damaged(str(file), f"it is not part {number + 1} of {count}, as its name says")

@@ -39,7 +39,7 @@ class Resolver:
     def spend(self, steps: int) -> None:
         self._steps_left -= steps
         if self._steps_left < 0:
-            raise UsageError("the schema combines too many alternatives; simplify it")
+            raise UsageError("the schema combines too many alternatives", "simplify it")
 
     def _expand(self, schema: Any, references: tuple[str, ...]) -> list[tuple[Schema, ...]]:
         self.spend(1)
@@ -48,7 +48,7 @@ class Resolver:
         factors = [self._expand(each, references) for each in schema.get("allOf", ())]
         if reference := schema.get("$ref"):
             if reference in references:
-                raise UsageError("the schema allows nothing: a $ref is defined by itself; change it")
+                raise UsageError("the schema allows nothing: a $ref is defined by itself", "change it")
             factors.append(self._expand(self._definitions[reference.rpartition("/")[2]], (*references, reference)))
         if "anyOf" in schema:
             factors.append([parts for each in schema["anyOf"] for parts in self._expand(each, references)])

@@ -55,7 +55,7 @@ class Grammars:
             async with asyncio.timeout(COMPILE_SECONDS):
                 return await asyncio.to_thread(Matcher, self._vocabularies[grammar.tags_as_text], grammar)
         except TimeoutError:
-            raise UsageError(f"the schema takes more than {COMPILE_SECONDS:.0f} s to compile; simplify it") from None
+            raise UsageError(f"the schema takes more than {COMPILE_SECONDS:.0f} s to compile", "simplify it") from None
 
     def _read(self, tags_as_text: bool) -> LLTokenizer:
         return read_vocabulary(self._tokenizer(), self._vocab_size, tags_as_text=tags_as_text)

@@ -26,21 +26,21 @@ EMBEDDED = re.compile(r"%(json|regex|lark|import)\b")
 def require_safe_grammar(text: str) -> None:
     """Raise UsageError if a grammar is malformed or would take too long to compile."""
     if len(text) > MAX_GRAMMAR_CHARS:
-        raise UsageError(f"the schema has {len(text)} characters, over the limit of {MAX_GRAMMAR_CHARS}; shorten it")
+        raise UsageError(f"the schema has {len(text)} characters, over the limit of {MAX_GRAMMAR_CHARS}", "shorten it")
     try:
         grammar = json.loads(text, parse_constant=_refuse)
     except (ValueError, RecursionError):
-        raise UsageError("the grammar is not valid JSON; send it in llguidance's format") from None
+        raise UsageError("the grammar is not valid JSON", "send it in llguidance's format") from None
     parts = grammar.get("grammars") if isinstance(grammar, dict) else None
     if (
         not isinstance(parts, list)
         or not 0 < len(parts) <= MAX_SUBGRAMMARS
         or not all(isinstance(part, dict) for part in parts)
     ):
-        raise UsageError(f"the grammar does not have 1 to {MAX_SUBGRAMMARS} parts; send it in llguidance's format")
+        raise UsageError(f"the grammar does not have 1 to {MAX_SUBGRAMMARS} parts", "send it in llguidance's format")
     for part in parts:
         if EMBEDDED.search(str(part.get("lark_grammar"))):
-            raise UsageError("the grammar has a schema within its rules; give that a part of its own")
+            raise UsageError("the grammar has a schema within its rules", "give that a part of its own")
         require_small_multiples(part.get("json_schema"))
 
 
@@ -53,7 +53,7 @@ def require_small_multiples(schema: Any) -> None:
             remainders.add(_remainders(value))
     worst = prod(remainders) if joins else max(remainders, default=1)
     if worst > MAX_REMAINDERS:
-        raise UsageError(f"the schema's multipleOf is too large; keep it, and any combined ones, within {MAX_REMAINDERS}")
+        raise UsageError("the schema's multipleOf is too large", f"keep it, and any combined ones, within {MAX_REMAINDERS}")
 
 
 def _remainders(multiple: float) -> int:

@@ -54,11 +54,11 @@ class JsonSyntax:
         try:
             rule = self._root(Resolver(normal).cases(normal, {"type": [kind]} if kind else True))
         except RecursionError:
-            raise UsageError("the schema is nested too deeply; make it flatter") from None
+            raise UsageError("the schema is nested too deeply", "make it flatter") from None
         if rule is None:
             raise UsageError(
-                f"the schema allows {f'no {kind}' if kind else 'nothing'}; "
-                "check its types, each minimum and maximum, and that it allows the properties that it requires"
+                f"the schema allows {f'no {kind}' if kind else 'nothing'}",
+                "check its types, each minimum and maximum, and that it allows the properties that it requires",
             )
         return rule
 
@@ -111,7 +111,7 @@ class JsonSyntax:
         elif body:
             self._rules.add(name, body)
         else:
-            raise UsageError("a recursive part of the schema allows nothing; remove it")
+            raise UsageError("a recursive part of the schema allows nothing", "remove it")
         return self._compiled[case]
 
     def _items(self, case: Case) -> str | None:

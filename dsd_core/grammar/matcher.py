@@ -34,7 +34,7 @@ class Matcher:
         self._ends = frozenset(grammar.end_tokens)
         self._size = vocabulary.vocab_size
         if not (self._ends and max(self._ends) < self._size):
-            raise UsageError("the grammar has no valid end token in the vocabulary; use the model's end tokens")
+            raise UsageError("the grammar has no valid end token in the vocabulary", "use the model's end tokens")
         self._satisfied = vocabulary.eos_token
         """The token that llguidance allows to signal that the completion may end."""
         self._vocabulary = vocabulary
@@ -85,7 +85,7 @@ class Matcher:
             for token in self._ends:
                 mask[token // 8] |= 1 << token % 8
         elif mask == bytes(len(mask)):
-            raise UsageError("the schema cannot be written with this model's tokens; change it")
+            raise UsageError("the schema cannot be written with this model's tokens", "change it")
         return np.frombuffer(mask, np.uint8)
 
     def valid_length(self, path: TokenPath) -> int:
@@ -139,7 +139,7 @@ class Matcher:
         if self._matcher.is_error():
             reason = _reason(self._matcher.get_error())
             self._reset()
-            raise UsageError(f"the schema cannot be enforced: {reason}; change it") from UsageError(reason)
+            raise UsageError(f"the schema cannot be enforced: {reason}", "change it") from UsageError(reason)
 
     def _reset(self) -> None:
         self._matcher, self._path = self._at_start.deep_copy(), b""

@@ -72,7 +72,7 @@ class Members:
         largest = int(most if most < math.inf else least) if is_counted else self.max_early
         tracked = STATE_BITS - (max(1, largest.bit_length()) if is_counted or self.undeclared else 0)
         if is_counted and len(members) > tracked:
-            raise UsageError("minProperties and maxProperties cannot be enforced for so many properties; leave them out")
+            raise UsageError("minProperties and maxProperties cannot be enforced for so many properties", "leave them out")
         counter = f"[{tracked}:{STATE_BITS}]"
         complete = f"is_ones([0:{required}])" if required else ""
         below_max = f"lt({counter},{most})" if is_counted and most < math.inf else ""

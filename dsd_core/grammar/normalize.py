@@ -40,15 +40,15 @@ def normalize(schema: Schema, *, strict: bool = True) -> Schema:
     alone is dropped instead.
     """
     if not isinstance(schema, Mapping):
-        raise UsageError("a schema is a JSON object; send one")
+        raise UsageError("a schema is a JSON object", "send one")
     try:
         try:
             plain = json.loads(json.dumps(schema, allow_nan=False, check_circular=False, default=dict))
         except (ValueError, TypeError) as error:
-            raise UsageError(f"the schema is not valid JSON ({error}); check it") from None
+            raise UsageError(f"the schema is not valid JSON ({error})", "check it") from None
         return _Normalizer(plain, strict).run()
     except RecursionError:
-        raise UsageError("the schema is nested too deeply; make it flatter") from None
+        raise UsageError("the schema is nested too deeply", "make it flatter") from None
 
 
 def referred(root: Schema, reference: str) -> Any:
@@ -93,7 +93,7 @@ class _Normalizer:
 
     def _schema(self, schema: Any, place: str) -> dict[str, Any]:
         if time.thread_time() > self._deadline:
-            raise Unenforceable(f"the schema takes more than {COMPILE_SECONDS:.0f} s to compile; simplify it")
+            raise Unenforceable(f"the schema takes more than {COMPILE_SECONDS:.0f} s to compile", "simplify it")
         if not isinstance(schema, dict):
             if not isinstance(schema, bool):
                 self._give_up(place, "a schema is an object or a boolean")
@@ -198,7 +198,7 @@ class _Normalizer:
     def _give_up(self, place: str, reason: str) -> None:
         if self._strict:
             pointer = " ".join(place[-200:].split())
-            raise Unenforceable(f"the schema cannot be enforced at {pointer}: {reason}; change or remove it")
+            raise Unenforceable(f"the schema cannot be enforced at {pointer}: {reason}", "change or remove it")
 
 
 def _modernized(schema: Schema) -> Schema:

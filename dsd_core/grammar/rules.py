@@ -30,7 +30,9 @@ class Rules:
         """Define `name` and return it. Raises UsageError once the grammar is too long to send."""
         self._length += len(rule) - len(self._rules.get(name, ""))
         if self._length > MAX_GRAMMAR_CHARS:
-            raise UsageError(f"the schema's grammar is too long, over the limit of {MAX_GRAMMAR_CHARS} characters; shorten it")
+            raise UsageError(
+                f"the schema's grammar is too long, over the limit of {MAX_GRAMMAR_CHARS} characters", "shorten it"
+            )
         self._rules[name] = rule
         return name
 
@@ -68,4 +70,4 @@ def joined_grammar(*parts: Mapping[str, Any]) -> str:
     try:
         return json.dumps({"grammars": parts}, separators=(",", ":"), allow_nan=False)
     except (ValueError, TypeError, RecursionError) as error:
-        raise UsageError(f"the schema is not valid JSON ({error}); check it") from None
+        raise UsageError(f"the schema is not valid JSON ({error})", "check it") from None

@@ -68,7 +68,7 @@ def limit_of(schema: Mapping[str, Any], name: str) -> int | None:
     """Return a size keyword such as `minLength`, or None if absent. Raises UsageError unless it is a non-negative integer."""
     limit = schema.get(name)
     if limit is not None and not (type(limit) is int and limit >= 0):
-        raise UsageError(f"{name} must be a non-negative integer; check it")
+        raise UsageError(f"{name} must be a non-negative integer", "check it")
     return limit
 
 
@@ -83,7 +83,7 @@ def _regex(pattern: str) -> str:
 def _whole(pattern: Any) -> str:
     """Convert a JSON Schema pattern, which may match anywhere in a string, to a regex for the whole string."""
     if not isinstance(pattern, str):
-        raise UsageError("a pattern must be a string; check it")
+        raise UsageError("a pattern must be a string", "check it")
     cases, depth = [list[str]()], 0
     for piece in PIECE.findall(pattern):
         depth += (piece == "(") - (piece == ")")

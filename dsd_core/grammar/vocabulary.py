@@ -106,7 +106,7 @@ class _OfTransformers(_Source):
         try:
             read = LLTokenizer(file, n_vocab=width, eos_token=self.eos_token_id)
         except ValueError:
-            raise UsageError("schemas and tools need a byte-level or byte-fallback tokenizer; use another model") from None
+            raise UsageError("schemas and tools need a byte-level or byte-fallback tokenizer", "use another model") from None
         self.tokens = [read.decode_bytes([token]) for token in range(width)]
         self.special_token_ids = [token for token in range(width) if read.is_special_token(token)]
         self._words = tokenizers.Tokenizer.from_str(file)

@@ -39,13 +39,13 @@ def listed_checksum(directory: Path, file: str) -> str | None:
     except FileNotFoundError:
         return None
     except OSError as error:
-        raise InvalidWeights(f"{sums} cannot be read; regenerate or delete it") from error
+        raise InvalidWeights(f"{sums} cannot be read", "regenerate or delete it") from error
     path = os.path.realpath(directory / file)
     found = {checksum for name, checksum in _lines(content) if os.path.realpath(directory / name) == path}
     if len(found) > 1:
-        raise InvalidWeights(f"{sums} has lines for {file} that differ; regenerate or delete it")
+        raise InvalidWeights(f"{sums} has lines for {file} that differ", "regenerate or delete it")
     if not found:
-        raise InvalidWeights(f"{sums} has no line for {file}; regenerate or delete it")
+        raise InvalidWeights(f"{sums} has no line for {file}", "regenerate or delete it")
     return found.pop()
 
 
@@ -92,9 +92,9 @@ def require_intact(path: Path, expected: str, on_read: Callable[[int], None] = l
         status, started = path.stat(), time.time()
         found = _sha256(path, on_read)
     except OSError as error:
-        raise InvalidWeights(f"cannot read {path}: {error.strerror or error}; check the file") from error
+        raise InvalidWeights(f"cannot read {path}: {error.strerror or error}", "check the file") from error
     if found != expected:
-        raise InvalidWeights(f"{path} is damaged: its SHA-256 is {found}, and should be {expected}; download it again")
+        raise InvalidWeights(f"{path} is damaged: its SHA-256 is {found}, and should be {expected}", "download it again")
     if status.st_size >= MIN_REMEMBERED_BYTES and started - status.st_mtime > STAMP_RESOLUTION_SECONDS:
         with suppress(OSError):  # the cache may be read-only
             record.parent.mkdir(parents=True, exist_ok=True)

@@ -55,7 +55,7 @@ def not_cached(repository_id: str) -> ModelNotFound:
     """Build the error for a model that the cache lacks while the hub is unreachable."""
     what_to_do = suggest_name(repository_id, known_models(repository_id), "check the name, or go online once to fetch it")
     kind = ModelNotFound if constants.HF_HUB_OFFLINE else ModelUnavailable
-    return kind(f"{repository_id} is not in the local cache and the hub cannot be reached; {what_to_do}")
+    return kind(f"{repository_id} is not in the local cache and the hub cannot be reached", what_to_do)
 
 
 @contextlib.contextmanager
@@ -66,18 +66,19 @@ def hub_errors(repository_id: str, file: str) -> Iterator[None]:
     except (errors.LocalEntryNotFoundError, errors.OfflineModeIsEnabled) as error:
         raise not_cached(repository_id) from error
     except errors.EntryNotFoundError as error:
-        raise ModelNotFound(f"{repository_id} lacks a file of a model ({one_line(error)}); choose another") from error
+        raise ModelNotFound(f"{repository_id} lacks a file of a model ({one_line(error)})", "choose another") from error
     except errors.GatedRepoError as error:
-        raise ModelNotFound(f"{repository_id} is gated; accept its terms on the hub and set HF_TOKEN") from error
+        raise ModelNotFound(f"{repository_id} is gated", "accept its terms on the hub and set HF_TOKEN") from error
     except (errors.RepositoryNotFoundError, errors.RevisionNotFoundError, errors.HFValidationError) as error:
         otherwise = "check the id and revision, and HF_TOKEN if it is private"
         what_to_do = suggest_name(repository_id, known_models(repository_id), otherwise)
-        raise ModelNotFound(f"the hub has no model {repository_id}; {what_to_do}") from error
+        raise ModelNotFound(f"the hub has no model {repository_id}", what_to_do) from error
     except (OSError, RuntimeError, NetworkError) as error:
         if isinstance(error, OSError) and error.errno in StorageFull.NUMBERS:
             raise StorageFull(
-                f"no space for {file} of {repository_id} in {constants.HF_HUB_CACHE} ({error.strerror}); free disk space there "
-                "(*.incomplete are leftovers of downloads that were killed), or set HF_HOME to a directory with more"
+                f"no space for {file} of {repository_id} in {constants.HF_HUB_CACHE} ({error.strerror})",
+                "free disk space there "
+                "(*.incomplete are leftovers of downloads that were killed), or set HF_HOME to a directory with more",
             ) from error
         raise (ModelUnavailable if is_temporary(error) else ModelNotFound)(
             f"the hub did not answer for {repository_id} ({one_line(error)}); try again, or name a local directory"

@@ -16,11 +16,11 @@ def file_stamp(path: Path) -> str:
     try:
         status = path.stat()
     except OSError as error:
-        raise InvalidWeights(f"cannot read {path}: {error.strerror or error}; check the file") from error
+        raise InvalidWeights(f"cannot read {path}: {error.strerror or error}", "check the file") from error
     return f"{status.st_ino} {status.st_size} {status.st_mtime_ns} {status.st_ctime_ns}"
 
 
 def require_unchanged(path: Path, stamp: str) -> None:
     """Raise InvalidWeights unless the file still has `stamp`."""
     if file_stamp(path) != stamp:
-        raise InvalidWeights(f"{path} has changed since it was opened; restart to use the new file")
+        raise InvalidWeights(f"{path} has changed since it was opened", "restart to use the new file")

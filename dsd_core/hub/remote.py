@@ -95,7 +95,7 @@ def download_checkpoint(model: str) -> None:
     """
     name = HubName.parse(expand_short_name(model))
     if name is None:
-        raise ModelNotFound(f"{model[:100]!r} is not the name of a hub model; check the spelling")
+        raise ModelNotFound(f"{model[:100]!r} is not the name of a hub model", "check the spelling")
     repository = HubRepository.of(Listing.find(name.repository_id, name.revision or "main"))
     for file in weight_files(repository):
         if not (repository.directory / file).is_file():

@@ -126,8 +126,8 @@ class _Download:
             is_whole_file = position == 0 and end == files.sizes[name]
             if response.status_code != 206 and not is_whole_file:
                 raise ModelNotFound(
-                    f"the hub sends {name} whole or not at all, not in parts; "
-                    f"fetch it first: hf download {files.repository_id} {name}"
+                    f"the hub sends {name} whole or not at all, not in parts",
+                    f"fetch it first: hf download {files.repository_id} {name}",
                 )
             self._pieces: Iterator[bytes] = response.iter_bytes()
             self._open = stack.pop_all()

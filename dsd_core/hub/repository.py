@@ -102,11 +102,11 @@ def read_json(repository: Repository, file: str) -> dict[str, Any] | None:
     except json.JSONDecodeError as error:
         cause = f"line {error.lineno}, column {error.colno}: {error.msg}"
         advice = "correct that, or download it again"
-        raise InvalidWeights(f"{file} of {repository} cannot be read as JSON ({cause}); {advice}") from error
+        raise InvalidWeights(f"{file} of {repository} cannot be read as JSON ({cause})", advice) from error
     except (OSError, ValueError, RecursionError) as error:
-        raise InvalidWeights(f"{file} of {repository} cannot be read as JSON; download it again") from error
+        raise InvalidWeights(f"{file} of {repository} cannot be read as JSON", "download it again") from error
     if not isinstance(content, dict):
-        raise InvalidWeights(f"{file} of {repository} is not a JSON object; download it again")
+        raise InvalidWeights(f"{file} of {repository} is not a JSON object", "download it again")
     return content
 
 
@@ -116,11 +116,11 @@ def weight_files(repository: Repository) -> list[str]:
     index = read_json(repository, INDEX)
     if index is None:
         raise InvalidWeights(
-            f"{repository} has no safetensors weights ({SINGLE_FILE}); convert it, pickled weights are never opened"
+            f"{repository} has no safetensors weights ({SINGLE_FILE})", "convert it, pickled weights are never opened"
         )
     files = index.get("weight_map")
     if not isinstance(files, dict) or not all(_is_plain_name(file) for file in files.values()):
-        raise InvalidWeights(f"{INDEX} of {repository} is malformed; download it again")
+        raise InvalidWeights(f"{INDEX} of {repository} is malformed", "download it again")
     return sorted(set(files.values()))
 
 

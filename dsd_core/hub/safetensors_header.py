@@ -44,7 +44,7 @@ def read_header(path: Path) -> dict[str, StoredTensor]:
         with path.open("rb") as file:
             return parse_header(file, path.stat().st_size, path)
     except OSError as error:
-        raise InvalidWeights(f"cannot read {path}: {error.strerror or error}; check the file") from error
+        raise InvalidWeights(f"cannot read {path}: {error.strerror or error}", "check the file") from error
 
 
 def read_beginning(path: Path, name: str) -> bytes:
@@ -60,7 +60,7 @@ def read_range(path: Path, start: int, count: int) -> bytes:
             file.seek(start)
             return file.read(count)
     except OSError as error:
-        raise InvalidWeights(f"cannot read {path}: {error.strerror or error}; check the file") from error
+        raise InvalidWeights(f"cannot read {path}: {error.strerror or error}", "check the file") from error
 
 
 def read_remote_header(beginning: Callable[[int], bytes], file_bytes: int, name: str) -> dict[str, StoredTensor]:
@@ -109,4 +109,4 @@ def _parse_entry(name: str, entry: Any, data_start: int, file_bytes: int, path: 
 
 
 def damaged(path: Path | str, why: str) -> InvalidWeights:
-    return InvalidWeights(f"{path} is not a valid safetensors file: {why}; download it again")
+    return InvalidWeights(f"{path} is not a valid safetensors file: {why}", "download it again")

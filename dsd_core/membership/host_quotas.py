@@ -52,7 +52,7 @@ class HostQuotas:
         if self._pooled >= MAX_UNCONFIRMED:
             largest = max(self._unconfirmed.values(), key=len)
             if len(largest) <= len(self._unconfirmed.get(source.host, ())) + 1:
-                raise OutOfCapacity(f"{source.host} has introduced its share of unconfirmed peers; try again later")
+                raise OutOfCapacity(f"{source.host} has introduced its share of unconfirmed peers", "try again later")
             evicted = next(reversed(largest))
             self.release(evicted)
         self._add(handle, Source(source.host, is_confirmed=False))

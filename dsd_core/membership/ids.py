@@ -41,7 +41,7 @@ def parse_peer_id(text: str) -> PeerId:
         public_key = base64.b32decode(text.upper() + "====")
         if _is_valid_key(public_key) and _to_base32(public_key) == text:
             return PeerId(text)
-    raise UsageError(f"{text[:60]!r} is not a peer id, which has 52 characters of a-z and 2-7; copy the whole of it")
+    raise UsageError(f"{text[:60]!r} is not a peer id, which has 52 characters of a-z and 2-7", "copy the whole of it")
 
 
 def peer_id_of(public_key: bytes) -> PeerId:

@@ -95,17 +95,17 @@ class Table:
         """
         record = signed.record
         if record.swarm != self._swarm:
-            raise Refused(f"{record.peer} belongs to another swarm; use that swarm's join token")
+            raise Refused(f"{record.peer} belongs to another swarm", "use that swarm's join token")
         member, gone = self._members.get(record.handle), self._gone.get(record.handle)
         if gone and record.sequence <= gone.sequence:
-            raise Refused(f"record {record.sequence} of {record.peer} predates its removal; only a newer one is accepted")
+            raise Refused(f"record {record.sequence} of {record.peer} predates its removal", "only a newer one is accepted")
         if member is None:
             if len(self._members) >= MAX_MEMBERS:
-                raise OutOfCapacity(f"{MAX_MEMBERS} peers are known already; try again later")
+                raise OutOfCapacity(f"{MAX_MEMBERS} peers are known already", "try again later")
             return
         _require_newer(member, signed)
         if _moves_back(member, record, now):
-            raise Refused(f"{record.peer} is running at two addresses; give each node a --data-dir of its own")
+            raise Refused(f"{record.peer} is running at two addresses", "give each node a --data-dir of its own")
 
     def admit(self, signed: SignedRecord, age_seconds: float, now: float, source: Source | None = None) -> Member | None:
         """Store a record whose signature has been verified, and return the member that was evicted for it, if any.
@@ -164,9 +164,9 @@ class Table:
 def _require_newer(member: Member, signed: SignedRecord) -> None:
     record = signed.record
     if record.sequence < member.sequence:
-        raise Refused(f"record {record.sequence} of {record.peer} is old; {member.sequence} is known")
+        raise Refused(f"record {record.sequence} of {record.peer} is old", f"{member.sequence} is known")
     if record.sequence == member.sequence and signed.content != member.signed.content:
-        raise Refused(f"{record.peer} signed two records with sequence {record.sequence}; the first is kept")
+        raise Refused(f"{record.peer} signed two records with sequence {record.sequence}", "the first is kept")
     if record.sequence == member.sequence:
         raise Refused(f"record {record.sequence} of {record.peer} is known")
 

@@ -53,7 +53,7 @@ def write_blocks(blocks: Iterable[tuple[str, NDArray[Any]]]) -> list[BlockFile]:
 
 def write_error(path: Path, error: OSError) -> DsdError:
     kind = StorageFull if error.errno in StorageFull.NUMBERS else UsageError
-    return kind(f"cannot write to {path.parent}: {error.strerror}; make room there, or set --prefix-cache-disk 0")
+    return kind(f"cannot write to {path.parent}: {error.strerror}", "make room there", "set --prefix-cache-disk 0")
 
 
 def read_blocks(files: Sequence[BlockFile]) -> list[Bytes]:
@@ -70,7 +70,7 @@ def read_blocks(files: Sequence[BlockFile]) -> list[Bytes]:
                 with open(file.path, "rb") as stream:
                     block = read(stream, file.nbytes) if os.fstat(stream.fileno()).st_size == file.nbytes else None
         if block is None or hashlib.sha256(block.data).hexdigest() != file.sha256:
-            raise InvalidWeights(f"{file.path} is missing or damaged; its prefix will be prefilled again")
+            raise InvalidWeights(f"{file.path} is missing or damaged", "its prefix will be prefilled again")
         blocks.append(block)
     return blocks
 
@@ -84,7 +84,7 @@ def _read(stream: BufferedReader, nbytes: int) -> Bytes:
     try:
         block = np.frombuffer(private_block(max(1, nbytes)), np.uint8)[:nbytes]
     except OSError:
-        raise OutOfCapacity("there is no memory to load a cached prefix; close other programs") from None
+        raise OutOfCapacity("there is no memory to load a cached prefix", "close other programs") from None
     stream.readinto(block.data)
     return block
 
@@ -113,6 +113,6 @@ class Background(Generic[Result]):
         try:
             self._result = work()
         except MemoryError:
-            self._error = OutOfCapacity("there is no memory to save or load a cached prefix; close other programs")
+            self._error = OutOfCapacity("there is no memory to save or load a cached prefix", "close other programs")
         except Exception as error:
             self._error = error

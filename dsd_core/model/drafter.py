@@ -227,7 +227,7 @@ class ModelDrafter:
     def _remember(self, rows: TreeRows, output: Output) -> None:
         for index, best in zip(rows.asked, samples_of(rows, output), strict=True):
             if not best.tokens.size:
-                raise UnsupportedModel("the drafter's logits are not finite; choose another drafter or number format")
+                raise UnsupportedModel("the drafter's logits are not finite", "choose another drafter or number format")
             belief = self._sharpness.believe(best, self._sampler.rule.params.temperature)
             self._tree.remember(TreeTokenId(int(rows.ids[index])), belief)
 

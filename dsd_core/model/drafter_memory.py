@@ -85,7 +85,7 @@ class DrafterMemory:
             elif others and others[-1].nbytes > self._share:
                 others.pop().evict()
             else:
-                raise OutOfCapacity("other requests use all of the drafter's memory; ask later")
+                raise OutOfCapacity("other requests use all of the drafter's memory", "ask later")
 
     def keep(self, prefix: DraftPrefix) -> None:
         self._prefixes = [each for each in (*self._prefixes, prefix) if not each.kv_cache.closed]

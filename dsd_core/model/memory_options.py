@@ -32,7 +32,7 @@ class MemoryOptions:
 
     def __post_init__(self) -> None:
         if self.kv_cache_type not in KV_CACHE_BITS:
-            raise UsageError(f"there is no KV cache type {self.kv_cache_type[:100]!r}; use {' or '.join(KV_CACHE_BITS)}")
+            raise UsageError(f"there is no KV cache type {self.kv_cache_type[:100]!r}", f"use {' or '.join(KV_CACHE_BITS)}")
 
 
 DEFAULT_MEMORY_OPTIONS = MemoryOptions()

@@ -62,7 +62,7 @@ def listen(host: str, port: int) -> socket.socket:
         return socket.create_server((host, port), family=family, backlog=2048)
     except (OSError, OverflowError):
         raise AddressInUse(
-            f"cannot listen on {host} port {port}; another program does, or it is not this machine's: try another"
+            f"cannot listen on {host} port {port}", "another program does, or it is not this machine's: try another"
         ) from None
 
 

@@ -90,7 +90,7 @@ class Identity:
             identity = cls(key)
             if kept.startswith(identity._heading()):
                 return identity
-        raise UsageError(f"{path} is damaged, or is not a DSD key; restore it, or move it away to become a new peer")
+        raise UsageError(f"{path} is damaged, or is not a DSD key", "restore it, or move it away to become a new peer")
 
     def __repr__(self) -> str:
         return f"Identity({self.peer_id})"

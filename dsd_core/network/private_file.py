@@ -52,13 +52,13 @@ def read(path: Path, most: int = MAX_BYTES) -> bytes | None:
         _require_own(path.parent, path.parent.stat(), others_may=0o055)
         _require_own(path, path.stat(), others_may=0)
         if not path.is_file():
-            raise UsageError(f"{path} is not a file; move it away, or name another --data-dir")
+            raise UsageError(f"{path} is not a file", "move it away", "name another --data-dir")
         with atomic_file.retry_while_busy(lambda: path.open("rb")) as file:
             return file.read(most + 1)
     except FileNotFoundError:
         return None
     except OSError as error:
-        raise UsageError(f"cannot read {path}: {_reason(error)}; make it readable, or name another --data-dir") from None
+        raise UsageError(f"cannot read {path}: {_reason(error)}", "make it readable", "name another --data-dir") from None
 
 
 def read_text(path: Path) -> bytes | None:
@@ -89,8 +89,8 @@ def _write(path: Path, content: bytes, *, overwrites: bool) -> bool:
         return False
     except OSError as error:
         if error.errno in StorageFull.NUMBERS:
-            raise StorageFull(f"no space for {path}: {_reason(error)}; free some, or name another --data-dir") from None
-        raise UsageError(f"cannot write {path}: {_reason(error)}; name another directory with --data-dir") from None
+            raise StorageFull(f"no space for {path}: {_reason(error)}", "free some", "name another --data-dir") from None
+        raise UsageError(f"cannot write {path}: {_reason(error)}", "name another directory with --data-dir") from None
 
 
 def _require_own(path: Path, status: os.stat_result, *, others_may: int) -> None:
@@ -100,7 +100,9 @@ def _require_own(path: Path, status: os.stat_result, *, others_may: int) -> None
     if status.st_uid not in (os.geteuid(), 0):
         raise _foreign(path)
     if excess := stat.S_IMODE(status.st_mode) & 0o077 & ~others_may:
-        raise UsageError(f"{path} is open to other users (mode {excess:03o} too much); run chmod go-{_letters(excess)} on it")
+        raise UsageError(
+            f"{path} is open to other users (mode {excess:03o} too much)", f"run chmod go-{_letters(excess)} on it"
+        )
 
 
 def _require_own_acl(path: Path) -> None:
@@ -119,7 +121,7 @@ def _require_own_acl(path: Path) -> None:
 
 
 def _foreign(path: Path) -> UsageError:
-    return UsageError(f"{path} belongs to another user, who could read or replace it; name another --data-dir")
+    return UsageError(f"{path} belongs to another user, who could read or replace it", "name another --data-dir")
 
 
 def _letters(mode: int) -> str:

@@ -6,7 +6,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
 from dsd_core.address import Address
-from dsd_core.errors import UsageError
+from dsd_core.errors import ErrorText, UsageError
 from dsd_core.membership.ids import PeerId
 from dsd_core.network.access.invitation import Anchor, Invitation
 from dsd_core.network.access.swarm_secret import swarm_id
@@ -14,9 +14,9 @@ from dsd_core.network.joining.join_code import JoinCode
 from dsd_core.network.joining.join_token import MAX_ADDRESSES_PER_SEED, MAX_SEEDS, JoinToken
 from dsd_core.network.joining.pasted_codes import unwrapped
 
-NOT_ON_LAN = (
-    "no machine with this join code answers on the LAN; check that one is running, and if it is in another network or "
-    "multicast is blocked, add its address: --join CODE@HOST"
+NOT_ON_LAN = ErrorText(
+    "no machine with this join code answers on the LAN",
+    "check that one is running, and if it is in another network or multicast is blocked, add its address: --join CODE@HOST",
 )
 _OVERLONG_LABEL = re.compile(r"[\w-]{64}")
 _SPLIT_CODE = re.compile(r"\w{5} \w{5} \w{5} \w{6}(@.*)?")
@@ -64,15 +64,15 @@ class Seeds:
                 invitations |= {token.invitation} if token.invitation else set()
                 known += token.seeds
             elif _OVERLONG_LABEL.search(text):  # As a host, it would be sent to a name server and quoted in errors.
-                raise UsageError("the join token is cut short or mistyped; copy the whole of it again")
+                raise UsageError("the join token is cut short or mistyped", "copy the whole of it again")
             else:
                 addresses.append(Address.parse_host(text.strip()))
         if len(invitations) > 1:
-            raise UsageError("these are different invitations; pass only the latest one that you were given")
+            raise UsageError("these are different invitations", "pass only the latest one that you were given")
         if invitations and len({swarm for swarm, _ in swarms}) == 1:  # One that is only for using lacks the secret.
             swarms = {max(swarms, key=lambda each: each[1] is not None)}
         if len(swarms) > 1:
-            raise UsageError(f"the join {'codes and ' if code else ''}tokens are of different swarms; pass those of one")
+            raise UsageError(f"the join {'codes and ' if code else ''}tokens are of different swarms", "pass those of one")
         swarm, secret = swarms.pop() if swarms else (None, None)
         unknown = [(address, None) for address in addresses if address not in dict(known)]
         return cls(tuple(dict.fromkeys([*unknown, *known])), swarm, secret, code=code, invitation=next(iter(invitations), None))
@@ -131,14 +131,14 @@ def _code_and_hosts(text: str) -> tuple[JoinCode, list[Address]]:
     """Parse CODE or CODE@HOST[:PORT]. The error quotes neither part, since the user may have swapped them."""
     characters, at, host = text.partition("@")
     if not at and re.search(r":[0-9]+$", text):
-        raise UsageError("a join code has no port; write CODE@HOST:PORT")
+        raise UsageError("a join code has no port", "write CODE@HOST:PORT")
     code = JoinCode.parse(characters)
     if not at:
         return code, []
     if not JoinCode.looks_like_one(host):
         with suppress(UsageError):
             return code, [Address.parse_host(host.strip())]
-    raise UsageError("what follows the join code is not an address; write CODE@HOST or CODE@HOST:PORT")
+    raise UsageError("what follows the join code is not an address", "write CODE@HOST or CODE@HOST:PORT")
 
 
 def _rejoin_codes(join: Sequence[str]) -> list[str]:

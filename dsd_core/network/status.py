@@ -86,7 +86,7 @@ def error_of(failure: grpc.aio.AioRpcError, peer: str) -> DsdError:
     if details.endswith(ending := f"; {remedy}"):
         details = ErrorText(details.removesuffix(ending), remedy)
     if code in (Code.LOADING, Code.WAKING):
-        return Refused(f"{peer} is still loading its layers; try again in a moment, or another node", code=code)
+        return Refused(f"{peer} is still loading its layers", "try again in a moment, or another node", code=code)
     error = Refused(details, code=code) if code or kind.fault < Fault.PEER else kind(details)
     if isinstance(error, OutOfCapacity):
         error.retry_after = _seconds(metadata.get(RETRY_KEY))
@@ -158,20 +158,22 @@ def _seconds(hint: str | bytes | None) -> float | None:
 def _transport_error(failure: grpc.aio.AioRpcError, peer: str) -> DsdError:
     match failure.code():
         case grpc.StatusCode.UNAVAILABLE if _is_impostor(failure.details()):
-            message = f"what answers as {peer} is not the peer that was named; ask for its address or its token again"
+            message = ErrorText(
+                f"what answers as {peer} is not the peer that was named", "ask for its address or its token again"
+            )
             return Refused(message, code=Code.IMPOSTOR)
         case grpc.StatusCode.UNAVAILABLE:
-            return PeerLost(f"{peer} cannot be reached or went away; check that DSD is running there")
+            return PeerLost(f"{peer} cannot be reached or went away", "check that DSD is running there")
         case grpc.StatusCode.INTERNAL if failure.details() == _BROKEN_WRITE:
-            return PeerLost(f"{peer} went away in the middle of a message; check that DSD is running there")
+            return PeerLost(f"{peer} went away in the middle of a message", "check that DSD is running there")
         case grpc.StatusCode.DEADLINE_EXCEEDED:
-            return TimedOut(f"{peer} did not answer in time; it may be overloaded or frozen")
+            return TimedOut(f"{peer} did not answer in time", "it may be overloaded or frozen")
         case grpc.StatusCode.UNIMPLEMENTED:
-            return ProtocolError(f"{peer} does not speak this protocol; run the same release of DSD on all machines")
+            return ProtocolError(f"{peer} does not speak this protocol", "run the same release of DSD on all machines")
         case grpc.StatusCode.CANCELLED:
-            return PeerLost(f"{peer} ended the call; check that DSD is running there")
+            return PeerLost(f"{peer} ended the call", "check that DSD is running there")
         case grpc.StatusCode.RESOURCE_EXHAUSTED:
-            return OutOfCapacity(f"{peer} refuses a message of this size or more calls; send less")
+            return OutOfCapacity(f"{peer} refuses a message of this size or more calls", "send less")
         case code:
             details = " ".join((failure.details() or "no details").split())
             return Refused(f"{peer} failed with {code.name}: {details[:200]}")

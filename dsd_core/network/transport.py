@@ -182,5 +182,5 @@ def transport(
     if not insecure_loopback:
         return Secure.from_data_dir(data_dir, secret, invitation)
     if secret is not None or invitation is not None:
-        raise UsageError("a private swarm needs TLS; leave out --insecure-loopback")
+        raise UsageError("a private swarm needs TLS", "leave out --insecure-loopback")
     return Plaintext()

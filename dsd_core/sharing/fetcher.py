@@ -172,15 +172,15 @@ def _is_too_slow(source: Source, others: Sequence[Source], length: int, started:
 def _verified(parts: list[bytes], chunk: Chunk, sender: str) -> bytes:
     content = b"".join(parts)
     if hashlib.sha256(content).digest() != chunk.sha256:
-        raise ProtocolError(f"{sender} sent weights that fail their SHA-256; check its disk, and restart its dsd-node")
+        raise ProtocolError(f"{sender} sent weights that fail their SHA-256", "check its disk, and restart its dsd-node")
     return content
 
 
 def _unavailable(sources: Sequence[Source]) -> NoPeers:
     if error := next((source.error for source in sources if source.error), None):
         return NoPeers(ErrorText.of(error).after("no peer delivers the model's weights"))
-    return NoPeers("no peer offers the weights that this machine needs; start the node that has the model's file")
+    return NoPeers("no peer offers the weights that this machine needs", "start the node that has the model's file")
 
 
 def _closed() -> PeerLost:
-    return PeerLost("the download of weights was stopped; start again to resume it")
+    return PeerLost("the download of weights was stopped", "start again to resume it")

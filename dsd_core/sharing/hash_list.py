@@ -116,4 +116,4 @@ def _file_from_wire(file: weights_pb2.ListedFile) -> ListedFile:
 
 
 def _malformed(why: str) -> InvalidWeights:
-    return InvalidWeights(f"the founder's hash list is malformed: {why}; name your own copy of the model with --model")
+    return InvalidWeights(f"the founder's hash list is malformed: {why}", "name your own copy of the model with --model")

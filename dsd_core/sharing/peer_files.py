@@ -101,7 +101,7 @@ class PeerFile:
     def sample(self, start: int, count: int) -> bytes:
         sample = self.listed.samples.get(start, b"")
         if len(sample) < count:
-            raise InvalidWeights(f"the hash list of {self} lacks a sample; run the same release of DSD as the founder")
+            raise InvalidWeights(f"the hash list of {self} lacks a sample", "run the same release of DSD as the founder")
         return sample[:count]
 
     def expect(self, starts: Sequence[int]) -> None:
@@ -112,7 +112,7 @@ class PeerFile:
         """Download a range within one tensor. Raises NoPeers if it is not listed, or no peer delivers it."""
         extent = self._extent_at(start)
         if extent is None or start + count > extent.stop:
-            raise NoPeers(f"{self} lacks a tensor that this machine needs; connect to the hub, or name your copy with --model")
+            raise NoPeers(f"{self} lacks a tensor that this machine needs", "connect to the hub", "name your copy with --model")
         first, skipped = divmod(start - extent.start, CHUNK_BYTES)
         parts = [self._take(extent, first + number) for number in range(-(-(skipped + count) // CHUNK_BYTES))]
         return b"".join(parts)[skipped : skipped + count]

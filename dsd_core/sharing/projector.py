@@ -25,7 +25,7 @@ def shared_projector(weights: Weights) -> Weights | None:
     listed = Weights.of([file])
     extents = {(extent.start, extent.length) for extent in file.listed.extents}
     if file.size > MAX_PROJECTOR_BYTES or any((one.start, one.nbytes) not in extents for one in listed.tensors.values()):
-        raise InvalidWeights(f"{file} contradicts its hash list, or is too large; ask the founder to replace it")
+        raise InvalidWeights(f"{file} contradicts its hash list, or is too large", "ask the founder to replace it")
     return listed
 
 

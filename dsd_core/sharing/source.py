@@ -111,7 +111,7 @@ class Source:
                 if not size:
                     return Outcome.MISSING
                 if length is None and (length := size) > MAX_LIST_BYTES:
-                    raise ProtocolError(f"{self} sent a hash list of more than {MAX_LIST_BYTES} bytes; update DSD")
+                    raise ProtocolError(f"{self} sent a hash list of more than {MAX_LIST_BYTES} bytes", "update DSD")
                 parts.append(content)
                 received += len(content)
         return Outcome.COMPLETE
@@ -127,7 +127,7 @@ class Source:
             if reply.size:
                 expected = min(length, reply.size - offset) if chunk.length is None else length
                 if expected <= 0 or len(content) != expected:
-                    raise ProtocolError(f"{self} sent {len(content)} bytes instead of {length}; restart its dsd-node")
+                    raise ProtocolError(f"{self} sent {len(content)} bytes instead of {length}", "restart its dsd-node")
                 await asyncio.sleep(self._pace.note_reply(expected, seconds, is_busy=self._is_busy))
         return content, reply.size
 

@@ -37,7 +37,7 @@ def activations_to_wire(activations: Activations) -> stage_pb2.Activations.Value
 def activations_from_wire(number: int, default: Activations | None = None) -> Activations:
     """Decode a format. For an unknown one, return `default` or raise ProtocolError."""
     if (activations := _FROM_WIRE.get(number, default)) is None:
-        raise ProtocolError(f"activation format {number} is unknown; update DSD on this node")
+        raise ProtocolError(f"activation format {number} is unknown", "update DSD on this node")
     return activations
 
 
@@ -60,7 +60,7 @@ def compress(hidden: HiddenStates, activations: Activations) -> stage_pb2.Tensor
 def decompress(tensor: stage_pb2.Tensor, activations: Activations, *, rows: int, width: int, dtype: DType) -> HiddenStates:
     """Decode [rows, width] hidden states. Raises ProtocolError unless format, type, shape and byte length match exactly."""
     if (found := activations_from_wire(tensor.activations)) is not activations:
-        raise ProtocolError(f"hidden states came as {found}, but the session uses {activations}; open the session again")
+        raise ProtocolError(f"hidden states came as {found}, but the session uses {activations}", "open the session again")
     if activations is Activations.FP32:
         return hidden_from_wire(tensor, rows=rows, width=width, dtype=dtype)
     data = checked_data(tensor, rows=rows, width=width, dtype=dtype, row_bytes=activations.row_bytes(width, dtype))

@@ -176,7 +176,7 @@ def _scored(verdicts: Sequence[Verdict], log_probs: Sequence[float]) -> tuple[Ve
 
 def _verdict(node: int, choice: int, margin: float, statistics: stage_pb2.Statistics | None, vocab_size: int) -> Verdict:
     if not margin >= 0:
-        raise ProtocolError(f"a verdict claims a margin of {margin}; it must be at least 0")
+        raise ProtocolError(f"a verdict claims a margin of {margin}", "it must be at least 0")
     if statistics is None:
         return Verdict(TreeTokenId(node), TokenId(choice), margin)
     top = _candidates(statistics, vocab_size)

@@ -63,7 +63,7 @@ class TrunkReceiver:
             raise ProtocolError(f"{message.keep} committed tokens are to be kept, and {len(self._trunk)} were sent")
         longest = message.keep + len(message.trunk) + max(message.tail_lengths)
         if longest > self._capacity or sum(message.tail_lengths) != len(message.tail_tokens):
-            raise ProtocolError(f"a context has {longest} tokens, or inconsistent lengths; {self._capacity} were reserved")
+            raise ProtocolError(f"a context has {longest} tokens, or inconsistent lengths", f"{self._capacity} were reserved")
         _require_tokens([*message.trunk, *message.tail_tokens], self._vocab_size)
 
 

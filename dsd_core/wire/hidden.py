@@ -67,7 +67,7 @@ def dtype_from_wire(number: int) -> DType:
     try:
         return _FROM_WIRE[stage_pb2.DataType.ValueType(number)]
     except KeyError:
-        raise ProtocolError(f"data type {number} is unknown; the peer may speak a newer protocol") from None
+        raise ProtocolError(f"data type {number} is unknown", "the peer may speak a newer protocol") from None
 
 
 def hidden_to_wire(hidden: HiddenStates) -> stage_pb2.Tensor:
@@ -85,7 +85,9 @@ def checked_data(tensor: stage_pb2.Tensor, *, rows: int, width: int, dtype: DTyp
     data = tensor.data
     if _FROM_WIRE.get(tensor.dtype) is not dtype:
         found = dtype_from_wire(tensor.dtype)
-        raise ProtocolError(f"hidden states are {found.value}, this stage computes in {dtype.value}; use one type along a lane")
+        raise ProtocolError(
+            f"hidden states are {found.value}, this stage computes in {dtype.value}", "use one type along a lane"
+        )
     if tensor.shape[:3] != [rows, width]:
         raise ProtocolError(f"hidden states have shape {list(tensor.shape)[:4]}, expected [{rows}, {width}]")
     if len(data) != rows * row_bytes:

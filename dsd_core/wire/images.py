@@ -53,7 +53,7 @@ def images_from_wire(request: stage_pb2.OpenSessionRequest, support: ImageSuppor
     if not request.images:
         return ()
     if support is None:
-        raise Refused("this stage takes no images; use llama.cpp stages of a model that has a projector")
+        raise Refused("this stage takes no images", "use llama.cpp stages of a model that has a projector")
     if len(request.images) > MAX_IMAGES:
         raise ProtocolError(f"a session has at most {MAX_IMAGES} images or tiles, not {len(request.images)}")
     images = tuple(Image(said.start, said.rows, said.columns, not said.non_causal) for said in request.images)
@@ -85,14 +85,14 @@ def image_values(embeddings: HiddenStates) -> NDArray[np.float32]:
     else:
         values = np.frombuffer(embeddings.data, embeddings.dtype.value).astype(np.float32, copy=False)
     if not np.abs(values).max(initial=0) < MAX_IMAGE_MAGNITUDE:
-        raise ProtocolError(f"image rows hold NaN or values beyond {MAX_IMAGE_MAGNITUDE:.0e}; check the projector")
+        raise ProtocolError(f"image rows hold NaN or values beyond {MAX_IMAGE_MAGNITUDE:.0e}", "check the projector")
     return values.reshape(embeddings.rows, embeddings.width)
 
 
 def image_rows_from_wire(tensor: stage_pb2.Tensor, *, rows: int, width: int) -> HiddenStates:
     """Decode the embeddings of a frame's `rows` image rows. Raises ProtocolError unless shape and byte length match."""
     if len(tensor.shape) != 2 or tuple(tensor.shape) != (rows, width):
-        raise ProtocolError(f"image rows have shape {tensor.shape[:4]}, expected [{rows}, {width}]; check the projector")
+        raise ProtocolError(f"image rows have shape {tensor.shape[:4]}, expected [{rows}, {width}]", "check the projector")
     dtype, data = dtype_from_wire(tensor.dtype), tensor.data
     if (activations := activations_from_wire(tensor.activations, Activations.FP32)).rotated_bits:
         return decompress(tensor, activations, rows=rows, width=width, dtype=dtype)

@@ -266,9 +266,9 @@ def _require_counts(said: peer_pb2.PeerRecord) -> None:
 def _require_known(said: peer_pb2.PeerRecord) -> None:
     known = said.role in _ROLE_FROM_WIRE and said.state in _STATE_FROM_WIRE
     if not known or said.holding.dtype not in stage_pb2.DataType.values():
-        raise Refused("a peer record has a role, a state or a type that this release does not know; update DSD")
+        raise Refused("a peer record has a role, a state or a type that this release does not know", "update DSD")
     if said.holding.num_layers > MAX_LAYERS:  # Not a ProtocolError, since earlier releases forward such records.
-        raise Refused(f"a peer record describes a model of more than {MAX_LAYERS} layers; update DSD")
+        raise Refused(f"a peer record describes a model of more than {MAX_LAYERS} layers", "update DSD")
 
 
 def _holding(said: peer_pb2.Holding) -> Holding:

@@ -17,7 +17,7 @@ class Versions:
         if min(self.newest, theirs.newest) >= max(self.oldest, theirs.oldest):
             return
         who = "this side" if self.newest < theirs.oldest else peer
-        raise Refused(f"{peer} speaks protocol {theirs}, this side {self}; update DSD on {who}")
+        raise Refused(f"{peer} speaks protocol {theirs}, this side {self}", f"update DSD on {who}")
 
     def __str__(self) -> str:
         return str(self.newest) if self.oldest == self.newest else f"{self.oldest} to {self.newest}"

@@ -20,7 +20,7 @@ import click
 
 from dsd_client.__main__ import cli as client_cli
 from dsd_client.gateway.http.keys import read_keys
-from dsd_core.errors import DsdError, ModelNotFound, NoPeers, Refused, UsageError
+from dsd_core.errors import DsdError, ErrorText, ModelNotFound, NoPeers, Refused, UsageError
 from dsd_launcher.agents.settings import AGENTS, Endpoint
 from dsd_launcher.home import Home
 from dsd_launcher.output import printable
@@ -35,13 +35,13 @@ def launch(home: Home, name: str, arguments: Sequence[str], url: str | None, mod
     """Run the agent `name` on the gateway at `url`, or on that of `dsd up`. Raises DsdError if it cannot start."""
     agent = AGENTS[name]
     if (program := shutil.which(name)) is None:
-        raise UsageError(f"{name} is not installed, or not on the PATH; run: npm install -g {agent.npm_package}")
+        raise UsageError(f"{name} is not installed, or not on the PATH", f"run: npm install -g {agent.npm_package}")
     if url is None:
         url, key = _own_gateway(home)
     elif re.fullmatch(r"https?://[^\s@?#]+", url):
         url, key = url.rstrip("/").removesuffix("/v1"), os.environ.get("DSD_API_KEY", "").strip()
     else:
-        raise UsageError("--url is not a gateway's address; write it as http://HOST:PORT, and its key in DSD_API_KEY")
+        raise UsageError("--url is not a gateway's address", "write it as http://HOST:PORT, and its key in DSD_API_KEY")
     endpoint = _ask_gateway(url, key or NO_KEY, model)
     if endpoint.context_length < agent.min_context:
         problem = f"a context of {endpoint.context_length:,} tokens is too short for {name}, which needs {agent.min_context:,}"
@@ -58,7 +58,7 @@ def _own_gateway(home: Home) -> tuple[str, str]:
     """Return the address and the key of the gateway of `dsd up`."""
     setup, url = home.require_setup(), home.read_state().url
     if not home.is_running() or url is None:
-        raise NoPeers("`dsd up` is not running on this machine; start it, or name a gateway with --url")
+        raise NoPeers("`dsd up` is not running on this machine", "start it", "name a gateway with --url")
     key, file = chosen(setup, client_cli, "api-key"), chosen(setup, client_cli, "api-keys")
     return url.rstrip("/"), key or (read_keys(Path(file).expanduser())[0] if file else "")
 
@@ -77,16 +77,16 @@ def _ask_gateway(url: str, key: str, model: str | None) -> Endpoint:
     except HTTPError as error:
         raise _refusal(url, error) from None
     except (OSError, HTTPException, ValueError, LookupError, TypeError):
-        raise NoPeers(f"no gateway of DSD answers at {url}; check the address, and `dsd status` on its machine") from None
-    raise NoPeers("the swarm serves no such chat model yet; `dsd status` says what it waits for")
+        raise NoPeers(f"no gateway of DSD answers at {url}", "check the address, and `dsd status` on its machine") from None
+    raise NoPeers("the swarm serves no such chat model yet", "`dsd status` says what it waits for")
 
 
 def _refusal(url: str, response: HTTPError) -> DsdError:
-    message = f"{url} answers with status {response.code}; check the address"
+    message = ErrorText(f"{url} answers with status {response.code}", "check the address")
     with response, suppress(OSError, ValueError, LookupError, TypeError):
         message = printable(json.load(response)["error"]["message"])
     if response.code == 401:
-        return Refused(f"the gateway at {url} needs another key; set DSD_API_KEY")
+        return Refused(f"the gateway at {url} needs another key", "set DSD_API_KEY")
     return ModelNotFound(message) if response.code == 404 else NoPeers(message)
 
 
@@ -99,4 +99,4 @@ def _become(command: list[str], environment: Mapping[str, str]) -> NoReturn:
         signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # Python ignores it, and the agent's tools would inherit that.
         os.execve(command[0], command, environment)
     except OSError as error:
-        raise UsageError(f"{command[0]} cannot be started ({error.strerror}); install it again") from None
+        raise UsageError(f"{command[0]} cannot be started ({error.strerror})", "install it again") from None

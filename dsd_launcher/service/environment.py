@@ -28,4 +28,4 @@ def restore_environment(home: Home) -> None:
     try:
         os.environ.update(json.loads(private_file.read(home.environment_file, MAX_FILE_BYTES) or "{}"))
     except (ValueError, TypeError):
-        raise UsageError(f"{home.environment_file} is damaged; run `dsd service install` again") from None
+        raise UsageError(f"{home.environment_file} is damaged", "run `dsd service install` again") from None

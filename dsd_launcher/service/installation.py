@@ -39,7 +39,7 @@ def install(home: Home, platform: str = sys.platform) -> None:
             with suppress(OSError):
                 _remove_files(home, manager)
         if isinstance(error, OSError):
-            raise ServiceFailed(f"cannot write {manager.file}: {error.strerror}; make its directory writable") from None
+            raise ServiceFailed(f"cannot write {manager.file}: {error.strerror}", "make its directory writable") from None
         raise
     show(f"installed {manager.description}: {manager.file}")
     if was_running:

@@ -49,4 +49,4 @@ def run_tool(*command: str, may_fail: bool = False) -> None:
             return
         cause = message or f"exit code {done.returncode}"
     if not may_fail:
-        raise ServiceFailed(f"{command[0]} failed ({cause}); add `dsd up --no-browser` to your login programs instead")
+        raise ServiceFailed(f"{command[0]} failed ({cause})", "add `dsd up --no-browser` to your login programs instead")

@@ -26,7 +26,9 @@ def upgrade(home: Home, named: str | None, *, yes: bool) -> None:
     """Upgrade this installation from its own source, or the `named` one. Raises UsageError or UpgradeFailed."""
     start = "`dsd service install`" if manager_of(home).file.exists() else "`dsd up`"
     if sys.platform == "win32":
-        raise UsageError(f"Windows cannot replace a running program; run `dsd down`, the latest install.ps1, and then {start}")
+        raise UsageError(
+            "Windows cannot replace a running program", f"run `dsd down`, the latest install.ps1, and then {start}"
+        )
     installed = distribution("dsd")
     source = Source.of(installed) if named is None else Source.parse(named)
     _require_stopped(home, start)
@@ -63,11 +65,11 @@ def self_test() -> None:
 def _require_stopped(home: Home, start: str) -> None:
     """Raise UsageError while a program uses this environment: it imports modules later on, and would mix two versions."""
     if home.is_running():
-        raise UsageError(f"DSD is running; run `dsd down`, `dsd upgrade`, and then {start}")
+        raise UsageError("DSD is running", f"run `dsd down`, `dsd upgrade`, and then {start}")
     own = {os.getpid(), *(parent.pid for parent in psutil.Process().parents())}
     for process in psutil.process_iter(["cmdline"]):
         if process.pid not in own and (process.info["cmdline"] or [""])[0].startswith(sys.prefix + os.sep):
-            raise UsageError(f"process {process.pid} is using this installation; stop it, and run `dsd upgrade` again")
+            raise UsageError(f"process {process.pid} is using this installation", "stop it, and run `dsd upgrade` again")
 
 
 def _file_hashes(installed: Distribution) -> dict[str, str]:

@@ -89,12 +89,12 @@ def copied_environment() -> Iterator[EnvironmentCopy]:
     original = Path(sys.prefix)
     places = (str(distribution("dsd").locate_file("")), sysconfig.get_path("platlib"))
     if sys.prefix == sys.base_prefix or not all(original.resolve() / "lib" in Path(each).resolve().parents for each in places):
-        raise UsageError("DSD is in no virtual environment, so a failure could not be undone; upgrade it as you installed it")
+        raise UsageError("DSD is in no virtual environment, so a failure could not be undone", "upgrade it as you installed it")
     with (original / "pyvenv.cfg").open("r+b") as lock:
         try:
             lock_file(lock.fileno())
         except BlockingIOError:
-            raise UsageError("another `dsd upgrade` is running; wait for it") from None
+            raise UsageError("another `dsd upgrade` is running", "wait for it") from None
         for stale in original.glob(f"{COPY_PREFIX}*"):
             shutil.rmtree(stale, ignore_errors=True)
         with tempfile.TemporaryDirectory(prefix=COPY_PREFIX, dir=original, ignore_cleanup_errors=True) as directory:

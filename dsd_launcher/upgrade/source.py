@@ -50,12 +50,12 @@ class Source:
             return cls(Kind.REPOSITORY, *url.rsplit("@", 1)) if has_revision else cls(Kind.REPOSITORY, url)
         if text and (path / "dsd_launcher").is_dir():
             return cls(Kind.CHECKOUT, url)
-        raise UsageError(f"{text!r} is not a source of DSD; name a checkout, a git URL or a wheel")
+        raise UsageError(f"{text!r} is not a source of DSD", "name a checkout, a git URL or a wheel")
 
     @classmethod
     def of(cls, installed: Distribution) -> "Source":
         """Return an installation's source. Raises UsageError rather than ask an index, where `dsd` is another project."""
-        unknown = UsageError(f"this installation has not recorded its source; {NAME_ONE}")
+        unknown = UsageError("this installation has not recorded its source", NAME_ONE)
         try:
             record = json.loads(installed.read_text(RECORD) or "")
             [kind] = (kind for kind in Kind if kind in record)
@@ -64,10 +64,10 @@ class Source:
         except (ValueError, KeyError, TypeError, AttributeError):
             raise unknown from None
         if record[kind].get("editable"):
-            raise UsageError(f"this installation runs the files in {source}; run `git pull` there, and install it again")
+            raise UsageError(f"this installation runs the files in {source}", "run `git pull` there, and install it again")
         if path and not path.exists():
             is_installers_copy = path.match("dsd/work/source")  # Installers up to 0.5.0 left the record as it was.
-            raise unknown if is_installers_copy else UsageError(f"this installation's source, {path}, is gone; {NAME_ONE}")
+            raise unknown if is_installers_copy else UsageError(f"this installation's source, {path}, is gone", NAME_ONE)
         return source
 
     @property

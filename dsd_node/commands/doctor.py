@@ -168,7 +168,7 @@ def _named_layers(config: NodeConfig, plan: ServingPlan) -> range | None:
         return None
     layers, last = parse_layers(config.layers), plan.all_layers.stop
     if not layers or layers.stop > last:
-        raise InvalidSpan(f"{plan.source.name} has the layers 0:{last}, not {config.layers}; choose among them")
+        raise InvalidSpan(f"{plan.source.name} has the layers 0:{last}, not {config.layers}", "choose among them")
     if layers in plan.size.refused:
         plan.runtime.load(layers)  # raises immediately, naming the valid split points
     return layers

@@ -19,7 +19,7 @@ async def require_healthy(peer: str, *, insecure_loopback: bool, join: Sequence[
     """Check that the node `peer`, an address, CODE@HOST or a token, is serving. Raises NoPeers, Refused or TimedOut if not."""
     seeds = Seeds.parse([peer])
     if not seeds.peers:
-        raise UsageError("a join code does not say which node to check; write CODE@HOST")
+        raise UsageError("a join code does not say which node to check", "write CODE@HOST")
     # Use a throwaway identity, so that frequent checks do not use up a real peer's quota.
     swarm = seeds if seeds.anchor else Seeds.parse(join)
     ends = transport(None, insecure_loopback=insecure_loopback, secret=swarm.secret, invitation=swarm.invitation)
@@ -33,4 +33,4 @@ async def require_healthy(peer: str, *, insecure_loopback: bool, join: Sequence[
         except grpc.aio.AioRpcError as failure:
             raise unreachable(error_of(failure, f"the node at {address}")) from None
     if answer.status != health_pb2.HealthCheckResponse.SERVING:
-        raise Refused(f"the node at {address} is not serving: it is draining, unreachable or failing; see its log")
+        raise Refused(f"the node at {address} is not serving: it is draining, unreachable or failing", "see its log")

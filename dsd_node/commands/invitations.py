@@ -13,7 +13,7 @@ import click
 
 from dsd_core.address import Address
 from dsd_core.cli import command
-from dsd_core.errors import DsdError, UsageError
+from dsd_core.errors import DsdError, ErrorText, UsageError
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord
 from dsd_core.network.access.exchange import exchange_revocations
@@ -31,9 +31,9 @@ from dsd_core.network.transport import Secure
 
 MAX_SEED_PEERS = 6
 """The machines that an invitation names. One of them must be on when it is first used, and it should fit a chat message."""
-NOT_FOUNDER = (
-    "only the machine that created a private swarm can invite and revoke; run this there, "
-    "with its --data-dir if it has one (a swarm that a relay created has no founder)"
+NOT_FOUNDER = ErrorText(
+    "only the machine that created a private swarm can invite and revoke",
+    "run this there, with its --data-dir if it has one (a swarm that a relay created has no founder)",
 )
 
 
@@ -59,7 +59,7 @@ class Invitations:
         if found is None:
             raise UsageError(NOT_FOUNDER)
         if not saved.secret or (secret and secret != saved.secret):
-            raise UsageError("this machine's node has not started in its swarm yet; start it, and try again")
+            raise UsageError("this machine's node has not started in its swarm yet", "start it, and try again")
         self._seeds = saved
         self._ledger = Ledger(node_dir, *found, saved.secret)
         self._access = self._ledger.access

@@ -23,10 +23,10 @@ def require_sound_libraries() -> None:
             continue
         if _numbers(found) < oldest:
             upgrade = install_command(f"{name}>={oldest[0]}.{oldest[1]}")
-            raise UnsoundLibrary(f"{name} {found} is not safe for a node; run {upgrade}")
+            raise UnsoundLibrary(f"{name} {found} is not safe for a node", f"run {upgrade}")
     # CVE-2025-4565: the pure Python implementation recurses without limit on nested messages.
     if (kind := api_implementation.Type()) != "upb":
-        raise UnsoundLibrary(f"protobuf runs as {kind}; unset PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION, or install its wheel")
+        raise UnsoundLibrary(f"protobuf runs as {kind}", "unset PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION, or install its wheel")
 
 
 def _numbers(found: str) -> tuple[int, ...]:

@@ -88,7 +88,7 @@ async def _test_reachability(config: NodeConfig, transport: Secure, addresses: t
         return untested  # Peers dial only the source of our calls.
     seen = Address(report.host, port)
     if not report.reached:
-        raise NoPeers(f"this relay is unreachable: peers cannot dial {seen}; open that TCP port in the firewall")
+        raise NoPeers(f"this relay is unreachable: peers cannot dial {seen}", "open that TCP port in the firewall")
     if not config.announce:
         addresses = tuple(dict.fromkeys((seen, *addresses)))[:MAX_ADDRESSES]
     return Endpoints(Reachability.DIRECT, addresses)

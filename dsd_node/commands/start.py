@@ -49,7 +49,7 @@ async def _serve_until_off_hours(config: NodeConfig, load: Load | None) -> NodeC
     secret, invitation = seeds.secret, seeds.invitation
     ends = transport(config.data_dir, insecure_loopback=config.insecure_loopback, secret=secret, invitation=invitation)
     if config.join and not isinstance(ends, Secure):
-        raise UsageError("nodes without TLS cannot gossip; leave out --join, and give the client each node's address")
+        raise UsageError("nodes without TLS cannot gossip", "leave out --join, and give the client each node's address")
     if isinstance(ends, Secure) and seeds.secret:
         seeds, ends = _as_founder(seeds, ends, config.data_dir)
     metrics, status = Metrics(), NodeStatus(config)

@@ -42,7 +42,7 @@ def unpack(archive: Path, directory: Path) -> None:
         for member in _zip_members(archive) if archive.suffix == ".zip" else _tar_members(archive):
             name, target = _base_name(member.path, archive), _base_name(member.link, archive)
             if (total := total + member.size) > MAX_UNPACKED_BYTES:
-                raise DownloadFailed(f"{archive.name} unpacks to more than {MAX_UNPACKED_BYTES >> 30} GiB; check --releases")
+                raise DownloadFailed(f"{archive.name} unpacks to more than {MAX_UNPACKED_BYTES >> 30} GiB", "check --releases")
             if not WANTED.fullmatch(name):
                 continue
             (directory / name).unlink(missing_ok=True)  # writing must not follow an earlier link
@@ -51,14 +51,14 @@ def unpack(archive: Path, directory: Path) -> None:
             elif source := member.open():
                 _write(source, directory / name)
     except (tarfile.TarError, zipfile.BadZipFile, gzip.BadGzipFile, zlib.error, EOFError, RuntimeError, ValueError) as error:
-        raise DownloadFailed(f"{archive.name} is damaged ({error}); try again later") from None
+        raise DownloadFailed(f"{archive.name} is damaged ({error})", "try again later") from None
 
 
 def _base_name(path: str, archive: Path) -> str:
     """Return the last part of a member's path or link target, after refusing any that could leave the folder on some system."""
     parsed = PurePosixPath(path.replace("\\", "/"))
     if parsed.is_absolute() or ".." in parsed.parts or ":" in path:
-        raise DownloadFailed(f"{archive.name} has a path outside its folder ({path[:200]!r}); check --releases")
+        raise DownloadFailed(f"{archive.name} has a path outside its folder ({path[:200]!r})", "check --releases")
     return parsed.name
 
 

@@ -38,9 +38,9 @@ def download(asset: Asset, path: Path, advance: Callable[[int], None]) -> None:
             size += file.write(chunk)
             advance(len(chunk))
     if size < asset.size:
-        raise DownloadFailed(f"{asset.name} ended after {size} of {asset.size} bytes; try again")
+        raise DownloadFailed(f"{asset.name} ended after {size} of {asset.size} bytes", "try again")
     if digest.hexdigest() != asset.sha256:
-        raise DownloadFailed(f"{asset.name} does not match its published SHA-256; try again, or from another network")
+        raise DownloadFailed(f"{asset.name} does not match its published SHA-256", "try again, or from another network")
 
 
 def _chunks(url: str, max_bytes: int) -> Iterator[bytes]:
@@ -50,7 +50,7 @@ def _chunks(url: str, max_bytes: int) -> Iterator[bytes]:
         with closing(_opener().open(request, timeout=TIMEOUT_SECONDS)) as response:
             while chunk := response.read(CHUNK_BYTES):
                 if (max_bytes := max_bytes - len(chunk)) < 0:
-                    raise DownloadFailed(f"{url} is larger than expected; try again, or from another network")
+                    raise DownloadFailed(f"{url} is larger than expected", "try again, or from another network")
                 yield chunk
     except urllib.error.HTTPError as error:
         error.close()
@@ -58,10 +58,10 @@ def _chunks(url: str, max_bytes: int) -> Iterator[bytes]:
             raise NotPublished(f"{url} does not exist") from None
         # GitHub allows an address 60 API requests an hour, and the users of a VPN share theirs.
         advice = "try again in an hour, or without a VPN" if error.code in (403, 429) else "try again later"
-        raise DownloadFailed(f"{url} answered with HTTP {error.code}; {advice}") from None
+        raise DownloadFailed(f"{url} answered with HTTP {error.code}", advice) from None
     except (OSError, ValueError, http.client.HTTPException) as error:
         reason = error.reason if isinstance(error, urllib.error.URLError) else error
-        raise DownloadFailed(f"cannot download {url} ({reason}); check the network, and try again") from None
+        raise DownloadFailed(f"cannot download {url} ({reason})", "check the network, and try again") from None
 
 
 class _HttpsOnly(urllib.request.BaseHandler):
@@ -69,7 +69,7 @@ class _HttpsOnly(urllib.request.BaseHandler):
 
     def default_open(self, request: urllib.request.Request) -> None:
         if request.type != "https":
-            raise DownloadFailed(f"{request.full_url} is not an HTTPS address; check --releases")
+            raise DownloadFailed(f"{request.full_url} is not an HTTPS address", "check --releases")
 
 
 def _opener() -> urllib.request.OpenerDirector:

@@ -84,7 +84,7 @@ class Setup:
                     advice = "choose another --backend, or update DSD"
                 elif backends[-1] == "rocm":
                     advice = f"install the ROCm version in the archive's name, or run {SETUP} --backend auto"
-                raise BuildUnusable(f"the {backends[-1]} build cannot be used: {error}; {advice}") from None
+                raise BuildUnusable(f"the {backends[-1]} build cannot be used: {error}", advice) from None
 
     def _package_works(self) -> bool:
         """Return whether the llama.cpp in Python's environment already uses a GPU, as the wheel for macOS does."""
@@ -138,12 +138,14 @@ class Setup:
         with suppress(EOFError):
             if sys.stdin and sys.stdin.isatty():
                 return input("Download? [Y/n] ").strip().lower() in ("", "y", "yes")
-        raise UsageError(f"there is no terminal to confirm the download; run {SETUP} --yes")
+        raise UsageError("there is no terminal to confirm the download", f"run {SETUP} --yes")
 
     def _install(self, tag: str, backend: str, assets: Sequence[Asset]) -> None:
         needed, free = DISK_FACTOR * sum(asset.size for asset in assets), shutil.disk_usage(gpu_build.root()).free
         if free < needed:
-            raise StorageFull(f"{gpu_build.root()} needs {needed / 1e6:.0f} MB, and {free / 1e6:.0f} are free; free disk space")
+            raise StorageFull(
+                f"{gpu_build.root()} needs {needed / 1e6:.0f} MB, and {free / 1e6:.0f} are free", "free disk space"
+            )
         record = Record(self._choice, tag, backend, f"{tag}-{backend}-{secrets.token_hex(4)}")
         directory = gpu_build.root() / record.directory
         directory.mkdir()
@@ -189,7 +191,7 @@ class Setup:
                 try:
                     lock_file(lock.fileno())
                 except BlockingIOError:
-                    raise UsageError(f"another {SETUP} is running; wait until it ends") from None
+                    raise UsageError(f"another {SETUP} is running", "wait until it ends") from None
                 self._record = gpu_build.read_record()
                 gpu_build.remove_unused()  # what a killed run has left
                 yield
@@ -197,8 +199,8 @@ class Setup:
             raise
         except OSError as error:
             if error.errno in StorageFull.NUMBERS:
-                raise StorageFull(f"cannot write to {root} ({error.strerror}); free disk space") from None
-            raise UsageError(f"cannot write to {root} ({error.strerror}); check its owner and permissions") from None
+                raise StorageFull(f"cannot write to {root} ({error.strerror})", "free disk space") from None
+            raise UsageError(f"cannot write to {root} ({error.strerror})", "check its owner and permissions") from None
 
 
 def _download_with_bar(asset: Asset, path: Path) -> None:

@@ -47,7 +47,7 @@ class Target:
         system, processor = SYSTEMS.get(sys.platform), PROCESSORS.get(platform.machine().lower())
         if system is None or processor is None or (system, processor) == ("macos", "x64"):
             advice = "build it yourself, and set DSD_LLAMA_LIBRARY to its library"
-            raise UsageError(f"llama.cpp publishes no GPU build for {sys.platform} on {platform.machine()}; {advice}")
+            raise UsageError(f"llama.cpp publishes no GPU build for {sys.platform} on {platform.machine()}", advice)
         return cls(system, processor)
 
     @property
@@ -66,7 +66,7 @@ def parse_assets(reply: bytes) -> dict[str, Asset]:
             )
             assets[asset.name] = asset
     except (ValueError, KeyError, TypeError, AttributeError, OverflowError, RecursionError):
-        raise DownloadFailed("the reply is not a list of llama.cpp's archives; check the proxy and --releases") from None
+        raise DownloadFailed("the reply is not a list of llama.cpp's archives", "check the proxy and --releases") from None
     return assets
 
 

@@ -26,7 +26,9 @@ class Hours:
             match = _PERIOD.fullmatch(period.strip())
             start, end = (60 * int(match[at]) + int(match[at + 1] or 0) for at in (1, 3)) if match else (0, 0)
             if start == end or start >= DAY_MINUTES or end > DAY_MINUTES:
-                raise UsageError(f"--hours is {text[:40]!r}; write periods of the 24-hour clock, such as 22-7 or 9-12,14:30-18")
+                raise UsageError(
+                    f"--hours is {text[:40]!r}", "write periods of the 24-hour clock, such as 22-7 or 9-12,14:30-18"
+                )
             minutes.update(minute % DAY_MINUTES for minute in range(start, end + DAY_MINUTES * (end < start)))
         return cls(frozenset(minutes))
 

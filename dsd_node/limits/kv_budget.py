@@ -137,7 +137,7 @@ class KvBudget:
         """
         holding = self.sessions[session_id]
         if nbytes > holding.most:
-            raise OutOfCapacity(f"the session reserved {holding.most} bytes, not {nbytes}; open a larger one")
+            raise OutOfCapacity(f"the session reserved {holding.most} bytes, not {nbytes}", "open a larger one")
         holding.wanted = max(nbytes, holding.held)
         return self._try_to_grow(session_id)
 

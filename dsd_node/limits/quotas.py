@@ -47,7 +47,7 @@ class Limits:
 
     def __post_init__(self) -> None:
         if not 0 < self.peer_share <= 1:
-            raise UsageError(f"a peer's share is {self.peer_share}; it must be above 0 and at most 1")
+            raise UsageError(f"a peer's share is {self.peer_share}", "it must be above 0 and at most 1")
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,7 +80,7 @@ class Pool:
         """Acquire `amount` for `peer`, or raise OutOfCapacity. The error has a retry hint unless `amount` can never fit."""
         share = share_of(self.total, self._peer_share, stranger=stranger)
         if amount > share:
-            raise OutOfCapacity(f"you may hold {share} {self._unit} here, not {amount}; ask for less, or another node")
+            raise OutOfCapacity(f"you may hold {share} {self._unit} here, not {amount}", "ask for less, or another node")
         match self.blocked(peer, amount, stranger=stranger):
             case Blocked.PEER:
                 raise self._refusals.later(f"you hold {self._held[peer]} {self._unit} here, and may hold {share}", peer)

@@ -58,7 +58,7 @@ class Refusals:
     def later(self, why: str, holds_share: PeerId | None = None) -> OutOfCapacity:
         hints = self._hints if holds_share is None else self._own_hints[holds_share]
         retry_after = hints.make(time.monotonic(), RETRY_SECONDS)
-        return OutOfCapacity(f"{why}; try again later, or another node", retry_after=retry_after)
+        return OutOfCapacity(why, "try again later, or another node", retry_after=retry_after)
 
     def freed(self, peer: PeerId, *, holds_more: bool) -> None:
         """Record that `peer` released some of the resource, and drop its retry schedule if it holds no more."""

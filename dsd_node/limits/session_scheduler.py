@@ -167,7 +167,7 @@ class SessionScheduler:
         if growing and (has_stalled or len(growing) == self._quotas.sessions):
             if self._budget.sessions[latest := growing[-1]].is_elastic:
                 self._hold_place(latest, now)
-                return {latest: OutOfCapacity("the session was suspended to free KV cache; resume it", retry_after=0.0)}
+                return {latest: OutOfCapacity("the session was suspended to free KV cache", "resume it", retry_after=0.0)}
             # An admitted request may be waiting for an old peer's session at a later stage. Its client joins again.
             if place := next(reversed(self.queue.admitted.values()), None):
                 self.queue.remove(place.session_id, place.peer)
@@ -226,11 +226,11 @@ class SessionScheduler:
 
     def _require_unused(self, session_id: bytes) -> None:
         if session_id in self.queue.waiting or session_id in self._quotas:
-            raise Refused("this session id is already in use; generate another")
+            raise Refused("this session id is already in use", "generate another")
 
     def _behind_queue(self, remedy: str) -> OutOfCapacity:
         why = f"{len(self.queue.waiting)} requests are waiting for KV cache here"
-        return OutOfCapacity(f"{why}; {remedy}", retry_after=RETRY_SECONDS)
+        return OutOfCapacity(why, remedy, retry_after=RETRY_SECONDS)
 
     def _hold_place(self, session_id: bytes, now: float) -> None:
         """Keep the front of the queue for a session that has to end for lack of KV cache, until its client resumes it."""
@@ -270,4 +270,4 @@ class SessionScheduler:
 
 
 def preemption() -> PeerLost:
-    return PeerLost("the idle session was preempted to free KV cache; open it again")
+    return PeerLost("the idle session was preempted to free KV cache", "open it again")

@@ -149,7 +149,7 @@ class DialBack:
     def _check_rate_limit(self, host: str, now: float) -> None:
         wait = self._dialled_at.get(host, now - PAUSE_SECONDS) + PAUSE_SECONDS - now
         if wait > 0 or self._in_flight >= MAX_CONCURRENT_DIALS:
-            raise OutOfCapacity("dial-backs are rate limited; try again in a moment", retry_after=max(wait, 0.5))
+            raise OutOfCapacity("dial-backs are rate limited", "try again in a moment", retry_after=max(wait, 0.5))
         self._dialled_at[host] = now
         self._dialled_at.move_to_end(host)
         if len(self._dialled_at) > MAX_HOSTS:
@@ -163,5 +163,5 @@ def calling_host(peer: str) -> str:
     """
     origin = origin_of(peer)
     if origin.relay:
-        raise Refused("a relayed call has no address to dial back; ask a directly reachable peer")
+        raise Refused("a relayed call has no address to dial back", "ask a directly reachable peer")
     return origin.host

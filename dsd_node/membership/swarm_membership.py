@@ -46,7 +46,7 @@ def find_seeds(join: Sequence[str], *, private: bool, data_dir: Path | None) -> 
     if not private or seeds.anchor is not None:
         return seeds
     if join:
-        raise UsageError("the swarm given by --join is not private; leave out --private, or --join to start one of your own")
+        raise UsageError("the swarm given by --join is not private", "leave out --private", "--join to start one of your own")
     secret = secrets.token_bytes(SECRET_BYTES)
     return Seeds((), swarm_id(secret), secret)
 

@@ -165,8 +165,9 @@ class UsefulnessWatch:
         for address, is_copy in zip(suspects, await asyncio.gather(*map(self._is_copy_at, suspects)), strict=True):
             if is_copy:
                 raise UsageError(
-                    f"the node at {address} has the same key as this one, so one's data directory is a copy; "
-                    f"give this node an empty --data-dir, or delete its key in {self._config.data_dir}"
+                    f"the node at {address} has the same key as this one, so one's data directory is a copy",
+                    "give this node an empty --data-dir",
+                    f"delete its key in {self._config.data_dir}",
                 )
 
     async def _is_copy_at(self, address: Address) -> bool:

@@ -40,9 +40,9 @@ async def choose_model(
     if membership and membership.relies_on_lan and not membership.gossiper.has_met.is_set():
         raise NoPeers(membership.lan.blocked.problem or NOT_ON_LAN)
     if config.join and not records:
-        raise NoPeers("no peer given by --join responded with a model; check that they are running, or pass --model")
+        raise NoPeers("no peer given by --join responded with a model", "check that they are running", "pass --model")
     if records and all(record.role is Role.RELAY for record in records):
-        raise NoPeers("this swarm has only relays so far; pass --model to choose what it serves")
+        raise NoPeers("this swarm has only relays so far", "pass --model to choose what it serves")
     status.fell_back_to_toy = True
     return None, records
 

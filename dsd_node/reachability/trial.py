@@ -43,4 +43,4 @@ async def ask_running_node(transport: Secure, local: Address) -> Endpoints:
         record = record_from_wire(peer_pb2.PeerRecord.FromString(signed.record))
         if record.peer == transport.peer_id:
             return Endpoints(record.reachability, record.addresses, record.relays)
-    raise NoPeers("your node has not joined the swarm yet; see its log")
+    raise NoPeers("your node has not joined the swarm yet", "see its log")

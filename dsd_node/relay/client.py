@@ -125,7 +125,7 @@ class RelayClient:
         now = asyncio.get_running_loop().time
         address = await working_address(self._transport, addresses, peer) if len(addresses) > 1 else addresses[0]
         if address is None:
-            raise PeerLost(f"the relay at {addresses[0]} cannot be reached; check that its dsd-node is running")
+            raise PeerLost(f"the relay at {addresses[0]} cannot be reached", "check that its dsd-node is running")
         # A router without NAT loopback hides its public address from the LAN, but that is the one which callers need.
         advertised = addresses[0] if scope_of(addresses[0].host) is Scope.INTERNET else address
         async with self._transport.channel(address, peer) as channel:
@@ -137,7 +137,7 @@ class RelayClient:
                     async with asyncio.timeout(CONNECT_SECONDS):
                         first = await anext(messages, relay_pb2.RegisterResponse())
                 except TimeoutError:
-                    raise TimedOut(f"the relay at {address} did not answer in time; it may be overloaded") from None
+                    raise TimedOut(f"the relay at {address} did not answer in time", "it may be overloaded") from None
                 if not 0 < first.port < 1 << 16:
                     raise ProtocolError(f"the relay at {address} names no valid port")
                 relay, public = Address(address.host, first.port), Address(advertised.host, first.port)
@@ -191,7 +191,7 @@ class RelayClient:
                 self._working[peer] = public, round_trip
                 self._on_change()
             await asyncio.sleep(CHECK_SECONDS)
-        raise PeerLost(f"the relay at {relay} does not forward connections; check that its firewall lets that port through")
+        raise PeerLost(f"the relay at {relay} does not forward connections", "check that its firewall lets that port through")
 
     async def _reaches_itself(self, relay: Address) -> bool:
         myself = self._transport.peer_id

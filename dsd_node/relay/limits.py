@@ -29,7 +29,9 @@ class RelayConfig:
 
     def __post_init__(self) -> None:
         if not self.megabits > 0:
-            raise UsageError(f"a relay's bandwidth must be above 0 Mbit/s, not {self.megabits}; to disable it, use --relay off")
+            raise UsageError(
+                f"a relay's bandwidth must be above 0 Mbit/s, not {self.megabits}", "to disable it, use --relay off"
+            )
 
 
 def parse_nodes(text: str) -> int:
@@ -56,7 +58,7 @@ class Slots:
     def hold(self, *key: str) -> Iterator[None]:
         """Hold one of the key's slots. Raises OutOfCapacity if it has none left."""
         if self._held[key] >= self._limit:
-            raise OutOfCapacity(f"the relay is at its limit of {self._limit} {self._unit}; use another relay")
+            raise OutOfCapacity(f"the relay is at its limit of {self._limit} {self._unit}", "use another relay")
         self._held[key] += 1
         try:
             yield

@@ -144,11 +144,11 @@ class Relay(relay_pb2_grpc.RelayServiceServicer):
         name = relayed_name(self._transport.caller(context))
         key = name_hash(name)
         if not (self.port and self._max_nodes and self._is_reachable()):
-            raise Refused("this node does not relay; use another relay")
+            raise Refused("this node does not relay", "use another relay")
         if request.swarm != self._swarm:
-            raise Refused("this relay belongs to another swarm; use that swarm's join token")
+            raise Refused("this relay belongs to another swarm", "use that swarm's join token")
         if key not in self._nodes and len(self._nodes) >= self._max_nodes:
-            raise OutOfCapacity(f"the relay is at its limit of {self._max_nodes} nodes; use another relay")
+            raise OutOfCapacity(f"the relay is at its limit of {self._max_nodes} nodes", "use another relay")
         with self._nodes_per_host.hold(origin_of(context.peer()).quota_key):
             if key in self._nodes:  # The node may have changed networks, which its old connection has not noticed.
                 self._nodes[key].end()
@@ -309,4 +309,4 @@ def _listen_on_first(host: str, ports: list[int]) -> socket.socket:
         with suppress(OSError):
             return socket.create_server(("::" if both else host, port), family=family, dualstack_ipv6=both)
     address = Address(host, ports[0])
-    raise AddressInUse(f"cannot relay on {address}; the port is in use or the host is not local: try another address")
+    raise AddressInUse(f"cannot relay on {address}", "the port is in use or the host is not local: try another address")

@@ -123,7 +123,7 @@ class DraftService(drafter_pb2_grpc.DraftServiceServicer):
         rule = rule_from_wire(request.sampling)
         capacity, limit = request.capacity, self._source.shape.max_positions + MAX_BRANCHES
         if not 0 < capacity <= limit:
-            raise Refused(f"the drafter supports 1 to {limit} tokens, not {capacity}; ask for fewer")
+            raise Refused(f"the drafter supports 1 to {limit} tokens, not {capacity}", "ask for fewer")
         if len(request.caller_tag) > MAX_CALLER_TAG_BYTES:
             raise ProtocolError(f"a caller tag has at most {MAX_CALLER_TAG_BYTES} bytes, not {len(request.caller_tag)}")
         caller = f"{owner}:{request.caller_tag.hex()}" if request.caller_tag and self._keep_seconds else None
@@ -162,4 +162,4 @@ async def _next(
         async with asyncio.timeout(seconds):
             return await anext(requests, None)
     except TimeoutError:
-        raise TimedOut(f"the session was closed after {seconds:.0f} idle seconds; open a new one") from None
+        raise TimedOut(f"the session was closed after {seconds:.0f} idle seconds", "open a new one") from None

@@ -140,7 +140,7 @@ class Admission(grpc.aio.ServerInterceptor):
             raise
         except Exception:
             log.exception("an RPC failed with an unexpected error")
-            await abort(context, Refused("the node failed on this call; its log says why"))
+            await abort(context, Refused("the node failed on this call", "its log says why"))
         finally:
             self._quotas.end_call(claim)
             self._calls[peer].pop(task, None)
@@ -157,7 +157,7 @@ class Admission(grpc.aio.ServerInterceptor):
             try:
                 return deserializer(content) if deserializer else content
             except DecodeError:
-                raise ProtocolError("malformed protocol message; run the same release of DSD on both ends") from None
+                raise ProtocolError("malformed protocol message", "run the same release of DSD on both ends") from None
 
         return parse
 
@@ -171,7 +171,7 @@ class Admission(grpc.aio.ServerInterceptor):
 
 
 def _banned() -> Refused:
-    return Refused("this node has banned you; ask its operator, or use another node")
+    return Refused("this node has banned you", "ask its operator, or use another node")
 
 
 def _refusal_by(authenticate: Callable[[], PeerId]) -> Refused | None:

@@ -65,7 +65,7 @@ class NoModel(grpc.GenericRpcHandler):
         return grpc.stream_stream_rpc_method_handler(self._refuse) if needs_model else None
 
     async def _refuse(self, requests: Any, context: Any) -> None:
-        raise Refused(f"{ONLY_RELAYS}; start nodes with a model that join it", code=Code.ONLY_RELAYS)
+        raise Refused(ONLY_RELAYS, "start nodes with a model that join it", code=Code.ONLY_RELAYS)
 
 
 def _while_loading(method: str) -> "grpc.RpcMethodHandler[Any, Any]":
@@ -82,8 +82,8 @@ async def _answer_probe(request: stage_pb2.DescribeRequest, context: Any) -> byt
 
 
 async def _refuse(requests: Any, context: Any) -> None:
-    raise Refused(f"{LOADING}; try again in a moment, or another node", code=Code.LOADING)
+    raise Refused(LOADING, "try again in a moment, or another node", code=Code.LOADING)
 
 
 async def _refuse_as_drafter(requests: Any, context: Any) -> None:
-    raise Refused("this node only drafts; start nodes that serve the model's layers in its swarm")
+    raise Refused("this node only drafts", "start nodes that serve the model's layers in its swarm")

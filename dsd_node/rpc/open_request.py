@@ -57,7 +57,7 @@ def require_layers(request: stage_pb2.OpenSessionRequest, layers: range) -> None
     """Refuse a caller that chose this stage before it moved. The refusal is a loading node's, so the caller chooses again."""
     if request.end_layer and (request.first_layer, request.end_layer) != (layers.start, layers.stop):
         raise Refused(
-            f"{LOADING}, or has just moved to layers {layers.start}:{layers.stop}; choose a pipeline again", code=Code.LOADING
+            f"{LOADING}, or has just moved to layers {layers.start}:{layers.stop}", "choose a pipeline again", code=Code.LOADING
         )
 
 

@@ -87,7 +87,7 @@ class PromisedSessions:
     ) -> stage_pb2.OpenSessionResponse | None:
         """Run `opener`, and return its result or raise its error. Return None if it goes on in the background."""
         if session_id in self._opening:
-            raise Refused("this session id is already in use; generate another")
+            raise Refused("this session id is already in use", "generate another")
 
         async def outcome() -> stage_pb2.OpenSessionResponse | DsdError:
             try:
@@ -139,4 +139,4 @@ def _result_of(task: "asyncio.Task[stage_pb2.OpenSessionResponse | DsdError]") -
 
 
 def _not_opened() -> PeerLost:
-    return PeerLost("the session could not be opened; open it again")
+    return PeerLost("the session could not be opened", "open it again")

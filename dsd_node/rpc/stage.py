@@ -128,7 +128,7 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
             nbytes = self._scheduler.span.kv_bytes(request.reserved_tokens)
             place = place or admission.join(session_id, caller, nbytes, now, is_owner=self._is_owners(context), resumes=resumes)
         if admission.queue.get(session_id, caller) is not place:
-            raise PeerLost("the place in the queue was given up; join it again")
+            raise PeerLost("the place in the queue was given up", "join it again")
         is_advancing = admission.is_advancing(now) or self._scheduler.has_long_job
         return stage_pb2.QueueSessionResponse(position=admission.queue.position(place), is_advancing=is_advancing)
 
@@ -138,7 +138,7 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         options = session_options(request, owner, self._scheduler.span, self._source.shape.num_layers, self.links.bandwidths)
         options = replace(options, is_owners=self._is_owners(context))
         if request.weights_id not in (b"", weights_id_to_wire(self._source.weights_id)):
-            raise Refused(f"{LOADING}, or has just restarted with other weights; choose a pipeline again", code=Code.LOADING)
+            raise Refused(f"{LOADING}, or has just restarted with other weights", "choose a pipeline again", code=Code.LOADING)
         self._require_positions(options.max_tokens or request.capacity)
         opening = Opening(self._kv_request(options, request))
         opener = partial(self._open, session_id, options, opening, next_stage_of(request))
@@ -206,7 +206,7 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         caller = self._transport.caller(context)
         async for piece in request_iterator:
             if self._admission.phase is Phase.CLOSED:  # After a move, a new stream reaches the service that has taken over.
-                raise PeerLost("the stage has unloaded its layers; open a new stream")
+                raise PeerLost("the stage has unloaded its layers", "open a new stream")
             limit, session = 0 if piece.session_id else NO_LIMIT, self.sessions.running.get(piece.session_id)
             if session is not None and session.options.upstream == caller:
                 session.pieces.add(piece)
@@ -300,7 +300,9 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
 
     def _require_positions(self, capacity: int) -> None:
         if not 0 < capacity <= self._source.shape.max_positions:
-            raise Refused(f"the model serves 1 to {self._source.shape.max_positions} positions, not {capacity}; ask for fewer")
+            raise Refused(
+                f"the model serves 1 to {self._source.shape.max_positions} positions, not {capacity}", "ask for fewer"
+            )
 
     async def _session(
         self, session_id: bytes, caller: PeerId, entitled: Callable[[SessionOptions], PeerId], holding: int = 0
@@ -322,7 +324,7 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
                         deadline.reschedule(asyncio.get_running_loop().time())
                     else:
                         await self._early_streams.wait_opened(session_id, caller, holding)
-        raise Refused("there is no such session here; it may have been closed as idle. Open a new one")
+        raise Refused("there is no such session here", "it may have been closed as idle. Open a new one")
 
 
 def kv_budget_bytes(span: Span, source: Model) -> int:
@@ -337,4 +339,4 @@ async def _first(requests: AsyncIterator[Request], empty: Request) -> Request:
         async with asyncio.timeout(MAX_IDLE_SECONDS):
             return await anext(requests, empty)
     except TimeoutError:
-        raise TimedOut(f"the stream has named no session for {MAX_IDLE_SECONDS} seconds; open a new one") from None
+        raise TimedOut(f"the stream has named no session for {MAX_IDLE_SECONDS} seconds", "open a new one") from None

@@ -245,7 +245,7 @@ class GatewayDrafter:
         if candidate.name != request.choice and size.span_bytes(layers) - size.buffers > MAX_DRAFTER_BYTES:
             raise OutOfCapacity(f"it is larger than {MAX_DRAFTER_BYTES / 1e9:g} GB")
         if request.loan and not can_give_way(model):
-            raise OutOfCapacity("only a GGUF drafter can give its memory to a long context; name it with --drafter")
+            raise OutOfCapacity("only a GGUF drafter can give its memory to a long context", "name it with --drafter")
         if request.memory:  # The gateway would refuse it, and be left with none.
             drafter_cache_bytes(model, model.runtime(request.device), request.memory)
         if not (may_download or runtime.is_stored(layers)):

@@ -61,7 +61,7 @@ class BatchItem:
 
 def kv_cache_lost() -> PeerLost:
     """Return the error for a session whose KV cache was lost because the backend exited."""
-    return PeerLost("the session's KV cache is gone; open it again")
+    return PeerLost("the session's KV cache is gone", "open it again")
 
 
 def prepare_item(waiting: QueuedFrame) -> BatchItem | None:

@@ -118,7 +118,7 @@ class Downstream:
         """Return a TimedOut error if the next stage has stopped reading, or else None."""
         if not self._watchdog.has_expired(now):
             return None
-        return TimedOut(f"the stage at {self._address} has stopped reading; it may be frozen")
+        return TimedOut(f"the stage at {self._address} has stopped reading", "it may be frozen")
 
     async def watch(self) -> None:
         try:

@@ -493,4 +493,4 @@ class KvAllocator:
 
 
 def _prefix_evicted() -> PeerLost:
-    return PeerLost("the cached prefix was evicted; open the session without it")
+    return PeerLost("the cached prefix was evicted", "open the session without it")

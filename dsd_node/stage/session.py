@@ -144,7 +144,7 @@ class ServedSession:
     def attach(self) -> None:
         """Claim the session for a stream of frames. Raises Refused if another has it."""
         if self._attached:
-            raise Refused("the session already has a stream of frames; open a session of your own")
+            raise Refused("the session already has a stream of frames", "open a session of your own")
         self._attached = True
         self._served.clear()
 
@@ -174,7 +174,7 @@ class ServedSession:
         if self.options.rule is None:
             raise Refused("this stage is not the last of the session's lane, so it gives no verdicts")
         if self._has_verdict_reader:
-            raise Refused("the session's verdicts are being read already; open a session of your own")
+            raise Refused("the session's verdicts are being read already", "open a session of your own")
         self._has_verdict_reader = True
         while True:
             batch = await self._verdicts.get()
@@ -262,7 +262,7 @@ class ServedSession:
         idle_seconds = self.options.idle_seconds
         limit = idle_seconds if self._attached else min(idle_seconds, FIRST_FRAME_SECONDS)
         if now - self.last_frame_at > limit:
-            return TimedOut(f"the session was closed after {limit:.0f} idle seconds; open a new one")
+            return TimedOut(f"the session was closed after {limit:.0f} idle seconds", "open a new one")
         return None
 
     async def until_closed(self) -> None:

@@ -67,8 +67,8 @@ class SessionTable:
         if self.admission.admits(has_begun=has_begun):
             return
         if self.reloads:
-            raise Refused(f"{LOADING}; try again in a moment", code=Code.LOADING)
-        raise Refused("the node is being shut down and takes no more sessions; open this one at another")
+            raise Refused(LOADING, "try again in a moment", code=Code.LOADING)
+        raise Refused("the node is being shut down and takes no more sessions", "open this one at another")
 
     async def preempt_for(self, session_id: bytes, wanted: KvRequest) -> None:
         """End the idle sessions whose KV cache a new one needs. Raises Refused if the stage does not take it."""

@@ -29,7 +29,7 @@ def time_synthetic_pass(span: Span, rows: int, seed: int = 0, *, is_prompt: bool
     Raises OutOfCapacity if it does not fit, or would displace a conversation's KV cache.
     """
     if isinstance(span, SwappingSpan) and span.would_copy_for(rows):
-        raise OutOfCapacity("a synthetic pass would displace a cached conversation; time it later")
+        raise OutOfCapacity("a synthetic pass would displace a cached conversation", "time it later")
     positions = np.arange(rows, dtype=np.int64)
     hidden = None
     if not span.starts:

@@ -222,7 +222,7 @@ class Coordinator:
             if await asyncio.to_thread(are_copies, served, plan.source):
                 return
         remedy = "stop this machine, and start it with that model"
-        raise UsageError(f"{name} differs too little from the file that is served for a switch; {remedy}")
+        raise UsageError(f"{name} differs too little from the file that is served for a switch", remedy)
 
     async def _lead(self, name: str, plan: ServingPlan, new: OrderedModel) -> None:
         """Perform the leader's actions until the proposed model serves. Raises DsdError."""
@@ -242,7 +242,7 @@ class Coordinator:
                     return
                 case TooLarge(members):
                     shortfall = describe_shortfall(members, plan.size)
-                    raise OutOfCapacity(f"{name} does not fit the swarm: {shortfall}; {TOO_LARGE_ADVICE}")
+                    raise OutOfCapacity(f"{name} does not fit the swarm: {shortfall}", TOO_LARGE_ADVICE)
                 case DsdError() as error:
                     raise error
 

@@ -33,7 +33,7 @@ class SwitchService(switch_pb2_grpc.SwitchServiceServicer):
 
     async def ReportDemand(self, request: switch_pb2.ReportDemandRequest, context: Any) -> switch_pb2.ReportDemandResponse:
         if not self._is_on():
-            raise Refused("this node does not switch models on request; run `dsd use` on the founder")
+            raise Refused("this node does not switch models on request", "run `dsd use` on the founder")
         keys = [f"{model.manifest_hash.hex()} {model.fingerprint.hex()}" for model in request.models[:MAX_STORED_MODELS]]
         if not all(key in self._models for key in keys):
             spans = await asyncio.to_thread(read_stored_spans, self._data_dir)

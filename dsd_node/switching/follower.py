@@ -202,7 +202,7 @@ def as_switch_error(error: Exception) -> DsdError:
     if isinstance(error, DsdError):
         return error
     log.error("a change of model or settings has failed unexpectedly", exc_info=error)
-    return DsdError(f"{type(error).__name__}: {error}; the node's log has the details")
+    return DsdError(f"{type(error).__name__}: {error}", "the node's log has the details")
 
 
 def _layer_bytes(plan: ServingPlan) -> float:

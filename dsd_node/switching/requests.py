@@ -55,7 +55,7 @@ class Report:
 def submit(data_dir: Path, model: str) -> Report:
     """Ask for a switch, in place of any earlier request. Raises UsageError or StorageFull."""
     if not (0 < len(model) <= MAX_MODEL_CHARACTERS and model.isprintable()):
-        raise UsageError("that is not a model's name; `dsd models` lists some")
+        raise UsageError("that is not a model's name", "`dsd models` lists some")
     request = Report(secrets.token_hex(8), model)
     write_json(data_dir / REQUEST_FILE, asdict(request))
     return request

@@ -106,7 +106,7 @@ class Uplink:
                         await asyncio.wait([stage.check])
                     return await _send_padding(stage.striped) if stage.striped else None
         except TimeoutError:
-            raise TimedOut(f"the stage at {shared.address} did not answer in time; it may be overloaded") from None
+            raise TimedOut(f"the stage at {shared.address} did not answer in time", "it may be overloaded") from None
         finally:
             stage.sessions -= 1
 

@@ -58,7 +58,7 @@ class Reassembly:
         try:
             return stage_pb2.Frame.FromString(bytes(content))
         except DecodeError:
-            raise ProtocolError("the pieces do not form a frame; run the same release of DSD on both ends") from None
+            raise ProtocolError("the pieces do not form a frame", "run the same release of DSD on both ends") from None
 
     def close(self) -> None:
         """Drop all pieces, and take no more."""

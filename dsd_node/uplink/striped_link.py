@@ -99,7 +99,7 @@ class StripedLink:
         while True:
             await asyncio.sleep(SILENCE_SECONDS / 8)
             if self.schedule.is_busy and time.perf_counter() - self._heard_at >= SILENCE_SECONDS:
-                raise TimedOut(f"the stage at {self._shared.address} has stopped reading; it may be frozen")
+                raise TimedOut(f"the stage at {self._shared.address} has stopped reading", "it may be frozen")
 
     async def close(self) -> None:
         for flow in list(self.schedule.flows):

@@ -182,7 +182,7 @@ class KeyedSyntax(_BareKeys):
         nested = [(case, kind) for case, kind in others if kind in ("array", "object")]
         scalars = [self._json.scalar(*each) for each in others if each not in nested]
         if None in scalars:
-            raise UsageError("this model's call format cannot enforce multipleOf where a string is allowed too; leave it out")
+            raise UsageError("this model's call format cannot enforce multipleOf where a string is allowed too", "leave it out")
         words = [_with_python(each) if self._form.writes_python else each for each in scalars if each]
         text = " | ".join([text, *words])
         openers = "".join(r"\[" if kind == "array" else "{" for _, kind in nested)

@@ -13,6 +13,6 @@ def text_before(case: Case, end: str, *, is_token: bool) -> str:
     """
     choices = case.choices_of("string")
     if any(f"{choice}{end}".index(end) < len(choice) for choice in choices):
-        raise UsageError("an enum value in the schema contains a closing tag of this model's tool call format; change it")
+        raise UsageError("an enum value in the schema contains a closing tag of this model's tool call format", "change it")
     guards = [] if choices or is_token else [without_early_end(part, end) for part in case.parts]
     return " & ".join(filter(None, [case.text, *guards]))

@@ -18,11 +18,11 @@ class PythonTool:
     def __init__(self, function: Callable[..., Any]) -> None:
         """Raises UsageError if the function cannot be described to a model."""
         if not (inspect.isfunction(function) or inspect.ismethod(function)) or not function.__name__.isidentifier():
-            raise UsageError(f"a tool is of type {type(function).__name__}; pass a function defined with def, or a dict")
+            raise UsageError(f"a tool is of type {type(function).__name__}", "pass a function defined with def, or a dict")
         self.name = function.__name__
         self._function = function
         if any(parameter.kind not in NAMED for parameter in inspect.signature(function).parameters.values()):
-            raise UsageError(f"the tool {self.name} has a parameter that cannot be passed by its name; give each a name")
+            raise UsageError(f"the tool {self.name} has a parameter that cannot be passed by its name", "give each a name")
 
         @wraps(function)
         def collect(**arguments: Any) -> dict[str, Any]:
@@ -33,7 +33,9 @@ class PythonTool:
             schema = self._arguments.json_schema()
         except (PydanticUserError, PydanticUndefinedAnnotation, NameError) as error:
             cause = str(error).partition("\n")[0].partition(". ")[0]
-            raise UsageError(f"the tool {self.name} has no JSON Schema ({cause}); use plain types or pydantic models") from None
+            raise UsageError(
+                f"the tool {self.name} has no JSON Schema ({cause})", "use plain types or pydantic models"
+            ) from None
         for parameter in schema["properties"].values():
             parameter.pop("title", None)  # It only repeats the name, in every prompt.
         described = {"name": self.name, "description": inspect.getdoc(function), "parameters": schema}
@@ -46,5 +48,5 @@ class PythonTool:
         except ValidationError as error:
             first = error.errors(include_input=False, include_url=False)[0]
             cause = f"{'.'.join(map(str, first['loc'])) or 'the arguments'}: {first['msg']}"
-            raise UsageError(f"the call of {self.name} does not fit the function ({cause}); ask the model again") from None
+            raise UsageError(f"the call of {self.name} does not fit the function ({cause})", "ask the model again") from None
         return self._function(**values)

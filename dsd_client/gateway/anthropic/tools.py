@@ -75,7 +75,7 @@ def choose_tools(tools: Sequence[Tool], choice: MessagesToolChoice | None) -> To
         parallel = None if choice.disable_parallel_tool_use is None else not choice.disable_parallel_tool_use
         return ToolChoice.of(functions, "required" if choice.type == "any" else choice.type, parallel)
     if choice.name is None:
-        raise InvalidRequest("a choice of type tool needs a name; add it", "tool_choice.name")
+        raise InvalidRequest("a choice of type tool needs a name", "tool_choice.name", "add it")
     if any(tool.name == choice.name and tool.function is None for tool in tools):
-        raise InvalidRequest("a server tool cannot run here; name a tool with an input_schema", "tool_choice.name")
+        raise InvalidRequest("a server tool cannot run here", "tool_choice.name", "name a tool with an input_schema")
     return ToolChoice.of(functions, "required", parallel=False).only([choice.name])

@@ -30,7 +30,7 @@ def embedding_routes(gateway: Gateway) -> APIRouter:
         """Return a vector of length 1 for each text."""
         texts = [body.input] if isinstance(body.input, str) else body.input
         if not texts:
-            raise InvalidRequest("input is empty; send at least one text", "input")
+            raise InvalidRequest("input is empty", "input", "send at least one text")
         work = gateway.embedder.embed(
             texts, body.model, truncate=body.truncate is not False, dimensions=body.dimensions, reserve=reserve_for(request)
         )

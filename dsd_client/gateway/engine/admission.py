@@ -65,10 +65,10 @@ class Admission:
         Raises OutOfCapacity if they do not fit now, and UsageError if they exceed the total capacity.
         """
         if answers > self._config.running + self._config.waiting:
-            raise UsageError(f"{answers} completions in one request exceed this gateway's capacity; ask for fewer")
+            raise UsageError(f"{answers} completions in one request exceed this gateway's capacity", "ask for fewer")
         if self._admitted + answers > self._config.running + self._config.waiting:
             raise OutOfCapacity(
-                f"{self.running} completions are running and {self.waiting} are waiting, which is this gateway's limit; "
+                f"{self.running} completions are running and {self.waiting} are waiting, which is this gateway's limit",
                 "try again later",
                 retry_after=self.retry_seconds,
             )

@@ -6,7 +6,7 @@ from typing import NoReturn, TypeVar
 
 from dsd_client.gateway.engine.admission import MAX_ADMITTED
 from dsd_client.gateway.protocol.inference import Chat, InferenceRequest, Infill, RawPrompts
-from dsd_core.errors import DsdError, OutOfCapacity
+from dsd_core.errors import DsdError, ErrorText, OutOfCapacity
 from dsd_core.tasks import first_of
 
 MAX_SHORT_CHARACTERS = 32 << 10
@@ -54,7 +54,7 @@ class SerialQueue:
     async def run(self, job: Callable[[], Awaitable[Result]]) -> Result:
         """Wait for the earlier jobs, and return the result of `job`. Raises OutOfCapacity if the queue is full."""
         if self._jobs >= MAX_WAITING:
-            message = f"{self._jobs} long prompts are waiting to be tokenized; try again later"
+            message = ErrorText(f"{self._jobs} long prompts are waiting to be tokenized", "try again later")
             raise OutOfCapacity(message, retry_after=RETRY_SECONDS)
         self._jobs += 1
         try:

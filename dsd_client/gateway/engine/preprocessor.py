@@ -147,7 +147,9 @@ class Preprocessor:
         with _blaming("prompt"):
             prompts = await asyncio.to_thread(lambda: [target.tokens(prompt, context=most) for prompt in raw.prompts])
         if request.prompt_logprobs and (tokens := sum(map(len, prompts)) * request.choices) > MAX_BATCH_SCORED_TOKENS:
-            message = f"prompt has {tokens} tokens to score, but the limit is {MAX_BATCH_SCORED_TOKENS}; send a smaller batch"
+            message = ErrorText(
+                f"prompt has {tokens} tokens to score, but the limit is {MAX_BATCH_SCORED_TOKENS}", "send a smaller batch"
+            )
             raise InvalidRequest(message, "prompt")
         return await self._with_constraints(request, await self._generation(request, prompts, caller, context, Counter()))
 
@@ -161,7 +163,9 @@ class Preprocessor:
         if fim is None and infill.fallback:
             return await self._chat(request, infill.fallback, caller, context, allow_oversized)
         if fim is None:
-            raise InvalidRequest("this model has no fill-in-the-middle tokens; serve a code model, or send no suffix", "suffix")
+            raise InvalidRequest(
+                "this model has no fill-in-the-middle tokens", "suffix", "serve a code model, or send no suffix"
+            )
         with _blaming("prompt"):
             built = await asyncio.to_thread(
                 lambda: [fim.prompt(target, prefix, infill.suffix, infill.files, length, most) for prefix in infill.prefixes]
@@ -252,7 +256,7 @@ def _truncated_length(request: InferenceRequest, context: int) -> int:
 
 def _require_batch_size(prompts: int, choices: int) -> None:
     if prompts * choices > MAX_BATCH:
-        raise InvalidRequest(f"n asks for {prompts * choices} completions, but the limit is {MAX_BATCH}; ask for fewer", "n")
+        raise InvalidRequest(f"n asks for {prompts * choices} completions, but the limit is {MAX_BATCH}", "n", "ask for fewer")
 
 
 @contextmanager

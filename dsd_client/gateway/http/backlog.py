@@ -37,7 +37,7 @@ class Backlog:
         size = len(await request.body()) + await self._continued_bytes(request)
         if self._requests >= MIN_BACKLOG_REQUESTS and self._bytes + size > MAX_BACKLOG_BYTES:
             message = f"{self._requests} requests of {self._bytes >> 20} MiB are open, which is this gateway's limit"
-            raise OutOfCapacity(f"{message}; try again later", retry_after=self._admission.retry_seconds)
+            raise OutOfCapacity(message, "try again later", retry_after=self._admission.retry_seconds)
         self._requests, self._bytes = self._requests + 1, self._bytes + size
         try:
             yield

@@ -6,12 +6,12 @@ import re
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
-from dsd_core.errors import UsageError
+from dsd_core.errors import ErrorText, UsageError
 from dsd_core.written_text import detect_encoding
 
 MAX_KEY_BYTES = 1 << 20
 """Maximum size of an API key file, in bytes."""
-WRONG_KEY = "the API key is missing or wrong; send `Authorization: Bearer KEY` or `x-api-key: KEY`"
+WRONG_KEY = ErrorText("the API key is missing or wrong", "send `Authorization: Bearer KEY` or `x-api-key: KEY`")
 
 
 class Keys:
@@ -47,24 +47,24 @@ def read_keys(file: Path) -> list[str]:
         with file.open("rb") as opened:
             content = opened.read(MAX_KEY_BYTES + 1)
     except OSError as error:
-        raise UsageError(f"the API keys in {file} cannot be read ({error.strerror}); name a file with --api-keys") from None
+        raise UsageError(f"the API keys in {file} cannot be read ({error.strerror})", "name a file with --api-keys") from None
     if len(content) > MAX_KEY_BYTES:
-        raise UsageError(f"{file} has more than {MAX_KEY_BYTES} bytes; name a file with an API key on each line")
+        raise UsageError(f"{file} has more than {MAX_KEY_BYTES} bytes", "name a file with an API key on each line")
     keys = []
     # Not splitlines(): it also breaks at form feeds and U+2028, which would turn the rest of a comment into a key.
     lines = re.split(r"\r\n?|\n", content.decode(detect_encoding(content), errors="replace"))
     for number, line in enumerate(lines, 1):
         key = re.sub(r"(^|\s)#.*", "", line).strip()
         if not re.fullmatch(r"[!-~]*", key):
-            raise UsageError(f"{file}, line {number} is not an API key; write ASCII without blanks, and # before a comment")
+            raise UsageError(f"{file}, line {number} is not an API key", "write ASCII without blanks, and # before a comment")
         if key:
             keys.append(key)
     if not keys:
-        raise UsageError(f"there is no API key in {file}; write one on each line")
+        raise UsageError(f"there is no API key in {file}", "write one on each line")
     return keys
 
 
 def _validated(key: str) -> str:
     if not (key and key.isascii()):
-        raise UsageError("an API key must be non-empty ASCII; choose another with --api-key, or DSD_API_KEY")
+        raise UsageError("an API key must be non-empty ASCII", "choose another with --api-key", "DSD_API_KEY")
     return key

@@ -85,7 +85,7 @@ class ModelPicker:
         called = (each for _, each in named if is_name_of(name, _full_name(each)) or is_name_of(name, each.model.name))
         stored = dict(named).get(name.removesuffix(":latest")) or next(called, None)
         if stored is None and not inventory.is_final and not inventory.models:
-            raise NotReady("the founder does not say which models are stored; try again, or see `dsd status`")
+            raise NotReady("the founder does not say which models are stored", "try again, or see `dsd status`")
         if stored is None or (inventory.refusal and router.is_former(name)):
             return None
         if self._is_ordered(stored.model):
@@ -161,7 +161,7 @@ class ModelPicker:
     def stop(self) -> None:
         """End the wait of all requests."""
         for wait in self._waits.values():
-            wait.error = PeerLost("the gateway was told to stop; ask again when it is back")
+            wait.error = PeerLost("the gateway was told to stop", "ask again when it is back")
 
     async def _find_patiently(self, name: str | None) -> StoredModel | None:
         give_up_at = time.monotonic() + ANSWER_SECONDS
@@ -174,7 +174,7 @@ class ModelPicker:
     async def _switch_to(self, model: OrderedModel) -> ServedModel:
         name = advertised_name(model.name)
         if sum(wait.requests for wait in self._waits.values()) >= MAX_WAITING:
-            raise OutOfCapacity(f"{MAX_WAITING} requests wait for another model already; try again later", retry_after=10.0)
+            raise OutOfCapacity(f"{MAX_WAITING} requests wait for another model already", "try again later", retry_after=10.0)
         wait, give_up_at = self._waits.setdefault(model, _Wait()), time.monotonic() + WAIT_SECONDS
         wait.requests += 1
         try:
@@ -182,7 +182,7 @@ class ModelPicker:
                 if wait.error:
                     raise wait.error
                 if time.monotonic() > give_up_at:
-                    raise TimedOut(f"the swarm has not switched to {name!r} in {WAIT_SECONDS:.0f} s; see `dsd status`")
+                    raise TimedOut(f"the swarm has not switched to {name!r} in {WAIT_SECONDS:.0f} s", "see `dsd status`")
                 await asyncio.sleep(POLL_SECONDS)
             return served
         finally:

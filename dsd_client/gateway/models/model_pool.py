@@ -12,7 +12,7 @@ from typing import Any
 
 from dsd_client.client import Client
 from dsd_client.gateway.models.served_model import ServedModel
-from dsd_core.errors import NoPeers, OutOfCapacity, PeerLost, TimedOut, UsageError, VocabularyMismatch
+from dsd_core.errors import ErrorText, NoPeers, OutOfCapacity, PeerLost, TimedOut, UsageError, VocabularyMismatch
 from dsd_core.membership.record import ModelIdentity, PeerRecord, is_same_model
 from dsd_core.network.joining.last_swarm import LastSwarm
 from dsd_core.pipelines.needs import SwarmModel
@@ -77,7 +77,7 @@ class ModelPool:
             return
         idle = [model for model in self.loaded if not model.requests and model is not self.default]
         if not idle:
-            message = f"the gateway is using {MAX_LOADED_MODELS} other models, which is its limit; try again later"
+            message = ErrorText(f"the gateway is using {MAX_LOADED_MODELS} other models, which is its limit", "try again later")
             raise OutOfCapacity(message, retry_after=FAILURE_SECONDS)
         min(idle, key=lambda model: model.used_at).is_retired = True
 

@@ -131,7 +131,7 @@ class ModelRouter:
             return loaded  # It lacks layers for now, which is a 503 and not a 404.
         if default is None or self.is_former(name):
             return None
-        raise ModelNotFound(f"there is no such model here; there is {' and '.join(map(repr, self.names))}")
+        raise ModelNotFound("there is no such model here", f"there is {' and '.join(map(repr, self.names))}")
 
     def is_served(self, name: str) -> bool:
         """Return whether `name` means the default model, or another that takes requests now."""

@@ -63,7 +63,7 @@ class ServedModel:
             self.used_at = time.monotonic()
 
     def retirement_error(self) -> NotReady:
-        return NotReady(f"the gateway has unloaded {self.name!r}; ask again")
+        return NotReady(f"the gateway has unloaded {self.name!r}", "ask again")
 
     async def close(self) -> None:
         await cancel_all([self._search] if self._search else [])

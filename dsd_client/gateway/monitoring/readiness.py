@@ -46,7 +46,7 @@ class Readiness:
         except DsdError as error:
             self._failure = error
         except TimeoutError:
-            self._failure = TimedOut(f"the swarm did not answer in {CANARY_SECONDS:.0f} s; it may be overloaded")
+            self._failure = TimedOut(f"the swarm did not answer in {CANARY_SECONDS:.0f} s", "it may be overloaded")
         self._probed_at = _now()
 
 

@@ -159,17 +159,17 @@ class GenerateRequest(GenerationFields):
     def as_inference(self, default_limit: int) -> InferenceRequest:
         """Return the internal request. Raises InvalidRequest for contradictory fields."""
         if self.raw and (field := next((name for name in ("system", "context") if getattr(self, name)), None)):
-            raise InvalidRequest("it needs the chat template, which `raw` bypasses; leave one out", field)
+            raise InvalidRequest("it needs the chat template, which `raw` bypasses", field, "leave one out")
         prompt = self._prompt()
         if self.images and not isinstance(prompt, Chat):
-            raise InvalidRequest("they need the chat template, not `raw`, `suffix` or `template`; leave one out", "images")
+            raise InvalidRequest("they need the chat template, not `raw`, `suffix` or `template`", "images", "leave one out")
         return replace(self._inference(prompt, default_limit, {"messages": "prompt"}), preceding_tokens=self.context or ())
 
     def _prompt(self) -> Chat | RawPrompts | Infill:
         prompt = self.prompt or ""
         if self.template and not self.template.startswith(OWN_TEMPLATE):
             if self.raw:
-                raise InvalidRequest("`raw` bypasses every template; leave one out", "template")
+                raise InvalidRequest("`raw` bypasses every template", "template", "leave one out")
             values = {".Prompt": prompt, ".System": self.system or "", ".Suffix": self.suffix or ""}
             return RawPrompts([render_template(self.template, values)])
         if self.suffix:

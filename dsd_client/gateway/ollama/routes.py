@@ -21,14 +21,15 @@ from dsd_client.gateway.ollama.requests import GenerateRequest, OllamaChatReques
 from dsd_client.gateway.ollama.schemas import ChatResponse, GenerateResponse, ModelList, OllamaVersion, PullResponse, ShownModel
 from dsd_client.gateway.ollama.writer import NDJSON, OllamaWriter, empty_response, encode_line, shown_name
 from dsd_client.gateway.protocol.errors import NotReady
-from dsd_core.errors import ModelNotFound, UsageError
+from dsd_core.errors import ErrorText, ModelNotFound, UsageError
 
 VERSION = "0.12.11"
 """The release of Ollama whose fields these routes have. Apps refuse older ones: Copilot asks for 0.6.4."""
 LINES: dict[int | str, dict[str, Any]] = {200: {"content": {NDJSON: {}}}}
-NO_DOWNLOAD = (
-    "that model is not available here, and a request downloads none; run `dsd use MODEL` on the machine that created the "
-    "swarm, or start the gateway with `--embedding-model MODEL`"
+NO_DOWNLOAD = ErrorText(
+    "that model is not available here, and a request downloads none",
+    "run `dsd use MODEL` on the machine that created the swarm",
+    "start the gateway with `--embedding-model MODEL`",
 )
 UNSUPPORTED = {
     "create": "DSD has no Modelfiles; send `system` and `options` with each request, or create the model in Ollama "

@@ -7,6 +7,7 @@ import re
 from collections.abc import Mapping
 
 from dsd_client.chat.messages import InvalidRequest
+from dsd_core.errors import ErrorText
 
 OWN_TEMPLATE = "{{/* The model's own chat template renders "
 """The start of the template in /api/show. A request that sends it back gets the model's own."""
@@ -15,7 +16,9 @@ MAX_RENDERED_CHARACTERS = 4 << 20
 MAX_COPIES = 4
 """How often a template may repeat its fields. The memory of waiting requests is bounded by the size of their bodies."""
 ACTION = re.compile(r"\{\{(-\s)?([^{}]*?)(\s-)?\}\}")
-UNSUPPORTED = "only .System, .Prompt, .Suffix, .Response, and `if`, `else` and `end` are supported; send the text with `raw`"
+UNSUPPORTED = ErrorText(
+    "only .System, .Prompt, .Suffix, .Response, and `if`, `else` and `end` are supported", "send the text with `raw`"
+)
 
 
 def render_template(template: str, values: Mapping[str, str]) -> str:
@@ -47,5 +50,5 @@ def render_template(template: str, values: Mapping[str, str]) -> str:
                 raise InvalidRequest(UNSUPPORTED, "template")
     limit = min(MAX_RENDERED_CHARACTERS, len(template) + MAX_COPIES * sum(map(len, values.values())))
     if sum(map(len, parts)) > limit:
-        raise InvalidRequest(f"it writes more than {limit} characters; repeat its fields less often", "template")
+        raise InvalidRequest(f"it writes more than {limit} characters", "template", "repeat its fields less often")
     return "".join(parts)

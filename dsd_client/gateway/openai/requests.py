@@ -123,7 +123,7 @@ class CompletionRequest(Asked):
         """Return the internal request. Raises InvalidRequest for contradictory fields."""
         texts = [prompt for prompt in self.prompts if isinstance(prompt, str)]
         if self.suffix and (self.echo or not texts):
-            raise InvalidRequest("suffix needs a text prompt, and no echo; leave out one of them", "suffix")
+            raise InvalidRequest("suffix needs a text prompt, and no echo", "suffix", "leave out one of them")
         request = self._inference(Infill(texts, self.suffix) if self.suffix else RawPrompts(self.prompts), {})
         is_scored = bool(self.echo) and self.logprobs is not None
         return replace(request, choices=self.n or 1, logprobs=self.logprobs, prompt_logprobs=is_scored)

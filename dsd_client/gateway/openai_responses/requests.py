@@ -82,7 +82,7 @@ class ResponseRequest(GenerationFields, TemplateFields):
         """Return the chat for `instructions` and the whole conversation `items`. Raises InvalidRequest if it is empty."""
         messages = as_messages(items)
         if not messages:
-            raise InvalidRequest("there is nothing to answer; send some input", "input")
+            raise InvalidRequest("there is nothing to answer", "input", "send some input")
         if self.instructions:
             # Many templates take a single system message.
             has_system = messages[0]["role"] in ("system", "developer")

@@ -57,7 +57,7 @@ class ResponseStore:
         """Return the caller's stored response with this id, or raise NotRemembered for the request field `param`."""
         self._drop_expired()
         if (caller, response) not in self._stored:
-            raise NotRemembered("there is no such response here any more; send the conversation itself", param)
+            raise NotRemembered("there is no such response here any more", param, "send the conversation itself")
         return self._stored[caller, response]
 
     def drop(self, caller: str, response: str) -> None:
@@ -77,7 +77,7 @@ class ResponseStore:
             elif item.id in known:
                 found.append(known[item.id])
             else:
-                raise NotRemembered("there is no such item here any more; send the item itself", f"input.{place}.id")
+                raise NotRemembered("there is no such item here any more", f"input.{place}.id", "send the item itself")
         return found
 
     def _entries(self, caller: str) -> Iterator[tuple[tuple[str, str], StoredResponse]]:

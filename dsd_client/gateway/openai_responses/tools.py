@@ -151,7 +151,7 @@ def choose_tools(
     if named and not names:
         if mode == "auto":
             return ToolChoice.of(tools, "none")
-        raise InvalidRequest("tool_choice demands a hosted tool, which cannot run here; name a function", "tool_choice")
+        raise InvalidRequest("tool_choice demands a hosted tool, which cannot run here", "tool_choice", "name a function")
     return ToolChoice.of(tools, mode, parallel and isinstance(choice, FlatAllowedTools)).only(names)
 
 

@@ -127,7 +127,7 @@ class ResizingSpan(SharedCacheSpan):
     def _require_fit(self, allocation: Allocation, occupancy: Occupancy) -> None:
         """Raise OutOfCapacity unless the KV cache holds `occupancy`, or can be resized for it."""
         if len(occupancy.capacities) > self._max_sessions:
-            raise OutOfCapacity(f"{self._max_sessions} sessions are open, the most that llama.cpp can hold; ask another node")
+            raise OutOfCapacity(f"{self._max_sessions} sessions are open, the most that llama.cpp can hold", "ask another node")
         if self._holds(occupancy):
             return
         size = self._needs_after_resize(occupancy)
@@ -141,7 +141,7 @@ class ResizingSpan(SharedCacheSpan):
 
     def _refusal(self, tokens: int, size: CacheSize) -> OutOfCapacity:
         need = f"{tokens} tokens need {self.kv_bytes(tokens)} bytes, more than is left"
-        return OutOfCapacity(f"{need}; ask for fewer, or close other programs that use this machine's memory")
+        return OutOfCapacity(need, "ask for fewer, or close other programs that use this machine's memory")
 
     # -- KV cache size -------------------------------------------------------------------------------------------------
 

@@ -59,7 +59,7 @@ class GgufModel:
         cutter = Cutter(model, weights.tensors)
         width, rows = weights.tensors["token_embd.weight"].shape
         if width != model.number("embedding_length"):
-            raise InvalidWeights(f"{weights.file} has an embedding width that contradicts its metadata; download it again")
+            raise InvalidWeights(f"{weights.file} has an embedding width that contradicts its metadata", "download it again")
         sizes = model.num_layers, cutter.hidden_size, rows, model.number("context_length")
         quantisation = quantisation_name(weights.header.value("general.file_type"), weights.tensors.values())
         shape = ModelShape(_manifest_hash(model, weights), *sizes, fingerprint=weights.fingerprint(), quantisation=quantisation)
@@ -92,7 +92,7 @@ class GgufModel:
 
     def tokenizer(self) -> Tokenizer:
         if self.weights.header.value("tokenizer.ggml.model") in (None, "none"):
-            raise ModelNotFound(f"{self.name} comes without a tokenizer; choose another conversion of the model")
+            raise ModelNotFound(f"{self.name} comes without a tokenizer", "choose another conversion of the model")
         from dsd_core.backends.llama_cpp.tokenizer.template_process import MAX_TEMPLATE_BYTES
         from dsd_core.backends.llama_cpp.tokenizer.vocabulary import TEMPLATE, load_vocabulary
 
@@ -100,7 +100,7 @@ class GgufModel:
         templates = (value for key, value in stored.items() if key.startswith(TEMPLATE))
         if self.is_from_peers and max(map(len, templates), default=0) > MAX_TEMPLATE_BYTES:
             too_long = f"a chat template of more than {MAX_TEMPLATE_BYTES} bytes"
-            raise UnsupportedModel(f"{self.weights.file} has {too_long}; name your own copy of the model with --model")
+            raise UnsupportedModel(f"{self.weights.file} has {too_long}", "name your own copy of the model with --model")
         return load_vocabulary(self.vocabulary_file(), is_from_peers=self.is_from_peers)
 
     def generation_settings(self) -> Mapping[str, Any]:
@@ -167,6 +167,6 @@ def write_vocabulary(weights: Weights, overrides: Mapping[str, bytes] | None = N
             atomic_file.replace(path, content)
     except OSError as error:
         raise StorageFull(
-            f"the vocabulary cannot be stored in {path.parent} ({error.strerror or error}); free disk space, or set HF_HOME"
+            f"the vocabulary cannot be stored in {path.parent} ({error.strerror or error})", "free disk space, or set HF_HOME"
         ) from error
     return path

@@ -49,7 +49,7 @@ OUT_OF_MEMORY = re.compile(r"out ?of ?\w* ?memory|(failed|unable) to allocate", 
 def require_dtype(dtype: str) -> None:
     """Reject any dtype but auto or float32: the GGUF file fixes the weight types, and activations are float32."""
     if dtype not in DTYPES:
-        raise UsageError(f"a GGUF file fixes its own weight types, so {dtype[:100]!r} is not available; leave --dtype out")
+        raise UsageError(f"a GGUF file fixes its own weight types, so {dtype[:100]!r} is not available", "leave --dtype out")
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,7 +82,7 @@ class GgufRuntime:
         chosen = choose_all(devices, wanted)
         # On Vulkan, build 9222 gave wrong logits in every session of a hybrid but the first.
         if cutter.is_recurrent and worker.quirks.is_early and chosen[0].kind != CPU:
-            raise UsageError("this llama.cpp cannot serve hybrids on a GPU; install a newer one, or use --device cpu")
+            raise UsageError("this llama.cpp cannot serve hybrids on a GPU", "install a newer one", "use --device cpu")
         others = [device.name for device in devices if device not in chosen]
         cutter = cutter.with_quirks(worker.quirks)
         machine = MachineMemory.of(wanted, devices)
@@ -112,9 +112,9 @@ class GgufRuntime:
 
     def deterministic(self) -> "GgufRuntime":
         if self.chosen.kind != CPU:
-            raise UsageError(f"--deterministic does not work on {self.device}; add --device cpu, or leave it out")
+            raise UsageError(f"--deterministic does not work on {self.device}", "add --device cpu", "leave it out")
         if not self.cutter.family.can_compact:
-            raise UsageError(f"--deterministic does not work with {self.cutter.model.architecture} models; leave it out")
+            raise UsageError(f"--deterministic does not work with {self.cutter.model.architecture} models", "leave it out")
         return replace(self, is_deterministic=True)
 
     def with_head(self, head: HeadPlan) -> "GgufRuntime":

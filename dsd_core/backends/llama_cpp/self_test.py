@@ -26,7 +26,7 @@ def check_rollback(span: Span, architecture: str) -> None:
         failure = error.cause
     if failure:
         span.close()
-        raise UnsupportedModel(f"{architecture} failed the self-test of rollback ({failure}); choose another architecture")
+        raise UnsupportedModel(f"{architecture} failed the self-test of rollback ({failure})", "choose another architecture")
 
 
 def check_state_reset(span: Span, device: str) -> None:
@@ -42,7 +42,7 @@ def check_state_reset(span: Span, device: str) -> None:
         outputs.append(np.frombuffer(output.hidden.data, np.float32) if output.hidden else np.asarray(output.scores))
     if np.std(outputs[1] - outputs[0]) > RESET_TOLERANCE * np.std(outputs[0]):
         span.close()
-        raise UnsupportedModel(f"llama.cpp does not clear recurrent states on {device}; use another build, or --device cpu")
+        raise UnsupportedModel(f"llama.cpp does not clear recurrent states on {device}", "use another build", "--device cpu")
 
 
 def _first_failure(span: Span) -> str:

@@ -123,7 +123,7 @@ class SharedCacheSpan(SwappingSpan):
         self._finish_swap_in(source)
         self._ensure_capacity(Allocation(tokens, source, len(line)))
         if source.closed or (source.stored is None and not source.branches.has_cached(line)):
-            raise OutOfCapacity("part of the prefix has left the cache; prefill it again")
+            raise OutOfCapacity("part of the prefix has left the cache", "prefill it again")
         if source.stored is not None:
             return self._swap_in(source, len(line), tokens, replaces_source=False)
         copied = self._add(self._sequences.copy_prefix(source.branches, line, tokens))

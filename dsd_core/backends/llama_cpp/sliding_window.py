@@ -133,7 +133,7 @@ class WindowedSpan(LlamaSpan):
     def _load(self) -> None:
         super()._load()
         if self._window != self._file.window:
-            raise UnsupportedModel(f"llama.cpp uses a window of {self._window} tokens, not the file's; add --swa-full")
+            raise UnsupportedModel(f"llama.cpp uses a window of {self._window} tokens, not the file's", "add --swa-full")
         self._max_tokens = max_window_tokens(self._window)
 
     # -- eviction ------------------------------------------------------------------------------------------------------
@@ -146,7 +146,7 @@ class WindowedSpan(LlamaSpan):
             own.window, own.floor = self._window, 0
         first = first_position(tree, rows)
         if not own.has_window(first):
-            raise PeerLost(f"the sliding window before token {first} has left the KV cache; open the session again")
+            raise PeerLost(f"the sliding window before token {first} has left the KV cache", "open the session again")
         if own.is_prefilling:
             del own.prompt_ends[1 if own.is_tool_step else 0 :]
             if len(rows.asked):
@@ -159,7 +159,7 @@ class WindowedSpan(LlamaSpan):
         trunk = _trunk_end(tree)
         stop = min(least + EVICTION_TOKENS, min(first, trunk.position + 1) - self._window)
         if stop < least:
-            raise OutOfCapacity(f"over {MAX_ROLLBACK_TOKENS} tokens follow the token tree's first fork; use fewer branches")
+            raise OutOfCapacity(f"over {MAX_ROLLBACK_TOKENS} tokens follow the token tree's first fork", "use fewer branches")
         self._run(self._sequences.settle(), {})
         self._save_checkpoints(own, trunk, first, stop)
         lengths = [(sequence, last.position + 1) for sequence, last in (tree.tips | tree.parked).items()]
@@ -169,7 +169,7 @@ class WindowedSpan(LlamaSpan):
 
     def _require_window(self, kv_cache: SessionKvCache, length: int) -> WindowedCache:
         if not (own := windowed(kv_cache)).can_start_from(length):
-            raise OutOfCapacity(f"the sliding window before token {length} has left the KV cache; prefill it again")
+            raise OutOfCapacity(f"the sliding window before token {length} has left the KV cache", "prefill it again")
         return own
 
     # -- checkpoints ---------------------------------------------------------------------------------------------------

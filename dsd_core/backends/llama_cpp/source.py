@@ -45,7 +45,7 @@ def find(name: str) -> GgufModel | None:
         if name not in SHORT_NAMES or "gguf" in SHORT_NAMES[name].lower():  # That would fetch every quantisation.
             raise
         repository_id = SHORT_NAMES[name].partition(":")[0]
-        raise type(error)(f"{error.cause}; fetch it once with: hf download {repository_id}") from error
+        raise type(error)(error.cause, f"fetch it once with: hf download {repository_id}") from error
     if not files:
         return None
     weights = Weights.of(files)
@@ -58,7 +58,7 @@ def find_files(name: str) -> tuple[Sequence[StoredFile], str]:
     path = _path(name)
     if path is not None and path.is_file():
         if path.suffix == ".safetensors":
-            raise ModelNotFound(f"{name} is one file of a model; name its directory")
+            raise ModelNotFound(f"{name} is one file of a model", "name its directory")
         return _parts(path), ""
     if path is not None and path.is_dir():
         return _in_directory(path, ""), ""
@@ -115,7 +115,7 @@ def _parts(path: Path) -> list[StoredFile]:
     parts = [path.with_name(name) for name in part_names(path.name)]
     for part in parts:
         if not part.exists():
-            raise InvalidWeights(f"{part.name} is missing in {path.parent}, a part of the same model; download it too")
+            raise InvalidWeights(f"{part.name} is missing in {path.parent}, a part of the same model", "download it too")
     return [LocalFile.open(part) for part in parts]
 
 
@@ -123,17 +123,17 @@ def _not_downloaded(name: str, manifest: Manifest | None) -> ModelNotFound:
     own = name.partition(":")[2][:200]
     if name.startswith(LM_STUDIO):
         advice = suggest_local_name(name, lm_studio_models(), "download it there, or see `dsd models`")
-        return ModelNotFound(f"LM Studio has no model {own!r} on this machine; {advice}")
+        return ModelNotFound(f"LM Studio has no model {own!r} on this machine", advice)
     pull = "download it with `ollama pull`"
     if manifest is not None and "model" not in manifest.layers:
         causes = "it is a cloud or MLX model, or its manifest is damaged"
-        return ModelNotFound(f"Ollama's {own!r} has no GGUF weights here: {causes}; pull it again, or choose another tag")
+        return ModelNotFound(f"Ollama's {own!r} has no GGUF weights here: {causes}", "pull it again, or choose another tag")
     if manifest is not None:
-        return ModelNotFound(f"Ollama's {own!r} is incomplete on this machine; {pull}")
+        return ModelNotFound(f"Ollama's {own!r} is incomplete on this machine", pull)
     advice = suggest_local_name(name, ollama_models(), f"{pull}, or set OLLAMA_MODELS")
-    return ModelNotFound(f"Ollama has no model {own!r} on this machine; {advice}")
+    return ModelNotFound(f"Ollama has no model {own!r} on this machine", advice)
 
 
 def _missing(name: str) -> ModelNotFound:
     beside = (str(each) for each in Path(name).expanduser().parent.glob("*.gguf"))
-    return ModelNotFound(f"there is no file {name[:200]}; {suggest_name(name, beside, 'check the path')}")
+    return ModelNotFound(f"there is no file {name[:200]}", f"{suggest_name(name, beside, 'check the path')}")

@@ -191,7 +191,7 @@ class LlamaSpan(ResizingSpan):
         except PeerLost as error:  # llama.cpp aborted: the file is not what it expects
             self._worker.close()
             what, layers = error.cause, f"{self.layers.start}:{self.layers.stop}"
-            raise UnsupportedModel(f"layers {layers} cannot be served: {what}; choose others") from error
+            raise UnsupportedModel(f"layers {layers} cannot be served: {what}", "choose others") from error
         except BaseException:
             self._worker.close()
             raise
@@ -235,7 +235,7 @@ class LlamaSpan(ResizingSpan):
         kv_cache = rows.kv_cache
         assert isinstance(kv_cache, LlamaSessionCache), "the KV cache belongs to this backend"
         if kv_cache.closed:
-            return PeerLost("the session's KV cache is gone; open it again")
+            return PeerLost("the session's KV cache is gone", "open it again")
         self._finish_swap_in(kv_cache)
         self._sequences.free(kv_cache.branches, rows.freed)
         try:

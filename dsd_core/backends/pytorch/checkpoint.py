@@ -101,11 +101,12 @@ class Checkpoint:
     def _check(self, piece: Piece) -> None:
         stored = self._source.tensors.get(piece.name)
         if stored is None:
-            raise InvalidWeights(f"{self._source.repository} lacks the tensor {piece.name}; download it again")
+            raise InvalidWeights(f"{self._source.repository} lacks the tensor {piece.name}", "download it again")
         if stored.shape != tuple(piece.into.shape):
             raise InvalidWeights(
                 f"the tensor {piece.name} of {self._source.repository} has the shape {list(stored.shape)}, but its "
-                f"config asks for {list(piece.into.shape)}; download it again"
+                f"config asks for {list(piece.into.shape)}",
+                "download it again",
             )
 
     def _by_file(self, pieces: list[Piece]) -> Mapping[str, list[Piece]]:
@@ -117,7 +118,7 @@ class Checkpoint:
     def _path(self, file: str) -> Path:
         path = self._source.repository.fetch(file)
         if path is None:
-            raise InvalidWeights(f"{self._source.repository} lacks {file}, which its index names; download it again")
+            raise InvalidWeights(f"{self._source.repository} lacks {file}, which its index names", "download it again")
         if (checksum := self._source.repository.checksum(file)) is not None:
             require_intact(path, checksum)
         return path
@@ -136,7 +137,7 @@ def _find_prefix(names: Mapping[str, object], embedding: str) -> str:
     for prefix in PREFIXES:
         if f"{prefix}{embedding}.weight" in names:
             return prefix
-    raise InvalidWeights(f"the checkpoint has no tensor {PREFIXES[0]}{embedding}.weight; download the model again")
+    raise InvalidWeights(f"the checkpoint has no tensor {PREFIXES[0]}{embedding}.weight", "download the model again")
 
 
 def _split_fused(name: str) -> tuple[str, str | None]:

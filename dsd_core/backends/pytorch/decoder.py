@@ -110,7 +110,7 @@ def _build(config: Any, family: Family, layers: range, dtype: torch.dtype) -> An
             base: Any = AutoModel.from_config(span_config(config, layers), dtype=dtype, attn_implementation=attention.NAME)
     except (ValueError, TypeError, KeyError, RuntimeError, ArithmeticError) as error:
         raise UnsupportedModel(
-            f"transformers cannot build this {config.model_type} model ({one_line(error)}); check its config.json"
+            f"transformers cannot build this {config.model_type} model ({one_line(error)})", "check its config.json"
         ) from error
     if layers.start > 0:
         setattr(base, family.embedding, nn.Identity())
@@ -140,7 +140,7 @@ def _require_filled(module: nn.Module) -> None:
     for name, buffer in module.named_buffers(recurse=False):
         if buffer.isnan().any():
             raise UnsupportedModel(
-                f"transformers left {type(module).__name__}.{name} empty; install the version in constraints.txt"
+                f"transformers left {type(module).__name__}.{name} empty", "install the version in constraints.txt"
             )
 
 
@@ -149,7 +149,7 @@ def _require_memory(base: Any, head_elements: int, dtype: torch.dtype, device: t
     needed, available = elements * dtype.itemsize, available_bytes(device)
     if available is not None and needed > available:
         raise OutOfCapacity(
-            f"the layers need {needed} bytes of memory and {available} are left; choose fewer layers or a smaller dtype"
+            f"the layers need {needed} bytes of memory and {available} are left", "choose fewer layers or a smaller dtype"
         )
 
 
@@ -175,7 +175,7 @@ def _head_name(source: StoredModel, family: Family, checkpoint: Checkpoint) -> s
     """Return the name of the tensor to use as the LM head. A stored head wins even if the config says tied: it may differ."""
     own = checkpoint.head_name(family.head)
     if own is None and not source.config.tie_word_embeddings:
-        raise InvalidWeights(f"{source.repository} lacks the tensor {family.head[0]}; download it again")
+        raise InvalidWeights(f"{source.repository} lacks the tensor {family.head[0]}", "download it again")
     return own or checkpoint.base_name(f"{family.embedding}.weight")
 
 

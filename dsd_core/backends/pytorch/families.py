@@ -69,18 +69,18 @@ def require_supported(model_type: object) -> str:
     """Return the model type of a model's text decoder. Raises UnsupportedModel if it is not supported."""
     name = TEXT_DECODERS.get(str(model_type), str(model_type))
     if name not in FAMILIES:
-        raise UnsupportedModel(f"the architecture {name!r} is not supported; choose one of {', '.join(FAMILIES)}")
+        raise UnsupportedModel(f"the architecture {name!r} is not supported", f"choose one of {', '.join(FAMILIES)}")
     return name
 
 
 def require_servable(config: Any) -> None:
     """Raise UnsupportedModel, naming the setting, if a config uses a feature that would be computed incorrectly."""
     if getattr(config, "quantization_config", None):
-        raise UnsupportedModel("quantized weights are not supported; choose a checkpoint in bf16, fp16 or fp32")
+        raise UnsupportedModel("quantized weights are not supported", "choose a checkpoint in bf16, fp16 or fp32")
     if getattr(config, "use_bidirectional_attention", False) or not getattr(config, "is_causal", True):
-        raise UnsupportedModel("the model attends to later tokens, so it cannot decode; choose a causal model")
+        raise UnsupportedModel("the model attends to later tokens, so it cannot decode", "choose a causal model")
     if getattr(config, "attn_logit_softcapping", None) is not None:
-        raise UnsupportedModel("attn_logit_softcapping is not supported; choose a model without it")
+        raise UnsupportedModel("attn_logit_softcapping is not supported", "choose a model without it")
 
 
 def span_config(config: Any, layers: range) -> Any:

@@ -80,7 +80,7 @@ class KvStore:
         """
         other._require_open()
         if not other.tree.has(line):
-            raise OutOfCapacity("part of the prefix to copy was freed; prefill it again")
+            raise OutOfCapacity("part of the prefix to copy was freed", "prefill it again")
         slots = other.tree.slots_of(line)
         runs = np.split(slots, np.flatnonzero(np.diff(slots) != 1) + 1) if len(slots) else []
         for layer, source in zip(self._layers, other._layers, strict=True):
@@ -154,7 +154,7 @@ def _require(nbytes: int, slots: int, device: torch.device) -> None:
 
 
 def _refusal(nbytes: int, slots: int) -> str:
-    return ErrorText(f"{slots} slots need {nbytes} bytes, more than is left; close sessions or ask for fewer slots")
+    return ErrorText(f"{slots} slots need {nbytes} bytes, more than is left", "close sessions or ask for fewer slots")
 
 
 def _allocate(layout: KvLayout, slots: int, device: torch.device) -> Iterator[torch.Tensor]:

@@ -70,10 +70,10 @@ def resolve(model: str) -> ModelSource:
     name = embedded.name_of(model)
     repository = Directory(embedded.DIRECTORIES[name]) if name in embedded.DIRECTORIES else _repository(model)
     if {Path(file).suffix for file in repository.files} & {".gguf", ".safetensors"} == {".gguf"}:
-        raise ModelNotFound(f"{repository} has only GGUF weights; add a quantisation, as in {repository}:Q4_K_M")
+        raise ModelNotFound(f"{repository} has only GGUF weights", f"add a quantisation, as in {repository}:Q4_K_M")
     settings = read_json(repository, CONFIG)
     if settings is None:
-        raise ModelNotFound(f"{repository} has no {CONFIG}; name the directory or repository of a model")
+        raise ModelNotFound(f"{repository} has no {CONFIG}", "name the directory or repository of a model")
     config = _text_config(settings, repository)
     shards = weight_files(repository)
     stamps = {file: file_stamp(repository.directory / file) for file in shards if not _is_pinned(repository, file)}
@@ -91,19 +91,19 @@ def _repository(model: str) -> Repository:
         path = Path(model).expanduser()
         is_directory, exists = path.is_dir(), path.exists()
     except RuntimeError:
-        raise ModelNotFound(f"there is no user whose home is meant by {model[:100]!r}; check the path") from None
+        raise ModelNotFound(f"there is no user whose home is meant by {model[:100]!r}", "check the path") from None
     except (OSError, ValueError):  # a name too long for any file, or with a null byte in it
-        raise ModelNotFound(f"{model[:100]!r} can be neither a directory nor an id; check the spelling") from None
+        raise ModelNotFound(f"{model[:100]!r} can be neither a directory nor an id", "check the spelling") from None
     if is_directory:
         return Directory(path)
     if exists or model.startswith((".", "/", "~")) or model.partition("@")[0].count("/") > 1:
         what_to_do = suggest_name(
             str(path), sibling_model_directories(path), "check the path, or give a hub id like Qwen/Qwen3-8B"
         )
-        raise ModelNotFound(f"there is no model directory {model}; {what_to_do}")
+        raise ModelNotFound(f"there is no model directory {model}", what_to_do)
     if not is_hub_id(model):
         what_to_do = suggest_name(model, known_models(model), "name a directory, or an id like Qwen/Qwen3-8B")
-        raise ModelNotFound(f"the hub has no model {model[:100]!r}; {what_to_do}")
+        raise ModelNotFound(f"the hub has no model {model[:100]!r}", what_to_do)
     from dsd_core.hub.remote import HubRepository
 
     return HubRepository.find(model)
@@ -136,7 +136,7 @@ def _build_config(settings: dict[str, Any], family: str, repository: Repository)
         config: PretrainedConfig = AutoConfig.for_model(family, **known)
     except (StrictDataclassError, ValueError, TypeError, KeyError, AttributeError) as error:
         raise UnsupportedModel(
-            f"the {CONFIG} of {repository} does not describe a {family} model ({one_line(error)}); correct it"
+            f"the {CONFIG} of {repository} does not describe a {family} model ({one_line(error)})", "correct it"
         ) from error
     return config
 

@@ -55,12 +55,12 @@ class TorchRuntime:
         return tensors.wire_dtype(self.torch_dtype)
 
     def deterministic(self) -> "TorchRuntime":
-        raise UsageError("--deterministic needs llama.cpp; serve a GGUF model or add :Q8_0 to the name, or leave it out")
+        raise UsageError("--deterministic needs llama.cpp", "serve a GGUF model or add :Q8_0 to the name, or leave it out")
 
     def with_memory(self, options: MemoryOptions) -> "TorchRuntime":
         if options.cpu_moe or options.kv_cache_type != "f16":
             flag = "--cpu-moe" if options.cpu_moe else "--kv-cache-type"
-            raise UsageError(f"{flag} needs llama.cpp; serve a GGUF model or add :Q8_0 to the name, or leave it out")
+            raise UsageError(f"{flag} needs llama.cpp", "serve a GGUF model or add :Q8_0 to the name, or leave it out")
         return self
 
     def size(self, positions: int, sessions: int = 1) -> ModelSize:

@@ -231,7 +231,7 @@ class Span:
         hidden: torch.Tensor = output.last_hidden_state[0]
         if not _is_finite(hidden):
             rows.kv.erase(rows.slots)
-            raise UnsupportedModel(f"values left the range of {self.dtype}; serve this model with --dtype bf16 or fp32")
+            raise UnsupportedModel(f"values left the range of {self.dtype}", "serve this model with --dtype bf16 or fp32")
         return hidden
 
     def _embedding_input(self, rows: SpanInput) -> dict[str, torch.Tensor]:
@@ -249,7 +249,7 @@ class Span:
         if len(rows.slot_positions) > rows.kv.capacity:
             raise OutOfCapacity(f"the session reserved {rows.kv.capacity} slots and uses {len(rows.slot_positions)}")
         if self._fixed_positions is not None and int(rows.positions.max()) >= self._fixed_positions:
-            raise PromptTooLong(f"the model serves {self._fixed_positions} positions; shorten the prompt or the completion")
+            raise PromptTooLong(f"the model serves {self._fixed_positions} positions", "shorten the prompt or the completion")
 
 
 @cache
@@ -271,7 +271,7 @@ def choose_device(device: str) -> torch.device:
         chosen = torch.device(device)
         torch.empty(0, device=chosen)
     except (RuntimeError, AssertionError) as error:
-        raise UsageError(f"there is no device {device!r} here; use cpu, cuda or auto") from error
+        raise UsageError(f"there is no device {device!r} here", "use cpu, cuda or auto") from error
     return chosen
 
 
@@ -280,7 +280,7 @@ def choose_dtype(dtype: str, device: torch.device, source: StoredModel) -> torch
     if dtype in DTYPE_NAMES:
         return DTYPE_NAMES[dtype]
     if dtype != "auto":
-        raise UsageError(f"there is no dtype {dtype!r}; use auto, fp32, bf16 or fp16")
+        raise UsageError(f"there is no dtype {dtype!r}", "use auto, fp32, bf16 or fp16")
     if device.type == "cpu":
         return torch.float32
     embedding = family_of(source.config).embedding
@@ -291,7 +291,7 @@ def choose_dtype(dtype: str, device: torch.device, source: StoredModel) -> torch
 def _require_layers(source: StoredModel, layers: range) -> None:
     if layers.step != 1 or not 0 <= layers.start < layers.stop <= source.num_layers:
         raise InvalidSpan(
-            f"{source.name} has the layers 0:{source.num_layers}, not {layers.start}:{layers.stop}; choose among them"
+            f"{source.name} has the layers 0:{source.num_layers}, not {layers.start}:{layers.stop}", "choose among them"
         )
 
 

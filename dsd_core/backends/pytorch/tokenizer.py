@@ -38,7 +38,7 @@ def load_tokenizer(source: StoredModel) -> "PreTrainedTokenizerBase":
         )
     except (OSError, ValueError, KeyError, TypeError, ImportError) as error:
         raise ModelNotFound(
-            f"{source.repository} has no usable tokenizer ({one_line(error)}); choose a model that comes with one"
+            f"{source.repository} has no usable tokenizer ({one_line(error)})", "choose a model that comes with one"
         ) from error
     # Output is streamed, so spaces must not be removed afterwards. Some configs, such as SmolLM3's, ask for that.
     tokenizer.clean_up_tokenization_spaces = False

@@ -63,5 +63,5 @@ class WeightFile:
 def float_dtype(name: str, stored: str) -> torch.dtype:
     """Return the PyTorch dtype of a stored weight. Raises UnsupportedModel for quantised types (integers and 8-bit floats)."""
     if stored not in DTYPES:
-        raise UnsupportedModel(f"{name} is stored as {stored}, which is not supported; choose a checkpoint in BF16 or F32")
+        raise UnsupportedModel(f"{name} is stored as {stored}, which is not supported", "choose a checkpoint in BF16 or F32")
     return DTYPES[stored]

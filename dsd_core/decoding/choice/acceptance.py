@@ -91,13 +91,13 @@ class Adaptive:
 
     def __post_init__(self) -> None:
         if not 0 <= self.most <= MAX_TOLERANCE_NATS:
-            raise UsageError(f"the tolerance is {self.most}; it must be between 0 and {MAX_TOLERANCE_NATS:.0f} nats")
+            raise UsageError(f"the tolerance is {self.most}", f"it must be between 0 and {MAX_TOLERANCE_NATS:.0f} nats")
         if not self.drift_budget >= 0:
-            raise UsageError(f"the drift budget is {self.drift_budget}; it must be at least 0 nats")
+            raise UsageError(f"the drift budget is {self.drift_budget}", "it must be at least 0 nats")
         if not 0 <= self.latency_factor <= 1:
-            raise UsageError(f"the latency factor is {self.latency_factor}; it must be between 0 and 1")
+            raise UsageError(f"the latency factor is {self.latency_factor}", "it must be between 0 and 1")
         if self.window < 0:
-            raise UsageError(f"the late rule's window is {self.window}; it must be at least 0")
+            raise UsageError(f"the late rule's window is {self.window}", "it must be at least 0")
 
     def forgive(self, verdict: Verdict, drafts: Sequence[TreeToken], drifted: float) -> RelaxedDraft | None:
         scores = {candidate.token: candidate.score for candidate in verdict.top}

@@ -76,7 +76,7 @@ class SamplingParams:
 
 def _require(holds: bool, name: str, value: object, range_: str) -> None:
     if not holds:
-        raise UsageError(f"{name} is {value}; it must be {range_}")
+        raise UsageError(f"{name} is {value}", f"it must be {range_}")
 
 
 def adjusted(

@@ -104,7 +104,7 @@ def verdict(
     best = perturbed.best(count).tolist()
     margin = perturbed.scores.item(best[0]) - perturbed.scores.item(best[1]) if len(best) > 1 else math.inf
     if math.isnan(margin):
-        raise ProtocolError("the logits are not finite; a stage of the lane may be broken")
+        raise ProtocolError("the logits are not finite", "a stage of the lane may be broken")
     choice = TokenId(perturbed.tokens.item(best[0]))
     if not rule.top_count:
         return Verdict(row, choice, margin)
@@ -127,7 +127,7 @@ def _scoring_verdict(row: TreeTokenId, logits: NDArray[np.float32], rule: Choice
     if position >= len(rule.scored_tokens) or rule.scored_tokens[position] >= logits.size:
         raise ProtocolError(f"the prompt to score has no token of the vocabulary at position {position}")
     if not math.isfinite(logits.max()):
-        raise ProtocolError("the logits are not finite; a stage of the lane may be broken")
+        raise ProtocolError("the logits are not finite", "a stage of the lane may be broken")
     found = _greedy_verdict(row, logits, max(1, rule.top_count))
     gap = float(logits[rule.scored_tokens[position]]) - float(logits[found.choice])
     log_prob = max(MIN_LOG_PROB, found.top[0].log_prob + gap)

@@ -208,9 +208,9 @@ class Config:
 
     def _unsupported(self, what: str) -> DsdError:
         return UnsupportedModel(
-            f"{self._place} cannot be quantised here: {what} is not converted, only plain {', '.join(ARCHITECTURES)}; "
-            "name it without a quantisation, or take a GGUF file of it"
+            f"{self._place} cannot be quantised here: {what} is not converted, only plain {', '.join(ARCHITECTURES)}",
+            "name it without a quantisation, or take a GGUF file of it",
         )
 
     def _damaged(self, why: str) -> DsdError:
-        return InvalidWeights(f"the config.json of {self._place} does not describe the model: {why}; download it again")
+        return InvalidWeights(f"the config.json of {self._place} does not describe the model: {why}", "download it again")

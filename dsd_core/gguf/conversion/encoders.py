@@ -121,7 +121,7 @@ def _hyperparameters(settings: Mapping[str, Any], place: str) -> tuple[dict[str,
         if not 0 < (epsilon := float(settings.get("layer_norm_eps", 1e-12))) < 1:
             raise ValueError("the epsilon is out of range")
     except (LookupError, TypeError, ValueError, OverflowError) as error:
-        raise InvalidWeights(f"the {CONFIG} of {place} does not describe the model; download it again") from error
+        raise InvalidWeights(f"the {CONFIG} of {place} does not describe the model", "download it again") from error
     fixed: dict[str, Value] = {"general.architecture": "bert", "bert.attention.causal": False}
     return {**fixed, "bert.attention.layer_norm_epsilon": epsilon, **sizes}, first_position
 
@@ -137,9 +137,9 @@ def _pooling(repository: Repository) -> Pooling:
             raise _unsupported(place, f"a model with the module {min(others)[:100]!r}")
         settings = read_json(repository, f"{folders['Pooling']}/{CONFIG}") if re.fullmatch(r"\w+", folders["Pooling"]) else None
     except (OSError, ValueError, RecursionError, LookupError, TypeError, AttributeError) as error:
-        raise InvalidWeights(f"{MODULE_LIST} of {place} cannot be read; download it again") from error
+        raise InvalidWeights(f"{MODULE_LIST} of {place} cannot be read", "download it again") from error
     if settings is None:
-        raise InvalidWeights(f"{place} lacks the settings of its pooling; download the whole model")
+        raise InvalidWeights(f"{place} lacks the settings of its pooling", "download the whole model")
     flags = [key.removeprefix("pooling_mode_") for key, is_on in settings.items() if key.startswith("pooling_mode_") and is_on]
     mode = str(settings.get("pooling_mode") or "+".join(flags))
     if mode not in POOLINGS:
@@ -160,4 +160,4 @@ def _tensor_name(tensor: str, *, has_head: bool) -> str | None:
 
 def _unsupported(place: str, what: str) -> UnsupportedModel:
     converted = f"only embedding and reranking models of the kinds {', '.join(MODEL_TYPES)} are"
-    return UnsupportedModel(f"{place} cannot be used for embeddings: {what} is not converted, {converted}; name a GGUF file")
+    return UnsupportedModel(f"{place} cannot be used for embeddings: {what} is not converted, {converted}", "name a GGUF file")

@@ -183,7 +183,7 @@ def convert(repository: Repository, open_file: Callable[[str], StoredFile], quan
     place = str(repository)
     settings = read_json(repository, CONFIG)
     if settings is None:
-        raise InvalidWeights(f"{place} has weights and no {CONFIG}; download it again")
+        raise InvalidWeights(f"{place} has weights and no {CONFIG}", "download it again")
     has_projector = vision.has_projector(settings)
     config = Config(vision.text_settings(settings) if has_projector else settings, place)
     sources: dict[str, Source] = {}
@@ -238,7 +238,7 @@ def stored_tensors(
 def require_convertible(file: StoredFile, name: str, stored: safetensors_header.StoredTensor, ranks: tuple[int, ...]) -> None:
     if stored.dtype not in FLOATS:
         raise UnsupportedModel(
-            f"{file} stores {name} as {stored.dtype[:100]}, which is not converted; choose a checkpoint in BF16 or F32"
+            f"{file} stores {name} as {stored.dtype[:100]}, which is not converted", "choose a checkpoint in BF16 or F32"
         )
     if len(stored.shape) not in ranks or 0 in stored.shape:
         raise safetensors_header.damaged(str(file), f"{name} has the shape {list(stored.shape)[:9]}")

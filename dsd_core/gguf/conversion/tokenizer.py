@@ -74,7 +74,7 @@ class TokenizerFiles:
             values = {**self._vocabulary(rows), **self._special_tokens(), **self._templates(), **self._sampling_defaults(rows)}
             return {key: encode(value) for key, value in values.items()}
         except (LookupError, TypeError, AttributeError, ValueError, ArithmeticError, struct.error) as error:
-            raise InvalidWeights(f"the tokenizer of {self._place} cannot be read; download it again") from error
+            raise InvalidWeights(f"the tokenizer of {self._place} cannot be read", "download it again") from error
 
     def _vocabulary(self, rows: int) -> dict[str, Value]:
         model = self._tokenizer["model"]
@@ -84,7 +84,7 @@ class TokenizerFiles:
         added = self._added_tokens()
         names |= {number: token["content"] for number, token in added.items()}
         if max(names) >= rows:
-            raise InvalidWeights(f"{self._place} has a token {max(names)} and an embedding of {rows} rows; download it again")
+            raise InvalidWeights(f"{self._place} has a token {max(names)} and an embedding of {rows} rows", "download it again")
         kinds = [_kind(added.get(number)) if number in names else UNUSED for number in range(rows)]
         merges = [merge if isinstance(merge, str) else " ".join(merge) for merge in model["merges"]]
         return {
@@ -156,8 +156,8 @@ class TokenizerFiles:
 
     def _unsupported(self, what: str) -> DsdError:
         return UnsupportedModel(
-            f"{self._place} cannot be quantised here: {what} is not converted; name it without a quantisation, or take a "
-            "GGUF file of it"
+            f"{self._place} cannot be quantised here: {what} is not converted",
+            "name it without a quantisation, or take a GGUF file of it",
         )
 
 

@@ -65,7 +65,7 @@ def projector_tensor(tensor: str, place: str) -> str | None:
         return f"{MODULES[module]}.{kind}"
     if (match := _LAYER.fullmatch(module)) and match[2] in LAYER_MODULES:
         return f"v.blk.{int(match[1])}.{LAYER_MODULES[match[2]]}.{kind}"
-    raise UnsupportedModel(f"the vision encoder of {place} has the unknown tensor {tensor[:100]}; name an mmproj file")
+    raise UnsupportedModel(f"the vision encoder of {place} has the unknown tensor {tensor[:100]}", "name an mmproj file")
 
 
 def projector_metadata(settings: Mapping[str, Any], preprocessor: Mapping[str, Any], place: str) -> dict[str, Value]:
@@ -81,7 +81,7 @@ def projector_metadata(settings: Mapping[str, Any], preprocessor: Mapping[str, A
         values = sizes | {key: np.array(preprocessor[key], np.float32).reshape(3) for key in ("image_mean", "image_std")}
         values["attention.layer_norm_epsilon"] = float(vision.get("layer_norm_eps", 1e-6))
     except (LookupError, TypeError, AttributeError, ValueError) as error:
-        raise InvalidWeights(f"the settings of the vision encoder of {place} cannot be read; download it again") from error
+        raise InvalidWeights(f"the settings of the vision encoder of {place} cannot be read", "download it again") from error
     general: dict[str, Value] = {"general.architecture": "clip", "general.type": "mmproj", "clip.projector_type": "idefics3"}
     flags = {"clip.has_vision_encoder": True, "clip.use_gelu": True}
     return {**general, **flags, **{f"clip.vision.{key}": value for key, value in values.items()}}

@@ -28,8 +28,8 @@ CREDENTIAL_KEY = "dsd-credential-bin"
 DIRECTORY = "revocations"
 """In a data directory. A swarm's file has the list in hex, and is named by its id, or else by the founder's proof."""
 
-FORGED = "this invitation is not from the founder of this swarm; ask the founder for one"
-RETIRED = ErrorText("the founder has retired this swarm's shared code; ask the founder for an invitation")
+FORGED = ErrorText("this invitation is not from the founder of this swarm", "ask the founder for one")
+RETIRED = ErrorText("the founder has retired this swarm's shared code", "ask the founder for an invitation")
 
 
 class Right(Enum):
@@ -105,7 +105,7 @@ class AccessControl:
         if grant is None:
             return RETIRED if self.revocations.is_code_retired else ""
         if grant in self.revocations:
-            return ErrorText(f"the founder has revoked the invitation of {grant.name}; ask the founder for a new one")
+            return ErrorText(f"the founder has revoked the invitation of {grant.name}", "ask the founder for a new one")
         if right is Right.SERVE and not grant.may_serve:
             return (
                 f"the invitation of {grant.name} is for using the swarm, not for running a node; "

@@ -87,10 +87,10 @@ class Invitation:
         """Parse an invitation. Raises UsageError if it has been altered, or is from a later release."""
         private_key, signed = content[:_KEY_BYTES], content[_KEY_BYTES:]
         if signed[SIGNATURE_BYTES : SIGNATURE_BYTES + 1] > bytes([VERSION]):
-            raise UsageError("the invitation is of a newer release; update DSD")
+            raise UsageError("the invitation is of a newer release", "update DSD")
         grant = _verified_grant(signed)
         if grant is None or grant.key != Identity.from_private_bytes(private_key).peer_id:
-            raise UsageError("the invitation is not the one that the founder signed; ask the founder for it again")
+            raise UsageError("the invitation is not the one that the founder signed", "ask the founder for it again")
         return cls(grant, private_key, signed)
 
     def encode(self) -> bytes:
@@ -113,7 +113,7 @@ def checked_name(name: str) -> str:
     letters = folded[:1] + "".join(each for each in folded[1:] if unicodedata.category(each) not in ("Mn", "Mc"))
     if not _NAME.fullmatch(letters) or len(folded) > MAX_NAME_CHARACTERS or len(folded.encode()) > MAX_NAME_BYTES:
         form = f"one word of up to {MAX_NAME_CHARACTERS} letters, digits, dots and dashes, in {MAX_NAME_BYTES} bytes"
-        raise UsageError(f"a name is {form}; choose another")
+        raise UsageError(f"a name is {form}", "choose another")
     return folded
 
 

@@ -48,28 +48,28 @@ class Ledger:
         with suppress(ValueError, TypeError, KeyError, RecursionError):
             stored = json.loads(content)
             if stored["version"] != VERSION:
-                raise UsageError(f"{self._path} is from a later release; update DSD")
+                raise UsageError(f"{self._path} is from a later release", "update DSD")
             with suppress(UsageError):
                 return [
                     Entry(Invitation.decode(bytes.fromhex(each["invitation"])), int(each["created_at"]))
                     for each in stored["invitations"]
                 ]
-        raise UsageError(f"{self._path} is damaged; restore it, since its invitations cannot be revoked without it")
+        raise UsageError(f"{self._path} is damaged", "restore it, since its invitations cannot be revoked without it")
 
     def invite(self, name: str, *, may_serve: bool) -> Invitation:
         """Return a new invitation, or the one that this person already has for the same purpose."""
         name = checked_name(name)
         if name == FOUNDER_NAME:
-            raise UsageError(f"{FOUNDER_NAME!r} is the name of this machine's own invitation; choose another")
+            raise UsageError(f"{FOUNDER_NAME!r} is the name of this machine's own invitation", "choose another")
         with self._locked():
             entries = self.entries()
             given = self._valid(entries, name)
             if given and given[-1].grant.may_serve and not may_serve:
-                raise UsageError(f"{name} is invited to serve; add --serve to see that invitation again, or revoke it first")
+                raise UsageError(f"{name} is invited to serve", "add --serve to see that invitation again", "revoke it first")
             if given and given[-1].grant.may_serve == may_serve:
                 return given[-1]
             if len(entries) >= MAX_INVITATIONS:
-                raise UsageError(f"a swarm has at most {MAX_INVITATIONS} invitations, revoked ones included; start a new one")
+                raise UsageError(f"a swarm has at most {MAX_INVITATIONS} invitations, revoked ones included", "start a new one")
             invitation = Invitation.issue(self._founder, self._proof, name, may_serve=may_serve)
             self._write([*entries, Entry(invitation, int(time.time()))])
             return invitation
@@ -80,7 +80,7 @@ class Ledger:
             grants = [entry.invitation.grant for entry in self.entries()]
             wanted = set(map(checked_name, names))
             if unknown := wanted - {grant.name for grant in grants}:
-                raise UsageError(f"nobody called {min(unknown)} was invited; the command `invitations` lists the names")
+                raise UsageError(f"nobody called {min(unknown)} was invited", "the command `invitations` lists the names")
             before = self.access.revocations
             revoked = before.invitations | {handle_of(grant.key) for grant in grants if grant.name in wanted}
             # The time keeps the number rising if the directory was restored from a backup.

@@ -19,4 +19,4 @@ def sign(identity: Identity, record: PeerRecord) -> SignedRecord:
 def require_signature(signed: SignedRecord) -> None:
     """Verify that a record is signed by the peer that it describes, or raise ProtocolError. Takes about 130 µs."""
     if not verify(signed.record.peer, DOMAIN, signed.content, signed.signature):
-        raise ProtocolError(f"a record of {signed.record.peer} is not signed by that peer; do not trust who sent it")
+        raise ProtocolError(f"a record of {signed.record.peer} is not signed by that peer", "do not trust who sent it")

@@ -38,7 +38,7 @@ def proof(secret: bytes, caller: PeerId, server: PeerId) -> str:
 def require_proof(secret: bytes, caller: PeerId, server: PeerId, shown: object) -> None:
     """Verify the caller's proof of the swarm secret. Raises Refused if it is missing or wrong."""
     if not isinstance(shown, str) or not hmac.compare_digest(shown.encode(), proof(secret, caller, server).encode()):
-        raise Refused(f"{PRIVATE}; join it with a token that one of its members gives you", code=Code.PRIVATE_SWARM)
+        raise Refused(PRIVATE, "join it with a token that one of its members gives you", code=Code.PRIVATE_SWARM)
 
 
 def membership_proof(secret: bytes, peer: PeerId) -> str:

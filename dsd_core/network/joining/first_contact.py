@@ -27,7 +27,7 @@ async def meet(transport: Transport, address: Address, code: JoinCode | None) ->
     if code is None:
         return await transport.meet(address)
     peer = await peer_id_at(address)
-    stranger = Refused(f"the node at {address} does not prove that it has this join code; check the code and the address")
+    stranger = Refused(f"the node at {address} does not prove that it has this join code", "check the code and the address")
     try:
         async with transport.channel(address, peer) as channel:
             with errors_of(f"the node at {address}"):

@@ -58,11 +58,11 @@ class JoinCode:
         characters = _normalise(text)
         if len(characters) != CHARACTERS:
             raise UsageError(
-                f"a join code has {CHARACTERS} letters and digits, not {len(characters)}; "
-                "type it again, or write HOST:PORT if this is a host name"
+                f"a join code has {CHARACTERS} letters and digits, not {len(characters)}",
+                "type it again, or write HOST:PORT if this is a host name",
             )
         if not _is_valid(characters):
-            raise UsageError("the join code is mistyped; compare it with the one that the other machine shows")
+            raise UsageError("the join code is mistyped", "compare it with the one that the other machine shows")
         return cls(characters)
 
     @staticmethod

@@ -61,7 +61,7 @@ class JoinToken:
         for address, peer in self.seeds:
             public_bytes_of(peer)
             if Address.parse(str(address)).port == 0:
-                raise UsageError(f"{address} cannot be dialled; name the port that the peer listens on")
+                raise UsageError(f"{address} cannot be dialled", "name the port that the peer listens on")
         peers = sum(kind == _SEED for kind, _ in self._seed_fields())
         if peers > MAX_SEEDS or not (peers or self.invitation):
             raise UsageError(f"a join token names 1 to {MAX_SEEDS} peers, not {peers}")
@@ -83,7 +83,7 @@ class JoinToken:
         if len(text) <= MAX_CHARACTERS:
             return text
         if len(self.seeds) == 1:
-            raise UsageError(f"a join token of {len(text)} characters is too long; give the peer a shorter name")
+            raise UsageError(f"a join token of {len(text)} characters is too long", "give the peer a shorter name")
         return replace(self, seeds=self.seeds[:-1]).encode()
 
     def _seed_fields(self) -> Iterator[tuple[int, bytes]]:
@@ -113,7 +113,7 @@ class JoinToken:
             elif kind in (_SWARM, _SECRET, _INVITATION) and kind not in single:
                 single[kind] = value
             elif kind % 2 == 0:
-                raise UsageError("the join token is of a newer release; update DSD, or ask for another token")
+                raise UsageError("the join token is of a newer release", "update DSD, or ask for another token")
         invitation = Invitation.decode(single[_INVITATION]) if _INVITATION in single else None
         return cls(tuple(seeds), single.get(_SWARM), single.get(_SECRET), invitation)
 
@@ -121,9 +121,9 @@ class JoinToken:
 def _payload(text: str) -> bytes:
     if text.startswith(_PREFIX) and (foreign := _FOREIGN.search(text)):
         where = "behind" if _FOREIGN.fullmatch(text[foreign.start() :]) else "in"
-        raise UsageError(f"there is {foreign[0][:10]!r} {where} the join token, which no token has; leave it out")
+        raise UsageError(f"there is {foreign[0][:10]!r} {where} the join token, which no token has", "leave it out")
     if len(text) > MAX_CHARACTERS or not _SPELLING.fullmatch(text):
-        raise UsageError(f"{text[:20]!r} does not begin a join token of this release, such as {_PREFIX}AbC...; copy it again")
+        raise UsageError(f"{text[:20]!r} does not begin a join token of this release, such as {_PREFIX}AbC...", "copy it again")
     encoded = text.removeprefix(_PREFIX)
     try:
         whole = base64.urlsafe_b64decode(encoded + "=" * (-len(encoded) % 4))
@@ -131,7 +131,7 @@ def _payload(text: str) -> bytes:
         whole = b""
     payload, checksum = whole[:-_CHECKSUM_BYTES], whole[-_CHECKSUM_BYTES:]
     if checksum != _checksum(payload) or _to_text(whole) != text:
-        raise UsageError("the join token is cut short or mistyped; copy the whole of it again")
+        raise UsageError("the join token is cut short or mistyped", "copy the whole of it again")
     return payload
 
 
@@ -140,7 +140,7 @@ def _fields(payload: bytes) -> Iterator[tuple[int, bytes]]:
         length = int.from_bytes(payload[1:3], "big")
         value, rest = payload[3 : 3 + length], payload[3 + length :]
         if len(payload) < 3 + length:
-            raise UsageError("the join token has a truncated field; ask for another")
+            raise UsageError("the join token has a truncated field", "ask for another")
         yield payload[0], value
         payload = rest
 
@@ -149,7 +149,7 @@ def _address(value: bytes) -> Address:
     try:
         return Address.parse(value.decode("ascii"))
     except UnicodeDecodeError:
-        raise UsageError("the join token has an invalid address; ask for another") from None
+        raise UsageError("the join token has an invalid address", "ask for another") from None
 
 
 def _checksum(payload: bytes) -> bytes:

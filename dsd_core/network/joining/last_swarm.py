@@ -51,4 +51,4 @@ class LastSwarm:
         try:
             return JoinToken.decode(text) if text else None, model or None
         except UsageError:
-            raise UsageError(f"{self._path} is damaged; delete it, and join again with --join") from None
+            raise UsageError(f"{self._path} is damaged", "delete it, and join again with --join") from None

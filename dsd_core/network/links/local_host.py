@@ -13,7 +13,7 @@ class AddressNotLocal(AddressInUse):
 async def require_local(host: str) -> None:
     """Raise AddressNotLocal unless a server could listen on some port of `host`."""
     if not await asyncio.to_thread(_can_bind, host):
-        raise AddressNotLocal(f"{host} is not an address of this machine; connect its network or VPN, or name another")
+        raise AddressNotLocal(f"{host} is not an address of this machine", "connect its network or VPN, or name another")
 
 
 def _can_bind(host: str) -> bool:

@@ -157,7 +157,7 @@ class SharedChannels:
             self._start_race(direct, (), peer)
         if best is None:
             how = f", directly or through the relay at {' or '.join(map(str, relays))}" if relays else " or went away"
-            raise PeerLost(f"the peer at {paths[0]} cannot be reached{how}; check that its dsd-node is running")
+            raise PeerLost(f"the peer at {paths[0]} cannot be reached{how}", "check that its dsd-node is running")
         return best
 
     async def _punch(self, relays: Paths, peer: PeerId, *, is_patient: bool) -> Paths:
@@ -240,7 +240,7 @@ class SharedChannels:
         key = direct + relays, peer
         if key not in self._races:
             if len(self._races) >= MAX_CHANNELS:
-                raise OutOfCapacity(f"{MAX_CHANNELS} peers are already being dialled; try again in a moment")
+                raise OutOfCapacity(f"{MAX_CHANNELS} peers are already being dialled", "try again in a moment")
             self._races[key] = asyncio.create_task(self._race(direct, relays, peer))
             self._races[key].add_done_callback(lambda _: self._races.pop(key))
         return self._races[key]
@@ -270,7 +270,7 @@ class SharedChannels:
         for key, shared in self._shared.items():
             if not shared.is_used:
                 return self._shared.pop(key)
-        raise OutOfCapacity(f"{MAX_CHANNELS} peer connections are already in use; choose another node, or end a session")
+        raise OutOfCapacity(f"{MAX_CHANNELS} peer connections are already in use", "choose another node, or end a session")
 
     async def hang_up(self, peer: PeerId, paths: Paths | None = None) -> None:
         """Close the channels to a peer, including those in use: all, or only those on `paths`."""

@@ -45,12 +45,12 @@ def caller(context: "grpc.aio.ServicerContext[Any, Any]") -> PeerId:
     proof = {name: list(values) for name, values in context.auth_context().items()}
     # The server's TLS would accept 1.2, where the client's certificate travels in the clear.
     if proof.get("ssl_tls_version") != [b"TLSv1.3"]:
-        raise Refused("a call over TLS 1.3 is needed here; run the same release of DSD on both ends")
+        raise Refused("a call over TLS 1.3 is needed here", "run the same release of DSD on both ends")
     try:
         (certificate,) = proof.get("x509_pem_cert", [])
         return peer_behind_client(certificate)
     except (ValueError, ProtocolError):
-        raise Refused("the caller does not prove who it is; run the same release of DSD on both ends") from None
+        raise Refused("the caller does not prove who it is", "run the same release of DSD on both ends") from None
 
 
 async def peer_id_at(address: Address, timeout_seconds: float = 5.0, name: str = SERVER_NAME) -> PeerId:
@@ -62,13 +62,13 @@ async def peer_id_at(address: Address, timeout_seconds: float = 5.0, name: str =
         async with asyncio.timeout(timeout_seconds):
             return peer_behind_server(await _certificate_at(address, name))
     except TimeoutError:
-        raise TimedOut(f"the peer at {address} did not answer in time; it may be overloaded or frozen") from None
+        raise TimedOut(f"the peer at {address} did not answer in time", "it may be overloaded or frozen") from None
     except (ssl.SSLError, ConnectionResetError, ConnectionAbortedError, BrokenPipeError, EOFError):
-        raise ProtocolError(f"what listens on {address} does not speak TLS 1.3; check that it is a dsd-node") from None
+        raise ProtocolError(f"what listens on {address} does not speak TLS 1.3", "check that it is a dsd-node") from None
     except (OSError, UnicodeError):  # UnicodeError: an invalid host name, such as "a..b".
-        raise NoPeers(f"nothing answers at {address}; check the address, and that its dsd-node is running") from None
+        raise NoPeers(f"nothing answers at {address}", "check the address, and that its dsd-node is running") from None
     except (ProtocolError, Refused):
-        raise ProtocolError(f"what listens on {address} is not a DSD peer; check that it is a dsd-node") from None
+        raise ProtocolError(f"what listens on {address} is not a DSD peer", "check that it is a dsd-node") from None
 
 
 async def _certificate_at(address: Address, name: str) -> bytes:

@@ -61,4 +61,4 @@ def _parse(content: bytes, path: Path) -> PeerId:
     try:
         return parse_peer_id(content.decode("ascii"))
     except (UnicodeDecodeError, UsageError):
-        raise UsageError(f"{path} is damaged; delete it to pin that peer again") from None
+        raise UsageError(f"{path} is damaged", "delete it to pin that peer again") from None

@@ -47,7 +47,7 @@ def anchor_of(peer: PeerId) -> x509.Certificate:
 def require_secret(peer: PeerId) -> None:
     """Raise Refused if `peer` is the id of the open CA, whose private key is public."""
     if peer == _open_ca_id():
-        raise Refused("the peer's key is known to everybody, so it proves nothing; it needs an identity of its own")
+        raise Refused("the peer's key is known to everybody, so it proves nothing", "it needs an identity of its own")
 
 
 @cache

@@ -47,7 +47,7 @@ class Case:
     def kinds(self) -> Sequence[str]:
         kinds = _list(self.schema.get("type", "object" if "properties" in self.schema else ANY_KIND))
         if unknown := next((kind for kind in kinds if kind not in [*LIMITS]), None):
-            raise UsageError(f"there is no type {unknown}; check it")
+            raise UsageError(f"there is no type {unknown}", "check it")
         return kinds if self.choices is None else [kind for kind in kinds if self.choices_of(kind)]
 
     def choices_of(self, kind: str) -> Sequence[Any]:
@@ -61,7 +61,7 @@ class Case:
         """Return the terminal of this case's strings where `end` follows."""
         choices = self.choices_of("string")
         if any(f"{choice}{end}".index(end) < len(choice) for choice in choices):
-            raise UsageError("one of the schema's texts has in it what ends a text in a call of this model; change it")
+            raise UsageError("one of the schema's texts has in it what ends a text in a call of this model", "change it")
         more = "" if choices or is_token else without_early_end(self.schema, end)
         return f"{self.text} & {more}" if more else self.text
 
@@ -81,7 +81,7 @@ class Case:
         given = {name: ArgumentSchema(value, self.root) for name, value in _mapping(self.schema.get("properties")).items()}
         others, unnamed = self.others, [name for name in self.required if name not in given]
         if unnamed and others is None:
-            raise UsageError("the schema requires a property that it does not allow; change it")
+            raise UsageError("the schema requires a property that it does not allow", "change it")
         return given | {name: others for name in unnamed if others}
 
     @property
@@ -104,7 +104,7 @@ class Case:
     def require_only(self, kind: str, *known: str) -> None:
         """Raise UsageError for the first keyword of this type that is not in `known`."""
         if unknown := next((name for name in self.schema if name in LIMITS[kind] and name not in known), None):
-            raise UsageError(f"{unknown} cannot be held to in the way in which this model writes calls; leave it out")
+            raise UsageError(f"{unknown} cannot be held to in the way in which this model writes calls", "leave it out")
 
 
 class ArgumentSchema:
@@ -151,7 +151,7 @@ class ArgumentSchema:
             both = [_together(case, other) for case in joined for other in others]
             joined = [case for case in both if case is not None]
             if len(joined) > MOST_CASES:
-                raise UsageError(f"a value may be of more than {MOST_CASES} schemas; leave some out")
+                raise UsageError(f"a value may be of more than {MOST_CASES} schemas", "leave some out")
         return joined
 
     def value(self, name: str) -> "ArgumentSchema":
@@ -195,7 +195,7 @@ def _together(one: Schema, other: Schema) -> dict[str, Any] | None:
         joined["required"] = list(dict.fromkeys([*_list(one["required"]), *_list(other["required"])]))
     members = [{name: each[name] for name in MEMBERS if name in each} for each in (one, other)]
     if not {"type", "required"}.issuperset(differ) or (all(members) and members[0] != members[1]):
-        raise UsageError("the schema joins others that say different things of the same; write them as one")
+        raise UsageError("the schema joins others that say different things of the same", "write them as one")
     return joined
 
 
@@ -234,4 +234,4 @@ def _refuse(constant: str) -> NoReturn:
 
 
 def _nothing() -> NoReturn:
-    raise UsageError("the schema allows nothing; change it")
+    raise UsageError("the schema allows nothing", "change it")

@@ -104,7 +104,7 @@ class MemoryPlanner:
         if hardware.gpus and hardware.host_budget is not None:
             usable += f" on GPUs, with {hardware.host_budget} beside them"
         needs = f"{size.span_bytes(smallest)} bytes of memory"
-        raise OutOfCapacity(f"{what} of the model needs {needs} and {usable}; serve a smaller model")
+        raise OutOfCapacity(f"{what} of the model needs {needs} and {usable}", "serve a smaller model")
 
     def fits(self, span: range) -> bool:
         """Return whether the span can be served in any way."""

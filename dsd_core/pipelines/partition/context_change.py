@@ -22,4 +22,4 @@ def require_no_shorter_context(before: Sequence[SpanHolder], after: Sequence[Spa
     if present and future and math.isfinite(present.context) and future.context < min(present.context, wanted):
         change = f"from about {present.context:,.0f} to {future.context:,.0f} tokens"
         advice = "add a machine, or give one of them more --memory"
-        raise OutOfCapacity(f"the other machines would get more layers, and the swarm's context would fall {change}; {advice}")
+        raise OutOfCapacity(f"the other machines would get more layers, and the swarm's context would fall {change}", advice)

@@ -90,7 +90,7 @@ def fastest_pipeline(offers: Mapping[Peer, Offer], num_layers: int, links: Links
     if not routes[num_layers]:
         furthest = max((boundary for boundary, found in routes.items() if found), default=0)
         raise NotCovered(
-            f"no peer continues from layer {furthest} of {num_layers}; start a node with --layers {furthest}:{num_layers}"
+            f"no peer continues from layer {furthest} of {num_layers}", f"start a node with --layers {furthest}:{num_layers}"
         )
     return min(routes[num_layers], key=lambda route: route.seconds + links.to(route.peers[-1]) / 2).peers
 

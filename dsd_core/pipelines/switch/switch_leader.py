@@ -77,11 +77,11 @@ class SwitchLeader:
         members = switching.prospective_members(records, order, self._num_layers)
         if order.is_stored_only and not switching.form_pipeline(members, self._num_layers):
             cause = f"the stored layers of {self._name} are incomplete, or no longer fit into the machines' memory"
-            return NotCovered(f"{cause}; `dsd use` on the founder places and downloads them anew")
+            return NotCovered(cause, "`dsd use` on the founder places and downloads them anew")
         if members != self._checked and not switching.can_hold(members, self._size):
             if self._checked is None:
                 return TooLarge(members)
-            return PeerLost(f"a machine left during the download, and the rest cannot hold {self._name}; start it, and retry")
+            return PeerLost(f"a machine left during the download, and the rest cannot hold {self._name}", "start it, and retry")
         self._checked = members
         answers = [answer for _, answer in switching.answers(records, order) if any(answer.reach)]
         if not all(answer.is_ready for answer in answers):
@@ -93,7 +93,7 @@ class SwitchLeader:
             self._began_at = self._hopeful_at = now
             return Turn.ORDER
         if now > self._hopeful_at + GAP_ROUNDS:
-            return OutOfCapacity(f"the machines found no split of {self._name}; add a machine, or choose a smaller model")
+            return OutOfCapacity(f"the machines found no split of {self._name}", "add a machine, or choose a smaller model")
         return Turn.WAIT
 
     def _progress(self, answers: Sequence[SwitchInfo]) -> Downloads:
@@ -119,9 +119,11 @@ class SwitchLeader:
         if switching.form_pipeline(held, num_layers):
             self._hopeful_at = now
         elif now > self._hopeful_at + GAP_ROUNDS:
-            return PeerLost("a machine left while it loaded its layers, and no other has them; see its log, and try again")
+            return PeerLost("a machine left while it loaded its layers, and no other has them", "see its log, and try again")
         if now >= self._began_at + LOAD_ROUNDS:
-            return TimedOut("the machines have not loaded their layers in time; `dsd status` shows which, and its log says why")
+            return TimedOut(
+                "the machines have not loaded their layers in time", "`dsd status` shows which, and its log says why"
+            )
         return Turn.WAIT
 
 

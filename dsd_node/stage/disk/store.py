@@ -132,7 +132,7 @@ class PrefixStore:
             needed = _entry_bytes(entry) + sum(_on_disk(fitting.blocks[index].nbytes) for index in new.values())
             if not self._make_room(needed, entry):
                 _delete(self._release_blocks(entry), "no prefix uses it")
-                raise StorageFull(f"the disk of {self._directory} is nearly full; make room, or set --prefix-cache-disk 0")
+                raise StorageFull(f"the disk of {self._directory} is nearly full", "make room", "set --prefix-cache-disk 0")
             return PendingWrite(entry, {fitting.blocks[index]: str(self._path(name, BLOCK)) for name, index in new.items()})
 
     def commit(self, pending: PendingWrite, new: Collection[BlockFile]) -> None:

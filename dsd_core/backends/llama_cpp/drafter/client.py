@@ -81,7 +81,7 @@ class DraftWorker:
 
     def _send(self, process: "WorkerProcess", request: Message) -> asyncio.Future[Message]:
         if process is not self.process or self._is_closed:
-            raise PeerLost("llama.cpp ended, and the drafter's KV cache with it; open the session again")
+            raise PeerLost("llama.cpp ended, and the drafter's KV cache with it", "open the session again")
         if sys.platform == "win32":  # Its event loop cannot wait for an anonymous pipe.
             return self._thread.submit(lambda: process.ask(request.kind, **request.fields))
         loop, reply_fd = asyncio.get_running_loop(), process.reply_fd

@@ -43,6 +43,6 @@ def _start(path: Path, stamp: str, device: str, cache_bytes: int, loan: Path | N
         except PeerLost as error:  # llama.cpp aborted: the file is not what it expects
             if is_recalled(loan):
                 return process
-            raise UnsupportedModel(f"the drafter cannot be loaded: {error.cause}; choose another") from error
+            raise UnsupportedModel(f"the drafter cannot be loaded: {error.cause}", "choose another") from error
         on_failure.pop_all()
     return process

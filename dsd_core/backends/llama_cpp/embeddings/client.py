@@ -81,7 +81,7 @@ class Encoder:
         reply = self._ask("encoder compute", np.concatenate([each.tokens for each in inputs]), lengths)
         outputs: NDArray[np.float32] = reply.arrays[0]
         if not np.isfinite(outputs).all():
-            raise InvalidWeights(f"{self.source.name} has computed values that are not finite; take another file of it")
+            raise InvalidWeights(f"{self.source.name} has computed values that are not finite", "take another file of it")
         return outputs
 
     def close(self) -> None:
@@ -100,7 +100,7 @@ class Encoder:
         except (PeerLost, TimedOut) as error:
             self._stop()
             self._require_open()
-            raise DsdError(f"{self.source.name} has failed: {error.cause}; free memory, or use another model") from None
+            raise DsdError(f"{self.source.name} has failed: {error.cause}", "free memory, or use another model") from None
 
     def _start(self) -> WorkerProcess:
         self._stop()
@@ -127,4 +127,4 @@ class Encoder:
 
     def _require_open(self) -> None:
         if self._is_closed:
-            raise PeerLost(f"{self.source.name} was closed during the request; ask again")
+            raise PeerLost(f"{self.source.name} was closed during the request", "ask again")

@@ -65,7 +65,7 @@ def input_builder(library: Library, model: int, header: Header, *, has_pairs: bo
     if isinstance(definition := header.value(TOKENIZER_JSON), str):
         return _of_tokenizer_json(definition, has_pairs=has_pairs)
     if header.value("tokenizer.ggml.model") in ("none", "no_vocab"):
-        raise InvalidWeights("the model's file has no tokenizer; take another file of it")
+        raise InvalidWeights("the model's file has no tokenizer", "take another file of it")
     vocabulary = LoadedVocabulary(library, library.calls.llama_model_get_vocab(model))
     return _of_vocabulary(vocabulary, header, has_pairs=has_pairs)
 
@@ -80,7 +80,7 @@ def _of_tokenizer_json(definition: str, *, has_pairs: bool) -> InputBuilder:
         tokenizer.encode_special_tokens = True
         probe = tokenizer.encode("a", "a" if has_pairs else None)
     except Exception as error:  # The library raises nothing more specific.
-        raise InvalidWeights(f"the model's tokenizer.json cannot be read ({str(error)[:100]}); download it again") from None
+        raise InvalidWeights(f"the model's tokenizer.json cannot be read ({str(error)[:100]})", "download it again") from None
     gaps: list[Tokens] = [[]]
     for sequence, run in groupby(zip(probe.sequence_ids, probe.ids, strict=True), key=lambda pair: pair[0]):
         if sequence is None:

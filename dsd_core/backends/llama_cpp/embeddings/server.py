@@ -160,4 +160,4 @@ class EncoderServer:
     def _require_memory(self, nbytes: int, purpose: str) -> None:
         if (free := usable_bytes()) is not None and nbytes > free:
             need = f"{self._name} needs {format_bytes(nbytes)} {purpose}, and {format_bytes(free)} are free"
-            raise OutOfCapacity(f"{need}; close other programs, or use a smaller model or shorter inputs")
+            raise OutOfCapacity(need, "close other programs, or use a smaller model or shorter inputs")

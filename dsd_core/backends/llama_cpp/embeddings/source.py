@@ -78,7 +78,7 @@ def provide(source: ModelSource, progress: Callable[[int, int], None]) -> Embedd
         path, lease = span_files.provide(directory, range(0), cut, weights, progress)
     except StorageFull as error:  # Its message speaks of layers.
         advice = "free disk space there, or set HF_HOME"
-        raise StorageFull(f"{source.name} cannot be stored in {directory.parent}; {advice}") from error
+        raise StorageFull(f"{source.name} cannot be stored in {directory.parent}", advice) from error
     return EmbeddingFile(path, shape, lease)
 
 
@@ -121,15 +121,15 @@ def _files(source: ModelSource) -> Sequence[StoredFile]:
         path, wanted = local
         return _in_directory(Directory(path), wanted) if path.is_dir() else find_files(str(path))[0]
     if name.startswith((OLLAMA, LM_STUDIO)):
-        raise ModelNotFound(f"{name[:200]} is missing or incomplete on this machine; download it in that program")
+        raise ModelNotFound(f"{name[:200]} is missing or incomplete on this machine", "download it in that program")
     hub = HubName.parse(name) if "/" in name else None
     if hub is None or hub.repository_id.lower().endswith(".gguf"):
-        raise ModelNotFound(f"there is no embedding model {name[:200]!r}; name a file, a folder, or OWNER/NAME on the hub")
+        raise ModelNotFound(f"there is no embedding model {name[:200]!r}", "name a file, a folder, or OWNER/NAME on the hub")
     if not hub.revision and not source.may_download and (cached := cached_checkpoint(hub.repository_id)):
         return _in_directory(cached, hub.quantisation)
     if not source.may_download:
         advice = f"download it with `hf download {hub.repository_id}`, or name it in the gateway's --embedding-model"
-        raise ModelNotFound(f"{name} is only partly stored on this machine, and a request starts no download; {advice}")
+        raise ModelNotFound(f"{name} is only partly stored on this machine, and a request starts no download", advice)
     found = HubFiles.find(hub.repository_id, hub.revision or "main")
     return _among(found.sizes, hub.quantisation, found.repository, found.open)
 

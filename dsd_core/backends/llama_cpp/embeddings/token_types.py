@@ -34,9 +34,11 @@ class TokenTypes:
         if types is None or types.tensor.shape[1:] < (2,):
             return None
         if POOLER not in weights.places:
-            raise UnsupportedModel(f"{name} lacks BERT's pooler, so its scores would be wrong; name its safetensors repository")
+            raise UnsupportedModel(
+                f"{name} lacks BERT's pooler, so its scores would be wrong", "name its safetensors repository"
+            )
         if not {types.tensor.type, tokens.tensor.type} <= DTYPES.keys():
-            raise UnsupportedModel(f"{name} is quantised too far for a reranker of its kind; take its F16 or Q8_0 file")
+            raise UnsupportedModel(f"{name} is quantised too far for a reranker of its kind", "take its F16 or Q8_0 file")
         first, second = _floats(_mapped(types)[:2])
         return cls(_mapped(tokens), second - first)
 

@@ -57,7 +57,7 @@ class LlamaHead:
         session = _Session(next(self._ids))
         states = np.ones((2, len(self._order) * self._width), np.float32)
         if not self._decode(session, 0, np.zeros(2, np.int32), states, count=1):
-            raise UnsupportedModel("a trial draft gave no finite logits; choose another head, or pass --draft-head off")
+            raise UnsupportedModel("a trial draft gave no finite logits", "choose another head", "pass --draft-head off")
         self._ask("head release", closed=[session.id], idle=[])
 
     def truncate(self, kv_cache: SessionKvCache, position: int) -> None:

@@ -48,7 +48,7 @@ def _named(name: str) -> Sequence[StoredFile]:
     if hub is None or hub.repository_id.lower().endswith(".gguf"):
         files, _ = find_files(name)
         if not files:
-            raise ModelNotFound(f"there is no GGUF draft head {name[:200]!r}; name a file, or OWNER/NAME on the hub")
+            raise ModelNotFound(f"there is no GGUF draft head {name[:200]!r}", "name a file, or OWNER/NAME on the hub")
         return files
 
     from dsd_core.gguf.hub import HubFiles

@@ -175,9 +175,9 @@ class WorkerProcess:
         self._listener.join(timeout=1)
         if self._watchdog.has_timed_out:
             self._watchdog.has_timed_out = False
-            return TimedOut(f"llama.cpp did not answer for {patience:.0f} seconds and was ended; restart with fewer layers")
+            return TimedOut(f"llama.cpp did not answer for {patience:.0f} seconds and was ended", "restart with fewer layers")
         text = self._stderr_tail[-1] if self._stderr_tail else _cause(code)
-        return PeerLost(f"llama.cpp ended ({text}); open the session again", code=self._end_code)
+        return PeerLost(f"llama.cpp ended ({text})", "open the session again", code=self._end_code)
 
     def _read_stderr(self) -> None:
         for line in self._process.stderr:  # type: ignore[union-attr]

@@ -148,7 +148,7 @@ class LlamaArchive:
     def _freeing_on_error(self, number: int, worker: object) -> Iterator[None]:
         """Guard a poll of the job `number`, which only the worker that started it knows."""
         if self._worker() is not worker:
-            raise PeerLost("llama.cpp has ended while it saved or loaded a cached prefix; open the session again")
+            raise PeerLost("llama.cpp has ended while it saved or loaded a cached prefix", "open the session again")
         try:
             yield
         except DsdError:

@@ -182,11 +182,11 @@ class SessionTree:
     def check(self, rows: Sequence[int], parents: Sequence[int]) -> None:
         """Validate new tree tokens without adding them. Raises ProtocolError or OutOfCapacity."""
         if len(self.tokens) - 1 + len(rows) > self.capacity:
-            raise OutOfCapacity(f"the session reserved {self.capacity} tokens and needs more; reserve more when opening it")
+            raise OutOfCapacity(f"the session reserved {self.capacity} tokens and needs more", "reserve more when opening it")
         highest, new = self.highest, set()
         for token, parent in zip(rows, parents, strict=True):
             if token <= highest:
-                raise ProtocolError(f"tree token {token} comes after {highest}; the ids of a session only grow")
+                raise ProtocolError(f"tree token {token} comes after {highest}", "the ids of a session only grow")
             if parent not in new and parent not in self.tokens:
                 raise ProtocolError(f"tree token {token} has the parent {parent}, which is not there")
             highest = token

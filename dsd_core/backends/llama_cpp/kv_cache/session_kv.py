@@ -103,5 +103,5 @@ def require_open(kv_cache: SessionKvCache) -> LlamaSessionCache:
     """Return a session's KV cache as this backend's type. Raises PeerLost if it is closed."""
     assert isinstance(kv_cache, LlamaSessionCache), "the KV cache belongs to this backend"
     if kv_cache.closed:
-        raise PeerLost("the session's KV cache is gone; open it again")
+        raise PeerLost("the session's KV cache is gone", "open it again")
     return kv_cache

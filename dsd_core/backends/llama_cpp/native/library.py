@@ -118,10 +118,10 @@ def candidates() -> tuple[Path, ...]:
     if named:
         if Path(named).is_file():
             return (Path(named),)
-        raise UsageError(f"{VARIABLE} names {named}, which is not a file; correct it, or unset it and run {INSTALL}")
+        raise UsageError(f"{VARIABLE} names {named}, which is not a file", f"correct it, or unset it and run {INSTALL}")
     if installed := tuple(filter(None, (leased_library(), *packaged_libraries()))):
         return installed
-    raise UsageError(f"GGUF models are computed by llama.cpp, which is not installed; run {INSTALL}")
+    raise UsageError("GGUF models are computed by llama.cpp, which is not installed", f"run {INSTALL}")
 
 
 def open_library(path: Path, on_log: Any = None) -> Library:
@@ -168,13 +168,13 @@ def packaged_libraries() -> list[Path]:
 def _unloadable(path: Path, error: str) -> UsageError:
     """Return the error for a library that does not load, with the loader's message and the advice for what is missing."""
     if re.search(r"lib(cudart|cublas)\w*\.so", error):
-        return UsageError(f"{path} needs the CUDA runtime, which is not part of the driver ({error}); run {SETUP}")
+        return UsageError(f"{path} needs the CUDA runtime, which is not part of the driver ({error})", f"run {SETUP}")
     if re.search(r"lib(cuda|vulkan|amdhip|hipblas|rocblas)\w*\.so", error):
         advice = f"install the driver, or for the CPU {_install_advice()} --force-reinstall --no-deps"
-        return UsageError(f"{path} is a GPU build, and finds no driver ({error}); {advice}")
+        return UsageError(f"{path} is a GPU build, and finds no driver ({error})", advice)
     if "libgomp.so" in error:
-        return UsageError(f"{path} needs the system package libgomp1, or libgomp on Fedora ({error}); install it")
-    return UsageError(f"{path} cannot be used as llama.cpp's library ({error}); {_install_advice()}")
+        return UsageError(f"{path} needs the system package libgomp1, or libgomp on Fedora ({error})", "install it")
+    return UsageError(f"{path} cannot be used as llama.cpp's library ({error})", _install_advice())
 
 
 class _Calls:
@@ -224,7 +224,7 @@ def _release_of(calls: _Calls) -> Release:
         if (release.llama, release.ggml) == (llama, ggml):
             return release
     found = f"llama.cpp {llama or 'unnamed'} with ggml {ggml or 'unnamed'}"
-    raise UsageError(f"{found} is not a supported release; {_install_advice()}")
+    raise UsageError(f"{found} is not a supported release", _install_advice())
 
 
 def _call_for_string(calls: _Calls, name: str) -> str:
@@ -250,4 +250,4 @@ def _check(struct: str, found: Any, known: Mapping[str, Any], path: Path) -> Non
     """Raise UsageError if a struct's defaults differ from the expected ones, which indicates a wrong layout."""
     for name, value in known.items():
         if getattr(found, name, value) != value:
-            raise UsageError(f"{path} has another layout of {struct} than its release ({name} differs); {_install_advice()}")
+            raise UsageError(f"{path} has another layout of {struct} than its release ({name} differs)", _install_advice())

@@ -37,14 +37,16 @@ def refuse_dialect(name: str, weights: Weights) -> None:
     architecture = str(weights.header.value("general.architecture"))
     if architecture != "clip" and (mark := _mark(architecture, weights)):
         raise UnsupportedModel(
-            f"{name} is in a dialect of GGUF that only Ollama loads ({mark}); {_alternative(architecture, weights)}"
+            f"{name} is in a dialect of GGUF that only Ollama loads ({mark})", _alternative(architecture, weights)
         )
 
 
 def refuse_projector_dialect(projector: Weights) -> None:
     """Raise UnsupportedModel for a projector that does not name its type, like those of Ollama's LLaVA models."""
     if projector.header.places.keys().isdisjoint(("clip.projector_type", "clip.vision.projector_type")):
-        raise UnsupportedModel(f"{projector.file} does not name its type, so only Ollama loads it; name another with --mmproj")
+        raise UnsupportedModel(
+            f"{projector.file} does not name its type, so only Ollama loads it", "name another with --mmproj"
+        )
 
 
 def _mark(architecture: str, weights: Weights) -> str:

@@ -39,7 +39,7 @@ def open_ollama(name: str, manifest: Manifest) -> GgufModel:
     """Return the model of a manifest that has weights. Raises UnsupportedModel or InvalidWeights."""
     if "adapter" in manifest.layers:
         advice = "merge them with llama.cpp's llama-export-lora, and name that file"
-        raise UnsupportedModel(f"{name} is a base model with a LoRA adapter, which DSD cannot apply; {advice}")
+        raise UnsupportedModel(f"{name} is a base model with a LoRA adapter, which DSD cannot apply", advice)
     files = [LocalFile.open(path) for path in manifest.layers["model"]]
     weights = Weights.of(files if len(files) > 1 and read_header(files[0]).value("split.count") else files[:1])
     refuse_dialect(name, weights)

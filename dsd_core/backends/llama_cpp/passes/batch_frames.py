@@ -67,7 +67,7 @@ class BatchFrames:
     def _result(self, frame: SessionFrame) -> Output | DsdError:
         if frame.branches.is_lost:
             self._discard(frame)
-            return OutOfCapacity(f"cannot recompute a branch older than {MAX_SAVED_INPUTS} tokens; use fewer branches")
+            return OutOfCapacity(f"cannot recompute a branch older than {MAX_SAVED_INPUTS} tokens", "use fewer branches")
         try:
             return self._sampling.add_to(frame.branches, self._taps.add_to(frame.branches, frame.result()))
         except (ProtocolError, UsageError) as error:

@@ -96,7 +96,7 @@ class SessionFrame:
         parts = self._outputs
         output = parts[0] if len(parts) == 1 else np.concatenate([parts[index] for index in sorted(parts)])
         if not is_in_range(output):
-            raise UnsupportedModel("values left the range of float32; serve this model in another number format")
+            raise UnsupportedModel("values left the range of float32", "serve this model in another number format")
         if self._ends:
             asked = list(self.arrival.asked)
             return Output(None, output if asked == sorted(asked) else output[np.argsort(np.argsort(asked))])

@@ -96,7 +96,7 @@ def choose(devices: Sequence[Device], wanted: str) -> Device:
             return device
     there = ", ".join(device.name for device in devices)
     advice = f"run {SETUP} for a GPU, or use auto" if there == "cpu" else f"use auto or one of: {there}"
-    raise UsageError(f"this build of llama.cpp has no device {wanted!r}; {advice}")
+    raise UsageError(f"this build of llama.cpp has no device {wanted!r}", advice)
 
 
 def choose_all(devices: Sequence[Device], wanted: str) -> list[Device]:

@@ -35,7 +35,7 @@ def require_loadable(model: Model, *, even_if_small: bool = False) -> None:
             has_state = run.load(cutter.cut(layers), f"layers {layers.start}:{layers.stop} of {model.name}")
             if has_state and not cutter.is_recurrent:
                 why = "keeps a recurrent state whose rollback is untested"
-                raise UnsupportedModel(f"{model.architecture} {why}; choose another hybrid, such as qwen35 or lfm2")
+                raise UnsupportedModel(f"{model.architecture} {why}", "choose another hybrid, such as qwen35 or lfm2")
         # A node needs no tokenizer, but every client fails on a kind that llama.cpp lacks.
         if model.weights.header.value("tokenizer.ggml.pre") is not None:
             with suppress(InvalidWeights):
@@ -80,7 +80,7 @@ def _dry_runs(name: str) -> Iterator[_DryRun]:
             except (OSError, StorageFull) as error:  # A file system without holes may have no space for a blank file.
                 log.info("%s cannot be checked before it is loaded: %s", name, error)
     except PeerLost as error:  # a failed assertion
-        raise UnsupportedModel(f"{name} cannot be loaded: {error.cause}; choose another model, or update DSD") from None
+        raise UnsupportedModel(f"{name} cannot be loaded: {error.cause}", "choose another model, or update DSD") from None
 
 
 def _shortest_spans(cutter: Cutter) -> list[range]:

@@ -194,6 +194,8 @@ def require_quantisable_cache(model: Hyperparameters) -> None:
     widths = [model.number(f"attention.{what}_length", default) for what in ("key", "value")]
     widths += [model.number(f"attention.{what}", 0) for what in ("key_length_swa", "value_length_swa", "indexer.key_length")]
     if any(width % KV_BLOCK for width in widths):
-        raise UsageError(f"a quantised KV cache needs a head size that is a multiple of {KV_BLOCK}; leave --kv-cache-type out")
+        raise UsageError(
+            f"a quantised KV cache needs a head size that is a multiple of {KV_BLOCK}", "leave --kv-cache-type out"
+        )
     if model.architecture == "grok":
-        raise UsageError("a quantised KV cache needs flash attention, which grok cannot use; leave --kv-cache-type out")
+        raise UsageError("a quantised KV cache needs flash attention, which grok cannot use", "leave --kv-cache-type out")

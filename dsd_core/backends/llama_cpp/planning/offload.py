@@ -148,4 +148,4 @@ class Offload:
     def _require(self, nbytes: int, free: int | None, where: str) -> None:
         if free is not None and nbytes > free:
             layers = f"{self._file.layers.start}:{self._file.layers.stop}"
-            raise OutOfCapacity(f"layers {layers} need {nbytes} bytes{where} and {free} are free; serve fewer layers")
+            raise OutOfCapacity(f"layers {layers} need {nbytes} bytes{where} and {free} are free", "serve fewer layers")

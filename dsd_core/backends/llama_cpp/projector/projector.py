@@ -97,7 +97,7 @@ class GgufProjector:
         chunks = [tuple(chunk) if isinstance(chunk, list) else Image(0, **chunk) for chunk in reply.fields["chunks"]]
         if any(token < 0 for chunk in chunks if isinstance(chunk, tuple) for token in chunk):
             cause = "the vocabulary lacks its image tags"
-            raise UnsupportedModel(f"{self._request['name']} is a projector for another model ({cause}); name this model's")
+            raise UnsupportedModel(f"{self._request['name']} is a projector for another model ({cause})", "name this model's")
         self._skipped_chunks = 0
         if max(pixels.shape[:2]) <= self._single_tile_edge and len(chunks) > 3 and isinstance(tags := chunks[-3], tuple):
             # llama.cpp enlarges every image into tiles, which add nothing to the overview of so small a one.
@@ -142,7 +142,7 @@ class GgufProjector:
                 elif not isinstance(error, PeerLost | TimedOut):
                     raise
                 elif not may_retry or isinstance(error, TimedOut):
-                    raise DsdError(f"the image encoder failed: {cause}; free memory, or lower --image-max-tokens") from None
+                    raise DsdError(f"the image encoder failed: {cause}", "free memory", "lower --image-max-tokens") from None
                 may_retry = False
 
     def _start(self) -> WorkerProcess:
@@ -180,7 +180,7 @@ class GgufProjector:
 
     def _require_open(self) -> None:
         if self._is_closed:
-            raise UsageError("the client was closed while it read an image; open it again")
+            raise UsageError("the client was closed while it read an image", "open it again")
 
     def _local_file(self, weights: Weights, longest_edge: int | None) -> Path:
         """Return the projector as a file that llama.cpp can load. Downloads, conversions and changed copies are cached."""
@@ -202,6 +202,6 @@ class GgufProjector:
                 path, lease = span_files.provide(directory, range(0), cut, weights, progress)
             except StorageFull as error:  # Its message speaks of layers.
                 advice = "free disk space there, or set HF_HOME"
-                raise StorageFull(f"the projector cannot be stored in {directory.parent}; {advice}") from error
+                raise StorageFull(f"the projector cannot be stored in {directory.parent}", advice) from error
         self._leases.callback(lease.close)
         return path

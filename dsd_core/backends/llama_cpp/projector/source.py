@@ -36,7 +36,7 @@ def find_projector(model: Model, name: str | None = None, max_tokens: int | None
     """
     if not isinstance(model, GgufModel):
         if name is not None:
-            raise UsageError(f"{model.name} runs on PyTorch, which takes no images; use a GGUF model, or leave out --mmproj")
+            raise UsageError(f"{model.name} runs on PyTorch, which takes no images", "use a GGUF model", "leave out --mmproj")
         return None
     if name is None and has_shared_projector(model.weights):  # The model came from peers, so the hub may not have it.
         return GgufProjector(model, lambda: _from_peers(model), max_tokens)
@@ -142,4 +142,4 @@ def _named(name: str) -> StoredFile:
         fitting = [file for file in listing.sizes if hub.quantisation.upper() in ("", quantisation(file).upper(), file.upper())]
         if (chosen := file_name or best_projector(fitting)) and chosen in listing.sizes:
             return listing.open(chosen)
-    raise ModelNotFound(f"there is no projector {name[:200]!r}; name an mmproj file, or OWNER/NAME on the hub")
+    raise ModelNotFound(f"there is no projector {name[:200]!r}", "name an mmproj file, or OWNER/NAME on the hub")

@@ -103,7 +103,7 @@ class RecurrentSpan(LlamaSpan, ReplayingSpan):
                 self._pass_limit.shrink(len(planned.rows))
                 own.close()
                 self._clean()
-                raise PeerLost("there was no memory to rebuild the session's state; open it again") from None
+                raise PeerLost("there was no memory to rebuild the session's state", "open it again") from None
 
     def _admit(self, kv_cache: LlamaSessionCache, rows: TreeRows) -> None:
         """Validate new rows, and drop the oldest cached prefixes with images until their embeddings fit."""
@@ -117,7 +117,7 @@ class RecurrentSpan(LlamaSpan, ReplayingSpan):
                 excess -= prefix.image_inputs.nbytes
                 prefix.close()
         if excess > 0:
-            raise OutOfCapacity(f"this stage holds {MAX_EMBEDDING_BYTES >> 20} MiB of images; send fewer, or ask later")
+            raise OutOfCapacity(f"this stage holds {MAX_EMBEDDING_BYTES >> 20} MiB of images", "send fewer, or ask later")
 
     def _input_bytes(self, tokens: int) -> int:
         return 4 * tokens * (1 if self.starts else self.hidden_size)
@@ -226,7 +226,7 @@ class RecurrentSpan(LlamaSpan, ReplayingSpan):
 
     def _refusal(self, tokens: int, size: CacheSize) -> OutOfCapacity:
         if size.sequences > self._size.sequences and size.cells <= self._cells:
-            return OutOfCapacity(f"the recurrent states of another session ({self.kv_bytes(0)} bytes) do not fit; ask later")
+            return OutOfCapacity(f"the recurrent states of another session ({self.kv_bytes(0)} bytes) do not fit", "ask later")
         return super()._refusal(tokens, size)
 
     def _allocate_empty(self, cells: int) -> StatePlanner:

@@ -18,7 +18,7 @@ from jinja2.runtime import LoopContext
 from jinja2.sandbox import MAX_RANGE, ImmutableSandboxedEnvironment
 from jinja2.utils import Namespace
 
-from dsd_core.errors import UnsupportedModel, UsageError
+from dsd_core.errors import ErrorText, UnsupportedModel, UsageError
 
 Message = Mapping[str, Any]
 
@@ -37,7 +37,7 @@ def render(
     Raises UsageError if the template rejects the messages, and UnsupportedModel if it does not compile.
     """
     if not messages:
-        raise UsageError("there are no messages; write one")
+        raise UsageError("there are no messages", "write one")
     compiled = _compiled(template)
     try:
         # The template may change lists and messages, so it gets copies.
@@ -63,7 +63,7 @@ def _compiled(template: str) -> Template:
         return _environment().from_string(template)
     except (TemplateSyntaxError, SyntaxError, RecursionError) as error:  # SyntaxError: a `break` outside a loop
         reason = f"line {error.lineno}: {error.message}" if isinstance(error, TemplateSyntaxError) else error
-        message = f"the model's chat template cannot be read ({_one_line(reason)}); take another file of the model"
+        message = ErrorText(f"the model's chat template cannot be read ({_one_line(reason)})", "take another file of the model")
         raise UnsupportedModel(message) from error
 
 

@@ -54,7 +54,9 @@ class TemplateProcess:
             if reply is None:
                 self._is_refused |= bool(self._exceeded) and len(request) <= SMALL_REQUEST_BYTES
                 why = self._exceeded or "ended its process"
-                raise UnsupportedModel(f"the chat template from the swarm {why}; name your own copy of the model with --model")
+                raise UnsupportedModel(
+                    f"the chat template from the swarm {why}", "name your own copy of the model with --model"
+                )
         if "text" in reply:
             return str(reply["text"])
         raise (UsageError if reply["is_usage"] else UnsupportedModel)(reply["error"])

@@ -189,7 +189,7 @@ class Vocabulary:
         """
         template = self._metadata.get(TOOL_TEMPLATE, self.chat_template) if tools else self.chat_template
         if template is None:
-            raise UsageError("the model has no chat template; write the whole prompt yourself")
+            raise UsageError("the model has no chat template", "write the whole prompt yourself")
         names = {role: self._tokens.names[token] for role, token in self._named.items()}
         text = self._render(template, conversation, tools=tools, **{**names, **options})
         return self.encode(text, add_special_tokens=False) if tokenize else text

@@ -9,7 +9,7 @@ import numpy as np
 
 from dsd_core.backends.llama_cpp.ipc.messages import Message
 from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess
-from dsd_core.errors import ModelNotFound, PeerLost, UsageError
+from dsd_core.errors import ErrorText, ModelNotFound, PeerLost, UsageError
 
 MAX_SHARED_BYTES = 32 << 10
 """The longest text for the shared worker, in bytes. It keeps other texts waiting for some tens of milliseconds at most."""
@@ -52,7 +52,7 @@ class VocabularyProcess:
                     reply = worker.ask("tokenize", content, add_special=add_special, parse_special=parse_special)
                 except PeerLost as error:
                     if worker not in self._running:
-                        raise PeerLost("the tokenizer was closed while it read the text; open the client again") from None
+                        raise PeerLost("the tokenizer was closed while it read the text", "open the client again") from None
                     if not may_retry:
                         raise _untokenizable(error) from error
                     may_retry = False  # The worker may have died earlier, for example out of memory.
@@ -106,7 +106,7 @@ class VocabularyProcess:
         except BaseException as error:
             self._stop(worker)
             if isinstance(error, PeerLost):
-                message = f"{self._path} has no usable tokenizer ({error.cause}); take another file of the model"
+                message = ErrorText(f"{self._path} has no usable tokenizer ({error.cause})", "take another file of the model")
                 raise ModelNotFound(message) from error
             raise
 
@@ -118,4 +118,4 @@ class VocabularyProcess:
 
 
 def _untokenizable(crash: PeerLost) -> UsageError:
-    return UsageError(f"the text cannot be turned into tokens ({crash.cause}); shorten it or leave out long runs")
+    return UsageError(f"the text cannot be turned into tokens ({crash.cause})", "shorten it or leave out long runs")

@@ -41,7 +41,7 @@ def use_reference_kernels(calls: Any, context: int) -> None:
     except AttributeError:
         switch = None
     if switch is None:
-        raise UsageError("this build of llama.cpp does not export its reference kernels; leave --deterministic out")
+        raise UsageError("this build of llama.cpp does not export its reference kernels", "leave --deterministic out")
     scheduler = getattr(calls, _GET_SCHEDULER)(context)
     cpu = calls.ggml_backend_sched_get_backend(scheduler, calls.ggml_backend_sched_get_n_backends(scheduler) - 1)
     C.CFUNCTYPE(None, C.c_void_p, C.c_bool)(switch)(cpu, True)

@@ -156,7 +156,7 @@ class _Span:
         self._shares_cells = request.shares_cells
         has_state = self._calls.llama_model_is_recurrent(self._model) or self._calls.llama_model_is_hybrid(self._model)
         if has_state and not self._is_recurrent:
-            raise UnsupportedModel("this architecture keeps a recurrent state whose rollback is untested; choose another")
+            raise UnsupportedModel("this architecture keeps a recurrent state whose rollback is untested", "choose another")
         self._width: int = request.width or self._calls.llama_model_n_embd(self._model)
         self._vocabulary: int = self._calls.llama_vocab_n_tokens(self._calls.llama_model_get_vocab(self._model))
         self.window: int = self._calls.llama_model_n_swa(self._model)
@@ -178,7 +178,7 @@ class _Span:
                 raise MemoryError(f"another program has taken the KV cache's memory: {reason_of(errors)}")
             self._put_state(state)
             what = f"there is no memory for a KV cache of {cells} tokens ({reason_of(errors)})"
-            raise OutOfCapacity(f"{what}; close other programs, or serve fewer layers")
+            raise OutOfCapacity(what, "close other programs, or serve fewer layers")
         if self._head and not self._head.is_open and not had_one:  # later, the span only stops drafting
             raise load_failure("create the draft head's context", errors)
         self._size = cells, sequences, request.windows
@@ -232,7 +232,7 @@ class _Span:
             outputs.add(b"".join(output_of(start, stop) for start, stop in pairwise(cuts)))
             self._cache.remove(self._spare, 0)
         if len(outputs) > 1:
-            raise UsageError("llama.cpp is not batch-invariant for this model on this processor; leave --deterministic out")
+            raise UsageError("llama.cpp is not batch-invariant for this model on this processor", "leave --deterministic out")
         return Message("done")
 
     def count_graphs(self, _: Message) -> Message:
@@ -416,7 +416,7 @@ class _Span:
         def attempt() -> bool:
             code = self._runner.decode(self._context, batch, tensors.run if tensors else None)
             if code == NO_MEMORY:
-                raise OutOfCapacity(f"there is no memory for a pass of {plan.rows} rows; close other programs")
+                raise OutOfCapacity(f"there is no memory for a pass of {plan.rows} rows", "close other programs")
             if code not in (0, NO_FREE_CELLS):
                 raise RuntimeError(f"llama_decode returned {code}")
             return not code

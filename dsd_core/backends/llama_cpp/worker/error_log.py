@@ -111,5 +111,5 @@ def load_failure(what: str, errors: Sequence[str]) -> DsdError:
     for error in errors:
         for pattern, kind, advice in CAUSES:
             if re.search(pattern, error, re.IGNORECASE):
-                return kind(f"{message}; {advice}")
-    return InvalidWeights(f"{message}; choose another file of the model, or update DSD and llama.cpp")
+                return kind(message, advice)
+    return InvalidWeights(message, "choose another file of the model, or update DSD and llama.cpp")

@@ -195,4 +195,4 @@ def _array_at(address: int, count: int, dtype: type[np.generic]) -> NDArray[Any]
 
 
 def _unknown_layout() -> UnsupportedModel:
-    return UnsupportedModel(f"this llama.cpp has another layout of its backends than its release; run {INSTALL}")
+    return UnsupportedModel("this llama.cpp has another layout of its backends than its release", f"run {INSTALL}")

@@ -55,7 +55,7 @@ def require_head_support(library: Library) -> None:
     try:
         library.calls.declare(signatures)
     except AttributeError:
-        raise UnsupportedModel(f"this build of llama.cpp does not export the calls for draft heads; run {INSTALL}") from None
+        raise UnsupportedModel("this build of llama.cpp does not export the calls for draft heads", f"run {INSTALL}") from None
 
 
 class HeadContext:

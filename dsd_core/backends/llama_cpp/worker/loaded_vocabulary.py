@@ -144,4 +144,4 @@ def unpack(ends: NDArray[np.int64], joined: NDArray[np.uint8]) -> list[bytes]:
 
 
 def _unusable(path: Path, reason: str) -> ModelNotFound:
-    return ModelNotFound(f"{path} has no usable tokenizer ({reason}); take another file of the model")
+    return ModelNotFound(f"{path} has no usable tokenizer ({reason})", "take another file of the model")

@@ -84,7 +84,7 @@ def open_mtmd(library: Library) -> Any:
         if all(getattr(settings, name) == value for name, value in DEFAULTS.items()):
             mtmd.mtmd_log_set(on_log, None)
             return mtmd
-    raise UnsoundLibrary(f"{library.path} cannot encode images: its mtmd is missing or of another release; run {INSTALL}")
+    raise UnsoundLibrary(f"{library.path} cannot encode images: its mtmd is missing or of another release", f"run {INSTALL}")
 
 
 class LoadedProjector:
@@ -115,7 +115,7 @@ class LoadedProjector:
             self._context = self._mtmd.mtmd_init_from_file(os.fsencode(fields["path"]), model, settings)
         if not self._context:
             if any("mismatch between text model" in error for error in errors):
-                raise UnsupportedModel(f"{fields['name']} is a projector for another model; name this model's with --mmproj")
+                raise UnsupportedModel(f"{fields['name']} is a projector for another model", "name this model's with --mmproj")
             raise load_failure(f"load the projector {fields['name']}", errors)
         return Message("projector", {"device": gpu.name if gpu else "cpu"})
 
@@ -132,7 +132,7 @@ class LoadedProjector:
             failed = mtmd.mtmd_tokenize(self._context, self._chunks, C.byref(text), C.byref(bitmap), 1)
         mtmd.mtmd_bitmap_free(bitmap)
         if failed:
-            raise UsageError(f"the model cannot take this image ({reason_of(errors)}); crop it or scale it")
+            raise UsageError(f"the model cannot take this image ({reason_of(errors)})", "crop it or scale it")
         count = mtmd.mtmd_input_chunks_size(self._chunks)
         return Message("chunks", {"chunks": [self._describe(index) for index in range(count)]})
 
@@ -143,7 +143,7 @@ class LoadedProjector:
             failed = self._mtmd.mtmd_encode_chunk(self._context, chunk)
         self._library.release_threads()
         if failed:
-            raise DsdError(f"the image could not be encoded ({reason_of(errors)}); free memory, or lower --image-max-tokens")
+            raise DsdError(f"the image could not be encoded ({reason_of(errors)})", "free memory", "lower --image-max-tokens")
         shape = self._mtmd.mtmd_input_chunk_get_n_tokens(chunk), self._width
         return Message("embeddings", {}, [np.ctypeslib.as_array(self._mtmd.mtmd_get_output_embd(self._context), shape)])
 

@@ -101,7 +101,9 @@ class PassTensors:
         """Raise UnsupportedModel if the graph lacked a tensor. A release may rename one, and the result is then garbage."""
         if unseen := self._required - self._held.keys():
             name = min(unseen).decode()
-            raise UnsupportedModel(f"this llama.cpp has no graph tensor {name} to cut at; serve all layers, or run {INSTALL}")
+            raise UnsupportedModel(
+                f"this llama.cpp has no graph tensor {name} to cut at", f"serve all layers, or run {INSTALL}"
+            )
 
     def _add(self, name: bytes, step: Step) -> None:
         self._steps.setdefault(name, []).append(step)

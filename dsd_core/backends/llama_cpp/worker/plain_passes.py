@@ -50,7 +50,7 @@ def time_plain_passes(calls: Any, model: int | None, threads: int, inputs: Input
     with collect_errors():
         context = create_context(calls, model, params)
     if context is None:
-        raise OutOfCapacity("there is no memory for a second context; close other programs")
+        raise OutOfCapacity("there is no memory for a second context", "close other programs")
     try:
         return _Sequence(calls, context, inputs).time_sizes()
     finally:
@@ -93,7 +93,7 @@ class _Sequence:
         batch = plan.batch(self._inputs(rows))
         started = time.perf_counter()
         if code := self._calls.llama_decode(self._context, batch):
-            raise OutOfCapacity(f"llama.cpp cannot compute {rows} rows in a second context ({code}); close other programs")
+            raise OutOfCapacity(f"llama.cpp cannot compute {rows} rows in a second context ({code})", "close other programs")
         self._calls.llama_get_logits(self._context)  # It waits for the device.
         self._length += rows
         return time.perf_counter() - started

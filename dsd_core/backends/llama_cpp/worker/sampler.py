@@ -129,7 +129,7 @@ def sampler_of(fields: Mapping[str, Any]) -> Sampler:
 
 def _in_range(logits: NDArray[np.float32]) -> NDArray[np.float32]:
     if not abs(logits.item(logits.argmax())) < MAX_LOGIT_MAGNITUDE:  # argmax finds a NaN too
-        raise UnsupportedModel("values left the range of float32; serve this model in another number format")
+        raise UnsupportedModel("values left the range of float32", "serve this model in another number format")
     return logits
 
 

@@ -44,7 +44,7 @@ async def _error_at(dialler: Dialler, contact: Contact, swarm: bytes) -> DsdErro
         with channel as used:
             await seed_records(used, contact.address, swarm)
     except Refused as error:
-        return Refused(stale_token_message(error), code=error.code)
+        return dialler.too_old_for_invitation(contact, error) or Refused(stale_token_message(error), code=error.code)
     except DsdError as error:
         log.debug("%s", error)
         return NoPeers(f"no node of the swarm answers at {contact.address}", "start it, or check the network")

@@ -20,7 +20,8 @@ from dsd_core.membership.departures import Departure
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.links import Link, link_in_use
 from dsd_core.membership.names import distinct_names
-from dsd_core.membership.record import MachineInfo, PeerRecord, State
+from dsd_core.membership.record import PeerRecord, State
+from dsd_core.membership.releases import release_of
 from dsd_core.model.shape import ModelShape
 from dsd_core.pipelines.partition.members import SpanHolder, median_speed, members_of
 from dsd_core.pipelines.partition.shortfall import missing_memory
@@ -113,6 +114,8 @@ class PeerView:
     """Whether every pipeline runs through the peer."""
     is_unconnected: bool = False
     """Whether the model is served, but by no pipeline that could use the peer's layers."""
+    release: str | None = None
+    """The release of DSD that the peer runs, such as "0.5.0"."""
 
     @classmethod
     def advertised(cls, record: PeerRecord) -> "PeerView":
@@ -182,14 +185,16 @@ def _stated(record: PeerRecord) -> dict[str, Any]:
         "total_positions": capacity.total_positions,
         "reachability": record.reachability.value,
         "relays": tuple(map(str, record.relays)),
-        **_machine(record.machine),
+        **_machine(record),
         **_activity(record),
     }
 
 
-def _machine(machine: MachineInfo) -> dict[str, Any]:
+def _machine(record: PeerRecord) -> dict[str, Any]:
+    machine = record.machine
     stated = {"name": machine.name, "gpu": machine.gpu, "memory_bytes": machine.memory_bytes, "layout": machine.layout}
     stated |= {"served_requests": machine.served_requests, "computed_tokens": machine.computed_tokens}
+    stated["release"] = release_of(record)
     return {key: value or None for key, value in stated.items()}
 
 
@@ -271,7 +276,7 @@ async def survey(swarm: Swarm, model: ModelShape) -> Survey:
             quantisation=model.quantisation,
         )
         if contact.peer not in records and (other := swarm.dialler.record_of(contact.peer)):  # It holds another model.
-            peer = replace(peer, **_machine(other.machine))
+            peer = replace(peer, **_machine(other))
         if chosen := route.get(contact):
             peer = replace(peer, activations=chosen.value)
         if contact in bans:

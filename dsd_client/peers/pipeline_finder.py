@@ -174,9 +174,9 @@ class PipelineFinder:
                 _, channel = await self._dialler.dial(met)
             with self._dialler.asking(met, channel):
                 return await self._asked(met, peer, channel, model)
-        except DsdError:
+        except DsdError as error:
             self._dialler.forget_round_trips(met)
-            raise
+            raise self._dialler.too_old_for_invitation(met, error) or error from None
 
     async def _asked(self, contact: Contact, peer: PeerId, channel: SharedChannel, model: ModelShape) -> Stage:
         stage = await Stage.at(contact.address, peer, channel, model, self._directory.serving.get(peer))

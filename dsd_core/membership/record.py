@@ -217,6 +217,8 @@ class PeerRecord:
     nat: NatReport = field(default_factory=NatReport)
     credential: bytes = field(default=b"", repr=False)
     """Shows under whose invitation the peer runs. `network.access.control.AccessControl` verifies it."""
+    release: str = ""
+    """The release of DSD that the peer names. `releases.release_of` also knows those that name none."""
 
     @property
     def handle(self) -> Handle:

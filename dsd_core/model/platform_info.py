@@ -4,10 +4,9 @@ import ctypes as C
 import platform
 import re
 import sys
-from contextlib import suppress
-from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 
+from dsd_core.installed_release import installed_release
 from dsd_core.model.cpu_cores import default_threads, fixed_threads
 from dsd_core.model.interface import Runtime
 from dsd_core.wire.v1 import stage_pb2
@@ -17,16 +16,14 @@ WINDOWS_CPU_KEY = r"HARDWARE\DESCRIPTION\System\CentralProcessor\0"
 
 def describe_platform(runtime: Runtime | None) -> stage_pb2.Platform:
     """Describe this process, which computes with `runtime` if it has one. What cannot be found out is left empty."""
-    described = stage_pb2.Platform(
+    return stage_pb2.Platform(
         system=f"{platform.system()} {platform.machine()}",
         cpu=_cpu_name(),
         threads=min(fixed_threads() or default_threads(), 2**32 - 1),
         backend=runtime.build if runtime else "",
         device=runtime.device if runtime else "",
+        dsd_version=installed_release(),
     )
-    with suppress(PackageNotFoundError):  # A source tree that was never installed has no version.
-        described.dsd_version = version("dsd")
-    return described
 
 
 def _cpu_name() -> str:

@@ -1,6 +1,7 @@
 """Converts peer records to and from protobuf. Sizes and counts are checked before any field is iterated."""
 
 import math
+import re
 
 from google.protobuf.message import DecodeError
 
@@ -50,6 +51,8 @@ MAX_LAYERS = 1024
 MAX_LISTED_RELAYS = 3
 """The maximum number of dedicated relays in a peer list for clients."""
 
+_RELEASE = re.compile(rb"[0-9][0-9A-Za-z.+]{0,31}")
+
 ROLE_TO_WIRE = {Role.TARGET: peer_pb2.ROLE_TARGET, Role.DRAFTER: peer_pb2.ROLE_DRAFTER, Role.RELAY: peer_pb2.ROLE_RELAY}
 _ROLE_FROM_WIRE = {number: role for role, number in ROLE_TO_WIRE.items()}
 _STATE_TO_WIRE = {
@@ -78,6 +81,7 @@ def record_to_wire(record: PeerRecord) -> peer_pb2.PeerRecord:
         _switch_fields(record),
         peer_pb2.PeerRecord(profile=profile_to_bytes(record.placement.profile)),
         _machine_fields(record.machine),
+        peer_pb2.PeerRecord(release=record.release.encode()),
         peer_pb2.PeerRecord(traffic=traffic_to_bytes(record.placement.traffic)),
         peer_pb2.PeerRecord(links=adapters_to_bytes(record.adapters)),
         peer_pb2.PeerRecord(nat_report=nat_report_to_bytes(record.nat)),
@@ -232,6 +236,7 @@ def record_from_wire(said: peer_pb2.PeerRecord) -> PeerRecord:
         sharing=_sharing(said),
         order=said.order,
         credential=said.credential,
+        release=said.release.decode() if _RELEASE.fullmatch(said.release) else "",
         switch=switch_from_bytes(said.switch_info) if said.follows_orders else None,
         adapters=adapters_from_bytes(said.links),
         nat=nat_report_from_bytes(said.nat_report),

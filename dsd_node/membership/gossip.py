@@ -10,6 +10,7 @@ from dataclasses import replace
 
 from dsd_core.address import Address
 from dsd_core.errors import DsdError, PeerLost, Refused, TimedOut
+from dsd_core.installed_release import installed_release
 from dsd_core.membership.departures import Departure
 from dsd_core.membership.events import (
     Action,
@@ -37,6 +38,7 @@ from dsd_core.membership.ids import Handle, PeerId, handle_of, public_bytes_of
 from dsd_core.membership.membership import Membership, MembershipConfig
 from dsd_core.membership.orders import SwitchInfo
 from dsd_core.membership.record import Holding, MachineInfo, PeerRecord, SharingInfo, SignedRecord, State
+from dsd_core.membership.releases import describe_member
 from dsd_core.network.access.exchange import exchange_revocations
 from dsd_core.network.access.signed_record import require_signature, sign
 from dsd_core.network.links.paths import paths_of
@@ -229,7 +231,8 @@ class Gossiper:
             case Publish():
                 self._publish(action)
             case Found(peer):
-                log.info("%s is in the swarm", peer)
+                member = self._membership.table.get(handle_of(peer))
+                log.info("%s is in the swarm%s", peer, f": {describe_member(member.record)}" if member else "")
                 self.expelled.discard(peer)
             case Lost(peer, is_dead):
                 log.info("%s %s", peer, "does not answer, and is out of the swarm" if is_dead else "is out of the swarm")
@@ -315,6 +318,7 @@ class Gossiper:
             adapters=self.links.adapters,
             nat=self.links.nat,
             credential=self.access.credential,
+            release=installed_release(),
         )
 
     # -- calls ---------------------------------------------------------------------------------------------------------

@@ -61,6 +61,7 @@ function peerItem(peer, _, peers) {
     peer.activations && peer.activations !== "fp32" && `${peer.activations} activations`,
     peer.uplink_bytes_per_second && `${((8 * peer.uplink_bytes_per_second) / 1e6).toFixed(1)} Mbit/s uplink`,
     draftHead(peer),
+    peer.release && `DSD ${peer.release}`,
     ...peer.relays.map((relay) => `via ${relay}`),
   );
   const span = peer.layers && spanBar(peer.layers, peer.num_layers);

@@ -6,7 +6,7 @@
 import json
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path
 from typing import Any
@@ -17,9 +17,7 @@ from dsd_core.errors import UsageError
 from dsd_core.file_lock import lock_file
 from dsd_core.network import private_file
 from dsd_core.network.access.founder import founders_invitation
-from dsd_core.network.identity import Identity
 from dsd_core.network.joining.join_token import JoinToken
-from dsd_core.network.joining.last_swarm import LastSwarm
 from dsd_core.network.private_json import MAX_FILE_BYTES, read_json
 from dsd_core.network.seeds import Seeds
 
@@ -153,8 +151,7 @@ class HomeFiles:
     def client_options(self) -> dict[str, Any]:
         """Return the `join`, `data_dir`, `model` and any `trust` with which a client reaches the swarm. Raises UsageError."""
         setup, state = self.require_setup(), self.read_state()
-        has_node = self.is_running() and state.phase != Phase.PAUSED
-        own_node = Address.parse(state.listen) if has_node and state.listen else None
+        own_node = Address.parse(state.listen) if self.is_running() and state.listen else None
         trust = {"trust": (setup.options["trust"],)} if "trust" in setup.options else {}
         return {"join": self.client_join(setup, own_node), "data_dir": self.client_dir, "model": setup.model, **trust}
 
@@ -162,16 +159,7 @@ class HomeFiles:
         """Return `Setup.client_join`, and on the founder its own invitation, which outlasts the shared code."""
         seeds = setup.seeds
         own = None if seeds.invitation else founders_invitation(self.node_dir, seeds.secret)
-        if listen and seeds.may_serve and "hours" in setup.options:
-            return (*setup.join, self._token_with_peers(replace(seeds, invitation=seeds.invitation or own), listen).encode())
         return (*setup.client_join(listen), *([JoinToken((), seeds.swarm, seeds.secret, own).encode()] if own else ()))
-
-    def _token_with_peers(self, seeds: Seeds, listen: Address) -> JoinToken:
-        """Name a node that is off at times, and its saved peers. A bare address would rule out a search of the LAN."""
-        with suppress(UsageError):  # The node reports a damaged file.
-            saved = LastSwarm(self.node_dir).seeds(())
-            seeds = replace(seeds, peers=saved.peers if saved.swarm == seeds.swarm else ())
-        return seeds.token([(_dialled(listen), Identity.load_or_create(self.node_dir).peer_id)])
 
 
 def _dialled(listen: Address) -> Address:

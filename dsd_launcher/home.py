@@ -14,13 +14,14 @@ from dsd_core.network.access.founder import create_swarm
 from dsd_core.network.identity import Identity
 from dsd_core.network.joining.join_code import JoinCode
 from dsd_core.network.private_json import write_json
+from dsd_node import control
 
 
 class Wish(StrEnum):
-    """A request to the launcher, and the name of its marker file."""
+    """A request to the launcher or its node, and the name of its marker file."""
 
-    PAUSE = "pause"
-    AT_ONCE = "at-once"
+    PAUSE = control.PAUSE_FILE
+    AT_ONCE = control.AT_ONCE_FILE
     """Pause without waiting for the other machines to take over."""
     RESTART = "restart"
     """Start the node again, with the saved setup."""

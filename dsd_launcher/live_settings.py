@@ -46,6 +46,7 @@ def change_settings(home: Home, setup: Setup, previous: Setup | None) -> None:
     state = home.read_state()
     if state.phase == Phase.PAUSED:
         home.save_setup(setup)
+        control.ask(home.node_dir, _reload_request(setup))
         show("saved; this machine is paused, and `dsd resume` starts it with the new settings")
     elif state.phase == Phase.SERVING:
         _reload(home, setup, previous, changed)

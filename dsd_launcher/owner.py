@@ -11,7 +11,8 @@ from dsd_launcher.child import STOP_SECONDS
 from dsd_launcher.home import Home, Wish
 from dsd_launcher.output import printable, show
 from dsd_launcher.progress import HANDING_OVER, PAUSE_STOPS_MODEL
-from dsd_launcher.supervisor import PAUSE_HAND_OVER_SECONDS, STOP_HAND_OVER_SECONDS
+from dsd_launcher.supervisor import STOP_HAND_OVER_SECONDS
+from dsd_node.control import PAUSE_HAND_OVER_SECONDS
 
 WAIT_SECONDS = STOP_HAND_OVER_SECONDS + STOP_SECONDS + 10.0
 POLL_SECONDS = 0.1
@@ -20,7 +21,7 @@ QUIET_SECONDS, PROGRESS_SECONDS = 3.0, 20.0
 
 
 def pause(home: Home) -> None:
-    """Hand the layers over, drain the node, and return once its process has ended. Ctrl-C skips the hand-over."""
+    """Hand the layers over, drain the node, and return once its memory is free. Ctrl-C skips the hand-over."""
     _require_running(home)
     state = home.read_state()
     if state.is_needed and state.phase == Phase.SERVING:
@@ -45,7 +46,7 @@ def pause(home: Home) -> None:
 
 
 def resume(home: Home) -> None:
-    """Start the node again. This does not wait for its layers, which may have to be downloaded."""
+    """Let the node serve again. This does not wait for its layers, which may have to be downloaded."""
     _require_running(home)
     home.set_paused(False)
     _wait(home, lambda: home.read_state().phase not in (Phase.PAUSED, Phase.DRAINING))

@@ -19,7 +19,7 @@ PREFIX_CACHE_GIB = "20"
 def node_program(home: Home, setup: Setup, ports: Ports) -> Program:
     disk = chosen(setup, node_cli, "prefix-cache-disk") or PREFIX_CACHE_GIB
     options = {**setup.options, "data-dir": home.node_dir, "listen": ports.node, "prefix-cache-disk": disk}
-    arguments = ["start", *_common_arguments(setup.model)]
+    arguments = ["start", f"--pause-dir={home.directory}", *_common_arguments(setup.model)]
     arguments += [f"--{key}={value}" for key, value in options.items() if key in node_cli.options and f"--{key}" in UP_FLAGS]
     if needs_fetching(drafter := drafter_of(setup)):
         arguments.append(f"--reserve-for-drafter={drafter}")

@@ -15,13 +15,13 @@ from dsd_launcher.output import Output
 from dsd_launcher.programs import GATEWAY, NODE
 from dsd_launcher.swarm_news import SwarmNews
 from dsd_launcher.transfer import Transfer, percent
-from dsd_node.switching.requests import Report
 
 PERCENT_STEP = 20
 """The terminal gets a line for each such step of a download. The state has every percent."""
 PAUSE_STOPS_MODEL = "the other machines cannot hold the model, so it stops until `dsd resume`"
 MAX_LAN_URLS = 2
 HANDING_OVER = "it serves until the other machines have taken over its layers"
+PAUSED = "its memory is free, and it still relays for the others; `dsd resume` serves again"
 
 
 class Progress:
@@ -43,6 +43,7 @@ class Progress:
         self._shown_step: tuple[str, int] | None = None
         self._serving = ""
         self._gateway_wait = ""
+        self._node_listens = self._is_stopping = False
 
     def enter(self, phase: Phase, detail: str) -> None:
         """Change the node's phase, and say so."""
@@ -54,24 +55,31 @@ class Progress:
         if self.state.phase in (Phase.WAITING, Phase.LOADING, Phase.SERVING, Phase.USING):
             self._news.tell(time.monotonic())
 
-    def on_pause(self) -> None:
+    def follow_pause(self, *, is_wanted: bool) -> None:
+        """Show the pause of a node that waits for its address or its restart. One that listens reports its pauses itself."""
+        if self._node_listens:
+            return
+        if is_wanted and self.state.phase in (Phase.WAITING, Phase.RESTARTING):
+            self.enter(Phase.PAUSED, "its memory is free; `dsd resume` serves again")
+        elif not is_wanted and self.state.phase == Phase.PAUSED:
+            self.state.phase, self.state.detail = Phase.WAITING, ""
+
+    def _on_pausing(self) -> None:
+        self.is_serving = False
         if self.state.phase == Phase.SERVING:
             if self.state.is_needed:
                 self._output.say(f"warning: {PAUSE_STOPS_MODEL}")
-            self.enter(Phase.DRAINING, "running requests move to other machines, or get 30 s to end")
-
-    def on_hand_over(self, report: Report) -> None:
-        if not report.has_ended:
-            done = f", {self._download.describe(report.loaded_bytes, report.total_bytes)}" if report.total_bytes else ""
-            self.state.detail = f"{HANDING_OVER}{done}"
+            self.enter(Phase.DRAINING, "running requests get 30 s to end" if self.state.is_needed else HANDING_OVER)
 
     def on_stop(self) -> None:
+        self._is_stopping = True
         self.state.phase, self.state.detail = Phase.DRAINING, ""
         self._output.say("stopping: running requests get 30 s; Ctrl-C stops at once")
 
     def on_crash(self, name: str, cause: str, pause_seconds: float) -> None:
         detail = f"the {name} stopped, and starts again in {pause_seconds:.0f} s: {for_up(cause)}"
         if name == NODE:
+            self._node_listens = False
             self.enter(Phase.RESTARTING, detail)
         else:
             self._output.say(f"{Phase.RESTARTING}: {detail}")
@@ -81,6 +89,7 @@ class Progress:
         match event:
             case {"event": "started", "pid": pid}:
                 state.phase, state.detail, state.pids[NODE], self._shown_step = Phase.STARTING, "", pid, None
+                self._node_listens = False
                 # The gateway unloads its draft model, so that the new node measures the memory without it.
                 self.is_serving, state.drafter, state.drafter_detail, state.problem = False, "", "", ""
             case {"event": "drafter"}:
@@ -89,10 +98,17 @@ class Progress:
                 self.has_worked.discard(NODE)  # Its error then ends `dsd up`, instead of causing a restart.
             case {"event": "switched", "model": model}:
                 self.on_switch(model)
+            case {"event": "paused"} if not self._is_stopping:
+                self.has_worked.add(NODE)  # A failure after the pause must not end the relay for good.
+                self.enter(Phase.PAUSED, PAUSED)
+            case {"event": "resumed"} if not self._is_stopping:
+                state.phase, state.detail, self._shown_step = Phase.STARTING, "", None
+            case {"event": "pausing"}:
+                self._on_pausing()
             case _ if state.phase == Phase.DRAINING:
                 pass
             case {"event": "listening", "peer_id": peer_id}:
-                state.peer_id = peer_id
+                state.peer_id, self._node_listens = peer_id, True
             case {"event": "waiting", "message": message}:
                 self.is_serving = self.is_serving and event.get("reason") != Reason.HOURS
                 state.phase, state.detail = Phase.WAITING, for_up(message)

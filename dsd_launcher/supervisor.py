@@ -18,16 +18,13 @@ from dsd_launcher.home import Home, Wish
 from dsd_launcher.programs import GATEWAY, NODE
 from dsd_launcher.progress import Progress
 from dsd_node import control
-from dsd_node.directory_lock import DirectoryLock
 
 POLL_SECONDS = 0.2
 """The interval at which the owner's wishes are read, and the state is published."""
 FIRST_RESTART_SECONDS, MAX_RESTART_SECONDS = 1.0, 60.0
 """The pause before a restart doubles between these. A child that ran for the longer one starts again from the shorter."""
-PAUSE_HAND_OVER_SECONDS = 900.0
-"""How long a pausing node serves on while the other machines download and load its layers."""
 STOP_HAND_OVER_SECONDS = 8.0
-"""The same for a stop: enough for layers that are on their disks. A service manager waits only 50 s for it and the drain."""
+"""How long a stopping node serves on while its peers load its layers. A service manager waits 50 s for it and the drain."""
 ANSWER_SECONDS = 3.0
 """A node that has not taken the request to hand over by then is stopped by a signal."""
 MAX_FAILED_STARTS = 4
@@ -50,7 +47,7 @@ class Supervisor:
         self._progress = progress
         self._stop = asyncio.Event()
         self._stop_node = asyncio.Event()
-        """Set while the node is paused or told to restart, and at the end."""
+        """Set while the node is told to restart, and at the end."""
         self._published: State | None = None
 
     async def run(self) -> None:
@@ -69,23 +66,8 @@ class Supervisor:
 
     async def _run_node(self) -> None:
         while not self._stop.is_set():
-            if not self._stop_node.is_set():
-                await self._keep_running(NODE, self._stop_node, self._progress.on_node_event)
-                if not self._stop.is_set() and not self._home.has_wish(Wish.PAUSE):
-                    self._stop_node.clear()  # It is to restart, or was resumed while it drained.
-                continue
-            self._progress.enter(Phase.PAUSED, "its memory is free; `dsd resume` rejoins")
-            await self._stay_paused()
             self._stop_node.clear()
-
-    async def _stay_paused(self) -> None:
-        """Wait for `dsd resume` or a stop. No node runs meanwhile, so the launcher expires the prompts on its disk."""
-        from dsd_node.prefix_expiry import expire_hourly  # It imports numpy.
-
-        with DirectoryLock(self._home.node_dir) as lock:
-            async with in_background(expire_hourly(self._home.node_dir, lock)):
-                while self._home.has_wish(Wish.PAUSE) and not self._stop.is_set():
-                    await _wait(self._stop, POLL_SECONDS)
+            await self._keep_running(NODE, self._stop_node, self._progress.on_node_event)
 
     async def _keep_running(self, name: str, stop: asyncio.Event, on_event: Callable[[Message], None]) -> None:
         """Run a program, and restart it with backoff until `stop` is set."""
@@ -125,20 +107,15 @@ class Supervisor:
         """Ask the node to leave once the others have its layers, and return when it has had its time for that."""
         clock, directory = asyncio.get_running_loop().time, self._home.node_dir
         asked_at = clock()
-        until = asked_at + PAUSE_HAND_OVER_SECONDS
-        await asyncio.to_thread(control.ask, directory, control.Leave(PAUSE_HAND_OVER_SECONDS))
-        while clock() < until:
+        await asyncio.to_thread(control.ask, directory, control.Leave(control.PAUSE_HAND_OVER_SECONDS))
+        while clock() < asked_at + STOP_HAND_OVER_SECONDS:
             await asyncio.sleep(POLL_SECONDS)
             report = await asyncio.to_thread(control.read_report, directory)
             if report is None or report.step == control.Step.WAITING:
                 if clock() > asked_at + ANSWER_SECONDS:
                     return
-            elif self._stop.is_set():
-                until = min(until, clock() + STOP_HAND_OVER_SECONDS)
-            elif self._home.has_wish(Wish.AT_ONCE) or not self._home.has_wish(Wish.PAUSE):
+            elif not self._stop.is_set():  # It only restarts.
                 return
-            else:
-                self._progress.on_hand_over(report)
 
     def _require_hope(self, program: Program, ended: Exit, runs: int) -> None:
         """Raise ProcessFailed unless another try of a program that has never worked may help."""
@@ -163,12 +140,11 @@ class Supervisor:
             self._stop.set()
         if self._stop.is_set():
             self._stop_node.set()
-        elif self._home.has_wish(Wish.PAUSE) and not self._stop_node.is_set():
-            self._stop_node.set()
-            self._progress.on_pause()
         elif self._home.has_wish(Wish.RESTART):
             self._home.set_wish(Wish.RESTART, False)
             self._stop_node.set()
+        else:
+            self._progress.follow_pause(is_wanted=self._home.has_wish(Wish.PAUSE))
 
     async def _publish(self) -> None:
         if self._progress.state != self._published:

@@ -160,6 +160,7 @@ cli.command_class = GroupedCommand
     help="Free the model's memory after this long without a request; the next one waits for the reload. [default: never]",
 )
 @click.option("--hours", metavar="FROM-TO", help="Serve only at these local times, such as 22-7 or 9-12,14:30-18.")
+@click.option("--pause-dir", type=UserPath(), metavar="DIR", hidden=True, help="Only relay while DIR has a file named pause.")
 @click.option("--insecure-loopback", is_flag=True, help="Disable TLS. Allowed only on a loopback address.")
 @click.option("--device", default="auto", show_default=True, help=DEVICE_HELP)
 @click.option("--dtype", type=DTYPES, default="auto", show_default=True, help="Compute precision. PyTorch backend only.")

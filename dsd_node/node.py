@@ -5,7 +5,7 @@ import gc
 import logging
 import os
 from collections.abc import Sequence
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, replace
 
 import grpc.aio
@@ -20,19 +20,17 @@ from dsd_core.errors import DsdError, InvalidSpan, OutOfCapacity
 from dsd_core.hub.names import announced_name
 from dsd_core.membership.orders import OrderedModel
 from dsd_core.membership.record import PeerRecord, Role
-from dsd_core.model.host_memory import trim_heap
 from dsd_core.model.interface import Model
 from dsd_core.network.banned_peers import BannedPeers
 from dsd_core.network.channels import SERVER_OPTIONS
 from dsd_core.network.seeds import Seeds
 from dsd_core.network.transport import Secure, Transport
 from dsd_core.pipelines.needs import SwarmModel
-from dsd_core.pipelines.partition.leaving import HAND_OVER_SECONDS
 from dsd_core.tasks import first_of, in_background
 from dsd_core.wake_lock import stay_awake_while
 from dsd_node.control import Leave
 from dsd_node.directory_lock import DirectoryLock
-from dsd_node.draft_head import OFF
+from dsd_node.draft_head import AUTO, OFF
 from dsd_node.gpu_setup.unused_gpu import warn_about_gpu
 from dsd_node.kv_capacity import context_length
 from dsd_node.limits.quotas import Limits, Quotas
@@ -41,13 +39,14 @@ from dsd_node.membership.machine_report import published_name
 from dsd_node.metrics import Metrics
 from dsd_node.node_config import NodeConfig, parse_layers
 from dsd_node.node_status import LoadAbandoned, NodeStatus
+from dsd_node.pauses import Pauses, release_memory
 from dsd_node.phase import Phase
 from dsd_node.placement.current_model import Cause, CurrentModel, Move
 from dsd_node.placement.serving_plan import PeerSource, ServingPlan, plan_serving
 from dsd_node.presence import Presence
 from dsd_node.ready_message import print_ready
 from dsd_node.relay.dropped_relays import watch_dropped_relays
-from dsd_node.reloading import OwnerRequests
+from dsd_node.reloading import OwnerRequests, take_settings
 from dsd_node.rpc.health import HealthService
 from dsd_node.rpc.interceptor import Admission
 from dsd_node.rpc.late_services import DRAFT_SERVICE, HEALTH_SERVICE, STAGE_SERVICE, LateServices
@@ -92,6 +91,7 @@ class Node:
         self._config = config
         self._name = published_name(config.name, is_private=seeds.secret is not None)
         self._status = status
+        self._pauses = Pauses(config, status)
         self._transport = ends
         self._metrics = metrics
         self._quotas = Quotas(Limits(peer_share=config.peer_share, is_private=seeds.secret is not None))
@@ -133,37 +133,34 @@ class Node:
         sharing = self._presence.sharing
         return self._is_busy() or self._loader.is_working or (sharing is not None and sharing.is_transferring)
 
-    async def run(self, load: Load, lock: DirectoryLock) -> NodeConfig | None:
-        """Serve until a stop signal. If the node's hours end first, leave, and return its latest settings."""
-        try:
-            async with asyncio.timeout(None) as deadline, in_background(self._watch_hours(deadline)):
-                await self._run(load, lock)
-        except (TimeoutError, LoadAbandoned):
-            if not self._status.off_hours.is_set():
-                raise
-        if self._status.phase is Phase.STOPPED:
-            return None
-        return self._config if self._status.phase is Phase.STARTING else self._current.config
-
-    async def _watch_hours(self, deadline: asyncio.Timeout) -> None:
-        """At the end of the node's hours, make it leave if it serves, and else give up its load."""
-        if self._config.hours:
-            await self._config.hours.wait_for_end()
-            log.info("this machine's --hours have ended")
-            self._status.off_hours.set()
-            grace = 0.0 if self._status.phase is Phase.STARTING else HAND_OVER_SECONDS + DRAIN_SECONDS + 2 * GRACE_SECONDS
-            deadline.reschedule(asyncio.get_running_loop().time() + grace)
-
-    async def _run(self, load: Load, lock: DirectoryLock) -> None:
-        """Serve, and with automatic placement reload whenever the swarm needs other layers."""
-        config = self._config
+    async def run(self, load: Load, lock: DirectoryLock) -> None:
+        """Serve until a stop signal. During a pause, and outside the node's hours, only gossip and relay."""
         async with AsyncExitStack() as cleanup:
             await self._listen(lock, cleanup)
-            await cleanup.enter_async_context(in_background(self._upkeep()))
+            await cleanup.enter_async_context(in_background(self._admission.watch_bans()))
+            while True:
+                if reason := self._pauses.reason():
+                    self._status.report_pausing(reason)
+                else:
+                    await self._serve_until_paused(load)
+                if self._status.phase is Phase.STOPPED:
+                    return
+                await self._stay_paused()
+
+    async def _serve_until_paused(self, load: Load) -> None:
+        """Choose layers and serve them, and with automatic placement reload whenever the swarm needs others."""
+        config = self._config
+        async with AsyncExitStack() as cleanup:
+            await cleanup.enter_async_context(in_background(self._pauses.watch()))
+            await cleanup.enter_async_context(in_background(self._sweep()))
             record = await asyncio.to_thread(open_last_served, config.data_dir, self._transport.peer_id, config.listen.port)
             cleanup.callback(record.close)
-            await self._presence.require_reachable()  # An unreachable node should neither claim layers nor download them.
-            plan, layers = await self._status.retry(self._choose)
+            try:
+                async with self._pauses.abandoning():
+                    await self._presence.require_reachable()  # An unreachable node should neither claim nor download layers.
+                    plan, layers = await self._status.retry(self._choose)
+            except LoadAbandoned:
+                return
             self._current = CurrentModel(plan, layers, config)
             head = config.draft_head if config.role is Role.TARGET else OFF
             self._loader = SpanLoader(load, self._current, head, self._status, record)
@@ -173,14 +170,30 @@ class Node:
             self._requests = OwnerRequests(self._transport.peer_id, self._current, self._presence, self._loader, self._replan)
             await self._presence.follow(self._current, self._loader, self._plan_switch, cleanup)
             await cleanup.enter_async_context(in_background(stay_awake_while(self._has_work)))
-            await self._serve_spans()
+            with suppress(LoadAbandoned):
+                await self._serve_spans()
+        self._config, self._earlier, self._unloaded = self._current.config, None, None
+        if self._current.has_switched:  # These were given for the first model.
+            self._config = replace(self._config, draft_head=OFF if head == OFF else AUTO, recommend_drafter=None)
 
-    async def _upkeep(self) -> None:
-        """Do what needs no span, in every phase."""
-        async with in_background(self._admission.watch_bans()):
-            while self._status.phase is Phase.STARTING:  # noqa: ASYNC110 - until then, nothing says that it needs its layers
-                await asyncio.sleep(self._config.round_seconds)
-            await sweep_daily()
+    async def _stay_paused(self) -> None:
+        self._status.phase, self._late.is_paused = Phase.PAUSED, True
+        self._late.remove_awaited()
+        async with self._presence.only_relaying():
+            await asyncio.to_thread(release_memory)
+            reported = None
+            while reason := self._pauses.reason():
+                if reason is not reported:
+                    self._status.report_paused(reported := reason)
+                await asyncio.sleep(self._pauses.poll_seconds)
+                self._config = await asyncio.to_thread(take_settings, self._config)
+        self._status.phase, self._late.is_paused = Phase.STARTING, False
+        self._status.report_resumed()
+
+    async def _sweep(self) -> None:
+        while self._status.phase is Phase.STARTING:  # noqa: ASYNC110 - until then, nothing says that it needs its layers
+            await asyncio.sleep(self._config.round_seconds)
+        await sweep_daily()
 
     async def _listen(self, lock: DirectoryLock, cleanup: AsyncExitStack) -> None:
         """Start the gRPC server and gossip. This precedes loading, so that peers learn which layers the node will serve."""
@@ -232,7 +245,7 @@ class Node:
     # -- serve ---------------------------------------------------------------------------------------------------------
 
     async def _serve_spans(self) -> None:
-        """Load and serve the current span, and after each move the next, until the node should exit."""
+        """Load and serve the current span, and after each move the next, until the node stops or pauses."""
         while not self._status.phase.has_left:
             await self._load_and_serve()
             if self._status.phase.has_left:
@@ -248,7 +261,7 @@ class Node:
         async with AsyncExitStack() as unload:
             unload.callback(self._late.remove_awaited)
             try:
-                loaded = await self._load(unload)
+                loaded = await self._load(unload)  # A pause ends it at its next progress report.
             except DsdError as error:
                 if earlier:
                     # The desktop may have taken the memory meanwhile. The old layers are still on the disk.
@@ -261,11 +274,12 @@ class Node:
                     raise
                 return
             self._unloaded = None
-            await self._announce(loaded)
+            async with self._pauses.abandoning():
+                await self._announce(loaded)
             if earlier and earlier.cause is Cause.SETTINGS:
                 await self._requests.finish(None)
             await self._serve(loaded)
-        if not self._status.phase.has_left:
+        if self._status.phase is not Phase.STOPPED:
             del loaded.scheduler.span  # Calls that are still ending refer to the scheduler, and would keep the weights alive.
 
     def _refuse_wake(self, unloaded: _Unloaded, error: DsdError) -> None:
@@ -328,7 +342,8 @@ class Node:
                     self._unloaded = _Unloaded(stage, scheduler.costs, change)
                 self._begin(change)
                 seconds = _drain_seconds(change.cause)
-                await first_of(drain(loaded.service, loaded.health, seconds, reloads=True), _after_stop(stop, DRAIN_SECONDS))
+                limits = (_after(event, DRAIN_SECONDS) for event in (stop, self._status.pausing))
+                await first_of(drain(loaded.service, loaded.health, seconds, reloads=True), *limits)
             else:
                 await self._leave(change, stop)
                 await drain(loaded.service, loaded.health, DRAIN_SECONDS)
@@ -338,11 +353,11 @@ class Node:
         self._go_on(Phase.MOVING, stop)
 
     def _go_on(self, phase: Phase, stop: asyncio.Event) -> None:
-        """Enter `phase`, unless the node has been stopped or its hours have ended."""
+        """Enter `phase`, unless the node has been stopped or paused."""
         if stop.is_set():
             phase = Phase.STOPPED
-        elif self._status.off_hours.is_set():
-            phase = Phase.OFF_HOURS
+        elif self._status.pause:
+            phase = Phase.PAUSED
         self._status.phase = phase
         stop.set()  # A stop signal while the next span loads should end the process immediately.
 
@@ -360,7 +375,7 @@ class Node:
 
     async def _rest(self, unloaded: _Unloaded) -> None:
         """Keep this node's place without a span, until a request or a move needs one."""
-        await asyncio.to_thread(trim_heap)
+        await asyncio.to_thread(release_memory)
         await unloaded.stage.add_to(self._late)
         self._presence.keep_place()  # A move that has failed may have replaced the record.
         self._status.report_unloaded()
@@ -369,7 +384,7 @@ class Node:
         unloaded.stage.refusal = ""
         if isinstance(change, Move):
             self._begin(change)
-        elif stop.is_set() or self._status.off_hours.is_set() or isinstance(change, Leave):
+        elif stop.is_set() or self._status.pause or isinstance(change, Leave):
             await self._leave(change, stop)
         self._go_on(Phase.MOVING if isinstance(change, Move) else Phase.WAKING, stop)
 
@@ -389,7 +404,7 @@ class Node:
     # -- move ----------------------------------------------------------------------------------------------------------
 
     async def _stay(self, phase: Phase, costs: PassCosts, stop: asyncio.Event) -> Move | Leave | bool:
-        """Enter `phase`, and wait for a move or the owner's request. A stop signal or the end of the hours returns True."""
+        """Enter `phase`, and wait for a move or the owner's request. A stop signal or a pause returns True."""
         mover = self._presence.mover
 
         async def enter() -> None:
@@ -399,7 +414,7 @@ class Node:
 
         async with in_background(enter()):
             moves = [mover.next_move(costs)] if mover else []
-            return await first_of(stop.wait(), self._status.off_hours.wait(), *moves, self._requests.next())
+            return await first_of(stop.wait(), self._status.pausing.wait(), *moves, self._requests.next())
 
     def _begin(self, move: Move) -> None:
         """Make `move` the current one, and announce it."""
@@ -411,16 +426,17 @@ class Node:
             self._presence.begin(self._current, move)
 
     async def _leave(self, request: object, stop: asyncio.Event) -> None:
-        """Let the peers take over, on the owner's `request`, a stop signal or the end of its hours, and say that it leaves."""
+        """Let the peers take over, on the owner's `request`, a stop signal or a pause, and say that it leaves."""
         self._status.phase = Phase.LEAVING
         if isinstance(request, Leave):
             await self._requests.confirm_leave()
-            await first_of(self._presence.hand_over(self._current.plan, request.seconds), _after_stop(stop, 0.0))
+            await first_of(self._presence.hand_over(self._current.plan, request.seconds), _after(stop, 0.0))
             stop.set()
         elif stop.is_set():
             await self._presence.hand_over(self._current.plan, SIGNAL_HAND_OVER_SECONDS)
         else:
-            await first_of(self._presence.hand_over(self._current.plan, HAND_OVER_SECONDS), _after_stop(stop, 0.0))
+            handing_over = self._presence.hand_over(self._current.plan, self._pauses.hand_over_seconds)
+            await first_of(handing_over, self._pauses.until_cut_short(), _after(stop, 0.0))
         await self._presence.leave()
 
 
@@ -457,8 +473,8 @@ def _plan(
     return replace(plan, runtime=plan.runtime.deterministic()) if is_deterministic else plan
 
 
-async def _after_stop(stop: asyncio.Event, seconds: float) -> None:
-    await stop.wait()
+async def _after(event: asyncio.Event, seconds: float) -> None:
+    await event.wait()
     await asyncio.sleep(seconds)
 
 

@@ -81,7 +81,9 @@ class NodeConfig:
     idle_unload_seconds: float | None = None
     """The time without a request after which the span is unloaded until the next one; None keeps it loaded."""
     hours: Hours | None = None
-    """The times of day at which the node is in its swarm; None for all."""
+    """The times of day at which the node serves; None for all."""
+    pause_dir: Path | None = None
+    """The directory in which `dsd pause` puts its marker files."""
 
     @property
     def discovers_on_lan(self) -> bool:

@@ -25,7 +25,7 @@ PROGRESS_SECONDS = 1.0
 
 
 class LoadAbandoned(Exception):
-    """Ends a download from within its progress callback, because the node wants other layers by now."""
+    """Ends a download from within its progress callback, because the node wants other layers by now, or none."""
 
 
 class NodeStatus:
@@ -43,8 +43,11 @@ class NodeStatus:
         """Whether the toy model was chosen for want of another, and the user has not been warned yet."""
         self.abandoned_layers: range | None = None
         """A span whose load should stop at its next progress report."""
-        self.off_hours = asyncio.Event()
-        """Set when the node's --hours end. Like a stop signal, that may happen in any phase."""
+        self.pause: Reason | None = None
+        """Why the node is pausing or paused. Like a stop signal, a pause may begin in any phase."""
+        self.pausing = asyncio.Event()
+        """Set while there is a `pause`."""
+        self._hours = config.hours
         self._reported_at = -math.inf
         self._lacks_hub = False
         self._problem = ""
@@ -52,7 +55,7 @@ class NodeStatus:
     @property
     def problem(self) -> str:
         """The Reason why this node is of no use to its swarm, or "" if none is known."""
-        return Reason.HOURS if self.off_hours.is_set() else self._problem or (Reason.HUB if self._lacks_hub else "")
+        return self.pause or self._problem or (Reason.HUB if self._lacks_hub else "")
 
     async def retry(self, attempt: Callable[[], Awaitable[Result]]) -> Result:
         """Run one step of the start. With --wait, repeat it while it fails for a reason that may pass."""
@@ -62,7 +65,7 @@ class NodeStatus:
             self._lacks_hub, self.progress = False, (0, 0)
 
     def _on_failed_attempt(self, reason: Reason, message: str) -> None:
-        if self.abandoned_layers is not None:  # A load that gets nothing reports no progress either.
+        if self.abandoned_layers is not None or self.pause:  # A load that gets nothing reports no progress either.
             raise LoadAbandoned
         self.report_waiting(reason, message)
 
@@ -75,7 +78,7 @@ class NodeStatus:
 
     def report_progress(self, layers: range, loaded: int, total: int) -> None:
         """Record the progress of a load, in bytes. It is called by the loading thread, and may raise LoadAbandoned."""
-        if layers == self.abandoned_layers or self.off_hours.is_set():
+        if layers == self.abandoned_layers or self.pause:
             raise LoadAbandoned
         if self._lacks_hub and loaded <= self.progress[0]:
             return  # A retry first counts what it already has, even while the hub is away.
@@ -93,6 +96,29 @@ class NodeStatus:
     def report_unloaded(self) -> None:
         log.info("the layers are unloaded until the next request")
         self._events.emit("unloaded")
+
+    def report_pausing(self, reason: Reason) -> None:
+        self.pause = reason
+        self.pausing.set()
+        log.info("pausing: %s", waiting.describe_problem(reason))
+        if reason is Reason.PAUSED:
+            self._events.emit("pausing")
+
+    def report_paused(self, reason: Reason) -> None:
+        """Record that the node's memory is free, or that the pause now has another reason."""
+        if self.pause is Reason.PAUSED and reason is not Reason.PAUSED:
+            self._events.emit("resumed")
+        self.pause = reason
+        if self._hours and reason is Reason.HOURS:
+            self.report_waiting(reason, f"outside this machine's --hours; it serves from {self._hours.next_start()}")
+        else:
+            self._events.emit("paused")
+
+    def report_resumed(self) -> None:
+        self.pause = self.abandoned_layers = None
+        self.pausing.clear()
+        self._waits = True  # Nobody may be there to start it again if its peers are off.
+        self._events.emit("resumed")
 
     def report_switch(self, model: str) -> None:
         """Record that the swarm, which this node founded, has switched to `model`."""

@@ -3,7 +3,8 @@
     a start              STARTING -> SERVING
     a move or a switch   SERVING -> DRAINING -> MOVING -> SERVING
     --idle-unload        SERVING -> DRAINING -> MOVING -> UNLOADED -> WAKING -> SERVING
-    a stop               SERVING or UNLOADED -> LEAVING -> STOPPED or OFF_HOURS
+    a stop               SERVING or UNLOADED -> LEAVING -> STOPPED
+    a pause or --hours   SERVING or UNLOADED -> LEAVING -> PAUSED -> STARTING; a load is given up
 """
 
 from enum import Enum, auto
@@ -11,7 +12,7 @@ from enum import Enum, auto
 
 class Phase(Enum):
     STARTING = auto()
-    """The node chooses and loads its first span."""
+    """The node chooses and loads its first span, also after a pause."""
     SERVING = auto()
     DRAINING = auto()
     """The running requests finish. The stage tells new ones to wait."""
@@ -24,8 +25,9 @@ class Phase(Enum):
     LEAVING = auto()
     """The node serves on while its peers take over, and then drains."""
     STOPPED = auto()
-    OFF_HOURS = auto()
+    PAUSED = auto()
+    """The node has no span and no place in a pipeline. Its record is that of a relay."""
 
     @property
     def has_left(self) -> bool:
-        return self in (Phase.STOPPED, Phase.OFF_HOURS)
+        return self in (Phase.STOPPED, Phase.PAUSED)

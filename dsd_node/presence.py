@@ -1,6 +1,7 @@
 """What a node shows to the network beside its stage. Without TLS that is only an address: there are no signed records."""
 
-from contextlib import AsyncExitStack
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
 
 from dsd_core.activations.choice import AUTO, fixed_format
 from dsd_core.errors import DsdError
@@ -103,3 +104,8 @@ class Presence:
 
     async def leave(self) -> None:
         """Announce that the node is draining."""
+
+    @asynccontextmanager
+    async def only_relaying(self) -> AsyncIterator[None]:
+        """Forget the span, and be a member without a model. After the block the node starts again with `choose_model`."""
+        yield

@@ -84,11 +84,7 @@ class OwnerRequests:
     async def _prepare(self, request: Reload) -> Move | None:
         """Return the move that applies the settings, with its layers on the disk, or None if they need no reload."""
         old = self._current.config
-        try:
-            sizing = replace(old.sizing, **request.sizing)
-            config = replace(old, memory=request.memory, sizing=sizing, idle_unload_seconds=request.idle_unload_seconds)
-        except TypeError as error:
-            raise UsageError(f"the running node cannot take these settings ({error})", "restart it") from None
+        config = _with_settings(old, request)
         if (config.memory, config.sizing) == (old.memory, old.sizing):
             self._current.begin(replace(self._current.as_move(Cause.SETTINGS), config=config))
             return None
@@ -139,3 +135,21 @@ class OwnerRequests:
         self._ended = report.id if report.has_ended else self._ended
         with suppress(StorageFull, UsageError):  # The request then expires for its sender.
             await asyncio.to_thread(control.write_report, data_dir, report)
+
+
+def take_settings(config: NodeConfig) -> NodeConfig:
+    """Return the settings of a paused node after its owner's request, if any. Its next start checks them. Runs in a thread."""
+    found = control.pending(config.data_dir) if config.data_dir else None
+    if config.data_dir and found and isinstance(found[1], Reload):
+        with suppress(StorageFull, UsageError):
+            config = _with_settings(config, found[1])
+            control.write_report(config.data_dir, replace(found[0], step=Step.DONE, detail="the new settings apply"))
+    return config
+
+
+def _with_settings(old: NodeConfig, request: Reload) -> NodeConfig:
+    try:
+        sizing = replace(old.sizing, **request.sizing)
+        return replace(old, memory=request.memory, sizing=sizing, idle_unload_seconds=request.idle_unload_seconds)
+    except TypeError as error:
+        raise UsageError(f"the running node cannot take these settings ({error}); restart it") from None

@@ -1,8 +1,8 @@
 """The swarm half of a node: gossip, its relay, its reachability, shared weights, and its part in placement and switches."""
 
 import asyncio
-from collections.abc import Callable
-from contextlib import AsyncExitStack
+from collections.abc import AsyncIterator, Callable
+from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import replace
 from functools import partial
 
@@ -12,7 +12,7 @@ from dsd_core.activations.choice import AUTO, fixed_format
 from dsd_core.address import Address
 from dsd_core.backends.find import pinnable
 from dsd_core.errors import DsdError
-from dsd_core.membership.orders import OrderedModel
+from dsd_core.membership.orders import OrderedModel, SwitchInfo
 from dsd_core.membership.record import PeerRecord, Role
 from dsd_core.network.banned_peers import BannedPeers
 from dsd_core.network.channels import RELAYED_SERVER_OPTIONS
@@ -27,7 +27,7 @@ from dsd_node.listening import bind
 from dsd_node.membership.activations_choice import ActivationsChoice
 from dsd_node.membership.endpoints import Endpoints
 from dsd_node.membership.machine_report import MachineReport
-from dsd_node.membership.own_record import OwnRecord, joining_record, serving_record
+from dsd_node.membership.own_record import OwnRecord, joining_record, relay_record, serving_record
 from dsd_node.membership.peer_service import PeerService
 from dsd_node.membership.swarm_membership import SwarmMembership
 from dsd_node.membership.usefulness import UsefulnessWatch
@@ -59,6 +59,8 @@ LAN_ROUNDS = 3.0
 """Gossip rounds that a node waits to discover LAN peers. The wait is short because the first node of a swarm finds none."""
 REVISION_ROUNDS = 5.0
 """Rounds of gossip that a node waits for named peers if it needs only the model's revision from them."""
+LEAVE_ROUNDS = 2.0
+"""Gossip rounds for which a paused node's last record stands. Peers learn from it which layers have gone, and why."""
 
 
 class SwarmPresence(Presence):
@@ -236,7 +238,7 @@ class SwarmPresence(Presence):
     def announce_serving(self, current: CurrentModel, loaded: Loaded, layout: str) -> JoinToken:
         config, addresses = self._config, self.endpoints.addresses
         source, scheduler, service = loaded.plan.source, loaded.scheduler, loaded.service
-        drafter = None if current.has_switched else config.recommend_drafter
+        drafter = None if current.has_switched else current.config.recommend_drafter
         self._membership.model = source.name
         self.sharing.supply_drafter(loaded.plan, scheduler.span)
         self._report.use(loaded.plan.runtime.gpus, loaded.plan.memory, layout)
@@ -283,3 +285,23 @@ class SwarmPresence(Presence):
         self._choice.advertise(next_span=None, is_ready=False)
         self._report.publish()  # The last record says why.
         await self._membership.gossiper.leave()  # Peers can fill the gap while sessions are migrating.
+
+    @asynccontextmanager
+    async def only_relaying(self) -> AsyncIterator[None]:
+        gossiper = self._membership.gossiper
+        await self._traffic.close()
+        self.mover = self._serving_record = None
+        self._choice.withdraw()
+        self.sharing.pause()
+        self._report.use((), 0)
+        if any(record.peer == self._peer for record in self.records()):
+            await gossiper.leave()
+            await asyncio.sleep(LEAVE_ROUNDS * self._config.round_seconds)
+        if self._switching and self._switching.follower:
+            gossiper.answer_order(SwitchInfo())
+        gossiper.announce(partial(relay_record, self.endpoints.addresses))
+        try:
+            yield
+        except asyncio.CancelledError:
+            await gossiper.leave()
+            raise

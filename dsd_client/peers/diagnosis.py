@@ -17,9 +17,9 @@ from dsd_core.pipelines.needs import SwarmModel
 log = logging.getLogger(__name__)
 
 
-def name_outage(error: DsdError, model: ModelShape, listed: PeerList, *, has_code: bool) -> None:
+def name_outage(error: DsdError, model: ModelShape, listed: PeerList, silence: str | None, *, has_code: bool) -> None:
     """Let an error name the machines that have left. A swarm with a join code is run by `dsd up`, which has no --layers."""
-    if outage := describe_outage(model, listed.alive, listed.departed):
+    if outage := silence or describe_outage(model, listed.alive, listed.departed):
         error.args = (outage,)
     elif isinstance(error, NotCovered) and has_code and error.code != Code.UNTRUSTED:
         error.args = (ErrorText(error.cause, "run `dsd up` on the machine that had them, or add a machine"),)

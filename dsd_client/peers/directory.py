@@ -27,7 +27,7 @@ class Directory:
         self.aside: Records = {}
         """Peers that are loading, draining or suspected. They are probed only for status listings or as a last resort."""
         self.relays: list[Contact] = []
-        """The dedicated relays of the last peer list."""
+        """The relays of the last peer list, except paused nodes that need one themselves."""
         self._relays_heard: Mapping[PeerId, tuple[PeerRecord, float]] = {}
         """The dedicated relays of this and earlier lists, with the time last listed, oldest first."""
         self._earlier: Mapping[PeerId, tuple[PeerRecord, float]] = {}
@@ -49,7 +49,7 @@ class Directory:
         earlier = {**self._earlier, **{peer: (record, self._heard_at) for peer, record in self.serving.items()}}
         self._earlier = {peer: (record, at) for peer, (record, at) in earlier.items() if now - at <= record.ttl_seconds}
         self._heard_at = now
-        self.relays = list(map(Contact.of, found.relays))
+        self.relays = [Contact.of(record) for record in found.relays if not record.relays]
         self._remember_relays(found.relays, now)
         others = [record for record in found.alive if record.state is not State.SERVING]
         self.serving = _by_peer(sample_per_span((record for record in found.alive if record.state is State.SERVING), kept))

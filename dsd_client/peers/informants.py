@@ -12,6 +12,7 @@ from dsd_client.peers.contact import Contact, PeerName
 from dsd_client.peers.dialler import Dialler
 from dsd_client.peers.directory import Directory
 from dsd_client.peers.drafter_peer import DrafterPeer
+from dsd_client.peers.missing_machines import describe_silence
 from dsd_client.peers.peer_list import WHOLE, PeerList, list_drafters, list_stages
 from dsd_core.address import Address
 from dsd_core.errors import DsdError, NoPeers
@@ -52,6 +53,10 @@ class PeerDiscovery:
         self._swarm = seeds.swarm or b""
         self.departed: tuple[Departure, ...] = ()
         """The departures in the last list of stages."""
+        self.silence: str | None = None
+        """Names the swarm's only relay, if no peer has answered the last query for stages."""
+        self._last = PeerList()
+        self._answers = 0
         self._hedge_seconds = 0.0
 
     async def stages(self, manifest_hash: str, limit: int = WHOLE, wanted: Sequence[PeerId] = ()) -> PeerList | None:
@@ -64,8 +69,11 @@ class PeerDiscovery:
         queries: list[Query[PeerList]] = [partial(ask, contact) for contact in self._sample_contacts()]
         if self._seeds.may_be_on_lan:
             queries.append(partial(self._stages_on_lan, ask, delay=LAN_DELAY_SECONDS if queries else 0.0))
+        answers = self._answers
         found = await _first_answer(queries, self._hedge_seconds)
+        self.silence = describe_silence([*self._last.alive, *self._last.relays]) if self._answers == answers else None
         if found:
+            self._last = found
             self._hedge_seconds = HEDGE_SECONDS * (len(found.alive) + found.omitted > WHOLE_LIST)
             self._dialler.learn([*found.suspected, *found.alive, *found.relays])
             self.departed = found.departed
@@ -107,6 +115,7 @@ class PeerDiscovery:
         except DsdError as error:
             log.debug("%s", error)
             return PeerList()
+        self._answers += 1
         if found or self._seeds.code:  # A node without a list may have just started, and is then worth waiting for.
             self._dialler.mark_verified(Contact(contact.address, peer))
         return found

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Sequence
 from dsd_core.errors import ErrorText
 from dsd_core.membership.departures import Departure
 from dsd_core.membership.record import ModelIdentity, PeerRecord, Role, State, is_same_model
+from dsd_core.membership.relays import lost_relays, sole_relay
 from dsd_core.waiting import Reason
 
 MAX_NAMED_MACHINES = 3
@@ -18,6 +19,8 @@ def machine_name(record: PeerRecord) -> str:
 def describe_machine(record: PeerRecord) -> str:
     """Return words such as "laptop (layers 14:30)"."""
     span = record.holding.span
+    if record.role is Role.RELAY:
+        return f"{machine_name(record)} (a relay)"
     return f"{machine_name(record)} (layers {span.start}:{span.stop})"
 
 
@@ -29,7 +32,7 @@ def describe_departure(departure: Departure) -> str:
 
 
 def _is_off_hours(departure: Departure) -> bool:
-    return departure.record.machine.problem == Reason.HOURS
+    return departure.record.machine.problem == Reason.HOURS and departure.record.role is not Role.RELAY
 
 
 def gone_from(model: ModelIdentity, departed: Iterable[Departure]) -> list[Departure]:
@@ -45,11 +48,14 @@ def missed_machines(model: ModelIdentity, records: Sequence[PeerRecord], departe
     return [each for each in gone if not held.issuperset(each.record.holding.span)]
 
 
-def describe_outage(model: ModelIdentity, records: Sequence[PeerRecord], departed: Iterable[Departure]) -> str | None:
-    """Name the `missed_machines` and say what to do, or return None if there is none."""
+def describe_outage(model: ModelIdentity, records: Sequence[PeerRecord], departed: Sequence[Departure]) -> str | None:
+    """Name the `missed_machines`, or the relay that they were behind, and say what to do. Return None if there is none."""
     missed = missed_machines(model, records, departed)[:MAX_NAMED_MACHINES]
     if not missed:
         return None
+    if cut_off := [each for each in missed if lost_relays(each, records, departed)]:
+        relay = lost_relays(cut_off[0], records, departed)[0]
+        return _describe_lost_relay(describe_departure(relay), relay.record, [each.record for each in cut_off])
     it = "it" if len(missed) == 1 else "them"
     if all(map(_is_off_hours, missed)):
         advice = f"wait for {it} to return, or add a machine"
@@ -59,4 +65,16 @@ def describe_outage(model: ModelIdentity, records: Sequence[PeerRecord], departe
         advice = f"run `dsd resume` or `dsd up` on {it}, or add a machine"
     else:
         advice = f"check the power and the network, and run `dsd up` on {it}, or add a machine"
-    return ErrorText(" and ".join(map(describe_departure, missed)), advice)
+    return f"{' and '.join(map(describe_departure, missed))}; {advice}"
+
+
+def describe_silence(records: Sequence[PeerRecord]) -> str | None:
+    """Name the relay that all of a swarm's last `records` depend on, for when no peer answers. Return None if there is none."""
+    if found := sole_relay(records):
+        return _describe_lost_relay(f"{machine_name(found[0])} does not answer at {found[0].addresses[0]}", *found)
+    return None
+
+
+def _describe_lost_relay(event: str, relay: PeerRecord, behind: Sequence[PeerRecord]) -> str:
+    names = " and ".join(sorted(map(machine_name, behind))[:MAX_NAMED_MACHINES])
+    return f"{event}, and was the relay for {names}; start DSD on {machine_name(relay)} again, or check the network to it"

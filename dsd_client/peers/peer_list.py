@@ -48,7 +48,7 @@ class PeerList:
     suspected: tuple[PeerRecord, ...] = ()
     """Peers reported as unresponsive. A direct response from such a peer overrides the report."""
     relays: tuple[PeerRecord, ...] = ()
-    """Dedicated relays, which serve no model but list peers."""
+    """Dedicated relays and paused nodes, which serve no model but list peers."""
     departed: tuple[Departure, ...] = ()
     """The peers that have recently left or stopped answering, the latest first. They may also be in the other lists."""
     omitted: int = 0
@@ -59,7 +59,7 @@ class PeerList:
 
     def of(self, wanted: Callable[[PeerRecord], bool]) -> "PeerList":
         """Keep only the wanted nodes, and all relays."""
-        departed = tuple(departure for departure in self.departed if wanted(departure.record))
+        departed = tuple(each for each in self.departed if each.record.role is Role.RELAY or wanted(each.record))
         alive, suspected = tuple(filter(wanted, self.alive)), tuple(filter(wanted, self.suspected))
         return replace(self, alive=alive, suspected=suspected, departed=departed)
 

@@ -206,7 +206,8 @@ class Roster:
         return PeerList()
 
     async def _why_unlisted(self) -> DsdError | None:
-        return await why_unlisted(self._dialler, self.directory.candidates, self._seeds.swarm or b"")
+        error = await why_unlisted(self._dialler, self.directory.candidates, self._seeds.swarm or b"")
+        return NoPeers(self.informants.silence) if isinstance(error, NoPeers) and self.informants.silence else error
 
     async def weight_sources(self) -> tuple[PeerRecord, ...]:
         """List some nodes like `list_nodes`, and among them the founder, which vouches for the weights."""

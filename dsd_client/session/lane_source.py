@@ -263,7 +263,7 @@ class LaneSource:
             listing = await self._swarm.roster.listing_of(self._model)
         except DsdError:
             return None
-        if outage := describe_outage(self._model, listing.records, listing.departed):
+        if outage := self._swarm.roster.informants.silence or describe_outage(self._model, listing.records, listing.departed):
             return outage
         wait = wait_for(model, listing.records) if (model := listing.held(self._model)) else None
         return wait.message if wait else None

@@ -4,7 +4,7 @@ from dataclasses import dataclass
 
 from dsd_core.membership.events import ForwardedRecord
 from dsd_core.membership.ids import Handle
-from dsd_core.membership.record import PeerRecord, SignedRecord, State
+from dsd_core.membership.record import PeerRecord, Role, SignedRecord, State
 from dsd_core.membership.table import Member
 
 MAX_DEPARTURES = 8
@@ -33,7 +33,8 @@ class DepartureLog:
     def __init__(self) -> None:
         self._contact_at: dict[Handle, float] = {}
         """When this peer last exchanged gossip with each member."""
-        self._departed: dict[Handle, tuple[SignedRecord, float]] = {}
+        self._departed: dict[tuple[Handle, Role], tuple[SignedRecord, float]] = {}
+        """A paused member has left as a stage, and may later leave as a relay too."""
 
     def recent(self, now: float) -> list[ForwardedRecord]:
         """Return the last record of each departed member, with the seconds since it left. The latest is first."""
@@ -45,22 +46,25 @@ class DepartureLog:
 
     def note_record(self, signed: SignedRecord, now: float) -> None:
         """Note a member's new record, which either announces that it leaves, or shows that it is there."""
-        earlier = self._departed.pop(signed.record.handle, None)
+        earlier = self._departed.pop((signed.record.handle, signed.record.role), None)
+        if signed.record.role is not Role.RELAY:
+            self.forget(signed.record.handle)
         if signed.record.state is State.DRAINING:
             self._add(signed, earlier[1] if earlier else now)
 
     def note_silence(self, member: Member) -> None:
         handle = member.record.handle
-        if handle not in self._departed:
+        if (handle, member.record.role) not in self._departed:
             self._add(member.signed, max(member.signed_at, self._contact_at.get(handle, member.signed_at)))
 
     def note_removal(self, handle: Handle) -> None:
         self._contact_at.pop(handle, None)
 
     def forget(self, handle: Handle) -> None:
-        self._departed.pop(handle, None)
+        for role in Role:
+            self._departed.pop((handle, role), None)
 
     def _add(self, signed: SignedRecord, at: float) -> None:
-        self._departed[signed.record.handle] = signed, at
+        self._departed[signed.record.handle, signed.record.role] = signed, at
         if len(self._departed) > MAX_DEPARTURES:
-            del self._departed[min(self._departed, key=lambda handle: self._departed[handle][1])]
+            del self._departed[min(self._departed, key=lambda key: self._departed[key][1])]

@@ -135,7 +135,7 @@ class Fetcher:
                 if outcome is Outcome.TOO_SLOW:
                     set_aside[source] = parts
             except DsdError as error:
-                source.note_failure(error)
+                source.note_failure(error, lan_only=lan_only)
             finally:
                 source.backlog -= length
         return None

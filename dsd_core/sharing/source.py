@@ -89,10 +89,11 @@ class Source:
         if not self.is_distrusted:
             self.error = None
 
-    def note_failure(self, error: DsdError) -> None:
+    def note_failure(self, error: DsdError, *, lan_only: bool = False) -> None:
+        """A call with `lan_only` is expected to fail if the peer is in another home, and the hub then stands in."""
         if self.is_distrusted or error is self.error:
             return
-        if self.error is None or isinstance(error, ProtocolError):
+        if (self.error is None and not lan_only) or isinstance(error, ProtocolError):
             log.warning("a download of weights failed: %s", error)
         self.error, self._pace.rate = error, FAILED_RATE
         self.retry_at = time.monotonic() + (DISTRUST_SECONDS if isinstance(error, ProtocolError) else RETRY_SECONDS)

@@ -1,14 +1,11 @@
 """`dsd-node start`: listen, load a span, print the ready message, and serve until stopped."""
 
-import asyncio
-import gc
 from contextlib import AsyncExitStack
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
 from dsd_core.errors import UsageError
-from dsd_core.model.host_memory import trim_heap
 from dsd_core.model.interface import Span
 from dsd_core.model.loading_bar import load_with_bar
 from dsd_core.network.access.control import AccessControl
@@ -19,7 +16,6 @@ from dsd_core.network.seeds import Seeds
 from dsd_core.network.tls.known_peers import KnownPeers
 from dsd_core.network.transport import Secure, transport
 from dsd_core.tasks import in_background
-from dsd_core.waiting import Reason
 from dsd_node.commands.libraries import require_sound_libraries
 from dsd_node.directory_lock import DirectoryLock
 from dsd_node.listening import wait_for_addresses
@@ -39,12 +35,6 @@ async def serve(config: NodeConfig, load: Load | None = None) -> None:
     With automatic layer placement, the node switches to other layers when the swarm is faster or complete that way.
     """
     require_sound_libraries()
-    while later := await _serve_until_off_hours(config, load):
-        config = replace(later, wait=True)  # Nobody may be there to start it again if its peers are off.
-
-
-async def _serve_until_off_hours(config: NodeConfig, load: Load | None) -> NodeConfig | None:
-    """Wait for the node's hours, and run it. Return the settings to go on with, or None if it was stopped."""
     seeds = find_seeds(config.join, private=config.private, data_dir=config.data_dir)
     secret, invitation = seeds.secret, seeds.invitation
     ends = transport(config.data_dir, insecure_loopback=config.insecure_loopback, secret=secret, invitation=invitation)
@@ -56,22 +46,11 @@ async def _serve_until_off_hours(config: NodeConfig, load: Load | None) -> NodeC
     async with AsyncExitStack() as cleanup:
         lock = cleanup.enter_context(DirectoryLock(config.data_dir))
         await cleanup.enter_async_context(in_background(expire_hourly(config.data_dir, lock)))
-        if config.hours and not config.hours.are_now:
-            lock.take()
-            await asyncio.to_thread(_free_memory)
-            status.report_waiting(Reason.HOURS, f"outside this machine's --hours; it serves from {config.hours.next_start()}")
-            await config.hours.wait_for_start()
         async with while_admitted(ends.access, status, config.round_seconds):
             await wait_for_addresses(config, status)
             if config.metrics:
                 await cleanup.enter_async_context(metrics.served(config.metrics))
-            return await Node(config, seeds, ends, metrics, status).run(load or partial(_load, status=status), lock)
-
-
-def _free_memory() -> None:
-    gc.unfreeze()
-    gc.collect()
-    trim_heap()
+            await Node(config, seeds, ends, metrics, status).run(load or partial(_load, status=status), lock)
 
 
 def _as_founder(seeds: Seeds, ends: Secure, data_dir: Path | None) -> tuple[Seeds, Secure]:

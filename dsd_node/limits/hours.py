@@ -1,6 +1,5 @@
 """The hours of the day in which a node serves, by this machine's clock and time zone."""
 
-import asyncio
 import re
 import time
 from dataclasses import dataclass
@@ -8,8 +7,6 @@ from dataclasses import dataclass
 from dsd_core.errors import UsageError
 
 DAY_MINUTES = 24 * 60
-POLL_SECONDS = 1.0
-"""The clock is polled, since it jumps after a suspend, and when daylight saving time or the time zone changes."""
 _PERIOD = re.compile(r"(\d\d?)(?::([0-5]\d))?\s*[-\N{EN DASH}]\s*(\d\d?)(?::([0-5]\d))?", re.ASCII)
 
 
@@ -42,15 +39,7 @@ class Hours:
         start = min(self.minutes, key=lambda minute: (minute - now) % DAY_MINUTES)
         return f"{start // 60:02}:{start % 60:02}"
 
-    async def wait_for_start(self) -> None:
-        while not self.are_now:  # noqa: ASYNC110 - the clock has no event
-            await asyncio.sleep(POLL_SECONDS)
-
-    async def wait_for_end(self) -> None:
-        while self.are_now:  # noqa: ASYNC110
-            await asyncio.sleep(POLL_SECONDS)
-
 
 def minute_of_day() -> int:
-    now = time.localtime()
+    now = time.localtime(time.time())
     return 60 * now.tm_hour + now.tm_min

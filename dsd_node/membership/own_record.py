@@ -7,7 +7,7 @@ from typing import Protocol
 from dsd_core.address import Address
 from dsd_core.hub.names import is_commit
 from dsd_core.membership.recommendation import recommended_drafter
-from dsd_core.membership.record import Capacity, Holding, PeerRecord, PlacementInfo, Reachability, Role, State
+from dsd_core.membership.record import NO_HOLDING, Capacity, Holding, PeerRecord, PlacementInfo, Reachability, Role, State
 from dsd_core.model.interface import Model, Runtime, tokens_within
 from dsd_core.pipelines.routes.ways import TYPICAL_FRAME_TOKENS
 from dsd_core.wire.hidden import DType
@@ -59,6 +59,11 @@ def joining_record(role: Role, addresses: tuple[Address, ...], plan: PlannedMode
     """Build the record of a node that is about to load `layers`."""
     holding = _holding(plan.source, layers, plan.runtime.dtype)
     return OwnRecord(addresses, role, State.JOINING, holding, Capacity(0, 0))
+
+
+def relay_record(addresses: tuple[Address, ...]) -> OwnRecord:
+    """Build the record of a peer without a model. Earlier releases register with it too, and route nothing to it."""
+    return OwnRecord(addresses, Role.RELAY, State.SERVING, NO_HOLDING, Capacity(0, 0))
 
 
 def _holding(source: Model, layers: range, dtype: DType) -> Holding:

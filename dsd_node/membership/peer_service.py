@@ -68,10 +68,12 @@ class PeerService(peer_pb2_grpc.PeerServiceServicer):
         holders = [signed for signed in alive if _is_listed(signed, request)]
         listed = await asyncio.to_thread(_sample, holders, request, key) if len(holders) > WHOLE_LIST else holders
         suspected = [signed for signed in self._gossiper.suspected if _is_listed(signed, request)]
-        departed = [last for last in self._gossiper.last_records if _is_listed(last.signed, request)]
+        gone = self._gossiper.last_records
+        departed = [last for last in gone if last.signed.record.role is Role.RELAY or _is_listed(last.signed, request)]
         if request.limit and len(listed) < len(holders):
             suspected, departed = suspected[:MAX_SAMPLED_ABSENT], departed[:MAX_SAMPLED_ABSENT]
-        relays = [signed for signed in alive if signed.record.role is Role.RELAY][:MAX_LISTED_RELAYS]
+        relays = [signed for signed in alive if signed.record.role is Role.RELAY]
+        relays = sorted(relays, key=lambda each: (bool(each.record.relays), each.record.is_paused))[:MAX_LISTED_RELAYS]
         return peer_pb2.ListPeersResponse(
             records=[signed_to_wire(signed, 0.0) for signed in listed],
             suspected=[signed_to_wire(signed, 0.0) for signed in suspected[:MAX_RECORDS]],

@@ -12,6 +12,7 @@ from dsd_core.membership.events import ForwardedRecord, Gossip
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord, Role, is_same_model
 from dsd_core.network.joining.seed_records import seed_records, stale_token_message
+from dsd_core.network.links.scopes import Scope, scope_of
 from dsd_core.network.rpc.stubs import peer_stub
 from dsd_core.network.status import errors_of
 from dsd_core.network.tls.certificates import peer_id_at
@@ -105,7 +106,13 @@ class UsefulnessWatch:
                 continue
             # A join code stays valid when the peers that were saved with it have moved.
             others = [seed for seed in self._seeds if seed[1] != own and not (seed[1] and self._membership.has_code)]
-            causes = list(filter(None, await asyncio.gather(*(self._refusal_of(seed) for seed in others))))
+            refusals = await asyncio.gather(*(self._refusal_of(seed) for seed in others))
+            causes = [
+                refusal
+                for (address, _), refusal in zip(others, refusals, strict=True)
+                # In this home, another machine may well have the LAN address of a seed that is away.
+                if refusal and (all(refusals) or not (refusal.is_impostor and scope_of(address.host) is Scope.PRIVATE))
+            ]
             if not causes or self._membership.peer_records():
                 self._clear_problem()
                 continue

@@ -79,6 +79,10 @@ class LayerChoice:
             self._traffic = traffic
             self.republish()
 
+    def withdraw(self) -> None:
+        """Forget the node's span and figures, and publish nothing until the next `announce`."""
+        self._own_record, self._traffic, self.placement = None, None, PlacementInfo()
+
     def republish(self) -> None:
         if self._own_record is not None:
             self.announce(self._own_record)

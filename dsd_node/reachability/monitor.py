@@ -93,6 +93,8 @@ class ReachabilityMonitor:
         self._known: set[PeerId] = set()
         """The members that were known when the last test began."""
         self._unanswered = 0
+        self._is_warning_due = False
+        """Whether the next test should report that the node has still found no relay."""
         self._tested = asyncio.Event()
         self._usable = asyncio.Event()
         self._published: Endpoints | None = None
@@ -176,6 +178,9 @@ class ReachabilityMonitor:
         retry = RETRY_ROUNDS
         while True:
             testers = self._testers()
+            if self._is_warning_due:
+                self._is_warning_due = False
+                log.warning("%s", self._diagnosis())
             with suppress(OutOfCapacity):
                 self._is_conclusive = await self._test()
                 self._unanswered += bool(testers) and not self._is_conclusive
@@ -315,11 +320,15 @@ class ReachabilityMonitor:
         self._published = endpoints
         self._membership.advertise(endpoints)
         if endpoints.reachability is Reachability.UNREACHABLE:
-            if self._usable.is_set():
+            # A node that was alone learns from its first peer that it needs a relay, and that peer usually is one.
+            if self._usable.is_set() and before and before.reachability is not Reachability.UNTESTED:
                 log.warning("this node is unreachable until it finds a relay")
+            elif self._usable.is_set():
+                self._is_warning_due = True
             self._usable.clear()
             return
         self._usable.set()
+        self._is_warning_due = False
         if before and before.describe() != endpoints.describe():
             log.info("now %s, on %s", endpoints.describe(), endpoints.addresses[0])
 

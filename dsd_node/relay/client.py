@@ -215,7 +215,7 @@ def rank_relays(records: Iterable[PeerRecord], myself: PeerId, *, by_load: bool 
     return sorted(
         able,
         key=lambda record: (
-            record.role is not Role.RELAY,
+            record.role is not Role.RELAY or record.is_paused,
             record.reachability is Reachability.UNTESTED,
             sum(listed[address.host] for address in record.addresses) if by_load else 0,
             _PREFERENCE.index(record.reachability),

@@ -29,6 +29,8 @@ class LateServices(grpc.GenericRpcHandler):
         """While true, no session can start. Clients take the refusal for that of a loading node, and wait."""
         self.is_outdated: Callable[[], bool] = lambda: False
         """Whether the loaded weights may have been replaced elsewhere in the pipeline. It has the same effect."""
+        self.is_paused = False
+        """While true, the awaited services are refused as by a dedicated relay, for which clients do not wait."""
 
     def remove_awaited(self) -> None:
         """Remove the awaited services, so that others can take their place."""
@@ -45,6 +47,8 @@ class LateServices(grpc.GenericRpcHandler):
         """Ignore this duplicate registration by generated code, which is only usable before a server starts."""
 
     def service(self, handler_call_details: grpc.HandlerCallDetails) -> "grpc.RpcMethodHandler[Any, Any] | None":
+        if self.is_paused and handler_call_details.method.startswith(self._awaited):
+            return grpc.stream_stream_rpc_method_handler(_refuse_as_paused)
         if handler_call_details.method in _STARTING_CALLS and (self._is_moving() or self.is_outdated()):
             return _while_loading(handler_call_details.method)
         handlers = (handler.service(handler_call_details) for handler in self._handlers)
@@ -83,6 +87,10 @@ async def _answer_probe(request: stage_pb2.DescribeRequest, context: Any) -> byt
 
 async def _refuse(requests: Any, context: Any) -> None:
     raise Refused(LOADING, "try again in a moment, or another node", code=Code.LOADING)
+
+
+async def _refuse_as_paused(requests: Any, context: Any) -> None:
+    raise Refused(f"{ONLY_RELAYS}; run `dsd resume` on it, or wait for its --hours")
 
 
 async def _refuse_as_drafter(requests: Any, context: Any) -> None:

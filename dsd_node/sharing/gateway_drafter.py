@@ -82,6 +82,8 @@ def next_candidate(
     `own` is this machine's own pick, or "". `founder` is the record of the other machine that founded the swarm. Its drafter
     comes first, since that needs no hub. During a switch it may still hold the earlier model.
     """
+    if founder and founder.is_paused:
+        founder = None
     has_target = founder is not None and is_same_model(founder.holding, target)
     if founder and has_target and founder.sharing.drafter and founder.sharing.drafter_root:
         offered = Candidate(founder.sharing.drafter, founder.sharing.drafter_root, founder.peer)

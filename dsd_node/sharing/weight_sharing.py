@@ -132,6 +132,12 @@ class WeightSharing:
         loan = str(plan.sizing.options.drafter_loan) if layout and layout.cache_beside_drafter else ""
         self.drafter.follow(Request(plan.source, choice, device, lacking, left, loan) if choice else None)
 
+    def pause(self) -> None:
+        """Stop following the served model. Its weights stay on offer, since the peers that take over may need them."""
+        self.is_outdated = lambda: False
+        self.drafter.last_served = None  # So it still lists the drafter, which keeps that on the disk.
+        self.drafter.follow(None)
+
     async def root_of(self, model: Model) -> str:
         """Offer a model and return its root once it is hashed, or "" if it is not shared."""
         return await asyncio.wrap_future(self._offers.add(model)) if self._is_on else ""

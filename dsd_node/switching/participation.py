@@ -53,6 +53,8 @@ class Participation:
 
     def first_model(self) -> str | OrderedModel | None:
         """Return the model to start with, or None to take the one that most peers serve."""
+        if self._proof and self.follower:  # It resumes after a pause, and may have switched since it was given its model.
+            return self._membership.model
         if self._config.model or not self._follows:
             return self._config.model
         if self._proof and self._membership.model:

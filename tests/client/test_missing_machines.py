@@ -5,10 +5,12 @@ from dataclasses import replace
 
 import pytest
 
-from dsd_client.peers.missing_machines import describe_outage, missed_machines
+from dsd_client.peers.missing_machines import describe_outage, describe_silence, missed_machines
 from dsd_client.peers.swarm_wait import what_is_missing
+from dsd_core.address import Address
 from dsd_core.membership.departures import Departure
-from dsd_core.membership.record import MachineInfo, State
+from dsd_core.membership.record import NO_HOLDING, MachineInfo, Reachability, Role, State
+from dsd_core.membership.relays import sole_relay
 from dsd_core.network.identity import Identity
 from tests.core.membership.conftest import HOLDING, record_of
 
@@ -45,3 +47,36 @@ def test_a_machine_is_not_blamed_if_others_hold_its_layers_or_it_had_another_mod
 def test_a_spare_that_left_later_is_not_blamed_for_an_outage():
     spare, stage = Departure(machine("attic", range(2)), EVENING + 1), Departure(LAPTOP, EVENING)
     assert missed_machines(HOLDING, [DESK], [spare, stage]) == [stage]
+
+
+RELAY = Address("north.example.org", 5100)
+NORTH = machine("north", range(2), addresses=(Address(RELAY.host, 4100),))
+SERVER = replace(NORTH, role=Role.RELAY, holding=NO_HOLDING)
+SOUTH = machine("south", range(2, 4), reachability=Reachability.RELAYED, relays=(RELAY,))
+
+
+@pytest.mark.parametrize("relay", [NORTH, SERVER, replace(SERVER, machine=MachineInfo("north", problem="paused"))])
+def test_a_lost_relay_is_blamed_instead_of_the_machine_behind_it(relay):
+    outage = describe_outage(HOLDING, [DESK], [Departure(SOUTH, EVENING), Departure(relay, EVENING)])
+    for message in (outage, describe_silence([relay, SOUTH])):
+        assert message.startswith("north ")
+        assert "was the relay for south; start DSD on north" in message
+
+
+@pytest.mark.parametrize(
+    ("alive", "relay"),
+    [
+        (DESK, Departure(replace(NORTH, state=State.DRAINING, machine=MachineInfo("north", problem="paused")), EVENING)),
+        (DESK, Departure(SERVER, EVENING + 3600)),
+        (replace(DESK, relays=(RELAY,)), Departure(SERVER, EVENING)),
+    ],
+    ids=["paused", "lost later", "in use"],
+)
+def test_a_relay_that_worked_is_not_blamed(alive, relay):
+    assert describe_outage(HOLDING, [alive], [Departure(SOUTH, EVENING), relay]).startswith("south (layers 2:4) stopped")
+
+
+def test_a_swarm_depends_on_one_machine_only_if_no_other_relays():
+    assert sole_relay([DESK, NORTH, SOUTH]) == (NORTH, [SOUTH])
+    assert sole_relay([DESK, NORTH, replace(SOUTH, relays=(RELAY, Address("east.example.org", 5100)))]) is None
+    assert sole_relay([DESK, LAPTOP]) is None

@@ -1,7 +1,6 @@
 """Restarts, pause and resume, with scripted children."""
 
 import asyncio
-import os
 from contextlib import asynccontextmanager, closing
 from dataclasses import replace
 
@@ -19,9 +18,6 @@ from dsd_launcher.programs import GATEWAY, NODE
 from dsd_launcher.progress import Progress
 from dsd_launcher.supervisor import Supervisor
 from dsd_node import control
-from dsd_node.directory_lock import DirectoryLock
-from dsd_node.stage.disk.store import DIRECTORY, PrefixStore
-from tests.node.stage.disk.test_store import save, text
 
 READY = {"event": "ready", "layers": [0, 4], "model": "a/b", "peer_id": "id"}
 CRASH = Exit(-9, "it was killed")
@@ -35,8 +31,7 @@ class Children:
         self.node_runs = 0
         self.running = set()
         self.crash = asyncio.Queue()
-        self.drained = asyncio.Event()
-        self.drained.set()
+        self.emit = None
 
     async def __call__(self, program, stop, on_event, on_log):
         on_event({"event": "started", "pid": 1})
@@ -48,10 +43,11 @@ class Children:
             if program.name == GATEWAY:
                 await stop.wait()
                 return Exit(0, "")
+            self.emit = on_event
+            on_event({"event": "listening", "peer_id": "id"})
             on_event(READY)
             if isinstance(ended := await first_of(self.crash.get(), stop.wait()), Exit):
                 return ended
-            await self.drained.wait()
             return Exit(0, "")
         finally:
             self.running.discard(program.name)
@@ -117,76 +113,47 @@ async def test_a_node_that_never_starts_ends_the_launcher_with_its_cause(home, c
     assert (children.node_runs, children.running) == (runs, set())
 
 
-async def test_pause_ends_only_the_node_and_resume_starts_it_again(home, children):
+async def test_a_paused_node_keeps_running_and_reports_its_phases(home, children):
     async with supervised(home):
         await phase(home, "serving")
-        home.set_wish(Wish.PAUSE, True)
-        await phase(home, "paused")
-        assert children.running == {GATEWAY}
-        home.set_wish(Wish.PAUSE, False)
-        await phase(home, "serving")
-    assert (children.node_runs, children.running) == (2, set())
+        home.set_paused(True)
+        for event, name in (("pausing", "draining"), ("paused", "paused"), ("resumed", "starting")):
+            children.emit({"event": event})
+            await phase(home, name)
+        assert (children.node_runs, children.running) == (1, {NODE, GATEWAY})
 
 
-async def test_prompts_expire_during_a_pause_and_the_resumed_node_gets_its_directory(home, children):
-    home.node_dir.mkdir(0o700)
-    save(PrefixStore(home.node_dir, 1 << 30, "span"), text(300))
-    [entry] = (home.node_dir / DIRECTORY).glob("*.prefix")
-    os.utime(entry, (0, 0))
-    home.set_wish(Wish.PAUSE, True)
+async def test_a_node_that_waits_for_its_restart_pauses_at_once(home, children, monkeypatch):
+    monkeypatch.setattr(supervisor, "FIRST_RESTART_SECONDS", 60.0)
     async with supervised(home):
-        await until(lambda: not any(entry.parent.iterdir()))
-        home.set_wish(Wish.PAUSE, False)
         await phase(home, "serving")
-        with DirectoryLock(home.node_dir) as lock:
-            lock.take()
+        children.crash.put_nowait(CRASH)
+        for is_paused, name in ((True, "paused"), (False, "waiting")):
+            home.set_paused(is_paused)
+            await phase(home, name)
     assert children.node_runs == 1
 
 
-async def test_a_resume_during_the_drain_is_not_lost(home, children):
+async def test_a_stopping_node_serves_on_for_the_time_of_its_hand_over(home, children, monkeypatch):
+    monkeypatch.setattr(supervisor, "ANSWER_SECONDS", 60.0)
     async with supervised(home):
         await phase(home, "serving")
-        children.drained.clear()
-        home.set_wish(Wish.PAUSE, True)
-        await phase(home, "draining")
-        home.set_wish(Wish.PAUSE, False)
-        children.drained.set()
-        await phase(home, "serving")
-    assert children.node_runs == 2
-
-
-@pytest.mark.parametrize("impatience", [Wish.AT_ONCE, Wish.STOP])
-async def test_a_pausing_node_serves_on_during_the_hand_over_until_the_owner_insists(home, children, monkeypatch, impatience):
-    monkeypatch.setattr(supervisor, "ANSWER_SECONDS", 10.0)
-    monkeypatch.setattr(supervisor, "STOP_HAND_OVER_SECONDS", 0.01)
-    async with supervised(home):
-        await phase(home, "serving")
-        home.set_paused(True)
+        home.set_wish(Wish.STOP, True)
         await until(lambda: control.pending(home.node_dir))
         report, request = control.pending(home.node_dir)
-        assert request == control.Leave(supervisor.PAUSE_HAND_OVER_SECONDS)
-        control.write_report(home.node_dir, replace(report, step="downloading", loaded_bytes=1 << 30, total_bytes=4 << 30))
-        await until(lambda: home.read_state().detail.endswith("25% of 4.0 GiB"))
-        assert NODE in children.running
-        home.set_wish(impatience, True)
+        control.write_report(home.node_dir, replace(report, step="done"))
+        await phase(home, "draining")
+        assert (type(request), NODE in children.running) == (control.Leave, True)
+        monkeypatch.setattr(supervisor, "STOP_HAND_OVER_SECONDS", 0.0)
         await until(lambda: NODE not in children.running)
 
 
-async def test_a_resumed_node_does_not_find_the_request_to_leave(home, children):
+async def test_a_restarted_node_does_not_find_the_request_to_leave(home, children):
     async with supervised(home):
         await phase(home, "serving")
-        home.set_paused(True)
-        await phase(home, "paused")
-        home.set_paused(False)
-        await phase(home, "serving")
+        home.set_wish(Wish.RESTART, True)
+        await until(lambda: children.node_runs == 2)
         assert control.pending(home.node_dir) is None
-
-
-async def test_a_pause_set_before_startup_keeps_the_node_stopped(home, children):
-    home.set_wish(Wish.PAUSE, True)
-    async with supervised(home):
-        await phase(home, "paused")
-    assert children.node_runs == 0
 
 
 def test_a_peer_cannot_write_control_characters_to_the_terminal_or_the_log(home, capsys):

@@ -48,7 +48,7 @@ async def test_a_prompt_leaves_the_disk_after_its_week_in_every_phase(world, cas
     for now, files in ((expires_at - HOUR, 4), (expires_at + HOUR, 0)):
         world.skip(now - time.monotonic())
         await asyncio.sleep(5)
-        assert desk.state == {"serving": "ready", "unloaded": "unloaded"}.get(case, "loading")
+        assert desk.state == {"serving": "ready", "unloaded": "unloaded", "off hours": "paused"}.get(case, "loading")
         assert len(list((desk.data_dir / DIRECTORY).iterdir())) == files
 
 

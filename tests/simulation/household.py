@@ -45,6 +45,7 @@ class Household:
         """The model that had a pipeline last."""
         self.users: list[Any] = []
         self.leaving: list[Machine] = []
+        self.paused: list[Machine] = []
         self.revoked_at: dict[Machine, float] = {}
         self.faulty_at = self.switching_at = self.skipped_at = -math.inf
         """The last moments at which a machine was away, a switch was under way, and days passed."""
@@ -97,7 +98,8 @@ class Household:
 
     @property
     def healthy(self) -> list[Machine]:
-        return [each for each in self.machines if each.is_reachable and each not in (*self.leaving, *self.revoked_at)]
+        away = (*self.leaving, *self.paused, *self.revoked_at)
+        return [each for each in self.machines if each.is_reachable and each not in away]
 
     @property
     def is_disturbed(self) -> bool:

@@ -16,6 +16,7 @@ from dsd_core.network.status import errors_of
 from dsd_core.wire import VERSIONS
 from dsd_core.wire.v1 import stage_pb2
 from dsd_node.commands.start import serve
+from dsd_node.control import AT_ONCE_FILE, PAUSE_FILE
 from dsd_node.node_config import NodeConfig
 from dsd_node.relay.limits import RelayConfig
 from tests.simulation.loop import Process
@@ -75,7 +76,7 @@ class Machine:
         self.span: FakeSpan | None = None
         self.events: list[dict[str, Any]] = []
         self.state = "off"
-        """One of "off", "loading", "ready" and "unloaded", by the node's latest event."""
+        """One of "off", "loading", "ready", "unloaded" and "paused", by the node's latest event."""
         self.loads: list[Load] = []
         self.stored: set[tuple[str, int]] = set()
         """The model's name and the number of each layer on its disk."""
@@ -96,7 +97,7 @@ class Machine:
             self.world.founder = self.world.founder or self
             self.config = NodeConfig(
                 None, None, self.address, json=True, wait=True, lan=False, name=self.name, data_dir=self.data_dir,
-                private=self.world.founder is self, relay=RelayConfig(nodes=0),
+                private=self.world.founder is self, relay=RelayConfig(nodes=0), pause_dir=self.data_dir.parent,
             )  # fmt: skip
         if model:
             self.world.models[model.name] = model
@@ -109,6 +110,16 @@ class Machine:
         self.process.signal_handlers.get(signal.SIGTERM, self._node.cancel)()
         await asyncio.wait([self._node])
         self.kill()
+
+    def pause(self, *, at_once: bool = False) -> None:
+        """Do what `dsd pause` does. It holds across restarts."""
+        self.data_dir.parent.mkdir(0o700, exist_ok=True)
+        for marker in (PAUSE_FILE, AT_ONCE_FILE)[: 1 + at_once]:
+            (self.data_dir.parent / marker).touch()
+
+    def resume(self) -> None:
+        for marker in (PAUSE_FILE, AT_ONCE_FILE):
+            (self.data_dir.parent / marker).unlink(missing_ok=True)
 
     def kill(self) -> None:
         if self.process is not None:
@@ -188,3 +199,8 @@ class Machine:
         self.events.append(event)
         if event["event"] in ("ready", "unloaded"):
             self.state = event["event"]
+        elif event["event"] == "paused" or event.get("reason") == "hours":
+            self.world.require(self.span is None, f"{self} is paused, but holds its layers")
+            self.state = "paused"
+        elif event["event"] == "resumed":
+            self.state = "loading"

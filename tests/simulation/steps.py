@@ -124,6 +124,17 @@ async def slow_down(home, user, machine):
 
 @step(1)
 async def pause(home, user, machine):
+    """Pause a machine in any phase, also one that is off. It stays a member, and a founder still revokes."""
+    if machine not in home.paused:
+        machine.pause(at_once=home.random.random() < 0.5)
+        home.paused.append(machine)
+        home.note_fault()
+        await asyncio.sleep(home.random.uniform(0.0, 8.0))  # The next step comes before, during or after the unloading.
+        return machine
+
+
+@step(0.5)
+async def shut_down(home, user, machine):
     if machine in home.healthy and machine.served:
         control.ask(machine.data_dir, control.Leave(home.random.choice((0.0, 20.0))))
         home.leaving.append(machine)
@@ -169,7 +180,12 @@ async def partition(home, user, machine):
 
 @step(25)
 async def repair(home, user, machine):
-    """Start, thaw and reconnect a machine. A revoked one gets a new invitation."""
+    """Start, thaw and reconnect a machine, or else resume it. A revoked one gets a new invitation."""
+    if machine.is_reachable and machine in home.paused:
+        machine.resume()
+        home.paused.remove(machine)
+        home.note_fault()
+        return machine
     if machine.is_reachable:
         return None
     home.world.network.partition(each for each in home.world.network.cut_off if each is not machine)

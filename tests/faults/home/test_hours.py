@@ -1,4 +1,4 @@
-"""A machine outside its `--hours` has no node, but still uses the swarm."""
+"""A machine outside its `--hours` serves nothing, but still uses the swarm."""
 
 import time
 

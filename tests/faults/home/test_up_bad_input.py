@@ -126,7 +126,8 @@ def test_pause_frees_the_memory_and_a_mistyped_model_loses_nothing(lan):
     up = pc.up(MODEL)
     up.wait_for("^ready: ")
     node = psutil.Process(pc.state["pids"]["node"])
-    holders = [node, *node.children(recursive=True)]
+    holders = node.children(recursive=True)
+    assert holders
 
     assert pc.dsd("pause").stdout.startswith("paused: ")
     wait_until(lambda: all(map(has_ended, holders)), seconds=5)

@@ -58,7 +58,6 @@ async def survey_until(client, holds):
 async def test_a_node_comes_and_goes_with_its_hours(target, nodes, monkeypatch, tmp_path, caplog):
     clock = [12 * 60]
     monkeypatch.setattr(hours, "minute_of_day", lambda: clock[0])
-    monkeypatch.setattr(hours, "POLL_SECONDS", 0.05)
     async with stopped(nodes):
         (first,) = await nodes.start(config((), model=str(target), layers="0:2", name="desk"))
         nightly = config([first["join"]], layers=f"2:{LAYERS}", name="night", hours=Hours.parse("22-7"), data_dir=tmp_path)

@@ -1,0 +1,94 @@
+"""A paused node frees its memory, stays a member in the role of a relay, and serves again in the same process."""
+
+import asyncio
+
+import pytest
+
+from dsd_core.errors import DsdError, Refused
+from dsd_core.membership.record import Role, State
+from dsd_node import control
+from dsd_node.limits.hours import Hours, minute_of_day
+from tests.simulation.machine import Computer
+from tests.simulation.model import GIB, SMALL, FakeModel
+from tests.simulation.world import simulated
+
+
+async def assert_only_relays(world, machine, asked):
+    await world.until(lambda: machine.state == "paused", 100)
+    await asyncio.sleep(3)
+    (record,) = (each for each in await world.records(asked) if each.peer == machine.peer_id)
+    assert (record.role, record.state, record.is_paused, machine.span) == (Role.RELAY, State.SERVING, True, None)
+    assert record.machine.name == machine.name
+    with pytest.raises(Refused) as raised:
+        await machine.describe()
+    assert raised.value.is_relay
+
+
+async def assert_answers(world, model=SMALL):
+    async with world.client() as client:
+        assert list((await client.generate([1, 2], max_new_tokens=4)).token_ids) == model.answer([1, 2], 4)
+
+
+@pytest.mark.parametrize("seconds", [0, 0.3, 6, 20, 50], ids=["off", "starting", "loading", "serving", "unloaded"])
+@simulated
+async def test_a_pause_in_any_phase_leaves_a_relay_that_resumes(world, seconds):
+    desk = world.add("desk", Computer(load_seconds=10))
+    desk.start(SMALL, idle_unload_seconds=20)
+    await asyncio.sleep(seconds)
+    desk.pause()
+    await assert_only_relays(world, desk, desk)
+    assert seconds or not desk.loads
+    desk.resume()
+    await world.until_served()
+    await assert_answers(world)
+
+
+@simulated
+async def test_a_paused_founder_lets_clients_in_and_resumes_with_the_latest_model_and_settings(world):
+    desk, attic, other = world.add("desk"), world.add("attic"), FakeModel("sim/other")
+    desk.start(SMALL)
+    attic.start()
+    await world.until(lambda: desk.served and attic.served)
+    world.switch(other)
+    await world.until_served(other)
+    desk.pause()
+    await assert_only_relays(world, desk, attic)
+    await world.until_served(other)
+    await assert_answers(world, other)
+    control.ask(desk.data_dir, control.Reload(3 * GIB))
+    desk.resume()
+    await world.until(lambda: desk.served)
+    (record,) = (each for each in await world.records(desk) if each.peer == desk.peer_id)
+    assert (desk.served.model, record.machine.memory_bytes, record.is_paused) == (other, 3 * GIB, False)
+
+
+@pytest.mark.parametrize("by_hours", [False, True])
+@simulated
+async def test_an_error_names_the_paused_machine_whose_layers_are_missing(world, by_hours):
+    desk, attic = world.add("desk"), world.add("attic")
+    desk.start(SMALL, layers="0:4")
+    attic.start(layers="4:8", hours=Hours(frozenset({minute_of_day(), minute_of_day() + 1})) if by_hours else None)
+    await world.until_served()
+    if by_hours:
+        world.skip(120)
+    else:
+        attic.pause()
+    await assert_only_relays(world, attic, desk)
+    with pytest.raises(DsdError, match=r"attic \(layers 4:8\) " + ("ended its --hours" if by_hours else "was paused")):
+        await assert_answers(world)
+
+
+@simulated
+async def test_a_pausing_node_serves_during_its_hand_over_until_the_owner_insists(world):
+    desk, attic = world.add("desk"), world.add("attic", Computer(load_seconds=600))
+    desk.start(SMALL)
+    await world.until_served()
+    attic.start()
+    await asyncio.sleep(20)
+    desk.pause()
+    await asyncio.sleep(20)
+    assert desk.served
+    desk.pause(at_once=True)
+    await world.until(lambda: desk.state == "paused", 10)
+    await desk.stop()
+    assert desk.error is None

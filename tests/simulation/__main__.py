@@ -1,5 +1,6 @@
 """Run random swarms on the virtual clock: `python -m tests.simulation --seeds 200 --steps 1000`."""
 
+import gc
 import logging
 import os
 import subprocess
@@ -14,7 +15,7 @@ from tests.simulation.loop import PROCESS
 
 @click.command(help=__doc__)
 @click.option("--seed", "first", default=0, show_default=True, help="The first seed.")
-@click.option("--seeds", default=1, show_default=True, help="The number of seeds.")
+@click.option("--seeds", type=click.IntRange(1), default=1, show_default=True, help="The number of seeds.")
 @click.option("--steps", default=1000, show_default=True, help="The steps of each seed.")
 @click.option("--only", "kinds", multiple=True, metavar="STEP", help="Take only this kind of step, besides repairs.")
 @click.option("--log", "level", type=click.Choice(["info", "debug"]), help="Print the steps, and the logs of all machines.")
@@ -33,10 +34,13 @@ def main(first: int, seeds: int, steps: int, kinds: tuple[str, ...], level: str 
             violations += 1
             only = "".join(f" --only {kind}" for kind in kinds)
             click.echo(f"  replay: python -m tests.simulation --seed {seed} --steps {steps}{only} --log info")
+        milliseconds = 1000 * (time.process_time() - started) / max(1, taken.total())
+        summary = f"{violations} violations in {taken.total()} steps, at {milliseconds:.0f} ms of CPU time each"
+        click.echo(f"  so far: {summary}", err=True)
+        gc.collect()  # or the worlds of all seeds would stay in memory
     for title, counter in (("steps", taken), ("outcomes", counts)):
         click.echo(f"{title}: " + ", ".join(f"{count} {name}" for name, count in counter.most_common()))
-    milliseconds = 1000 * (time.process_time() - started) / max(1, taken.total())
-    click.echo(f"{violations} violations in {taken.total()} steps, at {milliseconds:.0f} ms of CPU time each")
+    click.echo(summary)
     sys.exit(bool(violations))
 
 

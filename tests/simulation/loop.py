@@ -1,6 +1,7 @@
 """An event loop on a virtual clock, which runs many simulated processes and their threads in one fixed order.
 
 looptime and async-solipsism advance a clock too, but neither can freeze one process, nor let a thread's job take virtual time.
+Both run real threads: looptime in an order that no seed replays, and async-solipsism without `call_soon_threadsafe`.
 """
 
 import asyncio
@@ -11,7 +12,7 @@ import socket
 import threading
 from collections import deque
 from collections.abc import Callable
-from contextvars import Context, ContextVar
+from contextvars import Context, ContextVar, copy_context
 from functools import partial
 from random import Random
 from typing import Any
@@ -35,7 +36,7 @@ class Process:
         self.signal_handlers: dict[int, Callable[[], object]] = {}
         self.is_frozen = False
         self.is_dead = False
-        self.overdue: list[asyncio.Handle] = []
+        self.overdue: list[_Handle] = []
         """The callbacks that have come due while it was frozen."""
         self.context = Context()
         self.context.run(PROCESS.set, self)
@@ -55,14 +56,35 @@ class _Task(asyncio.Task):
         return self._number
 
 
+class _Handle:
+    """A callback or a timer without asyncio's debugging aids, which cost more than most callbacks do."""
+
+    __slots__ = ("args", "callback", "context", "due")
+
+    def __init__(self, due: float, callback: Callable, args: tuple, context: Context | None) -> None:
+        self.due, self.callback, self.args = due, callback, args
+        self.context = copy_context() if context is None else context
+
+    def cancel(self) -> None:
+        self.callback = self.args = None
+
+    def cancelled(self) -> bool:
+        return self.callback is None
+
+    def when(self) -> float:
+        return self.due
+
+
 class VirtualLoop(asyncio.BaseEventLoop):
     """Jumps to the next timer whenever no callback is ready. It has no selector, so it can open no socket."""
+
+    get_debug = staticmethod(bool)  # False, without a Python call for each future
 
     def __init__(self, seed: int) -> None:
         super().__init__()
         self.now = 1000.0
         self._random = Random(f"threads {seed}")
-        self._timers: list[tuple[float, int, asyncio.TimerHandle]] = []
+        self._timers: list[tuple[float, int, _Handle]] = []
         self._numbers = itertools.count()
         self._callbacks = 0
         self._job_seconds = 0.0
@@ -76,8 +98,17 @@ class VirtualLoop(asyncio.BaseEventLoop):
         self.now += TICK_SECONDS
         return self.time()
 
+    def call_soon(self, callback, *args, context=None):
+        self._ready.append(handle := _Handle(self.now, callback, args, context))
+        return handle
+
+    def call_later(self, delay, callback, *args, context=None):
+        timer = _Handle(self.now + self._job_seconds + delay, callback, args, context)
+        heapq.heappush(self._timers, (timer.due, next(self._numbers), timer))
+        return timer
+
     def call_at(self, when, callback, *args, context=None):
-        timer = asyncio.TimerHandle(when, callback, args, self, context)
+        timer = _Handle(when, callback, args, context)
         heapq.heappush(self._timers, (when, next(self._numbers), timer))
         return timer
 
@@ -105,19 +136,22 @@ class VirtualLoop(asyncio.BaseEventLoop):
         ready, timers = self._ready, self._timers
         while timers and (not ready or timers[0][0] <= self.now):
             when, _, timer = heapq.heappop(timers)
-            if not timer._cancelled:
+            if timer.callback is not None:
                 self.now = max(self.now, when)
                 ready.append(timer)
         assert ready, "deadlock: every task waits, and no timer is set"
         for _ in range(len(ready)):
             handle = ready.popleft()
-            process = handle._context.get(PROCESS)
+            process = handle.context.get(PROCESS)
             if process is not None and process.is_frozen:
                 process.overdue.append(handle)
-            elif not handle._cancelled:
+            elif handle.callback is not None:
                 self.now += TICK_SECONDS
                 self._callbacks += 1
-                handle._run()
+                try:
+                    handle.context.run(handle.callback, *handle.args)
+                except (Exception, asyncio.CancelledError) as error:
+                    self.call_exception_handler({"message": f"Exception in callback {handle.callback}", "exception": error})
         if self._callbacks >= CALLBACKS_PER_COLLECTION:
             self._callbacks = 0
             gc.collect(1)

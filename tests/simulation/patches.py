@@ -13,7 +13,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
-from functools import lru_cache, partial
+from functools import partial
 from importlib import import_module
 from ipaddress import IPv4Interface
 from pathlib import Path
@@ -30,7 +30,6 @@ from dsd_core.backends.find import find_model
 from dsd_core.backends.llama_cpp.ipc.process import SPIN_SHARED, SPIN_VARIABLE
 from dsd_core.backends.model_files import source_files
 from dsd_core.cli import stop_signals
-from dsd_core.membership.ids import handle_of, parse_peer_id, peer_id_of, public_bytes_of
 from dsd_core.membership.links import Adapter, Link, LinkKind
 from dsd_core.model.block_files import Background
 from dsd_core.model.compute_thread import ComputeThread
@@ -39,18 +38,17 @@ from dsd_core.model.loading_bar import loading_bar
 from dsd_core.model.platform_info import describe_platform
 from dsd_core.network import cpu_tag
 from dsd_core.network.channels import CLIENT_OPTIONS
-from dsd_core.network.identity import verify
 from dsd_core.network.joining import mdns
 from dsd_core.network.links import local_host
 from dsd_core.network.links.interfaces import local_adapters, local_hosts
 from dsd_core.network.tls import certificates
 from dsd_core.network.tls.leaf import server_leaf
 from dsd_core.network.transport import Plaintext, Secure
-from dsd_core.wire.records import signed_from_wire
 from dsd_core.wire.v1 import stage_pb2
 from dsd_node.commands.libraries import require_sound_libraries
 from dsd_node.gpu_setup.unused_gpu import warn_about_gpu
 from tests.simulation.loop import PROCESS, VirtualComputeThread, VirtualLoop
+from tests.simulation.memos import memoise
 from tests.simulation.model import FakeModel
 from tests.simulation.network import Network
 from tests.simulation.rpc import Channel, Server
@@ -71,6 +69,11 @@ class Patches(pytest.MonkeyPatch):
 
     def function(self, owner: Any, name: str, fake: Callable) -> None:
         self.setattr(owner, name, self._either(getattr(owner, name), fake))
+
+    def clock(self, name: str, fake: Callable[[], float]) -> None:
+        """Like `function`, without the cost of passing arguments on."""
+        real = getattr(time, name)
+        self.setattr(time, name, lambda: fake() if get_ident() == self._thread else real())
 
     def everywhere(self, real: Callable, fake: Callable) -> None:
         """Replace a function in all of DSD's modules, which import it by name."""
@@ -111,7 +114,7 @@ def virtualised(world: Any, loop: VirtualLoop) -> Iterator[Patches]:
             _patch_process(patches)
             _patch_network(patches, world.network)
             _patch_machine(patches, world)
-            _memoise(patches)
+            memoise(patches)
             yield patches
     finally:
         gc.enable()
@@ -136,9 +139,9 @@ def _patch_clocks(patches: Patches, loop: VirtualLoop) -> None:
         real_touch(path, *args, **options)
         utime(path)
 
-    patches.function(time, "monotonic", loop.time)
-    patches.function(time, "perf_counter", loop.tick)
-    patches.function(time, "time", lambda: EPOCH + loop.time())
+    patches.clock("monotonic", loop.time)
+    patches.clock("perf_counter", loop.tick)
+    patches.clock("time", lambda: EPOCH + loop.time())
     patches.function(time, "sleep", loop.sleep)
     patches.function(os, "utime", utime)
     patches.function(os, "fsync", utime)  # DSD syncs each file that it writes, which so gets the virtual time.
@@ -214,14 +217,6 @@ def _patch_network(patches: Patches, network: Network) -> None:
         patches.function(owner, name, partial(_forbid, "a real socket"))
     for name in ("secure_channel", "insecure_channel"):
         patches.function(grpc.aio, name, partial(_forbid, "a channel without a transport"))
-
-
-def _memoise(patches: Patches) -> None:
-    """Let the machines share the results of pure functions, which would take a fifth of the CPU time."""
-    for function in (verify, handle_of, parse_peer_id, peer_id_of, public_bytes_of):
-        patches.everywhere(function, lru_cache(function))
-    parse = lru_cache(lambda kind, content: signed_from_wire(kind.FromString(content)))
-    patches.everywhere(signed_from_wire, lambda message: parse(type(message), message.SerializeToString()))
 
 
 def _patch_machine(patches: Patches, world: Any) -> None:

@@ -3,6 +3,7 @@
 import asyncio
 import logging
 import time
+import traceback
 from collections import Counter
 from collections.abc import Collection
 from dataclasses import dataclass, field
@@ -64,6 +65,8 @@ def run_seed(seed: int, steps: int, kinds: Collection[str] = ()) -> Outcome:
         simulate(scenario, seed)
     except Violation as violation:
         outcome.violation = str(violation)
+    except Exception:  # A long run goes on with its other seeds.
+        outcome.violation = traceback.format_exc()
     return outcome
 
 

@@ -64,6 +64,8 @@ def _search(stages: Sequence[Seconds], hops: Seconds, closing: Seconds, *, uses_
             totals = (costs[:, :, -1] + closing.T[keys >> count])[:, ::-1]
             row, column = divmod(int(totals.argmin()), count)
             best = min(best, (float(totals[row, column]), int(keys[row]), count - 1 - column))
+        if len(levels) == count:
+            break
         levels.append(_extended(levels[-1], stages, hops, best[0]))
     total, key, last = best
     if total == math.inf:

@@ -86,7 +86,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         self._random = Random(f"threads {seed}")
         self._timers: list[tuple[float, int, _Handle]] = []
         self._numbers = itertools.count()
-        self._callbacks = 0
+        self.callbacks = self._collected_at = 0
         self._job_seconds = 0.0
         """How long the running job of a thread has slept. Its clock is ahead of the loop's by this much."""
         self._job_events: deque[tuple[float, Callable[[], object]]] | None = None
@@ -147,13 +147,13 @@ class VirtualLoop(asyncio.BaseEventLoop):
                 process.overdue.append(handle)
             elif handle.callback is not None:
                 self.now += TICK_SECONDS
-                self._callbacks += 1
+                self.callbacks += 1
                 try:
                     handle.context.run(handle.callback, *handle.args)
                 except (Exception, asyncio.CancelledError) as error:
                     self.call_exception_handler({"message": f"Exception in callback {handle.callback}", "exception": error})
-        if self._callbacks >= CALLBACKS_PER_COLLECTION:
-            self._callbacks = 0
+        if self.callbacks - self._collected_at >= CALLBACKS_PER_COLLECTION:
+            self._collected_at = self.callbacks
             gc.collect(1)
 
     # -- threads -------------------------------------------------------------------------------------------------------

@@ -12,11 +12,12 @@
 import asyncio
 import gc
 import logging
+import math
 import tempfile
 import time
 import traceback
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager
 from contextvars import Context
 from functools import partial, wraps
 from inspect import Parameter, Signature
@@ -39,6 +40,8 @@ from tests.simulation.patches import Patches, virtualised
 POLL_SECONDS = 0.25
 GOSSIP_SECONDS = 3.0
 """The time in which a record reaches all nodes of a small swarm."""
+MAX_TEST_CALLBACKS = 1_000_000
+"""Ends a test that waits for ever while its nodes keep the loop busy. It is about an hour of three nodes."""
 
 
 class Violation(AssertionError):
@@ -56,6 +59,7 @@ class World:
         self.founder: Machine | None = None
         self.laptop = self.network.machines["10.0.0.1"] = Machine(self, "user", "10.0.0.1", Computer())
         self.violation: Violation | None = None
+        self.max_callbacks = math.inf
         self.patches: Patches
         self._homes = {0j: 0}
         self._processes: list[Process] = []
@@ -178,17 +182,20 @@ class World:
 
     async def run(self, scenario: Callable[["World"], Awaitable[Any]]) -> Any:
         self._scenario = self.new_process(self.laptop).spawn(scenario(self))
-        await asyncio.wait([self._scenario])
+        loop = asyncio.get_running_loop()
+        while not (self._scenario.done() or self.violation):  # After a violation, its cleanup may wait for ever too.
+            self.require(loop.callbacks < self.max_callbacks, "the test does not end within world.max_callbacks")
+            await asyncio.wait([self._scenario], timeout=1.0)
         gc.collect()  # A task reports an exception that nobody has read only when it is collected.
         violation = self.violation
         for process in self._processes:
             self.end_process(process)
-        await self.until(lambda: not any(process.tasks for process in self._processes), what="a task ignores its cancellation")
-        if violation:
-            with suppress(BaseException):
-                self._scenario.result()
-            raise violation
-        return self._scenario.result()
+        await self.until(lambda: not any(each.tasks for each in self._processes), 10.0, "a task ignores its cancellation")
+        try:
+            return self._scenario.result()
+        finally:
+            if violation:
+                raise violation  # Its context shows where the scenario was waiting.
 
 
 class _Tracebacks(logging.Handler):
@@ -221,6 +228,7 @@ def simulated(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
     fixtures = Fixtures(test)
 
     async def scenario(given: dict[str, Any], world: World) -> None:
+        world.max_callbacks = MAX_TEST_CALLBACKS
         async with AsyncExitStack() as teardown:
             await fixtures.call(test, given | {"world": world}, teardown)
 

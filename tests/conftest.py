@@ -1,4 +1,9 @@
-"""A tiny random target with a tokenizer of its own, a drafter that often agrees with it, and swarms of in-process nodes."""
+"""A tiny random target with a tokenizer of its own, a drafter that often agrees with it, and swarms of in-process nodes.
+
+PyTorch and transformers are imported on first use, since that takes longer than most test files.
+"""
+
+from __future__ import annotations
 
 import asyncio
 import inspect
@@ -12,22 +17,18 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
 from random import Random
-from typing import Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar
 
 import grpc.aio
 import numpy as np
 import pytest
 import pytest_asyncio
-import torch
 from grpc_health.v1 import health_pb2_grpc
 from hypothesis import HealthCheck, settings
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
-from transformers import AutoConfig, AutoModelForCausalLM, PreTrainedModel, PreTrainedTokenizerFast
-from transformers.utils import logging
 
 from dsd_core.address import Address
 from dsd_core.backends.find import find_model
-from dsd_core.backends.pytorch.model import resolve
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.decoding.choice.target import ChoiceRule, verdict
 from dsd_core.decoding.ids import ROOT
@@ -48,6 +49,9 @@ from dsd_node.rpc.stage import StageService, kv_budget_bytes
 from dsd_node.stage.disk.cache import DiskPrefixCache
 from dsd_node.stage.scheduler import Scheduler
 from tests import zygote
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedModel, PreTrainedTokenizerFast
 
 pytest_plugins = ("tests.tiers", "tests.releases", "tests.virtual_gpu")
 
@@ -127,6 +131,8 @@ class TinyModel:
 
     @property
     def source(self) -> Model:
+        from dsd_core.backends.pytorch.model import resolve
+
         return resolve(str(self.directory))
 
     def runtime(self, **options: Any) -> Runtime:
@@ -134,10 +140,14 @@ class TinyModel:
 
     @cached_property
     def tokenizer(self) -> PreTrainedTokenizerFast:
+        from transformers import PreTrainedTokenizerFast
+
         return PreTrainedTokenizerFast.from_pretrained(self.directory)
 
-    def greedy(self, prompt: Sequence[int], new_tokens: int, *, eos: int | None = None, **options: Any) -> "Reference":
+    def greedy(self, prompt: Sequence[int], new_tokens: int, *, eos: int | None = None, **options: Any) -> Reference:
         """What transformers generates, and how near each choice was to falling otherwise."""
+        import torch
+
         with torch.no_grad():
             output = self.model.generate(
                 torch.tensor([list(prompt)]),
@@ -152,8 +162,10 @@ class TinyModel:
         margins = [float(torch.diff(scores[0].topk(2).values.flip(0))) for scores in output.scores]
         return Reference(output.sequences[0, len(prompt) :].tolist(), margins, self.near_tie)
 
-    def sampled(self, prompt: Sequence[int], new_tokens: int, sampling: SamplingParams) -> "Reference":
+    def sampled(self, prompt: Sequence[int], new_tokens: int, sampling: SamplingParams) -> Reference:
         """What the whole model says under the noise of a swarm's answers."""
+        import torch
+
         tokens, margins = list(prompt), []
         for _ in range(new_tokens):
             with torch.no_grad():
@@ -186,6 +198,8 @@ class Reference:
 
 def build_tokenizer() -> PreTrainedTokenizerFast:
     """Bytes, and a few merges: some tokens are words, some are halves of characters."""
+    from transformers import PreTrainedTokenizerFast
+
     tokenizer = Tokenizer(models.BPE())
     tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
     tokenizer.decoder = decoders.ByteLevel()
@@ -197,6 +211,9 @@ def build_tokenizer() -> PreTrainedTokenizerFast:
 
 
 def build_model(family: str, vocab_size: int, **settings: Any) -> PreTrainedModel:
+    import torch
+    from transformers import AutoConfig, AutoModelForCausalLM
+
     torch.manual_seed(11)
     config = AutoConfig.for_model(family, **SHAPE | {"vocab_size": vocab_size} | settings)
     model: PreTrainedModel = AutoModelForCausalLM.from_config(config).eval()
@@ -217,6 +234,11 @@ def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture(scope="session")
 def quiet() -> None:
+    import torch
+    from transformers.utils import logging
+
+    import dsd_core.backends.pytorch.span  # noqa: F401 - a simulation patches only what is imported
+
     logging.set_verbosity_error()
     logging.disable_progress_bar()
     torch.set_num_threads(1)
@@ -236,6 +258,8 @@ def target(quiet: None, tokenizer: PreTrainedTokenizerFast, tmp_path_factory: py
 @pytest.fixture(scope="session")
 def drafter(target: TinyModel, tokenizer: PreTrainedTokenizerFast, tmp_path_factory: pytest.TempPathFactory) -> TinyModel:
     """The target with some noise on its weights: right often, not always."""
+    import torch
+
     model = build_model("qwen3", len(tokenizer))
     torch.manual_seed(5)
     with torch.no_grad():
@@ -270,7 +294,7 @@ class WatchedEngine(Scheduler):
         super().__init__(span)
         self.stores: list[SessionKvCache] = []
 
-    async def _allocated(self, allocation: "asyncio.Future[SessionKvCache]", *, is_new: bool = True) -> SessionKvCache:
+    async def _allocated(self, allocation: asyncio.Future[SessionKvCache], *, is_new: bool = True) -> SessionKvCache:
         kv_cache = await super()._allocated(allocation, is_new=is_new)
         if is_new:
             self.stores.append(kv_cache)

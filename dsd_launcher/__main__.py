@@ -158,12 +158,13 @@ def pair(forget: bool, data_dir: Path | None) -> None:
 
 def _open_invitations(data_dir: Path | None) -> "Invitations":
     from dsd_launcher.home import Home
+    from dsd_launcher.members import invitations_of
     from dsd_launcher.switching import plain_node
     from dsd_node.commands.invitations import Invitations
 
     home = Home(data_dir)
     plain = plain_node(home, is_default_home=data_dir is None)
-    return Invitations(plain) if plain else Invitations(home.node_dir, home.require_setup().seeds.secret)
+    return Invitations(plain) if plain else invitations_of(home)
 
 
 for _command in invitation_commands(DATA_DIR, _open_invitations):

@@ -11,6 +11,7 @@ from dsd_core.membership.record import PeerRecord
 from dsd_launcher.advice import for_use
 from dsd_launcher.home import Home, Wish
 from dsd_launcher.invitation import invitation
+from dsd_launcher.members import HomeMembers
 from dsd_launcher.pairing import forget_pairing, pairing_link, read_pairing
 from dsd_launcher.programs import client_drafter
 from dsd_launcher.switching import request_switch, why_no_switch
@@ -21,11 +22,12 @@ if TYPE_CHECKING:
     from dsd_node.switching.choices import ModelChoice
 
 
-class HomeControls:
+class HomeControls(HomeMembers):
     """The gateway's `Controls`, through the same files that `dsd pause`, `dsd resume` and `dsd use` write."""
 
     def __init__(self, home: Home) -> None:
-        self._home = home
+        super().__init__(home)
+        self._is_founder = self.owner_key() is not None
 
     def machine(self) -> "Machine":
         state, is_paused = self._home.read_state(), self._home.has_wish(Wish.PAUSE)
@@ -36,6 +38,7 @@ class HomeControls:
             "detail": state.detail,
             "is_paused": is_paused,
             "peer_id": state.peer_id,
+            "is_founder": self._is_founder,
             "is_needed": state.is_needed,
             "drafter": state.drafter_detail,
             "problem": state.problem,

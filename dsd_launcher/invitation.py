@@ -22,9 +22,9 @@ def invitation(home: Home, setup: Setup, listen: str | None) -> "Invitation":
     """Return what to type on the next machine. `listen` is the node's HOST:PORT, if it is known."""
     seeds = setup.seeds
     if seeds.invitation:
-        return {"command": _command(list(setup.join)), "command_with_host": None}
+        return {"command": _command(list(setup.join)), "command_with_host": None, "invited_as": seeds.invitation.grant.name}
     if _is_code_retired(home, setup):
-        return {"command": "dsd invite NAME --serve", "command_with_host": None}
+        return {"command": "dsd invite NAME --serve", "command_with_host": None, "needs_invitation": True}
     if seeds.code is None:
         return {"command": _command(_tokens(home, setup)), "command_with_host": None}
     code = seeds.code.encode()

@@ -9,6 +9,7 @@ import webbrowser
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, replace
+from functools import partial
 
 import psutil
 
@@ -21,6 +22,7 @@ from dsd_launcher.child import Program
 from dsd_launcher.home import Home, Wish
 from dsd_launcher.invitation import introduction, invitation
 from dsd_launcher.live_settings import change_settings
+from dsd_launcher.members import owners_link
 from dsd_launcher.output import Output, printable, show
 from dsd_launcher.ports import Ports, choose_ports
 from dsd_launcher.programs import NODE, gateway_program, node_program
@@ -72,7 +74,7 @@ def up(home: Home, update: Callable[[Setup | None], Setup], presentation: Presen
             _show_invitation(home, setup, state)
         with closing(Output(home.log_file, verbose=presentation.verbose)) as output:
             _say_notes(output, home, setup, previous, ports)
-            progress = Progress(state, output, _open_page if presentation.opens_browser else lambda _: None)
+            progress = Progress(state, output, partial(_open_page, home) if presentation.opens_browser else lambda _: None)
             programs = _Programs(home, setup, ports, output)
             progress.on_switch = programs.keep_model
             try:
@@ -106,9 +108,11 @@ def _show_running(home: Home, setup: Setup, presentation: Presentation) -> None:
     if state.url:
         show(f"page: {state.describe_page()}")
     if not presentation.is_service:
+        if state.url and (link := owners_link(home, state.url)) != state.url:
+            show(f"your own link, which also manages the members: {link}")
         _show_invitation(home, setup, state)
     if state.url and presentation.opens_browser:
-        _open_page(state.url, wait_seconds=2.0)
+        _open_page(home, state.url, wait_seconds=2.0)
 
 
 def _wait_for_orphans(home: Home) -> None:
@@ -197,10 +201,10 @@ def _say_notes(output: Output, home: Home, setup: Setup, previous: Setup | None,
         output.say(f"note: another program uses port {usual}, so DSD takes {port}")
 
 
-def _open_page(url: str, wait_seconds: float = 0.0) -> None:
+def _open_page(home: Home, url: str, wait_seconds: float = 0.0) -> None:
     """Open the page in the user's browser, if there is a desktop. Some browsers block their caller, hence the thread."""
     has_desktop = any(os.environ.get(name) for name in ("DISPLAY", "WAYLAND_DISPLAY", "BROWSER"))
     if has_desktop or sys.platform != "linux":  # Otherwise a text browser would take over the terminal.
-        opening = threading.Thread(target=webbrowser.open, args=(url,), name="browser", daemon=True)
+        opening = threading.Thread(target=webbrowser.open, args=(owners_link(home, url),), name="browser", daemon=True)
         opening.start()
         opening.join(wait_seconds)

@@ -29,6 +29,7 @@ from dsd_client.gateway.openai.routes import openai_routes
 from dsd_client.gateway.openai_responses.routes import responses_routes
 from dsd_client.gateway.protocol.errors import ErrorBody, Unauthorised, failure, failure_of, invalid_body
 from dsd_client.gateway.web import controls, page
+from dsd_client.gateway.web.local_requests import NotLocal
 from dsd_core.errors import DsdError
 
 CLIENT_CLOSED_REQUEST = 499
@@ -150,8 +151,8 @@ def _add_error_handlers(app: FastAPI) -> None:
         code = "invalid_api_key" if error.status_code == 401 else None
         return respond(failure(error.status_code, message, code=code, headers=error.headers))
 
-    @app.exception_handler(controls.NotLocal)
-    async def on_not_local(_: Request, error: controls.NotLocal) -> Response:
+    @app.exception_handler(NotLocal)
+    async def on_not_local(_: Request, error: NotLocal) -> Response:
         return respond(failure(error.status_code, error.detail, code="not_local"))
 
     @app.exception_handler(ClientDisconnect)

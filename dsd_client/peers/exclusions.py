@@ -6,23 +6,34 @@ from contextlib import suppress
 from dsd_core.address import Address
 from dsd_core.errors import Code, DsdError, ErrorText, NotCovered, Refused, UsageError, without_codes
 from dsd_core.membership.ids import PeerId, parse_peer_id
+from dsd_core.membership.names import is_shown_name, with_id
 from dsd_core.membership.record import PeerRecord
 from dsd_core.network.access.control import AccessControl
-from dsd_core.network.access.invitation import checked_name
+from dsd_core.network.access.invitation import FOUNDER_NAME, checked_name, folded_name
 from dsd_core.network.banned_peers import BannedPeers
 
 
 def parse_trusted(entries: Iterable[str] | None, *, has_names: bool) -> frozenset[str] | None:
-    """Return the peer ids and invitation names in `entries`, which commas may separate. None trusts every node.
+    """Return the peer ids and names in `entries`, which commas or spaces may separate. None trusts every node.
 
-    Only a private swarm `has_names`. A machine's own name never counts, since any node can claim it. Raises UsageError.
+    Only a private swarm `has_names`. Raises UsageError.
     """
     if entries is None:
         return None
-    words = [word for entry in ([entries] if isinstance(entries, str) else entries) for word in entry.replace(",", " ").split()]
-    if not words:
+    trusted: set[str] = set()
+    for piece in (entries if isinstance(entries, str) else ",".join(entries)).split(","):
+        words = piece.split()
+        may_be_machine = has_names and is_shown_name(" ".join(words))
+        if may_be_machine:  # Unlike an invitation's name, the founder's may have spaces and other signs.
+            trusted.add(folded_name(" ".join(words)))
+        try:
+            trusted |= {_trusted(word, has_names=has_names) for word in words}
+        except UsageError:
+            if not may_be_machine:
+                raise
+    if not trusted:
         raise UsageError("the list of trusted nodes is empty", "name at least one, or leave the list out to trust all")
-    return frozenset(_trusted(word, has_names=has_names) for word in words)
+    return frozenset(trusted)
 
 
 def _trusted(word: str, *, has_names: bool) -> str:
@@ -84,4 +95,14 @@ class Exclusions:
         return self._access.admits_node(record) if record else not self._access.revocations.sequence
 
     def _is_trusted(self, peer: PeerId) -> bool:
-        return self._trusted is None or peer in self._trusted or self.person_of(peer) in self._trusted
+        return self._trusted is None or peer in self._trusted or not self._trusted.isdisjoint(self._signed_names(peer))
+
+    def _signed_names(self, peer: PeerId) -> list[str]:
+        """Return the names that the founder's key gives a node. Any other machine's own name is only its claim."""
+        record = self._record_of(peer)
+        grant = self._access.grant_of(peer, record.credential) if record else None
+        if record is None or grant is None:
+            return []
+        own = record.machine.name
+        is_founder = grant.name == FOUNDER_NAME and grant.founder.peer == peer
+        return [grant.name, folded_name(own), folded_name(with_id(own, peer))] if is_founder else [grant.name]

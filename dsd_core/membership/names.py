@@ -44,10 +44,22 @@ def distinct_names(names: Mapping[str, str]) -> dict[str, str]:
     """
     alike = Counter(map(_skeleton, names.values()))
     return {
-        peer: name if _PLAIN_NAME.fullmatch(name) and alike[_skeleton(name)] == 1 else f"{name} #{peer[:ID_CHARACTERS]}"
+        peer: name if _PLAIN_NAME.fullmatch(name) and alike[_skeleton(name)] == 1 else with_id(name, peer)
         for peer, name in names.items()
         if name
     }
+
+
+def with_id(name: str, peer: str) -> str:
+    return f"{name} #{peer[:ID_CHARACTERS]}"
+
+
+def is_shown_name(text: str) -> bool:
+    """Return whether `text` has one of the two forms that `distinct_names` returns."""
+    name, _, start_of_id = text.rpartition(" #")
+    if name and len(start_of_id) == ID_CHARACTERS:
+        return len(name) <= MAX_NAME_CHARACTERS
+    return len(text) <= MAX_NAME_CHARACTERS and _PLAIN_NAME.fullmatch(text) is not None
 
 
 def _skeleton(name: str) -> str:

@@ -18,7 +18,7 @@ from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord
 from dsd_core.network.access.exchange import exchange_revocations
 from dsd_core.network.access.founder import founders_key
-from dsd_core.network.access.invitation import checked_name
+from dsd_core.network.access.invitation import checked_name, folded_name
 from dsd_core.network.access.ledger import Ledger
 from dsd_core.network.joining.first_contact import one_address_each
 from dsd_core.network.joining.join_token import JoinToken
@@ -52,8 +52,8 @@ class Invitations:
     `invite`, `revoke` and `show` print what `issue`, `withdraw` and `members` return, which the web page shows too.
     """
 
-    def __init__(self, node_dir: Path, secret: bytes | None = None) -> None:
-        """`secret` is that of the swarm, if the node may not have saved it yet."""
+    def __init__(self, node_dir: Path, secret: bytes | None = None, own_name: str = "") -> None:
+        """`secret` is that of the swarm, if the node may not have saved it yet. `own_name` is the machine's."""
         saved = LastSwarm(node_dir).seeds(())
         found = founders_key(node_dir, secret or saved.secret)
         if found is None:
@@ -61,6 +61,7 @@ class Invitations:
         if not saved.secret or (secret and secret != saved.secret):
             raise UsageError("this machine's node has not started in its swarm yet", "start it, and try again")
         self._seeds = saved
+        self._own_name = own_name
         self._ledger = Ledger(node_dir, *found, saved.secret)
         self._access = self._ledger.access
         self._transport = Secure(found[0], KnownPeers(None), access=self._access)
@@ -78,6 +79,11 @@ class Invitations:
             _note(note)
 
     def issue(self, name: str, *, may_serve: bool) -> Issued:
+        name = checked_name(name)
+        if may_serve and name in folded_name(self._own_name).replace(",", " ").split():
+            given = (entry.invitation.grant for entry in self._ledger.entries())
+            if not any(grant.name == name and grant.may_serve and grant not in self._access.revocations for grant in given):
+                raise UsageError(f"{name} is this machine's name, so `--trust {name}` would mean both", "choose another")
         invitation = self._ledger.invite(name, may_serve=may_serve)
         peers = sorted(addresses_by_peer(self._seeds.peers), key=lambda each: not any(map(_is_public, each[0])))
         seeds = tuple((address, peer) for addresses, peer in peers[:MAX_SEED_PEERS] if peer for address in addresses)

@@ -295,9 +295,9 @@ def stage(peer, address, layers, **fields):
 HOMES = [
     stage("a", "203.0.113.7:4100", (0, 12), round_trip_seconds=0.02, frame_seconds=0.011, reachability="direct"),
     stage("x", "203.0.113.8:4100", (0, 24), round_trip_seconds=0.09, frame_seconds=0.03, in_route=False,
-          reachability="untested"),
+          reachability="untested", nat_paths={"c": "relayed"}),
     stage("b", IPV6, (12, 24), round_trip_seconds=0.05, frame_seconds=0.014, reachability="mapped",
-          upstream_round_trips={"a": 0.032}, activations="int8", uplink_bytes_per_second=1.25e6),
+          upstream_round_trips={"a": 0.032}, activations="int8", uplink_bytes_per_second=1.25e6, nat_paths={"c": "direct"}),
     stage("c", "192.168.1.5:4100", (24, 36), round_trip_seconds=0.06, frame_seconds=0.019, reachability="relayed",
           upstream_round_trips={"b": 0.044}, relays=("198.51.100.1:4100",), draft_head="eagle3"),
     stage("y", "203.0.113.9:4100", (24, 36), state="banned", in_route=False, problem="<b>it is banned here</b>"),
@@ -387,9 +387,11 @@ async def test_the_pipeline_shows_each_hop_and_stage(homes, page):
     times = ["10.0 ms", "11.0 ms", "16.0 ms", "14.0 ms", "22.0 ms", "19.0 ms", "30.0 ms"]
     assert await plain_texts(page, "#pipeline .time") == times
     assert await plain_texts(page, "#round span") == ["122 ms", "44.0 ms compute", "78.0 ms network"]
-    assert await page.texts("#pipeline .tag") == ["direct", "port mapping", "relayed", "eagle3 draft head"]
+    assert await page.texts("#pipeline .tag") == ["direct", "port mapping", "behind NAT", "eagle3 draft head"]
+    hops = ["tokens", "hidden states", "hidden states (direct, punched)", "sampled tokens"]
+    assert await page.texts("#pipeline .hop > :first-child") == hops
     assert await page.texts("#pipeline-use") == ["for the next request"]
-    assert {"reachability untested", "via 198.51.100.1:4100"} < set(await page.texts("#peers .facts span"))
+    assert {"reachability untested", "relay at 198.51.100.1:4100"} < set(await page.texts("#peers .facts span"))
     assert await page.texts("#peers .banned .problem") == ["<b>it is banned here</b>"]
     assert await plain_texts(page, "#relays span") == ["198.51.100.1:4100", "relay for 1 node"]
 

@@ -352,6 +352,18 @@ async def test_add_a_machine_fetches_the_code_on_request_and_keeps_it_nowhere(br
         await page.until(f"!(document.body.textContent + JSON.stringify([localStorage, sessionStorage])).includes({CODE!r})")
 
 
+async def test_a_members_page_leaves_invitations_to_the_founder(browser, client):
+    controls = Controls()
+    async with served(client, controls=controls) as gateway, ready_page(browser, gateway) as page:
+        await until_text(page, "#pause", "Pause")
+        assert not await is_visible(page, "#open-members")
+        for field, text in ({"needs_invitation": True}, "Ask the founder"), ({"invited_as": "east"}, "the machines of east"):
+            controls.invitation = ({"command": "dsd", "command_with_host": None} | field).copy
+            await page.click("#add-machine")
+            await page.until(f"document.getElementById('invitation').textContent.includes({text!r})")
+            await page.click("#invite .primary")
+
+
 async def test_without_controls_the_page_offers_the_node_command(browser, client):
     async with served(client) as gateway, ready_page(browser, gateway) as page:
         assert not await is_visible(page, "#this-machine")

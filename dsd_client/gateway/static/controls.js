@@ -1,7 +1,8 @@
 // The owner's controls: this machine's state, Pause and Resume, and "Add a machine". `dsd up` provides their routes.
 
-import { byId, copyButton, create } from "./dom.js";
+import { byId, command, create } from "./dom.js";
 import { get, post } from "./gateway.js";
+import { openMembers } from "./members.js";
 
 const ROUTE = "v1/dsd/machine";
 const HANDING_OVER = "it serves until";
@@ -37,6 +38,7 @@ export async function refreshMachine() {
 function show(found) {
   machine = found;
   byId("this-machine").hidden = byId("pair-phone").hidden = !machine;
+  byId("open-members").hidden = !machine?.is_founder;
   if (machine) {
     byId("machine-state").textContent = machine.state;
     byId("machine-detail").textContent = machine.detail;
@@ -62,18 +64,16 @@ async function setPaused(isPaused) {
 
 // -- adding a machine --------------------------------------------------------------------------------------------------------
 
-function command(text) {
-  const words = text.split(/( )/).map((word) => (word === " " ? word : create("span", "", word)));
-  return create("div", "command", create("code", "", ...words), copyButton(text));
-}
-
+/** Return the content of "Add a machine", or null if the founder has to make an invitation instead. */
 async function invitation() {
   const install = create("p", "", "Install DSD on the other machine, and run:");
   if (!hasControls) {
     return [install, command(PLAIN_COMMAND), create("p", "hint", "TOKEN is the join token that each node prints when it is ready.")];
   }
   try {
-    const { command: onLan, command_with_host: withHost } = await post(`${ROUTE}/invite`);
+    const { command: onLan, command_with_host: withHost, needs_invitation: isRetired, invited_as: person } = await post(`${ROUTE}/invite`);
+    if (isRetired) return machine?.is_founder ? null : [create("p", "", "The shared code is retired. Ask the founder to run:"), command(onLan)];
+    if (person) return [install, command(onLan), create("p", "hint", `This invitation is only for the machines of ${person}. The founder invites other people.`)];
     const elsewhere = withHost ? [create("p", "", "If it is on another network, or does not find this machine:"), command(withHost)] : [];
     return [install, command(onLan), ...elsewhere, create("p", "hint", "Anyone who has this code can join, and read what you write.")];
   } catch (error) {
@@ -82,7 +82,9 @@ async function invitation() {
 }
 
 async function openInvitation() {
-  byId("invitation").replaceChildren(...(await invitation()));
+  const content = await invitation();
+  if (!content) return openMembers(true);
+  byId("invitation").replaceChildren(...content);
   byId("invite").showModal();
 }
 

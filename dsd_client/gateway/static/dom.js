@@ -42,6 +42,12 @@ export function copyButton(text) {
   return element;
 }
 
+/** Create a command line with a button that copies it. */
+export function command(text) {
+  const words = text.split(/( )/).map((word) => (word === " " ? word : create("span", "", word)));
+  return create("div", "command", create("code", "", ...words), copyButton(text));
+}
+
 async function copy(text) {
   try {
     await navigator.clipboard.writeText(text);

@@ -3,7 +3,7 @@
 const REACHABILITY = {
   direct: "direct",
   mapped: "port mapping",
-  relayed: "relayed",
+  relayed: "behind NAT", // each path to it is either punched or relayed
   untested: "reachability untested",
   unreachable: "not reachable from outside",
 };
@@ -34,5 +34,8 @@ export const isLoopback = (peer) => /^(127\.[\d.]+|\[::1\]|localhost):/.test(pee
 
 /** Return how other peers reach `peer`, or undefined if it does not say or has nothing to test. */
 export const reachability = (peer) => (peer.reachability === "untested" && isLoopback(peer) ? undefined : REACHABILITY[peer.reachability]);
+
+/** Return how `sender` last reached a `receiver` behind NAT, or undefined if it does not say. */
+export const natPath = (sender, receiver) => ({ direct: "direct, punched", relayed: "relayed" })[sender.nat_paths?.[receiver.peer_id]];
 
 export const draftHead = (peer) => peer.draft_head && `${peer.draft_head} draft head`;

@@ -6,14 +6,14 @@ import { apiKey } from "./settings.js";
 const TIMEOUT_MILLISECONDS = 30000; // longer than the gateway waits for a frozen node
 
 /** Fetch the JSON at `path`. */
-export async function get(path) {
-  const response = await request(path, { signal: AbortSignal.timeout(TIMEOUT_MILLISECONDS) });
+export async function get(path, headers) {
+  const response = await request(path, { headers, signal: AbortSignal.timeout(TIMEOUT_MILLISECONDS) });
   return response.json();
 }
 
 /** Send a POST to `path`, with `body` as JSON if there is one, and return the JSON response. */
-export async function post(path, body) {
-  const response = await request(path, { method: "POST", body: JSON.stringify(body), signal: AbortSignal.timeout(TIMEOUT_MILLISECONDS) });
+export async function post(path, body, headers) {
+  const response = await request(path, { method: "POST", body: JSON.stringify(body), headers, signal: AbortSignal.timeout(TIMEOUT_MILLISECONDS) });
   return response.json();
 }
 
@@ -39,9 +39,9 @@ export async function* streamChat(body, signal) {
 }
 
 async function request(path, options) {
-  const headers = { "Content-Type": "application/json", ...(apiKey() && { Authorization: `Bearer ${apiKey()}` }) };
+  const headers = { "Content-Type": "application/json", ...(apiKey() && { Authorization: `Bearer ${apiKey()}` }), ...options.headers };
   const response = await fetch(path, { ...options, headers }).catch(() => {
-    throw new Error("the gateway does not respond; check that `dsd up` or `dsd-client serve` is running");
+    throw new Error("the gateway does not respond; check that DSD is running on its machine");
   });
   if (response.ok) return response;
   const error = (await response.json().catch(() => null))?.error;

@@ -1,7 +1,7 @@
 // Draws the pipeline in use: gateway -> stages -> gateway, with each hop's one-way latency and each stage's time per token.
 
 import { byId, create, update } from "./dom.js";
-import { draftHead, duration, layers, reachability } from "./format.js";
+import { draftHead, duration, layers, natPath, reachability } from "./format.js";
 import { facts, hardware, label } from "./machines.js";
 
 let peers = [];
@@ -30,7 +30,7 @@ function draw() {
     return;
   }
   const hops = hopSeconds(stages);
-  const items = stages.flatMap((stage, index) => [hopItem(hops[index], index ? `hidden states${over(stages[index - 1].links?.[stage.peer_id])}` : "tokens"), stageItem(stage)]);
+  const items = stages.flatMap((stage, index) => [hopItem(hops[index], index ? `hidden states${over(stages[index - 1], stage)}` : "tokens"), stageItem(stage)]);
   const gateway = () => create("li", "endpoint", "Gateway");
   update(byId("pipeline"), [gateway(), ...items, hopItem(hops.at(-1), "sampled tokens"), gateway()]);
   update(byId("round"), roundSummary(hops, stages.map((stage) => stage.frame_seconds)));
@@ -60,8 +60,9 @@ function time(seconds) {
   return seconds === null ? create("span", "time unknown", "not measured yet") : create("span", "time", duration(seconds));
 }
 
-function over(link) {
-  if (!link) return "";
+function over(sender, receiver) {
+  const [link, path] = [sender.links?.[receiver.peer_id], natPath(sender, receiver)];
+  if (!link) return path ? ` (${path})` : "";
   const speed = link.megabits >= 1000 ? `${link.megabits / 1000}\u00a0Gbit/s` : `${link.megabits}\u00a0Mbit/s`;
   return ` (${link.kind}${link.megabits ? `, ${speed}` : ""})`;
 }

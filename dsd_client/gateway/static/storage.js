@@ -6,6 +6,7 @@ import { deleteImages } from "./image_store.js";
 
 const PREFIX = "dsd.conversation.";
 const SETTINGS = "dsd.settings";
+const OWNER_KEY = "dsd.owner";
 const KEY = "dsd.key";
 const VERSION = 1;
 
@@ -72,6 +73,10 @@ export function saveKey(key, isRemembered) {
     // Site data is blocked, so the key must be entered after every reload.
   }
 }
+
+export const loadOwnerKey = () => read(OWNER_KEY) ?? "";
+
+export const saveOwnerKey = (key) => write(OWNER_KEY, key);
 
 // Every access to localStorage throws if the user has blocked site data. The chat then works without it.
 

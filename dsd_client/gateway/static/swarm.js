@@ -62,7 +62,7 @@ function peerItem(peer, _, peers) {
     peer.uplink_bytes_per_second && `${((8 * peer.uplink_bytes_per_second) / 1e6).toFixed(1)} Mbit/s uplink`,
     draftHead(peer),
     peer.release && `DSD ${peer.release}`,
-    ...peer.relays.map((relay) => `via ${relay}`),
+    ...peer.relays.map((relay) => `relay at ${relay}`),
   );
   const span = peer.layers && spanBar(peer.layers, peer.num_layers);
   return create("li", peer.state, heading(peer), facts(...hardware(peer)), span, details, work(peer), peer.layout && facts(peer.layout), progress(peer), problem(peer));

@@ -4,28 +4,20 @@ They exist only in a gateway that `dsd up` started. The join code admits anyone 
 the rest of the API: `--cors-origin` does not apply, and without an API key a request must come straight from this machine.
 """
 
-import ipaddress
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NotRequired, Protocol
-from urllib.parse import urlsplit
 
-from fastapi import APIRouter, Depends, HTTPException, Request, Response
+from fastapi import APIRouter, Depends, Response
 from pydantic import Field
 from typing_extensions import TypedDict
 
 from dsd_client.chat.messages import Body, Text
-from dsd_client.gateway.http.callers import PROXY_HEADERS, host_of, is_loopback
+from dsd_client.gateway.web.local_requests import require_same_origin, require_this_machine
+from dsd_client.gateway.web.members import MemberControls, member_routes
 from dsd_core.membership.record import PeerRecord
 
 PREFIX = "/v1/dsd/machine"
-
-
-class NotLocal(HTTPException):
-    """A control was called from another origin, or from another machine without an API key."""
-
-    def __init__(self, message: str) -> None:
-        super().__init__(403, message)
 
 
 class Machine(TypedDict):
@@ -39,16 +31,23 @@ class Machine(TypedDict):
     detail: str
     is_paused: bool
     peer_id: str | None
+    is_founder: NotRequired[bool]
     is_needed: NotRequired[bool]
     drafter: NotRequired[str]
     problem: NotRequired[str]
 
 
 class Invitation(TypedDict):
-    """The commands that add a machine: on this LAN, and from anywhere that can reach this machine. Both hold the secret."""
+    """The commands that add a machine: on this LAN, and from anywhere that can reach this machine. Both hold the secret.
+
+    With `needs_invitation` the shared code is retired, and `command` is one for the founder's machine. `invited_as` is the name
+    in this machine's own invitation, if `command` holds that.
+    """
 
     command: str
     command_with_host: str | None
+    needs_invitation: NotRequired[bool]
+    invited_as: NotRequired[str]
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,7 +98,7 @@ class UseRequest(Body):
     model: Text = Field(min_length=1, max_length=4096)
 
 
-class Controls(Protocol):
+class Controls(MemberControls, Protocol):
     """The launcher's side of the controls. The methods may block, and may raise DsdError."""
 
     def machine(self) -> Machine: ...
@@ -126,8 +125,9 @@ class Controls(Protocol):
 
 def routes(controls: Controls, key_required: list[Any], records: Callable[[], Sequence[PeerRecord]] = tuple) -> APIRouter:
     """Return the routes of the controls. Without the dependencies `key_required`, they answer only on this machine."""
-    guards = [Depends(_require_same_origin), *(key_required or [Depends(_require_this_machine)])]
+    guards = [Depends(require_same_origin), *(key_required or [Depends(require_this_machine)])]
     router = APIRouter(prefix=PREFIX, dependencies=guards)
+    router.include_router(member_routes(controls))
 
     @router.get("")
     def machine() -> Machine:
@@ -180,40 +180,3 @@ def routes(controls: Controls, key_required: list[Any], records: Callable[[], Se
         return controls.switch()
 
     return router
-
-
-async def _require_same_origin(request: Request) -> None:
-    """Raise NotLocal if a browser sent the request for a page of another origin."""
-    headers = request.headers
-    if "sec-fetch-site" in headers:  # Browsers send it to HTTPS and loopback. It holds even if a proxy rewrites Host.
-        is_own = headers["sec-fetch-site"] in ("same-origin", "none")
-    else:
-        is_own = "origin" not in headers or _origin_host(request) in (headers.get("host"), headers.get("x-forwarded-host"))
-    is_app = "://" in headers.get("origin", "") and not headers["origin"].startswith(("http://", "https://"))
-    if is_app or not is_own:  # An extension's requests have the fetch site "none".
-        raise NotLocal("this machine's controls do not answer to other web pages; use the gateway's own page")
-
-
-async def _require_this_machine(request: Request) -> None:
-    """Raise NotLocal unless the request comes from loopback, with no sign of a proxy.
-
-    The Host must be a loopback name too, since containers may connect from loopback. By default nginx adds no header and
-    rewrites Host, but it speaks HTTP/1.0 and passes the browser's Origin on.
-    """
-    headers = request.headers
-    is_proxied = (
-        any(name in headers for name in PROXY_HEADERS)
-        or not is_loopback(host_of(headers))
-        or request.scope["http_version"] == "1.0"
-        or ("origin" in headers and _origin_host(request) != headers.get("host"))
-    )
-    if is_proxied or request.client is None or not ipaddress.ip_address(request.client.host).is_loopback:
-        raise NotLocal("without an API key the controls answer only on this machine; open its page there, or set DSD_API_KEY")
-
-
-def _origin_host(request: Request) -> str:
-    """Return the HOST[:PORT] of the Origin header, or "" if it has none."""
-    try:
-        return urlsplit(request.headers["origin"]).netloc
-    except ValueError:
-        return ""

@@ -107,9 +107,14 @@ def grant_in(credential: bytes, peer: PeerId) -> Grant | None:
     return grant if grant and verify(grant.key, _CREDENTIAL_DOMAIN, peer.encode(), credential[:SIGNATURE_BYTES]) else None
 
 
+def folded_name(name: str) -> str:
+    """Return the form in which names are compared."""
+    return unicodedata.normalize("NFC", without_invisible(name).lower())
+
+
 def checked_name(name: str) -> str:
     """Return a person's name in lower case, as invitations have it. Raises UsageError."""
-    folded = unicodedata.normalize("NFC", without_invisible(name).lower())
+    folded = folded_name(name)
     letters = folded[:1] + "".join(each for each in folded[1:] if unicodedata.category(each) not in ("Mn", "Mc"))
     if not _NAME.fullmatch(letters) or len(folded) > MAX_NAME_CHARACTERS or len(folded.encode()) > MAX_NAME_BYTES:
         form = f"one word of up to {MAX_NAME_CHARACTERS} letters, digits, dots and dashes, in {MAX_NAME_BYTES} bytes"

@@ -15,6 +15,9 @@ pytestmark = pytest.mark.asyncio(loop_scope="session")
 COMMAND = "dsd up --join SECRET-CODE"
 ROUTES = [("GET", ""), ("POST", "/pause"), ("POST", "/resume"), ("POST", "/invite")]
 ROUTES += [("GET", "/models"), ("POST", "/use"), ("GET", "/switch"), ("POST", "/pair"), ("POST", "/unpair")]
+MEMBER_ROUTES = [("GET", "/members"), ("POST", "/members/invite"), ("POST", "/members/revoke")]
+OWNER = {"X-DSD-Owner-Key": "owner"}
+BODY = {"model": "next", "name": "east"}
 KEY = {"Authorization": "Bearer key"}
 
 
@@ -47,6 +50,20 @@ class RecordingControls:
     def switch(self):
         return None
 
+    def owner_key(self):
+        return "owner"
+
+    def invite(self, name, *, may_serve):
+        self.wishes.append(("invite", name, may_serve))
+        return {"name": name, "command": COMMAND, "notes": []}
+
+    async def members(self):
+        return {"invitations": [], "shared_code": {"is_retired": False, "nodes": ["SECRET"]}}
+
+    async def revoke(self, name, *, shared_code):
+        self.wishes.append(("revoke", name, shared_code))
+        return {"message": "revoked", "notes": []}
+
 
 @cache
 def app_of(client, api_key):
@@ -55,13 +72,13 @@ def app_of(client, api_key):
     return create_app(Gateway(client, GatewayConfig(api_key=api_key, cors_origins=["*"], controls=controls))), controls
 
 
-async def call_all(client, headers, *, caller="127.0.0.1", api_key=None):
+async def call_all(client, headers, *, caller="127.0.0.1", api_key=None, routes=ROUTES):
     """Call every control as if from the address `caller`. Return the responses, and the wishes that got through."""
     app, controls = app_of(client, api_key)
     controls.wishes = []
     transport = httpx.ASGITransport(app, client=(caller, 50000))
     async with httpx.AsyncClient(transport=transport, base_url="http://127.0.0.1:4180", headers=headers) as http:
-        responses = [await http.request(method, f"/v1/dsd/machine{path}", json={"model": "next"}) for method, path in ROUTES]
+        responses = [await http.request(method, f"/v1/dsd/machine{path}", json=BODY) for method, path in routes]
     return responses, controls.wishes
 
 
@@ -111,10 +128,44 @@ async def test_the_controls_answer_on_loopback_or_with_a_key(client, headers, op
     ],
 )
 async def test_the_controls_refuse_remote_cross_origin_and_unauthenticated_requests(client, headers, options, status):
-    responses, wishes = await call_all(client, headers, **options)
-    assert [each.status_code for each in responses] == [status] * len(ROUTES)
+    responses, wishes = await call_all(client, headers | OWNER, routes=ROUTES + MEMBER_ROUTES, **options)
+    assert [each.status_code for each in responses] == [status] * len(ROUTES + MEMBER_ROUTES)
     assert wishes == []
     assert not any("SECRET" in each.text or "Access-Control-Allow-Origin" in each.headers for each in responses)
+
+
+@pytest.mark.parametrize("api_key", [None, "key"])
+async def test_the_owner_manages_members_on_this_machine(client, api_key):
+    responses, wishes = await call_all(client, KEY | OWNER, api_key=api_key, routes=MEMBER_ROUTES)
+    assert {(each.status_code, each.headers["Cache-Control"]) for each in responses} == {(200, "no-store")}
+    assert wishes == [("invite", "east", False), ("revoke", "east", False)]
+
+
+@pytest.mark.parametrize("api_key", [None, "key"])
+@pytest.mark.parametrize(
+    ("headers", "caller"),
+    [
+        ({}, "127.0.0.1"),
+        ({"X-DSD-Owner-Key": "key"}, "127.0.0.1"),
+        ({"X-DSD-Owner-Key": b"\xff"}, "127.0.0.1"),
+        (OWNER, "192.0.2.7"),
+        (OWNER | {"Via": "1.1 proxy"}, "127.0.0.1"),
+        (OWNER | {"Host": "rebound.example:4180", "Sec-Fetch-Site": "same-origin"}, "127.0.0.1"),
+    ],
+    ids=["tunnel or silent proxy", "API key as the owner's", "not ASCII", "LAN", "proxy", "DNS rebinding"],
+)
+async def test_neither_an_api_key_nor_loopback_suffices_to_manage_members(client, headers, caller, api_key):
+    responses, wishes = await call_all(client, KEY | headers, caller=caller, api_key=api_key, routes=MEMBER_ROUTES)
+    assert ([each.status_code for each in responses], wishes) == ([403] * 3, [])
+
+
+async def test_the_members_routes_are_in_the_schema_but_not_on_the_port_of_paired_devices(client):
+    paths = app_of(client, None)[0].openapi()["paths"]
+    paired = httpx.ASGITransport(create_app(Gateway(client, GatewayConfig(controls=RecordingControls())), "key"))
+    async with httpx.AsyncClient(transport=paired, base_url="http://127.0.0.1:4280", headers=KEY | OWNER) as http:
+        for method, path in MEMBER_ROUTES:
+            assert paths[f"/v1/dsd/machine{path}"][method.lower()]["security"] == [{"OwnerKey": []}]
+            assert (await http.request(method, f"/v1/dsd/machine{path}", json=BODY)).status_code == 404
 
 
 async def test_a_request_as_nginx_forwards_it_by_default_is_refused(client):

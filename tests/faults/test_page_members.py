@@ -1,0 +1,91 @@
+"""The founder's page invites, lists and revokes members: real `dsd up` processes, in Chromium."""
+
+import httpx
+import pytest
+
+from benchmarks.overhead.home_start import printed
+from benchmarks.serving.switch import up
+from tests.client.gateway.chat_page import browser
+from tests.faults.test_page_machines import assert_fits, is_visible
+from tests.faults.weights.test_switch_commands import SMALL, dsd, light_install
+
+pytestmark = pytest.mark.faults("web")
+
+__all__ = ["browser", "light_install"]
+
+MARKUP = "<img src=x onerror=alert(1)>"
+IS_IDLE = "!document.getElementById('member-fields').disabled"
+
+
+async def click(page, selector):
+    """Click in or before the dialog, and return the outcome that it then shows."""
+    await page.until(f"document.querySelector({selector!r})?.checkVisibility()")
+    await page.evaluate(f"document.querySelector({selector!r}).scrollIntoView({{block: 'nearest'}})")
+    await page.click(selector)
+    await page.until(IS_IDLE)
+    return (await page.texts("#member-outcome"))[0]
+
+
+async def invite(page, name, *, to_serve=False):
+    await page.evaluate("document.getElementById('member-form').reset()")
+    await click(page, "#member-name")
+    await page.type(name)
+    if to_serve:
+        await click(page, "#member-serves")
+    return await click(page, "#member-form .primary")
+
+
+async def shown_code(page):
+    return (await page.texts("#member-outcome code"))[0].removeprefix("dsd up --join ")
+
+
+async def test_only_the_founders_own_browser_invites_lists_and_revokes(browser, tmp_path):
+    north = tmp_path / "north"
+    async with up(north, SMALL, "--drafter=none", "--name=North") as output, httpx.AsyncClient(trust_env=False) as http:
+        shared = await printed(output, r" +dsd up --join (\S+@\S+)")
+        url = await printed(output, r"page: (\S+)")
+        await printed(output, r"(ready): .*")
+        [link] = (word for word in (await dsd(north, "up", "--no-browser")).stdout.split() if "#owner=" in word)
+        key = link.partition("=")[2]
+        async with browser.page(url) as page:
+            await page.resize(1366, 850)
+            assert "only the founder can manage members; run `dsd up`" in await click(page, "#open-members")
+            assert not await is_visible(page, "#member-form")
+
+        async with browser.page(link) as page:
+            await page.until("location.hash === ''")
+            await page.reload()
+            await page.resize(1366, 850)
+            await click(page, "#open-members")
+            assert "a name is one word" in await invite(page, MARKUP)
+            assert "north is this machine's name" in await invite(page, "north", to_serve=True)
+            await invite(page, "Guest")
+            guest = await shown_code(page)
+            await invite(page, "east", to_serve=True)
+            assert await page.texts("#member-list .person") == ["guest", "east", "The shared code"]
+            assert (await page.texts("#member-list .facts > :first-child"))[:2] == ["may use", "may serve"]
+            await assert_fits(page, "members")
+
+            question = ("chat", "Hello", "--max-new-tokens=2", "--trust=north", "--drafter=none", f"--join={guest}")
+            answered = await dsd(tmp_path / "guest", *question)
+            assert answered.returncode == 0, answered.stderr
+            assert "Exclude all machines of guest" in await click(page, "#member-list li:first-child button")
+            assert "the swarm has been told" in await click(page, "#member-outcome .primary")
+            assert "has revoked the invitation of guest" in (await dsd(tmp_path / "guest", *question)).stderr
+
+            async with up(tmp_path / "south", f"--join={shared}", "--drafter=none", f"--name={MARKUP}") as south:
+                members_url = await printed(south, r"page: (\S+)")
+                await page.until("document.querySelectorAll('#peers .machine-name').length === 2", 120)
+                assert (await http.get(f"{members_url}/v1/dsd/machine")).json()["is_founder"] is False
+                refused = await http.get(f"{members_url}/v1/dsd/machine/members", headers={"X-DSD-Owner-Key": key})
+                assert refused.status_code == 403
+                assert MARKUP in await click(page, "#member-list li:last-child button")
+                await assert_fits(page, "members-retire")
+                await click(page, "#member-outcome .primary")
+            assert await page.texts("#member-list .state") == ["revoked", "retired"]
+
+            await click(page, "#close-members")
+            await click(page, "#add-machine")
+            await page.until("document.getElementById('members').open && document.getElementById('member-serves').checked")
+            assert await page.texts("#members img, #member-outcome *") == []
+        assert not any(secret in (north / "dsd.log").read_text() for secret in (key, guest))

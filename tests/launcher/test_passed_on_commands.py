@@ -1,0 +1,62 @@
+"""`dsd` is the only program that a home needs: it passes commands on to the other two, and no advice names them."""
+
+import re
+import tomllib
+
+import pytest
+from click.testing import CliRunner
+
+from benchmarks.overhead.home_start import printed
+from benchmarks.serving.switch import up
+from dsd_core.home_files import Setup
+from dsd_core.network.joining.join_code import JoinCode
+from dsd_launcher.__main__ import cli
+from dsd_launcher.clients import with_report
+from dsd_launcher.home import Home
+from tests.faults.weights.test_switch_commands import SMALL, dsd, light_install
+from tests.releases import ROOT
+
+__all__ = ["light_install"]
+
+HOME_PAGES = ("TUTORIAL", "HOME", "CLUB", "INSTALL", "GPUS")
+
+
+def test_bench_writes_a_report_unless_a_comparison_is_asked_for():
+    assert with_report(["--limit", "2"]) == ["--report", "--limit", "2"]
+    for arguments in (["modes"], ["adaptive"], ["--json"], ["--prompts=mine.jsonl"]):
+        assert with_report(arguments) == arguments
+
+
+@pytest.mark.faults("commands")
+async def test_bench_measures_the_running_home(tmp_path):
+    async with up(tmp_path / "home", SMALL, "--drafter=none") as output:
+        await printed(output, r"(ready): .*")
+        ended = await dsd(tmp_path / "home", "bench", "--limit=1", "--max-new-tokens=4", f"--out={tmp_path}")
+    assert ended.returncode == 0, ended.stderr
+    assert "dsd-embedded-drafter" in (tmp_path / "dsd-report.md").read_text()
+
+
+def test_plan_takes_the_saved_options_unless_others_are_given(tmp_path, monkeypatch):
+    plans = []
+    monkeypatch.setattr("dsd_node.commands.plan.print_plan", lambda model, device, *_, **__: plans.append((model, device)))
+    Home(tmp_path).save_setup(Setup((JoinCode.generate().encode(),), "saved", options={"device": "cpu", "port": "1"}))
+    for arguments in ([], ["other", "--device=cuda"]):
+        assert CliRunner().invoke(cli, ["plan", f"--data-dir={tmp_path}", *arguments]).exit_code == 0
+    assert plans == [("saved", "cpu"), ("other", "cuda")]
+
+
+def test_config_show_prints_both_tables():
+    assert set(tomllib.loads(CliRunner().invoke(cli, ["config", "show"]).output)) == {"node", "client"}
+
+
+@pytest.mark.parametrize("name", cli.commands)
+def test_no_help_names_the_other_programs(name):
+    shown = CliRunner().invoke(cli, [name, "--help"], prog_name="dsd").output
+    assert shown.startswith(f"Usage: dsd {name}")
+    assert re.findall("dsd-node|dsd-client", shown) == []
+
+
+@pytest.mark.parametrize("page", HOME_PAGES)
+def test_no_home_page_sends_its_reader_to_another_program_for_a_command_of_dsd(page):
+    text = (ROOT / f"docs/{page}.md").read_text("utf-8")
+    assert re.findall(rf"dsd-(?:node|client) (?:{'|'.join(cli.commands)})\b", text) == []

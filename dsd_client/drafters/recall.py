@@ -165,6 +165,6 @@ def _content(file: Path) -> bytes:
         raise UsageError(why) from None
     if len(content) > MAX_DRAFT_CACHE_BYTES:
         raise UsageError(
-            f"{file} is not a draft cache (over {MAX_DRAFT_CACHE_BYTES >> 20} MB)", "make one with `dsd-client remember`"
+            f"{file} is not a draft cache (over {MAX_DRAFT_CACHE_BYTES >> 20} MB)", "make one with the command `remember`"
         )
     return content

@@ -172,7 +172,7 @@ def _is_too_slow(source: Source, others: Sequence[Source], length: int, started:
 def _verified(parts: list[bytes], chunk: Chunk, sender: str) -> bytes:
     content = b"".join(parts)
     if hashlib.sha256(content).digest() != chunk.sha256:
-        raise ProtocolError(f"{sender} sent weights that fail their SHA-256", "check its disk, and restart its dsd-node")
+        raise ProtocolError(f"{sender} sent weights that fail their SHA-256", "check its disk, and restart DSD there")
     return content
 
 

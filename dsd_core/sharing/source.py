@@ -128,7 +128,7 @@ class Source:
             if reply.size:
                 expected = min(length, reply.size - offset) if chunk.length is None else length
                 if expected <= 0 or len(content) != expected:
-                    raise ProtocolError(f"{self} sent {len(content)} bytes instead of {length}", "restart its dsd-node")
+                    raise ProtocolError(f"{self} sent {len(content)} bytes instead of {length}", "restart DSD there")
                 await asyncio.sleep(self._pace.note_reply(expected, seconds, is_busy=self._is_busy))
         return content, reply.size
 

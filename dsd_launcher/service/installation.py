@@ -51,7 +51,7 @@ def install(home: Home, platform: str = sys.platform) -> None:
     elif isinstance(manager, Launchd):
         show("macOS must let it reach other machines: allow Python in System Settings > Privacy & Security > Local Network")
     else:
-        show("if Windows asks whether Python may use private networks, allow it; `dsd-node doctor` checks the firewall")
+        show("if Windows asks whether Python may use private networks, allow it; `dsd doctor` checks the firewall")
 
 
 def uninstall(home: Home, platform: str = sys.platform) -> None:

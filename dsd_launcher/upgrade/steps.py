@@ -15,7 +15,7 @@ class UpgradeFailed(DsdError):
     """An upgrade has failed before it changed the installed version."""
 
     def __init__(self, what: str, cause: str) -> None:
-        super().__init__(f"cannot {what}: {without_credentials(cause)}; the installed version is unchanged")
+        super().__init__(f"cannot {what}: {without_credentials(cause)}", "the installed version is unchanged")
 
 
 def run_step(what: str, *command: str | Path, directory: Path | None = None) -> str:

@@ -29,7 +29,7 @@ class BlockedPeers:
         for address in self._blocked.values():
             return (
                 f"the machine at {address.host} is on this LAN, but takes no connection; "
-                f"allow TCP port {address.port} in its firewall, which `dsd-node doctor` checks there"
+                f"allow TCP port {address.port} in its firewall, which `dsd doctor` checks there"
             )
         return None
 

@@ -335,5 +335,5 @@ class ReachabilityMonitor:
     def _diagnosis(self) -> str:
         return (
             f"this node is unreachable: {self.obstacle}; {self._relay_client.problem}; "
-            f"forward TCP port {self._bound.port} to it, or run dsd-node relay on a reachable machine"
+            f"forward TCP port {self._bound.port} to it, or run `dsd relay` on a reachable machine"
         )

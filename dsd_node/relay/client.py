@@ -125,7 +125,7 @@ class RelayClient:
         now = asyncio.get_running_loop().time
         address = await working_address(self._transport, addresses, peer) if len(addresses) > 1 else addresses[0]
         if address is None:
-            raise PeerLost(f"the relay at {addresses[0]} cannot be reached", "check that its dsd-node is running")
+            raise PeerLost(f"the relay at {addresses[0]} cannot be reached", "check that DSD is running there")
         # A router without NAT loopback hides its public address from the LAN, but that is the one which callers need.
         advertised = addresses[0] if scope_of(addresses[0].host) is Scope.INTERNET else address
         async with self._transport.channel(address, peer) as channel:

@@ -401,6 +401,7 @@ async def test_the_pipeline_shows_each_hop_and_stage(homes, page):
     await stream(page, {"choices": [{"delta": {"content": "one"}}], "dsd": {"route": route}}, end=False)
     assert await page.texts("#pipeline-use, #pipeline .address") == ["in use", *route]
     assert await plain_texts(page, ".hop .time") == ["45.0 ms", "not measured yet", "30.0 ms"]
+    assert "hidden states (relayed)" in await page.texts(".hop span")
     assert await page.texts("#round span") == []
 
 
@@ -421,5 +422,5 @@ async def test_lost_layers_are_shown(browser, target, new_swarm):
         assert await page.texts("#pipeline li") == []
         assert await page.texts("#ready") == ["not ready"]
         await ask(page, "hello again")
-        assert "dsd-node" in (await page.texts(".error"))[0]
+        assert "DSD is running" in (await page.texts(".error"))[0]
         await screenshot(page, "lost")

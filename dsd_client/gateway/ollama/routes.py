@@ -34,7 +34,7 @@ NO_DOWNLOAD = ErrorText(
 UNSUPPORTED = {
     "create": "DSD has no Modelfiles; send `system` and `options` with each request, or create the model in Ollama "
     "and run `dsd use ollama:NAME`",
-    "copy": "DSD keeps no copies of a model; `dsd-client serve --alias NAME` gives it another name",
+    "copy": "DSD keeps no copies of a model; the setting `alias` gives it another name",
     "delete": "a request never deletes a model; run `dsd rm MODEL` on each machine",
     "push": "DSD uploads no models; push it with Ollama",
 }

@@ -59,18 +59,18 @@ def from_bytes(content: bytes, vocabulary: str, vocab_size: int, name: str) -> S
     """Parse a draft cache file. Raises VocabularyMismatch for another vocabulary, and UsageError for an invalid file."""
     header, line_end, rest = content[:-DIGEST_BYTES].partition(b"\n")
     if not line_end or hashlib.sha256(content[:-DIGEST_BYTES]).digest() != content[-DIGEST_BYTES:]:
-        raise UsageError(f"{name} is not a draft cache file, or is truncated", "make one with `dsd-client remember`")
+        raise UsageError(f"{name} is not a draft cache file, or is truncated", "make one with the command `remember`")
     fields = _parse_header(header, name)
     if fields.get("vocabulary") != vocabulary:
         raise VocabularyMismatch(
-            f"{name} is a draft cache for a different vocabulary", "make one for this model with `dsd-client remember`"
+            f"{name} is a draft cache for a different vocabulary", "make one for this model with the command `remember`"
         )
     kind = _record(vocab_size if fields.get("vocab_size") == vocab_size else _size(fields, name))
     if len(rest) % kind.itemsize:
-        raise UsageError(f"{name} ends within a record", "make it again with `dsd-client remember`")
+        raise UsageError(f"{name} ends within a record", "make it again with the command `remember`")
     records = np.frombuffer(rest, dtype=kind)
     if records.size and max(records["last"].max(), records["tokens"].max(), records["before"].max()) > vocab_size:
-        raise UsageError(f"{name} has tokens outside the vocabulary", "make it again with `dsd-client remember`")
+        raise UsageError(f"{name} has tokens outside the vocabulary", "make it again with the command `remember`")
     known = np.cumprod(records["steps"] > 0, axis=1).sum(axis=1)
     log_probs = (1 - records["steps"].astype(np.float32)) / STEPS_PER_NAT
     return Successors.of(records["before"], records["last"], records["tokens"], log_probs, known)
@@ -82,7 +82,7 @@ def _parse_header(header: bytes, name: str) -> dict[str, Any]:
     except ValueError:
         fields = None
     if not isinstance(fields, dict) or fields.get("format") != FORMAT:
-        raise UsageError(f"{name} has an unknown draft cache format", "make one with `dsd-client remember`")
+        raise UsageError(f"{name} has an unknown draft cache format", "make one with the command `remember`")
     return fields
 
 
@@ -90,7 +90,7 @@ def _size(fields: dict[str, Any], name: str) -> int:
     """Return the vocabulary size in the file's header, which may differ from the model's because of padding."""
     size = fields.get("vocab_size")
     if not isinstance(size, int) or not 0 < size < 2**32 - 1:
-        raise UsageError(f"{name} does not say how large its vocabulary is", "make it again with `dsd-client remember`")
+        raise UsageError(f"{name} does not say how large its vocabulary is", "make it again with the command `remember`")
     return size
 
 

@@ -109,7 +109,7 @@ class AccessControl:
         if right is Right.SERVE and not grant.may_serve:
             return (
                 f"the invitation of {grant.name} is for using the swarm, not for running a node; "
-                f"give it to `dsd up` or dsd-client, or ask the founder for `dsd invite {grant.name} --serve`"
+                f"give it to `dsd up` or a client, or ask the founder for `dsd invite {grant.name} --serve`"
             )
         return ""
 

@@ -157,7 +157,7 @@ class SharedChannels:
             self._start_race(direct, (), peer)
         if best is None:
             how = f", directly or through the relay at {' or '.join(map(str, relays))}" if relays else " or went away"
-            raise PeerLost(f"the peer at {paths[0]} cannot be reached{how}", "check that its dsd-node is running")
+            raise PeerLost(f"the peer at {paths[0]} cannot be reached{how}", "check that DSD is running there")
         return best
 
     async def _punch(self, relays: Paths, peer: PeerId, *, is_patient: bool) -> Paths:

@@ -64,11 +64,11 @@ async def peer_id_at(address: Address, timeout_seconds: float = 5.0, name: str =
     except TimeoutError:
         raise TimedOut(f"the peer at {address} did not answer in time", "it may be overloaded or frozen") from None
     except (ssl.SSLError, ConnectionResetError, ConnectionAbortedError, BrokenPipeError, EOFError):
-        raise ProtocolError(f"what listens on {address} does not speak TLS 1.3", "check that it is a dsd-node") from None
+        raise ProtocolError(f"what listens on {address} does not speak TLS 1.3", "check that it is a DSD node") from None
     except (OSError, UnicodeError):  # UnicodeError: an invalid host name, such as "a..b".
-        raise NoPeers(f"nothing answers at {address}", "check the address, and that its dsd-node is running") from None
+        raise NoPeers(f"nothing answers at {address}", "check the address, and that DSD is running there") from None
     except (ProtocolError, Refused):
-        raise ProtocolError(f"what listens on {address} is not a DSD peer", "check that it is a dsd-node") from None
+        raise ProtocolError(f"what listens on {address} is not a DSD peer", "check that it is a DSD node") from None
 
 
 async def _certificate_at(address: Address, name: str) -> bytes:

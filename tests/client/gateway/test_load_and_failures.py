@@ -183,7 +183,7 @@ async def test_losing_the_swarm_mid_stream_raises_a_server_error(fragile: Served
     async with fragile.openai() as openai:
         stream = await begun(openai, fragile.model)
         await new_swarm.nodes[0].kill()
-        with pytest.raises(sdk.APIError, match="dsd-node") as lost:
+        with pytest.raises(sdk.APIError, match="DSD is running") as lost:
             async for _ in stream:
                 pass
         assert lost.value.type == "server_error"

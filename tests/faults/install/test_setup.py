@@ -104,7 +104,7 @@ class Machine:
                 assert (done.returncode, bool(done.stdout.strip())) == (0, True), done.stderr
 
             library = psutil.Process(node.pid).children()[-1].cmdline()[-1]
-            yield generate, Path(library), [line for line in log.read_text().splitlines() if "dsd-node setup" in line]
+            yield generate, Path(library), [line for line in log.read_text().splitlines() if "dsd setup" in line]
 
 
 @pytest.fixture

@@ -26,7 +26,7 @@ def test_an_unused_gpu_gets_the_setup_command(vendors: list[str], monkeypatch: p
     monkeypatch.setattr(unused_gpu, "load_error", lambda path: "")
     monkeypatch.setattr(doctor, "gpus_of", lambda path: [])
     monkeypatch.delenv(library.VARIABLE, raising=False)
-    says = "the {} GPU is unused: the installed llama.cpp finds none; run dsd-node setup"
+    says = "the {} GPU is unused: the installed llama.cpp finds none; run dsd setup"
     expected = [("warning", says.format(vendor)) for vendor in vendors[:1]]
     assert [(finding.level, finding.says) for finding in doctor._gpu("auto")] == expected
     assert doctor._gpu("cpu") == []

@@ -105,7 +105,7 @@ def test_a_dry_run_names_the_downloads_and_changes_nothing(server):
 
 @pytest.mark.parametrize(("answer", "downloads"), [("", [CUDA, CUDART]), ("n", [])])
 def test_a_download_needs_consent(answer, downloads, server, monkeypatch):
-    with pytest.raises(UsageError, match="no terminal to confirm the download; run dsd-node setup --yes"):
+    with pytest.raises(UsageError, match="no terminal to confirm the download; run dsd setup --yes"):
         setup()
     monkeypatch.setattr(install, "sys", SimpleNamespace(stdin=SimpleNamespace(isatty=lambda: True)))
     monkeypatch.setattr("builtins.input", lambda prompt: answer)
@@ -145,7 +145,7 @@ def test_vulkan_is_taken_if_no_release_has_cuda(server):
 def test_rocm_is_offered_for_amd_and_installed_on_request(server, machine):
     machine.vendors, rocm = ["AMD"], VULKAN.replace("vulkan", "rocm-10.0")
     server.archives[rocm] = tar_of({"libllama.so": b"rocm"})
-    assert "dsd-node setup --backend rocm" in setup("--yes")
+    assert "dsd setup --backend rocm" in setup("--yes")
     machine.outcomes["rocm"] = Outcome(False, "libhipblas.so.3: cannot open shared object file")
     with pytest.raises(BuildUnusable, match=r"libhipblas.*; install the ROCm version"):
         setup("--yes", "--backend", "rocm")
@@ -183,7 +183,7 @@ def test_the_choice_of_the_cpu_outlasts_later_runs_and_silences_the_warning(serv
 def test_an_upgrade_replaces_an_older_release_and_spares_it_while_it_is_in_use(server):
     setup("--yes")
     write_record(old := replace(read_record(), tag="b1"))
-    assert unused_gpu.outdated_build().endswith(f"b1, and DSD is made for {TAG}; run dsd-node setup")
+    assert unused_gpu.outdated_build().endswith(f"b1, and DSD is made for {TAG}; run dsd setup")
     with closing(Lease.take(old.library.with_name(gpu_build.LOCK_NAME), alone=False)):
         assert "A running node or client keeps an earlier build" in setup("--yes")
     assert (old.library.exists(), read_record().tag, unused_gpu.outdated_build()) == (True, TAG, None)
@@ -216,7 +216,7 @@ FAULTS = {
     "disk fills up": (StorageFull, "No space left on device"),
     "no driver": (BuildUnusable, "libvulkan.so.1: cannot open"),
     "unknown platform": (UsageError, "no GPU build for linux on riscv64"),
-    "second setup": (UsageError, "another dsd-node setup is running"),
+    "second setup": (UsageError, "another dsd setup is running"),
 }
 
 
@@ -280,8 +280,8 @@ def test_the_first_record_format_opens(machine):
 @pytest.mark.parametrize(
     ("wanted", "device", "is_gguf", "says"),
     [
-        ("auto", "cpu", True, ["the NVIDIA GPU is unused: the installed llama.cpp finds none; run dsd-node setup"]),
-        ("auto", "cpu", False, ["the NVIDIA GPU is unused by PyTorch; run dsd-node setup, and serve a GGUF model"]),
+        ("auto", "cpu", True, ["the NVIDIA GPU is unused: the installed llama.cpp finds none; run dsd setup"]),
+        ("auto", "cpu", False, ["the NVIDIA GPU is unused by PyTorch; run dsd setup, and serve a GGUF model"]),
         ("cpu", "cpu", True, []),
         ("auto", "cuda", True, []),
         ("auto", "cuda", False, []),

@@ -17,7 +17,7 @@ from dsd_core import atomic_file, data_dirs
 from dsd_core.retention.deletion import Kind, delete_folder
 from dsd_core.retention.lease import Lease
 
-SETUP = "dsd-node setup"
+SETUP = "dsd setup"
 RELEASE_TAGS = ("b11550", "b11552", "b11554")
 """The llama.cpp releases whose archives `setup` installs, the preferred one first.
 

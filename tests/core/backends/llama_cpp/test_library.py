@@ -169,7 +169,7 @@ def test_an_accelerator_is_not_listed_as_a_device() -> None:
 def test_a_missing_device_is_refused_by_name() -> None:
     with pytest.raises(UsageError, match="has no device 'cuda'; use auto or one of: cpu, metal"):
         choose([device("cpu", CPU), device("metal", GPU)], "cuda")
-    with pytest.raises(UsageError, match="has no device 'cuda'; run dsd-node setup for a GPU, or use auto"):
+    with pytest.raises(UsageError, match="has no device 'cuda'; run dsd setup for a GPU, or use auto"):
         choose([device("cpu", CPU)], "cuda")
 
 

@@ -66,7 +66,7 @@ def test_a_gpu_build_without_a_driver_is_reported_and_another_library_is_chosen(
 @pytest.mark.parametrize(
     ("missing", "advice"),
     [
-        ("libcudart.so.0", r"needs the CUDA runtime, .* \(libcudart.so.0: cannot open .*\); run dsd-node setup$"),
+        ("libcudart.so.0", r"needs the CUDA runtime, .* \(libcudart.so.0: cannot open .*\); run dsd setup$"),
         ("libgomp.so.0", r"needs the system package libgomp1.* \(libgomp.so.0: cannot open "),
     ],
 )

@@ -85,6 +85,7 @@ async def test_only_the_founders_own_browser_invites_lists_and_revokes(browser, 
             assert await page.texts("#member-list .state") == ["revoked", "retired"]
 
             await click(page, "#close-members")
+            await assert_fits(page, "members-button", in_drawer=True)
             await click(page, "#add-machine")
             await page.until("document.getElementById('members').open && document.getElementById('member-serves').checked")
             assert await page.texts("#members img, #member-outcome *") == []

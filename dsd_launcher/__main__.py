@@ -171,6 +171,22 @@ for _command in invitation_commands(DATA_DIR, _open_invitations):
     cli.add_command(_command)
 
 
+@cli.command()
+@click.option("--join", multiple=True, metavar="CODE", help="The relay's invitation. [default: the last one]")
+@click.option("--listen", metavar="HOST:PORT", help="Address to listen on. [default: all, with the invitation's port]")
+@click.option("--relay-bandwidth", default=200.0, show_default=True, metavar="MBITS", help="Cap on its traffic, in Mbit/s.")
+@DATA_DIR
+def relay(join: tuple[str, ...], listen: str | None, relay_bandwidth: float, data_dir: Path | None) -> None:
+    """Connect homes that cannot forward a port, from a small server.
+
+    `dsd invite NAME --relay HOST` on the founder prints the command. It loads no model, and cannot read what it forwards.
+    """
+    from dsd_launcher.home import Home
+    from dsd_launcher.relay import run_relay
+
+    run_relay(Home(data_dir), join, listen, relay_bandwidth)
+
+
 @cli.command("rm")
 @click.argument("names", metavar="MODEL...", nargs=-1, required=True)
 def remove(names: tuple[str, ...]) -> None:
@@ -205,7 +221,7 @@ def down(data_dir: Path | None) -> None:
 @cli.command()
 @DATA_DIR
 def pause(data_dir: Path | None) -> None:
-    """Hand this machine's layers to the others, and free its memory. The page stays open."""
+    """Hand this machine's layers to the others, and free its memory. It still relays, and the page stays open."""
     from dsd_launcher import owner
     from dsd_launcher.home import Home
 
@@ -215,7 +231,7 @@ def pause(data_dir: Path | None) -> None:
 @cli.command()
 @DATA_DIR
 def resume(data_dir: Path | None) -> None:
-    """Rejoin the swarm after `dsd pause`."""
+    """Serve again after `dsd pause`."""
     from dsd_launcher import owner
     from dsd_launcher.home import Home
 

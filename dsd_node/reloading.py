@@ -152,4 +152,4 @@ def _with_settings(old: NodeConfig, request: Reload) -> NodeConfig:
         sizing = replace(old.sizing, **request.sizing)
         return replace(old, memory=request.memory, sizing=sizing, idle_unload_seconds=request.idle_unload_seconds)
     except TypeError as error:
-        raise UsageError(f"the running node cannot take these settings ({error}); restart it") from None
+        raise UsageError(f"the running node cannot take these settings ({error})", "restart it") from None

@@ -3,7 +3,6 @@
 import time
 from collections.abc import Iterable, Sequence
 
-from dsd_core.errors import ErrorText
 from dsd_core.membership.departures import Departure
 from dsd_core.membership.record import ModelIdentity, PeerRecord, Role, State, is_same_model
 from dsd_core.membership.relays import lost_relays, sole_relay

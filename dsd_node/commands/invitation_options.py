@@ -25,15 +25,19 @@ def invitation_commands(
     @click.command()
     @click.argument("name")
     @click.option("--serve", cls=_PerCall, is_flag=True, help="Also let NAME run nodes, which can read everyone's prompts.")
+    @click.option("--relay", cls=_PerCall, metavar="HOST[:PORT]", help="Invite the server at this address to run `dsd relay`.")
     @json_option
     @data_dir_option
-    def invite(name: str, serve: bool, as_json: bool, data_dir: Path | None) -> None:
+    def invite(name: str, serve: bool, relay: str | None, as_json: bool, data_dir: Path | None) -> None:
         """Print a code with which one person can use the swarm. Run it on the machine that created the swarm.
 
         The code works on all of that person's machines, also while this one is off. Repeating the command prints the same
         invitation with the swarm's present addresses.
         """
-        open_invitations(data_dir).invite(name, may_serve=serve, as_json=as_json)
+        if relay is None:
+            open_invitations(data_dir).invite(name, may_serve=serve, as_json=as_json)
+        else:
+            open_invitations(data_dir).invite_relay(name, relay, as_json=as_json)
 
     @click.command()
     @json_option
@@ -49,7 +53,7 @@ def invitation_commands(
     def revoke(names: tuple[str, ...], shared: bool, data_dir: Path | None) -> None:
         """Exclude all machines of NAME from the swarm, within a minute.
 
-        After --shared only invitations admit, so first invite everyone who still uses the shared code.
+        After --shared only invitations admit. It first names the running nodes that this expels.
         """
         open_invitations(data_dir).revoke(names, shared_code=shared)
 

@@ -2,10 +2,11 @@
 
 import asyncio
 import json
+import sys
 import time
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +16,7 @@ from dsd_core.address import Address
 from dsd_core.cli import command
 from dsd_core.errors import DsdError, ErrorText, UsageError
 from dsd_core.membership.ids import PeerId
-from dsd_core.membership.record import PeerRecord
+from dsd_core.membership.record import PeerRecord, Role
 from dsd_core.network.access.exchange import exchange_revocations
 from dsd_core.network.access.founder import founders_key
 from dsd_core.network.access.invitation import checked_name, folded_name
@@ -31,6 +32,8 @@ from dsd_core.network.transport import Secure
 
 MAX_SEED_PEERS = 6
 """The machines that an invitation names. One of them must be on when it is first used, and it should fit a chat message."""
+OBJECTION_SECONDS = 10
+"""How long `revoke --shared` waits in a terminal before it expels a node. A question would stop a script that is run there."""
 NOT_FOUNDER = ErrorText(
     "only the machine that created a private swarm can invite and revoke",
     "run this there, with its --data-dir if it has one (a swarm that a relay created has no founder)",
@@ -62,6 +65,7 @@ class Invitations:
             raise UsageError("this machine's node has not started in its swarm yet", "start it, and try again")
         self._seeds = saved
         self._own_name = own_name
+        self._last = LastSwarm(node_dir)
         self._ledger = Ledger(node_dir, *found, saved.secret)
         self._access = self._ledger.access
         self._transport = Secure(found[0], KnownPeers(None), access=self._access)
@@ -78,6 +82,22 @@ class Invitations:
         for note in issued.notes:
             _note(note)
 
+    def invite_relay(self, name: str, host: str, *, as_json: bool) -> None:
+        """Invite a server, and save it as a peer. This node then calls it, and later invitations name it."""
+        address = Address.parse_host(host)
+        if address.is_unspecified or not address.port:
+            raise UsageError(f"nobody can dial {address}", "give --relay the server's public address or DNS name")
+        invitation = JoinToken.decode(self.issue(name, may_serve=True).code).invitation
+        assert invitation
+        token = self._seeds.token([(address, invitation.grant.key)])
+        self._last.keep(token, self._seeds.model)
+        self._seeds = replace(self._seeds, peers=token.seeds)
+        issued = self.issue(name, may_serve=True)
+        if as_json:
+            click.echo(json.dumps({"name": issued.name, "may_serve": True, "join": issued.code}))
+        else:
+            click.echo(f"Open TCP port {address.port} on the server, and run there:\n\n    dsd relay --join {issued.code}\n")
+
     def issue(self, name: str, *, may_serve: bool) -> Issued:
         name = checked_name(name)
         if may_serve and name in folded_name(self._own_name).replace(",", " ").split():
@@ -91,7 +111,7 @@ class Invitations:
         notes = []
         if not any(_is_public(address) for address, _ in seeds):
             notes.append(
-                "it has no public address, so it works only in your LAN or VPN; for others start this node with --announce"
+                "it has no public address, so it works only in your LAN or VPN; others need --announce or a `dsd relay`"
             )
         elif {peer for address, peer in seeds if _is_public(address)} == {self._transport.peer_id}:
             notes.append("it needs this machine on, since no other can be reached yet; once one can, repeat this command")
@@ -100,10 +120,23 @@ class Invitations:
     # -- revoke --------------------------------------------------------------------------------------------------------
 
     def revoke(self, names: Sequence[str], *, shared_code: bool) -> None:
+        if shared_code and not self._access.revocations.is_code_retired:
+            self._name_shared_members()
         outcome, *notes = command.run(self.withdraw(names, shared_code=shared_code))
         click.echo(outcome)
         for note in notes:
             _note(note)
+
+    def _name_shared_members(self) -> None:
+        """Say whom retiring the shared code expels. It goes to stderr, since scripts read the outcome from stdout."""
+        records = command.run(self._records())
+        uninvited = [record for record in records if not self._access.grant_of(record.peer, record.credential)]
+        names = [(each.machine.name or str(each.addresses[0])) + " (a relay)" * (each.role is Role.RELAY) for each in uninvited]
+        whom = ", ".join(sorted(names)) or ("no running node" if records else "all nodes without an invitation")
+        _note(f"retiring the shared code expels {whom}; clients and absent machines that use it will need an invitation")
+        if names and sys.stdin and sys.stdin.isatty() and sys.stderr.isatty():
+            _note(f"to invite them first, press Ctrl-C within {OBJECTION_SECONDS} s")
+            time.sleep(OBJECTION_SECONDS)
 
     async def withdraw(self, names: Sequence[str], *, shared_code: bool) -> list[str]:
         """Revoke, and tell the swarm. Return the outcome as one line, followed by any notes."""

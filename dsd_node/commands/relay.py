@@ -1,6 +1,7 @@
 """`dsd-node relay`: bootstrap a swarm and relay for its nodes, on one port and without a model."""
 
 import asyncio
+import sys
 from contextlib import AsyncExitStack
 
 import grpc.aio
@@ -9,10 +10,12 @@ from grpc_health.v1._async import HealthServicer
 
 from dsd_core.address import Address
 from dsd_core.errors import NoPeers, OutOfCapacity
-from dsd_core.membership.record import NO_HOLDING, Capacity, Reachability, Role, State
+from dsd_core.membership.record import MachineInfo, Reachability
+from dsd_core.network.access.control import AccessControl
 from dsd_core.network.banned_peers import BannedPeers
 from dsd_core.network.channels import SERVER_OPTIONS
 from dsd_core.network.seeds import Seeds
+from dsd_core.network.tls.known_peers import KnownPeers
 from dsd_core.network.transport import Secure
 from dsd_core.wire.records import MAX_ADDRESSES
 from dsd_core.wire.v1 import peer_pb2_grpc
@@ -21,7 +24,7 @@ from dsd_node.limits.quotas import MAX_CALLS, Limits, Quotas
 from dsd_node.listening import addresses_of, bind, wait_for_addresses
 from dsd_node.membership.endpoints import Endpoints
 from dsd_node.membership.own_admission import while_admitted
-from dsd_node.membership.own_record import OwnRecord
+from dsd_node.membership.own_record import relay_record
 from dsd_node.membership.peer_service import PeerService
 from dsd_node.membership.swarm_membership import SwarmMembership, find_seeds
 from dsd_node.metrics import Metrics
@@ -35,11 +38,23 @@ from dsd_node.rpc.interceptor import Admission
 from dsd_node.rpc.late_services import NoModel
 
 
+def invited_address(seeds: Seeds) -> Address | None:
+    """Return the address that `invite --relay` has put into a relay's invitation, or None for other seeds."""
+    key = seeds.invitation.grant.key if seeds.invitation else None
+    return next((address for address, peer in seeds.peers if key and peer == key), None)
+
+
 async def serve_relay(config: NodeConfig) -> None:
     """Run a relay until it is cancelled. Raises DsdError if it cannot start."""
     seeds = find_seeds(config.join, private=config.private, data_dir=config.data_dir)
-    transport = Secure.from_data_dir(config.data_dir, seeds.secret, seeds.invitation)
+    own_invitation = seeds.invitation if invited_address(seeds) else None
+    if own_invitation:
+        access = AccessControl(own_invitation.grant.key, seeds.secret, own_invitation, config.data_dir)
+        transport = Secure(own_invitation.identity, KnownPeers(config.data_dir), access=access)
+    else:
+        transport = Secure.from_data_dir(config.data_dir, seeds.secret, seeds.invitation)
     membership = SwarmMembership(transport, seeds, config.data_dir, config.round_seconds)
+    membership.gossiper.describe(MachineInfo(own_invitation.grant.name if own_invitation else ""))
     quotas = Quotas(Limits(calls=max(MAX_CALLS, 2 * (config.relay.nodes or 0))))
     metrics = Metrics()
     metrics.watch(quotas, lambda: [signed.record for signed in membership.gossiper.records])
@@ -64,13 +79,25 @@ async def serve_relay(config: NodeConfig) -> None:
 
         addresses = addresses_of(config, relay.port)
         relay.public_port = addresses[0].port
-        membership.gossiper.announce(lambda: OwnRecord(addresses, Role.RELAY, State.SERVING, NO_HOLDING, Capacity(0, 0)))
+        membership.gossiper.announce(lambda: relay_record(addresses))
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(membership.run(addresses[0], on_lan=False))
             tasks.create_task(admission.watch_bans())
             endpoints = await status.retry(lambda: _test_reachability(config, transport, addresses))
             membership.advertise(endpoints)
-            print_relay_ready(config, endpoints, transport.peer_id, membership.token(endpoints.addresses[0]))
+            if own_invitation and not config.json:  # Its join token would give its key away.
+                await _report_first_member(config, membership, addresses[0])
+            else:
+                print_relay_ready(config, endpoints, transport.peer_id, membership.token(endpoints.addresses[0]))
+
+
+async def _report_first_member(config: NodeConfig, membership: SwarmMembership, address: Address) -> None:
+    """Say when a member has got through, since a relay that is the only way in has nobody to test its port."""
+    advice = f"if no member connects within a minute, open TCP port {address.port} in the firewall"
+    print(f"ready: relaying on {address}; {advice}", file=sys.stderr, flush=True)
+    while not (records := membership.peer_records()):  # noqa: ASYNC110 - the records have no event
+        await asyncio.sleep(config.round_seconds)
+    print(f"connected: {records[0].machine.name or records[0].addresses[0]}", file=sys.stderr, flush=True)
 
 
 async def _test_reachability(config: NodeConfig, transport: Secure, addresses: tuple[Address, ...]) -> Endpoints:

@@ -61,6 +61,7 @@ class SwarmMembership:
         self.lan = LanDiscovery(transport.peer_id, seeds, self.gossiper)
         self._transport = transport
         self._code = seeds.code
+        self._is_founder = seeds.founder_proof is not None
         self._seeds = seeds
         self._given_seeds = seeds.peers
         """The initial seeds. Those without a peer id are lost when `_seeds` is rebuilt from a join token."""
@@ -165,12 +166,24 @@ class SwarmMembership:
         kept: tuple[JoinToken, str | None] | None = None
         pause = self._round_seconds
         while True:
+            if self._is_founder:
+                await self._adopt_saved_peers()
             token = self.token(address)
             if kept != (token, self.model):
                 kept, self._seeds = (token, self.model), Seeds.of(token)
                 await self._save(*kept)
             await asyncio.sleep(pause)
             pause = min(1.5 * pause, self._pause_seconds)
+
+    async def _adopt_saved_peers(self) -> None:
+        """Call the peers that `dsd invite --relay` has added to the saved ones. They cannot call a founder behind a NAT."""
+        with suppress(UsageError):  # The next save replaces a damaged file.
+            saved = await asyncio.to_thread(self._last.read)
+            if saved and saved.swarm == self._seeds.swarm:
+                for address, peer in [seed for seed in saved.seeds if seed not in self._seeds.peers]:
+                    others = (seed for seed in self._seeds.peers if seed[1] != peer or seed in saved.seeds)
+                    self._seeds = replace(self._seeds, peers=((address, peer), *others))
+                    self.gossiper.introduce(peer, (address,))
 
     async def _save(self, token: JoinToken, model: str | None) -> None:
         try:

@@ -109,3 +109,18 @@ async def test_an_earlier_releases_swarm_gets_invitations_and_its_token_works_un
         code, _, log = await club.command(f"latecomer {len(source)}", *GENERATE, *MODEL[:2], "--join", ready["join"], **source)
         assert code != 0
         assert "the founder has retired this swarm's shared code" in log[-1]
+
+
+@pytest.mark.parametrize("released", ["60bcc9ec"], indirect=True)
+async def test_an_earlier_release_joins_through_a_paused_founder_and_is_named_before_it_is_expelled(club, released):
+    founder, ready = await club.start("founder", "--private", "--pause-dir", str(club.directory))
+    (club.directory / "pause").touch()
+    await eventually(lambda: "draining" in founder.log, 60)
+    await club.start("old node", "--join", ready["join"], "--name", "attic", source=released)
+    code, stdout, log = await club.command("old client", *GENERATE, "--join", ready["join"], source=released)
+    assert code == 0, log
+    assert [node["name"] for node in json.loads(stdout)["stats"]["seen_by"]] == ["attic"]
+
+    code, stdout, log = await club.command("terminal", "dsd_node", "revoke", "--shared", "--data-dir", "../founder/node")
+    assert (code, stdout.startswith("revoked: the shared code; the swarm has been told")) == (0, True)
+    assert "retiring the shared code expels attic;" in log[0]

@@ -96,8 +96,13 @@ class Invitation:
     def encode(self) -> bytes:
         return self._private_key + self._signed_grant
 
+    @property
+    def identity(self) -> Identity:
+        """The invitation's own key. An invited relay runs under it, so that the founder knows its peer id in advance."""
+        return Identity.from_private_bytes(self._private_key)
+
     def credential_for(self, peer: PeerId) -> bytes:
-        return Identity.from_private_bytes(self._private_key).sign(_CREDENTIAL_DOMAIN, peer.encode()) + self._signed_grant
+        return self.identity.sign(_CREDENTIAL_DOMAIN, peer.encode()) + self._signed_grant
 
 
 @lru_cache(maxsize=8192)

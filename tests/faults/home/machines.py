@@ -96,10 +96,10 @@ class Machine:
         inside = ["ip", "netns", "exec", self.host.namespace, *command]
         return subprocess.Popen(inside, env=self.environment, cwd=self.directory, text=True, **streams)
 
-    def up(self, *arguments):
+    def up(self, *arguments, command="up"):
         terminal = self.directory / f"terminal-{len(self._started)}.txt"
         with terminal.open("w") as file:
-            process = self.start(*self.program, "up", *arguments, stdout=file, stderr=file)
+            process = self.start(*self.program, command, *arguments, stdout=file, stderr=file)
         self._started.append(Up(process, terminal))
         return self._started[-1]
 

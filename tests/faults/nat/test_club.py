@@ -1,46 +1,71 @@
 """Runs the commands of docs/CLUB.md in four homes behind routers. The toy model stands in for the named one."""
 
+import json
 import re
 import shlex
+import sys
 import time
 from contextlib import ExitStack, closing
 
 from tests.documents.test_documents import blocks
 from tests.faults.home.machines import MEMORY_GIB, MODEL, Machine
-from tests.faults.nat.programs import wait_until
+from tests.faults.nat.programs import ROOT, wait_until
 
 HOMES = ("north", "east", "south", "guest")
 QUESTION = "Mia has 3 shells and finds 4 more. How many shells does she have?"
 REVOCATION_SECONDS = 60
+GET = "import sys, urllib.request as web; print(web.build_opener(web.ProxyHandler({})).open(sys.argv[1]).read().decode())"
+
+
+def commands_in(document, word):
+    """Return the document's first console block that has `word`."""
+    return next(block for block in blocks(document, "console") if word in block)
+
+
+def assert_no_warnings(*running):
+    """Check the terminal, the log and the page of each machine and its `dsd up`."""
+    for machine, up in running:
+        up.wait_for("^ready: ")
+        written = up.output + (machine.home / "dsd.log").read_text()
+        assert re.findall(r"(?i)^.*(?:warning|error|failed|Traceback).*$", written, re.MULTILINE) == []
+        own, swarm = (
+            json.loads(machine.host.run(sys.executable, "-c", GET, f"{machine.state['url']}/v1/dsd/{route}"))
+            for route in ("machine", "swarm")
+        )
+        assert [each["problem"] for each in (own, *swarm["peers"]) if each["problem"]] == []
+        assert (swarm["outage"], swarm["waiting"]) == (None, None)
 
 
 class Tutorial:
     """Types the document's commands in their order."""
 
-    def __init__(self, machines, public_ip):
+    def __init__(self, machines, public_ip, commands):
         self._machines = machines
         self._stand_ins = {
             "smollm2": MODEL,
+            "Qwen/Qwen3-8B-GGUF:Q4_K_M": MODEL,
+            "home.example.org:4100": f"{public_ip}:4100",
+            "server.example.org": public_ip,
             "0.2": MEMORY_GIB,
             "north.example.org:4100": f"{public_ip}:4100",
             "What is the capital of France?": QUESTION,
             "8": "40",
         }
-        self.remaining = re.findall(r"^(\w+)\$ dsd (.*)$", "".join(blocks("docs/CLUB.md", "console")), re.MULTILINE)
+        self.remaining = re.findall(r"^(\w+)\$ dsd (.*)$", commands, re.MULTILINE)
 
     def type(self, beginning):
         """Run the next command, which must have this beginning. Return a running `dsd up`, or the output of any other."""
         home, line = self.remaining.pop(0)
         assert f"{home}$ dsd {line}".startswith(beginning)
         name, *arguments = (self._stand_ins.get(word, word) for word in shlex.split(line))
-        if name == "up":
-            return self._machines[home].up(*arguments)
+        if name in ("up", "relay"):
+            return self._machines[home].up(*arguments, command=name)
         done = self._machines[home].dsd(name, *arguments)
         print(f"{home}$ dsd {line}\n{done.stdout}{done.stderr}")
         assert done.returncode == 0, done.stderr
         if name == "invite":
             self._stand_ins[f"{arguments[0].upper()}_CODE"] = done.stdout.split()[-1]
-        return done.stdout
+        return done.stderr + done.stdout if name == "revoke" else done.stdout
 
 
 def test_three_friends_form_a_club_invite_a_guest_and_revoke_a_member(internet, tmp_path):
@@ -51,7 +76,8 @@ def test_three_friends_form_a_club_invite_a_guest_and_revoke_a_member(internet, 
             stack.enter_context(closing(machine))
         for port in (4100, 5100):
             homes["north"].forward(port, machines["north"].host)
-        tutorial = Tutorial(machines, homes["north"].router.ip)
+        steps = (ROOT / "docs/CLUB.md").read_text("utf-8").partition("\n## ")[0]
+        tutorial = Tutorial(machines, homes["north"].router.ip, steps)
 
         north = tutorial.type("north$ dsd up")
         north.wait_for("^waiting: no node holds layers")
@@ -72,6 +98,7 @@ def test_three_friends_form_a_club_invite_a_guest_and_revoke_a_member(internet, 
         guest.wait_for("^ready: ")
         assert "3 + 4 = 7" in tutorial.type("guest$ dsd chat")
         assert machines["guest"].peers() == ["east", "north", "south"]
+        assert_no_warnings(*zip(machines.values(), (north, east, south, guest), strict=True))
 
         revoked_at = time.monotonic()
         tutorial.type("north$ dsd revoke south")

@@ -1,0 +1,39 @@
+"""A relay's invitation holds its address, and a running founder calls it there."""
+
+import asyncio
+import json
+
+import pytest
+
+from dsd_core.address import Address
+from dsd_core.errors import UsageError
+from dsd_core.network.seeds import Seeds
+from dsd_launcher.home import Home
+from dsd_launcher.relay import run_relay
+from dsd_node.commands.invitations import Invitations
+from dsd_node.commands.relay import invited_address
+from tests.simulation.model import SMALL
+from tests.simulation.world import simulated
+
+
+@pytest.mark.parametrize("join", [(), ("127.0.0.1:4100",)])
+def test_a_relay_without_its_own_invitation_does_not_start(tmp_path, join):
+    with pytest.raises(UsageError, match="dsd invite NAME --relay HOST"):
+        run_relay(Home(tmp_path), join, None, 200.0)
+
+
+@simulated
+async def test_later_invitations_name_a_relay_at_its_latest_address(world, monkeypatch):
+    desk, printed = world.add("desk"), []
+    monkeypatch.setattr("click.echo", printed.append)
+    desk.start(SMALL)
+    await world.until_served()
+    for address in (Address("203.0.113.5", 4100), Address("203.0.113.6", 443)):
+        Invitations(desk.data_dir).invite_relay("server", str(address), as_json=True)
+        relay = Seeds.parse([json.loads(printed[-1])["join"]])
+        await asyncio.sleep(10)  # The node saves its peers again.
+        guest = Seeds.parse([Invitations(desk.data_dir).issue("guest", may_serve=False).code])
+        assert (invited_address(relay), invited_address(guest)) == (address, None)
+        assert guest.peers == ((address, relay.invitation.identity.peer_id), (desk.address, desk.peer_id))
+    with pytest.raises(UsageError, match="nobody can dial"):
+        Invitations(desk.data_dir).invite_relay("server", "0.0.0.0", as_json=True)

@@ -437,6 +437,8 @@ class Node:
         else:
             handing_over = self._presence.hand_over(self._current.plan, self._pauses.hand_over_seconds)
             await first_of(handing_over, self._pauses.until_cut_short(), _after(stop, 0.0))
+        if stop.is_set():
+            self._status.pause = None  # Peers would take its relay to be running.
         await self._presence.leave()
 
 

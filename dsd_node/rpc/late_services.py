@@ -90,7 +90,7 @@ async def _refuse(requests: Any, context: Any) -> None:
 
 
 async def _refuse_as_paused(requests: Any, context: Any) -> None:
-    raise Refused(ONLY_RELAYS, "run `dsd resume` on it", "wait for its --hours")
+    raise Refused(ONLY_RELAYS, "run `dsd resume` on it", "wait for its --hours", code=Code.ONLY_RELAYS)
 
 
 async def _refuse_as_drafter(requests: Any, context: Any) -> None:

@@ -1,82 +1,152 @@
-"""What adaptive acceptance costs in quality, on real models and without a network.
+"""What adaptive acceptance gains in speed and costs in quality, on real models and without a network.
 
     python -m benchmarks real_models quality --data DIR
 
-Each prompt is answered under exact acceptance and under each of --rules, which takes about 20 CPU seconds a prompt and rule.
-The answers are compared by the target's log-probability, and for GSM8K by their final numbers.
+Each prompt is answered under exact acceptance and under each of --rules, which takes about 10 CPU seconds a prompt and rule.
+The models' outputs are saved under --out, so the same command resumes. The answers are compared by the target's
+log-probability, GSM8K's by their final numbers, and with --execute HumanEval's by their tests. Their drafts and verdicts are
+replayed on three simulated homes for the speed. Ratios are geometric means, and all intervals are paired, at 95 %.
 """
 
 import argparse
 import asyncio
 import sys
-from collections.abc import Sequence
-from itertools import product
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing
+from functools import cache
+from itertools import groupby
 from pathlib import Path
-from statistics import fmean
+from statistics import fmean, geometric_mean
+from typing import cast
 
-from benchmarks.option_types import names_from
+from benchmarks.option_types import names_from, positive
 from benchmarks.real_models.grading import final_number
-from benchmarks.real_models.intervals import accuracy_change, mean_interval
-from benchmarks.real_models.options import add_options, pair_files
+from benchmarks.real_models.humaneval import passes_tests, require_sandbox
+from benchmarks.real_models.intervals import accuracy_change, mean_interval, mean_ratio
+from benchmarks.real_models.options import add_options, pair_files, pair_names
 from benchmarks.real_models.prompts import load_prompts, read_records
-from benchmarks.real_models.quality_answers import Answer, Rule, Sampled, answer_all
+from benchmarks.real_models.quality_answers import Answer, Rule, Sampled, finish_all
+from benchmarks.real_models.recording import Recording
+from benchmarks.real_models.replay import replayed_tpot_ms
 from dsd_client.bench.acceptance_report import PairedLoss
 from dsd_client.session.relaxation import AcceptanceOptions
 from dsd_client.target_model import TargetModel
 from dsd_core.backends.find import find_model
 from dsd_core.decoding.choice.acceptance import TOLERANCE_NATS, Exact
 from dsd_core.decoding.choice.importance import CLASSES_UNKNOWN
-from dsd_core.model.token_classes import key_tokens
+from dsd_core.decoding.choice.zones import Zones
+from dsd_core.errors import UsageError
+from dsd_core.model.interface import Span
+from dsd_core.model.token_classes import key_tokens, token_texts
 
 RULES = ("adaptive", "sampled")
 
+Pairs = Sequence[tuple[Answer, Answer]]
+"""Each prompt's exact answer, and its answer under another rule."""
+
 
 async def main(arguments: Sequence[str]) -> None:
-    parser = argparse.ArgumentParser(
-        "python -m benchmarks real_models quality", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
-    parser.add_argument("--tolerance", type=float, default=TOLERANCE_NATS, help="in nats (%(default)s)")
-    parser.add_argument("--rules", type=names_from(RULES), default=RULES, metavar=",".join(RULES))
-    add_options(parser, pair="main", datasets=["gsm8k"], prompts=40, tokens=256)
-    given = parser.parse_args(arguments)
+    given = _parser().parse_args(arguments)
+    if given.int8 and not given.target:
+        raise UsageError("--int8 needs safetensors models; name them with --target and --drafter")
+    if given.execute:
+        require_sandbox()
     pair = pair_files(given)
     target = TargetModel.load(pair.target)
-    prompts = load_prompts(given.data, given.datasets, range(given.prompts), target)
+    prompts = load_prompts(given.data, given.datasets, range(given.first - 1, given.first - 1 + given.prompts), target)
     classes = key_tokens(target.tokenizer, target.shape.vocab_size) or CLASSES_UNKNOWN
     adaptive = AcceptanceOptions("adaptive", given.tolerance).rule(1.0, classes)
     known: dict[str, Rule] = {"exact": Exact(), "adaptive": adaptive, "sampled": Sampled()}
-    rules = {name: known[name] for name in ("exact", *given.rules)}
-    models, finished = (find_model(pair.target), find_model(pair.drafter)), []
-    for answers in answer_all(*models, prompts, rules, max_tokens=given.tokens, end_tokens=target.end_tokens):
-        finished.append(answers)
-        print(f"answered {len(finished)} of {len(prompts)}", file=sys.stderr)
-        await asyncio.sleep(0)  # Lets a signal end the run.
-    for dataset, rule in product(given.datasets, rules):
-        pairs = [(answers["exact"], answers[rule]) for answers in finished if answers[rule].prompt.dataset == dataset]
-        tokens, not_greedy = sum(len(each.completion) for _, each in pairs), sum(each.not_greedy for _, each in pairs)
-        change, low, high = mean_interval([fmean(each.log_probs) - fmean(exact.log_probs) for exact, each in pairs])
-        print(
-            f"{dataset}, {rule}: {len(pairs)} answers of {tokens / len(pairs):.0f} tokens, "
-            f"{not_greedy / tokens:.1%} not greedy; log-probability {fmean(fmean(each.log_probs) for _, each in pairs):.3f} "
-            f"nats a token, {change:+.3f} to exact ({low:+.3f} to {high:+.3f})"
-        )
-        if dataset == "gsm8k":
-            _print_gsm8k_accuracy(given.data, target, pairs)
+    rules = ("exact", *given.rules)
+    texts = token_texts(target.tokenizer, target.shape.vocab_size)
+    groups = [
+        [Answer(each, known[rule], Zones(texts, each.tokens), target, given.tokens) for rule in rules] for each in prompts
+    ]
+    name = str(pair_names(given)).replace(" ", "_") + "_int8" * given.int8
+    with closing(Recording(given.out / f"{name}.sqlite")) as recording:
+        for finished, passes in groupby(finish_all(load_int8 if given.int8 else load_whole, pair, groups, recording)):
+            print(f"answered {finished} of {len(prompts)}", file=sys.stderr)
+            for _ in passes:
+                await asyncio.sleep(0)  # Lets a signal end the run.
+    tpot_ms = cache(replayed_tpot_ms)
+    for dataset in given.datasets:
+        for number, rule in enumerate(rules):
+            pairs = [(answers[0], answers[number]) for answers in groups if answers[0].prompt.dataset == dataset]
+            _print_drift(f"{dataset}, {rule}", pairs)
+            if dataset == "gsm8k" or (dataset == "humaneval" and given.execute):
+                _print_accuracy(read_records(given.data, dataset), pairs)
+            if rule != "sampled":  # Its drafts would be sampled too.
+                _print_speed(pairs, tpot_ms)
 
 
-def _print_gsm8k_accuracy(data: Path, target: TargetModel, pairs: Sequence[tuple[Answer, Answer]]) -> None:
-    """Compare the second answer of each pair with the first. An answer that reaches the token limit counts as wrong."""
-    solutions = [final_number(record["answer"]) for record in read_records(data, "gsm8k")]
+def load_whole(name: str) -> Span:
+    model = find_model(name)
+    return model.runtime().load(range(model.shape.num_layers))
 
-    def is_correct(answer: Answer) -> bool:
-        *text, last = answer.completion
-        return last in target.end_tokens and final_number(target.tokenizer.decode(text)) == solutions[answer.prompt.index]
 
-    exact, other = ([is_correct(answer) for answer in answers] for answers in zip(*pairs, strict=True))
-    truncated = sum(each.completion[-1] not in target.end_tokens for _, each in pairs)
+def load_int8(name: str) -> Span:
+    from benchmarks.real_models.int8_llama import Int8Llama  # It imports PyTorch.
+
+    return cast(Span, Int8Llama(name))
+
+
+def _parser() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(
+        "python -m benchmarks real_models quality", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    add = parser.add_argument
+    add("--tolerance", type=float, default=TOLERANCE_NATS, help="in nats (%(default)s)")
+    add("--rules", type=names_from(RULES), default=RULES, metavar=",".join(RULES))
+    add("--first", type=positive, default=1, metavar="N", help="the number of the first prompt (%(default)s)")
+    add("--execute", action="store_true", help="run the model's HumanEval completions in a sandbox; needs bubblewrap")
+    add("--int8", action="store_true", help="quantise safetensors Llamas to 8 bits; on a CPU, faster than GGUF files")
+    add("--out", type=Path, default=Path("build/real_models"), metavar="DIR", help="the models' outputs (%(default)s)")
+    add_options(parser, pair="main", datasets=["gsm8k"], prompts=40, tokens=256)
+    return parser
+
+
+def _print_drift(title: str, pairs: Pairs) -> None:
+    tokens, not_greedy = sum(len(each.completion) for _, each in pairs), sum(each.not_greedy for _, each in pairs)
+    change, low, high = mean_interval([fmean(each.log_probs) - fmean(exact.log_probs) for exact, each in pairs])
+    print(
+        f"{title}: {len(pairs)} answers of {tokens / len(pairs):.0f} tokens, {not_greedy / tokens:.1%} not greedy "
+        f"({not_greedy} tokens); log-probability {fmean(fmean(each.log_probs) for _, each in pairs):.3f} nats a token, "
+        f"{change:+.3f} to exact ({low:+.3f} to {high:+.3f})"
+    )
+
+
+def _print_accuracy(problems: Sequence[Mapping[str, str]], pairs: Pairs) -> None:
+    """Grade the answers to GSM8K or HumanEval. One that reaches the token limit counts as wrong."""
+
+    @cache
+    def is_correct(dataset: str, index: int, text: str) -> bool:
+        if dataset == "humaneval":
+            return passes_tests(problems[index], text)
+        return final_number(text) == final_number(problems[index]["answer"])
+
+    exact, other = (
+        [each.has_ended and is_correct(each.prompt.dataset, each.prompt.index, each.text) for each in answers]
+        for answers in zip(*pairs, strict=True)
+    )
+    truncated = sum(not each.has_ended for _, each in pairs)
     paired = PairedLoss.between(exact, other)
     change, low, high = (100 * share for share in accuracy_change(paired))
     print(
         f"  {sum(other)} correct, {truncated} truncated; {paired.lost} lost, {paired.gained} gained: "
         f"{change:+.1f} points (95 % interval {low:+.1f} to {high:+.1f})"
     )
+
+
+def _print_speed(pairs: Pairs, tpot_ms: Callable[[Answer, str], float]) -> None:
+    timed = [pair for pair in pairs if all(len(answer.completion) > 1 for answer in pair)]
+    if not timed:
+        return
+    plain = tpot_ms(timed[0][0], "off")  # It does not depend on the text.
+    for mode in ("blocking", "default"):
+        over_plain = mean_ratio([plain / tpot_ms(each, mode) for _, each in timed])
+        over_exact = mean_ratio([tpot_ms(exact, mode) / tpot_ms(each, mode) for exact, each in timed])
+        print(
+            f"  {mode}, {len(timed)} replayed: {geometric_mean(tpot_ms(each, mode) for _, each in timed):.1f} ms a token;",
+            "{:.2f} ({:.2f} to {:.2f}) times the speed of plain decoding,".format(*over_plain),
+            "{:.2f} ({:.2f} to {:.2f}) times that of exact".format(*over_exact),
+        )

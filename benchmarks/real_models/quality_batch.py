@@ -12,7 +12,7 @@ from dsd_core.model.interface import SessionKvCache, Span, TreeRows
 
 Prefix = tuple[TokenId, ...]
 
-MAX_ROWS, ROW_BLOCK = 56, 4
+MAX_ROWS, ROW_BLOCK = 128, 4
 """Rows of a pass. llama.cpp multiplies quantised rows four at a time, and reads all weights again for each row left over."""
 
 

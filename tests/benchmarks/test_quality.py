@@ -2,45 +2,124 @@
 
 import json
 from contextlib import closing
-from itertools import product
+from itertools import islice, product
+from types import SimpleNamespace
 
+import numpy as np
 import pytest
 
 from benchmarks.emulation.verdicts import generate
 from benchmarks.real_models import main
 from benchmarks.real_models.grading import final_number
 from benchmarks.real_models.intervals import accuracy_change, mean_interval
+from benchmarks.real_models.model_files import Pair
 from benchmarks.real_models.prompts import Prompt
-from benchmarks.real_models.quality_answers import Sampled, answer_all
+from benchmarks.real_models.quality import load_int8, load_whole
+from benchmarks.real_models.quality_answers import Answer, Sampled, finish_all
+from benchmarks.real_models.quality_batch import Batcher
+from benchmarks.real_models.recording import Recording
+from benchmarks.real_models.replay import replayed_tpot_ms
 from dsd_client.bench.acceptance_report import PairedLoss
 from dsd_client.target_model import TargetModel
 from dsd_core import embedded
-from dsd_core.backends.find import find_model
 from dsd_core.decoding.choice.acceptance import Exact
 from dsd_core.decoding.choice.target import ChoiceRule
+from dsd_core.decoding.choice.zones import Zones
+from dsd_core.decoding.events import DraftedToken
+from dsd_core.model.token_classes import token_texts
 
 QUESTIONS = ("Question: Tom has 3 apples. He buys 4 more. How many apples does Tom have?\nAnswer:", "Question: Ann")
+PAIR = Pair(str(embedded.TARGET), str(embedded.DRAFTER))
+
+
+def new_groups(*rules):
+    target = TargetModel.load(PAIR.target)
+    texts = token_texts(target.tokenizer, target.shape.vocab_size)
+    prompts = [Prompt("gsm8k", index, tuple(target.tokens(text))) for index, text in enumerate(QUESTIONS)]
+    return [[Answer(prompt, rule, Zones(texts, prompt.tokens), target, 12) for rule in rules] for prompt in prompts]
+
+
+def run(groups, path, passes=None):
+    """Return the number of positions for which the target computed logits."""
+    asked = []
+
+    def load(name):
+        span = load_whole(name)
+        if name == PAIR.target:
+            compute = span.compute
+            span.compute = lambda batch: asked.extend(len(rows.asked) for rows in batch) or compute(batch)
+        return span
+
+    with closing(Recording(path)) as recording, closing(finish_all(load, PAIR, groups, recording)) as progress:
+        list(islice(progress, passes))
+    return sum(asked[1:])  # The first is the prefix that all prompts share.
 
 
 @pytest.mark.faults("benchmarks")
-def test_rules_that_share_a_batch_do_not_change_each_others_answers():
-    target = TargetModel.load(str(embedded.TARGET))
-    models = find_model(str(embedded.TARGET)), find_model(str(embedded.DRAFTER))
-    prompts = [Prompt("gsm8k", index, tuple(target.tokens(text))) for index, text in enumerate(QUESTIONS)]
-    rules = {"exact": Exact(), "sampled": Sampled()}
-    batched = list(answer_all(*models, prompts, rules, max_tokens=12, end_tokens=target.end_tokens))
-    assert len(batched) == len(prompts)
-    with closing(models[0].runtime().load(range(target.shape.num_layers))) as span:
-        for answers, (name, temperature) in product(batched, (("exact", 0.0), ("sampled", 0.7))):
-            prompt = answers[name].prompt
-            [plain] = generate(span, [prompt.tokens], 12, target.end_tokens, 1, ChoiceRule(prompt.sampling(temperature)))
-            assert answers[name].completion == plain.answer
+def test_rules_that_share_a_batch_do_not_change_each_others_answers(tmp_path):
+    groups, ends = new_groups(Exact(), Sampled()), TargetModel.load(PAIR.target).end_tokens
+    run(groups, tmp_path / "recording")
+    with closing(load_whole(PAIR.target)) as span:
+        for answers, (number, temperature) in product(groups, enumerate((0.0, 0.7))):
+            prompt = answers[number].prompt
+            [plain] = generate(span, [prompt.tokens], 12, ends, 1, ChoiceRule(prompt.sampling(temperature)))
+            assert answers[number].completion == plain.answer
+
+
+@pytest.mark.faults("benchmarks")
+def test_no_position_is_computed_twice_by_a_pair_or_by_a_resumed_run(tmp_path):
+    whole, resumed = new_groups(Exact()), new_groups(Exact(), Exact())
+    assert run(whole, tmp_path / "whole") == 24
+    before = run(new_groups(Exact(), Exact()), tmp_path / "resumed", passes=5)
+    assert 0 < before < 24
+    assert run(resumed, tmp_path / "resumed") == 24 - before
+    assert [answers[1].tokens for answers in resumed] == [answers[0].tokens for answers in whole]
+
+
+@pytest.mark.faults("benchmarks")
+@pytest.mark.filterwarnings("ignore:torch.quantize_per_tensor")
+def test_eight_bit_weights_give_nearly_the_same_distribution_on_every_branch():
+    trunk = tuple(TargetModel.load(PAIR.target).tokens(QUESTIONS[0]))
+    batcher = Batcher([load_whole(PAIR.target), load_int8(PAIR.target)], trunk[:3])
+    trees = [batcher.open(100), batcher.open(100)]
+    for tree, prefix in product(trees, (trunk[:9], trunk, trunk[:12] + trunk[2:6])):
+        tree.request(prefix)
+    while trees[-1].pending:
+        batcher.step(trees)
+    assert len(trees[-1].logits) == 3
+    for logits in trees[-1].logits.values():
+        exact, rounded = (each - np.logaddexp.reduce(each) for each in logits)
+        assert np.exp(exact) @ (exact - rounded) < 0.02
+
+
+def test_a_replay_is_faster_than_plain_decoding_only_if_the_drafts_are_right():
+    def answer(draft):
+        return SimpleNamespace(tokens=[7] * 60, completion=[7] * 48, drafts=[(DraftedToken(draft, 0.9),)] * 48)
+
+    plain = replayed_tpot_ms(answer(7), "off")
+    assert plain == pytest.approx(54 + 3 * 25, rel=0.02), "a pass, and three hops between homes"
+    for mode in ("blocking", "default"):
+        assert 3 * replayed_tpot_ms(answer(7), mode) < plain <= replayed_tpot_ms(answer(8), mode)
+
+
+@pytest.mark.faults("benchmarks")
+async def test_completions_are_not_run_unless_asked_for(tmp_path, capsys, monkeypatch):
+    ran = []
+    monkeypatch.setattr("benchmarks.real_models.quality.require_sandbox", lambda: None)
+    monkeypatch.setattr("benchmarks.real_models.quality.passes_tests", lambda *given: ran.append(given) or True)
+    (tmp_path / "humaneval.jsonl").write_text(json.dumps({"prompt": QUESTIONS[0]}))
+    files = ["--target", PAIR.target, "--drafter", PAIR.drafter, "--data", str(tmp_path), "--out", str(tmp_path)]
+    command = ["quality", *files, "--prompts", "1", "--datasets", "humaneval", "--rules", "adaptive"]
+    await main(command)
+    assert not ran
+    await main([*command, "--execute"])
+    assert "1 correct" in capsys.readouterr().out
 
 
 @pytest.mark.faults("benchmarks")
 async def test_every_rule_is_compared_with_exact_acceptance(tmp_path, capsys):
     (tmp_path / "test.jsonl").write_text("".join(json.dumps({"question": each, "answer": "7"}) + "\n" for each in QUESTIONS))
-    files = map(str, ["--target", embedded.TARGET, "--drafter", embedded.DRAFTER, "--data", tmp_path])
+    files = map(str, ["--target", embedded.TARGET, "--drafter", embedded.DRAFTER, "--data", tmp_path, "--out", tmp_path])
     await main(["quality", *files, "--prompts", "2", "--tokens", "12"])
     exact, adaptive, sampled = (line for line in capsys.readouterr().out.splitlines() if line.startswith("gsm8k"))
     assert "0.0% not greedy" in exact

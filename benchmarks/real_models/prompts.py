@@ -28,6 +28,15 @@ SOURCES = {
     "mt_bench": "fastchat/llm_judge/data/mt_bench/question.jsonl of github.com/lm-sys/FastChat",
 }
 DATASETS = tuple(FILE_NAMES)
+WORKED_EXAMPLES = {
+    "A baker fills 4 trays with 6 rolls each and sells 9 rolls. How many are left?": (
+        "The baker starts with 4 * 6 = 24 rolls. After selling 9, there are 24 - 9 = 15 left. The answer is 15."
+    ),
+    "A book costs $8 and a pen half as much. What do a book and 3 pens cost?": (
+        "A pen costs 8 / 2 = $4, so 3 pens cost 3 * 4 = $12. Together with the book, that is 8 + 12 = $20. The answer is 20."
+    ),
+}
+"""Earlier turns for two-shot GSM8K. Without them, a fifth of a small model's answers exceed 256 tokens."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,19 +52,27 @@ class Prompt:
         return SamplingParams(temperature=temperature, seed=self.index)
 
 
-def load_prompts(directory: Path, datasets: Sequence[str], indices: range, target: TargetModel) -> list[Prompt]:
+def load_prompts(
+    directory: Path, datasets: Sequence[str], indices: range, target: TargetModel, *, two_shot: bool = False
+) -> list[Prompt]:
     """Return these prompts of each dataset, interleaved so that an interrupted run covers all datasets. Raises UsageError."""
     texts = {dataset: read_texts(directory, dataset) for dataset in datasets}
     for dataset, found in texts.items():
         if len(found) < indices.stop:
             raise UsageError(f"{dataset} in {directory} has {len(found)} of {indices.stop} needed prompts; lower --prompts")
-    return [Prompt(name, index, _tokenise(name, texts[name][index], target)) for index in indices for name in datasets]
+    return [
+        Prompt(name, index, _tokenise(name, texts[name][index], target, two_shot)) for index in indices for name in datasets
+    ]
 
 
-def _tokenise(dataset: str, text: str, target: TargetModel) -> Tokens:
+def _tokenise(dataset: str, text: str, target: TargetModel, two_shot: bool) -> Tokens:
     # In a chat, a model starts by copying HumanEval's signature and docstring, which any drafter predicts.
     is_completion = dataset == "humaneval" or target.tokenizer.chat_template is None
-    return tuple(map(TokenId, target.tokens(text.rstrip()) if is_completion else ChatHistory(target).prompt(text)))
+    history = ChatHistory(target)
+    if two_shot and dataset == "gsm8k":
+        for question, answer in WORKED_EXAMPLES.items():
+            history.messages += [{"role": "user", "content": question}, {"role": "assistant", "content": answer}]
+    return tuple(map(TokenId, target.tokens(text.rstrip()) if is_completion else history.prompt(text)))
 
 
 def read_texts(directory: Path, dataset: str) -> list[str]:

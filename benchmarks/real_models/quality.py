@@ -53,7 +53,8 @@ async def main(arguments: Sequence[str]) -> None:
         require_sandbox()
     pair = pair_files(given)
     target = TargetModel.load(pair.target)
-    prompts = load_prompts(given.data, given.datasets, range(given.first - 1, given.first - 1 + given.prompts), target)
+    indices = range(given.first - 1, given.first - 1 + given.prompts)
+    prompts = load_prompts(given.data, given.datasets, indices, target, two_shot=given.two_shot)
     classes = key_tokens(target.tokenizer, target.shape.vocab_size) or CLASSES_UNKNOWN
     adaptive = AcceptanceOptions("adaptive", given.tolerance).rule(1.0, classes)
     known: dict[str, Rule] = {"exact": Exact(), "adaptive": adaptive, "sampled": Sampled()}
@@ -98,6 +99,7 @@ def _parser() -> argparse.ArgumentParser:
     add("--tolerance", type=float, default=TOLERANCE_NATS, help="in nats (%(default)s)")
     add("--rules", type=names_from(RULES), default=RULES, metavar=",".join(RULES))
     add("--first", type=positive, default=1, metavar="N", help="the number of the first prompt (%(default)s)")
+    add("--two-shot", action="store_true", help="start each GSM8K chat with two worked examples")
     add("--execute", action="store_true", help="run the model's HumanEval completions in a sandbox; needs bubblewrap")
     add("--int8", action="store_true", help="quantise safetensors Llamas to 8 bits; on a CPU, faster than GGUF files")
     add("--out", type=Path, default=Path("build/real_models"), metavar="DIR", help="the models' outputs (%(default)s)")

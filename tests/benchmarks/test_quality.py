@@ -78,9 +78,15 @@ def test_no_position_is_computed_twice_by_a_pair_or_by_a_resumed_run(tmp_path):
 
 @pytest.mark.faults("benchmarks")
 @pytest.mark.filterwarnings("ignore:torch.quantize_per_tensor")
-def test_eight_bit_weights_give_nearly_the_same_distribution_on_every_branch():
-    trunk = tuple(TargetModel.load(PAIR.target).tokens(QUESTIONS[0]))
-    batcher = Batcher([load_whole(PAIR.target), load_int8(PAIR.target)], trunk[:3])
+def test_eight_bit_weights_give_nearly_the_same_distribution_on_every_branch(tmp_path):
+    from transformers import LlamaConfig, LlamaForCausalLM, set_seed
+
+    set_seed(0)
+    sizes = {"vocab_size": 64, "hidden_size": 128, "intermediate_size": 192, "num_hidden_layers": 2}
+    config = LlamaConfig(**sizes, num_attention_heads=4, num_key_value_heads=2, initializer_range=0.1)
+    LlamaForCausalLM(config).save_pretrained(tmp_path)
+    trunk = tuple(range(3, 30))
+    batcher = Batcher([load_whole(str(tmp_path)), load_int8(str(tmp_path))], trunk[:3])
     trees = [batcher.open(100), batcher.open(100)]
     for tree, prefix in product(trees, (trunk[:9], trunk, trunk[:12] + trunk[2:6])):
         tree.request(prefix)

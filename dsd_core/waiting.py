@@ -26,6 +26,7 @@ class Reason(StrEnum):
     OTHER_MODEL = "other_model"
     COPIED_KEY = "copied_key"
     STALE_TOKEN = "stale_token"
+    ANNOUNCE = "announce"
     FIREWALL = "firewall"
     HOURS = "hours"
     PAUSED = "paused"
@@ -36,6 +37,7 @@ _PROBLEMS: dict[str, str] = {
     Reason.OTHER_MODEL: "its peers serve another model or quantisation; start all nodes with the same --model",
     Reason.COPIED_KEY: "two nodes use this key; give each a --data-dir of its own",
     Reason.STALE_TOKEN: "its join token is out of date, so it is alone; restart it with a new one",
+    Reason.ANNOUNCE: "its --announce address may no longer lead to it; run `dsd doctor` there",
     Reason.FIREWALL: "it cannot connect to a machine on its LAN, whose firewall may block DSD's port",
     Reason.HOURS: "its hours have ended for now",
     Reason.PAUSED: "its owner has paused it",

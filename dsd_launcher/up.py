@@ -13,10 +13,12 @@ from functools import partial
 
 import psutil
 
+from dsd_core.address import Address
 from dsd_core.cli import command
 from dsd_core.cli.child_process import ORPHAN_SECONDS
 from dsd_core.errors import ProcessFailed, StorageFull, UsageError
 from dsd_core.home_files import Setup, State
+from dsd_core.installed_release import installed_release
 from dsd_launcher.advice import for_up
 from dsd_launcher.child import Program
 from dsd_launcher.home import Home, Wish
@@ -31,6 +33,7 @@ from dsd_launcher.saved_setup import rolled_back
 from dsd_launcher.supervisor import PERMANENT_ERRORS, Supervisor
 from dsd_launcher.switching import apply_auto_switch
 from dsd_node.directory_lock import DirectoryLock
+from dsd_node.reachability.announced_address import dns_advice, is_numeric_public
 
 MODEL_CHECK_SECONDS = 20.0
 LOCK_ATTEMPTS, LOCK_PAUSE_SECONDS = 5, 0.1
@@ -73,6 +76,7 @@ def up(home: Home, update: Callable[[Setup | None], Setup], presentation: Presen
             home.set_wish(Wish.PAUSE, False)
             _show_invitation(home, setup, state)
         with closing(Output(home.log_file, verbose=presentation.verbose)) as output:
+            output.log("dsd", f"this machine runs DSD {installed_release()}")
             _say_notes(output, home, setup, previous, ports)
             progress = Progress(state, output, partial(_open_page, home) if presentation.opens_browser else lambda _: None)
             programs = _Programs(home, setup, ports, output)
@@ -197,6 +201,9 @@ def _say_notes(output: Output, home: Home, setup: Setup, previous: Setup | None,
         output.say("note: this token is of a public swarm, which anyone may join")
     if ports.node.is_loopback and setup.seeds.may_serve:
         output.say(f"note: the node listens on {ports.node}, so other machines cannot reach it")
+    announce = setup.options.get("announce")
+    if announce and setup != previous and is_numeric_public(address := Address.parse_host(announce)):
+        output.say(f"note: {dns_advice(address)}")
     for usual, port in ports.replaced.items():
         output.say(f"note: another program uses port {usual}, so DSD takes {port}")
 

@@ -69,7 +69,7 @@ class Dialler:
         record = self.record_of(contact.peer)
         name = (record and record.machine.name) or f"the node at {contact.address}"
         release = (record and release_of(record)) or "0.4.0 or earlier"
-        return Refused(f"{name} runs DSD {release}, which admits no invited guests; upgrade DSD there", code=error.code)
+        return Refused(f"{name} runs DSD {release}, which admits no invited guests", "upgrade DSD there", code=error.code)
 
     @property
     def holders(self) -> Mapping[Address, PeerId]:

@@ -25,13 +25,24 @@ def describe_machine(record: PeerRecord) -> str:
 
 def describe_departure(departure: Departure) -> str:
     """Return a clause such as "laptop (layers 14:30) stopped answering at 21:07", in this machine's time zone."""
+    return f"{describe_machine(departure.record)} {describe_leaving(departure)}"
+
+
+def describe_leaving(departure: Departure) -> str:
     what = "was paused or stopped" if departure.is_announced else "stopped answering"
     what = "ended its --hours" if _is_off_hours(departure) else what
-    return f"{describe_machine(departure.record)} {what} at {time.strftime('%H:%M', time.localtime(departure.at))}"
+    return f"{what} at {time.strftime('%H:%M', time.localtime(departure.at))}"
 
 
 def _is_off_hours(departure: Departure) -> bool:
     return departure.record.machine.problem == Reason.HOURS and departure.record.role is not Role.RELAY
+
+
+def describe_sole_relay(relay: PeerRecord, behind: Sequence[PeerRecord]) -> str:
+    """Put the result of `sole_relay` into words."""
+    names = " and ".join(sorted(map(machine_name, behind))) if len(behind) <= MAX_NAMED_MACHINES else f"{len(behind)} machines"
+    remedy = "forward the ports in a second home, or add `dsd relay`"
+    return f"losing {machine_name(relay)} would end the swarm, since it alone relays for {names}; {remedy}"
 
 
 def gone_from(model: ModelIdentity, departed: Iterable[Departure]) -> list[Departure]:
@@ -62,6 +73,8 @@ def describe_outage(model: ModelIdentity, records: Sequence[PeerRecord], departe
         advice = f"start {it} again, or another node"
     elif all(each.is_announced for each in missed):
         advice = f"run `dsd resume` or `dsd up` on {it}, or add a machine"
+    elif doubted := [record for record in records if record.machine.problem == Reason.ANNOUNCE]:
+        advice = f"run `dsd doctor` on {machine_name(doubted[0])}, whose address may have changed, or else check {it}"
     else:
         advice = f"check the power and the network, and run `dsd up` on {it}, or add a machine"
     return f"{' and '.join(map(describe_departure, missed))}; {advice}"

@@ -29,6 +29,7 @@ from dsd_core.network.links.scopes import Scope, scope_of
 from dsd_core.network.seeds import addresses_by_peer
 from dsd_core.network.tls.known_peers import KnownPeers
 from dsd_core.network.transport import Secure
+from dsd_node.reachability.announced_address import dns_advice, saved_doubt
 
 MAX_SEED_PEERS = 6
 """The machines that an invitation names. One of them must be on when it is first used, and it should fit a chat message."""
@@ -66,6 +67,7 @@ class Invitations:
         self._seeds = saved
         self._own_name = own_name
         self._last = LastSwarm(node_dir)
+        self._node_dir = node_dir
         self._ledger = Ledger(node_dir, *found, saved.secret)
         self._access = self._ledger.access
         self._transport = Secure(found[0], KnownPeers(None), access=self._access)
@@ -75,7 +77,7 @@ class Invitations:
     def invite(self, name: str, *, may_serve: bool, as_json: bool) -> None:
         issued = self.issue(name, may_serve=may_serve)
         if as_json:
-            click.echo(json.dumps({"name": issued.name, "may_serve": may_serve, "join": issued.code}))
+            click.echo(json.dumps({"name": issued.name, "may_serve": may_serve, "join": issued.code, "notes": issued.notes}))
             return
         purpose = "use and serve the swarm" if may_serve else "use the swarm"
         click.echo(f"With this command {issued.name} can {purpose}. Send it privately:\n\n    dsd up --join {issued.code}\n")
@@ -109,6 +111,11 @@ class Invitations:
         seeds = tuple((address, peer) for addresses, peer in peers[:MAX_SEED_PEERS] if peer for address in addresses)
         code = JoinToken(seeds, self._seeds.swarm, self._seeds.secret if may_serve else None, invitation).encode()
         notes = []
+        own = next((address for address, peer in seeds if peer == self._transport.peer_id), None)
+        if doubt := saved_doubt(self._node_dir):
+            notes.append(f"this code may not work: {doubt}")
+        elif own and own.is_ipv4 and _is_public(own):
+            notes.append(dns_advice(own))
         if not any(_is_public(address) for address, _ in seeds):
             notes.append(
                 "it has no public address, so it works only in your LAN or VPN; others need --announce or a `dsd relay`"

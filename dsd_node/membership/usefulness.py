@@ -90,7 +90,7 @@ class UsefulnessWatch:
                 self._status.clear_problem()
 
     def _clear_problem(self) -> None:
-        if self._status.problem != Reason.FIREWALL:
+        if self._status.problem not in (Reason.FIREWALL, Reason.ANNOUNCE):
             self._status.clear_problem()
 
     # -- seeds ---------------------------------------------------------------------------------------------------------

@@ -26,6 +26,15 @@ async def find_router(host: str) -> Router:
     return await UpnpRouter.discover(host)
 
 
+async def router_host() -> str | None:
+    """Return `Router.external_host` of this LAN's router, or None if none tells."""
+    try:
+        async with asyncio.timeout(MAP_SECONDS):
+            return await (await find_router("0.0.0.0")).external_host()
+    except (DsdError, TimeoutError):
+        return None
+
+
 class PortMapper:
     """Holds a node's port mappings until `unmap`. A mapping is only the router's claim until a peer has dialled it."""
 

@@ -10,9 +10,12 @@ class EqualPortsRequired(Refused):
 
 
 class Router(Protocol):
-    """A router that forwards TCP ports to this machine. Both methods raise DsdError."""
+    """A router that forwards TCP ports to this machine. All methods raise DsdError."""
 
     async def add(self, external: int, internal: int) -> None:
         """Create or renew a mapping. Raises AddressInUse if another machine has the external port, or EqualPortsRequired."""
 
     async def remove(self, external: int) -> None: ...
+
+    async def external_host(self) -> str:
+        """Return the router's outer IP address, or "" if it withholds one that is not public."""

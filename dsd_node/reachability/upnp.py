@@ -4,6 +4,7 @@ import asyncio
 import logging
 import math
 import time
+from ipaddress import ip_address
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -82,6 +83,17 @@ class UpnpRouter:
         self._expiries.pop(external, None)
         if code := await self._call("DeletePortMapping", NewExternalPort=external):
             raise Refused(f"the router refused to remove a port mapping with UPnP error {code}")
+
+    async def external_host(self) -> str:
+        try:
+            host = (await self._service.action("GetExternalIPAddress").async_call())["NewExternalIPAddress"]
+            if host and not ip_address(host).is_unspecified:
+                return str(ip_address(host))
+            if await _is_connected(self._service):
+                return ""
+        except Exception as error:
+            log.debug("the router does not tell its address: %r", error)
+        raise Refused("the router is offline, or does not tell its address")
 
     async def _lease(self, external: int, internal: int) -> int:
         """Request a mapping that expires, or else a permanent one. Return the UPnP error code, or 0."""

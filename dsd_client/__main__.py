@@ -298,7 +298,8 @@ def serve(
 @with_swarm_options
 @with_trust
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object instead of a table.")
-def status(as_json: bool, **given: Any) -> None:
+@click.option("--summary/--details", help="One line per machine, as `dsd status` prints, or also addresses, links and timings.")
+def status(as_json: bool, summary: bool, **given: Any) -> None:
     """List the nodes that serve the model, with their latency and load. Exits with 0 if all layers are covered."""
     from dsd_client.commands.status import status
     from dsd_core import data_dirs
@@ -307,7 +308,7 @@ def status(as_json: bool, **given: Any) -> None:
     given = with_home_swarm(given)
     directory = given["data_dir"] or data_dirs.default("client")
     options = {"insecure_loopback": given["insecure_loopback"], "trust": given["trust"] or None}
-    command.run(status(given["join"], given["model"], directory, as_json=as_json, **options))
+    command.run(status(given["join"], given["model"], directory, as_json=as_json, summary=summary, **options))
 
 
 @cli.command()

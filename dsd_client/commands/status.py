@@ -14,8 +14,11 @@ from dsd_client.peers.model_choice import find_target
 from dsd_client.peers.peer_view import Survey, survey
 from dsd_client.peers.swarm import Swarm
 from dsd_client.peers.trust_list import trusted_nodes
-from dsd_client.terminal import status_table
-from dsd_core.membership.record import PeerRecord
+from dsd_client.terminal import status_summary, status_table
+from dsd_core.errors import DsdError
+from dsd_core.membership.record import PeerRecord, Role
+from dsd_core.membership.relays import sole_relay
+from dsd_core.membership.releases import release_of
 from dsd_core.model.interface import Model
 from dsd_core.network.banned_peers import BannedPeers
 from dsd_core.network.joining.last_swarm import LastSwarm
@@ -33,8 +36,9 @@ async def status(
     insecure_loopback: bool,
     as_json: bool,
     trust: Sequence[str] | None = None,
+    summary: bool = False,
 ) -> None:
-    """Print the swarm's status as a table or JSON, then raise any error that prevents a session, such as NotCovered."""
+    """Print the swarm's status as a table, a summary or JSON, then raise any error that prevents a session."""
     last = LastSwarm(data_dir)
     seeds = last.seeds(join)
     connections = transport(data_dir, insecure_loopback=insecure_loopback, secret=seeds.secret, invitation=seeds.invitation)
@@ -44,13 +48,20 @@ async def status(
         found, drafters = await asyncio.gather(survey(swarm, source.shape), swarm.roster.informants.drafters())
         if found.problem is not None:
             await swarm.explain(found.problem, source.shape)
+    except DsdError as error:
+        if summary and not as_json:
+            Console().print(status_summary.failed_verdict(error), soft_wrap=True)
+        raise
     finally:
         await swarm.close()
     drafter_ids = {each.peer for each in drafters}  # A drafter that was named with --join is probed like a stage.
     found = replace(found, peers=[peer for peer in found.peers if peer.peer_id not in drafter_ids])
     found = replace(found, departed=gone_from(source.shape, found.departed))
+    records = [*swarm.roster.listed.alive, *swarm.roster.listed.relays]
     if as_json:
-        print(json.dumps(_as_json(source, found, drafters)), flush=True)
+        print(json.dumps(_as_json(source, found, drafters, records)), flush=True)
+    elif summary:
+        Console().print(*status_summary.render(source.name, found, records), sep="\n", soft_wrap=True)
     else:
         lines = status_table.render(source.name, source.shape.num_layers, found, drafters, MAX_TABLE_WIDTH)
         Console().print(*lines, sep="\n", soft_wrap=True)
@@ -58,7 +69,8 @@ async def status(
         raise found.problem
 
 
-def _as_json(source: Model, found: Survey, drafters: Sequence[PeerRecord]) -> dict[str, Any]:
+def _as_json(source: Model, found: Survey, drafters: Sequence[PeerRecord], records: Sequence[PeerRecord]) -> dict[str, Any]:
+    relay = sole_relay(records)
     return {
         "model": source.name,
         "num_layers": source.shape.num_layers,
@@ -66,10 +78,9 @@ def _as_json(source: Model, found: Survey, drafters: Sequence[PeerRecord]) -> di
         "problem": str(found.problem) if found.problem else None,
         "missing_memory_bytes": found.missing_memory_bytes,
         "context_length": found.context_length,
-        "departed": [
-            {"peer_id": each.record.peer, "name": each.record.machine.name or None, "left_at": each.at}
-            for each in found.departed
-        ],
+        "departed": [_machine(each.record) | {"left_at": each.at} for each in found.departed],
+        "without_layers": [_machine(each) | {"is_paused": each.is_paused} for each in records if each.role is Role.RELAY],
+        "sole_relay": _machine(relay[0]) if relay else None,
         "peers": [asdict(peer) for peer in found.peers],
         "drafters": [
             {"address": str(each.addresses[0]), "peer_id": each.peer, "model": each.holding.model} for each in drafters
@@ -77,3 +88,7 @@ def _as_json(source: Model, found: Survey, drafters: Sequence[PeerRecord]) -> di
         "relays": [{"address": address, "relayed_peers": count} for address, count in found.relays.items()],
         "saturated_relays": [{"address": address, "megabits": limit} for address, limit in found.saturated_relays.items()],
     }
+
+
+def _machine(record: PeerRecord) -> dict[str, Any]:
+    return {"peer_id": record.peer, "name": record.machine.name or None, "release": release_of(record) or None}

@@ -40,7 +40,7 @@ def render(model: str, num_layers: int, found: Survey, drafters: Sequence[PeerRe
             notes.append(f"relay {address} is saturated at {megabits:g} Mbit/s; raise its --relay-bandwidth, or add a relay")
     notes += map(describe_departure, found.departed)
     if found.problem is None:
-        notes += _weak_points(found.peers)
+        notes += describe_weak_points(found.peers)
         notes += [f"context length: {found.context_length:,} tokens"] if found.context_length else []
         notes.append(f"all {num_layers} layers of {model} are covered")
         notes.append(f"pipeline: {' -> '.join(peer.name or peer.address for peer in found.peers if peer.in_route)}")
@@ -78,13 +78,14 @@ def _peer_lines(peer: PeerView, links: Sequence[str], width: int, *, has_left: b
         peer.next_layers and f"moving to {peer.next_layers[0]}:{peer.next_layers[1]}",
         "in no pipeline" if peer.is_unconnected else peer.is_spare and not peer.sessions and "spare",
         peer.is_leaving and "handing its layers over",
+        peer.release and f"DSD {peer.release}",
     ]
     for text, shade in (
         (_machine(peer), "bold"),
         (peer.layout, ""),
         (_work(peer), ""),
         *((link, "") for link in links),
-        (_progress(peer), style),
+        (describe_progress(peer), style),
         (", ".join(attribute for attribute in attributes if isinstance(attribute, str) and attribute), ""),
         (peer.peer_id and f"id {peer.peer_id}", "dim"),
         (peer.problem, style),
@@ -102,7 +103,7 @@ def _work(peer: PeerView) -> str:
     return f"{now or 'idle'}; {done}" if peer.sessions is not None else done
 
 
-def _weak_points(peers: Sequence[PeerView]) -> Iterator[str]:
+def describe_weak_points(peers: Sequence[PeerView]) -> Iterator[str]:
     def named(peer: PeerView, *more: str) -> str:
         first, end = peer.layers or (0, 0)
         return f"{peer.name or peer.address} ({', '.join([f'layers {first}:{end}', *more])})"
@@ -135,7 +136,7 @@ def _machine(peer: PeerView) -> str:
     return ": ".join(part for part in (peer.name, hardware) if part)
 
 
-def _progress(peer: PeerView) -> str:
+def describe_progress(peer: PeerView) -> str:
     if not peer.bytes_to_load:
         return ""
     loaded = peer.loaded_bytes or 0

@@ -209,6 +209,21 @@ def logs(lines: int, follow: bool, data_dir: Path | None) -> None:
 
 
 @cli.command()
+@click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
+@DATA_DIR
+def doctor(as_json: bool, data_dir: Path | None) -> None:
+    """Find out what is wrong with this machine or its swarm, and write a report.
+
+    The likeliest cause comes first. Only the members and your own router are contacted. Exits with 1 if something is wrong.
+    """
+    from dsd_launcher.doctor.command import doctor
+    from dsd_launcher.home import Home
+
+    if not doctor(Home(data_dir), as_json=as_json):
+        click.get_current_context().exit(1)
+
+
+@cli.command()
 @DATA_DIR
 def down(data_dir: Path | None) -> None:
     """Drain and stop `dsd up`, wherever on this machine it was started."""
@@ -253,11 +268,11 @@ def chat(arguments: tuple[str, ...], data_dir: Path | None) -> None:
 @click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
 @DATA_DIR
 def status(arguments: tuple[str, ...], data_dir: Path | None) -> None:
-    """Show this machine's state, and the machines of its swarm."""
-    from dsd_launcher.clients import run_client
+    """Show whether the swarm is ready, and its machines."""
+    from dsd_launcher.clients import show_status
     from dsd_launcher.home import Home
 
-    run_client(Home(data_dir), "status", arguments)
+    show_status(Home(data_dir), arguments)
 
 
 @cli.command(context_settings=PASS_ON)

@@ -26,9 +26,9 @@ def run_client(home: Home, name: str, arguments: Sequence[str]) -> None:
     if flags.isdisjoint(("-h", "--help", "--join")):
         setup = home.require_setup()
         state = home.read_state() if home.is_running() else None
-        if name == "status" and "--json" not in flags:
-            _show_machine(state)
         if state and state.phase == Phase.WAITING and setup.model is None and state.model is None:
+            if name == "status" and "--json" not in flags:
+                show("not ready: this machine has not found its swarm's model")
             raise NoPeers(printable(state.detail))  # A client would wait for half a minute to learn the same.
         os.environ["DSD_JOIN"] = " ".join(home.client_options()["join"])
         os.environ["DSD_DATA_DIR"] = str(home.client_dir)
@@ -41,12 +41,24 @@ def run_client(home: Home, name: str, arguments: Sequence[str]) -> None:
     client_cli.main([name, *arguments], prog_name="dsd", standalone_mode=False, windows_expand_args=False)
 
 
+def show_status(home: Home, arguments: Sequence[str]) -> None:
+    """Print the summary of the swarm and then this machine's state, which helps most when the swarm does not answer."""
+    flags = {argument.partition("=")[0] for argument in arguments}
+    shows_machine = flags.isdisjoint(("-h", "--help", "--join", "--json")) and home.read_setup() is not None
+    try:
+        run_client(home, "status", ["--summary", *arguments])
+    finally:
+        if shows_machine:
+            show("")
+            _show_machine(home.read_state() if home.is_running() else None)
+            show("more: `dsd status --details`, `dsd doctor`")
+
+
 def _show_machine(state: State | None) -> None:
     if state is None:
         show("this machine: stopped; `dsd up` starts it")
         return
     drafts = "; ".join(filter(None, (state.drafts, state.drafter_detail)))
-    # The table waits up to 10 s for a machine without power, so the outage comes first.
     lines = {"this machine": state.describe(), "page": state.describe_page(), "drafts": drafts, "waiting": state.outage}
     for label, text in lines.items():
         if text:

@@ -40,12 +40,12 @@ def choose_ports(setup: Setup) -> Ports:
 def free_port(first: int) -> int:
     """Return the first port from `first` on that no program uses. Raises AddressInUse."""
     for port in range(first, first + MAX_TRIED_PORTS):
-        if not _is_taken(port):
+        if not is_taken(port):
             return port
     raise AddressInUse(f"ports {first} to {first + MAX_TRIED_PORTS - 1} are all in use", "name others with --listen and --port")
 
 
-def _is_taken(port: int) -> bool:
+def is_taken(port: int) -> bool:
     # On Windows and macOS the wildcard can be bound while a loopback address is taken.
     for family, host in ((socket.AF_INET, ""), (socket.AF_INET, "127.0.0.1"), (socket.AF_INET6, "::1")):
         try:

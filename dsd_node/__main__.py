@@ -246,12 +246,15 @@ def doctor(**given: Any) -> None:
     """Check whether `start` would work with the same options, and suggest fixes.
 
     Known peers are asked to dial this machine back. If they cannot, port mapping and relays are tried, and then undone.
-    Exits with 1 if a check fails.
+    Exits with 1 if a check fails. Where `dsd up` runs, this is `dsd doctor`.
     """
     from dsd_core.cli import command
     from dsd_node.commands.node_options import node_config
+    from dsd_node.commands.running_home import examine_running_home
 
     node = node_config(given)
+    if (exit_code := examine_running_home(given, node.listen.port)) is not None:
+        click.get_current_context().exit(exit_code)
     from dsd_node.commands.doctor import doctor  # importing torch, transformers and grpc takes seconds
 
     is_healthy = command.run(doctor(node))

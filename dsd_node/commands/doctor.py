@@ -1,19 +1,14 @@
 """`dsd-node doctor`: diagnose problems that would keep this machine from serving."""
 
 import asyncio
-import json
 import shutil
 import time
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from dataclasses import asdict, dataclass
-from enum import StrEnum
 from pathlib import Path
 
 import grpc.aio
 from huggingface_hub import constants
-from rich.console import Console
-from rich.text import Text
 
 from dsd_core import embedded
 from dsd_core.address import Address
@@ -38,6 +33,7 @@ from dsd_core.network.status import error_of
 from dsd_core.network.tls.certificates import peer_id_at
 from dsd_core.network.transport import Secure
 from dsd_core.wire.v1 import peer_pb2
+from dsd_node.commands.findings import Finding, Level, has_no_errors, print_findings, print_json
 from dsd_node.commands.libraries import require_sound_libraries
 from dsd_node.cut_check import TOLERANCE, choose_cut, relative_error, run_spans
 from dsd_node.gpu_setup.self_test import SAMPLE_GGUF, compare_with_cpu
@@ -63,47 +59,21 @@ GIB = 1 << 30
 TESTED_RELEASES = "install the tested versions: in a checkout, " + install_command("--constraint", "constraints.txt", ".")
 
 
-class Level(StrEnum):
-    OK = "ok"
-    WARNING = "warning"
-    WRONG = "wrong"
-
-
-@dataclass(frozen=True, slots=True)
-class Finding:
-    subject: str
-    level: Level
-    says: str
-    """The result of the check and, if there is a problem, how to fix it."""
-
-
 async def doctor(config: NodeConfig) -> bool:
     """Run all checks and print the findings. Return True if none of them is an error."""
-    found = [*await _machine(config), *await asyncio.to_thread(_firewall, config), *await _network(config)]
+    found = [*await _machine(config), *await asyncio.to_thread(check_firewall, config.listen), *await _network(config)]
     if config.json:
-        print(json.dumps({"well": _has_no_errors(found), "findings": list(map(asdict, found))}), flush=True)
+        print_json(found)
     else:
-        _show(found)
-    return _has_no_errors(found)
-
-
-def _has_no_errors(found: Sequence[Finding]) -> bool:
-    return all(finding.level is not Level.WRONG for finding in found)
-
-
-def _show(found: Sequence[Finding]) -> None:
-    styles = {Level.OK: "green", Level.WARNING: "yellow", Level.WRONG: "bold red"}
-    console = Console()
-    for finding in found:
-        level = Text(f"{finding.level:<8}", styles[finding.level])
-        console.print(Text.assemble(level, f"{finding.subject:<14}", finding.says), soft_wrap=True)
+        print_findings(found)
+    return has_no_errors(found)
 
 
 # -- the machine -------------------------------------------------------------------------------------------------------
 
 
 async def _machine(config: NodeConfig) -> list[Finding]:
-    found = [_libraries(), *await asyncio.to_thread(_gpu, config.device)]
+    found = [check_libraries(), *await asyncio.to_thread(check_gpu, config.device)]
     try:
         pin = read_pin(config.data_dir, config.model)
         wanted = config.model, config.device, config.dtype, config.memory
@@ -117,12 +87,12 @@ async def _machine(config: NodeConfig) -> list[Finding]:
     except DsdError as error:
         return [*found, Finding("layers", Level.WRONG, str(error))]
     found += [_memory(plan, layers), _cache(plan, layers or plan.all_layers)]
-    if _has_no_errors(found):
+    if has_no_errors(found):
         found.append(await _computing(plan))
-    return [*found, await asyncio.to_thread(_cut, plan)] if _has_no_errors(found) else found
+    return [*found, await asyncio.to_thread(_cut, plan)] if has_no_errors(found) else found
 
 
-def _libraries() -> Finding:
+def check_libraries() -> Finding:
     try:
         require_sound_libraries()
     except DsdError as error:
@@ -130,7 +100,7 @@ def _libraries() -> Finding:
     return Finding("libraries", Level.OK, "no version that is known to be unsafe")
 
 
-def _gpu(device: str) -> list[Finding]:
+def check_gpu(device: str) -> list[Finding]:
     """Check that llama.cpp can use this machine's GPU, if it has one. A swarm may serve GGUF whatever --model says."""
     if device == "cpu":
         return []
@@ -261,9 +231,9 @@ def _cut(plan: ServingPlan) -> Finding:
 # -- the network -------------------------------------------------------------------------------------------------------
 
 
-def _firewall(config: NodeConfig) -> list[Finding]:
+def check_firewall(listen: Address) -> list[Finding]:
     """Check the system's own blocks. They cannot stop a node on loopback, but `dsd up` on this machine would meet them."""
-    levels = {True: Level.OK, None: Level.WARNING, False: Level.WARNING if config.listen.is_loopback else Level.WRONG}
+    levels = {True: Level.OK, None: Level.WARNING, False: Level.WARNING if listen.is_loopback else Level.WRONG}
     return [Finding("firewall", levels[is_open], says) for is_open, says in check_system_firewall()]
 
 
@@ -361,10 +331,7 @@ async def _peer(
         peer = known or await secure.meet(address)
         async with secure.channel(address, peer) as channel:
             await _call(channel, address, 0)  # connect first, so that the RTT excludes the handshake
-            asked_at = time.monotonic()
-            empty = peer_pb2.ListPeersRequest(manifest_hash=b"\0" * 32)
-            await peer_stub(channel).ListPeers(empty, timeout=CALL_SECONDS)
-            round_trip = time.monotonic() - asked_at
+            round_trip = await measure_round_trip(channel)
             response = await _call(channel, address, announced.port if dial_back else 0)
     except grpc.aio.AioRpcError as failure:
         error = error_of(failure, f"the peer at {address}")
@@ -374,6 +341,13 @@ async def _peer(
     far = Finding("round trip", Level.OK, f"{round_trip * 1000:.1f} ms to {address}")
     found = [far, _clock(response, address)]
     return [*found, await _reached(response, announced, address)] if dial_back else found
+
+
+async def measure_round_trip(channel: grpc.aio.Channel) -> float:
+    """Return the seconds of a call that every peer answers without work."""
+    asked_at = time.monotonic()
+    await peer_stub(channel).ListPeers(peer_pb2.ListPeersRequest(manifest_hash=b"\0" * 32), timeout=CALL_SECONDS)
+    return time.monotonic() - asked_at
 
 
 async def _call(channel: grpc.aio.Channel, address: Address, port: int) -> peer_pb2.DialBackResponse:

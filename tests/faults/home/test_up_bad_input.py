@@ -131,7 +131,7 @@ def test_pause_frees_the_memory_and_a_mistyped_model_loses_nothing(lan):
 
     assert pc.dsd("pause").stdout.startswith("paused: ")
     wait_until(lambda: all(map(has_ended, holders)), seconds=5)
-    assert pc.dsd("status").stdout.startswith("this machine: paused")
+    assert "\nthis machine: paused" in pc.dsd("status").stdout
     assert pc.dsd("resume").returncode == 0
     up.wait_for("^serving: ", times=2)
     assert_answers(pc)

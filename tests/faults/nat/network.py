@@ -33,10 +33,10 @@ table inet filter {
     }
 }
 """
-# miniupnpd needs an `ext_ip` outside the documentation ranges. It is only a label: no host has it, and nodes never ask for it.
+UPNP_IP = "203.0.114.1"
+"""The address that routers report. miniupnpd maps no ports with one from the documentation ranges."""
 UPNP_SETTINGS = """
 ext_ifname=wan
-ext_ip=203.0.114.1
 listening_ip=lan
 enable_upnp=yes
 enable_natpmp=no
@@ -109,8 +109,9 @@ class Home:
         """Forward a TCP port, as the router's owner would."""
         self.router.run("nft", f'add rule inet filter prerouting iifname "wan" tcp dport {port} dnat ip to {host.ip}')
 
-    def offer_upnp(self):
-        self._internet.start_miniupnpd(self.router)
+    def offer_upnp(self, ip=UPNP_IP):
+        """Without `ip`, the router reports the address of its interface."""
+        self._internet.start_miniupnpd(self.router, ip)
 
     @property
     def mapped_ports(self):
@@ -151,9 +152,9 @@ class Internet:
     def home(self, *, symmetric=False, opens_mapped_ports=True):
         return Home(self, symmetric=symmetric, opens_mapped_ports=opens_mapped_ports)
 
-    def start_miniupnpd(self, router):
+    def start_miniupnpd(self, router, ip):
         stem = self._directory / f"miniupnpd-{router.ip}"
-        Path(f"{stem}.conf").write_text(UPNP_SETTINGS)
+        Path(f"{stem}.conf").write_text(UPNP_SETTINGS + (f"ext_ip={ip}\n" if ip else ""))
         command = ["ip", "netns", "exec", router.namespace, "miniupnpd", "-d", "-f", f"{stem}.conf", "-P", f"{stem}.pid"]
         with open(f"{stem}.log", "w") as log:
             self._daemons.append(subprocess.Popen(command, stdout=log, stderr=log))

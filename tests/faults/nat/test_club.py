@@ -91,7 +91,7 @@ def test_three_friends_form_a_club_invite_a_guest_and_revoke_a_member(internet, 
         south.wait_for("^ready: ")
         north.wait_for("^ready: ")
         status = tutorial.type("east$ dsd status")
-        assert [word for word in ("north", "east", "south", "relayed") if word not in status] == []
+        assert "losing north would end the swarm, since it alone relays for east and south" in status
 
         tutorial.type("north$ dsd invite guest")
         guest = tutorial.type("guest$ dsd up")

@@ -28,15 +28,15 @@ def test_an_unused_gpu_gets_the_setup_command(vendors: list[str], monkeypatch: p
     monkeypatch.delenv(library.VARIABLE, raising=False)
     says = "the {} GPU is unused: the installed llama.cpp finds none; run dsd setup"
     expected = [("warning", says.format(vendor)) for vendor in vendors[:1]]
-    assert [(finding.level, finding.says) for finding in doctor._gpu("auto")] == expected
-    assert doctor._gpu("cpu") == []
+    assert [(finding.level, finding.says) for finding in doctor.check_gpu("auto")] == expected
+    assert doctor.check_gpu("cpu") == []
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="the loader's messages differ")
 def test_a_library_that_does_not_load_is_shown_with_the_loaders_message(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(unused_gpu, "gpu_vendors", list)
     monkeypatch.setenv(library.VARIABLE, __file__)
-    [finding] = doctor._gpu("auto")
+    [finding] = doctor.check_gpu("auto")
     assert (finding.subject, finding.level, "invalid ELF header" in finding.says) == ("llama.cpp", "warning", True)
 
 
@@ -55,7 +55,7 @@ def test_a_gpu_is_faulty_if_it_disagrees_or_crashes_but_not_if_it_is_full(result
     monkeypatch.setattr(self_test, "find_model", lambda name: model)
     monkeypatch.setattr(self_test, "run_spans", run_spans)
     monkeypatch.setattr(self_test, "_run_growing_batches", lambda runtime, layers: None)
-    assert [finding.level for finding in doctor._gpu("auto")] == [level]
+    assert [finding.level for finding in doctor.check_gpu("auto")] == [level]
 
 
 def test_a_cut_is_compared_with_the_whole_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -99,6 +99,7 @@ def up(
 
     The further settings in config.toml apply too; `dsd config show` lists them.
     """
+    from dsd_launcher.backup import refuse_second_swarm
     from dsd_launcher.home import Home
     from dsd_launcher.saved_setup import updated
     from dsd_launcher.service.environment import restore_environment
@@ -109,7 +110,10 @@ def up(
         restore_environment(home)
     options = {name.replace("_", "-"): value.strip() for name, value in given.items() if value is not None}
     argument = model if named_model is None else named_model
-    update = partial(updated, argument=argument, join=join, options=options, new=new, new_code=home.create_swarm)
+    if not (join or new):
+        refuse_second_swarm(home)
+    update = partial(updated, argument=argument, join=join, options=options, new=new)
+    update = partial(update, new_code=home.create_swarm, is_restored=home.is_restored)
     up(home, update, Presentation(opens_browser=not (no_browser or is_service), is_service=is_service, verbose=verbose))
 
 
@@ -185,6 +189,34 @@ def relay(join: tuple[str, ...], listen: str | None, relay_bandwidth: float, dat
     from dsd_launcher.relay import run_relay
 
     run_relay(Home(data_dir), join, listen, relay_bandwidth)
+
+
+@cli.command()
+@click.argument("file", type=UserPath(), required=False)
+@DATA_DIR
+def backup(file: Path | None, data_dir: Path | None) -> None:
+    """Save the founder's key to one small file. Run it on the machine that created the swarm.
+
+    FILE is by default dsd-backup-DATE.json. Keep it on another disk, and private: whoever has it controls the swarm.
+    """
+    from dsd_launcher.backup import back_up
+    from dsd_launcher.home import Home
+
+    back_up(Home(data_dir), file or Path(), is_default_home=data_dir is None)
+
+
+@cli.command()
+@click.argument("file", type=UserPath())
+@DATA_DIR
+def restore(file: Path | None, data_dir: Path | None) -> None:
+    """Make this machine the founder, in place of one that is lost.
+
+    FILE is from `dsd backup`, or is a copy of the founder's data directory. Nothing is overwritten.
+    """
+    from dsd_launcher.backup import restore
+    from dsd_launcher.home import Home
+
+    restore(Home(data_dir), file or Path())
 
 
 @cli.command("rm")

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from dsd_core.home_files import SETUP_VERSION, HomeFiles, Setup, State
 from dsd_core.network import private_file
-from dsd_core.network.access.founder import create_swarm
+from dsd_core.network.access.founder import RESTORED_FILE, create_swarm
 from dsd_core.network.identity import Identity
 from dsd_core.network.joining.join_code import JoinCode
 from dsd_core.network.private_json import write_json
@@ -37,6 +37,11 @@ class Home(HomeFiles):
         self.previous_setup_file = self.directory / "previous-setup.json"
         self.pairing_file = self.directory / "pairing.json"
         self.environment_file = self.directory / "service-environment.json"
+        self.backup_advised_file = self.directory / "backup-advised"
+
+    @property
+    def is_restored(self) -> bool:
+        return (self.node_dir / RESTORED_FILE).exists()
 
     def create_swarm(self) -> JoinCode:
         """Return the code of a new swarm, whose founder is this machine's node. Raises StorageFull or UsageError."""

@@ -34,11 +34,12 @@ def updated(
     *,
     new: bool,
     new_code: Callable[[], JoinCode] = JoinCode.generate,
+    is_restored: bool = False,
 ) -> Setup:
     """Return the setup that `dsd up` runs, given the saved one and the command line. Raises UsageError.
 
     `argument` is a model, or else a host if it follows a join code. An empty value, also of `argument`, removes the saved
-    one. `new_code` creates a swarm.
+    one. `new_code` creates a swarm. A founder that `is_restored` needs no model, since it resumes its latest order.
     """
     if new and join:
         raise UsageError("--new creates a swarm, and --join enters one", "leave out one of them")
@@ -61,7 +62,7 @@ def updated(
     merged = {**(saved.options if saved else {}), **checked_options(options)}
     model = None if argument == "" else model or setup.model
     setup = replace(setup, model=model, options={flag: value for flag, value in merged.items() if value})
-    if setup.is_founder and setup.model is None:
+    if setup.is_founder and setup.model is None and not (is_restored and setup.join):
         raise UsageError("no model is chosen yet", HOW_TO_START)
     return setup if setup.join else replace(setup, join=(new_code().encode(),))
 

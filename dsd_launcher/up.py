@@ -20,6 +20,7 @@ from dsd_core.errors import ProcessFailed, StorageFull, UsageError
 from dsd_core.home_files import Setup, State
 from dsd_core.installed_release import installed_release
 from dsd_launcher.advice import for_up
+from dsd_launcher.backup import advise_backup
 from dsd_launcher.child import Program
 from dsd_launcher.home import Home, Wish
 from dsd_launcher.invitation import introduction, invitation
@@ -75,6 +76,7 @@ def up(home: Home, update: Callable[[Setup | None], Setup], presentation: Presen
         if not presentation.is_service:
             home.set_wish(Wish.PAUSE, False)
             _show_invitation(home, setup, state)
+            advise_backup(home, setup)
         with closing(Output(home.log_file, verbose=presentation.verbose)) as output:
             output.log("dsd", f"this machine runs DSD {installed_release()}")
             _say_notes(output, home, setup, previous, ports)

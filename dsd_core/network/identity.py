@@ -30,7 +30,7 @@ def verify(peer: PeerId, domain: bytes, message: bytes, signature: bytes) -> boo
 
 
 class Identity:
-    """This peer's private signing key, which is exported only to its key file."""
+    """This peer's private signing key, which is exported only to its key file and a founder's backup."""
 
     def __init__(self, key: Ed25519PrivateKey) -> None:
         self._key = key
@@ -42,9 +42,9 @@ class Identity:
         path = data_dir / KEY_FILE
         kept = private_file.read_text(path)
         if kept is None:
-            private_file.create(path, cls.ephemeral()._to_file())
+            private_file.create(path, cls.ephemeral().to_file())
             kept = private_file.read_text(path)  # Another process may have been first.
-        return cls._from_file(path, kept or b"")
+        return cls.from_file(path, kept or b"")
 
     @classmethod
     def ephemeral(cls) -> "Identity":
@@ -68,7 +68,7 @@ class Identity:
         assert not statement.startswith((b"dsd-", b"\x30"))
         return self._key.sign(statement)
 
-    def _to_file(self) -> bytes:
+    def to_file(self) -> bytes:
         return self._heading() + self._key.private_bytes(
             serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
         )
@@ -81,7 +81,7 @@ class Identity:
         return f"peer id: {self.peer_id}\n".encode()
 
     @classmethod
-    def _from_file(cls, path: Path, kept: bytes) -> "Identity":
+    def from_file(cls, path: Path, kept: bytes) -> "Identity":
         try:
             key = serialization.load_pem_private_key(kept, password=None)
         except (ValueError, TypeError, UnsupportedAlgorithm, InternalError):  # InternalError: a truncated key.

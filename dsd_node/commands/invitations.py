@@ -19,7 +19,7 @@ from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord, Role
 from dsd_core.network.access.exchange import exchange_revocations
 from dsd_core.network.access.founder import founders_key
-from dsd_core.network.access.invitation import checked_name, folded_name
+from dsd_core.network.access.invitation import FOUNDER_NAME, Grant, checked_name, folded_name
 from dsd_core.network.access.ledger import Ledger
 from dsd_core.network.joining.first_contact import one_address_each
 from dsd_core.network.joining.join_token import JoinToken
@@ -149,14 +149,20 @@ class Invitations:
         """Revoke, and tell the swarm. Return the outcome as one line, followed by any notes."""
         if not names and not shared_code:
             raise UsageError("name the person whose invitation to revoke, or retire the swarm's shared code with --shared")
-        await self._exchange_with_seeds()  # A directory from a backup may lack earlier revocations.
-        self._ledger.revoke(names, shared_code=shared_code)
+        # A directory from a backup may lack revocations and invitations.
+        _, records = await asyncio.gather(self._exchange_with_seeds(), self._records())
+        grants = self._grants(records)
+        self._ledger.revoke(names, shared_code=shared_code, seen=list(grants))
         revoked = ", ".join([*map(checked_name, names), *(["the shared code"] if shared_code else [])])
         if await self._exchange_with_seeds():
             lines = [f"revoked: {revoked}; the swarm has been told, and enforces that within a minute"]
         else:
             lines = [f"revoked: {revoked}; no machine of the swarm answers, so it learns that when this node runs again"]
-        servers = {entry.invitation.grant.name for entry in self._ledger.entries() if entry.invitation.grant.may_serve}
+        if unlisted := set(map(checked_name, names)) - {grant.name for grant in grants}:
+            lines.append(f"neither the backup nor a running node has the name {', '.join(sorted(unlisted))}; check for typos")
+        if self._ledger.is_restored and {record.peer for record in records} == {self._transport.peer_id}:
+            lines.append("no other machine is connected now, so each learns of it when it meets this one")
+        servers = unlisted | {grant.name for grant in grants if grant.may_serve}
         if servers.intersection(map(checked_name, names)) and not self._access.revocations.is_code_retired:
             lines.append(
                 "an invitation to serve contains the swarm's shared secret, which still admits; `revoke --shared` ends that"
@@ -183,19 +189,20 @@ class Invitations:
     async def members(self) -> dict[str, Any]:
         """Return the invitations and the shared code, each with its nodes, as `invitations --json` prints them."""
         nodes: dict[PeerId | None, list[str]] = {}
-        for record in await self._records():
+        records = await self._records()
+        for record in records:
             grant = self._access.grant_of(record.peer, record.credential)
             nodes.setdefault(grant.key if grant else None, []).append(record.machine.name or str(record.addresses[0]))
         revocations = self._access.revocations
         people: list[dict[str, Any]] = [
             {
-                "name": entry.invitation.grant.name,
-                "may_serve": entry.invitation.grant.may_serve,
-                "created_at": entry.created_at,
-                "is_revoked": entry.invitation.grant in revocations,
-                "nodes": nodes.get(entry.invitation.grant.key, []),
+                "name": grant.name,
+                "may_serve": grant.may_serve,
+                "created_at": created_at,
+                "is_revoked": grant in revocations,
+                "nodes": nodes.get(grant.key, []),
             }
-            for entry in self._ledger.entries()
+            for grant, created_at in self._grants(records).items()
         ]
         shared = {"is_retired": revocations.is_code_retired, "nodes": nodes.get(None, [])}
         return {"invitations": people, "shared_code": shared}
@@ -208,16 +215,27 @@ class Invitations:
             return
         rows = [("name", "may", "invited", "state", "nodes")]
         for each in people:
-            day, state = time.strftime("%Y-%m-%d", time.localtime(each["created_at"])), ("valid", "revoked")[each["is_revoked"]]
+            day = time.strftime("%Y-%m-%d", time.localtime(each["created_at"])) if each["created_at"] else "unknown"
+            state = "revoked" if each["is_revoked"] else "valid"
             rows.append((each["name"], "serve" if each["may_serve"] else "use", day, state, ", ".join(each["nodes"])))
         state = "retired" if shared["is_retired"] else "valid"
         rows.append(("(shared code)", "serve", "", state, ", ".join(shared["nodes"])))
         widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
         for row in rows:
             click.echo("  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip())
+        if self._ledger.is_restored:
+            _note("people who were invited after the backup are listed only while they run a node; `revoke` takes any name")
+
+    def _grants(self, records: Sequence[PeerRecord]) -> dict[Grant, int | None]:
+        """Return when each invitation was given, or None for one that only a running node shows, as after a restore."""
+        grants: dict[Grant, int | None] = {entry.invitation.grant: entry.created_at for entry in self._ledger.entries()}
+        for record in records:
+            if (grant := self._access.grant_of(record.peer, record.credential)) and grant.name != FOUNDER_NAME:
+                grants.setdefault(grant, None)
+        return grants
 
     async def _records(self) -> list[PeerRecord]:
-        """Return the nodes that the saved peers list, for display only."""
+        """Return the nodes that the saved peers list."""
 
         async def listed_at(address: Address, peer: PeerId) -> list[PeerRecord]:
             with suppress(DsdError):

@@ -1,5 +1,6 @@
 """`dsd-node start`: listen, load a span, print the ready message, and serve until stopped."""
 
+import logging
 from contextlib import AsyncExitStack
 from dataclasses import replace
 from functools import partial
@@ -9,8 +10,7 @@ from dsd_core.errors import UsageError
 from dsd_core.model.interface import Span
 from dsd_core.model.loading_bar import load_with_bar
 from dsd_core.network.access.control import AccessControl
-from dsd_core.network.access.founder import create_swarm, saved_proof
-from dsd_core.network.access.invitation import Invitation
+from dsd_core.network.access.founder import PROOFS_FILE, create_swarm, saved_proof
 from dsd_core.network.access.swarm_secret import swarm_id
 from dsd_core.network.seeds import Seeds
 from dsd_core.network.tls.known_peers import KnownPeers
@@ -27,6 +27,8 @@ from dsd_node.node_config import NodeConfig
 from dsd_node.node_status import NodeStatus
 from dsd_node.placement.serving_plan import ServingPlan
 from dsd_node.prefix_expiry import expire_hourly
+
+log = logging.getLogger(__name__)
 
 
 async def serve(config: NodeConfig, load: Load | None = None) -> None:
@@ -58,12 +60,14 @@ def _as_founder(seeds: Seeds, ends: Secure, data_dir: Path | None) -> tuple[Seed
     if seeds.peers or seeds.code or seeds.invitation:
         seeds = replace(seeds, founder_proof=saved_proof(ends.peer_id, data_dir, seeds.secret))
     else:
+        if data_dir and (data_dir / PROOFS_FILE).exists():
+            log.warning("this key has founded a swarm before, whose members the new one refuses; to go back, --join that")
         code, proof = create_swarm(ends.peer_id, data_dir)
         seeds = Seeds((), swarm_id(code.secret), code.secret, founder_proof=proof)
-    if seeds.founder_proof is None:
+    if seeds.founder_proof is None or seeds.secret is None:
         return seeds, ends
     # The founder's own invitation stays out of `seeds`, and so out of the join tokens that it prints.
-    access = AccessControl(ends.peer_id, seeds.secret, Invitation.of_founder(ends.identity, seeds.founder_proof), data_dir)
+    access = AccessControl.of_founder(ends.identity, seeds.founder_proof, seeds.secret, data_dir)
     return seeds, Secure(ends.identity, KnownPeers(data_dir), access=access)
 
 

@@ -11,6 +11,7 @@ from dsd_core.errors import DsdError, NoPeers, Refused, UsageError
 from dsd_core.membership.events import ForwardedRecord, Gossip
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord, Role, is_same_model
+from dsd_core.network.access.founder import second_founder
 from dsd_core.network.joining.seed_records import seed_records, stale_token_message
 from dsd_core.network.links.scopes import Scope, scope_of
 from dsd_core.network.rpc.stubs import peer_stub
@@ -150,6 +151,8 @@ class UsefulnessWatch:
     def _on_key_conflict(self, message: str, address: Address) -> None:
         """Report a copy that joined through another member. Neither node exits, since neither knows which is the copy."""
         self._key_conflict_until = asyncio.get_running_loop().time() + KEY_CONFLICT_ROUNDS * self._config.round_seconds
+        if self._transport.access.is_founder:
+            message = str(second_founder(address))
         self._status.report_problem(Reason.COPIED_KEY, message)
         self._copy_at = address
 
@@ -170,6 +173,8 @@ class UsefulnessWatch:
     async def _require_own_key(self) -> None:
         suspects = [address for address, peer in self._seeds if peer in (None, self._transport.peer_id)]
         for address, is_copy in zip(suspects, await asyncio.gather(*map(self._is_copy_at, suspects)), strict=True):
+            if is_copy and self._transport.access.is_founder:
+                raise second_founder(address)
             if is_copy:
                 raise UsageError(
                     f"the node at {address} has the same key as this one, so one's data directory is a copy",

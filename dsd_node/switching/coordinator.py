@@ -2,7 +2,6 @@
 
 import asyncio
 import logging
-import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import replace
@@ -15,7 +14,7 @@ from dsd_core.errors import DsdError, InvalidWeights, OutOfCapacity, StorageFull
 from dsd_core.membership.orders import Order, OrderedModel
 from dsd_core.membership.record import PeerRecord, Role, State, is_same_model
 from dsd_core.model.interface import Model
-from dsd_core.network.access.founder import sign_order
+from dsd_core.network.access.founder import next_sequence, sign_order
 from dsd_core.network.identity import Identity
 from dsd_core.pipelines.switch.switch_leader import Downloads, SwitchLeader, TooLarge, Turn, machine_name
 from dsd_core.tasks import first_of, in_background
@@ -73,6 +72,11 @@ class Coordinator:
         """The state of the owner's latest request, which the report file shows."""
         self._queued: Report | None = None
         """That request, until its switch begins."""
+        self._own: Order | None = None
+        """The latest order that this process has signed or adopted."""
+        self._names_model = current.config.model is not None
+        self._fallback: Order
+        """The order to return to if the present switch fails."""
         self._caveat = ""
         """Added to every report of the present switch."""
 
@@ -80,20 +84,41 @@ class Coordinator:
         """Return the plan of a model that was resolved here. An order may have only the start of its path."""
         return next((plan for plan in self._resolved if is_same_model(plan.source.shape, model)), None)
 
-    async def run(self, data_dir: Path | None) -> None:
-        """Order the model that this node was started with, and then serve the requests in `data_dir`."""
-        plan, known = self._current.first, self._book.latest()
-        is_known = known is not None and is_same_model(known.current, plan.source.shape)
-        self._order(ordered_model_of(plan, known.current.weights_root if known and is_known else ""))
+    async def run(self, data_dir: Path | None, *, resumes_order: bool) -> None:
+        """Order the model that this node was started with, and then serve the requests in `data_dir`.
+
+        That model replaces a later order than the saved one only if the owner has newly chosen it.
+        """
+        plan, known, saved = self._current.first, self._book.latest(), self._book.at_start
+        is_choice = not resumes_order and not (saved and is_same_model(saved.current, plan.source.shape))
+        if known and is_same_model(known.current, plan.source.shape):
+            self._order(ordered_model_of(plan, known.current.weights_root))
+        elif is_choice or not known:
+            self._order(ordered_model_of(plan, ""), is_choice=is_choice)
         async with in_background(self._add_root(plan)):
             await (self._serve_requests(data_dir) if data_dir else asyncio.Event().wait())
 
     async def _add_root(self, plan: ServingPlan) -> None:
         """Sign the first order again with its root. Hashing a large file takes minutes."""
         with suppress(DsdError):  # Peers then need the hub, or a copy of their own.
-            model, order = ordered_model_of(plan, await self._root_of(plan.source)), self._book.latest()
-            if order and is_same_model(order.current, model) and order.current.weights_root != model.weights_root:
+            model = ordered_model_of(plan, await self._root_of(plan.source))
+            self._adopt_later_order()
+            order = self._latest()
+            if is_same_model(order.current, model) and order.current.weights_root != model.weights_root:
                 self._order(model, order.proposed, is_stored_only=order.is_stored_only)
+
+    def _adopt_later_order(self) -> None:
+        """Take over an order that members have and this disk lacked, as after a restore."""
+        order = self._latest()
+        if self._own and order.sequence == self._own.sequence:
+            return
+        # The founder is started with the model that it names here, and would otherwise order the outdated one again.
+        if self._names_model and not (self._own and is_same_model(self._own.current, order.current)):
+            self._on_switched(order.current.name)
+        self._own = order
+        if order.proposed or order.is_stored_only:  # Nobody leads that switch any more, and this disk may have no layers.
+            self._order(order.current)
+        self._fallback = self._latest()
 
     # -- requests ------------------------------------------------------------------------------------------------------
 
@@ -113,6 +138,7 @@ class Coordinator:
         """Wait for the owner's request, or for the turn of a model that API requests wait for."""
         while True:
             request = await self._take_request(data_dir)
+            self._adopt_later_order()
             if wanted := request or self._demand.next_model(self._latest().current, self._choice.known_records):
                 return wanted
             await self._sleep(POLL_ROUNDS)
@@ -176,6 +202,7 @@ class Coordinator:
             log.warning("not switching to %s: %s", name, error)
             self._say(Step.FAILED, " ".join(str(error).split()), exit_code=error.exit_code)
             return
+        self._names_model = True
         self._on_switched(name)
         others = ", ".join(map(machine_name, self._serving_another(plan)[:MAX_NAMED_MACHINES]))
         note = f"; not on {others} (started with a model or layers, too little memory, or an earlier release)" if others else ""
@@ -197,15 +224,17 @@ class Coordinator:
             self._caveat = f" ({architecture.name} is untested, so one machine must hold all of it)"
         async with in_background(self._report_hashing(plan)):
             new = ordered_model_of(plan, await self._root_of(plan.source))
-        earlier = self._latest()
-        if is_same_model(earlier.current, new):
-            self._order(new)
+        self._adopt_later_order()
+        self._fallback = self._latest()
+        if is_same_model(self._fallback.current, new):
+            self._order(new, is_choice=True)
             return plan
         try:
-            self._order(earlier.current, new, is_stored_only=stored is not None)
+            self._order(self._fallback.current, new, is_stored_only=stored is not None)
             await self._lead(name, plan, new)
         except BaseException:  # including the cancellation by a later request
-            current = self._latest().current
+            self._adopt_later_order()
+            current, earlier = self._latest().current, self._fallback
             old = current if is_same_model(current, earlier.current) else earlier.current
             self._order(old, is_stored_only=earlier.is_stored_only)
             raise
@@ -230,11 +259,15 @@ class Coordinator:
         leader, ordered_at = SwitchLeader(name, plan.size, self._rounds()), self._rounds()
         while True:
             await self._sleep(STEP_ROUNDS)
+            self._adopt_later_order()
+            if not is_same_model(self._latest().wanted, new):
+                self._order(self._latest().current, new)
+                leader = SwitchLeader(name, plan.size, self._rounds())
             match await asyncio.to_thread(leader.step, self._choice.known_records, self._latest(), self._rounds()):
                 case Downloads(ready, machines, loaded, total):
                     self._say(Step.DOWNLOADING, f"{ready} of {machines} machines have their layers", loaded, total)
                 case Turn.ORDER:
-                    self._order(new, is_stored_only=self._latest().is_stored_only)
+                    self._order(new, is_stored_only=self._latest().is_stored_only, is_choice=True)
                     ordered_at = self._rounds()
                     self._say(Step.LOADING, "finishing the running requests, and loading the layers")
                 case Turn.FINISH:
@@ -250,12 +283,19 @@ class Coordinator:
         serving = (each for each in self._choice.known_records if each.role is Role.TARGET and each.state is State.SERVING)
         return [record for record in serving if not is_same_model(record.holding, plan.source.shape)]
 
-    def _order(self, current: OrderedModel, proposed: OrderedModel | None = None, *, is_stored_only: bool = False) -> None:
-        # Wall-clock milliseconds keep the sequence increasing even if the saved order is lost.
+    def _order(
+        self,
+        current: OrderedModel,
+        proposed: OrderedModel | None = None,
+        *,
+        is_stored_only: bool = False,
+        is_choice: bool = False,
+    ) -> None:
+        """Sign an order. Only a new choice of `current` supersedes the orders that this founder has not heard of."""
         known = self._book.latest()
-        sequence = max(known.sequence + 1 if known else 1, int(time.time() * 1000))
-        order = Order(self._identity.peer_id, self._proof, sequence, current, proposed, is_stored_only)
-        self._book.add(sign_order(self._identity, order))
+        sequence = next_sequence(known.sequence if known else 0, supersedes_unknown=is_choice)
+        self._own = Order(self._identity.peer_id, self._proof, sequence, current, proposed, is_stored_only)
+        self._book.add(sign_order(self._identity, self._own))
 
     def _latest(self) -> Order:
         order = self._book.latest()

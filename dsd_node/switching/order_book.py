@@ -17,6 +17,14 @@ FILE = "order"
 """The signed order, in hex. One of another swarm, or a damaged one, is ignored."""
 
 
+def read_order(data_dir: Path | None) -> bytes:
+    """Return the saved order with its signature, which is not verified, or b""."""
+    with suppress(UsageError, ValueError):
+        if data_dir and (saved := private_file.read_text(data_dir / FILE)):
+            return bytes.fromhex(saved.decode())
+    return b""
+
+
 class OrderBook:
     """Learns orders from the peer records, and passes the latest on. Keep `run` going while the node is a member."""
 
@@ -26,9 +34,9 @@ class OrderBook:
         self._path = data_dir / FILE if data_dir else None
         self._latest: Order | None = None
         self._signed = b""
-        with suppress(UsageError, ValueError):
-            if self._path and (saved := private_file.read_text(self._path)):
-                self.add(bytes.fromhex(saved.decode()))
+        self.add(read_order(data_dir))
+        self.at_start = self._latest
+        """The order that was saved when the node started."""
         self._saved = self._signed
 
     def latest(self) -> Order | None:

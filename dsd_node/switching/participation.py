@@ -6,6 +6,7 @@ from typing import Any
 
 from dsd_core.membership.orders import OrderedModel
 from dsd_core.membership.record import Role
+from dsd_core.network.access.founder import is_restored
 from dsd_core.network.identity import Identity
 from dsd_core.network.seeds import Seeds
 from dsd_core.wire.v1 import switch_pb2_grpc
@@ -45,6 +46,8 @@ class Participation:
         self._sharing = sharing
         self._proof = seeds.founder_proof if config.role is Role.TARGET else None
         self._service = SwitchService(config.data_dir, config.round_seconds, is_founder=self._proof is not None)
+        self._resumes_order = self._proof is not None and not config.model and is_restored(config.data_dir, self._proof)
+        """Whether this is a restored founder, whose saved model may be outdated, or a path on the lost machine."""
         is_free = config.model is None or self._proof is not None
         self._follows = is_free and config.layers is None and config.role is Role.TARGET
 
@@ -53,13 +56,15 @@ class Participation:
 
     def first_model(self) -> str | OrderedModel | None:
         """Return the model to start with, or None to take the one that most peers serve."""
+        order = self._book.latest()
+        if order and self._resumes_order:
+            return order.current
         if self._proof and self.follower:  # It resumes after a pause, and may have switched since it was given its model.
             return self._membership.model
         if self._config.model or not self._follows:
             return self._config.model
         if self._proof and self._membership.model:
             return self._membership.model
-        order = self._book.latest()
         return order.current if order else None
 
     def jobs(
@@ -89,7 +94,8 @@ class Participation:
                 hashed_percent=self._sharing.hashed_percent,
                 on_switched=status.report_switch,
             )
-            jobs.append(coordinator.run(self._config.data_dir))
+            was_paused = self.follower is not None
+            jobs.append(coordinator.run(self._config.data_dir, resumes_order=self._resumes_order or was_paused))
         if self._follows:
 
             def newer() -> str | None:

@@ -11,6 +11,7 @@ from dsd_core.network.access.founder import founders_key
 from dsd_core.network.access.ledger import Ledger
 from dsd_core.network.joining.join_token import JoinToken
 from dsd_core.network.seeds import Seeds
+from dsd_launcher.backup_file import Backup
 from dsd_node.sizing import Sizing
 from tests.simulation.machine import Computer, Load, Machine
 from tests.simulation.model import MIB, FakeModel
@@ -46,6 +47,9 @@ class Household:
         self.users: list[Any] = []
         self.leaving: list[Machine] = []
         self.paused: list[Machine] = []
+        self.backup = b""
+        """The founder's latest backup. The first is from before any invitation."""
+        self.restores = 0
         self.revoked_at: dict[Machine, float] = {}
         self.faulty_at = self.switching_at = self.skipped_at = -math.inf
         """The last moments at which a machine was away, a switch was under way, and days passed."""
@@ -74,10 +78,15 @@ class Household:
         settings = {"sizing": SIZING, "prefix_cache_disk_bytes": self.random.choice((MIB // 8, 4 * MIB))}
         self.founder.start(self.model, private=self.is_private, **settings)
         await self.world.until(lambda: self.founder.served, what="the founder has not loaded")
+        self.back_up()
         for machine in self.machines[1:]:
             machine.start(join=[await self.invite(machine.name, may_serve=True)], **settings)
         await self.world.until_served()
         self.moved_at, self.changes = time.monotonic(), 1
+
+    def back_up(self) -> None:
+        if self.is_private:
+            self.backup = Backup.of_node(self.founder.data_dir).encode()
 
     async def ledger(self) -> Ledger:
         secret = Seeds.parse([await self.world.join_token()]).secret

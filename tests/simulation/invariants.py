@@ -96,7 +96,7 @@ class Invariants:
         if len(models) > 1:
             home.model = next((model for model in (home.model, *models) if home.world.pipelines(model)), home.model)
             is_mixed = any(load.model != home.model for machine in home.healthy for load in machine.loads[-1:])
-            if is_mixed or not read_report(home.founder.data_dir).has_ended:
+            if is_mixed or ((report := read_report(home.founder.data_dir)) and not report.has_ended):
                 home.switching_at = now
 
     def _queue_advances(self, now: float) -> None:

@@ -1,6 +1,7 @@
 """A simulated machine: its hardware, its disk, and the real node that runs on it."""
 
 import asyncio
+import shutil
 import signal
 import time
 from dataclasses import dataclass, replace
@@ -15,6 +16,7 @@ from dsd_core.network.rpc.stubs import stage_stub
 from dsd_core.network.status import errors_of
 from dsd_core.wire import VERSIONS
 from dsd_core.wire.v1 import stage_pb2
+from dsd_launcher.backup_file import Backup
 from dsd_node.commands.start import serve
 from dsd_node.control import AT_ONCE_FILE, PAUSE_FILE
 from dsd_node.node_config import NodeConfig
@@ -125,6 +127,22 @@ class Machine:
         if self.process is not None:
             self.world.end_process(self.process)
             self.process, self.span, self.state = None, None, "off"
+
+    def restore(self, backup: bytes) -> None:
+        """Lose the disk, and restore a founder's backup on a new one. The node stays off."""
+        self.kill()
+        shutil.rmtree(self.data_dir, ignore_errors=True)
+        self.stored.clear()
+        Backup.decode(backup, self.data_dir).write_node(self.data_dir)
+
+    def change_address(self) -> None:
+        """Switch it off, and give it another address of its home's network. Nothing answers at the old one."""
+        self.kill()
+        machines, subnet = self.world.network.machines, self.host.rpartition(".")[0]
+        host = self._random.choice([host for last in range(100, 255) if (host := f"{subnet}.{last}") not in machines])
+        machines[host] = machines.pop(self.host)
+        self.host, self.address = host, Address(host, PORT)
+        self.config = replace(self.config, listen=self.address)
 
     def freeze(self) -> None:
         self.process.is_frozen = True

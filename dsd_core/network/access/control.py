@@ -19,8 +19,15 @@ from dsd_core.membership.record import PeerRecord
 from dsd_core.network import private_file
 from dsd_core.network.access.founder import is_founder_of
 from dsd_core.network.access.invitation import Anchor, Grant, Invitation, grant_in
-from dsd_core.network.access.revocations import MAX_SIGNED_BYTES, Revocations, verified_revocations
+from dsd_core.network.access.revocations import (
+    MAX_INVITATIONS,
+    MAX_SIGNED_BYTES,
+    Revocations,
+    sign_revocations,
+    verified_revocations,
+)
 from dsd_core.network.access.swarm_secret import PROOF_KEY, Metadata, proof, require_proof, swarm_id
+from dsd_core.network.identity import Identity
 
 log = logging.getLogger(__name__)
 
@@ -56,7 +63,18 @@ class AccessControl:
         self.signed_revocations = b""
         swarm = swarm_id(secret) if secret else self._grant.founder.proof if self._grant else None
         self._path = data_dir / DIRECTORY / swarm.hex() if data_dir and swarm else None
+        self._founders_key: Identity | None = None
         self.load()
+
+    @classmethod
+    def of_founder(cls, founder: Identity, founders_proof: bytes, secret: bytes, data_dir: Path | None) -> "AccessControl":
+        access = cls(founder.peer_id, secret, Invitation.of_founder(founder, founders_proof), data_dir)
+        access._founders_key = founder
+        return access
+
+    @property
+    def is_founder(self) -> bool:
+        return self._founders_key is not None
 
     @property
     def is_private(self) -> bool:
@@ -116,11 +134,19 @@ class AccessControl:
     # -- revocations ---------------------------------------------------------------------------------------------------
 
     def learn(self, signed: bytes) -> bool:
-        """Accept a list if this swarm's founder signed it and it is later than the known one, and return whether it is."""
+        """Accept a list if this swarm's founder signed it and it is later than the known one, and return whether it is.
+
+        The founder signs the union of the two instead, since after a restore each may have what the other lacks.
+        """
         found = verified_revocations(signed) if signed != self.signed_revocations else None
-        if found is None or not is_founder_of(self._anchor, found[0]) or found[1].sequence <= self.revocations.sequence:
+        if found is None or not is_founder_of(self._anchor, found[0]):
             return False
-        self.revocations, self.signed_revocations = found[1], signed
+        founder, latest = found
+        if self._founders_key and len((merged := self.revocations.merged_with(latest)).invitations) <= MAX_INVITATIONS:
+            latest, signed = merged, sign_revocations(self._founders_key, founder.proof, merged)
+        if latest.sequence <= self.revocations.sequence:
+            return False
+        self.revocations, self.signed_revocations = latest, signed
         return True
 
     def load(self) -> None:

@@ -17,8 +17,15 @@ async def exchange_revocations(channel: grpc.aio.Channel, access: AccessControl,
 
     Raises DsdError, also for a peer of 0.4.0 or earlier.
     """
-    offered = access.signed_revocations if offers else b""
-    request = peer_pb2.ExchangeRevocationsRequest(sequence=access.revocations.sequence, revocations=offered)
+    if access.is_founder:  # It may have been restored, so it reads the peer's list before it replaces that.
+        sequence = await _call(channel, access, 0, b"")
+        if sequence == access.revocations.sequence:
+            return sequence
+    return await _call(channel, access, access.revocations.sequence, access.signed_revocations if offers else b"")
+
+
+async def _call(channel: grpc.aio.Channel, access: AccessControl, sequence: int, offered: bytes) -> int:
+    request = peer_pb2.ExchangeRevocationsRequest(sequence=sequence, revocations=offered)
     with errors_of("a peer that was asked for the revocations"):
         response = await peer_stub(channel).ExchangeRevocations(request, timeout=CALL_SECONDS)
     await _take(response.revocations, access)

@@ -10,10 +10,13 @@ import hashlib
 import hmac
 import re
 import secrets
+import time
 from collections.abc import Iterable
 from functools import lru_cache
 from pathlib import Path
 
+from dsd_core.address import Address
+from dsd_core.errors import UsageError
 from dsd_core.membership.ids import PeerId, public_bytes_of
 from dsd_core.membership.orders import Order
 from dsd_core.membership.record import PeerRecord
@@ -27,6 +30,10 @@ PROOFS_FILE = "founded"
 """In a node's data directory: one proof in hex per line, for each swarm that was created with its key."""
 MAX_KEPT_PROOFS = 100
 """The file must stay below `private_file.MAX_BYTES`."""
+RESTORED_FILE = "restored"
+"""In a node's data directory: the proof, in hex, of the swarm that was restored there from a backup."""
+MAX_SEQUENCE_STEP = 1000
+"""In milliseconds: less than the time between two of the owner's commands."""
 NONCE_BYTES = 16
 DOMAIN = b"dsd-order-v1"
 
@@ -58,6 +65,31 @@ def founders_key(data_dir: Path | None, secret: bytes | None) -> tuple[Identity,
     return (identity, proof) if proof else None
 
 
+def is_restored(data_dir: Path | None, proof: bytes) -> bool:
+    """Return whether a founder's directory is from a backup, and so may lack some of what its key has signed."""
+    return data_dir is not None and proof.hex().encode() in (private_file.read_text(data_dir / RESTORED_FILE) or b"")
+
+
+def second_founder(address: Address) -> UsageError:
+    remedy = "stop one of the two for good, or let it join with an empty --data-dir"
+    return UsageError(f"a copy of this swarm's founder, with the same key, runs at {address}", remedy)
+
+
+def next_sequence(known: int, *, supersedes_unknown: bool) -> int:
+    """Return the sequence number of the founder's next order or revocation list, given that of the latest one it knows.
+
+    The wall clock in milliseconds also supersedes whatever was signed after a backup, and a small step does not. The step is
+    random, so that two restores of one backup do not give one number to different statements.
+    """
+    if supersedes_unknown:
+        return max(known + 1, int(time.time() * 1000))
+    return known + 1 + secrets.randbelow(MAX_SEQUENCE_STEP)
+
+
+def join_code_of(founder: PeerId, proof: bytes, secret: bytes) -> JoinCode:
+    return _code_of(founder, _masked(proof, secret))
+
+
 def founders_invitation(data_dir: Path | None, secret: bytes | None) -> Invitation | None:
     """Return what admits the founder's own programs after the shared code is retired, or None on another machine."""
     found = founders_key(data_dir, secret)
@@ -70,7 +102,7 @@ def is_founder_of(anchor: Anchor | None, founder: Founder) -> bool:
 
 
 def is_founder(peer: PeerId, proof: bytes, secret: bytes) -> bool:
-    return len(proof) == NONCE_BYTES and hmac.compare_digest(_code_of(peer, _masked(proof, secret)).secret, secret)
+    return len(proof) == NONCE_BYTES and hmac.compare_digest(join_code_of(peer, proof, secret).secret, secret)
 
 
 def sign_order(identity: Identity, order: Order) -> bytes:

@@ -10,7 +10,6 @@ it is useless without that key, and any member can verify it while the founder i
 
 import hashlib
 import re
-import secrets
 import struct
 import unicodedata
 from dataclasses import dataclass, field
@@ -31,6 +30,7 @@ _KEY_BYTES = 32
 _GRANT = struct.Struct(">B32s16s32s?")
 _NAME = re.compile(r"[^\W_][\w.-]*")
 _GRANT_DOMAIN, _CREDENTIAL_DOMAIN, _OWN_KEY_DOMAIN = b"dsd-grant-v1", b"dsd-credential-v1", b"dsd-own-invitation-v1"
+_KEY_DOMAIN = b"dsd-invitation-key-v1"
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,9 +65,14 @@ class Invitation:
     _signed_grant: bytes = field(repr=False)
 
     @classmethod
-    def issue(cls, founder: Identity, proof: bytes, name: str, *, may_serve: bool) -> "Invitation":
-        """Return a new invitation. Raises UsageError for an invalid name."""
-        return cls._signed(founder, proof, secrets.token_bytes(_KEY_BYTES), checked_name(name), may_serve)
+    def issue(cls, founder: Identity, proof: bytes, name: str, *, may_serve: bool, generation: int = 0) -> "Invitation":
+        """Return a person's invitation. Each revocation begins a new `generation`. Raises UsageError for an invalid name.
+
+        Its key is derived from the founder's, so a restored founder can revoke an invitation that its backup lacks.
+        """
+        name = checked_name(name)
+        seed = founder.sign(_KEY_DOMAIN, proof + struct.pack(">I?", generation, may_serve) + name.encode())
+        return cls._signed(founder, proof, hashlib.sha256(seed).digest(), name, may_serve)
 
     @classmethod
     def of_founder(cls, founder: Identity, proof: bytes) -> "Invitation":

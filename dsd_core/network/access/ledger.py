@@ -2,18 +2,20 @@
 
 import json
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from dsd_core.errors import UsageError
 from dsd_core.file_lock import lock_file
-from dsd_core.membership.ids import handle_of
+from dsd_core.membership.ids import Handle, handle_of
 from dsd_core.network import private_file
 from dsd_core.network.access.control import AccessControl
-from dsd_core.network.access.invitation import FOUNDER_NAME, Invitation, checked_name
-from dsd_core.network.access.revocations import MAX_INVITATIONS, Revocations, sign_revocations
+from dsd_core.network.access.founder import is_restored, next_sequence
+from dsd_core.network.access.invitation import FOUNDER_NAME, Grant, Invitation, checked_name
+from dsd_core.network.access.revocations import MAX_INVITATIONS, Revocations, exemption_handle, name_handle, sign_revocations
 from dsd_core.network.access.swarm_secret import swarm_id
 from dsd_core.network.identity import Identity
 from dsd_core.network.private_json import write_json
@@ -22,6 +24,8 @@ DIRECTORY = "invitations"
 """It has a JSON file for each swarm, named by the swarm's id."""
 VERSION = 1
 MAX_FILE_BYTES = 1024 * MAX_INVITATIONS
+UNSEEN_GENERATIONS = 4
+"""The generations that a restored founder revokes at once. It may not have heard that a person was revoked and invited anew."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,6 +33,13 @@ class Entry:
     invitation: Invitation
     created_at: int
     """In seconds since the epoch."""
+
+    @classmethod
+    def from_json(cls, fields: dict[str, Any]) -> "Entry":
+        return cls(Invitation.decode(bytes.fromhex(fields["invitation"])), int(fields["created_at"]))
+
+    def to_json(self) -> dict[str, Any]:
+        return {"invitation": self.invitation.encode().hex(), "created_at": self.created_at}
 
 
 class Ledger:
@@ -38,7 +49,8 @@ class Ledger:
         self._founder = founder
         self._proof = proof
         self._path = data_dir / DIRECTORY / f"{swarm_id(secret).hex()}.json"
-        self.access = AccessControl(founder.peer_id, secret, Invitation.of_founder(founder, proof), data_dir)
+        self.access = AccessControl.of_founder(founder, proof, secret, data_dir)
+        self.is_restored = is_restored(data_dir, proof)
 
     def entries(self) -> list[Entry]:
         """Return all invitations, including the revoked ones, the oldest first."""
@@ -50,10 +62,7 @@ class Ledger:
             if stored["version"] != VERSION:
                 raise UsageError(f"{self._path} is from a later release", "update DSD")
             with suppress(UsageError):
-                return [
-                    Entry(Invitation.decode(bytes.fromhex(each["invitation"])), int(each["created_at"]))
-                    for each in stored["invitations"]
-                ]
+                return [Entry.from_json(each) for each in stored["invitations"]]
         raise UsageError(f"{self._path} is damaged", "restore it, since its invitations cannot be revoked without it")
 
     def invite(self, name: str, *, may_serve: bool) -> Invitation:
@@ -70,32 +79,69 @@ class Ledger:
                 return given[-1]
             if len(entries) >= MAX_INVITATIONS:
                 raise UsageError(f"a swarm has at most {MAX_INVITATIONS} invitations, revoked ones included", "start a new one")
-            invitation = Invitation.issue(self._founder, self._proof, name, may_serve=may_serve)
+            generation = self._generation(name, self.access.revocations.invitations)
+            invitation = Invitation.issue(self._founder, self._proof, name, may_serve=may_serve, generation=generation)
             self._write([*entries, Entry(invitation, int(time.time()))])
             return invitation
 
-    def revoke(self, names: Sequence[str], *, shared_code: bool = False) -> None:
-        """Revoke every invitation of these people, and with `shared_code` retire that too. An unknown name changes nothing."""
+    def revoke(self, names: Sequence[str], *, shared_code: bool = False, seen: Sequence[Grant] = ()) -> None:
+        """Revoke every invitation of these people, and with `shared_code` retire that too.
+
+        `seen` are the grants of running nodes. An unknown name changes nothing, unless this founder has been restored.
+        """
         with self._locked():
-            grants = [entry.invitation.grant for entry in self.entries()]
+            grants = [*(entry.invitation.grant for entry in self.entries()), *seen]
             wanted = set(map(checked_name, names))
-            if unknown := wanted - {grant.name for grant in grants}:
-                raise UsageError(f"nobody called {min(unknown)} was invited", "the command `invitations` lists the names")
+            if FOUNDER_NAME in wanted:
+                raise UsageError(f"{FOUNDER_NAME!r} is this machine's own invitation", "name someone else")
+            if not self.is_restored and (unknown := wanted - {grant.name for grant in grants}):
+                remedy = "the command `invitations` lists the names, or if this directory is a backup, run `dsd restore` on it"
+                raise UsageError(f"nobody called {min(unknown)} was invited", remedy)
             before = self.access.revocations
             revoked = before.invitations | {handle_of(grant.key) for grant in grants if grant.name in wanted}
-            # The time keeps the number rising if the directory was restored from a backup.
-            sequence = max(before.sequence + 1, int(time.time() * 1000))
+            for name in wanted:
+                if self.is_restored or name_handle(name) in revoked:
+                    revoked |= self._handles_of_unlisted(name, revoked)
+            if len(revoked) > MAX_INVITATIONS:
+                raise UsageError("this swarm's list of revocations is full", "start a new swarm")
+            sequence = next_sequence(before.sequence, supersedes_unknown=not self.is_restored)
             after = Revocations(sequence, revoked, before.is_code_retired or shared_code)
             self.access.learn(sign_revocations(self._founder, self._proof, after))
             self.access.save()
+
+    def add_from_backup(self, entries: Sequence[Entry], signed_revocations: bytes) -> None:
+        with self._locked():
+            self._write(list(dict.fromkeys([*entries, *self.entries()])))
+            if self.access.learn(signed_revocations):
+                self.access.save()
+
+    def _handles_of_unlisted(self, name: str, revoked: frozenset[Handle]) -> set[Handle]:
+        """Return the handles that revoke whatever a person was given after the backup, but not their next invitation."""
+        first = self._generation(name, revoked)
+        generations = range(first, first + UNSEEN_GENERATIONS)
+        keys = {handle_of(grant.key) for generation in generations for grant in self._grants(name, generation)}
+        following = self._grants(name, self._generation(name, revoked | keys))
+        return {*keys, name_handle(name), *map(exemption_handle, following)}
+
+    def _generation(self, name: str, revoked: Collection[Handle]) -> int:
+        """Return the first generation of a person's invitations of which none is revoked."""
+        generation = 0
+        while any(handle_of(grant.key) in revoked for grant in self._grants(name, generation)):
+            generation += 1
+        return generation
+
+    def _grants(self, name: str, generation: int) -> list[Grant]:
+        return [
+            Invitation.issue(self._founder, self._proof, name, may_serve=may_serve, generation=generation).grant
+            for may_serve in (False, True)
+        ]
 
     def _valid(self, entries: Sequence[Entry], name: str) -> list[Invitation]:
         invitations = (entry.invitation for entry in entries)
         return [each for each in invitations if each.grant.name == name and each.grant not in self.access.revocations]
 
     def _write(self, entries: Sequence[Entry]) -> None:
-        stored = [{"invitation": entry.invitation.encode().hex(), "created_at": entry.created_at} for entry in entries]
-        write_json(self._path, {"version": VERSION, "invitations": stored})
+        write_json(self._path, {"version": VERSION, "invitations": [entry.to_json() for entry in entries]})
 
     @contextmanager
     def _locked(self) -> Iterator[None]:

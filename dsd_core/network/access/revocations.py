@@ -2,9 +2,11 @@
 
     the founder's signature (64)  version (1)  founder's key (32)  founder's proof (16)  sequence (8)  is retired (1)  handle*
 
-A handle is the first 10 bytes of an invitation's key.
+A handle is the first 10 bytes of an invitation's key. A restored founder cannot know the random keys that 0.5.0 gave out, so it
+adds two kinds, which 0.5.0 passes on but ignores: one revokes a whole name, and one exempts that person's next invitation.
 """
 
+import hashlib
 import struct
 from dataclasses import dataclass
 
@@ -31,7 +33,24 @@ class Revocations:
     """Whether the swarm's shared join code and tokens no longer admit anyone."""
 
     def __contains__(self, grant: Grant) -> bool:
-        return handle_of(grant.key) in self.invitations
+        is_name_revoked = name_handle(grant.name) in self.invitations and exemption_handle(grant) not in self.invitations
+        return is_name_revoked or handle_of(grant.key) in self.invitations
+
+    def merged_with(self, other: "Revocations") -> "Revocations":
+        """Return the later list if it revokes all that the earlier one does, or else their union, which supersedes both."""
+        later = other if other.sequence > self.sequence else self
+        handles, is_retired = self.invitations | other.invitations, self.is_code_retired or other.is_code_retired
+        is_tie = self.sequence == other.sequence and self != other
+        is_complete = (handles, is_retired) == (later.invitations, later.is_code_retired)
+        return later if is_complete and not is_tie else Revocations(later.sequence + 1, handles, is_retired)
+
+
+def name_handle(name: str) -> Handle:
+    return Handle(hashlib.sha256(b"dsd-revoked-name-v1:" + name.encode()).digest()[:HANDLE_BYTES])
+
+
+def exemption_handle(grant: Grant) -> Handle:
+    return Handle(hashlib.sha256(b"dsd-exempt-key-v1:" + grant.key.encode()).digest()[:HANDLE_BYTES])
 
 
 def sign_revocations(founder: Identity, proof: bytes, revocations: Revocations) -> bytes:

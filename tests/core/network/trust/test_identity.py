@@ -297,7 +297,7 @@ def test_a_loser_of_the_race_takes_the_winners_key(tmp_path: Path, monkeypatch: 
     create = private_file.create
 
     def create_second(path: Path, content: bytes) -> bool:
-        assert create(path, ME._to_file())
+        assert create(path, ME.to_file())
         return create(path, content)
 
     monkeypatch.setattr(private_file, "create", create_second)

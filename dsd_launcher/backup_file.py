@@ -1,0 +1,117 @@
+"""What a founder's backup holds, and its file: JSON with a version and a checksum."""
+
+import hashlib
+import json
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from dsd_core.errors import UsageError
+from dsd_core.network import private_file
+from dsd_core.network.access.founder import PROOFS_FILE, RESTORED_FILE, founders_key, is_founder, join_code_of
+from dsd_core.network.access.ledger import MAX_FILE_BYTES, Entry, Ledger
+from dsd_core.network.identity import KEY_FILE, Identity
+from dsd_core.network.joining.join_code import JoinCode
+from dsd_core.network.joining.join_token import JoinToken
+from dsd_core.network.joining.last_swarm import LastSwarm
+from dsd_node.switching import order_book
+
+FORMAT, VERSION = "dsd-backup", 1
+MAX_BYTES = MAX_FILE_BYTES
+KEPT_OPTIONS = ("announce", "name", "trust", "auto-switch", "context-length")
+"""The options of `dsd up` that concern the swarm. The others are of the lost machine."""
+
+
+@dataclass(frozen=True, slots=True, repr=False)
+class Backup:
+    """A founder's key, and what it knew of its swarm. `order` and `revocations` are as signed, or empty."""
+
+    identity: Identity
+    proof: bytes
+    token: JoinToken
+    """The swarm's secret, and the addresses of the founder and its peers."""
+    model: str
+    order: bytes
+    revocations: bytes
+    invitations: list[Entry]
+    options: Mapping[str, str]
+
+    @property
+    def code(self) -> JoinCode:
+        return join_code_of(self.identity.peer_id, self.proof, self.token.secret or b"")
+
+    @classmethod
+    def of_node(cls, node_dir: Path) -> "Backup | None":
+        """Read a node's data directory, or return None unless it founded its last swarm. Raises UsageError."""
+        saved = LastSwarm(node_dir)
+        token = saved.read()
+        if not (token and token.secret and (found := founders_key(node_dir, token.secret))):
+            return None
+        ledger, order = Ledger(node_dir, *found, token.secret), order_book.read_order(node_dir)
+        return cls(*found, token, saved.seeds(()).model or "", order, ledger.access.signed_revocations, ledger.entries(), {})
+
+    def write_node(self, node_dir: Path) -> None:
+        """Add what a data directory lacks. It must have no other key or swarm. Raises StorageFull or UsageError."""
+        private_file.create(node_dir / KEY_FILE, self.identity.to_file())
+        private_file.replace(node_dir / RESTORED_FILE, f"{self.proof.hex()}\n".encode())
+        private_file.create(node_dir / PROOFS_FILE, f"{self.proof.hex()}\n".encode())
+        if self.order:
+            private_file.create(node_dir / order_book.FILE, f"{self.order.hex()}\n".encode())
+        Ledger(node_dir, self.identity, self.proof, self.code.secret).add_from_backup(self.invitations, self.revocations)
+        if LastSwarm(node_dir).read() is None:
+            LastSwarm(node_dir).keep(self.token, self.model)
+
+    def encode(self) -> bytes:
+        fields = {
+            "format": FORMAT,
+            "version": VERSION,
+            "key": self.identity.to_file().decode(),
+            "proof": self.proof.hex(),
+            "token": self.token.encode(),
+            "model": self.model,
+            "order": self.order.hex(),
+            "revocations": self.revocations.hex(),
+            "invitations": [entry.to_json() for entry in self.invitations],
+            "options": dict(self.options),
+        }
+        return json.dumps(fields | {"sha256": checksum(fields)}, indent=2).encode() + b"\n"
+
+    @classmethod
+    def decode(cls, content: bytes, path: Path) -> "Backup":
+        """Parse the content of the file `path`. Raises UsageError, which quotes none of it."""
+        with suppress(ValueError, TypeError, KeyError, AttributeError, OverflowError, RecursionError):
+            fields = json.loads(content)
+            if fields.pop("sha256") == checksum(fields) and fields["format"] == FORMAT:
+                if fields["version"] > VERSION:
+                    raise UsageError(f"{path} is from a later release", "update DSD")
+                with suppress(UsageError):
+                    return cls._from_fields(fields, path)
+        raise UsageError(f"{path} is damaged, or is not from `dsd backup`", "use another copy, even an older one")
+
+    @classmethod
+    def _from_fields(cls, fields: dict[str, Any], path: Path) -> "Backup":
+        backup = cls(
+            identity=Identity.from_file(path, fields["key"].encode()),
+            proof=bytes.fromhex(fields["proof"]),
+            token=JoinToken.decode(fields["token"]),
+            model=fields["model"],
+            order=bytes.fromhex(fields["order"]),
+            revocations=bytes.fromhex(fields["revocations"]),
+            invitations=[Entry.from_json(each) for each in fields["invitations"]],
+            options=kept_options(fields["options"]),
+        )
+        are_texts = all(isinstance(text, str) for text in (backup.model, *backup.options.values()))
+        if not (are_texts and is_founder(backup.identity.peer_id, backup.proof, backup.token.secret or b"")):
+            raise ValueError("the fields do not describe a founder")
+        return backup
+
+
+def kept_options(options: Mapping[str, str]) -> dict[str, str]:
+    return {flag: value for flag, value in options.items() if flag in KEPT_OPTIONS}
+
+
+def checksum(fields: Mapping[str, object]) -> str:
+    """Hash the values and not their spelling, which a password manager or an editor may change."""
+    return hashlib.sha256(json.dumps(fields, sort_keys=True).encode()).hexdigest()

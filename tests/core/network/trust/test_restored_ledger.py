@@ -1,0 +1,58 @@
+"""A restored founder revokes what its backup lacks, and undoes no revocation."""
+
+import pytest
+
+from dsd_core.membership.ids import handle_of
+from dsd_core.network import private_file
+from dsd_core.network.access.control import AccessControl
+from dsd_core.network.access.founder import RESTORED_FILE
+from dsd_core.network.access.ledger import Ledger
+from tests.core.network.trust.test_invitations import CODE, FOUNDER, GUEST, HOST, PROOF, SERVER, revoking
+
+
+@pytest.fixture
+def lost(tmp_path):
+    return Ledger(tmp_path / "lost", FOUNDER, PROOF, CODE.secret)
+
+
+@pytest.fixture
+def restored(tmp_path):
+    private_file.create(tmp_path / "restored" / RESTORED_FILE, PROOF.hex().encode())
+    return Ledger(tmp_path / "restored", FOUNDER, PROOF, CODE.secret)
+
+
+def test_unknown_invitations_are_revoked_by_their_keys_which_earlier_releases_check(lost, restored):
+    given = [lost.invite("ann", may_serve=False)]
+    lost.revoke(["ann"])
+    given += [lost.invite("ann", may_serve=False), lost.invite("ann", may_serve=True)]
+    restored.revoke(["ann"])
+    assert len({handle_of(each.grant.key) for each in given} & restored.access.revocations.invitations) == 3
+    assert lost.invite("bob", may_serve=True).grant not in restored.access.revocations
+
+
+def test_a_revoked_name_can_be_invited_and_revoked_again(restored):
+    restored.revoke(["ann"])
+    for may_serve in (True, False, True):
+        again = restored.invite("ann", may_serve=may_serve)
+        assert again.grant not in restored.access.revocations
+        restored.revoke(["ann"])
+        assert again.grant in restored.access.revocations
+
+
+def test_a_member_keeps_a_later_list_until_the_restored_founder_has_merged_it(lost, restored):
+    ann, bob = (lost.invite(name, may_serve=True).grant for name in ("ann", "bob"))
+    lost.revoke(["ann"], shared_code=True)
+    member = AccessControl(SERVER.peer_id, CODE.secret)
+    member.learn(lost.access.signed_revocations)
+    restored.revoke(["bob"])
+    assert not member.learn(restored.access.signed_revocations)
+    assert restored.access.learn(member.signed_revocations)
+    assert member.learn(restored.access.signed_revocations)
+    assert (ann in member.revocations, bob in member.revocations, member.revocations.is_code_retired) == (True, True, True)
+
+
+@pytest.mark.parametrize("sequence", [4, 5, 6])
+def test_the_founder_merges_a_list_once_whatever_its_number(lost, sequence):
+    lost.access.learn(revoking(HOST, sequence=5))
+    assert [lost.access.learn(revoking(GUEST, sequence=sequence)) for _ in range(2)] == [True, False]
+    assert lost.access.signed_revocations == revoking(HOST, GUEST, sequence=max(5, sequence) + 1)

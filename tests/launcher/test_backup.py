@@ -1,0 +1,173 @@
+"""`dsd backup` and `dsd restore` on homes that do not run, and their answers to bad input."""
+
+import json
+import random
+import shutil
+import socket
+import sys
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from dsd_core.address import Address
+from dsd_core.errors import UsageError
+from dsd_core.home_files import Setup
+from dsd_core.network.identity import Identity
+from dsd_core.network.joining.last_swarm import LastSwarm
+from dsd_launcher.__main__ import cli
+from dsd_launcher.backup import advise_backup, read_backup, refuse_second_swarm
+from dsd_launcher.backup_file import Backup, checksum
+from dsd_launcher.home import Home
+from dsd_launcher.saved_setup import updated
+from dsd_node.commands.invitations import Invitations
+from dsd_node.directory_lock import DirectoryLock
+
+FROZEN = Path(__file__).parents[1] / "stored_formats" / "version_1" / "backup.json"
+
+
+def dsd(home, *words):
+    return CliRunner().invoke(cli, [*map(str, words), "--data-dir", str(home.directory)], catch_exceptions=False).output
+
+
+def assert_refused(home, *words, match):
+    """Check that a command fails with one line, and changes no file of any home."""
+
+    def files():
+        return {path: path.read_bytes() for path in home.directory.parent.rglob("*") if path.is_file()}
+
+    before = files()
+    with pytest.raises(UsageError, match=match) as refusal:
+        dsd(home, *words)
+    assert "\n" not in str(refusal.value)
+    assert files() == before
+
+
+@pytest.fixture
+def found(tmp_path):
+    def found(name):
+        home = Home(tmp_path / name)
+        options = {"trust": "east", "memory": "8", "api-key": "hunter2"}
+        home.save_setup(setup := updated(None, "smollm2", (), options, new=False, new_code=home.create_swarm))
+        own = Address(*closed_port.getsockname()), Identity.load_or_create(home.node_dir).peer_id
+        LastSwarm(home.node_dir).keep(setup.seeds.token([own]), "smollm2")
+        Invitations(home.node_dir).issue("east", may_serve=True)
+        return home
+
+    with socket.socket() as closed_port:
+        closed_port.bind(("127.0.0.1", 0))
+        yield found
+
+
+@pytest.fixture
+def north(found):
+    return found("north")
+
+
+@pytest.fixture
+def file(north, tmp_path):
+    dsd(north, "backup", tmp_path)
+    return next(tmp_path.glob("dsd-backup-*.json"))
+
+
+@pytest.fixture
+def new(tmp_path):
+    return Home(tmp_path / "new")
+
+
+def test_one_small_private_file_restores_the_founder_without_the_old_machines_options(north, file, new):
+    assert file.stat().st_size < 2048
+    assert sys.platform == "win32" or file.stat().st_mode & 0o777 == 0o600
+    assert "hunter2" not in file.read_text()
+    dsd(new, "restore", file)
+    setup = updated(new.read_setup(), None, (), {}, new=False, is_restored=new.is_restored)
+    assert setup == Setup(north.read_setup().join, None, True, {"trust": "east"})
+    assert read_backup(new.directory).encode() == file.read_bytes()
+
+
+@pytest.mark.parametrize("part", ["", "node"])
+def test_a_copied_directory_restores_although_it_has_lost_its_modes(north, new, tmp_path, part):
+    copy = shutil.copytree(north.directory / part, tmp_path / "stick")
+    for path in (copy, *copy.rglob("*")):
+        path.chmod(0o777)
+    dsd(new, "restore", copy)
+    assert Backup.of_node(new.node_dir).encode() == Backup.of_node(north.node_dir).encode()
+
+
+def test_up_founds_no_second_swarm_over_a_node_directory_which_restores_in_place(north, new):
+    shutil.copytree(north.node_dir, new.node_dir)
+    for words in (["up"], ["up", "smollm2"]):
+        assert_refused(new, *words, match="has already founded a swarm; resume it with `dsd restore`")
+    dsd(new, "restore", new.node_dir)
+    assert new.read_setup().join == north.read_setup().join
+
+
+def test_a_swarm_that_never_ran_does_not_block_the_next(new):
+    new.create_swarm()
+    assert refuse_second_swarm(new) is None
+
+
+def test_a_damaged_or_missing_backup_is_refused(north, file, new):
+    file.write_text(file.read_text().replace("smollm2", "smollm3"))
+    assert_refused(new, "restore", file, match="is damaged, or is not from `dsd backup`; use another copy")
+    assert_refused(new, "restore", file.with_name("none"), match="cannot read")
+    assert_refused(new, "restore", file.parent, match="lacks a founder's")
+    (north.node_dir / "identity.key").write_text("peer id")
+    assert_refused(new, "restore", north.node_dir, match=r"north.node.identity.key is damaged.*; use another copy")
+
+
+def test_another_swarms_backup_is_refused(found, file):
+    assert_refused(found("other"), "restore", file, match="is the backup of another swarm")
+
+
+def test_a_living_home_is_not_overwritten(north, file, new):
+    assert_refused(north, "restore", file, match="already is that founder")
+    with DirectoryLock(north.directory) as lock:
+        lock.take()
+        assert_refused(north, "restore", file, match="`dsd up` is running here")
+    new.save_setup(Setup(north.read_setup().join))
+    assert_refused(new, "restore", file, match="has a home with another key")
+
+
+def test_only_a_founder_writes_a_backup_and_never_over_a_file(north, file, new):
+    assert_refused(north, "backup", file, match="exists, and is not overwritten")
+    new.save_setup(Setup(north.read_setup().join))
+    assert_refused(new, "backup", file.parent, match="only the machine that created")
+
+
+def test_the_founder_is_told_once_to_make_a_backup(north, new, capsys):
+    setup = north.read_setup()
+    for home, its_setup in ((north, setup), (north, setup), (new, Setup(setup.join))):
+        advise_backup(home, its_setup)
+    assert capsys.readouterr().out.count("`dsd backup`") == 1
+
+
+def parsed(content):
+    try:
+        return Backup.decode(content, Path("file")).encode()
+    except UsageError as error:
+        return error.cause
+
+
+DAMAGED, LATER = "file is damaged, or is not from `dsd backup`", "file is from a later release"
+
+
+def test_random_damage_is_refused_or_changes_nothing():
+    chance, valid = random.Random(0), FROZEN.read_bytes()
+    for _ in range(3000):
+        at = chance.randrange(len(valid))
+        damaged = valid[:at] + chance.randbytes(chance.randrange(3)) + valid[at + chance.choice((0, 1, 1, 50, len(valid))) :]
+        assert parsed(damaged) in (valid, DAMAGED)
+    assert parsed(b"[" * 100_000) == DAMAGED
+    assert parsed(b"\xef\xbb\xbf" + valid.replace(b"\n", b"\r\n")) == valid
+
+
+def test_wrong_fields_with_a_right_checksum_are_refused():
+    def with_field(name, value):
+        changed = fields | {name: value}
+        return json.dumps(changed | {"sha256": checksum(changed)}).encode()
+
+    fields = {name: value for name, value in json.loads(FROZEN.read_bytes()).items() if name != "sha256"}
+    assert {parsed(with_field(name, value)) for name in fields for value in (None, [1], [{}], {"name": 1})} == {DAMAGED}
+    assert parsed(with_field("proof", "00" * 16)) == DAMAGED
+    assert parsed(with_field("version", 2)) == LATER

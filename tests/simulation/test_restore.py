@@ -1,0 +1,179 @@
+"""A founder that is restored from an old backup, among real nodes on the virtual clock."""
+
+import asyncio
+from dataclasses import replace
+
+import pytest
+
+from dsd_core.errors import Refused
+from dsd_core.network.joining.last_swarm import LastSwarm
+from dsd_launcher.backup_file import Backup
+from dsd_node.commands.invitations import Invitations
+from dsd_node.switching.requests import Step, read_report
+from tests.simulation.household import MODELS, SIZING
+from tests.simulation.machine import Computer
+from tests.simulation.model import GIB
+from tests.simulation.world import simulated
+
+pytestmark = pytest.mark.faults("simulation")
+
+FIRST, SECOND = MODELS
+THIRD = replace(SECOND, name="sim/third", num_layers=5)
+TOO_LARGE = replace(FIRST, name="sim/large", num_layers=40, layer_bytes=GIB)
+
+
+def invite(world, name, *, may_serve=True):
+    return Invitations(world.founder.data_dir).issue(name, may_serve=may_serve).code
+
+
+async def revoke(world, *names):
+    return await Invitations(world.founder.data_dir).withdraw(names, shared_code=False)
+
+
+async def member(world, name):
+    machine = world.add(name)
+    machine.start(join=[invite(world, name)], sizing=SIZING)
+    await world.until(lambda: machine.served and machine.address in dict(LastSwarm(world.founder.data_dir).read().seeds))
+    return machine
+
+
+async def club(world, computer=None):
+    """Return a founder, its first member, and the backup that was made then."""
+    north = world.add("north", computer)
+    north.start(FIRST, sizing=SIZING)
+    await world.until_served()
+    return north, await member(world, "east"), Backup.of_node(north.data_dir).encode()
+
+
+async def switch(world, model):
+    world.switch(model)
+    await world.until(lambda: read_report(world.founder.data_dir).has_ended)
+    return read_report(world.founder.data_dir).step
+
+
+async def until_all_serve(world, model, *machines):
+    await world.until(lambda: all(each.served and each.served.model == model for each in machines))
+
+
+async def restore_alone(world, backup):
+    north = world.founder
+    north.restore(backup)
+    world.network.partition([world.machines["east"]])
+    north.start()
+    await world.until(lambda: north.served)
+
+
+async def assert_refused(world, code, name):
+    with pytest.raises(Refused, match=f"revoked the invitation of {name}"):
+        async with world.client(join=[code]) as client:
+            await client.generate([1], max_new_tokens=1)
+
+
+@simulated
+async def test_a_founder_at_a_new_address_invites_switches_and_revokes_later_members(world):
+    north, east, backup = await club(world)
+    south, never_joined = await member(world, "south"), invite(world, "guest", may_serve=False)
+    await switch(world, SECOND)
+    north.restore(backup)
+    north.change_address()
+    north.loads.clear()
+    north.start()
+    await until_all_serve(world, SECOND, north)
+    assert {load.model for load in north.loads} == {SECOND}
+    listed = (await Invitations(north.data_dir).members())["invitations"]
+    assert [(each["name"], each["nodes"]) for each in listed] == [("east", ["east"]), ("south", ["south"])]
+
+    assert "has the name guest; check for typos" in (await revoke(world, "south", "guest"))[1]
+    await world.until(lambda: south.error, 60)
+    await assert_refused(world, never_joined, "guest")
+    south.start(join=[invite(world, "south")])
+    assert await switch(world, THIRD) == Step.DONE
+    await until_all_serve(world, THIRD, north, east, south)
+
+
+@simulated
+async def test_revoking_before_meeting_a_member_keeps_later_revocations(world):
+    north, east, backup = await club(world)
+    codes = {name: invite(world, name, may_serve=False) for name in ("ann", "bob", "cy")}
+    await revoke(world, "ann")
+    for name in ("bob", "cy"):
+        await restore_alone(world, backup)
+        await revoke(world, name)
+        world.network.heal()
+        await asyncio.sleep(60)
+    north.kill()
+    for name, code in codes.items():
+        await assert_refused(world, code, name)
+    assert east.served
+
+
+@pytest.mark.parametrize("attempt", [None, TOO_LARGE], ids=["no switch", "a failed switch"])
+@simulated
+async def test_starting_alone_does_not_undo_a_later_switch(world, attempt):
+    north, east, backup = await club(world)
+    await switch(world, SECOND)
+    east.loads[:-1] = []
+    await restore_alone(world, backup)
+    assert north.served.model == FIRST
+    assert attempt is None or await switch(world, attempt) == Step.FAILED
+    world.network.heal()
+    await until_all_serve(world, SECOND, north, east)
+    assert {load.model for load in east.loads} == {SECOND}
+
+
+@pytest.mark.parametrize("met_while", [Step.DOWNLOADING, Step.DONE])
+@simulated
+async def test_a_switch_that_begins_before_meeting_a_member_is_the_latest_order(world, met_while):
+    north, east, backup = await club(world, Computer(download_bytes_per_second=10e6))
+    await switch(world, SECOND)
+    await restore_alone(world, backup)
+    world.switch(THIRD)
+    await world.until(lambda: read_report(north.data_dir).step == met_while)
+    world.network.heal()
+    await until_all_serve(world, THIRD, north, east)
+    await world.until(lambda: read_report(north.data_dir).step == Step.DONE)
+
+
+@simulated
+async def test_an_old_copy_of_the_disk_that_names_its_model_follows_a_later_switch(world):
+    north, east, _ = await club(world)
+    copy = {path: path.read_bytes() for path in north.data_dir.iterdir() if path.is_file()}
+    await switch(world, SECOND)
+    north.kill()
+    for path, content in copy.items():
+        path.write_bytes(content)
+    north.events.clear()
+    north.start(FIRST)
+    await until_all_serve(world, SECOND, north, east)
+    assert [event["model"] for event in north.events if event["event"] == "switched"] == [SECOND.name]
+
+
+@simulated
+async def test_a_second_copy_of_a_running_founder_exits_with_one_line(world):
+    north, _, backup = await club(world)
+    copy = world.founder = world.add("copy")
+    copy.restore(backup)
+    copy.start()
+    await world.until(lambda: copy.error, 30)
+    assert copy.error.cause == f"a copy of this swarm's founder, with the same key, runs at {north.address}"
+    assert north.served
+
+
+@simulated
+async def test_both_copies_say_so_when_the_lost_founder_returns(world):
+    north, _, backup = await club(world)
+    north.kill()
+    copy = world.founder = world.add("copy")
+    copy.restore(backup)
+    copy.start(sizing=SIZING)
+    await world.until(lambda: copy.served)
+    world.founder = north
+    north.start(FIRST)
+
+    def problems(machine):
+        return [event["message"] for event in machine.events if event["event"] == "problem"]
+
+    await world.until(lambda: problems(north) and problems(copy))
+    for machine, other in ((north, copy), (copy, north)):
+        [line] = problems(machine)
+        assert line.startswith(f"a copy of this swarm's founder, with the same key, runs at {other.address}; stop one")

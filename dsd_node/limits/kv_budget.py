@@ -14,7 +14,7 @@ The prefix cache counts as free memory here.
 """
 
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum, auto
 
 from dsd_core.errors import OutOfCapacity
@@ -56,6 +56,9 @@ class KvAllocation:
     is_elastic: bool = False
     """Whether `most` is only a limit, and not reserved."""
 
+    def elastic(self) -> "KvAllocation":
+        return replace(self, is_elastic=True)
+
 
 @dataclass(frozen=True, slots=True)
 class Full:
@@ -91,16 +94,14 @@ class KvBudget:
         """Return the maximum bytes that one session may reserve."""
         return max(share_of(self.total, self._peer_share, stranger=stranger), int(self._capacity(stranger) * REQUEST_SHARE))
 
-    def ask(
-        self, owner: PeerId, first: int, most: int | None = None, *, stranger: bool, is_elastic: bool = False
-    ) -> KvAllocation:
+    def ask(self, owner: PeerId, first: int, most: int | None = None, *, stranger: bool) -> KvAllocation:
         """Build the allocation request of a session that starts with `first` bytes and may grow to `most`.
 
         Without `most`, its size is fixed. Raises OutOfCapacity if the request could never be granted.
         """
         share = share_of(self.total, self._peer_share, stranger=stranger)
         limit = share if most is None else self.max_reservation(stranger=stranger)
-        holding = KvAllocation(owner, stranger, max(first, most or 0), most is not None, wanted=first, is_elastic=is_elastic)
+        holding = KvAllocation(owner, stranger, max(first, most or 0), most is not None, wanted=first)
         if holding.most > limit:
             cause = f"you may hold {limit} bytes of KV cache here, not {holding.most}"
             raise OutOfCapacity(cause, "ask for less, or another node")
@@ -108,7 +109,7 @@ class KvBudget:
 
     def open(self, session_id: bytes, asked: KvAllocation) -> Full | None:
         """Admit a session and return None, or return the reason for refusing it."""
-        if any(asked.is_elastic or self.sessions[waiting].is_elastic for waiting in self.waiting):
+        if any(asked.is_elastic or waiting not in self.old_peers for waiting in self.waiting):
             return Full("running sessions are waiting for KV cache", by_share=False)
         full = self._obstacle(session_id, asked)
         if full is None:

@@ -80,7 +80,7 @@ class KvQueue:
     def admit(self, place: Place, at: float) -> None:
         """Reserve KV cache for a place that is not in the queue. Raises OutOfCapacity."""
         most = self._quotas.max_reservation(place.peer)
-        self._quotas.open_session(place.session_id, place.peer, place.nbytes, most, is_elastic=True)
+        self._quotas.admit(place.session_id, self._quotas.ask(place.peer, place.nbytes, most).elastic())
         self.admitted[place.session_id], place.admitted_at = place, at
 
     def remove(self, session_id: bytes, peer: PeerId) -> None:

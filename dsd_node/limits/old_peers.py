@@ -28,6 +28,9 @@ class OldPeers:
         """The bytes that each open session may grow to."""
         self._turns: dict[bytes, tuple[int, float]] = {}
 
+    def __contains__(self, session_id: bytes) -> bool:
+        return session_id in self.reservations
+
     def oldest_first(self, sessions: Iterable[bytes]) -> list[bytes]:
         """Return the order in which sessions grow. Elastic ones follow, as they were given."""
         return sorted(sessions, key=lambda each: (False, each) if each in self.reservations else (True, b""))

@@ -153,24 +153,22 @@ class Quotas:
         """Return the maximum bytes of KV cache that one session of `peer` may reserve."""
         return self.budget.max_reservation(stranger=self.is_stranger(peer))
 
-    def ask(self, owner: PeerId, first: int, most: int | None = None, *, is_elastic: bool = False) -> KvAllocation:
+    def ask(self, owner: PeerId, first: int, most: int | None = None) -> KvAllocation:
         """Describe a new session, as `KvBudget.ask` does. Raises OutOfCapacity if it could never fit."""
-        return self.budget.ask(owner, first, most, stranger=self.is_stranger(owner), is_elastic=is_elastic)
+        return self.budget.ask(owner, first, most, stranger=self.is_stranger(owner))
 
     def blocked(self, session_id: bytes, owner: PeerId, nbytes: int) -> Blocked | None:
         """Return who else has to wait if a new elastic session of `nbytes` does, or None if it can be opened now."""
-        asked = self.ask(owner, nbytes, nbytes, is_elastic=True)
+        asked = self.ask(owner, nbytes, nbytes).elastic()
         return self._session_slots.blocked(owner, 1, stranger=asked.stranger) or self.budget.blocked(session_id, asked)
 
     def take_place(self, peer: PeerId) -> Claim:
         """Count a place in the queue against the peer's quota. Raises OutOfCapacity at the limit."""
         return self._places.claim(peer, 1, stranger=self.is_stranger(peer))
 
-    def open_session(
-        self, session_id: bytes, owner: PeerId, first: int, most: int | None = None, *, is_elastic: bool = False
-    ) -> None:
+    def open_session(self, session_id: bytes, owner: PeerId, first: int, most: int | None = None) -> None:
         """Admit a session with `first` bytes of KV cache, which may grow to `most`. Raises OutOfCapacity if it does not fit."""
-        self.admit(session_id, self.ask(owner, first, most, is_elastic=is_elastic))
+        self.admit(session_id, self.ask(owner, first, most))
 
     def admit(self, session_id: bytes, asked: KvAllocation) -> None:
         slot = self._session_slots.claim(asked.owner, 1, stranger=asked.stranger)
@@ -193,20 +191,15 @@ class Quotas:
         return next(filter(None, (self.budget.to_preempt(quiet, waiting) for waiting in self.budget.waiting)), [])
 
     def to_preempt_for(
-        self,
-        quiet: Sequence[bytes],
-        session_id: bytes,
-        owner: PeerId,
-        first: int,
-        most: int | None = None,
-        *,
-        is_elastic: bool = False,
+        self, quiet: Sequence[bytes], session_id: bytes, owner: PeerId, first: int, most: int | None = None
     ) -> list[bytes]:
-        """Return the idle sessions to preempt to admit a new session. Raises OutOfCapacity if it could never fit."""
-        asked = self.ask(owner, first, most, is_elastic=is_elastic)
-        match self._session_slots.blocked(owner, 1, stranger=asked.stranger):
+        return self.in_the_way(quiet, session_id, self.ask(owner, first, most))
+
+    def in_the_way(self, quiet: Sequence[bytes], session_id: bytes, asked: KvAllocation) -> list[bytes]:
+        """Return the idle sessions to preempt to admit a new session."""
+        match self._session_slots.blocked(asked.owner, 1, stranger=asked.stranger):
             case Blocked.PEER:
-                return [each for each in quiet if self._sessions[each].peer == owner][:1]
+                return [each for each in quiet if self._sessions[each].peer == asked.owner][:1]
             case Blocked.STRANGERS:
                 return [each for each in quiet if self._sessions[each].stranger][:1]
             case Blocked.EVERYONE:

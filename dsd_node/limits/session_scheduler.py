@@ -107,7 +107,7 @@ class SessionScheduler:
 
     def on_backend_full(self, session_id: bytes, now: float) -> None:
         """Note that the backend has refused an opening session, for lack of memory that others hold."""
-        if self._budget.sessions[session_id].is_elastic:
+        if session_id not in self._old_peers:
             self._refused_by_backend.add(session_id)
             self._hold_place(session_id, now)
 
@@ -165,7 +165,7 @@ class SessionScheduler:
         growing = self._budget.waiting
         has_stalled = not (has_long_job or self._is_computing(now) or self.opening or self._closing)
         if growing and (has_stalled or len(growing) == self._quotas.sessions):
-            if self._budget.sessions[latest := growing[-1]].is_elastic:
+            if (latest := growing[-1]) not in self._old_peers:
                 self._hold_place(latest, now)
                 return {latest: OutOfCapacity("the session was suspended to free KV cache", "resume it", retry_after=0.0)}
             # An admitted request may be waiting for an old peer's session at a later stage. Its client joins again.
@@ -173,8 +173,8 @@ class SessionScheduler:
                 self.queue.remove(place.session_id, place.peer)
 
         for place, _ in self.queue.heads():
-            needs = place.session_id, place.peer, place.nbytes, place.nbytes
-            preempted = idle[:1] if self._refused_by_backend else self._quotas.to_preempt_for(idle, *needs, is_elastic=True)
+            asked = self._quotas.ask(place.peer, place.nbytes, place.nbytes).elastic()
+            preempted = idle[:1] if self._refused_by_backend else self._quotas.in_the_way(idle, place.session_id, asked)
             if preempted:
                 break
         return {session_id: preemption() for session_id in preempted}

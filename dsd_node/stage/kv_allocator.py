@@ -27,6 +27,7 @@ from dsd_core.membership.ids import PeerId
 from dsd_core.model.draft_head import head_of
 from dsd_core.model.interface import SessionKvCache
 from dsd_core.model.swapping import LONG_PREFIX_TOKENS, PREFILL_COST, Allocation, SwappingSpan
+from dsd_node.limits.kv_budget import KvAllocation
 from dsd_node.limits.quotas import Quotas
 from dsd_node.limits.retry_hints import RETRY_SECONDS
 from dsd_node.limits.session_scheduler import SessionScheduler
@@ -162,7 +163,7 @@ class KvAllocator:
         `context` holds them, unless they are on the disk. Raises OutOfCapacity if the session does not fit, or others wait.
         """
         tokens = wanted.reserved_tokens or self._initial_tokens(wanted, read, context)
-        asked = self._quotas.ask(wanted.owner, *self._nbytes(tokens, wanted.max_tokens), is_elastic=wanted.reserved_tokens > 0)
+        asked = self._ask(wanted, tokens)
         with self.waits.event() as now:
             self.admission.open(session_id, asked, now, is_owner=wanted.is_owners)
         return tokens
@@ -218,8 +219,8 @@ class KvAllocator:
         """Return the idle sessions in `quiet` that must be preempted to admit a new session."""
         if self.admission.queue.waiting or session_id in self._quotas:
             return []
-        nbytes = self._nbytes(wanted.reserved_tokens or self._initial_tokens(wanted, 0), wanted.max_tokens)
-        return self._quotas.to_preempt_for(quiet, session_id, wanted.owner, *nbytes, is_elastic=wanted.reserved_tokens > 0)
+        asked = self._ask(wanted, wanted.reserved_tokens or self._initial_tokens(wanted, 0))
+        return self._quotas.in_the_way(quiet, session_id, asked)
 
     async def open(self, claim: KvClaim) -> SessionKvCache:
         """Allocate the claimed KV cache, starting from its cached prefix if any. After a DsdError, cancel the claim."""
@@ -470,10 +471,11 @@ class KvAllocator:
         held, needed = context.kv_cache.capacity if context else 0, read + GROWTH_TOKENS
         return min(wanted.max_tokens, max(wanted.initial_tokens, min(held, needed) if held >= read + BLOCK else needed))
 
-    def _nbytes(self, first: int, most: int | None) -> tuple[int, int | None]:
-        """Convert a session's initial and maximum KV capacity from tokens to bytes."""
+    def _ask(self, wanted: KvRequest, tokens: int) -> KvAllocation:
+        """Describe in bytes a session that starts with `tokens`. Raises OutOfCapacity if it could never fit."""
         kv_bytes = self._scheduler.span.kv_bytes
-        return kv_bytes(first), kv_bytes(most) if most else None
+        asked = self._quotas.ask(wanted.owner, kv_bytes(tokens), kv_bytes(wanted.max_tokens) if wanted.max_tokens else None)
+        return asked.elastic() if wanted.reserved_tokens else asked
 
     async def _evict_to_fit(self, peer: PeerId | None = None, spared: CachedPrefix | None = None) -> None:
         # An evicted prefix frees less than its size if an older one shares its cells.

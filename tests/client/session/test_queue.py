@@ -115,7 +115,7 @@ async def test_a_lone_request_makes_no_call_to_a_queue(target, monkeypatch):
 async def test_a_cancelled_request_frees_its_place_and_what_earlier_stages_have_reserved(target):
     async with tight(target) as swarm, client_of(swarm, target) as client:
         first, last = (node.service._quotas for node in swarm.nodes)
-        last.open_session(b"another route", "peer", last.total_bytes // 2, last.total_bytes // 2, is_elastic=True)
+        last.admit(b"another route", last.ask("peer", last.total_bytes // 2, last.total_bytes // 2).elastic())
         request = asyncio.create_task(client.generate(LONG, **PLAIN))
         await eventually(lambda: waiting(swarm) == 1)
         assert first.sessions == 1
@@ -272,7 +272,7 @@ async def test_a_queued_request_moves_to_a_replica_that_has_room_first(target, m
         replica.service._quotas.is_private = True
         replica.service._quotas.grant(replica.engine.span.kv_bytes(ROOM))
         for quotas in (node.service._quotas for node in swarm.nodes):
-            quotas.open_session(b"other", "peer", quotas.total_bytes // 2, quotas.total_bytes // 2, is_elastic=True)
+            quotas.admit(b"other", quotas.ask("peer", quotas.total_bytes // 2, quotas.total_bytes // 2).elastic())
         async with client_of(swarm, target) as client:
             request = asyncio.create_task(client.generate(LONG, **PLAIN))
             await eventually(lambda: waiting(swarm) == 1)

@@ -88,7 +88,7 @@ class Crowd:
             place = place or self.scheduler.join(session_id, peer, size, self.now, is_owner=is_owner, resumes=resumes)
             place.lapses_at = self.now + LEASE_SECONDS
             if place.admitted_at is not None and self.chance.random() < 0.7:  # Otherwise it waits at a later stage.
-                self.scheduler.open(session_id, self.quotas.ask(peer, size, most, is_elastic=True), self.now)
+                self.scheduler.open(session_id, self.quotas.ask(peer, size, most).elastic(), self.now)
                 return session_id
             yield
         return None

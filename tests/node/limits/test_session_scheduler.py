@@ -29,7 +29,8 @@ class Stage:
         self.running = self.open("running")
 
     def open(self, name, nbytes=LARGE, *, peer=None, is_elastic=True):
-        self.scheduler.open(name.encode(), self.quotas.ask(peer or name, nbytes, LARGE, is_elastic=is_elastic), self.now)
+        asked = self.quotas.ask(peer or name, nbytes, LARGE)
+        self.scheduler.open(name.encode(), asked.elastic() if is_elastic else asked, self.now)
         activity = SimpleNamespace(frames_here=0, last_frame_at=self.now, progress_at=self.now, computed_at=self.now)
         self.scheduler.start(name.encode(), activity)
         return activity

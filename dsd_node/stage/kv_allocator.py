@@ -16,6 +16,7 @@ from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
+from typing import cast
 from weakref import WeakKeyDictionary
 
 import numpy as np
@@ -129,7 +130,7 @@ class KvAllocator:
         """
         self._sessions = sessions
         self._scheduler = scheduler
-        self._swapping = scheduler.span if isinstance(scheduler.span, SwappingSpan) else None
+        self._swaps = isinstance(scheduler.span, SwappingSpan)
         self._quotas = quotas
         self.admission = SessionScheduler(quotas)
         self.waits = KvWaits(self.admission)
@@ -147,6 +148,11 @@ class KvAllocator:
         """When a preallocated KV cache last held anything."""
         self._renumberings: WeakKeyDictionary[SessionKvCache, int] = WeakKeyDictionary()
         """The number of times that each KV cache's tree tokens were renumbered. Renumbering invalidates a planned copy."""
+
+    @property
+    def _swapping(self) -> SwappingSpan | None:
+        """The span, if it swaps. Only the scheduler refers to it, so that a call which outlives it keeps no weights alive."""
+        return cast(SwappingSpan, self._scheduler.span) if self._swaps else None
 
     @property
     def cached_tokens(self) -> int:

@@ -52,6 +52,11 @@ class SessionTable:
         """Return whether no session has had a frame lately."""
         return self.admission.is_idle(self._now())
 
+    def is_advancing(self) -> bool:
+        """Return whether queueing is worthwhile. A session's frames may be waiting for a slow link to the next stage."""
+        has_frames = any(session.frames_here and session.is_advancing for session in self.running.values())
+        return has_frames or self._scheduler.has_long_job or self.admission.is_advancing(self._now())
+
     def load(self) -> stage_pb2.Load:
         idle = [self.running[session_id] for session_id in self.admission.idle_sessions(self._now())]
         free_bytes = self._quotas.free_bytes + sum(session.kv_cache.nbytes for session in idle)
@@ -106,6 +111,8 @@ class SessionTable:
                     break
             for session in self.running.values():
                 session.draining = True
+            if self.allocator.disk is not None:  # The process may be killed before the answers end.
+                self.allocator.disk.save_due(now, is_urgent=True)
             await asyncio.sleep(DRAIN_POLL_SECONDS)
         await self.allocator.drop_all()
 
@@ -119,10 +126,7 @@ class SessionTable:
         await self.allocator.close()
 
     def check_integrity(self) -> None:
-        """Raise AssertionError unless the KV cache is accounted for. Any task may call this at any time.
-
-        PyTorch can fail it: rather than copy a prefix that a session takes over, it leaves it its larger capacity.
-        """
+        """Raise AssertionError unless the KV cache is accounted for. Any task may call this at any time."""
         self.admission.check_integrity()
         cached = {id(prefix.kv_cache) for prefix in self.allocator.kept}
         for session_id, session in self.running.items():

@@ -7,6 +7,7 @@ copies. The cache grows layer by layer and frees old memory as it goes, so two f
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import chain
 from typing import Any
 
 import numpy as np
@@ -72,6 +73,18 @@ class KvStore:
             raise
         self.capacity = slots
         self.tree.grow(slots)
+
+    def shrink(self, length: int, slots: int) -> None:
+        """Reduce the capacity of a cache that holds only the tree tokens 1 to `length`."""
+        held = self.tree.slots_of(range(1, length + 1))
+        if (held != np.arange(length)).any():  # Freed branches have left gaps.
+            index = torch.tensor(held, device=self._device)
+            for half in chain.from_iterable(self._layers):
+                half[:, :, :length] = half.index_select(2, index)
+        self.capacity, self.tree = slots, TreeSlots(slots)
+        self.tree.begin(length)
+        with suppress(OutOfCapacity):  # as in `grow`
+            self._move(slots)
 
     def copy_from(self, other: "KvStore", line: Sequence[int]) -> None:
         """Fill this empty cache with a path of tree tokens from `other`, renumbered 1, 2, ...

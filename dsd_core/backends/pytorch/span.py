@@ -152,11 +152,13 @@ class Span:
         _store(kv_cache).tree.keep(line)
 
     def resume(self, kv_cache: SessionKvCache, kept: int, tokens: int) -> None:
-        """Reuse the first `kept` tokens of a cached prefix. Nothing is copied unless the cache must grow to `tokens` tokens."""
+        """Reuse the first `kept` tokens of a cached prefix. Nothing is copied unless its capacity differs from `tokens`."""
         store = _store(kv_cache)
         if tokens > store.capacity:
             store.grow(tokens)
         store.tree.keep(range(1, kept + 1))
+        if tokens < store.capacity:
+            store.shrink(kept, max(kept, tokens))
 
     def copy(self, kv_cache: SessionKvCache, line: Sequence[int], tokens: int) -> KvStore:
         store = self.reserve(tokens)

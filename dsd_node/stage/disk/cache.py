@@ -102,13 +102,13 @@ class DiskPrefixCache:
     def used_within(self, seconds: float) -> list[HashedTokens]:
         return self._store.used_within(seconds)
 
-    def save_due(self, now: float) -> None:
-        """Start writing the prefixes in use whose time has come. They stay where they are."""
+    def save_due(self, now: float, *, is_urgent: bool = False) -> None:
+        """Start writing the prefixes in use whose time has come, or all if it `is_urgent`. They stay where they are."""
         if self._saving is not None and not self._saving.done():
             return
         unsaved = list(filter(self.is_unsaved, self.in_use()))
         since = self._unsaved_since = {prefix.caller: self._unsaved_since.get(prefix.caller, now) for prefix in unsaved}
-        overdue = {caller for caller, first in since.items() if now - first >= MAX_UNSAVED_SECONDS}
+        overdue = {caller for caller, first in since.items() if is_urgent or now - first >= MAX_UNSAVED_SECONDS}
         if due := [prefix for prefix in unsaved if now - prefix.since >= SAVE_AFTER_SECONDS or prefix.caller in overdue]:
             self._saving = self._tasks.start(self._save_all(due))
 

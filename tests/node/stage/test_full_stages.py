@@ -1,12 +1,19 @@
 """Real nodes whose KV cache is full, on the virtual clock: drains wait for answers, and idle sessions give way."""
 
 import asyncio
+import weakref
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
+from dsd_core.model.swapping import SwappingSpan
+from dsd_node.limits.quotas import Limits, Quotas
 from dsd_node.placement.serving_plan import ServingPlan
 from dsd_node.sizing import Sizing
+from dsd_node.stage.disk.cache import SAVE_AFTER_SECONDS
+from dsd_node.stage.disk.store import PrefixStore
+from dsd_node.stage.kv_allocator import KvAllocator
 from dsd_node.stage.session_table import SessionTable
 from tests.simulation.machine import Computer
 from tests.simulation.model import SMALL
@@ -24,11 +31,11 @@ def checked(monkeypatch):
     monkeypatch.setattr(SessionTable, "is_idle", lambda table: table.check_integrity() or is_idle(table))
 
 
-async def pipeline(world, monkeypatch, *kv_tokens):
+async def pipeline(world, monkeypatch, *kv_tokens, computer=lambda index: None):
     """Start a stage with each of these KV caches."""
     each = SMALL.num_layers // len(kv_tokens)
     monkeypatch.setattr(ServingPlan, "kv_budget", lambda _, span, *__: span.kv_bytes(kv_tokens[span.layers.start // each]))
-    machines = [world.add(f"stage{index}") for index in range(len(kv_tokens))]
+    machines = [world.add(f"stage{index}", computer(index)) for index in range(len(kv_tokens))]
     for index, machine in enumerate(machines):
         machine.start(SMALL, layers=f"{index * each}:{(index + 1) * each}", prefix_cache_disk_bytes=1 << 20)
     await world.until_served()
@@ -115,3 +122,44 @@ async def test_a_queue_does_not_stand_still_while_a_later_stage_prefills(world, 
         await world.until(lambda: first.computed_rows == 700)
         await asyncio.gather(answer, ask(client, b"b" * 700, 1))
     assert first.computed_rows == last.computed_rows == 2 * 700
+
+
+@pytest.mark.faults("simulation")
+@pytest.mark.parametrize("kv_tokens", [(TIGHT, AMPLE), (AMPLE, TIGHT)])
+@simulated
+async def test_a_queue_does_not_stand_still_while_a_prefill_crosses_a_slow_uplink(world, monkeypatch, kv_tokens):
+    def far_apart(index):
+        return Computer(place=complex(0.02 * index), uplink_bytes_per_second=20e3)
+
+    first, last = await pipeline(world, monkeypatch, *kv_tokens, computer=far_apart)
+    async with world.client(timeout=15) as client:
+        answer = asyncio.create_task(ask(client, b"a" * 700, 1))
+        await world.until(lambda: first.computed_rows)
+        await asyncio.gather(answer, ask(client, b"b" * 700, 1))
+    assert first.computed_rows == last.computed_rows == 2 * 700
+
+
+@simulated
+async def test_a_drain_writes_cached_prefixes_while_an_answer_still_runs(world, monkeypatch):
+    (machine,) = await pipeline(world, monkeypatch, AMPLE)
+    written, commit = [], PrefixStore.commit
+    monkeypatch.setattr(PrefixStore, "commit", lambda *arguments: written.append(commit(*arguments)))
+    async with world.client() as client:
+        await ask(client, b"a" * 300, 1)
+        machine.slowdown = 10
+        answer = asyncio.create_task(ask(client, b"b", 40))
+        await world.until(lambda: machine.computed_rows > 301)
+        assert not written
+        stopped = asyncio.create_task(machine.stop())
+        await world.until(lambda: written, seconds=SAVE_AFTER_SECONDS / 2)
+        assert not answer.done()
+        await asyncio.gather(answer, stopped)
+
+
+async def test_an_allocator_does_not_keep_an_unloaded_span_alive():
+    methods = dict.fromkeys((name for name in dir(SwappingSpan) if not name.startswith("_")), print)
+    scheduler = SimpleNamespace(span=type("Swapping", (), methods)())
+    allocator, span = KvAllocator(scheduler, Quotas(Limits()), 60.0), weakref.ref(scheduler.span)
+    assert allocator._swapping is span()
+    del scheduler.span
+    assert span() is None

@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import os
 import random
 from collections.abc import AsyncGenerator, Callable, Coroutine, Sequence
 from contextlib import suppress
@@ -15,7 +16,7 @@ from dsd_client.peers.drafter_peer import DrafterPeer
 from dsd_client.peers.missing_machines import describe_silence
 from dsd_client.peers.peer_list import WHOLE, PeerList, list_drafters, list_stages
 from dsd_core.address import Address
-from dsd_core.errors import DsdError, NoPeers
+from dsd_core.errors import DsdError, ErrorText, NoPeers
 from dsd_core.membership.departures import Departure
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord
@@ -34,6 +35,7 @@ HEDGE_SECONDS = 0.5
 """How long each of them waits for the one before it in a large swarm, whose lists are worth fetching only once."""
 DRAFTERS_SECONDS = 1.0
 """The timeout for listing drafters, in seconds. It is short because remote drafters are optional."""
+LAN_IS_OFF = ErrorText("$DSD_NO_LAN forbids searching the LAN for this join code", "add an address: --join CODE@HOST")
 LAN_DELAY_SECONDS = 0.5
 """The head start of the known peers over a search of the LAN, in seconds."""
 LAN_SECONDS = 4.0
@@ -67,7 +69,8 @@ class PeerDiscovery:
         """
         ask = partial(self._stages_at, manifest_hash=manifest_hash, limit=limit, wanted=wanted)
         queries: list[Query[PeerList]] = [partial(ask, contact) for contact in self._sample_contacts()]
-        if self._seeds.may_be_on_lan:
+        is_lan_off = os.environ.get("DSD_NO_LAN", "").strip().lower() in ("1", "true", "t", "yes", "y", "on")  # as for a flag
+        if self._seeds.may_be_on_lan and not is_lan_off:
             queries.append(partial(self._stages_on_lan, ask, delay=LAN_DELAY_SECONDS if queries else 0.0))
         answers = self._answers
         found = await _first_answer(queries, self._hedge_seconds)
@@ -78,7 +81,7 @@ class PeerDiscovery:
             self._dialler.learn([*found.suspected, *found.alive, *found.relays])
             self.departed = found.departed
         elif self._seeds.code and self._seeds.may_be_on_lan and not self._dialler.answered:
-            raise NoPeers(NOT_ON_LAN)
+            raise NoPeers(LAN_IS_OFF if is_lan_off else NOT_ON_LAN)
         return found
 
     async def _stages_on_lan(self, list_at: Callable[[Contact], Coroutine[object, object, PeerList]], delay: float) -> PeerList:

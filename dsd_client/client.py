@@ -68,6 +68,7 @@ from dsd_core.decoding.choice.target import Grammar
 from dsd_core.disk.sweeping import sweep_if_due
 from dsd_core.errors import DsdError, ErrorText, TimedOut, UsageError
 from dsd_core.model.compute_thread import ComputeThread
+from dsd_core.model.interface import Model
 from dsd_core.network.banned_peers import StruckPeers
 from dsd_core.pipelines.needs import SwarmModel
 from dsd_core.tasks import cancel_all, run_shielded
@@ -184,14 +185,14 @@ class Client:
         swarm = self._swarm = self._choice.connect()
         cleanup.push_async_callback(swarm.close)
         prefixes = PrefixIndex.load(self._choice.data_dir) if self._keeps else None
-        model = await self._choice.open_model(swarm)
+        model = await self._open_model(swarm)
         images = ImageEncoder.of(model, self._mmproj, self._image_max_tokens)
         models.push_async_callback(asyncio.to_thread, images.close)
         if self._mmproj is not None:
             await asyncio.to_thread(images.projector)  # A wrong name is reported now, not at the first image.
         target = await asyncio.to_thread(TargetModel.of, model)
         models.push_async_callback(asyncio.to_thread, target.close)
-        self._context_length = await swarm.context_length(target.shape, patience=self._timeout)
+        self._context_length = await self._first_context_length(swarm, target)
         auditor = self._start_auditor(swarm, target, cleanup) if self._audits else None
         self._opened = SessionOpener(swarm, target, images, prefixes, auditor, self._timeout)
         await asyncio.to_thread(sweep_if_due)  # A machine without a node has caches too.
@@ -201,6 +202,12 @@ class Client:
         )
         self._drafter = await asyncio.to_thread(self._load_drafter, self._drafts)
         models.push_async_callback(self._unload_draft_model)
+
+    async def _open_model(self, swarm: Swarm) -> Model:
+        return await self._choice.open_model(swarm)
+
+    async def _first_context_length(self, swarm: Swarm, target: TargetModel) -> int:
+        return await swarm.context_length(target.shape, patience=self._timeout)
 
     def _start_auditor(self, swarm: Swarm, target: TargetModel, cleanup: AsyncExitStack) -> Auditor:
         auditor = Auditor(

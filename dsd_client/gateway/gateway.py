@@ -90,17 +90,27 @@ class Gateway:
         with model.in_use():
             yield model
 
+    @asynccontextmanager
+    async def reading(self, name: str | None) -> AsyncIterator[ServedModel]:
+        """Do the same for a request that generates nothing, which is not worth a switch."""
+        model = await self.picker.unserved(name) or await self.picker.get(name)
+        with model.in_use():
+            yield model
+
     def preprocessor(self, model: ServedModel) -> Preprocessor:
         return Preprocessor(model, self.config, self._queues)
 
     async def prepare(self, request: InferenceRequest, caller: str = "") -> GenerationRequest:
         """Validate and tokenise a request. Raises DsdError if it is invalid, naming the field as the request's API does."""
+        if unserved := await self.picker.unserved(request.model):  # An invalid request must not cost others their model.
+            with unserved.in_use():
+                await self.preprocessor(unserved).prepare(request, caller)
         async with self.using(request.model) as model:
             return await self.preprocessor(model).prepare(request, caller)
 
     async def tokenize(self, request: InferenceRequest, caller: str = "") -> Sequence[int]:
         """Return the token ids of a chat's prompt, even if it exceeds the context length. Raises like `prepare`."""
-        async with self.using(request.model) as model:
+        async with self.reading(request.model) as model:
             return await self.preprocessor(model).tokenize(request, caller)
 
     # -- completions -------------------------------------------------------------------------------------------------

@@ -45,12 +45,12 @@ async def find_target(model: str | None, swarm: Swarm) -> Model:
     return await open_served(served[0], swarm) if served else await asyncio.to_thread(find_wanted, None)
 
 
-async def open_served(wanted: SwarmModel, swarm: Swarm) -> Model:
-    """Open a model of the swarm from this machine, the hub or peers.
+async def open_served(wanted: SwarmModel, swarm: Swarm, root: str = "") -> Model:
+    """Open a model of the swarm from this machine, the hub or peers. `root`, if given, is from the founder.
 
     Raises ModelNotFound if none has it, and NoPeers if the peers that share it do not deliver yet.
     """
-    return await asyncio.to_thread(_peer_models(swarm).find_served, wanted)
+    return await asyncio.to_thread(_peer_models(swarm).find_served, wanted, root)
 
 
 async def _find_named(name: str, swarm: Swarm) -> Model:

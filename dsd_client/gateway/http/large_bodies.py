@@ -59,7 +59,7 @@ class LargeBodies:
         """Raise PromptTooLong if more messages have text than the context has tokens. Validating them would take a second."""
         if len(history) < MIN_COUNTED_MESSAGES or not isinstance(name, str | None):
             return
-        async with self._gateway.using(name) as model:
+        async with self._gateway.reading(name) as model:
             context = await model.client.context_length()
         with_text = sum(1 for _ in islice(filter(_has_text, history), context + 1))
         if with_text > context:

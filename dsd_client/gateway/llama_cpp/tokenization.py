@@ -85,7 +85,7 @@ def tokenization_routes(gateway: Gateway) -> APIRouter:
     async def tokenize(body: TokenizeRequest, request: Request) -> Response:
         if sum(given is not None for given in (body.content, body.prompt, body.messages)) != 1:
             raise InvalidRequest("send exactly one of content, prompt and messages", "content")
-        async with gateway.using(body.model) as model:
+        async with gateway.reading(body.model) as model:
             target, preprocessor = model.client.target, gateway.preprocessor(model)
             if body.messages:
                 ids = await preprocessor.tokenize(body.as_inference(), caller_of(request))
@@ -96,7 +96,7 @@ def tokenization_routes(gateway: Gateway) -> APIRouter:
 
     @routes.post("/detokenize")
     async def detokenize(body: DetokenizeRequest) -> Detokenized:
-        async with gateway.using(body.model) as model:
+        async with gateway.reading(body.model) as model:
             target = model.client.target
             if max(body.tokens, default=0) >= target.shape.vocab_size:
                 raise InvalidRequest(f"tokens has ids outside the vocabulary of {target.shape.vocab_size}", "tokens")
@@ -106,7 +106,7 @@ def tokenization_routes(gateway: Gateway) -> APIRouter:
     @routes.get("/tokenizer_info")
     async def tokenizer_info(model: str | None = None) -> TokenizerInfo:
         """Return the special tokens and the chat template, with which lm-eval needs no tokenizer of its own."""
-        target = (await gateway.picker.get(model)).client.target
+        target = (await gateway.picker.unserved(model) or await gateway.picker.get(model)).client.target
         bos, eos, pad = (getattr(target.tokenizer, f"{name}_token_id", None) for name in ("bos", "eos", "pad"))
         bos, eos, pad = (None if token is None else text_of(target.tokenizer, token) for token in (bos, eos, pad))
         return {"bos_token": bos, "eos_token": eos, "pad_token": pad, "chat_template": target.tokenizer.chat_template}

@@ -96,7 +96,7 @@ class ModelPicker:
             missing = f"{stored.missing_layers} of its {stored.description.num_layers} layers"
             cause = f"{name!r} is only partly stored: the machines that are on lack {missing}"
             advice = "a request never downloads, so start the machine that has them, or run `dsd use` on the founder"
-            raise (ModelNotFound if inventory.is_final else NotReady)(f"{cause}; {advice}")
+            raise (ModelNotFound if inventory.is_final else NotReady)(cause, advice)
         return stored
 
     def _offered(self, inventory: Inventory) -> dict[str, StoredModel]:
@@ -146,6 +146,13 @@ class ModelPicker:
             if not (offered := self._offered(self._inventory)):
                 raise
             raise type(error)(f"{error}, and a request can switch to {' or '.join(map(repr, offered))}") from None
+
+    async def unserved(self, name: str | None) -> ServedModel | None:
+        """Return the model that `get` would switch to, for reading a request only, or None if there is no such model."""
+        if (stored := await self._find_patiently(name)) and not self._is_ordered(stored.model):
+            with suppress(DsdError):  # Peers may offer its tokenizer only once they serve it.
+                return await self.router.pool.load_stored(stored)
+        return None
 
     @contextmanager
     def answering(self, model: ServedModel) -> Iterator[None]:

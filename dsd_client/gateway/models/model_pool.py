@@ -11,11 +11,13 @@ from contextlib import AsyncExitStack
 from typing import Any
 
 from dsd_client.client import Client
-from dsd_client.gateway.models.served_model import ServedModel
+from dsd_client.gateway.models.served_model import ServedModel, advertised_name
+from dsd_client.gateway.models.stored_client import StoredClient
 from dsd_core.errors import ErrorText, NoPeers, OutOfCapacity, PeerLost, TimedOut, UsageError, VocabularyMismatch
 from dsd_core.membership.record import ModelIdentity, PeerRecord, is_same_model
 from dsd_core.network.joining.last_swarm import LastSwarm
-from dsd_core.pipelines.needs import SwarmModel
+from dsd_core.pipelines.needs import SwarmModel, ordered_model
+from dsd_core.pipelines.switch.stored import StoredModel
 from dsd_core.tasks import cancel_all
 
 log = logging.getLogger(__name__)
@@ -43,13 +45,16 @@ class ModelPool:
         """The model that the gateway started with, which a named projector belongs to."""
         self.default: ServedModel | None = None
         """The model that is never evicted."""
+        self._opening_stored = asyncio.Lock()
 
     @property
     def loaded(self) -> list[ServedModel]:
-        return [model for model in self._open if not model.is_retired]
+        return [model for model in self._open if not model.is_retired and not isinstance(model.client, StoredClient)]
 
     def add(self, model: ServedModel) -> None:
         self._first = self._first or model.client.target.shape
+        for other in self._open:
+            other.is_retired |= isinstance(other.client, StoredClient)
         self._open.append(model)
 
     def find(self, wanted: ModelIdentity) -> ServedModel | None:
@@ -65,6 +70,23 @@ class ModelPool:
             self._loads[key] = asyncio.create_task(self._load(wanted, name, holders))
             self._loads[key].add_done_callback(lambda task: self._on_load_ended(key, task))
         return await asyncio.shield(self._loads[key])  # Other requests may wait for the same load.
+
+    async def load_stored(self, stored: StoredModel) -> ServedModel:
+        """Return a model that can only read requests. The latest one stays open until any other is loaded."""
+        async with self._opening_stored:
+            for model in self._open:
+                if isinstance(model.client, StoredClient) and model.client.stored == stored and not model.is_retired:
+                    return model
+            cleanup = AsyncExitStack()
+            client = await cleanup.enter_async_context(StoredClient(stored, self._options_for(ordered_model(stored.model))))
+            self.add(model := ServedModel(client, advertised_name(stored.model.name), cleanup))
+            return model
+
+    def _options_for(self, wanted: SwarmModel) -> dict[str, Any]:
+        options = {**self._options, "model": wanted}
+        if options.get("mmproj") != "none" and not (self._first and is_same_model(self._first, wanted)):
+            options.pop("mmproj", None)
+        return options
 
     def _on_load_ended(self, key: tuple[str, str], task: asyncio.Task[ServedModel]) -> None:
         if task.cancelled() or task.exception() is None:
@@ -83,9 +105,7 @@ class ModelPool:
 
     async def _load(self, wanted: SwarmModel, name: str, holders: Sequence[PeerRecord]) -> ServedModel:
         await self.close_unused()
-        cleanup, options = AsyncExitStack(), {**self._options, "model": wanted}
-        if options.get("mmproj") != "none" and not (self._first and is_same_model(self._first, wanted)):
-            options.pop("mmproj", None)
+        cleanup, options = AsyncExitStack(), self._options_for(wanted)
         try:
             client = await _open_client(options, cleanup)
         except (NoPeers, PeerLost, TimedOut):  # The seed peers that the gateway was started with may be gone by now.
@@ -98,7 +118,7 @@ class ModelPool:
 
     async def close_unused(self) -> None:
         """Close the models without requests that are retired, or have been idle for IDLE_SECONDS."""
-        for model in self.loaded:
+        for model in self._open:
             if model is not self.default and not model.requests and time.monotonic() - model.used_at > IDLE_SECONDS:
                 model.is_retired = True
         while model_to_close := next((model for model in self._open if model.is_retired and not model.requests), None):

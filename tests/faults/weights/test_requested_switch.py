@@ -156,3 +156,23 @@ async def test_a_copy_of_the_served_file_is_accepted_and_an_edit_that_the_finger
         assert (refused.exit_code, "differs too little" in refused.detail) == (UsageError.exit_code, True)
         assert (await swarm.use(str(copy))).detail == f"the swarm serves {copy}"
         assert await swarm.answer(str(copy))
+
+
+async def test_counting_tokens_and_invalid_requests_switch_nothing(started):
+    hello = [{"role": "user", "content": "Hello"}]
+    requests = [
+        ("/tokenize", {"content": "Hello"}, 200),
+        ("/detokenize", {"tokens": [50]}, 200),
+        ("/v1/messages/count_tokens", {"messages": hello}, 200),
+        ("/v1/completions", {"prompt": [5] * 50_000}, 400),
+        ("/v1/completions", {"prompt": [10**8]}, 400),
+        ("/v1/chat/completions", {"messages": hello * 10_000}, 400),
+    ]
+    async with started(LARGE) as swarm:
+        assert (await swarm.use(SMALL)).step == Step.DONE
+        async with gateway_of(swarm) as http:
+            for path, body, status in requests:
+                response = await http.post(path, json={"model": LARGE, **body})
+                assert response.status_code == status, response.text
+            assert (await http.get("/tokenizer_info", params={"model": LARGE})).json()["eos_token"]
+            assert [await answering(http, name) for name in (None, LARGE, None)] == [SMALL, LARGE, LARGE]

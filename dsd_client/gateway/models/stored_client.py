@@ -1,0 +1,31 @@
+"""A client of a model that is stored but not served. It tokenizes and validates requests, and needs no pipeline."""
+
+from collections.abc import Mapping
+from typing import Any
+
+from dsd_client.client import Client
+from dsd_client.peers.model_choice import open_served
+from dsd_client.peers.swarm import Swarm
+from dsd_client.target_model import TargetModel
+from dsd_core.model.interface import Model
+from dsd_core.pipelines.needs import ordered_model
+from dsd_core.pipelines.switch.stored import StoredModel
+
+
+class StoredClient(Client):
+    def __init__(self, stored: StoredModel, options: Mapping[str, Any]) -> None:
+        super().__init__(**{**options, "drafter": "none", "audit": None, "keep": False})
+        self.stored = stored
+
+    async def context_length(self) -> int:
+        return self.stored.context_tokens
+
+    async def is_too_old_for(self, protocol: int) -> bool:
+        return False
+
+    async def _open_model(self, swarm: Swarm) -> Model:
+        await swarm.roster.served_models(wait=False)  # Peers may have to send the header.
+        return await open_served(ordered_model(self.stored.model), swarm, self.stored.model.weights_root)
+
+    async def _first_context_length(self, swarm: Swarm, target: TargetModel) -> int:
+        return self.stored.context_tokens

@@ -13,10 +13,10 @@ from click.testing import CliRunner
 
 from dsd_core import errors
 from dsd_core.address import Address
-from dsd_core.errors import DsdError, Fault, NoPeers, OutOfCapacity, PeerLost, ProtocolError, Refused, TimedOut
+from dsd_core.errors import Code, DsdError, Fault, NoPeers, OutOfCapacity, PeerLost, ProtocolError, Refused, TimedOut
 from dsd_core.network.channels import MAX_MESSAGE_BYTES, SERVER_OPTIONS
 from dsd_core.network.rpc.stubs import stage_stub
-from dsd_core.network.status import MAX_RETRY_SECONDS, abort, error_of, errors_of, unreachable
+from dsd_core.network.status import ERROR_KEY, LOADING, MAX_RETRY_SECONDS, abort, error_of, errors_of, unreachable
 from dsd_core.network.transport import Plaintext
 from dsd_core.wire.v1 import stage_pb2, stage_pb2_grpc
 
@@ -78,6 +78,21 @@ async def test_a_local_error_class_sent_by_a_peer_becomes_refused(
     service.error = kind("your disk is full; make room")
     found = await failure_of(address)
     assert (type(found), str(found)) == (Refused, "your disk is full; make room")
+
+
+@pytest.mark.parametrize(("cause", "code"), [("any; words", Code.PRIVATE_SWARM), (LOADING, "refused")])
+async def test_code_and_remedy_travel_apart_from_the_words(server: tuple[Failing, Address], cause: str, code: str) -> None:
+    service, address = server
+    service.error = Refused(cause, "run `é; b`", code=code)
+    found = await failure_of(address)
+    assert (found.code, found.cause, found.remedy) == (code, cause, "run `é; b`")
+
+
+def test_the_error_of_a_released_peer_is_read_from_its_words() -> None:
+    metadata = grpc.aio.Metadata((ERROR_KEY, "Refused"))
+    failure = grpc.aio.AioRpcError(grpc.StatusCode.FAILED_PRECONDITION, metadata, metadata, "this swarm is private; join it")
+    found = error_of(failure, "the peer")
+    assert (found.code, found.cause, found.remedy) == (Code.PRIVATE_SWARM, "this swarm is private", "join it")
 
 
 @pytest.mark.parametrize("seconds", [None, 0.0, 2.5, 60.0])

@@ -31,13 +31,13 @@ def checked(monkeypatch):
     monkeypatch.setattr(SessionTable, "is_idle", lambda table: table.check_integrity() or is_idle(table))
 
 
-async def pipeline(world, monkeypatch, *kv_tokens, computer=lambda index: None):
+async def pipeline(world, monkeypatch, *kv_tokens, model=SMALL, computer=lambda index: None):
     """Start a stage with each of these KV caches."""
     each = SMALL.num_layers // len(kv_tokens)
     monkeypatch.setattr(ServingPlan, "kv_budget", lambda _, span, *__: span.kv_bytes(kv_tokens[span.layers.start // each]))
     machines = [world.add(f"stage{index}", computer(index)) for index in range(len(kv_tokens))]
     for index, machine in enumerate(machines):
-        machine.start(SMALL, layers=f"{index * each}:{(index + 1) * each}", prefix_cache_disk_bytes=1 << 20)
+        machine.start(model, layers=f"{index * each}:{(index + 1) * each}", prefix_cache_disk_bytes=1 << 20)
     await world.until_served()
     return machines
 
@@ -131,7 +131,7 @@ async def test_a_queue_does_not_stand_still_while_a_prefill_crosses_a_slow_uplin
     def far_apart(index):
         return Computer(place=complex(0.02 * index), uplink_bytes_per_second=20e3)
 
-    first, last = await pipeline(world, monkeypatch, *kv_tokens, computer=far_apart)
+    first, last = await pipeline(world, monkeypatch, *kv_tokens, model=replace(SMALL, hidden_size=2048), computer=far_apart)
     async with world.client(timeout=15) as client:
         answer = asyncio.create_task(ask(client, b"a" * 700, 1))
         await world.until(lambda: first.computed_rows)

@@ -279,3 +279,16 @@ def test_closing_a_cached_prefix_frees_its_memory(span: Span) -> None:
         memory.close()
         assert memory.closed
         assert memory.nbytes == 0
+
+
+@pytest.mark.parametrize("span", ["torch llama", "torch gemma3_text"], indirect=True)
+def test_a_resumed_prefix_gives_back_the_capacity_that_was_not_reserved(span: Span) -> None:
+    session = Session(span, 300)
+    session.read(TEXT[:10])
+    session.read(OTHER[:25], after=10)
+    session.read(TEXT[10:30], after=10)  # in slots beyond the new capacity
+    session.keep([*range(1, 11), *range(36, 56)])
+    span.resume(session.memory, 30, 40)
+    assert (session.memory.capacity, session.memory.nbytes) == (40, span.kv_bytes(40))
+    np.testing.assert_allclose(Session(span, session.memory, 30).read(TEXT[30:40]), alone(span, TEXT[:40])[30:], **NEARLY)
+    session.memory.close()

@@ -4,12 +4,13 @@
 """
 
 import asyncio
+import json
 import signal
 import subprocess
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, Self
 
 KILL = getattr(signal, "SIGKILL", signal.SIGTERM)
 """On Windows, SIGTERM kills."""
@@ -57,6 +58,31 @@ async def run_to_end(*command: str | Path, seconds: float | None = None, **optio
     async with spawn_async(*command, stop=KILL, stdout=subprocess.PIPE, **options) as process:
         output, errors = await asyncio.wait_for(process.communicate(), seconds)
         return subprocess.CompletedProcess(command, await process.wait(), output.decode(), (errors or b"").decode())
+
+
+class JsonProcess:
+    """A process that answers each line of JSON with another during `async with`, and ends with its input."""
+
+    def __init__(self, *command: object, **options: Any) -> None:
+        self._running = spawn_async(*map(str, command), stop=None, stdin=subprocess.PIPE, stdout=subprocess.PIPE, **options)
+
+    async def __aenter__(self) -> Self:
+        self._process = await self._running.__aenter__()
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self._running.__aexit__(None, None, None)
+
+    async def ask(self, request: object) -> Any:
+        assert self._process.stdin is not None
+        self._process.stdin.write(json.dumps(request).encode() + b"\n")
+        return await self.read()
+
+    async def read(self) -> Any:
+        assert self._process.stdout is not None
+        if not (line := await self._process.stdout.readline()):
+            raise RuntimeError("a process has ended without an answer; see its error above")
+        return json.loads(line)
 
 
 def _send(process: asyncio.subprocess.Process, number: int) -> None:

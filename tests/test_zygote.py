@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.processes import KILL, spawn
+
 MODULE = [sys.executable, "-m", "dsd_client"]
 PROGRAM = [str(Path(sys.executable).with_name("dsd-client"))]
 """It is not forked: it is started by another name."""
@@ -41,10 +43,9 @@ def test_a_command_uses_its_own_hub_cache(tmp_path: Path) -> None:
 
 def test_a_forked_command_has_its_own_directory_session_and_exit_status(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "dsd_node", "start", "--listen", "127.0.0.1:0", "--no-lan", "--json", "--data-dir", "here"]
-    with subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.PIPE, start_new_session=True) as node:
+    with spawn(command, stop=KILL, cwd=tmp_path, stdout=subprocess.PIPE, start_new_session=True) as node:
         assert node.stdout is not None
         assert b"ready" in node.stdout.readline()
         assert (tmp_path / "here").is_dir()
         assert os.getsid(node.pid) == node.pid
-        node.kill()
     assert node.returncode == -signal.SIGKILL

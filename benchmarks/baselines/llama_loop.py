@@ -4,7 +4,6 @@ It decodes greedily, one forward pass per token, with the library that nodes use
 its runs can alternate with the swarm's.
 """
 
-import asyncio
 import ctypes as C
 import json
 import os
@@ -15,6 +14,7 @@ from typing import Any
 
 import numpy as np
 
+from benchmarks.processes import JsonProcess
 from dsd_core.backends.llama_cpp.native.layouts import Batch
 from dsd_core.backends.llama_cpp.native.library import OnLog, find, open_library
 
@@ -22,28 +22,12 @@ POSITIONS = 4096
 _silence = OnLog(lambda level, text, data: None)
 
 
-class LlamaLoop:
+class LlamaLoop(JsonProcess):
     """An async context manager for the llama.cpp baseline process."""
 
     def __init__(self, model: str, threads: int, max_sequences: int = 64) -> None:
-        self._max_sequences = max_sequences
-        self._model = model
-        self._threads = threads
-        self._process: asyncio.subprocess.Process
-
-    async def __aenter__(self) -> "LlamaLoop":
-        self._process = await asyncio.create_subprocess_exec(
-            sys.executable, "-m", "benchmarks.baselines.llama_loop", self._model, str(self._threads), str(self._max_sequences),
-            stdin=asyncio.subprocess.PIPE,
-            stdout=asyncio.subprocess.PIPE,
-            env=os.environ | {"OMP_NUM_THREADS": str(self._threads)},
-        )  # fmt: skip
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        assert self._process.stdin is not None
-        self._process.stdin.close()
-        await self._process.wait()
+        environment = os.environ | {"OMP_NUM_THREADS": str(threads)}
+        super().__init__(sys.executable, "-m", __name__, model, threads, max_sequences, env=environment)
 
     async def tpot_seconds(self, prompt: Sequence[int], new_tokens: int, *, sequences: int = 1) -> float:
         """Return the seconds per decode step for a batch of `sequences` sequences, excluding prefill."""
@@ -54,10 +38,7 @@ class LlamaLoop:
         return await self._ask("prefill", list(prompt))
 
     async def _ask(self, *request: object) -> float:
-        assert self._process.stdin is not None
-        assert self._process.stdout is not None
-        self._process.stdin.write(json.dumps(request).encode() + b"\n")
-        return float(await self._process.stdout.readline())
+        return float(await self.ask(request))
 
 
 class _Model:

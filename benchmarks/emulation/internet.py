@@ -2,7 +2,7 @@
 
     with Internet(HOME_UPLINK) as internet:
         first, second = internet.host(), internet.host(nat=Nat.PORT_PRESERVING)
-        subprocess.Popen(first.command("dsd-node", ...))
+        spawn(first.command("dsd-node", ...))
         first.set_uplink(replace(HOME_UPLINK, mbit=2))
 
 A host has one uplink for all of its peers, and its downlink is unlimited. TCP is the kernel's, locked to Cubic, which Windows
@@ -21,6 +21,9 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import astuple, dataclass
 from enum import Enum
 from pathlib import Path
+from subprocess import PIPE
+
+from benchmarks.processes import spawn
 
 SOURCE = Path(__file__).with_suffix(".c")
 CLONE_NEWNET = 0x40000000
@@ -167,15 +170,15 @@ class Internet:
         return private
 
 
-class _Links:
+class _Links(ExitStack):
     """The process that forwards the packets. It ends with its standard input, so also when this process is killed."""
 
     def __init__(self) -> None:
+        super().__init__()
         with tempfile.TemporaryDirectory() as folder:
             _run("cc", "-O2", str(SOURCE), "-o", f"{folder}/internet", "-lm")
-            self._process = subprocess.Popen(
-                [f"{folder}/internet"], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, process_group=0
-            )
+            links = spawn([f"{folder}/internet"], stop=None, stdin=PIPE, stdout=PIPE, text=True, process_group=0)
+            self._process = self.enter_context(links)
 
     def ask(self, *words: object) -> list[int]:
         assert self._process.stdin is not None
@@ -185,9 +188,6 @@ class _Links:
         if not answer:
             raise RuntimeError(f"the emulated links ended at the command {words}")
         return [int(word) for word in answer.split()]
-
-    def close(self) -> None:
-        self._process.communicate()
 
 
 def unavailable() -> str | None:

@@ -9,19 +9,19 @@ import sys
 from collections.abc import Sequence
 from typing import Any
 
+from benchmarks.processes import JsonProcess
 from dsd_client.emulation.link import Link, precise_loop
 from dsd_core.address import Address
 
 ANSWER_SECONDS = 10.0
 
 
-class LinkProcess:
+class LinkProcess(JsonProcess):
     """An async context manager for a process that runs `count` emulated links."""
 
     def __init__(self, count: int, *, delay: float = 0.0) -> None:
-        self._count = count
+        super().__init__(sys.executable, "-m", __name__, count, start_new_session=True)
         self._delay = delay
-        self._process: asyncio.subprocess.Process
         self.addresses: list[Address] = []
         """The links' listening addresses, which the nodes announce."""
 
@@ -37,36 +37,21 @@ class LinkProcess:
         return [["--listen", str(target), "--announce", str(address)] for target, address in pairs]
 
     async def __aenter__(self) -> "LinkProcess":
-        self._process = await asyncio.create_subprocess_exec(
-            sys.executable, "-m", "benchmarks.emulation.link_process", str(self._count),
-            stdin=asyncio.subprocess.PIPE,
-            stdout=asyncio.subprocess.PIPE,
-            start_new_session=True,
-        )  # fmt: skip
+        await super().__aenter__()
         try:
-            self.addresses = [Address("127.0.0.1", port) for port in await self._answer()]
+            self.addresses = [Address("127.0.0.1", port) for port in await self.read()]
             await self.set_delay(self._delay)
         except BaseException:
             await self.__aexit__()
             raise
         return self
 
-    async def __aexit__(self, *_: object) -> None:
-        """Stop the process by closing its stdin, which also happens if this process is killed."""
-        assert self._process.stdin is not None
-        self._process.stdin.close()
-        await self._process.wait()
-
     async def set_delay(self, seconds: float) -> None:
         """Set the one-way delay of all links."""
-        assert self._process.stdin is not None
-        self._process.stdin.write(json.dumps(seconds).encode() + b"\n")
-        assert await self._answer() == seconds
+        assert await self.ask(seconds) == seconds
 
-    async def _answer(self) -> Any:
-        assert self._process.stdout is not None
-        async with asyncio.timeout(ANSWER_SECONDS):
-            return json.loads(await self._process.stdout.readline())
+    async def read(self) -> Any:
+        return await asyncio.wait_for(super().read(), ANSWER_SECONDS)
 
 
 async def serve(count: int) -> None:

@@ -3,7 +3,6 @@
 mtmd tokenizes the prompt, encodes the images and feeds the model, as in `llama-mtmd-cli`. Decoding is greedy.
 """
 
-import asyncio
 import base64
 import ctypes as C
 import io
@@ -18,6 +17,7 @@ from typing import Any
 import numpy as np
 from PIL import Image
 
+from benchmarks.processes import JsonProcess
 from dsd_core.backends.llama_cpp.native.layouts import Batch
 from dsd_core.backends.llama_cpp.native.library import find, open_library
 from dsd_core.backends.llama_cpp.worker.error_log import on_log
@@ -37,30 +37,16 @@ class Evaluation:
     seconds_to_first_token: float
 
 
-class MtmdLoop:
+class MtmdLoop(JsonProcess):
     """An async context manager for the baseline process. `max_tokens` is llama.cpp's `--image-max-tokens`."""
 
     def __init__(self, model: object, projector: object, threads: int = 1, max_tokens: int = -1) -> None:
-        self._arguments = [str(each) for each in (model, projector, threads, max_tokens)]
-        self._process: asyncio.subprocess.Process
-
-    async def __aenter__(self) -> "MtmdLoop":
-        pipe, command = asyncio.subprocess.PIPE, (sys.executable, "-m", __name__, *self._arguments)
-        self._process = await asyncio.create_subprocess_exec(*command, stdin=pipe, stdout=pipe)
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        assert self._process.stdin is not None
-        self._process.stdin.close()
-        await self._process.wait()
+        super().__init__(sys.executable, "-m", __name__, model, projector, threads, max_tokens)
 
     async def evaluate(self, prompt: str, files: Sequence[bytes], new_tokens: int, forced: Sequence[int] = ()) -> Evaluation:
         """Generate `new_tokens` tokens, past any end token. `forced` continues the text in place of the first choices."""
-        assert self._process.stdin is not None
-        assert self._process.stdout is not None
         request = [prompt, [base64.b64encode(file).decode() for file in files], new_tokens, list(forced)]
-        self._process.stdin.write(json.dumps(request).encode() + b"\n")
-        return Evaluation(*json.loads(await self._process.stdout.readline()))
+        return Evaluation(*await self.ask(request))
 
 
 class _Model:

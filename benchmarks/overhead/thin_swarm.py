@@ -64,28 +64,15 @@ class Cost:
 @asynccontextmanager
 async def swarm_process(checkout: Path, setup: Setup) -> AsyncIterator[Callable[[Request], Awaitable[Cost]]]:
     """Start the nodes and the client of `checkout`, and yield a function that runs a request there."""
-    process = await asyncio.create_subprocess_exec(
-        sys.executable, "-P", __file__, json.dumps(asdict(setup)),
-        stdin=asyncio.subprocess.PIPE,
-        stdout=asyncio.subprocess.PIPE,
-        cwd=checkout,
-        env=os.environ | {"PYTHONPATH": str(checkout), "OMP_NUM_THREADS": str(setup.threads)},
-    )  # fmt: skip
-    requests, replies = process.stdin, process.stdout
-    assert requests is not None
-    assert replies is not None
+    from benchmarks.processes import JsonProcess  # This file also runs in earlier checkouts, which lack it.
 
-    async def generate(request: Request) -> Cost:
-        requests.write(json.dumps(asdict(request)).encode() + b"\n")
-        if not (line := await replies.readline()):
-            raise RuntimeError(f"the swarm of {checkout} has ended; see its error above")
-        return Cost(**json.loads(line))
+    environment = os.environ | {"PYTHONPATH": str(checkout), "OMP_NUM_THREADS": str(setup.threads)}
+    async with JsonProcess(sys.executable, "-P", __file__, json.dumps(asdict(setup)), cwd=checkout, env=environment) as process:
 
-    try:
+        async def generate(request: Request) -> Cost:
+            return Cost(**await process.ask(asdict(request)))
+
         yield generate
-    finally:
-        requests.close()
-        await process.wait()
 
 
 async def _serve(setup: Setup) -> None:

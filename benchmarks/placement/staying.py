@@ -10,7 +10,6 @@ target is no move. It needs CPU affinity, which macOS lacks.
 import argparse
 import asyncio
 import itertools
-import subprocess
 import sys
 import tempfile
 import time
@@ -23,6 +22,7 @@ import psutil
 from rich.console import Console
 from rich.table import Table
 
+from benchmarks.processes import KILL, spawn
 from benchmarks.serving.switch import MODELS, STEP_SECONDS, two_machines, use
 from dsd_core.tasks import in_background
 
@@ -72,12 +72,8 @@ def _pin(home: Path, cores: list[int]) -> None:
 @contextmanager
 def busy_processes(count: int) -> Iterator[list[psutil.Process]]:
     with ExitStack() as cleanup:
-        processes = []
-        for _ in range(count):
-            process = cleanup.enter_context(subprocess.Popen([sys.executable, "-S", "-c", "while True: pass"]))
-            cleanup.callback(process.kill)
-            processes.append(psutil.Process(process.pid))
-        yield processes
+        command = [sys.executable, "-S", "-c", "while True: pass"]
+        yield [psutil.Process(cleanup.enter_context(spawn(command, stop=KILL)).pid) for _ in range(count)]
 
 
 async def _change_sides(busy: Sequence[psutil.Process], sides: Sequence[list[int]], spell_seconds: float) -> None:

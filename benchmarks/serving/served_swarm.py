@@ -5,6 +5,7 @@ The file is run by its path, with the checkout as the working directory. It impo
 
 import argparse
 import asyncio
+import json
 import os
 import sys
 from collections.abc import AsyncIterator, Sequence
@@ -35,20 +36,11 @@ async def served_swarms(against: Path | None, model: str, nodes: int, *options: 
 
 @asynccontextmanager
 async def _process(checkout: Path, arguments: Sequence[str]) -> AsyncIterator[str]:
-    process = await asyncio.create_subprocess_exec(
-        sys.executable, "-P", __file__, *arguments,
-        stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE,
-        cwd=checkout, env=os.environ | {"PYTHONPATH": str(checkout)},
-    )  # fmt: skip
-    assert process.stdin is not None
-    assert process.stdout is not None
-    try:
-        if not (url := await process.stdout.readline()):
-            raise RuntimeError(f"the swarm of {checkout} did not start; see its error above")
-        yield url.decode().strip()
-    finally:
-        process.stdin.close()
-        await process.wait()
+    from benchmarks.processes import JsonProcess  # This file also runs in earlier checkouts, which lack it.
+
+    environment = os.environ | {"PYTHONPATH": str(checkout)}
+    async with JsonProcess(sys.executable, "-P", __file__, *arguments, cwd=checkout, env=environment) as process:
+        yield await process.read()
 
 
 async def _serve(model: str, nodes: str, *options: str) -> None:
@@ -57,7 +49,7 @@ async def _serve(model: str, nodes: str, *options: str) -> None:
         LocalSwarm(model, layers, threads=1, options=[["--peer-share", "1"]] * len(layers)) as swarm,
         gateway(swarm.joins, "--model", model, "--temperature", "0", "--no-prefix-cache", *options) as url,
     ):
-        print(url, flush=True)
+        print(json.dumps(url), flush=True)
         await asyncio.to_thread(sys.stdin.read)
 
 

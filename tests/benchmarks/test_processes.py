@@ -8,7 +8,7 @@ import psutil
 import pytest
 
 from benchmarks import processes
-from benchmarks.processes import run_to_end, spawn, spawn_async
+from benchmarks.processes import JsonProcess, run_to_end, spawn, spawn_async
 
 PYTHON = (sys.executable, "-S", "-c")
 FILLS_ITS_PIPE = "import sys; sys.stdin.read(); print('x' * 1_000_000)"
@@ -36,3 +36,10 @@ async def test_a_command_gives_its_output_or_is_killed_at_its_deadline():
     with pytest.raises(TimeoutError):
         await run_to_end(*PYTHON, SLEEPS, seconds=0.01)
     assert set(psutil.Process().children()) <= before
+
+
+async def test_a_json_process_answers_and_reports_its_end():
+    async with JsonProcess(sys.executable, "-S", "-c", "print(input())") as process:
+        assert await process.ask({"a": [1]}) == {"a": [1]}
+        with pytest.raises(RuntimeError, match="without an answer"):
+            await process.read()

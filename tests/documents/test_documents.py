@@ -193,11 +193,12 @@ def test_first_swarm_and_programs() -> None:
             done = run_line(line)
             assert done.returncode == 0, done.stderr
             assert done.stdout.strip() or "chat" in line
-        started = [subprocess.Popen([*ONLINE_PYTHON, "-c", program], stdout=subprocess.PIPE, text=True) for program in programs]
-        for program in started:
-            said, _ = program.communicate(timeout=120)
-            assert program.returncode == 0
-            assert said.strip()
+        with ExitStack() as cleanup:
+            starting = (spawn([*ONLINE_PYTHON, "-c", program], stdout=subprocess.PIPE, text=True) for program in programs)
+            for program in list(map(cleanup.enter_context, starting)):
+                said, _ = program.communicate(timeout=120)
+                assert program.returncode == 0
+                assert said.strip()
 
 
 def others() -> list[list[str]]:

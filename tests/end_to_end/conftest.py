@@ -6,12 +6,14 @@ import subprocess
 import sys
 import uuid
 from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
 
 import pytest
 import pytest_asyncio
 
+from benchmarks.processes import KILL, spawn
 from dsd_client.emulation.local_swarm import LocalSwarm
 from tests.conftest import TinyModel
 from tests.zygote import MARK
@@ -43,16 +45,14 @@ class Commands:
     data_home: Path
     """Keys, and what is remembered, are of one test alone."""
     mark: str = field(default_factory=lambda: uuid.uuid4().hex)
-    started: list[subprocess.Popen[str]] = field(default_factory=list)
+    cleanup: ExitStack = field(default_factory=ExitStack)
 
     def start(self, program: str, *arguments: str, **options: object) -> subprocess.Popen[str]:
         given = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
         environment = os.environ | {MARK: self.mark, "HF_HUB_OFFLINE": "1", "COLUMNS": "120"}
         environment |= {"XDG_DATA_HOME": str(self.data_home)}
         command = [sys.executable, "-m", program.replace("-", "_"), *arguments]
-        process = subprocess.Popen(command, **given | {"env": environment} | options)  # type: ignore[call-overload]
-        self.started.append(process)
-        return process  # type: ignore[no-any-return]
+        return self.cleanup.enter_context(spawn(command, stop=KILL, **given | {"env": environment} | options))
 
     def run(self, program: str, *arguments: str) -> Ended:
         return ended(self.start(program, *arguments))
@@ -62,10 +62,7 @@ class Commands:
         return [pid for pid in _processes() if f"{MARK}={self.mark}".encode() in _environment(pid)]
 
     def stop(self) -> None:
-        for process in self.started:
-            if process.poll() is None:
-                process.kill()
-            process.communicate()
+        self.cleanup.close()
         for pid in self.left_behind():
             os.kill(pid, signal.SIGKILL)
 

@@ -13,11 +13,13 @@ import sys
 import termios
 import time
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 from transformers import PreTrainedTokenizerFast
 
+from benchmarks.processes import spawn
 from dsd_client.conversation_options import MAX_NEW_TOKENS
 from dsd_client.emulation.local_swarm import LocalSwarm
 from tests.conftest import POSITIONS, TinyModel
@@ -34,11 +36,13 @@ class Terminal:
     def __init__(self, *arguments: str, kind: str = "dumb", **environment: str) -> None:
         self._master, slave = pty.openpty()
         fcntl.ioctl(slave, termios.TIOCSWINSZ, struct.pack("HHHH", 24, 100, 0, 0))
-        self.process = subprocess.Popen(
+        running = spawn(
             [sys.executable, "-c", IN_A_TERMINAL, sys.executable, "-m", "dsd_client", "chat", *arguments],
             stdin=slave, stdout=slave, stderr=slave, start_new_session=True,
             env=os.environ | {"TERM": kind, "PROMPT_TOOLKIT_NO_CPR": "1"} | environment,
         )  # fmt: skip
+        self._cleanup = ExitStack()
+        self.process = self._cleanup.enter_context(running)
         os.close(slave)
         self._unread = ""
 
@@ -70,7 +74,7 @@ class Terminal:
     def close(self) -> None:
         if self.process.poll() is None:
             os.killpg(self.process.pid, signal.SIGKILL)
-        self.process.wait()
+        self._cleanup.close()
         os.close(self._master)
 
     def _read(self, seconds: float) -> None:

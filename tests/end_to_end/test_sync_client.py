@@ -8,6 +8,7 @@ import textwrap
 
 import pytest
 
+from benchmarks.processes import spawn
 from dsd_client import SyncClient
 from dsd_client.emulation.local_swarm import LocalSwarm, spans
 from dsd_core.errors import DsdError, UsageError
@@ -161,12 +162,9 @@ def test_ctrl_c_during_swarm_startup_leaves_no_process(commands: Commands, targe
         except KeyboardInterrupt:
             sys.exit(130)
     """
-    process = subprocess.Popen(
-        [sys.executable, "-c", textwrap.dedent(script), str(target)],
-        env=_environment(commands), stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True,
-    )  # fmt: skip
-    commands.started.append(process)
-    _, err = process.communicate(timeout=SECONDS)
+    command = [sys.executable, "-c", textwrap.dedent(script), str(target)]
+    with spawn(command, env=_environment(commands), stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True) as process:
+        _, err = process.communicate(timeout=SECONDS)
     assert (process.returncode, err) == (130, "")
     assert commands.left_behind() == []
 

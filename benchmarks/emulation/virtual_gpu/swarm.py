@@ -8,7 +8,7 @@ import subprocess
 import sys
 from asyncio.subprocess import Process
 from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -20,6 +20,7 @@ from benchmarks.emulation.virtual_gpu.machine import Machine
 from benchmarks.emulation.virtual_gpu.model_cache import cache_drafter, cache_hashes
 from benchmarks.emulation.virtual_gpu.rig import Rig
 from benchmarks.emulation.virtual_gpu.vocabulary import words
+from benchmarks.processes import spawn_async
 from dsd_core.errors import DsdError
 from dsd_core.home_files import Phase
 from dsd_launcher.home import Home
@@ -88,12 +89,12 @@ async def dsd_up(
     for machine in machines:
         cache_drafter(rig, model, machine)
         cache_hashes(model, machine)
-    members: list[Member] = []
+    members, cleanup = list[Member](), AsyncExitStack()
     try:
         async with asyncio.timeout(START_SECONDS):
             join: list[str] = []
             for index, machine in enumerate(machines):
-                members.append(await _start(machine, [str(model), *join, *flags], layers[index] if layers else None))
+                members.append(await _start(machine, [str(model), *join, *flags], layers[index] if layers else None, cleanup))
                 while not (printed := JOIN_COMMAND.search(members[0].log)):
                     await _pause(members)
                 join = [f"--join={printed[1]}@{members[0].address}"]
@@ -102,20 +103,20 @@ async def dsd_up(
         yield members
     finally:
         await asyncio.gather(*(member.kill() for member in members))
+        await cleanup.aclose()
         for index, member in enumerate(members):
             print(f"--- machine {index}\n{member.log}", file=sys.stderr)
 
 
-async def _start(machine: Machine, arguments: Sequence[str], layers: str | None) -> Member:
+async def _start(machine: Machine, arguments: Sequence[str], layers: str | None, cleanup: AsyncExitStack) -> Member:
     with socket.create_server(("127.0.0.1", 0)) as node, socket.create_server(("127.0.0.1", 0)) as gateway:
         address, port = f"127.0.0.1:{node.getsockname()[1]}", gateway.getsockname()[1]
     places = f"--data-dir={machine.folder / 'home'}", f"--listen={address}", f"--port={port}"
     environment = {**os.environ, **machine.environment, **({"DSD_LAYERS": layers} if layers else {})}
     with (machine.folder / "output").open("w") as output:
         command = sys.executable, "-m", "dsd_launcher", "up", *arguments, *places, "--no-browser", "--verbose"
-        process = await asyncio.create_subprocess_exec(
-            *command, stdin=subprocess.DEVNULL, stdout=output, stderr=output, env=environment
-        )
+        running = spawn_async(*command, stdin=subprocess.DEVNULL, stdout=output, stderr=output, env=environment)
+        process = await cleanup.enter_async_context(running)
     return Member(machine, process, address, f"http://127.0.0.1:{port}")
 
 

@@ -7,9 +7,11 @@ import json
 import os
 import shutil
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any
+
+from benchmarks.processes import KILL, spawn_async
 
 CHROMIUM = shutil.which("chromium") or shutil.which("google-chrome")
 SECONDS = 60.0
@@ -48,14 +50,17 @@ class Browser:
         assert CHROMIUM is not None
         (theirs_in, ours_out), (ours_in, theirs_out) = os.pipe(), os.pipe()
         # It reads from descriptor 3 and writes to 4.
-        self._process = await asyncio.create_subprocess_exec(
+        running = spawn_async(
             "bash", "-c", f'exec "$@" 3<&{theirs_in} 4>&{theirs_out}', "bash",
             CHROMIUM, *SWITCHES, *self._switches, f"--user-data-dir={self._directory}", "about:blank",
+            stop=KILL,
             pass_fds=(theirs_in, theirs_out),
             stdin=asyncio.subprocess.DEVNULL,
             stdout=asyncio.subprocess.DEVNULL,
             stderr=asyncio.subprocess.DEVNULL,
         )  # fmt: skip
+        self._cleanup = AsyncExitStack()
+        self._process = await self._cleanup.enter_async_context(running)
         os.close(theirs_in)
         os.close(theirs_out)
         self._out = os.fdopen(ours_out, "wb", buffering=0)
@@ -68,11 +73,9 @@ class Browser:
 
     async def __aexit__(self, *_: object) -> None:
         self._out.close()  # which ends it
-        try:
+        with suppress(TimeoutError):
             await asyncio.wait_for(self._process.wait(), SECONDS)
-        except TimeoutError:
-            self._process.kill()
-            await self._process.wait()
+        await self._cleanup.aclose()
         self._listening.cancel()
         await asyncio.gather(self._listening, return_exceptions=True)
         self._transport.close()

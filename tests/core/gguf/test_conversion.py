@@ -5,6 +5,7 @@ import random
 import shutil
 import subprocess
 import sys
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +17,7 @@ from huggingface_hub import constants
 from tokenizers import Regex, Tokenizer, decoders, models, normalizers, pre_tokenizers, processors, trainers
 from transformers import PreTrainedTokenizerFast
 
+from benchmarks.processes import spawn
 from dsd_core.backends.llama_cpp.model import GgufModel
 from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.backends.llama_cpp.source import find
@@ -343,8 +345,9 @@ def test_concurrent_conversions_share_one_span_file_and_import_no_torch(tiny: Ti
         print(file.path, {{"torch", "transformers"}} & set(sys.modules))
     """
     options: Any = {"stdout": subprocess.PIPE, "text": True, "env": {"HF_HOME": str(home)}}
-    processes = [subprocess.Popen([sys.executable, "-c", program], **options) for _ in range(2)]
-    said = {process.communicate()[0] for process in processes}
+    with ExitStack() as cleanup:
+        processes = [cleanup.enter_context(spawn([sys.executable, "-c", program], **options)) for _ in range(2)]
+        said = {process.communicate()[0] for process in processes}
     assert [process.returncode for process in processes] == [0, 0]
     [line] = said
     path = Path(line.removesuffix(" set()\n"))

@@ -5,10 +5,12 @@ import os
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
+from benchmarks.processes import spawn
 from dsd_core.gguf.families import FAMILIES
 from tests.core.gguf.tiny_models import ALL, SLOW, TINY
 
@@ -21,7 +23,7 @@ class Chains:
     """The process that compares (`chain_process.py`), started anew when the library has ended it."""
 
     def __init__(self, folder: Path) -> None:
-        self._folder = folder
+        self._folder, self._cleanup = folder, ExitStack()
         self._process: subprocess.Popen[str] | None = None
 
     def compare(self, family: str) -> dict[str, float] | str:
@@ -36,15 +38,14 @@ class Chains:
         return "the library ended its process"
 
     def close(self) -> None:
-        if self._process is not None:
-            self._process.communicate()
-            self._process = None
+        self._cleanup.close()
+        self._process = None
 
     def _start(self) -> subprocess.Popen[str]:
         environment = os.environ | {"HF_HOME": str(self._folder), "OMP_NUM_THREADS": "1", "GGML_NO_BACKTRACE": "1"}
         command = [sys.executable, "-m", "tests.core.gguf.chain_process", str(self._folder)]
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
-        return subprocess.Popen(command, cwd=ROOT, env=environment, **pipes)  # type: ignore[call-overload, no-any-return]
+        return self._cleanup.enter_context(spawn(command, stop=None, cwd=ROOT, env=environment, **pipes))
 
 
 @pytest.fixture(scope="module")

@@ -18,6 +18,8 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.processes import spawn, spawn_async
+
 MAX_RUN_SECONDS = 600
 FIRST_PROCESS = """
 import fcntl, socket, struct
@@ -49,7 +51,7 @@ class Namespace:
         """
         (home / "tmp").mkdir(exist_ok=True)
         enter = ["nsenter", f"--target={self.pid}", "--user", "--net", "--preserve-credentials"]
-        client = await asyncio.create_subprocess_exec(
+        running = spawn_async(
             *enter, *command,
             cwd=cwd or home,
             env={"PATH": os.environ["PATH"], "HOME": str(home), "TMPDIR": str(home / "tmp"), **env},
@@ -58,13 +60,12 @@ class Namespace:
             stderr=subprocess.PIPE,
             start_new_session=True,
         )  # fmt: skip
-        try:
-            async with asyncio.timeout(MAX_RUN_SECONDS):
-                output, errors = await client.communicate()
-        finally:
-            with suppress(ProcessLookupError):
-                os.killpg(client.pid, signal.SIGKILL)
-            await client.wait()
+        async with running as client:
+            try:
+                output, errors = await asyncio.wait_for(client.communicate(), MAX_RUN_SECONDS)
+            finally:
+                with suppress(ProcessLookupError):
+                    os.killpg(client.pid, signal.SIGKILL)
         assert client.returncode == 0, (output + errors).decode()
         assert self._unroutable_packets() == 0, f"{command[0]} tried to reach another machine:\n{errors.decode()}"
         return output.decode()
@@ -82,7 +83,7 @@ def loopback_namespace() -> Iterator[Namespace]:
         pytest.skip("isolating a client needs Linux's unshare and nsenter")
     command = ["unshare", "--map-root-user", "--net", sys.executable, "-c", FIRST_PROCESS]
     ours, theirs = socket.socketpair()
-    with subprocess.Popen(command, stdin=theirs, stderr=subprocess.PIPE, text=True) as first, ours:
+    with spawn(command, stop=None, stdin=theirs, stderr=subprocess.PIPE, text=True) as first, ours:
         theirs.close()
         _, files, _, _ = socket.recv_fds(ours, 1, 1)
         if not files:

@@ -5,11 +5,12 @@ import os
 import re
 import subprocess
 import sys
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
 
 import psutil
 import pytest
 
+from benchmarks.processes import KILL, spawn
 from tests.faults.nat.network import internet_or_skip
 from tests.faults.nat.programs import ROOT, SECONDS, wait_until
 
@@ -72,7 +73,7 @@ class Machine:
         self.directory = directory
         self.home = directory / "data" / "dsd" / "home"
         self.program = [sys.executable, "-m", "dsd_launcher"]
-        self._started = []
+        self._started, self._cleanup = [], ExitStack()
         self._opened = directory / "opened"
         directory.mkdir()
         (directory / "sitecustomize.py").write_text(LIGHT_INSTALL)
@@ -94,7 +95,8 @@ class Machine:
 
     def start(self, *command, **streams):
         inside = ["ip", "netns", "exec", self.host.namespace, *command]
-        return subprocess.Popen(inside, env=self.environment, cwd=self.directory, text=True, **streams)
+        running = spawn(inside, stop=KILL, env=self.environment, cwd=self.directory, text=True, **streams)
+        return self._cleanup.enter_context(running)
 
     def up(self, *arguments, command="up"):
         terminal = self.directory / f"terminal-{len(self._started)}.txt"
@@ -133,6 +135,7 @@ class Machine:
     def close(self):
         for up in self._started:
             up.kill()
+        self._cleanup.close()
 
 
 class Lan:

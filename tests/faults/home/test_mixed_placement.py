@@ -10,6 +10,7 @@ from itertools import product
 import pytest
 
 from benchmarks.placement.simulation import Computer, Home
+from benchmarks.processes import spawn
 from dsd_core.pipelines.memory.model_parts import ModelSize
 from dsd_core.pipelines.partition.members import Speed
 from dsd_core.pipelines.partition.rebalancing import Decision
@@ -81,7 +82,7 @@ def join(released):
             node.record = replace(node.record, profile=replace(node.record.profile, valued_context=0))
 
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-    with subprocess.Popen([sys.executable, "-s", "-c", DECIDER], cwd=released, env=environment(released), **pipes) as process:
+    with spawn([sys.executable, "-s", "-c", DECIDER], stop=None, cwd=released, env=environment(released), **pipes) as process:
         yield join
 
 

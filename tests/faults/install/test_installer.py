@@ -181,7 +181,7 @@ def test_an_interrupted_upgrade_is_undone_and_excludes_a_second_installer(upgrad
     reached = upgrading.shims / "reached"
     upgrading.shim("uv", f'if [ "$1" = pip ]; then touch "{reached}"; exec sleep 60; fi; exec "{tool("uv")}" "$@"')
     options = {"env": upgrading.environment, "stdin": subprocess.DEVNULL, "start_new_session": True}
-    with subprocess.Popen(upgrading.arguments(), **options) as installer:
+    with spawn(upgrading.arguments(), stop=None, **options) as installer:
         while not reached.exists() and installer.poll() is None:
             time.sleep(0.05)
         second = upgrading.install()

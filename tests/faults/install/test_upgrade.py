@@ -99,7 +99,7 @@ def test_failures_and_interruptions_change_no_file(user):
     version, files = user.version(), user.files()
     user.publish("1.2", "import missing_library")
     for number, left in (signal.SIGINT, 0), (signal.SIGTERM, 0), (signal.SIGKILL, 1):
-        with subprocess.Popen([user.dsd, "upgrade"], env=user.environment, start_new_session=True) as upgrade:
+        with spawn([user.dsd, "upgrade"], stop=None, env=user.environment, start_new_session=True) as upgrade:
             while not any(user.venv.glob(".dsd-upgrade-*/lib/*/site-packages/dsd-1.2.dist-info")):
                 assert upgrade.poll() is None
                 time.sleep(0.05)

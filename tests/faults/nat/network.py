@@ -9,11 +9,14 @@ import re
 import secrets
 import shutil
 import subprocess
+from contextlib import ExitStack
 from dataclasses import dataclass
 from itertools import count
 from pathlib import Path
 
 import pytest
+
+from benchmarks.processes import KILL, spawn
 
 NAT_TIMEOUT_SECONDS = 30
 ROUTER_RULES = """
@@ -130,7 +133,7 @@ class Internet:
     def __init__(self, directory: Path):
         self._directory = directory
         self._prefix = f"dsd-{secrets.token_hex(3)}"
-        self._hosts, self._daemons = [], []
+        self._hosts, self._daemons = [], ExitStack()
         self._numbers = count(1)
         self._switch = self.namespace()
         self._switch.configure("link add lan type bridge", "link set lan up")
@@ -157,12 +160,10 @@ class Internet:
         Path(f"{stem}.conf").write_text(UPNP_SETTINGS + (f"ext_ip={ip}\n" if ip else ""))
         command = ["ip", "netns", "exec", router.namespace, "miniupnpd", "-d", "-f", f"{stem}.conf", "-P", f"{stem}.pid"]
         with open(f"{stem}.log", "w") as log:
-            self._daemons.append(subprocess.Popen(command, stdout=log, stderr=log))
+            self._daemons.enter_context(spawn(command, stop=KILL, stdout=log, stderr=log))
 
     def close(self):
-        for daemon in self._daemons:
-            daemon.kill()
-            daemon.wait()
+        self._daemons.close()
         for host in self._hosts:
             subprocess.run(["ip", "netns", "delete", host.namespace], check=True)
 

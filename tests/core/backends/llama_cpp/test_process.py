@@ -12,6 +12,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from benchmarks.processes import spawn
 from dsd_core.backends.llama_cpp.ipc import process
 from dsd_core.backends.llama_cpp.ipc.messages import Message, read, write
 from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess
@@ -88,12 +89,13 @@ def test_a_worker_exits_when_its_parent_is_killed() -> None:
         "import time; from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess; "
         "print(WorkerProcess.start().pid, flush=True); time.sleep(60)"
     )
-    with subprocess.Popen([sys.executable, "-c", program], stdout=subprocess.PIPE) as owner:
+    with spawn([sys.executable, "-c", program], stdout=subprocess.PIPE) as owner:
         assert owner.stdout
         pid = int(owner.stdout.readline())
         assert is_alive(pid)
         assert os.getpgid(pid) != os.getpgid(owner.pid), "the terminal's Ctrl-C would reach it"
         owner.kill()
+        owner.wait()
     deadline = time.monotonic() + 10
     while is_alive(pid):
         assert time.monotonic() < deadline

@@ -129,7 +129,7 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
             place = place or admission.join(session_id, caller, nbytes, now, is_owner=self._is_owners(context), resumes=resumes)
         if admission.queue.get(session_id, caller) is not place:
             raise PeerLost("the place in the queue was given up", "join it again")
-        is_advancing = self.sessions.is_advancing()
+        is_advancing = admission.is_advancing(now) or self._scheduler.has_long_job
         return stage_pb2.QueueSessionResponse(position=admission.queue.position(place), is_advancing=is_advancing)
 
     async def OpenSession(self, request: stage_pb2.OpenSessionRequest, context: Context) -> stage_pb2.OpenSessionResponse:

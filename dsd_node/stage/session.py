@@ -202,9 +202,12 @@ class ServedSession:
         """The rows of a prompt that are queued here or announced."""
         return 0 if self._backlog.is_short else self._backlog.rows + self._backlog.announced_rows
 
-    def keep_alive(self) -> None:
+    def keep_alive(self, *, is_receiving: bool = False) -> None:
         """Tell the client, through any later stages, that the session's frames wait for a long pass and are not lost."""
-        if not (self.frames_here and self._is_serving and self.options.knows_keepalives) or self._closed.done():
+        if (
+            not ((self.frames_here or is_receiving) and self._is_serving and self.options.knows_keepalives)
+            or self._closed.done()
+        ):
             return
         if self._outbox is not None:
             self._outbox.send_if_idle(stage_pb2.Frame(waiting=True, draining=self.draining))
@@ -283,7 +286,13 @@ class ServedSession:
 
     async def _read_pieces(self) -> None:
         while True:
-            await self._accept(await self.pieces.next_frame())
+            await self._accept(await self.pieces.next_frame(self._on_piece))
+
+    def _on_piece(self) -> None:
+        """Count a part of a frame as progress. On a slow link the whole may take a minute."""
+        if self._now() - self.last_frame_at >= KEEPALIVE_SECONDS:
+            self.last_frame_at = self.progress_at = self._now()
+            self.keep_alive(is_receiving=True)
 
     async def _accept(self, message: stage_pb2.Frame) -> None:
         """Check and register a frame at arrival. A full inbox makes the sender wait."""
@@ -354,11 +363,12 @@ class ServedSession:
             self.last_frame_at = self._now()
 
     async def _follow(self, downstream: Downstream) -> None:
-        """Keep the session from counting as idle while a later stage prefills it, or waits for KV cache."""
+        """Keep the session from counting as idle while a later stage receives or prefills it, or waits for KV cache."""
         while True:
             await asyncio.sleep(FOLLOW_SECONDS)
             asked_at = self._now()
-            is_due = not self.frames_here and FOLLOW_SECONDS / 2 <= asked_at - self.last_frame_at < QUIET_SECONDS
+            quiet = asked_at - self.last_frame_at
+            is_due = quiet >= FOLLOW_SECONDS / 2 and (self.frames_here or quiet < QUIET_SECONDS)
             if is_due and (seconds := await downstream.idle_seconds()) is not None:
                 self.progress_at = max(self.progress_at, asked_at - seconds)
                 self.last_frame_at = max(self.last_frame_at, self.progress_at)

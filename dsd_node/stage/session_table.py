@@ -52,11 +52,6 @@ class SessionTable:
         """Return whether no session has had a frame lately."""
         return self.admission.is_idle(self._now())
 
-    def is_advancing(self) -> bool:
-        """Return whether queueing is worthwhile. A session's frames may be waiting for a slow link to the next stage."""
-        has_frames = any(session.frames_here and session.is_advancing for session in self.running.values())
-        return has_frames or self._scheduler.has_long_job or self.admission.is_advancing(self._now())
-
     def load(self) -> stage_pb2.Load:
         idle = [self.running[session_id] for session_id in self.admission.idle_sessions(self._now())]
         free_bytes = self._quotas.free_bytes + sum(session.kv_cache.nbytes for session in idle)

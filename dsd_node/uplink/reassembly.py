@@ -1,6 +1,7 @@
 """Puts a session's pieces back into order, and joins them into frames."""
 
 import asyncio
+from collections.abc import Callable
 
 from google.protobuf.message import DecodeError
 
@@ -44,7 +45,7 @@ class Reassembly:
         if self._error or piece.index == self._next:
             self._changed.set()
 
-    async def next_frame(self) -> stage_pb2.Frame:
+    async def next_frame(self, on_progress: Callable[[], None] = lambda: None) -> stage_pb2.Frame:
         """Wait for the next whole frame; the session's idle timeout is the deadline. Raises ProtocolError."""
         frame_bytes, data = await self._next_piece()
         content = bytearray(data)
@@ -53,6 +54,7 @@ class Reassembly:
             if stated != frame_bytes:
                 raise ProtocolError(f"the pieces of a frame disagree on its length: {frame_bytes} and {stated} bytes")
             content += data
+            on_progress()
         if len(content) != frame_bytes:
             raise ProtocolError(f"the pieces of a frame of {frame_bytes} bytes add up to {len(content)}")
         try:

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 from dsd_client.peers.contact import Contact, PeerName, name_of
 from dsd_client.peers.peer_list import require_matching_record
 from dsd_core import embedded
+from dsd_core.activations.choice import LAN_ROUND_TRIP
 from dsd_core.address import Address
 from dsd_core.backends.torch_support import has_torch
 from dsd_core.decoding.costs import CostCurve
@@ -31,7 +32,7 @@ from dsd_core.wire.versions import versions_from_wire
 
 CALL_SECONDS = 10.0
 """The timeout for connecting to a stage and getting its description, in seconds."""
-NEAR_SECONDS = 0.010
+NEAR_SECONDS = LAN_ROUND_TRIP
 """The round-trip time below which a stage may be on this machine, in seconds.
 
 Links between two homes are slower, while stages on one slow machine respond in 4 to 6 ms.

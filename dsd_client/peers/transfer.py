@@ -13,6 +13,7 @@ from dsd_core.activations.choice import (
     AMPLE_BANDWIDTH,
     LAN_ROUND_TRIP,
     MIN_ROW_SECONDS,
+    USUAL_LAN_ROUND_TRIP,
     coarsest_format,
     likely_bandwidth,
     link_format,
@@ -24,9 +25,6 @@ from dsd_core.membership.record import PeerRecord, Reachability
 from dsd_core.pipelines.routes.ways import advertised_round_trips
 from dsd_core.wire.activations import ROTATED_PROTOCOL, activations_from_wire
 from dsd_core.wire.bandwidth import bandwidths_from_wire
-
-MIN_INTERNET_ROUND_TRIP = 0.002
-"""The least round trip in seconds between two homes. Nodes that are nearer share a machine or a building."""
 
 
 def follows_links(stages: Sequence[Stage]) -> bool:
@@ -113,7 +111,7 @@ def _round_trip(sender: Stage, receiver: Stage) -> float:
     if (sender.address.is_loopback and receiver.address.is_loopback) or (len(ends) == 2 and _share_a_lan(*ends)):
         return 0.0
     seconds = min(advertised_round_trips(records).values(), default=max(sender.round_trip, receiver.round_trip))
-    is_internet = len(ends) == 2 and seconds >= MIN_INTERNET_ROUND_TRIP and _has_router_between(*ends)
+    is_internet = len(ends) == 2 and seconds >= USUAL_LAN_ROUND_TRIP and _has_router_between(*ends)
     return max(seconds, LAN_ROUND_TRIP) if is_internet else seconds
 
 

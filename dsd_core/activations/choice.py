@@ -16,6 +16,8 @@ AMPLE_BANDWIDTH = 50e6
 """The bytes per second (400 Mbit/s) from which a link counts as free. Beyond it, a probe mostly times the two processors."""
 LAN_ROUND_TRIP, MIN_LAN_BANDWIDTH = 0.010, 6e6
 """A link with a shorter round trip in seconds is a LAN, unless it carries fewer bytes per second (48 Mbit/s: poor Wi-Fi)."""
+USUAL_LAN_ROUND_TRIP = 0.002
+"""Seconds. No two homes are nearer than this."""
 HOME_BANDWIDTH = 2.5e6
 """The bytes per second (20 Mbit/s) that are assumed of a distant link until it has been measured: a modest home uplink."""
 LINK_SHARE = 0.5

@@ -13,11 +13,10 @@ from statistics import median
 import numpy as np
 from numpy.typing import NDArray
 
+from dsd_core.activations.choice import USUAL_LAN_ROUND_TRIP
 from dsd_core.pipelines.partition.members import SpanHolder
 from dsd_core.pipelines.routes.routing import ROWS_PER_ROUND
 
-LAN_RTT_SECONDS = 0.002
-"""The assumed round-trip time while no node has measured any."""
 LOADING_RTT_SECONDS = 0.05
 """The part of a LAN's round trip to a joining node that may be due to its start and its download, and so does not count."""
 LINK_NOISE = 2.0
@@ -80,13 +79,13 @@ def _row_seconds(sender: SpanHolder, receiver: SpanHolder) -> float:
 def _delays(members: Sequence[SpanHolder]) -> Seconds:
     """Return one-way delays, shape [sender, receiver]. Of two measurements the lower counts: load only adds time."""
     measured = [seconds for member in members for seconds in member.round_trips.values()]
-    usual = median(measured) if measured else LAN_RTT_SECONDS
+    usual = median(measured) if measured else USUAL_LAN_ROUND_TRIP
     delays = np.zeros((len(members), len(members)))
     for row, one in enumerate(members):
         for column, other in enumerate(members[:row]):
             claims = [seconds for seconds in (one.round_trips.get(other.peer), other.round_trips.get(one.peer)) if seconds]
             round_trip = min(claims, default=usual)
             if not _are_distant(one, other) and not all(each.is_serving or each.is_ready for each in (one, other)):
-                round_trip = max(LAN_RTT_SECONDS, round_trip - LOADING_RTT_SECONDS)
+                round_trip = max(USUAL_LAN_ROUND_TRIP, round_trip - LOADING_RTT_SECONDS)
             delays[row, column] = delays[column, row] = round_trip / 2
     return delays

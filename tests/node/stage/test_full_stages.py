@@ -131,7 +131,7 @@ async def test_a_queue_does_not_stand_still_while_a_prefill_crosses_a_slow_uplin
     def far_apart(index):
         return Computer(place=complex(0.02 * index), uplink_bytes_per_second=20e3)
 
-    first, last = await pipeline(world, monkeypatch, *kv_tokens, model=replace(SMALL, hidden_size=512), computer=far_apart)
+    first, last = await pipeline(world, monkeypatch, *kv_tokens, model=replace(SMALL, hidden_size=1024), computer=far_apart)
     async with world.client(timeout=15) as client, asyncio.timeout(400):
         answer = asyncio.create_task(ask(client, b"a" * 700, 1))
         await world.until(lambda: first.computed_rows)

@@ -8,8 +8,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
-from dsd_core.cli.child_process import start_child, stop_child
-from dsd_core.errors import ABSENT_FLAGS_VARIABLE
+from dsd_core.cli.child_process import ABSENT_FLAGS_VARIABLE, start_child, stop_child
 from dsd_core.tasks import cancel_all, first_of
 from dsd_launcher.advice import ABSENT_FLAGS
 

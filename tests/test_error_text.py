@@ -5,6 +5,8 @@ from pathlib import Path
 
 import pytest
 
+from dsd_core import errors
+
 pytestmark = pytest.mark.quick
 
 ROOT = Path(__file__).parents[1]
@@ -42,3 +44,10 @@ def test_only_the_listed_modules_read_the_words_of_an_error():
 )
 def test_planted_parsing_is_found(planted):
     assert parses(planted)
+
+
+def test_no_error_is_raised_with_its_remedy_inside_its_cause():
+    kinds = "|".join(name for name, kind in vars(errors).items() if isinstance(kind, type) and issubclass(kind, Exception))
+    joined = re.compile(rf"""raise (?:{kinds})\(\s*f?"[^"\n]*; [^"\n]*"\s*\)""")
+    assert joined.search('raise NoPeers("it is off; start it")')
+    assert [found for path in ROOT.glob("dsd_*/**/*.py") for found in joined.findall(path.read_text("utf-8"))] == []

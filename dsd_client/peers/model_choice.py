@@ -37,8 +37,8 @@ async def find_target(model: str | None, swarm: Swarm) -> Model:
             return ours
         names = ", ".join(repr(each.names[0][:100]) for each in served[:MAX_LISTED_MODELS])
         raise UsageError(
-            f"the swarm serves several models; name one of them with --model: {names}",
-            "nodes that should form one pipeline need the same model and quantisation",
+            "the swarm serves several models",
+            f"name one of them with --model: {names}; nodes that should form one pipeline need the same model and quantisation",
         )
     if not served and swarm.roster.has_answered:  # Otherwise the error that follows says more.
         log.warning("no --model was given and no peer names one, so the toy model is assumed")

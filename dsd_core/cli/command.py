@@ -15,7 +15,7 @@ from typing import Any, NoReturn, TypeVar
 import click
 
 from dsd_core.cli import child_process, standard_streams, stop_signals
-from dsd_core.errors import DsdError, StorageFull, without_codes
+from dsd_core.errors import DsdError, ErrorText, StorageFull, without_codes
 from dsd_core.event_loop import new_event_loop
 
 Value = TypeVar("Value")
@@ -34,6 +34,7 @@ def main(command: click.Command, program: str, *, terminated: int = TERMINATED) 
     broken pipe on stdout silently with 1.
     """
     standard_streams.prepare_streams()
+    ErrorText.absent_flags = frozenset(os.environ.get(child_process.ABSENT_FLAGS_VARIABLE, "").split())
     stop_signals.handle_console_events(supervised=child_process.watch_parent())
     try:
         # On Windows click would expand wildcards, ~ and %NAME% in every argument, even in a quoted prompt.

@@ -1,5 +1,6 @@
 """The words of `dsd`: advice, progress, news of the swarm, and the log."""
 
+import asyncio
 from contextlib import closing
 
 import pytest
@@ -7,11 +8,12 @@ from click.testing import CliRunner
 
 from dsd_core import install_command
 from dsd_core.backends.torch_support import TorchMissing
-from dsd_core.errors import ABSENT_FLAGS_VARIABLE, ErrorText
+from dsd_core.errors import ErrorText
 from dsd_core.home_files import State
 from dsd_launcher import logs, progress
 from dsd_launcher.__main__ import cli
 from dsd_launcher.advice import ABSENT_FLAGS, UP_FLAGS, for_up, for_use
+from dsd_launcher.child import Exit, Program, run_child
 from dsd_launcher.output import Output
 from dsd_launcher.progress import Progress
 from dsd_launcher.swarm_news import SETTLED_SECONDS, SwarmNews
@@ -37,7 +39,7 @@ DOWN |= {"missed_machine": "laptop"}
     ],
 )
 def test_advice_prefers_the_flags_of_dsd_up(monkeypatch, remedies, shown):
-    monkeypatch.setenv(ABSENT_FLAGS_VARIABLE, " ".join(ABSENT_FLAGS))
+    monkeypatch.setattr(ErrorText, "absent_flags", ABSENT_FLAGS)
     assert for_up(ErrorText("it failed", *remedies)) == f"it failed; {shown}"
 
 
@@ -48,6 +50,16 @@ def test_advice_keeps_the_flags_of_an_install_command(monkeypatch, error, reword
     message = str(error("smollm2"))
     assert "--python" in message
     assert reword(message) == message
+
+
+async def test_a_child_leaves_out_the_remedies_that_dsd_up_cannot_apply(tmp_path):
+    (tmp_path / "failing.py").write_text(
+        "import click\nfrom dsd_core import errors\nfrom dsd_core.cli.command import main\n"
+        "def fail(): raise errors.UsageError('too large', 'serve fewer --layers', 'raise --memory')\n"
+        "main(click.command(fail), 'dsd-node')"
+    )
+    program = Program("node", "failing", [], {"PYTHONPATH": str(tmp_path)})
+    assert await run_child(program, asyncio.Event(), print, print) == Exit(2, "too large; raise --memory")
 
 
 def test_the_list_of_flags_is_that_of_the_command():

@@ -216,11 +216,6 @@ class WindowedSpan(LlamaSpan):
 
     # -- KV cache size -------------------------------------------------------------------------------------------------
 
-    @property
-    def _window_cells(self) -> int:
-        """The cells of each sliding layer that sessions may fill."""
-        return self._size.window_cells
-
     def _needs(self, occupancy: Occupancy) -> CacheSize:
         filled = sum(min(capacity, self._max_tokens) for capacity in occupancy.capacities)
         least = (len(occupancy.capacities) + 1) * self._window  # a sequence each, and the scratch

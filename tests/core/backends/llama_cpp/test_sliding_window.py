@@ -129,7 +129,7 @@ def long_session(chains: Sequence[Chain], tokens: int = 1200) -> Session:
 def test_logits_match_a_full_cache_with_more_branches_than_sequences(chains: list[Chain]) -> None:
     with closing(long_session(chains)) as session:
         span = chains[0].spans[0]
-        assert span._window_cells == WINDOW + ROLLBACK < span._cells
+        assert span._size.window_cells == WINDOW + ROLLBACK < span._cells
         for _ in range(3):
             session.draft(20)
         session.roll_back(200)

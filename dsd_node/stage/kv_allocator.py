@@ -16,7 +16,6 @@ from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import cast
 from weakref import WeakKeyDictionary
 
 import numpy as np
@@ -130,7 +129,6 @@ class KvAllocator:
         """
         self._sessions = sessions
         self._scheduler = scheduler
-        self._swaps = isinstance(scheduler.span, SwappingSpan)
         self._quotas = quotas
         self.admission = SessionScheduler(quotas)
         self.waits = KvWaits(self.admission)
@@ -152,7 +150,7 @@ class KvAllocator:
     @property
     def _swapping(self) -> SwappingSpan | None:
         """The span, if it swaps. Only the scheduler refers to it, so that a call which outlives it keeps no weights alive."""
-        return cast(SwappingSpan, self._scheduler.span) if self._swaps else None
+        return span if isinstance(span := self._scheduler.span, SwappingSpan) else None
 
     @property
     def cached_tokens(self) -> int:

@@ -157,8 +157,7 @@ async def test_a_drain_writes_cached_prefixes_while_an_answer_still_runs(world, 
 
 
 async def test_an_allocator_does_not_keep_an_unloaded_span_alive():
-    methods = dict.fromkeys((name for name in dir(SwappingSpan) if not name.startswith("_")), print)
-    scheduler = SimpleNamespace(span=type("Swapping", (), methods)())
+    scheduler = SimpleNamespace(span=SwappingSpan.register(type("Swapping", (), {}))())
     allocator, span = KvAllocator(scheduler, Quotas(Limits()), 60.0), weakref.ref(scheduler.span)
     assert allocator._swapping is span()
     del scheduler.span

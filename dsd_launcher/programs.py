@@ -29,7 +29,7 @@ def node_program(home: Home, setup: Setup, ports: Ports) -> Program:
 def gateway_program(home: Home, setup: Setup, ports: Ports) -> Program:
     arguments = [str(home.directory), "serve", *_common_arguments(None if setup.is_founder else setup.model)]
     arguments += [f"--data-dir={home.client_dir}", f"--port={ports.gateway}", f"--drafter={client_drafter(setup, '')}"]
-    arguments += [f"--host={setup.options['host']}"] if "host" in setup.options else []
+    arguments += [f"--{key}={setup.options[key]}" for key in ("host", "acceptance") if key in setup.options]
     environment = {"DSD_JOIN": " ".join(home.client_join(setup, ports.node))}
     environment |= {"DSD_TRUST": setup.options["trust"]} if "trust" in setup.options else {}
     environment |= {"DSD_API_KEY": setup.options["api-key"]} if "api-key" in setup.options else {}

@@ -15,6 +15,7 @@ from dsd_core import embedded
 from dsd_core.address import Address
 from dsd_core.cli import settings
 from dsd_core.cli.option_types import require_whole_list
+from dsd_core.decoding.choice.acceptance import SAFE_MODES
 from dsd_core.errors import UsageError
 from dsd_core.fetched_drafter import needs_fetching
 from dsd_core.home_files import HOW_TO_START, Setup
@@ -87,6 +88,8 @@ def checked_options(given: Mapping[str, str]) -> dict[str, str]:
         options["idle-unload"] = minutes if parse_number("idle-unload", minutes) else ""  # 0 means never.
     if options.get("auto-switch", "") not in ("", "on", "off"):
         raise UsageError(f"--auto-switch is {options['auto-switch'][:40]!r}", "write on or off")
+    if options.get("acceptance", "") not in ("", *SAFE_MODES):
+        raise UsageError(f"--acceptance is {options['acceptance'][:40]!r}", "write exact, adaptive or late")
     if trust := options.get("trust"):
         options["trust"] = ",".join(sorted(parse_trusted(trust, has_names=True) or ()))
     if hours := options.get("hours"):

@@ -10,6 +10,7 @@ UP_OPTIONS = (
     Option(["--device"], metavar="DEVICE", help="Device to compute on: cpu, cuda:1, all, ... [default: auto]"),
     Option(["--context-length"], metavar="TOKENS", help="Session length to leave KV cache for. [default: 32768 if it fits]"),
     Option(["--drafter"], metavar="MODEL|none", help="Draft model for speculation. [default: auto, a small one of its family]"),
+    Option(["--acceptance"], metavar="RULE", help="adaptive or late accept near misses in prose: lossy. [default: exact]"),
     Option(["--idle-unload"], metavar="MINUTES", help="Free the model's memory after this long without a request."),
     Option(["--auto-switch"], metavar="on|off", help="Switch to a stored model that a request names. [default: on]"),
     Option(["--hours"], metavar="FROM-TO", help="Lend this machine only at these local times, such as 22-7."),

@@ -210,6 +210,12 @@ def build_tokenizer() -> PreTrainedTokenizerFast:
     return PreTrainedTokenizerFast(tokenizer_object=tokenizer, eos_token=END, clean_up_tokenization_spaces=False)
 
 
+@pytest.fixture
+def random_text_is_prose(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A random model writes one endless word, which would be exact throughout. Of its Markdown, only fences still count."""
+    monkeypatch.setattr("dsd_core.decoding.choice.zones.Zones.allows", lambda zones, *_: not zones._read().is_fenced)
+
+
 def build_model(family: str, vocab_size: int, **settings: Any) -> PreTrainedModel:
     import torch
     from transformers import AutoConfig, AutoModelForCausalLM

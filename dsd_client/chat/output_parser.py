@@ -43,9 +43,18 @@ class OutputParser:
         return self._parser.calls
 
     @property
+    def is_thinking(self) -> bool:
+        return self._parser.is_thinking
+
+    @property
+    def held(self) -> str:
+        """The text that was pushed and not yet returned."""
+        return unmarked(self._parser.held)
+
+    @property
     def pending(self) -> int:
         """The number of characters that were pushed and not yet returned."""
-        return len(unmarked(self._parser.held))
+        return len(self.held)
 
     def read(self, tokens: Iterable[Token], rest: str = "") -> list[OutputPart]:
         """Parse the text of `tokens`, then `rest`, and count the reasoning tokens in `thinking_tokens`."""

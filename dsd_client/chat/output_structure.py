@@ -20,6 +20,10 @@ class OutputStructure:
     form: OutputFormat = field(default_factory=OutputFormat)
     tools: Mapping[str, Schema] = field(default_factory=dict)
     schema: Schema | None = None
+    grammar: str | None = field(default=None, kw_only=True, repr=False)
+    """The grammar that enforces this structure and nothing else, so that it leaves prose and reasoning free."""
+    is_infill: bool = field(default=False, kw_only=True)
+    """Whether the output fills a gap in a file."""
 
     @property
     def has_schemas(self) -> bool:

@@ -52,7 +52,7 @@ class PreparedChat:
 
     @property
     def structure(self) -> OutputStructure:
-        return OutputStructure(self.form, self.tools, self.schema)
+        return OutputStructure(self.form, self.tools, self.schema, grammar=self.grammar)
 
     def reader(self) -> OutputParser:
         return OutputParser(self.form, self.tools)

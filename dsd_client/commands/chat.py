@@ -25,6 +25,7 @@ from dsd_client.sync_client import SyncAnswers, SyncClient
 from dsd_client.terminal.keyboard import NEW_LINE_KEY, EditorKeyboard, Keyboard, LineKeyboard
 from dsd_client.terminal.prefill_line import PrefillLine
 from dsd_client.terminal.screen import PlainScreen, Screen, TerminalScreen
+from dsd_core.decoding.choice.acceptance import SAFE_MODES
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.decoding.events import FinishReason
 from dsd_core.errors import DsdError, Fault, OutOfCapacity, PromptTooLong, UsageError
@@ -49,6 +50,7 @@ COMMANDS = {
     "/history [N]": "list the saved conversations, or resume number N",
     "/talks [N]": "same as /history",
     "/model [NAME]": "show the current model, or switch to NAME",
+    "/accept [RULE]": "show the acceptance rule for drafts, or switch to exact, adaptive or late",
     "/stats": "show statistics of the last completion",
     "/colors": "switch between colouring tokens by origin and rendering Markdown",
     "/save FILE": "export the conversation as Markdown, or as JSON if FILE ends in .json",
@@ -112,7 +114,7 @@ def chat(
             if repl.wanted_model is None:
                 return
             system, resumed, unsent = repl.history.system, repl.wanted_chat, repl.unsent
-            before = replace(options, client={**options.client, "model": repl.model})
+            before = replace(repl.options, client={**options.client, "model": repl.model})
             options = with_model(before, repl.wanted_model)
             if isinstance(repl.wanted_model, SwarmModel):
                 before = options  # The old model is gone.
@@ -163,7 +165,7 @@ class _Chat:
         attachments: Attachments,
     ) -> None:
         self._client = client
-        self._options = options
+        self.options = options
         self.history = history
         self._screen = screen
         self._saved_chats = chats
@@ -221,6 +223,8 @@ class _Chat:
                 self._new_conversation()
                 self.history.system = rest.strip() or None
                 self._note("Started a new conversation.")
+            case "/accept":
+                self._set_acceptance(rest.strip())
             case "/stats":
                 self._note(summary(self._last_stats) if self._last_stats else "There is no completion yet.")
             case "/colors":
@@ -246,6 +250,14 @@ class _Chat:
             case _:
                 return self._send(line)
         return True
+
+    def _set_acceptance(self, rule: str) -> None:
+        if rule in SAFE_MODES:
+            self.options = replace(self.options, conversation={**self.options.conversation, "acceptance": rule})
+            self._close()  # A session's rule is fixed when it opens.
+        elif rule:
+            return self._note("There is no such rule; write exact, adaptive or late.")
+        self._note(f"Acceptance is {self.options.conversation['acceptance']}.")
 
     def _attach(self, line: str) -> bool:
         """Attach the images that `line` starts with, and send any text after them. Return False if this chat should end."""
@@ -305,7 +317,7 @@ class _Chat:
     def _answer(self, answers: SyncAnswers, prompt: Sequence[int]) -> bool:
         """Show and save a completion. Return False if the user has stopped it."""
         is_whole = True
-        stop = (*self._options.stop, *self.history.stop)
+        stop = (*self.options.stop, *self.history.stop)
         form = self.history.output_format
         reader, marks = OutputParser(form), form.marks(self._client.target.tokenizer)
         peers: tuple[str, ...] = ()
@@ -399,14 +411,14 @@ class _Chat:
         if tiles_of(prompt) != self._tiles:  # A session's images are fixed when it opens.
             self._close()
             self._tiles = tiles_of(prompt)
-        has_limit = self._options.limit is not None
-        needed = len(prompt) + (self._options.max_new_tokens if has_limit else MIN_FREE_TOKENS)
+        has_limit = self.options.limit is not None
+        needed = len(prompt) + (self.options.max_new_tokens if has_limit else MIN_FREE_TOKENS)
         if self._answers is not None and needed <= self._positions:
             return self._answers  # Without asking for the context length, which may take a round trip.
         max_context = self._client.context_length()
         if len(prompt) >= max_context:
             raise prompt_too_long(len(prompt), max_context, self._client.target.shape.max_positions)
-        enough = min(len(prompt) + self._options.max_new_tokens, max_context)
+        enough = min(len(prompt) + self.options.max_new_tokens, max_context)
         if self._answers is not None and max_context <= self._positions:
             return self._answers
         self._close()
@@ -425,7 +437,7 @@ class _Chat:
                         on_queue=self._screen.queued,
                         on_encode=self._progress.show_encoding,
                         sampling=self._sampling,
-                        **self._options.conversation,
+                        **self.options.conversation,
                     )
                 )
                 return self._answers
@@ -435,11 +447,11 @@ class _Chat:
     def _max_tokens(self, prompt: Sequence[int]) -> int:
         """Return the token limit of the next completion: the session's remaining context, or the user's limit if lower."""
         free = self._positions - len(prompt)
-        return free if self._options.limit is None else min(self._options.max_new_tokens, free)
+        return free if self.options.limit is None else min(self.options.max_new_tokens, free)
 
     @property
     def _sampling(self) -> SamplingParams:
-        return replace(self._client.target.sampling, **self._options.sampling)
+        return replace(self._client.target.sampling, **self.options.sampling)
 
     @property
     def _needs_session_per_turn(self) -> bool:

@@ -23,6 +23,7 @@ from dsd_client.session.auditing import Auditor
 from dsd_client.session.lane_link import LaneLink
 from dsd_client.session.lane_source import LaneRequest, LaneSource
 from dsd_client.session.tracing import RequestTrace
+from dsd_core.decoding.choice.zones import Zones
 from dsd_core.decoding.drafting.contexts import Contexts
 from dsd_core.decoding.events import (
     Action,
@@ -168,7 +169,12 @@ class Conversation:
         return self._closed_links_bytes[1] + sum(link.bytes_received for link in self._links.values())
 
     async def answer(
-        self, prompt: Sequence[int], max_new_tokens: int, end_tokens: frozenset[TokenId] = frozenset()
+        self,
+        prompt: Sequence[int],
+        max_new_tokens: int,
+        end_tokens: frozenset[TokenId] = frozenset(),
+        zones: Zones | None = None,
+        is_exact: bool = False,
     ) -> AsyncGenerator[tuple[CommittedToken, ...], None]:
         """Generate tokens after `prompt`, which is the whole context, and yield them as they are committed.
 
@@ -178,7 +184,7 @@ class Conversation:
         self.heard.clear()
         self._no_lane_since, self._furthest_prefill = None, 0
         tokens = packed(prompt)
-        self._act(Ask(tokens, max_new_tokens, end_tokens))
+        self._act(Ask(tokens, max_new_tokens, end_tokens, zones, is_exact))
         self._unshared_prompt = tokens
         asked = self._asked = object()
         self._committed.clear()

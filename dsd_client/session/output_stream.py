@@ -13,6 +13,7 @@ from dsd_client.images.prompt import without_images
 from dsd_client.results import Chunk, Result, Stats, Token
 from dsd_client.session.auditing import Auditor, Claim
 from dsd_client.session.driver import Conversation
+from dsd_client.session.output_zones import OutputZones
 from dsd_client.session.prefix_index import PrefixIndex
 from dsd_client.session.relaxation import Relaxation
 from dsd_client.session.tracing import Traced, begin
@@ -106,11 +107,15 @@ class AnswerStream:
         if structure is None or self._schema is not None:
             structure = OutputStructure(schema=self._schema)
         text = Detokenizer(self._target.tokenizer, text_tokens, structure.stop_scanner(stop), marks)
+        relaxation, zones = self._relaxation.for_output(structure, self._rule.grammar), None
+        if relaxation.texts is not None:
+            detokenizer = Detokenizer(self._target.tokenizer, text_tokens, marks=marks)
+            zones = OutputZones(relaxation.texts, text_tokens, structure, detokenizer)
         clock, self._called_at = _RequestMeter(self._conversation, self._called_at), None
         reason = FinishReason.CANCELLED
         failure: Exception | None = None
         trace = self._conversation.trace = begin(self._traced, max_new_tokens)
-        answer = self._conversation.answer(prompt, max_new_tokens, self._target.end_tokens)
+        answer = self._conversation.answer(prompt, max_new_tokens, self._target.end_tokens, zones, not relaxation.is_lossy)
         try:
             async for committed in answer:
                 clock.token()
@@ -137,7 +142,7 @@ class AnswerStream:
         finally:
             await answer.aclose()
             self._flush(text)
-            stats = clock.stats(self._rule, self._tokens, self._relaxed())
+            stats = clock.stats(self._rule, self._tokens, self._relaxed(relaxation))
             self._result = Result(tuple(self._tokens), self._text, reason, stats, text.stop_string)
             self._conversation.trace = None
             if trace:
@@ -154,9 +159,9 @@ class AnswerStream:
             stage = self._conversation.route[-1]
             raise ProtocolError(f"token {valid + 1} from the last stage at {stage} breaks the grammar", "upgrade that node")
 
-    def _relaxed(self) -> dict[str, Any]:
+    def _relaxed(self, asked: Relaxation) -> dict[str, Any]:
         """Return the fields of `Stats` that describe relaxed acceptance."""
-        asked, drifts = self._relaxation, [token.drift for token in self._tokens]
+        drifts = [token.drift for token in self._tokens]
         return {
             "acceptance_mode": "exact" if self._lacks_statistics else asked.mode,
             "acceptance_note": "the last stage sends no statistics to judge by" if self._lacks_statistics else asked.note,

@@ -3,14 +3,22 @@
 import asyncio
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import pairwise
 
-from dsd_client.drafters.local import SessionDrafter
+import numpy as np
+from numpy.typing import NDArray
+
+from dsd_client.chat.output_structure import OutputStructure
+from dsd_client.drafters.local import DrafterSource, DraftModelSource, SessionDrafter
+from dsd_client.drafters.recall import RecallSource
 from dsd_client.peers.pipeline_choice import links_of
-from dsd_client.peers.stage import Stage
+from dsd_client.peers.stage import Stage, names_of
 from dsd_client.peers.swarm import Swarm
 from dsd_client.target_model import TargetModel
+from dsd_core.chat.reasoning_formats import detect_reasoning_tags, handles_reasoning
+from dsd_core.chat.template import template_source
+from dsd_core.chat.tool_formats import detect_tool_format
 from dsd_core.decoding.choice.acceptance import (
     MODES,
     RULES,
@@ -21,22 +29,30 @@ from dsd_core.decoding.choice.acceptance import (
     latency_factor,
 )
 from dsd_core.decoding.choice.importance import CLASSES_UNKNOWN, KeyTokens
+from dsd_core.decoding.choice.sampling import SamplingParams
+from dsd_core.decoding.choice.target import ChoiceRule, Grammar
 from dsd_core.decoding.drafting.contexts import Contexts
 from dsd_core.decoding.ids import TokenId
 from dsd_core.errors import UsageError
+from dsd_core.model import token_classes
 from dsd_core.pipelines.routes.routing import Links
 
 LOCAL_HOP_SECONDS = 0.002
 """The time of a local hop including processing, in seconds. Latency up to this does not justify inexact output."""
 DRAFTER_SECONDS = 1.0
 """Seconds to wait for a drafter to be selected before falling back to exact acceptance."""
-HEAD_STEP_SECONDS = 0.002
-"""The assumed time of a draft head's step, which cannot be measured before the first request."""
+MIN_STEP_SECONDS = 0.002
+"""The assumed step time of a draft head and of lookups. Against a lookup's real microseconds, even Wi-Fi would count as far."""
+REMEASURE_SECONDS = 300.0
+"""How long a pipeline's measured latency is reused. Measuring adds PROBES round trips to the TTFT."""
+PROBE_TOKENS = 64
+"""The KV capacity of the session in which a draft model is timed."""
 PROBES = 3
 """The number of latency probes per stage and drafter. The minimum is used, so that load is not mistaken for distance."""
 
 
 NO_DRAFTER = f"no drafter was ready within {DRAFTER_SECONDS:g} s, so the latency factor could not be measured"
+NO_CLASSES = "the tokenizer's tokens cannot be told apart"
 NO_LATENCY, NO_TOLERANCE, NO_BUDGET = "there is no latency to hide", "the tolerance is 0", "the drift budget is 0"
 
 
@@ -51,10 +67,27 @@ class Relaxation:
     """The maximum total drift of a completion in nats, or None for no limit."""
     latency_factor: float = 0.0
     note: str = ""
+    texts: NDArray[np.object_] | None = field(default=None, compare=False, repr=False)
+    """Each token's text, from which exact zones are found. None if the rule has no zones."""
+    unprotected: str = ""
+    """The reason why tool calls and structured output cannot be told from prose, if any."""
 
     @property
     def is_lossy(self) -> bool:
         return self.mode != "exact"
+
+    def for_output(self, structure: OutputStructure, grammar: Grammar | None) -> "Relaxation":
+        """Return the rule of one completion: exact, with the reason, if no part of it is known to be prose."""
+        if not self.is_lossy:
+            return self
+        if structure.is_infill:
+            return Relaxation(Exact(), note="a code completion is verified exactly")
+        is_all_schema = structure.schema is not None and (structure.form.thoughts is None or structure.form.is_closed)
+        if is_all_schema or (grammar is not None and grammar.text != structure.grammar):
+            return Relaxation(Exact(), note="structured output is verified exactly")
+        if structure.has_schemas and self.unprotected:
+            return Relaxation(Exact(), note=f"{self.unprotected}, so a request with tools or a schema is verified exactly")
+        return self
 
 
 EXACT = Relaxation(Exact())
@@ -86,16 +119,45 @@ class AcceptanceOptions:
         return Adaptive(self.tolerance, factor, budget, key_tokens, **RULES.get(self.acceptance, {}))
 
 
+@dataclass(frozen=True, slots=True)
+class _Vocabulary:
+    """What relaxed acceptance knows of a model's tokens. `unprotected` is as in `Relaxation`."""
+
+    key_tokens: KeyTokens | None
+    texts: NDArray[np.object_]
+    unprotected: str
+
+    @classmethod
+    def of(cls, target: TargetModel) -> "_Vocabulary":
+        tokenizer, size = target.tokenizer, target.shape.vocab_size
+        key_tokens, unprotected = token_classes.key_tokens(tokenizer, size), ""
+        if key_tokens is None:
+            unprotected = NO_CLASSES
+        elif detect_tool_format(tokenizer) is None:
+            unprotected = "the chat template has no known format of tool calls"
+        elif handles_reasoning(template_source(tokenizer)) and detect_reasoning_tags(tokenizer) is None:
+            unprotected = "the chat template has no known format of reasoning"
+        return cls(key_tokens, token_classes.token_texts(tokenizer, size), unprotected)
+
+
 class Relaxer:
     """Builds each conversation's acceptance rule. The target's key tokens are classified once, on first use."""
 
     def __init__(self, target: TargetModel, swarm: Swarm) -> None:
         self._target = target
         self._swarm = swarm
-        self._key_tokens: asyncio.Future[KeyTokens | None] | None = None
+        self._vocabulary: asyncio.Future[_Vocabulary] | None = None
+        self._measured: Sequence[Stage] = ()
+        self._measured_at = -math.inf
 
     async def open(
-        self, asked: AcceptanceOptions, stages: Sequence[Stage], drafter: SessionDrafter | None, *, has_head: bool = False
+        self,
+        asked: AcceptanceOptions,
+        stages: Sequence[Stage],
+        drafts: DrafterSource | None,
+        drafter: SessionDrafter | None,
+        *,
+        has_head: bool = False,
     ) -> Relaxation:
         """Return a session's acceptance rule, which is fixed from the latency of its first pipeline."""
         if not asked.is_lossy:
@@ -106,23 +168,21 @@ class Relaxer:
         if factor is None:
             if drafter is not None and not await _opens_soon(drafter):
                 return Relaxation(Exact(), note=NO_DRAFTER)
-            measured = await self._swarm.remeasure(stages, PROBES)
-            factor = latency_factor(network_seconds(measured), await _draft_seconds(drafter) if drafter else HEAD_STEP_SECONDS)
+            now = asyncio.get_running_loop().time()
+            if names_of(stages) != names_of(self._measured) or now - self._measured_at > REMEASURE_SECONDS:
+                self._measured, self._measured_at = await self._swarm.remeasure(stages, PROBES), now
+            network = network_seconds(self._measured)
+            factor = latency_factor(network, max(MIN_STEP_SECONDS, await _step_seconds(drafts, drafter))) if network else 0.0
         for left, why in ((factor, NO_LATENCY), (asked.tolerance, NO_TOLERANCE), (asked.drift_budget, NO_BUDGET)):
             if left == 0:
                 return Relaxation(Exact(), note=why)
-        key = await self._found_key_tokens()
-        note = "" if key is not None else "the tokenizer's tokens cannot be told apart: statistics alone decide"
-        rule = asked.rule(factor, key or CLASSES_UNKNOWN)
-        return Relaxation(rule, asked.acceptance, asked.tolerance, asked.drift_budget, factor, note)
-
-    async def _found_key_tokens(self) -> KeyTokens | None:
-        from dsd_core.model.token_classes import key_tokens
-
-        if self._key_tokens is None:
-            finding = asyncio.to_thread(key_tokens, self._target.tokenizer, self._target.shape.vocab_size)
-            self._key_tokens = asyncio.ensure_future(finding)
-        return await asyncio.shield(self._key_tokens)
+        if self._vocabulary is None:
+            self._vocabulary = asyncio.ensure_future(asyncio.to_thread(_Vocabulary.of, self._target))
+        known = await asyncio.shield(self._vocabulary)
+        note = "" if known.key_tokens is not None else f"{NO_CLASSES}: in prose, statistics alone decide"
+        rule = asked.rule(factor, known.key_tokens or CLASSES_UNKNOWN)
+        texts, unprotected = (known.texts, known.unprotected) if rule.weighs_importance else (None, "fixed protects no token")
+        return Relaxation(rule, asked.acceptance, asked.tolerance, asked.drift_budget, factor, note, texts, unprotected)
 
 
 def network_seconds(stages: Sequence[Stage]) -> float:
@@ -151,6 +211,18 @@ async def _opens_soon(drafter: SessionDrafter) -> bool:
     except TimeoutError:
         return False
     return True
+
+
+async def _step_seconds(drafts: DrafterSource | None, drafter: SessionDrafter | None) -> float:
+    """Time a draft step. A local model gets a session of its own, since a session's first text selects its cached prefix."""
+    model = drafts.beside if isinstance(drafts, RecallSource) else drafts
+    if not isinstance(model, DraftModelSource):
+        return await _draft_seconds(drafter) if model and drafter else 0.0
+    probed = await model.open(ChoiceRule(SamplingParams()), PROBE_TOKENS)
+    try:
+        return await _draft_seconds(probed)
+    finally:
+        await probed.close()
 
 
 async def _draft_seconds(drafter: SessionDrafter) -> float:

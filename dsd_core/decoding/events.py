@@ -3,10 +3,14 @@
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import Enum
+from typing import TYPE_CHECKING
 
 from dsd_core.decoding.costs import UNKNOWN_COSTS, PipelineCosts
 from dsd_core.decoding.frames import NO_TIME, ComputeTime, Frame, HeadDrafts, Verdict
 from dsd_core.decoding.ids import ROOT, DraftId, LaneId, TokenId, TreeTokenId
+
+if TYPE_CHECKING:  # It imports numpy.
+    from dsd_core.decoding.choice.zones import Zones
 
 
 class Origin(Enum):
@@ -56,6 +60,10 @@ class Ask:
     tokens: Sequence[TokenId]
     max_new_tokens: int
     end_tokens: frozenset[TokenId] = frozenset()
+    zones: "Zones | None" = None
+    """Where relaxed acceptance must be exact in this completion. The session pushes each committed token to it."""
+    is_exact: bool = False
+    """Whether the whole completion is exact, whatever the session's acceptance rule."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -228,7 +228,7 @@ class Session:
         self._lanes.clear_in_flight()
         self._completion = Completion(ask.max_new_tokens, ask.end_tokens, cached=len(ask.tokens))
         self._builder.last_position = self.tree.tip.position + ask.max_new_tokens
-        if self._acceptance is not None:
+        if self._acceptance is not None and not ask.is_exact:
             self._completion.relaxed = LateRule(
                 self._acceptance,
                 self.tree,
@@ -236,6 +236,7 @@ class Session:
                 is_last=lambda draft: draft.token in ask.end_tokens or self._builder.is_last(draft),
                 is_awaited=self._lanes.is_verifying,
                 may_branch=self.config.draft_slack > 0,
+                zones=ask.zones,
             )
 
     def _check_capacity(self, prompt: int, new: int) -> None:
@@ -354,6 +355,7 @@ class Session:
         committed = tolerated.node if tolerated else own or self.tree.add(tip.id, verdict.choice)
         drift = tolerated.drift if tolerated else 0.0
         if completion.relaxed is not None:
+            completion.relaxed.committed(committed.token)
             self._gain.committed(forgiven=tolerated is not None, missed=not self._lanes.is_verifying(committed.id))
         self._policy.on_committed(drafts, committed.token)
         if drafts:

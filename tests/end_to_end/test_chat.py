@@ -314,16 +314,18 @@ def test_a_chat_outgrows_its_session_and_continues_until_the_context_is_full(joi
 def test_adaptive_acceptance_is_exact_on_loopback_and_says_so(
     commands: Commands, join: list[str], drafter: TinyModel
 ) -> None:
-    def said(*acceptance: str) -> tuple[str, str]:
+    def said(*acceptance: str, between: str = "") -> tuple[str, str]:
         given = [*join, "--drafter", str(drafter), "--max-new-tokens", "25", "--temperature", "0", *acceptance]
         chat = commands.start("dsd-client", "chat", *given, stdin=subprocess.PIPE)
-        out, err = chat.communicate("hello\nand then\n/stats\n", timeout=SECONDS)
+        out, err = chat.communicate(f"hello\n{between}and then\n/stats\n", timeout=SECONDS)
         assert chat.returncode == 0, err
         return out, err
 
     adaptive, about = said("--acceptance", "adaptive", "--tolerance", "20")
     assert adaptive == said()[0]
     assert "exact acceptance: there is no latency to hide" in about
+    _, switched = said(between="/accept lax\n/accept late\n")
+    assert all(note in switched for note in ("no such rule", "Acceptance is late", "there is no latency to hide"))
 
 
 def test_chat_exits_with_code_3_when_no_peer_is_reachable(join: list[str], nodes: LocalSwarm, commands: Commands) -> None:

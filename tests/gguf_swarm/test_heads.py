@@ -132,6 +132,7 @@ async def test_the_prefix_cache_keeps_the_heads_state(client, headed, drafted):
     assert_as_unsplit(headed, drafted)
 
 
+@pytest.mark.usefixtures("random_text_is_prose")
 async def test_the_head_is_rewound_after_relaxed_tokens_and_a_replaced_completion(client, headed, drafted):
     lossy = {"acceptance": "fixed", "tolerance": 8.0, "latency_factor": 1.0}
     async with client.conversation(positions=100, **FIXED, **lossy) as answers:

@@ -1,5 +1,6 @@
 """A second `dsd up` with other settings, against a scripted node."""
 
+import os
 from dataclasses import replace
 
 import pytest
@@ -8,11 +9,12 @@ from click.testing import CliRunner
 from dsd_core.address import Address
 from dsd_core.home_files import Setup, State
 from dsd_core.network.joining.join_code import JoinCode
-from dsd_launcher import live_settings, up
+from dsd_launcher import clients, live_settings, up
 from dsd_launcher.__main__ import cli
 from dsd_launcher.home import Home, Wish
 from dsd_launcher.ports import Ports
 from dsd_launcher.programs import gateway_program, node_program
+from dsd_launcher.saved_setup import updated
 from dsd_node import control
 from dsd_node.directory_lock import DirectoryLock
 from dsd_node.switching.requests import allows_auto_switch
@@ -100,6 +102,24 @@ def test_a_drafter_is_fetched_unless_the_user_chose_otherwise(home, monkeypatch,
     assert flags.get("--reserve-for-drafter") == reserved
     assert flags["--prefix-cache-disk"] == "20"
     assert f"--drafter={gateways}" in gateway_program(home, setup, ports).arguments
+
+
+def test_acceptance_is_saved_and_reaches_the_gateway_and_the_chat(home, monkeypatch):
+    def flags(setup):
+        return [word for word in gateway_program(home, setup, ports).arguments if word.startswith("--acceptance")]
+
+    ports = Ports(Address("127.0.0.1", 1), "2", {})
+    assert "write exact, adaptive or late" in str(dsd_up(home, "--acceptance=fixed").exception)
+    home.save_setup(updated(SETUP, None, (), {"acceptance": "adaptive"}, new=False))
+    saved = home.require_setup()
+    assert flags(saved) == ["--acceptance=adaptive"]
+    assert flags(SETUP) == flags(updated(saved, None, (), {"acceptance": ""}, new=False)) == []
+    asked = []
+    monkeypatch.setattr(os, "environ", dict(os.environ))
+    monkeypatch.setattr(clients.client_cli.commands["chat"], "callback", lambda **given: asked.append(given["acceptance"]))
+    clients.run_client(home, "chat", [])
+    clients.run_client(home, "chat", ["--acceptance=exact"])
+    assert asked == ["adaptive", "exact"]
 
 
 def test_auto_switch_changes_without_a_reload(home):

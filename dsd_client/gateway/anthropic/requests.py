@@ -10,6 +10,7 @@ from dsd_client.chat.messages import MISPLACED, Body, Message, Text, text_of
 from dsd_client.chat.rendering import Ending
 from dsd_client.gateway.anthropic.blocks import InputMessage, ReadableBlock
 from dsd_client.gateway.anthropic.tools import MessagesToolChoice, Tool, choose_tools
+from dsd_client.gateway.protocol.extension import DsdOptions
 from dsd_client.gateway.protocol.inference import MAX_STOPS, MAX_TOOLS, Chat, InferenceRequest, reasoning_variables
 from dsd_client.gateway.protocol.unsupported import refuse_unsupported
 
@@ -89,8 +90,10 @@ class MessagesRequest(CountTokensRequest):
     top_k: int | None = Field(None, ge=0, le=2**31 - 1)
     seed: int | None = Field(None, ge=0, le=2**64 - 1, description="Extension.")
     stream: StrictBool | None = None
+    dsd: DsdOptions | None = Field(None, description="Extension.")
 
     def as_inference(self) -> InferenceRequest:
         sampling = self.model_dump(include={"temperature", "top_p", "top_k", "seed"}, exclude_none=True)
         stop = tuple(filter(None, self.stop_sequences or ()))
-        return replace(super().as_inference(), max_tokens=self.max_tokens, sampling=sampling, stop=stop)
+        acceptance = self.dsd.acceptance if self.dsd else None
+        return replace(super().as_inference(), max_tokens=self.max_tokens, sampling=sampling, stop=stop, acceptance=acceptance)

@@ -11,6 +11,7 @@ from functools import partial
 
 from dsd_client.capacity import prompt_too_long
 from dsd_client.chat.messages import InvalidRequest
+from dsd_client.chat.output_structure import OutputStructure
 from dsd_client.chat.request import PreparedChat, ToolChoice, prepare_chat
 from dsd_client.chat.truncation import COMPLETION_DIVISOR
 from dsd_client.conversation_options import MAX_NEW_TOKENS, ConversationOptions
@@ -151,7 +152,14 @@ class Preprocessor:
                 f"prompt has {tokens} tokens to score, but the limit is {MAX_BATCH_SCORED_TOKENS}", "send a smaller batch"
             )
             raise InvalidRequest(message, "prompt")
-        return await self._with_constraints(request, await self._generation(request, prompts, caller, context, Counter()))
+        generation = await self._with_constraints(request, await self._generation(request, prompts, caller, context, Counter()))
+        is_lossy = generation.options.get("acceptance", "exact") != "exact"
+        return _as_infill(generation) if is_lossy and await asyncio.to_thread(self._has_gap, prompts) else generation
+
+    def _has_gap(self, prompts: Sequence[Sequence[int]]) -> bool:
+        """Return whether a prompt has fill-in-the-middle tokens, which many editor plugins write themselves."""
+        fim = detect_fim_tokens(self._client.target.tokenizer)
+        return fim is not None and any(fim.ids[fim.form.suffix] in prompt for prompt in prompts)
 
     async def _infill(
         self, request: InferenceRequest, infill: Infill, caller: str, context: int, allow_oversized: bool = False
@@ -175,7 +183,8 @@ class Preprocessor:
             prompts = await asyncio.to_thread(lambda: [cut_infill(prompt, fim, length, context) for prompt, _ in built])
             dropped["tokens"] = sum(len(prompt) for prompt, _ in built) - sum(map(len, prompts))
         generation = await self._with_constraints(request, await self._generation(request, prompts, caller, context, dropped))
-        return replace(generation, stop=(*generation.stop, *fim.stop), marks=frozenset(fim.ids.values()) - target.end_tokens)
+        marks = frozenset(fim.ids.values()) - target.end_tokens
+        return replace(_as_infill(generation), stop=(*generation.stop, *fim.stop), marks=marks)
 
     async def _with_constraints(self, request: InferenceRequest, generation: GenerationRequest) -> GenerationRequest:
         """Add the request's schema, validated before any KV capacity is reserved, or else its line limits."""
@@ -209,6 +218,8 @@ class Preprocessor:
             dropped["tokens"] += sum(cut for _, cut in fitted)
         options = ConversationOptions(**self._config.options)
         options["caller"] = caller
+        if request.acceptance is not None:
+            options["acceptance"] = request.acceptance
         options["sampling"] = self._sampling(request)
         # Reporting the sampled token's log-probability needs at least one top candidate.
         options["logprobs"] = 0 if request.logprobs is None else max(1, request.logprobs)
@@ -246,6 +257,10 @@ class Preprocessor:
             overrides |= {"top_p": 1.0, "top_k": 1}  # greedy
         params = replace(self._client.target.sampling, **overrides)
         return replace(params, seed=secrets.randbits(64)) if params.seed is None else params
+
+
+def _as_infill(generation: GenerationRequest) -> GenerationRequest:
+    return replace(generation, structure=replace(generation.structure or OutputStructure(), is_infill=True))
 
 
 def _truncated_length(request: InferenceRequest, context: int) -> int:

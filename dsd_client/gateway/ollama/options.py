@@ -5,7 +5,8 @@ from typing import Annotated, Any
 
 from pydantic import Field
 
-from dsd_client.chat.messages import Body, Text
+from dsd_client.chat.messages import Text
+from dsd_client.gateway.protocol.extension import DsdOptions
 from dsd_client.gateway.protocol.inference import MAX_STOPS
 from dsd_core.decoding.choice.sampling import MAX_PENALTY, MAX_REPETITION_PENALTY
 
@@ -14,8 +15,11 @@ DEFAULT_PENALTY_WINDOW = 64
 MAX_COUNT = 2**31 - 1
 
 
-class Options(Body):
-    """The sampling options. Retired ones such as `mirostat` are ignored, as are those for loading, such as `num_ctx`."""
+class Options(DsdOptions):
+    """The sampling options. Retired ones such as `mirostat` are ignored, as are those for loading, such as `num_ctx`.
+
+    DSD's own options are accepted here too, because Ollama's SDKs can send no other extension.
+    """
 
     num_predict: float | None = Field(None, description="Maximum number of tokens to generate; below 1, no limit.")
     temperature: float | None = None

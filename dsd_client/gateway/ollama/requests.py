@@ -11,6 +11,7 @@ from dsd_client.chat.rendering import Ending
 from dsd_client.chat.request import ToolChoice
 from dsd_client.gateway.ollama.options import DEFAULT_PENALTY_WINDOW, Options
 from dsd_client.gateway.ollama.templates import OWN_TEMPLATE, render_template
+from dsd_client.gateway.protocol.extension import DsdOptions
 from dsd_client.gateway.protocol.inference import (
     MAX_TOOLS,
     Chat,
@@ -67,6 +68,7 @@ class GenerationFields(ModelRequest):
     truncate: StrictBool | None = Field(None, description="Defaults to true, which cuts an input that does not fit.")
     logprobs: StrictBool | None = None
     top_logprobs: int | None = Field(None, ge=0, le=MAX_TOP_COUNT)
+    dsd: DsdOptions | None = Field(None, description="Extension.")
 
     @property
     def is_stream(self) -> bool:
@@ -92,6 +94,7 @@ class GenerationFields(ModelRequest):
             stop=tuple(filter(None, options.stop or ())),
             schema=self.format if isinstance(self.format, dict) else ANY_OBJECT if self.format else None,
             logprobs=(self.top_logprobs or 0) if self.logprobs else None,
+            acceptance=(self.dsd or options).acceptance or options.acceptance,
             fills_context=self.truncate is not False,
             default_penalty_window=DEFAULT_PENALTY_WINDOW,
             field_names={"response_format": "format", "reasoning": "think", **names},

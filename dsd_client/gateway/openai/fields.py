@@ -13,6 +13,7 @@ from pydantic import AfterValidator, Field, Strict, StrictBool, WithJsonSchema, 
 from dsd_client.chat.messages import Body, Message, Text
 from dsd_client.chat.rendering import Ending
 from dsd_client.chat.request import ToolChoice
+from dsd_client.gateway.protocol.extension import DsdOptions
 from dsd_client.gateway.protocol.inference import MAX_STOPS, Chat, InferenceRequest, Infill, RawPrompts, reasoning_variables
 from dsd_client.gateway.protocol.numbers import NumericBody
 from dsd_client.gateway.protocol.unsupported import is_reasoning_disabled, refusal, refuse_unsupported, refused
@@ -141,6 +142,7 @@ class GenerationFields(NumericBody):
     json_schema: dict[str, Any] | Text | None = Field(None, description="llama.cpp extension. JSON schema of the output.")
     guided_json: dict[str, Any] | Text | None = Field(None, description="vLLM extension. JSON schema of the output.")
     structured_outputs: StructuredOutputs | None = None
+    dsd: DsdOptions | None = Field(None, description="Extension.")
 
     unsupported: ClassVar[Mapping[str, tuple[Any, ...]]] = {"add_special_tokens": (False,)}
     """Further fields that this route refuses, with their neutral values."""
@@ -193,6 +195,7 @@ class GenerationFields(NumericBody):
             sampling=self._sampling(),
             stop=self.stops,
             schema=self.schema_wanted,
+            acceptance=self.dsd.acceptance if self.dsd else None,
             field_names={"response_format": self.schema_field, **field_names},
         )
 

@@ -9,6 +9,7 @@ from pydantic import Field, StrictBool
 from dsd_client.chat.messages import Body, FunctionTool, InvalidRequest, Message, Text, ToolName
 from dsd_client.chat.request import ToolChoice
 from dsd_client.gateway.openai.fields import GenerationFields, ResponseFormat, TemplateFields, TokenIds, TokenLimitOrZero
+from dsd_client.gateway.protocol.extension import DsdOptions
 from dsd_client.gateway.protocol.inference import MAX_BATCH, MAX_TOOLS, InferenceRequest, Infill, RawPrompts
 from dsd_core.decoding.frames import MAX_TOP_COUNT
 from dsd_core.grammar.schema import Schema
@@ -21,7 +22,7 @@ class StreamOptions(Body):
     include_usage: StrictBool | None = None
 
 
-class TelemetryOptions(Body):
+class TelemetryOptions(DsdOptions):
     """The `dsd` field of a request, an extension to OpenAI's API."""
 
     tokens: StrictBool = False
@@ -35,7 +36,7 @@ class Asked(GenerationFields):
     response_format: ResponseFormat | None = None
     stream: StrictBool | None = None
     stream_options: StreamOptions | None = None
-    dsd: TelemetryOptions = Field(default_factory=TelemetryOptions, description="Extension. Selects extra telemetry.")
+    dsd: TelemetryOptions = Field(default_factory=TelemetryOptions, description="Extension.")
 
     def _schemas(self) -> dict[str, Schema]:
         wanted = self.response_format.wanted if self.response_format else None

@@ -76,6 +76,8 @@ class InferenceRequest:
     """Whether the input is cut as late as in Ollama: it may take most of the completion's space, and is never too long."""
     default_penalty_window: int = 0
     """The API's `penalty_window` if `sampling` has none. It is left out rather than refuse a swarm that is too old for it."""
+    acceptance: str | None = None
+    """The rule for accepting drafts, or None for the gateway's."""
     field_names: Mapping[str, str] = field(default_factory=dict)
     """The API's names for the fields that errors name, such as `messages`, where they differ."""
 

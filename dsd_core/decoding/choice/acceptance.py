@@ -126,6 +126,8 @@ RULES: Mapping[str, Mapping[str, Any]] = {
 }
 """Settings of `Adaptive` for each lossy mode. `fixed` is the baseline that the others have to beat."""
 MODES = ("exact", *RULES)
+SAFE_MODES = ("exact", "adaptive", "late")
+"""The modes that keep code, numbers and copied text exact."""
 
 
 def latency_factor(network_seconds: float, draft_seconds: float) -> float:

@@ -9,8 +9,9 @@ from enum import Enum
 from typing import Literal
 
 from dsd_core.decoding.choice.acceptance import Acceptance, RelaxedDraft, contenders
+from dsd_core.decoding.choice.zones import Zones
 from dsd_core.decoding.frames import Verdict
-from dsd_core.decoding.ids import TreeTokenId
+from dsd_core.decoding.ids import TokenId, TreeTokenId
 from dsd_core.decoding.tree import TokenTree, TreeToken
 
 LATE_REJECTION_PROBABILITY = 0.5
@@ -40,6 +41,7 @@ class LateRule:
         is_last: Callable[[TreeToken], bool],
         is_awaited: Callable[[TreeTokenId], bool],
         may_branch: bool,
+        zones: Zones | None = None,
     ) -> None:
         """Start with an unspent drift budget.
 
@@ -53,8 +55,13 @@ class LateRule:
         self._is_last = is_last
         self._is_awaited = is_awaited
         self._may_branch = may_branch
+        self._zones = zones
         self._drifted = 0.0
         """The spent part of the drift budget, in nats."""
+
+    def committed(self, token: TokenId) -> None:
+        if self._zones is not None:
+            self._zones.push(token)
 
     def forgive(self, verdict: Verdict, drafts: Sequence[TreeToken]) -> RelaxedDraft | Literal[After.AWAITED] | None:
         """Return the draft to commit instead of the tip's verdict, None if there is none, or AWAITED while undecided."""
@@ -65,7 +72,7 @@ class LateRule:
         if not (ahead_of_choice := contenders(verdict, sent)):
             return None
         forgiven = self._acceptance.forgive(verdict, ahead_of_choice, self._drifted)
-        if forgiven is None:
+        if forgiven is None or (self._zones and not self._zones.allows(forgiven.node.token, verdict.choice)):
             return None
         if window:
             standing = stands(*matches(self._tree, forgiven.node, is_last=self._is_last, is_awaited=self._is_awaited), window)

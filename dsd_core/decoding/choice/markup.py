@@ -2,13 +2,16 @@
 
 import re
 
-_FENCE = r"(?P<fence>`{3,}+|~{3,}+)(?P<info>[^`\n]*+)$"
+MAX_SCANNED_CHARACTERS = 16_384
+"""Bounds the work on a long raw prompt: before its last so many characters only fences count. No prose has such a paragraph."""
+
+_FENCE = re.compile(r"(?P<fence>```++|~~~++)(?P<info>[^`\n]*+)$", re.MULTILINE)
 _STATEMENT = (
     r"^(?:(?:async |export |pub )?(?:def|fn|func|function) \w+ ?[(<]|class \w+[:(]|import [\w.]+(?:$|[;,]| as | from )"
     r"|from [\w.]+ import |(?:const|let|var) \w+ = |package [\w.]+;?$|#include\b|#!/|<\?\w|<!DOCTYPE|<html|SELECT |CREATE TABLE"
-    r"|diff --git |@@ -\d|<{7} )|\{$|\w\([^()\n]*+\);$"
+    r"|diff --git |@@ -\d|<{7} |<function=|<invoke |<arg_key>)|\{$|\w\([^()\n]*+\);$"
 )
-_BLOCK = re.compile(f"{_FENCE}|{_STATEMENT}", re.MULTILINE)
+_BLOCK = re.compile(f"{_FENCE.pattern}|{_STATEMENT}", re.MULTILINE)
 """Matches a code fence, or a line that only a program has."""
 _VERBATIM_LINE = re.compile(
     r"(?: {4}|\t)\s*+(?![-*+] |\d+\. )|\s*(?:>|\$ )|(?:def|class|import|from|const|let|var|fn|func|function)\b|.*~~~"
@@ -36,19 +39,25 @@ class Markup:
         """Whether code stood outside any fence. Nothing marks the end of such code."""
 
     @property
+    def is_fenced(self) -> bool:
+        return bool(self._fences)
+
+    @property
     def is_prose(self) -> bool:
         """Whether the next character stands outside code, braces and quotations."""
-        if self._fences or self._is_program or _VERBATIM_LINE.match(self.line) or _BLOCK.match(self.line):
-            return False
         paragraph = self._paragraph + self.line
+        if self._fences or self._is_program or len(paragraph) > MAX_SCANNED_CHARACTERS:
+            return False
+        if _VERBATIM_LINE.match(self.line) or _BLOCK.match(self.line):
+            return False
         return paragraph.count("{") <= paragraph.count("}") and not any(span["open"] for span in _SPAN.finditer(paragraph))
 
     def push(self, text: str) -> None:
         lines, newline, self.line = (self.line + text.replace("\r", "")).rpartition("\n")
         if not newline or self._is_program:
             return
-        paragraph_at = 0
-        for block in _BLOCK.finditer(lines):
+        paragraph_at, recent = 0, lines.rfind("\n", 0, -MAX_SCANNED_CHARACTERS) + 1
+        for block in (*_FENCE.finditer(lines, 0, recent), *_BLOCK.finditer(lines, recent)):
             if block["fence"]:
                 before = lines[lines.rfind("\n", 0, block.start()) + 1 : block.start()]
                 self._read_fence(before, block["fence"], block["info"].strip())

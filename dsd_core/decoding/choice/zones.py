@@ -51,16 +51,20 @@ class Zones:
 
     def allows(self, draft: TokenId, choice: TokenId) -> bool:
         """Return whether `draft` may stand for the target's `choice` as the next token, given that neither is a key token."""
-        text = "".join(self._texts[token] for token in self._unread)
-        self._unread.clear()
-        self._context += text
-        self._markup.push(text)
-        if not self._markup.is_prose:
+        if not self._read().is_prose:
             return False
         tail, chosen = self._context[-TAIL_CHARACTERS:], self._texts[choice]
         if any(self._continues_word(tail, each) or self._is_name(tail, each) for each in (chosen, self._texts[draft])):
             return False
         return not (self._starts_identifier(chosen.strip()) or self._is_quotation(tail + chosen))
+
+    def _read(self) -> Markup:
+        """Add the pushed tokens to the context, and return the Markdown state after them."""
+        text = "".join(self._texts[token] for token in self._unread)
+        self._unread.clear()
+        self._context += text
+        self._markup.push(text)
+        return self._markup
 
     def _continues_word(self, tail: str, text: str) -> bool:
         """Return whether `text` may be the next piece of a word, a number or a path."""

@@ -297,6 +297,7 @@ async def test_the_last_chunk_of_a_stream_carries_the_statistics(openai: AsyncOp
     assert [chunk for chunk in silent[:-1] if "dsd" in chunk.model_extra] == []
 
 
+@pytest.mark.usefixtures("random_text_is_prose")
 async def test_adaptive_acceptance_reports_relaxed_tokens_and_drift(client: Client) -> None:
     """The totals cover all choices."""
     lax: Any = {"acceptance": "adaptive", "tolerance": 20.0, "latency_factor": 1.0, "speculation": "blocking", "lookahead": 4}

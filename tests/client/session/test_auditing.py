@@ -171,6 +171,7 @@ async def test_a_mismatch_within_the_bf16_judges_tolerance_gives_no_strikes(monk
     assert [auditor.book.standing(chain[0].peer).strikes for chain in (claimant, checker, judge)] == [0, 0, 0]
 
 
+@pytest.mark.usefixtures("random_text_is_prose")
 async def test_relaxed_output_from_two_lanes_passes_audits(
     new_swarm: InProcessSwarm, target: TinyModel, drafter: TinyModel, monkeypatch: pytest.MonkeyPatch
 ) -> None:

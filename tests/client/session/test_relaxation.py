@@ -4,6 +4,7 @@ import math
 from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 import pytest_asyncio
@@ -19,15 +20,19 @@ from dsd_core.decoding.choice.acceptance import LATE_WINDOW
 from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.decoding.drafting.belief import Sharpness
 from dsd_core.decoding.drafting.contexts import Contexts
+from dsd_core.decoding.drafting.text_index import IndexCache
 from dsd_core.decoding.events import FinishReason
 from dsd_core.decoding.frames import Candidate, Verdict
 from dsd_core.decoding.ids import TokenId
 from dsd_core.decoding.lookahead import guard
 from dsd_core.errors import UsageError
+from dsd_core.fetched_drafter import FETCHED
 from dsd_core.model import token_classes
 from dsd_core.wire.codec import rule_to_wire
 from tests.client.peers.test_routes import PEERS, record, stage
 from tests.conftest import LAYERS, InProcessNode, InProcessSwarm, TinyModel
+
+pytestmark = pytest.mark.usefixtures("random_text_is_prose")
 
 NEW = 48
 LAX = {"acceptance": "adaptive", "tolerance": 20.0, "latency_factor": 1.0, "candidates": 1}
@@ -119,6 +124,23 @@ async def test_adaptive_acceptance_works_without_token_classes_and_notes_it(
     assert result.stats.relaxed > 0
 
 
+async def test_nothing_is_relaxed_in_a_fence_that_the_prompt_opened(client, target, prompt):
+    fenced = [*target.tokenizer.encode("```\n"), *prompt]
+    assert (await ask(client, fenced, WARM, **DRAFTING)).stats.relaxed == 0
+    assert (await ask(client, fenced, WARM, **DRAFTING | {"acceptance": "fixed"})).stats.relaxed > 0
+
+
+@pytest.mark.parametrize(("seconds", "mode"), [(0.003, "exact"), (0.05, "adaptive")])
+async def test_lookup_drafts_are_relaxed_between_homes_but_not_on_wifi(swarms, target, prompt, monkeypatch, seconds, mode):
+    monkeypatch.setattr(relaxation_module, "network_seconds", lambda _: seconds)
+    async with Client(swarms[2].addresses, str(target), FETCHED) as client:
+        options = {"max_new_tokens": 24, **DRAFTING, "latency_factor": None}
+        samplings = [SamplingParams(temperature=WARM, top_k=8, seed=seed) for seed in range(3)]
+        stats = [(await client.generate(prompt, sampling=sampling, **options)).stats for sampling in samplings]
+    assert {each.acceptance_mode for each in stats} == {mode}
+    assert any(each.relaxed for each in stats) == (mode == "adaptive")
+
+
 async def test_total_drift_stays_within_the_budget(client: Client, prompt: list[int]) -> None:
     free = await ask(client, prompt, WARM, **DRAFTING)
     bound = await ask(client, prompt, WARM, **DRAFTING, drift_budget=free.stats.drift_nats / 2)
@@ -155,6 +177,22 @@ async def test_timing_a_drafter_does_not_change_its_sharpness_estimate(client: C
     await drafter.propose(Contexts.after(*map(TokenId, prompt)), steps=1, candidates=1)
     await drafter.close()
     assert source._sharpness.value == Sharpness().value
+
+
+async def test_measurements_are_reused_and_do_not_hide_the_drafters_cached_prompt(client, prompt, monkeypatch):
+    swarm, take, looked_up = client._shared.swarm, IndexCache.take, []
+    monkeypatch.setattr(swarm, "remeasure", AsyncMock(wraps=swarm.remeasure))
+    monkeypatch.setattr(relaxation_module, "network_seconds", lambda _: 60.0)
+
+    def spy(cache, text, *rest):
+        looked_up.extend([len(text)] * (cache._caller == "ann"))
+        return take(cache, text, *rest)
+
+    monkeypatch.setattr(IndexCache, "take", spy)
+    for _ in range(2):
+        await client.generate(prompt, max_new_tokens=4, caller="ann", **DRAFTING | {"latency_factor": None})
+    assert swarm.remeasure.await_count == 1
+    assert min(looked_up) >= len(prompt)
 
 
 async def test_the_latency_factor_follows_the_network_time(

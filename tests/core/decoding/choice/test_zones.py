@@ -1,6 +1,7 @@
 """Where in a text a draft may stand for the target's choice. A case reads `text so far[choice|draft]`."""
 
 import re
+import sys
 
 import numpy as np
 import pytest
@@ -86,3 +87,22 @@ def test_prose_may_be_relaxed_wherever_the_prompt_ends(case):
 @pytest.mark.parametrize("case", EXACT)
 def test_code_and_copies_are_exact_wherever_the_prompt_ends(case):
     assert not any(allows(case, prefilled) for prefilled in range(len(case)))
+
+
+@pytest.mark.parametrize(("start", "is_prose"), [("Go.\n", True), ("```\n", False)])
+def test_a_long_raw_prompt_runs_no_more_python_than_a_short_one_and_keeps_its_fence(start, is_prose):
+    def lines_run(paragraphs):
+        texts = np.array([" big", " large", start, "It is", " so", ".\n\n", SPECIAL], object)
+        prompt, events, tracer = np.array([2, *[3, 4, 5] * paragraphs, 3]), [], sys.gettrace()
+
+        def trace(*event):
+            events.append(event)
+            return trace
+
+        sys.settrace(trace)
+        allowed = Zones(texts, prompt).allows(1, 0)
+        sys.settrace(tracer)
+        assert allowed == is_prose
+        return len(events)
+
+    assert lines_run(100) >= lines_run(33_000)

@@ -1,0 +1,83 @@
+"""A request chooses its acceptance rule, and learns why it was exact nevertheless."""
+
+from contextlib import asynccontextmanager
+
+import httpx
+import pytest
+
+from dsd_client import Client
+from dsd_client.session import relaxation
+from dsd_core.model import token_classes
+from tests.client.gateway.conftest import served
+from tests.client.gateway.scripted import AT_ONCE
+
+CHAT = {"messages": [{"role": "user", "content": "hi"}]}
+TOOLS = {**CHAT, "tools": [{"type": "function", "function": {"name": "run", "parameters": {"type": "object"}}}]}
+JSON = {"response_format": {"type": "json_object"}}
+ROUTES = {
+    "/v1/chat/completions": CHAT,
+    "/v1/completions": {"prompt": "hi"},
+    "/v1/responses": {"input": "hi"},
+    "/v1/messages": CHAT,
+    "/api/chat": CHAT,
+    "/api/generate": {"prompt": "hi"},
+    "/completion": {"prompt": "hi"},
+}
+
+
+@asynccontextmanager
+async def asking(scripted, **options):
+    """Yield a function that returns a response's acceptance mode and note, or its status if that is not 200."""
+    async with (
+        Client(scripted.swarm.addresses, scripted.client.target.name, "recall") as client,
+        served(client, options={"latency_factor": 1.0, **options}) as gateway,
+        httpx.AsyncClient(base_url=gateway.url, timeout=60) as http,
+    ):
+
+        async def ask(path, **body):
+            response = await http.post(path, json={"max_tokens": 2, "options": {"num_predict": 2}, "stream": False, **body})
+            stats = response.json().get("dsd")
+            return (stats["acceptance_mode"], stats["acceptance_note"]) if response.is_success else response.status_code
+
+        yield ask
+
+
+@pytest.mark.parametrize(("options", "other"), [({}, "adaptive"), ({"acceptance": "adaptive"}, "exact")])
+async def test_a_request_overrides_the_gateways_rule_in_every_api(scripted, options, other):
+    async with asking(scripted, **options) as ask:
+        for path, body in ROUTES.items():
+            assert await ask(path, **body, dsd={"acceptance": other}) == (other, ""), path
+            assert await ask(path, **body) == (options.get("acceptance", "exact"), ""), path
+            assert await ask(path, **body, dsd={"acceptance": "fixed"}) == 400, path
+        assert await ask("/api/chat", **CHAT, options={"num_predict": 2, "acceptance": other}) == (other, "")
+
+
+async def test_a_request_is_exact_if_it_can_have_no_prose(scripted):
+    code, structured = (("exact", f"{what} is verified exactly") for what in ("a code completion", "structured output"))
+    async with asking(scripted, acceptance="adaptive") as ask:
+        assert await ask("/v1/completions", prompt="a", suffix="b") == code
+        assert await ask("/v1/completions", prompt="<|fim_prefix|>a<|fim_suffix|>b<|fim_middle|>") == code
+        assert await ask("/infill", input_prefix="a", input_suffix="b", n_indent=2) == code
+        assert await ask("/v1/completions", prompt="a", **JSON) == structured
+        assert await ask("/v1/chat/completions", **CHAT, **JSON, **AT_ONCE) == structured
+        assert await ask("/v1/chat/completions", **CHAT, **JSON) == ("adaptive", "")
+        assert await ask("/v1/chat/completions", **TOOLS) == ("adaptive", "")
+
+
+@pytest.mark.parametrize(
+    ("rule", "undetected", "reason"),
+    [
+        ("adaptive", (token_classes, "key_tokens"), "cannot be told apart"),
+        ("adaptive", (relaxation, "detect_tool_format"), "no known format of tool calls"),
+        ("late", (relaxation, "detect_reasoning_tags"), "no known format of reasoning"),
+        ("fixed", None, "fixed protects no token"),
+    ],
+)
+async def test_a_request_with_tools_is_exact_if_its_calls_cannot_be_protected(scripted, monkeypatch, rule, undetected, reason):
+    if undetected:
+        monkeypatch.setattr(*undetected, lambda *_: None)
+    async with asking(scripted, acceptance=rule) as ask:
+        mode, note = await ask("/v1/chat/completions", **TOOLS)
+        assert mode == "exact"
+        assert reason in note
+        assert (await ask("/v1/chat/completions", **CHAT))[0] == rule

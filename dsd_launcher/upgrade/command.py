@@ -9,7 +9,6 @@ from importlib.metadata import Distribution, distribution
 
 import psutil
 
-from dsd_core.backends.llama_cpp.native import gpu_build
 from dsd_core.errors import UsageError
 from dsd_launcher.home import Home
 from dsd_launcher.output import show
@@ -19,7 +18,7 @@ from dsd_launcher.upgrade.source import Source
 from dsd_launcher.upgrade.steps import UpgradeFailed
 
 PROGRAM_MODULES = ("dsd_launcher.up", "dsd_launcher.gateway", "dsd_node.commands.start", "dsd_client.commands.serve")
-"""What the three processes of `dsd up` import."""
+"""The main modules of the three processes of `dsd up`."""
 
 
 def upgrade(home: Home, named: str | None, *, yes: bool) -> None:
@@ -32,7 +31,7 @@ def upgrade(home: Home, named: str | None, *, yes: bool) -> None:
     installed = distribution("dsd")
     source = Source.of(installed) if named is None else Source.parse(named)
     _require_stopped(home, start)
-    old_version, old_files, has_gpu_build = installed.version, _file_hashes(installed), gpu_build.read_record().library
+    old_version, old_files = installed.version, _file_hashes(installed)
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # Like Ctrl-C, it ends the running step and deletes the copy.
     os.environ["UV_NO_WRAP"] = "1"
     try:
@@ -51,7 +50,7 @@ def upgrade(home: Home, named: str | None, *, yes: bool) -> None:
         show(f"{source} has nothing newer; {start} starts DSD {new_version}, and `dsd upgrade SOURCE` takes another source")
         return
     setup = [sys.executable, "-I", "-m", "dsd_node", "setup", *["--yes"] * yes]
-    if has_gpu_build and subprocess.run(setup).returncode:
+    if subprocess.run(setup).returncode:
         show("the GPU build of llama.cpp was not updated; to try again, run `dsd setup`")
     show(f"upgraded to DSD {new_version}; {start} starts it")
 

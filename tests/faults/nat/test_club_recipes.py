@@ -90,7 +90,7 @@ def test_a_small_server_connects_homes_that_forward_no_port(internet, machine):
     with (server.directory / "sitecustomize.py").open("a") as blocked:
         blocked.write("; sys.modules.update(llama_cpp=None)")
     machines = {"north": north, "east": east, "server": server}
-    recipe = Tutorial(machines, server.host.ip, commands_in("docs/CLUB.md", "dsd relay"))
+    recipe = Tutorial(machines, server.host.ip, commands_in("docs/CLUB.md", "server$ "))
     founder = recipe.type("north$ dsd up")
     founder.wait_for("^serving: ")
     recipe.type("north$ dsd revoke --shared")

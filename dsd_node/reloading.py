@@ -139,11 +139,12 @@ class OwnerRequests:
 
 def take_settings(config: NodeConfig) -> NodeConfig:
     """Return the settings of a paused node after its owner's request, if any. Its next start checks them. Runs in a thread."""
-    found = control.pending(config.data_dir) if config.data_dir else None
-    if config.data_dir and found and isinstance(found[1], Reload):
+    data_dir = config.data_dir
+    found = control.pending(data_dir) if data_dir else None
+    if data_dir and found and isinstance(found[1], Reload):
         with suppress(StorageFull, UsageError):
             config = _with_settings(config, found[1])
-            control.write_report(config.data_dir, replace(found[0], step=Step.DONE, detail="the new settings apply"))
+            control.write_report(data_dir, replace(found[0], step=Step.DONE, detail="the new settings apply"))
     return config
 
 

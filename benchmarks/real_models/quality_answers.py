@@ -91,7 +91,7 @@ class Answer:
 
     @property
     def text(self) -> str:
-        return self._target.tokenizer.decode([token for token in self.completion if token not in self._target.end_tokens])
+        return str(self._target.tokenizer.decode([token for token in self.completion if token not in self._target.end_tokens]))
 
     @property
     def is_finished(self) -> bool:

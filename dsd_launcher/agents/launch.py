@@ -82,7 +82,7 @@ def _ask_gateway(url: str, key: str, model: str | None) -> Endpoint:
 
 
 def _refusal(url: str, response: HTTPError) -> DsdError:
-    message = ErrorText(f"{url} answers with status {response.code}", "check the address")
+    message: str = ErrorText(f"{url} answers with status {response.code}", "check the address")
     with response, suppress(OSError, ValueError, LookupError, TypeError):
         message = printable(json.load(response)["error"]["message"])
     if response.code == 401:

@@ -70,12 +70,12 @@ def copy_of(message: Message) -> Message:
     return Message(message.kind, fields, [array.copy() for array in message.arrays])
 
 
-def error_fields(error: DsdError) -> dict[str, str]:
+def error_fields(error: DsdError) -> dict[str, Any]:
     text = ErrorText.of(error)
     return {"error": type(error).__name__, "message": text.cause, "remedies": text.remedies}
 
 
-def error_of(fields: Mapping[str, str]) -> DsdError:
+def error_of(fields: Mapping[str, Any]) -> DsdError:
     kind: type[DsdError] = getattr(errors, fields["error"])
     return kind(ErrorText(fields["message"], *fields.get("remedies", ())))
 

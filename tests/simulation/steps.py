@@ -5,6 +5,8 @@ import time
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 
+from dsd_core.network.access.control import saved_revocations
+from dsd_core.network.joining.last_swarm import LastSwarm
 from dsd_node import control
 from tests.simulation.household import MEMORIES, MODELS, Household
 from tests.simulation.invariants import CLEANUP_SECONDS, DAY
@@ -144,11 +146,20 @@ async def shut_down(home, user, machine):
 
 @step(0.5)
 async def revoke(home, user, machine):
+    if home.restores > 1 and not _all_know_each_other(home):  # TRUST.md states this limit.
+        return None
     if home.is_private and machine is not home.founder and machine in home.healthy:
         (await home.ledger()).revoke([machine.name])
         home.revoked_at[machine] = time.monotonic()
         home.note_fault()
         return machine
+
+
+@step(0.3)
+async def back_up(home, user, machine):
+    if home.is_private:
+        home.back_up()
+        return home.founder
 
 
 # -- faults ------------------------------------------------------------------------------------------------------------
@@ -176,6 +187,33 @@ async def partition(home, user, machine):
         home.world.network.partition([*cut_off, machine])
         home.note_fault()
         return machine
+
+
+@step(0.4)
+async def restore(home, user, machine):
+    """Replace the founder's disk, unless it has the only copy of a revocation, or a revoked machine is yet to be invited."""
+    if home.is_private and not home.revoked_at and _all_know_each_other(home):
+        home.founder.restore(home.backup)
+        home.restores += 1
+        home.note_fault()
+        return home.founder
+
+
+@step(0.5)
+async def change_address(home, user, machine):
+    """Move any machine but the second, at which clients that have been idle find the others again."""
+    if machine is not home.machines[1] and _all_know_each_other(home):
+        machine.change_address()
+        home.note_fault()
+        return machine
+
+
+def _all_know_each_other(home: Household) -> bool:
+    """Return whether all have saved the same revocations and the present addresses. The simulation has no DNS or mDNS."""
+    saved = {each: LastSwarm(each.data_dir).seeds(()) for each in home.machines}
+    addresses = {(each.address, each.peer_id) for each in home.machines}
+    revocations = {saved_revocations(each.data_dir, seeds.secret) for each, seeds in saved.items()}
+    return len(revocations) == 1 and all(addresses <= set(seeds.peers) for seeds in saved.values())
 
 
 @step(25)

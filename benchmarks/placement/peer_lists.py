@@ -13,15 +13,13 @@ import random
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field, replace
-from functools import partial
 from typing import Any, cast
 
 import grpc.aio
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks.placement.clubs import SIZE, random_volunteer
-from benchmarks.placement.simulation import reach_of
+from benchmarks.placement.clubs import KV_MB, SIZE
 from dsd_client.peers.swarm import Swarm
 from dsd_core.address import Address
 from dsd_core.membership.ids import handle_of
@@ -34,7 +32,7 @@ from dsd_core.network.channels import SERVER_OPTIONS
 from dsd_core.network.identity import Identity
 from dsd_core.network.seeds import Seeds
 from dsd_core.network.transport import Secure
-from dsd_core.pipelines.memory.tiers import profile_of
+from dsd_core.pipelines.memory.tiers import SpanEstimate, profile_of
 from dsd_core.wire.records import MAX_ROUND_TRIPS
 from dsd_core.wire.v1 import peer_pb2, peer_pb2_grpc
 from dsd_node.membership.gossip import Gossiper
@@ -117,9 +115,14 @@ async def large_swarm(count: int) -> AsyncIterator[tuple[Members, Seeds]]:
 
 def signed_records(count: int, address: Address) -> list[SignedRecord]:
     draw, identities = random.Random(0), [Identity.ephemeral() for _ in range(count)]
-    handles, computer = [handle_of(each.peer_id) for each in identities], replace(random_volunteer(draw, 20), memory=24_000)
-    reach = reach_of(SIZE, computer.memory)
-    placement = PlacementInfo(0.002, 0.001, reach, profile=profile_of(partial(computer.estimate, SIZE), reach))
+    handles, count = [handle_of(each.peer_id) for each in identities], len(SIZE.layers)
+
+    def estimate(span: range) -> SpanEstimate | None:
+        spare_tokens = (24_000 - SIZE.span_bytes(span)) / KV_MB / len(span)
+        return SpanEstimate(len(span), min(131_072, 4096 + int(spare_tokens)), False) if spare_tokens >= 0 else None
+
+    reach = bytes(sum(bool(estimate(range(start, last + 1))) for last in range(start, count)) for start in range(count))
+    placement = PlacementInfo(0.002, 0.001, reach, profile=profile_of(estimate, reach))
     machine = MachineInfo("a-volunteers-desktop", "RTX 3090", 24 * 2**30, layout="10 layers and their KV cache on RTX 3090")
     records = []
     for number, identity in enumerate(identities):

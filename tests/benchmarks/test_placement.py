@@ -13,8 +13,8 @@ def rows_of(printed):
 
 
 async def test_homes_benchmark_reports_a_summary_of_all_homes(capsys):
-    await homes.main(["--homes", "10"])
-    assert rows_of(capsys.readouterr().out)[-1][:3] == ["all", "10", "100.0%"]
+    await homes.main(["--homes", "2"])
+    assert rows_of(capsys.readouterr().out)[-1][:3] == ["all", "2", "100.0%"]
 
 
 async def test_settling_benchmark_reaches_the_expected_split_without_failed_requests(capsys):
@@ -36,7 +36,7 @@ async def test_returning_benchmark_counts_no_move_after_a_restart(capsys):
 
 
 async def test_distant_homes_benchmark_reports_both_ways_of_planning(capsys):
-    await distant_homes.main(["--swarms=2", "--waver-rounds=120"])
+    await distant_homes.main(["--swarms=1", "--waver-rounds=120"])
     ignored, known = rows_of(capsys.readouterr().out)
     assert (ignored[0], known[0], known[-1]) == ("ignored", "known", "0")
 

@@ -70,7 +70,7 @@ class FakeSpan:
         self.model, self.layers = model, layers
         self.starts, self.ends = layers.start == 0, layers.stop == model.num_layers
         self.hidden_size = model.hidden_size
-        self.weight_bytes = len(layers) * model.layer_bytes + (self.starts + self.ends) * model.end_bytes
+        self.weight_bytes = model.parts.size().span_bytes(layers)
         self.caches: dict[FakeKvCache, None] = {}
         self._machine = machine
         self._layer_units = time_factor * (len(layers) + self.ends * model.end_bytes / model.layer_bytes)

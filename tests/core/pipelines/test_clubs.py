@@ -1,14 +1,16 @@
 """Simulated swarms of more nodes than one pipeline needs: every node is of use, and gaps close at any size."""
 
+import random
 from dataclasses import replace
 
 import pytest
 
-from benchmarks.placement.clubs import grow, repair_rounds
-from benchmarks.placement.simulation import Computer, Home
+from benchmarks.placement import clubs
 from dsd_core.pipelines.memory.model_parts import ModelSize
 from dsd_core.pipelines.partition.leaving import awaits_hand_over
-from dsd_core.pipelines.partition.rebalancing import SPARE_REPAIR_ROUNDS
+from dsd_core.pipelines.partition.members import Speed
+from dsd_core.pipelines.partition.rebalancing import REPAIR_ROUNDS, SPARE_REPAIR_ROUNDS
+from tests.core.pipelines.rounds import Computer, Home
 from tests.core.pipelines.test_rebalancing import CPU, RELOAD, lie, moves
 
 SIZE = ModelSize((1,) * 6)
@@ -26,9 +28,25 @@ def only_one_holds_the_middle():
     return club(range(2, 4), *[range(2)] * 6, *[range(4, 6)] * 5)
 
 
+def repair_rounds(seed: int, stages: int) -> int:
+    """Return the rounds from the loss of a span's only holder until a node begins to load it."""
+    draw, home = random.Random(seed), Home(ModelSize((1,) * 2 * stages), seed)
+    spans = [range(start, start + 2) for start in range(0, 2 * stages, 2)]
+    lost = draw.choice(spans)
+    replicas = [draw.choice([span for span in spans if span != lost]) for _ in range(13 - stages)]
+    for span in (*spans, *replicas):
+        home.place(Computer(f"{draw.getrandbits(32):08x}", 2, Speed(0.001)), span)
+    home.run(10)
+    home.leave(next(name for name, span in home.spans.items() if span == lost))
+    began = home.now
+    while lost not in home.spans.values() and home.now - began < 100:
+        home.run(1)
+    return home.now - began
+
+
 @pytest.mark.parametrize("stages", [4, pytest.param(12, marks=pytest.mark.faults("load"))])
 def test_a_spare_among_twelve_nodes_takes_a_lost_span_within_the_patience_for_its_holder(stages):
-    assert SPARE_REPAIR_ROUNDS - 1 <= repair_rounds(0, stages) <= SPARE_REPAIR_ROUNDS + 2
+    assert SPARE_REPAIR_ROUNDS - 1 <= repair_rounds(0, stages) <= SPARE_REPAIR_ROUNDS + 2 < REPAIR_ROUNDS
 
 
 def test_a_leaving_node_of_a_large_swarm_is_replaced_while_it_serves():
@@ -98,5 +116,12 @@ def test_the_fastest_of_several_pipelines_evens_out_stages_that_are_equally_fast
 
 @pytest.mark.faults("load")
 def test_a_club_of_random_cards_comes_near_the_ideal_flow_with_every_node():
-    for outcome in grow(0, (8, 12)):
+    draw, home = random.Random(0), Home(clubs.SIZE, layer_bytes=clubs.LAYER_MB * 1e6)
+    for size in (8, 12):
+        while len(home.nodes) < size:
+            home.run_quickly(draw.choice((1, 5, 20, 60)))
+            home.join(Computer(**vars(clubs.random_volunteer(draw, None)), kv_bytes=clubs.KV_MB, takes_head=True))
+        while home.now - home.changed_at < 400 and home.now < 7200:
+            home.run_quickly(100)
+        outcome = clubs.outcome_of([node.record for node in home.nodes.values()], [moves(home)])
         assert (outcome.share >= 0.8, outcome.unused) == (True, 0), outcome

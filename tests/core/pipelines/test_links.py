@@ -5,13 +5,13 @@ from itertools import permutations
 
 import pytest
 
-from benchmarks.placement.simulation import Computer, Home, planner_of
 from dsd_core.pipelines.memory.model_parts import ModelSize
 from dsd_core.pipelines.partition.flow import HeldSpan
 from dsd_core.pipelines.partition.members import Speed
 from dsd_core.pipelines.partition.outlook import SLOWDOWN_ROUNDS
 from dsd_core.pipelines.partition.placement import Resources, choose_span
 from dsd_core.pipelines.partition.rebalancing import Rebalancer
+from tests.core.pipelines.rounds import Computer, Home, planner_of
 from tests.core.pipelines.test_rebalancing import CPU, home_of, lie, moves, widths
 
 SIZE = ModelSize((1,) * 12)

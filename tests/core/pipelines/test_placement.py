@@ -10,7 +10,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from benchmarks.placement.simulation import planner_of
 from dsd_core.errors import OutOfCapacity
 from dsd_core.pipelines.memory.model_parts import Ends, ModelSize
 from dsd_core.pipelines.partition import placement
@@ -22,6 +21,7 @@ from dsd_core.pipelines.partition.placement import (
     throughput,
     uncovered_layers,
 )
+from tests.core.pipelines.rounds import planner_of
 
 
 def plain(layers: int) -> ModelSize:

@@ -1,12 +1,12 @@
 """Simulated homes: where their nodes settle, and what does not make them move."""
 
+import random
 from dataclasses import replace
 from itertools import permutations
 
 import pytest
 
-from benchmarks.placement.homes import TARGET_RATIO, simulate
-from benchmarks.placement.simulation import LOAD_ROUNDS, MAX_GOSSIP_ROUNDS, Computer, Home, planner_of, reach_of
+from benchmarks.placement.homes import TARGET_RATIO, sufficient_home
 from dsd_core.pipelines.memory.model_parts import Ends, ModelSize
 from dsd_core.pipelines.partition import reliability
 from dsd_core.pipelines.partition.members import SpanHolder, Speed
@@ -14,6 +14,8 @@ from dsd_core.pipelines.partition.outlook import SLOWDOWN_ROUNDS
 from dsd_core.pipelines.partition.rebalancing import AWAY_ROUNDS, REPAIR_ROUNDS, Rebalancer
 from dsd_core.pipelines.partition.reliability import FOLLOW_ROUNDS
 from dsd_core.pipelines.partition.splits import MAX_SEARCHED
+from tests.core.pipelines.rounds import LOAD_ROUNDS, MAX_GOSSIP_ROUNDS, Computer, Home, planner_of, reach_of
+from tests.scale import count
 
 SIZE = ModelSize((1,) * 36)
 CPU, GPU = Speed(0.008), Speed(0.0004)
@@ -129,9 +131,17 @@ def test_a_founder_takes_the_lm_head_only_on_a_gpu(on_gpu, expected):
     assert Rebalancer("founder", planner_of(SIZE, 30)).first_span([me], on_gpu=on_gpu) == expected
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.scaled("core")
+@pytest.mark.parametrize("seed", range(count(1, 10)))
 def test_a_random_home_settles_near_the_best_split(seed):
-    assert simulate(seed).ratio <= TARGET_RATIO
+    draw = random.Random(seed)
+    size, hosts, best = sufficient_home(draw)
+    home = Home(size, seed)
+    for host in hosts:
+        home.run(draw.choice((0, 1, 5, 20, 60)))
+        home.join(Computer(**vars(host), calibration_error=1.05 ** draw.uniform(-1, 1)))
+    home.run_quickly(450)
+    assert home.seconds_per_token() / best <= TARGET_RATIO
 
 
 # -- hysteresis --------------------------------------------------------------------------------------------------------

@@ -4,10 +4,10 @@ from dataclasses import replace
 
 import pytest
 
-from benchmarks.placement.simulation import Computer
 from dsd_core.pipelines.partition import reliability
 from dsd_core.pipelines.partition.outlook import SLOWDOWN_ROUNDS
 from dsd_core.pipelines.partition.own_speed import MIN_SAMPLES, OwnSpeed
+from tests.core.pipelines.rounds import Computer
 from tests.core.pipelines.test_rebalancing import CPU, GPU, home_of, widths
 
 PAIR = Computer("a", 26, CPU, layers_per_round=9), Computer("b", 26, CPU, layers_per_round=9)

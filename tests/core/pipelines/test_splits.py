@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
+from benchmarks.placement.best_split import best_seconds, true_seconds
 from benchmarks.placement.homes import random_home
-from benchmarks.placement.simulation import best_seconds, reach_of, true_seconds
 from dsd_core.membership.record import Capacity, PlacementInfo, State
 from dsd_core.network.identity import Identity
 from dsd_core.pipelines.memory.model_parts import Ends, ModelSize
@@ -16,6 +16,7 @@ from dsd_core.pipelines.partition.own_speed import MIN_SAMPLES, SLOWDOWN_SAMPLES
 from dsd_core.pipelines.partition.shortfall import missing_memory
 from dsd_core.pipelines.partition.splits import SplitSearch
 from tests.core.membership.conftest import HOLDING, record_of
+from tests.core.pipelines.rounds import reach_of
 
 SIZE = ModelSize((100,) * 12, Ends(200, 200))
 MODEL = replace(HOLDING, num_layers=12)

@@ -5,12 +5,12 @@ from dataclasses import replace
 
 import pytest
 
-from benchmarks.placement.simulation import Computer, Home
 from dsd_core.membership.record import PlacementInfo, State
 from dsd_core.pipelines.partition.leaving import awaits_hand_over, can_do_without
 from dsd_core.pipelines.partition.members import Speed
 from dsd_core.pipelines.partition.own_speed import OwnSpeed
 from dsd_core.pipelines.partition.reliability import FLAP_WINDOW_ROUNDS
+from tests.core.pipelines.rounds import Computer, Home
 from tests.core.pipelines.test_rebalancing import CPU, GPU, RELOAD, SIZE, home_of, lie, moves, widths
 from tests.core.pipelines.test_splits import record
 

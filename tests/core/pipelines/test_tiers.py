@@ -5,7 +5,6 @@ from functools import partial
 
 import pytest
 
-from benchmarks.placement.simulation import Computer, Home, reach_of
 from dsd_core.membership.profile import MAX_POINTS
 from dsd_core.pipelines.memory.hardware import Gpu, Hardware
 from dsd_core.pipelines.memory.memory_plan import TARGET_CONTEXT, MemoryPlanner, Workload
@@ -16,6 +15,7 @@ from dsd_core.pipelines.partition.own_speed import OwnSpeed
 from dsd_core.pipelines.partition.placement import Resources, choose_span
 from dsd_core.pipelines.partition.split_choice import SplitChoice
 from dsd_core.wire.profiles import profile_from_bytes, profile_to_bytes
+from tests.core.pipelines.rounds import Computer, Home, reach_of
 from tests.core.pipelines.test_rebalancing import home_of, moves, widths
 
 SIZE = ModelSize((1000,) * 48, Ends(500, 500))

@@ -9,11 +9,11 @@ from itertools import product
 
 import pytest
 
-from benchmarks.placement.simulation import Computer, Home
 from benchmarks.processes import spawn
 from dsd_core.pipelines.memory.model_parts import ModelSize
 from dsd_core.pipelines.partition.members import Speed
 from dsd_core.pipelines.partition.rebalancing import Decision
+from tests.core.pipelines.rounds import Computer, Home
 from tests.releases import RELEASES, environment, released
 
 __all__ = ["released"]

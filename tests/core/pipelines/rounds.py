@@ -1,27 +1,24 @@
-"""Placement alone, in simulated gossip rounds. The decisions are the real ones; machines, gossip and downloads are modelled.
+"""Feeds `Rebalancer` with records, round by round, to test its rules without nodes.
 
-It reaches what the real nodes of tests/simulation do not: hours of large clubs, spilling, lying peers and released code.
+It is for the cases that tests/simulation cannot stage: spilling, lying peers, released code, and hours of a large swarm.
 """
 
 import math
 import random
-from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from itertools import pairwise, permutations
 from statistics import median
 
+from benchmarks.placement.best_split import USUAL_ROW_SECONDS, Host, true_seconds
 from dsd_core.membership.traffic import MAX_DISTANT_PEERS
 from dsd_core.pipelines.memory.hardware import Hardware
 from dsd_core.pipelines.memory.memory_plan import MemoryPlanner, Workload
 from dsd_core.pipelines.memory.model_parts import LayerParts, ModelParts, ModelSize
 from dsd_core.pipelines.memory.tiers import SpanEstimate, profile_of
 from dsd_core.pipelines.partition.flow import Connections
-from dsd_core.pipelines.partition.members import SpanHolder, Speed
+from dsd_core.pipelines.partition.members import SpanHolder
 from dsd_core.pipelines.partition.own_speed import MIN_SAMPLES, OwnSpeed
 from dsd_core.pipelines.partition.rebalancing import Rebalancer
-from dsd_core.pipelines.partition.splits import STAGE_SECONDS
-from dsd_core.pipelines.routes.routing import ROWS_PER_ROUND
 from dsd_core.wire.records import MAX_ROUND_TRIPS
 
 CLAIM_ROUNDS, MAX_CLAIMS = 3, 8
@@ -30,27 +27,15 @@ LOAD_ROUNDS = 3
 MAX_GOSSIP_ROUNDS = 2
 SKIPPED_ROUNDS = 19
 MIN_CONTEXT, MAX_CONTEXT = 4096, 131_072
-USUAL_ROW_SECONDS = 0.002
-"""What a node assumes of its uplink before it has measured it."""
 
 
 @dataclass(frozen=True, slots=True)
-class Computer:
-    """The truth about a machine."""
-
-    name: str
-    memory: int
-    speed: Speed
-    link_seconds: float = 0.0005
-    """The round-trip time to the home's router."""
-    estimate_error: float = 1.0
-    """The factor by which its speed test misses its compute time."""
+class Computer(Host):
     calibration_error: float = 1.0
     is_fixed_to: range | None = None
     """The layers of a node with --layers, or of an earlier release."""
     layers_per_round: float = 2.0
     """The download rate."""
-    gpu: str = ""
     fast_memory: float = math.inf
     """The part of `memory` with the speed `speed`. Layers beyond it take `spill_factor` times as long."""
     spill_factor: float = 1.0
@@ -61,18 +46,10 @@ class Computer:
     is_earlier_release: bool = False
     load_rounds: float = LOAD_ROUNDS
     """The time that a load takes."""
-    place: complex = 0j
-    """Where its home is. The distance between two is their one-way delay in seconds; machines at one place share a LAN."""
-    row_seconds: float = USUAL_ROW_SECONDS
-    """The time that its uplink takes for one row of hidden states."""
-    has_user: bool = False
     takes_head: bool = False
     """If it is alone and too small for the model, it takes the last layers, as a node with a GPU does."""
     reports_traffic: bool = True
     """If false, it is of a release that plans without links and caches."""
-
-    def round_trip(self, other: "Computer") -> float:
-        return 0.0 if other is self else self.link_seconds + other.link_seconds + 2 * abs(self.place - other.place)
 
     def estimate(self, size: ModelSize, span: range) -> SpanEstimate | None:
         nbytes = size.span_bytes(span)
@@ -305,41 +282,3 @@ def _store(node: SimulatedNode, span: range) -> None:
 
 def _download_rounds(node: SimulatedNode, span: range) -> float:
     return len(set(span) - node.on_disk) / node.computer.layers_per_round
-
-
-def true_seconds(computers: Mapping[str, Computer], stages: Mapping[str, range]) -> float:
-    """Return the time per token of a pipeline."""
-    num_layers, order = max(span.stop for span in stages.values()), [computers[name] for name in stages]
-    compute = sum(computers[name].speed.seconds(span, num_layers) + STAGE_SECONDS for name, span in stages.items())
-    return compute + _network_seconds(order, list(computers.values()))
-
-
-def _network_seconds(order: Sequence[Computer], everyone: Sequence[Computer]) -> float:
-    """Return a round's time on the network, as the mean over the users. Without any, the client is on the first stage."""
-    users = [each for each in everyone if each.has_user] or order[:1]
-    ends = sum(user.round_trip(order[0]) + user.round_trip(order[-1]) for user in users) / len(users)
-    sending = sum(one.row_seconds for one, other in pairwise(order) if one.place != other.place)
-    return (ends + sum(one.round_trip(other) for one, other in pairwise(order))) / 2 + ROWS_PER_ROUND * sending
-
-
-def best_seconds(size: ModelSize, computers: Sequence[Computer]) -> float:
-    """Return the lowest time per token over all orders of all subsets of `computers` and all cuts, or infinity.
-
-    It shares no code with the search that nodes use.
-    """
-    count, best = len(size.layers), math.inf
-    spans = [range(start, stop) for start in range(count) for stop in range(start + 1, count + 1)]
-    allowed = [(span, size.span_bytes(span)) for span in spans if span not in size.refused]
-    fitting = {each.name: [span for span, nbytes in allowed if nbytes <= each.memory] for each in computers}
-    # For each order of machines: the least compute time in which they get to each layer boundary.
-    reached: dict[tuple[Computer, ...], dict[int, float]] = {(): {0: 0.0}}
-    for stages in range(1, len(computers) + 1):
-        for order in permutations(computers, stages):
-            before, last = reached[order[:-1]], order[-1]
-            after = reached[order] = {}
-            for span in fitting[last.name]:
-                if span.start in before:
-                    seconds = before[span.start] + last.speed.seconds(span, count) + STAGE_SECONDS
-                    after[span.stop] = min(seconds, after.get(span.stop, math.inf))
-            best = min(best, after.get(count, math.inf) + _network_seconds(order, computers))
-    return best

@@ -90,6 +90,23 @@ def test_nodes_whose_layers_connect_to_nothing_form_a_pipeline():
     assert home.unserved_rounds == 0
 
 
+def test_a_further_pipeline_keeps_the_cut_that_a_replica_relies_on():
+    home = club(range(2), range(2, 6), memory=4)
+    home.place(Computer("first", 6, CPU.scaled(0.1), is_fixed_to=range(6)), range(6))
+    home.place(Computer("replica", 4, CPU.scaled(1.1), is_fixed_to=range(2, 6)), range(2, 6))
+    home.run_quickly(300)
+    assert moves(home) == 0
+
+
+def test_one_move_completes_a_further_pipeline_although_two_would_make_it_even():
+    home = Home(ModelSize((1,) * 36))
+    home.place(Computer("first", 36, CPU.scaled(0.1), is_fixed_to=range(36)), range(36))
+    for name, span in (("a", range(20)), ("b", range(10, 28))):
+        home.place(Computer(name, 20, CPU), span)
+    home.run_quickly(400)
+    assert (len(home.pipelines()), moves(home)) == (2, 1)
+
+
 def test_a_newcomer_to_a_large_swarm_joins_the_pipeline_in_its_own_region():
     home = Home(SIZE)
     for region, place, speed in (("fast", 0.1j, CPU.scaled(0.01)), ("east", 0.1, CPU), ("west", -0.1, CPU)):

@@ -242,3 +242,11 @@ def test_a_peer_that_keeps_changing_its_claims_causes_ever_fewer_moves():
         home.run(40)
     assert home.nodes["honest"].moves <= 12
     assert home.unserved_rounds <= 0.05 * 3600
+
+
+def test_repairs_are_never_put_off_while_a_needed_peer_keeps_changing_its_layers():
+    home = home_of(Computer("a", 24, CPU, layers_per_round=100), Computer("b", 24, CPU, is_fixed_to=range(12, 36)))
+    for span in (range(24), range(12, 36)) * 6:
+        lie(home, "b", span=span)
+        home.run(20)
+    assert home.unserved_rounds <= 12 * RELOAD

@@ -71,6 +71,22 @@ def test_a_further_machine_is_a_spare_unless_it_clearly_gains(speedup, error, is
     assert (further.is_spare, moves(home)) == (is_spare, 0 if is_spare else 1)
 
 
+@pytest.mark.parametrize("apart", [5, 40], ids=["while it downloads", "while it serves"])
+@pytest.mark.parametrize(("fits", "keeps"), [(19, 19), (26, 18)])
+def test_a_founder_cuts_anew_for_an_equal_newcomer_unless_their_split_is_nearly_even(fits, keeps, apart):
+    home = home_of(Computer("a", fits, CPU, layers_per_round=1), Computer("b", 26, CPU), apart=apart)
+    assert widths(home) == {"a": keeps, "b": 36 - keeps}
+
+
+def test_a_newcomer_that_answers_slowly_while_it_starts_loads_only_once():
+    home = home_of(Computer("a", 18, Speed(0.002)), Computer("b", 18, Speed(0.002)), apart=0)
+    gpu = home.join(Computer("gpu", 24, GPU.scaled(0.25), gpu="RTX", link_seconds=0.05))
+    home.run(10)
+    gpu.computer = replace(gpu.computer, link_seconds=0.0005)
+    home.run_quickly(200)
+    assert (widths(home)["gpu"], gpu.moves) == (24, 0)
+
+
 def test_a_joint_move_ends_before_the_next_begins():
     home = home_of(Computer("a", 26, CPU.scaled(0.2), gpu="one"), Computer("b", 26, CPU, gpu="other"))
     for node, rounds in zip(home.nodes.values(), (50, 100), strict=True):

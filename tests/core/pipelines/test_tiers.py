@@ -16,7 +16,7 @@ from dsd_core.pipelines.partition.placement import Resources, choose_span
 from dsd_core.pipelines.partition.split_choice import SplitChoice
 from dsd_core.wire.profiles import profile_from_bytes, profile_to_bytes
 from tests.core.pipelines.rounds import Computer, Home, reach_of
-from tests.core.pipelines.test_rebalancing import home_of, moves, widths
+from tests.core.pipelines.test_rebalancing import home_of, lie, moves, widths
 
 SIZE = ModelSize((1000,) * 48, Ends(500, 500))
 GPU = Speed(0.001, 0.001)
@@ -112,7 +112,7 @@ def test_of_equally_fast_splits_the_one_with_the_longest_context_is_taken():
     assert widths(home) == {"a": 32, "b": 16}
 
 
-@pytest.mark.parametrize(("slower", "reaches_target"), [(2.0, True), (20.0, False)])
+@pytest.mark.parametrize(("slower", "reaches_target"), [(2.0, True), (4.0, True), (20.0, False)])
 def test_some_speed_is_given_up_for_the_target_context_but_not_much(slower, reaches_target):
     fast, slow = replace(PC, memory=40_500), replace(PC, name="b", gpu="GTX", speed=GPU.scaled(slower))
     home = home_of(fast, slow, size=SIZE, apart=0)
@@ -128,6 +128,25 @@ def test_a_fast_model_that_fits_one_machine_takes_a_short_hop_for_an_agents_cont
     home.run_quickly(1000)
     assert context(home) == tokens
     assert moves(home) <= 1
+
+
+@pytest.mark.parametrize(("memory", "kv_bytes", "slowdowns"), [(40_500, 0.005, (7, 5.5)), (48_400, 0.0009, (32, 24))])
+def test_a_speed_that_wavers_around_the_price_of_the_target_context_moves_no_layers(memory, kv_bytes, slowdowns):
+    slow = replace(PC, name="b", gpu="", speed=GPU.scaled(min(slowdowns)))
+    home = home_of(replace(PC, memory=memory, kv_bytes=kv_bytes), slow, size=SIZE, apart=0)
+    for slower in slowdowns * 2:
+        lie(home, "b", speed=GPU.scaled(slower))
+        home.run_quickly(600)
+    assert (moves(home), context(home) >= TARGET_CONTEXT) == (0, True)
+
+
+def test_a_further_pipeline_gives_up_half_of_the_target_context_for_throughput():
+    home = Home(SIZE)
+    home.place(replace(PC, name="first", memory=99_000, speed=GPU.scaled(0.1), is_fixed_to=range(48)), range(48))
+    home.place(replace(PC, name="b", gpu="GTX", speed=GPU.scaled(3.5)), range(28))
+    home.place(replace(PC, memory=40_500), range(28, 48))
+    home.run_quickly(300)
+    assert widths(home) == {"first": 48, "a": 37, "b": 11}
 
 
 def test_a_peer_that_values_no_long_context_is_not_asked_to_split_for_one():

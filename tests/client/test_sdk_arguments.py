@@ -11,6 +11,7 @@ import dsd_client
 from dsd_client import Client, SamplingParams, TimedOut, UsageError
 from dsd_client.arguments import conversation_options
 from dsd_core import errors
+from tests.simulation.world import simulated
 
 QUESTION = [{"role": "user", "content": "hi"}]
 
@@ -51,6 +52,7 @@ async def test_a_timeout_ends_a_stalled_request_and_frees_its_session(clients, o
     assert len((await client.generate(prompt, max_tokens=2, timeout=60)).token_ids) == 2
 
 
+@simulated
 async def test_a_timeout_carries_the_partial_text_and_never_interrupts_the_reader(clients, prompt):
     chunks = (await clients(1, "none")).stream(prompt, max_tokens=400, timeout=0.5)
     first = await anext(chunks)

@@ -7,6 +7,7 @@ import pytest
 from dsd_core import errors, waiting
 from dsd_core.network.links.local_host import AddressNotLocal, require_local
 from dsd_core.waiting import Reason
+from tests.simulation.world import simulated
 
 
 def failing(*failures):
@@ -24,8 +25,8 @@ def test_pauses_double_up_to_a_limit():
     assert list(islice(waiting.backoff(), 7)) == [0.5, 1, 2, 4, 8, 10, 10]
 
 
-async def test_outages_are_retried_and_reported(monkeypatch):
-    monkeypatch.setattr(waiting, "FIRST_PAUSE_SECONDS", 0)
+@simulated
+async def test_outages_are_retried_and_reported():
     outages = AddressNotLocal("vpn"), errors.NoPeers("no\nseed"), errors.ModelUnavailable("hub"), errors.NotCovered("2:4")
     states = []
     assert await waiting.retry(failing(*outages), lambda *state: states.append(state)) == "done"

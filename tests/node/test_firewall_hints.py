@@ -11,6 +11,7 @@ from dsd_node.membership import blocked_peers
 from dsd_node.membership.blocked_peers import BlockedPeers
 from dsd_node.reachability import system_firewall
 from dsd_node.reachability.system_firewall import check_system_firewall, judge_windows
+from tests.simulation.world import simulated
 
 PYTHON, PYTHONW = r"C:\Python312\python.exe", r"C:\Python312\pythonw.exe"
 HOME, CAFE = {"name": "home", "category": "Private"}, {"name": "café", "category": "Public"}
@@ -55,6 +56,7 @@ def test_macos_denial_of_the_local_network_is_recognised_by_its_error(monkeypatc
     assert (outcome[0], "Local Network" in outcome[1]) == (is_open, True)
 
 
+@simulated
 async def test_a_machine_that_answers_only_multicast_is_reported_until_it_takes_a_connection(monkeypatch):
     open_hosts = {"192.0.2.1"}
 
@@ -62,17 +64,15 @@ async def test_a_machine_that_answers_only_multicast_is_reported_until_it_takes_
         return address.host in open_hosts
 
     monkeypatch.setattr(blocked_peers, "_takes_connections", takes_connections)
-    monkeypatch.setattr(blocked_peers, "ATTEMPT_SECONDS", 0.001)
-    monkeypatch.setattr(blocked_peers, "RECHECK_SECONDS", 0.02)
     peers = BlockedPeers()
     peers.note("open", (Address("192.0.2.9", 4100), Address("192.0.2.1", 4100)))
     peers.note("closed", (Address("192.0.2.2", 4101),))
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(5 * blocked_peers.RECHECK_SECONDS):
         while not peers.problem:  # noqa: ASYNC110
-            await asyncio.sleep(0.002)
+            await asyncio.sleep(1)
         assert "192.0.2.2 " in peers.problem
         assert "TCP port 4101 in its firewall" in peers.problem
         open_hosts.add("192.0.2.2")
         while peers.problem:  # noqa: ASYNC110
-            await asyncio.sleep(0.002)
+            await asyncio.sleep(1)
     await peers.close()

@@ -321,18 +321,18 @@ async def test_an_unexpected_error_in_peer_discovery_propagates(
     thread.close()
 
 
+@simulated
 async def test_stalled_peers_share_one_search_deadline(
-    script: Script, two_stages: InProcessSwarm, target: TinyModel, reference: Any, monkeypatch: pytest.MonkeyPatch
+    script: Script, two_stages: InProcessSwarm, target: TinyModel, reference: Any
 ) -> None:
-    monkeypatch.setattr(module, "SEARCH_SECONDS", 0.5)
-    nodes = [await script(lambda _: None) for _ in range(3)]
+    nodes = [await script(lambda _: None) for _ in range(5)]
     for node in nodes:
         node.service.stalls_at = "opening"
     result = await answer(two_stages, target, *nodes)
     reference.assert_same(result.token_ids)
-    assert result.stats.drafter == "ngram: no peer of the swarm began to draft in 0.5 s"
+    assert result.stats.drafter == "ngram: no peer of the swarm began to draft in 5 s"
     assert result.stats.drafted > 0
-    assert sum(len(node.service.opened) for node in nodes) == 1
+    assert sum(len(node.service.opened) for node in nodes) == 3
 
 
 @simulated

@@ -14,6 +14,7 @@ from dsd_core.decoding.events import LanePrefilled
 from dsd_node.limits.quotas import Limits
 from tests.client.session.test_auditing import heard, make_liar
 from tests.conftest import LAYERS, eventually
+from tests.simulation.world import simulated
 
 TEXT = random.Random(1).choices(range(1, 300), k=500)
 ANSWER = 6
@@ -49,11 +50,11 @@ def pin_route(client, lasts):
     client._swarm.pipeline = pipeline
 
 
-async def turn(client, prompt):
+async def turn(client, prompt, seconds=60):
     sampling = SamplingParams(temperature=1.0, seed=len(prompt), logit_bias=((0, -100.0),))
     result = await client.generate(prompt, max_new_tokens=ANSWER, sampling=sampling)
     if client._shared.auditor:
-        await heard(client._shared.auditor, 60)
+        await heard(client._shared.auditor, seconds)
     return result
 
 
@@ -136,15 +137,15 @@ async def test_each_chunk_renews_an_audits_deadline_and_single_rows_do_not():
             assert lane._clock.deadline == row - row % audit_lane.CHUNK + audit_lane.CHUNK_SECONDS
 
 
+@simulated
 async def test_an_audit_of_a_frozen_checker_is_abandoned(new_swarm, target, draw, monkeypatch, caplog):
     caplog.set_level("DEBUG", auditing.__name__)
     _, lasts = await start(new_swarm, target)
-    monkeypatch.setattr(audit_lane, "CHUNK_SECONDS", 0.05)
     monkeypatch.setattr(lasts[1].engine, "compute", lambda *_, **__: asyncio.Event().wait())
     draw.value = 0
     async with Client(new_swarm.addresses, str(target), "none") as client:
         pin_route(client, lasts)
-        await turn(client, TEXT[:8])
+        await turn(client, TEXT[:8], seconds=2 * audit_lane.CHUNK_SECONDS)
     assert any("an audit was abandoned" in line and "no progress" in line for line in caplog.messages)
 
 

@@ -16,18 +16,20 @@ from dsd_core.address import Address
 from dsd_core.errors import ModelNotFound, NoPeers
 from dsd_core.membership.record import Role
 from dsd_core.network.joining.last_swarm import LastSwarm
-from dsd_core.pipelines.partition import rebalancing
 from dsd_node.commands.start import serve
 from dsd_node.node_config import NodeConfig
 from dsd_node.placement.serving_plan import ServingPlan, plan_serving
 from tests.conftest import LAYERS, TinyModel, eventually
 from tests.ports import free_port
+from tests.simulation.machine import Computer
+from tests.simulation.model import FakeModel
+from tests.simulation.world import simulated
 
 ROUND_SECONDS = 0.2
 ANY = Address("127.0.0.1", 0)
 
-CLAIM_ROUND_SECONDS = 5 * ROUND_SECONDS
-"""Simultaneous claims must spread within a few rounds, and here all nodes share one event loop and its speed tests."""
+MODEL = FakeModel("sim/four", num_layers=LAYERS, token_bytes=16, end_bytes=1024)
+QUARTER, HALF = (Computer(int((layers + 0.5) * MODEL.layer_bytes)) for layers in (1, 2))
 
 
 def config(join: Sequence[str], **settings: Any) -> NodeConfig:
@@ -101,29 +103,31 @@ async def test_a_joining_node_adopts_the_model_and_serves_the_missing_layers(tar
     target.greedy(prompt, 8).assert_same(answer.token_ids)
 
 
-async def test_two_nodes_may_be_started_at_once(target: TinyModel, nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
+@simulated
+async def test_two_nodes_may_be_started_at_once(world, monkeypatch):
     """The second node contacts the first before the first has resolved its model."""
 
     def find_slowly(model: str | None, *given: Any) -> ServingPlan:
-        time.sleep(1.0 if model else 0.0)
+        time.sleep(5.0 if model else 0.0)
         return plan_serving(model, *given)
 
     monkeypatch.setattr("dsd_node.node.plan_serving", find_slowly)
-    first = Address("127.0.0.1", free_port())
-    async with stopped(nodes):
-        both = await nodes.start(
-            replace(config((), model=str(target), layers="0:2"), listen=first), config([str(first)], layers="2:4")
-        )
-    assert sorted(one["layers"] for one in both) == [[0, 2], [2, 4]]
+    first, second = world.add("first"), world.add("second")
+    first.start(MODEL, layers="0:2", private=False)
+    second.start(layers="2:4", join=[str(first.address)], wait=False)
+    await world.until_served()
+    assert world.pipelines() == [{"first": range(2), "second": range(2, 4)}]
 
 
-async def test_simultaneous_joiners_cover_each_missing_layer_once(target: TinyModel, nodes: Nodes) -> None:
+@simulated
+async def test_simultaneous_joiners_cover_each_missing_layer_once(world):
     """Each has memory for one layer, and makes its first choice before it knows of the others."""
-    async with stopped(nodes):
-        (first,) = await nodes.start(config((), model=str(target), layers="0:1"))
-        room = room_for(target, range(LAYERS - 1, LAYERS))
-        others = await nodes.start(*[config([first["join"]], memory=room, round_seconds=CLAIM_ROUND_SECONDS)] * (LAYERS - 1))
-    assert sorted(one["layers"] for one in others) == [[layer, layer + 1] for layer in range(1, LAYERS)]
+    world.add("first").start(MODEL, layers="0:1")
+    await world.until(lambda: world.founder.served)
+    for name in "abc":
+        world.add(name, QUARTER).start()
+    await world.until_served()
+    assert sorted(load.layers.start for each in world.machines.values() for load in each.loads) == [0, 1, 2, 3]
 
 
 async def test_an_unreachable_swarm_without_a_model_option_is_an_error() -> None:
@@ -131,6 +135,7 @@ async def test_an_unreachable_swarm_without_a_model_option_is_an_error() -> None
         await serve(config(["127.0.0.1:9"]))
 
 
+@pytest.mark.faults("sessions")
 async def test_nodes_restarted_together_restore_the_model_and_cover_each_layer_once(
     target: TinyModel, nodes: Nodes, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -148,7 +153,8 @@ async def test_nodes_restarted_together_restore_the_model_and_cover_each_layer_o
             await nodes.end(0)
         # Until the drafter notices that the founder is gone, it tells newcomers that the founder's layers are held.
         await eventually(lambda: f"{first['peer_id']} does not answer" in caplog.text, seconds=30.0)
-        again = await nodes.start(*(replace(each, round_seconds=CLAIM_ROUND_SECONDS) for each in joining))
+        # Claims must spread within a few rounds, and here all nodes share one event loop and its speed tests.
+        again = await nodes.start(*(replace(each, round_seconds=1.0) for each in joining))
     assert [one["model"] for one in again] == [str(target)] * 2
     assert sorted(one["layers"] for one in again) == [[0, 2], [2, 4]]
 
@@ -169,21 +175,20 @@ async def test_an_unavailable_swarm_model_asks_for_a_local_copy(target: TinyMode
             await serve(config([first["join"]]))
 
 
-@pytest.mark.faults("sessions")
-async def test_a_redundant_node_moves_to_uncovered_layers(
-    target: TinyModel, nodes: Nodes, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.mark.faults("simulation")
+@simulated
+async def test_a_redundant_node_moves_to_uncovered_layers(world):
     """The only holder of the first half stops. Two nodes hold the second half, and one of them may choose its layers."""
-    monkeypatch.setattr(rebalancing, "REPAIR_ROUNDS", 2.0)
-    room = max(room_for(target, half) for half in (range(2), range(2, LAYERS)))
-    async with stopped(nodes):
-        (first,) = await nodes.start(config((), model=str(target), layers="0:2"))
-        (second,) = await nodes.start(config([first["join"]], memory=room))
-        (third,) = await nodes.start(config([second["join"]], model=str(target), layers="2:4"))
-        assert second["layers"] == third["layers"] == [2, 4]
-        await nodes.end(0)
-        again = await nodes.another()
-        assert (again["layers"], again["address"], again["model"]) == ([0, 2], second["address"], str(target))
-        async with Client([third["join"]], str(target), "none") as client:
-            answer = await client.generate(list(range(5, 12)), max_new_tokens=4)
-    target.greedy(list(range(5, 12)), 4).assert_same(answer.token_ids)
+    fixed, first, free = (world.add(name, HALF) for name in ("fixed", "first", "free"))
+    first.start(MODEL, layers="0:2")
+    free.start()
+    await world.until_served()
+    fixed.start(layers="2:4")
+    await world.until(lambda: len(world.pipelines()) == 2)
+    async with world.client() as client:
+        await client.context_length()
+        first.kill()
+        await world.until_served()
+        answer = await client.generate(list(b"abc"), max_new_tokens=4)
+    assert [load.layers for load in free.loads] == [range(2, 4), range(2)]
+    assert list(answer.token_ids) == MODEL.answer(b"abc", 4)

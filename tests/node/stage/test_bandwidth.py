@@ -14,6 +14,7 @@ from dsd_node.stage import bandwidth
 from dsd_node.stage.bandwidth import BandwidthMeter, estimate_bandwidth
 from tests.conftest import eventually
 from tests.core.membership.conftest import HOLDING, record_of
+from tests.simulation.world import simulated
 
 
 @pytest.mark.parametrize(("rate", "max_sent"), [(125e3, 32 << 10), (1.25e6, 700 << 10), (50e6, 3 << 20)])
@@ -43,9 +44,8 @@ class FakeUplink:
         return self.live
 
 
-async def test_a_probe_gives_way_to_a_request_and_frames_keep_its_figure_current(monkeypatch):
-    monkeypatch.setattr(bandwidth, "POLL_SECONDS", 0.005)
-    monkeypatch.setattr(bandwidth, "RETRY_SECONDS", 0.0)
+@simulated
+async def test_a_probe_gives_way_to_a_request_and_frames_keep_its_figure_current():
     uplink, requests = FakeUplink(), []
     meter = BandwidthMeter(None, uplink)
     async with in_background(meter.run(lambda: {"peer": ()}, lambda: not requests)):
@@ -61,18 +61,17 @@ async def test_a_probe_gives_way_to_a_request_and_frames_keep_its_figure_current
         assert meter.bandwidths == {"peer": 0.25e6}
 
 
-async def test_a_link_whose_frames_were_slow_is_soon_probed_again_and_only_once(monkeypatch):
-    monkeypatch.setattr(bandwidth, "POLL_SECONDS", 0.001)
-    monkeypatch.setattr(bandwidth, "FALLEN_REFRESH_SECONDS", 0.0)
+@simulated
+async def test_a_link_whose_frames_were_slow_is_soon_probed_again_and_only_once():
     uplink = FakeUplink()
     meter = BandwidthMeter(None, uplink)
     async with in_background(meter.run(lambda: {"peer": ()}, lambda: True)):
         for probes, (measured, live) in enumerate([(40e6, 3e6), (4e6, 3e6)], start=1):
-            await eventually(lambda probes=probes: len(uplink.probes) == probes)
+            await eventually(lambda probes=probes: len(uplink.probes) == probes, 2 * bandwidth.FALLEN_REFRESH_SECONDS)
             uplink.probes[-1].set_result(measured)
             meter.on_session((), "peer")
             uplink.live = live
-        await asyncio.sleep(0.05)
+        await asyncio.sleep(2 * bandwidth.FALLEN_REFRESH_SECONDS)
         assert len(uplink.probes) == 2
 
 

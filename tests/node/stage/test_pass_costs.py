@@ -18,6 +18,7 @@ from dsd_node.stage import calibration
 from dsd_node.stage.calibration import BUDGET_SECONDS, calibrate
 from dsd_node.stage.pass_costs import RECENT_PASSES, ROW_COUNTS, PassCosts
 from dsd_node.stage.scheduler import Scheduler
+from tests.simulation.world import simulated
 
 
 @pytest.fixture(autouse=True)
@@ -139,8 +140,8 @@ def test_cpu_tags_differ_between_salts_and_between_machines(monkeypatch):
 
 
 @pytest.mark.parametrize(("device", "dtype"), [("cpu", "fp32"), ("cuda", "bf16")])
-async def test_a_client_learns_costs_and_shared_cores(new_swarm, target, device, dtype, monkeypatch):
-    monkeypatch.setattr(calibration, "BUDGET_SECONDS", 60.0)
+@simulated
+async def test_a_client_learns_costs_and_shared_cores(new_swarm, target, device, dtype):
     for layers in (range(2), range(2, 4)):
         node = await new_swarm.start(target, layers, dtype=dtype)
         node.engine.uses_cpu = Scheduler(node.engine.span, device).uses_cpu

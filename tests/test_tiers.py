@@ -49,6 +49,13 @@ def test_a_missing_tool_fails_only_in_a_fault_group(tier, outcomes, tmp_path):
     assert dict(re.findall(r"::test_(\w+) ([A-Z]+)", run_tier(tier, SAMPLE, tmp_path).stdout)) == outcomes
 
 
+@pytest.mark.parametrize(("tier", "cases"), [("test", ["a-x"]), ("core", ["a-x", "a-y", "b-x", "b-y"])])
+def test_a_sampled_test_runs_all_its_cases_only_in_its_group(tier, cases, tmp_path):
+    marks = "@mark.sampled('core')\n@mark.parametrize('two', 'xy')\n@mark.parametrize('one', 'ab')"
+    done = run_tier(tier, f"from pytest import mark\n{marks}\ndef test_it(one, two): pass", tmp_path)
+    assert re.findall(r"\[(.-.)\] PASSED", done.stdout) == cases
+
+
 def test_a_missing_package_fails_a_fault_group(tmp_path):
     done = run_tier("gguf", "import pytest\npytest.importorskip('no_such_package')", tmp_path)
     assert done.returncode == pytest.ExitCode.INTERRUPTED
@@ -71,4 +78,4 @@ def test_every_test_that_scales_runs_at_full_size_in_some_group():
     modules = [path for path in TESTS.rglob("test_*.py") if not path.is_relative_to(TESTS / "faults")]
     scaling = [path for path in modules if re.search(r"^from tests\.scale import", path.read_text(), re.MULTILINE)]
     assert scaling
-    assert [path.name for path in scaling if not re.search(r"mark\.(scaled|faults)\(", path.read_text())] == []
+    assert [path.name for path in scaling if not re.search(r"mark\.(scaled|sampled|faults)\(", path.read_text())] == []

@@ -1,8 +1,9 @@
 """The test tiers: `pytest --tier=NAME` runs one of them.
 
 - `quick` runs the tests marked `quick`, which start no process and no swarm.
-- `test` runs all tests that are not marked `faults`.
-- A fault group runs the tests marked `faults(GROUP)` or `scaled(GROUP)`. A skip fails there, since it would void a guarantee.
+- `test` runs all tests that are not marked `faults`, and of those marked `sampled` only the first parameters.
+- A fault group runs the tests marked `faults(GROUP)`, `scaled(GROUP)` or `sampled(GROUP)`. A skip fails there, since it would
+  void a guarantee.
 
 Some folders mark all of their tests, and that marker goes before a test's own.
 """
@@ -27,7 +28,7 @@ FOLDER_MARKERS = {
         for group in ("gguf", "depth", "nat", "differential", "install", "windows", "home", "weights", "images", "week")
     },
 }
-SLOW_FILES = {TESTS / "end_to_end" / name for name in ("test_mixed_releases.py", "test_failover.py", "test_short_week.py")}
+SLOW_FILES = {TESTS / "end_to_end" / f"test_{name}.py" for name in ("mixed_releases", "failover", "short_week", "demo")}
 """Files with one long test, which an order by the number of tests would run last."""
 NOT_APPLICABLE = "not applicable: "
 """The start of a skip reason that a fault group accepts: nothing that could be installed would make the test run."""
@@ -41,10 +42,11 @@ def pytest_configure(config):
     config.addinivalue_line("markers", "quick: runs in `make quick` too")
     config.addinivalue_line("markers", "faults(group): runs only in `make faults-GROUP`")
     config.addinivalue_line("markers", "scaled(group): runs small in `make test`, and at full size in `make faults-GROUP`")
+    config.addinivalue_line("markers", "sampled(group): runs its first case in `make test`, and all in `make faults-GROUP`")
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_collection():
+def pytest_collection(session):
     """Hide the imported modules and collected tests from the garbage collector, which would scan them again and again."""
     gc.disable()
     try:
@@ -53,6 +55,8 @@ def pytest_collection():
         gc.enable()
         gc.collect()
         gc.freeze()
+        if session.config.getoption("tier") == "test":
+            gc.freeze = gc.unfreeze = lambda: None  # or a node in this process would scan them whenever it unloads layers
 
 
 def pytest_ignore_collect(collection_path, config):
@@ -86,6 +90,8 @@ def start_slow_files_first(items):
 def tiers_of(item):
     """Return the tiers that run a test. Raises pytest.UsageError for a fault test that no group would run."""
     only, also = item.get_closest_marker("faults"), item.get_closest_marker("scaled")
+    if sampled := item.get_closest_marker("sampled"):
+        only, also = only or (sampled if any(item.callspec.indices.values()) else None), sampled
     is_mistyped = any(marker and marker.args not in [(group,) for group in GROUPS] for marker in (only, also))
     if is_mistyped or (not only and item.path.is_relative_to(TESTS / "faults")):
         raise pytest.UsageError(f"{item.nodeid} is in no fault group; mark it with one of {', '.join(GROUPS)}")

@@ -7,10 +7,11 @@ from tests.releases import RELEASES, ROOT, answer, node
 
 @pytest.mark.parametrize("released", RELEASES[-1:], indirect=True)
 def test_both_clients_get_the_same_tokens_from_a_mixed_pipeline(released, tmp_path):
-    sampled = ("--temperature", "0.8", "--seed", "7")
+    model = ("--model", "dsd-embedded:F16")  # With PyTorch, importing it four times would take most of the time.
+    sampled = (*model, "--temperature", "0.8", "--seed", "7")
     with (
-        node(released, tmp_path / "first", "--layers", "0:4") as seed,
-        node(ROOT, tmp_path / "second", "--layers", "4:8", "--join", seed),
+        node(released, tmp_path / "first", *model, "--layers", "0:4") as seed,
+        node(ROOT, tmp_path / "second", *model, "--layers", "4:8", "--join", seed),
     ):
         old, new = (answer(source, tmp_path / source.name, seed, *sampled) for source in (released, ROOT))
     assert new["token_ids"]

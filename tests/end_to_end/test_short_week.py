@@ -12,9 +12,10 @@ STEPS = (
 )  # fmt: skip
 
 
-@pytest.mark.scaled("week")
-def test_a_short_week_loses_nothing_and_waits_for_nothing(tmp_path):
+@pytest.mark.sampled("week")
+@pytest.mark.parametrize(("steps", "cached"), [(("chat desk",) * 2, 1), (STEPS, 3)], ids=["two turns", "ten steps"])
+def test_a_short_week_loses_nothing_and_waits_for_nothing(tmp_path, steps, cached):
     with closing(Week(tmp_path, seed=0)) as week:
-        for report in week.live(STEPS):
+        for report in week.live(steps):
             pytest.fail(report, pytrace=False)
-    assert week.household.counts["turns cached"] == 3
+    assert week.household.counts["turns cached"] == cached

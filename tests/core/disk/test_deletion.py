@@ -25,6 +25,8 @@ EXEMPT = {
 
 
 def deletions_in(source):
+    if not any(word in source for word in (*DELETING, "remove")):
+        return 0
     count = 0
     for node in ast.walk(ast.parse(source)):
         if isinstance(node, ast.Attribute):

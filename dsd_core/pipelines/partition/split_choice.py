@@ -77,6 +77,10 @@ class SplitChoice:
         present = self._search.fastest(pinned, needed)
         if present and _best_case(present, best) <= max(limit, MIN_SPEEDUP * _fair_seconds(members, present, best)):
             return self._balanced(members, present, limit / BALANCED_SLOWDOWN) if balances else present
+        # Without this hysteresis, noise around TARGET_SLOWDOWN would trade context for speed and back.
+        long = self._search.fastest(pinned, Bounds(enough)) if best.context < target else None
+        if long and _best_case(long, best) <= MIN_SPEEDUP * TARGET_SLOWDOWN * best.seconds:
+            return self._balanced(members, long, TARGET_SLOWDOWN * best.seconds) if balances else long
 
         prices = [prices_of(each, best.seconds, self._num_layers) for each in members]
         split = self._search.fastest(members, needed, prices) or ideal

@@ -91,7 +91,8 @@ def tiers_of(item):
     """Return the tiers that run a test. Raises pytest.UsageError for a fault test that no group would run."""
     only, also = item.get_closest_marker("faults"), item.get_closest_marker("scaled")
     if sampled := item.get_closest_marker("sampled"):
-        only, also = only or (sampled if any(item.callspec.indices.values()) else None), sampled
+        is_later_case = hasattr(item, "callspec") and any(item.callspec.indices.values())
+        only, also = only or (sampled if is_later_case else None), sampled
     is_mistyped = any(marker and marker.args not in [(group,) for group in GROUPS] for marker in (only, also))
     if is_mistyped or (not only and item.path.is_relative_to(TESTS / "faults")):
         raise pytest.UsageError(f"{item.nodeid} is in no fault group; mark it with one of {', '.join(GROUPS)}")

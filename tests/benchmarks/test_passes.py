@@ -1,5 +1,7 @@
 """A tiny run of the engine's benchmark."""
 
+import pytest
+
 from benchmarks.serving import passes
 from dsd_core.backends.find import find_model
 from dsd_core.gguf import span_files
@@ -14,6 +16,7 @@ def test_only_deterministic_passes_equal_single_rows(tmp_path, monkeypatch):
     assert set(columns[4].cells) == {"yes"}
 
 
+@pytest.mark.faults("benchmarks")
 def test_branches_are_timed_with_both_allocators(tmp_path, monkeypatch):
     monkeypatch.setattr(span_files, "root", lambda: tmp_path)
     runtime = find_model(str(write_model(tmp_path / "tiny.gguf", "llama"))).runtime("cpu")

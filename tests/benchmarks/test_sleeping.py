@@ -36,6 +36,7 @@ def test_candidates_are_correct_at_the_configured_rate(rate: float, spread: bool
     assert sum(agreement.at(path)[1] for path in PATHS) / len(PATHS) == pytest.approx(rate, abs=0.03)
 
 
+@pytest.mark.faults("benchmarks")
 def test_drafter_confidence_is_calibrated() -> None:
     agreement = Agreement(0.7)
     seen = [(belief, rank == 0) for rank, belief in map(agreement.at, PATHS)]

@@ -103,6 +103,7 @@ def test_special_tokens_have_no_text() -> None:
 any_token = st.integers(0, len(BYTE_LEVEL) - 1)
 
 
+@pytest.mark.faults("sessions")
 @settings(max_examples=300, deadline=None)
 @given(st.lists(any_token, max_size=12), st.lists(any_token, max_size=40))
 def test_incremental_decoding_equals_decoding_at_once(prompt: list[int], answer: list[int]) -> None:
@@ -115,6 +116,7 @@ def test_incremental_decoding_equals_decoding_at_once(prompt: list[int], answer:
     assert not any(part.endswith(HALF) for part in parts[:-1])
 
 
+@pytest.mark.faults("sessions")
 @settings(max_examples=200, deadline=None)
 @given(st.text(alphabet="ab é日🙂\n", max_size=30), st.sampled_from(["byte level", "byte fallback"]))
 def test_any_text_round_trips(text: str, kind: str) -> None:
@@ -160,6 +162,7 @@ def test_a_stop_string_is_held_back_and_ends_the_output(words: tuple[str, ...], 
     assert parts[-1] == "" or not text.stopped
 
 
+@pytest.mark.faults("sessions")
 @settings(max_examples=300, deadline=None)
 @given(st.lists(st.text("ab", min_size=1, max_size=3), max_size=12), st.lists(st.text("ab", max_size=4), max_size=3))
 def test_incremental_stop_matching_equals_a_search_of_the_whole_text(words: list[str], stop: list[str]) -> None:

@@ -105,6 +105,7 @@ async def test_a_request_waits_for_the_only_node_to_load(
     assert await asking == 3
 
 
+@pytest.mark.faults("sessions")
 async def test_a_request_waits_for_a_later_stage_to_load(
     loading: Loading, target: TinyModel, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -170,6 +171,7 @@ async def listens(node: LoadingNode) -> bool:
     return True
 
 
+@pytest.mark.faults("sessions")
 async def test_uncovered_layers_fail_without_waiting_for_the_full_timeout(loading: Loading, target: TinyModel) -> None:
     node = loading("0:2")
     await eventually(node.is_loading.is_set)

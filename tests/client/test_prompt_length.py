@@ -14,6 +14,7 @@ from tests.tokenizer_families import build_family, family_model  # noqa: F401
 PARTS = ("the quick fox ", " ", "\n", "é", "日本語", "🙂", "<|end|>", "</s>", "12345", '{"name": true}')
 
 
+@pytest.mark.faults("sessions")
 def test_a_text_that_fits_passes_and_the_reported_count_is_a_lower_bound(family_model):  # noqa: F811
     target, draw = TargetModel.of(family_model.source), random.Random(0)
     for _ in range(3):
@@ -39,6 +40,7 @@ def test_a_text_with_fewer_bytes_than_the_context_is_not_tokenized_twice():
     assert pieces == []
 
 
+@pytest.mark.faults("sessions")
 async def test_the_sdk_refuses_early_and_a_closed_client_leaves_no_tokenizer_process(quiet, tmp_path):
     model = build_family("bpe-gguf", tmp_path)
     async with swarm_of(model) as swarm, Client(swarm.addresses, str(model), "none") as client:

@@ -46,6 +46,7 @@ MODES: list[tuple[int, str | None, dict[str, Any]]] = [
 SAMPLINGS = [SamplingParams(), SamplingParams(temperature=1.3, top_p=0.9, repetition_penalty=1.1, seed=5)]
 
 
+@pytest.mark.sampled("grammars")
 @pytest.mark.parametrize("sampling", SAMPLINGS, ids=["greedy", "warm"])
 async def test_an_answer_obeys_its_schema_and_is_the_same_in_every_mode(
     clients: Clients, prompt: list[int], sampling: SamplingParams
@@ -63,6 +64,7 @@ async def test_an_answer_obeys_its_schema_and_is_the_same_in_every_mode(
     assert text == json.dumps(said)
 
 
+@pytest.mark.faults("simulation")
 @simulated
 async def test_a_stage_may_load_its_vocabulary_for_longer_than_a_call_may_take(
     new_swarm: InProcessSwarm, target: TinyModel, prompt: list[int], monkeypatch: pytest.MonkeyPatch
@@ -82,6 +84,7 @@ async def test_a_stage_may_load_its_vocabulary_for_longer_than_a_call_may_take(
     assert result.stats.reroutes == 0
 
 
+@pytest.mark.faults("simulation")
 @simulated
 async def test_a_grammar_may_wait_for_others_for_longer_than_a_call_may_take(
     new_swarm: InProcessSwarm, target: TinyModel, prompt: list[int], monkeypatch: pytest.MonkeyPatch
@@ -115,6 +118,7 @@ async def test_a_stages_compile_timeout_is_a_refusal_and_not_a_lost_stage(
             await client.generate(prompt, max_new_tokens=8, schema=SCHEMA)
 
 
+@pytest.mark.faults("grammars")
 async def test_structured_output_is_unchanged_by_a_failover(
     new_swarm: InProcessSwarm, target: TinyModel, prompt: list[int]
 ) -> None:
@@ -160,6 +164,7 @@ def start_old(new_swarm: InProcessSwarm, target: TinyModel, monkeypatch: pytest.
     return start
 
 
+@pytest.mark.faults("grammars")
 async def test_requests_and_audits_with_a_schema_avoid_old_stages(
     start_old: Callable[[], Awaitable[Any]], new_swarm: InProcessSwarm, target: TinyModel, prompt: list[int]
 ) -> None:
@@ -227,6 +232,7 @@ async def test_free_text_computes_no_mask_in_the_client(clients, prompt, monkeyp
     assert len(masks) <= 1  # for the prompt's last token
 
 
+@pytest.mark.sampled("grammars")
 @pytest.mark.parametrize("acceptance", [{}, {"acceptance": "adaptive", "tolerance": 1.0}], ids=["exact", "relaxed"])
 @pytest.mark.parametrize("is_filtered", [True, False], ids=["filtered", "sent"])
 async def test_a_forbidden_draft_is_never_committed(clients, prompt, monkeypatch, is_filtered, acceptance):

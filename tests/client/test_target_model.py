@@ -53,6 +53,7 @@ def test_bos_is_not_added_to_a_prompt_that_already_starts_with_it(target: TinyMo
     assert TargetModel.load(str(target)).tokens(f"{END}{END}aaa") == [0, 0, *words]
 
 
+@pytest.mark.sampled("sessions")
 @pytest.mark.parametrize("suffix", ["", ":F32"], ids=["safetensors", "converted"])
 @pytest.mark.parametrize(
     ("generation", "expected"),

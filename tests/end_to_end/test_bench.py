@@ -27,6 +27,7 @@ def test_bench_compares_every_mode_and_writes_a_report(
     assert {path.name for path in (tmp_path / "out").iterdir()} == {"bench.json", "bench.png"}
 
 
+@pytest.mark.faults("commands")
 def test_bench_json_has_the_figures_of_every_mode(commands: Commands, join: list[str]) -> None:
     found = commands.run("dsd-client", "bench", *join, *QUICK, "--limit", "1", "--lookahead", "2", "--json")
     assert found.code == 0, found.err
@@ -58,6 +59,7 @@ def test_bench_adaptive_reports_speed_and_quality_against_the_exact_modes(
     assert {path.name for path in (tmp_path / "out").iterdir()} == {"adaptive.json", "adaptive.png"}
 
 
+@pytest.mark.faults("commands")
 def test_a_prompt_that_is_too_long_is_left_out(commands: Commands, join: list[str], tmp_path: Path) -> None:
     prompts = tmp_path / "prompts.jsonl"
     prompts.write_text(json.dumps("x" * 600) + '\n"question: how many"\n')
@@ -67,17 +69,20 @@ def test_a_prompt_that_is_too_long_is_left_out(commands: Commands, join: list[st
     assert json.loads(found.out)["cells"][""]["figures"]["off"]["tokens"] == 12
 
 
+@pytest.mark.faults("commands")
 def test_an_unwritable_output_directory_is_refused_before_connecting(commands: Commands, tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     found = commands.run("dsd-client", "bench", "--join", "127.0.0.1:1", "--out", str(tmp_path / "file" / "out"))
     assert "cannot be written to" in found.assert_failed(2)
 
 
+@pytest.mark.faults("commands")
 def test_bench_adaptive_requires_prompts_for_a_custom_model(commands: Commands, join: list[str]) -> None:
     found = commands.run("dsd-client", "bench", "adaptive", *join)
     assert "--prompts" in found.assert_failed(2)
 
 
+@pytest.mark.faults("commands")
 def test_a_missing_prompt_file_is_refused(commands: Commands, join: list[str], tmp_path: Path) -> None:
     found = commands.run("dsd-client", "bench", *join, "--prompts", str(tmp_path / "none"))
     assert "none cannot be read" in found.assert_failed(2)

@@ -93,6 +93,7 @@ def test_every_service_has_a_health_check_and_a_volume_for_its_key() -> None:
         assert ("models:/home/dsd/.cache/huggingface" in service["volumes"]) == (name != "relay")
 
 
+@pytest.mark.faults("commands")
 def test_every_variable_has_a_default_and_the_gateway_refuses_an_empty_key(commands: Commands) -> None:
     """Compose expands variables for every command, so a required one would break `down`, `logs` and `ps`."""
     variables = re.findall(r"\$(\{\w+.*?\}|\w+)", (ROOT / "docker-compose.yml").read_text())

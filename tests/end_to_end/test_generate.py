@@ -41,6 +41,7 @@ def test_generate_writes_the_text_to_stdout_and_stats_to_stderr(
     assert re.fullmatch(figures, found.err.strip())
 
 
+@pytest.mark.faults("commands")
 def test_json_prints_one_object_with_stats_and_logprobs(generate: Generate, target: TinyModel) -> None:
     found = generate(PROMPT, "--max-new-tokens", "20", "--json", "--temperature", "0.8", "--seed", "7", "--logprobs", "2")
     assert (found.code, found.err) == (0, "")
@@ -54,6 +55,7 @@ def test_json_prints_one_object_with_stats_and_logprobs(generate: Generate, targ
     assert all(len(entry["top"]) == 2 for entry in answer["logprobs"])
 
 
+@pytest.mark.faults("commands")
 def test_json_lines_prints_each_chunk_and_then_the_result(generate: Generate, nodes: LocalSwarm) -> None:
     found = generate(PROMPT, "--max-new-tokens", "20", "--json-lines", "--speculation", "off")
     assert (found.code, found.err) == (0, "")
@@ -110,6 +112,7 @@ def test_a_malformed_command_line_exits_with_code_2(commands: Commands, argument
     assert found.err.strip().splitlines()[-1].startswith("Error: ")
 
 
+@pytest.mark.faults("commands")
 def test_an_insecure_or_malformed_listen_address_exits_with_code_2(commands: Commands) -> None:
     for listen in ("0.0.0.0:4100", "nonsense"):
         found = commands.run("dsd-node", "start", "--insecure-loopback", "--listen", listen)
@@ -126,6 +129,7 @@ def test_a_new_peer_is_announced_only_on_first_contact(
     assert "for the first time" not in commands.run(*command).err
 
 
+@pytest.mark.faults("commands")
 def test_a_malformed_join_address_exits_with_code_2(commands: Commands) -> None:
     assert "HOST:PORT" in commands.run("dsd-client", "generate", "--join", "nowhere:", "x").assert_failed(2)
 
@@ -144,11 +148,13 @@ def test_an_unreachable_peer_exits_with_code_3(commands: Commands, target: TinyM
     assert address in commands.run("dsd-client", "generate", "--join", address, "--model", str(target), "x").assert_failed(3)
 
 
+@pytest.mark.faults("commands")
 def test_an_unknown_model_exits_with_code_5(commands: Commands, nodes: LocalSwarm) -> None:
     found = commands.run("dsd-client", "generate", "--join", nodes.joins[0], "--model", "nobody/nothing-of-this-name", "x")
     assert "nobody/nothing-of-this-name" in found.assert_failed(5)
 
 
+@pytest.mark.faults("commands")
 def test_layers_beyond_the_model_exit_with_code_8(commands: Commands, target: TinyModel) -> None:
     found = commands.run("dsd-node", "start", "--model", str(target), "--layers", "3:9", "--listen", "127.0.0.1:0")
     assert "0:4" in found.assert_failed(8)
@@ -164,12 +170,14 @@ def test_uncovered_layers_exit_with_code_9(commands: Commands, nodes: LocalSwarm
     assert "2:4" in message
 
 
+@pytest.mark.faults("commands")
 def test_a_request_beyond_the_context_length_exits_with_code_10(generate: Generate) -> None:
     found = generate("--max-new-tokens", "9000", "x")
     found.assert_failed(10)
     assert found.out == ""
 
 
+@pytest.mark.faults("commands")
 def test_a_drafter_with_another_vocabulary_exits_with_code_11(generate: Generate, drafter: TinyModel, tmp_path: Path) -> None:
     other = tmp_path / "other"
     shutil.copytree(drafter.directory, other)
@@ -179,11 +187,13 @@ def test_a_drafter_with_another_vocabulary_exits_with_code_11(generate: Generate
     assert "drafter" in generate("--drafter", str(other), "x").assert_failed(11)
 
 
+@pytest.mark.faults("commands")
 def test_a_port_in_use_exits_with_code_12(commands: Commands, nodes: LocalSwarm, target: TinyModel) -> None:
     found = commands.run("dsd-node", "start", "--model", str(target), "--listen", nodes.addresses[0])
     assert nodes.addresses[0] in found.assert_failed(12)
 
 
+@pytest.mark.faults("commands")
 def test_a_directory_without_safetensors_exits_with_code_16(commands: Commands, target: TinyModel, tmp_path: Path) -> None:
     shutil.copy(target.directory / "config.json", tmp_path)
     (tmp_path / "pytorch_model.bin").write_bytes(b"\x80pickle")

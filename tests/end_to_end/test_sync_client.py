@@ -126,6 +126,7 @@ def test_layers_are_split_into_nearly_equal_spans(layers: int, count: int, expec
     assert spans(layers, count) == expected
 
 
+@pytest.mark.faults("commands")
 async def test_a_node_that_fails_to_start_raises_and_leaves_no_process(
     target: TinyModel, commands: Commands, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -81,6 +81,7 @@ def assert_as_unsplit(headed, drafted):
     assert np.quantile(errors, 0.9 if has_router else 1.0) < 0.05
 
 
+@pytest.mark.sampled("gguf")
 @pytest.mark.parametrize("kind", REQUESTS)
 async def test_the_output_is_unchanged_in_every_mode(client, drafted, kind):
     plain = await client.generate(TEXT[:30], max_new_tokens=48, speculation="off", **REQUESTS[kind])
@@ -115,12 +116,14 @@ async def test_drafts_obey_the_schema(client, drafted):
             path.append(step[0][0])
 
 
+@pytest.mark.faults("gguf")
 async def test_concurrent_sessions_draft_as_on_the_unsplit_model(client, headed, drafted):
     prompts = TEXT[100:105], TEXT[110:140], TEXT[150:320]  # the last is prefilled in chunks
     await asyncio.gather(*(client.generate(prompt, max_new_tokens=12, **FIXED) for prompt in prompts))
     assert_as_unsplit(headed, drafted)
 
 
+@pytest.mark.faults("gguf")
 async def test_the_prefix_cache_keeps_the_heads_state(client, headed, drafted):
     prompt = TEXT[400:700]
     first = await client.generate(prompt, max_new_tokens=6, **FIXED)

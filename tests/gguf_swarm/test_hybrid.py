@@ -50,6 +50,7 @@ def computed(halves: InProcessSwarm, monkeypatch: pytest.MonkeyPatch) -> list[in
     return positions
 
 
+@pytest.mark.faults("gguf")
 async def test_concurrent_requests_in_every_mode_match_the_unsplit_model(client: Client, hybrid: TinyHybrid) -> None:
     prompts = {mode: TEXT[start : start + 200] for start, mode in enumerate(MODES, 1)}
     asked = (client.generate(prompts[mode], max_new_tokens=32, speculation=mode, logprobs=1) for mode in MODES)

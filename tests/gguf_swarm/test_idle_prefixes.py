@@ -53,6 +53,7 @@ async def test_canaries_and_calibration_copy_nothing_but_notice_a_frozen_worker(
             await canary
 
 
+@pytest.mark.faults("gguf")
 @pytest.mark.parametrize("displaced_by", ["a pass", "a larger KV cache", "an eviction"])
 async def test_a_prefix_that_exceeds_host_memory_reaches_the_disk(machines, displaced_by, monkeypatch):
     monkeypatch.setattr(cache, "SAVE_AFTER_SECONDS", 1000.0)

@@ -51,6 +51,7 @@ async def test_sessions_recover_on_the_same_node_after_the_worker_is_killed(
     assert told.startswith("the backend failed, ending every session in the batch: llama.cpp ended (it was killed, ")
 
 
+@pytest.mark.faults("gguf")
 async def test_an_idle_session_is_freed_after_the_worker_is_killed(new_swarm: InProcessSwarm, target: Twin) -> None:
     """It gets no frames, so no failed pass would reveal the loss."""
     node = await new_swarm.start(target, range(LAYERS))

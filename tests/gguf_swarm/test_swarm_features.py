@@ -31,10 +31,12 @@ async def test_sessions_move_off_a_draining_stage(
     await in_real_time(failover.test_sessions_move_off_a_draining_stage)(replicas, target, drafter, 0, "blocking")
 
 
+@pytest.mark.faults("gguf")
 async def test_a_dishonest_stage_is_banned_and_honest_ones_get_no_strikes(new_swarm: InProcessSwarm, target: Twin) -> None:
     await audits.test_a_dishonest_stage_is_banned_after_one_request_and_then_avoided(new_swarm, target)
 
 
+@pytest.mark.faults("gguf")
 async def test_a_remote_drafter_gives_the_same_output_as_a_local_one(
     start_drafter: Any, one_stage: InProcessSwarm, target: Twin, drafter: Twin  # noqa: F811
 ) -> None:

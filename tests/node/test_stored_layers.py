@@ -62,6 +62,7 @@ async def unloaded(swarm, caplog, *machines):
     await eventually(lambda: caplog.messages.count(UNLOADED) >= len(machines), seconds=30)
 
 
+@pytest.mark.faults("sessions")
 async def test_no_sweep_deletes_the_layers_of_a_stopped_starting_or_unloaded_node(started, monkeypatch, caplog):
     monkeypatch.setattr(span_files, "MAX_IDLE_BYTES", 0)
     async with started(others=()) as swarm:
@@ -101,6 +102,7 @@ async def test_the_layers_of_a_switch_are_in_use_until_it_has_loaded_and_the_old
         assert remove_model(SMALL)
 
 
+@pytest.mark.faults("sessions")
 async def test_a_wake_without_memory_refuses_the_request_and_a_later_one_works(started, failures, caplog):
     async with started(others=()) as swarm:
         expected = await swarm.answer(SMALL)
@@ -118,6 +120,7 @@ async def test_a_wake_without_memory_refuses_the_request_and_a_later_one_works(s
             assert list((await client.generate(PROMPT, max_new_tokens=8)).token_ids) == expected
 
 
+@pytest.mark.faults("sessions")
 async def test_a_request_that_queues_wakes_an_unloaded_node(started, caplog, monkeypatch):
     """A client that takes the stage for full joins its queue before it opens a session."""
     async with started(others=()) as swarm:

@@ -25,7 +25,7 @@ def test_random_steps_break_no_invariant(first):
     assert lines[-1].startswith(f"0 violations in {SEEDS_PER_TEST * STEPS} steps")
 
 
-@pytest.mark.scaled("simulation")
+@pytest.mark.faults("simulation")
 def test_a_seed_replays_every_message_in_another_process_and_with_logs():
     steps = count(15, 300)
     first, second, *_ = run("--seed", 2, "--seeds", 2, "--steps", steps)

@@ -35,6 +35,7 @@ def test_the_learning_rate_warms_up_holds_and_decays(fraction: float, expected: 
     assert rate(fraction) == pytest.approx(expected)
 
 
+@pytest.mark.faults("core")
 def test_training_lowers_the_loss_and_resumes_from_a_checkpoint(tmp_path: Path) -> None:
     model, batch = _tiny(0), _batch()
     ticks = count(step=0.1)

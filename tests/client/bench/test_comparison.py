@@ -81,6 +81,7 @@ async def test_every_mode_runs_every_prompt_and_gives_the_same_text(clients: Cli
     assert [line.rsplit(" ", 1)[1] for line in asked[: len(MODES)]] == [mode.name.rsplit(" ", 1)[-1] for mode in MODES]
 
 
+@pytest.mark.faults("benchmarks")
 async def test_sampled_output_is_the_same_in_every_mode(clients: Clients) -> None:
     plan = Plan(["question: how"], max_new_tokens=12, repeats=2, sampling=SamplingParams(temperature=1.0))
     found = await compare(await clients(), plan)

@@ -113,6 +113,7 @@ def test_a_dsml_call_without_arguments_may_have_an_empty_line(family, tags, form
     assert read(form, form.written("count", "\n"), random.Random(0), TOOLS) == ("", [("count", "{}")])
 
 
+@pytest.mark.sampled("core")
 def test_no_call_can_start_where_calls_are_forbidden(family, tags):
     for form in forms.TEMPLATES.values():
         if "▁" in form.tag and (family, tags) == ("sentencepiece", "text"):

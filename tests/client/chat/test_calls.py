@@ -186,6 +186,7 @@ def form(request: pytest.FixtureRequest) -> CallFormat:
     return found
 
 
+@pytest.mark.sampled("core")
 @pytest.mark.parametrize("tags_are_tokens", [False, True])
 def test_the_grammar_enforces_the_tool_schema_in_every_call_format(form: CallFormat, tags_are_tokens: bool) -> None:
     tokenizer, vocabulary = with_tokens(form) if tags_are_tokens else (TOKENIZER, VOCABULARY)

@@ -45,6 +45,7 @@ async def test_a_schema_yields_a_parsed_value_unless_the_output_is_truncated(cli
     assert cut_off.result.finish_reason is FinishReason.LENGTH
 
 
+@pytest.mark.faults("core")
 async def test_chat_output_may_exceed_the_default_max_new_tokens(client: Client) -> None:
     long = "shell " * 300
     answer = await client.chat(HELLO, schema={"const": long})

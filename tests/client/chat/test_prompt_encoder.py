@@ -66,6 +66,7 @@ def check_edited_chats(target, monkeypatch, steps=60):
         assert PromptEncoder(target, cache, len(whole)).encode(text, continues=continues) == whole, ascii(text)
 
 
+@pytest.mark.sampled("core")
 @pytest.mark.parametrize(
     "backend", [bytes_in_words, a_space_before_each_part, a_space_before_the_text, composing, with_control_tokens_inside_others]
 )

@@ -37,6 +37,7 @@ FAMILIES = {
 }
 
 
+@pytest.mark.sampled("core")
 @pytest.mark.parametrize("family", FAMILIES)
 def test_each_step_starts_with_the_prompt_of_the_step_before(family):
     tokenizer = WithTemplate(FAMILIES[family])

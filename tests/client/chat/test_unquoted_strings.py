@@ -116,6 +116,7 @@ def schemas(chance: random.Random) -> Iterator[dict[str, Any]]:
         )
 
 
+@pytest.mark.sampled("core")
 @pytest.mark.parametrize("tags_are_tokens", [False, True])
 @pytest.mark.parametrize("form", [FUNCTIONS, CLOSE_GLM, GEMMA], ids=["Coder", "GLM", "Gemma"])
 def test_every_completed_call_obeys_its_schema(form: CallFormat, tags_are_tokens: bool) -> None:

@@ -53,6 +53,7 @@ def ask(target, caplog):
     return ask
 
 
+@pytest.mark.faults("sessions")
 async def test_the_default_drafter_prints_a_hint_until_auto_has_cached_the_sibling(one_stage, hub, sibling, ask):
     name, [hint] = await ask(one_stage.addresses, None)
     assert (name, hub.lookups, hub.requests) == ("recall", [], [])
@@ -83,6 +84,7 @@ def no_memory(*arguments, **options):
     raise OutOfCapacity("no memory is left; close something")
 
 
+@pytest.mark.sampled("sessions")
 @pytest.mark.parametrize("fault", ["missing", "too large", "damaged", "vocabulary", "weights memory", "KV memory"])
 async def test_an_unusable_drafter_is_skipped_with_a_one_line_notice(one_stage, hub, sibling, ask, fault, monkeypatch):
     match fault:
@@ -115,6 +117,7 @@ async def test_a_drafter_with_a_few_extra_control_tokens_is_accepted(one_stage, 
     assert await ask(one_stage.addresses, "auto") == (f"{CHECKPOINT} and ngram", [])
 
 
+@pytest.mark.faults("sessions")
 async def test_a_drafter_recommendation_outlives_the_founder(target, hub, ask, capsys, tmp_path, monkeypatch):
     (tmp_path / CHECKPOINT).mkdir(parents=True)  # A directory of that name must not be taken for the model.
     monkeypatch.chdir(tmp_path)

@@ -21,6 +21,7 @@ MODES: list[dict[str, Any]] = [
 ]
 
 
+@pytest.mark.faults("sessions")
 @pytest.mark.parametrize("params", [SamplingParams(), SamplingParams(temperature=0.8, seed=4)])
 async def test_output_equals_plain_decoding(clients: Clients, params: SamplingParams) -> None:
     client = await clients(2, "recall")
@@ -30,6 +31,7 @@ async def test_output_equals_plain_decoding(clients: Clients, params: SamplingPa
         assert result.token_ids == plain.token_ids
 
 
+@pytest.mark.faults("sessions")
 async def test_a_repeated_request_needs_fewer_frames_for_the_same_caller_only(clients: Clients) -> None:
     client = await clients(2, "recall")
 
@@ -42,6 +44,7 @@ async def test_a_repeated_request_needs_fewer_frames_for_the_same_caller_only(cl
     assert await frames("bob") == first
 
 
+@pytest.mark.faults("sessions")
 async def test_a_repeated_request_needs_as_many_frames_without_memory_of_answers(
     swarms: dict[int, InProcessSwarm], target: TinyModel
 ) -> None:
@@ -79,6 +82,7 @@ def test_the_oldest_callers_draft_cache_is_evicted() -> None:
     assert memories.of("first") is not first
 
 
+@pytest.mark.faults("sessions")
 async def test_remember_writes_a_draft_cache_that_another_client_can_load(
     swarms: dict[int, InProcessSwarm], target: TinyModel, tmp_path: Path
 ) -> None:

@@ -52,6 +52,7 @@ async def answer(swarm: InProcessSwarm, target: TinyModel, *nodes: DrafterNode, 
         return await client.generate(PROMPT, max_new_tokens=NEW, **BLOCKING | options)
 
 
+@pytest.mark.faults("sessions")
 async def test_a_remote_drafter_gives_the_same_output_as_a_local_one(
     start_drafter: Start, two_stages: InProcessSwarm, target: TinyModel, drafter: TinyModel, reference: Any
 ) -> None:
@@ -67,6 +68,7 @@ async def test_a_remote_drafter_gives_the_same_output_as_a_local_one(
     await eventually(lambda: node.sessions == 0)
 
 
+@pytest.mark.faults("sessions")
 async def test_the_remote_kv_cache_grows_with_the_text(
     start_drafter: Start, two_stages: InProcessSwarm, target: TinyModel, drafter: TinyModel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -135,6 +137,7 @@ async def test_a_peer_that_sends_invalid_proposals_is_dropped(
     assert why in result.stats.drafter
 
 
+@pytest.mark.sampled("sessions")
 @pytest.mark.parametrize("token", [0, 7, 319])
 async def test_wrong_drafts_do_not_change_the_output(
     script: Script, two_stages: InProcessSwarm, target: TinyModel, reference: Any, token: int
@@ -184,6 +187,7 @@ async def test_drafting_falls_back_to_ngram_lookup_when_the_peer_dies(
     reference.assert_same(tokens)
 
 
+@pytest.mark.faults("simulation")
 @simulated
 async def test_drafting_resumes_after_the_peer_closed_an_idle_session(
     start_drafter: Start,
@@ -232,6 +236,7 @@ async def test_drafting_falls_back_to_ngram_lookup_when_the_channel_closes_mid_r
         assert answers.result.stats.drafter.startswith("ngram: the connection to the drafter at")
 
 
+@pytest.mark.faults("sessions")
 async def test_a_false_claim_to_a_drafters_address_does_not_disturb_drafting(
     script: Script, two_stages: InProcessSwarm, target: TinyModel, reference: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -260,6 +265,7 @@ async def test_a_false_claim_to_a_drafters_address_does_not_disturb_drafting(
             assert [peer async for peer in swarm.roster.drafters(vocabulary_hash(target.tokenizer))] == []
 
 
+@pytest.mark.faults("sessions")
 async def test_a_full_peer_is_skipped(
     start_drafter: Start, two_stages: InProcessSwarm, target: TinyModel, drafter: TinyModel, reference: Any
 ) -> None:
@@ -271,6 +277,7 @@ async def test_a_full_peer_is_skipped(
     assert alone.stats.drafter.startswith("ngram: you may hold")
 
 
+@pytest.mark.sampled("simulation")
 @pytest.mark.parametrize("where", ["describing", "opening"])
 @simulated
 async def test_streaming_does_not_wait_for_peer_discovery(
@@ -335,6 +342,7 @@ async def test_stalled_peers_share_one_search_deadline(
     assert sum(len(node.service.opened) for node in nodes) == 3
 
 
+@pytest.mark.faults("simulation")
 @simulated
 async def test_a_stalled_peer_does_not_delay_a_responsive_one(
     script: Script, start_drafter: Start, two_stages: InProcessSwarm, target: TinyModel, drafter: TinyModel,
@@ -397,6 +405,7 @@ async def test_an_abandoned_request_does_not_count_as_a_peer_failure(
     assert not [record for record in caplog.records if "drafter" in record.getMessage() and record.levelname == "WARNING"]
 
 
+@pytest.mark.faults("sessions")
 @pytest.mark.parametrize(
     ("caller", "keep", "is_cached"), [("ann", True, True), ("bob", True, False), ("ann", False, False)], ids=str
 )
@@ -437,6 +446,7 @@ async def test_a_drafter_that_is_banned_in_mid_conversation_sees_no_further_toke
     assert "is banned here" in talk.result.stats.drafter
 
 
+@pytest.mark.faults("sessions")
 async def test_a_drafter_node_drops_a_prefix_at_its_time_limit(start_drafter, two_stages, target, drafter):
     node = await start_drafter(drafter)
     await answer(two_stages, target, node)

@@ -249,6 +249,7 @@ def test_swapped_prefixes_take_only_a_share_of_the_available_host_memory(twin, m
         assert "".join(caller for caller in "abc" if memory.best_prefix(caller, text)) == kept
 
 
+@pytest.mark.faults("sessions")
 def test_a_drafter_that_exceeds_the_nodes_plan_is_not_loaded(twin):
     with pytest.raises(OutOfCapacity, match="the node has left"):
         load(twin, None, memory=1000)
@@ -296,6 +297,7 @@ async def test_a_killed_worker_gives_way_to_ngram_lookup_and_is_replaced_for_the
         await second.close()
 
 
+@pytest.mark.faults("sessions")
 async def test_a_worker_is_replaced_after_an_unfinished_restart_has_closed_its_pipes(twin):
     with closing(ComputeThread("restarts")) as thread, load(twin, thread) as source:
         source._span.process.close()
@@ -305,6 +307,7 @@ async def test_a_worker_is_replaced_after_an_unfinished_restart_has_closed_its_p
         await drafter.close()
 
 
+@pytest.mark.faults("sessions")
 @pytest.mark.skipif(not can_stream(), reason="not applicable: this platform copies its spans")
 async def test_a_drafter_uses_the_layers_that_are_stored_and_releases_them_when_it_is_closed(tmp_path, monkeypatch):
     model = find_model("dsd-embedded-drafter:Q8_0")

@@ -49,6 +49,7 @@ async def vectors(http, **fields):
     return np.array([each["embedding"] for each in (await post(http, EMBED, **fields))["data"]])
 
 
+@pytest.mark.faults("sessions")
 @pytest.mark.parametrize("options", [{}, {"encoding_format": "float"}], ids=["base64", "float"])
 async def test_openais_client_gets_the_vectors_of_transformers(gateway, encoder, options):
     texts = TEXTS * 30  # several passes, and several turns of the tokenizer
@@ -165,6 +166,7 @@ async def test_ollama_s_routes_take_an_empty_request_and_any_dimensions(http):
         assert np.shape((await post(http, OLLAMA, dimensions=dimensions))["embeddings"]) == (1, WIDTH)
 
 
+@pytest.mark.faults("sessions")
 async def test_a_batch_may_have_thousands_of_texts_and_many_megabytes(http, encoder):
     texts, expected = ["a", "b", "c"] * 700, np.tile(encoder.vectors("abc"), (700, 1))
     texts[0] += " " * (5 << 20)

@@ -22,6 +22,7 @@ WEB = {"type": "web_search", "external_web_access": False}
 NOTE = "[The tool returned an image, which cannot be shown: this model reads only text.]"
 
 
+@pytest.mark.faults("sessions")
 async def test_a_namespaced_call_round_trips_and_hits_the_prefix_cache(scripted):
     scripted.will_write(call("notes__list"), "7")
     fields = {"model": "tiny", "tools": [LIST, NOTES, WEB], "instructions": "List."}
@@ -39,6 +40,7 @@ async def test_a_namespaced_call_round_trips_and_hits_the_prefix_cache(scripted)
     assert second.usage.input_tokens_details.cached_tokens >= first.usage.input_tokens - 1
 
 
+@pytest.mark.faults("sessions")
 async def test_a_custom_tool_call_streams_its_input_as_plain_text(scripted):
     text = '+ "é"\n'
     scripted.will_write(call("patch", input=text), "7")

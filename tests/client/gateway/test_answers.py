@@ -43,6 +43,7 @@ async def test_the_served_model_is_listed_and_can_be_retrieved(openai: AsyncOpen
 # -- texts -------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.faults("sessions")
 async def test_a_completion_equals_the_sdk_result(openai: AsyncOpenAI, client: Client, model: str) -> None:
     result = await client.generate(PROMPT, max_new_tokens=20, sampling=SAMPLING)
     said = await openai.completions.create(model=model, prompt=PROMPT, max_tokens=20, **CHOSEN)
@@ -62,6 +63,7 @@ async def test_a_streamed_completion_equals_the_non_streamed_one(openai: AsyncOp
     assert [chunk.choices[0].finish_reason for chunk in chunks] == [None] * (len(chunks) - 1) + ["length"]
 
 
+@pytest.mark.faults("sessions")
 async def test_a_chat_completion_equals_the_sdk_result_for_the_rendered_prompt(
     openai: AsyncOpenAI, client: Client, model: str
 ) -> None:
@@ -115,6 +117,7 @@ async def test_control_tokens_are_parsed_in_a_raw_prompt_but_not_in_a_message(op
     assert longer_chat > chat + 1
 
 
+@pytest.mark.faults("sessions")
 async def test_a_prompt_may_be_token_ids_or_a_batch(openai: AsyncOpenAI, client: Client, model: str) -> None:
     ids = client.target.tokens(PROMPT)
     whole = (await openai.completions.create(model=model, prompt=PROMPT, max_tokens=6)).choices[0].text
@@ -175,6 +178,7 @@ async def test_max_tokens_is_clamped_to_the_context_length(openai: AsyncOpenAI, 
     assert said.usage.completion_tokens == 20
 
 
+@pytest.mark.faults("sessions")
 async def test_max_tokens_is_clamped_to_the_nodes_kv_cache_quota(target: TinyModel, new_swarm: InProcessSwarm) -> None:
     positions = 200
     node = await new_swarm.start(target, range(LAYERS))
@@ -192,6 +196,7 @@ async def test_max_tokens_is_clamped_to_the_nodes_kv_cache_quota(target: TinyMod
 # -- several answers, seeds --------------------------------------------------------------------------------------------
 
 
+@pytest.mark.faults("sessions")
 async def test_n_choices_differ_and_are_reproducible_with_a_seed(openai: AsyncOpenAI, client: Client, model: str) -> None:
     asked: dict[str, Any] = {"model": model, "prompt": PROMPT, "max_tokens": 12, "n": 3, **CHOSEN}
     first = [choice.text for choice in (await openai.completions.create(**asked)).choices]
@@ -202,6 +207,7 @@ async def test_n_choices_differ_and_are_reproducible_with_a_seed(openai: AsyncOp
     assert first == [(await client.generate(PROMPT, choice_index=index, **options)).text for index in range(3)]
 
 
+@pytest.mark.faults("sessions")
 async def test_n_streamed_choices_equal_the_non_streamed_ones(openai: AsyncOpenAI, model: str) -> None:
     whole = await openai.chat.completions.create(model=model, messages=MESSAGES, max_tokens=12, n=3, **CHOSEN)
     chunks = await chunks_of(openai, model=model, max_tokens=12, n=3, stream_options={"include_usage": True}, **CHOSEN)
@@ -216,6 +222,7 @@ async def test_n_streamed_choices_equal_the_non_streamed_ones(openai: AsyncOpenA
     assert whole.usage.completion_tokens > one.usage.completion_tokens
 
 
+@pytest.mark.faults("sessions")
 async def test_a_negative_seed_wraps_to_64_bits(openai: AsyncOpenAI, model: str) -> None:
     asked: dict[str, Any] = {"model": model, "prompt": PROMPT, "max_tokens": 12, "temperature": 1.0}
     said = [await openai.completions.create(**asked, seed=seed) for seed in (-3, -3, 2**64 - 3)]
@@ -298,6 +305,7 @@ async def test_the_last_chunk_of_a_stream_carries_the_statistics(openai: AsyncOp
 
 
 @pytest.mark.usefixtures("random_text_is_prose")
+@pytest.mark.faults("sessions")
 async def test_adaptive_acceptance_reports_relaxed_tokens_and_drift(client: Client) -> None:
     """The totals cover all choices."""
     lax: Any = {"acceptance": "adaptive", "tolerance": 20.0, "latency_factor": 1.0, "speculation": "blocking", "lookahead": 4}
@@ -335,6 +343,7 @@ def test_infinite_and_nan_statistics_become_null() -> None:
 # -- what else shapes an answer ------------------------------------------------------------------------------------------
 
 
+@pytest.mark.faults("sessions")
 async def test_penalties_and_biases_are_obeyed(openai: AsyncOpenAI, client: Client, model: str) -> None:
     asked: dict[str, Any] = {"model": model, "prompt": PROMPT, "max_tokens": 16}
     token = client.target.tokens(" dog")[-1]

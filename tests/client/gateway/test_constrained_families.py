@@ -23,6 +23,7 @@ FORMAT = {"type": "json_schema", "json_schema": {"name": "note", "schema": NOTE,
 ASKED = {"messages": [{"role": "user", "content": "fox"}], "max_tokens": 200, "temperature": 0, "stop": ["END", "\n", "}"]}
 
 
+@pytest.mark.faults("grammars")
 async def test_schemas_and_calls_are_obeyed_and_never_cut(family_model):  # noqa: F811
     async with (
         swarm_of(family_model) as swarm,

@@ -168,6 +168,7 @@ async def test_a_blank_model_name_counts_as_absent(small, name):
     assert (await complete(small, 1, model=name)).status_code == 200
 
 
+@pytest.mark.faults("sessions")
 async def test_the_context_follows_the_largest_pipeline(new_swarm, coder, monkeypatch):
     monkeypatch.setattr("dsd_client.peers.roster.PEER_CACHE_SECONDS", 0.0)
     fast, slow = await start(new_swarm, coder, SMALL), await start(new_swarm, coder, 0)
@@ -190,6 +191,7 @@ def _slowed(offer, stage, slow):
     return type(offer)(offer.span, seconds=5.0 * (stage.peer == slow.peer))
 
 
+@pytest.mark.faults("sessions")
 async def test_a_stage_of_the_first_release_reveals_its_limit_by_refusing(new_swarm, coder, monkeypatch):
     describe = StageService.Describe
 
@@ -222,6 +224,7 @@ async def test_the_chat_command_answers_what_fits_and_never_advises_resending(ne
     assert "`dsd up --context-length 2048`" in " ".join(done.stderr.partition("conversation is full")[2].split())
 
 
+@pytest.mark.faults("sessions")
 async def test_only_a_temporary_refusal_is_a_429(new_swarm, coder, monkeypatch):
     monkeypatch.setattr("dsd_node.limits.session_scheduler.QUIET_SECONDS", 0.0)
     node = await start(new_swarm, coder, LARGE)

@@ -82,6 +82,7 @@ async def call_all(client, headers, *, caller="127.0.0.1", api_key=None, routes=
     return responses, controls.wishes
 
 
+@pytest.mark.sampled("sessions")
 @pytest.mark.parametrize(
     ("headers", "options"),
     [

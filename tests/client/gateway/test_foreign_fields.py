@@ -72,6 +72,7 @@ async def api(quiet, tmp_path_factory):
         yield Api(http, gateway.gateway)
 
 
+@pytest.mark.faults("sessions")
 @every_route
 async def test_no_known_field_is_ignored_and_neutral_values_pass(api, path):
     known = {**NEUTRAL_VALUES, **REQUESTS[path].unsupported}

@@ -100,6 +100,7 @@ def test_an_added_bos_does_not_shift_text_offsets(tokenizer):
 # -- the score cache ---------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.faults("sessions")
 async def test_a_prefix_shared_by_a_batch_is_scored_once(caching, target):  # noqa: F811
     prompts = [[*PROMPT[:100], choice, 5] for choice in range(300, 304)]
     passes = slow_down(caching.nodes[1], 0.0)
@@ -142,6 +143,7 @@ async def test_a_batch_larger_than_the_admission_queue_completes(client, target)
     assert [choice.logprobs.token_logprobs[0] for choice in response.choices] == pytest.approx(greedy, abs=1e-3)
 
 
+@pytest.mark.faults("sessions")
 @pytest.mark.parametrize(("sessions", "status"), [(2, 200), (0, 429)])
 async def test_a_batch_waits_while_its_own_completions_fill_the_stages(client, monkeypatch, sessions, status):
     question, running = client.question, []

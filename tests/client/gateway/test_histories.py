@@ -90,6 +90,7 @@ async def post(scripted, path, status=200, **body):
     return response.json()
 
 
+@pytest.mark.sampled("sessions")
 @pytest.mark.parametrize("path", HISTORIES)
 async def test_irregular_histories_are_rendered_on_every_chat_api(scripted, path):
     for history, expected in HISTORIES[path]:
@@ -167,6 +168,7 @@ def test_only_lone_surrogates_are_replaced():
         assert replace_surrogates(given) == paired.replace(HALF, "\ufffd").replace("\ude42", "\ufffd")
 
 
+@pytest.mark.faults("sessions")
 async def test_pasted_images_do_not_count_towards_the_limit_on_text(scripted):
     data = "AB+/" * (MAX_BODY_BYTES // 7)
     url = f"data:image/png;base64,{data}"

@@ -123,6 +123,7 @@ async def test_tokenize_and_detokenize_accept_llama_cpp_and_vllm_fields(scripted
     assert (info["eos_token"], info["bos_token"]) == (END, None)
 
 
+@pytest.mark.faults("sessions")
 async def test_only_health_and_ready_need_no_api_key(scripted):
     async with httpx.AsyncClient(base_url=scripted.gateway.url) as http:
         assert (await http.get("/v1/health")).json() == {"status": "ok"}

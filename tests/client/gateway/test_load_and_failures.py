@@ -116,6 +116,7 @@ async def test_cancellation_is_not_lost_when_it_coincides_with_an_inner_timeout(
 # -- load --------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.faults("sessions")
 async def test_a_full_admission_queue_returns_429_with_retry_after(client: Client, two_stages: InProcessSwarm) -> None:
     async with served(client, admission=AdmissionConfig(running=1, waiting=1)) as gateway, gateway.openai() as openai:
         running = await begun(openai, gateway.model)
@@ -130,6 +131,7 @@ async def test_a_full_admission_queue_returns_429_with_retry_after(client: Clien
     await two_stages.is_free()
 
 
+@pytest.mark.faults("sessions")
 async def test_a_node_with_a_full_queue_returns_429_with_retry_after(target: TinyModel, new_swarm: InProcessSwarm) -> None:
     node = await new_swarm.start(target, range(LAYERS), limits=Limits(kv_bytes=1 << 30, sessions=2, peer_share=1.0, waiting=2))
     async with (
@@ -149,6 +151,7 @@ async def test_a_node_with_a_full_queue_returns_429_with_retry_after(target: Tin
         assert (await waiting).usage.completion_tokens == 4
 
 
+@pytest.mark.faults("sessions")
 async def test_a_queued_stream_gets_its_position_and_keep_alives(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("dsd_client.gateway.engine.admission.POSITION_SECONDS", 0.1)
     monkeypatch.setattr(generation, "KEEP_ALIVE_SECONDS", 0.05)
@@ -204,6 +207,7 @@ async def test_a_failed_stream_ends_with_an_error_event_and_no_done(fragile: Ser
     assert error["code"] in ("peer_lost", "no_peers", "timed_out")
 
 
+@pytest.mark.faults("sessions")
 async def test_each_api_ends_a_failed_stream_with_its_own_error_format(
     fragile: ServedGateway, new_swarm: InProcessSwarm
 ) -> None:
@@ -217,6 +221,7 @@ async def test_each_api_ends_a_failed_stream_with_its_own_error_format(
     assert last["error"]["type"] in ("overloaded_error", "timeout_error")
 
 
+@pytest.mark.faults("sessions")
 @pytest.mark.parametrize("path", ["/v1/responses", "/v1/messages"])
 async def test_typed_streams_say_why_they_have_stalled(fragile, new_swarm, monkeypatch, path):
     monkeypatch.setattr("dsd_client.session.driver.WAIT_REPORT_SECONDS", 0.01)
@@ -242,6 +247,7 @@ async def test_ready_fails_and_health_passes_when_the_swarm_is_gone(
                 await openai.completions.create(model=fragile.model, **LONG)
 
 
+@pytest.mark.faults("sessions")
 async def test_shutdown_ends_a_running_stream_with_an_error(
     client: Client, two_stages: InProcessSwarm, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -265,6 +271,7 @@ async def test_shutdown_ends_a_running_stream_with_an_error(
 # -- figures -----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.faults("sessions")
 async def test_metrics_count_requests_and_tokens(client: Client) -> None:
     async with served(client) as gateway, gateway.openai() as openai:
         for _ in range(2):

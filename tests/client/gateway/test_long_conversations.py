@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import AsyncIterator
 
+import pytest
 import pytest_asyncio
 from openai import AsyncOpenAI
 
@@ -57,6 +58,7 @@ async def test_concurrent_continuations_of_one_chat_match_sequential_ones(keepin
         assert max(cached for _, _, cached in at_once) >= asked - 1
 
 
+@pytest.mark.faults("sessions")
 async def test_regenerating_either_branch_of_a_chat_hits_the_prefix_cache(keeping: ServedGateway) -> None:
     """Chat front ends do this when the user regenerates a reply or edits a message."""
     async with keeping.openai("mia") as mia:

@@ -40,6 +40,7 @@ def encoded(monkeypatch):
     release.set()
 
 
+@pytest.mark.sampled("sessions")
 @pytest.mark.parametrize(
     ("path", "body"),
     [
@@ -70,6 +71,7 @@ async def test_an_oversized_old_turn_is_truncated_without_tokenizing_it(served_g
     assert sum(map(len, encoded)) < 40_000
 
 
+@pytest.mark.faults("sessions")
 async def test_tokens_beyond_the_context_are_still_counted_exactly(served_gateway, client):
     text = "word " * MAX_SHORT_CHARACTERS
     async with httpx.AsyncClient(base_url=served_gateway.url, timeout=60) as http:
@@ -79,6 +81,7 @@ async def test_tokens_beyond_the_context_are_still_counted_exactly(served_gatewa
     assert len(tokens) - 5 < counted < len(tokens) + 30
 
 
+@pytest.mark.faults("sessions")
 async def test_a_short_request_overtakes_queued_long_ones_and_shutdown_refuses_them(client, encoded):
     async with served(client) as gateway, httpx.AsyncClient(base_url=gateway.url, timeout=60) as http:
         waiting = [asyncio.create_task(http.post("/v1/completions", json={"prompt": LONG})) for _ in range(40)]
@@ -90,6 +93,7 @@ async def test_a_short_request_overtakes_queued_long_ones_and_shutdown_refuses_t
     assert {(response.status_code, "told to stop" in response.text) for response in responses} == {(503, True)}
 
 
+@pytest.mark.sampled("sessions")
 @pytest.mark.parametrize(
     ("path", "field"), [("/v1/chat/completions", "messages"), ("/v1/messages", "messages"), ("/v1/responses", "input")]
 )

@@ -40,6 +40,7 @@ def prompt_tokens(usage):
     return usage.input_tokens + usage.cache_read_input_tokens + usage.cache_creation_input_tokens
 
 
+@pytest.mark.faults("sessions")
 @pytest.mark.parametrize("streamed", [False, True])
 async def test_a_tool_round_trip_hits_the_prefix_cache(scripted, anthropic, streamed):
     scripted.will_write("Hm.</think>Wait." + call("count", of="é"), "So.</think>7")
@@ -64,6 +65,7 @@ async def test_a_tool_round_trip_hits_the_prefix_cache(scripted, anthropic, stre
     assert prompt_tokens(second.usage) == len(scripted.client.last_ids)
 
 
+@pytest.mark.faults("sessions")
 async def test_stream_events_come_in_anthropics_order(scripted):
     scripted.will_write("H</think>W" + call("count", of="a"))
     events = await scripted.events("/v1/messages", messages=HELLO, max_tokens=99, tools=[COUNT], thinking=THINK)
@@ -125,6 +127,7 @@ async def test_a_last_assistant_message_is_continued(scripted, anthropic):
         assert scripted.prompt == f"[user]hello[assistant]{prefill}"
 
 
+@pytest.mark.faults("sessions")
 async def test_tool_choices_and_schemas_constrain_the_model(scripted, anthropic):
     scripted.will_write()
     only = {"name": "auto", "input_schema": {"type": "object", "properties": {}}}

@@ -42,6 +42,7 @@ async def lines_of(respond, is_stream, **fields):
     return [line async for line in response] if is_stream else [response]
 
 
+@pytest.mark.faults("sessions")
 @pytest.mark.parametrize("is_stream", [False, True])
 async def test_thinking_content_and_whole_tool_calls_are_returned_apart(scripted, api, is_stream):
     scripted.will_write(f"Hm.</think>On it.{call('weather', city='Oslo', days=2)}\n{call('clock')}")
@@ -65,6 +66,7 @@ async def test_think_renders_the_prompt_of_the_same_reasoning_effort(scripted, a
     assert scripted.prompt == expected
 
 
+@pytest.mark.faults("sessions")
 async def test_a_call_that_the_token_limit_cuts_is_dropped(scripted, api):
     scripted.will_write(call("weather", city="x" * 500))
     response = await api.chat("tiny", HELLO, tools=[weather], options={"num_predict": 70})

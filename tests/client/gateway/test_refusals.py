@@ -135,6 +135,7 @@ async def test_a_form_content_type_is_refused_with_advice(http: httpx.AsyncClien
     assert "Content-Type: application/json" in str(error["message"])
 
 
+@pytest.mark.faults("sessions")
 async def test_an_oversized_body_returns_413(http: httpx.AsyncClient) -> None:
     async def endless() -> AsyncIterator[bytes]:
         for _ in range(MAX_BODY_BYTES // 65536 + 1):
@@ -174,6 +175,7 @@ async def test_an_unknown_model_returns_404_naming_the_served_one(openai: AsyncO
         await openai.models.retrieve("org/other")
 
 
+@pytest.mark.faults("sessions")
 async def test_model_aliases_are_listed_and_accepted(client: Client, http: httpx.AsyncClient, model: str) -> None:
     async with served(client, aliases=["gpt-9", "org/other"], max_new_tokens=1) as gateway, gateway.openai() as openai:
         listed = [one.id async for one in openai.models.list() if one.architecture["output_modalities"] == ["text"]]
@@ -185,6 +187,7 @@ async def test_model_aliases_are_listed_and_accepted(client: Client, http: httpx
     assert (await http.post("/v1/completions", json={"prompt": "the", "max_tokens": 1})).json()["model"] == model
 
 
+@pytest.mark.faults("sessions")
 async def test_cors_allows_only_the_configured_origins(client: Client, http: httpx.AsyncClient) -> None:
     ours, theirs = ({"Origin": f"https://{name}.example.org"} for name in ("chat", "other"))
     wants = {"Access-Control-Request-Method": "POST", "Access-Control-Request-Headers": "authorization,x-stainless-os"}
@@ -244,6 +247,7 @@ async def test_a_refusal_is_logged_without_the_request_content(
     ]
 
 
+@pytest.mark.faults("sessions")
 async def test_a_missing_or_wrong_api_key_returns_401(client: Client) -> None:
     async with served(client, api_key="the right one") as gateway, httpx.AsyncClient(base_url=gateway.url) as http:
         for headers in ({}, {"Authorization": "Bearer wrong"}, {"Authorization": "Basic dGhlIHJpZ2h0IG9uZQ=="}):
@@ -291,6 +295,7 @@ def test_listening_on_a_port_in_use_is_refused_with_advice() -> None:
         http_server.listen("127.0.0.1", taken.getsockname()[1])
 
 
+@pytest.mark.faults("sessions")
 async def test_every_key_in_the_file_is_accepted_and_comments_are_not(client: Client, tmp_path: Path) -> None:
     file = tmp_path / "keys"
     file.write_text("# team\nfirst#key\n\n#\n #revoked\n second  # laptop\n# page\fthird\n")
@@ -320,6 +325,7 @@ def test_a_key_with_a_space_is_refused_by_line_number_and_not_shown(tmp_path: Pa
     assert "hunter2" not in str(refused.value)
 
 
+@pytest.mark.faults("sessions")
 async def test_host_names_are_case_insensitive(client: Client) -> None:
     async with served(client, cors_origins=["https://Chat.Example.org"]) as gateway, httpx.AsyncClient() as http:
         headers = {"Host": "LOCALHOST:4180", "Origin": "https://chat.example.org"}

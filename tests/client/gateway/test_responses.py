@@ -29,6 +29,7 @@ ASKED: dict[str, Any] = {"input": "how many shells does mia have?", "max_output_
 HURRY = {"role": "system", "content": "Hurry."}
 
 
+@pytest.mark.faults("sessions")
 async def test_a_response_equals_the_chat_completion(openai: AsyncOpenAI, model: str) -> None:
     asked: Any = [{"role": "system", "content": "Count."}, {"role": "user", "content": ASKED["input"]}]
     chat = await openai.chat.completions.create(model=model, messages=asked, max_tokens=12)
@@ -60,6 +61,7 @@ async def test_stream_events_come_in_openais_order(openai: AsyncOpenAI, model: s
     assert "".join(event.delta for event in events if event.type == "response.output_text.delta") == whole.output_text
 
 
+@pytest.mark.faults("sessions")
 async def test_logprobs_match_those_of_a_chat_completion(openai: AsyncOpenAI, model: str) -> None:
     asked: Any = [{"role": "user", "content": ASKED["input"]}]
     chat = await openai.chat.completions.create(model=model, messages=asked, max_tokens=12, logprobs=True, top_logprobs=2)
@@ -99,6 +101,7 @@ async def test_text_format_constrains_the_output_to_its_schema(openai: AsyncOpen
     assert refused.value.param == "text.format"
 
 
+@pytest.mark.faults("sessions")
 async def test_a_stored_response_can_be_continued_retrieved_and_deleted(openai: AsyncOpenAI, model: str) -> None:
     """A response id, an item reference and the full history give the same prompt. Instructions are not carried over."""
     first = await openai.responses.create(model=model, instructions="Count.", **ASKED)
@@ -121,6 +124,7 @@ async def test_a_stored_response_can_be_continued_retrieved_and_deleted(openai: 
     assert lost.value.param == "previous_response_id"
 
 
+@pytest.mark.faults("sessions")
 async def test_stored_responses_are_private_to_their_api_key(client: Client, served_gateway: ServedGateway, model: str) -> None:
     async with (
         served(client, api_keys=["one", "other"], max_new_tokens=4) as gateway,

@@ -39,6 +39,7 @@ def test_a_functions_signature_and_docstring_become_its_definition():
     assert function["parameters"]["$defs"]["Place"]["required"] == ["sea"]
 
 
+@pytest.mark.faults("sessions")
 async def test_streamed_calls_add_up_and_run_their_functions(scripted):
     scripted.will_write(call("weather", place={"sea": "the north sea"}, days=2) + "\n" + call("tide", sea="x"), "calm")
     chunks = [chunk async for chunk in scripted.client.stream_chat(QUESTION, tools=[weather, tide])]
@@ -57,6 +58,7 @@ async def test_streamed_calls_add_up_and_run_their_functions(scripted):
     assert call("tide", sea="x") in scripted.prompt
 
 
+@pytest.mark.sampled("sessions")
 @pytest.mark.parametrize(
     "choice",
     [
@@ -105,6 +107,7 @@ def test_arguments_that_do_not_fit_never_reach_the_function(arguments):
         PythonTool(tide).run(arguments)
 
 
+@pytest.mark.faults("sessions")
 async def test_the_example_app_runs_a_tool_loop(scripted):
     app = runpy.run_path(str(Path(__file__).parents[3] / "examples/web_app.py"))["app"]
     app.state.client = scripted.client

@@ -41,6 +41,7 @@ def chat(subject, length):
     return [{"role": ("user", "assistant")[number % 2], "content": f"#{number}: {subject}"} for number in range(length)]
 
 
+@pytest.mark.faults("sessions")
 async def test_each_route_tokenizes_a_message_once_per_api_key(arguments, tokenized):  # noqa: F811
     async with (
         Client(*arguments) as client,

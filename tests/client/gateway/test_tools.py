@@ -85,6 +85,7 @@ def assert_sound(arguments: str) -> None:
     assert 0 <= said["most"] <= 99
 
 
+@pytest.mark.faults("sessions")
 async def test_a_required_or_named_tool_choice_yields_a_valid_call(openai: AsyncOpenAI, model: str) -> None:
     for choice in ("required", {"type": "function", "function": {"name": "count_shells"}}):
         said: Any = await openai.chat.completions.create(model=model, messages=HELLO, tool_choice=choice, **ONE_CALL)
@@ -106,6 +107,7 @@ async def test_tool_choice_does_not_change_the_prompt_length(openai: AsyncOpenAI
     assert len({one.usage and one.usage.prompt_tokens for one in said}) == 1
 
 
+@pytest.mark.faults("sessions")
 async def test_allowed_tools_restricts_which_tool_is_called(openai: AsyncOpenAI, model: str) -> None:
     """The prompt still describes every tool."""
     named = [{"type": "function", "function": {"name": "stop"}}]
@@ -121,6 +123,7 @@ async def test_allowed_tools_restricts_which_tool_is_called(openai: AsyncOpenAI,
     assert response.usage.input_tokens == said.usage.prompt_tokens
 
 
+@pytest.mark.faults("sessions")
 async def test_a_streamed_call_has_one_name_one_id_and_valid_arguments(openai: AsyncOpenAI, model: str) -> None:
     choice: Any = {"type": "function", "function": {"name": "count_shells"}}
     stream: Any = await openai.chat.completions.create(
@@ -136,6 +139,7 @@ async def test_a_streamed_call_has_one_name_one_id_and_valid_arguments(openai: A
     assert chunks[-1].finish_reason == "tool_calls"
 
 
+@pytest.mark.faults("sessions")
 async def test_a_call_round_trips_through_the_responses_api(openai: AsyncOpenAI, model: str) -> None:
     tools: Any = [{"type": "function", **COUNT["function"]}]
     asked: dict[str, Any] = {"model": model, "tools": tools, "tool_choice": "required", "reasoning": {"effort": "none"}}
@@ -163,6 +167,7 @@ async def test_a_call_that_the_model_starts_unforced_is_parsed(openai: AsyncOpen
     assert (called.function.name, said.choices[0].finish_reason) in (("stop", "tool_calls"), ("count_shells", "tool_calls"))
 
 
+@pytest.mark.faults("sessions")
 @pytest.mark.parametrize("openai", [TEMPLATE], indirect=True)
 async def test_reasoning_is_returned_separately_from_the_content(openai: AsyncOpenAI, model: str) -> None:
     """The template opens the reasoning, and the schema applies only after it."""
@@ -189,6 +194,7 @@ async def test_reasoning_is_returned_separately_from_the_content(openai: AsyncOp
     assert 0 < response.usage.output_tokens_details.reasoning_tokens <= 60
 
 
+@pytest.mark.faults("sessions")
 @pytest.mark.parametrize("openai", [TEMPLATE], indirect=True)
 async def test_the_gateways_token_limit_applies_unless_the_request_sets_one(openai: AsyncOpenAI, model: str) -> None:
     endless: dict[str, Any] = {"model": model, "messages": HELLO, "logit_bias": {"0": -100, str(FIRST_TAG + 1): -100}}
@@ -209,6 +215,7 @@ async def test_a_plain_question_is_answered_despite_an_unenforceable_tool(openai
         assert "".join(texts)
 
 
+@pytest.mark.faults("sessions")
 async def test_a_history_with_calls_is_accepted_with_or_without_tools(openai: AsyncOpenAI, model: str) -> None:
     function = {"name": "count_shells", "arguments": '{"owner": "mia", "most": 9}'}
     call = {"id": "call_1", "type": "function", "function": function}

@@ -114,6 +114,7 @@ async def test_one_peer_is_enough_to_find_the_others(members: Members, target: T
     assert len(await answer(target, [second.address if by == "address" else alone])) == 6
 
 
+@pytest.mark.faults("sessions")
 async def test_saved_seeds_work_after_the_original_seed_is_gone(members: Members, target: TinyModel, tmp_path: Path) -> None:
     seed = await members.start(range(LAYERS))
     await members.start(range(2), [seed.address])
@@ -126,6 +127,7 @@ async def test_saved_seeds_work_after_the_original_seed_is_gone(members: Members
     assert await answer(target, (), tmp_path) == expected
 
 
+@pytest.mark.faults("sessions")
 @pytest.mark.parametrize("held", [range(LAYERS), range(2, LAYERS)], ids=["what others hold too", "what nobody else holds"])
 async def test_a_peer_that_returns_with_a_new_key_does_not_break_the_client(
     members: Members, target: TinyModel, tmp_path: Path, held: range
@@ -170,6 +172,7 @@ def named(members: Members, model: TinyModel, layers: range = range(LAYERS)) -> 
     return replace(members.holding(layers), model=str(model))
 
 
+@pytest.mark.faults("sessions")
 async def test_the_model_defaults_to_the_one_that_the_swarm_serves(members: Members, target: TinyModel) -> None:
     first = await members.start(range(2), claims=named(members, target, range(2)))
     await members.start(range(2, LAYERS), [first.address], claims=named(members, target, range(2, LAYERS)))
@@ -208,6 +211,7 @@ async def test_a_swarm_model_that_is_not_found_locally_requires_a_model_name(mem
         await Client([node.address]).__aenter__()
 
 
+@pytest.mark.sampled("sessions")
 @pytest.mark.parametrize("lie", ["another model", "another span", "another shape"])
 async def test_a_peer_that_does_not_match_its_record_is_excluded(
     members: Members, target: TinyModel, stranger: TinyModel, lie: str, caplog: pytest.LogCaptureFixture
@@ -243,6 +247,7 @@ def hear(swarm: Swarm, *records: PeerRecord) -> None:
     swarm.roster.directory.update_from(PeerList(records), asyncio.get_running_loop().time())
 
 
+@pytest.mark.faults("sessions")
 async def test_false_records_do_not_evict_the_channel_of_a_lane(
     members: Members, two_stages: InProcessSwarm, target: TinyModel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -390,6 +395,7 @@ async def test_the_drafter_list_has_only_drafters_and_is_capped(
     assert len({record.addresses for record in found}) == asked
 
 
+@pytest.mark.faults("sessions")
 async def test_a_record_mismatch_is_reported_when_it_leaves_layers_uncovered(members: Members, target: TinyModel) -> None:
     first = await members.start(range(2))
     await members.start(range(2), [first.address], claims=members.holding(range(2, LAYERS)))
@@ -397,6 +403,7 @@ async def test_a_record_mismatch_is_reported_when_it_leaves_layers_uncovered(mem
         await answer(target, [first.address])
 
 
+@pytest.mark.faults("sessions")
 async def test_a_private_swarm_serves_clients_with_its_join_token(members: Members, target: TinyModel, tmp_path: Path) -> None:
     first = await members.start(range(2), private=True)
     await members.start(range(2, LAYERS), [members.token(first)])

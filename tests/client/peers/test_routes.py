@@ -80,6 +80,7 @@ async def test_a_pipeline_is_cached_until_a_failure_an_invalidation_or_a_ban(
     await peers.close()
 
 
+@pytest.mark.faults("sessions")
 async def test_new_conversations_follow_changes_in_link_latency(
     target: TinyModel, new_swarm: InProcessSwarm, prompt: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -96,6 +97,7 @@ async def test_new_conversations_follow_changes_in_link_latency(
         assert routes[-1] == [str(other.address)]
 
 
+@pytest.mark.faults("sessions")
 async def test_a_running_conversation_moves_to_a_clearly_faster_pipeline(
     target: TinyModel, new_swarm: InProcessSwarm, prompt: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -89,6 +89,7 @@ async def test_a_suspected_peer_is_shown_as_suspected_only_if_it_does_not_respon
     assert next(peer for peer in found["peers"] if peer["state"] == "suspected")["problem"]
 
 
+@pytest.mark.faults("sessions")
 async def test_a_banned_peer_is_not_in_the_route(
     members: Members, target: TinyModel, capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:

@@ -43,6 +43,7 @@ def readers(result, field="peer_id"):
     return [node[field] for node in result.stats.seen_by]
 
 
+@pytest.mark.faults("sessions")
 async def test_routing_failover_and_audits_use_only_trusted_nodes(new_swarm, target):
     stranger, *trusted = [await new_swarm.start(target, WHOLE) for _ in range(4)]
     for node in trusted:
@@ -89,6 +90,7 @@ def test_a_list_that_names_no_key_is_refused_instead_of_trusting_all(trust):
         Client(["127.0.0.1:4100"], trust=trust)
 
 
+@pytest.mark.faults("sessions")
 async def test_a_guest_trusts_people_by_the_names_that_the_founder_signed(members, target):
     nodes = await club(members, "north", "east")
     for name in ("east", "north"):
@@ -114,6 +116,7 @@ async def test_a_running_client_stops_using_a_revoked_node_that_serves_on(member
         assert len(south.engine.stores) == sessions
 
 
+@pytest.mark.faults("simulation")
 @simulated
 async def test_an_open_conversation_leaves_a_revoked_node_that_serves_on(members, target, monkeypatch):
     monkeypatch.setattr("dsd_client.peers.revocation_watch.INTERVAL_SECONDS", 0.0)
@@ -129,6 +132,7 @@ async def test_an_open_conversation_leaves_a_revoked_node_that_serves_on(members
     assert routes == {(nodes[1 - used].address,)}
 
 
+@pytest.mark.faults("sessions")
 async def test_a_trusted_node_is_found_among_more_replicas_than_are_probed(members, target, monkeypatch):
     monkeypatch.setattr("dsd_client.peers.peer_list.MAX_PEERS_PER_SPAN", 1)
     monkeypatch.setattr("dsd_client.peers.peer_list.random", SimpleNamespace(sample=lambda same, _: same, shuffle=len))
@@ -139,6 +143,7 @@ async def test_a_trusted_node_is_found_among_more_replicas_than_are_probed(membe
             assert readers(await client.generate(PROMPT, max_new_tokens=1), "invitation") == [name]
 
 
+@pytest.mark.faults("sessions")
 async def test_status_shows_the_pipeline_of_the_trusted_nodes(members, target, tmp_path, capsys):
     nodes = await club(members, "north", "east")
     await eventually(lambda: all(len(each.gossiper.records) == 2 for each in members.memberships))
@@ -181,6 +186,7 @@ async def test_a_forged_invitation_is_refused_in_one_line(members, target):
             await client.generate(PROMPT, max_new_tokens=2)
 
 
+@pytest.mark.faults("sessions")
 async def test_a_contradicted_node_logs_the_claim_and_serves_on(members, target, caplog):
     damaged, *_ = nodes = await club(members, "south", "north", "east")
     make_liar(damaged)

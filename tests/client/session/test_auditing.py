@@ -89,6 +89,7 @@ async def answer_at(
     return list(result.token_ids)
 
 
+@pytest.mark.faults("audits")
 async def test_a_dishonest_stage_is_banned_after_one_request_and_then_avoided(
     new_swarm: InProcessSwarm, target: TinyModel
 ) -> None:
@@ -110,6 +111,7 @@ async def test_a_dishonest_stage_is_banned_after_one_request_and_then_avoided(
     await new_swarm.is_free()
 
 
+@pytest.mark.faults("audits")
 async def test_a_checker_that_lies_does_not_get_others_banned(new_swarm: InProcessSwarm, target: TinyModel) -> None:
     nodes = await start(new_swarm, target, 3)
     make_liar(nodes[2])
@@ -172,6 +174,7 @@ async def test_a_mismatch_within_the_bf16_judges_tolerance_gives_no_strikes(monk
 
 
 @pytest.mark.usefixtures("random_text_is_prose")
+@pytest.mark.faults("audits")
 async def test_relaxed_output_from_two_lanes_passes_audits(
     new_swarm: InProcessSwarm, target: TinyModel, drafter: TinyModel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -217,6 +220,7 @@ async def test_nothing_is_audited_with_a_single_pipeline(one_stage: InProcessSwa
     await one_stage.is_free()
 
 
+@pytest.mark.faults("audits")
 async def test_only_the_dishonest_stage_of_a_pipeline_is_banned(new_swarm: InProcessSwarm, target: TinyModel) -> None:
     """All three pipelines share their first stage, so it cannot be the cause."""
     first = await new_swarm.start(target, range(2))
@@ -231,6 +235,7 @@ async def test_only_the_dishonest_stage_of_a_pipeline_is_banned(new_swarm: InPro
         assert strikes(auditor, [first, *lasts[1:]]) == [0, 0, 0]
 
 
+@pytest.mark.faults("audits")
 async def test_a_dishonest_stage_that_drains_mid_request_is_still_banned(new_swarm: InProcessSwarm, target: TinyModel) -> None:
     nodes = await start(new_swarm, target, 3)
     drained: list[asyncio.Task[None]] = []
@@ -247,6 +252,7 @@ async def test_a_dishonest_stage_that_drains_mid_request_is_still_banned(new_swa
         assert strikes(auditor, [node for node in nodes if node is not liar]) == [0, 0]
 
 
+@pytest.mark.faults("audits")
 async def test_a_ban_outlives_the_client(new_swarm: InProcessSwarm, target: TinyModel, tmp_path: Path) -> None:
     nodes = await start(new_swarm, target, 3)
     make_liar(nodes[0])
@@ -258,6 +264,7 @@ async def test_a_ban_outlives_the_client(new_swarm: InProcessSwarm, target: Tiny
             pass
 
 
+@pytest.mark.sampled("audits")
 @pytest.mark.parametrize("work", [("reserve", "allocate_with"), ("compute",)], ids=["allocation", "pass"])
 async def test_an_audit_is_abandoned_when_its_channel_closes_and_the_next_one_runs(
     new_swarm: InProcessSwarm, target: TinyModel, work: Sequence[str], monkeypatch: pytest.MonkeyPatch

@@ -62,6 +62,7 @@ async def disturbed(client: Client, prompt: Sequence[int], disturb: Callable[[],
     return token_ids, failure
 
 
+@pytest.mark.faults("sessions")
 @pytest.mark.parametrize("index", [0, 1])
 async def test_a_stalled_link_does_not_change_the_output(
     client: Client, links: list[Link], two_stages: InProcessSwarm, target: TinyModel, prompt: list[int], index: int
@@ -98,6 +99,7 @@ async def test_a_broken_link_never_commits_a_wrong_token(
     assert again.token_ids == target.greedy(prompt, 8).token_ids
 
 
+@pytest.mark.faults("sessions")
 @pytest.mark.parametrize("speculation", ["off", "streaming"])
 async def test_opening_a_session_is_retried_when_the_connection_breaks(
     new_swarm: InProcessSwarm, target: TinyModel, drafter: TinyModel, prompt: list[int], speculation: str

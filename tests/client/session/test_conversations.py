@@ -47,6 +47,7 @@ async def test_the_output_has_exactly_max_new_tokens(
     assert result.finish_reason is FinishReason.LENGTH
 
 
+@pytest.mark.faults("sessions")
 @pytest.mark.parametrize("speculation", ["off", "blocking", "streaming"])
 async def test_an_end_token_ends_the_answer(
     swarms: dict[int, InProcessSwarm], target: TinyModel, other_files: OtherFiles, prompt: list[int], speculation: str
@@ -81,6 +82,7 @@ async def test_the_models_own_sampling_is_the_default(
         target.greedy(prompt, 12).assert_same(greedy.token_ids)
 
 
+@pytest.mark.sampled("sessions")
 @pytest.mark.parametrize("lookahead", [None, 1, 4])
 @pytest.mark.parametrize("start", [0, 3, 9])
 async def test_a_stop_string_ends_the_output(clients: Clients, prompt: list[int], lookahead: int | None, start: int) -> None:
@@ -98,6 +100,7 @@ async def test_a_stop_string_ends_the_output(clients: Clients, prompt: list[int]
     assert result.stats.new_tokens == needed == result.stats.accepted + result.stats.recovered + result.stats.bonus
 
 
+@pytest.mark.faults("sessions")
 async def test_an_unmatched_stop_string_does_not_change_the_output(clients: Clients, prompt: list[int]) -> None:
     client = await clients()
     whole = await client.generate(prompt, max_new_tokens=30)
@@ -129,6 +132,7 @@ async def test_an_abandoned_stream_frees_every_stage(
     await swarms[4].is_free()
 
 
+@pytest.mark.faults("sessions")
 async def test_generation_continues_while_the_stream_is_not_read(
     clients: Clients, target: TinyModel, prompt: list[int]
 ) -> None:
@@ -141,6 +145,7 @@ async def test_generation_continues_while_the_stream_is_not_read(
     target.greedy(prompt, 40).assert_same([*first.token_ids, *rest.token_ids])
 
 
+@pytest.mark.faults("sessions")
 async def test_closing_an_old_iterator_does_not_cancel_the_next_request(
     clients: Clients, target: TinyModel, prompt: list[int]
 ) -> None:
@@ -238,6 +243,7 @@ async def test_a_conversation_continues_after_an_abandoned_turn(
                 target.greedy(following, 6).assert_same(answers.result.token_ids)
 
 
+@pytest.mark.faults("sessions")
 async def test_a_conversation_continues_after_a_stop_string(clients: Clients, target: TinyModel, prompt: list[int]) -> None:
     client = await clients()
     whole = await client.generate(prompt, max_new_tokens=30)
@@ -270,6 +276,7 @@ async def test_a_conversation_continues_after_a_cancelled_task(clients: Clients,
         target.greedy(prompt, 10).assert_same(answers.result.token_ids)
 
 
+@pytest.mark.faults("sessions")
 async def test_a_second_concurrent_turn_is_refused_and_the_first_completes(
     clients: Clients, target: TinyModel, prompt: list[int]
 ) -> None:
@@ -318,6 +325,7 @@ async def test_a_later_turn_sends_only_the_new_tokens(
     assert bytes_sent[2] < 64 * turn
 
 
+@pytest.mark.faults("sessions")
 async def test_concurrent_requests_from_two_clients_are_exact(
     swarms: dict[int, InProcessSwarm], target: TinyModel, drafter: TinyModel
 ) -> None:
@@ -457,6 +465,7 @@ async def test_a_drafter_that_fails_to_open_leaks_no_session(
         await swarms[2].is_free()
 
 
+@pytest.mark.faults("sessions")
 async def test_arbitrary_proposals_do_not_change_the_output(scripted: Any, target: TinyModel, prompt: list[int]) -> None:
     """The drafter proposes too few tokens, too many, none, or wrong ones."""
     answers = [(), (7,), (7,) * 30, (0, 0), (319,)]
@@ -526,6 +535,7 @@ async def test_cancelling_a_proposal_stops_the_drafters_prefill(drafter: TinyMod
     thread.close()
 
 
+@pytest.mark.faults("sessions")
 async def test_a_draft_model_drafts_from_a_window_past_its_context_length(
     swarms: dict[int, InProcessSwarm], target: TinyModel, tokenizer: Any, tmp_path: Path
 ) -> None:
@@ -559,6 +569,7 @@ async def test_the_drafters_prefill_waits_for_the_target_only_on_one_machine(
     assert drafting.is_set()
 
 
+@pytest.mark.sampled("sessions")
 @pytest.mark.parametrize(("near_seconds", "lanes", "engagements"), [(math.inf, 1, 1), (math.inf, 2, 0), (0.0, 1, 0)])
 async def test_a_single_lane_to_near_stages_starts_with_the_slowdown_guard_engaged(
     swarms: dict[int, InProcessSwarm],
@@ -617,6 +628,7 @@ async def test_a_request_beyond_the_context_length_raises_prompt_too_long(
     await swarms[2].is_free()
 
 
+@pytest.mark.faults("sessions")
 async def test_a_session_closed_by_its_stage_is_reopened(
     clients: Clients, swarms: dict[int, InProcessSwarm], target: TinyModel
 ) -> None:

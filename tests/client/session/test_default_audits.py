@@ -58,6 +58,7 @@ async def turn(client, prompt, seconds=60):
     return result
 
 
+@pytest.mark.faults("audits")
 async def test_a_spare_computes_nothing_until_an_audit_checks_all_answers_in_one_context(new_swarm, target, draw):
     _, lasts = await start(new_swarm, target)
     async with Client(new_swarm.addresses, str(target), "none") as client:
@@ -71,6 +72,7 @@ async def test_a_spare_computes_nothing_until_an_audit_checks_all_answers_in_one
         assert rows(lasts[1]) == 384 + 3 * (ANSWER - 1)
 
 
+@pytest.mark.faults("audits")
 async def test_without_a_prefix_cache_an_audit_checks_only_the_latest_answer(new_swarm, target, draw):
     _, lasts = await start(new_swarm, target, keep_seconds=0.0)
     async with Client(new_swarm.addresses, str(target), "none") as client:
@@ -81,6 +83,7 @@ async def test_without_a_prefix_cache_an_audit_checks_only_the_latest_answer(new
         assert rows(lasts[1]) == 320 + ANSWER - 1
 
 
+@pytest.mark.faults("audits")
 async def test_a_later_audit_bans_a_stage_that_lied_in_one_earlier_turn(new_swarm, target, draw):
     _, lasts = await start(new_swarm, target, spares=2)
     async with Client(new_swarm.addresses, str(target), "none") as client:
@@ -94,6 +97,7 @@ async def test_a_later_audit_bans_a_stage_that_lied_in_one_earlier_turn(new_swar
         assert client._shared.auditor.book.banned == {lasts[0].peer}
 
 
+@pytest.mark.faults("audits")
 @pytest.mark.parametrize("audit", ["auto", 0.05])
 async def test_an_audit_leaves_the_conversations_prefix_on_a_shared_stage(new_swarm, target, draw, audit):
     first, lasts = await start(new_swarm, target)

@@ -34,6 +34,7 @@ def assert_stats_add_up(result: Result) -> None:
     assert (stats.reroutes, stats.acceptance_mode) == (0, "exact")
 
 
+@pytest.mark.sampled("sessions")
 @pytest.mark.parametrize("stages", [1, 2, 4])
 @pytest.mark.parametrize("penalty", [1.0, 1.3])
 async def test_greedy_answers_equal_transformers(
@@ -75,6 +76,7 @@ async def test_a_seed_gives_the_same_text_for_any_drafter_lookahead_and_split(
                 assert_stats_add_up(result)
 
 
+@pytest.mark.faults("sessions")
 async def test_different_seeds_give_different_texts(clients: Clients, prompt: list[int]) -> None:
     client = await clients()
     texts = {
@@ -84,6 +86,7 @@ async def test_different_seeds_give_different_texts(clients: Clients, prompt: li
     assert len(texts) == 4
 
 
+@pytest.mark.faults("sessions")
 async def test_an_unset_seed_is_drawn_and_reported(clients: Clients, prompt: list[int]) -> None:
     client = await clients()
     drawn = [await client.generate(prompt, max_new_tokens=20, sampling=SamplingParams(temperature=1.0)) for _ in range(2)]
@@ -92,6 +95,7 @@ async def test_an_unset_seed_is_drawn_and_reported(clients: Clients, prompt: lis
     assert (await client.generate(prompt, max_new_tokens=20, sampling=again)).token_ids == drawn[0].token_ids
 
 
+@pytest.mark.faults("sessions")
 async def test_every_draft_is_accepted_when_the_drafter_is_the_target(
     swarms: dict[int, InProcessSwarm], target: TinyModel
 ) -> None:
@@ -105,6 +109,7 @@ async def test_every_draft_is_accepted_when_the_drafter_is_the_target(
             assert result.stats.frames <= 9  # five tokens each, the first of which came with the prompt
 
 
+@pytest.mark.faults("sessions")
 async def test_streamed_chunks_add_up_to_the_non_streamed_result(clients: Clients, prompt: list[int]) -> None:
     client = await clients()
     chunks = [chunk async for chunk in client.stream(prompt, max_new_tokens=NEW, lookahead=4)]
@@ -129,6 +134,7 @@ async def test_the_order_of_addresses_does_not_matter(
         target.greedy(prompt, 5).assert_same((await client.generate(prompt, max_new_tokens=5)).token_ids)
 
 
+@pytest.mark.faults("sessions")
 async def test_a_prompt_split_over_several_frames_gives_exact_output(
     clients: Clients, target: TinyModel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -143,6 +149,7 @@ async def test_a_prompt_split_over_several_frames_gives_exact_output(
         assert speculation == "streaming" or result.stats.frames <= 9
 
 
+@pytest.mark.faults("sessions")
 async def test_the_output_can_fill_the_whole_context(clients: Clients, target: TinyModel) -> None:
     """Drafts must not use up the last positions."""
     long = [int(token) for token in np.random.default_rng(2).integers(1, 300, POSITIONS - 12)]
@@ -171,6 +178,7 @@ async def test_logprobs_match_transformers(clients: Clients, target: TinyModel, 
     assert "logprobs" not in (await client.generate(prompt, max_new_tokens=3)).as_json()
 
 
+@pytest.mark.faults("sessions")
 async def test_traffic_is_bounded_per_row_and_verdict(clients: Clients, prompt: list[int]) -> None:
     """Exact mode: at most 64 bytes per row sent and per verdict received, plus the timings of each frame."""
     client = await clients()

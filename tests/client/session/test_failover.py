@@ -128,6 +128,7 @@ async def test_failover_to_a_standby_lane_does_not_resend_the_prompt(replicas: I
     await replicas.is_free()
 
 
+@pytest.mark.faults("simulation")
 @simulated
 async def test_failover_repeats_until_no_pipeline_is_left(replicas: InProcessSwarm, target: TinyModel) -> None:
     reference = target.greedy(PROMPT, TOKENS)
@@ -199,6 +200,7 @@ async def test_a_frozen_stage_is_replaced_without_changing_the_output(
 # -- stages that are shut down -----------------------------------------------------------------------------------------
 
 
+@pytest.mark.sampled("simulation")
 @pytest.mark.parametrize(("position", "speculation"), [(0, "blocking"), (1, "streaming")])
 @simulated
 async def test_sessions_move_off_a_draining_stage(
@@ -230,6 +232,7 @@ async def test_a_draining_node_refuses_new_sessions(new_swarm: InProcessSwarm, t
             await client.generate(PROMPT, max_new_tokens=5)
 
 
+@pytest.mark.faults("simulation")
 @simulated
 async def test_a_drain_waits_for_the_last_session(new_swarm: InProcessSwarm, target: TinyModel) -> None:
     node = await new_swarm.start(target, range(LAYERS))
@@ -273,6 +276,7 @@ async def test_the_lane_count_is_capped_by_the_available_pipelines(
     await replicas.is_free()
 
 
+@pytest.mark.faults("simulation")
 @simulated
 async def test_the_only_lane_may_be_replaced_by_a_pipeline_that_shares_a_stage(
     new_swarm: InProcessSwarm, target: TinyModel
@@ -298,6 +302,7 @@ async def test_the_only_lane_may_be_replaced_by_a_pipeline_that_shares_a_stage(
     await new_swarm.is_free()
 
 
+@pytest.mark.faults("simulation")
 @simulated
 async def test_missing_lanes_are_searched_for_only_during_a_request(
     new_swarm: InProcessSwarm, target: TinyModel, monkeypatch: pytest.MonkeyPatch
@@ -332,6 +337,7 @@ async def test_missing_lanes_are_searched_for_only_during_a_request(
             assert looks["refused question"] <= 1
 
 
+@pytest.mark.faults("simulation")
 @pytest.mark.parametrize("look_seconds", [0.0, 0.5], ids=["after a look", "during a look"])
 @simulated
 async def test_losing_a_lane_interrupts_the_backoff_of_the_standby_search(

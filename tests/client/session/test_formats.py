@@ -96,6 +96,7 @@ async def test_one_stage_keeps_the_whole_pipeline_uncompressed(nodes, sent, monk
     assert sent == {"fp32"}
 
 
+@pytest.mark.faults("sessions")
 @pytest.mark.parametrize("damage", ["an infinity", "a short row"])
 async def test_a_damaged_row_on_a_compressed_hop_gives_a_typed_error_and_no_token(nodes, monkeypatch, damage):
     compress = compression.compress
@@ -114,6 +115,7 @@ async def test_a_damaged_row_on_a_compressed_hop_gives_a_typed_error_and_no_toke
     assert len((await ask(nodes)).tokens) == 8
 
 
+@pytest.mark.faults("sessions")
 async def test_unquantised_weights_are_never_compressed(new_swarm, bandwidths, sent):
     started = [await new_swarm.start(Named("dsd-embedded:F16"), span) for span in (range(4), range(4, 8))]
     bandwidths[started[1].peer] = SLOW
@@ -121,6 +123,7 @@ async def test_unquantised_weights_are_never_compressed(new_swarm, bandwidths, s
     assert sent == {"fp32"}
 
 
+@pytest.mark.faults("sessions")
 async def test_a_prefix_stays_cached_when_the_estimate_wavers_and_the_client_restarts(nodes, bandwidths, tmp_path, monkeypatch):
     monkeypatch.setattr("dsd_client.session.lane_source.CACHE_LOOKUP_MIN_TOKENS", 1)
     found = []
@@ -131,6 +134,7 @@ async def test_a_prefix_stays_cached_when_the_estimate_wavers_and_the_client_res
     assert found == [("fp32", False), ("rot8", True), ("fp32", True)]
 
 
+@pytest.mark.faults("sessions")
 async def test_an_exact_session_never_continues_a_compressed_prefix(nodes, tmp_path, monkeypatch):
     monkeypatch.setattr("dsd_client.session.lane_source.CACHE_LOOKUP_MIN_TOKENS", 1)
     await ask(nodes, data_dir=tmp_path)
@@ -138,6 +142,7 @@ async def test_an_exact_session_never_continues_a_compressed_prefix(nodes, tmp_p
     assert [(await ask(nodes, data_dir=tmp_path)).stats.cached_tokens >= 128 for _ in range(2)] == [False, True]
 
 
+@pytest.mark.faults("sessions")
 async def test_audits_pass_between_the_coarsest_format_and_an_uncompressed_stage(nodes, new_swarm, sent, monkeypatch):
     monkeypatch.setattr(transfer, "coarsest_format", lambda *_, **__: Activations.ROT4)
     whole = await new_swarm.start(Named(MODEL), range(8))

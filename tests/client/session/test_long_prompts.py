@@ -85,6 +85,7 @@ async def test_a_new_client_hits_the_prefix_cache_for_a_short_prompt_on_slow_sta
             assert (await client.generate(PROMPT, max_new_tokens=1)).stats.cached_tokens == cached
 
 
+@pytest.mark.faults("sessions")
 async def test_the_prompt_of_an_open_session_is_shared_with_its_caller_only(caching, target):
     async with Client(caching.addresses, str(target), "ngram") as client, client.conversation(positions=300) as first:
         for prompt in (PROMPT[:30], PROMPT):  # The second turn leaves gaps in the node ids.

@@ -48,6 +48,7 @@ async def test_frames_are_streamed_before_the_session_has_opened(
     await new_swarm.is_free()
 
 
+@pytest.mark.faults("sessions")
 async def test_a_pipeline_that_refuses_the_session_is_replaced(new_swarm: InProcessSwarm, target: TinyModel) -> None:
     refused: list[InProcessNode] = []
 
@@ -73,6 +74,7 @@ async def test_a_pipeline_that_refuses_the_session_is_replaced(new_swarm: InProc
     await new_swarm.is_free()
 
 
+@pytest.mark.faults("sessions")
 async def test_each_retry_on_a_full_node_costs_one_describe_and_no_close(
     new_swarm: InProcessSwarm, target: TinyModel, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -56,6 +56,7 @@ async def test_the_next_turn_prefills_only_new_tokens(keeping: InProcessSwarm, t
             assert again.token_ids == second.token_ids
 
 
+@pytest.mark.faults("sessions")
 async def test_prompts_that_diverge_share_their_common_prefix(
     keeping: InProcessSwarm, target: TinyModel, prompt: list[int]
 ) -> None:
@@ -144,6 +145,7 @@ async def test_a_cancelled_prefill_is_resumed_from_the_cache(
         target.greedy(long, NEW).assert_same(answer.token_ids)
 
 
+@pytest.mark.faults("sessions")
 async def test_cached_prefixes_are_private_to_their_caller(
     keeping: InProcessSwarm, target: TinyModel, prompt: list[int]
 ) -> None:
@@ -207,6 +209,7 @@ async def test_keep_false_disables_the_prefix_cache(keeping: InProcessSwarm, tar
     assert kept(keeping) == [0, 0]
 
 
+@pytest.mark.faults("sessions")
 async def test_two_concurrent_requests_hit_the_same_prefix(
     keeping: InProcessSwarm, target: TinyModel, prompt: list[int]
 ) -> None:
@@ -243,6 +246,7 @@ async def test_eviction_while_a_session_opens_does_not_change_the_output(
         assert dialled[0] == (not is_whole), "what a session takes whole is out of reach by then"
 
 
+@pytest.mark.faults("sessions")
 async def test_an_edited_prompt_is_prefilled_from_the_edit(
     keeping: InProcessSwarm, target: TinyModel, prompt: list[int]
 ) -> None:
@@ -256,6 +260,7 @@ async def test_an_edited_prompt_is_prefilled_from_the_edit(
             target.greedy(edited, NEW).assert_same(answer.token_ids)
 
 
+@pytest.mark.faults("sessions")
 async def test_the_number_of_cached_prefixes_is_bounded(
     keeping: InProcessSwarm, target: TinyModel, prompt: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -273,6 +278,7 @@ async def test_the_number_of_cached_prefixes_is_bounded(
         assert (await ask(client, [1, *prompt])).stats.cached_tokens == 0
 
 
+@pytest.mark.faults("sessions")
 @pytest.mark.parametrize("is_full", [False, True], ids=["contexts", "memory"])
 async def test_one_callers_prefixes_do_not_evict_anothers(
     target: TinyModel, prompt: list[int], monkeypatch: pytest.MonkeyPatch, is_full: bool
@@ -292,6 +298,7 @@ async def test_one_callers_prefixes_do_not_evict_anothers(
         assert (await ask(client, prompt, caller="mia")).stats.cached_tokens == len(prompt) - 1
 
 
+@pytest.mark.faults("sessions")
 @pytest.mark.parametrize("stage", [0, 1])
 async def test_a_falsely_reported_cache_hit_does_not_change_the_output(
     target: TinyModel, prompt: list[int], stage: int
@@ -328,6 +335,7 @@ async def test_a_full_prefix_cache_does_not_refuse_sessions(target: TinyModel, p
         assert kept(swarm) < [36]
 
 
+@pytest.mark.faults("sessions")
 async def test_cached_prefixes_are_evicted_to_make_room_for_sessions(target: TinyModel, prompt: list[int]) -> None:
     async with swarm_of(target, 1, keep_seconds=600.0) as swarm, Client(swarm.addresses, str(target), "none") as client:
         for token in prompt[:3]:
@@ -411,6 +419,7 @@ async def test_regenerating_replaces_the_cached_completion_when_both_do_not_fit(
             assert kept(swarm) == [1]
 
 
+@pytest.mark.faults("sessions")
 async def test_cancellation_during_a_cache_handover_keeps_the_prefix_and_leaks_no_memory(
     target: TinyModel, prompt: list[int]
 ) -> None:

@@ -61,6 +61,7 @@ def waiting(swarm):
     return sum(len(node.service._admission.queue.waiting) for node in swarm.nodes)
 
 
+@pytest.mark.faults("simulation")
 @simulated
 async def test_separate_clients_are_served_in_order_whatever_their_clocks_and_see_their_positions(target, monkeypatch):
     positions, finished, requests = [[], [], []], [], []
@@ -195,6 +196,7 @@ async def test_answers_that_outgrow_the_cache_together_are_suspended_and_finish_
     assert any(result.stats.reroutes for result in results)
 
 
+@pytest.mark.faults("sessions")
 async def test_a_large_max_tokens_reserves_only_the_prompt_and_some_headroom(target):
     body = {"prompt": LONG[:30], "max_tokens": 32_000, "temperature": 0}
     async with (
@@ -211,6 +213,7 @@ async def test_a_large_max_tokens_reserves_only_the_prompt_and_some_headroom(tar
             await cancel_all(requests)
 
 
+@pytest.mark.faults("sessions")
 @pytest.mark.parametrize(
     ("path", "fields", "shown"),
     [

@@ -60,6 +60,7 @@ async def ask(client: Client, prompt: list[int], temperature: float = 0.0, seed:
     return await client.generate(prompt, max_new_tokens=NEW, sampling=sampling, **options)
 
 
+@pytest.mark.faults("sessions")
 @pytest.mark.parametrize("speculation", ["blocking", "streaming"])
 async def test_relaxed_tokens_and_their_drift_are_reported(client: Client, prompt: list[int], speculation: str) -> None:
     result = await ask(client, prompt, WARM, speculation=speculation, lookahead=4, **LAX)
@@ -89,6 +90,7 @@ async def test_a_zero_tolerance_latency_factor_or_budget_gives_exact_output(
     assert exact.stats.acceptance_note == ""
 
 
+@pytest.mark.faults("sessions")
 async def test_late_acceptance_relaxes_a_token_only_if_the_following_drafts_are_accepted(
     client: Client, prompt: list[int]
 ) -> None:
@@ -100,12 +102,14 @@ async def test_late_acceptance_relaxes_a_token_only_if_the_following_drafts_are_
     assert all(set(row) == {Origin.ACCEPTED} for row in rows)
 
 
+@pytest.mark.faults("sessions")
 async def test_fixed_acceptance_relaxes_tokens_and_is_reported_as_fixed(client: Client, prompt: list[int]) -> None:
     result = await ask(client, prompt, WARM, **LAX | {"acceptance": "fixed"})
     assert result.stats.acceptance_mode == "fixed"
     assert result.stats.relaxed > 0
 
 
+@pytest.mark.faults("sessions")
 async def test_the_mode_is_reported_as_exact_without_latency_or_drafts(client: Client, prompt: list[int]) -> None:
     local = await ask(client, prompt, **LAX | {"latency_factor": 0.0})
     assert (local.stats.acceptance_mode, local.stats.acceptance_note) == ("exact", "there is no latency to hide")
@@ -114,6 +118,7 @@ async def test_the_mode_is_reported_as_exact_without_latency_or_drafts(client: C
     assert "nothing is drafted" in plain.stats.acceptance_note
 
 
+@pytest.mark.faults("sessions")
 async def test_adaptive_acceptance_works_without_token_classes_and_notes_it(
     client: Client, prompt: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -141,6 +146,7 @@ async def test_lookup_drafts_are_relaxed_between_homes_but_not_on_wifi(swarms, t
     assert any(each.relaxed for each in stats) == (mode == "adaptive")
 
 
+@pytest.mark.faults("sessions")
 async def test_total_drift_stays_within_the_budget(client: Client, prompt: list[int]) -> None:
     free = await ask(client, prompt, WARM, **DRAFTING)
     bound = await ask(client, prompt, WARM, **DRAFTING, drift_budget=free.stats.drift_nats / 2)
@@ -148,6 +154,7 @@ async def test_total_drift_stays_within_the_budget(client: Client, prompt: list[
     assert free.stats.drift_nats > 0
 
 
+@pytest.mark.faults("sessions")
 async def test_logprobs_are_returned_only_on_request(client: Client, prompt: list[int]) -> None:
     assert all(token.top == () and token.log_prob is None for token in (await ask(client, prompt, **LAX)).tokens)
     asked = await ask(client, prompt, WARM, **DRAFTING, logprobs=2)
@@ -155,6 +162,7 @@ async def test_logprobs_are_returned_only_on_request(client: Client, prompt: lis
     assert any(token.origin is Origin.RELAXED and token.log_prob != token.top[0].log_prob for token in asked.tokens)
 
 
+@pytest.mark.faults("sessions")
 async def test_acceptance_is_exact_when_a_stage_sends_no_statistics(
     client: Client, prompt: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -195,6 +203,7 @@ async def test_measurements_are_reused_and_do_not_hide_the_drafters_cached_promp
     assert min(looked_up) >= len(prompt)
 
 
+@pytest.mark.faults("sessions")
 async def test_the_latency_factor_follows_the_network_time(
     client: Client, prompt: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:

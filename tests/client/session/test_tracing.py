@@ -58,6 +58,7 @@ def heard(monkeypatch: pytest.MonkeyPatch) -> Heard:
     return heard
 
 
+@pytest.mark.sampled("sessions")
 @pytest.mark.parametrize("mode", ["off", "blocking", "streaming"])
 async def test_a_request_span_has_the_stats_and_a_child_span_per_round(clients: Clients, heard: Heard, mode: str) -> None:
     client = await clients()

@@ -502,6 +502,7 @@ def test_a_request_may_fill_the_context_exactly_but_not_exceed_it() -> None:
     assert session.step(Ask(PROMPT, 5), 0.0) == [OpenLane()]
 
 
+@pytest.mark.faults("core")
 def test_an_answer_to_the_last_reserved_position_fits_every_stage() -> None:
     for seed in range(20):
         chance = random.Random(seed)

@@ -117,6 +117,7 @@ def converse(seed: int) -> World:
     return world
 
 
+@pytest.mark.sampled("core")
 @pytest.mark.parametrize("block", range(10))
 def test_the_output_equals_that_of_plain_decoding(block: int) -> None:
     """Emitted tokens are never retracted, so comparing the final output also covers every prefix."""
@@ -161,6 +162,7 @@ def test_the_simulations_cover_every_fault_and_finish_reason() -> None:
     assert len(silent) > 500, "verdicts that come late, twice or too early"
 
 
+@pytest.mark.faults("core")
 def test_the_same_seed_gives_the_same_log() -> None:
     for seed in range(40):
         assert converse(seed).log == converse(seed).log
@@ -199,6 +201,7 @@ class SampledDrafter:
         return [chain[len(tokens) :]]
 
 
+@pytest.mark.faults("core")
 def test_sampled_output_depends_only_on_the_seed() -> None:
     """The policy, drafter, chunk size, stage count and network faults all vary."""
     texts = []

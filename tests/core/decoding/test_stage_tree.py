@@ -107,6 +107,7 @@ def a_frame(chance: random.Random, model: NaiveTree) -> Frame:
     return frame(chance.choice([0, max(known), chance.choice(known), chance.choice(known)]), *nodes)
 
 
+@pytest.mark.faults("core")
 @pytest.mark.parametrize("block", range(4))
 def test_random_frames_are_placed_as_in_the_naive_reference(block: int) -> None:
     for seed in range(100 * block, 100 * block + 100):
@@ -134,6 +135,7 @@ garbage = st.builds(
 )
 
 
+@pytest.mark.faults("core")
 @settings(max_examples=300)
 @given(st.lists(garbage, max_size=6), st.integers(0, 6))
 def test_arbitrary_frames_raise_only_the_expected_errors(frames: list[Frame], capacity: int) -> None:

@@ -49,6 +49,7 @@ def test_importing_the_embedded_package_loads_no_torch() -> None:
     subprocess.run([sys.executable, "-c", code], check=True)
 
 
+@pytest.mark.faults("core")
 @pytest.mark.usefixtures("one_thread")
 def test_the_target_answers_held_out_problems() -> None:
     rng = Random(7)
@@ -57,6 +58,7 @@ def test_the_target_answers_held_out_problems() -> None:
     assert sum(right) / len(right) > max(0.6, 2 * majority_share(problems))
 
 
+@pytest.mark.faults("core")
 @pytest.mark.usefixtures("one_thread")
 def test_the_drafter_is_mostly_accepted_and_smaller() -> None:
     rng, tokenizer = Random(8), load_tokenizer(TARGET)

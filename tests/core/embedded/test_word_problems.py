@@ -54,6 +54,7 @@ def test_the_prompt_is_the_question_followed_by_an_answer_label() -> None:
     assert problem.prompt == f"Question: {problem.question}\nAnswer:"
 
 
+@pytest.mark.faults("core")
 def test_no_answer_is_frequent() -> None:
     answers = Counter(problem.answer for problem in _some(DataSplit.HELD_OUT, 1000))
     assert answers.most_common(1)[0][1] < 100

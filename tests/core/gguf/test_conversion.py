@@ -98,6 +98,7 @@ def refusal(error: type[DsdError], name: str) -> str:
 # -- weights -------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.faults("gguf")
 @pytest.mark.parametrize("family", FAMILIES)
 def test_converted_spans_give_the_logits_of_transformers(
     quiet: None, tokenizer: PreTrainedTokenizerFast, tmp_path: Path, family: str
@@ -225,6 +226,7 @@ def worded(request: pytest.FixtureRequest, copy: Path) -> tuple[Path, Tokenizer]
     return copy, tokenizer
 
 
+@pytest.mark.sampled("gguf")
 def test_the_converted_tokenizer_matches_the_original(worded: tuple[Path, Tokenizer]) -> None:
     pytest.importorskip("xllamacpp", reason="llama.cpp is not installed")
     directory, theirs = worded
@@ -334,6 +336,7 @@ def test_a_full_disk_during_conversion_raises_storage_full(tiny: TinyModel, monk
         span_file(found(f"{tiny.directory}:Q8_0"), range(LAYERS))
 
 
+@pytest.mark.faults("gguf")
 def test_concurrent_conversions_share_one_span_file_and_import_no_torch(tiny: TinyModel, home: Path) -> None:
     program = f"""if True:
         import sys

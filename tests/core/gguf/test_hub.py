@@ -57,6 +57,7 @@ def refusal(error: type[DsdError], name: str) -> str:
     return message
 
 
+@pytest.mark.sampled("gguf")
 @pytest.mark.parametrize("name", [REPOSITORY, f"{REPOSITORY}:q4_k_m", f"{REPOSITORY}@main:Q4_K_M", f"{REPOSITORY}:Q4_K_M@main"])
 def test_a_hub_name_resolves_to_the_same_model_as_the_local_file(hub: Hub, name: str) -> None:
     model = found(name)

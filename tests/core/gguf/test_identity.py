@@ -75,6 +75,7 @@ every_format = pytest.mark.parametrize("base", [*GGUF_TYPES, *CONVERTED, "safete
 with_span_files = pytest.mark.parametrize("base", [*GGUF_TYPES, *CONVERTED], indirect=True)
 
 
+@pytest.mark.sampled("gguf")
 @every_format
 def test_the_fingerprint_covers_every_kind_of_tensor(base):
     shapes = [base.find().shape]
@@ -85,6 +86,7 @@ def test_the_fingerprint_covers_every_kind_of_tensor(base):
     assert len({shape.fingerprint for shape in shapes}) == len(shapes) > 10
 
 
+@pytest.mark.sampled("gguf")
 @every_format
 def test_the_hub_gives_the_same_fingerprint_and_is_sampled_once(base, tmp_path, monkeypatch):
     with serving(base.path.parent, tmp_path / "home", monkeypatch) as hub:
@@ -120,6 +122,7 @@ def test_a_change_that_no_sample_covers_gets_its_own_span(base, tmp_path, in_pla
     assert served == span_file(tuned.find(), SPAN).read_bytes()
 
 
+@pytest.mark.faults("gguf")
 @pytest.mark.parametrize("base", ["Q4_0", "safetensors:Q8_0"], indirect=True)
 def test_a_span_from_the_hub_follows_its_file_and_not_the_commit(base, tmp_path, monkeypatch):
     with serving(base.path.parent, tmp_path / "home", monkeypatch) as hub:

@@ -81,6 +81,7 @@ def stored_names():
     return [name for path in span_files.root().rglob("*.gguf") for name, _ in span_files.tensors_in(path)]
 
 
+@pytest.mark.faults("gguf")
 def test_the_owner_of_a_file_stores_no_weights_and_gets_the_same_logits(local):
     np.testing.assert_array_equal(scores(local, range(1), range(1, 3), range(3, 4)), scores(local, range(4)))
     assert not list(span_files.root().rglob("*.gguf*"))
@@ -142,6 +143,7 @@ def test_a_damaged_span_file_is_not_referred_to(remote, fetched):
     assert fetched == ["blk.1.attn_q.weight"]
 
 
+@pytest.mark.sampled("gguf")
 @pytest.mark.parametrize(("change", "words"), [("rewritten", "has changed since it was opened"), ("removed", "cannot read")])
 def test_a_changed_source_leaves_a_running_span_alone_and_is_never_loaded(local, change, words):
     loaded, path = local.load(range(1, 3)), local.weights.file.path

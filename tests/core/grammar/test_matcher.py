@@ -50,6 +50,7 @@ def walk(through: Matcher, steps: int, chance: random.Random) -> list[int]:
     return path
 
 
+@pytest.mark.faults("grammars")
 def test_allowed_tokens_depend_only_on_the_path() -> None:
     chance, wandering = random.Random(5), matcher(PERSON)
     paths = [walk(matcher(PERSON), 25, chance) for _ in range(12)]

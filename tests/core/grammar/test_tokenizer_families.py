@@ -3,6 +3,7 @@
 import json
 
 import numpy as np
+import pytest
 from tokenizers import normalizers
 
 from dsd_core.decoding.choice.target import Grammar
@@ -27,6 +28,7 @@ def assert_spells_constants(tokenizer):
         assert matcher.valid_length(np.array([*path[:-1], end])) == len(path) - 1
 
 
+@pytest.mark.faults("grammars")
 def test_constants_are_spelled_exactly_for_each_family_and_backend(family_model):  # noqa: F811
     assert_spells_constants(family_model.source.tokenizer())
 

@@ -38,6 +38,7 @@ def test_an_intact_file_loads(listed_model: Path) -> None:
     Span.load(resolve(str(listed_model)), range(1, 2), device="cpu")
 
 
+@pytest.mark.faults("core")
 def test_a_flipped_bit_anywhere_is_refused_by_name(listed_model: Path) -> None:
     chance = random.Random(12)
     sound = (listed_model / WEIGHTS).read_bytes()
@@ -47,6 +48,7 @@ def test_a_flipped_bit_anywhere_is_refused_by_name(listed_model: Path) -> None:
             Span.load(resolve(str(listed_model)), range(1, 2), device="cpu")
 
 
+@pytest.mark.faults("core")
 def test_each_of_a_thousand_bit_flips_is_detected(listed_model: Path) -> None:
     chance = random.Random(13)
     sound = (listed_model / WEIGHTS).read_bytes()

@@ -49,6 +49,7 @@ def start(name):
     return model.shape
 
 
+@pytest.mark.sampled("core")
 @pytest.mark.parametrize("name", [GGUF, CONVERTED, CHECKPOINT])
 def test_cached_weights_are_served_whatever_the_hub_does(hub, pauses, monkeypatch, name):
     shape = start(name)

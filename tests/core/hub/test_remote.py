@@ -93,6 +93,7 @@ def test_an_uncached_model_is_refused_offline(hub: Hub, monkeypatch: pytest.Monk
     assert "is not in the local cache" in refusal(ModelNotFound)
 
 
+@pytest.mark.faults("core")
 def test_an_unreachable_hub_allows_only_cached_spans(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
     online = resolve(MODEL)
     Span.load(online, range(1, 2))
@@ -141,6 +142,7 @@ def no_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(time, "sleep", lambda seconds: None)
 
 
+@pytest.mark.sampled("core")
 @pytest.mark.parametrize("status", [429, 500, 503])
 def test_a_cached_model_loads_while_the_hub_is_overloaded(hub: Hub, tmp_path: Path, no_pauses: None, status: int) -> None:
     """DSD's own records are deleted, as if another program had fetched the model."""
@@ -202,6 +204,7 @@ def test_only_tokenizer_files_are_downloaded_for_a_tokenizer(hub: Hub) -> None:
     assert sorted(hub.downloads) == ["generation_config.json", "tokenizer.json"]
 
 
+@pytest.mark.sampled("core")
 @pytest.mark.parametrize("damaged", ["{", "[]", '{"w": 1}'])
 def test_damaged_cached_headers_are_fetched_again(hub: Hub, tmp_path: Path, damaged: str) -> None:
     source = resolve(MODEL)

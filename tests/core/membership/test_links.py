@@ -78,6 +78,7 @@ def test_adapters_arrive_as_signed_and_one_that_cannot_be_dialled_is_left_out():
     assert adapters_from_bytes(adapters_to_bytes(undiallable)) == OWN[:1]
 
 
+@pytest.mark.faults("core")
 @settings(max_examples=150, derandomize=True, deadline=None)
 @given(st.integers(0, len(adapters_to_bytes(OWN))), st.binary(max_size=4), st.integers(0, 4))
 def test_damaged_adapters_decode_to_diallable_ones_or_none(at, inserted, removed):

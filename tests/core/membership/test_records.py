@@ -161,6 +161,7 @@ def test_a_flipped_bit_invalidates_a_record() -> None:
             require_signature(signed_from_wire(peer_pb2.SignedRecord(record=bytes(content), signature=signed.signature)))
 
 
+@pytest.mark.faults("core")
 @settings(max_examples=500, deadline=None)
 @given(st.binary(max_size=300), st.binary(min_size=64, max_size=64))
 def test_random_bytes_raise_a_typed_error(content: bytes, signature: bytes) -> None:

@@ -25,6 +25,7 @@ def test_an_update_reaches_99_percent_of_1000_peers_in_ten_rounds_with_little_tr
     assert swarm.lost == []
 
 
+@pytest.mark.sampled("core")
 @pytest.mark.parametrize("loss", [0.0, 0.05])
 def test_no_live_peer_is_declared_dead(loss: float) -> None:
     """100 rounds are longer than any suspicion timeout."""

@@ -45,6 +45,7 @@ def best_of(drafter: TinyModel, tokens: Sequence[int], sampling: SamplingParams,
     return [int(token) for token in perturbed.tokens[perturbed.best(count)]]
 
 
+@pytest.mark.faults("core")
 def test_drafts_match_greedy_transformers_across_changing_contexts(span: Span, drafter: TinyModel) -> None:
     """The KV cache of an abandoned context must not be reused for another."""
     model = drafting(span, capacity=40)
@@ -72,6 +73,7 @@ def test_batched_contexts_give_the_candidates_of_separate_ones(
         ]
 
 
+@pytest.mark.faults("core")
 def test_candidates_match_the_reference_as_the_trunk_grows_and_rewinds(span: Span, drafter: TinyModel) -> None:
     model = drafting(span, SAMPLED, capacity=24)
     chance = np.random.default_rng(2)

@@ -45,6 +45,7 @@ class Machine:
         return min(fixed.values()) / taken
 
 
+@pytest.mark.sampled("core")
 @pytest.mark.parametrize(("cores", "busy"), [(2, 1), (4, 1), (8, 3), (16, 1), (16, 12)])
 @pytest.mark.parametrize("penalty", [10, 50])
 def test_the_thread_count_adapts_when_a_load_starts_and_ends(cores, busy, penalty):

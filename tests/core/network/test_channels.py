@@ -53,6 +53,7 @@ class CountingLink(Link):
         return super().on_the_way(data, way)
 
 
+@pytest.mark.faults("core")
 async def test_idle_stage_channels_send_keepalives_and_gossip_channels_do_not() -> None:
     server = grpc.aio.server(options=SERVER_OPTIONS)
     there = Address("127.0.0.1", server.add_insecure_port("127.0.0.1:0"))

@@ -89,6 +89,7 @@ def test_a_link_that_seems_half_as_fast_moves_no_layers():
     assert (order(home), moves(home)) == (before, moved)
 
 
+@pytest.mark.faults("core")
 def test_an_uplink_that_collapses_goes_last_only_once_that_has_lasted():
     home, before, _ = settled_friends()
     home.nodes[before[0]].link_errors = dict.fromkeys("abc", 10.0)

@@ -202,18 +202,21 @@ def all_at_once(size: ModelSize, machines: Sequence[Machine]) -> list[HeldSpan]:
     raise AssertionError("they did not come to rest in as many rounds as there are machines")
 
 
+@pytest.mark.faults("core")
 @given(crowds())
 def test_machines_that_join_one_after_another_cover_the_model(crowd: tuple[ModelSize, list[Machine]]) -> None:
     size, machines = crowd
     assert uncovered_layers(len(size.layers), one_after_another(size, machines)) == 0
 
 
+@pytest.mark.faults("core")
 @given(crowds())
 def test_machines_that_join_all_at_once_cover_the_model(crowd: tuple[ModelSize, list[Machine]]) -> None:
     size, machines = crowd
     assert uncovered_layers(len(size.layers), all_at_once(size, machines)) == 0
 
 
+@pytest.mark.faults("core")
 @given(st.integers(1, 12), st.integers(2, 4), st.lists(st.integers(4, 14), min_size=6, max_size=6))
 def test_machines_cover_a_model_that_is_cut_in_steps(layers: int, step: int, memories: list[int]) -> None:
     size = in_steps(layers, step)

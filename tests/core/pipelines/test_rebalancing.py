@@ -93,6 +93,7 @@ def test_nodes_fit_around_one_with_fixed_layers():
     assert home.spans == {"cpu": range(10), "fixed": range(10, 18), "gpu": range(18, 36)}
 
 
+@pytest.mark.sampled("core")
 @pytest.mark.parametrize("apart", [0, 12])
 def test_memory_that_only_just_suffices_covers_the_model_in_any_order(apart):
     size = ModelSize((2, 2, 2, 3, 3, 3, 3, 4), Ends(5, 7), buffers=1)
@@ -101,6 +102,7 @@ def test_memory_that_only_just_suffices_covers_the_model_in_any_order(apart):
         assert home_of(*order, size=size, apart=apart).pipelines(), order
 
 
+@pytest.mark.faults("core")
 def test_a_large_swarm_builds_more_pipelines():
     halves = [Computer(f"node{number}", 2, CPU) for number in range(10)]
     home = home_of(*halves, size=ModelSize((1,) * 4), apart=5)
@@ -234,6 +236,7 @@ def test_a_gpu_that_comes_and_goes_under_new_keys_causes_ever_fewer_moves():
     assert 0 < moves(home) <= 16
 
 
+@pytest.mark.faults("core")
 def test_a_peer_that_keeps_changing_its_claims_causes_ever_fewer_moves():
     home = home_with_liar()
     for turn in range(90):  # an hour

@@ -129,6 +129,7 @@ def all_chains(spans: Mapping[int, Offer], reached: int = 0) -> Iterator[tuple[i
             yield from ((peer, *rest) for rest in all_chains(spans, offer.span.stop))
 
 
+@pytest.mark.faults("core")
 @given(swarms())
 def test_the_chosen_pipeline_matches_an_exhaustive_search(swarm: tuple[dict[int, Offer], Links[int]]) -> None:
     spans, links = swarm

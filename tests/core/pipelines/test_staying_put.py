@@ -15,6 +15,7 @@ from tests.core.pipelines.test_rebalancing import CPU, GPU, RELOAD, SIZE, home_o
 from tests.core.pipelines.test_splits import record
 
 
+@pytest.mark.sampled("core")
 @pytest.mark.parametrize(("spell", "load"), [(30, 3.0), (30, 20.0), (240, 3.0)])
 def test_equal_machines_do_not_move_while_a_load_changes_sides(spell, load):
     home, noise = Home(SIZE), random.Random(spell)

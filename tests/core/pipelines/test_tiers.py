@@ -93,6 +93,7 @@ def test_equal_machines_split_evenly_where_every_split_has_the_whole_context(cou
     assert moves(home) == 0
 
 
+@pytest.mark.faults("core")
 @pytest.mark.parametrize("apart", [0, 400], ids=["at once", "later"])
 @pytest.mark.parametrize("errors", [(3, 1 / 3), (1 / 3, 3), (3, 3)], ids=str)
 def test_equal_machines_that_spill_and_load_slowly_keep_their_first_split(errors, apart):
@@ -162,6 +163,7 @@ def test_a_machine_with_a_short_context_shares_its_layers_with_a_newcomer():
     assert home.nodes["a"].fetched_layers == 48
 
 
+@pytest.mark.sampled("core")
 @pytest.mark.parametrize(("without_spilling", "expected"), [(10, 10), (0, 30)])
 def test_a_node_of_a_large_swarm_spills_only_if_no_span_fits_otherwise(without_spilling, expected):
     hardware = Hardware(30 * 10**9, (Gpu("cuda", without_spilling * 10**9 + 10**8),), counts_transients=False)

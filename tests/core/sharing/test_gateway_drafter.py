@@ -143,6 +143,7 @@ async def offered_from_hub(swarm, capsys):
     return founder
 
 
+@pytest.mark.sampled("core")
 @pytest.mark.parametrize("can_link", [True, False])
 async def test_layers_from_the_hub_are_not_fetched_again_for_the_founders_drafter(hub, swarm, capsys, monkeypatch, can_link):
     if not can_link:

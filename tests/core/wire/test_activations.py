@@ -66,6 +66,7 @@ def test_another_format_than_the_sessions_is_refused():
         decompress(sent, Activations.FP32, rows=1, width=32, dtype=DType.FLOAT32)
 
 
+@pytest.mark.faults("core")
 @settings(max_examples=200, derandomize=True, deadline=None)
 @given(st.sampled_from(COMPRESSED[:2]), st.integers(0, 4), st.integers(-2, 2), st.randoms(use_true_random=False))
 def test_any_bytes_decode_to_the_right_shape_or_are_refused(activations, claimed_format, excess, chance):

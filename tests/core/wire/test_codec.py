@@ -77,6 +77,7 @@ def _verdict(draw: st.DrawFn, *, with_statistics: bool) -> Verdict:
 # -- round trips -------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.faults("core")
 @given(frames())
 def test_a_frame_round_trips(frame: Frame) -> None:
     message = stage_pb2.Frame.FromString(frame_to_wire(frame, ComputeTime()).SerializeToString())
@@ -99,6 +100,7 @@ def test_a_rule_needs_protocol_2_only_if_it_uses_newer_options(rule: ChoiceRule,
     assert protocol_of(rule) == protocol
 
 
+@pytest.mark.faults("core")
 @given(verdict_batches())
 def test_verdicts_round_trip(verdicts: tuple[Verdict, ...]) -> None:
     message = stage_pb2.StreamVerdictsResponse.FromString(verdicts_to_wire(verdicts, ComputeTime()).SerializeToString())

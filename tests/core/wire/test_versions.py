@@ -45,6 +45,7 @@ def test_a_missing_or_invalid_oldest_version_defaults_to_the_newest() -> None:
     assert versions_from_wire(1, 7) == Versions(1, 1)
 
 
+@pytest.mark.sampled("core")
 @pytest.mark.parametrize("ours", RELEASES, ids=str)
 @pytest.mark.parametrize("theirs", RELEASES, ids=str)
 async def test_a_client_generates_if_versions_overlap_and_is_refused_otherwise(

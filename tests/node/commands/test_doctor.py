@@ -94,6 +94,7 @@ async def test_a_wrong_announced_address_is_reported_with_the_right_one(
     )  # fmt: skip
 
 
+@pytest.mark.faults("commands")
 async def test_a_port_in_use_is_an_error(config: NodeConfig, capsys: pytest.CaptureFixture[str]) -> None:
     with socket.create_server((config.listen.host, config.listen.port)):
         findings = await found(config, capsys)
@@ -119,6 +120,7 @@ async def test_too_little_memory_and_a_missing_model_are_errors(
     assert (await found(replace(config, model="/nowhere", join=[]), capsys))["model"][0] == "wrong"
 
 
+@pytest.mark.faults("commands")
 async def test_explicit_layers_are_checked_for_validity_and_memory(
     config: NodeConfig, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -139,6 +141,7 @@ async def test_an_invalid_cut_is_reported_with_a_valid_one(
     assert findings["layers"] == ("wrong", "layers 0:1 of a llama model cannot be served alone; cut it at 2")
 
 
+@pytest.mark.faults("commands")
 async def test_local_quantised_weights_pass_the_compute_check(
     config: NodeConfig, target: TinyModel, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -168,6 +171,7 @@ async def test_damaged_weights_fail_the_compute_check_by_file_name(
     assert "model.safetensors" in says
 
 
+@pytest.mark.faults("commands")
 async def test_a_model_that_is_not_in_the_cache_is_not_fetched(
     config: NodeConfig, target: TinyModel, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:

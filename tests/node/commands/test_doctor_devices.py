@@ -20,6 +20,7 @@ from tests.core.backends.llama_cpp.recurrent.tiny_hybrid import tiny_hybrid
 pytest.importorskip("xllamacpp", reason="llama.cpp is not installed")
 
 
+@pytest.mark.sampled("commands")
 @pytest.mark.parametrize("vendors", [["NVIDIA", "Intel"], ["AMD"], ["Intel"], ["Apple"], []])
 def test_an_unused_gpu_gets_the_setup_command(vendors: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(unused_gpu, "gpu_vendors", lambda: vendors)
@@ -58,6 +59,7 @@ def test_a_gpu_is_faulty_if_it_disagrees_or_crashes_but_not_if_it_is_full(result
     assert [finding.level for finding in doctor.check_gpu("auto")] == [level]
 
 
+@pytest.mark.faults("commands")
 def test_a_cut_is_compared_with_the_whole_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with tiny_hybrid("nemotron_h", tmp_path) as model:
         plan = plan_serving(str(model), "cpu", "auto", None, [])

@@ -28,6 +28,7 @@ def estimates(model: object, *options: str) -> dict[int, dict]:
     return {each["context_length"]: each for each in json.loads(plan(model, "--json", *options))["estimates"]}
 
 
+@pytest.mark.faults("commands")
 def test_llama_70b_needs_three_to_six_16_gib_machines_depending_on_context(tmp_path: Path) -> None:
     found = estimates(real_sizes.llama_70b(tmp_path), "--memory", "16", "--sessions", "1", "--context-length", "20000")
     assert list(found) == [4096, 8192, 20_000, 32_768, 131_072]
@@ -39,6 +40,7 @@ def test_llama_70b_needs_three_to_six_16_gib_machines_depending_on_context(tmp_p
         assert [layer for span in each["spans"] for layer in range(*span)] == list(range(80))
 
 
+@pytest.mark.faults("commands")
 def test_the_plan_for_a_hybrid_model_shows_valid_cuts_and_layers_that_fit(tmp_path: Path) -> None:
     lines = plan(real_sizes.qwen35_27b(tmp_path), "--memory", "12").splitlines()
     assert lines[1] == "supported   yes, qwen35 on llama.cpp; it can be split at 59 of 63 layer boundaries"
@@ -47,6 +49,7 @@ def test_the_plan_for_a_hybrid_model_shows_valid_cuts_and_layers_that_fit(tmp_pa
     assert lines[-1].startswith("at --context-length 4096: --layers 0:")
 
 
+@pytest.mark.faults("commands")
 def test_memory_options_change_the_plan(tmp_path: Path) -> None:
     path = real_sizes.gemma3_27b(tmp_path)
     options = ("--swa-full",), (), ("--kv-cache-type", "q8_0")
@@ -55,12 +58,14 @@ def test_memory_options_change_the_plan(tmp_path: Path) -> None:
     assert quantised == windowed * 17 // 32
 
 
+@pytest.mark.faults("commands")
 def test_the_plan_reports_a_machine_too_small_for_any_layer(tmp_path: Path) -> None:
     lines = plan(real_sizes.llama_70b(tmp_path), "--memory", "0.1").splitlines()
     assert lines[10].split()[-2:] == ["none", "-"]
     assert "too large for this machine" in lines[-1]
 
 
+@pytest.mark.faults("commands")
 def test_an_unlisted_architecture_is_served_unsplit_unless_it_is_recurrent(tmp_path: Path) -> None:
     settings, shapes = real_sizes.attention(256, 2, 2, 128)
     settings |= {"feed_forward_length": 256, "attention.layer_norm_epsilon": 1e-5}
@@ -81,6 +86,7 @@ def test_safetensors_models_are_planned_too(target: TinyModel) -> None:
         plan(target, "--cpu-moe")
 
 
+@pytest.mark.faults("commands")
 def test_a_hub_model_is_not_downloaded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("dsd_core.hub.remote_file.SMALL_GAP", 64)
     monkeypatch.setattr("dsd_core.gguf.format.INITIAL_READ_BYTES", 1024)
@@ -96,6 +102,7 @@ def test_a_hub_model_is_not_downloaded(tmp_path: Path, monkeypatch: pytest.Monke
     assert 0 < sum(last + 1 - first for first, last in ranges) < weights / 20, "the header, and samples for the fingerprint"
 
 
+@pytest.mark.faults("commands")
 def test_formats_and_default_sampling_are_reported(target: TinyModel, tmp_path: Path) -> None:
     model = shutil.copytree(str(target), tmp_path / "model")
     (model / "generation_config.json").write_text("{}")

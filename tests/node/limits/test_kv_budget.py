@@ -242,6 +242,7 @@ def a_caller(chance: random.Random) -> Caller:
     )
 
 
+@pytest.mark.sampled("core")
 @pytest.mark.parametrize("seed", range(scale.count(8, 300, 3000)))
 def test_every_admitted_session_finishes_and_all_memory_is_released(seed: int) -> None:
     swarm, callers = a_crowd(seed)
@@ -251,6 +252,7 @@ def test_every_admitted_session_finishes_and_all_memory_is_released(seed: int) -
     assert swarm.waits > 0
 
 
+@pytest.mark.faults("core")
 def test_inconsistent_session_order_on_one_node_deadlocks() -> None:
     """This shows that the simulation in the test above can detect a deadlock."""
     with pytest.raises(Stuck):

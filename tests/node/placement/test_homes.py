@@ -116,6 +116,7 @@ def llama_cpp_has(machine: MachineMemory) -> int:
     return on_gpus + machine.host_free - GIB
 
 
+@pytest.mark.sampled("sessions")
 @pytest.mark.parametrize("model", [qwen3_8b, qwen3_30b_a3b, gemma3_27b, qwen35_27b, llama_70b, gpt_oss_120b])
 def test_every_home_serves_every_model_that_llama_cpp_would_fit(model: Callable[[Path], Path], tmp_path: Path) -> None:
     path = model(tmp_path)

@@ -124,6 +124,7 @@ async def test_a_machine_too_small_for_a_layer_does_not_start(target: TinyModel)
 # -- before they are there ---------------------------------------------------------------------------------------------
 
 
+@pytest.mark.faults("sessions")
 async def test_a_loading_node_refuses_calls_until_it_has_loaded(target: TinyModel, tmp_path: Path) -> None:
     loading, loaded = threading.Event(), threading.Event()
 

@@ -17,6 +17,7 @@ from tests.node.placement.test_newcomers import Nodes, config, stopped
 NAME = f"{REPOSITORY}:Q8_0"
 
 
+@pytest.mark.faults("sessions")
 async def test_a_swarm_stays_on_its_commit_after_a_new_upload(target, stranger, tmp_path, monkeypatch, capsys):
     nodes, home = Nodes(lambda: capsys.readouterr().out), tmp_path / "home"
     first = config([], model=CHECKPOINT, layers="0:2", data_dir=tmp_path / "first")

@@ -62,6 +62,7 @@ def grow_to(span, tokens):
         span.grow(kv_cache, capacity)
 
 
+@pytest.mark.sampled("sessions")
 @pytest.mark.parametrize("per_process", [False, True], ids=["Linux", "per process"])
 @pytest.mark.parametrize("drafter_first", [False, True], ids=["node first", "drafter first"])
 @pytest.mark.parametrize(("model", "memory"), [(qwen3_30b_a3b, CARD_24), (qwen3_8b, CARD_12)], ids=["30B", "8B"])

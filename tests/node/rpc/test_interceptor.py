@@ -144,6 +144,7 @@ def test_the_tested_methods_include_the_stage_and_health_services() -> None:
 # -- session ownership -------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.faults("sessions")
 @pytest.mark.usefixtures("impatient")
 async def test_another_peers_session_id_is_refused_like_an_unknown_one(node: InProcessNode) -> None:
     async with open_raw([node]) as session, dial(node, Secure.from_data_dir(None)) as channel:
@@ -206,6 +207,7 @@ def test_bans_are_stored_as_files_that_an_operator_can_add_and_delete(tmp_path: 
 # -- per-peer limits ---------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.faults("sessions")
 async def test_a_stream_flood_from_one_peer_does_not_block_another(node: InProcessNode) -> None:
     refusals: Counter[type[DsdError]] = Counter()
 
@@ -258,6 +260,7 @@ async def test_a_peer_cannot_take_more_than_its_share_of_memory(new_swarm: InPro
     assert node.engine.reserved_bytes - taken <= pool // 4
 
 
+@pytest.mark.faults("sessions")
 async def test_oversized_sessions_are_refused_without_a_retry_hint_or_a_leak(
     new_swarm: InProcessSwarm, target: TinyModel
 ) -> None:

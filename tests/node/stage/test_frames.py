@@ -26,6 +26,7 @@ WIDTH = 32
 # -- exactness ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.faults("sessions")
 async def test_plain_decoding_equals_transformers(four_stages: InProcessSwarm, target: TinyModel) -> None:
     async with open_raw(four_stages.nodes) as session:
         target.greedy(PROMPT, 12).assert_same(await session.greedy(PROMPT, 12))
@@ -192,6 +193,7 @@ BAD_AT_THE_LAST = {
 }
 
 
+@pytest.mark.sampled("sessions")
 @pytest.mark.parametrize("what", BAD_AT_THE_FIRST)
 async def test_a_malformed_frame_ends_only_its_own_session(one_stage: InProcessSwarm, target: TinyModel, what: str) -> None:
     reference = target.greedy(PROMPT, 8)
@@ -207,6 +209,7 @@ async def test_a_malformed_frame_ends_only_its_own_session(one_stage: InProcessS
     await one_stage.is_free()
 
 
+@pytest.mark.sampled("sessions")
 @pytest.mark.parametrize("what", BAD_AT_THE_LAST)
 async def test_malformed_hidden_states_end_only_their_own_session(
     two_stages: InProcessSwarm, target: TinyModel, what: str
@@ -300,6 +303,7 @@ async def test_an_unexpected_exception_becomes_a_one_line_refusal(
 # -- losing a stage ----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.sampled("sessions")
 @pytest.mark.parametrize("dying", [1, 2, 3])
 async def test_the_error_names_a_stage_that_dies_in_mid_session(
     new_swarm: InProcessSwarm, target: TinyModel, dying: int

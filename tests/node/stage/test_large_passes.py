@@ -90,6 +90,7 @@ async def test_large_passes_and_a_decoding_session_take_turns(target):
     assert stage.passes[-2] == 1
 
 
+@pytest.mark.sampled("sessions")
 @pytest.mark.parametrize("slow", [0, 1])
 async def test_sessions_open_and_outlast_their_deadlines_behind_a_long_pass(target, slow, monkeypatch):
     monkeypatch.setattr(promised_sessions, "MAX_OPENING_WAIT_SECONDS", 0.05)

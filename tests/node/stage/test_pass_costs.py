@@ -139,6 +139,7 @@ def test_cpu_tags_differ_between_salts_and_between_machines(monkeypatch):
     assert cpu_tag.cpu_tag(b"a" * 16) != tag
 
 
+@pytest.mark.faults("simulation")
 @pytest.mark.parametrize(("device", "dtype"), [("cpu", "fp32"), ("cuda", "bf16")])
 @simulated
 async def test_a_client_learns_costs_and_shared_cores(new_swarm, target, device, dtype):

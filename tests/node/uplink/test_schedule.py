@@ -91,6 +91,7 @@ def test_a_prompt_fills_the_link_behind_a_short_queue(mbit, loss):
     assert home.schedules[0].window.rate == pytest.approx(home.rate, rel=0.2)
 
 
+@pytest.mark.faults("sessions")
 def test_the_queue_does_not_creep_up_during_a_long_prompt():
     home = Home(20)
     home.source(0, is_prompt=True)

@@ -64,6 +64,7 @@ def connections_up(node):
     return sum(connection.is_up for connection in next_stage(node).striped.schedule.connections)
 
 
+@pytest.mark.faults("sessions")
 async def test_concurrent_sessions_share_the_connections_and_decode_exactly(two_stages, target):
     async def decode(prompt):
         async with open_raw(nodes) as session:
@@ -78,6 +79,7 @@ async def test_concurrent_sessions_share_the_connections_and_decode_exactly(two_
         await eventually(lambda: connections_up(nodes[0]) == 0)
 
 
+@pytest.mark.faults("sessions")
 async def test_a_first_session_moves_to_pieces_in_the_middle_of_its_answer(two_stages, target):
     first, second = two_stages.nodes
     async with (
@@ -119,6 +121,7 @@ async def test_a_lan_keeps_one_connection(two_stages, target, monkeypatch):
         assert link.dialled == 2
 
 
+@pytest.mark.faults("sessions")
 async def test_a_stage_gets_whole_frames_only_while_it_refuses_pieces(target, monkeypatch):
     """It refuses like an older release, or like a stage that is loading its layers."""
     stream_pieces, refuses = StageService.StreamPieces, True
@@ -172,6 +175,7 @@ async def test_a_link_that_delivers_nothing_ends_the_session(two_stages, monkeyp
         assert isinstance(await session.failure(), TimedOut)
 
 
+@pytest.mark.faults("sessions")
 async def test_a_slow_stage_holds_back_its_own_session_only(two_stages, target, monkeypatch):
     monkeypatch.setattr(inbox, "MAX_QUEUED_ROWS", 1)
     async with distant(two_stages) as (nodes, _), open_raw(nodes, capacity=512) as slow, open_raw(nodes) as other:

@@ -56,6 +56,7 @@ def speculated(chain, length):
     return np.array(logits)
 
 
+@pytest.mark.sampled("gguf")
 @pytest.mark.parametrize("name", FILE_TYPES)
 def test_prefill_decode_and_speculation_agree(tmp_path, name):
     with closing(Chain(quantised(tmp_path, name), deterministic=True)) as chain:
@@ -64,6 +65,7 @@ def test_prefill_decode_and_speculation_agree(tmp_path, name):
         np.testing.assert_array_equal(speculated(chain, 30), expected[:30])
 
 
+@pytest.mark.faults("gguf")
 def test_the_default_kernels_are_not_batch_invariant(tmp_path):
     with closing(Chain(quantised(tmp_path, "Q4_K_M"))) as chain:
         assert not np.array_equal(speculated(chain, 30), in_frames(chain, 0, 30))
@@ -71,6 +73,7 @@ def test_the_default_kernels_are_not_batch_invariant(tmp_path):
             chain.spans[0]._ask("check", starts=True)
 
 
+@pytest.mark.faults("gguf")
 @pytest.mark.parametrize("slides", [(), (True, False, True, False)])
 def test_compaction_prefix_cache_and_thread_count_leave_the_logits_identical(tmp_path, monkeypatch, slides):
     monkeypatch.setattr(span_module, "INITIAL_CELLS", 512)

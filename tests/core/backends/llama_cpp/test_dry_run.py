@@ -15,6 +15,7 @@ from tests.core.gguf.small_model import write_model
 pytest.importorskip("xllamacpp", reason="llama.cpp is not installed")
 
 
+@pytest.mark.sampled("gguf")
 @pytest.mark.parametrize(
     ("changes", "error", "message"),
     [

@@ -93,6 +93,7 @@ def test_a_kv_cache_that_cannot_be_quantised_is_refused(tmp_path: Path) -> None:
         MemoryOptions("q3")
 
 
+@pytest.mark.faults("gguf")
 def test_experts_in_host_memory_let_a_small_gpu_serve_a_moe_model(tmp_path: Path) -> None:
     path, whole = real_sizes.qwen3_30b_a3b(tmp_path), range(48)
     on_card, apart = runtime(path, CARD), runtime(path, CARD, cpu_moe=True)

@@ -59,6 +59,7 @@ def prefill(chain, kv_caches, start, stop):
     return chain.compute(frame)[0]
 
 
+@pytest.mark.faults("gguf")
 @pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")
 def test_a_large_vocabulary_neither_shrinks_a_first_spans_pass_nor_takes_memory(tmp_path, monkeypatch, passes):
     vocab_size = 150_000

@@ -57,6 +57,7 @@ def test_a_library_with_a_gpu_is_preferred(names: str, chosen: str, monkeypatch:
     assert preferred_library(tuple(map(Path, names.split()))) == Path(chosen)
 
 
+@pytest.mark.faults("gguf")
 def test_a_gpu_build_without_a_driver_is_reported_and_another_library_is_chosen(cuda_build: Path, installed: Path) -> None:
     with pytest.raises(UsageError, match=r"^\S+ is a GPU build, and finds no driver \(libcuda.*\); .*--force-reinstall"):
         WorkerProcess.start(cuda_build)

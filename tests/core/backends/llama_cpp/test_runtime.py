@@ -46,6 +46,7 @@ def scores(runtime: GgufRuntime, *spans: range) -> NDArray[np.float32]:
     return output.scores
 
 
+@pytest.mark.faults("gguf")
 def test_split_spans_give_the_logits_of_the_unsplit_model(runtime: GgufRuntime) -> None:
     np.testing.assert_array_equal(scores(runtime, range(2), range(2, 4)), scores(runtime, range(4)))
 

@@ -126,6 +126,7 @@ def long_session(chains: Sequence[Chain], tokens: int = 1200) -> Session:
     return session
 
 
+@pytest.mark.faults("gguf")
 def test_logits_match_a_full_cache_with_more_branches_than_sequences(chains: list[Chain]) -> None:
     with closing(long_session(chains)) as session:
         span = chains[0].spans[0]
@@ -161,6 +162,7 @@ def test_logits_match_a_full_cache_through_drafts_rollbacks_and_shared_prefixes(
         session.close()
 
 
+@pytest.mark.faults("gguf")
 def test_logits_match_a_full_cache_with_many_short_sessions_beside_a_long_one(chains: list[Chain]) -> None:
     sessions = [long_session(chains, 500), *(Session(chains, seed) for seed in range(20))]
     for session in sessions:
@@ -171,6 +173,7 @@ def test_logits_match_a_full_cache_with_many_short_sessions_beside_a_long_one(ch
         session.close()
 
 
+@pytest.mark.faults("gguf")
 @pytest.mark.parametrize(("answer", "is_swapped"), [(250, False), (600, False), (600, True)])
 def test_a_turn_may_drop_reasoning_and_tool_steps_that_outlast_the_window(
     chains: list[Chain], answer: int, is_swapped: bool

@@ -162,6 +162,7 @@ def test_the_default_file_is_q4_k_m_or_the_only_quantisation() -> None:
         choose(["model.safetensors", "../x.gguf"], "", "here")
 
 
+@pytest.mark.faults("gguf")
 def test_neither_torch_nor_transformers_is_imported(tmp_path: Path) -> None:
     path = write_model(tmp_path / "model.gguf")
     script = f"""if True:

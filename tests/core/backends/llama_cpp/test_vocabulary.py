@@ -204,6 +204,7 @@ def test_a_killed_process_is_replaced(qwen: Pair) -> None:
     assert ours.encode("the fox") == theirs.encode("the fox")
 
 
+@pytest.mark.faults("gguf")
 def test_closing_ends_all_workers_and_encoding_starts_a_new_one(qwen: Pair) -> None:
     ours, theirs = qwen
     long = "the fox " * MAX_SHARED_BYTES
@@ -231,6 +232,7 @@ def test_a_stuck_long_text_does_not_block_a_short_one_and_is_interrupted_by_clos
     assert ours.encode("the fox") == theirs.encode("the fox")
 
 
+@pytest.mark.faults("gguf")
 def test_a_llama_cpp_abort_becomes_an_error_in_the_client(folder: Path, tokenizer: PreTrainedTokenizerFast) -> None:
     """Two aborts: adding a BOS token that the file does not define, and loading a vocabulary with a duplicate token."""
     path = write_bytes_bpe(folder / "nameless.gguf", tokenizer, add_bos_token=True, tokenizer_pre="glm4")

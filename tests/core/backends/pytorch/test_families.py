@@ -42,6 +42,7 @@ def test_skipping_unrequested_rows_does_not_change_the_other_logits(
     assert_same_scores(torch.cat([some, rest]), tiny.logits(tokens)[[10, 13, *range(18, len(tokens))]])
 
 
+@pytest.mark.sampled("core")
 def test_each_branch_of_a_tree_gives_the_logits_of_a_separate_sequence(
     tiny: Tiny, open_session: OpenSession, tokens: list[int]
 ) -> None:

@@ -121,6 +121,7 @@ def test_a_resumed_session_gives_the_logits_of_an_uninterrupted_one(span: Span, 
     np.testing.assert_array_equal(*expected)
 
 
+@pytest.mark.sampled("core")
 @pytest.mark.parametrize("is_disturbed", [False, True])
 def test_resuming_from_a_shorter_prefix_gives_the_logits_of_a_new_prefill(span: Span, is_disturbed: bool) -> None:
     """Sliding-window layers then need tokens that were outside the window at the end of the cached prefix."""
@@ -189,6 +190,7 @@ def test_one_branch_of_a_tree_can_be_cached_as_a_prefix(span: Span) -> None:
     copy.memory.close()
 
 
+@pytest.mark.faults("core")
 def test_random_resumes_and_copies_give_the_logits_of_a_new_prefill(span: Span) -> None:
     """At each step, one session continues from a random position, is cached, is resumed, or is copied."""
     chance = random.Random(5)

@@ -70,6 +70,7 @@ def test_at_a_truncation_boundary_a_token_is_compared_with_the_stricter_cutoff()
     assert severity_at_edge(TokenId(3), fewer, more, 0.2) is Severity.GROSS
 
 
+@pytest.mark.sampled("core")
 @pytest.mark.parametrize("temperature", [0.0, 0.02, 0.2, 1.0, 1.5])
 def test_rounding_differences_are_ties_at_any_temperature(temperature: float) -> None:
     params, rng = SamplingParams(temperature=temperature, seed=5), np.random.default_rng(3)
@@ -219,6 +220,7 @@ def all_wrong_blocks(liar: Liar) -> list[int | None]:
     return [wrong_blocks(liar, seed, AuditBook[str]()) for seed in range(200)]
 
 
+@pytest.mark.sampled("core")
 @pytest.mark.parametrize("liar", [ALWAYS, RANDOM, PATIENT, ADAPTIVE, COLLUDING], ids=range(5))
 def test_peers_that_return_gross_mismatches_are_banned_within_a_few_blocks(liar: Liar) -> None:
     wrong = all_wrong_blocks(liar)
@@ -251,6 +253,7 @@ class Forgiving(AuditBook[str]):
         return {"liar"} if sum(self.recent) >= 3 else set()
 
 
+@pytest.mark.faults("core")
 def test_expiring_strikes_would_never_ban_an_adaptive_liar() -> None:
     """It lies only outside probation, so each strike expires before the next one."""
     waiting = Liar(lambda book, chance: not watched(book), Severity.MILD)

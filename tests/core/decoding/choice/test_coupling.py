@@ -64,6 +64,7 @@ def test_the_noise_follows_the_gumbel_distribution(axis: str) -> None:
     assert abs((centred[1:] * centred[:-1]).mean() / noise.var()) < 4 / np.sqrt(count), "neighbours are independent"
 
 
+@pytest.mark.faults("core")
 @pytest.mark.parametrize(
     "shape", [{}, {"temperature": 0.6}, {"top_k": 5}, {"top_p": 0.8}, {"temperature": 1.7, "top_k": 12, "top_p": 0.9}]
 )
@@ -82,6 +83,7 @@ def test_samples_follow_the_distribution_after_temperature_and_truncation(shape:
     assert chi_square < freedom + 4 * np.sqrt(2 * freedom) + 4
 
 
+@pytest.mark.sampled("core")
 @pytest.mark.parametrize("axis", ["position", "choice_index"])
 def test_samples_are_independent_across_positions_and_choice_indexes(axis: str) -> None:
     draws = np.array([choose(LOGITS, with_seed(9), **{axis: place}) for place in range(6001)])
@@ -93,6 +95,7 @@ def test_samples_are_independent_across_positions_and_choice_indexes(axis: str) 
     assert (draws[:-1] == draws[1:]).mean() == pytest.approx((shares**2).sum(), abs=0.025)
 
 
+@pytest.mark.faults("core")
 @pytest.mark.parametrize("distortion", [0.1, 0.5, 1.5])
 def test_drafter_and_target_agree_within_the_total_variation_bounds(distortion: float) -> None:
     """Agreement lies between (1 - TV) / (1 + TV) and 1 - TV: Daliri et al., arXiv 2408.07978."""

@@ -111,6 +111,7 @@ def test_the_position_limit_applies_independently_of_the_slot_limit() -> None:
     assert reader.read((1, 2, 3, 4), ()) == [None]
 
 
+@pytest.mark.faults("core")
 def test_a_long_prompt_is_prefilled_in_chunks() -> None:
     reader = Reader(4 * CHUNK)
     long = tuple(range(2 * CHUNK + 10))

@@ -29,6 +29,7 @@ def answered(policy, delay, tokens=64, **options):
     return CpuWorld(policy, acceptance(0.75), delay, Machines(**true), **options).answer(tokens)
 
 
+@pytest.mark.sampled("core")
 @pytest.mark.parametrize("real", [COMPUTE_BOUND, MEMORY_BOUND], ids=["compute bound", "memory bound"])
 @pytest.mark.parametrize("delay", [0.5, 10, 50])
 def test_a_first_request_on_shared_cores_keeps_up_with_off_and_blocking(delay, real):
@@ -62,6 +63,7 @@ def test_a_warm_client_tries_its_drafter_again_after_a_hard_text():
     assert speedup_on_two_cores(state, 10) > 1.1
 
 
+@pytest.mark.sampled("core")
 @pytest.mark.parametrize(("delay", "shared"), [(0.5, True), (50, True), (10, False)])
 @pytest.mark.parametrize("case", BAD_INPUT)
 def test_the_default_recovers_from_false_costs_to_the_speed_of_off(case, delay, shared):
@@ -109,6 +111,7 @@ def test_the_real_pairs_costs_give_the_published_speedups(delay, rival, speedup)
     assert other / default >= speedup
 
 
+@pytest.mark.sampled("core")
 @pytest.mark.parametrize("delay", [0.5, 10, 50])
 def test_a_wrong_drafter_leaves_a_lone_node_running_ahead(delay):
     machines, wrong = Machines(curve(5.25, 5.5, 6, 7, 13, stages=1), 2, stages=1), Acceptance([0] * 400, [0.9] * 400, [0.9])
@@ -124,6 +127,7 @@ def test_cheap_stages_on_one_machine_are_not_pipelined():
     assert default.tpot() < off.tpot()
 
 
+@pytest.mark.faults("core")
 def test_clients_draft_less_while_other_sessions_wait():
     texts = [acceptance(0.7, seed=1)] * 4
     told, untold = (Crowd(texts, 10, Machines(MEMORY_BOUND), reporting=each).answer(40) for each in (True, False))

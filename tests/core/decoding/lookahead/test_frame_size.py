@@ -51,6 +51,7 @@ def test_the_cost_of_rows_is_predicted_for_each_conversations_depth():
         assert (model.seconds(8) - model.seconds(1)) / 7 == pytest.approx(expected, rel=0.2)
 
 
+@pytest.mark.faults("core")
 @pytest.mark.parametrize("profile", ["dense", "host"])
 def test_most_passes_of_a_lone_session_replay_their_graph(profile):
     world = GpuWorld(Streaming(), acceptance(0.76), Gpus(PROFILES[profile]))

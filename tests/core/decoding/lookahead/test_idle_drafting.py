@@ -19,6 +19,7 @@ def answered(policy, gpus, rate=0.8, **options):
     return world, tpot
 
 
+@pytest.mark.sampled("core")
 @pytest.mark.parametrize("drafter_at", [0, 1], ids=["first stage", "last stage"])
 @pytest.mark.parametrize("profile", ["dense", "moe-cuda"])
 def test_drafts_fill_the_time_in_which_the_other_machine_computes(profile, drafter_at):
@@ -36,11 +37,13 @@ def test_expensive_rows_are_pipelined_with_only_likely_drafts():
     assert tpot < answered(OneAtATime(), gpus)[1] / 1.05
 
 
+@pytest.mark.faults("core")
 def test_distant_machines_are_still_pipelined():
     world, _ = answered(Streaming(), Gpus(PROFILES["dense"], shares=(1 / 3,) * 3, delay=19))
     assert world.session.report()["pipelined"]
 
 
+@pytest.mark.sampled("core")
 @pytest.mark.parametrize(("shares", "rate"), [((1.0,), 0.8), ((0.5, 0.5), 0.5), ((0.5, 0.5), 0.01)])
 def test_the_default_keeps_up_with_off_and_blocking(shares, rate):
     gpus = Gpus(PROFILES["dense"], shares)

@@ -27,6 +27,7 @@ def sessions_per_pass(stage):
     return fmean(map(len, stage.batches[len(stage.batches) // 3 :]))
 
 
+@pytest.mark.faults("core")
 @pytest.mark.parametrize(("stages", "sessions"), [(1, 4), (2, 4), (2, 3), (3, 6)])
 def test_sessions_travel_in_as_many_groups_as_there_are_stages(stages, sessions):
     rig = rig_of(replace(LAN, shares=(1 / stages,) * stages), sessions)
@@ -42,11 +43,13 @@ def test_separate_clients_form_groups_too():
     assert list(map(sessions_per_pass, rig.stages)) == pytest.approx([2, 2], rel=0.1)
 
 
+@pytest.mark.faults("core")
 @pytest.mark.parametrize(("gpus", "speedup"), [(LAN, 1.2), (HOMES, 1.0)], ids=["LAN", "three homes"])
 def test_groups_are_faster_than_stages_that_form_none(gpus, speedup):
     assert rig_of(replace(gpus, forms_groups=False)).answer(TOKENS) > speedup * rig_of(gpus).answer(TOKENS)
 
 
+@pytest.mark.faults("core")
 def test_a_session_whose_first_drafts_fail_goes_on_drafting_with_its_group():
     rig, text = rig_of(LAN, 3), acceptance(0.8)
     unlucky = GpuWorld(Streaming(), replace(text, ranks=[0] * 12 + list(text.ranks)[12:]), rig)
@@ -54,6 +57,7 @@ def test_a_session_whose_first_drafts_fail_goes_on_drafting_with_its_group():
     assert len(unlucky.committed) > 1.8 * unlucky.session.counts.frames
 
 
+@pytest.mark.faults("core")
 def test_a_session_that_has_mistaken_a_wait_for_a_slow_drafter_soon_drafts_again():
     rig, state = rig_of(LAN, 3), WarmState()
     state.estimates.on_drafted(1, 0.3, alone=True)

@@ -57,12 +57,14 @@ def tpot(world):
     return world.run(300).milliseconds
 
 
+@pytest.mark.faults("core")
 def test_home_uplinks_cost_little_speed_and_get_fewer_drafts():
     free, home = LinkedWorld(0.0), LinkedWorld(TWENTY_MBITS)
     assert tpot(home) < 1.25 * tpot(free)
     assert home.rows_sent < 0.7 * free.rows_sent
 
 
+@pytest.mark.faults("core")
 def test_a_slow_link_that_nobody_advertised_is_learnt_from_its_sender():
     unaware = tpot(LinkedWorld(TWO_MBITS, is_advertised=False, is_reported=False))
     assert tpot(LinkedWorld(TWO_MBITS, is_advertised=False)) < 0.75 * unaware

@@ -123,6 +123,7 @@ def test_one_candidate_gives_a_tree_without_branches() -> None:
     assert all(len(session.tree[node.parent].children) == 1 for node in session.tree.drafts())
 
 
+@pytest.mark.faults("core")
 def test_reported_costs_match_the_simulated_ones() -> None:
     report = run(DEEP, 0.5).session.report()
     assert report["stage_seconds"] == pytest.approx(0.0075, rel=0.05)
@@ -228,6 +229,7 @@ def first(whole: Acceptance, tokens: int) -> Acceptance:
     return Acceptance(whole.ranks[: tokens + 1], whole.beliefs[: tokens + 1], whole.beliefs_off_the_path)
 
 
+@pytest.mark.faults("core")
 def test_a_confident_wrong_drafter_costs_no_speed() -> None:
     liar = Acceptance([0] * 400, [0.99] * 400, [0.99] * 400)
     slowed = World(Streaming(4), DEEP, liar).run(300)
@@ -251,6 +253,7 @@ class SharedCore(World):
         self._cell = whole
 
 
+@pytest.mark.faults("core")
 @pytest.mark.parametrize("candidates", [1, 4])
 def test_undeclared_core_sharing_is_detected_and_planned_for(candidates: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Core sharing is not advertised. The baseline is a client whose model of it is disabled."""
@@ -261,6 +264,7 @@ def test_undeclared_core_sharing_is_detected_and_planned_for(candidates: int, mo
     assert patient.milliseconds < 0.95 * hasty.milliseconds
 
 
+@pytest.mark.faults("core")
 @pytest.mark.parametrize("weather", [Weather(jitter=0.5), Weather(stragglers=0.05)], ids=["jitter", "stragglers"])
 def test_streaming_beats_blocking_despite_noise(weather: Weather) -> None:
     usual = 1 + weather.jitter / 2 + 9 * weather.stragglers
@@ -307,6 +311,7 @@ def test_paced_frames_are_faster_than_sending_each_draft_at_once() -> None:
     assert run(ALONE, 0.7, tokens=200).milliseconds < 0.6 * flood.milliseconds
 
 
+@pytest.mark.faults("core")
 def test_no_frame_exceeds_the_limit_on_verdict_rows(monkeypatch: pytest.MonkeyPatch) -> None:
     """A lane can lack many ancestors of a draft, which were sent to another lane."""
 
@@ -321,6 +326,7 @@ def test_no_frame_exceeds_the_limit_on_verdict_rows(monkeypatch: pytest.MonkeyPa
     assert max(asked) == 32
 
 
+@pytest.mark.faults("core")
 def test_two_lanes_are_faster_where_the_fixed_cost_dominates() -> None:
     cell = Cell(1, 10, 1, 20, 1)
     assert run(cell, 0.7, tokens=600, lanes=2).milliseconds < run(cell, 0.7, tokens=600).milliseconds

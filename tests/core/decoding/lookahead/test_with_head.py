@@ -56,6 +56,7 @@ class UnrulyHeads(World):
         super()._return(replace(arrived, drafts=drafts) if arrived.lane % 3 != 1 else arrived)
 
 
+@pytest.mark.faults("core")
 def test_the_output_is_that_of_plain_decoding_despite_faults_and_failovers():
     brought, reroutes = Counter(), 0
     for seed in range(count(40, 1500)):
@@ -92,11 +93,13 @@ def test_the_default_is_about_as_fast_as_the_better_source(cell):
     assert min(head.milliseconds, drafter.milliseconds) / both.milliseconds >= 0.95
 
 
+@pytest.mark.faults("core")
 def test_a_head_does_not_slow_a_far_better_drafter():
     drafter, both = HeadWorld(FAR, None, 0.9).run(128), HeadWorld(FAR, Head(), 0.9).run(128)
     assert drafter.milliseconds / both.milliseconds >= 0.97
 
 
+@pytest.mark.sampled("core")
 @pytest.mark.parametrize("cell", [NEAR, FAR, DEAR_ROWS])
 def test_a_head_that_is_always_wrong_is_paused(cell):
     world = HeadWorld(cell, Head(wrong_until=math.inf), None)
@@ -104,6 +107,7 @@ def test_a_head_that_is_always_wrong_is_paused(cell):
     assert sum(frame.head_depth != 0 for frame in world.frames[-128:]) <= 8
 
 
+@pytest.mark.faults("core")
 def test_a_paused_head_is_used_again_once_it_is_right():
     world = HeadWorld(FAR, Head(wrong_until=80), None)
     world.run(400)
@@ -134,6 +138,7 @@ def test_on_a_slow_link_only_the_end_of_a_prompt_is_tapped():
     assert [frame.head_depth for frame in sent] == [0, 0, 0, 3, 3]
 
 
+@pytest.mark.sampled("core")
 @pytest.mark.parametrize("chains", [True, False])
 @pytest.mark.parametrize("sources", [(Head(), None), (None, 0.7)], ids=["head", "drafter"])
 def test_stages_that_prefer_chains_get_no_branches(sources, chains):

@@ -61,6 +61,7 @@ def test_a_non_canonical_peer_id_is_refused(text: str) -> None:
     assert one_line(str(caught.value))
 
 
+@pytest.mark.faults("core")
 @given(st.one_of(st.text(max_size=60), st.text(alphabet="abcdefghijklmnopqrstuvwxyz234567", min_size=52, max_size=52)))
 def test_every_accepted_peer_id_is_canonical(text: str) -> None:
     try:
@@ -279,6 +280,7 @@ def _load(data_dir: Path, barrier: "multiprocessing.synchronize.Barrier", found:
     found.put(Identity.load_or_create(data_dir).peer_id)
 
 
+@pytest.mark.faults("core")
 def test_processes_that_race_become_the_same_peer(tmp_path: Path) -> None:
     forked = multiprocessing.get_context("forkserver")
     found: multiprocessing.Queue[str] = forked.Queue()

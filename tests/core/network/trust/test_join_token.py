@@ -41,6 +41,7 @@ def a_field(kind: int, value: bytes) -> bytes:
 SEED = a_field(0, public_bytes_of(PEERS[0]) + b"127.0.0.1:4100")
 
 
+@pytest.mark.faults("core")
 @given(tokens)
 def test_a_token_round_trips(token: JoinToken) -> None:
     text = token.encode()

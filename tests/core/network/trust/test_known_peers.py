@@ -154,6 +154,7 @@ def _pin(data_dir: Path, barrier: "multiprocessing.synchronize.Barrier", found: 
     found.put(won)
 
 
+@pytest.mark.faults("core")
 def test_exactly_one_of_several_racing_processes_pins_each_address(tmp_path: Path) -> None:
     forked = multiprocessing.get_context("forkserver")
     found: multiprocessing.Queue[int] = forked.Queue()

@@ -25,6 +25,7 @@ def assert_right(machines, result, cached_tokens, prompt=PROMPT):
     machines.model.greedy(prompt, 4).assert_same(result.token_ids)
 
 
+@pytest.mark.faults("sessions")
 async def test_a_prefix_outlasts_a_restart_of_all_nodes_and_the_client_for_its_caller_only(machines):
     assert_right(machines, await machines.ask(PROMPT), 0)
     edited = [*PROMPT[:200], *[9] * 50]

@@ -109,6 +109,7 @@ def test_a_failed_entry_leaves_the_one_that_it_would_have_replaced(tmp_path, mon
     assert found(PrefixStore(tmp_path, 1 << 30, "span"), text(600)) == 256
 
 
+@pytest.mark.sampled("sessions")
 @pytest.mark.parametrize("next_turn", [text(1400), text(900) + [7] * 500], ids=["continued", "regenerated"])
 @pytest.mark.parametrize("other_caller", ["a", "b"])
 def test_an_interrupted_write_to_a_full_cache_leaves_the_previous_turn(tmp_path, next_turn, other_caller):

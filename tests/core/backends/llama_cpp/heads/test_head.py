@@ -52,6 +52,7 @@ def distance(logits, expected):
     return abs(logits[known] - expected[known]).max()
 
 
+@pytest.mark.faults("gguf")
 def test_split_spans_give_the_unsplit_models_taps_and_taps_do_not_change_logits(headed):
     def through(spans, layers):
         hidden, taps = None, Taps(layers) if layers else None

@@ -78,6 +78,7 @@ def prefilled(length: int, chunk: int = 64) -> tuple[Library, StateTree]:
     return library, tree
 
 
+@pytest.mark.sampled("gguf")
 @pytest.mark.parametrize("seed", range(count(4, 100)))
 def test_every_token_follows_exactly_its_ancestors_within_the_reserved_cells(seed: int, monkeypatch) -> None:
     monkeypatch.setattr(saved_inputs, "BLOCK_TOKENS", 4)
@@ -116,6 +117,7 @@ def test_a_prompt_leaves_a_checkpoint_near_its_end(length: int, chunk: int) -> N
     assert length - 128 <= tree.checkpoints[Checkpoint.PROMPT].length <= length - 8
 
 
+@pytest.mark.faults("gguf")
 def test_a_new_question_keeps_the_checkpoint_before_it() -> None:
     library, tree = prefilled(300)
     for length in (300, 600):

@@ -23,12 +23,14 @@ def model(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TinyHybrid]:
         yield model
 
 
+@pytest.mark.sampled("gguf")
 @pytest.mark.parametrize(("kv_cache_type", "rounding"), [("f16", 0.02), ("q8_0", 0.1)])
 def test_random_trees_give_the_logits_of_a_new_prefill(model: TinyHybrid, kv_cache_type: str, rounding: float) -> None:
     with model.chain(options=MemoryOptions(kv_cache_type)) as chain:
         assert logit_errors(chain, model.whole, rounds=9).max() < rounding
 
 
+@pytest.mark.faults("gguf")
 def test_a_quantised_kv_cache_is_smaller_in_llama_cpp_too(model: TinyHybrid) -> None:
     def saved_bytes(span: RecurrentSpan, tokens: int) -> int:
         with closing(span.reserve(tokens)) as memory:
@@ -60,6 +62,7 @@ def test_a_session_whose_states_do_not_fit_is_refused(model: TinyHybrid, monkeyp
         np.testing.assert_array_equal(prefill(span, [1, 2, 3], memory=memory), expected)
 
 
+@pytest.mark.faults("gguf")
 def test_spans_that_clear_their_states_pass_the_self_test(model: TinyHybrid) -> None:
     with model.chain() as chain:
         for span in chain:
@@ -67,6 +70,7 @@ def test_spans_that_clear_their_states_pass_the_self_test(model: TinyHybrid) -> 
             assert not span._worker.ended
 
 
+@pytest.mark.faults("gguf")
 def test_a_library_that_lacks_the_tensor_to_cut_at_is_refused(model: TinyHybrid) -> None:
     file, lease = model.runtime().span_file(range(4))
     with closing(lease), closing(RecurrentSpan(replace(file, exit="renamed-3"), "cpu")) as span:

@@ -99,6 +99,8 @@ class State:
     """The page's addresses for other devices, if it listens on all."""
     paired_port: int | None = None
     """The port on which the gateway listens for paired devices."""
+    is_sole_relay: bool = False
+    """Whether other machines would be cut off without this one."""
 
     def describe_page(self) -> str:
         return f"{self.url}, and from other devices {' or '.join(self.lan_urls)}" if self.lan_urls else self.url or ""
@@ -114,6 +116,7 @@ class HomeFiles:
         self.directory = (directory or data_dirs.default("home")).absolute()
         self.node_dir = self.directory / "node"
         self.client_dir = self.directory / "client"
+        self.relay_dir = self.directory / "relay"
         self.setup_file = self.directory / "setup.json"
         self.state_file = self.directory / "state.json"
 
@@ -131,6 +134,8 @@ class HomeFiles:
 
     def require_setup(self) -> Setup:
         setup = self.read_setup()
+        if setup is None and self.relay_dir.exists():
+            raise UsageError("this machine only runs `dsd relay`", "run this command on a member's machine")
         if setup is None:
             raise UsageError("this machine is in no swarm yet", HOW_TO_START)
         return setup

@@ -10,7 +10,7 @@ from dsd_core.home_files import Phase
 from dsd_launcher.child import STOP_SECONDS
 from dsd_launcher.home import Home, Wish
 from dsd_launcher.output import printable, show
-from dsd_launcher.progress import HANDING_OVER, PAUSE_STOPS_MODEL
+from dsd_launcher.progress import HANDING_OVER, PAUSE_STOPS_MODEL, STOP_CUTS_OFF
 from dsd_launcher.supervisor import STOP_HAND_OVER_SECONDS
 from dsd_node.control import PAUSE_HAND_OVER_SECONDS
 
@@ -57,6 +57,8 @@ def down(home: Home) -> bool:
     """Drain and stop the launcher, and return whether one was running."""
     if not home.is_running():
         return False
+    if home.read_state().is_sole_relay:
+        click.echo(f"warning: {STOP_CUTS_OFF}", err=True)
     home.set_wish(Wish.STOP, True)
     _wait(home, lambda: False)
     return True

@@ -19,6 +19,7 @@ from dsd_launcher.transfer import Transfer, percent
 PERCENT_STEP = 20
 """The terminal gets a line for each such step of a download. The state has every percent."""
 PAUSE_STOPS_MODEL = "the other machines cannot hold the model, so it stops until `dsd resume`"
+STOP_CUTS_OFF = "this is the only relay, so the other homes are cut off until `dsd up`; `dsd pause` keeps them connected"
 MAX_LAN_URLS = 2
 HANDING_OVER = "it serves until the other machines have taken over its layers"
 PAUSED = "its memory is free, and it still relays for the others; `dsd resume` serves again"
@@ -73,6 +74,8 @@ class Progress:
 
     def on_stop(self) -> None:
         self._is_stopping = True
+        if self.state.is_sole_relay:
+            self._output.say(f"warning: {STOP_CUTS_OFF}")
         self.state.phase, self.state.detail = Phase.DRAINING, ""
         self._output.say("stopping: running requests get 30 s; Ctrl-C stops at once")
 
@@ -89,11 +92,13 @@ class Progress:
         match event:
             case {"event": "started", "pid": pid}:
                 state.phase, state.detail, state.pids[NODE], self._shown_step = Phase.STARTING, "", pid, None
-                self._node_listens = False
+                self._node_listens = state.is_sole_relay = False
                 # The gateway unloads its draft model, so that the new node measures the memory without it.
                 self.is_serving, state.drafter, state.drafter_detail, state.problem = False, "", "", ""
             case {"event": "drafter"}:
                 self._on_drafter(event)
+            case {"event": "relay", "is_sole": is_sole}:
+                state.is_sole_relay = is_sole
             case {"event": "expelled"}:
                 self.has_worked.discard(NODE)  # Its error then ends `dsd up`, instead of causing a restart.
             case {"event": "switched", "model": model}:

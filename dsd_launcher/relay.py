@@ -17,7 +17,7 @@ MAX_NODES = 256
 
 def run_relay(home: Home, join: Sequence[str], listen: str | None, megabits: float) -> None:
     """Relay under the invitation in `join`, or else the saved one, until stopped. Raises DsdError."""
-    directory = home.directory / "relay"
+    directory = home.relay_dir
     address = invited_address(Seeds.parse(join) if join else LastSwarm(directory).seeds(()))
     if address is None:
         raise UsageError(

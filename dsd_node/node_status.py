@@ -120,6 +120,9 @@ class NodeStatus:
         self._waits = True  # Nobody may be there to start it again if its peers are off.
         self._events.emit("resumed")
 
+    def report_sole_relay(self, *, is_sole: bool) -> None:
+        self._events.emit("relay", is_sole=is_sole)
+
     def report_switch(self, model: str) -> None:
         """Record that the swarm, which this node founded, has switched to `model`."""
         self._events.emit("switched", model=model)

@@ -14,6 +14,7 @@ from dsd_core.backends.find import pinnable
 from dsd_core.errors import DsdError
 from dsd_core.membership.orders import OrderedModel, SwitchInfo
 from dsd_core.membership.record import PeerRecord, Role
+from dsd_core.membership.relays import sole_relay
 from dsd_core.network.banned_peers import BannedPeers
 from dsd_core.network.channels import RELAYED_SERVER_OPTIONS
 from dsd_core.network.joining.join_token import JoinToken
@@ -60,6 +61,8 @@ LAN_ROUNDS = 3.0
 """Gossip rounds that a node waits to discover LAN peers. The wait is short because the first node of a swarm finds none."""
 REVISION_ROUNDS = 5.0
 """Rounds of gossip that a node waits for named peers if it needs only the model's revision from them."""
+DEPENDANTS_ROUNDS = 5.0
+"""Gossip rounds between two checks of who needs this relay. It changes only when machines join or leave."""
 LEAVE_ROUNDS = 2.0
 """Gossip rounds for which a paused node's last record stands. Peers learn from it which layers have gone, and why."""
 
@@ -154,7 +157,17 @@ class SwarmPresence(Presence):
 
     async def _stay_in_swarm(self) -> None:
         gossip = self._membership.run(self.endpoints.addresses[0], on_lan=self._config.lan)
-        await first_of(gossip, self._reachability.run(), self._report.run())
+        await first_of(gossip, self._reachability.run(), self._report.run(), self._watch_dependants())
+
+    async def _watch_dependants(self) -> None:
+        """Report whether this is the swarm's only relay, so that its owner is warned when stopping it."""
+        was_sole = False
+        while True:
+            await asyncio.sleep(DEPENDANTS_ROUNDS * self._config.round_seconds)
+            sole = sole_relay(self.records())
+            if (sole is not None and sole[0].peer == self._peer) != was_sole:
+                was_sole = not was_sole
+                self._status.report_sole_relay(is_sole=was_sole)
 
     async def require_reachable(self) -> None:
         await self._status.retry(self._reachability.require_reachable)

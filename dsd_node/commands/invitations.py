@@ -17,6 +17,7 @@ from dsd_core.cli import command
 from dsd_core.errors import DsdError, ErrorText, UsageError
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord, Role
+from dsd_core.membership.relays import sole_relay
 from dsd_core.network.access.exchange import exchange_revocations
 from dsd_core.network.access.founder import founders_key
 from dsd_core.network.access.invitation import FOUNDER_NAME, Grant, checked_name, folded_name
@@ -89,6 +90,10 @@ class Invitations:
         address = Address.parse_host(host)
         if address.is_unspecified or not address.port:
             raise UsageError(f"nobody can dial {address}", "give --relay the server's public address or DNS name")
+        relays = {peer for _, peer in self._seeds.peers}
+        for grant in (entry.invitation.grant for entry in self._ledger.entries()):
+            if grant.name == checked_name(name) and grant.key not in relays and grant not in self._access.revocations:
+                raise UsageError(f"{grant.name} is a member, and a relay needs an invitation of its own", "choose another name")
         invitation = JoinToken.decode(self.issue(name, may_serve=True).code).invitation
         assert invitation
         token = self._seeds.token([(address, invitation.grant.key)])
@@ -162,6 +167,8 @@ class Invitations:
             lines.append(f"neither the backup nor a running node has the name {', '.join(sorted(unlisted))}; check for typos")
         if self._ledger.is_restored and {record.peer for record in records} == {self._transport.peer_id}:
             lines.append("no other machine is connected now, so each learns of it when it meets this one")
+        if (sole := sole_relay(records)) and not self._access.admits_node(sole[0]):
+            lines.append("that was the only relay, so the homes are cut off; invite another with --relay, and resend all codes")
         servers = unlisted | {grant.name for grant in grants if grant.may_serve}
         if servers.intersection(map(checked_name, names)) and not self._access.revocations.is_code_retired:
             lines.append(

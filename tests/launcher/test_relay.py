@@ -37,3 +37,11 @@ async def test_later_invitations_name_a_relay_at_its_latest_address(world, monke
         assert guest.peers == ((address, relay.invitation.identity.peer_id), (desk.address, desk.peer_id))
     with pytest.raises(UsageError, match="nobody can dial"):
         Invitations(desk.data_dir).invite_relay("server", "0.0.0.0", as_json=True)
+    with pytest.raises(UsageError, match="guest is a member"):
+        Invitations(desk.data_dir).invite_relay("Guest", "203.0.113.7", as_json=True)
+
+
+def test_other_commands_say_that_a_server_only_relays(tmp_path):
+    (home := Home(tmp_path)).relay_dir.mkdir()
+    with pytest.raises(UsageError, match="only runs `dsd relay`"):
+        home.require_setup()

@@ -180,3 +180,10 @@ def test_the_page_never_sees_a_paused_machine_as_serving(home):
     controls = HomeControls(home)
     controls.set_paused(True)
     assert controls.machine().items() >= {"state": "draining", "detail": "", "is_paused": True, "peer_id": "id"}.items()
+
+
+async def test_stopping_the_only_relay_warns(home, children, capsys):
+    async with supervised(home):
+        await phase(home, "serving")
+        children.emit({"event": "relay", "is_sole": True})
+    assert "warning: this is the only relay" in capsys.readouterr().out

@@ -67,6 +67,7 @@ def test_a_paused_founder_relays_and_after_a_power_cut_invites_and_revokes(inter
     assert guest.complete(60)["tokens"] == expected
     assert_no_warnings((first, founder), (east, member))
 
+    assert (first.state["is_sole_relay"], east.state["is_sole_relay"]) == (True, False)
     founder.kill()
     print(json.dumps({"prompt": [5, 6], "tokens": 4}), file=guest.process.stdin, flush=True)
     assert "was the relay for east; start DSD on first" in guest.next_message()["error"]
@@ -111,6 +112,7 @@ def test_a_small_server_connects_homes_that_forward_no_port(internet, machine):
     wait_until(lambda: not east.state["outage"])
     assert "3 + 4 = 7" in recipe.type("east$ dsd chat")
     assert recipe.remaining == []
+    assert "that was the only relay" in north.dsd("revoke", "server").stderr
 
 
 def test_a_vpn_without_multicast_connects_homes_that_forward_no_port(internet, machine):

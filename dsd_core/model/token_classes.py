@@ -54,6 +54,7 @@ _NAMES = _words(
 )
 _STRUCTURE = re.compile(r"[\n\t(){}\[\]\"“”`#@\\:\ufffd]| {2}|^ ?'$")
 _IDENTIFIER = re.compile(r"_|[a-z][A-Z]")
+_ASSISTANT = re.compile(r"<\Wassistant\W>", re.IGNORECASE)
 _PROSE = re.compile(r"[\w\s.,;!?'’“”–-]*[^\W_]?[.,;!?'’“”]*")
 
 
@@ -83,8 +84,10 @@ def token_texts(tokenizer: Any, vocab_size: int) -> NDArray[np.object_]:
     known = min(vocab_size, len(tokenizer))
     start, *decoded = tokenizer.batch_decode([anchor, *([*anchor, token] for token in range(known))])
     texts = np.array([text.removeprefix(start) for text in decoded] + [SPECIAL] * (vocab_size + 1 - known), object)
-    added = [token for token, entry in getattr(tokenizer, "added_tokens_decoder", {}).items() if entry.special]
-    for token in (*tokenizer.all_special_ids, *added):
+    added = getattr(tokenizer, "added_tokens_decoder", {})
+    # DeepSeek's tokenizers do not mark the token that starts the assistant's turn as special.
+    special = [token for token, entry in added.items() if entry.special or _ASSISTANT.fullmatch(entry.content)]
+    for token in (*tokenizer.all_special_ids, *special):
         texts[min(token, vocab_size)] = SPECIAL
     return texts
 

@@ -28,8 +28,8 @@ if TYPE_CHECKING:  # `--help` imports this module, and should not wait for numpy
     from dsd_core.decoding.tree import TreeToken
 
 TOLERANCE_NATS = 2.0
-"""The default tolerance of relaxed acceptance, in nats. On 2,000 synthetic problems, 2 nats cost 0.1 points of accuracy and
-1 nat half of that; 2 nats are predicted to be 3 to 7 % faster."""
+"""The default tolerance of relaxed acceptance, in nats. It admits the wordings that ordinary sampling often picks too.
+Less leaves few drafts to accept, and more admits words that the target finds unlikely."""
 LATE_WINDOW = 3
 """The number of following positions that must match before the late rule accepts a draft. A larger window accepts fewer."""
 STRICT_BELOW = 2.0

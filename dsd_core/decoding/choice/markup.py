@@ -6,12 +6,15 @@ MAX_SCANNED_CHARACTERS = 16_384
 """Bounds the work on a long raw prompt: before its last so many characters only fences count. No prose has such a paragraph."""
 
 _FENCE = re.compile(r"(?P<fence>```++|~~~++)(?P<info>[^`\n]*+)$", re.MULTILINE)
+_LIST_MARKERS = re.compile(r"[-*+>\d.)\s]*")
 _STATEMENT = (
     r"^(?:(?:async |export |pub )?(?:def|fn|func|function) \w+ ?[(<]|class \w+[:(]|import [\w.]+(?:$|[;,]| as | from )"
     r"|from [\w.]+ import |(?:const|let|var) \w+ = |package [\w.]+;?$|#include\b|#!/|<\?\w|<!DOCTYPE|<html|SELECT |CREATE TABLE"
-    r"|diff --git |@@ -\d|<{7} |<function=|<invoke |<arg_key>)|\{$|\w\([^()\n]*+\);$"
+    r"|diff --git |@@ -\d|<{7} |\*\*\* Begin Patch|Action Input:)|\{$|\w\([^()\n]*+\);$"
 )
-_BLOCK = re.compile(f"{_FENCE.pattern}|{_STATEMENT}", re.MULTILINE)
+_ELEMENT = re.compile(r"<(?<![\w`<]<)(?!(?:\w+:)?think|thought|reasoning|br>)[A-Za-z][\w:-]*+(?:[>=]| [\w-]++=)")
+"""Matches an XML start tag, except that of reasoning. Some agents send no `tools`, and have their calls written this way."""
+_BLOCK = re.compile(f"{_FENCE.pattern}|{_STATEMENT}|{_ELEMENT.pattern}", re.MULTILINE)
 """Matches a code fence, or a line that only a program has."""
 _VERBATIM_LINE = re.compile(
     r"(?: {4}|\t)\s*+(?![-*+] |\d+\. )|\s*(?:>|\$ )|(?:def|class|import|from|const|let|var|fn|func|function)\b|.*~~~"
@@ -33,22 +36,23 @@ class Markup:
         """The unfinished last line."""
         self._paragraph = ""
         """The finished lines since the last blank line or fence."""
-        self._fences: list[str] = []
-        """The open fences, outermost first. Models nest fences of one length, although Markdown does not."""
+        self._fence = ""
+        """The backticks or tildes of the open fence, if any."""
+        self._fence_column = 0
         self._is_program = False
-        """Whether code stood outside any fence. Nothing marks the end of such code."""
+        """Whether code has begun whose end nothing marks, as outside a fence."""
 
     @property
     def is_fenced(self) -> bool:
-        return bool(self._fences)
+        return bool(self._fence)
 
     @property
     def is_prose(self) -> bool:
         """Whether the next character stands outside code, braces and quotations."""
         paragraph = self._paragraph + self.line
-        if self._fences or self._is_program or len(paragraph) > MAX_SCANNED_CHARACTERS:
+        if self._fence or self._is_program or len(paragraph) > MAX_SCANNED_CHARACTERS:
             return False
-        if _VERBATIM_LINE.match(self.line) or _BLOCK.match(self.line):
+        if _VERBATIM_LINE.match(self.line) or _BLOCK.match(self.line) or _ELEMENT.search(self.line):
             return False
         return paragraph.count("{") <= paragraph.count("}") and not any(span["open"] for span in _SPAN.finditer(paragraph))
 
@@ -62,17 +66,20 @@ class Markup:
                 before = lines[lines.rfind("\n", 0, block.start()) + 1 : block.start()]
                 self._read_fence(before, block["fence"], block["info"].strip())
                 self._paragraph, paragraph_at = "", block.end()
-            elif not self._fences:
+            elif not self._fence:
                 self._is_program = True
                 return
         self._paragraph = (self._paragraph + lines[paragraph_at:] + newline).rpartition("\n\n")[2]
 
     def _read_fence(self, before: str, fence: str, info: str) -> None:
-        if not self._fences:
-            if fence not in before:  # Otherwise it ends inline code.
-                self._fences.append(fence)
-        elif not before.strip(" \t>") and fence.startswith(self._fences[-1]):
-            if info:
-                self._fences.append(fence)
-            else:
-                self._fences.pop()
+        """Open or close a fence. One wrong guess would swap code and prose from there on, so a doubtful fence never ends."""
+        if fence in before or not fence.startswith(self._fence):  # It ends inline code, or is a fence's content.
+            return
+        if self._fence:
+            is_doubtful = bool(info or before.strip(" \t>")) or len(before) > self._fence_column
+            self._fence = ""
+        else:
+            # Models nest fences of one length, although Markdown does not.
+            is_doubtful = not _LIST_MARKERS.fullmatch(before) or info.lower() in ("md", "markdown")
+            self._fence, self._fence_column = fence, len(before)
+        self._is_program |= is_doubtful

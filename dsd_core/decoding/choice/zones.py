@@ -24,7 +24,7 @@ _COMMON_WORDS = """a after also an and are as at be because before but by can do
 however i if in is it its let my next now of on or our she since so that the their then there therefore these they this thus to
 was we what when which while with you your"""
 _COMMON = frozenset(_COMMON_WORDS.split())
-"""Words that start no name or identifier, although any long context has some that begin with their letters."""
+"""Words with whose letters some name or rare word begins in any long context. They count only as in `is_open` or `myFile`."""
 _UNSPACED = "\u0e00-\u0eff\u3000-\u9fff\uff00-\uffef"
 """The scripts that put no spaces between words."""
 _LAST_WORD = re.compile(rf"[^\s{_UNSPACED}]*\Z")
@@ -54,6 +54,8 @@ class Zones:
         if not self._read().is_prose:
             return False
         tail, chosen = self._context[-TAIL_CHARACTERS:], self._texts[choice]
+        if chosen.startswith((" .", " -")):  # As in .env, ../src, .5 or --force.
+            return False
         if any(self._continues_word(tail, each) or self._is_name(tail, each) for each in (chosen, self._texts[draft])):
             return False
         return not (self._starts_identifier(chosen.strip()) or self._is_quotation(tail + chosen))
@@ -87,10 +89,11 @@ class Zones:
         return word.lower() not in _COMMON and self._is_in_prompt(word)
 
     def _starts_identifier(self, word: str) -> bool:
-        if not word.isalpha() or word.lower() in _COMMON:
+        if not word.isalpha():
             return False
+        rest = "_|[A-Z][a-z]" if word.lower() in _COMMON else _REST_OF_IDENTIFIER
         # The word comes before the lookbehind because a search for a literal prefix is many times as fast.
-        return re.search(rf"{word}(?<![A-Za-z]{word})(?:{_REST_OF_IDENTIFIER})", self._context) is not None
+        return re.search(rf"{word}(?<![A-Za-z]{word})(?:{rest})", self._context) is not None
 
     def _is_quotation(self, text: str) -> bool:
         starts = [word.start() for word in _WORD.finditer(text)]

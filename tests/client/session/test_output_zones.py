@@ -14,6 +14,7 @@ from dsd_core.chat import tool_formats as forms
 from dsd_core.chat.reasoning_formats import GPT_OSS_REASONING, MUSE_REASONING, REASONING_TAGS
 from dsd_core.decoding import events
 from dsd_core.decoding.choice.importance import CLASSES_UNKNOWN
+from dsd_core.decoding.choice.zones import Zones
 from dsd_core.decoding.frames import Candidate, Verdict
 from dsd_core.decoding.lookahead.one_at_a_time import OneAtATime
 from dsd_core.decoding.session import Session, SessionConfig
@@ -116,6 +117,8 @@ def test_a_call_is_exact_and_the_reasoning_before_it_is_not(mode, name, has_tags
         f"```sh\n{MISS}\n```\nSo{FREE}",
         f"~~~\n{MISS}\n~~~\nSo{FREE}",
         f"```\n{MISS}\n\n{MISS}",
+        f"<execute_command>\n<command>{MISS}",
+        f"Use ``` so:\n```\n{MISS}",
         f"Run `{MISS}` as{FREE}",
         f'It says "{MISS}" as{FREE}',
         f"So, or else do as {MISS}",
@@ -164,6 +167,16 @@ def test_the_words_of_a_header_are_exact(mode):
     structure = OutputStructure(OutputFormat(GPT_OSS_REASONING, is_thinking=True, calls=forms.GPT_OSS), TOOLS)
     script = f"So{FREE}<|end|><|start|>assistant<|channel|>⟦final¦analysis⟧<|message|>So{FREE}"
     assert_only_prose_is_relaxed(script, mode, structure, has_tags=True)
+
+
+def test_the_users_open_fence_ends_at_a_role_token_that_is_not_special():
+    tokenizer, role = build_sentencepiece(legacy=False), "<\uff5cAssistant\uff5c>"
+    tokenizer.add_tokens([role])
+    texts = token_texts(tokenizer, len(tokenizer))
+    texts[:4] = " big", " large", "\n```\n", "it is"
+    prompt = [2, 3, tokenizer.convert_tokens_to_ids(role)]
+    assert Zones(texts, [*prompt, 3]).allows(1, 0)
+    assert not Zones(texts, [*prompt, 2, 3]).allows(1, 0)
 
 
 def test_token_texts_keep_the_spaces_of_sentencepiece():

@@ -9,7 +9,7 @@ import pytest
 from dsd_core.decoding.choice.zones import SPECIAL, Zones
 
 QUESTION = (
-    "Janet keeps 16 ducks, see src/birds.py, notes.txt, `make`, kubectl and max_eggs. "
+    "Janet keeps 16 ducks, see src/birds.py, notes.txt, `make`, kubectl, my_hens, toCoop and max_eggs. "
     "She sells the rest at the market every day. 他叫欧阳修文。\n```\nnever closed"
 )
 PROSE = [
@@ -27,6 +27,10 @@ PROSE = [
     'He said "no" and \'yes\' to a 5" nail, a[ big| large]',
     "A stray ` here.\n\nIt is[ big| large]",
     "- a\n    - It is[ big| large]",
+    "1. ```sh\n   x\n   ```\nIt is[ big| large]",
+    "````\n```sh\n<b>\n```\n````\nIt is[ big| large]",
+    "<think>\nA `<div>`, a List<T> or 2 <<x=2>> is[ big| large]",
+    "<seed:think>It goes to[ the| a]",
     "天气[很好|不错]",
 ]
 EXACT = [
@@ -39,6 +43,17 @@ EXACT = [
     "```md\n```sh\necho[ big| large]",
     "```md\n```sh\n```\na[ big| large]",
     "```\nx = 1 # ```\na[ big| large]",
+    "Put it in ``` marks:\n```\necho[ big| large]",
+    "```\nls```\nThen:\n```\necho[ big| large]",
+    "```markdown\nInstall:\n```\nnpm[ install| add]",
+    "```diff\n ```\n+echo[ big| large]",
+    "```js\n/*\n  ```\n  echo[ big| large]",
+    "I will.<execute_command><command>git[ push| pull]",
+    "<write_to_file>\n<content>\nHello.\n\nIt is[ big| large]",
+    "Run <code>git[ push| pull]",
+    '<invoke name="run">\ngit[ push| pull]',
+    "*** Begin Patch\n+echo[ big| large]",
+    "Action: shell\nAction Input: git[ push| pull]",
     "Run `echo[ big| large]",
     "Run ``a ` b[ big| large]",
     "So:\n\n    echo[ big| large]",
@@ -60,6 +75,10 @@ EXACT = [
     "Open notes[.| and]",
     "Open notes.[txt| Then]",
     "Set[ max| the]",
+    "Set[ my| the]",
+    "Call[ to| it]",
+    "Open[ .| the]",
+    "Add[ --| the]",
     "Run[ make| it]",
     "Run[ kub| it]",
     "It costs 16[.| dollars]",

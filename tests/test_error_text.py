@@ -18,6 +18,7 @@ READERS = {
     "dsd_core/backends/llama_cpp/native/backend_libraries.py": "shortens ctypes' error",
     "dsd_core/backends/llama_cpp/runtime.py": "a crashed llama.cpp leaves only its last words",
     "dsd_core/chat/template.py": "Jinja raises a plain TypeError",
+    "dsd_launcher/backup.py": "puts the user's path in place of a temporary copy's",
     "dsd_launcher/service/launchd.py": "launchctl sends only text",
 }
 TEXT = r"(?:str\([\w.]*(?:error|failure|refusal|exclusion|gap|full|lost)\)|\w+\.(?:cause\b|remedy\b|details\(\)|args\[0\]))"

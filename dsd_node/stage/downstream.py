@@ -103,6 +103,11 @@ class Downstream:
             await self._watchdog.until_expired()
         raise error
 
+    @property
+    def is_sending(self) -> bool:
+        """Whether a frame is on its way in pieces. `watch_link` enforces the deadline."""
+        return self._flow is not None and self._flow[0].schedule.has_undelivered(self._flow[1])
+
     async def idle_seconds(self) -> float | None:
         """Return how long no later stage has worked on the session, or None if the next one does not say."""
         reply = await self._watchdog.check_progress()

@@ -366,11 +366,11 @@ class ServedSession:
         """Keep the session from counting as idle while a later stage receives or prefills it, or waits for KV cache."""
         while True:
             await asyncio.sleep(FOLLOW_SECONDS)
-            asked_at = self._now()
-            quiet = asked_at - self.last_frame_at
-            is_due = quiet >= FOLLOW_SECONDS / 2 and (self.frames_here or quiet < QUIET_SECONDS)
-            if is_due and (seconds := await downstream.idle_seconds()) is not None:
-                self.progress_at = max(self.progress_at, asked_at - seconds)
+            is_due = not self.frames_here and FOLLOW_SECONDS / 2 <= self._now() - self.last_frame_at < QUIET_SECONDS
+            if downstream.is_sending:  # On a slow link, a call would queue behind the pieces.
+                self.last_frame_at = self.progress_at = self._now()
+            elif is_due and (seconds := await downstream.idle_seconds()) is not None:
+                self.progress_at = max(self.progress_at, self._now() - seconds)
                 self.last_frame_at = max(self.last_frame_at, self.progress_at)
 
     async def _next_chunk(self, first: InboundFrame) -> InboundFrame:

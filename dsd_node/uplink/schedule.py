@@ -96,6 +96,10 @@ class Schedule:
         """Whether any piece has still to be delivered."""
         return self._in_flight > 0 or any(flow.first() for flow in self.flows)
 
+    def has_undelivered(self, flow: Flow) -> bool:
+        sent = (each.piece for connection in self.connections for each in connection.sent if each.flow is flow)
+        return any(piece.data and not piece.is_delivered for piece in (*flow.unsent, *sent))
+
     def add_frame(self, flow: Flow, content: bytes, *, is_prompt: bool) -> None:
         """Queue a serialized frame, in pieces of equal size."""
         most = min(max(self.window.nbytes // PIECES_PER_WINDOW, MIN_PIECE_BYTES), MAX_PIECE_BYTES)

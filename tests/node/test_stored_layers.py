@@ -108,7 +108,7 @@ async def test_a_wake_without_memory_refuses_the_request_and_a_later_one_works(s
         expected = await swarm.answer(SMALL)
         await unloaded(swarm, caplog, "desktop")
         async with Client([swarm.token], SMALL, "none") as client:
-            failures.append(OutOfCapacity("layers 0:2 need 9 GiB, and 1 GiB is free; serve fewer layers"))
+            failures.append(OutOfCapacity("layers 0:2 need 9 GiB, and 1 GiB is free", "serve fewer layers"))
             with pytest.raises(Refused) as refusal:
                 await client.generate(PROMPT, max_new_tokens=8)
             assert str(refusal.value) == (
@@ -146,7 +146,7 @@ async def test_a_pipeline_survives_wakes_that_fail_on_a_full_disk(started, failu
     async with started(LARGE) as swarm:
         expected = await swarm.answer(LARGE)
         await unloaded(swarm, caplog, "desktop", "laptop")
-        failures.append(StorageFull("the layers cannot be stored; free disk space"))
+        failures.append(StorageFull("the layers cannot be stored", "free disk space"))
         for _ in range(2):
             with pytest.raises(Refused, match=r"top cannot load .*: the layers cannot be stored; free disk space$"):
                 await swarm.answer(LARGE)

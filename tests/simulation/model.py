@@ -164,7 +164,7 @@ class FakeRuntime:
     def load(self, layers: range, progress=None) -> FakeSpan:
         span = FakeSpan(self.model, layers, self.machine)
         if span.free_bytes() < 0:
-            raise OutOfCapacity(f"layers {layers.start}:{layers.stop} do not fit the free memory; close other programs")
+            raise OutOfCapacity(f"layers {layers.start}:{layers.stop} do not fit the free memory", "close other programs")
         self.download(layers, progress)
         time.sleep(self.machine.computer.load_seconds)
         asyncio.get_running_loop().in_step(partial(self.machine.note_loaded, span))

@@ -101,7 +101,7 @@ class FakeSpan:
     def copy(self, kv_cache: FakeKvCache, line: Sequence[int], tokens: int) -> FakeKvCache:
         self._machine.world.require(not kv_cache.closed, f"{self._machine.name} copies a closed KV cache")
         if not all(row in kv_cache.paths for row in line):
-            raise OutOfCapacity("part of the prefix to copy was freed; prefill it again")
+            raise OutOfCapacity("part of the prefix to copy was freed", "prefill it again")
         copied = self.reserve(tokens)
         copied.hold_only([kv_cache.paths[row] for row in line], is_prefix=False)
         return copied
@@ -124,7 +124,7 @@ class FakeSpan:
 
     def _require_free(self, tokens: int) -> None:
         if self.kv_bytes(tokens) > self.free_bytes():
-            raise OutOfCapacity(f"{tokens} more tokens do not fit the memory; close sessions")
+            raise OutOfCapacity(f"{tokens} more tokens do not fit the memory", "close sessions")
 
     def _forward(self, rows: TreeRows) -> Output:
         tokens, salt = rows.tokens.tolist(), self.model.salt

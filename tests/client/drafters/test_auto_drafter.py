@@ -81,7 +81,7 @@ def test_without_torch_only_a_drafter_that_converts_is_downloaded(hub, monkeypat
 
 
 def no_memory(*arguments, **options):
-    raise OutOfCapacity("no memory is left; close something")
+    raise OutOfCapacity("no memory is left", "close something")
 
 
 @pytest.mark.sampled("sessions")

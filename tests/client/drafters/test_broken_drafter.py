@@ -38,7 +38,7 @@ async def test_nan_logits_fall_back_to_ngram_lookup(one_stage, target, broken, w
             assert "not finite" in result.stats.drafter or "left the range" in result.stats.drafter
 
 
-@pytest.mark.parametrize("error", [OutOfCapacity("no memory is left; close something"), torch.OutOfMemoryError("no memory")])
+@pytest.mark.parametrize("error", [OutOfCapacity("no memory is left", "close something"), torch.OutOfMemoryError("no memory")])
 async def test_a_named_drafter_without_memory_falls_back_to_ngram_lookup(one_stage, target, drafter, error, monkeypatch):
     def fail(*_):
         raise error

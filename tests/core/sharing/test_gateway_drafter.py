@@ -160,7 +160,7 @@ async def test_layers_from_the_hub_are_not_fetched_again_for_the_founders_drafte
 @pytest.mark.parametrize("has_hub", [True, False])
 async def test_the_hub_is_preferred_to_a_founder_outside_the_lan(hub, swarm, capsys, monkeypatch, has_hub):
     def away(name):
-        raise ModelUnavailable("the hub cannot be reached; check the network")
+        raise ModelUnavailable("the hub cannot be reached", "check the network")
 
     await offered_from_hub(swarm, capsys)
     joined = await swarm.join(**EVENTS)

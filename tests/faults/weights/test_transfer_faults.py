@@ -323,7 +323,7 @@ async def test_the_hub_is_preferred_to_a_peer_outside_the_lan(swarm, hub, monkey
 
 
 def away(*_, **__):
-    raise ModelUnavailable("the hub cannot be reached; check the network")
+    raise ModelUnavailable("the hub cannot be reached", "check the network")
 
 
 async def test_a_joiner_gets_the_layers_that_the_founder_has_stored_since_its_order(swarm, hub, monkeypatch):

@@ -243,7 +243,7 @@ def test_a_load_that_runs_out_of_memory_is_retried_with_ever_smaller_layouts(
     def load(runtime: GgufRuntime, layers: range, progress: None) -> MemoryLayout:
         tried.append(layout := runtime.options.layout)
         if layout.host_experts < 48:
-            raise OutOfCapacity("llama.cpp cannot load it (cudaMalloc failed: out of memory); close other programs")
+            raise OutOfCapacity("llama.cpp cannot load it (cudaMalloc failed: out of memory)", "close other programs")
         return layout
 
     monkeypatch.setattr(GgufRuntime, "_load", load)

@@ -46,7 +46,7 @@ class Card:
                 size = find(path).runtime().size(request.fields["cells"])
                 nbytes = size.span_bytes(range(len(size.layers)))
                 if nbytes > self.free() + self.used.get(answer, 0):
-                    return Message("error", error_fields(OutOfCapacity("there is no memory for a KV cache; close programs")))
+                    return Message("error", error_fields(OutOfCapacity("there is no memory for a KV cache", "close programs")))
                 self.used[answer] = nbytes
             free = self.free(answer if self.per_process else None)
             devices = astuple(replace(self.machine.devices[0], free_bytes=free)), astuple(self.machine.cpu)

@@ -107,6 +107,7 @@ def restore(home: Home, source: Path) -> None:
     elif addresses:
         show(f"It was at {addresses[0]}. If a router forwards a port to it, run `dsd up --announce HOST:PORT`.")
     show("At a new address, a member that does not find it within a minute restarts with `dsd up --join HOST:PORT`.")
+    show("If nobody can dial this machine, run that here instead, with the address of a member or relay.")
 
 
 def refuse_second_swarm(home: Home) -> None:

@@ -107,6 +107,26 @@ async def test_revoking_before_meeting_a_member_keeps_later_revocations(world):
     assert east.served
 
 
+@simulated
+async def test_a_founder_without_other_nodes_learns_later_revocations_from_a_guest(world):
+    north, east, backup = await club(world)
+    east.kill()
+    ann, bob = (invite(world, name, may_serve=False) for name in ("ann", "bob"))
+    await revoke(world, "ann")
+
+    async def bob_asks():
+        async with world.client(join=[bob], data_dir=world.directory / "bob") as client:
+            await client.generate([1], max_new_tokens=1)
+            await asyncio.sleep(5)
+
+    await world.until_calm()
+    await bob_asks()
+    await restore_alone(world, backup)
+    await bob_asks()
+    await assert_refused(world, ann, "ann")
+    assert north.served
+
+
 @pytest.mark.parametrize("attempt", [None, TOO_LARGE], ids=["no switch", "a failed switch"])
 @simulated
 async def test_starting_alone_does_not_undo_a_later_switch(world, attempt):

@@ -13,15 +13,16 @@ CALL_SECONDS = 5.0
 
 
 async def exchange_revocations(channel: grpc.aio.Channel, access: AccessControl, *, offers: bool = True) -> int:
-    """Take the peer's list if it is later, and return its sequence number. With `offers`, the peer gets this one's first.
+    """Give both ends the later list, and return the peer's sequence number. Without `offers`, ask before sending this one.
 
     Raises DsdError, also for a peer of 0.4.0 or earlier.
     """
-    if access.is_founder:  # It may have been restored, so it reads the peer's list before it replaces that.
-        sequence = await _call(channel, access, 0, b"")
-        if sequence == access.revocations.sequence:
+    if access.is_founder or not offers:
+        # A founder may have been restored, so it reads even an earlier list before it replaces that.
+        sequence = await _call(channel, access, 0 if access.is_founder else access.revocations.sequence, b"")
+        if sequence >= access.revocations.sequence:
             return sequence
-    return await _call(channel, access, access.revocations.sequence, access.signed_revocations if offers else b"")
+    return await _call(channel, access, access.revocations.sequence, access.signed_revocations)
 
 
 async def _call(channel: grpc.aio.Channel, access: AccessControl, sequence: int, offered: bytes) -> int:

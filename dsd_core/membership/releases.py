@@ -2,7 +2,7 @@
 
 import re
 
-from dsd_core.membership.record import PeerRecord
+from dsd_core.membership.record import PeerRecord, State
 
 _RELEASE_BY_PROTOCOL = {1: "0.1.0", 2: "0.1.0", 4: "0.2.0", 6: "0.3.0", 7: "0.5.0"}
 
@@ -15,6 +15,8 @@ def release_of(record: PeerRecord) -> str:
     # 0.4.0 has the protocol of 0.3.0, and added these fields.
     if protocol == 6 and (record.placement.profile or record.machine.layout or record.adapters):
         return "0.4.0"
+    if protocol == 6 and record.state is State.JOINING:  # It has no layout yet.
+        return "0.3.0 or 0.4.0"
     return _RELEASE_BY_PROTOCOL.get(protocol, "")
 
 

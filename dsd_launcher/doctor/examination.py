@@ -8,10 +8,10 @@ from pathlib import Path
 
 import click
 
-from dsd_core.address import Address
+from dsd_core.address import DEFAULT_PORT, Address
 from dsd_core.disk.stored_models import root
 from dsd_core.errors import UsageError
-from dsd_core.home_files import Setup, State
+from dsd_core.home_files import HOW_TO_START, Setup, State
 from dsd_core.installed_release import installed_release
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord, Role
@@ -62,6 +62,15 @@ async def examine(home: Home, setup: Setup, state: State | None) -> Facts:
         address=address,
         swarm=swarm,
     )
+
+
+def check_without_setup(home: Home) -> list[Finding]:
+    """Check a machine on which `dsd up` has never started."""
+    says = f"this machine is in no swarm yet; {HOW_TO_START}"
+    if (home.directory / "relay").exists():
+        says = "this machine only relays; `dsd doctor` on any member tests the paths to it"
+    checks = check_libraries(), *check_firewall(Address("0.0.0.0", DEFAULT_PORT)), *check_gpu("auto")
+    return [Finding("swarm", Level.NOTE, says), *checks]
 
 
 def _seeds(home: Home, setup: Setup, peer: PeerId | None, listen: Address | None) -> Seeds:

@@ -93,7 +93,7 @@ def doubt_of(facts: AddressFacts) -> Doubt | None:
     if not facts.hosts:
         return Doubt(f"{address} does not resolve; check the name, and this machine's network")
     if ip_address(facts.hosts[0]) in CGNAT_RANGE:
-        return Doubt(f"{address} is inside the provider's NAT (CGNAT), which nobody can dial; {WITHOUT_PORTS}")
+        return Doubt(f"{address} is of a VPN that is down, or inside the provider's CGNAT; connect a VPN, or use `dsd relay`")
     if scope_of(facts.hosts[0]) is not Scope.INTERNET:
         return None
 
@@ -109,6 +109,8 @@ def doubt_of(facts: AddressFacts) -> Doubt | None:
         if actual:
             return Doubt(f"{address} is out of date, since this home is now at {actual[0]}; {remedy}")
     if not (facts.vanished or facts.was_doubted):
+        return None
+    if not is_numeric_public(facts.announced) and len(facts.vanished) < 2:  # A laptop sleeps more often than DNS fails.
         return None
     lost = f"nobody outside this home is left: either {' and '.join(facts.vanished) or 'the members'} went offline"
     return Doubt(f"{lost}, or {address} may be out of date; if the router shows another, {remedy}", is_certain=False)

@@ -283,9 +283,13 @@ class Client:
         """Raise DsdError unless the stages of some pipeline pass their health checks. No node computes or wakes for this."""
         await require_healthy_pipeline(self._opener.swarm, self.target.shape)
 
-    async def listing(self) -> SwarmListing:
-        """Return the records of the model's nodes, and those that have left. No node is probed."""
-        return await self._opener.swarm.roster.listing_of(self.target.shape)
+    async def listing(self, *, follow: bool = False) -> SwarmListing:
+        """Return the records of the model's nodes, and those that have left. No node is probed.
+
+        With `follow`, one node is asked to report the next change, and until then such calls send nothing.
+        """
+        roster, shape = self._opener.swarm.roster, self.target.shape
+        return await (roster.follow_model(shape) if follow else roster.listing_of(shape))
 
     def peers_at(self, route: Sequence[str]) -> tuple[str, ...]:
         """Return the peer ids of a `Chunk.route`, since a node may have several addresses. An unknown address stays."""

@@ -36,6 +36,7 @@ from dsd_core.pipelines.memory.tiers import SpanEstimate, profile_of
 from dsd_core.wire.records import MAX_ROUND_TRIPS
 from dsd_core.wire.v1 import peer_pb2, peer_pb2_grpc
 from dsd_node.membership.gossip import Gossiper
+from dsd_node.membership.list_version import ListVersion
 from dsd_node.membership.peer_service import PeerService
 
 MODEL = "bartowski/Llama-3.3-70B-Instruct-GGUF:Q4_K_M"
@@ -54,6 +55,7 @@ class Members:
     suspected: list[SignedRecord] = field(default_factory=list)
     last_records: list[Any] = field(default_factory=list)
     access: AccessControl = field(default_factory=lambda: Secure.from_data_dir(None).access)
+    list_version: ListVersion = field(default_factory=ListVersion)
     sent_bytes: int = 0
 
 

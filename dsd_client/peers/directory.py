@@ -15,6 +15,8 @@ Records = Mapping[PeerId, PeerRecord]
 
 MAX_FOUND = 64
 """The maximum number of contacts from mDNS. A long-lived client sees its peers at ever new addresses."""
+MAX_UNLISTED_SECONDS = 120.0
+"""How long a peer that is no longer listed is still tried. Its record may be valid for hours."""
 
 
 class Directory:
@@ -47,7 +49,7 @@ class Directory:
     def update_from(self, found: PeerList, now: float, kept: Collection[PeerId] = ()) -> None:
         """Update the directory from a peer list received at time `now`. Among many replicas, the `kept` peers are preferred."""
         earlier = {**self._earlier, **{peer: (record, self._heard_at) for peer, record in self.serving.items()}}
-        self._earlier = {peer: (record, at) for peer, (record, at) in earlier.items() if now - at <= record.ttl_seconds}
+        self._earlier = {peer: (record, at) for peer, (record, at) in earlier.items() if now - at <= _lifetime(record)}
         self._heard_at = now
         self.relays = [Contact.of(record) for record in found.relays if not record.relays]
         self._remember_relays(found.relays, now)
@@ -57,6 +59,10 @@ class Directory:
         self._suspected = {record.peer: record.addresses[0] for record in found.suspected}
         claims = Counter(record.addresses[0] for record in (*found.alive, *found.suspected))
         self._disputed = {address for address, count in claims.items() if count > 1}
+
+    def confirm(self, now: float) -> None:
+        """Note that the last peer list is still current."""
+        self._heard_at = now
 
     def _remember_relays(self, relays: Iterable[PeerRecord], now: float) -> None:
         heard = {**self._relays_heard, **{record.peer: (record, now) for record in relays}}
@@ -119,6 +125,10 @@ class Directory:
             else:
                 seeds += reached
         return list(dict.fromkeys(seeds))
+
+
+def _lifetime(record: PeerRecord) -> float:
+    return min(record.ttl_seconds, MAX_UNLISTED_SECONDS)
 
 
 def _by_peer(records: Iterable[PeerRecord]) -> Records:

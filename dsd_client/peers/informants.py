@@ -6,6 +6,7 @@ import os
 import random
 from collections.abc import AsyncGenerator, Callable, Coroutine, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from typing import TypeVar
 
@@ -61,19 +62,22 @@ class PeerDiscovery:
         self._answers = 0
         self._hedge_seconds = 0.0
 
-    async def stages(self, manifest_hash: str, limit: int = WHOLE, wanted: Sequence[PeerId] = ()) -> PeerList | None:
+    async def stages(
+        self, manifest_hash: str, limit: int = WHOLE, wanted: Sequence[PeerId] = (), *, to_watch: bool = False
+    ) -> PeerList | None:
         """List the stages of a model, or of all models if `manifest_hash` is "". Return None if no queried peer knows any.
 
         `limit` and `wanted` are those of `list_stages`. Raises NoPeers if a join code was given without a host, and no node of
-        its swarm responds.
+        its swarm responds. A list `to_watch` comes from the peer whose connection is cheapest to keep, if that answers soon.
         """
         ask = partial(self._stages_at, manifest_hash=manifest_hash, limit=limit, wanted=wanted)
-        queries: list[Query[PeerList]] = [partial(ask, contact) for contact in self._sample_contacts()]
+        queries: list[Query[PeerList]] = [partial(ask, contact) for contact in self._sample_contacts(to_watch=to_watch)]
         is_lan_off = os.environ.get("DSD_NO_LAN", "").strip().lower() in ("1", "true", "t", "yes", "y", "on")  # as for a flag
         if self._seeds.may_be_on_lan and not is_lan_off:
             queries.append(partial(self._stages_on_lan, ask, delay=LAN_DELAY_SECONDS if queries else 0.0))
         answers = self._answers
-        found = await _first_answer(queries, self._hedge_seconds)
+        # Saved seeds may be stale, so the first list does not wait for them one by one.
+        found = await _first_answer(queries, HEDGE_SECONDS if to_watch and self._dialler.answered else self._hedge_seconds)
         self.silence = describe_silence([*self._last.alive, *self._last.relays]) if self._answers == answers else None
         if found:
             self._last = found
@@ -121,7 +125,7 @@ class PeerDiscovery:
         self._answers += 1
         if found or self._seeds.code:  # A node without a list may have just started, and is then worth waiting for.
             self._dialler.mark_verified(Contact(contact.address, peer))
-        return found
+        return replace(found, informant=Contact(contact.address, peer))
 
     async def drafters(self) -> list[PeerRecord]:
         """List the records of the swarm's drafters, regardless of vocabulary."""
@@ -164,9 +168,13 @@ class PeerDiscovery:
         with self._dialler.asking(Contact(contact.address, peer), channel):
             return await DrafterPeer.at(contact.address, channel, peer)
 
-    def _sample_contacts(self) -> list[Contact]:
+    def _sample_contacts(self, *, to_watch: bool = False) -> list[Contact]:
         known = self._dialler.known([*self._directory.candidates, *self._directory.recent_relays])
         random.shuffle(known)
+        if to_watch:
+            seeds = (seed for seed in self._directory.named if seed.address.is_loopback)
+            own = {seed.peer or self._dialler.holders.get(seed.address) for seed in seeds} - {None}
+            known.sort(key=lambda contact: (contact.peer not in own, self._dialler.needs_relay(contact.peer)))
         # A peer is tried at all of its addresses, since only one may work.
         names = list(dict.fromkeys(contact.name for contact in known))[:QUERY_FANOUT]
         sample = [contact for contact in known if contact.name in names]

@@ -11,6 +11,7 @@ from itertools import chain, zip_longest
 
 import grpc.aio
 
+from dsd_client.peers.contact import Contact
 from dsd_core.errors import DsdError, ProtocolError
 from dsd_core.membership.departures import MAX_DEPARTURES, Departure
 from dsd_core.membership.ids import PeerId, handle_of
@@ -53,6 +54,10 @@ class PeerList:
     """The peers that have recently left or stopped answering, the latest first. They may also be in the other lists."""
     omitted: int = 0
     """The number of live peers that were left out, because the list is a sample."""
+    version: int = 0
+    """The informant's version of the list; 0 from earlier releases."""
+    revocations_sequence: int = 0
+    informant: Contact | None = None
 
     def __bool__(self) -> bool:
         return bool(self.alive)
@@ -127,7 +132,7 @@ def _signed_peers(answer: peer_pb2.ListPeersResponse, swarm: bytes) -> PeerList:
         for message in answer.departed[:MAX_DEPARTURES]
         for record in _signed_records([message], swarm)
     )
-    return PeerList(alive, suspected, relays, departed, answer.omitted)
+    return PeerList(alive, suspected, relays, departed, answer.omitted, answer.version, answer.revocations_sequence)
 
 
 def _signed_records(messages: Sequence[peer_pb2.SignedRecord], swarm: bytes) -> tuple[PeerRecord, ...]:

@@ -42,6 +42,14 @@ class RevocationWatch:
             if contact.name in names:
                 self._calls.start(self._ask(contact))
 
+    def catch_up(self, sequence: int) -> bool:
+        """Return whether this client has the revocations that a peer has. If not, ask for them at once."""
+        is_known = sequence <= self._access.revocations.sequence
+        if not is_known and not self._calls:
+            self._asked_at = -math.inf
+            self.refresh()
+        return is_known
+
     def require_admitted(self) -> None:
         """Raise Refused if the revocations that are known so far exclude this client."""
         if objection := self._access.own_objection(Right.USE):

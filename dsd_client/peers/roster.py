@@ -15,6 +15,7 @@ from dsd_client.peers.directory import Directory
 from dsd_client.peers.drafter_peer import DrafterPeer
 from dsd_client.peers.exclusions import Exclusions
 from dsd_client.peers.informants import PeerDiscovery
+from dsd_client.peers.list_watch import ListWatch
 from dsd_client.peers.other_models import refusals_of_other_models
 from dsd_client.peers.peer_list import FOR_MODELS, FOR_ROUTING, FOR_STATUS, WHOLE, PeerList
 from dsd_client.peers.revocation_watch import RevocationWatch
@@ -66,6 +67,8 @@ class Roster:
         self.directory = Directory(seeds.peers)
         self.revocations = RevocationWatch(self.directory, dialler, transport.access)
         self.informants = PeerDiscovery(self.directory, dialler, seeds)
+        self._watch = ListWatch(dialler)
+        self._lists_revocations = False
         self._key = str(transport.peer_id)
         self.looked_at = self._widened_at = -math.inf
         self.listed, self._listed_limit = PeerList(), WHOLE
@@ -88,6 +91,10 @@ class Roster:
         if not (self.directory.candidates or self._seeds.code):
             raise NoPeers("no peer was named", "pass --join HOST:PORT of a running dsd-node", "try `dsd-client demo`")
 
+    async def cancel_calls(self) -> None:
+        await self.revocations.close()
+        await self._watch.close()
+
     def peer_at(self, address: Address) -> PeerId | None:
         """Return the peer that has answered at an address, or else the one that advertises it."""
         advertising = (peer for peer, record in self.directory.records.items() if address in record.addresses)
@@ -106,14 +113,38 @@ class Roster:
         await self.refresh(model)
         return SwarmListing(self.listed.alive, self._order, self.listed.departed)
 
-    async def refresh(self, model: ModelShape, limit: int = FOR_ROUTING) -> bool:
+    async def follow_model(self, model: ModelShape) -> SwarmListing:
+        """Like `listing_of`, for a caller that keeps asking: nothing is sent until the list changes."""
+        found = self._unchanged()
+        if found is None:
+            if await self.refresh(model, to_watch=True):
+                self._start_watch(self.listed)
+            found = self.listed
+        return SwarmListing(found.alive, self._order, found.departed)
+
+    def _unchanged(self) -> PeerList | None:
+        if found := self._watch.current:
+            self.directory.confirm(asyncio.get_running_loop().time())
+        return found
+
+    def _refresh_revocations(self, *, to_watch: bool) -> None:
+        """Ask several peers, unless the watched list tells of new revocations. A request never relies on that one peer."""
+        if not (to_watch and self._lists_revocations):
+            self.revocations.refresh()
+
+    def _start_watch(self, found: PeerList) -> None:
+        self._lists_revocations = bool(found.version)
+        if not self.is_closed and self.revocations.catch_up(found.revocations_sequence):
+            self._watch.start(found)
+
+    async def refresh(self, model: ModelShape, limit: int = FOR_ROUTING, *, to_watch: bool = False) -> bool:
         """Refresh the peer list unless it is recent and long enough, and return whether a new list arrived."""
         now = asyncio.get_running_loop().time()
         is_too_short = self.listed.omitted and limit > self._listed_limit
         if (is_recent(self.looked_at) and not is_too_short) or not self.gossips:
             return False
-        self.revocations.refresh()
-        found = await self.informants.stages(model.manifest_hash, limit, self._wanted())
+        self._refresh_revocations(to_watch=to_watch)
+        found = await self.informants.stages(model.manifest_hash, limit, self._wanted(), to_watch=to_watch)
         if found is None:
             await self.revocations.explain_silence()
             self.directory.forget_expired(now)
@@ -194,10 +225,10 @@ class Roster:
             return await self.informants.stages("", FOR_STATUS)
         return found
 
-    async def list_nodes(self, limit: int = WHOLE) -> PeerList:
+    async def list_nodes(self, limit: int = WHOLE, *, to_watch: bool = False) -> PeerList:
         """List the target nodes. If no known peer answers, raise Refused if all refuse this client, and otherwise NoPeers."""
-        self.revocations.refresh()
-        if found := await self.informants.stages("", limit, self._wanted()):
+        self._refresh_revocations(to_watch=to_watch)
+        if found := await self.informants.stages("", limit, self._wanted(), to_watch=to_watch):
             return found
         await self.revocations.explain_silence()
         self.require_peers()
@@ -217,10 +248,14 @@ class Roster:
     async def follow(self) -> SwarmListing:
         """List the nodes, or a sample of a large swarm, and ask them in later calls too, so that the list outlasts the seeds.
 
-        This mixes the peers of all models, so it is for a `Swarm` that selects no pipelines.
+        This mixes the peers of all models, so it is for a `Swarm` that selects no pipelines. Nothing is sent until the
+        list changes.
         """
-        found = await self.list_nodes(FOR_ROUTING)
+        if found := self._unchanged():
+            return self._listing(found)
+        found = await self.list_nodes(FOR_ROUTING, to_watch=True)
         if found:
+            self._start_watch(found)
             self.directory.update_from(found, asyncio.get_running_loop().time())
         return self._listing(found)
 

@@ -77,14 +77,14 @@ class Swarm:
     async def close(self) -> None:
         self.roster.is_closed = True
         self._chosen.clear()
-        await self.roster.revocations.close()
+        await self.roster.cancel_calls()
         await self.weights.fetcher.close()
         await self._channels.close()
 
     async def pause(self) -> None:
         """Close all connections, and open none until `resume` is called."""
         self._chosen.clear()
-        await self.roster.revocations.close()
+        await self.roster.cancel_calls()
         await self.weights.fetcher.pause()
         await self._channels.pause()
 
@@ -108,6 +108,7 @@ class Swarm:
         found = await self._select(model, wishes, patience)
         usable = [stage for stage in found.candidates if stage.peer not in self._excluded and not stage.channel.is_closed]
         pipeline = self.load.choose(found.pipeline, usable, wishes, reserved_tokens)
+        self._channels.keep_warm()
         self.roster.note_used([stage.peer for stage in pipeline])
         return pipeline
 

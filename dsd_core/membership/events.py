@@ -52,6 +52,14 @@ class Gossip:
 class Tick:
     """The next gossip round is due."""
 
+    is_connected: bool = False
+    """The connection to this peer's successor is up, and answers its pings."""
+
+
+@dataclass(frozen=True, slots=True)
+class RevocationsChanged:
+    """This peer has a later list of revocations, which each of its exchanges passes on."""
+
 
 @dataclass(frozen=True, slots=True)
 class Published:
@@ -114,7 +122,17 @@ class Expelled:
     peer: PeerId
 
 
-Event = Tick | Published | Introduced | GossipReceived | ExchangeSucceeded | ExchangeFailed | ProbeFinished | Expelled
+Event = (
+    Tick
+    | Published
+    | Introduced
+    | GossipReceived
+    | ExchangeSucceeded
+    | ExchangeFailed
+    | ProbeFinished
+    | Expelled
+    | RevocationsChanged
+)
 
 # -- actions -----------------------------------------------------------------------------------------------------------
 

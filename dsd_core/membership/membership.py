@@ -11,6 +11,10 @@ reshuffled on every pass, so that each is probed within a bounded time (SWIM, se
 A peer refutes a suspicion with a newer record (SWIM, section 4.2: the sequence number is the incarnation). Every member runs
 its own suspicion timer, so no message ever declares a peer dead.
 
+Without news a peer becomes calm, and skips its rounds. It keeps one connection, to its successor in the ring of sorted handles,
+whose pings prove liveness, and over which renewed records travel. News or a broken connection wakes it, and it then calls
+several peers at once, which wakes those in turn.
+
 A record expires by the receiver's clock, so skew does not matter, and is never accepted again.
 """
 
@@ -42,12 +46,14 @@ from dsd_core.membership.events import (
     Publish,
     Published,
     Reply,
+    RevocationsChanged,
     Sender,
     Tick,
 )
 from dsd_core.membership.host_quotas import Source
 from dsd_core.membership.ids import Handle, PeerId, handle_of
 from dsd_core.membership.record import PeerRecord, SignedRecord
+from dsd_core.membership.renewals import is_renewal
 from dsd_core.membership.table import Member, Table, is_move
 
 Draw = Callable[[int], int]
@@ -69,6 +75,12 @@ SLICE = 8
 """The number of records compared per round in addition to recent updates, so that missed updates are eventually repaired."""
 OUTSIDE_ROUNDS = 10
 """The number of rounds between attempts to reach a non-member: a seed, or a failed peer that may have returned."""
+AWAKE_ROUNDS = 30
+"""The number of rounds after the last news until a peer is calm. They repair missed updates, and measure round trips."""
+SUCCESSOR_ROUNDS = 25
+"""The most rounds between two exchanges with the successor. It is below AWAKE_ROUNDS, to connect a new one in time."""
+MAX_REFRESH_SECONDS = 21_600.0
+"""A quarter of the longest lifetime that peers accept."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,11 +88,12 @@ class MembershipConfig:
     """Gossip timing. The refresh interval grows with the swarm, because every record is sent to every member."""
 
     round_seconds: float = 1.0
-    refresh_rounds: int = 30
+    refresh_rounds: int = 60
+    """The rounds between two renewals of an unchanged record, for each member of the swarm."""
     swarm: bytes = b""
 
     def refresh_seconds(self, members: int) -> float:
-        return self.round_seconds * max(self.refresh_rounds, members)
+        return min(self.round_seconds * self.refresh_rounds * members, MAX_REFRESH_SECONDS)
 
     def ttl_seconds(self, members: int) -> int:
         """Return a record's lifetime: four refresh intervals, so that a late refresh does not expire it."""
@@ -105,7 +118,10 @@ class Membership:
         self._myself = myself
         self._me = handle_of(myself)
         self._draw = draw
-        self._rounds = 0
+        self._rounds = self._woken_in = self._successor_called_in = 0
+        self.is_calm = False
+        self.changes = 0
+        """How often the members, their records or the revocations have changed. Renewals do not count."""
         self._turn: list[Handle] = []
         """The peers still to contact before the next reshuffle, in reverse order."""
         self._cursor = 0
@@ -116,6 +132,12 @@ class Membership:
         self._outsiders: dict[PeerId, tuple[Address, ...]] = {}
         self._arriving: dict[Handle, float] = {}
         """The peers that gossip but have no record yet, each with the time of the last exchange. The latest is last."""
+
+    @property
+    def successor(self) -> PeerRecord | None:
+        """The member whose liveness this peer watches while it is calm."""
+        member = self.table.after(self._me)
+        return member.record if member else None
 
     def records(self, now: float) -> list[SignedRecord]:
         """Return the unexpired records of all members that are not suspected, including this peer.
@@ -137,9 +159,17 @@ class Membership:
         return any(at > recent and self.table.get(handle) is None for handle, at in self._arriving.items())
 
     def step(self, event: Event, now: float) -> list[Action]:
+        was_calm = self.is_calm
+        actions = self._dispatch(event, now)
+        return [*self._wake_others(), *actions] if was_calm and not self.is_calm else actions
+
+    def _dispatch(self, event: Event, now: float) -> list[Action]:
         match event:
-            case Tick():
-                return self._on_tick(now)
+            case Tick(is_connected):
+                return self._on_tick(is_connected, now)
+            case RevocationsChanged():
+                self._note_change()
+                return []
             case Published(signed):
                 return self._on_published(signed, now)
             case Introduced(peer, addresses):
@@ -155,16 +185,54 @@ class Membership:
             case Expelled(peer):
                 return self._on_expelled(peer)
 
+    # -- calm ----------------------------------------------------------------------------------------------------------
+
+    def _wake(self) -> None:
+        self.is_calm, self._woken_in = False, self._rounds
+
+    def _note_change(self) -> None:
+        self.changes += 1
+        self._wake()
+
+    def _wake_others(self) -> list[Action]:
+        """Calm peers ask for no news, so it is flooded: fast through random members, and to all through the successors."""
+        if (successor := self.successor) is None:
+            return []
+        others = [successor, *self._sample_members(PUSH_FANOUT, successor.handle)]
+        return [self._exchange(other.peer, other.addresses) for other in others]
+
+    def _pass_along(self, renewal: ForwardedRecord) -> list[Action]:
+        """Send a renewal one step round the ring, which takes no new connection."""
+        successor = self.successor
+        if successor is None or successor.peer == renewal.signed.record.peer:
+            return []
+        return [Exchange(successor.peer, successor.addresses, Gossip(records=(renewal,)))]
+
+    def _watch_successor(self, is_connected: bool) -> list[Action]:
+        """Become calm, or wake up because the successor's connection has broken."""
+        successor = self.successor
+        if self.is_calm and successor and not is_connected:
+            self._wake()
+            # The unanswered ping was the direct probe.
+            helpers = tuple(record.peer for record in self._sample_members(HELPERS, successor.handle))
+            return [ProbeThrough(helpers, successor.peer)] if helpers else []
+        is_settled = self.table.get(self._me) is not None and not self.table.suspected
+        self.is_calm = is_connected and is_settled and self._rounds - self._woken_in > AWAKE_ROUNDS
+        return []
+
     # -- rounds --------------------------------------------------------------------------------------------------------
 
-    def _on_tick(self, now: float) -> list[Action]:
+    def _on_tick(self, is_connected: bool, now: float) -> list[Action]:
         self._rounds += 1
-        actions: list[Action] = [*self._remove_overdue(now), *self._refresh(now)]
+        actions: list[Action] = [*self._remove_overdue(now), *self._refresh(now), *self._watch_successor(is_connected)]
         self._forget_old_news(now)
-        partner = self._next_in_turn()
+        if self._rounds - self._successor_called_in >= SUCCESSOR_ROUNDS:
+            partner = self.successor
+        else:
+            partner = None if self.is_calm else self._next_in_turn()
         if partner is not None:
             actions.append(self._exchange(partner.peer, partner.addresses))
-        if self._outsiders and (partner is None or self._rounds % OUTSIDE_ROUNDS == 0):
+        if self._outsiders and (self.successor is None or self._rounds % OUTSIDE_ROUNDS == 0):
             peer = list(self._outsiders)[self._draw(len(self._outsiders))]
             actions.append(self._exchange(peer, self._outsiders[peer]))
         return actions
@@ -182,9 +250,11 @@ class Membership:
 
     def _refresh(self, now: float) -> list[Action]:
         mine = self.table.get(self._me)
-        if mine is not None and now - mine.came_at < self.config.refresh_seconds(len(self.table)):
-            return []
-        return [self._publish(mine.sequence if mine else 0)]
+        if mine is None:
+            return [self._publish(0)]
+        # The record may date from when the swarm was smaller, and lifetimes were shorter.
+        interval = min(self.config.refresh_seconds(len(self.table)), mine.record.ttl_seconds / 4)
+        return [self._publish(mine.sequence)] if now - mine.came_at >= interval else []
 
     def _publish(self, above: int) -> Publish:
         return Publish(above, self.config.ttl_seconds(len(self.table) + 1))
@@ -199,6 +269,8 @@ class Membership:
         return None
 
     def _exchange(self, peer: PeerId, addresses: tuple[Address, ...]) -> Exchange:
+        if (successor := self.successor) and successor.peer == peer:
+            self._successor_called_in = self._rounds
         return Exchange(peer, addresses, Gossip(held=self._held(), suspected=self._suspected()))
 
     def _held(self) -> GossipDigest:
@@ -220,6 +292,8 @@ class Membership:
         """Store this peer's new record and push it to a few members without waiting for the next round."""
         passed = ForwardedRecord(signed, 0.0)
         self._admit(passed, None, now)
+        if self.is_calm:
+            return self._pass_along(passed)
         gossip = Gossip(records=(passed,))
         return [Exchange(other.peer, other.addresses, gossip) for other in self._sample_members(PUSH_FANOUT)]
 
@@ -290,11 +364,16 @@ class Membership:
             lost = self._admit(passed, source, now)
         except DsdError:  # Its source is over quota, or another exchange has updated the table since the check on arrival.
             return []
+        if self.is_calm:
+            return self._pass_along(passed)
         return [*lost, Found(record.peer)] if is_new else []
 
     def _admit(self, passed: ForwardedRecord, source: Source | None, now: float) -> list[Lost]:
         record = passed.signed.record
+        old, was_suspected = self.table.get(record.handle), record.handle in self.table.suspected
         evicted = self.table.admit(passed.signed, passed.age_seconds, now, source)
+        if old is None or was_suspected or old.is_expired(now) or not is_renewal(old.record, record):
+            self._note_change()
         self._news[record.handle] = now - passed.age_seconds
         self._outsiders.pop(record.peer, None)
         self.departures.note_record(passed.signed, now)
@@ -309,6 +388,7 @@ class Membership:
         mine = self.table.get(self._me)
         if mine is None or record.sequence <= mine.sequence:
             return []
+        self._wake()
         usurped = [KeyConflict(record.addresses)] if is_move(mine.record.addresses, record.addresses) else []
         return [*usurped, self._publish(record.sequence)]
 
@@ -351,12 +431,17 @@ class Membership:
 
     def _on_silence(self, handle: Handle, now: float) -> list[Action]:
         member = self.table.get(handle)
-        return self._suspect(handle, member.sequence, now) if member is not None else []
+        if member is None or handle in self.table.suspected:
+            return []
+        was_calm, actions = self.is_calm, self._suspect(handle, member.sequence, now)
+        return actions if was_calm else [*actions, *self._wake_others()]  # The others may be calm although this peer is not.
 
     def _suspect(self, handle: Handle, sequence: int, now: float) -> list[Action]:
         member = self.table.get(handle)
         if member is None or sequence != member.sequence:
             return []  # Already refuted, or about a record that we have not seen and so possibly fabricated.
+        if handle not in self.table.suspected:
+            self._note_change()
         if handle == self._me:
             return [self._publish(member.sequence)]
         self.table.suspected.setdefault(handle, now + self.config.suspicion_seconds(len(self.table)))
@@ -374,6 +459,7 @@ class Membership:
         record = member.record
         self.departures.note_silence(member)
         self.departures.note_removal(handle)
+        self._note_change()
         self._news.pop(handle, None)
         self._add_outsider(record.peer, record.addresses)
         return Lost(record.peer, is_dead)

@@ -1,6 +1,6 @@
 """The membership table: the current record of each peer, and tombstones for removed peers."""
 
-from bisect import bisect_left, insort
+from bisect import bisect_left, bisect_right, insort
 from collections.abc import ItemsView, Iterable, Iterator
 from dataclasses import dataclass
 
@@ -152,6 +152,11 @@ class Table:
         first = self._order[start] if start else Handle(b"")
         end = self._order[start + count] if start + count < len(self._order) else Handle(b"")
         return first, end, found
+
+    def after(self, handle: Handle) -> Member | None:
+        """Return the next other member in the ring of sorted handles, if there is one."""
+        following = self._order[bisect_right(self._order, handle) % len(self._order)] if self._order else handle
+        return None if following == handle else self._members[following]
 
     def between(self, first: Handle, end: Handle) -> list[Handle]:
         stop = bisect_left(self._order, end) if end else len(self._order)

@@ -62,6 +62,14 @@ CLIENT_OPTIONS: Options = [
     ("grpc.keepalive_permit_without_calls", 1),
 ]
 
+SUCCESSOR_OPTIONS: Options = [
+    *CLIENT_OPTIONS,
+    # A calm swarm notices a dead machine by these pings, which are also most of its traffic: 276 bytes each.
+    ("grpc.keepalive_time_ms", 3_000),
+    ("grpc.keepalive_timeout_ms", 3_000),
+    ("grpc.http2.ping_timeout_ms", 3_000),
+]
+
 # A sender queues megabytes of hidden states in its socket, and pings wait behind them while a slow uplink or relay drains it.
 # The client still notices a dead stage or relay in seconds, and so does a relayed node, by its registration.
 _BEHIND_HIDDEN_STATES: Options = [("grpc.http2.ping_timeout_ms", 40_000)]

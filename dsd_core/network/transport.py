@@ -15,7 +15,14 @@ from dsd_core.membership.ids import PeerId, peer_id_of
 from dsd_core.network.access.control import AccessControl, Right
 from dsd_core.network.access.invitation import Invitation
 from dsd_core.network.access.swarm_secret import ProofInEachCall, membership_proof
-from dsd_core.network.channels import CLIENT_OPTIONS, GOSSIP_OPTIONS, RELAYED_GOSSIP_OPTIONS, STAGE_OPTIONS, Options
+from dsd_core.network.channels import (
+    CLIENT_OPTIONS,
+    GOSSIP_OPTIONS,
+    RELAYED_GOSSIP_OPTIONS,
+    STAGE_OPTIONS,
+    SUCCESSOR_OPTIONS,
+    Options,
+)
 from dsd_core.network.identity import Identity
 from dsd_core.network.links.link_table import LinkTable
 from dsd_core.network.links.paths import RelayAddress
@@ -88,6 +95,10 @@ class Secure:
     def for_gossip(self) -> "Secure":
         """Return a transport with the same identity that uses the gossip channel options."""
         return Secure(self.identity, self._known, None, GOSSIP_OPTIONS, RELAYED_GOSSIP_OPTIONS, self.links, self.access)
+
+    def for_successor(self) -> "Secure":
+        """Return a transport with the same identity for the one gossip connection that stays open and is pinged."""
+        return Secure(self.identity, self._known, None, SUCCESSOR_OPTIONS, links=self.links, access=self.access)
 
     def for_stage(self) -> "Secure":
         """Return a transport with the same identity whose channels may carry hidden states over a slow link."""

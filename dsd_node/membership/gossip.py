@@ -31,6 +31,7 @@ from dsd_core.membership.events import (
     Publish,
     Published,
     Reply,
+    RevocationsChanged,
     Sender,
     Tick,
 )
@@ -39,6 +40,7 @@ from dsd_core.membership.membership import Membership, MembershipConfig
 from dsd_core.membership.orders import SwitchInfo
 from dsd_core.membership.record import Holding, MachineInfo, PeerRecord, SharingInfo, SignedRecord, State
 from dsd_core.membership.releases import describe_member
+from dsd_core.membership.renewals import has_new_round_trips, is_renewal
 from dsd_core.network.access.exchange import exchange_revocations
 from dsd_core.network.access.signed_record import require_signature, sign
 from dsd_core.network.links.paths import paths_of
@@ -53,6 +55,7 @@ from dsd_core.wire.gossip import request_to_wire, response_from_wire
 from dsd_core.wire.records import MAX_ROUND_TRIPS
 from dsd_core.wire.v1 import peer_pb2
 from dsd_node.membership.endpoints import Endpoints
+from dsd_node.membership.list_version import ListVersion
 from dsd_node.membership.own_links import OwnLinks
 from dsd_node.membership.own_record import OwnRecord
 from dsd_node.membership.reached_addresses import ReachedAddresses
@@ -64,6 +67,8 @@ MAX_TASKS = 64
 calls."""
 CALL_ROUNDS = 3.0
 """The timeout of a gossip RPC, in gossip rounds."""
+REVIEW_ROUNDS = 4
+"""The interval at which changed measurements are published. A larger swarm takes one round for each member."""
 
 
 class Gossiper:
@@ -80,6 +85,9 @@ class Gossiper:
         self._switch: SwitchInfo | None = None
         self._sequence = 0
         self._channels = SharedChannels(transport.for_gossip(), punches=False)
+        self._to_successor = SharedChannels(transport.for_successor(), punches=False)
+        self._reviewed_at = 0.0
+        self.list_version = ListVersion()
         self._round_trips = RoundTrips[Handle]()
         self._reached = ReachedAddresses()
         self.links = OwnLinks(transport.links)
@@ -129,6 +137,11 @@ class Gossiper:
         """Whether a peer is starting that has no record yet."""
         return self._membership.has_arrivals(_now())
 
+    @property
+    def is_calm(self) -> bool:
+        """Whether the swarm has lately had no request, no failure and no other news."""
+        return self._membership.is_calm
+
     def addresses_of(self, record: PeerRecord) -> tuple[Address, ...]:
         """Return the addresses in a member's record, followed by the one that reaches it if the record lacks that."""
         return self._reached.of(record.peer, record.addresses)
@@ -177,13 +190,14 @@ class Gossiper:
         """Run gossip rounds until cancelled, and then close all channels."""
         try:
             while True:
-                self._expel_revoked()
-                self._handle(Tick())
-                own = self._membership.table.get(handle_of(self._transport.peer_id))
-                if own is not None and own.record.sharing != self.sharing(own.record.holding):
+                self.expel_revoked()
+                successor = self._membership.successor
+                self._handle(Tick(is_connected=successor is not None and self._to_successor.reaches(successor.peer)))
+                if await self.links.refresh() or self._is_outdated():
                     self._republish()
-                if await self.links.refresh():
-                    self._republish()
+                await self._to_successor.disconnect_idle(self._call_seconds, but=successor.peer if successor else None)
+                if self.is_calm:
+                    await self._channels.disconnect_idle(self._call_seconds)
                 await asyncio.sleep(self._config.round_seconds)
         finally:
             await self._close()
@@ -193,6 +207,7 @@ class Gossiper:
         *actions, reply = self._membership.step(GossipReceived(await self._verified(gossip), sender), _now())
         for action in actions:
             self._perform(action)
+        self.list_version.update(self._membership.changes)
         assert isinstance(reply, Reply)
         return reply.gossip
 
@@ -207,7 +222,21 @@ class Gossiper:
             return False
         return True
 
-    def _expel_revoked(self) -> None:
+    def _is_outdated(self) -> bool:
+        """Return whether this node's record should be published again, because of a change that nobody announces."""
+        own = self._membership.table.get(handle_of(self._transport.peer_id))
+        if own is None or self._own_record is None:
+            return False
+        old = own.record
+        if old.sharing != self.sharing(old.holding):
+            return True
+        if _now() - self._reviewed_at < self._config.round_seconds * max(REVIEW_ROUNDS, len(self._membership.table)):
+            return False
+        self._reviewed_at, new = _now(), self._record(self._own_record(), old.ttl_seconds)
+        return not is_renewal(old, new) or (not self.is_calm and has_new_round_trips(old, new))
+
+    def expel_revoked(self) -> None:
+        """Remove the members that a new list of revocations excludes, and spread that list."""
         if self._enforced_sequence == self.access.revocations.sequence:
             return
         self._enforced_sequence = self.access.revocations.sequence
@@ -215,12 +244,25 @@ class Gossiper:
             if record.peer != self._transport.peer_id and not self.access.admits_node(record):
                 self.expelled.add(record.peer)
                 self._handle(Expelled(record.peer))
+                self._start(self._tell_expelled(record))
+        self._handle(RevocationsChanged())
+
+    async def _tell_expelled(self, record: PeerRecord) -> None:
+        """Send the revocations to a former member. While it is calm, it makes no call whose refusal would tell it."""
+        channels = SharedChannels(self._transport.for_gossip(), punches=False)
+        paths = paths_of(self.addresses_of(record), record.relays)
+        try:
+            with suppress(DsdError):
+                await self._exchange_revocations(await channels.shortest(paths, record.peer, self._call_seconds))
+        finally:
+            await channels.close()
 
     # -- actions of the state machine ----------------------------------------------------------------------------------
 
     def _handle(self, event: Event) -> None:
         for action in self._membership.step(event, _now()):
             self._perform(action)
+        self.list_version.update(self._membership.changes)
 
     def _perform(self, action: Action) -> None:
         match action:
@@ -335,9 +377,13 @@ class Gossiper:
         member = self._membership.table.get(handle)
         return member.record.relays if member else ()
 
+    def _pool(self, peer: PeerId) -> SharedChannels:
+        successor = self._membership.successor
+        return self._to_successor if successor and successor.peer == peer else self._channels
+
     async def _channel(self, peer: PeerId, addresses: tuple[Address, ...], seconds: float) -> SharedChannel:
         paths = paths_of((*addresses, *self._reached.of(peer, self._advertised(peer))), self._relays_of(handle_of(peer)))
-        return await self._channels.shortest(paths, peer, seconds)
+        return await self._pool(peer).shortest(paths, peer, seconds)
 
     async def _call(self, peer: PeerId, addresses: tuple[Address, ...], gossip: Gossip) -> Gossip:
         """Exchange gossip over the shortest path, and measure its round-trip time. Raises DsdError."""
@@ -350,7 +396,7 @@ class Gossiper:
             return await self._call_on(shared, peer, gossip, self._call_seconds / 2)
         except (PeerLost, TimedOut):
             self._transport.links.doubt(peer, shared.address)
-            await self._channels.hang_up(peer, (shared.address,))
+            await self._pool(peer).hang_up(peer, (shared.address,))
         shared = await self._channel(peer, addresses, max(0.0, deadline - _now()))
         return await self._call_on(shared, peer, gossip, max(0.0, deadline - _now()))
 
@@ -376,6 +422,7 @@ class Gossiper:
     async def _exchange_revocations(self, shared: SharedChannel) -> None:
         with suppress(DsdError), shared as channel:  # A later round tries again.
             await exchange_revocations(channel, self.access)
+        self.expel_revoked()
 
     async def _verified(self, gossip: Gossip) -> Gossip:
         """Return `gossip` with only its new, valid records. Raises ProtocolError for a bad signature.
@@ -412,11 +459,14 @@ class Gossiper:
         self._round_trips.forget(handle_of(peer))
         self.links.forget(handle_of(peer))
         await self._channels.hang_up(peer)
+        await self._to_successor.hang_up(peer)
 
     async def _close(self) -> None:
         self._is_closed = True
+        self.list_version.close()
         await cancel_all(self._tasks)
         await self._channels.close()
+        await self._to_successor.close()
 
 
 def _now() -> float:

@@ -28,6 +28,7 @@ Context: TypeAlias = Any
 """The gRPC servicer context, whose type parameters differ between methods."""
 
 MAX_PORT = 65535
+MAX_WAIT_SECONDS = 120
 MAX_SAMPLED_ABSENT = 2
 """How many suspected and how many departed peers a sample lists. In a large swarm they explain no outage."""
 
@@ -50,7 +51,9 @@ class PeerService(peer_pb2_grpc.PeerServiceServicer):
     async def ExchangeRevocations(
         self, request: peer_pb2.ExchangeRevocationsRequest, context: Context
     ) -> peer_pb2.ExchangeRevocationsResponse:
-        return await answer_exchange(request, self._gossiper.access)
+        response = await answer_exchange(request, self._gossiper.access)
+        self._gossiper.expel_revoked()
+        return response
 
     async def ReportAudit(self, request: peer_pb2.ReportAuditRequest, context: Context) -> peer_pb2.ReportAuditResponse:
         self._audit_reports.note(request, caller(context), dict(context.invocation_metadata() or ()), time.monotonic())
@@ -64,7 +67,7 @@ class PeerService(peer_pb2_grpc.PeerServiceServicer):
         return peer_pb2.ProbeResponse(alive=await self._gossiper.is_alive(peer))
 
     async def ListPeers(self, request: peer_pb2.ListPeersRequest, context: Context) -> peer_pb2.ListPeersResponse:
-        alive, key = self._gossiper.records, caller(context)
+        alive, key, version = self._gossiper.records, caller(context), self._gossiper.list_version.number
         holders = [signed for signed in alive if _is_listed(signed, request)]
         listed = await asyncio.to_thread(_sample, holders, request, key) if len(holders) > WHOLE_LIST else holders
         suspected = [signed for signed in self._gossiper.suspected if _is_listed(signed, request)]
@@ -80,7 +83,13 @@ class PeerService(peer_pb2_grpc.PeerServiceServicer):
             relays=[signed_to_wire(signed, 0.0) for signed in relays],
             departed=[signed_to_wire(last.signed, last.age_seconds) for last in departed],
             omitted=len(holders) - len(listed),
+            version=version,
+            revocations_sequence=self._gossiper.access.revocations.sequence,
         )
+
+    async def AwaitChange(self, request: peer_pb2.AwaitChangeRequest, context: Context) -> peer_pb2.AwaitChangeResponse:
+        seconds = min(request.seconds, MAX_WAIT_SECONDS)
+        return peer_pb2.AwaitChangeResponse(version=await self._gossiper.list_version.wait_for_other(request.version, seconds))
 
     async def DialBack(self, request: peer_pb2.DialBackRequest, context: Context) -> peer_pb2.DialBackResponse:
         if request.port > MAX_PORT:

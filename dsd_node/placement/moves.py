@@ -14,7 +14,6 @@ from typing import Protocol
 
 from dsd_core.errors import DsdError
 from dsd_core.pipelines.partition.rebalancing import Decision
-from dsd_core.pipelines.partition.splits import MAX_SEARCHED
 from dsd_core.pipelines.switch.switching import followers_to_move
 from dsd_core.tasks import first_of
 from dsd_node.membership.own_record import OwnRecord
@@ -29,8 +28,6 @@ log = logging.getLogger(__name__)
 
 WITHDRAWN_ROUNDS = 600.0
 """How long a node keeps its layers after it has failed to download or to load others."""
-REPUBLISH_ROUNDS = 4.0
-"""The interval between records in a small swarm. Round-trip times that were measured during a load must not stand for long."""
 NEIGHBOUR_ROUNDS = 45.0
 """The longest that a node that has moved keeps clients waiting for its neighbours to follow."""
 MAX_STEP_ROUNDS = 5.0
@@ -73,7 +70,7 @@ class Mover:
         self._claim = claim
         self._orders = orders
         self._quiet_rounds = quiet_rounds
-        self._switched_at = self._published_at = self._changed_model_at = -math.inf
+        self._switched_at = self._changed_model_at = -math.inf
         self._decided_at = self._awake_rounds = 0.0
         self._forget_plan()
 
@@ -169,9 +166,6 @@ class Mover:
         is_withdrawn = self._rounds() < self._withdrawn_until
         self._choice.advertise(reach=b"" if is_withdrawn else self._reach)
         members = await asyncio.to_thread(self.plan.members, self._choice.all_records)
-        if 1 < len(members) <= MAX_SEARCHED and self._rounds() - self._published_at >= REPUBLISH_ROUNDS:
-            self._published_at = self._rounds()
-            self._choice.republish()
         if not any(member.peer == self._choice.peer for member in members) or self._awaits_followers():
             return Decision()
         self._awake_rounds += min(self._rounds() - self._decided_at, MAX_STEP_ROUNDS)

@@ -3,7 +3,7 @@
 import asyncio
 import logging
 import random
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from ipaddress import ip_address
@@ -59,6 +59,8 @@ class DialBackClient:
     def __init__(self, transport: Secure, peers: Callable[[], Iterable[tuple[Address, PeerId | None]]]) -> None:
         self._transport = transport
         self._peers = peers
+        self._answered: deque[Address] = deque(maxlen=MAX_PEERS_ASKED)
+        """The addresses whose last call succeeded. Trying them out first would cost a further handshake in every test."""
 
     async def test(self, port: int) -> Report | None:
         """Return the peers' consensus on `port`, or None if none answers. Raises OutOfCapacity if those that do are busy."""
@@ -92,6 +94,7 @@ class DialBackClient:
             log.debug("no dial-back from %s: %s", address, error)
             return None
         log.debug("%s %s this node at %s", address, "reached" if response.reached else "did not reach", seen)
+        self._answered.append(address)
         return Report(seen.host, response.reached)
 
     async def _choose(self, addresses: Paths, peer: PeerId) -> Address:
@@ -100,6 +103,9 @@ class DialBackClient:
         The peer dials our source address. IPv4 is preferred: it is the one that routers map, and that most peers can use.
         """
         resolved = [Address(host, address.port) for address in addresses for host in await resolve(address)]
+        if resolved and resolved[0].is_ipv4 and resolved[0] in self._answered:
+            self._answered.remove(resolved[0])
+            return resolved[0]
         if len(resolved) == 1:
             return resolved[0]
         for is_ipv4 in (True, False):

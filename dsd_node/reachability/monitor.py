@@ -77,6 +77,7 @@ class ReachabilityMonitor:
             relayed_server or self._bound,
             self._relay_candidates,
             self._publish,
+            lambda: membership.gossiper.is_calm,
         )
         self._relaying = TaskSet()
         self._path = Reachability.UNTESTED

@@ -38,6 +38,8 @@ FIRST_RETRY_SECONDS, MAX_RETRY_SECONDS = 0.5, 30.0
 """The range of the exponential backoff for a relay that failed."""
 CHECK_SECONDS = 20.0
 """The interval at which a node dials itself through each relay. A relay may keep the registration but not forward."""
+CALM_CHECK_SECONDS = 600.0
+"""The same in a calm swarm, where each check's handshake would outweigh the gossip. A failed call ends the calm."""
 MAX_PUNCHED, MAX_PUNCHED_PER_HOST = 256, 64
 """Limits on direct connections from callers. A stage before this one takes nine, and a client two."""
 
@@ -54,12 +56,14 @@ class RelayClient:
         local: Address,
         candidates: Callable[[], Iterable[PeerRecord]],
         on_change: Callable[[], None],
+        is_calm: Callable[[], bool] = lambda: False,
     ) -> None:
         self._transport = transport
         self._swarm = swarm
         self._local = local
         self._candidates = candidates
         self._on_change = on_change
+        self._is_calm = is_calm
         self._forwarder = Forwarder(Bandwidth())
         self._punched = TaskSet()
         """The direct connections to callers, which outlive the relay that introduced them."""
@@ -190,7 +194,10 @@ class RelayClient:
                 log.info("reachable through the relay at %s", public)
                 self._working[peer] = public, round_trip
                 self._on_change()
-            await asyncio.sleep(CHECK_SECONDS)
+            for _ in range(int(CALM_CHECK_SECONDS / CHECK_SECONDS)):
+                await asyncio.sleep(CHECK_SECONDS)
+                if not self._is_calm():
+                    break
         raise PeerLost(f"the relay at {relay} does not forward connections", "check that its firewall lets that port through")
 
     async def _reaches_itself(self, relay: Address) -> bool:

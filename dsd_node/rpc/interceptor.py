@@ -82,7 +82,8 @@ class Admission(grpc.aio.ServerInterceptor):
         inner = handler.unary_unary or handler.unary_stream or handler.stream_unary or handler.stream_stream
         parse, serialize = self._parser(handler.request_deserializer), self._serializer(handler.response_serializer)
 
-        streams = handler.request_streaming or handler.response_streaming
+        # A long poll counts as a stream, so that waiting clients cannot use up the quota that gossip needs.
+        streams = handler.request_streaming or handler.response_streaming or method.endswith("/AwaitChange")
 
         # Unary requests are parsed here, because gRPC would parse them before authentication and log every failure.
         def parsed(request: Any) -> Any:

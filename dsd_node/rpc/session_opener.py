@@ -96,6 +96,7 @@ class SessionOpener:
         opening.is_dialling = True
         channel = await self._channels.shortest(*next_stage)
         opening.is_dialling = False
+        channel.is_warm = True
         opening.downstream = Downstream(next_stage[0][0], channel, session_id, self._uplink.to(channel, *next_stage))
         undo.callback(opening.downstream.close)
 

@@ -37,7 +37,8 @@ CALL_SECONDS = 10.0
 POLL_SECONDS = 0.25
 """The interval between checks for a link that is due. One link is measured at a time, since they share the uplink."""
 USED_REFRESH_SECONDS, REFRESH_SECONDS = 300.0, 3600.0
-"""The interval between measurements of a link that has carried a session since the last one, and of any other link."""
+"""The interval between measurements of a link that has carried a session since the last one, and of any other link.
+A stage without sessions repeats none, since each takes megabytes."""
 FALLEN_SHARE, FALLEN_REFRESH_SECONDS = 0.5, 15.0
 """The interval once frames have shown less than this share of the last measurement. The cause may have been a busy processor,
 and the smaller frames that follow may never fill the link again to correct the figure."""
@@ -56,7 +57,7 @@ class _Link:
     interrupted_at: float = -math.inf
     bandwidth: float | None = None
 
-    def is_due(self, now: float, current: float | None, *, is_idle: bool) -> bool:
+    def is_due(self, now: float, current: float | None, *, is_idle: bool, busy_at: float) -> bool:
         """Return whether to probe. `current` is the bytes per second that the link last showed, in a probe or with frames."""
         if not is_idle and (self.bandwidth is not None or now - self.known_since < MAX_BUSY_SECONDS):
             return False
@@ -64,8 +65,9 @@ class _Link:
             return False
         if current and self.bandwidth and current < FALLEN_SHARE * self.bandwidth and self.used_at > self.probed_at:
             return now - self.probed_at >= FALLEN_REFRESH_SECONDS
-        is_wanted = self.used_at > self.probed_at or self.bandwidth is None
-        return now - self.probed_at >= (USED_REFRESH_SECONDS if is_wanted else REFRESH_SECONDS)
+        if self.used_at > self.probed_at or self.bandwidth is None:
+            return now - self.probed_at >= USED_REFRESH_SECONDS
+        return busy_at > self.probed_at and now - self.probed_at >= REFRESH_SECONDS
 
 
 class BandwidthMeter:
@@ -95,13 +97,17 @@ class BandwidthMeter:
 
     async def run(self, successors: Callable[[], Mapping[PeerId, Paths]], is_idle: Callable[[], bool]) -> None:
         """Measure the links of sessions, and those to the swarm's `successors` of this stage, until cancelled."""
+        busy_at = -math.inf
         while True:
             await asyncio.sleep(POLL_SECONDS)
             now = time.monotonic()
             self._follow(successors(), now)
             rates, idle = self.bandwidths, is_idle()
-            if due := [(peer, link) for peer, link in self._links.items() if link.is_due(now, rates.get(peer), is_idle=idle)]:
-                await self._probe(*due[0], is_idle)
+            busy_at = busy_at if idle else now
+            for peer, link in self._links.items():
+                if link.is_due(now, rates.get(peer), is_idle=idle, busy_at=busy_at):
+                    await self._probe(peer, link, is_idle)
+                    break
 
     def _follow(self, successors: Mapping[PeerId, Paths], now: float) -> None:
         for peer, link in list(self._links.items()):

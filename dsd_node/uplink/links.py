@@ -94,7 +94,7 @@ class Uplink:
     async def probe(self, paths: Paths, peer: PeerId) -> float | None:
         """Return the bytes per second that padding reaches on a striped link, or None for any other. Raises a DsdError.
 
-        Padding counts as a prompt, so it delays no drafts. Unless they are relayed, the connections stay open for a session.
+        Padding counts as a prompt, so it delays no drafts.
         """
         shared = await self._channels.shortest(paths, peer, is_patient=True)
         stage = self.to(shared, paths, peer)

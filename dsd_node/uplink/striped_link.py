@@ -54,8 +54,8 @@ class StripedLink:
         self._running: asyncio.Task[None] | None = None
         self._tick: asyncio.TimerHandle | None = None
         self._heard_at = time.perf_counter()
-        self._lingers = not shared.is_relayed
-        """Whether unused connections stay open. Those of every node's probes to every other would exhaust a relay."""
+        self._lingers = False
+        """Whether unused connections stay open. They do after a session, but those of probes would exhaust a relay."""
 
     def open_flow(self, session_id: bytes) -> Flow:
         """Return a new flow, which the caller must pass to `close_flow`."""
@@ -142,6 +142,7 @@ class StripedLink:
                     with suppress(TimeoutError):
                         async with asyncio.timeout(LINGER_SECONDS if self._lingers else 0):
                             await self._until(has_flows=True)
+                self._lingers = False
             finally:
                 await asyncio.gather(*(channel.close() for channel in own))
 

@@ -47,7 +47,7 @@ class HomeReport:
         served = self._gateway.router.default
         client, shape = served.client, served.client.target.shape
         with served.in_use():
-            listing = await client.listing()
+            listing = await client.listing(follow=True)
             outage = describe_outage(shape, listing.records, listing.departed)
             is_ready = listing.is_ready(shape) and outage is None
             layout = shape, is_ready, sorted(map(_place_of, listing.records))

@@ -14,7 +14,7 @@ from dsd_core.membership.ids import PeerId
 from dsd_core.network.links.paths import HEAD_START_SECONDS, Paths, RelayAddress, paths_of, race
 from dsd_core.network.punching.punched_path import PunchedPath
 from dsd_core.network.transport import Transport
-from dsd_core.tasks import cancel_all
+from dsd_core.tasks import TaskSet, cancel_all
 
 MAX_CHANNELS = 256
 """Maximum open channels. Clients and gossip records decide which peers are dialled, so the pool needs a bound."""
@@ -26,6 +26,9 @@ KNOWN_HOLE_SECONDS = 1.5
 """The same for a peer that punching has reached before. An introduction and the handshakes take eight round trips."""
 MAX_PUNCHED_PEERS = 32
 """The maximum number of peers with a punched path. Each takes two file descriptors, and three more for each connection."""
+IDLE_SECONDS, WARM_SECONDS = 20.0, 300.0
+"""How long a connection stays open without calls, since its pings cost 140 bytes per second; and how long after a session,
+whose next turn should not wait for handshakes."""
 
 
 class SharedChannel:
@@ -36,6 +39,8 @@ class SharedChannel:
         self._channel: grpc.aio.Channel | None = channel
         """The gRPC channel, or None once closed, so that a stale reference cannot keep gRPC from shutting down."""
         self._users = 0
+        self.is_warm = False
+        self.used_at = time.monotonic()
 
     @property
     def address(self) -> Address:
@@ -58,6 +63,11 @@ class SharedChannel:
         return self._channel is not None and self._channel.get_state() is grpc.ChannelConnectivity.READY
 
     @property
+    def is_silent(self) -> bool:
+        """Whether it neither has a connection nor tries to get one."""
+        return self._channel is None or self.is_closed or self._channel.get_state() is grpc.ChannelConnectivity.IDLE
+
+    @property
     def is_backing_off(self) -> bool:
         return self._channel is not None and self._channel.get_state() is grpc.ChannelConnectivity.TRANSIENT_FAILURE
 
@@ -66,7 +76,7 @@ class SharedChannel:
         return isinstance(self._address, RelayAddress)
 
     async def adopt(self, channel: grpc.aio.Channel) -> None:
-        """Take over a connected `channel` to the same peer, or close it if the present one is in use."""
+        """Take over another `channel` to the same peer, or close it if the present one is in use."""
         if self._channel is not None and not self.is_used:
             channel, self._channel = self._channel, channel
         await channel.close()
@@ -82,6 +92,7 @@ class SharedChannel:
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         self._users -= 1
+        self.used_at = time.monotonic()
 
     async def close(self) -> None:
         channel, self._channel = self._channel, None
@@ -96,7 +107,11 @@ class SharedChannels:
     """
 
     def __init__(self, transport: Transport, *, punches: bool = True) -> None:
-        """Create an empty pool. One for gossip neither `punches` holes nor spreads its few bytes over relays."""
+        """Create an empty pool. One for gossip neither `punches` holes nor spreads its few bytes over relays.
+
+        Its owner also decides when to call `disconnect_idle`, which any other pool does by itself.
+        """
+        self._sweeping = TaskSet()
         self._transport = transport
         self._punches = punches
         self._punched: dict[PeerId, PunchedPath] = {}
@@ -122,8 +137,34 @@ class SharedChannels:
         while key not in self._shared and len(self._shared) >= MAX_CHANNELS:
             await self._take_unused().close()
         shared = self._shared.pop(key, None) or SharedChannel(address, self._transport.channel(address, peer))
-        self._shared[key] = shared
+        self._shared[key], shared.used_at = shared, time.monotonic()
+        if self._punches and not self._sweeping:
+            self._sweeping.start(self._sweep())
         return shared
+
+    def reaches(self, peer: PeerId) -> bool:
+        return any(shared.is_connected for (_, other), shared in self._shared.items() if other == peer)
+
+    def keep_warm(self) -> None:
+        """Note that a session begins. The present connections then stay open for WARM_SECONDS after their last call."""
+        for shared in self._shared.values():
+            shared.is_warm = True
+
+    async def disconnect_idle(self, seconds: float, but: PeerId | None = None) -> None:
+        """End the connections that have had no call for `seconds`. Their channels connect again when they are used."""
+        for (address, peer), shared in list(self._shared.items()):
+            is_due = time.monotonic() - shared.used_at >= (WARM_SECONDS if shared.is_warm else seconds)
+            if is_due and peer != but and not shared.is_used:
+                shared.is_warm = False
+                if not shared.is_silent:
+                    await shared.adopt(self._transport.channel(address, peer))
+
+    async def _sweep(self) -> None:
+        while True:
+            await asyncio.sleep(IDLE_SECONDS / 4)
+            await self.disconnect_idle(IDLE_SECONDS)
+            if all(shared.is_silent for shared in self._shared.values()):
+                return
 
     async def shortest(
         self, paths: Paths, peer: PeerId, seconds: float | None = None, *, is_patient: bool = False
@@ -285,7 +326,7 @@ class SharedChannels:
 
     async def close(self) -> None:
         """Close all channels, including those in use."""
-        await cancel_all(list(self._races.values()))
+        await cancel_all([*self._races.values(), *self._sweeping])
         await asyncio.gather(*(shared.close() for shared in self._shared.values()))
         punched, self._punched = self._punched, {}
         await asyncio.gather(*(path.close() for path in punched.values()))

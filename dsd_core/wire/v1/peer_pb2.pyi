@@ -898,8 +898,14 @@ class ListPeersResponse(google.protobuf.message.Message):
     RELAYS_FIELD_NUMBER: builtins.int
     DEPARTED_FIELD_NUMBER: builtins.int
     OMITTED_FIELD_NUMBER: builtins.int
+    VERSION_FIELD_NUMBER: builtins.int
+    REVOCATIONS_SEQUENCE_FIELD_NUMBER: builtins.int
     omitted: builtins.int
     """How many matching live peers `records` leaves out."""
+    version: builtins.int
+    """For AwaitChange, which peers that send no version lack."""
+    revocations_sequence: builtins.int
+    """See ExchangeResponse."""
     @property
     def records(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___SignedRecord]: ...
     @property
@@ -924,10 +930,48 @@ class ListPeersResponse(google.protobuf.message.Message):
         relays: collections.abc.Iterable[global___SignedRecord] | None = ...,
         departed: collections.abc.Iterable[global___SignedRecord] | None = ...,
         omitted: builtins.int = ...,
+        version: builtins.int = ...,
+        revocations_sequence: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["departed", b"departed", "omitted", b"omitted", "records", b"records", "relays", b"relays", "suspected", b"suspected"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["departed", b"departed", "omitted", b"omitted", "records", b"records", "relays", b"relays", "revocations_sequence", b"revocations_sequence", "suspected", b"suspected", "version", b"version"]) -> None: ...
 
 global___ListPeersResponse = ListPeersResponse
+
+@typing.final
+class AwaitChangeRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    VERSION_FIELD_NUMBER: builtins.int
+    SECONDS_FIELD_NUMBER: builtins.int
+    version: builtins.int
+    """From this peer's ListPeersResponse."""
+    seconds: builtins.int
+    """The longest wait. The peer may shorten it."""
+    def __init__(
+        self,
+        *,
+        version: builtins.int = ...,
+        seconds: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["seconds", b"seconds", "version", b"version"]) -> None: ...
+
+global___AwaitChangeRequest = AwaitChangeRequest
+
+@typing.final
+class AwaitChangeResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    VERSION_FIELD_NUMBER: builtins.int
+    version: builtins.int
+    """The same as in the request if nothing has changed."""
+    def __init__(
+        self,
+        *,
+        version: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["version", b"version"]) -> None: ...
+
+global___AwaitChangeResponse = AwaitChangeResponse
 
 @typing.final
 class DialBackRequest(google.protobuf.message.Message):

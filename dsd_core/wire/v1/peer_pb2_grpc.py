@@ -49,6 +49,11 @@ class PeerServiceStub(object):
                 request_serializer=dsd__core_dot_wire_dot_v1_dot_peer__pb2.ListPeersRequest.SerializeToString,
                 response_deserializer=dsd__core_dot_wire_dot_v1_dot_peer__pb2.ListPeersResponse.FromString,
                 _registered_method=True)
+        self.AwaitChange = channel.unary_unary(
+                '/dsd.v1.PeerService/AwaitChange',
+                request_serializer=dsd__core_dot_wire_dot_v1_dot_peer__pb2.AwaitChangeRequest.SerializeToString,
+                response_deserializer=dsd__core_dot_wire_dot_v1_dot_peer__pb2.AwaitChangeResponse.FromString,
+                _registered_method=True)
         self.DialBack = channel.unary_unary(
                 '/dsd.v1.PeerService/DialBack',
                 request_serializer=dsd__core_dot_wire_dot_v1_dot_peer__pb2.DialBackRequest.SerializeToString,
@@ -85,6 +90,13 @@ class PeerServiceServicer(object):
 
     def ListPeers(self, request, context):
         """The records that this peer holds, for clients, which do not gossip.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def AwaitChange(self, request, context):
+        """Returns when this peer's list or its revocations have changed. The renewal of a record is no change.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -128,6 +140,11 @@ def add_PeerServiceServicer_to_server(servicer, server):
                     servicer.ListPeers,
                     request_deserializer=dsd__core_dot_wire_dot_v1_dot_peer__pb2.ListPeersRequest.FromString,
                     response_serializer=dsd__core_dot_wire_dot_v1_dot_peer__pb2.ListPeersResponse.SerializeToString,
+            ),
+            'AwaitChange': grpc.unary_unary_rpc_method_handler(
+                    servicer.AwaitChange,
+                    request_deserializer=dsd__core_dot_wire_dot_v1_dot_peer__pb2.AwaitChangeRequest.FromString,
+                    response_serializer=dsd__core_dot_wire_dot_v1_dot_peer__pb2.AwaitChangeResponse.SerializeToString,
             ),
             'DialBack': grpc.unary_unary_rpc_method_handler(
                     servicer.DialBack,
@@ -226,6 +243,33 @@ class PeerService(object):
             '/dsd.v1.PeerService/ListPeers',
             dsd__core_dot_wire_dot_v1_dot_peer__pb2.ListPeersRequest.SerializeToString,
             dsd__core_dot_wire_dot_v1_dot_peer__pb2.ListPeersResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def AwaitChange(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/dsd.v1.PeerService/AwaitChange',
+            dsd__core_dot_wire_dot_v1_dot_peer__pb2.AwaitChangeRequest.SerializeToString,
+            dsd__core_dot_wire_dot_v1_dot_peer__pb2.AwaitChangeResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -40,6 +40,12 @@ class PeerServiceStub:
     ]
     """The records that this peer holds, for clients, which do not gossip."""
 
+    AwaitChange: grpc.UnaryUnaryMultiCallable[
+        dsd_core.wire.v1.peer_pb2.AwaitChangeRequest,
+        dsd_core.wire.v1.peer_pb2.AwaitChangeResponse,
+    ]
+    """Returns when this peer's list or its revocations have changed. The renewal of a record is no change."""
+
     DialBack: grpc.UnaryUnaryMultiCallable[
         dsd_core.wire.v1.peer_pb2.DialBackRequest,
         dsd_core.wire.v1.peer_pb2.DialBackResponse,
@@ -76,6 +82,12 @@ class PeerServiceAsyncStub:
         dsd_core.wire.v1.peer_pb2.ListPeersResponse,
     ]
     """The records that this peer holds, for clients, which do not gossip."""
+
+    AwaitChange: grpc.aio.UnaryUnaryMultiCallable[
+        dsd_core.wire.v1.peer_pb2.AwaitChangeRequest,
+        dsd_core.wire.v1.peer_pb2.AwaitChangeResponse,
+    ]
+    """Returns when this peer's list or its revocations have changed. The renewal of a record is no change."""
 
     DialBack: grpc.aio.UnaryUnaryMultiCallable[
         dsd_core.wire.v1.peer_pb2.DialBackRequest,
@@ -119,6 +131,14 @@ class PeerServiceServicer(metaclass=abc.ABCMeta):
         context: _ServicerContext,
     ) -> typing.Union[dsd_core.wire.v1.peer_pb2.ListPeersResponse, collections.abc.Awaitable[dsd_core.wire.v1.peer_pb2.ListPeersResponse]]:
         """The records that this peer holds, for clients, which do not gossip."""
+
+    @abc.abstractmethod
+    def AwaitChange(
+        self,
+        request: dsd_core.wire.v1.peer_pb2.AwaitChangeRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[dsd_core.wire.v1.peer_pb2.AwaitChangeResponse, collections.abc.Awaitable[dsd_core.wire.v1.peer_pb2.AwaitChangeResponse]]:
+        """Returns when this peer's list or its revocations have changed. The renewal of a record is no change."""
 
     @abc.abstractmethod
     def DialBack(

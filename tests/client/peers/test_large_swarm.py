@@ -66,7 +66,7 @@ async def test_a_sample_without_a_usable_pipeline_is_widened_once(monkeypatch):
             return Selection((), ())
 
         # The others do not exist.
-        monkeypatch.setattr(swarm.roster.informants, "_sample_contacts", lambda: swarm.roster.directory.named)
+        monkeypatch.setattr(swarm.roster.informants, "_sample_contacts", lambda **_: swarm.roster.directory.named)
         monkeypatch.setattr(swarm._finder, "find", find)
         await swarm.pipeline(HOLDING)
         swarm.invalidate_pipelines()

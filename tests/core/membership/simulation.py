@@ -38,6 +38,8 @@ from dsd_core.network.identity import Identity
 from tests.core.membership.conftest import record_of, signed_by
 
 TIMEOUT = 2.0
+PING_SECONDS = 6.0
+"""The longest that the connection to a silent successor looks alive."""
 CALL_BYTES = 150
 """What TLS, HTTP/2 and gRPC add to a message on a standing connection, more or less."""
 
@@ -63,6 +65,7 @@ class SimulatedSwarm:
         self.peers: dict[PeerId, Membership] = {}
         self._records: dict[PeerId, SignedRecord] = {}
         self._content = b""
+        self._pinged_at: dict[PeerId, float] = {}
         self._coming: list[tuple[float, int, Callable[[], None]]] = []
         self._number = count()
         for _ in range(size):
@@ -84,6 +87,10 @@ class SimulatedSwarm:
         self.give(peer, event(other, self._records[other].record.addresses))
 
     def publish(self, peer: PeerId) -> None:
+        """Publish a record with news."""
+        signed = self._records[peer]
+        machine = replace(signed.record.machine, served_requests=signed.record.sequence)
+        self._records[peer] = replace(signed, record=replace(signed.record, machine=machine))
         self._publish(peer, Publish(self._records[peer].record.sequence, self.config.ttl_seconds(len(self.peers))))
 
     def know(self, peer: PeerId) -> int:
@@ -120,7 +127,10 @@ class SimulatedSwarm:
             membership.table.suspected, membership.table._gone = {}, {}
 
     def _tick(self, peer: PeerId) -> None:
-        self.give(peer, Tick())
+        successor = self.peers[peer].successor
+        if successor is not None and self._has_path(peer, successor.peer):
+            self._pinged_at[peer] = self.now
+        self.give(peer, Tick(is_connected=peer in self._pinged_at and self.now - self._pinged_at[peer] < PING_SECONDS))
         self._later(self.config.round_seconds, lambda: self._tick(peer))
 
     def _perform(self, peer: PeerId, action: Action) -> None:
@@ -164,9 +174,11 @@ class SimulatedSwarm:
         self._records[peer] = SignedRecord(record, self._content, b"s" * 64)
         self.give(peer, Published(self._records[peer]))
 
+    def _has_path(self, sender: PeerId, receiver: PeerId) -> bool:
+        return (sender in self.cut) == (receiver in self.cut) and not self.down & {sender, receiver}
+
     def _passes(self, sender: PeerId, receiver: PeerId) -> bool:
-        is_cut = (sender in self.cut) != (receiver in self.cut)
-        return not is_cut and not self.down & {sender, receiver} and self.chance.random() >= self.loss
+        return self._has_path(sender, receiver) and self.chance.random() >= self.loss
 
     def _latency(self) -> float:
         return 0.02 + 0.1 * self.chance.random()

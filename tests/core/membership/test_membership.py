@@ -72,14 +72,14 @@ def bury(mine: Membership, identity: Identity) -> None:
 
 
 def test_a_new_peer_publishes_its_record_on_the_first_tick() -> None:
-    assert Publish(0, 120) in Membership(ME.peer_id, first_of).step(Tick(), 0.0)
+    assert Publish(0, 240) in Membership(ME.peer_id, first_of).step(Tick(), 0.0)
 
 
 def test_a_record_is_refreshed_before_it_expires() -> None:
     mine = Membership(ME.peer_id, first_of)
     mine.step(Published(signed_by(ME, 7)), 0.0)
     assert mine.step(Tick(), 29.0) == []
-    assert mine.step(Tick(), 30.0) == [Publish(7, 120)]
+    assert mine.step(Tick(), 30.0) == [Publish(7, 480)]
 
 
 @pytest.mark.parametrize("members", [1, 30, 1000])

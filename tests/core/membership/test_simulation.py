@@ -3,7 +3,7 @@
 import pytest
 
 from dsd_core.membership.events import ForwardedRecord, Gossip, GossipDigest, Introduced
-from dsd_core.membership.ids import HANDLE_BYTES, Handle
+from dsd_core.membership.ids import HANDLE_BYTES, Handle, handle_of
 from dsd_core.wire.gossip import request_to_wire, response_to_wire
 from tests.core.membership.conftest import signed_by
 from tests.core.membership.simulation import SimulatedSwarm, size_of
@@ -87,6 +87,36 @@ def test_a_peer_that_missed_an_update_eventually_gets_it() -> None:
     swarm.down.clear()
     swarm.run(30)
     assert swarm.know(known) == 40
+
+
+def calm_swarm(size: int) -> SimulatedSwarm:
+    swarm = SimulatedSwarm(size)
+    swarm.run(40)
+    assert all(membership.is_calm for membership in swarm.peers.values())
+    return swarm
+
+
+def test_renewals_keep_all_records_alive_and_wake_nobody() -> None:
+    swarm = calm_swarm(6)
+    before = [membership.changes for membership in swarm.peers.values()]
+    swarm.run(1.5 * swarm.config.ttl_seconds(7))
+    assert [membership.changes for membership in swarm.peers.values()] == before
+    assert {len(membership.records(swarm.now)) for membership in swarm.peers.values()} == {6}
+
+
+def test_news_reaches_all_of_a_calm_swarm_in_two_rounds() -> None:
+    swarm = calm_swarm(50)
+    peer = next(iter(swarm.peers))
+    swarm.publish(peer)
+    swarm.run(2)
+    assert swarm.know(peer) == 50
+
+
+def test_a_calm_swarm_notices_the_death_of_neighbours_in_the_ring() -> None:
+    swarm = calm_swarm(20)
+    swarm.down = set(sorted(swarm.peers, key=handle_of)[:3])
+    swarm.run(20)
+    assert {len(each.records(swarm.now)) for peer, each in swarm.peers.items() if peer not in swarm.down} == {17}
 
 
 NOW = 1_800_000_000_000

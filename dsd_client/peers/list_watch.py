@@ -1,0 +1,50 @@
+"""Keeps a peer list for as long as the node that gave it reports no change (long polling)."""
+
+import asyncio
+from contextlib import suppress
+
+from dsd_client.peers.contact import Contact
+from dsd_client.peers.dialler import Dialler
+from dsd_client.peers.peer_list import CALL_SECONDS, PeerList
+from dsd_core.errors import DsdError
+from dsd_core.network.rpc.stubs import peer_stub
+from dsd_core.network.status import errors_of
+from dsd_core.tasks import TaskSet, cancel_all
+from dsd_core.wire.v1 import peer_pb2
+
+WAIT_SECONDS = 60
+"""The duration of one call. The channel's pings reveal a dead node sooner."""
+PAUSE_SECONDS = 0.2
+"""The pause between two calls, so that a node which answers at once cannot keep the client busy."""
+
+
+class ListWatch:
+    def __init__(self, dialler: Dialler) -> None:
+        self._dialler = dialler
+        self._found: PeerList | None = None
+        self._waiting = TaskSet()
+
+    @property
+    def current(self) -> PeerList | None:
+        """The watched list, or None if it may be outdated."""
+        return self._found if self._waiting else None
+
+    def start(self, found: PeerList) -> None:
+        """Watch a list that has just arrived, unless it is from an earlier release, which has to be polled."""
+        if found.informant and found.version and not self._waiting:
+            self._found = found
+            self._waiting.start(self._wait_for_change(found.informant, found.version))
+
+    async def close(self) -> None:
+        await cancel_all(list(self._waiting))
+
+    async def _wait_for_change(self, informant: Contact, version: int) -> None:
+        request = peer_pb2.AwaitChangeRequest(version=version, seconds=WAIT_SECONDS)
+        with suppress(DsdError):
+            while True:
+                _, channel = await self._dialler.dial(informant)
+                with channel as used, errors_of(f"the peer at {informant.address}"):
+                    answer = await peer_stub(used).AwaitChange(request, timeout=WAIT_SECONDS + CALL_SECONDS)
+                if answer.version != version:
+                    return
+                await asyncio.sleep(PAUSE_SECONDS)

@@ -1,0 +1,163 @@
+"""An idle club sends little, and still reacts quickly. With `-s`, the tests print the figures of docs/BANDWIDTH.md."""
+
+import asyncio
+import time
+from contextlib import asynccontextmanager
+from dataclasses import replace
+
+import pytest
+
+from dsd_client.peers.swarm import Swarm
+from dsd_core.membership.membership import MembershipConfig
+from dsd_core.network.access.control import saved_revocations
+from dsd_core.network.access.founder import founders_key
+from dsd_core.network.access.ledger import Ledger
+from dsd_core.network.joining.join_token import JoinToken
+from dsd_core.network.seeds import Seeds
+from dsd_core.network.transport import Secure
+from dsd_core.tasks import in_background
+from dsd_node.stage import bandwidth
+from tests.simulation.household import MODELS, SIZING
+from tests.simulation.machine import Computer
+from tests.simulation.model import MIB
+from tests.simulation.traffic import count_bytes
+from tests.simulation.world import simulated
+
+pytestmark = pytest.mark.faults("simulation")
+
+MODEL = MODELS[0]
+SEEDS = range(2)
+
+
+class Club:
+    """Nodes in homes of their own, and a guest that follows the swarm as the gateway of `dsd up` does."""
+
+    def __init__(self, world, size, memory):
+        self.world = world
+        places = (0.01 + 0.01j * (number % 5) + 0.002 * number for number in range(size))
+        computers = (Computer(memory, place=place, uplink_bytes_per_second=2e5) for place in places)
+        self.machines = [world.add(f"home{number}", computer) for number, computer in enumerate(computers)]
+
+    async def start(self, **settings):
+        founder, *others = self.machines
+        founder.start(MODEL, sizing=SIZING, **settings)
+        await self.world.until(lambda: founder.served)
+        self.seeds = Seeds.parse([await self.world.join_token()])
+        self.ledger = Ledger(founder.data_dir, *founders_key(founder.data_dir, self.seeds.secret), self.seeds.secret)
+        token = replace(JoinToken(((founder.address, founder.peer_id),), self.seeds.swarm), secret=self.seeds.secret)
+        for machine in others:
+            invited = replace(token, invitation=self.ledger.invite(machine.name, may_serve=True))
+            machine.start(join=[invited.encode()], sizing=SIZING, **settings)
+        await self.world.until(lambda: all(machine.served for machine in self.machines))
+        await self.world.until_served()
+
+    async def follow(self, client):
+        self.client, swarm = client, Swarm(self.seeds, Secure.from_data_dir(None, self.seeds.secret))
+        try:
+            while True:
+                self.listing = await swarm.roster.follow()
+                await client.listing(follow=True)
+                await asyncio.sleep(1)
+        finally:
+            await swarm.close()
+
+    async def seconds_until(self, what, holds, since):
+        await self.world.until(holds)
+        print(f"{what}: {time.monotonic() - since:.2f} s")
+        return time.monotonic() - since
+
+
+@asynccontextmanager
+async def idle_club(world, size=3, memory=900 * MIB, **settings):
+    club = Club(world, size, memory)
+    await club.start(**settings)
+    async with world.client() as client, in_background(club.follow(client)):
+        await asyncio.sleep(70 + 1.3 * world.seed)
+        yield club
+
+
+def replicas(world, size=3):
+    return idle_club(world, size, 4096 * MIB, layers=f"0:{MODEL.num_layers}")
+
+
+@simulated
+async def test_a_node_among_three_and_a_guest_are_quiet_again_after_a_request(world):
+    world.patches.setattr(bandwidth, "REFRESH_SECONDS", 150.0)  # An hourly probe would fall into the measurement.
+    async with idle_club(world) as club:
+        await club.client.generate(list(b"abc"), max_new_tokens=8)
+        await asyncio.sleep(620)
+        rates = {name: nbytes // 180 for name, nbytes in (await count_bytes(world.network, 180)).items()}
+        print(f"bytes per second: {rates}")
+        assert 0 < rates.pop("user") <= 1000
+        assert max(rates.values()) <= 2000
+        assert len(club.listing.records) == 3
+
+
+@simulated
+async def test_a_node_among_fifty_is_quiet(world):
+    world.max_callbacks *= 10
+    async with replicas(world, 50):
+        steady = await count_bytes(world.network, 60)
+        period = MembershipConfig().refresh_seconds(50)
+        before = {record.peer: record.sequence for record in await world.records()}
+        world.skip(period)
+        renewals = await count_bytes(world.network, 20)
+        assert sum(record.sequence > before[record.peer] for record in await world.records()) == 50
+        rates = [steady[name] / 60 + renewals[name] / period for name in world.machines]
+        print(f"bytes per second: {sum(rates) / 50:.0f} on average, {max(rates):.0f} at most")
+        assert max(rates) <= 4000
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+@simulated
+async def test_a_revocation_reaches_the_members_the_revoked_node_and_the_guest(world, seed):
+    async with replicas(world) as club:
+        (_, member, revoked), began = club.machines, time.monotonic()
+        club.ledger.revoke([revoked.name], shared_code=False)
+        access = club.client._opener.swarm.roster.revocations._access
+        seconds = await asyncio.gather(
+            club.seconds_until("member knows", lambda: saved_revocations(member.data_dir, club.seeds.secret).sequence, began),
+            club.seconds_until("revoked node exits", lambda: revoked.error, began),
+            club.seconds_until("guest knows", lambda: access.revocations.sequence, began),
+        )
+        assert max(seconds) <= 4
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize(("fault", "limit"), [("kill", 3), ("freeze", 12)])
+@simulated
+async def test_a_dead_machine_is_noticed_and_replaced(world, seed, fault, limit):
+    async with idle_club(world) as club:
+        pipelines, began = world.pipelines(), time.monotonic()
+        dead = max(club.machines, key=lambda machine: sum(machine.name in each for each in pipelines))
+        others = [machine for machine in club.machines if machine is not dead]
+        getattr(dead, fault)()
+        assert await club.seconds_until(f"{fault} noticed", lambda: len(club.listing.records) == 2, began) <= limit
+        assert await club.seconds_until(f"{fault} replaced", lambda: world.pipelines(among=others), began) <= 90
+
+
+@pytest.mark.parametrize(("fault", "limit"), [("kill", 1), ("freeze", 8)])
+@simulated
+async def test_the_first_request_after_a_pause_fails_over(world, fault, limit):
+    async with replicas(world) as club:
+        began, rows = time.monotonic(), {machine: machine.computed_rows for machine in club.machines}
+        request = asyncio.create_task(club.client.generate(list(b"abc"), max_new_tokens=60))
+
+        def working():
+            return [machine for machine in club.machines if machine.computed_rows > rows[machine]]
+
+        await club.seconds_until("request starts", working, began)
+        await asyncio.sleep(1)
+        getattr(working()[0], fault)()
+        assert await club.seconds_until(f"failover after {fault}", lambda: len(working()) > 1, time.monotonic()) <= limit
+        assert list((await request).token_ids) == MODEL.answer(b"abc", 60)
+
+
+@simulated
+async def test_an_order_reaches_all_nodes_and_the_guest(world):
+    async with idle_club(world) as club:
+        before, began = {record.order for record in club.listing.records}, time.monotonic()
+        world.switch(MODELS[1])
+        took = await club.seconds_until("order", lambda: before.isdisjoint(each.order for each in club.listing.records), began)
+        assert took <= 3
+        await world.until_served(MODELS[1])

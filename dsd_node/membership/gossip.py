@@ -40,7 +40,7 @@ from dsd_core.membership.membership import Membership, MembershipConfig
 from dsd_core.membership.orders import SwitchInfo
 from dsd_core.membership.record import Holding, MachineInfo, PeerRecord, SharingInfo, SignedRecord, State
 from dsd_core.membership.releases import describe_member
-from dsd_core.membership.renewals import has_new_round_trips, is_renewal
+from dsd_core.membership.renewals import is_worth_publishing
 from dsd_core.network.access.exchange import exchange_revocations
 from dsd_core.network.access.signed_record import require_signature, sign
 from dsd_core.network.links.paths import paths_of
@@ -147,8 +147,11 @@ class Gossiper:
         return self._reached.of(record.peer, record.addresses)
 
     def announce(self, own_record: Callable[[], OwnRecord]) -> None:
-        """Publish this node's record now, and call `own_record` again whenever the record is renewed."""
+        """Publish this node's record now unless it can wait, and call `own_record` again for each later record."""
         self._own_record = own_record
+        own = self._membership.table.get(handle_of(self._transport.peer_id))
+        if own and self.is_calm and not is_worth_publishing(own.record, self._record(own_record(), 0), is_calm=True):
+            return
         self._publish(Publish(self._sequence, self._config.ttl_seconds(len(self._membership.table) + 1)))
 
     def advertise(self, endpoints: Endpoints) -> None:
@@ -233,7 +236,7 @@ class Gossiper:
         if _now() - self._reviewed_at < self._config.round_seconds * max(REVIEW_ROUNDS, len(self._membership.table)):
             return False
         self._reviewed_at, new = _now(), self._record(self._own_record(), old.ttl_seconds)
-        return not is_renewal(old, new) or (not self.is_calm and has_new_round_trips(old, new))
+        return is_worth_publishing(old, new, is_calm=self.is_calm)
 
     def expel_revoked(self) -> None:
         """Remove the members that a new list of revocations excludes, and spread that list."""

@@ -35,7 +35,7 @@ class Club:
     def __init__(self, world, size, memory):
         self.world = world
         places = (0.01 + 0.01j * (number % 5) + 0.002 * number for number in range(size))
-        computers = (Computer(memory, place=place, uplink_bytes_per_second=2e5) for place in places)
+        computers = (Computer(memory, noise=1.1, place=place, uplink_bytes_per_second=2e5) for place in places)
         self.machines = [world.add(f"home{number}", computer) for number, computer in enumerate(computers)]
 
     async def start(self, **settings):

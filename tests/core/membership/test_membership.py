@@ -1,6 +1,7 @@
 """One peer's gossip state machine: rounds, suspicion, refutation and removal of dead peers."""
 
 import random
+from dataclasses import replace
 
 import pytest
 
@@ -26,7 +27,7 @@ from dsd_core.membership.events import (
     Tick,
 )
 from dsd_core.membership.ids import Handle, handle_of
-from dsd_core.membership.membership import MAX_OUTSIDERS, Membership, MembershipConfig
+from dsd_core.membership.membership import AWAKE_ROUNDS, MAX_OUTSIDERS, Membership, MembershipConfig
 from dsd_core.membership.record import SignedRecord
 from dsd_core.membership.table import MOVE_SECONDS
 from dsd_core.network.identity import Identity
@@ -95,6 +96,18 @@ def test_a_published_record_is_pushed_to_peers_at_once() -> None:
     told = mine.step(Published(news), 1.0)
     assert {action.peer for action in told} == {ALICE.peer_id, BOB.peer_id}  # type: ignore[union-attr]
     assert all(action.gossip == Gossip(records=(ForwardedRecord(news, 0.0),)) for action in told)  # type: ignore[union-attr]
+
+
+def test_new_timings_pass_to_the_successor_of_a_calm_peer_and_news_wakes_it() -> None:
+    mine = membership_of(ALICE, BOB)
+    for _ in range(AWAKE_ROUNDS + 1):
+        mine.step(Tick(is_connected=True), 1.0)
+    capacity = signed_by(ME).record.capacity
+    passed = mine.step(Published(signed_by(ME, 8, capacity=replace(capacity, frame_seconds=0.5))), 2.0)
+    assert mine.is_calm
+    assert [action.peer for action in passed] == [mine.successor.peer]
+    mine.step(Published(signed_by(ME, 9, capacity=replace(capacity, free_positions=0))), 3.0)
+    assert not mine.is_calm
 
 
 def test_rounds_contact_all_peers_in_turn() -> None:

@@ -50,5 +50,14 @@ def stored_models(founders: Sequence[StoredSpan], others: Iterable[StoredSpan]) 
         same = (span for span in spans if is_same_model(span.model, own.model) and span.num_layers == own.num_layers)
         if kept := [span for span in same if span.layers]:
             missing = uncovered_layers(own.num_layers, [HeldSpan(span.layers, 1.0) for span in kept])
-            found.append(StoredModel(own, missing, min(span.context_tokens or span.max_positions for span in kept)))
+            found.append(StoredModel(own, missing, _context_tokens(own.num_layers, kept)))
     return found
+
+
+def _context_tokens(num_layers: int, spans: Sequence[StoredSpan]) -> int:
+    """Return the longest context of a pipeline of `spans`, or the shortest of any span if they form none."""
+    contexts = [(span.layers, span.context_tokens or span.max_positions) for span in spans]
+    longest_to = {0: max(tokens for _, tokens in contexts)}
+    for layers, tokens in sorted(contexts, key=lambda each: each[0].start):
+        longest_to[layers.stop] = max(longest_to.get(layers.stop, 0), min(tokens, longest_to.get(layers.start, 0)))
+    return longest_to.get(num_layers) or min(tokens for _, tokens in contexts)

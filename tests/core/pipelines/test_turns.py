@@ -77,6 +77,12 @@ def test_a_model_is_stored_if_the_founder_knows_it_and_the_spans_form_a_pipeline
     assert stored_models([span(range(0))], [span(range(0))]) == []
 
 
+def test_a_small_spare_does_not_shorten_the_context_of_a_stored_model():
+    spares = span(LAST, context_tokens=512), span(range(2, 8), context_tokens=8192)
+    [stored] = stored_models([span(FIRST)], [span(LAST, context_tokens=2048), *spares])
+    assert stored.context_tokens == 2048
+
+
 def test_invalid_stored_spans_of_a_peer_are_left_out():
     invalid = [span(range(9)), span(range(5, 2)), span(FIRST, replace(NEW, manifest_hash="ab"))]
     invalid.append(replace(span(FIRST), num_layers=10**6))

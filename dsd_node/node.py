@@ -16,7 +16,7 @@ from dsd_core.backends.llama_cpp.ipc.process import SPIN_ALONE, SPIN_SHARED, SPI
 from dsd_core.backends.llama_cpp.planning.dry_run import require_loadable
 from dsd_core.cli.stop_signals import stop_signal
 from dsd_core.disk.sweeping import sweep_daily
-from dsd_core.errors import DsdError, InvalidSpan, OutOfCapacity
+from dsd_core.errors import DsdError, ErrorText, InvalidSpan, OutOfCapacity
 from dsd_core.hub.names import announced_name
 from dsd_core.membership.orders import OrderedModel
 from dsd_core.membership.record import PeerRecord, Role
@@ -288,7 +288,7 @@ class Node:
         if isinstance(error, OutOfCapacity):
             advice = "free memory on that machine, and ask again"
         machine = self._name or f"the node at {self._presence.endpoints.addresses[0]}"
-        message = f"{machine} cannot load the layers that it had unloaded while idle: {cause}; {advice or 'ask again'}"
+        message = ErrorText(f"{machine} cannot load the layers that it had unloaded while idle: {cause}", advice or "ask again")
         log.warning("%s", message)
         unloaded.stage.refusal = message
         if self._current.layers != unloaded.wake.layers or self._current.plan is not unloaded.wake.plan:  # It moved meanwhile.

@@ -3,6 +3,7 @@
 import time
 from collections.abc import Iterable, Sequence
 
+from dsd_core.errors import ErrorText
 from dsd_core.membership.departures import Departure
 from dsd_core.membership.record import ModelIdentity, PeerRecord, Role, State, is_same_model
 from dsd_core.membership.relays import lost_relays, sole_relay
@@ -77,7 +78,7 @@ def describe_outage(model: ModelIdentity, records: Sequence[PeerRecord], departe
         advice = f"run `dsd doctor` on {machine_name(doubted[0])}, whose address may have changed, or else check {it}"
     else:
         advice = f"check the power and the network, and run `dsd up` on {it}, or add a machine"
-    return f"{' and '.join(map(describe_departure, missed))}; {advice}"
+    return ErrorText(" and ".join(map(describe_departure, missed)), advice)
 
 
 def describe_silence(records: Sequence[PeerRecord]) -> str | None:
@@ -89,4 +90,5 @@ def describe_silence(records: Sequence[PeerRecord]) -> str | None:
 
 def _describe_lost_relay(event: str, relay: PeerRecord, behind: Sequence[PeerRecord]) -> str:
     names = " and ".join(sorted(map(machine_name, behind))[:MAX_NAMED_MACHINES])
-    return f"{event}, and was the relay for {names}; start DSD on {machine_name(relay)} again, or check the network to it"
+    cause = f"{event}, and was the relay for {names}"
+    return ErrorText(cause, f"start DSD on {machine_name(relay)} again", "check the network to it")

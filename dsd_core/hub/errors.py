@@ -81,5 +81,5 @@ def hub_errors(repository_id: str, file: str) -> Iterator[None]:
                 "(*.incomplete are leftovers of downloads that were killed), or set HF_HOME to a directory with more",
             ) from error
         raise (ModelUnavailable if is_temporary(error) else ModelNotFound)(
-            f"the hub did not answer for {repository_id} ({one_line(error)}); try again, or name a local directory"
+            f"the hub did not answer for {repository_id} ({one_line(error)})", "try again, or name a local directory"
         ) from error

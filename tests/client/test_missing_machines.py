@@ -8,6 +8,7 @@ import pytest
 from dsd_client.peers.missing_machines import describe_outage, describe_silence, missed_machines
 from dsd_client.peers.swarm_wait import what_is_missing
 from dsd_core.address import Address
+from dsd_core.errors import cause_of
 from dsd_core.membership.departures import Departure
 from dsd_core.membership.record import NO_HOLDING, MachineInfo, Reachability, Role, State
 from dsd_core.membership.relays import sole_relay
@@ -58,6 +59,7 @@ SOUTH = machine("south", range(2, 4), reachability=Reachability.RELAYED, relays=
 @pytest.mark.parametrize("relay", [NORTH, SERVER, replace(SERVER, machine=MachineInfo("north", problem="paused"))])
 def test_a_lost_relay_is_blamed_instead_of_the_machine_behind_it(relay):
     outage = describe_outage(HOLDING, [DESK], [Departure(SOUTH, EVENING), Departure(relay, EVENING)])
+    assert cause_of(outage).endswith("was the relay for south")
     for message in (outage, describe_silence([relay, SOUTH])):
         assert message.startswith("north ")
         assert "was the relay for south; start DSD on north" in message
@@ -80,3 +82,8 @@ def test_a_swarm_depends_on_one_machine_only_if_no_other_relays():
     assert sole_relay([DESK, NORTH, SOUTH]) == (NORTH, [SOUTH])
     assert sole_relay([DESK, NORTH, replace(SOUTH, relays=(RELAY, Address("east.example.org", 5100)))]) is None
     assert sole_relay([DESK, LAPTOP]) is None
+
+
+def test_the_cause_of_an_outage_is_told_without_its_advice():
+    outage = describe_outage(HOLDING, [DESK], [Departure(SOUTH, EVENING)])
+    assert outage.startswith(f"{cause_of(outage)}; ")

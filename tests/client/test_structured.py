@@ -108,7 +108,7 @@ async def test_a_stages_compile_timeout_is_a_refusal_and_not_a_lost_stage(
 ) -> None:
     async def time_out(_):
         await asyncio.sleep(0.3)
-        raise UsageError("the schema takes too long to compile; simplify it")
+        raise UsageError("the schema takes too long to compile", "simplify it")
 
     node = await new_swarm.start(target, range(LAYERS))
     monkeypatch.setattr(node.service._opener.grammars, "_compile", time_out)

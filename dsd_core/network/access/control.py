@@ -125,9 +125,9 @@ class AccessControl:
         if grant in self.revocations:
             return ErrorText(f"the founder has revoked the invitation of {grant.name}", "ask the founder for a new one")
         if right is Right.SERVE and not grant.may_serve:
-            return (
-                f"the invitation of {grant.name} is for using the swarm, not for running a node; "
-                f"give it to `dsd up` or a client, or ask the founder for `dsd invite {grant.name} --serve`"
+            return ErrorText(
+                f"the invitation of {grant.name} is for using the swarm, not for running a node",
+                f"give it to `dsd up` or a client, or ask the founder for `dsd invite {grant.name} --serve`",
             )
         return ""
 

@@ -19,6 +19,8 @@ from dsd_core.pipelines.partition.splits import MAX_SEARCHED, Split, SplitSearch
 
 SLOWDOWN_ROUNDS = 300.0
 """How long a peer or a link must be slow before that counts."""
+ROUND_TRIP_STEP = 0.00025
+"""The precision of round-trip times, in seconds. Any change starts a search, which takes up to a second."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,7 +137,8 @@ class FastestPipeline:
             speed = member.speed
             if member.is_serving and not member.is_provisional:
                 speed = speed.scaled(least(member.peer, member.span, speed.layer_seconds) / speed.layer_seconds)
-            round_trips = {other: least(member.peer, other, seconds) for other, seconds in member.round_trips.items()}
+            steps = {other: max(1, round(rtt / ROUND_TRIP_STEP)) for other, rtt in member.round_trips.items() if rtt}
+            round_trips = {other: least(member.peer, other, count * ROUND_TRIP_STEP) for other, count in steps.items()}
             row_seconds = {other: least(member.peer, (other, "row"), seconds) for other, seconds in member.row_seconds.items()}
             steady.append(replace(member, speed=speed, round_trips=round_trips, row_seconds=row_seconds))
         return steady

@@ -116,8 +116,11 @@ class Rebalancer:
         split = self._fastest.choose(planned) if any(each.peer == me.peer for each in planned) else None
         if wanted := (split and split.spans.get(self._peer)) or last:
             return wanted
-        if len(members) == 1 and (wanted := self._end_span(me.reach, with_head=on_gpu)):
-            return wanted
+        if wanted := self._end_span(me.reach, with_head=on_gpu):
+            # A founder that gave up its end for an early peer would leave its user in the middle of the pipeline.
+            is_undisputed = wanted == me.span and all(set(wanted).isdisjoint(each.span) for each in members if each is not me)
+            if len(members) == 1 or (is_undisputed and split is None):
+                return wanted
         earlier = [each for each in members if each.is_serving or each.peer in elders or each.peer <= self._peer]
         if team := self._plan_team(earlier, layout, set(split.spans if split else ())):
             return team.spans[self._peer]

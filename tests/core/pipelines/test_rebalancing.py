@@ -13,6 +13,7 @@ from dsd_core.pipelines.partition.members import SpanHolder, Speed
 from dsd_core.pipelines.partition.outlook import SLOWDOWN_ROUNDS
 from dsd_core.pipelines.partition.rebalancing import AWAY_ROUNDS, REPAIR_ROUNDS, Rebalancer
 from dsd_core.pipelines.partition.reliability import FOLLOW_ROUNDS
+from dsd_core.pipelines.partition.split_choice import choose_split
 from dsd_core.pipelines.partition.splits import MAX_SEARCHED
 from tests.core.pipelines.rounds import LOAD_ROUNDS, MAX_GOSSIP_ROUNDS, Computer, Home, planner_of, reach_of
 from tests.scale import count
@@ -131,6 +132,21 @@ def test_a_restarted_node_returns_to_its_layers_if_they_still_fit(last, expected
 def test_a_founder_takes_the_lm_head_only_on_a_gpu(on_gpu, expected):
     me = SpanHolder("founder", range(0), CPU, reach_of(SIZE, 30), is_serving=False)
     assert Rebalancer("founder", planner_of(SIZE, 30)).first_span([me], on_gpu=on_gpu) == expected
+
+
+def test_a_founder_keeps_its_end_when_an_early_peer_cannot_complete_the_model():
+    claims = {"founder": range(22, 36), "early": range(14)}
+    members = [SpanHolder(name, span, CPU, reach_of(SIZE, 14), is_serving=False) for name, span in claims.items()]
+    assert Rebalancer("founder", planner_of(SIZE, 14)).first_span(members, on_gpu=True) == claims["founder"]
+
+
+def test_the_jitter_of_a_lan_starts_no_new_search():
+    rebalancer, reach = Rebalancer("a", planner_of(SIZE, 18)), reach_of(SIZE, 18)
+    choose_split.cache_clear()
+    for now in range(20):
+        first = SpanHolder("a", range(18), CPU, reach, round_trips={"b": 0.0011 - 5e-6 * now})
+        rebalancer.step([first, SpanHolder("b", range(18, 36), CPU, reach)], now)
+    assert choose_split.cache_info().misses == 1
 
 
 @pytest.mark.scaled("core")

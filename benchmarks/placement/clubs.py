@@ -1,13 +1,13 @@
 """Simulate clubs of volunteers with one GPU each that serve a 70B model: their throughput, and the repair of a lost span.
 
-    python -m benchmarks clubs [--sizes 8 12] [--seeds N] [--uplink MBIT]
+    python -m benchmarks clubs [--sizes 8 12] [--stages 4 12] [--seeds N] [--uplink MBIT]
 
 A club grows by one random card at a time, up to a minute apart, and settles at each size. Its throughput is the maximum flow
 through its spans. The ideal is the flow if every card computed all the time, which ignores memory and whole layers. Without
 --uplink the links cost nothing. With it the homes are up to 55 ms apart one way, and an uplink may limit a stage.
 
 For the repair, a pipeline has one spare, and a stage without a replica is killed. The nodes are real, and their machines and
-the clock are simulated. A club of 50 takes hours.
+the clock are simulated. One core runs every node's planning, so a club of six takes minutes.
 """
 
 import argparse
@@ -61,8 +61,9 @@ class Outcome:
 
 async def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--sizes", type=int, nargs="+", default=[8, 12])
-    parser.add_argument("--seeds", type=int, default=3)
+    parser.add_argument("--sizes", type=int, nargs="+", default=[6])
+    parser.add_argument("--stages", type=int, nargs="+", default=[4], help="of the pipelines to repair")
+    parser.add_argument("--seeds", type=int, default=1)
     parser.add_argument("--seed", type=int, default=0, help="the first")
     parser.add_argument("--uplink", type=float, help="of every home, in Mbit/s")
     given = parser.parse_args(arguments)
@@ -75,7 +76,7 @@ async def main(arguments: Sequence[str] | None = None) -> None:
         means = statistics.mean(row.moves for row in rows), statistics.mean(row.stages for row in rows)
         table.add_row(str(size), f"{min(shares):.2f}", f"{statistics.median(shares):.2f}", unused, *map("{:.1f}".format, means))
     repairs = Table("pipeline", "fastest", "slowest", title="Seconds until a spare serves a lost span (simulated)")
-    for stages in (4, 12):
+    for stages in given.stages:
         seconds = [await asyncio.to_thread(simulate, partial(repair_seconds, stages), seed) for seed in seeds]
         repairs.add_row(f"{stages} stages", str(min(seconds)), str(max(seconds)))
     Console(width=128).print(table, repairs)

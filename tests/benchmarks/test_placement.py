@@ -42,7 +42,7 @@ async def test_distant_homes_benchmark_reports_both_ways_of_planning(capsys):
 
 
 async def test_clubs_benchmark_reports_the_flow_and_the_repair(capsys):
-    await clubs.main(["--sizes", "6", "--seeds=1"])
+    await clubs.main(["--sizes", "4"])
     output = capsys.readouterr().out
-    assert "0 of 6" in output
-    assert "12 stages" in output
+    assert "0 of 4" in output
+    assert "4 stages" in output

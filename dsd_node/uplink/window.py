@@ -20,6 +20,8 @@ EPOCH_SECONDS = 3.0
 """The base round trip is the least of the last two epochs, so it follows a new route, or a queue that other traffic keeps."""
 MAX_DRAIN_SECONDS = 0.25
 """The longest pause of prompts in an epoch. Without a limit, a round trip of seconds would leave them no time at all."""
+MAX_BASE_SECONDS = 2.0
+"""No path is longer, even by satellite. On a very slow uplink the pause cannot empty the queue, which would grow for ever."""
 SMOOTHING = 1 / 8
 """The weight of the latest sample in the smoothed round trip, as in TCP (RFC 6298)."""
 
@@ -51,7 +53,7 @@ class CongestionWindow:
     @property
     def base_seconds(self) -> float:
         """The round trip without a queue."""
-        return min(self._least_seconds)
+        return min(*self._least_seconds, MAX_BASE_SECONDS)
 
     @property
     def target_seconds(self) -> float:

@@ -166,3 +166,21 @@ def test_a_session_at_its_limit_asks_again_and_sends_what_was_dropped():
     sent = [exchange(now, limit) for now, limit in [(1.0, 0), (1.01, 0), (1.02, 0), (1.1, 128), (1.11, 128), (1.2, 128)]]
     assert sent == [[b"frame"], [b""], [], [b""], [b"frame"], []]
     assert not schedule.is_busy
+
+
+def test_the_queue_of_a_very_slow_uplink_stays_far_below_the_deadline_of_a_write():
+    schedule, flow, rate = Schedule(CONNECTIONS, ROUND_TRIP), Flow(b"session"), 20e3
+    schedule.flows.append(flow)
+    for connection in schedule.connections:
+        connection.is_up = True
+    schedule.add_frame(flow, bytes(6 << 20), is_prompt=True)
+    queue, free_at, longest = [], 0.0, 0.0
+    for now in (tick / 20 for tick in range(6000)):
+        while queue and queue[0][0] <= now:
+            schedule.on_acknowledged(queue.pop(0)[1], 1 << 30, now)
+        for connection, _, piece in schedule.take(now):
+            free_at = max(now, free_at) + len(piece.data) / rate
+            queue.append((free_at + ROUND_TRIP, connection))
+        longest = max(longest, free_at - now)
+    assert longest < 10, longest
+    assert flow.delivered_bytes > 0.9 * rate * now

@@ -280,7 +280,7 @@ class Node:
                 await self._requests.finish(None)
             await self._serve(loaded)
         if self._status.phase is not Phase.STOPPED:
-            del loaded.scheduler.span  # Calls that are still ending refer to the scheduler, and would keep the weights alive.
+            loaded.scheduler.release_span()
 
     def _refuse_wake(self, unloaded: _Unloaded, error: DsdError) -> None:
         """Tell the waiting requests why the span did not load again. Lending its memory is what --idle-unload is for."""

@@ -19,11 +19,12 @@ from typing import Any, Protocol, TypeVar
 from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.decoding.frames import Frame, Verdict
 from dsd_core.decoding.stage_tree import StageTree
-from dsd_core.errors import DsdError
+from dsd_core.errors import Code, DsdError, Refused
 from dsd_core.grammar.matcher import Matcher
 from dsd_core.model.compute_thread import ComputeThread
 from dsd_core.model.interface import Output, SessionKvCache, Span, Taps, max_pass_rows, samples_of
 from dsd_core.model.swapping import SwappingSpan
+from dsd_core.network.status import LOADING
 from dsd_core.wire.hidden import HiddenStates
 from dsd_node.stage.batch import BatchItem, Computed, QueuedFrame, prepare_item, with_drafts
 from dsd_node.stage.batch_window import BatchWindow
@@ -75,7 +76,7 @@ class Scheduler:
     """
 
     def __init__(self, span: Span, device: str = "cpu") -> None:
-        self.span = span
+        self._span: Span | None = span
         self.device = device
         self.uses_cpu = device == "cpu" and span.weight_bytes > 0
         """Whether its passes compete for this machine's cores. An emulated span has no weights, and sleeps."""
@@ -106,6 +107,17 @@ class Scheduler:
         self._turn = -math.inf, -math.inf
         """When the latest large pass began, and until when the sessions that it has stalled go before long prompts."""
         self._wait_timer: asyncio.TimerHandle | None = None
+
+    @property
+    def span(self) -> Span:
+        """Raises Refused once it is released, since gRPC may route a call before that and deliver its request afterwards."""
+        if self._span is None:
+            raise Refused(LOADING, "try again in a moment, or another node", code=Code.LOADING)
+        return self._span
+
+    def release_span(self) -> None:
+        """Drop the span. Calls that are still ending refer to the scheduler, and would keep the weights alive."""
+        self._span = None
 
     async def reserve(self, tokens: int) -> SessionKvCache:
         """Allocate a session's KV cache for this many tokens. Raises OutOfCapacity if it does not fit."""

@@ -8,6 +8,7 @@ from dsd_core.errors import DsdError, Refused
 from dsd_core.membership.record import Role, State
 from dsd_node import control
 from dsd_node.limits.hours import Hours, minute_of_day
+from dsd_node.rpc.stage import StageService
 from tests.simulation.machine import Computer
 from tests.simulation.model import GIB, SMALL, FakeModel
 from tests.simulation.world import simulated
@@ -41,6 +42,23 @@ async def test_a_pause_in_any_phase_leaves_a_relay_that_resumes(world, seconds):
     desk.resume()
     await world.until_served()
     await assert_answers(world)
+
+
+@simulated
+async def test_a_call_that_a_pause_overtakes_is_refused_without_an_internal_error(world):
+    desk, describe = world.add("desk"), StageService.Describe
+
+    async def overtaken(service, request, context):
+        desk.pause(at_once=True)
+        await asyncio.sleep(4)
+        return await describe(service, request, context)
+
+    world.patches.setattr(StageService, "Describe", overtaken)
+    desk.start(SMALL)
+    await world.until(lambda: desk.served)
+    with pytest.raises(Refused) as raised:
+        await desk.describe()
+    assert raised.value.is_loading
 
 
 @simulated

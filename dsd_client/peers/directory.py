@@ -76,9 +76,9 @@ class Directory:
         return [Contact.of(record) for record, _ in self._relays_heard.values()]
 
     def forget_expired(self, now: float) -> None:
-        """Drop the serving peers whose records have outlived their TTL since the last peer list arrived."""
+        """Drop the serving peers that no peer list has confirmed for too long."""
         age = now - self._heard_at
-        self.serving = {peer: record for peer, record in self.serving.items() if age <= record.ttl_seconds}
+        self.serving = {peer: record for peer, record in self.serving.items() if age <= _lifetime(record)}
 
     @property
     def candidates(self) -> list[Contact]:

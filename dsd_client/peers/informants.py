@@ -58,6 +58,8 @@ class PeerDiscovery:
         """The departures in the last list of stages."""
         self.silence: str | None = None
         """Names the swarm's only relay, if no peer has answered the last query for stages."""
+        self.all_paused: PeerList | None = None
+        """An answer to the last query for stages that lists none, but some paused machine."""
         self._last = PeerList()
         self._answers = 0
         self._hedge_seconds = 0.0
@@ -75,7 +77,7 @@ class PeerDiscovery:
         is_lan_off = os.environ.get("DSD_NO_LAN", "").strip().lower() in ("1", "true", "t", "yes", "y", "on")  # as for a flag
         if self._seeds.may_be_on_lan and not is_lan_off:
             queries.append(partial(self._stages_on_lan, ask, delay=LAN_DELAY_SECONDS if queries else 0.0))
-        answers = self._answers
+        answers, self.all_paused = self._answers, None
         # Saved seeds may be stale, so the first list does not wait for them one by one.
         found = await _first_answer(queries, HEDGE_SECONDS if to_watch and self._dialler.answered else self._hedge_seconds)
         self.silence = describe_silence([*self._last.alive, *self._last.relays]) if self._answers == answers else None
@@ -125,7 +127,10 @@ class PeerDiscovery:
         self._answers += 1
         if found or self._seeds.code:  # A node without a list may have just started, and is then worth waiting for.
             self._dialler.mark_verified(Contact(contact.address, peer))
-        return replace(found, informant=Contact(contact.address, peer))
+        found = replace(found, informant=Contact(contact.address, peer))
+        if self.all_paused is None and not found and any(record.is_paused for record in found.relays):
+            self.all_paused = found
+        return found
 
     async def drafters(self) -> list[PeerRecord]:
         """List the records of the swarm's drafters, regardless of vocabulary."""

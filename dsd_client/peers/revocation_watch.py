@@ -43,12 +43,15 @@ class RevocationWatch:
                 self._calls.start(self._ask(contact))
 
     def catch_up(self, sequence: int) -> bool:
-        """Return whether this client has the revocations that a peer has. If not, ask for them at once."""
-        is_known = sequence <= self._access.revocations.sequence
-        if not is_known and not self._calls:
+        """Return whether this client has the revocations that a peer has. If the two lists differ, exchange them at once.
+
+        A peer with an earlier list may be a restored founder, which has only its guests to learn from.
+        """
+        own = self._access.revocations.sequence
+        if sequence != own and not self._calls:
             self._asked_at = -math.inf
             self.refresh()
-        return is_known
+        return sequence <= own
 
     def require_admitted(self) -> None:
         """Raise Refused if the revocations that are known so far exclude this client."""

@@ -117,9 +117,9 @@ class Roster:
         """Like `listing_of`, for a caller that keeps asking: nothing is sent until the list changes."""
         found = self._unchanged()
         if found is None:
-            if await self.refresh(model, to_watch=True):
-                self._start_watch(self.listed)
-            found = self.listed
+            is_new = await self.refresh(model, to_watch=True)
+            self._start_watch(self.listed if is_new else self.informants.all_paused)
+        found = found or self.listed
         return SwarmListing(found.alive, self._order, found.departed)
 
     def _unchanged(self) -> PeerList | None:
@@ -132,9 +132,11 @@ class Roster:
         if not (to_watch and self._lists_revocations):
             self.revocations.refresh()
 
-    def _start_watch(self, found: PeerList) -> None:
+    def _start_watch(self, found: PeerList | None) -> None:
+        if found is None:
+            return
         self._lists_revocations = bool(found.version)
-        if not self.is_closed and self.revocations.catch_up(found.revocations_sequence):
+        if found.version and not self.is_closed and self.revocations.catch_up(found.revocations_sequence):
             self._watch.start(found)
 
     async def refresh(self, model: ModelShape, limit: int = FOR_ROUTING, *, to_watch: bool = False) -> bool:
@@ -251,11 +253,11 @@ class Roster:
         This mixes the peers of all models, so it is for a `Swarm` that selects no pipelines. Nothing is sent until the
         list changes.
         """
-        if found := self._unchanged():
-            return self._listing(found)
+        if (unchanged := self._unchanged()) is not None:
+            return self._listing(unchanged or PeerList())
         found = await self.list_nodes(FOR_ROUTING, to_watch=True)
+        self._start_watch(found or self.informants.all_paused)
         if found:
-            self._start_watch(found)
             self.directory.update_from(found, asyncio.get_running_loop().time())
         return self._listing(found)
 

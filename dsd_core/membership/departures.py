@@ -1,5 +1,6 @@
 """Which members have left the swarm or stopped answering, and when, so that users can be told which machine is missing."""
 
+import math
 from dataclasses import dataclass
 
 from dsd_core.membership.events import ForwardedRecord
@@ -10,6 +11,8 @@ from dsd_core.membership.table import Member
 MAX_DEPARTURES = 8
 """The most departures that a node remembers. Each is a whole record in every peer list."""
 REMEMBER_SECONDS = 86_400.0
+TOGETHER_SECONDS = 180.0
+"""Members that were last heard within this time of each other have probably vanished for one reason."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,6 +36,8 @@ class DepartureLog:
     def __init__(self) -> None:
         self._contact_at: dict[Handle, float] = {}
         """When this peer last exchanged gossip with each member."""
+        self.calm_at = -math.inf
+        """When the swarm was last calm. All members were alive then, since each was pinged by its predecessor."""
         self._departed: dict[tuple[Handle, Role], tuple[SignedRecord, float]] = {}
         """A paused member has left as a stage, and may later leave as a relay too."""
 
@@ -55,7 +60,7 @@ class DepartureLog:
     def note_silence(self, member: Member) -> None:
         handle = member.record.handle
         if (handle, member.record.role) not in self._departed:
-            self._add(member.signed, max(member.signed_at, self._contact_at.get(handle, member.signed_at)))
+            self._add(member.signed, max(member.signed_at, self._contact_at.get(handle, -math.inf), self.calm_at))
 
     def note_removal(self, handle: Handle) -> None:
         self._contact_at.pop(handle, None)

@@ -226,6 +226,8 @@ class Membership:
         self._rounds += 1
         actions: list[Action] = [*self._remove_overdue(now), *self._refresh(now), *self._watch_successor(is_connected)]
         self._forget_old_news(now)
+        if self.is_calm:
+            self.departures.calm_at = now
         if self._rounds - self._successor_called_in >= SUCCESSOR_ROUNDS:
             partner = self.successor
         else:

@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Sequence
 
 from dsd_core.address import Address
-from dsd_core.membership.departures import Departure
+from dsd_core.membership.departures import TOGETHER_SECONDS, Departure
 from dsd_core.membership.record import NOT_DIALLABLE, PeerRecord, Reachability, Role
 
 
@@ -32,6 +32,6 @@ def lost_relays(silent: Departure, records: Iterable[PeerRecord], departed: Sequ
         return []
     # A machine that pauses gives up only its layers. One that fell silent long before its relay has a fault of its own.
     ended = [each for each in departed if each.record.role is Role.RELAY or not each.record.is_paused]
-    ended = [each for each in ended if each.at <= silent.at + silent.record.ttl_seconds]
+    ended = [each for each in ended if each.at <= silent.at + TOGETHER_SECONDS]
     lost = [next((each for each in ended if runs_relay(each.record, relay)), None) for relay in relays]
     return list(filter(None, lost)) if all(lost) else []

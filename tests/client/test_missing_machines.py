@@ -78,6 +78,11 @@ def test_a_relay_that_worked_is_not_blamed(alive, relay):
     assert describe_outage(HOLDING, [alive], [Departure(SOUTH, EVENING), relay]).startswith("south (layers 2:4) stopped")
 
 
+def test_a_relay_that_is_lost_later_is_not_blamed_while_the_machines_record_lasts():
+    departed = [Departure(replace(SOUTH, ttl_seconds=960), EVENING), Departure(SERVER, EVENING + 600)]
+    assert describe_outage(HOLDING, [DESK], departed).startswith("south (layers 2:4) stopped")
+
+
 def test_a_swarm_depends_on_one_machine_only_if_no_other_relays():
     assert sole_relay([DESK, NORTH, SOUTH]) == (NORTH, [SOUTH])
     assert sole_relay([DESK, NORTH, replace(SOUTH, relays=(RELAY, Address("east.example.org", 5100)))]) is None

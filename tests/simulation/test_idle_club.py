@@ -16,6 +16,7 @@ from dsd_core.network.joining.join_token import JoinToken
 from dsd_core.network.seeds import Seeds
 from dsd_core.network.transport import Secure
 from dsd_core.tasks import in_background
+from dsd_launcher.backup_file import Backup
 from dsd_node.stage import bandwidth
 from tests.simulation.household import MODELS, SIZING
 from tests.simulation.machine import Computer
@@ -151,6 +152,57 @@ async def test_the_first_request_after_a_pause_fails_over(world, fault, limit):
         getattr(working()[0], fault)()
         assert await club.seconds_until(f"failover after {fault}", lambda: len(working()) > 1, time.monotonic()) <= limit
         assert list((await request).token_ids) == MODEL.answer(b"abc", 60)
+
+
+@simulated
+async def test_a_club_in_which_all_have_paused_is_quiet_until_one_resumes(world):
+    async with replicas(world) as club:
+        for machine in club.machines:
+            machine.pause(at_once=True)
+        await asyncio.sleep(90)
+        rates = {name: nbytes // 60 for name, nbytes in (await count_bytes(world.network, 60)).items()}
+        print(f"bytes per second: {rates}")
+        assert rates.pop("user") <= 1000
+        assert max(rates.values()) <= 2000
+        assert not club.listing.records
+        club.machines[1].resume()
+        await world.until(lambda: club.machines[1].served)
+        assert await club.seconds_until("resumption noticed", lambda: club.listing.records, time.monotonic()) <= 3
+
+
+@simulated
+async def test_a_departure_is_dated_from_the_failure_and_not_from_the_last_gossip(world):
+    async with replicas(world, 4) as club:
+        await asyncio.sleep(60)
+        *others, dead = club.machines
+        dead.freeze()
+        died_at = time.time()
+        await asyncio.sleep(30)
+        for machine in others:
+            seeds = replace(club.seeds, peers=((machine.address, machine.peer_id),), code=None)
+            swarm = Swarm(seeds, Secure.from_data_dir(None, seeds.secret))
+            [departure] = (await swarm.roster.list_nodes()).departed
+            await swarm.close()
+            assert departure.at == pytest.approx(died_at, abs=12)
+
+
+@simulated
+async def test_an_idle_guest_tells_a_restored_founder_of_a_later_revocation(world):
+    club = Club(world, 1, 4096 * MIB)
+    await club.start()
+    [founder] = club.machines
+    backup = Backup.of_node(founder.data_dir).encode()
+    ann = club.ledger.invite("ann", may_serve=False)
+    club.ledger.revoke(["ann"])
+    async with world.client() as client:
+        await asyncio.sleep(5)
+        await client.listing(follow=True)
+        await asyncio.sleep(5)
+        founder.restore(backup)
+        founder.start()
+        await asyncio.sleep(60)
+        await client.listing(follow=True)
+        await world.until(lambda: ann.grant in saved_revocations(founder.data_dir, club.seeds.secret), 5)
 
 
 @simulated

@@ -56,11 +56,13 @@ async def status(
         await swarm.close()
     drafter_ids = {each.peer for each in drafters}  # A drafter that was named with --join is probed like a stage.
     found = replace(found, peers=[peer for peer in found.peers if peer.peer_id not in drafter_ids])
+    lost_relays = [each for each in found.departed if each.record.role is Role.RELAY]
     found = replace(found, departed=gone_from(source.shape, found.departed))
     records = [*swarm.roster.listed.alive, *swarm.roster.listed.relays]
     if as_json:
         print(json.dumps(_as_json(source, found, drafters, records)), flush=True)
     elif summary:
+        found = replace(found, departed=[*found.departed, *lost_relays])  # A machine's last entry is the one shown.
         Console().print(*status_summary.render(source.name, found, records), sep="\n", soft_wrap=True)
     else:
         lines = status_table.render(source.name, source.shape.num_layers, found, drafters, MAX_TABLE_WIDTH)

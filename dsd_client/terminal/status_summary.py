@@ -11,7 +11,7 @@ from dsd_client.terminal.colors import strip_controls
 from dsd_client.terminal.status_table import describe_progress, describe_weak_points
 from dsd_core.errors import DsdError
 from dsd_core.membership.record import PeerRecord, Role, State
-from dsd_core.membership.relays import sole_relay
+from dsd_core.membership.relays import lost_relays, sole_relay
 from dsd_core.membership.releases import release_of
 from dsd_core.sizes import format_bytes
 
@@ -67,7 +67,8 @@ def _notes(found: Survey, records: Sequence[PeerRecord]) -> Iterator[str]:
     for peer in found.peers:
         if peer.problem and peer.peer_id not in departed and (peer.problem_code or peer.state != State.JOINING.value):
             yield f"{peer.name or peer.address}: {peer.problem}"
-    if found.missing_memory_bytes:
+    is_cut_off = any(lost_relays(each, records, found.departed) for each in found.departed)
+    if found.missing_memory_bytes and not is_cut_off:
         yield f"{format_bytes(found.missing_memory_bytes)} of memory is missing; add a machine that can spare that much"
     for address, megabits in found.saturated_relays.items():
         yield f"relay {address} is saturated at {megabits:g} Mbit/s"

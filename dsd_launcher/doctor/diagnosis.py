@@ -150,7 +150,7 @@ def _absences(facts: Facts) -> Iterator[Finding]:
         what = describe_leaving(relay.departure) if relay.departure else "does not answer"
         says = f"it {what}, and was the relay for {_names(_behind(relay, facts))}"
         command = "dsd relay" if relay.record.role is Role.RELAY and not relay.record.is_paused else "dsd doctor"
-        advice = f"if this home is online, it is off or its address has changed, so run `{command}` there"
+        advice = f"it is off or its address has changed, unless this home is offline; run `{command}` there"
         yield Finding("relay", gravity, f"{says}; {advice}", machine_name(relay.record))
     if len(silent) > 1 and not relays and not _others(facts):
         yield Finding("network", gravity, f"it has lost {_names(silent)}; check its own network and router first", facts.name)
@@ -186,7 +186,9 @@ def _silent_seeds(facts: Facts) -> Iterator[Finding]:
     seeds = [seed for seed in facts.swarm.seed_failures if seed.peer is None or seed.peer != facts.peer]
     if any(_is_refusal(seed.error) for seed in seeds):
         return
-    for seed in sorted(seeds, key=lambda seed: seed.peer != facts.swarm.founder):
+    # Where the way in is public, a private address is that of a member in another home, and never answered here.
+    public = [seed for seed in seeds if scope_of(seed.address.host) is Scope.INTERNET]
+    for seed in sorted(public or seeds, key=lambda seed: seed.peer != facts.swarm.founder):
         name = "the founder" if seed.peer and seed.peer == facts.swarm.founder else f"the node at {seed.address}"
         causes = "it is off, its port is not forwarded, its address has changed, or it is behind CGNAT"
         if scope_of(seed.address.host) is not Scope.INTERNET:

@@ -67,7 +67,7 @@ async def examine(home: Home, setup: Setup, state: State | None) -> Facts:
 def check_without_setup(home: Home) -> list[Finding]:
     """Check a machine on which `dsd up` has never started."""
     says = f"this machine is in no swarm yet; {HOW_TO_START}"
-    if (home.directory / "relay").exists():
+    if home.relay_dir.exists():
         says = "this machine only relays; `dsd doctor` on any member tests the paths to it"
     checks = check_libraries(), *check_firewall(Address("0.0.0.0", DEFAULT_PORT)), *check_gpu("auto")
     return [Finding("swarm", Level.NOTE, says), *checks]

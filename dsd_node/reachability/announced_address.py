@@ -9,7 +9,7 @@ from pathlib import Path
 
 from dsd_core.address import Address
 from dsd_core.errors import DsdError
-from dsd_core.membership.departures import Departure
+from dsd_core.membership.departures import TOGETHER_SECONDS, Departure
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.links import are_neighbours
 from dsd_core.membership.record import PeerRecord, Reachability
@@ -23,8 +23,6 @@ DOUBT_FILE = "address-warning.txt"
 """In the node's data directory while its address is in doubt, so that `invite` and the next start know."""
 CGNAT_RANGE = ip_network("100.64.0.0/10")
 DIAL_SECONDS = 3.0
-TOGETHER_SECONDS = 180.0
-"""Members that were last heard within this time of each other have probably vanished for one reason."""
 WITHOUT_PORTS = "use a VPN such as Tailscale, or `dsd relay` on a server"
 
 
@@ -67,7 +65,8 @@ def evidence_of_members(
     outside = list(filter(is_outside, records))
     relays_them = any(relay.host == announced.host for record in outside for relay in record.relays)
     is_tested = bool(outside) and own is not None and own.reachability is Reachability.DIRECT
-    silent = [] if outside else [each for each in departed if not each.is_announced and is_outside(each.record)]
+    # Members register with a relay only once it has a record, so until then their silence says nothing of the address.
+    silent = [] if outside or own is None else [each for each in departed if not each.is_announced and is_outside(each.record)]
     last_at = max((each.at for each in silent), default=0.0)
     vanished = (each.record for each in silent if last_at - each.at < TOGETHER_SECONDS)
     names = tuple(sorted({record.machine.name or str(record.addresses[0]) for record in vanished}))

@@ -16,6 +16,7 @@ from dsd_core.installed_release import installed_release
 from dsd_core.network.seeds import Seeds
 from dsd_launcher.doctor.diagnosis import diagnose
 from dsd_launcher.doctor.examination import examine
+from dsd_launcher.doctor.facts import SeedFailure, SwarmFacts
 from dsd_launcher.doctor.report import render_report
 from dsd_launcher.home import Home
 from dsd_launcher.output import Output
@@ -279,3 +280,27 @@ async def test_the_status_leads_with_a_verdict_and_has_one_line_for_each_machine
     verdict, table, *_ = capsys.readouterr().out.split("\n\n")
     assert verdict.startswith("not ready: south (layers 6:8) was paused or stopped")
     assert ["stopped" in row for row in table.splitlines()[1:]] == [False, False, True]
+
+
+@slow
+@simulated
+async def test_the_status_shows_that_a_paused_machine_has_stopped_answering(club, capsys):
+    await club.start()
+    club.south.pause(at_once=True)
+    await asyncio.sleep(15)
+    club.south.kill()
+    await asyncio.sleep(30)
+    capsys.readouterr()
+    with pytest.raises(DsdError):
+        await club.status(as_json=False, summary=True)
+    [row] = (line for line in capsys.readouterr().out.splitlines() if line.startswith("south  "))
+    assert "stopped answering" in row
+
+
+@slow
+@simulated
+async def test_another_homes_lan_address_is_not_blamed_when_the_way_in_is_lost(club):
+    await club.start()
+    failures = [SeedFailure(address, None, DsdError("no answer")) for address in (Address("192.168.1.2", 4100), PUBLIC)]
+    facts = replace(await club.facts(club.guest), swarm=SwarmFacts(seed_failures=failures))
+    assert [each.machine for each in diagnose(facts) if each.subject == "machine"] == [f"the node at {PUBLIC}"]

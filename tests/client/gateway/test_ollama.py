@@ -140,7 +140,7 @@ async def test_models_are_described_as_copilot_reads_them(scripted, api):
         (lambda api: api.pull("qwen3"), 400, "dsd use MODEL"),
         (lambda api: api.create("mine", from_="tiny"), 400, "Modelfiles"),
         (lambda api: api.delete("tiny"), 400, "dsd rm MODEL"),
-        (lambda api: api.copy("tiny", "mine"), 400, "--alias"),
+        (lambda api: api.copy("tiny", "mine"), 400, "the setting `alias`"),
         (lambda api: api.push("tiny"), 400, "uploads no models"),
         (lambda api: api.show("other"), 404, "not found"),
         (lambda api: api.chat("other", HELLO), 404, "'tiny'"),

@@ -17,7 +17,7 @@ from dsd_core.written_text import read_text
 
 TABLES = ("client", "node")
 """Tables of the settings file, one for each program."""
-_PER_CALL = {"json", "json-lines", "summary", "help", "version"}
+_PER_CALL = {"json", "json-lines", "summary", "help", "version", "pause-dir"}
 """Options that config.toml and the environment may not set, because they change what a command prints."""
 _SECRET = {"api-key"}
 

@@ -72,14 +72,14 @@ TENSOR_TYPES = {
 """GGUF tensor types by id. The missing ids have been removed from the format."""
 
 OTHER_FORMATS = {
-    b"GGML": "is in a format older than GGUF; download a newer conversion",
-    b"lmgg": "is in a format older than GGUF; download a newer conversion",
-    b"tjgg": "is in a format older than GGUF; download a newer conversion",
-    b"fmgg": "is in a format older than GGUF; download a newer conversion",
-    b"FUGG": "is a big-endian GGUF file; download the little-endian one",
-    b"PK\x03\x04": "is a ZIP archive, as pickled weights are; they are never opened, name a GGUF file",
+    b"GGML": ("is in a format older than GGUF", "download a newer conversion"),
+    b"lmgg": ("is in a format older than GGUF", "download a newer conversion"),
+    b"tjgg": ("is in a format older than GGUF", "download a newer conversion"),
+    b"fmgg": ("is in a format older than GGUF", "download a newer conversion"),
+    b"FUGG": ("is a big-endian GGUF file", "download the little-endian one"),
+    b"PK\x03\x04": ("is a ZIP archive, as pickled weights are", "they are never opened, name a GGUF file"),
 }
-"""Error messages for files in other formats, keyed by their magic bytes."""
+"""The cause and remedy for files in other formats, keyed by their magic bytes."""
 
 _COUNT, _KIND = struct.Struct("<Q"), struct.Struct("<I")
 
@@ -170,8 +170,8 @@ def read_header(file: StoredFile) -> Header:
 def _check_version(cursor: "_Cursor") -> None:
     magic = cursor.take(4)
     if magic != MAGIC:
-        what = OTHER_FORMATS.get(magic, "is not a GGUF file; name another")
-        raise InvalidWeights(f"{cursor.name} {what}")
+        what, remedy = OTHER_FORMATS.get(magic, ("is not a GGUF file", "name another"))
+        raise InvalidWeights(f"{cursor.name} {what}", remedy)
     version = cursor.number()
     if version in VERSIONS:
         return

@@ -415,7 +415,6 @@ NAMES: Final = {
     "dsd_node.commands.start.LAN_ROUNDS": "dsd_node.swarm_presence:LAN_ROUNDS",
     "dsd_node.commands.start.SEED_ROUNDS": "dsd_node.swarm_presence:SEED_ROUNDS",
     "dsd_node.commands.start.bind": "dsd_node.listening:bind",
-    "dsd_node.commands.start.log": "dsd_node.node:log",
     "dsd_node.commands.start.parse_layers": "dsd_node.node_config:parse_layers",
     "dsd_node.health.Health": "HealthService",
     "dsd_node.limits.kv_budget.Holding": "KvAllocation",

@@ -38,6 +38,7 @@ def as_chat(self: Any, items: Any) -> Any:
         "max_completion_tokens": request.max_tokens,
         "logprobs": request.logprobs is not None,
         "top_logprobs": request.logprobs,
+        "dsd": self.dsd.model_dump(exclude_unset=True) if self.dsd else {},
     }
     return chat_request.model_validate(fields)
 

@@ -23,7 +23,7 @@ METHODS = {
         *("Describe", "OpenSession", "CloseSession", "StreamFrames", "StreamVerdicts", "StreamPrunes", "CheckProgress"),
         *("Profile", "StreamPieces", "QueueSession"),
     },
-    peer_pb2: {"Exchange", "Probe", "ListPeers", "DialBack", "ExchangeRevocations", "ReportAudit"},
+    peer_pb2: {"Exchange", "Probe", "ListPeers", "AwaitChange", "DialBack", "ExchangeRevocations", "ReportAudit"},
     drafter_pb2: {"DescribeDrafter", "StreamDrafts"},
 }
 STUBS = ROOT / "dsd_core/wire/v1"

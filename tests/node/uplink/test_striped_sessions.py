@@ -90,10 +90,9 @@ async def test_a_first_session_moves_to_pieces_in_the_middle_of_its_answer(two_s
         assert second.service.sessions.running[session.session_id].pieces.limit > reassembly.MAX_WAITING_PIECES
 
 
-@pytest.mark.parametrize(
-    ("kind", "session_id", "stay_open"), [(Address, b"", True), (RelayAddress, b"session", True), (RelayAddress, b"", False)]
-)
-async def test_only_relayed_connections_that_have_carried_no_session_close_at_once(kind, session_id, stay_open):
+@pytest.mark.parametrize("kind", [Address, RelayAddress])
+@pytest.mark.parametrize(("session_id", "stay_open"), [(b"session", True), (b"", False)])
+async def test_only_connections_that_have_carried_no_session_close_at_once(kind, session_id, stay_open):
     def channel():
         return NonCallableMock(SharedChannel, is_relayed=kind is RelayAddress)
 

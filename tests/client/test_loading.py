@@ -36,7 +36,7 @@ class LoadingNode:
         self.address = str(address)
         self.may_load = threading.Event()
         self.is_loading = threading.Event()
-        config = NodeConfig(str(model), layers, address, device="cpu", join=join, round_seconds=0.05)
+        config = NodeConfig(str(model), layers, address, device="cpu", join=join, round_seconds=0.2)
         self._running = asyncio.create_task(serve(config, self._load))
 
     def _load(self, plan: ServingPlan, layers: range) -> Span:

@@ -67,6 +67,8 @@ MAX_TASKS = 64
 calls."""
 CALL_ROUNDS = 3.0
 """The timeout of a gossip RPC, in gossip rounds."""
+MIN_CALL_SECONDS = 2.0
+"""The least timeout. A calm node first has to connect, and shorter rounds do not shorten a handshake."""
 REVIEW_ROUNDS = 4
 """The interval at which changed measurements are published. A larger swarm takes one round for each member."""
 
@@ -370,7 +372,7 @@ class Gossiper:
 
     @property
     def _call_seconds(self) -> float:
-        return CALL_ROUNDS * self._config.round_seconds
+        return max(CALL_ROUNDS * self._config.round_seconds, MIN_CALL_SECONDS)
 
     def _advertised(self, peer: PeerId) -> tuple[Address, ...]:
         member = self._membership.table.get(handle_of(peer))

@@ -175,7 +175,8 @@ async def test_full_storage_is_reported_and_the_chat_goes_on(page):
 
 
 async def test_a_full_conversation_names_the_setting_that_would_fit(page):
-    refusal = {"message": str(prompt_too_long(5000, 4096, 32768)), "code": "context_length_exceeded"}
+    error = prompt_too_long(5000, 4096, 32768)
+    refusal = {"message": str(error), "code": "context_length_exceeded", "longer_context": error.longer_context}
     await exchange(page, "first", "one")
     await exchange(page, "second", {"error": refusal})
     [notice] = await page.texts(".error")

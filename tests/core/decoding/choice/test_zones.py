@@ -114,8 +114,9 @@ def test_a_long_raw_prompt_runs_no_more_python_than_a_short_one_and_keeps_its_fe
         texts = np.array([" big", " large", start, "It is", " so", ".\n\n", SPECIAL], object)
         prompt, events, tracer = np.array([2, *[3, 4, 5] * paragraphs, 3]), [], sys.gettrace()
 
-        def trace(*event):
-            events.append(event)
+        def trace(frame, event, _):
+            if "decoding" in frame.f_code.co_filename:  # A garbage collection may run other code.
+                events.append(event)
             return trace
 
         sys.settrace(trace)

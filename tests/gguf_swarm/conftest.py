@@ -21,8 +21,10 @@ pytest.importorskip("xllamacpp", reason="llama.cpp is not installed")
 def folder(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     """Of the models, and of the span files that are cut from them."""
     folder = tmp_path_factory.mktemp("twins")
+    root, usual = span_files.root, span_files.root()
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(span_files, "root", lambda: folder / "spans")
+        # This outlasts the tests of this folder. A later one that sets HF_HOME must get its own span files.
+        patch.setattr(span_files, "root", lambda: folder / "spans" if root() == usual else root())
         yield folder
 
 

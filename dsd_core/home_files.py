@@ -1,6 +1,6 @@
 """Reads the data directory of `dsd up`: its saved setup, its published state, and how a client reaches its swarm.
 
-`dsd` and `dsd-client` both find the swarm of this machine here. docs/HOME.md lists the files.
+`dsd` and `dsd-client` both find the swarm of this machine here. docs/FORMATS.md lists the files.
 """
 
 import json

@@ -1,7 +1,7 @@
 """The launcher's data directory, through which `dsd up` and the other commands talk to each other.
 
 The owner's wishes are marker files, and the launcher publishes its state as a file. So only the owner can use them, they need
-no port, and they work while the gateway is down. docs/HOME.md lists the files.
+no port, and they work while the gateway is down. docs/FORMATS.md lists the files.
 """
 
 from dataclasses import asdict

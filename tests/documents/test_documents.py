@@ -23,6 +23,7 @@ from benchmarks.__main__ import MODULES as BENCHMARKS
 from benchmarks.processes import spawn
 from dsd_client.__main__ import cli as client_cli
 from dsd_core.cli.settings import settable
+from dsd_core.wire import PROTOCOL_VERSION
 from dsd_launcher.__main__ import cli as launcher_cli
 from dsd_node.__main__ import cli as node_cli
 from tests.ports import free_port
@@ -30,11 +31,8 @@ from tests.zygote import ONLINE_PYTHON
 
 ROOT = Path(__file__).parents[2]
 DOCUMENTS = (
-    "README.md", "CONTRIBUTING.md", "ARCHITECTURE.md", "BENCHMARKS.md", "docs/COMMANDS.md", "docs/PYTHON.md", "docs/HTTP.md",
-    "docs/MODELS.md", "docs/TRUST.md", "docs/OPERATIONS.md", "docs/ADAPTIVE.md", "docs/DRAFTS.md", "docs/DESIGN.md",
-    "docs/NETWORKING.md", "docs/BANDWIDTH.md", "docs/WEB.md", "docs/HOME.md", "dsd_core/embedded/README.md",
-    "dsd_core/memories/README.md", "tests/faults/README.md", "docs/INSTALL.md", "docs/IMAGES.md", "docs/TUTORIAL.md",
-    "docs/TROUBLESHOOTING.md", "docs/COMPARISON.md", "docs/CLUB.md", "docs/EMBEDDINGS.md", "SECURITY.md",
+    "README.md", "CONTRIBUTING.md", "ARCHITECTURE.md", "BENCHMARKS.md", "SECURITY.md", "dsd_core/embedded/README.md",
+    "dsd_core/memories/README.md", "tests/faults/README.md", *sorted(f"docs/{page.name}" for page in ROOT.glob("docs/*.md")),
 )  # fmt: skip
 ELSEWHERE = {"ssh", "docker", "systemctl", "journalctl"}
 """Programs that need other machines or a daemon. What Docker would run, test_compose.py runs; systemd reads the unit in
@@ -128,9 +126,28 @@ def anchors(page: Path) -> list[str]:
 
 @pytest.mark.parametrize("document", DOCUMENTS)
 def test_named_files_exist(document: str) -> None:
-    """Pages say `decoding/tree.py` for dsd_core/decoding/tree.py, and the page of promises names tests."""
+    """Pages say `decoding/tree.py` for dsd_core/decoding/tree.py, and may leave out tests/ too."""
     for path in re.findall(r"`(?!path/)((?:[\w.]+/)+(?:\w+\.\w+)?)`", (ROOT / document).read_text()):
         assert any((ROOT / folder / path).exists() for folder in (".", "dsd_core", "tests")), f"{document} names {path}"
+
+
+def test_the_readme_links_to_every_page() -> None:
+    readme = (ROOT / "README.md").read_text()
+    assert [name for name in DOCUMENTS if name.startswith("docs/") and f"]({name})" not in readme] == []
+
+
+@pytest.mark.parametrize("document", DOCUMENTS)
+def test_only_the_section_of_releases_names_commits(document: str) -> None:
+    text = (ROOT / document).read_text()
+    if document == "docs/UPGRADING.md":
+        text = text.partition("\n## Releases\n")[0]
+    assert re.findall(r"(?:`|commit )([0-9a-f]{7,40})\b", text) == []
+
+
+def test_the_table_of_releases_begins_with_this_version_and_its_protocol() -> None:
+    version = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
+    table = (ROOT / "docs/UPGRADING.md").read_text().partition("\n## Releases\n")[2]
+    assert re.findall(r"^\| ([\d.]+) \|.*\| (\d+) \|$", table, re.MULTILINE)[0] == (version, str(PROTOCOL_VERSION))
 
 
 @contextmanager

@@ -69,7 +69,7 @@ class Composed:
 
 @pytest.mark.faults("load")
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux has all of 127.0.0.0/8")
-def test_the_composed_swarm_answers(commands: Commands, tmp_path: Path) -> None:
+def test_the_services_of_the_compose_file_complete_a_prompt_only_with_the_api_key(commands: Commands, tmp_path: Path) -> None:
     composed = Composed(commands, tmp_path)
     composed.up()
     url = f"http://{composed.hosts['gateway']}:4180/v1/completions"

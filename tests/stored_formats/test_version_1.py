@@ -1,4 +1,4 @@
-"""Files in their first format, as the commits in docs/OPERATIONS.md write them. They are never written anew."""
+"""Files in their first format, as the releases in docs/FORMATS.md write them. They are never written anew."""
 
 import hashlib
 from pathlib import Path

@@ -105,7 +105,7 @@ def codex_usages(records: list[dict[str, Any]]) -> list[PromptUsage]:
 
 
 async def ask_claude(claude: Path, gateway: IsolatedGateway, project: Path, **more: str) -> tuple[str, list[dict[str, Any]]]:
-    """Run one turn with the variables of docs/HTTP.md. Return the final answer and the messages of the session's log."""
+    """Run one turn with the variables of docs/APPS.md. Return the final answer and the messages of the session's log."""
     home = project.parent
     env = {
         "ANTHROPIC_BASE_URL": gateway.url,
@@ -194,7 +194,7 @@ async def test_codex_views_an_image_and_calls_into_a_namespace(codex: Path, proj
 
 async def test_codex_applies_a_patch_with_a_custom_tool(codex: Path, project: Path, tmp_path: Path) -> None:
     """Codex offers custom tools only to the models that it knows, so the gateway serves under such a name."""
-    patch = "*** Begin Patch\n*** Add File: plan.txt\n+Sail at \"dawn\".\n*** End Patch\n"
+    patch = '*** Begin Patch\n*** Add File: plan.txt\n+Sail at "dawn".\n*** End Patch\n'
     script = [call(QUESTION, "apply_patch", {"input": patch}), answer("Updated the following files", ANSWER)]
     async with scripted_gateway(script, tmp_path, aliases=["gpt-5.5"]) as gateway:
         final, records = await ask_codex(codex, gateway, project, "--model", "gpt-5.5", "--sandbox", "workspace-write")

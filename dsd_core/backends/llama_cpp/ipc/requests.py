@@ -26,7 +26,7 @@ class Request:
 
     @classmethod
     def of(cls, message: Message) -> Self:
-        """Read a request in the worker. Fields that belong to another reader are left out."""
+        """Build the request from a received message, ignoring the fields that this class does not declare."""
         return cls(**{each.name: message.fields[each.name] for each in fields(cls) if each.name in message.fields})
 
 

@@ -45,7 +45,10 @@ def plan_passes(planner: Planner, frames: Collection[SessionFrame], *, rows: int
 def image_request(
     family: Family, rows: Sequence[Row], frames: Mapping[SessionTree, SessionFrame]
 ) -> tuple[list[NDArray[Any]], dict[str, Any]]:
-    """Return the further arrays and fields of a pass's request: none, unless a session of the batch has images."""
+    """Return the arrays and fields that describe a batch's images to the worker. Both are empty if no session has images.
+
+    The arrays are the indices [n] and embeddings [n, width] of any image rows, and then, with M-RoPE, all positions [rows, 4].
+    """
     sessions = {tree: frame.image_inputs for tree, frame in frames.items() if not frame.image_inputs.is_empty}
     if not sessions or not rows or family.vision is None:
         return [], {}

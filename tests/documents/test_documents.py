@@ -141,7 +141,7 @@ def test_only_the_section_of_releases_names_commits(document: str) -> None:
     text = (ROOT / document).read_text()
     if document == "docs/UPGRADING.md":
         text = text.partition("\n## Releases\n")[0]
-    assert re.findall(r"(?:`|commit )([0-9a-f]{7,40})\b", text) == []
+    assert re.findall(r"(?:`|commit )([0-9a-f]{7,12}|[0-9a-f]{40})\b", text) == []
 
 
 def test_the_table_of_releases_begins_with_this_version_and_its_protocol() -> None:

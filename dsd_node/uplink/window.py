@@ -8,6 +8,8 @@ connection which is recovering from a loss does not look like a queue. This modu
 import math
 from dataclasses import dataclass
 
+from dsd_core.pipelines.partition.recent_minimum import RecentMinimum
+
 MIN_WINDOW_BYTES, FIRST_WINDOW_BYTES, MAX_WINDOW_BYTES = 16 << 10, 112 << 10, 4 << 20
 """The limits of the window. It starts at what eight TCP connections send without waiting for an acknowledgement."""
 TARGET_SECONDS, TARGET_SHARE = 0.025, 0.25
@@ -24,6 +26,8 @@ MAX_BASE_SECONDS = 2.0
 """No path is longer, even by satellite. On a very slow uplink the pause cannot empty the queue, which would grow for ever."""
 SMOOTHING = 1 / 8
 """The weight of the latest sample in the smoothed round trip, as in TCP (RFC 6298)."""
+RATE_SECONDS = 0.5
+"""The rate is the best of the rounds in this time, as in BBR, since a busy processor makes single rounds look slow."""
 
 
 @dataclass(slots=True)
@@ -45,6 +49,7 @@ class CongestionWindow:
         self._smoothed_seconds = self._latest_seconds = round_trip
         self.rate: float | None = None
         """The bytes per second when the link was last full, or None if it never was."""
+        self._byte_seconds = RecentMinimum(RATE_SECONDS)
         self._epoch = -1
         self._least_seconds = [round_trip, round_trip]
         """The least round trip of the previous epoch that had samples, and of the present one."""
@@ -98,8 +103,7 @@ class CongestionWindow:
         self.nbytes = int(min(max(wanted, MIN_WINDOW_BYTES), MAX_WINDOW_BYTES))
         if not ended.was_full:
             return
-        rate = ended.bytes_sum / ended.seconds_sum
-        if queue > self.target_seconds / 2:
-            self.rate = rate if self.rate is None else math.sqrt(rate * self.rate)
-        elif self.rate is not None:
-            self.rate = max(self.rate, rate)
+        byte_seconds = ended.seconds_sum / ended.bytes_sum
+        # Without a queue the link had capacity to spare, so such a round can only raise the rate.
+        if queue > self.target_seconds / 2 or (self.rate and byte_seconds < 1 / self.rate):
+            self.rate = 1 / self._byte_seconds.add(byte_seconds, ended.began_at)

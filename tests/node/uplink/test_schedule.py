@@ -120,6 +120,19 @@ def test_drafts_do_not_starve_a_prompt():
     assert prompt.delivered_bytes > 0.3 * 5 * home.rate
 
 
+def test_the_rate_ignores_a_stall_and_follows_a_lasting_slowdown():
+    home = Home(20)
+    home.source(0, is_prompt=True)
+    home.run(3)
+    home.now += 0.3
+    for _ in range(50):
+        home.run(0.02)
+        assert home.schedules[0].window.rate == pytest.approx(home.rate, rel=0.2)
+    home.rate = 5 * MBIT
+    home.run(2)
+    assert home.schedules[0].window.rate == pytest.approx(home.rate, rel=0.2)
+
+
 def test_the_window_follows_a_link_that_slows_down_and_recovers():
     home = Home(20)
     home.source(0, is_prompt=True)

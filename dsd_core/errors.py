@@ -74,6 +74,8 @@ class Code(StrEnum):
     PRIVATE_SWARM = auto()
     FORGED_INVITATION = auto()
     UNTRUSTED = auto()
+    DOWNSTREAM = auto()
+    """A stage reports the failure of a later one, which the message names."""
     MEMORY_RECALLED = auto()
     """The draft model was ended because its node needs the memory."""
 

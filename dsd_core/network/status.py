@@ -6,14 +6,13 @@ Peers of 0.5.0 and earlier, and gRPC itself, tell some cases apart only in that 
 import asyncio
 import math
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 import grpc
 import grpc.aio
 
 from dsd_core import errors
-from dsd_core.address import Address
 from dsd_core.errors import Code, DsdError, ErrorText, Fault, NoPeers, OutOfCapacity, PeerLost, ProtocolError, Refused, TimedOut
 from dsd_core.network.access.control import FORGED
 from dsd_core.network.access.swarm_secret import PRIVATE
@@ -51,6 +50,8 @@ _CODE_BY_PREFIX = {
     FORGED: Code.FORGED_INVITATION,
 }
 """The codes that a peer may send, by the words with which released peers send and recognise them."""
+_RELEASED_DOWNSTREAM = "stage at"
+"""The words that stand for `Code.DOWNSTREAM` in the error of a released peer, which sends no code."""
 _OVER_QUOTA = re.compile(r"you may hold (\d{1,19}) bytes [A-Za-z ]+ here, not ([1-9]\d{0,18});")
 
 _BROKEN_WRITE = "Internal error from Core"
@@ -104,15 +105,18 @@ def tokens_within_quota(error: DsdError, tokens: int) -> int:
     return tokens * int(quota[1]) // int(quota[2]) if quota else 0
 
 
-def naming_stage(error: DsdError, address: Address) -> DsdError:
-    """Put a stage's address before its error, unless that already names it or a later stage. Class and attributes stay."""
-    if "stage at" not in str(error):
-        error.args = (ErrorText.of(error).after(f"the stage at {address}"),)
+def downstream_error(failure: grpc.aio.AioRpcError, stage: str) -> DsdError:
+    """Convert the failure of a stream to the next `stage`, so that the error names the stage where it arose, and only that."""
+    error, metadata = error_of(failure, stage), dict(failure.trailing_metadata() or ())
+    is_worded_here = metadata.get(ERROR_KEY) not in _CLASSES or error.code in (Code.LOADING, Code.WAKING)
+    is_passed_on = metadata[CODE_KEY] == Code.DOWNSTREAM if CODE_KEY in metadata else _RELEASED_DOWNSTREAM in str(error)
+    if not (is_worded_here or is_passed_on):
+        error.args = (ErrorText.of(error).after(stage),)
     return error
 
 
 @contextmanager
-def errors_of(peer: str) -> Iterator[None]:
+def errors_of(peer: str, convert: Callable[[grpc.aio.AioRpcError, str], DsdError] = error_of) -> Iterator[None]:
     """Translate gRPC exceptions from calls to `peer` into DSD errors.
 
     Closing a channel cancels its calls, so CancelledError becomes PeerLost unless the task itself was cancelled.
@@ -120,7 +124,7 @@ def errors_of(peer: str) -> Iterator[None]:
     try:
         yield
     except grpc.aio.AioRpcError as failure:
-        raise error_of(failure, peer) from None
+        raise convert(failure, peer) from None
     except asyncio.InvalidStateError:
         raise PeerLost(f"{peer} ended the call") from None
     except grpc.aio.UsageError:

@@ -4,11 +4,11 @@ import asyncio
 from contextlib import ExitStack, suppress
 
 from dsd_core.address import Address
-from dsd_core.errors import DsdError, PeerLost, TimedOut
+from dsd_core.errors import Code, DsdError, PeerLost, TimedOut
 from dsd_core.network.rpc.shared_channels import SharedChannel
 from dsd_core.network.rpc.stubs import stage_stub
 from dsd_core.network.rpc.write_watchdog import WriteWatchdog
-from dsd_core.network.status import errors_of, naming_stage
+from dsd_core.network.status import downstream_error, errors_of
 from dsd_core.wire.v1 import stage_pb2
 from dsd_node.uplink.links import NextStage
 from dsd_node.uplink.schedule import Flow
@@ -123,15 +123,16 @@ class Downstream:
         """Return a TimedOut error if the next stage has stopped reading, or else None."""
         if not self._watchdog.has_expired(now):
             return None
-        return TimedOut(f"the stage at {self._address} has stopped reading", "it may be frozen")
+        return TimedOut(f"the stage at {self._address} has stopped reading", "it may be frozen", code=Code.DOWNSTREAM)
 
     async def watch(self) -> None:
         try:
-            with errors_of(f"the stage at {self._address}"):
+            with errors_of(f"the stage at {self._address}", downstream_error):
                 await self._call
         except DsdError as error:
-            raise naming_stage(error, self._address) from None
-        raise PeerLost(f"the stage at {self._address} ended the session")
+            error.code = Code.DOWNSTREAM
+            raise
+        raise PeerLost(f"the stage at {self._address} ended the session", code=Code.DOWNSTREAM)
 
     def close(self) -> None:
         """Cancel the stream and release the channel, which makes the next stage close its session."""

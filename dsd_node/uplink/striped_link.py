@@ -9,7 +9,7 @@ from contextlib import suppress
 import grpc
 import grpc.aio
 
-from dsd_core.errors import DsdError, PeerLost, ProtocolError, Refused, TimedOut
+from dsd_core.errors import Code, DsdError, PeerLost, ProtocolError, Refused, TimedOut
 from dsd_core.network.channels import settled
 from dsd_core.network.links.paths import RACE_SECONDS
 from dsd_core.network.rpc.shared_channels import SharedChannel
@@ -88,7 +88,7 @@ class StripedLink:
     def send(self, flow: Flow, content: bytes, *, is_prompt: bool) -> None:
         """Queue a serialized frame. Call `until_turn` first, which bounds the queue."""
         if flow not in self.schedule.flows:
-            raise PeerLost(f"the stream to the stage at {self._shared.address} was closed")
+            raise PeerLost(f"the stream to the stage at {self._shared.address} was closed", code=Code.DOWNSTREAM)
         if not self.schedule.is_busy:
             self._heard_at = time.perf_counter()
         self.schedule.add_frame(flow, content, is_prompt=is_prompt)
@@ -99,7 +99,8 @@ class StripedLink:
         while True:
             await asyncio.sleep(SILENCE_SECONDS / 8)
             if self.schedule.is_busy and time.perf_counter() - self._heard_at >= SILENCE_SECONDS:
-                raise TimedOut(f"the stage at {self._shared.address} has stopped reading", "it may be frozen")
+                cause = f"the stage at {self._shared.address} has stopped reading"
+                raise TimedOut(cause, "it may be frozen", code=Code.DOWNSTREAM)
 
     async def close(self) -> None:
         for flow in list(self.schedule.flows):

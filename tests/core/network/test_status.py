@@ -16,7 +16,17 @@ from dsd_core.address import Address
 from dsd_core.errors import Code, DsdError, Fault, NoPeers, OutOfCapacity, PeerLost, ProtocolError, Refused, TimedOut
 from dsd_core.network.channels import MAX_MESSAGE_BYTES, SERVER_OPTIONS
 from dsd_core.network.rpc.stubs import stage_stub
-from dsd_core.network.status import ERROR_KEY, LOADING, MAX_RETRY_SECONDS, abort, error_of, errors_of, unreachable
+from dsd_core.network.status import (
+    CODE_KEY,
+    ERROR_KEY,
+    LOADING,
+    MAX_RETRY_SECONDS,
+    abort,
+    downstream_error,
+    error_of,
+    errors_of,
+    unreachable,
+)
 from dsd_core.network.transport import Plaintext
 from dsd_core.wire.v1 import stage_pb2, stage_pb2_grpc
 
@@ -93,6 +103,22 @@ def test_the_error_of_a_released_peer_is_read_from_its_words() -> None:
     failure = grpc.aio.AioRpcError(grpc.StatusCode.FAILED_PRECONDITION, metadata, metadata, "this swarm is private; join it")
     found = error_of(failure, "the peer")
     assert (found.code, found.cause, found.remedy) == (Code.PRIVATE_SWARM, "this swarm is private", "join it")
+
+
+@pytest.mark.parametrize(
+    ("code", "sent", "passed_on"),
+    [
+        ("peer_lost", "no stage at all", "B: no stage at all"),
+        (Code.DOWNSTREAM, "C left", "C left"),
+        (None, "it broke", "B: it broke"),
+        (None, "the stage at C left", "the stage at C left"),
+    ],
+)
+def test_a_downstream_error_names_only_the_stage_where_it_arose(code: str | None, sent: str, passed_on: str) -> None:
+    metadata = grpc.aio.Metadata((ERROR_KEY, "PeerLost"), *([(CODE_KEY, code)] if code else []))
+    failure = grpc.aio.AioRpcError(grpc.StatusCode.UNAVAILABLE, metadata, metadata, sent)
+    assert str(downstream_error(failure, "B")) == passed_on
+    assert error_of(failure, "B").code == "peer_lost"
 
 
 @pytest.mark.parametrize("seconds", [None, 0.0, 2.5, 60.0])

@@ -30,6 +30,11 @@ INSTALL = install_command(REQUIREMENT)
 SUFFIX = {"win32": ".dll", "darwin": ".dylib"}.get(sys.platform, ".so")
 OMP_PAUSE_SOFT = 1
 
+CPP_NAMES = {
+    "llama_set_embeddings_nextn": "_Z26llama_set_embeddings_nextnP13llama_contextbb",
+    "llama_get_embeddings_nextn": "_Z26llama_get_embeddings_nextnP13llama_context",
+}
+"""The Itanium names under which releases before 1.0 export what are now C functions."""
 MSVC_NAMES = {
     "_ZNK13llama_context9get_schedEv": "?get_sched@llama_context@@QEBAPEAUggml_backend_sched@@XZ",
     "_Z26llama_set_embeddings_nextnP13llama_contextbb": "?llama_set_embeddings_nextn@@YAXPEAUllama_context@@_N1@Z",
@@ -200,8 +205,9 @@ class _Calls:
             self.declare({"omp_pause_resource_all": (C.c_int, C.c_int)})
 
     def _find(self, name: str) -> Any:
+        mangled = CPP_NAMES.get(name, name)
         for file in self._files:
-            for symbol in (name, MSVC_NAMES.get(name, name)):
+            for symbol in (name, mangled, MSVC_NAMES.get(mangled, name)):
                 if hasattr(file, symbol):
                     return getattr(file, symbol)
         raise AttributeError(f"it has no {name}")

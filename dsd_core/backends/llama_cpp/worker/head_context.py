@@ -32,9 +32,7 @@ from dsd_core.gguf.head_block import Block
 
 Array = NDArray[Any]
 
-SET_STATES = "_Z26llama_set_embeddings_nextnP13llama_contextbb"
-GET_STATES = "_Z26llama_get_embeddings_nextnP13llama_context"
-"""llama.cpp exports these two functions only under their mangled C++ names."""
+SET_STATES, GET_STATES = "llama_set_embeddings_nextn", "llama_get_embeddings_nextn"
 MTP_CONTEXT = 1
 """The llama_context_type that runs a model's MTP layer instead of its decoder layers."""
 MAX_HEAD_ROWS = 64

@@ -10,24 +10,32 @@ import itertools
 import math
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, lru_cache
 
 import numpy as np
 from numpy.typing import NDArray
 
 from dsd_core.errors import InvalidSpan
 from dsd_core.gguf.families import Family, family_of
-from dsd_core.gguf.format import TensorShape, Value, encode
+from dsd_core.gguf.format import TensorShape, Value, damaged, encode
 from dsd_core.gguf.hyperparameters import Hyperparameters
 from dsd_core.gguf.quirks import NO_QUIRKS, Quirks
-from dsd_core.gguf.recurrent import COMPRESS_RATIOS, INDEXED_RATIO, attention_layers, recurrent_layers, state_bytes
+from dsd_core.gguf.recurrent import (
+    COMPRESS_RATIOS,
+    INDEXED_RATIO,
+    STATES_PER_SESSION,
+    attention_layers,
+    recurrent_layers,
+    state_bytes,
+)
+from dsd_core.gguf.shared_kv import KV_SOURCES, compressed_rows, earliest_sources, renumbered_sources
 
 WINDOW = "attention.sliding_window"
 PATTERN = "attention.sliding_window_pattern"
 DRAFT_LAYERS = "nextn_predict_layers"
 ATTENTION_INTERVAL, INDEXER_TYPES = "full_attention_interval", "attention.indexer.types"
 PER_LAYER_EMBEDDING = "per_layer_token_embd.weight"
-PER_LAYER_KEYS = ("ple.", "embedding_length_per_layer_input")
+PER_LAYER_KEYS = ("ple.", "engram.", "embedding_length_per_layer_input")
 """Metadata key prefixes of per-layer embeddings. They are looked up by token id, so only the first span has them."""
 LITE_SIZES = (26, 27)
 """Layer counts by which llama.cpp recognises DeepSeek's Lite models."""
@@ -37,6 +45,10 @@ EARLY_EXITS = {"qwen35": "h_pre_norm", "qwen35moe": "h_pre_norm"}
 """The name of the last layer's output in early llama.cpp releases, where it differs."""
 ROPE_BASE = 10_000.0
 """The RoPE base frequency used when a GGUF file specifies none."""
+WINDOW_SPARE_CELLS = 4096 + 256
+"""The cells that llama.cpp adds to a sequence's own sliding window at most: the rows of the largest pass, and padding."""
+MAX_PLACEHOLDER_TOKENS = 1 << 21
+"""Several times any real vocabulary. It bounds the memory that a peer's header can claim."""
 
 EMBEDDING, HEAD, LONG_ROPE, SHORT_ROPE = "token_embd.", "output.", "rope_factors_long.weight", "rope_factors_short.weight"
 
@@ -81,6 +93,7 @@ class Cutter:
         self._recurrent = recurrent_layers(model, tensors)
         self._attends = attention_layers(model, tensors)
         self._indexers = _indexer_layers(model)
+        self._sources: list[int] = earliest_sources(model).tolist()
         self.quirks = quirks
         self.serves_head = False
         self.draft_layers = 0
@@ -105,14 +118,28 @@ class Cutter:
         return self.family.is_recurrent
 
     @property
+    def streams(self) -> int:
+        """The number of residual streams. Hyper-connections have several."""
+        return max(1, self.model.number("hyper_connection.count", 1))
+
+    @property
     def hidden_size(self) -> int:
-        """The width of the hidden states between layers. Hyper-connections carry several residual streams."""
-        return self.model.number("embedding_length") * max(1, self.model.number("hyper_connection.count", 1))
+        """The width of the hidden states between layers."""
+        return self.model.number("embedding_length") * (self.streams + bool(self.family.merged_streams))
+
+    @property
+    def vocab_size(self) -> int:
+        """The logits per row. llama.cpp drops those of an LM head's padding if the file declares it."""
+        rows = self.tensors["token_embd.weight"].shape[1]
+        return min(rows, self.model.number("vocab_size_unpadded", 0) or rows)
 
     @cached_property
     def state_bytes(self) -> list[int]:
         """Bytes of one sequence's recurrent state for each layer, shape [stored_layers]."""
-        return state_bytes(self.model, self._recurrent)
+        if KV_SOURCES in self.model.values:  # Each sequence has a window of uncompressed keys in every layer.
+            cells = self.model.number(WINDOW) + WINDOW_SPARE_CELLS
+            return [cells * self.model.number("attention.key_length") * ELEMENT_BYTES] * self.model.stored_layers
+        return state_bytes(self.model, self._recurrent, max(self.position_bytes) // ELEMENT_BYTES)
 
     @cached_property
     def position_bytes(self) -> list[int]:
@@ -120,7 +147,14 @@ class Cutter:
         # Sparse attention also caches its indexer's key. An indexer that pools keys stores up to three vectors per token.
         vectors = 3 if self.is_recurrent and self.family.shares_cells else 1
         indexer = vectors * self.model.number("attention.indexer.key_length", 0) * ELEMENT_BYTES
-        return [int(nbytes) for nbytes in (position_bytes(self.model, self.slides) + indexer) * self._attends]
+        nbytes, layers = position_bytes(self.model, self.slides) + indexer, np.arange(self.num_layers)
+        if KV_SOURCES in self.model.values:  # Each of a session's states has a copy.
+            row = self.model.number("attention.key_length") * ELEMENT_BYTES + indexer
+            nbytes[layers] = STATES_PER_SESSION * row * compressed_rows(self.model)
+        elif self.model.architecture == "mistral-large4":
+            indexes = True if self._indexers is None else self._indexers[layers]
+            nbytes[layers] = (nbytes[layers] - indexer) * (layers == self._sources) + indexer * indexes
+        return [int(each) for each in nbytes * self._attends]
 
     @cached_property
     def refused(self) -> frozenset[range]:
@@ -146,6 +180,8 @@ class Cutter:
         if stored != span:
             changes[DRAFT_LAYERS] = self.draft_layers
         names = {"general.architecture": encode(self.model.architecture), "tokenizer.ggml.model": encode("none")}
+        if self.vocab_size < self._rows(span):
+            names |= _placeholder_tokenizer(self.vocab_size, self.model.file)
         metadata = names | dict(self.model.stored) | {self.model.key(name): encode(value) for name, value in changes.items()}
         if not starts and "ple.layers" in self.model.values:
             omitted = tuple(map(self.model.key, PER_LAYER_KEYS))
@@ -187,6 +223,7 @@ class Cutter:
             and not self._missing_kind(span)
             and not any(0 < border < self._token_layers for border in (span.start, span.stop))
             and self._has_first_indexer(span)
+            and not any(min(self._sources[border:], default=border) < border for border in (span.start, span.stop))
         )
 
     def _has_first_indexer(self, span: range) -> bool:
@@ -196,12 +233,12 @@ class Cutter:
         return all(self._indexers[layer] for layer in itertools.islice(filter(self._attends.__getitem__, span), 1))
 
     def _missing_kind(self, span: range) -> str:
-        """Return a kind of layer that the model has and the span lacks, or "". llama.cpp aborts on an unused cache."""
-        if not self.is_recurrent:
-            return ""
-        kinds = {"attention": self._attends, "recurrent": self._recurrent}
-        if isinstance(ratios := self.model.values.get(COMPRESS_RATIOS), np.ndarray):
-            kinds["sparse-attention"] = ratios == INDEXED_RATIO
+        """Return a kind of layer that the model has and the span lacks, or "". llama.cpp aborts on an unused input."""
+        kinds = {"attention": self._attends, "recurrent": self._recurrent} if self.is_recurrent else {}
+        if self.is_recurrent and isinstance(ratios := self.model.values.get(COMPRESS_RATIOS), np.ndarray):
+            kinds["sparse-attention"] = ratios > 0 if KV_SOURCES in self.model.values else ratios == INDEXED_RATIO
+        if self.model.architecture == "mistral-large4":
+            kinds["RoPE"] = self.model.by_layer("attention.rope_pattern", 1) > 0
         return next((kind for kind, has in kinds.items() if has.any() and not has[span.start : span.stop].any()), "")
 
     @cached_property
@@ -226,7 +263,7 @@ class Cutter:
         if not self.family.is_listed:
             return {}
         changes: dict[str, Value] = {name: value[span.start : span.stop] for name, value in _arrays_by_layer(model)}
-        changes["block_count"] = len(span)
+        changes |= {"block_count": len(span), **renumbered_sources(model, span)}
         changes |= {name: 0 for name in (DRAFT_LAYERS, "n_deepstack_layers") if name in model.values}
         for name in ("leading_dense_block_count", "hash_layer_count"):
             if name in model.values:
@@ -296,6 +333,15 @@ class Cutter:
         )
 
 
+@lru_cache(maxsize=1)
+def _placeholder_tokenizer(vocab_size: int, file: str) -> dict[str, bytes]:
+    """Return the metadata of a tokenizer that only has a size. Without one, llama.cpp counts the padding as tokens."""
+    if vocab_size > MAX_PLACEHOLDER_TOKENS:
+        raise damaged(file, f"its vocabulary has more than {MAX_PLACEHOLDER_TOKENS} tokens")
+    tokens = [f"<0x{token:02X}>" for token in range(vocab_size)]
+    return {"tokenizer.ggml.model": encode("llama"), "tokenizer.ggml.tokens": encode(tokens)}
+
+
 def _sliding_layers(model: Hyperparameters, family: Family) -> NDArray[np.bool_] | None:
     """Return a mask [stored_layers] of the sliding-window layers, or None if the model has no such pattern."""
     if not model.number(WINDOW, 0) or not (family.period or PATTERN in model.values):
@@ -310,7 +356,7 @@ def _sliding_layers(model: Hyperparameters, family: Family) -> NDArray[np.bool_]
 
 def _indexer_layers(model: Hyperparameters) -> NDArray[np.bool_] | None:
     """Return a mask of the layers with their own sparse-attention indexer, or None. The others reuse the previous one's."""
-    if model.architecture not in ("glm-dsa", "glm5-next", "hy_v4"):
+    if model.architecture not in ("glm-dsa", "glm5-next", "hy_v4", "mistral-large4"):
         return None
     if isinstance(types := model.values.get(INDEXER_TYPES), np.ndarray) and len(types) >= model.num_layers:
         return types.astype(np.bool_)
@@ -323,7 +369,7 @@ def _indexer_layers(model: Hyperparameters) -> NDArray[np.bool_] | None:
 
 def _arrays_by_layer(model: Hyperparameters) -> Iterator[tuple[str, NDArray[np.generic]]]:
     for name, value in model.values.items():
-        if not isinstance(value, np.ndarray) or "sections" in name or name.startswith("ple."):
+        if not isinstance(value, np.ndarray) or "sections" in name or name.startswith(PER_LAYER_KEYS):
             continue
         if len(value) in (model.stored_layers, model.num_layers) or name == COMPRESS_RATIOS:
             yield name, value

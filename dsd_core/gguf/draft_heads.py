@@ -57,6 +57,8 @@ class HeadFile:
     """The number of residual streams in a tap, of which the head reads the mean."""
     block: Block | None = None
     """Set for a head that drafts several tokens in one pass."""
+    unread_width: int = 0
+    """The values that follow the residual streams in a tap."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,7 +154,8 @@ def _plan_dflash(model: Hyperparameters, head: Weights, target: Weights, cutter:
         raise _mismatch(head, "model", f"it reads layers {layers.tolist()}, and 1 to {last} can be tapped")
     block = _block_of(model, head, _vocab_size(target))
     kind, nbytes = DSPARK if block.follows_best else DFLASH, int(position_bytes(model, None).sum())
-    file = HeadFile(kind, tuple(layers.tolist()), cutter.hidden_size, nbytes, streams=cutter.hidden_size // width, block=block)
+    file = HeadFile(kind, tuple(layers.tolist()), cutter.hidden_size, nbytes, streams=cutter.streams, block=block)
+    file = replace(file, unread_width=cutter.hidden_size - cutter.streams * width)
     return _plan_own_file(file, model, head, target, cutter)
 
 

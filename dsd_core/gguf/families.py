@@ -42,6 +42,10 @@ class Family:
     """Name of the graph tensor that holds the outgoing hidden states. `{last}` is the index of the span's last layer."""
     layer_output: str = "l_out-{last}"
     """Name of the output of the layer `{last}` inside a span, where `exit` has no such index."""
+    merged_streams: tuple[str, str] | None = None
+    """Set if each layer decides how the next one merges the residual streams. Hidden states then end with the merged stream,
+    and these are the names of its graph tensors at the entry and at the exit.
+    """
     period: int = 0
     """One layer in `period` has global attention, unless the file specifies a pattern. 0 means that there is no default."""
     is_first_global: bool = False
@@ -58,10 +62,12 @@ class Family:
     """Whether layers keep a state from which llama.cpp cannot remove the latest tokens."""
     can_restore: bool = True
     """Whether the logits stay correct after llama.cpp has saved and restored the KV cache."""
-    can_compact: bool = True
-    """Whether the KV cache can be kept in append-only order, which batch invariance needs."""
+    can_be_deterministic: bool = True
+    """Whether the KV cache can be kept in append-only order, and batches of every size attend in that order."""
     shares_cells: bool = True
     """Whether sequences share one pool of KV cells. Otherwise llama.cpp gives each a full-size cache of its own."""
+    needs_1_0: bool = False
+    """Whether llama.cpp has the architecture only since 1.0, and so not in the pinned wheel."""
     is_listed: bool = True
     """Whether the architecture has been tested. Any other is served unchanged and unsplit, after a self-test."""
     vision: Vision | None = None
@@ -116,9 +122,16 @@ FAMILIES: Mapping[str, Family] = {
     **dict.fromkeys(
         ("nemotron_h", "nemotron_h_moe"), Family(entry="embd", exit="nemotron_h_block_out-{last}", is_recurrent=True)
     ),
-    "qwen4exp": Family(entry="hc_init", exit="l_last-{last}", is_recurrent=True, can_restore=False, can_compact=False),
-    "glm5-next": Family(entry="hc_init", is_recurrent=True, can_compact=False),
+    "qwen4exp": Family(entry="hc_init", exit="l_last-{last}", is_recurrent=True, can_restore=False, can_be_deterministic=False),
+    "glm5-next": Family(entry="hc_init", is_recurrent=True, can_be_deterministic=False),
     "deepseek4": Family(entry="hc_init", exit="h_nextn", layer_output="l_last-{last}", is_recurrent=True, shares_cells=False),
+    "deepseek41": Family(
+        entry="hc_init", merged_streams=("hc_attn_pre-0", "hc_out"), is_recurrent=True, shares_cells=False,
+        can_be_deterministic=False, needs_1_0=True,
+    ),
+    # Each layer attends to the outputs of all earlier blocks of layers, for which a span's graph has no inputs.
+    "inkling2": Family(never=lambda _: True, is_recurrent=True, needs_1_0=True),
+    "mistral-large4": Family(entry="embd", needs_1_0=True),
 }  # fmt: skip
 
 VISION: Mapping[str, Vision] = {

@@ -46,7 +46,7 @@ NUMBERS: Mapping[int, np.dtype[Any]] = {
 """NumPy dtypes of the numeric and boolean GGUF value types, by type id."""
 KINDS: Mapping[np.dtype[Any], int] = {dtype: kind for kind, dtype in NUMBERS.items()}
 
-Value: TypeAlias = bool | int | float | str | list[str] | NDArray[Any]
+Value: TypeAlias = bool | int | np.int32 | float | str | list[str] | NDArray[Any]
 """A decoded metadata value. Numeric arrays keep their dtype, and therefore their GGUF value type."""
 
 
@@ -363,6 +363,8 @@ def encode(value: Value) -> bytes:
         return _KIND.pack(ARRAY) + _KIND.pack(STRING) + _COUNT.pack(len(value)) + b"".join(map(_string, value))
     if isinstance(value, np.ndarray):
         return _KIND.pack(ARRAY) + _KIND.pack(KINDS[value.dtype]) + _COUNT.pack(len(value)) + value.tobytes()
+    if isinstance(value, np.int32):
+        return _KIND.pack(KINDS[value.dtype]) + value.tobytes()
     kind = 7 if isinstance(value, bool) else 4 if isinstance(value, int) else 6
     if kind == 4 and not 0 <= value < 1 << 32:  # from a damaged header, which llama.cpp then refuses
         kind = 11 if value < 0 else 10

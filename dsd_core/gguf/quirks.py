@@ -1,4 +1,4 @@
-"""The ways in which older llama.cpp releases compute a span differently from the pinned one."""
+"""The ways in which other llama.cpp releases compute a span differently from the pinned one."""
 
 from dataclasses import dataclass
 
@@ -13,6 +13,7 @@ class Quirks:
     """Whether it is as old as build 9222, which aborts if every layer of a span slides, derives a hybrid's recurrent layers
     from their index, and has other names for some graph tensors.
     """
+    has_1_0_architectures: bool = False
 
 
 NO_QUIRKS = Quirks()

@@ -15,7 +15,7 @@ COMPRESS_RATIOS = "attention.compress_ratios"
 INDEXED_RATIO = 4
 """The compression ratio of the layers that have a sparse-attention indexer."""
 
-_RECURRENT_TENSOR = re.compile(r"blk\.(\d+)\.(ssm_|shortconv)")
+_RECURRENT_TENSOR = re.compile(r"blk\.(\d+)\.(ssm_|shortconv|attn_post_conv)")
 _ATTENTION_TENSOR = re.compile(r"blk\.(\d+)\.attn_output")
 
 
@@ -32,11 +32,17 @@ def attention_layers(model: Hyperparameters, tensors: Iterable[str]) -> NDArray[
     return _layers_with(_ATTENTION_TENSOR, model, tensors) & (model.by_layer("attention.head_count_kv", 1) > 0)
 
 
-def state_bytes(model: Hyperparameters, recurrent: NDArray[np.bool_]) -> list[int]:
-    """Return the bytes of one sequence's state in each layer, [stored_layers]. llama.cpp stores it in float32."""
+def state_bytes(model: Hyperparameters, recurrent: NDArray[np.bool_], kv_elements: int) -> list[int]:
+    """Return the bytes of one sequence's state in each layer, [stored_layers]. llama.cpp stores it in float32.
+
+    `kv_elements` is the size of a token's keys and values in the widest layer.
+    """
     history = model.number("ssm.conv_kernel", 4) - 1
     if taps := model.number("shortconv.l_cache", 0):
-        elements = (taps - 1) * model.number("embedding_length")
+        channels = model.number("embedding_length")
+        if model.architecture == "inkling2":  # It convolves keys, values, and the outputs of attention and of the MLP.
+            channels = 2 * channels + kv_elements
+        elements = (taps - 1) * channels
     elif head_dim := model.number("kda.head_dim", 0):
         elements = int(model.by_layer("attention.head_count").max()) * head_dim * (head_dim + 3 * history)
     else:

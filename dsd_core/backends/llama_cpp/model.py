@@ -57,10 +57,10 @@ class GgufModel:
         model = Hyperparameters.of(weights.header, str(weights.file))
         weights.require_layers(max(0, model.num_layers))  # MTP layers may be in a file of their own
         cutter = Cutter(model, weights.tensors)
-        width, rows = weights.tensors["token_embd.weight"].shape
+        width, _ = weights.tensors["token_embd.weight"].shape
         if width != model.number("embedding_length"):
             raise InvalidWeights(f"{weights.file} has an embedding width that contradicts its metadata", "download it again")
-        sizes = model.num_layers, cutter.hidden_size, rows, model.number("context_length")
+        sizes = model.num_layers, cutter.hidden_size, cutter.vocab_size, model.number("context_length")
         quantisation = quantisation_name(weights.header.value("general.file_type"), weights.tensors.values())
         shape = ModelShape(_manifest_hash(model, weights), *sizes, fingerprint=weights.fingerprint(), quantisation=quantisation)
         return cls(name, shape, weights, cutter, revision, _weights_id(weights, revision))

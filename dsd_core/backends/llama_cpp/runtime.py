@@ -11,6 +11,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess
+from dsd_core.backends.llama_cpp.native.library import needs_1_0
 from dsd_core.backends.llama_cpp.native.linked_stream import can_stream
 from dsd_core.backends.llama_cpp.planning import blank_weights
 from dsd_core.backends.llama_cpp.planning.devices import CPU, Device, choose_all, devices_in
@@ -79,6 +80,8 @@ class GgufRuntime:
         """Create a runtime on the device `wanted`. Raises UsageError if llama.cpp is not installed or lacks that device."""
         with closing(WorkerProcess.start()) as worker:
             devices = devices_in(worker.ask("devices", wanted=wanted))
+        if cutter.family.needs_1_0 and not worker.quirks.has_1_0_architectures:
+            raise needs_1_0(cutter.model.architecture)
         chosen = choose_all(devices, wanted)
         # On Vulkan, build 9222 gave wrong logits in every session of a hybrid but the first.
         if cutter.is_recurrent and worker.quirks.is_early and chosen[0].kind != CPU:
@@ -113,7 +116,7 @@ class GgufRuntime:
     def deterministic(self) -> "GgufRuntime":
         if self.chosen.kind != CPU:
             raise UsageError(f"--deterministic does not work on {self.device}", "add --device cpu", "leave it out")
-        if not self.cutter.family.can_compact:
+        if not self.cutter.family.can_be_deterministic:
             raise UsageError(f"--deterministic does not work with {self.cutter.model.architecture} models", "leave it out")
         return replace(self, is_deterministic=True)
 

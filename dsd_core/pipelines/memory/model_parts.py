@@ -80,6 +80,8 @@ class ModelParts:
     """Spans that cannot be served alone, however much memory there is: some models can only be cut between certain layers."""
     scratch_token_bytes: int = 0
     """A GPU's compute buffers for each token of the KV cache, besides the mask."""
+    bias_bytes: int = 0
+    """What an attention bias or a sparse selection adds to the mask, for each row of a pass and token of the KV cache."""
 
     def size(self, tokens: int = 0, sessions: int = 1, *, gpus: int = 0, experts_on_host: bool = False) -> ModelSize:
         """Return the bytes for `sessions` sessions of `tokens` tokens on `gpus` GPUs together, or without any on the host."""

@@ -106,7 +106,8 @@ class Packer:
     def _cache_limit(self, layers: LayerParts, demand: Demand, spare: int) -> int:
         """Return the bytes to which a GPU's KV cache may grow with `spare` more. Each further cell widens its buffers too."""
         cell = min(filter(None, (layers.token_bytes, layers.window_token_bytes)), default=0)
-        growth = spare * cell // (cell + MASK_BYTES * demand.pass_rows + self.parts.scratch_token_bytes) if cell else spare
+        mask = (MASK_BYTES + self.parts.bias_bytes) * demand.pass_rows
+        growth = spare * cell // (cell + mask + self.parts.scratch_token_bytes) if cell else spare
         return self._cache(layers, demand) + growth
 
     def _on_cpu(self, span: range, hardware: Hardware, demand: Demand) -> MemoryLayout | None:
@@ -126,7 +127,7 @@ class Packer:
         parts = self.parts
         saved = parts.saved_input_bytes(demand.tokens, demand.sessions)
         if not hardware.counts_transients:  # A budget for weights and KV cache still pays for a pass beyond the usual.
-            return saved + self.mask_bytes(demand) * (demand.pass_rows > PASS_ROWS)
+            return saved + self.mask_bytes(demand) * (demand.pass_rows > PASS_ROWS or parts.bias_bytes > 0)
         copy = self.cache_bytes(span, demand) * (demand.tokens > INITIAL_CACHE_TOKENS)
         queued = QUEUED_PASSES * demand.pass_rows * parts.input_bytes * (len(span) < len(parts.layers))
         return saved + copy + queued + self.mask_bytes(demand) * (parts.row_bytes > 0)
@@ -136,7 +137,8 @@ class Packer:
 
     def mask_bytes(self, demand: Demand) -> int:
         in_windows = min(demand.tokens, demand.sessions * self.parts.window_tokens + demand.pass_rows)
-        return MASK_BYTES * demand.pass_rows * (demand.tokens + in_windows * (self.parts.window_tokens > 0))
+        cells = demand.tokens + in_windows * (self.parts.window_tokens > 0)
+        return (MASK_BYTES + self.parts.bias_bytes) * demand.pass_rows * cells
 
     def _units(self, span: range, hardware: Hardware, seconds: float) -> float:
         """Convert a span's seconds per token to multiples of one of its layers on the fastest device."""

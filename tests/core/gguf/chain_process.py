@@ -43,6 +43,7 @@ class Stage:
         self._ends = file.layers.stop == file.num_layers
         places = {"entry": file.entry, "exit": file.exit, "ends": self._ends, "kv_cache_type": "f16", "cpu_moe": False}
         places |= {"width": file.hidden_size, "recurrent": file.family.is_recurrent, "shares_cells": file.family.shares_cells}
+        places["merged_streams"] = file.family.merged_streams
         self._ask["load"](Message("load", {"path": str(file.path), "device": "cpu", "threads": 1, **places}))
         self._ask["resize"](Message("resize", {"cells": 256, "sequences": 32, "empty": True}))
 
@@ -66,7 +67,7 @@ class Comparison:
         assert model is not None
         self._library = library
         self._model = model
-        self._cutter = model.cutter.with_quirks(library.release.quirks)
+        self.cutter = model.cutter.with_quirks(library.release.quirks)
         self._expected = self._scores([Stage(library, whole(model, path))])
 
     def differences(self) -> dict[str, float]:
@@ -74,17 +75,17 @@ class Comparison:
         layers, borders = self._model.shape.num_layers, self._borders()
         cuts = [self._finest() if layers <= FEW_LAYERS or not borders else self._thirds()]
         cuts += [[border] for border in borders[:: 1 + layers // FEW_LAYERS]] if count(0, 1) else []
-        return {"+".join(map(str, cut)): self._difference(cut) for cut in cuts}
+        return {"+".join(map(str, cut)): self.difference(cut) for cut in cuts}
 
     def _borders(self) -> list[int]:
-        layers, cutter = self._model.shape.num_layers, self._cutter
+        layers, cutter = self._model.shape.num_layers, self.cutter
         return [at for at in range(1, layers) if cutter.allows(range(at)) and cutter.allows(range(at, layers))]
 
     def _finest(self) -> list[int]:
         """The borders of the longest chain."""
         longest: dict[int, list[int]] = {0: []}
         for stop in range(1, self._model.shape.num_layers + 1):
-            starts = [start for start in longest if self._cutter.allows(range(start, stop))]
+            starts = [start for start in longest if self.cutter.allows(range(start, stop))]
             if starts:
                 start = max(starts, key=lambda start: len(longest[start]))
                 longest[stop] = [*longest[start], stop]
@@ -92,16 +93,16 @@ class Comparison:
 
     def _thirds(self) -> list[int]:
         layers = self._model.shape.num_layers
-        pairs = [pair for pair in combinations(self._borders(), 2) if self._cutter.allows(range(*pair))]
+        pairs = [pair for pair in combinations(self._borders(), 2) if self.cutter.allows(range(*pair))]
         return list(min(pairs, key=lambda pair: max(pair[0], pair[1] - pair[0], layers - pair[1])))
 
-    def _difference(self, borders: list[int]) -> float:
+    def difference(self, borders: list[int]) -> float:
         spans = [range(*ends) for ends in pairwise([0, *borders, self._model.shape.num_layers])]
         found = self._scores([self._stage(span) for span in spans])
         return float(np.nan_to_num(abs(found - self._expected), nan=np.inf).max())
 
     def _stage(self, span: range) -> Stage:
-        file, _ = GgufRuntime(PROCESSOR, self._model.shape, self._model.weights, self._cutter).span_file(span)
+        file, _ = GgufRuntime(PROCESSOR, self._model.shape, self._model.weights, self.cutter).span_file(span)
         return Stage(self._library, file)
 
     def _scores(self, chain: list[Stage]) -> NDArray[np.float32]:

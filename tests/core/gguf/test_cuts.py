@@ -145,3 +145,24 @@ def test_metadata_of_the_wrong_type_or_length_is_refused() -> None:
         InvalidWeights, match=r"its gemma2.attention.sliding_window_pattern does not have one number for each layer"
     ):
         cutter("gemma2", 4, {**WINDOW, "attention.sliding_window_pattern": np.array([True])})
+
+
+V4_1_FLASH = {
+    "attention.compress_ratios": np.array([0, 0, *[2] * 18, *[1] * 20], np.int32),
+    "attention.kv_source_layers": np.array([2, 8, 14, 20], np.int32),
+    "attention.indexer.source_layers": np.array([2, 8, 14, 20, 24, 28, 32, 36], np.int32),
+    "attention.indexer.candidate_source_layer": 20,
+    "ple.layers": np.array([1, 14], np.int32),
+}
+
+
+def test_deepseek_v4_1_flash_is_split_only_in_the_middle() -> None:
+    model = cutter("deepseek41", 40, V4_1_FLASH)
+    assert refusal(model, range(24)).endswith("cut it at 20")
+    assert said(model, range(20, 40))["attention.indexer.source_layers"].tolist() == [0, 4, 8, 12, 16]
+
+
+@pytest.mark.parametrize("key", ["attention.compress_ratios", "attention.kv_source_layers", "attention.kv_source_map"])
+def test_damaged_source_layers_are_refused(key: str) -> None:
+    with pytest.raises(InvalidWeights, match=key):
+        cutter("deepseek41", 40, {**V4_1_FLASH, key: "none"})

@@ -12,7 +12,7 @@ import pytest
 
 from benchmarks.processes import spawn
 from dsd_core.gguf.families import FAMILIES
-from tests.core.gguf.tiny_models import ALL, SLOW, TINY
+from tests.core.gguf.tiny_models import ALL, SINCE_1_0, SLOW, TINY
 
 pytestmark = pytest.mark.scaled("gguf")
 
@@ -65,4 +65,4 @@ def test_split_spans_give_the_unsplit_models_logits(chains: Chains, family: str)
 
 
 def test_each_family_is_tested() -> None:
-    assert {tiny.architecture or name for name, tiny in {**TINY, **SLOW}.items()} == set(FAMILIES)
+    assert {tiny.architecture or name for name, tiny in {**TINY, **SLOW, **SINCE_1_0}.items()} == set(FAMILIES)

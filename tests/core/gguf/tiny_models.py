@@ -5,7 +5,7 @@ import re
 import subprocess
 import sys
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -224,6 +224,31 @@ SLOW: Mapping[str, Tiny] = {
     "gemma4-e2b": hybrid(GEMMA4_E2B, architecture="gemma4"),
 }
 """Families with unusual caches. `make faults-gguf` also runs each of them on random token trees."""
+
+DEEPSEEK41 = {
+    **DEEPSEEK4, **{key: value for key, value in QWEN4EXP.items() if key.startswith(("ple.", "embedding_length_per"))},
+    **under("engram", pad_token_id=2, token_map=np.arange(CHAT_VOCABULARY, dtype=np.int32) % 61), "hash_layer_count": 0,
+    **under("attention.indexer", candidate_source_layer=np.int32(6), candidate_top_k_blocks=5, candidate_block_size=4),
+    "attention.indexer.source_layers": np.array([1, 3, 4, 6, 7, 8], np.int32),
+    "attention.kv_source_layers": np.array([1, 3, 6, 8], np.int32), RATIOS: np.array([0, *[2] * 5, *[1] * 4, 0], np.int32),
+}  # fmt: skip
+INKLING2 = {
+    **EXPERTS, **WINDOWED, PATTERN: slides(6, 3), KV_HEADS: by_layer(2, 2, 1, layers=6), "shortconv.l_cache": 4,
+    **under("attention", qk_clip=4.0, relative_length=8, relative_extent=16, relative_clip=2.0),
+    **under("attention", log_scale_floor=16, log_scale_alpha=0.1), **under("activation", situ_beta=4.0, situ_linear_beta=25.0),
+    "attn_res.block_size": 2, "vocab_size_unpadded": VOCABULARY,
+}  # fmt: skip
+MISTRAL_LARGE4 = {
+    **LATENT, **INDEXER, INDEXERS: by_layer(1, 0, 1, 1, 1, 1, 1, 1) > 0, "final_logit_softcapping": 30.0,
+    **under("attention", rope_pattern=by_layer(1, 1, 0, 1, 0, 1, 0, 0), kv_source_map=by_layer(0, 1, 2, 3, 2, 5, 6, 6)),
+}  # fmt: skip
+SINCE_1_0: Mapping[str, Tiny] = {
+    # llama.cpp merges the streams with another kernel at a span's end than inside it.
+    "deepseek41": replace(hybrid(DEEPSEEK41, 10), without="rope_f", deviation=0.005),
+    "inkling2": hybrid(INKLING2, 6),
+    "mistral-large4": replace(hybrid(MISTRAL_LARGE4), without="rope_factors"),
+}
+"""Families that the pinned llama.cpp lacks."""
 UNLISTED: Mapping[str, Tiny] = {"olmo": Tiny(), "smallthinker": Tiny({**EXPERTS, "expert_gating_func": 1})}
 VARIANTS: Mapping[str, Tiny] = {
     "gemma3-long": Tiny({"attention.sliding_window": 1024, PATTERN: slides(3, 3), "context_length": 8192}, 3, "gemma3"),
@@ -233,7 +258,7 @@ VARIANTS: Mapping[str, Tiny] = {
     "qwen35-1024": hybrid({**QWEN35, "embedding_length": 1024, "full_attention_interval": 2}, 6, "qwen35"),
 }
 """A sliding window of real size, heads that are wide enough for a quantised KV cache, and hidden states of real size."""
-ALL = {**TINY, **SLOW, **UNLISTED, **VARIANTS}
+ALL = {**TINY, **SLOW, **SINCE_1_0, **UNLISTED, **VARIANTS}
 
 
 def write(name: str, path: Path, *, chat: bool = False) -> Path:
@@ -256,6 +281,8 @@ def make(library: Library, name: str, path: Path, *, chat: bool = False) -> None
     metadata = {"general.architecture": architecture, "tokenizer.ggml.model": "none", **values}
     if chat:
         metadata |= {**byte_tokenizer(CHAT_VOCABULARY), f"{architecture}.vocab_size": CHAT_VOCABULARY}
+        if (unpadded := f"{architecture}.vocab_size_unpadded") in metadata:
+            metadata |= {unpadded: CHAT_VOCABULARY, f"{architecture}.vocab_size": CHAT_VOCABULARY + 28}
     stored = {key: encode(value) for key, value in metadata.items()}
     path.write_bytes(lay_out(stored, {}).header)
     shapes = wanted_tensors(library, path)
@@ -270,7 +297,7 @@ def make(library: Library, name: str, path: Path, *, chat: bool = False) -> None
         file.write(layout.header)
         for tensor, place in layout.tensors.items():
             file.seek(place.start)
-            weights = _weights(tensor, place.shape, random, gain=1.0 if name in SLOW else 1.5)
+            weights = _weights(tensor, place.shape, random, gain=1.0 if name in SLOW or name in SINCE_1_0 else 1.5)
             if architecture == "gemma4" and "attn_q_norm" in tensor:  # its attention is unscaled, and would amplify rounding
                 weights /= 4
             if chat and tensor == "output.weight":

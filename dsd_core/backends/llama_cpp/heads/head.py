@@ -46,7 +46,7 @@ class LlamaHead:
         self.info = HeadInfo(file.kind, file.inner_layers)
         self._order = [self.layers.index(layer) for layer in file.layers]
         self._streams, self._block = file.streams, file.block
-        self._width = file.tap_width // file.streams
+        self._width = (file.tap_width - file.unread_width) // file.streams
         self._position_bytes = file.position_bytes
         self._ask = ask
         self._sessions: dict[SessionKvCache, _Session] = {}
@@ -141,8 +141,8 @@ class LlamaHead:
         start, session.drafted = len(session.positions), 0
         session.positions += [row.position for row in rows]
         tokens = np.array([0 if is_image_token(row.next_token) else row.next_token for row in rows], np.int32)
-        tapped = from_bfloat16(b"".join(row.taps for row in rows)).reshape(len(rows), len(self.layers), self._streams, -1)
-        states = tapped[:, self._order].mean(axis=2).reshape(len(rows), -1)
+        tapped = from_bfloat16(b"".join(row.taps for row in rows)).reshape(len(rows), len(self.layers), -1, self._width)
+        states = tapped[:, self._order, : self._streams].mean(axis=2).reshape(len(rows), -1)
         return self._decode(session, start, tokens, states, count=count, mask=mask)
 
     def _decode(

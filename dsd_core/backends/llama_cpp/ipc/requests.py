@@ -46,6 +46,7 @@ class LoadWeights(Request):
     kv_cache_type: str
     width: int = 0
     """The values of a hidden state; 0 for the model's embedding length."""
+    merged_streams: Sequence[str] | None = None
     recurrent: bool = False
     shares_cells: bool = True
     max_blas_features: int = 0
@@ -61,6 +62,7 @@ class LoadWeights(Request):
             exit=file.exit,
             ends=file.layers.stop == file.num_layers,
             width=file.hidden_size,
+            merged_streams=file.family.merged_streams,
             recurrent=file.family.is_recurrent,
             shares_cells=file.family.shares_cells,
             max_blas_features=file.max_blas_features,

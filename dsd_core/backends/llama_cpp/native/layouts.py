@@ -151,7 +151,12 @@ RELEASES = (
     Release("0.4.1-dev", "0.24.0", _WITHOUT_MOE_CACHE),
     Release("0.5.0-dev", "0.25.3", _WITHOUT_MOE_CACHE),
     Release("0.6.0-dev", "0.26.0", _context_params(after_yarn=(_DEFRAG,), after_types=(_MOE_CACHE,))),
-    Release("1.0.0-dev", "1.0.0", _context_params(after_yarn=(), after_types=(_MOE_CACHE, ("moe_cache_cpu_share", C.c_float)))),
+    Release(
+        "1.0.0-dev",
+        "1.0.0",
+        _context_params(after_yarn=(), after_types=(_MOE_CACHE, ("moe_cache_cpu_share", C.c_float))),
+        quirks=Quirks(has_1_0_architectures=True),
+    ),
 )
 
 CONTEXT_DEFAULTS = {

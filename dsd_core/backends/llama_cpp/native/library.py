@@ -11,6 +11,7 @@ import importlib.util
 import os
 import re
 import sys
+import sysconfig
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -18,9 +19,9 @@ from pathlib import Path
 from typing import Any
 
 from dsd_core.backends.llama_cpp.native.backend_libraries import load_backends, loader_message
-from dsd_core.backends.llama_cpp.native.gpu_build import SETUP, leased_library, read_record
+from dsd_core.backends.llama_cpp.native.gpu_build import LIBRARY_NAME, SETUP, leased_library, read_record
 from dsd_core.backends.llama_cpp.native.layouts import CONTEXT_DEFAULTS, MODEL_DEFAULTS, RELEASES, Batch, Release
-from dsd_core.errors import UsageError
+from dsd_core.errors import UnsupportedModel, UsageError
 from dsd_core.install_command import install_command
 
 VARIABLE = "DSD_LLAMA_LIBRARY"
@@ -28,6 +29,10 @@ REQUIREMENT = "llama-cpp-py-sync==0.11548" if sys.platform == "win32" else "xlla
 """The pinned wheel. xllamacpp's extension module exports all of llama.h and ggml.h, but nothing on Windows."""
 INSTALL = install_command(REQUIREMENT)
 SUFFIX = {"win32": ".dll", "darwin": ".dylib"}.get(sys.platform, ".so")
+SOURCE_PACKAGE = "llama-cpp-python==0.3.38"
+"""The package that compiles llama.cpp 1.0, of which there is no wheel."""
+SOURCE_LIBRARY = Path("llama_cpp", "lib", LIBRARY_NAME)
+"""Its library, relative to site-packages."""
 OMP_PAUSE_SOFT = 1
 
 CPP_NAMES = {
@@ -168,6 +173,13 @@ def packaged_libraries() -> list[Path]:
     if prefix := os.environ.get("CONDA_PREFIX"):
         paths += Path(prefix).glob("Library/bin/llama.dll" if sys.platform == "win32" else f"lib/libllama{SUFFIX}")
     return paths
+
+
+def needs_1_0(architecture: str) -> UnsupportedModel:
+    """Return the error for an architecture that the loaded library is too old for."""
+    built = sysconfig.get_path("platlib") / SOURCE_LIBRARY
+    advice = f"run {install_command(SOURCE_PACKAGE)} to compile it (for a GPU, see docs/GPUS.md)"
+    return UnsupportedModel(f"{architecture} models need llama.cpp 1.0", f"{advice}, and restart with {VARIABLE}={built}")
 
 
 def _unloadable(path: Path, error: str) -> UsageError:

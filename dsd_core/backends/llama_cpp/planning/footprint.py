@@ -17,6 +17,7 @@ from dsd_core.gguf.cuts import EMBEDDING, HEAD, PER_LAYER_EMBEDDING, WINDOW, Cut
 from dsd_core.gguf.format import TENSOR_TYPES
 from dsd_core.gguf.hyperparameters import Hyperparameters
 from dsd_core.gguf.recurrent import STATES_PER_SESSION
+from dsd_core.gguf.shared_kv import KV_SOURCES
 from dsd_core.gguf.span_file import SpanFile
 from dsd_core.model.memory_options import KV_CACHE_BITS, MemoryOptions
 from dsd_core.pipelines.memory.layout import PASS_ROWS
@@ -30,10 +31,14 @@ KV_BLOCK = 32
 """Elements per block of a quantised KV cache. A block cannot span attention heads."""
 TYPICAL_TOKENS = 8192
 """The session length by which the KV cache is apportioned to several devices, unless it has been planned."""
-LAZY_ARCHITECTURES = ("gemma4", "qwen4exp")
+LAZY_ARCHITECTURES = ("gemma4", "qwen4exp", "deepseek41")
 """Architectures whose per-layer embeddings llama.cpp can read from the disk, row by row."""
 MIN_LAZY_BYTES = 4 << 30
 """llama.cpp's own threshold for that. A smaller table is faster in memory."""
+RELATIVE_BIAS, BIAS_BYTES = "attention.relative_length", 12
+"""The key of models that bias attention by distance, and their compute buffer for each head, row and cached token."""
+SELECTION_BYTES = {"deepseek41": 22, "mistral-large4": 6}
+"""The compute buffer of sparse attention's scores and masks for each row and cached token, measured on a CPU."""
 UPLOADED_TENSORS = 2
 """How many weight tensors from host memory a GPU's compute buffer holds at a time."""
 
@@ -96,8 +101,10 @@ class Footprint:
             input_bytes=4 * cutter.hidden_size,
             max_saved_inputs=None if cutter.is_recurrent else MAX_SAVED_INPUTS,
             refused=cutter.refused,
-            # Flash attention expands a quantised cache to 16 bits, one layer at a time.
-            scratch_token_bytes=max(cutter.position_bytes) * self._is_cache_quantised,
+            # Flash attention expands a quantised cache to 16 bits, one layer at a time. A GPU also mirrors the compressed keys
+            # that its layers share with another device.
+            scratch_token_bytes=max(cutter.position_bytes) * (self._is_cache_quantised or KV_SOURCES in model.values),
+            bias_bytes=_bias_bytes(model),
         )
 
     def _host_ends(self, weights: Counter[str], *, has_head: bool) -> Ends:
@@ -175,6 +182,12 @@ class Footprint:
         dense = int(model.by_layer("feed_forward_length", 0).max())
         used, inner = (int(model.by_layer(key, 0).max()) for key in ("expert_used_count", "expert_feed_forward_length"))
         return 4 * (max(3 * dense, used * (3 * (inner or dense) + width)) + 6 * width)
+
+
+def _bias_bytes(model: Hyperparameters) -> int:
+    if RELATIVE_BIAS in model.values:
+        return BIAS_BYTES * int(model.by_layer("attention.head_count").max())
+    return SELECTION_BYTES.get(model.architecture, 0)
 
 
 def _is_expert(name: str) -> bool:

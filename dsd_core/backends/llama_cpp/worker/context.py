@@ -131,6 +131,7 @@ class _Span:
     def load(self, message: Message) -> Message:
         request, fields = LoadWeights.of(message), message.fields
         self._entry, self._exit = request.entry.encode(), request.exit.encode()
+        self._merged_entry, self._merged_exit = (name.encode() for name in request.merged_streams or ("", ""))
         self._ends = request.ends
         self._threads: int = request.threads
         self._device: str = fields["device"]
@@ -158,6 +159,7 @@ class _Span:
         if has_state and not self._is_recurrent:
             raise UnsupportedModel("this architecture keeps a recurrent state whose rollback is untested", "choose another")
         self._width: int = request.width or self._calls.llama_model_n_embd(self._model)
+        self._merged_width: int = self._calls.llama_model_n_embd(self._model) if request.merged_streams else 0
         self._vocabulary: int = self._calls.llama_vocab_n_tokens(self._calls.llama_model_get_vocab(self._model))
         self.window: int = self._calls.llama_model_n_swa(self._model)
         return Message("loaded", {"window": self.window, "has_indexer": self._has_indexer(), "free": self.free_bytes()})
@@ -359,8 +361,9 @@ class _Span:
     def _create_context(self, params: Any, outputs: int) -> int | None:
         """Return a new context whose passes have at most `outputs` marked rows, or None if there is no memory for it."""
         output_bytes = 4 * outputs * (self._vocabulary + self._width)
+        last = self._merged_exit or self._exit
         try:
-            idle_head = self._idle_head = None if self._ends else IdleHead(self._calls, self._gpus, self._exit, output_bytes)
+            idle_head = self._idle_head = None if self._ends else IdleHead(self._calls, self._gpus, last, output_bytes)
         except OSError:
             return None
 
@@ -389,9 +392,9 @@ class _Span:
 
     def _tensors(self, rows: Array) -> PassTensors:
         """Return the tensor accesses for a pass with these token ids or hidden states."""
-        tensors = PassTensors(self._calls, len(rows), self._width)
+        tensors = PassTensors(self._calls, len(rows), self._width, self._merged_width)
         if rows.ndim == 2 and self._entry:
-            tensors.overwrite(self._entry, rows)
+            tensors.overwrite(self._entry, rows, self._merged_entry)
         return tensors
 
     def _add_images(self, tensors: PassTensors, fields: Mapping[str, Any], arrays: list[Array]) -> None:
@@ -410,8 +413,8 @@ class _Span:
         batch = plan.batch(None if rows.ndim == 2 and self._entry else rows)
         hidden = None
         if self._exit:
-            hidden = tensors.read(self._exit)
-            tensors.stop_after(self._exit)
+            hidden = tensors.read(self._exit, self._merged_exit)
+            tensors.stop_after(self._merged_exit or self._exit)
 
         def attempt() -> bool:
             code = self._runner.decode(self._context, batch, tensors.run if tensors else None)

@@ -9,8 +9,9 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
 from dsd_core.backends.llama_cpp.ipc.worker_warnings import WARNING_MARK
-from dsd_core.backends.llama_cpp.native.library import OnLog
+from dsd_core.backends.llama_cpp.native.library import OnLog, needs_1_0
 from dsd_core.errors import DsdError, InvalidWeights, OutOfCapacity, UnsupportedModel
+from dsd_core.gguf.families import FAMILIES, UNLISTED
 
 WARNING, ERROR, CONTINUED = 3, 4, 5
 """Values of ggml_log_level. Levels below WARNING log every tensor; CONTINUED inherits the previous line's level."""
@@ -105,8 +106,16 @@ def reason_of(errors: Sequence[str]) -> str:
     return re.sub(r"^\w+: ", "", " ".join(printable.split()))[:MAX_REASON_CHARACTERS]
 
 
+def outdated_library(errors: Sequence[str]) -> UnsupportedModel | None:
+    """Return the error that says what to install, if a load has failed on an architecture of a later release."""
+    unknown = re.search(r"unknown model architecture: '(.*)'", reason_of(errors))
+    return needs_1_0(unknown[1]) if unknown and FAMILIES.get(unknown[1], UNLISTED).needs_1_0 else None
+
+
 def load_failure(what: str, errors: Sequence[str]) -> DsdError:
     """Return the error for a call that failed to do `what`, with llama.cpp's reason and the advice for its cause."""
+    if outdated := outdated_library(errors):
+        return outdated
     message = f"llama.cpp cannot {what} ({reason_of(errors)})"
     for error in errors:
         for pattern, kind, advice in CAUSES:

@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 
 from dsd_core.backends.llama_cpp.ipc.messages import Message, RequestHandler
 from dsd_core.backends.llama_cpp.native.library import Library
-from dsd_core.backends.llama_cpp.worker.error_log import collect_errors, reason_of
+from dsd_core.backends.llama_cpp.worker.error_log import collect_errors, outdated_library, reason_of
 from dsd_core.errors import ModelNotFound
 from dsd_core.large_stack import on_large_stack
 
@@ -96,7 +96,7 @@ class LoadedVocabulary:
         with collect_errors() as errors:
             model: int | None = self._calls.llama_model_load_from_file(bytes(path), params)
         if not model:
-            raise _unusable(path, reason_of(errors))
+            raise outdated_library(errors) or _unusable(path, reason_of(errors))
         return model
 
     def _tokens(self, text: bytes, add_special: bool, parse_special: bool) -> NDArray[np.int32]:

@@ -33,10 +33,13 @@ POSITIONS = b"inp_pos"
 class PassTensors:
     """The tensor accesses of a pass of `rows` rows. Those of one tensor run in the order in which they were added."""
 
-    def __init__(self, calls: Any, rows: int, width: int) -> None:
+    def __init__(self, calls: Any, rows: int, width: int, merged_width: int = 0) -> None:
+        """The last `merged_width` of a hidden state's `width` values are a tensor of their own (`Family.merged_streams`)."""
         self._calls = calls
         self._rows = rows
-        self._width = width
+        self._width = width - merged_width
+        self._merged_width = merged_width
+        self._merged: set[bytes] = set()
         self._steps: dict[bytes, list[Step]] = {}
         self._held: dict[bytes, range] = {}
         """The rows that each tensor held when it was last computed."""
@@ -50,15 +53,21 @@ class PassTensors:
     def __bool__(self) -> bool:
         return bool(self._steps)
 
-    def overwrite(self, name: bytes, states: States) -> None:
-        """Replace a tensor with `states`, shape [rows, width]."""
-        self._add(name, partial(self._copy, self._calls.ggml_backend_tensor_set, states))
+    def overwrite(self, name: bytes, states: States, merged: bytes = b"") -> None:
+        """Replace a tensor, and that of the merged stream, with `states`, shape [rows, width]."""
+        self._add(name, partial(self._upload, states[:, : self._width]))
+        if merged:
+            self._merged.add(merged)
+            self._add(merged, partial(self._upload, states[:, self._width :]))
 
-    def read(self, name: bytes, *, is_required: bool = True) -> States:
+    def read(self, name: bytes, merged: bytes = b"", *, is_required: bool = True) -> States:
         """Return an array [rows, width] that the pass fills with a tensor. It stays zero if the graph has no such tensor."""
         if name not in self._read:  # The exit may be a tap too.
-            states = self._read[name] = np.zeros((self._rows, self._width), np.float32)
-            self._steps.setdefault(name, []).append(partial(self._copy, self._calls.ggml_backend_tensor_get, states))
+            states = self._read[name] = np.zeros((self._rows, self._width + self._merged_width), np.float32)
+            self._steps.setdefault(name, []).append(partial(self._download, states[:, : self._width]))
+        if merged:
+            self._merged.add(merged)
+            self._add(merged, partial(self._download, self._read[name][:, self._width :]))
         if is_required:
             self._required.add(name)
         return self._read[name]
@@ -88,7 +97,8 @@ class PassTensors:
         for index, name, tensor in found:
             split.run_through(index)
             start = self._held[name].stop % self._rows if name in self._held else 0
-            rows = self._held[name] = range(start, min(start + Tensor.from_address(tensor).rows(self._width), self._rows))
+            width = self._merged_width if name in self._merged else self._width
+            rows = self._held[name] = range(start, min(start + Tensor.from_address(tensor).rows(width), self._rows))
             for step in self._steps[name]:
                 step(tensor, rows)
             if self._rope is not None and name == self._marker:
@@ -109,9 +119,17 @@ class PassTensors:
         self._steps.setdefault(name, []).append(step)
         self._required.add(name)
 
-    def _copy(self, transfer: Callable[[int, int, int, int], None], states: States, tensor: int, rows: range) -> None:
-        row_bytes = self._width * states.itemsize
-        transfer(tensor, address_of(states) + rows.start * row_bytes, 0, len(rows) * row_bytes)
+    def _upload(self, states: States, tensor: int, rows: range) -> None:
+        if rows:
+            packed = np.ascontiguousarray(states[rows.start : rows.stop])
+            self._calls.ggml_backend_tensor_set(tensor, address_of(packed), 0, packed.nbytes)
+
+    def _download(self, states: States, tensor: int, rows: range) -> None:
+        if rows:
+            packed = np.ascontiguousarray(target := states[rows.start : rows.stop])
+            self._calls.ggml_backend_tensor_get(tensor, address_of(packed), 0, packed.nbytes)
+            if packed is not target:
+                target[:] = packed
 
     def _change_rows(self, changed: NDArray[np.int32], values: States, tensor: int, rows: range, *, is_added: bool) -> None:
         inside = slice(*np.searchsorted(changed, (rows.start, rows.stop)))

@@ -76,7 +76,7 @@ def test_split_spans_give_the_unsplit_models_taps_and_taps_do_not_change_logits(
     assert untapped.taps is None
     assert split.scores.tobytes() == untapped.scores.tobytes()
     # With an MTP layer the last layer is computed for all rows, which changes the rounding unless it is batch-invariant.
-    assert distance(split.scores, plain.scores) <= (0 if headed.source.cutter.family.can_compact else 1e-4)
+    assert distance(split.scores, plain.scores) <= (0 if headed.source.cutter.family.can_be_deterministic else 1e-4)
 
 
 def test_the_logits_depend_on_the_earlier_inputs(headed):

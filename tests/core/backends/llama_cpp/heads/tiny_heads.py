@@ -48,6 +48,10 @@ RESHAPED = {
     **{name: {tiny_models.KV_HEADS: 2 * ALTERNATING, "feed_forward_length": 0} for name in ("nemotron_h", "nemotron_h_moe")},
     "qwen4exp": {"full_attention_interval": 2, tiny_models.RATIOS: 4 * ALTERNATING, "ple.layers": np.array([0], np.int32)},
     "deepseek4": {"hash_layer_count": 1, tiny_models.RATIOS: np.array([4, 128, 0, 4, 4, 128, 0], np.int32)},
+    "deepseek41": {
+        **dict.fromkeys(("attention.kv_source_layers", "attention.indexer.source_layers"), np.array([1, 2, 4], np.int32)),
+        "attention.indexer.candidate_source_layer": None,
+    },
     "glm-dsa": {tiny_models.INDEXERS: tiny_models.by_layer(1, 0, layers=LAYERS) > 0},
 }
 """Settings with which every span of two layers can be served."""
@@ -215,7 +219,7 @@ class HeadedModel:
     def __init__(self, path: Path, head: Path, *, deterministic: bool = True) -> None:
         """A `deterministic` model is batch-invariant, so that outputs can be compared exactly."""
         self.source = source = find(str(path))
-        self._deterministic = deterministic and source.cutter.family.can_compact
+        self._deterministic = deterministic and source.cutter.family.can_be_deterministic
         self.path, self.head_path = path, head
         weights = source.weights if head == path else Weights.of([LocalFile.open(head)])
         self.head = plan_head(weights, source.weights, source.cutter)

@@ -1,0 +1,112 @@
+"""The architectures that need llama.cpp 1.0, and draft heads on that release. The weights are random."""
+
+import re
+import subprocess
+import sys
+from collections import Counter
+from contextlib import closing
+
+import numpy as np
+import pytest
+
+from dsd_core.backends.llama_cpp.native import library
+from dsd_core.backends.llama_cpp.planning.dry_run import require_loadable
+from dsd_core.errors import UsageError
+from dsd_core.gguf.recurrent import STATES_PER_SESSION
+from dsd_core.gguf.weights import Weights
+from dsd_core.pipelines.memory.memory_plan import LARGE_PASS_ROWS
+from dsd_core.pipelines.memory.packing import MASK_BYTES
+from tests.core.backends.llama_cpp.heads.tiny_heads import TEXT, headed_model
+from tests.core.backends.llama_cpp.recurrent.random_trees import logit_errors, prefill
+from tests.core.backends.llama_cpp.recurrent.tiny_hybrid import tiny_hybrid
+from tests.core.gguf.tiny_models import SINCE_1_0
+from tests.faults.gguf.source_build import library_1_0
+from tests.faults.gguf.test_architectures import ROUNDING
+from tests.releases import ROOT
+
+CUTS = {"deepseek41": [3, 6], "inkling2": [], "mistral-large4": [2, 5]}
+ALLOCATE = """
+import sys
+from dsd_core.backends.llama_cpp.native.library import find, open_library
+calls = open_library(find()).calls
+model = calls.llama_model_load_from_file(sys.argv[1].encode(), calls.llama_model_default_params())
+params = calls.llama_context_default_params()
+params.n_ctx, params.n_seq_max, params.n_batch, params.swa_full = map(int, sys.argv[2:])
+params.n_ubatch, params.kv_unified = params.n_batch, True
+assert calls.llama_init_from_model(model, params)
+"""
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _on_1_0(request):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv(library.VARIABLE, str(library_1_0(request.config.cache)))
+        yield
+
+
+@pytest.fixture(scope="module", params=SINCE_1_0)
+def model(request, tmp_path_factory):
+    with tiny_hybrid(request.param, tmp_path_factory.mktemp("model")) as model:
+        yield model
+
+
+def python(*arguments):
+    done = subprocess.run([sys.executable, *map(str, arguments)], cwd=ROOT, capture_output=True, text=True, errors="replace")
+    assert done.returncode == 0, done.stdout + done.stderr[-2000:]
+    return done
+
+
+@pytest.mark.parametrize("family", SINCE_1_0)
+def test_exactly_the_cuts_that_match_the_whole_model_are_allowed(family):
+    printed = python("-m", "tests.core.gguf.try_cuts", family).stdout
+    assert printed.endswith(f"matching: {CUTS[family]}\nallowed by DSD: {CUTS[family]}\n"), printed
+    assert ("at once: matches" in printed) == bool(CUTS[family])
+
+
+def test_trying_an_unlisted_architecture_finds_its_period_of_sliding_layers():
+    printed = python("-m", "tests.core.gguf.try_cuts", "plamo3").stdout
+    assert "cut at 3: differs" in printed, printed
+    assert printed.endswith("matching: [8]\nallowed by DSD: []\n"), printed
+
+
+def test_random_trees_give_the_logits_of_a_new_prefill(model):
+    require_loadable(model.source, even_if_small=True)
+    assert prefill(model.whole, range(20)).std() > 0.3, "flat logits would hide a wrong state"
+    with model.chain() as chain:
+        assert np.quantile(logit_errors(chain, model.whole, rounds=14), 0.9) < ROUNDING
+
+
+def test_deterministic_spans_are_exact_or_refused(model):
+    if model.source.architecture == "deepseek41":
+        with pytest.raises(UsageError, match="does not work with deepseek41"):
+            model.source.runtime("cpu").deterministic()
+        return
+    with model.chain(is_deterministic=True) as chain, closing(model.runtime().deterministic().load(model.layers)) as whole:
+        assert logit_errors(chain, whole, rounds=11).max() == 0
+
+
+def test_a_downloaded_model_has_the_logits_of_its_original_file(model, monkeypatch):
+    monkeypatch.setattr(Weights, "local_path", None)
+    with closing(model.runtime().load(model.layers)) as span:
+        logits = prefill(span, range(20))
+    assert logits.shape[-1] == model.source.shape.vocab_size
+    assert np.array_equal(logits, prefill(model.whole, range(20)))
+
+
+def test_the_planned_memory_is_what_llama_cpp_allocates(model):
+    parts, shares_cells = model.runtime().parts(), model.source.cutter.family.shares_cells
+    tokens, rows = 8192, 512 if shares_cells else max(LARGE_PASS_ROWS)
+    log, allocated = python("-c", ALLOCATE, model, tokens, STATES_PER_SESSION, rows, int(shares_cells)).stderr, Counter()
+    for kind, mib in re.findall(r"(\w+) buffer size = +([\d.]+) MiB", log):
+        allocated[kind] += float(mib) * 2**20
+    planned = sum(parts.cache_bytes(layer, tokens, 1) for layer in parts.layers)
+    assert planned == pytest.approx(allocated["KV"] + allocated["RS"], rel=0.005)
+    assert allocated["compute"] <= (MASK_BYTES + parts.bias_bytes) * rows * tokens < 1.5 * allocated["compute"]
+
+
+@pytest.mark.parametrize("case", ["mtp-qwen35", "eagle3-llama", "dspark-deepseek41"])
+def test_a_draft_head_reads_the_text_before_its_token(case, tmp_path):
+    with headed_model(case, tmp_path) as headed:
+        first, again, other = (headed.head_logits([*text, 40], [])[0] for text in (TEXT[:20], TEXT[:20], TEXT[20:40]))
+    assert first == pytest.approx(again, abs=0.01)
+    assert first != pytest.approx(other, abs=0.01)

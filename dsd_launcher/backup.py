@@ -34,6 +34,7 @@ SWARM_FILES = (last_swarm.FILE, order_book.FILE, f"{ledger.DIRECTORY}/*.json", f
 
 def back_up(home: Home, target: Path, *, is_default_home: bool) -> None:
     """Write a backup to the new file `target`, or into that directory. Raises UsageError or StorageFull."""
+    home.wait_for_founding()
     plain = plain_node(home, is_default_home=is_default_home)
     setup = None if plain else home.require_setup()
     backup = _backup_of(plain or home.node_dir, setup)

@@ -4,17 +4,23 @@ The owner's wishes are marker files, and the launcher publishes its state as a f
 no port, and they work while the gateway is down. docs/FORMATS.md lists the files.
 """
 
+import time
 from dataclasses import asdict
 from enum import StrEnum
 from pathlib import Path
 
+from dsd_core.errors import UsageError
 from dsd_core.home_files import SETUP_VERSION, HomeFiles, Setup, State
 from dsd_core.network import private_file
 from dsd_core.network.access.founder import RESTORED_FILE, create_swarm
 from dsd_core.network.identity import Identity
 from dsd_core.network.joining.join_code import JoinCode
+from dsd_core.network.joining.last_swarm import LastSwarm
 from dsd_core.network.private_json import write_json
 from dsd_node import control
+
+START_SECONDS, START_POLL_SECONDS = 60.0, 0.2
+"""How long a command waits for a new founder, which checks its model for up to 20 s before it starts its node."""
 
 
 class Wish(StrEnum):
@@ -48,6 +54,19 @@ class Home(HomeFiles):
         if not self.directory.exists():
             self.publish(State())  # creates the directory, for its owner only
         return create_swarm(Identity.load_or_create(self.node_dir).peer_id, self.node_dir)[0]
+
+    def wait_for_founding(self) -> None:
+        """Wait while a running `dsd up` has yet to save the swarm that invitations and backups name. Raises UsageError."""
+        deadline = time.monotonic() + START_SECONDS
+        while self._is_founding() and self.is_running():
+            if time.monotonic() > deadline:
+                raise UsageError("`dsd up` is still starting this machine's node", "try again once `dsd status` lists it")
+            time.sleep(START_POLL_SECONDS)
+
+    def _is_founding(self) -> bool:
+        if (setup := self.read_setup()) is None:
+            return self.state_file.exists()  # Otherwise the directory, and its lock, may be those of a plain node.
+        return setup.is_founder and LastSwarm(self.node_dir).seeds(()).secret != setup.seeds.secret
 
     def save_setup(self, setup: Setup, file: Path | None = None) -> None:
         write_json(file or self.setup_file, {"version": SETUP_VERSION, **asdict(setup)})

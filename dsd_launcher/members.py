@@ -52,6 +52,7 @@ def invitations_of(home: Home) -> "Invitations":
     from dsd_node.commands.invitations import Invitations  # `dsd up` starts sooner without these.
     from dsd_node.membership.machine_report import published_name
 
+    home.wait_for_founding()
     setup = home.require_setup()
     return Invitations(home.node_dir, setup.seeds.secret, published_name(chosen(setup, node_cli, "name"), is_private=True))
 

@@ -5,6 +5,7 @@ import random
 import shutil
 import socket
 import sys
+import time
 from pathlib import Path
 
 import pytest
@@ -14,7 +15,7 @@ from dsd_core.address import Address
 from dsd_core.errors import UsageError
 from dsd_core.home_files import Setup
 from dsd_core.network.identity import Identity
-from dsd_core.network.joining.last_swarm import LastSwarm
+from dsd_core.network.joining.last_swarm import FILE, LastSwarm
 from dsd_launcher.__main__ import cli
 from dsd_launcher.backup import advise_backup, read_backup, refuse_second_swarm
 from dsd_launcher.backup_file import Backup, checksum
@@ -171,3 +172,28 @@ def test_wrong_fields_with_a_right_checksum_are_refused():
     assert {parsed(with_field(name, value)) for name in fields for value in (None, [1], [{}], {"name": 1})} == {DAMAGED}
     assert parsed(with_field("proof", "00" * 16)) == DAMAGED
     assert parsed(with_field("version", 2)) == LATER
+
+
+@pytest.mark.parametrize(("command", "printed"), [("invite", "dsd up --join"), ("backup", "saved the founder")])
+def test_a_command_waits_for_a_founder_that_is_starting(north, tmp_path, monkeypatch, command, printed):
+    unwritten = {path: path.rename(tmp_path / path.name) for path in (north.node_dir / FILE, north.setup_file)}
+
+    def write_next_file(_):
+        path, kept = unwritten.popitem()
+        kept.rename(path)
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(time, "sleep", write_next_file)
+    with DirectoryLock(north.directory) as launcher:
+        launcher.take()
+        assert printed in dsd(north, command, "south")
+
+
+def test_only_a_stopped_founder_is_told_to_start(north, monkeypatch):
+    monkeypatch.setattr("dsd_launcher.home.START_SECONDS", 0.0)
+    (north.node_dir / FILE).unlink()
+    assert_refused(north, "invite", "south", match="start it")
+    with DirectoryLock(north.directory) as launcher:
+        launcher.take()
+        with pytest.raises(UsageError, match="still starting"):
+            dsd(north, "invite", "south")

@@ -56,8 +56,10 @@ class PeerDiscovery:
         self._swarm = seeds.swarm or b""
         self.departed: tuple[Departure, ...] = ()
         """The departures in the last list of stages."""
+        self.is_unanswered = False
+        """Whether no peer has answered the last query for stages."""
         self.silence: str | None = None
-        """Names the swarm's only relay, if no peer has answered the last query for stages."""
+        """Names the swarm's only relay in that case."""
         self.all_paused: PeerList | None = None
         """An answer to the last query for stages that lists none, but some paused machine."""
         self._last = PeerList()
@@ -80,7 +82,8 @@ class PeerDiscovery:
         answers, self.all_paused = self._answers, None
         # Saved seeds may be stale, so the first list does not wait for them one by one.
         found = await _first_answer(queries, HEDGE_SECONDS if to_watch and self._dialler.answered else self._hedge_seconds)
-        self.silence = describe_silence([*self._last.alive, *self._last.relays]) if self._answers == answers else None
+        self.is_unanswered = self._answers == answers
+        self.silence = describe_silence([*self._last.alive, *self._last.relays]) if self.is_unanswered else None
         if found:
             self._last = found
             self._hedge_seconds = HEDGE_SECONDS * (len(found.alive) + found.omitted > WHOLE_LIST)

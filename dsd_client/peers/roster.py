@@ -21,7 +21,7 @@ from dsd_client.peers.peer_list import FOR_MODELS, FOR_ROUTING, FOR_STATUS, WHOL
 from dsd_client.peers.revocation_watch import RevocationWatch
 from dsd_client.peers.swarm_listing import SwarmListing
 from dsd_core.address import Address
-from dsd_core.errors import DsdError, NoPeers, Refused, StorageFull, UsageError
+from dsd_core.errors import DsdError, ErrorText, NoPeers, Refused, StorageFull, UsageError
 from dsd_core.membership.ids import PeerId, handle_of
 from dsd_core.membership.orders import Order
 from dsd_core.membership.recommendation import recommended_drafter
@@ -49,6 +49,7 @@ CHOOSING_SECONDS = 35.0
 
 A restarted node looks for its former peers for up to 30 s (SEED_ROUNDS) before it chooses one.
 """
+NO_ANSWER = ErrorText("no machine of the swarm answers", "check this machine's network", "start DSD on the others again")
 
 
 def is_recent(at: float) -> bool:
@@ -73,6 +74,7 @@ class Roster:
         self.looked_at = self._widened_at = -math.inf
         self.listed, self._listed_limit = PeerList(), WHOLE
         """The last list of a model's peers, and the size that was asked for."""
+        self._silence: str | None = None
         self._used: dict[PeerId, None] = {}
         """The stages of this client's pipelines, the latest last. They may have cached its prefixes."""
         self.is_closed = False
@@ -120,7 +122,7 @@ class Roster:
             is_new = await self.refresh(model, to_watch=True)
             self._start_watch(self.listed if is_new else self.informants.all_paused)
         found = found or self.listed
-        return SwarmListing(found.alive, self._order, found.departed)
+        return SwarmListing(found.alive, self._order, found.departed, self._silence)
 
     def _unchanged(self) -> PeerList | None:
         if found := self._watch.current:
@@ -148,6 +150,8 @@ class Roster:
         self._refresh_revocations(to_watch=to_watch)
         found = await self.informants.stages(model.manifest_hash, limit, self._wanted(), to_watch=to_watch)
         if found is None:
+            if self.informants.is_unanswered:
+                self._silence = self.informants.silence or NO_ANSWER
             await self.revocations.explain_silence()
             self.directory.forget_expired(now)
             return False
@@ -173,7 +177,7 @@ class Roster:
             wanted = set(map(handle_of, self._wanted()))
             alive = tuple(await asyncio.to_thread(sample_pipelines, found.alive, limit, key, wanted))
             found = replace(found, alive=alive, omitted=found.omitted + len(found.alive) - len(alive))
-        self.listed, self._listed_limit = found, limit
+        self.listed, self._listed_limit, self._silence = found, limit, None
         kept = self._excluded.trusted_among(found.alive) or self._used
         self.directory.update_from(found, asyncio.get_running_loop().time(), kept)
 

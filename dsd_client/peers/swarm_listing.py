@@ -19,6 +19,8 @@ class SwarmListing:
     order: Order | None = None
     departed: tuple[Departure, ...] = ()
     """The nodes that have recently left or stopped answering, the latest first."""
+    silence: str | None = None
+    """Why this list is out of date, with a remedy, if all peers have stopped answering since it arrived."""
 
     @cached_property
     def served(self) -> list[SwarmModel]:

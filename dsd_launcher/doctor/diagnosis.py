@@ -265,9 +265,11 @@ def _layers(facts: Facts) -> Iterator[Finding]:
     if (model := stages.default()) is None:
         yield Finding("layers", Level.WRONG, "no machine that answers serves a model")
         return
-    holders, name = stages.holders(model), model.names[0]
+    holders, name, present = stages.holders(model), model.names[0], facts.swarm.present
     if stages.is_ready(model):
         yield Finding("layers", Level.OK, f"all {holders[0].holding.num_layers} of {name} are served")
+    elif lost := [each.record for each in facts.swarm.members if each.record not in present and _behind(each, facts)]:
+        yield Finding("layers", Level.WRONG, f"{name} is incomplete while the homes are cut off", _names(lost))
     elif missing := missing_memory(holders, model):
         says = f"{format_bytes(missing)} too little for {name}; add a machine, raise --memory, or choose a smaller model"
         yield Finding("memory", Level.WRONG, says, _names(holders))

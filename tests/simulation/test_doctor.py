@@ -13,6 +13,7 @@ from dsd_core.address import Address
 from dsd_core.errors import DsdError
 from dsd_core.home_files import Phase, Setup, State
 from dsd_core.installed_release import installed_release
+from dsd_core.membership.record import Reachability
 from dsd_core.network.seeds import Seeds
 from dsd_launcher.doctor.diagnosis import diagnose
 from dsd_launcher.doctor.examination import examine
@@ -304,3 +305,20 @@ async def test_another_homes_lan_address_is_not_blamed_when_the_way_in_is_lost(c
     failures = [SeedFailure(address, None, DsdError("no answer")) for address in (Address("192.168.1.2", 4100), PUBLIC)]
     facts = replace(await club.facts(club.guest), swarm=SwarmFacts(seed_failures=failures))
     assert [each.machine for each in diagnose(facts) if each.subject == "machine"] == [f"the node at {PUBLIC}"]
+
+
+@slow
+@simulated
+async def test_a_member_that_has_lost_its_relay_is_not_asked_for_memory(club, world):
+    world.network.machines[PUBLIC.host] = club.north
+    await club.start(north={"announce": PUBLIC})
+    world.network.partition([club.east])
+    facts = await club.facts(club.east)
+    assert "memory" in [each.subject for each in diagnose(facts)]
+    relayed = {"reachability": Reachability.RELAYED, "relays": (Address(PUBLIC.host, 5100),)}  # The simulation has no NAT.
+    members = [
+        each if each.record.peer == club.north.peer_id else replace(each, record=replace(each.record, **relayed))
+        for each in facts.swarm.members
+    ]
+    found = diagnose(replace(facts, swarm=replace(facts.swarm, members=members)))
+    assert {each.subject: each.machine for each in found if each.level == "wrong"} == {"relay": "north", "layers": "north"}

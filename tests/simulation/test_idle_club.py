@@ -213,3 +213,17 @@ async def test_an_order_reaches_all_nodes_and_the_guest(world):
         took = await club.seconds_until("order", lambda: before.isdisjoint(each.order for each in club.listing.records), began)
         assert took <= 3
         await world.until_served(MODELS[1])
+
+
+@simulated
+async def test_a_guests_list_is_marked_as_outdated_until_a_machine_answers_again(world):
+    club = Club(world, 1, 4096 * MIB)
+    await club.start()
+    async with world.client() as client:
+        assert (await client.listing(follow=True)).silence is None
+        club.machines[0].kill()
+        await asyncio.sleep(15)
+        assert (await client.listing(follow=True)).silence.startswith("no machine of the swarm answers")
+        club.machines[0].start(MODEL)
+        await asyncio.sleep(45)
+        assert (await client.listing(follow=True)).silence is None

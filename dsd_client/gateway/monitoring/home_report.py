@@ -61,6 +61,7 @@ class HomeReport:
         return {
             "is_ready": is_ready,
             "outage": outage,
+            "silence": listing.silence,
             "departed": {each.record.peer: describe_departure(each) for each in gone_from(shape, listing.departed)},
             "missed_machine": machine_name(missed[0].record) if missed else None,
             "model_context_length": shape.max_positions,

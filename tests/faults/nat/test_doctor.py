@@ -114,3 +114,20 @@ def test_a_full_disk_an_unused_gpu_and_a_stopped_home_are_found(add):
         expect(north, "north", "DSD is stopped")
     finally:
         subprocess.run(["umount", "--lazy", north.home], check=True)
+
+
+def test_a_guest_and_a_member_blame_only_the_sole_relay_when_it_dies(add):
+    (home, north), (_, east), (_, guest) = add("north"), add("east"), add("guest")
+    for port in (4100, 5100):
+        home.forward(port, north.host)
+    founder = north.up(MODEL, "--announce", f"{home.router.ip}:4100")
+    founder.wait_for("^note: .*dynamic DNS name")  # Its node has not started yet, so the invitation has to wait.
+    ups = east.up("--join", invite(north, "east")), guest.up("--join", north.dsd("invite", "guest").stdout.split()[-1])
+    for up in ups:
+        up.wait_for("^context: ")
+    founder.kill()
+    ups[1].wait_for("^waiting: north does not answer .* was the relay for east; start DSD on north")
+    ups[0].wait_for("^waiting: north ")
+    assert {each["machine"] for each in findings(east) if each["level"] == "wrong"} == {"north"}
+    north.up()
+    ups[1].wait_for(r"was the relay for east[\s\S]*^ready: ")

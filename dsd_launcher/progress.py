@@ -184,7 +184,7 @@ class Progress:
                 self._say_ready()
             case {"event": "swarm", "needed": needed, "outage": outage, "drafts": drafts}:
                 # A guest learns of departures only from others. On a member, silence means that its own node is restarting.
-                if state.phase == Phase.USING and event.get("silence"):
+                if state.phase == Phase.USING and not outage and event.get("silence"):
                     outage = event["silence"]
                     event = {**event, "outage": outage, "is_ready": False, "missed_machine": "this machine or its relay"}
                 state.is_needed, state.outage, state.drafts = state.peer_id in needed, outage or "", _describe_drafts(drafts)

@@ -117,7 +117,8 @@ def test_a_full_disk_an_unused_gpu_and_a_stopped_home_are_found(add):
 
 
 def test_a_guest_and_a_member_blame_only_the_sole_relay_when_it_dies(add):
-    (home, north), (_, east), (_, guest) = add("north"), add("east"), add("guest")
+    (home, north), (easts_home, east), (_, guest) = add("north"), add("east"), add("guest")
+    guest.host.filter(f"ip daddr {easts_home.router.ip} drop")  # An idle guest has no punched path on which to hear the news.
     for port in (4100, 5100):
         home.forward(port, north.host)
     founder = north.up(MODEL, "--announce", f"{home.router.ip}:4100")

@@ -17,7 +17,7 @@ def is_renewal(old: PeerRecord, new: PeerRecord) -> bool:
 
 def is_worth_publishing(old: PeerRecord, new: PeerRecord, *, is_calm: bool) -> bool:
     """Return whether a node should replace its record before the renewal is due."""
-    if not is_renewal(old, new):
+    if not is_renewal(old, new) or old.placement.is_spare != new.placement.is_spare:
         return True
     if is_calm:
         return not math.isclose(old.placement.layer_seconds, new.placement.layer_seconds, rel_tol=CALM_SPEED_SHARE)
@@ -30,6 +30,7 @@ def is_worth_publishing(old: PeerRecord, new: PeerRecord, *, is_calm: bool) -> b
 
 def _without_timings(record: PeerRecord) -> PeerRecord:
     traffic = replace(record.placement.traffic, row_seconds={}, usual_row_seconds=0.0) if record.placement.traffic else None
-    placement = replace(record.placement, layer_seconds=0.0, head_seconds=0.0, profile=None, traffic=traffic)
+    # Which of two replicas is the spare follows from the timings, and changes with their noise.
+    placement = replace(record.placement, layer_seconds=0.0, head_seconds=0.0, profile=None, traffic=traffic, is_spare=False)
     capacity = replace(record.capacity, frame_seconds=0.0, node_seconds=0.0)
     return replace(record, sequence=0, ttl_seconds=0, round_trips={}, capacity=capacity, placement=placement)

@@ -25,9 +25,9 @@ class DistantLink:
     _round_trips: RecentMinimum = field(default_factory=lambda: RecentMinimum(SLOWDOWN_ROUNDS))
     _byte_seconds: RecentMinimum = field(default_factory=lambda: RecentMinimum(BANDWIDTH_ROUNDS))
 
-    def observe(self, round_trips: Iterable[float | None], bandwidth: float | None, now: float) -> None:
+    def observe(self, round_trips: Iterable[float | None], bandwidth: float | None, now: float, awake: float) -> None:
         if known := [seconds for seconds in round_trips if seconds]:
-            self.round_trip = self._round_trips.add(min(known), now)
+            self.round_trip = self._round_trips.add(min(known), awake)
         if bandwidth:
             self.bandwidth = 1 / self._byte_seconds.add(1 / bandwidth, now)
 
@@ -38,6 +38,9 @@ class DistantLinks:
     def __init__(self, handle: Handle) -> None:
         self._handle = handle
         self._links: dict[PeerId, DistantLink] = {}
+        self._awake_rounds = 0
+        """The clock by which round trips age. A calm node takes hardly any new ones, so a few late answers would pass for a
+        lasting delay, and make a near link worth a probe of megabytes."""
 
     @property
     def nearest(self) -> list[DistantLink]:
@@ -59,8 +62,11 @@ class DistantLinks:
         round_trips: Mapping[Handle, float],
         bandwidths: Mapping[PeerId, float],
         now: float,
+        *,
+        is_calm: bool,
     ) -> None:
         """Note the other `members`, and this node's adapters and latest measurements. `now` is in gossip rounds."""
+        self._awake_rounds += not is_calm
         earlier, self._links = self._links, {}
         for record in members:
             if are_neighbours(adapters, self._handle, record.adapters, record.handle) or record.addresses[0].is_loopback:
@@ -68,4 +74,4 @@ class DistantLinks:
             link = self._links[record.peer] = earlier.get(record.peer) or DistantLink(record)
             link.record = record
             both_ways = round_trips.get(record.handle), record.round_trips.get(self._handle)
-            link.observe(both_ways, bandwidths.get(record.peer), now)
+            link.observe(both_ways, bandwidths.get(record.peer), now, self._awake_rounds)

@@ -120,7 +120,10 @@ class TrafficReport:
         others = (record for record in self._choice.known_records if record.peer != self._choice.peer)
         members = (record for record in others if record.role is Role.TARGET and is_same_model(record.holding, shape))
         now = asyncio.get_running_loop().time() / self._choice.round_seconds
-        self._links.observe(members, self._gossiper.links.adapters, self._gossiper.round_trips, meter.bandwidths, now)
+        gossiper = self._gossiper
+        self._links.observe(
+            members, gossiper.links.adapters, gossiper.round_trips, meter.bandwidths, now, is_calm=gossiper.is_calm
+        )
 
     def _traffic(
         self, shape: ModelShape, width: int, compute_seconds: float = 0.0, cached_tokens: int = 0, *, sends: bool = False

@@ -42,6 +42,9 @@ A stage without sessions repeats none, since each takes megabytes."""
 FALLEN_SHARE, FALLEN_REFRESH_SECONDS = 0.5, 15.0
 """The interval once frames have shown less than this share of the last measurement. The cause may have been a busy processor,
 and the smaller frames that follow may never fill the link again to correct the figure."""
+NEW_LINK_SECONDS, NEW_REFRESH_SECONDS = 60.0, 25.0
+"""How long a link is new, and the interval at which a failure or another path then repeats its measurement without a request.
+A peer that has just started is still finding its relays and its layers."""
 RETRY_SECONDS = 5.0
 """The pause after a measurement that has given way to a request."""
 MAX_BUSY_SECONDS = 60.0
@@ -55,6 +58,7 @@ class _Link:
     used_at: float = -math.inf
     probed_at: float = -math.inf
     interrupted_at: float = -math.inf
+    rerouted_at: float = -math.inf
     bandwidth: float | None = None
 
     def is_due(self, now: float, current: float | None, *, is_idle: bool, busy_at: float) -> bool:
@@ -65,7 +69,10 @@ class _Link:
             return False
         if current and self.bandwidth and current < FALLEN_SHARE * self.bandwidth and self.used_at > self.probed_at:
             return now - self.probed_at >= FALLEN_REFRESH_SECONDS
-        if self.used_at > self.probed_at or self.bandwidth is None:
+        is_unknown = self.bandwidth is None or self.rerouted_at > self.probed_at
+        if is_unknown and (now - self.known_since < NEW_LINK_SECONDS or self.probed_at == -math.inf):
+            return now - self.probed_at >= NEW_REFRESH_SECONDS
+        if self.used_at > self.probed_at or (is_unknown and busy_at > self.probed_at):
             return now - self.probed_at >= USED_REFRESH_SECONDS
         return busy_at > self.probed_at and now - self.probed_at >= REFRESH_SECONDS
 
@@ -117,7 +124,7 @@ class BandwidthMeter:
             if peer in self._links or len(self._links) < MAX_LINKS:
                 link = self._links.setdefault(peer, _Link(paths, now))
                 if link.paths != paths:  # Another path, such as a direct one in place of a relay.
-                    link.paths, link.used_at = paths, now
+                    link.paths, link.rerouted_at = paths, now
 
     async def _probe(self, peer: PeerId, link: _Link, is_idle: Callable[[], bool]) -> None:
         """Measure a link. On an idle stage, give way to a request, which would be slowed and would spoil the figure."""

@@ -8,6 +8,7 @@ from dataclasses import replace
 import pytest
 
 from dsd_client.peers.swarm import Swarm
+from dsd_core.activations.choice import LAN_ROUND_TRIP
 from dsd_core.membership.membership import MembershipConfig
 from dsd_core.network.access.control import saved_revocations
 from dsd_core.network.access.founder import founders_key
@@ -17,6 +18,7 @@ from dsd_core.network.seeds import Seeds
 from dsd_core.network.transport import Secure
 from dsd_core.tasks import in_background
 from dsd_launcher.backup_file import Backup
+from dsd_node.placement import distant_links
 from dsd_node.stage import bandwidth
 from tests.simulation.household import MODELS, SIZING
 from tests.simulation.machine import Computer
@@ -92,6 +94,34 @@ async def test_a_node_among_three_and_a_guest_are_quiet_again_after_a_request(wo
         assert 0 < rates.pop("user") <= 1000
         assert max(rates.values()) <= 2000
         assert len(club.listing.records) == 3
+
+
+@simulated
+async def test_late_answers_in_an_idle_club_start_no_bandwidth_probe(world):
+    world.patches.setattr(distant_links, "SLOWDOWN_ROUNDS", 100.0)
+    club = Club(world, 2, 4096 * MIB)
+    for machine in club.machines:
+        machine.computer = replace(machine.computer, place=machine.computer.place / 10, uplink_bytes_per_second=5e6)
+    await club.start()
+    await asyncio.sleep(5)
+    for machine in club.machines:
+        machine.computer = replace(machine.computer, link_seconds=LAN_ROUND_TRIP)
+    await asyncio.sleep(60)
+    assert max((await count_bytes(world.network, 120)).values()) <= 120 * 2000
+
+
+@simulated
+async def test_a_spare_that_becomes_the_faster_replica_wakes_nobody(world):
+    async def spares():
+        return {record.peer for record in await world.records() if record.placement.is_spare}
+
+    async with idle_club(world, 2, 4096 * MIB) as club:
+        before, listed = await spares(), club.listing.records
+        [stage] = (machine for machine in club.machines if machine.peer_id not in before)
+        stage.computer = replace(stage.computer, layer_seconds=20 * stage.computer.layer_seconds)
+        await asyncio.sleep(420)
+        assert await spares() == {stage.peer_id}
+        assert club.listing.records == listed
 
 
 @simulated

@@ -5,6 +5,7 @@ from dataclasses import replace
 
 import pytest
 
+from dsd_core.errors import PeerLost
 from dsd_core.network.identity import Identity
 from dsd_core.tasks import in_background
 from dsd_core.wire.bandwidth import bandwidths_from_wire
@@ -73,6 +74,30 @@ async def test_a_link_whose_frames_were_slow_is_soon_probed_again_and_only_once(
             uplink.live = live
         await asyncio.sleep(2 * bandwidth.FALLEN_REFRESH_SECONDS)
         assert len(uplink.probes) == 2
+
+
+@pytest.mark.parametrize("fails", [False, True], ids=["rerouted", "failed"])
+@simulated
+async def test_a_doubtful_probe_is_repeated_while_the_link_is_new_and_then_only_after_a_request(fails):
+    probes, requests, uplink = [], [], FakeUplink()
+
+    async def probe(paths, peer):
+        probes.append(paths)
+        if fails:
+            raise PeerLost("it went away")
+        return 1e6
+
+    uplink.probe = probe
+    meter = BandwidthMeter(None, uplink)
+    async with in_background(meter.run(lambda: {"peer": () if fails else (len(probes),)}, lambda: not requests)):
+        for seconds in (bandwidth.NEW_LINK_SECONDS, 2 * bandwidth.USED_REFRESH_SECONDS):
+            await asyncio.sleep(seconds)
+            assert len(probes) == 3
+        requests.append("request")
+        await asyncio.sleep(1)
+        requests.clear()
+        await asyncio.sleep(1)
+        assert len(probes) == 4
 
 
 @pytest.mark.parametrize(("peers", "rates"), [([b"a"], []), ([b"a"], [0]), ([bytes([n]) for n in range(17)], [1] * 17)])

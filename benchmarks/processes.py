@@ -14,6 +14,8 @@ from typing import Any, Self
 
 KILL = getattr(signal, "SIGKILL", signal.SIGTERM)
 """On Windows, SIGTERM kills."""
+ENDS_WITH_PARENT = ("setpriv", "--pdeathsig", "KILL")
+"""Before a command, this lets Linux kill it when the thread that has started it ends, even by SIGKILL."""
 STOP_SECONDS = 120.0
 """A process that has not ended this long after `stop` is killed, and its block fails. A node may drain for 100 s."""
 
@@ -27,7 +29,7 @@ def spawn(
             yield process
         finally:
             try:
-                if process.poll() is None:
+                if stop != KILL and process.poll() is None:  # The children of a killed one may keep its pipes open.
                     if stop:
                         process.send_signal(stop)
                     process.communicate(timeout=STOP_SECONDS)  # A full pipe would block it.

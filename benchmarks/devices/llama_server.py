@@ -24,6 +24,7 @@ from benchmarks.devices.agent_servers import Bed, Server
 from benchmarks.devices.coding_agent import HTTP_PORT, Agent, request
 from benchmarks.devices.machines import Machines
 from benchmarks.emulation.internet import Uplink
+from benchmarks.processes import ENDS_WITH_PARENT
 from dsd_core.address import Address
 
 PROBE = Work(turns=1, result_tokens=0, answer_tokens=32)
@@ -106,7 +107,7 @@ class LlamaServer:
                 "--no-spec-draft-backend-sampling", "--spec-draft-sampling", "probabilistic",
             ]  # fmt: skip
         # It does not end with its stdin.
-        async with self.machines.all[0].run("llama-server", "setpriv", "--pdeathsig", "KILL", *map(str, command)) as program:
+        async with self.machines.all[0].run("llama-server", *ENDS_WITH_PARENT, *map(str, command)) as program:
             try:
                 server = Server(self.machines, program)
                 await asyncio.to_thread(server.wait_until_serving, "/health")

@@ -19,9 +19,11 @@ from typing import Any
 
 from packaging.requirements import Requirement
 
+from benchmarks.processes import spawn_async
 from dsd_core.cli.child_process import SUPERVISED_VARIABLE
 from dsd_core.errors import DsdError, UsageError
 from dsd_core.retention.lease import Lease
+from dsd_core.tasks import cancel_all
 
 ROOT = Path(__file__).parents[2]
 CACHE = ROOT / ".pytest_cache" / "d" / "wine"
@@ -90,19 +92,18 @@ async def running(command: Sequence[str], environment: Mapping[str, str] | None)
     # Signals do not cross into Wine, but a supervised child stops when its input closes.
     supervised = {**(environment or os.environ), SUPERVISED_VARIABLE: "1"}
     pipe = subprocess.PIPE
-    process = await asyncio.create_subprocess_exec(*command, env=supervised, stdin=pipe, stdout=pipe, stderr=pipe)
-    assert process.stdin and process.stdout and process.stderr  # noqa: PT018
-    log = asyncio.create_task(process.stderr.read())
-    try:
-        async with asyncio.timeout(START_SECONDS):
-            while (line := await process.stdout.readline()) and json.loads(line)["event"] != "ready":
-                pass
-            if not line:
-                raise DsdError(f"{' '.join(command)} did not start: {(await log).decode(errors='replace')}")
-        yield json.loads(line)
-    finally:
-        process.stdin.close()
-        await asyncio.gather(process.wait(), process.stdout.read(), log, return_exceptions=True)
+    async with spawn_async(*command, stop=None, env=supervised, stdin=pipe, stdout=pipe, stderr=pipe) as process:
+        assert process.stdout and process.stderr  # noqa: PT018
+        log = asyncio.create_task(process.stderr.read())
+        try:
+            async with asyncio.timeout(START_SECONDS):
+                while (line := await process.stdout.readline()) and json.loads(line)["event"] != "ready":
+                    pass
+                if not line:
+                    raise DsdError(f"{' '.join(command)} did not start: {(await log).decode(errors='replace')}")
+            yield json.loads(line)
+        finally:
+            await cancel_all([log])
 
 
 @asynccontextmanager

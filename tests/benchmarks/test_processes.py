@@ -8,7 +8,7 @@ import psutil
 import pytest
 
 from benchmarks import processes
-from benchmarks.processes import JsonProcess, run_to_end, spawn, spawn_async
+from benchmarks.processes import ENDS_WITH_PARENT, KILL, JsonProcess, run_to_end, spawn, spawn_async
 
 PYTHON = (sys.executable, "-S", "-c")
 FILLS_ITS_PIPE = "import sys; sys.stdin.read(); print('x' * 1_000_000)"
@@ -27,6 +27,23 @@ def test_a_process_that_does_not_end_is_killed_and_fails_its_block(monkeypatch):
     with pytest.raises(subprocess.TimeoutExpired), spawn([*PYTHON, SLEEPS], stop=None) as process:
         pass
     assert not psutil.pid_exists(process.pid)
+
+
+def test_a_killed_process_is_not_awaited_through_a_pipe_that_its_child_holds():
+    parent = f"import subprocess; print(subprocess.Popen({[*PYTHON, SLEEPS]}).pid, flush=True); {SLEEPS}"
+    with spawn([*PYTHON, parent], stop=KILL, stdout=PIPE) as process:
+        child = psutil.Process(int(process.stdout.readline()))
+    assert child.status() != psutil.STATUS_ZOMBIE
+    child.kill()
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="not applicable: only Linux signals a parent's death")
+def test_a_command_ends_with_its_killed_parent():
+    command = [*ENDS_WITH_PARENT, *PYTHON, f"print(flush=True); {SLEEPS}; print('orphan')"]
+    with spawn([*PYTHON, f"import subprocess; subprocess.run({command})"], stdout=PIPE) as parent:
+        assert parent.stdout.readline()
+        parent.kill()
+        assert parent.stdout.read() == b""
 
 
 async def test_a_command_gives_its_output_or_is_killed_at_its_deadline():

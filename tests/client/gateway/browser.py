@@ -73,9 +73,9 @@ class Browser:
 
     async def __aexit__(self, *_: object) -> None:
         self._out.close()  # which ends it
-        with suppress(TimeoutError):
-            await asyncio.wait_for(self._process.wait(), SECONDS)
-        await self._cleanup.aclose()
+        async with self._cleanup:
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._process.wait(), SECONDS)
         self._listening.cancel()
         await asyncio.gather(self._listening, return_exceptions=True)
         self._transport.close()

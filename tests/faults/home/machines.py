@@ -10,7 +10,7 @@ from contextlib import ExitStack, closing, suppress
 import psutil
 import pytest
 
-from benchmarks.processes import KILL, spawn
+from benchmarks.processes import ENDS_WITH_PARENT, KILL, spawn
 from tests.faults.nat.network import internet_or_skip
 from tests.faults.nat.programs import ROOT, SECONDS, wait_until
 
@@ -94,7 +94,7 @@ class Machine:
         return path
 
     def start(self, *command, **streams):
-        inside = ["ip", "netns", "exec", self.host.namespace, *command]
+        inside = [*ENDS_WITH_PARENT, "ip", "netns", "exec", self.host.namespace, *command]
         running = spawn(inside, stop=KILL, env=self.environment, cwd=self.directory, text=True, **streams)
         return self._cleanup.enter_context(running)
 

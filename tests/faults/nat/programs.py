@@ -8,8 +8,11 @@ import subprocess
 import sys
 import threading
 import time
+from contextlib import ExitStack
 from functools import cached_property
 from pathlib import Path
+
+from benchmarks.processes import KILL, spawn
 
 ROOT = Path(__file__).parents[3]
 SECONDS = 120
@@ -35,6 +38,7 @@ class Program:
         self._directory = directory
         self._arguments = arguments
         self._source = source
+        self._cleanup = ExitStack()
         directory.mkdir(exist_ok=True)
         self.restart()
 
@@ -45,7 +49,8 @@ class Program:
         environment = os.environ | {"XDG_DATA_HOME": str(self._directory), "PYTHONPATH": str(self._source)}
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
         with open(self._directory / "log", "a") as log:
-            self.process = subprocess.Popen(command, cwd=self._source, env=environment, stderr=log, text=True, **pipes)
+            running = spawn(command, stop=KILL, cwd=self._source, env=environment, stderr=log, text=True, **pipes)
+            self.process = self._cleanup.enter_context(running)
         self._lines = queue.Queue()
         self._reader = threading.Thread(target=self._read, args=(self.process.stdout, self._lines))
         self._reader.start()
@@ -76,10 +81,11 @@ class Program:
         return self.next_message()
 
     def end(self, how=signal.SIGKILL):
-        self.process.send_signal(how)
-        self.process.stdin.close()
-        self._reader.join()
-        return self.process.wait()
+        with self._cleanup:
+            self.process.send_signal(how)
+            self.process.stdin.close()
+            self._reader.join()
+            return self.process.wait()
 
     # -- requester.py --------------------------------------------------------------------------------------------------
 

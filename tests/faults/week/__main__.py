@@ -1,6 +1,8 @@
 """`python -m tests.faults.week --seeds 1 2 3 4 --steps 500` lives through weeks side by side, and counts what happened."""
 
 import argparse
+import ctypes
+import multiprocessing
 import os
 import shutil
 import signal
@@ -18,10 +20,28 @@ os.environ["OMP_NUM_THREADS"] = "1"  # before numpy is imported
 from tests.faults.nat.programs import ROOT
 from tests.faults.week.week import Week
 
+PR_SET_PDEATHSIG = 1
+
+
+def interrupt_once(*_):
+    """Unwind, so that namespaces and mounts are removed. A dying parent sends the signal for each of its threads."""
+    signal.signal(signal.SIGTERM, lambda *_: None)
+    raise KeyboardInterrupt
+
+
+def live_in_worker(options, seed):
+    """Like `live`, but end with the parent, however it dies. A pool's worker would go on to the next seed."""
+    signal.signal(signal.SIGTERM, interrupt_once)
+    ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGTERM)
+    try:
+        return live(options, seed)
+    finally:
+        if os.getppid() != multiprocessing.parent_process().pid:
+            os._exit(1)
+
 
 def live(options, seed):
     """Return whether the week went well, its steps and seconds by kind, and its other counts."""
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that its namespaces and mounts are removed
     directory, is_well = Path(tempfile.mkdtemp(prefix=f"week-{seed}-")), True
     with closing(Week(directory, seed, options.source.absolute())) as week:
         steps = week.random_steps(options.steps) if options.do is None else filter(None, map(str.strip, options.do.split(",")))
@@ -52,8 +72,8 @@ def main():
     parser.add_argument("--keep-going", action="store_true", help="do not stop at the first violation")
     parser.add_argument("--verbose", "-v", action="store_true", help="print each step before it is taken")
     options = parser.parse_args()
-    with ProcessPoolExecutor(min(options.jobs, len(options.seeds))) as pool:
-        are_well, *totals = zip(*pool.map(partial(live, options), options.seeds), strict=True)
+    with ProcessPoolExecutor(min(options.jobs, len(options.seeds)), multiprocessing.get_context("fork")) as pool:
+        are_well, *totals = zip(*pool.map(partial(live_in_worker, options), options.seeds), strict=True)
     steps, seconds, counts = (sum(each, Counter()) for each in totals)
     for name, count in steps.most_common():
         print(f"{count:7} {name:18} {seconds[name] / count:5.1f} s each")

@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from dsd_core.tasks import TaskSet, cancel_all, run_shielded
+from tests.simulation.world import simulated
 
 
 async def test_a_task_set_holds_a_task_until_it_finishes() -> None:
@@ -21,6 +22,7 @@ async def test_a_task_set_holds_a_task_until_it_finishes() -> None:
     assert not tasks
 
 
+@simulated
 async def test_cancel_all_waits_for_cleanup_and_returns_each_result() -> None:
     order = []
 

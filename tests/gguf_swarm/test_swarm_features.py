@@ -50,7 +50,8 @@ async def test_an_unpredicted_token_gets_the_correct_verdict_during_run_ahead(on
 async def test_a_superseded_run_ahead_row_does_not_change_the_verdict(
     one_stage: InProcessSwarm, target: Twin, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    await run_ahead.test_a_pending_run_ahead_is_dropped_when_a_different_token_arrives(one_stage, target, monkeypatch)
+    test = in_real_time(run_ahead.test_a_pending_run_ahead_is_dropped_when_a_different_token_arrives)
+    await test(one_stage, target, monkeypatch)
 
 
 async def test_a_client_with_different_weights_is_refused(one_stage: InProcessSwarm, target: Twin, drafter: Twin) -> None:

@@ -31,6 +31,7 @@ from dsd_node.rpc import drafter as draft_service
 from tests.client.conftest import PROMPT
 from tests.client.drafters.conftest import Answer, DrafterNode
 from tests.conftest import LAYERS, InProcessSwarm, TinyModel, eventually
+from tests.simulation.loop import VirtualComputeThread
 from tests.simulation.world import simulated
 
 Start = Callable[..., Awaitable[DrafterNode]]
@@ -357,17 +358,15 @@ async def test_a_stalled_peer_does_not_delay_a_responsive_one(
 
 
 @pytest.mark.parametrize("is_forgotten", [False, True])
+@simulated
 async def test_a_failed_peer_is_avoided_until_its_penalty_expires(
     script: Script,
     start_drafter: Start,
     two_stages: InProcessSwarm,
     target: TinyModel,
     drafter: TinyModel,
-    monkeypatch: pytest.MonkeyPatch,
     is_forgotten: bool,
 ) -> None:
-    if is_forgotten:
-        monkeypatch.setattr(module, "AVOID_SECONDS", 0.0)
     liar, honest = await script(lambda asked: said(asked, 320)), await start_drafter(drafter)
     vocabulary = vocabulary_hash(target.tokenizer)
 
@@ -376,10 +375,13 @@ async def test_a_failed_peer_is_avoided_until_its_penalty_expires(
             address = Address.parse(node.address)
             yield DrafterPeer(address, SharedChannel(address, node.dial()), vocabulary)
 
-    thread = ComputeThread("ngram")
+    thread = VirtualComputeThread("ngram")
     drafters = SwarmSource(find, NgramSource(thread), target.source.vocab_size)
     async with Client(two_stages.addresses, str(target), drafters) as client:
-        names = [(await client.generate(PROMPT, max_new_tokens=8, **BLOCKING)).stats.drafter for _ in range(3)]
+        names = []
+        for _ in range(3):
+            names.append((await client.generate(PROMPT, max_new_tokens=8, **BLOCKING)).stats.drafter)
+            await asyncio.sleep(module.AVOID_SECONDS * (1 if is_forgotten else 0.4))
     thread.close()
     assert "token 320" in names[0]
     if is_forgotten:

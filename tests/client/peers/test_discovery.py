@@ -2,7 +2,6 @@
 
 import asyncio
 import logging
-import math
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -14,7 +13,7 @@ import pytest_asyncio
 
 from dsd_client import Client
 from dsd_client.emulation.link import Link
-from dsd_client.peers import peer_list, pipeline_finder
+from dsd_client.peers import peer_list
 from dsd_client.peers.contact import Contact
 from dsd_client.peers.model_choice import find_target
 from dsd_client.peers.peer_list import PeerList, list_drafters
@@ -40,6 +39,7 @@ from dsd_node.membership.own_record import OwnRecord
 from dsd_node.membership.peer_service import PeerService
 from dsd_node.membership.swarm_membership import SwarmMembership, find_seeds
 from tests.conftest import LAYERS, InProcessNode, InProcessSwarm, TinyModel, eventually
+from tests.simulation.world import simulated
 
 SECONDS = 20.0
 NO_CHANNEL: Any = None
@@ -356,15 +356,12 @@ async def test_a_false_record_neither_displaces_a_node_nor_replaces_a_dead_one(
         assert address not in swarm.dialler.holders
 
 
-async def test_known_peers_survive_an_incomplete_list_from_a_restarted_node(
-    members: Members, target: TinyModel, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@simulated
+async def test_known_peers_survive_an_incomplete_list_from_a_restarted_node(members: Members, target: TinyModel) -> None:
     first = await members.start(range(2))
     last = await members.start(range(2, LAYERS), [first.address])
     async with Client([first.address], str(target), "none") as client:
         swarm, shape = known(client), client.target.shape
-        monkeypatch.setattr(pipeline_finder, "PROBE_WAIT_SECONDS", SECONDS)  # for whoever answers, however busy this machine is
-        monkeypatch.setattr("dsd_client.peers.roster.PEER_CACHE_SECONDS", math.inf)
         hear(swarm, claim(Address.parse(first.address), members.holding(range(2)), first.peer))
         assert [stage.peer for stage in (await swarm._choose(shape, ANY)).pipeline] == [first.peer, last.peer]
 

@@ -12,6 +12,7 @@ from dsd_core.membership.record import Capacity
 from dsd_core.network.identity import Identity
 from dsd_core.wire.v1 import stage_pb2
 from tests.client.peers.test_routes import record, stage
+from tests.simulation.world import simulated
 
 pytestmark = pytest.mark.quick
 
@@ -47,6 +48,7 @@ async def test_a_clients_own_requests_spread_before_any_stage_reports_them():
     assert all(3 <= counts[each] <= 6 for each in replicas)
 
 
+@simulated
 async def test_own_requests_that_a_stage_has_reported_count_once():
     load, busy = SwarmLoad(), replica(sessions=3)
     done = load.add([busy])
@@ -76,6 +78,7 @@ async def test_a_conversation_returns_to_a_busy_replica_only_for_a_long_prefix(c
     assert chosen == ((busy,) if returns else (idle,))
 
 
+@simulated
 async def test_own_requests_since_the_probe_fill_and_free_a_replica():
     load, busy = SwarmLoad(), replica(sessions=4, free_tokens=0)
     done = load.add([busy])

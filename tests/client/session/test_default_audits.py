@@ -114,11 +114,11 @@ async def test_an_audit_leaves_the_conversations_prefix_on_a_shared_stage(new_sw
 
 @pytest.mark.faults("audits")
 @pytest.mark.parametrize("limit", ["idle", "overdue", "explicit rate"])
+@simulated
 async def test_an_audit_evicts_no_running_conversation_and_is_not_skipped(new_swarm, target, draw, monkeypatch, limit):
     clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
     monkeypatch.setattr(auditing, "time", clock)
     monkeypatch.setattr(auditing, "LONG_CONTEXT_TOKENS", 256)
-    monkeypatch.setattr(auditing, "RETRY_SECONDS", 0.05)
     if limit == "overdue":
         monkeypatch.setattr(auditing, "MAX_POSTPONED_SECONDS", 60)
     _, lasts = await start(new_swarm, target, first_tokens=600)
@@ -129,6 +129,7 @@ async def test_an_audit_evicts_no_running_conversation_and_is_not_skipped(new_sw
         assert (await turn(client, TEXT[:448])).stats.cached_tokens == 384
         assert client._shared.auditor.blocks_checked == (4 if limit == "explicit rate" else 0)
         clock.now = auditing.PREFIX_TTL_SECONDS if limit == "idle" else 60
+        await asyncio.sleep(auditing.RETRY_SECONDS)
         await eventually(lambda: client._shared.auditor.blocks_passed == 4)
 
 

@@ -32,6 +32,7 @@ from tests.conftest import eventually
 from tests.core.membership.conftest import HOLDING, signed_by
 from tests.core.membership.nodes import GossipNode
 from tests.ports import free_port
+from tests.simulation.world import simulated
 
 Start = Callable[..., Awaitable[GossipNode]]
 MALLORY = Identity.ephemeral()
@@ -167,8 +168,8 @@ def _round_trip(at: GossipNode, of: GossipNode) -> float | None:
     return member.record.round_trips.get(handle_of(at.peer))
 
 
-async def test_a_client_gets_all_records_in_one_call(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tests.core.membership.nodes.ROUND_SECONDS", 1.0)  # A suspected member would not be listed.
+@simulated
+async def test_a_client_gets_all_records_in_one_call(start: Start) -> None:
     first = await start()
     second = await start(first.token)
     await all_know(first, second)

@@ -6,6 +6,7 @@ from dsd_core.network.joining.join_token import JoinToken
 from tests.conftest import eventually
 from tests.core.membership.test_nodes import all_know, start  # noqa: F401
 from tests.core.network.trust.test_invitations import CODE, FOUNDER, HOST, PROOF, SWARM, revoking
+from tests.simulation.world import simulated
 
 # ruff: noqa: F811
 
@@ -16,6 +17,7 @@ def token(invitation, *nodes):
     return JoinToken(tuple((node.address, node.peer) for node in nodes), SWARM, CODE.secret, invitation).encode()
 
 
+@simulated
 async def test_a_revocation_that_one_member_has_expels_the_node_everywhere_and_reaches_a_newcomer(start):
     first = await start(token(OTHER))
     shared, revoked = await start(token(None, first)), await start(token(HOST, first))
@@ -31,6 +33,7 @@ async def test_a_revocation_that_one_member_has_expels_the_node_everywhere_and_r
     await eventually(lambda: HOST.grant in newcomer.transport.access.revocations)
 
 
+@simulated
 async def test_retiring_the_shared_code_expels_only_the_nodes_without_an_invitation(start):
     first = await start(token(OTHER))
     shared, invited = await start(token(None, first)), await start(token(HOST, first))

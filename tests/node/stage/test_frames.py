@@ -18,6 +18,7 @@ from dsd_core.errors import DsdError, OutOfCapacity, PeerLost, ProtocolError, Re
 from dsd_core.wire.v1 import stage_pb2
 from tests.conftest import LAYERS, InProcessNode, InProcessSwarm, TinyModel, eventually
 from tests.node.conftest import SECONDS, close_session, failure_of, open_raw
+from tests.simulation.world import simulated
 
 PROMPT = [5, 6, 7, 8, 9, 10]
 WIDTH = 32
@@ -253,15 +254,16 @@ async def test_stale_rows_and_empty_frames_do_not_change_the_output(two_stages: 
         assert (await session.verdict()).choice == target.greedy([*PROMPT, 21, 24], 1).token_ids[0]
 
 
+@simulated
 async def test_queued_stale_frames_are_dropped_before_they_are_computed(
     two_stages: InProcessSwarm, target: TinyModel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """At every stage, a newer frame's `keep` applies to the frames that wait in the inbox or for the scheduler."""
     computed: list[int] = []
-    go_on, forward = threading.Event(), Span.forward
+    forward = Span.forward
 
     def held_up(span: Span, batch: Sequence[SpanInput]) -> list[torch.Tensor]:
-        go_on.wait(10)
+        time.sleep(1.0)
         computed.append(sum(len(frame.slots) for frame in batch))
         return forward(span, batch)
 
@@ -273,8 +275,6 @@ async def test_queued_stale_frames_are_dropped_before_they_are_computed(
         for token in range(21, 51):
             await session.send_run([token], tip, wanted=[])
         await session.send_run([11], tip, keep=session.next_id)
-        await asyncio.sleep(0.2)
-        go_on.set()
         assert (await session.verdict()).choice == target.greedy([*PROMPT, 11], 1).token_ids[0]
     assert len(computed) <= 4, "at each of two stages the first frame, perhaps, and the last"
 

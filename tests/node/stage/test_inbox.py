@@ -9,6 +9,7 @@ from dsd_core.decoding.frames import NO_TIME, Frame, FrameRow
 from dsd_core.decoding.ids import ROOT
 from dsd_core.wire.hidden import DType, HiddenStates
 from dsd_node.stage.inbox import MAX_QUEUED_BYTES, MAX_QUEUED_FRAMES, MAX_QUEUED_ROWS, InboundFrame, Inbox, SharedBytes
+from tests.simulation.world import simulated
 
 
 def a_frame(number, nbytes=0):
@@ -39,6 +40,7 @@ async def is_blocked(inbox, frame):
 
 
 @pytest.mark.parametrize(("nbytes", "room"), [(0, MAX_QUEUED_FRAMES), (MAX_QUEUED_BYTES // 4, 4), (2 * MAX_QUEUED_BYTES, 1)])
+@simulated
 async def test_a_full_inbox_blocks_the_sender_and_keeps_frame_order(nbytes, room):
     inbox = await filled(*(a_frame(number, nbytes) for number in range(room)))
     async with asyncio.timeout(10):
@@ -95,6 +97,7 @@ async def test_only_frames_that_continue_a_prompt_are_merged(frames):
     assert len(inbox.peek(100).frame.nodes) == 8
 
 
+@simulated
 async def test_a_pass_waits_for_the_rows_that_the_sender_has_ready_and_no_others():
     inbox = await filled(part(0, 8, ready_rows=8))
     gathering = asyncio.create_task(inbox.gather(100, fixed_seconds=1000.0))

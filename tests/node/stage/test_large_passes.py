@@ -8,13 +8,12 @@ import pytest
 
 from dsd_client import Client
 from dsd_client.session import lane_link, setup
-from dsd_core.decoding import round_clock
 from dsd_core.tasks import cancel_all
-from dsd_node.rpc import promised_sessions
 from dsd_node.rpc import stage as stage_service
-from dsd_node.stage import outbox, scheduler
+from dsd_node.stage import outbox
 from tests.conftest import eventually, swarm_of
 from tests.node.conftest import open_raw
+from tests.simulation.world import simulated
 
 PROMPT = [1 + 7 * index % 300 for index in range(400)]
 
@@ -22,7 +21,9 @@ PROMPT = [1 + 7 * index % 300 for index in range(400)]
 class UploadingStage:
     """Tells a node that passes of 32 rows or more cost `fixed_seconds`, records its passes, and can hold the large ones."""
 
-    def __init__(self, node, fixed_seconds, max_rows=512):
+    def __init__(self, node, fixed_seconds, max_rows=512, seconds=0.0):
+        """`seconds` is the virtual time that such a pass takes."""
+        self._seconds = seconds
         self.passes, self.may_run = [], threading.Event()
         self.may_run.set()
         self._compute, costs = node.engine.span.compute, node.engine.prefill_costs
@@ -36,6 +37,7 @@ class UploadingStage:
         self.passes.append(rows := sum(len(frame.ids) for frame in batch))
         if rows >= 32:
             self.may_run.wait(20)
+            time.sleep(self._seconds)
         return self._compute(batch)
 
 
@@ -92,25 +94,18 @@ async def test_large_passes_and_a_decoding_session_take_turns(target):
 
 @pytest.mark.sampled("sessions")
 @pytest.mark.parametrize("slow", [0, 1])
-async def test_sessions_open_and_outlast_their_deadlines_behind_a_long_pass(target, slow, monkeypatch):
-    monkeypatch.setattr(promised_sessions, "MAX_OPENING_WAIT_SECONDS", 0.05)
-    monkeypatch.setattr(stage_service, "OPENING_SECONDS", 0.8)
-    monkeypatch.setattr(lane_link, "CALL_SECONDS", 0.8)
-    monkeypatch.setattr(scheduler, "LONG_WAIT_SECONDS", 0.05)
-    monkeypatch.setattr(round_clock, "OWN_PAUSE_SECONDS", 0.1)
+@simulated
+async def test_sessions_open_and_outlast_their_deadlines_behind_a_long_pass(target, slow):
     async with (
         swarm_of(target, 2, keep_seconds=60.0) as swarm,
-        Client(swarm.addresses, str(target), "none", timeout=0.6) as client,
+        Client(swarm.addresses, str(target), "none", timeout=8.0) as client,
         Client(swarm.addresses, str(target), "none") as newcomer,
     ):
         await newcomer.generate(PROMPT[:20], max_new_tokens=1)
-        stage = UploadingStage(swarm.nodes[slow], 20.0)
-        stage.may_run.clear()
+        stage = UploadingStage(swarm.nodes[slow], 20.0, seconds=2 * max(stage_service.OPENING_SECONDS, lane_link.CALL_SECONDS))
         long = asyncio.create_task(client.generate(PROMPT[::-1], max_new_tokens=2))
         await eventually(lambda: stage.passes)
         short = asyncio.create_task(newcomer.generate(PROMPT[:25], max_new_tokens=2))
-        await asyncio.sleep(1.2)
-        stage.may_run.set()
         results = await asyncio.gather(long, short)
     assert [result.stats.reroutes for result in results] == [0, 0]
     assert results[1].stats.cached_tokens == 20

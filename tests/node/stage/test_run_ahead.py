@@ -9,6 +9,7 @@ from dsd_node.stage.run_ahead import RunAhead
 from dsd_node.stage.scheduler import Scheduler
 from tests.conftest import InProcessSwarm, TinyModel, eventually
 from tests.node.conftest import RawSession, open_raw
+from tests.simulation.world import simulated
 
 PROMPT = [5, 6, 7, 8, 9, 10]
 
@@ -57,6 +58,7 @@ async def test_an_unpredicted_token_gets_the_correct_verdict(one_stage: InProces
             assert (await session.verdict()).choice == target.greedy(text, 1).token_ids[0]
 
 
+@simulated
 async def test_a_pending_run_ahead_is_dropped_when_a_different_token_arrives(
     one_stage: InProcessSwarm, target: TinyModel, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -454,6 +454,7 @@ async def test_an_invalid_verdict_fails_the_request_with_the_reason(
 
 
 @pytest.mark.parametrize("said", [{}, {"nodes": [1], "choices": [5], "margins": [1.0]}], ids=["nothing", "what nobody asked"])
+@simulated
 async def test_a_stage_that_sends_only_useless_verdicts_times_out(
     target: TinyModel, liar: tuple[Liar, str], said: dict[str, Any]
 ) -> None:

@@ -132,8 +132,8 @@ def _forbid(what: str, *_: Any, **__: Any) -> None:
 def _patch_clocks(patches: Patches, loop: VirtualLoop) -> None:
     real_utime, real_touch = os.utime, Path.touch
 
-    def utime(path, times=None) -> None:
-        real_utime(path, times or (time.time(), time.time()))
+    def utime(path, times=None, **options) -> None:
+        real_utime(path, None if "ns" in options else times or (time.time(), time.time()), **options)
 
     def touch(path: Path, *args, **options) -> None:
         real_touch(path, *args, **options)

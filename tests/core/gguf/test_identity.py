@@ -26,6 +26,7 @@ from tests.conftest import LAYERS, TinyModel
 from tests.core.gguf.hub import CHECKPOINT, serving
 from tests.core.gguf.small_model import write_model
 from tests.core.gguf.test_hub import span_file
+from tests.simulation.world import simulated
 
 GGUF_TYPES = {"F16": 1, "Q4_0": 2, "Q8_0": 8}
 CONVERTED = ["safetensors:F16", "safetensors:Q8_0"]
@@ -152,8 +153,8 @@ def test_a_span_is_cut_only_from_a_file_that_passes_its_checksum(base):
 
 
 @pytest.mark.parametrize("base", ["safetensors"], indirect=True)
-async def test_a_fine_tune_shares_no_pipeline_with_its_base(base, target, new_swarm, monkeypatch):
-    monkeypatch.setattr("dsd_client.peers.swarm.DISCOVERY_WAIT_SECONDS", 0.0)
+@simulated
+async def test_a_fine_tune_shares_no_pipeline_with_its_base(base, target, new_swarm):
     tuned = TinyModel(target.model, base.tune("o_proj", "down_proj").path.parent)
     await new_swarm.start(target, range(2))
     await new_swarm.start(tuned, range(2, LAYERS))

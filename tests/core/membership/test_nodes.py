@@ -81,6 +81,7 @@ async def test_a_node_without_seeds_forms_a_swarm_of_one(start: Start) -> None:
     assert JoinToken.decode(node.token) == JoinToken(((node.address, node.peer),))
 
 
+@simulated
 async def test_a_lone_node_restarts_without_seeds(start: Start, tmp_path: Path) -> None:
     alone = await start(data_dir=tmp_path)
     await eventually(lambda: len(_kept(tmp_path)) == 1, SECONDS)
@@ -102,6 +103,7 @@ async def test_nodes_that_know_one_seed_find_each_other_and_outlive_it(start: St
     await all_know(second, third, fourth)
 
 
+@simulated
 async def test_a_seed_is_needed_only_once(start: Start, tmp_path: Path) -> None:
     seed = await start()
     second = await start(seed.token)
@@ -138,6 +140,7 @@ async def test_a_seed_that_is_not_there_yet_is_tried_again(start: Start) -> None
     await all_know(early, late)
 
 
+@simulated
 async def test_the_join_token_lists_the_known_members(start: Start) -> None:
     first = await start()
     second = await start(first.token)
@@ -145,6 +148,7 @@ async def test_the_join_token_lists_the_known_members(start: Start) -> None:
     assert JoinToken.decode(second.token).seeds == ((second.address, second.peer), (first.address, first.peer))
 
 
+@simulated
 async def test_a_leaving_node_announces_that_it_is_draining(start: Start) -> None:
     first = await start()
     second = await start(first.token)
@@ -233,6 +237,7 @@ async def test_a_replayed_record_changes_nothing(start: Start) -> None:
     assert node.membership.gossiper._membership.table[handle_of(identity.peer_id)].sequence == 2
 
 
+@simulated
 async def test_an_expired_record_is_not_accepted_again(start: Start) -> None:
     node = await start()
     short = signed_by(Identity.ephemeral(), ttl_seconds=1)
@@ -288,6 +293,7 @@ async def test_two_nodes_with_one_key_log_an_error(start: Start, tmp_path: Path,
     await eventually(lambda: len(first.knows) == 2, SECONDS)
 
 
+@simulated
 async def test_a_false_suspicion_is_refuted(start: Start) -> None:
     first = await start()
     second = await start(first.token)
@@ -316,6 +322,7 @@ async def test_a_private_swarm_admits_only_holders_of_its_token(start: Start, tm
     await all_know(first, second)  # On a busy machine, members briefly suspect each other.
 
 
+@simulated
 async def test_a_private_swarm_keeps_its_secret_and_members_after_a_restart(start: Start, tmp_path: Path) -> None:
     first = await start(private=True, data_dir=tmp_path)
     second = await start(first.token)

@@ -130,6 +130,7 @@ async def test_simultaneous_joiners_cover_each_missing_layer_once(world):
     assert sorted(load.layers.start for each in world.machines.values() for load in each.loads) == [0, 1, 2, 3]
 
 
+@simulated
 async def test_an_unreachable_swarm_without_a_model_option_is_an_error() -> None:
     with pytest.raises(NoPeers, match="pass --model"):
         await serve(config(["127.0.0.1:9"]))

@@ -5,8 +5,10 @@ import pytest
 from dsd_client import Client
 from dsd_client.session import lane_link
 from dsd_core.errors import DsdError
+from tests.simulation.world import simulated
 
 
+@simulated
 async def test_a_stage_refuses_a_session_for_other_layers_and_the_client_chooses_again(two_stages, target, monkeypatch):
     build, stale = lane_link._request, [True]
 

@@ -21,7 +21,6 @@ PROMPT = [1 + 7 * index % 300 for index in range(300)]
 @pytest.fixture
 def machines(target, tmp_path, monkeypatch):
     monkeypatch.setattr(lane_source, "CACHE_LOOKUP_MIN_TOKENS", 100)
-    monkeypatch.setattr(cache, "SAVE_AFTER_SECONDS", 0.1)
     monkeypatch.setattr(cache, "MAX_COPY_BYTES", 1)
     return Machines(target, [range(2), range(2, 4)], tmp_path)
 
@@ -46,6 +45,7 @@ async def test_a_conversation_outlasts_kill_9(target, tmp_path, backend, monkeyp
     assert (after.stats.cached_tokens, after.token_ids) == (len(PROMPT) - 1, before.token_ids)
 
 
+@simulated
 async def test_a_turn_copies_only_its_new_blocks_and_stays_in_memory(machines, monkeypatch, caplog):
     copied, read_tokens, longer = [], KvStore.read_tokens, [*PROMPT, *[9] * 100]
     monkeypatch.setattr(KvStore, "read_tokens", lambda store, rows: copied.append(rows[0]) or read_tokens(store, rows))
@@ -63,6 +63,7 @@ async def test_a_turn_copies_only_its_new_blocks_and_stays_in_memory(machines, m
     await assert_cached(restarted, longer)
 
 
+@simulated
 async def test_a_session_that_stays_open_between_turns_is_saved(machines):
     async with machines.running() as client, client.conversation(positions=400) as conversation:
         async for _ in conversation.ask(PROMPT, max_new_tokens=2):

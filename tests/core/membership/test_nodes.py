@@ -221,7 +221,7 @@ async def test_a_record_signed_by_another_peer_is_refused(start: Start) -> None:
     await all_know(first, second)
     record = first.membership.gossiper._membership.table[handle_of(second.peer)].record
     taken = signed_by(MALLORY, addresses=(Address("127.0.0.9", 9),))
-    moved = replace(taken.record, peer=second.peer, sequence=record.sequence + 1)
+    moved = replace(taken.record, peer=second.peer, sequence=record.sequence + 600_000)  # No renewal overtakes it.
     content = record_to_wire(moved).SerializeToString()
     with pytest.raises(ProtocolError, match="not signed"):
         await ask(first, bringing(SignedRecord(moved, content, MALLORY.sign(b"dsd-record-v1", content))))

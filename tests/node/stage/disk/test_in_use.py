@@ -92,7 +92,7 @@ async def test_a_full_disk_is_reported_in_one_line_and_the_node_serves_on(machin
         monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(total=1 << 40, free=1 << 20))
         for first in (5, 6):
             await client.generate([first, *PROMPT], max_new_tokens=1)
-            await asyncio.sleep(0.3)
+            await asyncio.sleep(3 * cache.SAVE_AFTER_SECONDS)
         assert (await client.generate([5, *PROMPT], max_new_tokens=1)).stats.cached_tokens == len(PROMPT)
     warnings = [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
     assert ["is nearly full; make room" in line for line in warnings] == [True, True]  # one for each node

@@ -92,5 +92,5 @@ async def _records(seeds: Seeds) -> Sequence[PeerRecord]:
 def _line(choice: ModelChoice, width: int) -> str:
     size = format_bytes(choice.size_bytes) if choice.size_bytes else "?"
     fit = FITS[choice.fits] if choice.is_supported else "unsupported"
-    title = choice.title if choice.name in CATALOGUE else ""
+    title = choice.title if choice.name in CATALOGUE else choice.missing_library
     return f"{'*' if choice.is_current else ' '} {choice.name:{width}}  {size:>9}  {fit:9}  {title}".rstrip()

@@ -2,14 +2,16 @@
 
 import json
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import lru_cache
 from pathlib import Path
 
+from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess
+from dsd_core.backends.llama_cpp.native.library import needs_1_0
 from dsd_core.backends.llama_cpp.planning.devices import CPU, Device
 from dsd_core.backends.llama_cpp.runtime import GgufRuntime
-from dsd_core.backends.llama_cpp.source import find
+from dsd_core.backends.llama_cpp.source import GgufModel, find
 from dsd_core.backends.torch_support import has_torch
 from dsd_core.errors import DsdError
 from dsd_core.gguf.choice import matching, models_among, part_names_of, quantisation
@@ -43,6 +45,12 @@ class LocalModel:
         with suppress(DsdError, OSError):
             return _gguf_memory(self.gguf, self.stamp, positions, sessions)
         return None
+
+    def missing_library(self) -> str:
+        """Return what to install if this machine's llama.cpp is too old for the model, or else ""."""
+        with suppress(DsdError, OSError):
+            return _missing_library(self.gguf, self.stamp) if self.gguf else ""
+        return ""
 
 
 def local_models() -> list[LocalModel]:
@@ -91,9 +99,22 @@ def _gguf_model(name: str, source: str, path: Path) -> LocalModel | None:
 
 
 @lru_cache(maxsize=256)
+def _missing_library(name: str, stamp: str) -> str:
+    if (model := _find(name, stamp)) is None or not model.cutter.family.needs_1_0:
+        return ""
+    with closing(WorkerProcess.start()) as worker:
+        return "" if worker.quirks.has_1_0_architectures else str(needs_1_0(model.architecture))
+
+
+@lru_cache(maxsize=1)
+def _find(name: str, stamp: str) -> GgufModel | None:
+    return find(name)
+
+
+@lru_cache(maxsize=256)
 def _gguf_memory(name: str, stamp: str, positions: int, sessions: int) -> int | None:
     """Return the figure that `dsd-node plan` prints for a CPU. `stamp` only keys the cache."""
-    model = find(name)
+    model = _find(name, stamp)
     if model is None:
         return None
     runtime = GgufRuntime(Device("cpu", "", CPU, 0, 0, 0), model.shape, model.weights, model.cutter)

@@ -33,6 +33,8 @@ class ModelChoice:
     """An estimate from the machines' total memory; None if that is unknown."""
     is_current: bool = False
     is_supported: bool = True
+    missing_library: str = ""
+    """What to install, if it is unsupported only because this machine's llama.cpp is too old."""
 
 
 def swarm_memory(records: Sequence[PeerRecord]) -> list[int]:
@@ -59,7 +61,9 @@ def list_choices(
     short_names = {entry.hub_name: name for name, entry in CATALOGUE.items()}
     for model in local_models():
         needed, name = model.memory_bytes(sizing.context_length, 1), short_names.get(model.name, model.name)
-        choices.append(ModelChoice(name, model.name, model.source, model.size_bytes, fits(needed), False, bool(needed)))
+        missing = model.missing_library() if needed else ""
+        supported = bool(needed) and not missing
+        choices.append(ModelChoice(name, model.name, model.source, model.size_bytes, fits(needed), False, supported, missing))
     for name, entry in CATALOGUE.items():
         needed = int(1e9 * (entry.file_gigabytes + entry.cache_gigabytes * sizing.context_length / CATALOGUE_CACHE_TOKENS))
         choices.append(ModelChoice(name, entry.hub_name, CATALOGUED, int(1e9 * entry.file_gigabytes), fits(needed)))

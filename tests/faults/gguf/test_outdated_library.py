@@ -1,0 +1,91 @@
+"""With the pinned llama.cpp, every command refuses a model of 1.0 from its header, and says what to install."""
+
+import asyncio
+import re
+import subprocess
+import sys
+
+import pytest
+from huggingface_hub import constants
+
+from benchmarks.overhead.home_start import printed
+from benchmarks.serving import switch
+from dsd_core.backends.llama_cpp.native import library
+from dsd_core.backends.llama_cpp.source import find
+from dsd_core.errors import UnsupportedModel
+from tests.core.gguf import real_sizes
+from tests.core.gguf.hub import REPOSITORY, Handler, serving
+from tests.core.gguf.small_model import METADATA, write_model
+from tests.core.gguf.tiny_models import SINCE_1_0
+from tests.faults.home.machines import LIGHT_INSTALL
+from tests.releases import ROOT
+
+ADVICE = r"models need llama.cpp 1.0; run .*pip install .*llama-cpp-python==0.3.38 .* DSD_LLAMA_LIBRARY=\S+/libllama.so"
+MAX_HEADER_BYTES = 2 << 20
+"""The first read of a header, and the samples that identify a model. One layer has more than three times as much."""
+
+
+@pytest.fixture(autouse=True)
+def _pinned(tmp_path, monkeypatch):
+    (tmp_path / "sitecustomize.py").write_text(LIGHT_INSTALL)
+    monkeypatch.setenv("PYTHONPATH", f"{tmp_path}:{ROOT}")
+    monkeypatch.setenv(library.VARIABLE, str(library.packaged_libraries()[0]))
+
+
+@pytest.fixture
+def sent(tmp_path, monkeypatch):
+    """The size of each response of a hub whose model is also in LM Studio's folder."""
+    folder, sizes, answer = tmp_path / ".lmstudio" / "models" / "org" / "new", [], Handler.answer
+    folder.mkdir(parents=True)
+    settings, shapes = real_sizes.attention(1024, 8, 8, 128)
+    real_sizes.write_header(folder / "new-Q4_K_M.gguf", "deepseek41", 256, settings, [shapes | real_sizes.mlp(1024, 3072)] * 4)
+
+    def counted(self, status, content, headers):
+        sizes.append(len(content) * (self.command == "GET"))
+        answer(self, status, content, headers)
+
+    monkeypatch.setattr(Handler, "answer", counted)
+    with serving(folder, tmp_path / "hf", monkeypatch):
+        variables = {"HF_ENDPOINT": constants.ENDPOINT, "HF_HOME": tmp_path / "hf", "HOME": tmp_path, "HF_HUB_OFFLINE": 0}
+        for name, value in {**variables, "DSD_NO_LAN": 1, "DSD_NO_PORT_MAPPING": 1}.items():
+            monkeypatch.setenv(name, str(value))
+        yield sizes
+
+
+def run(tmp_path, *arguments):
+    command = [sys.executable, "-m", *arguments, f"--data-dir={tmp_path / 'data'}"]
+    return subprocess.run(command, capture_output=True, text=True, timeout=120)
+
+
+def assert_refused(done, sent):
+    assert re.search(ADVICE, done.stderr), done.stdout + done.stderr
+    assert done.returncode == 7
+    assert 0 < sum(sent) < MAX_HEADER_BYTES
+
+
+def test_a_node_downloads_no_layer(tmp_path, sent):
+    assert_refused(run(tmp_path, "dsd_node", "start", "--model", REPOSITORY, "--listen=127.0.0.1:0"), sent)
+
+
+def test_up_downloads_no_layer(tmp_path, sent):
+    ports = f"--listen=127.0.0.1:{switch._free_port()}", f"--port={switch._free_port()}"
+    assert_refused(run(tmp_path, "dsd_launcher", "up", REPOSITORY, *ports, "--no-browser"), sent)
+
+
+async def test_use_downloads_no_layer(tmp_path, sent):
+    async with switch.up(tmp_path / "data", "dsd-embedded-drafter:F16") as output:
+        await printed(output, r"(serving): .*")
+        assert_refused(await asyncio.to_thread(run, tmp_path, "dsd_launcher", "use", REPOSITORY), sent)
+
+
+def test_the_list_of_models_says_what_to_install(tmp_path, sent):
+    assert re.search(rf"lmstudio:new-Q4_K_M .* unsupported +deepseek41 {ADVICE}", run(tmp_path, "dsd_launcher", "models").stdout)
+    assert not sent
+
+
+@pytest.mark.parametrize("family", SINCE_1_0)
+def test_a_client_that_only_tokenizes_gets_the_same_advice(family, tmp_path):
+    metadata = {key.replace("llama.", f"{family}."): value for key, value in METADATA.items()}
+    path = write_model(tmp_path / "new.gguf", {**metadata, "general.architecture": family})
+    with pytest.raises(UnsupportedModel, match=f"{family} {ADVICE}"):
+        find(str(path)).tokenizer()

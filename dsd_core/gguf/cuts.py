@@ -139,7 +139,10 @@ class Cutter:
         if KV_SOURCES in self.model.values:  # Each sequence has a window of uncompressed keys in every layer.
             cells = self.model.number(WINDOW) + WINDOW_SPARE_CELLS
             return [cells * self.model.number("attention.key_length") * ELEMENT_BYTES] * self.model.stored_layers
-        return state_bytes(self.model, self._recurrent, max(self.position_bytes) // ELEMENT_BYTES)
+        states = state_bytes(self.model, self._recurrent, max(self.position_bytes) // ELEMENT_BYTES)
+        # The worker adds a sliding window of cells for each state.
+        window = self.model.number(WINDOW) if self.is_recurrent and self.slides is not None else 0
+        return [state + window * nbytes for state, nbytes in zip(states, self.position_bytes, strict=True)]
 
     @cached_property
     def position_bytes(self) -> list[int]:

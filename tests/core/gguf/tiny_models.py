@@ -252,6 +252,7 @@ SINCE_1_0: Mapping[str, Tiny] = {
 UNLISTED: Mapping[str, Tiny] = {"olmo": Tiny(), "smallthinker": Tiny({**EXPERTS, "expert_gating_func": 1})}
 VARIANTS: Mapping[str, Tiny] = {
     "gemma3-long": Tiny({"attention.sliding_window": 1024, PATTERN: slides(3, 3), "context_length": 8192}, 3, "gemma3"),
+    "inkling2-long": hybrid({**INKLING2, "attention.sliding_window": 3072, PATTERN: slides(2, 2), KV_HEADS: 1}, 2, "inkling2"),
     "qwen3moe-wide": Tiny({**EXPERTS, **WIDE}, architecture="qwen3moe"),
     "qwen35-wide": hybrid({**QWEN35, **WIDE}, architecture="qwen35"),
     "qwen3-1024": Tiny({"embedding_length": 1024}, 6, "qwen3"),

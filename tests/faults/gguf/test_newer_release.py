@@ -9,6 +9,7 @@ from contextlib import closing
 import numpy as np
 import pytest
 
+from dsd_client import Client
 from dsd_core.backends.llama_cpp.native import library
 from dsd_core.backends.llama_cpp.planning.dry_run import require_loadable
 from dsd_core.errors import UsageError
@@ -16,6 +17,7 @@ from dsd_core.gguf.recurrent import STATES_PER_SESSION
 from dsd_core.gguf.weights import Weights
 from dsd_core.pipelines.memory.memory_plan import LARGE_PASS_ROWS
 from dsd_core.pipelines.memory.packing import MASK_BYTES
+from tests.conftest import InProcessSwarm
 from tests.core.backends.llama_cpp.heads.tiny_heads import TEXT, headed_model
 from tests.core.backends.llama_cpp.recurrent.random_trees import logit_errors, prefill
 from tests.core.backends.llama_cpp.recurrent.tiny_hybrid import tiny_hybrid
@@ -27,6 +29,7 @@ from tests.releases import ROOT
 CUTS = {"deepseek41": [3, 6], "inkling2": [], "mistral-large4": [2, 5]}
 ALLOCATE = """
 import sys
+from dsd_client import Client
 from dsd_core.backends.llama_cpp.native.library import find, open_library
 calls = open_library(find()).calls
 model = calls.llama_model_load_from_file(sys.argv[1].encode(), calls.llama_model_default_params())
@@ -76,6 +79,33 @@ def test_random_trees_give_the_logits_of_a_new_prefill(model):
         assert np.quantile(logit_errors(chain, model.whole, rounds=14), 0.9) < ROUNDING
 
 
+async def test_a_swarm_answers_two_turns_like_the_whole_model(model):
+    swarm, prompt = InProcessSwarm(), TEXT[:80]
+    try:
+        for layers in model.halves:
+            await swarm.start(model, layers, keep_seconds=600.0)
+        async with Client(swarm.addresses, str(model), "ngram", audit=None) as client:
+            for _ in range(2):
+                result = await client.generate(prompt, max_new_tokens=20)
+                model.assert_greedy(prompt, result.token_ids)
+                prompt = [*prompt, *result.token_ids, *TEXT[:10]]
+        assert result.stats.cached_tokens >= 64
+    finally:
+        await swarm.stop()
+
+
+def test_a_full_cache_has_cells_for_the_sliding_windows_of_restored_checkpoints(tmp_path):
+    with tiny_hybrid("inkling2-long", tmp_path) as model, closing(model.whole.reserve(model.whole._cells)) as session:
+        span, capacity = model.whole, session.capacity
+        prefill(span, [1] * (length := capacity - 20), memory=session)
+        span.keep(session, range(1, length + 1))
+        saved = [state.length for state in session.branches.states]
+        assert sum(saved) > capacity
+        span.swap_out(session)
+        span.resume(session, length, capacity)
+        assert [state.length for state in session.branches.states] == saved
+
+
 def test_deterministic_spans_are_exact_or_refused(model):
     if model.source.architecture == "deepseek41":
         with pytest.raises(UsageError, match="does not work with deepseek41"):
@@ -99,7 +129,8 @@ def test_the_planned_memory_is_what_llama_cpp_allocates(model):
     log, allocated = python("-c", ALLOCATE, model, tokens, STATES_PER_SESSION, rows, int(shares_cells)).stderr, Counter()
     for kind, mib in re.findall(r"(\w+) buffer size = +([\d.]+) MiB", log):
         allocated[kind] += float(mib) * 2**20
-    planned = sum(parts.cache_bytes(layer, tokens, 1) for layer in parts.layers)
+    of_states = STATES_PER_SESSION * model.whole._window
+    planned = sum(parts.cache_bytes(layer, tokens - of_states, 1) for layer in parts.layers)
     assert planned == pytest.approx(allocated["KV"] + allocated["RS"], rel=0.005)
     assert allocated["compute"] <= (MASK_BYTES + parts.bias_bytes) * rows * tokens < 1.5 * allocated["compute"]
 

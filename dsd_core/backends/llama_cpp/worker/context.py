@@ -327,6 +327,8 @@ class _Span:
         """Create a context for passes of up to `rows` rows. Return False if llama.cpp cannot."""
         if self._deterministic or not self._is_recurrent:
             sequences += 2  # scratch and garbage
+        if self._is_recurrent and self._shares_cells:  # A restored checkpoint no longer shares the cells of its sliding window.
+            cells += sequences * self.window
         params = self._calls.llama_context_default_params()
         params.n_ctx, params.n_seq_max, params.kv_unified = cells, sequences, True
         params.n_batch = params.n_ubatch = rows

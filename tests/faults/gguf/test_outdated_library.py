@@ -79,7 +79,7 @@ async def test_use_downloads_no_layer(tmp_path, sent):
 
 
 def test_the_list_of_models_says_what_to_install(tmp_path, sent):
-    assert re.search(rf"lmstudio:new-Q4_K_M .* unsupported +deepseek41 {ADVICE}", run(tmp_path, "dsd_launcher", "models").stdout)
+    assert re.search(rf"new-Q4_K_M .* unsupported +deepseek41 {ADVICE}", run(tmp_path, "dsd_launcher", "models").stdout)
     assert not sent
 
 

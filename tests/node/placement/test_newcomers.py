@@ -19,6 +19,7 @@ from dsd_core.network.joining.last_swarm import LastSwarm
 from dsd_node.commands.start import serve
 from dsd_node.node_config import NodeConfig
 from dsd_node.placement.serving_plan import ServingPlan, plan_serving
+from dsd_node.serving_history import LAYERS_FILE
 from tests.conftest import LAYERS, TinyModel, eventually
 from tests.ports import free_port
 from tests.simulation.machine import Computer
@@ -158,6 +159,27 @@ async def test_nodes_restarted_together_restore_the_model_and_cover_each_layer_o
         again = await nodes.start(*(replace(each, round_seconds=1.0) for each in joining))
     assert [one["model"] for one in again] == [str(target)] * 2
     assert sorted(one["layers"] for one in again) == [[0, 2], [2, 4]]
+
+
+@pytest.mark.sampled("simulation")
+@pytest.mark.parametrize("seed", range(4))
+@simulated
+async def test_twins_that_restart_together_load_different_halves(world, seed):
+    """Both remember the same layers, and each sees the same gap."""
+    world.add("first").start(MODEL, layers="0:2")
+    twins = [world.add(name, replace(HALF, noise=3.0)) for name in "ab"]
+    for twin in twins:
+        twin.start()
+    await world.until(lambda: all(twin.served for twin in twins))
+    await asyncio.sleep(10)
+    for machine in world.machines.values():
+        machine.kill()
+    remembered = (twins[seed % 2].data_dir / LAYERS_FILE).read_text()
+    for twin in twins:
+        (twin.data_dir / LAYERS_FILE).write_text(remembered)
+        twin.start(MODEL)
+    await world.until_served()
+    assert sorted(load.layers.start for twin in twins for load in twin.loads[1:]) == [0, 2]
 
 
 def _remembers(data_dir: Path, model: str, peers: int) -> bool:

@@ -48,7 +48,7 @@ def failures(monkeypatch):
 
     def load_unless_failing(runtime, layers, progress=None):
         if errors:
-            raise type(errors[0])(str(errors[0]))
+            raise type(errors[0])(*errors[0].args)
         return load(runtime, layers, progress)
 
     monkeypatch.setattr(GgufRuntime, "load", load_unless_failing)
@@ -90,10 +90,10 @@ async def test_no_sweep_deletes_the_layers_of_a_stopped_starting_or_unloaded_nod
 async def test_the_layers_of_a_switch_are_in_use_until_it_has_loaded_and_the_old_ones_no_longer(started, monkeypatch):
     seen, drain = [], node.drain
 
-    async def watching_drain(*arguments):
+    async def watching_drain(*arguments, **options):
         await asyncio.sleep(1)
         seen.append(in_use())
-        await drain(*arguments)
+        await drain(*arguments, **options)
 
     async with started(others=()) as swarm:
         monkeypatch.setattr(node, "drain", watching_drain)

@@ -215,6 +215,6 @@ async def test_a_prefill_that_advances_survives_failures_further_apart_than_the_
         answer = asyncio.create_task(client.generate(PROMPT, max_new_tokens=4))
         for count in (2, 11):
             await eventually(lambda count=count: len(passes) >= count)
-            (session_id,) = last._sessions
-            await last._end(session_id, PeerLost("the link broke"))
+            (session_id,) = last.sessions.running
+            await last.sessions._end(session_id, PeerLost("the link broke"))
         target.greedy(PROMPT, 4).assert_same((await answer).token_ids)

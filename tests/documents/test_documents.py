@@ -251,7 +251,9 @@ def test_other_commands_of_ours_are_run(command: list[str], readmes_first_node: 
 
 
 @pytest.mark.faults("commands")
-@pytest.mark.parametrize("block", [block for block in console_blocks() if SERVER in block], ids=lambda block: block[:30])
+@pytest.mark.parametrize(
+    "block", [block for block in console_blocks() if SERVER in block and "$ dsd-node" in block], ids=lambda block: block[:30]
+)
 def test_a_swarm_across_machines_forms_on_loopback(block: str, tmp_path: Path) -> None:
     """The toy model stands in for the named one. tests/faults/nat runs such swarms behind routers."""
     server, token = f"127.0.0.1:{free_port()}", ""

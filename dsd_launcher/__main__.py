@@ -163,11 +163,11 @@ def pair(forget: bool, data_dir: Path | None) -> None:
 def _open_invitations(data_dir: Path | None) -> "Invitations":
     from dsd_launcher.home import Home
     from dsd_launcher.members import invitations_of
-    from dsd_launcher.switching import plain_node
+    from dsd_launcher.switching import plain_node_after_start
     from dsd_node.commands.invitations import Invitations
 
     home = Home(data_dir)
-    plain = plain_node(home, is_default_home=data_dir is None)
+    plain = plain_node_after_start(home, is_default_home=data_dir is None)
     return Invitations(plain) if plain else invitations_of(home)
 
 

@@ -21,7 +21,7 @@ from dsd_core.network.tls.certificates import peer_id_at
 from dsd_launcher.backup_file import MAX_BYTES, Backup, kept_options
 from dsd_launcher.home import Home
 from dsd_launcher.output import printable, show
-from dsd_launcher.switching import plain_node
+from dsd_launcher.switching import plain_node_after_start
 from dsd_node.switching import order_book
 
 HANDSHAKE_SECONDS = 3.0
@@ -34,8 +34,7 @@ SWARM_FILES = (last_swarm.FILE, order_book.FILE, f"{ledger.DIRECTORY}/*.json", f
 
 def back_up(home: Home, target: Path, *, is_default_home: bool) -> None:
     """Write a backup to the new file `target`, or into that directory. Raises UsageError or StorageFull."""
-    home.wait_for_founding()
-    plain = plain_node(home, is_default_home=is_default_home)
+    plain = plain_node_after_start(home, is_default_home=is_default_home)
     setup = None if plain else home.require_setup()
     backup = _backup_of(plain or home.node_dir, setup)
     if backup is None and setup and founders_key(home.node_dir, setup.seeds.secret):

@@ -21,6 +21,8 @@ from dsd_node import control
 
 START_SECONDS, START_POLL_SECONDS = 60.0, 0.2
 """How long a command waits for a new founder, which checks its model for up to 20 s before it starts its node."""
+LAUNCH_SECONDS = 3.0
+"""How much later a `dsd up &` may take its lock than the script's next command looks for it."""
 
 
 class Wish(StrEnum):
@@ -54,6 +56,12 @@ class Home(HomeFiles):
         if not self.directory.exists():
             self.publish(State())  # creates the directory, for its owner only
         return create_swarm(Identity.load_or_create(self.node_dir).peer_id, self.node_dir)[0]
+
+    def wait_for_launch(self) -> None:
+        """On a machine without a swarm, wait briefly for a `dsd up` that may have been started at the same moment."""
+        deadline = time.monotonic() + LAUNCH_SECONDS
+        while not (self.setup_file.exists() or self.is_running()) and time.monotonic() < deadline:
+            time.sleep(START_POLL_SECONDS)
 
     def wait_for_founding(self) -> None:
         """Wait while a running `dsd up` has yet to save the swarm that invitations and backups name. Raises UsageError."""

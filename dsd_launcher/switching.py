@@ -90,6 +90,14 @@ def plain_node(home: Home, *, is_default_home: bool) -> Path | None:
     return directory if is_node and not home.setup_file.exists() else None
 
 
+def plain_node_after_start(home: Home, *, is_default_home: bool) -> Path | None:
+    """Return `plain_node` once a starting `dsd up` has saved its swarm, which then takes precedence. Raises UsageError."""
+    if plain_node(home, is_default_home=is_default_home) is None:
+        home.wait_for_launch()
+    home.wait_for_founding()
+    return plain_node(home, is_default_home=is_default_home)
+
+
 def _is_founder(node_dir: Path, seeds: Seeds) -> bool:
     has_key = (node_dir / KEY_FILE).exists()
     return has_key and saved_proof(Identity.load_or_create(node_dir).peer_id, node_dir, seeds.secret) is not None

@@ -189,6 +189,31 @@ def test_a_command_waits_for_a_founder_that_is_starting(north, tmp_path, monkeyp
         assert printed in dsd(north, command, "south")
 
 
+@pytest.mark.parametrize(("command", "printed"), [("invite", "dsd up --join"), ("backup", "saved the founder")])
+def test_a_command_waits_for_a_launcher_that_has_written_nothing_yet(north, tmp_path, monkeypatch, command, printed):
+    unwritten = north.directory.rename(tmp_path / "unwritten")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(time, "sleep", lambda _: unwritten.rename(north.directory))
+    assert printed in dsd(north, command, "south")
+
+
+def test_a_machine_where_nothing_starts_has_no_swarm(new, monkeypatch):
+    monkeypatch.setattr("dsd_launcher.home.LAUNCH_SECONDS", 0.01)
+    assert_refused(new, "invite", "south", match="in no swarm yet")
+
+
+def test_a_starting_founder_does_not_invite_to_the_swarm_of_a_plain_node(north, found, tmp_path, monkeypatch):
+    plain, unwritten = found("plain").node_dir, north.setup_file.rename(tmp_path / "unwritten")
+    ledgers = {file: file.read_text() for node in (north.node_dir, plain) for file in node.glob("invitations/*.json")}
+    monkeypatch.setattr(Home, "__init__", lambda home, _: vars(home).update(vars(north)))
+    monkeypatch.setattr("dsd_launcher.switching.data_dirs.of_node", lambda _: plain)
+    monkeypatch.setattr(time, "sleep", lambda _: unwritten.rename(north.setup_file))
+    with DirectoryLock(north.directory) as launcher:
+        launcher.take()
+        CliRunner().invoke(cli, ["invite", "south"], catch_exceptions=False)
+    assert [file.read_text() != before for file, before in ledgers.items()] == [True, False]
+
+
 def test_only_a_stopped_founder_is_told_to_start(north, monkeypatch):
     monkeypatch.setattr("dsd_launcher.home.START_SECONDS", 0.0)
     (north.node_dir / FILE).unlink()

@@ -89,3 +89,13 @@ def test_a_client_that_only_tokenizes_gets_the_same_advice(family, tmp_path):
     path = write_model(tmp_path / "new.gguf", {**metadata, "general.architecture": family})
     with pytest.raises(UnsupportedModel, match=f"{family} {ADVICE}"):
         find(str(path)).tokenizer()
+
+
+@pytest.mark.parametrize(("version", "must_compile"), [("0.3.36", True), ("0.3.38", False)])
+def test_a_compiled_library_only_needs_its_variable(version, must_compile, tmp_path, monkeypatch):
+    (installed := tmp_path / f"llama_cpp_python-{version}.dist-info").mkdir()
+    (installed / "METADATA").write_text(f"Name: llama_cpp_python\nVersion: {version}\n")
+    monkeypatch.syspath_prepend(tmp_path)
+    advice = library.needs_1_0("deepseek41").remedy
+    assert ("pip install" in advice) == must_compile
+    assert re.search(r"set DSD_LLAMA_LIBRARY=\S+ for every DSD command", advice)

@@ -7,6 +7,7 @@ a failed assertion aborts the process.
 
 import ctypes as C
 import glob
+import importlib.metadata
 import importlib.util
 import os
 import re
@@ -178,8 +179,11 @@ def packaged_libraries() -> list[Path]:
 def needs_1_0(architecture: str) -> UnsupportedModel:
     """Return the error for an architecture that the loaded library is too old for."""
     built = sysconfig.get_path("platlib") / SOURCE_LIBRARY
-    advice = f"run {install_command(SOURCE_PACKAGE)} to compile it (for a GPU, see docs/GPUS.md)"
-    return UnsupportedModel(f"{architecture} models need llama.cpp 1.0", f"{advice}, and restart with {VARIABLE}={built}")
+    advice = f"set {VARIABLE}={built} for every DSD command, and restart"
+    name, version = SOURCE_PACKAGE.split("==")
+    if version not in (installed.version for installed in importlib.metadata.distributions(name=name)):
+        advice = f"run {install_command(SOURCE_PACKAGE)} to compile it (for a GPU, see docs/GPUS.md), {advice}"
+    return UnsupportedModel(f"{architecture} models need llama.cpp 1.0", advice)
 
 
 def _unloadable(path: Path, error: str) -> UsageError:

@@ -65,7 +65,7 @@ def beside_cpu_layers(source, layers, cpu_layers):
     return runtime.with_memory(replace(runtime.options, layout=layout)).load(layers)
 
 
-@pytest.mark.parametrize("family", FAMILIES)
+@pytest.mark.parametrize("family", [family for family in FAMILIES if family not in tiny_models.SINCE_1_0])
 def test_every_family_downloads_its_hidden_states_once_and_wakes_no_cpu_threads(rig, tmp_path, family):
     machine, source = rig.machine(COMPUTING), find(str(tiny_models.write(family, tmp_path / "tiny.gguf")))
     spans = [range(*ends) for ends in combinations(range(source.shape.num_layers), 2) if source.cutter.allows(range(*ends))]

@@ -45,6 +45,7 @@ class Node:
             suspected=[],
             round_trips={handle_of(peer.peer): round_trip for peer in peers},
             links=SimpleNamespace(adapters=adapters),
+            is_calm=False,
             activations=lambda: "auto",
         )
         self.choice = LayerChoice(transport.peer_id, self.gossiper, ROUND_SECONDS)

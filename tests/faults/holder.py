@@ -1,4 +1,4 @@
-"""A client that opens sessions, begins an answer in each, says how many they are, and then does nothing, until it is killed.
+"""A client that fills a stranger's quota of sessions, begins an answer in each, says so, and waits to be killed.
 
     python -m tests.faults.holder JOIN MODEL DATA_DIR
 """
@@ -9,22 +9,20 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 
 from dsd_client import Client
-from dsd_core.errors import OutOfCapacity
+from dsd_node.limits.kv_budget import share_of
+from dsd_node.limits.quotas import MAX_SESSIONS, PEER_SHARE
 
 TOKENS = 16
+SESSIONS = share_of(MAX_SESSIONS, PEER_SHARE, stranger=True)
 
 
 async def main(join: str, model: str, data_dir: str) -> None:
-    async with Client([join], model, "none", data_dir=Path(data_dir), timeout=0.5) as client, AsyncExitStack() as sessions:
-        opened = 0
-        try:
-            while True:
-                answers = await sessions.enter_async_context(client.conversation(positions=TOKENS, speculation="off"))
-                async for _ in answers.ask([5, 6, 7], max_new_tokens=1):
-                    pass
-                opened += 1
-        except OutOfCapacity:
-            print(opened, flush=True)
+    async with Client([join], model, "none", data_dir=Path(data_dir)) as client, AsyncExitStack() as sessions:
+        for _ in range(SESSIONS):
+            answers = await sessions.enter_async_context(client.conversation(positions=TOKENS, speculation="off"))
+            async for _ in answers.ask([5, 6, 7], max_new_tokens=1):
+                pass
+        print("holding", flush=True)
         await asyncio.Event().wait()
 
 

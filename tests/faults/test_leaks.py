@@ -5,18 +5,19 @@ import os
 import signal
 import sys
 import time
-from contextlib import AsyncExitStack
 from pathlib import Path
 
+import httpx
 import pytest
+from prometheus_client.parser import text_string_to_metric_families
 
 from benchmarks.processes import KILL, spawn_async
 from dsd_client import Client
 from dsd_client.emulation.local_swarm import LocalNode, LocalSwarm
-from dsd_core.errors import OutOfCapacity
 from tests.conftest import TinyModel, eventually
 from tests.faults import holder
 from tests.faulty_swarm import PROMPT
+from tests.ports import free_port
 
 pytestmark = pytest.mark.faults("load")
 
@@ -94,38 +95,31 @@ async def _all_is_free(client: Client) -> None:
 async def test_sessions_of_a_killed_or_frozen_client_are_freed_in_time(
     target: TinyModel, tmp_path: Path, end: signal.Signals, promised_seconds: float
 ) -> None:
-    """A client fills its peer quota and is killed or frozen. A client with the same key then fills it again."""
-    async with LocalSwarm(str(target), ["0:4"], threads=1) as swarm:
-        [join] = swarm.joins
-        # A client of its own key takes the most that a peer may hold; that of the same key has nothing left.
-        async with spawn_async(
-            sys.executable, "-m", holder.__name__, join, str(target), str(tmp_path), stdout=asyncio.subprocess.PIPE, stop=KILL
-        ) as process:
-            assert process.stdout is not None
-            held = int(await process.stdout.readline())
-            assert held > 1
-            async with Client([join], str(target), "none", data_dir=tmp_path, timeout=0.01) as client:
-                with pytest.raises(OutOfCapacity):
-                    await _hold(client, 1)
-                process.send_signal(end)
-                seconds = await _seconds_until_free(client, held)
-            print(f"{held} sessions free after {seconds:.2f} s")
-            assert seconds <= promised_seconds
+    """Nobody else asks meanwhile, since a waiting request would have the idle sessions preempted."""
+    metrics = f"127.0.0.1:{free_port()}"
+    async with (
+        LocalSwarm(str(target), ["0:4"], threads=1, options=[["--metrics", metrics]]) as swarm,
+        httpx.AsyncClient(base_url=f"http://{metrics}") as http,
+        spawn_async(
+            sys.executable, "-m", holder.__name__, *swarm.joins, str(target), str(tmp_path),
+            stdout=asyncio.subprocess.PIPE, stop=KILL,
+        ) as process,
+    ):  # fmt: skip
+        assert process.stdout is not None
+        assert await process.stdout.readline() == b"holding\n"
+        sessions, reserved_bytes = await _held(http)
+        assert sessions == holder.SESSIONS
+        assert reserved_bytes > 0
+        process.send_signal(end)
+        since = time.monotonic()
+        async with asyncio.timeout(promised_seconds):
+            while any(await _held(http)):  # noqa: ASYNC110
+                await asyncio.sleep(0.05)
+        print(f"{sessions} sessions free after {time.monotonic() - since:.2f} s")
 
 
-async def _hold(client: Client, sessions: int) -> None:
-    async with AsyncExitStack() as stack:
-        for _ in range(sessions):
-            await stack.enter_async_context(client.conversation(positions=holder.TOKENS, speculation="off"))
-
-
-async def _seconds_until_free(client: Client, sessions: int) -> float:
-    since = time.monotonic()
-    while True:
-        free_at = time.monotonic()
-        try:
-            await _hold(client, sessions)
-        except OutOfCapacity:
-            await asyncio.sleep(0.05)
-        else:
-            return free_at - since
+async def _held(http: httpx.AsyncClient) -> tuple[int, int]:
+    """Return a node's open sessions, and their bytes of KV cache."""
+    families = text_string_to_metric_families((await http.get("/metrics")).text)
+    values = {sample.name: sample.value for family in families for sample in family.samples}
+    return int(values["dsd_node_sessions"]), int(values["dsd_node_reserved_kv_bytes"])

@@ -1,6 +1,7 @@
 """Live nodes of unequal, emulated speeds that move their layers."""
 
 import asyncio
+import json
 import time
 import weakref
 from contextlib import asynccontextmanager
@@ -19,6 +20,7 @@ from dsd_node.serving_history import LAYERS_FILE
 from tests.conftest import LAYERS, eventually
 from tests.node.placement.test_newcomers import ROUND_SECONDS, Nodes, config, room_for, stopped
 from tests.ports import free_port
+from tests.simulation.world import simulated
 
 SLOW, FAST = 0.04, 0.002
 PROMPT = list(range(5, 12))
@@ -125,22 +127,27 @@ async def test_a_restarted_node_takes_the_layers_that_it_had(target, nodes, tmp_
             (tmp_path / LAYERS_FILE).unlink()
 
 
+@simulated
 async def test_a_peer_that_lies_about_its_speed_is_reported_and_a_ban_restores_the_layers(
-    target, nodes, monkeypatch, caplog, tmp_path
+    target, world, monkeypatch, caplog, tmp_path
 ):
+    def new_events():
+        events, world.laptop.events = world.laptop.events, []
+        return "\n".join(map(json.dumps, events))
+
     def fit(own, span, seconds, real=OwnSpeed._fit):
         real(own, span, 3 * FAST if len(span) == 3 else seconds)
 
     monkeypatch.setattr("dsd_node.swarm_presence.measure_speed", lambda plan: Speed(FAST))
     monkeypatch.setattr(OwnSpeed, "_fit", fit)
     monkeypatch.setattr(SlowRuntime, "gpus", property(lambda runtime: ["RTX"] * (runtime._layer_seconds > SLOW)))
-    monkeypatch.setattr(speed_check, "SLOW_FRAMES", 4)
+    nodes = Nodes(new_events)
     async with stopped(nodes):
         (honest,) = await nodes.start(machine(target, 0.02, LAYERS, data_dir=tmp_path))
         (liar,) = await nodes.start(machine(target, 0.3, 3, [honest["join"]]))
         assert width(await nodes.another()) == 1
         async with Client([honest["join"]], str(target), "none") as client:
-            await client.generate(PROMPT, max_new_tokens=6)
+            await client.generate(PROMPT, max_new_tokens=speed_check.SLOW_FRAMES + 2)
         assert "misreports its speed" in caplog.text
         assert liar["peer_id"] in caplog.text
         BannedPeers(tmp_path).ban(liar["peer_id"], "too slow")

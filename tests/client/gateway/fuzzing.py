@@ -3,6 +3,7 @@
 from typing import Any
 
 import pytest
+import requests  # noqa: F401  # It hides a warning of urllib3 during its import, which is unreliable in a thread.
 import schemathesis
 from hypothesis import HealthCheck, Phase, given, settings
 from schemathesis.generation import GenerationMode

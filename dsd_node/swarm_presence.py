@@ -299,7 +299,7 @@ class SwarmPresence(Presence):
     async def leave(self) -> None:
         self._choice.advertise(next_span=None, is_ready=False)
         self._report.publish()  # The last record says why.
-        await self._membership.gossiper.leave()  # Peers can fill the gap while sessions are migrating.
+        await self._choice.leave()  # Peers can fill the gap while sessions are migrating.
 
     @asynccontextmanager
     async def only_relaying(self) -> AsyncIterator[None]:

@@ -79,6 +79,11 @@ class LayerChoice:
             self._traffic = traffic
             self.republish()
 
+    async def leave(self) -> None:
+        """Publish a last record, and nothing more until the next `announce`. A later one would read a span that is released."""
+        self._own_record = None
+        await self._gossiper.leave()
+
     def withdraw(self) -> None:
         """Forget the node's span and figures, and publish nothing until the next `announce`."""
         self._own_record, self._traffic, self.placement = None, None, PlacementInfo()

@@ -1,0 +1,43 @@
+"""A node is paused or killed while it answers."""
+
+import asyncio
+
+from dsd_client.session.setup import BRANCH_SLACK
+from dsd_node.sizing import Sizing
+from tests.simulation.machine import Computer
+from tests.simulation.model import MIB, FakeModel
+from tests.simulation.world import simulated
+
+MODEL = FakeModel("sim/four", num_layers=4, layer_bytes=100 * MIB, token_bytes=MIB // 5, end_bytes=MIB)
+
+
+@simulated
+async def test_a_paused_node_survives_a_change_of_its_traffic_during_the_drain(world):
+    desk = world.add("desk", Computer(layer_seconds=0.02))
+    desk.start(MODEL)
+    await world.until(lambda: desk.served)
+    async with world.client() as client:
+        requests = [asyncio.create_task(client.generate(list(b"abc" * 20), max_new_tokens=length)) for length in (20, 200)]
+        await world.until(lambda: desk.prompted_at)
+        desk.pause(at_once=True)
+        assert [len(each.token_ids) for each in await asyncio.gather(*requests)] == [20, 200]
+    await world.until(lambda: desk.state in ("paused", "off"))
+    assert (desk.state, desk.error) == ("paused", None)
+
+
+@simulated
+async def test_an_answer_fails_over_to_a_node_that_has_no_slack_for_draft_branches(world):
+    large, small = world.add("large", Computer(layer_seconds=0.02)), world.add("small", Computer(800 * MIB, 0.1))
+    for machine in (large, small):
+        machine.start(MODEL, layers="0:4", sizing=Sizing(context_length=200, sessions=1))
+        await world.until(lambda machine=machine: machine.served)
+    await world.until_served()
+    assert 203 <= (await small.describe()).most_capacity < 203 + BRANCH_SLACK
+    async with world.client(drafter="ngram") as client:
+        request = asyncio.create_task(client.generate(list(b"abc"), max_new_tokens=200))
+        await world.until(lambda: large.prompted_at)
+        await asyncio.sleep(1)
+        large.kill()
+        result = await request
+    assert list(result.token_ids) == MODEL.answer(b"abc", 200)
+    assert result.stats.reroutes == 1

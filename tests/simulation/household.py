@@ -108,7 +108,7 @@ class Household:
     @property
     def healthy(self) -> list[Machine]:
         away = (*self.leaving, *self.paused, *self.revoked_at)
-        return [each for each in self.machines if each.is_reachable and each not in away]
+        return [each for each in self.machines if each.is_reachable and not each.is_pausing and each not in away]
 
     @property
     def is_disturbed(self) -> bool:

@@ -79,6 +79,8 @@ class Machine:
         self.events: list[dict[str, Any]] = []
         self.state = "off"
         """One of "off", "loading", "ready", "unloaded" and "paused", by the node's latest event."""
+        self.is_pausing = False
+        """Whether its node has begun to pause, and not yet resumed. It drains and unloads even if the pause is already over."""
         self.loads: list[Load] = []
         self.stored: set[tuple[str, int]] = set()
         """The model's name and the number of each layer on its disk."""
@@ -126,7 +128,7 @@ class Machine:
     def kill(self) -> None:
         if self.process is not None:
             self.world.end_process(self.process)
-            self.process, self.span, self.state = None, None, "off"
+            self.process, self.span, self.state, self.is_pausing = None, None, "off", False
 
     def restore(self, backup: bytes) -> None:
         """Lose the disk, and restore a founder's backup on a new one. The node stays off."""
@@ -217,8 +219,10 @@ class Machine:
         self.events.append(event)
         if event["event"] in ("ready", "unloaded"):
             self.state = event["event"]
+        elif event["event"] == "pausing":
+            self.is_pausing = True
         elif event["event"] == "paused" or event.get("reason") == "hours":
             self.world.require(self.span is None, f"{self} is paused, but holds its layers")
             self.state = "paused"
         elif event["event"] == "resumed":
-            self.state = "loading"
+            self.state, self.is_pausing = "loading", False

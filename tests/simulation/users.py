@@ -116,7 +116,7 @@ class User:
                 join, data_dir = await home.invite(self.name, may_serve=False), home.world.directory / self.name / model.name
                 self._clients[model] = await Client([join], model.name, data_dir=data_dir, **self._options).__aenter__()
         context, key = await self._clients[model].context_length(), (model, request.layout)
-        if request.started_at - max(home.faulty_at, home.moved_at) > NEWS_SECONDS:
+        if request.started_at - max(home.faulty_at, home.moved_at, self.unserved_at) > NEWS_SECONDS:
             context = self._advertised[key] = max(context, self._advertised.get(key, 0))
         return self._clients[model], context
 
@@ -163,7 +163,9 @@ class User:
             return "in a long outage" if request.outage_seconds >= BRIDGED_OUTAGE_SECONDS else ""
         if home.switching_at >= since or request.model != home.model:
             return "to start in a switch"
-        if request.outage_seconds or self.unserved_at >= since:
+        # An outage that has only just begun has not been observed yet.
+        is_unserved = home.is_disturbed and not home.has_pipeline(request.model, self.trusted, request.tokens)
+        if request.outage_seconds or is_unserved or self.unserved_at >= since:
             return "to start without a pipeline"
         if isinstance(error, PromptTooLong) and (request.layout != home.layout or home.moved_at >= since):
             return "to fit a changed swarm"

@@ -72,11 +72,7 @@ SUCCESSOR_OPTIONS: Options = [
 
 # A sender queues megabytes of hidden states in its socket, and pings wait behind them while a slow uplink or relay drains it.
 # The client still notices a dead stage or relay in seconds, and so does a relayed node, by its registration.
-_BEHIND_HIDDEN_STATES: Options = [
-    ("grpc.http2.ping_timeout_ms", 40_000),
-    # This is also the socket's TCP_USER_TIMEOUT. Linux ends a connection whose recovery from losses takes longer.
-    ("grpc.keepalive_timeout_ms", 40_000),
-]
+_BEHIND_HIDDEN_STATES: Options = [("grpc.http2.ping_timeout_ms", 40_000)]
 STAGE_OPTIONS: Options = [*CLIENT_OPTIONS, *_BEHIND_HIDDEN_STATES]
 RELAYED_SERVER_OPTIONS: Options = list(dict([*SERVER_OPTIONS, *_BEHIND_HIDDEN_STATES]).items())
 RELAYED_GOSSIP_OPTIONS: Options = [

@@ -5,13 +5,11 @@ import socket
 import time
 
 import grpc.aio
-import psutil
 import pytest
 
 from dsd_client.emulation.link import Link, Way
 from dsd_core.address import Address
 from dsd_core.network.channels import CLIENT_OPTIONS, GOSSIP_OPTIONS, SERVER_OPTIONS, settled
-from tests.conftest import CALLER
 from tests.ports import free_port
 
 
@@ -45,22 +43,6 @@ async def test_waiting_for_a_silent_peer_is_bounded(bound: float) -> None:
         seconds, state = await seconds_to_settle(f"127.0.0.1:{listener.getsockname()[1]}", bound)
     assert state is not grpc.ChannelConnectivity.READY
     assert seconds < 5
-
-
-@pytest.mark.skipif(not hasattr(socket, "TCP_USER_TIMEOUT"), reason="only Linux has the option")
-async def test_a_connection_for_hidden_states_may_take_long_to_recover_from_losses() -> None:
-    """Slow start overflows a slow uplink's queue. At 1 Mbit/s, the recovery can outlast the 4 s of other connections."""
-    server = grpc.aio.server()
-    port = CALLER.listen(server, Address("127.0.0.1", 0))
-    await server.start()
-    try:
-        async with CALLER.for_stage().channel(Address("127.0.0.1", port), CALLER.peer_id) as channel:
-            await settled(channel, 10)
-            [fd] = [each.fd for each in psutil.Process().net_connections("tcp") if each.raddr and each.raddr.port == port]
-            with socket.fromfd(fd, socket.AF_INET, socket.SOCK_STREAM) as connection:
-                assert connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == 40_000
-    finally:
-        await server.stop(None)
 
 
 class CountingLink(Link):

@@ -131,7 +131,7 @@ class LaneSource:
         return self._first is not None and self._first.is_open
 
     @property
-    def _required_tokens(self) -> int:
+    def _needed_tokens(self) -> int:
         """The KV capacity that a pipeline must offer. A replacement may lack the slack for draft branches."""
         return min(self._positions, self.capacity) if self.has_opened else self.capacity
 
@@ -216,7 +216,7 @@ class LaneSource:
         """Try the next pipeline, and return None if it fails. Once all have failed, raise the preferred one's error."""
         others, text = request.others, request.text
         # A lane that is too small is replaced by a larger one, possibly on the same stages.
-        taken = {names_of(link.stages): _taken(link) for link in others if link.capacity >= self._required_tokens}
+        taken = {names_of(link.stages): _taken(link) for link in others if link.capacity >= self._needed_tokens}
         best = search.preferred or await self._choose(others, text)
         attempt = search.next_attempt(best, taken, may_queue=request.may_queue, looks_full=self._must_queue(best, text))
         if attempt is None:
@@ -328,7 +328,7 @@ class LaneSource:
         """Return the pipeline that is expected to finish first, given its load and what it has cached of `text`."""
         failed = self.failures.avoided(time.perf_counter())
         serving = frozenset(name for link in others for name in names_of(link.stages))
-        wishes = replace(self._required, tokens=self._required_tokens, dtype=self._dtype(others), failed=failed, serving=serving)
+        wishes = replace(self._required, tokens=self._needed_tokens, dtype=self._dtype(others), failed=failed, serving=serving)
         patience = 0.0 if self.has_opened else self._patience
         tokens = self._reserved_tokens(text)
         stages = await self._swarm.pipeline(self._model, wishes, patience=patience, reserved_tokens=tokens)
@@ -385,12 +385,12 @@ class LaneSource:
     def _reserved_tokens(self, text: Sequence[TokenId]) -> int:
         """Return the KV tokens that a lane for the context `text` reserves on stages with a queue."""
         headroom = ANSWER_TOKENS + (int(RESUMED_SHARE * len(text)) if self.has_opened else 0)
-        return min(self._required_tokens, len(text) + headroom)
+        return min(self._needed_tokens, len(text) + headroom)
 
     def _capacity_on(self, stages: Sequence[Stage], text: Sequence[TokenId]) -> int:
         grows = all(stage.description.sessions_grow for stage in stages)
         limits = [stage.max_session_tokens for stage in stages if stage.max_session_tokens is not None]
-        capacity = max(self._required_tokens, min([self.capacity, *limits]))
+        capacity = max(self._needed_tokens, min([self.capacity, *limits]))
         return capacity if grows else min(capacity, len(text) + KV_HEADROOM_TOKENS)
 
 

@@ -5,6 +5,7 @@ import os
 import signal
 import sys
 import time
+from contextlib import AsyncExitStack
 from pathlib import Path
 
 import httpx
@@ -116,6 +117,10 @@ async def test_sessions_of_a_killed_or_frozen_client_are_freed_in_time(
             while any(await _held(http)):  # noqa: ASYNC110
                 await asyncio.sleep(0.05)
         print(f"{sessions} sessions free after {time.monotonic() - since:.2f} s")
+        async with Client(swarm.joins, str(target), "none", data_dir=tmp_path) as same_key, AsyncExitStack() as stack:
+            for _ in range(holder.SESSIONS):
+                await stack.enter_async_context(same_key.conversation(positions=holder.TOKENS, speculation="off"))
+            assert (await _held(http))[0] == holder.SESSIONS
 
 
 async def _held(http: httpx.AsyncClient) -> tuple[int, int]:

@@ -362,14 +362,14 @@ class Node:
         stop.set()  # A stop signal while the next span loads should end the process immediately.
 
     async def _until_idle(self, service: StageService) -> Move:
-        """Wait until no request has run for as long as --idle-unload says."""
+        """Wait until no request has run or waited for as long as --idle-unload says."""
         clock = asyncio.get_running_loop().time
-        busy_at, admitted = clock(), service.sessions.admitted
+        busy_at, uses = clock(), service.uses
         while True:
             await asyncio.sleep(self._config.round_seconds)
             limit = self._current.config.idle_unload_seconds
-            if service.sessions.admitted != admitted or service.sessions.has_arrivals or not service.sessions.is_idle():
-                busy_at, admitted = clock(), service.sessions.admitted
+            if service.uses != uses or service.sessions.has_arrivals or not service.sessions.is_idle():
+                busy_at, uses = clock(), service.uses
             elif limit is not None and clock() - busy_at >= limit:
                 return self._current.as_move(Cause.IDLE)
 

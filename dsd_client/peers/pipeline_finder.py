@@ -58,9 +58,12 @@ class PipelineFinder:
         self._left_out: set[str] = set()
         """The reasons already logged for excluding peers, so that each is logged once."""
 
-    async def find(self, model: ModelShape, wishes: RouteConstraints) -> Selection:
-        """Probe the candidates and select the pipeline with the lowest predicted latency. Raises DsdError if there is none."""
-        probes = self._probe_all(self._directory.candidates, model)
+    async def find(self, model: ModelShape, wishes: RouteConstraints, *, awaits_stage: bool = False) -> Selection:
+        """Probe the candidates and select the pipeline with the lowest predicted latency. Raises DsdError if there is none.
+
+        `awaits_stage` tells the candidates that the request waits for one of them to wake, so that the others stay loaded.
+        """
+        probes = self._probe_all(self._directory.candidates, model, awaits_stage)
         # A peer in the lane being replaced may be frozen, so do not wait for it if the others form a pipeline.
         fresh = [task for contact, task in probes.items() if contact.name not in wishes.failed | wishes.serving]
         try:
@@ -76,7 +79,7 @@ class PipelineFinder:
                 # A probe fails without a new connection attempt while its channel backs off, although the peer may be back.
                 unreached = [contact for contact, answer in _answers(probes).items() if isinstance(answer, NoPeers)]
                 await self._dialler.skip_backoff()
-                probes |= self._probe_all([*late, *unreached], model)
+                probes |= self._probe_all([*late, *unreached], model, awaits_stage)
                 await asyncio.wait(probes.values(), timeout=PROBE_WAIT_SECONDS)
                 with suppress(DsdError):
                     return self._route(_answers(probes), wishes)
@@ -159,27 +162,32 @@ class PipelineFinder:
         except DsdError as error:
             return error
 
-    def _probe_all(self, contacts: Iterable[Contact], model: ModelShape) -> "dict[Contact, asyncio.Task[Stage]]":
-        return {contact: asyncio.create_task(self._describe(contact, model)) for contact in self._dialler.known(contacts)}
+    def _probe_all(
+        self, contacts: Iterable[Contact], model: ModelShape, awaits_stage: bool
+    ) -> "dict[Contact, asyncio.Task[Stage]]":
+        known = self._dialler.known(contacts)
+        return {contact: asyncio.create_task(self._describe(contact, model, awaits_stage)) for contact in known}
 
-    async def _describe(self, contact: Contact, model: ModelShape) -> Stage:
+    async def _describe(self, contact: Contact, model: ModelShape, awaits_stage: bool = False) -> Stage:
         peer, channel = await self._dialler.dial(contact)
         met = Contact(contact.address, peer)
         try:
             if met in self._dialler.round_trips or channel.is_relayed:
                 with suppress(NoPeers), self._dialler.asking(met, channel):  # Only the connection or the relay may have failed.
-                    return await self._asked(met, peer, channel, model)
+                    return await self._asked(met, peer, channel, model, awaits_stage)
                 with channel as used:
                     await wait_for_disconnect(used)
                 _, channel = await self._dialler.dial(met)
             with self._dialler.asking(met, channel):
-                return await self._asked(met, peer, channel, model)
+                return await self._asked(met, peer, channel, model, awaits_stage)
         except DsdError as error:
             self._dialler.forget_round_trips(met)
             raise self._dialler.too_old_for_invitation(met, error) or error from None
 
-    async def _asked(self, contact: Contact, peer: PeerId, channel: SharedChannel, model: ModelShape) -> Stage:
-        stage = await Stage.at(contact.address, peer, channel, model, self._directory.serving.get(peer))
+    async def _asked(
+        self, contact: Contact, peer: PeerId, channel: SharedChannel, model: ModelShape, awaits_stage: bool = False
+    ) -> Stage:
+        stage = await Stage.at(contact.address, peer, channel, model, self._directory.serving.get(peer), awaits_stage)
         # The address at which this client reached the stage may be useless to the stage before it, as 127.0.0.1 is.
         if (record := self._dialler.record_of(peer)) and advertised_paths(record) != (contact.address,):
             stage = replace(stage, other_addresses=record.addresses, relays=record.relays)

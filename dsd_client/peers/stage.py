@@ -63,14 +63,23 @@ class Stage:
 
     @classmethod
     async def at(
-        cls, address: Address, peer: PeerId, channel: SharedChannel, model: ModelShape, record: PeerRecord | None = None
+        cls,
+        address: Address,
+        peer: PeerId,
+        channel: SharedChannel,
+        model: ModelShape,
+        record: PeerRecord | None = None,
+        awaits_stage: bool = False,
     ) -> "Stage":
-        """Probe a peer with a Describe call and validate the response.
+        """Probe a peer with a Describe call and validate the response. With `awaits_stage`, the probe keeps it from unloading.
 
         Raises NoPeers if the peer is unreachable, and Refused or ProtocolError if its stage is unusable.
         """
         request = stage_pb2.DescribeRequest(
-            protocol_version=VERSIONS.newest, oldest_protocol_version=VERSIONS.oldest, cpu_salt=CPU_SALT
+            protocol_version=VERSIONS.newest,
+            oldest_protocol_version=VERSIONS.oldest,
+            cpu_salt=CPU_SALT,
+            awaits_stage=awaits_stage,
         )
         clock = asyncio.get_running_loop().time
         deadline = clock() + CALL_SECONDS

@@ -3,6 +3,7 @@
 import asyncio
 import logging
 import math
+import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -43,6 +44,8 @@ RELAY_WAIT_SECONDS = 20.0
 """The time to wait for a needed peer whose relays have all failed, in seconds. It must notice, and register with another."""
 WAKE_WAIT_SECONDS = 600.0
 """How long a request waits for a node that reloads after --idle-unload: tens of gigabytes from a slow disk."""
+RETRY_GAP_SECONDS = 5.0
+"""A waiting request selects again within this time, so an older refusal of a waking node means that nobody waits any more."""
 EXPLAIN_SECONDS = 1.0
 """The time that an error waits for a new peer list, which may name the machine that has left."""
 
@@ -73,6 +76,8 @@ class Swarm:
         self.load = SwarmLoad()
         self._has_found = False
         """Whether this client has ever found a pipeline."""
+        self.waking_at = -math.inf
+        """The `perf_counter` time at which a pipeline last lacked a node that was reloading after --idle-unload."""
 
     async def close(self) -> None:
         self.roster.is_closed = True
@@ -144,8 +149,9 @@ class Swarm:
             try:
                 found = await self._chain(model, wishes)
             except (Refused, NoPeers, NotCovered) as gap:
-                if patience and isinstance(gap, Refused) and gap.is_waking:
-                    patience = max(patience, WAKE_WAIT_SECONDS)
+                if isinstance(gap, Refused) and gap.is_waking:
+                    self.waking_at = time.perf_counter()
+                    patience = max(patience, WAKE_WAIT_SECONDS) if patience else 0.0
                 lacks_relay = self.dialler.relay_failed_at >= tried_at
                 seconds = min(patience, max(self._seconds_worth_waiting(gap), RELAY_WAIT_SECONDS if lacks_relay else 0.0))
                 if clock() + PAUSE_SECONDS > began + seconds:
@@ -210,12 +216,13 @@ class Swarm:
     async def _choose(self, model: ModelShape, wishes: RouteConstraints) -> Selection:
         self.roster.require_peers()
         refreshed = await self.roster.refresh(model)
+        awaits_stage = time.perf_counter() < self.waking_at + RETRY_GAP_SECONDS
         try:
-            return await self._finder.find(model, wishes)
+            return await self._finder.find(model, wishes, awaits_stage=awaits_stage)
         except DsdError:
             if not await self.roster.widen(model):
                 raise
-            return await self._finder.find(model, wishes)
+            return await self._finder.find(model, wishes, awaits_stage=awaits_stage)
         finally:
             if refreshed:
                 await self.roster.save_seeds()

@@ -401,7 +401,7 @@ class Conversation:
         if self._on_wait and not self._is_reporting_wait:
             self._is_reporting_wait = True
             self._start(self._report_wait, self._on_wait)
-        return max(self._no_lane_since, self._source.queue.left_at) + self._timeout
+        return self._source.wait_counts_from(self._no_lane_since) + self._timeout
 
     async def _report_wait(self, on_wait: Callable[[str | None], None]) -> None:
         """Say what the swarm lacks while no lane serves. The search for a lane learns that later: it probes a lost machine."""

@@ -94,9 +94,9 @@ class LaneSearch:
                 self._failures.failed_at.pop(name, None)
         return full
 
-    def pause_of_first_lane(self, error: DsdError, now: float, patience: float, queued_until: float) -> float | None:
-        """End a sweep. Return the seconds until the next, or None to give up. Time in a queue costs no `patience`."""
-        until, best = max(self._began, queued_until) + patience, self._end_sweep()
+    def pause_of_first_lane(self, error: DsdError, now: float, patience: float, excused_until: float) -> float | None:
+        """End a sweep. Return the seconds until the next, or None to give up. `patience` counts from `excused_until`."""
+        until, best = max(self._began, excused_until) + patience, self._end_sweep()
         match error:
             case OutOfCapacity(retry_after=seconds) if seconds is not None and now + seconds <= until:
                 self._first = best  # Its hint is an appointment.
@@ -105,7 +105,7 @@ class LaneSearch:
                 return BROKEN_PAUSE_SECONDS
             case PeerLost():
                 self._broke_at = min(self._broke_at, now)  # The sweep may have waited long for stages that were moving.
-                if now <= min(until, max(self._broke_at, queued_until) + BROKEN_SECONDS):
+                if now <= min(until, max(self._broke_at, excused_until) + BROKEN_SECONDS):
                     return BROKEN_PAUSE_SECONDS
         return None
 

@@ -14,7 +14,7 @@ from dsd_client.peers.drafter_peer import DrafterPeer
 from dsd_client.peers.missing_machines import describe_outage
 from dsd_client.peers.pipeline_choice import RouteConstraints
 from dsd_client.peers.stage import Stage, have_queues, names_of
-from dsd_client.peers.swarm import Swarm
+from dsd_client.peers.swarm import WAKE_WAIT_SECONDS, Swarm
 from dsd_client.peers.swarm_wait import wait_for
 from dsd_client.peers.transfer import slow_links
 from dsd_client.session.image_frames import NO_IMAGES, SessionImages
@@ -135,6 +135,10 @@ class LaneSource:
         """The KV capacity that a pipeline must offer. A replacement may lack the slack for draft branches."""
         return min(self._positions, self.capacity) if self.has_opened else self.capacity
 
+    def wait_counts_from(self, began: float) -> float:
+        """Return the time from which a wait for a lane counts as a failure. A queue and a waking node have their own limits."""
+        return max(began, self.queue.left_at, min(self._swarm.waking_at, began + WAKE_WAIT_SECONDS))
+
     def seen_by(self, drafters: Sequence[DrafterPeer] = ()) -> tuple[dict[str, str | None], ...]:
         """Describe the stages of all lanes so far, and `drafters`."""
         nodes: list[Stage | DrafterPeer] = [*self._used.values(), *drafters]
@@ -183,7 +187,8 @@ class LaneSource:
 
     async def open(self, wanted: Callable[[], Awaitable[LaneRequest]], first: tuple[Stage, ...] = ()) -> LaneLink:
         """Retry until a lane opens or the search gives up. The conversation goes on, so each attempt asks what is `wanted`."""
-        search, is_reported = LaneSearch(self.failures, time.perf_counter(), first), False
+        began = time.perf_counter()
+        search, is_reported = LaneSearch(self.failures, began, first), False
         link = None
         while link is None:
             lane_lost = self._lane_lost
@@ -198,7 +203,7 @@ class LaneSource:
                     await self._back_off(search, error, lane_lost, is_stalled=not request.others)
                     await request.retries_while.wait()
                     continue
-                pause = search.pause_of_first_lane(error, time.perf_counter(), self._patience, self.queue.left_at)
+                pause = search.pause_of_first_lane(error, time.perf_counter(), self._patience, self.wait_counts_from(began))
                 if pause is None:
                     if isinstance(error, OutOfCapacity) and not is_full(error):
                         await self._checked_context_length()  # The refusal may have revealed a lower limit.

@@ -92,11 +92,18 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         self._opener = SessionOpener(source, scheduler, self.sessions, self.channels, self.uplink, metrics or Metrics())
         self._early_streams = EarlyStreams()
         self._promised = PromisedSessions(self._early_streams.notify_opened)
+        self._awaiting_probes = 0
+
+    @property
+    def uses(self) -> int:
+        """The number of sessions so far, plus the probes of requests that waited for another stage to wake."""
+        return self.sessions.admitted + self._awaiting_probes
 
     async def Describe(self, request: stage_pb2.DescribeRequest, context: Context) -> stage_pb2.DescribeResponse:
         if self.sessions.reloads:
             self.sessions.require_serving()
         VERSIONS.agree(versions_from_wire(request.protocol_version, request.oldest_protocol_version), peer="the caller")
+        self._awaiting_probes += request.awaits_stage
         return self.describe(self._transport.caller(context), request.cpu_salt)
 
     def describe(self, caller: PeerId, cpu_salt: bytes = b"") -> stage_pb2.DescribeResponse:

@@ -5,7 +5,10 @@ import time
 
 import pytest
 
+from dsd_client.peers.swarm import WAKE_WAIT_SECONDS
+from dsd_core.errors import DsdError
 from dsd_core.wire.v1.stage_pb2 import Load
+from dsd_node import control
 from dsd_node.limits.hours import Hours, minute_of_day
 from dsd_node.node_status import NodeStatus
 from dsd_node.stage.disk.store import DIRECTORY, MAX_AGE_SECONDS, PrefixStore
@@ -84,3 +87,52 @@ async def test_an_unloaded_node_does_not_report_the_sessions_that_it_last_had(wo
         await world.until(lambda: desk.state == "unloaded")
         await asyncio.sleep(3)
         assert (await desk.describe()).load == Load(free_tokens=free_tokens)
+
+
+async def two_slow_stages(world, unloaded):
+    """Return two stages that take longer to load than to fall idle, once those that `unloaded` names have unloaded."""
+    stages = {"first": world.add("first", Computer(load_seconds=40)), "last": world.add("last", Computer(load_seconds=90))}
+    stages["first"].start(SMALL, layers="0:4")
+    await world.until(lambda: stages["first"].served)
+    stages["last"].start(SMALL, layers="4:8")
+    await world.until_served()
+    for names in (unloaded, stages.keys() - unloaded):
+        for name in names:
+            control.ask(stages[name].data_dir, control.Reload(None, idle_unload_seconds=10))
+        await world.until(lambda: all(stages[name].state == "unloaded" for name in unloaded))
+    await world.until(lambda: all(stages[name].state == "ready" for name in stages.keys() - unloaded))
+    return stages.values()
+
+
+@pytest.mark.parametrize("unloaded", [{"first"}, {"last"}, {"first", "last"}], ids=lambda names: "+".join(sorted(names)))
+@simulated
+async def test_a_request_keeps_a_stage_loaded_while_it_waits_for_another(world, unloaded):
+    stages = await two_slow_stages(world, unloaded)
+    async with world.client() as client:
+        async with asyncio.timeout(40 + 90 + 20):
+            assert list((await client.generate([1, 2], max_new_tokens=4)).token_ids) == SMALL.answer([1, 2], 4)
+        await world.until(lambda: all(stage.state == "unloaded" for stage in stages), seconds=30)
+
+
+@simulated
+async def test_an_open_conversation_outwaits_its_timeout_for_stages_that_wake(world):
+    stages = await two_slow_stages(world, set())
+    async with world.client() as client, client.conversation(positions=64) as conversation:
+        assert [chunk async for chunk in conversation.ask([1, 2], max_new_tokens=4)]
+        await world.until(lambda: all(stage.state == "unloaded" for stage in stages))
+        async with asyncio.timeout(40 + 90 + 20):
+            chunks = [chunk async for chunk in conversation.ask([1, 2, 3], max_new_tokens=4)]
+        assert [token.id for chunk in chunks for token in chunk.tokens] == SMALL.answer([1, 2, 3], 4)
+
+
+@pytest.mark.faults("simulation")
+@simulated
+async def test_a_request_gives_up_on_a_stage_that_wakes_for_too_long(world):
+    desk = world.add("desk", Computer(load_seconds=2 * WAKE_WAIT_SECONDS))
+    desk.start(SMALL, idle_unload_seconds=10)
+    await world.until(lambda: desk.state == "unloaded", seconds=3 * WAKE_WAIT_SECONDS)
+    async with world.client(timeout=20) as client:
+        began = time.monotonic()
+        with pytest.raises(DsdError, match="still loading"):
+            await client.generate([1, 2], max_new_tokens=4)
+    assert time.monotonic() - began == pytest.approx(WAKE_WAIT_SECONDS + 20, abs=5)

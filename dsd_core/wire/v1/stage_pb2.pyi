@@ -82,6 +82,7 @@ class DescribeRequest(google.protobuf.message.Message):
     PROTOCOL_VERSION_FIELD_NUMBER: builtins.int
     OLDEST_PROTOCOL_VERSION_FIELD_NUMBER: builtins.int
     CPU_SALT_FIELD_NUMBER: builtins.int
+    AWAITS_STAGE_FIELD_NUMBER: builtins.int
     PADDING_FIELD_NUMBER: builtins.int
     protocol_version: builtins.int
     """The caller's newest protocol version. Peers use the newest common one; the stage refuses if there is
@@ -91,6 +92,8 @@ class DescribeRequest(google.protobuf.message.Message):
     """The caller's oldest protocol version. If absent, it supports only the newest."""
     cpu_salt: builtins.bytes
     """16 random bytes, the same for all stages whose `cpu_tag` the caller will compare."""
+    awaits_stage: builtins.bool
+    """A request of the caller waits for another stage to wake. This counts as a use, so that the stage does not unload meanwhile."""
     padding: builtins.bytes
     """Ignored. An upstream stage times padded calls to measure the link's bandwidth, which works with every release."""
     def __init__(
@@ -99,9 +102,10 @@ class DescribeRequest(google.protobuf.message.Message):
         protocol_version: builtins.int = ...,
         oldest_protocol_version: builtins.int = ...,
         cpu_salt: builtins.bytes = ...,
+        awaits_stage: builtins.bool = ...,
         padding: builtins.bytes = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["cpu_salt", b"cpu_salt", "oldest_protocol_version", b"oldest_protocol_version", "padding", b"padding", "protocol_version", b"protocol_version"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["awaits_stage", b"awaits_stage", "cpu_salt", b"cpu_salt", "oldest_protocol_version", b"oldest_protocol_version", "padding", b"padding", "protocol_version", b"protocol_version"]) -> None: ...
 
 global___DescribeRequest = DescribeRequest
 

@@ -123,7 +123,7 @@ class Invitations:
             notes.append(dns_advice(own))
         if not any(_is_public(address) for address, _ in seeds):
             notes.append(
-                "it has no public address, so it works only in your LAN or VPN; others need --announce or a `dsd relay`"
+                "it has no public address, so it works only in your LAN or VPN; for others, --announce one or add a `dsd relay`"
             )
         elif {peer for address, peer in seeds if _is_public(address)} == {self._transport.peer_id}:
             notes.append("it needs this machine on, since no other can be reached yet; once one can, repeat this command")
@@ -143,7 +143,7 @@ class Invitations:
         """Say whom retiring the shared code expels. It goes to stderr, since scripts read the outcome from stdout."""
         records = command.run(self._records())
         uninvited = [record for record in records if not self._access.grant_of(record.peer, record.credential)]
-        names = [(each.machine.name or str(each.addresses[0])) + " (a relay)" * (each.role is Role.RELAY) for each in uninvited]
+        names = [machine_label(record) for record in uninvited]
         whom = ", ".join(sorted(names)) or ("no running node" if records else "all nodes without an invitation")
         _note(f"retiring the shared code expels {whom}; clients and absent machines that use it will need an invitation")
         if names and sys.stdin and sys.stdin.isatty() and sys.stderr.isatty():
@@ -253,6 +253,13 @@ class Invitations:
         lists = await asyncio.gather(*(listed_at(*seed) for seed in await self._reachable_seeds()))
         records = {record.peer: record for listed in lists for record in listed}
         return [record for record in records.values() if self._access.admits_node(record)]
+
+
+def machine_label(record: PeerRecord) -> str:
+    name = record.machine.name or str(record.addresses[0])
+    if record.is_paused:  # It has the role of a relay too.
+        return f"{name} (paused)"
+    return f"{name} (a relay)" if record.role is Role.RELAY else name
 
 
 def _is_public(address: Address) -> bool:

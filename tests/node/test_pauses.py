@@ -7,6 +7,7 @@ import pytest
 from dsd_core.errors import DsdError, Refused
 from dsd_core.membership.record import Role, State
 from dsd_node import control
+from dsd_node.commands.invitations import machine_label
 from dsd_node.limits.hours import Hours, minute_of_day
 from dsd_node.rpc.stage import StageService
 from tests.simulation.machine import Computer
@@ -19,6 +20,7 @@ async def assert_only_relays(world, machine, asked):
     await asyncio.sleep(3)
     (record,) = (each for each in await world.records(asked) if each.peer == machine.peer_id)
     assert (record.role, record.state, record.is_paused, machine.span) == (Role.RELAY, State.SERVING, True, None)
+    assert machine_label(record) == f"{machine.name} (paused)"
     assert record.machine.name == machine.name
     with pytest.raises(Refused) as raised:
         await machine.describe()

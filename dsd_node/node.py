@@ -364,12 +364,12 @@ class Node:
     async def _until_idle(self, service: StageService) -> Move:
         """Wait until no request has run or waited for as long as --idle-unload says."""
         clock = asyncio.get_running_loop().time
-        busy_at, uses = clock(), service.uses
+        busy_at, admitted = clock(), service.sessions.admitted
         while True:
             await asyncio.sleep(self._config.round_seconds)
             limit = self._current.config.idle_unload_seconds
-            if service.uses != uses or service.sessions.has_arrivals or not service.sessions.is_idle():
-                busy_at, uses = clock(), service.uses
+            if service.sessions.admitted != admitted or service.has_waiting_request or not service.sessions.is_idle():
+                busy_at, admitted = clock(), service.sessions.admitted
             elif limit is not None and clock() - busy_at >= limit:
                 return self._current.as_move(Cause.IDLE)
 

@@ -94,14 +94,19 @@ class LaneSearch:
                 self._failures.failed_at.pop(name, None)
         return full
 
-    def pause_of_first_lane(self, error: DsdError, now: float, patience: float, excused_until: float) -> float | None:
-        """End a sweep. Return the seconds until the next, or None to give up. `patience` counts from `excused_until`."""
+    def pause_of_first_lane(
+        self, error: DsdError, now: float, patience: float, excused_until: float, *, routing_waits: bool = False
+    ) -> float | None:
+        """End a sweep. Return the seconds until the next, or None to give up. `patience` counts from `excused_until`.
+
+        If `routing_waits` for stages that are loading, a sweep that found no pipeline has already spent its patience.
+        """
         until, best = max(self._began, excused_until) + patience, self._end_sweep()
         match error:
             case OutOfCapacity(retry_after=seconds) if seconds is not None and now + seconds <= until:
                 self._first = best  # Its hint is an appointment.
                 return seconds
-            case Refused(is_loading=True) if now <= until:  # A stage began to move after it was chosen.
+            case Refused(is_loading=True) if now <= until and (best or not routing_waits):  # It began to load once chosen.
                 return BROKEN_PAUSE_SECONDS
             case PeerLost():
                 self._broke_at = min(self._broke_at, now)  # The sweep may have waited long for stages that were moving.

@@ -203,7 +203,8 @@ class LaneSource:
                     await self._back_off(search, error, lane_lost, is_stalled=not request.others)
                     await request.retries_while.wait()
                     continue
-                pause = search.pause_of_first_lane(error, time.perf_counter(), self._patience, self.wait_counts_from(began))
+                now, excused_until = time.perf_counter(), self.wait_counts_from(began)
+                pause = search.pause_of_first_lane(error, now, self._patience, excused_until, routing_waits=not self.has_opened)
                 if pause is None:
                     if isinstance(error, OutOfCapacity) and not is_full(error):
                         await self._checked_context_length()  # The refusal may have revealed a lower limit.

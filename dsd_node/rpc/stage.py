@@ -1,6 +1,8 @@
 """The gRPC service of a pipeline stage."""
 
 import asyncio
+import math
+import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from dataclasses import replace
@@ -51,6 +53,8 @@ OPENING_SECONDS = 10.0
 """Seconds that a stream may wait for its session to open. The OpenSession call takes another route and may be queued."""
 MAX_CLOSING_WAIT_SECONDS = 0.6
 """After this long, CloseSession reports the tokens that are about to be cached. Clients of every release wait one second."""
+AWAITING_PROBE_SECONDS = 10.0
+"""How long the probe of a request that waits for another stage counts. On a busy machine, its probes are seconds apart."""
 KV_MEMORY_FRACTION = 0.8
 """The fraction of the free memory, after the weights are loaded, that is budgeted for the KV cache."""
 
@@ -92,18 +96,19 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         self._opener = SessionOpener(source, scheduler, self.sessions, self.channels, self.uplink, metrics or Metrics())
         self._early_streams = EarlyStreams()
         self._promised = PromisedSessions(self._early_streams.notify_opened)
-        self._awaiting_probes = 0
+        self._awaited_until = -math.inf
 
     @property
-    def uses(self) -> int:
-        """The number of sessions so far, plus the probes of requests that waited for another stage to wake."""
-        return self.sessions.admitted + self._awaiting_probes
+    def has_waiting_request(self) -> bool:
+        """Whether a request waits here, or for another stage of its pipeline to wake."""
+        return self.sessions.has_arrivals or time.monotonic() < self._awaited_until
 
     async def Describe(self, request: stage_pb2.DescribeRequest, context: Context) -> stage_pb2.DescribeResponse:
         if self.sessions.reloads:
             self.sessions.require_serving()
         VERSIONS.agree(versions_from_wire(request.protocol_version, request.oldest_protocol_version), peer="the caller")
-        self._awaiting_probes += request.awaits_stage
+        if request.awaits_stage:
+            self._awaited_until = time.monotonic() + AWAITING_PROBE_SECONDS
         return self.describe(self._transport.caller(context), request.cpu_salt)
 
     def describe(self, caller: PeerId, cpu_salt: bytes = b"") -> stage_pb2.DescribeResponse:

@@ -125,14 +125,27 @@ async def test_an_open_conversation_outwaits_its_timeout_for_stages_that_wake(wo
         assert [token.id for chunk in chunks for token in chunk.tokens] == SMALL.answer([1, 2, 3], 4)
 
 
+async def converse(client):
+    async with client.conversation(positions=64) as conversation:
+        return [chunk async for chunk in conversation.ask([1, 2], max_new_tokens=4)]
+
+
+CALLS = {
+    "generate": lambda client: client.generate([1, 2], max_new_tokens=4),
+    "conversation": converse,
+    "score": lambda client: client.score([1, 2, 3, 4]),
+}
+
+
 @pytest.mark.faults("simulation")
+@pytest.mark.parametrize("call", CALLS)
 @simulated
-async def test_a_request_gives_up_on_a_stage_that_wakes_for_too_long(world):
-    desk = world.add("desk", Computer(load_seconds=2 * WAKE_WAIT_SECONDS))
+async def test_a_request_gives_up_on_a_stage_that_wakes_for_too_long(world, call):
+    desk = world.add("desk", Computer(load_seconds=3 * WAKE_WAIT_SECONDS))
     desk.start(SMALL, idle_unload_seconds=10)
-    await world.until(lambda: desk.state == "unloaded", seconds=3 * WAKE_WAIT_SECONDS)
-    async with world.client(timeout=20) as client:
+    await world.until(lambda: desk.state == "unloaded", seconds=4 * WAKE_WAIT_SECONDS)
+    async with world.client() as client:
         began = time.monotonic()
         with pytest.raises(DsdError, match="still loading"):
-            await client.generate([1, 2], max_new_tokens=4)
-    assert time.monotonic() - began == pytest.approx(WAKE_WAIT_SECONDS + 20, abs=5)
+            await CALLS[call](client)
+    assert time.monotonic() - began == pytest.approx(WAKE_WAIT_SECONDS, abs=5)

@@ -40,8 +40,6 @@ DRAFTING = {**LAX, "speculation": "blocking", "lookahead": 4}
 """Streaming may find, on a busy machine, that drafting does not pay, and then there is nothing to forgive."""
 LONG = [5, 6, 7, 40, 41]
 """A prompt with a long answer."""
-BATCH_ROUNDING_NATS = 0.005
-"""The margin below which llama.cpp may choose another token in another batch."""
 WARM = 0.9
 """A temperature at which the two models of the tests differ often enough."""
 
@@ -84,14 +82,12 @@ async def test_relaxed_tokens_and_their_drift_are_reported(client: Client, promp
 async def test_a_zero_tolerance_latency_factor_or_budget_gives_exact_output(
     client: Client, target: TinyModel, prompt: list[int], temperature: float, strict: dict[str, float], acceptance: str
 ) -> None:
-    seed = 17  # Its text has no near tie, which llama.cpp's rounding would decide differently in other batches.
+    seed = 17
     exact = await ask(client, prompt, temperature, seed)
     adaptive = await ask(client, prompt, temperature, seed, **LAX | strict | {"acceptance": acceptance})
-    # The greedy text has one whatever the seed: 0.003 nats at token 44.
-    margins = target.sampled(prompt, NEW, SamplingParams(temperature=temperature, seed=seed)).margins
-    tie = next((index for index, margin in enumerate(margins) if margin < BATCH_ROUNDING_NATS), NEW)
-    assert tie >= 44
-    assert adaptive.token_ids[:tie] == exact.token_ids[:tie]
+    # The greedy text has a margin of 0.003 nats, which llama.cpp's rounding decides differently in other batches.
+    reference = target.sampled(prompt, NEW, SamplingParams(temperature=temperature, seed=seed))
+    replace(reference, token_ids=list(exact.token_ids)).assert_same(adaptive.token_ids)
     assert adaptive.stats.relaxed == adaptive.stats.drift_nats == 0
     assert exact.stats.acceptance_note == ""
 

@@ -56,7 +56,9 @@ def model(request, blas_build, tmp_path_factory):
     pytest.importorskip("xllamacpp", reason="it writes the tiny models")
     family, _, tied = request.param.partition("-")
     folder = tmp_path_factory.mktemp(request.param)
-    small = Gguf.read(tiny_models.write(f"{family}-1024", folder / "small.gguf"))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.delenv(library.VARIABLE, raising=False)  # llama.cpp 1.0 would add a tensor that the BLAS build does not know.
+        small = Gguf.read(tiny_models.write(f"{family}-1024", folder / "small.gguf"))
     small = small.changed({"vocab_size": VOCABULARY}, {"output.weight": None} if tied else {})
     yield write_with_large_vocabulary(small, folder / "model.gguf")
     shutil.rmtree(folder)

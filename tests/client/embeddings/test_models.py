@@ -179,11 +179,7 @@ from dsd_core.backends.llama_cpp.embeddings.server import EncoderServer
 from dsd_core.backends.llama_cpp.ipc.messages import Message
 from dsd_core.backends.llama_cpp.native import library
 
-opened = library.open_library(library.find())
-params = opened.calls.llama_model_default_params()
-params.use_extra_bufts = False  # A build for a CPU with AMX would repack the weights, and BLAS leaves those alone.
-opened.calls.llama_model_default_params = lambda: params
-server = EncoderServer(opened, Path(sys.argv[1]), "tiny")
+server = EncoderServer(library.open_library(library.find()), Path(sys.argv[1]), "tiny")
 tokens, lengths = server._tokenize(Message("", dict(texts=sys.argv[2:], query=None, limit=512, max_text_tokens=None))).arrays
 for server._is_blas_faster in (False, True, True, False):
     print(json.dumps(server._compute(Message("", {}, [tokens, lengths[:, :2]])).arrays[0].tolist()))

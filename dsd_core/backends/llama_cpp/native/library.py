@@ -55,6 +55,7 @@ OnProgress = C.CFUNCTYPE(C.c_bool, C.c_float, P)
 _SIGNATURES: dict[str, tuple[Any, ...]] = {
     # name: (result, *arguments)
     "llama_backend_init": (None,),
+    "llama_print_system_info": (C.c_char_p,),
     "llama_log_set": (None, OnLog, P),
     "llama_model_free": (None, P),
     "llama_model_n_embd": (I32, P),
@@ -111,6 +112,14 @@ class Library:
             return f"llama.cpp {self.release.llama} ({record.tag}, {record.backend})"
         wheel = next(package.parent.glob(f"{glob.escape(package.name)}-*.dist-info"), None)
         return f"llama.cpp {self.release.llama}" + (f" ({wheel.stem})" if wheel else "")
+
+    @property
+    def may_repack(self) -> bool:
+        """Whether the CPU backend may repack weights for its fastest kernels, which is not so if those are for Intel's AMX.
+
+        GCC 12 miscompiles their tile configuration, and the first pass then crashes (llama.cpp #20824 and #26954).
+        """
+        return b"AMX_INT8 = 1" not in self.calls.llama_print_system_info()
 
     def release_threads(self) -> None:
         """End OpenMP's idle threads, which spin after a pass. The next pass starts new ones. Other builds keep none."""

@@ -178,3 +178,9 @@ def test_neither_torch_nor_transformers_is_imported() -> None:
     imports = "; ".join(f"import dsd_core.backends.llama_cpp.{module}" for module in modules)
     program = f"{imports}; import sys; print({{'torch', 'transformers'}} & set(sys.modules))"
     assert subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout == "set()\n"
+
+
+@pytest.mark.parametrize(("features", "may_repack"), [(b"AVX512_VNNI = 1 | AMX_INT8 = 1", False), (b"AVX2 = 1", True)])
+def test_weights_are_not_repacked_for_amx(features: bytes, may_repack: bool) -> None:
+    calls = SimpleNamespace(llama_print_system_info=lambda: b"CPU : " + features + b" | REPACK = 1 | ")
+    assert library.Library(Path("libllama.so"), RELEASES[-1], calls).may_repack is may_repack

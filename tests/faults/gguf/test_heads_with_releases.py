@@ -24,6 +24,7 @@ def files(tmp_path_factory):
 @pytest.fixture(autouse=True)
 def home(tmp_path, monkeypatch):
     monkeypatch.setenv("HF_HOME", str(tmp_path / "home"))
+    monkeypatch.delenv("DSD_LLAMA_LIBRARY", raising=False)  # These releases do not know the names of 1.0's calls for heads.
 
 
 @pytest.mark.parametrize(

@@ -102,7 +102,7 @@ def test_the_cpu_takes_over_when_the_gpu_fails(pair, expected, monkeypatch, capl
         if fields.get("may_use_gpu"):
             on_gpu.add(worker)
         if worker in on_gpu and kind == failing:
-            raise error("out of memory; advice")
+            raise error("out of memory", "advice")
         reply = ask(worker, kind, *arrays, **fields)
         if kind == "devices":
             return replace(reply, fields={"devices": reply.fields["devices"] * 2})

@@ -7,9 +7,10 @@ import requests  # noqa: F401  # It hides a warning of urllib3 during its import
 import schemathesis
 from hypothesis import HealthCheck, Phase, given, settings
 from schemathesis.generation import GenerationMode
-from schemathesis.specs.openapi.checks import positive_data_acceptance
+from schemathesis.specs.openapi.checks import negative_data_rejection, positive_data_acceptance
 
 from dsd_client.gateway.http.edge import MAX_BODY_BYTES
+from dsd_client.gateway.protocol.sampler_chain import read_chain, without_skipped_samplers
 from tests.client.gateway.conftest import ServedGateway
 
 OPERATIONS = [
@@ -71,6 +72,14 @@ GATEWAY_DRAWS = pytest.mark.filterwarnings("ignore:Do not use the `random` modul
 """The strategies do not: the gateway, in the same process, draws which peers to ask while they run."""
 
 
+def _has_ignored_fields(body: Any) -> bool:
+    """Whether a request sets a field of a sampler that it also switches off. Any value is then accepted."""
+    if not isinstance(body, dict):
+        return False
+    effective = without_skipped_samplers(body, read_chain(body.get("samplers")))
+    return any(effective[name] is not value for name, value in body.items())
+
+
 def fuzz(gateway: ServedGateway, path: str, method: str, mode: GenerationMode, cases: int, model: str = "") -> dict[int, int]:
     """Raises what schemathesis finds wrong. Returns how many responses had each status."""
     schema = schemathesis.openapi.from_url(f"{gateway.url}/openapi.json")
@@ -101,7 +110,8 @@ def fuzz(gateway: ServedGateway, path: str, method: str, mode: GenerationMode, c
             if sum(statuses.values()) % 5 == 0:  # a plain question, so that answers are looked at too
                 case.body = {name: case.body[name] for name in ("model", "stream", *limits)} | PLAIN[path]
         # That top_logprobs needs logprobs, say, or how long a prompt may be, no schema says.
-        response = case.call_and_validate(excluded_checks=[positive_data_acceptance])
+        excluded = [positive_data_acceptance, *[negative_data_rejection] * _has_ignored_fields(case.body)]
+        response = case.call_and_validate(excluded_checks=excluded)
         assert response.status_code != 413 or len(response.request.body) > MAX_BODY_BYTES
         statuses[response.status_code] = statuses.get(response.status_code, 0) + 1
 

@@ -109,9 +109,9 @@ class Downstream:
         return self._flow is not None and self._flow[0].schedule.has_undelivered(self._flow[1])
 
     async def idle_seconds(self) -> float | None:
-        """Return how long no later stage has worked on the session, or None if the next one does not say."""
+        """Return how long no later stage has worked on the session, or None if the next one does not say, or hangs."""
         reply = await self._watchdog.check_progress()
-        return reply.idle_seconds if reply.HasField("idle_seconds") and reply.idle_seconds >= 0 else None
+        return reply.idle_seconds if reply.advancing and reply.HasField("idle_seconds") and reply.idle_seconds >= 0 else None
 
     async def watch_link(self) -> None:
         """Raise TimedOut once a striped link delivers nothing any more."""

@@ -1,6 +1,7 @@
 """Failover in a conversation that fills most of the KV cache. Layers have their true size, but each stage has few of them."""
 
 import asyncio
+from contextlib import AsyncExitStack
 
 import pytest
 import pytest_asyncio
@@ -36,13 +37,13 @@ async def start_stage(rig, new_swarm):
     await cancel_all(sweeps)
 
 
-async def kill(node):
+async def kill(node, _):
     await node.kill()
 
 
-async def hang(node):
+async def hang(node, until_the_end):
     """Its GPU stops, while it still answers calls."""
-    node.engine.compute = lambda *arguments, **named: asyncio.Event().wait()
+    await until_the_end.enter_async_context(node.engine.held_up())
 
 
 @pytest.mark.parametrize(
@@ -58,7 +59,8 @@ async def hang(node):
 async def test_a_failover_costs_one_prefill_and_moves_no_kv_cache(rig, new_swarm, start_stage, name, layers, position, fail):
     model, spans = Planned(rig.model(name, 2 * layers), CONTEXT), (range(layers), range(layers, 2 * layers))
     stages = [await start_stage(model, span) for span in (*spans, spans[position])]
-    async with Client(new_swarm.addresses, str(model), "none", audit=None) as client, asyncio.timeout(200):
+    client = Client(new_swarm.addresses, str(model), "none", audit=None)
+    async with client, AsyncExitStack() as until_the_end, asyncio.timeout(200):
         undisturbed = await client.generate(TEXT[:DEPTH], **OPTIONS)
         for _, card in stages:
             card.reset_counts()
@@ -67,7 +69,7 @@ async def test_a_failover_costs_one_prefill_and_moves_no_kv_cache(rig, new_swarm
             if not token_ids:
                 (failed,) = [stage for stage in stages if stage[0].address == chunk.route[position]]
                 stages.remove(failed)
-                await fail(failed[0])
+                await fail(failed[0], until_the_end)
             token_ids += chunk.token_ids
         assert token_ids == list(undisturbed.token_ids)
         following = await client.generate(TEXT[: DEPTH + NEW_TOKENS], **OPTIONS)

@@ -102,6 +102,22 @@ async def test_a_session_is_not_idle_while_a_later_stage_prefills_it(world, monk
 
 
 @simulated
+async def test_a_session_that_waits_for_a_hung_gpu_gives_way_to_its_replacement(world, monkeypatch):
+    _, last = await pipeline(world, monkeypatch, TIGHT, TIGHT)
+    spare = world.add("spare", Computer(layer_seconds=0.02))
+    spare.start(SMALL, layers="4:8")
+    await world.until(lambda: spare.served)
+    await asyncio.sleep(5)
+    async with world.client() as client:
+        answer = asyncio.create_task(ask(client, b"a" * 700, 50))
+        await world.until(lambda: last.computed_rows > 705)
+        last.slowdown = 1e6
+        async with asyncio.timeout(60):
+            assert (await answer).stats.reroutes == 1
+    last.kill()
+
+
+@simulated
 async def test_a_cached_prefix_that_cannot_be_copied_gives_way_to_a_prompt_that_fills_the_context(world):
     world.add("desk", Computer(SMALL.parts.size(600).span_bytes(range(8)))).start(SMALL, sizing=Sizing(400, 1))
     await world.until_served()

@@ -366,7 +366,8 @@ class ServedSession:
         """Keep the session from counting as idle while a later stage receives or prefills it, or waits for KV cache."""
         while True:
             await asyncio.sleep(FOLLOW_SECONDS)
-            is_due = not self.frames_here and FOLLOW_SECONDS / 2 <= self._now() - self.last_frame_at < QUIET_SECONDS
+            is_recent = FOLLOW_SECONDS / 2 <= self._now() - self.last_frame_at < QUIET_SECONDS
+            is_due = not self.frames_here and (is_recent or downstream.has_stalled)  # A stalled stage may recover.
             if downstream.is_sending:  # On a slow link, a call would queue behind the pieces.
                 self.last_frame_at = self.progress_at = self._now()
             elif is_due and (seconds := await downstream.idle_seconds()) is not None:

@@ -16,6 +16,7 @@ from dsd_core.errors import OutOfCapacity, Refused, StorageFull, UsageError
 from dsd_core.gguf import span_files
 from dsd_core.network.status import LOADING
 from dsd_node import control, node
+from dsd_node.rpc.stage import StageService
 from dsd_node.switching.requests import Step
 from dsd_node.unloaded_stage import REFUSAL_SECONDS
 from tests.conftest import LAYERS, eventually
@@ -134,7 +135,8 @@ async def test_a_request_that_queues_wakes_an_unloaded_node(started, caplog, mon
 async def test_a_node_stays_loaded_while_a_request_waits_for_its_kv_cache():
     config = SimpleNamespace(round_seconds=0.001, idle_unload_seconds=0.01)
     idle = SimpleNamespace(_config=config, _current=SimpleNamespace(config=config, as_move=lambda cause: cause))
-    service = SimpleNamespace(sessions=SimpleNamespace(admitted=0, has_arrivals=True, is_idle=lambda: True))
+    service = StageService.__new__(StageService)
+    service.sessions, service._awaited_until = SimpleNamespace(admitted=0, has_arrivals=True, is_idle=lambda: True), 0.0
     unloading = asyncio.create_task(node.Node._until_idle(idle, service))
     assert not (await asyncio.wait([unloading], timeout=0.2))[0]
     service.sessions.has_arrivals = False

@@ -59,7 +59,7 @@ async def test_a_sample_without_a_usable_pipeline_is_widened_once(monkeypatch):
     async with large_swarm(80) as (_, seeds):
         swarm, sizes = Swarm(seeds, Secure.from_data_dir(None)), []
 
-        async def find(model, wishes):
+        async def find(model, wishes, awaits_stage):
             sizes.append(len(swarm.roster.listed.alive))
             if len(sizes) != 2:
                 raise NotCovered("none of them answers")

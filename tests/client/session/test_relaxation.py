@@ -87,7 +87,7 @@ async def test_a_zero_tolerance_latency_factor_or_budget_gives_exact_output(
     adaptive = await ask(client, prompt, temperature, seed, **LAX | strict | {"acceptance": acceptance})
     # The greedy text has a margin of 0.003 nats, which llama.cpp's rounding decides differently in other batches.
     reference = target.sampled(prompt, NEW, SamplingParams(temperature=temperature, seed=seed))
-    replace(reference, token_ids=list(exact.token_ids)).assert_same(adaptive.token_ids)
+    replace(reference, token_ids=list(exact.token_ids), near_tie=min(0.005, target.near_tie)).assert_same(adaptive.token_ids)
     assert adaptive.stats.relaxed == adaptive.stats.drift_nats == 0
     assert exact.stats.acceptance_note == ""
 

@@ -170,7 +170,7 @@ def without_speed_noise(members: Sequence[SpanHolder]) -> list[SpanHolder]:
     """
     if not all(member.profile for member in members if member.reach):
         return list(members)  # Nodes of earlier releases plan with the speeds as they are.
-    is_mixed = any(map(_is_released, members))
+    is_mixed = any(map(is_released, members))
     may_be_equal = _were_equal if is_mixed else _may_be_equal
     distinct: list[SpanHolder] = []
     equalised: dict[str, SpanHolder] = {}
@@ -194,13 +194,14 @@ def _may_be_equal(one: SpanHolder, other: SpanHolder) -> bool:
     return one.gpu == other.gpu and slower <= max(SPEED_NOISE, ESTIMATE_ERROR**doubtful) * faster
 
 
-def _is_released(member: SpanHolder) -> bool:
+def is_released(member: SpanHolder) -> bool:
+    """Return whether the member runs a release up to 0.5.0 that compares speeds by `_were_equal`."""
     return member.profile is not None and not member.profile.valued_context
 
 
 def _were_equal(faster: SpanHolder, slower: SpanHolder) -> bool:
     """The rule of 0.5.0 and earlier. Their nodes would not take their part of a split that another rule gives."""
-    is_doubtful = slower.is_provisional and (_is_released(slower) or not slower.is_serving)
+    is_doubtful = slower.is_provisional and (is_released(slower) or not slower.is_serving)
     noise = 4.0 if is_doubtful else SPEED_NOISE
     return faster.gpu == slower.gpu and slower.speed.layer_seconds <= noise * faster.speed.layer_seconds
 

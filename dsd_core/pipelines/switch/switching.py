@@ -7,7 +7,7 @@ from dsd_core.membership.orders import Order, SwitchInfo
 from dsd_core.membership.record import ModelIdentity, PeerRecord, PlacementInfo, Role, State, is_same_model
 from dsd_core.pipelines.memory.model_parts import ModelSize
 from dsd_core.pipelines.needs import DEFAULT_LAYER_SECONDS
-from dsd_core.pipelines.partition.members import SpanHolder, members_of
+from dsd_core.pipelines.partition.members import SpanHolder, is_released, members_of
 from dsd_core.pipelines.partition.placement import uncovered_layers
 from dsd_core.pipelines.partition.splits import MAX_SEARCHED, SplitSearch
 
@@ -42,14 +42,18 @@ def prospective_members(records: Sequence[PeerRecord], order: Order, num_layers:
     prospects = [replace(record, placement=replace(record.placement, reach=b"", next_span=None)) for record in held]
     for record, answer in answers(records, order):
         if len(answer.reach) == num_layers and any(answer.reach):
-            offer = PlacementInfo(answer.layer_seconds or DEFAULT_LAYER_SECONDS, answer.head_seconds, answer.reach)
+            layer_seconds = answer.layer_seconds or DEFAULT_LAYER_SECONDS
+            offer = PlacementInfo(layer_seconds, answer.head_seconds, answer.reach, profile=answer.profile)
             # The speed is scaled from that of the present model, and is as reliable.
-            offer = replace(offer, profile=answer.profile, is_provisional=record.placement.is_provisional)
+            offer = replace(offer, is_provisional=record.placement.is_provisional, is_estimated=record.placement.is_estimated)
             if traffic := record.placement.traffic:  # The present model's rows still say which links are slow.
                 offer = replace(offer, traffic=replace(traffic, cache_seconds=0.0))
             holding = replace(record.holding, span=answer.span)
             prospects.append(replace(record, state=State.JOINING, holding=holding, placement=offer))
-    return members_of(prospects)
+    members = members_of(prospects)
+    if any(map(is_released, members)):  # They do not read `is_estimated`, and all nodes must find the same split.
+        return members_of(replace(each, placement=replace(each.placement, is_estimated=False)) for each in prospects)
+    return members
 
 
 def form_pipeline(members: Iterable[SpanHolder], num_layers: int) -> bool:

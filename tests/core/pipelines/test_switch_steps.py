@@ -8,8 +8,11 @@ import pytest
 from dsd_core.address import Address
 from dsd_core.errors import OutOfCapacity, PeerLost, ProcessFailed, TimedOut
 from dsd_core.membership.orders import Order, OrderedModel, SwitchInfo
-from dsd_core.membership.record import Capacity, Holding, MachineInfo, PeerRecord, Role, State
+from dsd_core.membership.profile import Point, Profile
+from dsd_core.membership.record import Capacity, Holding, MachineInfo, PeerRecord, PlacementInfo, Role, State
 from dsd_core.pipelines.memory.model_parts import Ends, ModelSize
+from dsd_core.pipelines.partition.members import without_speed_noise
+from dsd_core.pipelines.partition.split_choice import SplitChoice
 from dsd_core.pipelines.switch.switch_follower import (
     OUTAGE_RETRY_ROUNDS,
     RETRY_ROUNDS,
@@ -19,7 +22,7 @@ from dsd_core.pipelines.switch.switch_follower import (
     SwitchFollower,
 )
 from dsd_core.pipelines.switch.switch_leader import GAP_ROUNDS, LOAD_ROUNDS, Downloads, SwitchLeader, TooLarge, Turn
-from dsd_core.pipelines.switch.switching import ANSWER_ROUNDS
+from dsd_core.pipelines.switch.switching import ANSWER_ROUNDS, prospective_members
 from dsd_node.placement.shortfall_message import describe_shortfall
 
 MIB = 1 << 20
@@ -149,3 +152,16 @@ def test_a_failure_is_reported_until_a_retry_or_a_later_order(is_outage, rounds)
     assert follower.step(situation, rounds - 1) == failed
     assert follower.step(replace(situation, order=ORDERED), 1.0).prepare == NEW
     assert follower.step(situation, rounds).prepare == NEW
+
+
+@pytest.mark.parametrize(
+    ("is_estimated", "is_beside_a_release", "lengths"), [(True, False, [4, 4]), (False, False, [6, 2]), (True, True, [6, 2])]
+)
+def test_a_switch_splits_evenly_unless_requests_have_timed_one_machine_as_slower(is_estimated, is_beside_a_release, lengths):
+    curve = Point(1, 1.0, 4096), Point(6, 6.0, 4096)
+    today = Profile(curve, curve, curve, valued_context=4096)
+    fast = replace(answer(fits=6), profile=replace(today, valued_context=0) if is_beside_a_release else today)
+    slow = replace(answer(fits=6), profile=today, layer_seconds=2 * fast.layer_seconds)
+    records = [node("a", fast), replace(node("b", slow), placement=PlacementInfo(is_estimated=is_estimated))]
+    split = SplitChoice(8).choose(without_speed_noise(prospective_members(records, PROPOSED, 8)))
+    assert [len(split.spans[record.peer]) for record in records] == lengths

@@ -35,8 +35,6 @@ class Downstream:
         self._call = stage_stub(connection).StreamFrames()
         self._opened = False
         self._watchdog = WriteWatchdog(connection, session_id, WRITE_SECONDS)
-        self.has_stalled = False
-        """Whether the next stage was not advancing when `idle_seconds` last asked."""
         self._stage = stage
         self._flow: tuple[StripedLink, Flow] | None = None
         self._is_striped = asyncio.Event()
@@ -113,9 +111,7 @@ class Downstream:
     async def idle_seconds(self) -> float | None:
         """Return how long no later stage has worked on the session, or None if the next one does not say, or hangs."""
         reply = await self._watchdog.check_progress()
-        has_answered = reply.HasField("idle_seconds") and reply.idle_seconds >= 0
-        self.has_stalled = has_answered and not reply.advancing
-        return reply.idle_seconds if has_answered and reply.advancing else None
+        return reply.idle_seconds if reply.advancing and reply.HasField("idle_seconds") and reply.idle_seconds >= 0 else None
 
     async def watch_link(self) -> None:
         """Raise TimedOut once a striped link delivers nothing any more."""

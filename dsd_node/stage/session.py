@@ -30,7 +30,6 @@ from dsd_core.wire.codec import MAX_FRAME_ROWS, frame_from_wire, time_from_wire,
 from dsd_core.wire.heads import head_drafts_to_wire
 from dsd_core.wire.hidden import HiddenStates
 from dsd_core.wire.v1 import stage_pb2
-from dsd_node.limits.session_scheduler import QUIET_SECONDS
 from dsd_node.metrics import Metrics
 from dsd_node.stage.batch import Computed, kv_cache_lost
 from dsd_node.stage.chunk_sizes import MIN_BUDGET_ROWS
@@ -60,7 +59,7 @@ KEEPALIVE_SECONDS = 1.0
 Grow = Callable[[int], Coroutine[Any, Any, None]]
 """A coroutine function that grows a session's KV cache to hold at least the given number of tokens."""
 FOLLOW_SECONDS = 2.0
-"""The interval at which a session that is about to count as idle asks the next stage. Each hop adds this much delay."""
+"""The interval at which a session without frames asks the next stage. Each hop adds this much delay."""
 END_SECONDS = 1.0
 """Seconds to wait, after a session's stream ends, for its owner to report the last committed token."""
 
@@ -366,8 +365,8 @@ class ServedSession:
         """Keep the session from counting as idle while a later stage receives or prefills it, or waits for KV cache."""
         while True:
             await asyncio.sleep(FOLLOW_SECONDS)
-            is_recent = FOLLOW_SECONDS / 2 <= self._now() - self.last_frame_at < QUIET_SECONDS
-            is_due = not self.frames_here and (is_recent or downstream.has_stalled)  # A stalled stage may recover.
+            # A session that counts as idle asks too, since any later stage may recover from a stall.
+            is_due = not self.frames_here and self._now() - self.last_frame_at >= FOLLOW_SECONDS / 2
             if downstream.is_sending:  # On a slow link, a call would queue behind the pieces.
                 self.last_frame_at = self.progress_at = self._now()
             elif is_due and (seconds := await downstream.idle_seconds()) is not None:

@@ -14,7 +14,7 @@ from dsd_node.sizing import Sizing
 from dsd_node.stage.disk.cache import SAVE_AFTER_SECONDS
 from dsd_node.stage.disk.store import PrefixStore
 from dsd_node.stage.kv_allocator import KvAllocator
-from dsd_node.stage.session import ServedSession
+from dsd_node.stage.session import FOLLOW_SECONDS, ServedSession
 from dsd_node.stage.session_table import SessionTable
 from tests.simulation.machine import Computer
 from tests.simulation.model import SMALL
@@ -118,17 +118,18 @@ async def test_a_session_that_waits_for_a_hung_gpu_gives_way_to_its_replacement(
     last.kill()
 
 
+@pytest.mark.parametrize("stages", [2, 4])
 @simulated
-async def test_a_session_is_not_idle_once_a_stalled_stage_prefills_it_again(world, monkeypatch):
-    first, last = await pipeline(world, monkeypatch, TIGHT, TIGHT)
+async def test_a_session_is_not_idle_once_a_stalled_stage_prefills_it_again(world, monkeypatch, stages):
+    *earlier, last = await pipeline(world, monkeypatch, *[TIGHT] * stages)
     async with world.client() as client:
-        last.slowdown = 80
+        last.slowdown = 40 * stages
         answer = asyncio.create_task(ask(client, b"a" * 700, 1))
-        await world.until(lambda: first.computed_rows == 700)
+        await world.until(lambda: all(each.computed_rows == 700 for each in earlier))
         with monkeypatch.context() as stall:
-            stall.setattr(ServedSession, "is_advancing", False)
+            stall.setattr(ServedSession, "is_advancing", property(lambda session: not session._scheduler.span.ends))
             await asyncio.sleep(15)
-        await asyncio.sleep(3)
+        await asyncio.sleep(1 + (stages - 1) * FOLLOW_SECONDS)
         assert not answer.done()
         result, _ = await asyncio.gather(answer, ask(client, b"b" * 700, 1))
     assert result.stats.reroutes == 0

@@ -71,7 +71,8 @@ def npm_install(packages: Sequence[str], directory: Path) -> None:
 
 def cached(install: Callable[[Sequence[str], Path], None], packages: Sequence[str], cache: pytest.Cache) -> Path:
     """Return a directory of pytest's cache in which `install` has installed the pinned `packages`, now or in an earlier run."""
-    key = hashlib.sha256(" ".join([sys.version, sys.prefix, *packages]).encode()).hexdigest()[:12]
+    method = getattr(install, "func", install).__name__  # One package is both compiled and unpacked for its templates.
+    key = hashlib.sha256(" ".join([sys.version, sys.prefix, method, *packages]).encode()).hexdigest()[:12]
     directory = cache.mkdir("clients") / key
     finished = directory / ".installed"
     with FileLock(directory.with_suffix(".lock")):  # Several workers may need the same packages at once.

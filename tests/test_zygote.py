@@ -7,8 +7,10 @@ import sys
 from pathlib import Path
 
 import pytest
+from huggingface_hub import constants
 
 from benchmarks.processes import KILL, spawn
+from tests import zygote
 
 MODULE = [sys.executable, "-m", "dsd_client"]
 PROGRAM = [str(Path(sys.executable).with_name("dsd-client"))]
@@ -39,6 +41,17 @@ def test_a_command_uses_its_own_hub_cache(tmp_path: Path) -> None:
     for home in (tmp_path / "first", tmp_path / "second"):
         printed = subprocess.check_output([sys.executable, "-c", program], env=os.environ | {"HF_HOME": str(home)}, text=True)
         assert printed.strip() == str(home)
+
+
+@pytest.mark.faults("commands")
+def test_the_hub_cache_does_not_depend_on_the_test_that_starts_the_zygote(tmp_path: Path, monkeypatch) -> None:
+    program = "from dsd_client import Client; from huggingface_hub import constants; print(constants.HF_HOME)"
+    monkeypatch.setattr(zygote, "_zygote", [])
+    monkeypatch.setenv("HOME", str(tmp_path))
+    try:
+        assert subprocess.check_output([sys.executable, "-c", program], text=True).strip() == constants.HF_HOME
+    finally:
+        zygote._zygote.pop().end()
 
 
 def test_a_forked_command_has_its_own_directory_session_and_exit_status(tmp_path: Path) -> None:

@@ -30,6 +30,8 @@ MARK = "DSD_TEST_RUN"
 """The variable by which a test finds and kills its own processes."""
 HF_HOME = os.environ.get("HF_HOME")
 """The cache that the zygote uses. huggingface_hub reads this variable and HF_ENDPOINT when it is imported."""
+HOME = str(Path.home())
+"""The default cache lies below it. The test that happens to start the zygote may have a home of its own."""
 ONLINE_PYTHON = (sys.executable, "-s")
 """Starts a program that downloads models. It is not forked from the zygote, which is offline."""
 
@@ -47,7 +49,7 @@ class Zygote:
             # What is forked is a child of nobody else who lives, and so is ours: we are told how it ends.
             ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1)
             command = [sys.executable, "-m", "tests.zygote", str(theirs.fileno())]
-            environment = os.environ | {"HF_HUB_OFFLINE": "1"}  # which is read when it is imported
+            environment = os.environ | {"HF_HUB_OFFLINE": "1", "HOME": HOME}  # which are read when it is imported
             environment.pop(MARK, None)  # The zygote outlives the test that happens to start it.
             self._process = subprocess.Popen(command, pass_fds=[theirs.fileno()], env=environment, cwd=ROOT)
 

@@ -13,6 +13,13 @@ from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess
 from dsd_core.backends.llama_cpp.native import library
 from tests.faults.clients.installation import cached
 
+CMAKE_SETTINGS = """
+# The package overrides this on the command line.
+set(LLAMA_BUILD_COMMON OFF)
+# Unoptimised, only the SIMD part of a loop fuses multiply and add. A row's rounding then depends on its place in the batch.
+cmake_language(DEFER CALL target_compile_options ggml-cpu PRIVATE -O2)
+"""
+
 
 def library_1_0(cache: pytest.Cache) -> Path:
     """Return the library in use if it is 1.0. Otherwise compile one, once for pytest's cache."""
@@ -23,9 +30,9 @@ def library_1_0(cache: pytest.Cache) -> Path:
 
 
 def _compile(packages: Sequence[str], directory: Path) -> None:
-    """Install only libllama and ggml, with unoptimised C++, which compiles several times as fast."""
+    """Install only libllama and ggml. All C++ but the kernels is unoptimised, which compiles several times as fast."""
     settings = directory / "only_libllama.cmake"
-    settings.write_text("set(LLAMA_BUILD_COMMON OFF)\n")  # The package overrides this on the command line.
+    settings.write_text(CMAKE_SETTINGS)
     defines = {"CMAKE_PROJECT_llama.cpp_INCLUDE": settings, "LLAVA_BUILD": "OFF", "CMAKE_CXX_FLAGS_RELEASE": "-DNDEBUG"}
     environment = os.environ | {"SKBUILD_CMAKE_ARGS": ";".join(f"-D{name}={value}" for name, value in defines.items())}
     # A cached wheel would later be taken for a complete build.

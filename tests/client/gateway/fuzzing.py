@@ -103,7 +103,7 @@ def fuzz(gateway: ServedGateway, path: str, method: str, mode: GenerationMode, c
             stream = sum(statuses.values()) % 2 == 0
             limits = {"max_tokens": FEW_TOKENS, "max_completion_tokens": None, "max_output_tokens": FEW_TOKENS}
             case.body |= {"model": model or gateway.model, "stream": stream, **limits}
-            if isinstance(case.body.get("n"), int):
+            if isinstance(case.body.get("n"), int | float):  # JSON Schema counts 42.0 as an integer.
                 case.body["n"] = min(case.body["n"], FEW_TOKENS)
             if path.startswith("/api/") and isinstance(options := case.body.get("options"), dict):
                 options["num_predict"] = FEW_TOKENS

@@ -65,7 +65,7 @@ class EncoderServer:
         weights = Weights.of(find_files(str(path))[0])
         shape = self._shape = EmbeddingShape.of(weights, name)
         self._require_memory(sum(file.size for file in weights.files) + self._context_bytes(CONTEXT_ROWS), "to load")
-        self._model = self._load(path, may_repack=library.may_repack)
+        self._model = self._load(path)
         self._inputs = input_builder(library, self._model, weights.header, has_pairs=shape.is_reranker)
         self._token_types = TokenTypes.of(weights, name) if self._inputs.template.second_type else None
         self._threads = fixed_threads() or default_threads()
@@ -124,9 +124,9 @@ class EncoderServer:
         width = 1 if self._shape.is_reranker else self._shape.width
         return np.frombuffer(memory_at(self._calls.llama_get_embeddings_seq(self._context, sequence), 4 * width), np.float32)
 
-    def _load(self, path: Path, *, may_repack: bool) -> int:
+    def _load(self, path: Path) -> int:
         params, no_gpus = self._calls.llama_model_default_params(), (P * 1)()
-        params.devices, params.n_gpu_layers, params.use_extra_bufts = C.addressof(no_gpus), 0, may_repack
+        params.devices, params.n_gpu_layers = C.addressof(no_gpus), 0
         with collect_errors() as errors:
             model: int | None = self._calls.llama_model_load_from_file(bytes(path), params)
         if not model:

@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from dsd_core.backends.llama_cpp.native.backend_libraries import load_backends, loader_message
+from dsd_core.backends.llama_cpp.native.cpu_kernels import disable_amx
 from dsd_core.backends.llama_cpp.native.gpu_build import LIBRARY_NAME, SETUP, leased_library, read_record
 from dsd_core.backends.llama_cpp.native.layouts import CONTEXT_DEFAULTS, MODEL_DEFAULTS, RELEASES, Batch, Release
 from dsd_core.errors import UnsupportedModel, UsageError
@@ -113,14 +114,6 @@ class Library:
         wheel = next(package.parent.glob(f"{glob.escape(package.name)}-*.dist-info"), None)
         return f"llama.cpp {self.release.llama}" + (f" ({wheel.stem})" if wheel else "")
 
-    @property
-    def may_repack(self) -> bool:
-        """Whether the CPU backend may repack weights for its fastest kernels, which is not so if those are for Intel's AMX.
-
-        GCC 12 miscompiles their tile configuration, and the first pass then crashes (llama.cpp #20824 and #26954).
-        """
-        return b"AMX_INT8 = 1" not in self.calls.llama_print_system_info()
-
     def release_threads(self) -> None:
         """End OpenMP's idle threads, which spin after a pass. The next pass starts new ones. Other builds keep none."""
         if hasattr(self.calls, "omp_pause_resource_all"):
@@ -168,6 +161,7 @@ def open_library(path: Path, on_log: Any = None) -> Library:
     except (OSError, AttributeError) as error:
         raise _unloadable(path, loader_message(error)) from None
     calls.llama_backend_init()
+    disable_amx(calls)
     calls.find_openmp()
     return Library(path, release, calls)
 

@@ -307,7 +307,7 @@ class _Span:
         for name, value in NO_MMAP.items():
             setattr(params, name, value)  # harmless if this release's struct lacks the field
         params.load_mtp = self._has_mtp
-        params.use_extra_bufts = self._library.may_repack and not self._deterministic
+        params.use_extra_bufts = not self._deterministic
         with collect_errors() as errors:
             model = load_model(self._calls, path, params)
         if model is None:

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from dsd_core.backends.llama_cpp.native import library
+from dsd_core.backends.llama_cpp.native.cpu_kernels import disable_amx
 from dsd_core.backends.llama_cpp.native.layouts import RELEASES
 from dsd_core.backends.llama_cpp.planning.devices import (
     ACCELERATOR,
@@ -180,7 +181,17 @@ def test_neither_torch_nor_transformers_is_imported() -> None:
     assert subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout == "set()\n"
 
 
-@pytest.mark.parametrize(("features", "may_repack"), [(b"AVX512_VNNI = 1 | AMX_INT8 = 1", False), (b"AVX2 = 1", True)])
-def test_weights_are_not_repacked_for_amx(features: bytes, may_repack: bool) -> None:
-    calls = SimpleNamespace(llama_print_system_info=lambda: b"CPU : " + features + b" | REPACK = 1 | ")
-    assert library.Library(Path("libllama.so"), RELEASES[-1], calls).may_repack is may_repack
+@pytest.mark.parametrize("offered", [[b"AMX", b"CPU_REPACK"], [b"CPU_REPACK"]])
+def test_only_the_buffer_type_of_amx_is_removed(offered: list[bytes]) -> None:
+    names = dict(enumerate(offered, 1))
+    array = (ctypes.c_void_p * (len(names) + 1))(*names)
+    list_types = ctypes.CFUNCTYPE(ctypes.c_void_p, ctypes.c_void_p)(lambda device: ctypes.addressof(array))
+    calls = SimpleNamespace(
+        llama_print_system_info=lambda: b"CPU : AVX512_VNNI = 1 | AMX_INT8 = 1 | REPACK = 1 | ",
+        declare=lambda signatures: None,
+        ggml_backend_reg_by_name=lambda name: 1,
+        ggml_backend_reg_get_proc_address=lambda backend, name: ctypes.cast(list_types, ctypes.c_void_p).value,
+        ggml_backend_buft_name=names.get,
+    )
+    disable_amx(calls)
+    assert [names.get(buffer_type) for buffer_type in array[:2]] == [b"CPU_REPACK", None]

@@ -7,13 +7,13 @@ from functools import partial
 from dsd_core.address import Address
 from dsd_core.home_files import Phase, State
 from dsd_core.network.links.interfaces import local_hosts
+from dsd_core.reporting.swarm_news import SwarmNews
 from dsd_core.sizes import format_bytes
 from dsd_core.waiting import Reason
 from dsd_launcher.advice import for_up
 from dsd_launcher.child import Message
 from dsd_launcher.output import Output
 from dsd_launcher.programs import GATEWAY, NODE
-from dsd_launcher.swarm_news import SwarmNews
 from dsd_launcher.transfer import Transfer, percent
 
 PERCENT_STEP = 20

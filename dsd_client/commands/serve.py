@@ -22,11 +22,11 @@ from dsd_client.gateway.server import require_key_beyond_loopback, require_origi
 from dsd_client.gateway.server import serve as serve_gateway
 from dsd_client.gateway.web.controls import Controls
 from dsd_client.gateway.web.pairing import serve_paired_devices
-from dsd_client.peers.swarm_wait import SwarmWait
 from dsd_core.cli.events import Events
 from dsd_core.cli.interpreter import prepare_to_serve
 from dsd_core.network.http_server import listening
 from dsd_core.network.links.local_host import require_local
+from dsd_core.reporting.swarm_wait import SwarmWait
 from dsd_core.tasks import in_background
 from dsd_core.waiting import retry
 from dsd_core.wake_lock import stay_awake_while

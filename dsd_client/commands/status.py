@@ -9,7 +9,6 @@ from typing import Any
 
 from rich.console import Console
 
-from dsd_client.peers.missing_machines import gone_from
 from dsd_client.peers.model_choice import find_target
 from dsd_client.peers.peer_view import Survey, survey
 from dsd_client.peers.swarm import Swarm
@@ -23,6 +22,7 @@ from dsd_core.model.interface import Model
 from dsd_core.network.banned_peers import BannedPeers
 from dsd_core.network.joining.last_swarm import LastSwarm
 from dsd_core.network.transport import transport
+from dsd_core.reporting.missing_machines import gone_from
 
 MAX_TABLE_WIDTH = 80
 """Maximum width of the status table, in terminal columns."""

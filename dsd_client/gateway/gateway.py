@@ -23,8 +23,8 @@ from dsd_client.gateway.protocol.errors import Failure, failure, failure_of
 from dsd_client.gateway.protocol.events import ChunkEvent, Finished, ResponseWriter
 from dsd_client.gateway.protocol.inference import InferenceRequest
 from dsd_client.images.prompt import release_files
-from dsd_client.peers.swarm_wait import SwarmWait
 from dsd_core.errors import DsdError, ErrorText, PeerLost
+from dsd_core.reporting.swarm_wait import SwarmWait
 
 log = logging.getLogger(__name__)
 

@@ -14,7 +14,6 @@ from dsd_client.peers.contact import Contact, PeerName
 from dsd_client.peers.dialler import Dialler
 from dsd_client.peers.directory import Directory
 from dsd_client.peers.drafter_peer import DrafterPeer
-from dsd_client.peers.missing_machines import describe_silence
 from dsd_client.peers.peer_list import WHOLE, PeerList, list_drafters, list_stages
 from dsd_core.address import Address
 from dsd_core.errors import DsdError, ErrorText, NoPeers
@@ -23,6 +22,7 @@ from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord
 from dsd_core.network.seeds import NOT_ON_LAN, Seeds
 from dsd_core.pipelines.partition.sample import WHOLE_LIST
+from dsd_core.reporting.missing_machines import describe_silence
 from dsd_core.tasks import TaskSet, cancel_all, first_of
 
 log = logging.getLogger(__name__)

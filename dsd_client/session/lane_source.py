@@ -11,11 +11,9 @@ from dsd_client.capacity import KvCacheTooSmall
 from dsd_client.peers.contact import PeerName
 from dsd_client.peers.draft_head import usable_head
 from dsd_client.peers.drafter_peer import DrafterPeer
-from dsd_client.peers.missing_machines import describe_outage
 from dsd_client.peers.pipeline_choice import RouteConstraints
 from dsd_client.peers.stage import Stage, have_queues, names_of
 from dsd_client.peers.swarm import WAKE_WAIT_SECONDS, Swarm
-from dsd_client.peers.swarm_wait import wait_for
 from dsd_client.peers.transfer import slow_links
 from dsd_client.session.image_frames import NO_IMAGES, SessionImages
 from dsd_client.session.lane_link import LaneLink, PrefixCaching
@@ -30,6 +28,8 @@ from dsd_core.model.swapping import LONG_PREFIX_TOKENS
 from dsd_core.network.status import unreachable
 from dsd_core.pipelines.routes.load import ROUNDS
 from dsd_core.pipelines.routes.routing import is_worth_migrating
+from dsd_core.reporting.missing_machines import describe_outage
+from dsd_core.reporting.swarm_wait import wait_for
 from dsd_core.wire.hidden import DType
 
 log = logging.getLogger(__name__)

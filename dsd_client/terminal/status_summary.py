@@ -5,7 +5,6 @@ from collections.abc import Iterator, Sequence
 from rich.cells import cell_len, set_cell_size
 from rich.text import Text
 
-from dsd_client.peers.missing_machines import describe_leaving, describe_sole_relay, machine_name
 from dsd_client.peers.peer_view import PeerView, Survey
 from dsd_client.terminal.colors import strip_controls
 from dsd_client.terminal.status_table import describe_progress, describe_weak_points
@@ -13,6 +12,7 @@ from dsd_core.errors import DsdError
 from dsd_core.membership.record import PeerRecord, Role, State
 from dsd_core.membership.relays import lost_relays, sole_relay
 from dsd_core.membership.releases import release_of
+from dsd_core.reporting.missing_machines import describe_leaving, describe_sole_relay, machine_name
 from dsd_core.sizes import format_bytes
 
 HEADER = ("machine", "release", "layers", "hardware", "state")

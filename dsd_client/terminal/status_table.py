@@ -5,11 +5,11 @@ from collections.abc import Iterator, Sequence
 from rich.console import Console
 from rich.text import Text
 
-from dsd_client.peers.missing_machines import describe_departure
 from dsd_client.peers.peer_view import UNREACHABLE, PeerView, Survey
 from dsd_client.terminal.colors import strip_controls
 from dsd_core.address import Address
 from dsd_core.membership.record import PeerRecord, Reachability, State
+from dsd_core.reporting.missing_machines import describe_departure
 
 MAX_LINKS = 3
 MAX_NAMED = 8

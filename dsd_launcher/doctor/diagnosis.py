@@ -5,7 +5,6 @@ from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from itertools import combinations
 
-from dsd_client.peers.missing_machines import describe_leaving, describe_sole_relay, machine_name, missed_machines
 from dsd_client.peers.swarm_listing import SwarmListing
 from dsd_core.errors import Code, DsdError, Refused
 from dsd_core.home_files import Phase
@@ -16,6 +15,7 @@ from dsd_core.network.links.scopes import Scope, scope_of
 from dsd_core.pipelines.partition.members import members_of
 from dsd_core.pipelines.partition.shortfall import missing_memory
 from dsd_core.pipelines.partition.weak_points import WeakPoints
+from dsd_core.reporting.missing_machines import describe_leaving, describe_sole_relay, machine_name, missed_machines
 from dsd_core.sizes import GIB, format_bytes
 from dsd_core.waiting import Reason, describe_problem
 from dsd_launcher.doctor.facts import Facts, Member

@@ -7,11 +7,11 @@ from contextlib import suppress
 from ipaddress import ip_address
 from pathlib import Path
 
-from dsd_client.peers.missing_machines import machine_name
 from dsd_core.errors import without_codes
 from dsd_core.home_files import Setup
 from dsd_core.membership.releases import release_of
 from dsd_core.network.links.scopes import Scope, scope_of
+from dsd_core.reporting.missing_machines import machine_name
 from dsd_core.sizes import format_bytes
 from dsd_launcher.doctor.facts import Facts, Member
 from dsd_launcher.output import printable

@@ -5,14 +5,14 @@ from dataclasses import replace
 
 import pytest
 
-from dsd_client.peers.missing_machines import describe_outage, describe_silence, missed_machines
-from dsd_client.peers.swarm_wait import what_is_missing
 from dsd_core.address import Address
 from dsd_core.errors import cause_of
 from dsd_core.membership.departures import Departure
 from dsd_core.membership.record import NO_HOLDING, MachineInfo, Reachability, Role, State
 from dsd_core.membership.relays import sole_relay
 from dsd_core.network.identity import Identity
+from dsd_core.reporting.missing_machines import describe_outage, describe_silence, missed_machines
+from dsd_core.reporting.swarm_wait import what_is_missing
 from tests.core.membership.conftest import HOLDING, record_of
 
 EVENING = time.mktime((2026, 3, 1, 21, 7, 30, 0, 0, -1))

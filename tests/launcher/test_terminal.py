@@ -10,13 +10,13 @@ from dsd_core import install_command
 from dsd_core.backends.torch_support import TorchMissing
 from dsd_core.errors import ErrorText
 from dsd_core.home_files import State
+from dsd_core.reporting.swarm_news import SETTLED_SECONDS, SwarmNews
 from dsd_launcher import logs, progress
 from dsd_launcher.__main__ import cli
 from dsd_launcher.advice import ABSENT_FLAGS, UP_FLAGS, for_up, for_use
 from dsd_launcher.child import Exit, Program, run_child
 from dsd_launcher.output import Output
 from dsd_launcher.progress import Progress
-from dsd_launcher.swarm_news import SETTLED_SECONDS, SwarmNews
 from dsd_launcher.transfer import Transfer
 
 LEFT = "laptop (layers 4:8) stopped answering at 21:07"

@@ -9,12 +9,12 @@ from dsd_client.client import Client
 from dsd_client.gateway.models.model_picker import ModelPicker
 from dsd_client.peers.swarm import Swarm
 from dsd_client.peers.swarm_listing import SwarmListing
-from dsd_client.peers.swarm_wait import SwarmWait, what_is_missing
 from dsd_core.errors import DsdError, Refused
 from dsd_core.network.joining.last_swarm import LastSwarm
 from dsd_core.network.seeds import Seeds
 from dsd_core.network.transport import transport
 from dsd_core.pipelines.model_mismatch import MAX_NAME_CHARACTERS
+from dsd_core.reporting.swarm_wait import SwarmWait, what_is_missing
 from dsd_core.tasks import in_background
 from dsd_core.waiting import Reason, backoff, reason_to_wait
 

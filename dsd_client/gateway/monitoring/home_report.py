@@ -7,7 +7,12 @@ from typing import Any
 
 from dsd_client.gateway.gateway import Gateway
 from dsd_client.gateway.monitoring.drafts import drafts_of
-from dsd_client.peers.missing_machines import (
+from dsd_core.cli.events import Events
+from dsd_core.errors import DsdError
+from dsd_core.membership.record import PeerRecord, State
+from dsd_core.pipelines.memory.memory_plan import REQUEST_SHARE
+from dsd_core.pipelines.partition.leaving import can_do_without
+from dsd_core.reporting.missing_machines import (
     describe_departure,
     describe_machine,
     describe_outage,
@@ -15,11 +20,6 @@ from dsd_client.peers.missing_machines import (
     machine_name,
     missed_machines,
 )
-from dsd_core.cli.events import Events
-from dsd_core.errors import DsdError
-from dsd_core.membership.record import PeerRecord, State
-from dsd_core.pipelines.memory.memory_plan import REQUEST_SHARE
-from dsd_core.pipelines.partition.leaving import can_do_without
 
 POLL_SECONDS = 1.0
 

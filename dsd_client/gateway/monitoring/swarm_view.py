@@ -11,15 +11,15 @@ from dsd_client.client import Client
 from dsd_client.gateway.gateway import Gateway
 from dsd_client.gateway.models.served_model import advertised_name
 from dsd_client.gateway.monitoring.drafts import Drafts, drafts_of
-from dsd_client.peers.missing_machines import describe_departure, describe_outage, gone_from
 from dsd_client.peers.peer_list import MAX_PROBED_PEERS
 from dsd_client.peers.peer_view import REFUSED, PeerView, Survey, coverage, listing
-from dsd_client.peers.swarm_wait import SwarmWait, wait_for
 from dsd_core.errors import NotCovered, cause_of
 from dsd_core.membership.departures import Departure
 from dsd_core.membership.record import is_same_model
 from dsd_core.pipelines.needs import held_models
 from dsd_core.pipelines.partition.shortfall import missing_memory
+from dsd_core.reporting.missing_machines import describe_departure, describe_outage, gone_from
+from dsd_core.reporting.swarm_wait import SwarmWait, wait_for
 from dsd_core.tasks import first_of
 from dsd_core.waiting import Reason, describe_problem
 

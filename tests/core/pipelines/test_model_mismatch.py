@@ -5,11 +5,11 @@ from dataclasses import replace
 import pytest
 
 from dsd_client.peers.other_models import MAX_LISTED, refusals_of_other_models
-from dsd_client.peers.swarm_wait import what_is_missing
 from dsd_core.membership.record import State
 from dsd_core.model.shape import ModelShape
 from dsd_core.network.identity import Identity
 from dsd_core.pipelines.model_mismatch import find_mismatch
+from dsd_core.reporting.swarm_wait import what_is_missing
 from dsd_core.waiting import Reason
 from tests.core.membership.conftest import HOLDING, record_of
 

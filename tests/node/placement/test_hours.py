@@ -6,8 +6,8 @@ import random
 import pytest
 
 from dsd_client import Client
-from dsd_client.peers.missing_machines import describe_departure
 from dsd_core.errors import UsageError
+from dsd_core.reporting.missing_machines import describe_departure
 from dsd_node.commands.start import serve
 from dsd_node.limits import hours
 from dsd_node.limits.hours import Hours

@@ -3,11 +3,11 @@
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from dsd_client.peers.missing_machines import describe_outage
 from dsd_core.membership.departures import Departure
 from dsd_core.membership.record import PeerRecord, State, is_same_model
 from dsd_core.pipelines.model_mismatch import MAX_NAME_CHARACTERS, has_same_dimensions
 from dsd_core.pipelines.needs import SwarmModel, served_models
+from dsd_core.reporting.missing_machines import describe_outage
 from dsd_core.waiting import Reason
 
 MAX_NAMED_GAPS = 4

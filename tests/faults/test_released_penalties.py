@@ -1,13 +1,15 @@
-"""A penalty's window in a swarm with the latest release, whose stages would ignore it."""
+"""A penalty's window in a swarm with 0.5.0, whose stages would ignore it."""
 
 import httpx
 import pytest
 
 from dsd_client import Client
 from tests.client.gateway.conftest import served
-from tests.releases import QUESTION, RELEASES, ROOT, node
+from tests.releases import QUESTION, ROOT, node
 
 pytestmark = pytest.mark.faults("releases")
+
+BEFORE_WINDOWS = "60bcc9ec"
 
 
 async def responses(first, last, directory):
@@ -25,7 +27,7 @@ async def responses(first, last, directory):
             ]
 
 
-@pytest.mark.parametrize("released", RELEASES[-1:], indirect=True)
+@pytest.mark.parametrize("released", [BEFORE_WINDOWS], indirect=True)
 async def test_only_the_last_stage_needs_to_know_a_window(released, tmp_path, caplog):
     windowed, whole, _ = (each.json()["response"] for each in await responses(released, ROOT, tmp_path / "new"))
     assert windowed != whole
@@ -37,7 +39,7 @@ async def test_only_the_last_stage_needs_to_know_a_window(released, tmp_path, ca
     assert "a penalty covers the whole context" in caplog.text
 
 
-@pytest.mark.parametrize("released", RELEASES[-1:], indirect=True)
+@pytest.mark.parametrize("released", [BEFORE_WINDOWS], indirect=True)
 @pytest.mark.parametrize(("layers", "is_usable"), [("4:8", False), ("0:8", True)])
 async def test_the_default_window_needs_a_whole_pipeline_that_has_it(released, tmp_path, caplog, layers, is_usable):
     with (

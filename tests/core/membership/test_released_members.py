@@ -1,4 +1,4 @@
-"""Calm nodes in one swarm with a node of the last release, which gossips every second and renews its record every 30."""
+"""Calm nodes in one swarm with a node of 0.5.0, which gossips every second and renews its record every 30."""
 
 import asyncio
 from contextlib import AsyncExitStack

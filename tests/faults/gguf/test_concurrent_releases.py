@@ -1,4 +1,4 @@
-"""Concurrent sessions on node processes of today and of the latest release: each gets the tokens of plain decoding."""
+"""Concurrent sessions on node processes of today and of the latest releases: each gets the tokens of plain decoding."""
 
 import asyncio
 
@@ -10,11 +10,12 @@ from tests.releases import QUESTION, RELEASES, ROOT, answer, node
 
 TARGET, DRAFTER = "dsd-embedded:Q8_0", "dsd-embedded-drafter:Q8_0"
 MODEL = ("--model", TARGET)
+BEFORE_GROUPS = "60bcc9ec"
 
 
-@pytest.mark.parametrize("released", RELEASES[-1:], indirect=True)
+@pytest.mark.parametrize("released", [BEFORE_GROUPS, RELEASES[-1]], indirect=True)
 @pytest.mark.parametrize("old_stage", [None, 0, 1])
-async def test_sessions_form_groups_unless_a_stage_is_released(released, tmp_path, old_stage):
+async def test_sessions_form_groups_unless_a_stage_is_too_old(released, tmp_path, old_stage):
     first, last = (released if stage == old_stage else ROOT for stage in range(2))
     with (
         node(first, tmp_path / "0", *MODEL, "--deterministic", "--layers", "0:4") as seed,
@@ -38,4 +39,4 @@ async def test_sessions_form_groups_unless_a_stage_is_released(released, tmp_pat
                 assert [each.token_ids for each in together] == plain
                 groups |= {each.stats.policy["groups"] for each in together}
     assert old_client.result()["token_ids"] == list(plain[0])
-    assert any(groups) is (old_stage is None)
+    assert any(groups) is (old_stage is None or not released.name.startswith(BEFORE_GROUPS))

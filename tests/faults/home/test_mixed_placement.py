@@ -20,10 +20,14 @@ __all__ = ["released"]
 
 SIZE = ModelSize((1,) * 12)
 WITHOUT_TRAFFIC = "0d49802", "5111c3e3"
+WITHOUT_VALUED_CONTEXT = *WITHOUT_TRAFFIC, "60bcc9ec"
 DECIDER = """
 import dataclasses, pickle, sys
 try:
-    from benchmarks.placement.simulation import ModelSize, planner_of
+    try:
+        from benchmarks.placement.simulation import ModelSize, planner_of
+    except ImportError:
+        from tests.core.pipelines.rounds import ModelSize, planner_of
     from dsd_core.pipelines.partition.members import SpanHolder as Member, Speed
     from dsd_core.pipelines.partition.rebalancing import Rebalancer
     resources = lambda *given: [planner_of(*given)]
@@ -51,8 +55,8 @@ while sys.stdin.buffer.peek(1):
 
 
 class ReleasedRebalancer:
-    def __init__(self, process, computer):
-        self._process, self._computer = process, computer
+    def __init__(self, process, computer, *, trusts_new_speeds):
+        self._process, self._computer, self._trusts_new_speeds = process, computer, trusts_new_speeds
 
     def first_span(self, members, elders, on_gpu):
         return self._call("first_span", members, elders)
@@ -62,8 +66,8 @@ class ReleasedRebalancer:
 
     def _call(self, method, members, argument):
         records = [{name: getattr(each, name) for name in each.__slots__} for each in members]
-        for record in records:  # A release takes the speed of a new node that serves as measured, even without requests.
-            is_new, speed = record["profile"].valued_context, astuple(record["speed"])
+        for record in records:  # Up to 0.5.0, the speed of a new node that serves counts as measured, even without requests.
+            is_new, speed = self._trusts_new_speeds and record["profile"].valued_context, astuple(record["speed"])
             is_provisional = record["is_provisional"] and not (is_new and record["is_serving"])
             record.update(speed=speed, profile=pickle.dumps(record["profile"]), is_provisional=is_provisional)
         pickle.dump((self._computer.name, self._computer.memory, method, records, argument), self._process.stdin)
@@ -74,11 +78,13 @@ class ReleasedRebalancer:
 @pytest.fixture
 def join(released):
     """A function that adds a computer to a home, with the release's code if `is_old`."""
+    is_early = released.name.startswith(WITHOUT_VALUED_CONTEXT)
 
     def join(home, computer, is_old):
         node = home.join(replace(computer, reports_traffic=not (is_old and released.name.startswith(WITHOUT_TRAFFIC))))
         if is_old:
-            node.rebalancer = ReleasedRebalancer(process, computer)
+            node.rebalancer = ReleasedRebalancer(process, computer, trusts_new_speeds=is_early)
+        if is_old and is_early:
             node.record = replace(node.record, profile=replace(node.record.profile, valued_context=0))
 
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
@@ -86,7 +92,7 @@ def join(released):
         yield join
 
 
-@pytest.mark.parametrize("released", RELEASES[-3:], indirect=True)
+@pytest.mark.parametrize("released", RELEASES[3:], indirect=True)
 @pytest.mark.parametrize(("count", "seed"), [(6, 0), (10, 1), (12, 2)])
 def test_old_and_new_nodes_do_not_fight_over_layers(join, count, seed):
     draw, home = random.Random(seed), Home(SIZE, seed)
@@ -101,7 +107,7 @@ def test_old_and_new_nodes_do_not_fight_over_layers(join, count, seed):
     assert max(node.moves for node in home.nodes.values()) <= 4
 
 
-@pytest.mark.parametrize("released", RELEASES[-1:], indirect=True)
+@pytest.mark.parametrize("released", RELEASES[5:], indirect=True)
 def test_an_old_and_a_new_node_agree_on_a_first_split_whatever_their_speed_tests_say(join):
     for number, (old, lucky, apart) in enumerate(product("ab", "ab", (0, 30))):
         home = Home(SIZE)

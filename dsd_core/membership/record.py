@@ -192,6 +192,7 @@ class PeerRecord:
     ttl_seconds: int
     """The record's lifetime, measured from its arrival on the receiver's clock."""
     protocol_versions: tuple[int, ...]
+    """The oldest and the newest protocol that it speaks. Up to 0.6.0, those in between are listed too."""
     addresses: tuple[Address, ...]
     """The peer's addresses, in order of preference."""
     role: Role

@@ -7,7 +7,7 @@ PROTOCOL_VERSION = 8
 
 Version 2 added grammars, min-p, logit bias and more penalties, 3 compressed activations, 4 prompt log-probabilities, 5
 grammars that match tokens such as `<html>` as text, 6 images, 7 rotated activations with a format per hop, and 8 a window for
-penalties. Released peers refuse a record that lists more than eight versions, so a ninth must not lengthen that list.
+penalties.
 """
 
 PENALTY_WINDOW_PROTOCOL = 8

@@ -19,6 +19,11 @@ class Versions:
         who = "this side" if self.newest < theirs.oldest else peer
         raise Refused(f"{peer} speaks protocol {theirs}, this side {self}", f"update DSD on {who}")
 
+    @property
+    def ends(self) -> tuple[int, int]:
+        """The range as a peer record lists it. Releases refuse more than eight numbers there, and use only the highest."""
+        return self.oldest, self.newest
+
     def __str__(self) -> str:
         return str(self.newest) if self.oldest == self.newest else f"{self.oldest} to {self.newest}"
 

@@ -347,7 +347,7 @@ class Gossiper:
             swarm=self._config.swarm,
             sequence=self._sequence,
             ttl_seconds=ttl_seconds,
-            protocol_versions=tuple(range(VERSIONS.oldest, VERSIONS.newest + 1)),
+            protocol_versions=VERSIONS.ends,
             addresses=endpoints.addresses,
             role=own.role,
             state=own.state,

@@ -15,7 +15,9 @@ from dsd_core.wire import VERSIONS
 from dsd_core.wire.gossip import response_from_wire, response_to_wire
 from dsd_core.wire.records import MAX_ADDRESSES, MAX_RELAYS
 from dsd_core.wire.v1 import peer_pb2
+from tests.conftest import eventually
 from tests.core.membership.conftest import HOLDING, signed_by
+from tests.core.membership.nodes import GossipNode
 from tests.releases import environment
 from tests.stored_formats.test_version_1 import OVERRIDES_LIST
 
@@ -66,7 +68,7 @@ def addresses(count):
 def test_a_release_accepts_a_record_with_every_new_field(released):
     found = decoded_by(
         released,
-        protocol_versions=tuple(range(VERSIONS.oldest, VERSIONS.newest + 1)),
+        protocol_versions=VERSIONS.ends,
         addresses=addresses(MAX_ADDRESSES),
         holding=replace(HOLDING, activations="int8", fingerprint="cd" * 32, drafter="some/drafter"),
         reachability=Reachability.RELAYED,
@@ -74,6 +76,18 @@ def test_a_release_accepts_a_record_with_every_new_field(released):
         relay_round_trip=0.02,
     )
     assert found == "2"
+
+
+async def test_a_release_accepts_the_records_of_nodes_with_a_ninth_and_later_protocols(released, monkeypatch):
+    records = []
+    for newest in (9, 10, 1000):
+        monkeypatch.setattr("dsd_node.membership.gossip.VERSIONS", replace(VERSIONS, newest=newest))
+        node = await GossipNode.start()
+        await eventually(lambda node=node: node.knows)
+        records += node.membership.gossiper.records
+        await node.kill()
+    forwarded = response_from_wire(peer_pb2.ExchangeResponse.FromString(output_of(released, FORWARD, records))).records
+    assert [max(each.signed.record.protocol_versions) for each in forwarded] == [9, 10, 1000]
 
 
 def test_a_release_forwards_the_machine_and_placement_fields_intact(released):

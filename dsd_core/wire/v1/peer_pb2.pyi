@@ -240,7 +240,9 @@ class PeerRecord(google.protobuf.message.Message):
     credential: builtins.bytes
     """Shows under whose invitation the peer runs. See dsd_core/network/access/invitation.py."""
     @property
-    def protocol_versions(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
+    def protocol_versions(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+        """The oldest and the newest version that the peer speaks; up to 0.6.0 also those in between. At most eight numbers."""
+
     @property
     def addresses(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
         """HOST:PORT, in order of preference."""

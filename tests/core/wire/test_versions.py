@@ -6,14 +6,16 @@ from hypothesis import strategies as st
 
 from dsd_client import Client
 from dsd_client.peers import stage
-from dsd_core import wire
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.errors import Refused
+from dsd_core.network.identity import Identity
 from dsd_core.wire.codec import protocol_of
+from dsd_core.wire.records import signed_from_wire, signed_to_wire
 from dsd_core.wire.versions import Versions, versions_from_wire
 from dsd_node.rpc import stage as service
 from tests.conftest import LAYERS, InProcessSwarm, TinyModel
+from tests.core.membership.conftest import signed_by
 
 RELEASES = [Versions(1, 1), Versions(1, 2), Versions(3, 3)]
 """One before the other, one that still speaks the older, and one that has left both behind."""
@@ -69,5 +71,8 @@ def test_a_window_needs_protocol_8_only_while_a_penalty_is_on() -> None:
     assert list(map(protocol_of, rules)) == [1, 8]
 
 
-def test_a_record_lists_no_more_versions_than_released_peers_accept() -> None:
-    assert wire.VERSIONS.newest - wire.VERSIONS.oldest + 1 <= 8
+@given(VERSIONS)
+def test_a_record_names_any_range_of_versions(versions: Versions) -> None:
+    signed = signed_by(Identity.ephemeral(), protocol_versions=versions.ends)
+    listed = signed_from_wire(signed_to_wire(signed, 0.0)).record.protocol_versions
+    assert Versions(min(listed), max(listed)) == versions

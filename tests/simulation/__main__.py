@@ -18,10 +18,14 @@ from tests.simulation.loop import PROCESS
 @click.option("--seeds", type=click.IntRange(1), default=1, show_default=True, help="The number of seeds.")
 @click.option("--steps", default=1000, show_default=True, help="The steps of each seed.")
 @click.option("--only", "kinds", multiple=True, metavar="STEP", help="Take only this kind of step, besides repairs.")
+@click.option("--mix", metavar="NAME", help="Take only the kinds of step that test one promise.")
 @click.option("--log", "level", type=click.Choice(["info", "debug"]), help="Print the steps, and the logs of all machines.")
-def main(first: int, seeds: int, steps: int, kinds: tuple[str, ...], level: str | None) -> None:
-    from tests.simulation.random_run import WEIGHTS, run_seed
+def main(first: int, seeds: int, steps: int, kinds: tuple[str, ...], mix: str | None, level: str | None) -> None:
+    from tests.simulation.random_run import MIXES, WEIGHTS, run_seed
 
+    if mix and mix not in MIXES:
+        raise click.UsageError(f"--mix takes one of {', '.join(MIXES)}")
+    kinds += MIXES.get(mix, ())
     if not set(kinds) <= set(names := [step.__name__ for step in WEIGHTS]):
         raise click.UsageError(f"--only takes one of {', '.join(names)}")
     _configure_logs(level)

@@ -7,6 +7,8 @@ from dataclasses import replace
 from random import Random
 from typing import Any
 
+from dsd_client.client import Client
+from dsd_core.network.access.control import AccessControl
 from dsd_core.network.access.founder import founders_key
 from dsd_core.network.access.ledger import Ledger
 from dsd_core.network.joining.join_token import JoinToken
@@ -28,6 +30,8 @@ MEMORIES = (900 * MIB, 900 * MIB, 1100 * MIB, 1700 * MIB)
 HEADROOM = {"ANSWER_TOKENS": 16, "INITIAL_KV_TOKENS": 24, "GROWTH_TOKENS": 16}
 """The steps in which sessions reserve KV cache, scaled down like the cache."""
 NAMES = ("desk", "attic", "cellar", "garage")
+INTRUDER = "Intruder"
+"""The name and the prompt of the guest who gets revoked."""
 RECOVERY_SECONDS = 120.0
 """How long after a fault the swarm may lack a pipeline."""
 SURE_KV_SHARE = 0.5
@@ -35,9 +39,9 @@ SURE_KV_SHARE = 0.5
 
 
 class Household:
-    def __init__(self, world: World, random: Random) -> None:
+    def __init__(self, world: World, random: Random, *, is_private: bool = False) -> None:
         self.world, self.random = world, random
-        self.is_private = random.random() < 0.7
+        self.is_private = random.random() < 0.7 or is_private
         has_homes = random.random() < 0.25
         computers = [self._computer(has_homes) for _ in range(random.choice((2, 2, 2, 3, 3, 3, 4)))]
         self.machines = list(map(world.add, NAMES, computers))
@@ -51,6 +55,13 @@ class Household:
         """The founder's latest backup. The first is from before any invitation."""
         self.restores = 0
         self.revoked_at: dict[Machine, float] = {}
+        self.defiant: set[str] = set()
+        """The names of the invitations whose holders ignore all revocations."""
+        self.intruder: Client | None = None
+        """The client of a guest who has been revoked, and keeps asking."""
+        self.intruder_revoked_at = math.inf
+        self.requests = 0
+        """How many requests have begun."""
         self.faulty_at = self.switching_at = self.skipped_at = -math.inf
         """The last moments at which a machine was away, a switch was under way, and days passed."""
         self.moved_at = self.answered_at = -math.inf
@@ -75,6 +86,7 @@ class Household:
     async def start(self) -> None:
         for name, tokens in HEADROOM.items():
             self.world.patches.constant(name, tokens)
+        self._let_the_defiant_ignore_revocations()
         settings = {"sizing": SIZING, "prefix_cache_disk_bytes": self.random.choice((MIB // 8, 4 * MIB))}
         self.founder.start(self.model, private=self.is_private, **settings)
         await self.world.until(lambda: self.founder.served, what="the founder has not loaded")
@@ -83,6 +95,14 @@ class Household:
             machine.start(join=[await self.invite(machine.name, may_serve=True)], **settings)
         await self.world.until_served()
         self.moved_at, self.changes = time.monotonic(), 1
+
+    def _let_the_defiant_ignore_revocations(self) -> None:
+        learn = AccessControl.learn
+
+        def learn_unless_defiant(access: AccessControl, signed: bytes) -> bool:
+            return not (access._grant and access._grant.name in self.defiant) and learn(access, signed)
+
+        self.world.patches.function(AccessControl, "learn", learn_unless_defiant)
 
     def back_up(self) -> None:
         if self.is_private:

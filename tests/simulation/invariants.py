@@ -7,7 +7,7 @@ from contextlib import suppress
 from dsd_core.errors import DsdError
 from dsd_node.stage.session_table import SessionTable
 from dsd_node.switching.requests import read_report
-from tests.simulation.household import Household
+from tests.simulation.household import INTRUDER, Household
 from tests.simulation.loop import PROCESS
 from tests.simulation.machine import Machine
 
@@ -17,6 +17,7 @@ PROMPT_SECONDS = 7 * DAY + 2 * 3600
 CLEANUP_SECONDS = 30.0
 """The time that a node has to free or delete what is due."""
 REVOCATION_SECONDS = 60.0
+"""The time in which a revocation takes effect, as TRUST.md promises."""
 STANDSTILL_SECONDS = 300.0
 """The longest time in which requests wait although there is a pipeline, and nobody gets a token."""
 MAX_MOVES = 3
@@ -30,7 +31,10 @@ class Invariants:
         self._home, self._users, self._require = home, home.users, home.world.require
         self._layout = self._layout_at_change = home.layout
         self._observed_at = self._busy_at = time.monotonic()
+        self._requests = 0
         self._unready_at = dict.fromkeys(home.machines, time.monotonic())
+        self._isolated_at = dict.fromkeys(home.machines, 0.0)
+        """When each machine last could not hear from the founder."""
         self._listed_at = dict.fromkeys(home.machines, 0.0)
         self._tables: dict[Machine, tuple[object, SessionTable]] = {}
         """The latest span of each machine, with its sessions."""
@@ -57,7 +61,8 @@ class Invariants:
         self._kv_cache_is_accounted_for()
         for machine in self._home.machines:
             self._require(not machine.error or machine in self._home.revoked_at, f"the node of {machine} has exited")
-            self._only_trusted_nodes_see_prompts(machine, now)
+            self._only_trusted_nodes_see_prompts(machine)
+            self._revocations_take_effect(machine, now)
             if now - max(self._unready_at[machine], self._home.skipped_at) > CLEANUP_SECONDS:
                 self._kv_cache_is_freed(machine, now)
                 self._prompts_expire(machine, now)
@@ -82,14 +87,21 @@ class Invariants:
         if home.changes != self._layout_at_change[0]:
             self._layout_at_change = home.layout
         self._observe_switch(now)
+        if home.requests != self._requests:
+            self._busy_at, self._requests = now, home.requests
         self._unready_at |= {machine: now for machine in home.machines if not machine.served}
         for user in self._users:
             user.follow_switch()
             self._busy_at = now if user.tasks else self._busy_at
+            for request in user.requests:
+                request.is_hit |= any(each not in home.healthy or each.moves > moves for each, moves in request.route.items())
             if home.is_disturbed or user.trusted != home.machines:  # Placement knows nothing of a user's trust.
                 user.unserved_at = user.unserved_at if home.has_pipeline(home.model, user.trusted, 0) else now
                 for request in user.requests:
-                    request.outage_seconds += elapsed * (not home.has_pipeline(request.model, user.trusted, request.tokens))
+                    # Stages that no fault has hit must finish their answer, even if they are to load another model.
+                    is_excusable = request.is_hit or not request.received
+                    if is_excusable and not home.has_pipeline(request.model, user.trusted, request.tokens):
+                        request.outage_seconds += elapsed
 
     def _observe_switch(self, now: float) -> None:
         home, models = self._home, self._home.world.models.values()
@@ -109,16 +121,25 @@ class Invariants:
         for machine, before in zip(self._home.machines, self._layout_at_change[1:], strict=True):
             self._require(machine.moves - before <= MAX_MOVES, f"{machine} keeps moving although nothing changes")
 
-    def _only_trusted_nodes_see_prompts(self, machine: Machine, now: float) -> None:
-        home = self._home
+    def _only_trusted_nodes_see_prompts(self, machine: Machine) -> None:
         for user in self._users:
             is_allowed = machine in user.trusted or user.mark not in machine.prompted_at
             self._require(is_allowed, f"{machine} has seen a prompt of {user}, who does not trust it")
+
+    def _revocations_take_effect(self, machine: Machine, now: float) -> None:
+        home = self._home
+        if not (machine.is_reachable and home.founder.is_reachable):
+            self._isolated_at[machine] = now
+        informed_at = max(self._isolated_at[machine], home.skipped_at)
         if machine in home.revoked_at:
-            if not (machine.is_reachable and home.founder.is_reachable):
-                home.revoked_at[machine] = now
-            since = max(home.revoked_at[machine], home.skipped_at)
-            self._require(now - since < REVOCATION_SECONDS, f"{machine} still serves a minute after its revocation")
+            due = max(home.revoked_at[machine], informed_at) + REVOCATION_SECONDS
+            self._require(now < due or machine.name in home.defiant, f"{machine} still runs a minute after its revocation")
+            prompted_at = max((machine.prompted_at.get(user.mark, 0.0) for user in self._users), default=0.0)
+            self._require(prompted_at < due, f"{machine} gets prompts a minute after its revocation")
+        else:
+            due = max(home.intruder_revoked_at, informed_at) + REVOCATION_SECONDS
+            prompted_at = machine.prompted_at.get(ord(INTRUDER[0]), 0.0)
+            self._require(prompted_at < due, f"{machine} serves a guest a minute after the guest's revocation")
 
     def _kv_cache_is_accounted_for(self) -> None:
         for machine, (span, table) in self._tables.items():

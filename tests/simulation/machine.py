@@ -1,6 +1,7 @@
 """A simulated machine: its hardware, its disk, and the real node that runs on it."""
 
 import asyncio
+import math
 import shutil
 import signal
 import time
@@ -49,6 +50,8 @@ class Computer:
     uplink_bytes_per_second: float = 20e6 / 8
     download_bytes_per_second: float = 1e9
     load_seconds: float = 2.0
+    disk_bytes_per_second: float = math.inf
+    """The speed at which cached prefixes are written and read."""
 
     def round_trip(self, other: "Computer") -> float:
         return self.link_seconds + other.link_seconds + 2 * abs(self.place - other.place)

@@ -23,6 +23,16 @@ PAUSES = (0.0, 0.01, 0.05, 0.2, 0.5, 1.5)
 STEPS_PER_MIX = 100
 """After this many steps, another half of the kinds is left out. With all at once, faults would hide the slower bugs."""
 CALM_SECONDS = 60.0
+MIXES = {
+    "switches": ("switch_in_answer",),
+    "preemption": ("crowd_out",),
+    "caching": ("next_turn",),
+    "revoked_nodes": ("revoke_stage",),
+    "revoked_guests": ("intrude",),
+}
+"""Kinds of step that test one promise within a few steps. Among all kinds, its case would be rare."""
+QUICK_SEEDS, QUICK_STEPS = range(2, 4), 6
+"""The runs in which a mix must notice that its promise is broken."""
 
 
 @dataclass
@@ -35,11 +45,14 @@ class Outcome:
 
 
 def run_seed(seed: int, steps: int, kinds: Collection[str] = ()) -> Outcome:
-    """Take `steps` steps, only of these `kinds` if any are given. A shorter run takes the first steps of a longer one."""
+    """Take `steps` steps, only of these `kinds` if any are given. A shorter run takes the first steps of a longer one.
+
+    With `kinds`, the swarm is private, since a public one can neither switch nor revoke.
+    """
     outcome = Outcome()
 
     async def scenario(world: World) -> None:
-        home = Household(world, Random(seed))
+        home = Household(world, Random(seed), is_private=bool(kinds))
         outcome.counts = home.counts
         invariants = Invariants(home)
         await home.start()

@@ -5,7 +5,7 @@ its last, by XOR. A wrong KV cache, model or layer range on any stage therefore 
 """
 
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -113,7 +113,7 @@ class FakeSpan:
         yield [self._forward(rows) for rows in batch]
 
     def open_archive(self) -> "FakeArchive":
-        return FakeArchive(self)
+        return FakeArchive(self, self._machine.computer.disk_bytes_per_second)
 
     def use_few_cores(self) -> None:
         """Do nothing, since it uses none."""
@@ -154,6 +154,7 @@ class FakeSpan:
         if first_token := paths[0] & 0xFF:
             machine.prompted_at[first_token] = cache.used_at
             machine.computed_rows += len(paths)
+            machine.world.rows_of(self.model).note(self.layers, paths)
         return paths
 
 
@@ -169,12 +170,12 @@ def _unpack(hidden: HiddenStates) -> list[int]:
 
 
 class FakeArchive:
-    """Implements `PrefixArchive` with real files, of eight bytes per token."""
+    """Implements `PrefixArchive` with real files, of eight bytes per token. They take as long as the KV cache would."""
 
     layout = "path hashes"
 
-    def __init__(self, span: FakeSpan) -> None:
-        self._span = span
+    def __init__(self, span: FakeSpan, disk_bytes_per_second: float) -> None:
+        self._span, self._disk_bytes_per_second = span, disk_bytes_per_second
 
     def describe(self, kv_cache: FakeKvCache, line: Sequence[int]) -> SavedPrefix:
         blocks = (Block("kv", start, stop, 8 * (stop - start)) for start, stop in block_ranges(len(line)))
@@ -184,17 +185,22 @@ class FakeArchive:
         blocks = {path: [kv_cache.paths.get(row) for row in line[block.start : block.stop]] for block, path in paths.items()}
         if kv_cache.closed or any(None in hashes for hashes in blocks.values()):
             return None
-        return lambda: write_blocks((path, np.array(hashes, np.int64)) for path, hashes in blocks.items())
+        files = [(path, np.array(hashes, np.int64)) for path, hashes in blocks.items()]
+        return self._after_transfer(sum(map(len, blocks.values())), lambda: write_blocks(files))
 
     def move_to_host(self, kv_cache: FakeKvCache) -> bool:
         kv_cache.is_on_host = True
         return True
 
     def read(self, saved: SavedPrefix, files: Sequence[BlockFile]):
-        def poll() -> FakeKvCache:
+        def restore() -> FakeKvCache:
             paths = np.concatenate(read_blocks(files)).view(np.int64).tolist()
             cache = self._span.reserve(saved.length)
             cache.hold_only(paths, is_prefix=True)
             return cache
 
-        return poll
+        return self._after_transfer(saved.length, restore)
+
+    def _after_transfer(self, tokens: int, finish: Callable[[], Any]) -> Callable[[], Any]:
+        done_at = time.monotonic() + self._span.kv_bytes(tokens) / self._disk_bytes_per_second
+        return lambda: finish() if time.monotonic() >= done_at else None

@@ -3,19 +3,24 @@
 import asyncio
 import time
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import replace
 
+from dsd_client.client import Client
+from dsd_core.errors import DsdError
 from dsd_core.network.access.control import saved_revocations
 from dsd_core.network.joining.last_swarm import LastSwarm
 from dsd_node import control
-from tests.simulation.household import MEMORIES, MODELS, Household
-from tests.simulation.invariants import CLEANUP_SECONDS, DAY
+from tests.simulation.household import INTRUDER, MEMORIES, MODELS, Household
+from tests.simulation.invariants import CLEANUP_SECONDS, DAY, REVOCATION_SECONDS
 from tests.simulation.machine import Machine
 from tests.simulation.users import User
 
 Step = Callable[[Household, User, Machine], Awaitable[object]]
 """It gets a random user and machine, and returns whom it has affected, or None if it does not apply."""
 WEIGHTS: dict[Step, float] = {}
+LONG_SECONDS = 3600.0
+"""How long a step waits for requests. An invariant notices one that stands still much sooner."""
 
 
 def step(weight: float) -> Callable[[Step], Step]:
@@ -83,6 +88,29 @@ async def converse(home, user, machine):
     return user
 
 
+@step(0.3)
+async def crowd_out(home, user, machine):
+    """Ask for the whole context once a conversation is idle, and wait for the answer."""
+    if any(each.tasks for each in home.users) or home.healthy != home.machines:
+        return None
+    await converse(home, user, machine)
+    await home.world.until(lambda: user.conversation is None or (user.tasks and not user.requests), LONG_SECONDS)
+    await asyncio.wait([user.tasks.start(user.ask(1.0, 2))])
+    if user.conversation:
+        user.conversation.put_nowait(False)
+    return user
+
+
+@step(0.5)
+async def next_turn(home, user, machine):
+    """Take two turns in a row."""
+    if user.tasks or home.healthy != home.machines:
+        return None
+    for _ in range(2):
+        await asyncio.wait([user.tasks.start(user.ask(0.1, 2, continues=True))])
+    return user
+
+
 # -- the owners --------------------------------------------------------------------------------------------------------
 
 
@@ -92,6 +120,18 @@ async def switch(home, user, machine):
         home.world.switch(model := MODELS[home.model is MODELS[0]])
         home.changes += 1
         return model.name
+
+
+@step(0.3)
+async def switch_in_answer(home, user, machine):
+    """Switch once a long answer has begun, and wait for its end."""
+    if not home.is_private or user.tasks or home.healthy != home.machines:
+        return None
+    answer = user.tasks.start(user.ask(0.05, 200))
+    await home.world.until(lambda: answer.done() or any(request.received for request in user.requests), LONG_SECONDS)
+    await switch(home, user, machine)
+    await asyncio.wait([answer])
+    return user
 
 
 def _reload(home: Household, machine: Machine, **settings) -> Machine | None:
@@ -146,13 +186,58 @@ async def shut_down(home, user, machine):
 
 @step(0.5)
 async def revoke(home, user, machine):
-    if home.restores > 1 and not _all_know_each_other(home):  # TRUST.md states this limit.
-        return None
-    if home.is_private and machine is not home.founder and machine in home.healthy:
+    if _can_revoke(home) and machine is not home.founder and machine in home.healthy:
         (await home.ledger()).revoke([machine.name])
         home.revoked_at[machine] = time.monotonic()
         home.note_fault()
         return machine
+
+
+@step(0.1)
+async def revoke_stage(home, user, machine):
+    """Revoke a node that has served the user, and that ignores its revocation. The user asks again after a minute."""
+    if not _can_revoke(home) or user.tasks or home.healthy != home.machines:
+        return None
+    began = time.monotonic()
+    await asyncio.wait([user.tasks.start(user.ask(0.05, 2))])
+    for stage in home.machines[1:]:
+        if stage.prompted_at.get(user.mark, 0.0) > began and await revoke(home, user, stage):
+            home.defiant.add(stage.name)
+            await asyncio.sleep(REVOCATION_SECONDS + 1)
+            await asyncio.wait([user.tasks.start(user.ask(0.05, 2))], timeout=10.0)
+            break
+    return user
+
+
+@step(0.1)
+async def intrude(home, user, machine):
+    """Send a request of a guest who has been revoked for at least a minute, and ignores that. It is served once before."""
+    if not _can_revoke(home) or home.healthy != home.machines:
+        return None
+    if home.intruder is None:
+        await _ask_as_intruder(home)
+        if home.intruder:
+            home.defiant.add(INTRUDER)
+            (await home.ledger()).revoke([INTRUDER])
+            home.intruder_revoked_at = time.monotonic()
+            await asyncio.sleep(REVOCATION_SECONDS + 1)
+    if home.intruder:
+        await _ask_as_intruder(home)
+    return INTRUDER
+
+
+async def _ask_as_intruder(home: Household) -> None:
+    home.requests += 1
+    with suppress(DsdError, TimeoutError):
+        async with asyncio.timeout(10.0):
+            if home.intruder is None:
+                join = await home.invite(INTRUDER, may_serve=False)
+                home.intruder = await Client([join], home.model.name, drafter="none", keep=False).__aenter__()
+            await home.intruder.generate(INTRUDER, max_new_tokens=2)
+
+
+def _can_revoke(home: Household) -> bool:
+    return home.is_private and (home.restores <= 1 or _all_know_each_other(home))  # TRUST.md states this limit.
 
 
 @step(0.3)
@@ -219,6 +304,8 @@ def _all_know_each_other(home: Household) -> bool:
 @step(25)
 async def repair(home, user, machine):
     """Start, thaw and reconnect a machine, or else resume it. A revoked one gets a new invitation."""
+    if machine.name in home.defiant and time.monotonic() - home.revoked_at[machine] > REVOCATION_SECONDS:
+        machine.kill()
     if machine.is_reachable and machine in home.paused:
         machine.resume()
         home.paused.remove(machine)
@@ -233,6 +320,7 @@ async def repair(home, user, machine):
         join = machine.config.join
         if home.revoked_at.pop(machine, None):
             join = [await home.invite(machine.name, may_serve=True)]
+            home.defiant.discard(machine.name)
         home.leaving = [each for each in home.leaving if each is not machine]
         machine.start(join=join)
     home.note_fault()
@@ -257,7 +345,7 @@ async def wait(home, user, machine):
 @step(0.2)
 async def pass_days(home, user, machine):
     """Skip days, once no request runs. To the nodes it is as if all machines had slept."""
-    await home.world.until(lambda: not any(each.requests for each in home.users), 3600.0, "requests still run")
+    await home.world.until(lambda: not any(each.requests for each in home.users), LONG_SECONDS, "requests still run")
     home.world.skip((days := home.random.choice((1, 4, 8))) * DAY)
     home.skipped_at = time.monotonic()
     home.note_fault()

@@ -1,15 +1,33 @@
-"""The random runs notice a planted bug of each kind."""
+"""The random runs notice planted bugs.
+
+Each bug replaces a name of the source, and each test expects its violation. So a test fails, instead of passing for nothing,
+once that name is gone or no longer matters. `test_random_runs.py` runs the same mixes without a bug.
+"""
+
+import asyncio
+from random import Random
 
 import pytest
 
 from dsd_client import Client
-from tests.simulation.random_run import run_seed
+from dsd_core.network.access.control import AccessControl
+from dsd_core.tasks import in_background
+from dsd_node.limits.session_scheduler import SessionScheduler
+from tests.simulation.household import MODELS, Household
+from tests.simulation.invariants import Invariants
+from tests.simulation.random_run import MIXES, QUICK_SEEDS, QUICK_STEPS, run_seed
 from tests.simulation.span import FakeKvCache, FakeSpan
+from tests.simulation.users import User
+from tests.simulation.world import Violation, simulate
 
 pytestmark = pytest.mark.faults("simulation")
 
 TWO_STAGES, THREE_MACHINES = 2, 0
 """Seeds with these households."""
+
+
+def first_violation(mix):
+    return next(filter(None, (run_seed(seed, QUICK_STEPS, MIXES[mix]).violation for seed in QUICK_SEEDS)), "")
 
 
 def test_a_wrong_cached_prefix_on_one_stage_is_noticed(monkeypatch):
@@ -28,3 +46,47 @@ def test_a_client_that_ignores_its_trust_list_is_noticed(monkeypatch):
     monkeypatch.setattr("tests.simulation.users.Client", lambda *given, trust=None, **options: Client(*given, **options))
     monkeypatch.setattr("tests.simulation.users.User.wants_to_ask", lambda user: not user.tasks)
     assert "who does not trust it" in run_seed(THREE_MACHINES, 40, ["queue_up"]).violation
+
+
+def test_a_client_that_never_uses_the_prefix_cache_is_noticed(monkeypatch):
+    monkeypatch.setattr("tests.simulation.users.Client", lambda *given, **options: Client(*given, **options | {"keep": False}))
+    assert "prefills cached rows again" in first_violation("caching")
+
+
+def test_a_switch_that_does_not_drain_is_noticed(monkeypatch):
+    monkeypatch.setattr("dsd_node.node.SWITCH_DRAIN_SECONDS", 0.0)
+    assert "broke off" in first_violation("switches")
+
+
+def test_an_earlier_fault_does_not_excuse_a_switch_that_does_not_drain(monkeypatch):
+    async def scenario(world):
+        home = Household(world, Random(TWO_STAGES), is_private=True)
+        invariants = Invariants(home)
+        await home.start()
+        home.users.append(user := User(home, "owner", home.machines, drafter="none"))
+        async with in_background(invariants.watch()):
+            answer = user.tasks.start(user.ask(0.05, 200))
+            await world.until(lambda: user.requests and user.requests[0].received)
+            home.note_fault()
+            world.switch(MODELS[1])
+            await asyncio.wait([answer])
+
+    monkeypatch.setattr("dsd_node.node.SWITCH_DRAIN_SECONDS", 0.0)
+    with pytest.raises(Violation, match="broke off"):
+        simulate(scenario, TWO_STAGES)
+
+
+def test_a_stage_that_never_preempts_is_noticed(monkeypatch):
+    monkeypatch.setattr(SessionScheduler, "idle_sessions", lambda scheduler, now: [])
+    assert "was not served" in first_violation("preemption")
+
+
+def test_a_swarm_that_goes_on_using_a_revoked_node_is_noticed(monkeypatch):
+    monkeypatch.setattr(AccessControl, "admits_node", lambda access, record: True)
+    monkeypatch.setattr(AccessControl, "require_caller", lambda access, caller, metadata, right: None)
+    assert "gets prompts a minute after its revocation" in first_violation("revoked_nodes")
+
+
+def test_a_node_that_serves_a_revoked_guest_is_noticed(monkeypatch):
+    monkeypatch.setattr(AccessControl, "require_caller", lambda access, caller, metadata, right: None)
+    assert "serves a guest a minute after" in first_violation("revoked_guests")

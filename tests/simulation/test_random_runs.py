@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.scale import count
+from tests.simulation.random_run import MIXES, QUICK_SEEDS, QUICK_STEPS
 
 SEEDS_PER_TEST, STEPS = count(2, 1), count(30, 1000)
 
@@ -23,6 +24,13 @@ def run(*arguments):
 def test_random_steps_break_no_invariant(first):
     lines = run("--seed", first, "--seeds", SEEDS_PER_TEST, "--steps", STEPS)
     assert lines[-1].startswith(f"0 violations in {SEEDS_PER_TEST * STEPS} steps")
+
+
+@pytest.mark.faults("simulation")
+@pytest.mark.parametrize("mix", MIXES)
+def test_a_focused_mix_breaks_no_invariant(mix):
+    lines = run("--mix", mix, "--seed", QUICK_SEEDS.start, "--seeds", len(QUICK_SEEDS), "--steps", QUICK_STEPS)
+    assert lines[-1].startswith(f"0 violations in {len(QUICK_SEEDS) * QUICK_STEPS} steps")
 
 
 @pytest.mark.faults("simulation")

@@ -14,11 +14,14 @@ from dsd_core.tasks import TaskSet
 from tests.simulation.household import Household
 from tests.simulation.machine import Machine
 from tests.simulation.model import FakeModel
+from tests.simulation.rows import TurnCost
 from tests.simulation.span import LETTERS
 
 log = logging.getLogger("users")
 
 MAX_REQUESTS = 3
+LAST_ROWS = 1
+"""The rows of an earlier turn that the next one may compute again."""
 BRIDGED_OUTAGE_SECONDS = 30.0
 """An answer that has begun must outlast this long without a pipeline: half of the client's timeout."""
 NEWS_SECONDS = 20.0
@@ -34,6 +37,10 @@ class Request:
     tokens: int = 0
     """The length of its prompt and its answer together."""
     received: int = 0
+    route: dict[Machine, int] = field(default_factory=dict)
+    """The machines that have served it, each with the number of its moves until then."""
+    is_hit: bool = False
+    """Whether one of those has since been away, or has moved."""
     outage_seconds: float = 0.0
     """How long faults have left it without a pipeline."""
 
@@ -56,6 +63,8 @@ class User:
         self._clients: dict[FakeModel, Client] = {}
         self._opening = asyncio.Lock()
         self._history = [self.mark]
+        self._cached_in: tuple | None = None
+        """The `_calm_state` in which the next turn must find `_history` cached."""
         self._advertised: dict[tuple[FakeModel, tuple[int, ...]], int] = {}
 
     def __repr__(self) -> str:
@@ -74,14 +83,24 @@ class User:
 
     async def ask(self, share: float, new_tokens: int, *, continues: bool = False, reads: int | None = None) -> None:
         """Send a prompt of `share` of the context, or add that much to the last text. Leave after `reads` tokens."""
+        home = self._home
         with self._request() as request:
             client, context = await self._connect(request)
             new_tokens = min(new_tokens, context // 2)
             prompt = (self._history if continues else [self.mark]) + self._text(int(share * context))
             prompt = prompt[: context - new_tokens]
             chunks = client.stream(prompt, max_new_tokens=new_tokens, on_queue=self._on_queue)
+            cost = TurnCost(home.world.rows_of(request.model), prompt + request.model.answer(prompt, new_tokens))
+            calm, history = self._calm_state(), self._history
             text = await self._read(request, prompt, new_tokens, chunks, reads)
+            home.counts.update({"rows needed": cost.needed, "rows computed again": cost.again})
+            if continues and calm and calm == self._calm_state() == self._cached_in and len(prompt) > len(history) > 1:
+                home.counts["turns that had to be cached"] += 1
+                allowed = cost.cached - len(history) + LAST_ROWS  # The added text may repeat that of a forgotten conversation.
+                home.world.require(cost.cached_again <= allowed, f"a next turn of {self} prefills cached rows again")
             self._history = text if 2 * len(text) < context else [self.mark]
+            is_cached = calm and calm == self._calm_state() and reads is None
+            self._cached_in = (home.requests + 1, *calm[1:]) if is_cached else None
 
     async def converse(self, share: float) -> None:
         """Keep a session open that takes `share` of the context, and is idle between its turns."""
@@ -100,6 +119,14 @@ class User:
                         self.requests.append(request)
         finally:
             self.conversation = None
+
+    def _calm_state(self) -> tuple | None:
+        """Return a value that changes whenever a cached prefix may be lost, or None if a turn need not use one."""
+        home = self._home
+        is_alone = sum(len(user.tasks) for user in home.users) == 1 and len(home.world.pipelines()) == 1
+        if not is_alone or home.is_disturbed or not self._options.get("keep", True):
+            return None
+        return home.requests, home.layout, sum(len(machine.events) for machine in home.machines)
 
     def _text(self, length: int) -> list[int]:
         first, stride = self._home.random.randrange(len(LETTERS)), self._home.random.randrange(20, 200)
@@ -130,6 +157,7 @@ class User:
             async for chunk in chunks:
                 answer += [token.id for token in chunk.tokens]
                 request.received, self._home.answered_at = len(answer), time.monotonic()
+                request.route = {machine: machine.moves for machine in world.machines_at(chunk.route)} | request.route
                 world.require(answer == expected[: len(answer)], f"an answer to {self} is not the model's")
                 if reads is not None and len(answer) >= reads:
                     return prompt + answer
@@ -140,6 +168,7 @@ class User:
     @contextmanager
     def _request(self) -> Iterator[Request]:
         home = self._home
+        home.requests += 1
         self.requests.append(request := Request(home.model, home.layout, time.monotonic()))
         try:
             yield request

@@ -1,12 +1,12 @@
 """Real nodes and clients in one process, on a virtual clock.
 
-    @simulated
-    async def test_a_node_answers(world):
-        world.add("desk").start(SMALL)
-        await world.until_served()
-        async with world.client() as client:
-            result = await client.generate(list(b"abc"), max_new_tokens=8)
-        assert list(result.token_ids) == SMALL.answer(b"abc", 8)
+@simulated
+async def test_a_node_answers(world):
+    world.add("desk").start(SMALL)
+    await world.until_served()
+    async with world.client() as client:
+        result = await client.generate(list(b"abc"), max_new_tokens=8)
+    assert list(result.token_ids) == SMALL.answer(b"abc", 8)
 """
 
 import asyncio
@@ -36,6 +36,7 @@ from tests.simulation.machine import Computer, Machine
 from tests.simulation.model import FakeModel
 from tests.simulation.network import Network
 from tests.simulation.patches import Patches, virtualised
+from tests.simulation.rows import RowLedger
 
 POLL_SECONDS = 0.25
 GOSSIP_SECONDS = 3.0
@@ -62,6 +63,7 @@ class World:
         self.max_callbacks = math.inf
         self.patches: Patches
         self._homes = {0j: 0}
+        self._rows: dict[str, RowLedger] = {}
         self._processes: list[Process] = []
         self._observer: Secure | None = None
         self._scenario: asyncio.Task
@@ -92,6 +94,13 @@ class World:
         asyncio.get_running_loop().now += seconds
 
     # -- observations --------------------------------------------------------------------------------------------------
+
+    def machines_at(self, route: Iterable[str]) -> list[Machine]:
+        """Return the machines of a `Chunk.route`, without those that have changed their address since."""
+        return [machine for address in route if (machine := self.network.machines.get(address.rpartition(":")[0]))]
+
+    def rows_of(self, model: FakeModel) -> RowLedger:
+        return self._rows.setdefault(model.name, RowLedger(model.num_layers))
 
     async def join_token(self) -> str:
         await self.until(lambda: any("join" in event for event in self.founder.events), what="the founder does not listen")

@@ -72,13 +72,34 @@ async def peer_id_at(address: Address, timeout_seconds: float = 5.0, name: str =
 
 
 async def _certificate_at(address: Address, name: str) -> bytes:
-    _, writer = await asyncio.open_connection(address.host, address.port, ssl=_unverified(), server_hostname=name)
+    """Shake hands over a plain connection. uvloop's TLS transport logs a traceback if its handshake is cancelled."""
+    incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+    tls = _unverified().wrap_bio(incoming, outgoing, server_hostname=name)
+    reader, writer = await asyncio.open_connection(address.host, address.port)
     try:
-        certificate = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
-        assert isinstance(certificate, bytes), "a TLS server always shows one"
-        return certificate
+        while not _shake_hands(tls):
+            if writer.is_closing():
+                raise ConnectionResetError
+            writer.write(outgoing.read())
+            if not (received := await reader.read(1 << 16)):
+                raise EOFError
+            incoming.write(received)
+        if not writer.is_closing():
+            writer.write(outgoing.read())  # The server logs a handshake that it does not see the end of.
     finally:
         writer.transport.abort()
+    certificate = tls.getpeercert(binary_form=True)
+    assert isinstance(certificate, bytes), "a TLS server always shows one"
+    return certificate
+
+
+def _shake_hands(tls: ssl.SSLObject) -> bool:
+    """Advance a handshake, and return whether it is complete."""
+    try:
+        tls.do_handshake()
+    except ssl.SSLWantReadError:
+        return False
+    return True
 
 
 def _unverified() -> ssl.SSLContext:

@@ -2,6 +2,7 @@
 
 import asyncio
 import ssl
+import sys
 import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
@@ -169,3 +170,27 @@ async def test_a_stolen_leaf_without_its_key_is_refused(tmp_path: Path) -> None:
     server = await asyncio.start_server(lambda reader, writer: None, "127.0.0.1", 0, ssl=context)
     async with server:
         assert type(await failure_at(Address("127.0.0.1", server.sockets[0].getsockname()[1]))) is ProtocolError
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="uvloop does not run on Windows")
+def test_a_handshake_that_is_cancelled_at_any_step_logs_nothing_under_uvloop() -> None:
+    import uvloop
+
+    async def cancel_after_each_step() -> list[object]:
+        errors: list[object] = []
+        asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context))
+        server = grpc.aio.server()
+        port = server.add_secure_port("127.0.0.1:0", server_credentials(NODE))
+        await server.start()
+        for steps in range(12):
+            asking = asyncio.create_task(peer_id_at(Address("127.0.0.1", port)))
+            for _ in range(steps):
+                time.sleep(0.004)  # noqa: ASYNC251 - as on a busy loop, the reply is there by the next step
+                await asyncio.sleep(0)
+            asking.cancel()
+            await asyncio.gather(asking, return_exceptions=True)
+        await server.stop(None)
+        return errors
+
+    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+        assert runner.run(cancel_after_each_step()) == []

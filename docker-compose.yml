@@ -1,6 +1,8 @@
 # A swarm on one machine: the embedded model in three stages, a drafter, and OpenAI's API at 127.0.0.1:4180.
 #
-#   DSD_API_KEY=... docker compose up --build
+#   docker compose up --build
+#
+# The gateway logs its API key, which it creates at its first start unless DSD_API_KEY is set.
 #
 # Nodes trust the key of `seed` on first use and store it in their own volume. The seed also serves the first layers,
 # so that stage-1 can be restarted while requests are running.
@@ -10,8 +12,7 @@
 #   DSD_ANNOUNCE=server.example.org:4100 docker compose up --build relay
 
 x-node: &node
-  build: .
-  image: dsd
+  build: .  # without `image`: services that export one tag at the same time collide
   restart: unless-stopped
   init: true
   stop_grace_period: 40s  # on SIGTERM, a node drains its sessions before it exits
@@ -60,10 +61,23 @@ services:
 
   gateway:
     <<: *node
+    # Without a key, a gateway on all addresses refuses to start. Compose turns $$ into the shell's dollar sign.
+    entrypoint:
+      - sh
+      - -ec
+      - |
+        if [ -z "$$DSD_API_KEY" ]; then
+          file="$$HOME/.local/share/dsd/api-key"
+          [ -s "$$file" ] || (umask 077; python -c 'import secrets; print(secrets.token_urlsafe(24))' > "$$file")
+          DSD_API_KEY=$$(cat "$$file")
+          export DSD_API_KEY
+          echo "API key: $$DSD_API_KEY"
+        fi
+        exec "$$@"
+      - sh
     command: dsd-client serve --join seed:4100 --drafter swarm --host 0.0.0.0 --port 4180
     environment:
       <<: *environment
-      # Without a key the gateway exits with instructions. If it were required here, `down` and `logs` would need it too.
       DSD_API_KEY: ${DSD_API_KEY:-}
     ports: ["127.0.0.1:4180:4180"]
     volumes: [models:/home/dsd/.cache/huggingface, gateway:/home/dsd/.local/share/dsd]

@@ -93,10 +93,28 @@ def test_every_service_has_a_health_check_and_a_volume_for_its_key() -> None:
         assert ("models:/home/dsd/.cache/huggingface" in service["volumes"]) == (name != "relay")
 
 
+def test_no_two_services_build_the_same_tag() -> None:
+    assert [name for name, service in SERVICES.items() if "image" in service] == []
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="the image has a POSIX shell")
+def test_the_gateway_creates_logs_and_keeps_a_key_unless_it_is_given_one(tmp_path: Path) -> None:
+    def start(given: str) -> list[str]:
+        entrypoint = [word.replace("$$", "$") for word in SERVICES["gateway"]["entrypoint"]]
+        environment = {"HOME": str(tmp_path), "DSD_API_KEY": given, "PATH": f"{Path(sys.executable).parent}:{os.defpath}"}
+        return subprocess.check_output([*entrypoint, "printenv", "DSD_API_KEY"], env=environment, text=True).splitlines()
+
+    (volume := tmp_path / ".local/share/dsd").mkdir(parents=True)
+    assert (start(KEY), list(volume.iterdir())) == ([KEY], [])
+    logged, key = start("")
+    assert (logged, len(key), (volume / "api-key").stat().st_mode & 0o077) == (f"API key: {key}", 32, 0)
+    assert start("") == [logged, key]
+
+
 @pytest.mark.faults("commands")
 def test_every_variable_has_a_default_and_the_gateway_refuses_an_empty_key(commands: Commands) -> None:
     """Compose expands variables for every command, so a required one would break `down`, `logs` and `ps`."""
-    variables = re.findall(r"\$(\{\w+.*?\}|\w+)", (ROOT / "docker-compose.yml").read_text())
+    variables = re.findall(r"\$(\{\w+.*?\}|\w+)", (ROOT / "docker-compose.yml").read_text().replace("$$", ""))
     assert variables
     assert [variable for variable in variables if not re.fullmatch(r"\{\w+:-.*\}", variable)] == []
     program, *arguments = shlex.split(SERVICES["gateway"]["command"])

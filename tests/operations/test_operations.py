@@ -75,5 +75,10 @@ def test_systemd_accepts_each_unit(tmp_path: Path, name: str) -> None:
     assert (done.returncode, done.stderr) == (0, "")
 
 
+def test_cudas_kernel_cache_lies_in_a_directory_that_the_sandbox_lets_the_node_write() -> None:
+    [cache] = re.findall(r"^Environment=CUDA_CACHE_PATH=%C/(.*)$", UNIT, re.MULTILINE)
+    assert cache in re.findall(r"^CacheDirectory=(.*)$", UNIT, re.MULTILINE)[0].split()
+
+
 def test_stopping_the_service_spares_the_worker_during_the_drain() -> None:
     assert "KillMode=mixed" in UNIT.partition("[Service]")[2].partition("[Install]")[0].splitlines()

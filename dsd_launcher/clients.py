@@ -2,11 +2,13 @@
 
 import os
 from collections.abc import Sequence
+from pathlib import Path
 
 from dsd_client.__main__ import NOT_IN_REPORT
 from dsd_client.__main__ import cli as client_cli
 from dsd_core.errors import NoPeers
 from dsd_core.home_files import Phase, State
+from dsd_core.node_files import NodeState, join_token_of, running_nodes
 from dsd_launcher.home import Home
 from dsd_launcher.output import printable, show
 from dsd_launcher.programs import client_drafter
@@ -23,7 +25,9 @@ def with_report(arguments: Sequence[str]) -> list[str]:
 def run_client(home: Home, name: str, arguments: Sequence[str]) -> None:
     """Run the command `name` of `dsd-client` in this process. The user's `arguments` override the setup."""
     flags = {argument.partition("=")[0] for argument in arguments}
-    if flags.isdisjoint(("-h", "--help", "--join")):
+    if flags.isdisjoint(("-h", "--help", "--join")) and (node := _volunteers_node(home)):
+        os.environ["DSD_JOIN"] = join_token_of(*node)
+    elif flags.isdisjoint(("-h", "--help", "--join")):
         setup = home.require_setup()
         state = home.read_state() if home.is_running() else None
         if state and state.phase == Phase.WAITING and setup.model is None and state.model is None:
@@ -41,6 +45,12 @@ def run_client(home: Home, name: str, arguments: Sequence[str]) -> None:
         if state:
             os.environ["DSD_DRAFTER"] = client_drafter(setup, state.drafter)
     client_cli.main([name, *arguments], prog_name="dsd", standalone_mode=False, windows_expand_args=False)
+
+
+def _volunteers_node(home: Home) -> tuple[Path, NodeState] | None:
+    """Return a node that `dsd-node start` runs on a machine without `dsd up`, with its data directory."""
+    nodes = {} if home.setup_file.exists() else running_nodes(None if home.directory == Home().directory else home.directory)
+    return next(iter(nodes.items()), None)
 
 
 def show_status(home: Home, arguments: Sequence[str]) -> None:

@@ -128,7 +128,9 @@ def _joined(saved: Setup | None, join: Sequence[str]) -> Setup:
     seeds = Seeds.parse(join)
     if seeds.anchor is None and not any(peer for _, peer in seeds.peers):
         if saved is None:
-            raise UsageError("a host alone admits nobody", "write --join CODE@HOST with the code that the first machine shows")
+            private = "write --join CODE@HOST with the code that the first machine shows"
+            public = f"volunteer in a public swarm with `dsd-node start --join {seeds.peers[0][0]}`"
+            raise UsageError("a host alone admits nobody", private, public)
         code = None if saved.seeds.invitation else saved.seeds.code
         return replace(saved, join=tuple(dict.fromkeys([*([code.encode()] if code else saved.join), *map(_compact, join)])))
     setup = Setup(tuple(map(_compact, join)))

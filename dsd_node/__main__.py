@@ -39,7 +39,8 @@ def cli() -> None:
     Examples:
       dsd-node plan --model Qwen/Qwen3-8B                   what a model takes, and what fits here
       dsd-node start                                        the embedded model, as much of it as fits
-      dsd-node start --join TOKEN                           the swarm's model, the layers that it lacks
+      dsd-node start --join HOST --memory 8                 the swarm's model, the layers that it lacks
+      dsd-node status                                       whether this machine's node is needed, and its work
       dsd-node start --model Qwen/Qwen3-8B --layers 0:18    the first half of a model from the hub
       dsd-node start --role drafter                         a small model that drafts for clients without one
       dsd-node relay                                        no model; connects nodes behind home routers
@@ -177,6 +178,7 @@ cli.command_class = GroupedCommand
     help="MTP, EAGLE-3, DFlash or DSpark head in GGUF for the last stage. [default: auto, the model's own if it has one]",
 )
 @click.option("--metrics", metavar="HOST:PORT", help="Serve Prometheus metrics over plain HTTP. [default: off]")
+@click.option("--fresh", is_flag=True, help="Forget the options of earlier starts, such as --memory and --hours.")
 @click.option("--wait", is_flag=True, help="Retry while the network, the peers or the hub are not up, instead of exiting.")
 @click.option("--json", is_flag=True, help="Print one line of JSON when ready; with --wait, one for each state.")
 @with_log_options
@@ -184,15 +186,15 @@ def start(**given: Any) -> None:
     """Load a span of layers and serve it until Ctrl-C.
 
     When ready, the node prints a join token with the addresses and keys of itself and its known peers. Pass it to --join of
-    other nodes and of dsd-client. Peers are saved, so --join is needed only once.
+    other nodes and of dsd-client. Peers and options are saved, so a restart needs no flags.
     """
     from dsd_core.cli import command
-    from dsd_node.commands.node_options import node_config
+    from dsd_node.commands.saved_options import with_saved_options
 
-    node = node_config(given)
-    from dsd_node.commands.start import serve  # importing torch, transformers and grpc takes seconds
+    node, options = with_saved_options(given, start)
+    from dsd_node.commands.start import serve, serve_for_volunteer  # importing torch, transformers and grpc takes seconds
 
-    command.run(serve(node))
+    command.run(serve(node) if node.pause_dir else serve_for_volunteer(node, options))
 
 
 def _as_for_start(*flags: str, **changes: Any) -> Callable[[click.Command], click.Command]:
@@ -231,6 +233,16 @@ def relay(**given: Any) -> None:
     command.run(serve_relay(node_config(given)))
 
 
+@_as_for_start("--data-dir", help="The node's directory. [default: every running node in a default one]")
+@_as_for_start("--json", help="Print one JSON object.")
+@cli.command()
+def status(data_dir: Path | None, json: bool) -> None:
+    """Show what this machine's node serves, whether its swarm needs it, and what it has done. Exits with 0 if it runs."""
+    from dsd_node.commands.status import print_status
+
+    print_status(data_dir, start, as_json=json)
+
+
 @_as_for_start("--model", help=f"{MODEL_NAMES} [default: the embedded one]")
 @_as_for_start("--layers", help="Layers to check, from A up to but excluding B. [default: auto]")
 @_as_for_start(*SIZING)
@@ -246,19 +258,26 @@ def doctor(**given: Any) -> None:
     """Check whether `start` would work with the same options, and suggest fixes.
 
     Known peers are asked to dial this machine back. If they cannot, port mapping and relays are tried, and then undone.
-    Exits with 1 if a check fails. Where `dsd up` runs, this is `dsd doctor`.
+    Exits with 1 if a check fails. A running node is examined as it is. Where `dsd up` runs, this is `dsd doctor`.
     """
     from dsd_core.cli import command
+    from dsd_core.node_files import running_nodes
     from dsd_node.commands.node_options import node_config
     from dsd_node.commands.running_home import examine_running_home
+    from dsd_node.commands.saved_options import with_saved_options
 
-    node = node_config(given)
-    if (exit_code := examine_running_home(given, node.listen.port)) is not None:
+    if (exit_code := examine_running_home(given, node_config(given).listen.port)) is not None:
         click.get_current_context().exit(exit_code)
+    if not (given["listen"] or given["join"] or given["model"]) and (nodes := running_nodes(given["data_dir"])):
+        given["data_dir"] = next(iter(nodes))
+    node, _ = with_saved_options(given, start)
+    is_about_running = node.data_dir and not (given["model"] or given["layers"])
+    state = next(iter(running_nodes(node.data_dir).values()), None) if is_about_running else None
     from dsd_node.commands.doctor import doctor  # importing torch, transformers and grpc takes seconds
 
-    is_healthy = command.run(doctor(node))
-    _warn_of_toy(node.model)
+    is_healthy = command.run(doctor(node, state))
+    if state is None:
+        _warn_of_toy(node.model)
     if not is_healthy:
         click.get_current_context().exit(1)
 

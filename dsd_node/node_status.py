@@ -10,7 +10,9 @@ from typing import TypeVar
 from dsd_core import waiting
 from dsd_core.address import Address
 from dsd_core.cli.events import Events
+from dsd_core.membership.departures import Departure
 from dsd_core.membership.ids import PeerId
+from dsd_core.membership.record import PeerRecord
 from dsd_core.network.joining.join_token import JoinToken
 from dsd_core.waiting import Reason
 from dsd_node.node_config import NodeConfig
@@ -47,6 +49,15 @@ class NodeStatus:
         """Why the node is pausing or paused. Like a stop signal, a pause may begin in any phase."""
         self.pausing = asyncio.Event()
         """Set while there is a `pause`."""
+        self.waits_for = ""
+        """What the current step of the start lacks, under --wait."""
+        self.has_loaded = False
+        """Whether the node has loaded a span since the process started."""
+        self.records: Callable[[], list[PeerRecord]] = list
+        self.departed: Callable[[], list[Departure]] = list
+        """The swarm's live members, including this node, and those that have left. Only the event loop may call these."""
+        self.listening: tuple[Address, PeerId] | None = None
+        """The node's address and id, once it has joined its swarm."""
         self._hours = config.hours
         self._reported_at = -math.inf
         self._lacks_hub = False
@@ -62,7 +73,7 @@ class NodeStatus:
         try:
             return await (waiting.retry(attempt, self._on_failed_attempt) if self._waits else attempt())
         finally:
-            self._lacks_hub, self.progress = False, (0, 0)
+            self._lacks_hub, self.progress, self.waits_for = False, (0, 0), ""
 
     def _on_failed_attempt(self, reason: Reason, message: str) -> None:
         if self.abandoned_layers is not None or self.pause:  # A load that gets nothing reports no progress either.
@@ -70,10 +81,11 @@ class NodeStatus:
         self.report_waiting(reason, message)
 
     def report_listening(self, address: Address, peer: PeerId, token: JoinToken) -> None:
+        self.listening = address, peer
         self._events.emit("listening", address=str(address), peer_id=peer, join=token.encode())
 
     def report_waiting(self, reason: Reason, message: str) -> None:
-        self._lacks_hub = reason is Reason.HUB
+        self._lacks_hub, self.waits_for = reason is Reason.HUB, message
         self._events.waiting(reason, message)
 
     def report_progress(self, layers: range, loaded: int, total: int) -> None:
@@ -89,9 +101,11 @@ class NodeStatus:
 
     def report_loaded(self) -> None:
         """Warn of the toy model only now, so that a start that fails prints nothing but its error."""
+        self.has_loaded = True
         if self.fell_back_to_toy:
             self.fell_back_to_toy = False
-            log.warning("no --model was given and no peer names one, so this node serves the toy model; try --model smollm2")
+            advice = "try --model smollm2, or --join HOST to volunteer in a swarm"
+            log.warning("no --model was given and no peer names one, so this node serves the toy model; %s", advice)
 
     def report_unloaded(self) -> None:
         log.info("the layers are unloaded until the next request")

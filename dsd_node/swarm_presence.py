@@ -96,6 +96,7 @@ class SwarmPresence(Presence):
         self._metrics = metrics
         self._membership = membership = SwarmMembership(transport, seeds, config.data_dir, config.round_seconds)
         self._choice = LayerChoice(transport.peer_id, membership.gossiper, config.round_seconds)
+        status.records, status.departed = self.records, lambda: membership.gossiper.departed
         self._report = MachineReport(config, status, membership.gossiper, is_private=seeds.secret is not None, metrics=metrics)
         self._traffic = TrafficReport(config, transport, membership.gossiper, self._choice)
         self._choice.survey = self._traffic.wait_for_survey

@@ -14,13 +14,14 @@ from dsd_client.peers.peer_view import Survey, survey
 from dsd_client.peers.swarm import Swarm
 from dsd_client.peers.trust_list import trusted_nodes
 from dsd_client.terminal import status_summary, status_table
-from dsd_core.errors import DsdError
-from dsd_core.membership.record import PeerRecord, Role
+from dsd_core.errors import Code, DsdError, ErrorText, NotCovered
+from dsd_core.membership.record import NOT_DIALLABLE, PeerRecord, Role
 from dsd_core.membership.relays import sole_relay
 from dsd_core.membership.releases import release_of
 from dsd_core.model.interface import Model
 from dsd_core.network.banned_peers import BannedPeers
 from dsd_core.network.joining.last_swarm import LastSwarm
+from dsd_core.network.seeds import Seeds
 from dsd_core.network.transport import transport
 from dsd_core.reporting.missing_machines import gone_from
 
@@ -59,16 +60,28 @@ async def status(
     lost_relays = [each for each in found.departed if each.record.role is Role.RELAY]
     found = replace(found, departed=gone_from(source.shape, found.departed))
     records = [*swarm.roster.listed.alive, *swarm.roster.listed.relays]
+    is_public = not (insecure_loopback or seeds.anchor)
+    if is_public and isinstance(found.problem, NotCovered) and found.problem.code != Code.UNTRUSTED:
+        _advise_joining(found.problem, seeds, records)
     if as_json:
         print(json.dumps(_as_json(source, found, drafters, records)), flush=True)
     elif summary:
         found = replace(found, departed=[*found.departed, *lost_relays])  # A machine's last entry is the one shown.
         Console().print(*status_summary.render(source.name, found, records), sep="\n", soft_wrap=True)
     else:
-        lines = status_table.render(source.name, source.shape.num_layers, found, drafters, MAX_TABLE_WIDTH)
+        lines = status_table.render_shortfall(source.name, source.shape.num_layers, found, MAX_TABLE_WIDTH)
+        lines += status_table.render(source.name, source.shape.num_layers, found, drafters, MAX_TABLE_WIDTH)
         Console().print(*lines, sep="\n", soft_wrap=True)
     if found.problem is not None:
         raise found.problem
+
+
+def _advise_joining(problem: NotCovered, seeds: Seeds, records: Sequence[PeerRecord]) -> None:
+    """Give a public swarm's error the whole command for a volunteer, whose node picks the missing layers by itself."""
+    named = [address for address, peer in seeds.peers if peer is None]
+    reachable = [each.addresses[0] for each in records if each.reachability not in NOT_DIALLABLE]
+    if host := min([*named, *reachable], key=lambda address: address.is_loopback, default=None):
+        problem.args = (ErrorText(problem.cause, f"add a machine with `dsd-node start --join {host}`"),)
 
 
 def _as_json(source: Model, found: Survey, drafters: Sequence[PeerRecord], records: Sequence[PeerRecord]) -> dict[str, Any]:
@@ -77,6 +90,7 @@ def _as_json(source: Model, found: Survey, drafters: Sequence[PeerRecord], recor
         "model": source.name,
         "num_layers": source.shape.num_layers,
         "covered": found.problem is None,
+        "missing_layers": [[gap.start, gap.stop] for gap in status_table.missing_layers(found, source.shape.num_layers)],
         "problem": str(found.problem) if found.problem else None,
         "missing_memory_bytes": found.missing_memory_bytes,
         "context_length": found.context_length,

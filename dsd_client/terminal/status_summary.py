@@ -30,6 +30,7 @@ def render(model: str, found: Survey, records: Sequence[PeerRecord]) -> list[Tex
         verdict = Text(strip_controls(f"ready: {model} runs on {pipeline}{context}"), "bold green")
     else:
         verdict = failed_verdict(found.problem)
+        verdict.append(strip_controls(f"; the model is {model}") if found.peers else "")
 
     rows = [HEADER, *_rows(found, records)]
     widths = [max(map(cell_len, column)) for column in zip(*rows, strict=True)]

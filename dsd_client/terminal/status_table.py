@@ -8,8 +8,10 @@ from rich.text import Text
 from dsd_client.peers.peer_view import UNREACHABLE, PeerView, Survey
 from dsd_client.terminal.colors import strip_controls
 from dsd_core.address import Address
+from dsd_core.errors import ErrorText
 from dsd_core.membership.record import PeerRecord, Reachability, State
 from dsd_core.reporting.missing_machines import describe_departure
+from dsd_core.reporting.swarm_wait import gaps_between
 
 MAX_LINKS = 3
 MAX_NAMED = 8
@@ -51,6 +53,22 @@ def render(model: str, num_layers: int, found: Survey, drafters: Sequence[PeerRe
     for note in notes:
         lines += _wrap(note, width)
     return lines
+
+
+def render_shortfall(model: str, num_layers: int, found: Survey, width: int) -> list[Text]:
+    """Return the lines that precede the table of a swarm without a pipeline: its model, what it lacks, and the remedy."""
+    if found.problem is None or not found.peers:
+        return []
+    spans = ", ".join(f"{gap.start}:{gap.stop}" for gap in missing_layers(found, num_layers)[:MAX_NAMED])
+    verdict = f"not ready: {model} lacks layers {spans} of {num_layers}" if spans else f"not ready: {model} has no pipeline"
+    remedies = (Text(strip_controls(each)) for each in ErrorText.of(found.problem).remedies)  # Commands are not wrapped.
+    return [*_wrap(verdict, width, style="bold red"), *remedies, Text()]
+
+
+def missing_layers(found: Survey, num_layers: int) -> list[range]:
+    """Return the spans that no peer serves or loads."""
+    present = (peer for peer in found.peers if peer.state in (State.SERVING.value, State.JOINING.value))
+    return gaps_between((range(*peer.layers) for peer in present if peer.layers), num_layers)
 
 
 def _peer_lines(peer: PeerView, links: Sequence[str], width: int, *, has_left: bool) -> Iterator[Text]:

@@ -8,14 +8,16 @@ MIN_GROUPED_OPTIONS = 12
 """A shorter list is easier to read without headings."""
 
 GROUPS = {
-    "Swarm": "--join --private --name --hours --data-dir --timeout",
+    "Swarm": "--join --private --name --hours --fresh --data-dir --timeout",
     "Model": "--model --layers --role --draft-head --recommend-drafter --share-weights --upload-limit --auto-switch",
     "Images": "--mmproj --image-max-tokens",
     "Hardware": (
         "--device --dtype --deterministic --memory --context-length --sessions --kv-cache-type --cpu-moe --swa-full "
         "--idle-unload --prefix-cache-disk"
     ),
-    "HTTP server": "--host --port --api-key --api-keys --alias --embedding-model --cors-origin --concurrency --queue",
+    "HTTP server": (
+        "--host --port --api-key --api-keys --status-page --alias --embedding-model --cors-origin --concurrency --queue"
+    ),
     "Sampling": (
         "--max-new-tokens --stop --temperature --top-p --top-k --min-p --repetition-penalty --frequency-penalty "
         "--presence-penalty --logit-bias --seed"

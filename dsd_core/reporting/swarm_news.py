@@ -1,4 +1,4 @@
-"""Turns the gateway's reports on the swarm into lines for the terminal: who has left, when it answers again, and how well."""
+"""Turns reports on the swarm into lines for the terminal: who has left, when it answers again, and how well."""
 
 from collections import deque
 from collections.abc import Callable, Mapping
@@ -17,7 +17,13 @@ SETTLED_SECONDS = 30.0
 class SwarmNews:
     """`tell` is called several times a second, with the time in seconds."""
 
-    def __init__(self, say: Callable[[str], None], say_ready: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        say: Callable[[str], None],
+        say_ready: Callable[[], None],
+        remedy_for_flapping: str = "check its network, or take it out with `dsd down`",
+    ) -> None:
+        self._remedy_for_flapping = remedy_for_flapping
         self._say = say
         self._say_ready = say_ready
         self._report: Mapping[str, Any] = {}
@@ -32,6 +38,7 @@ class SwarmNews:
         self._told_gone: set[str] = set()
 
     def note(self, report: Mapping[str, Any]) -> None:
+        """Take a gateway's `HomeReport`. A node's has only `outage`, `is_ready` and `missed_machine`."""
         self._report = report
 
     def note_new_model(self) -> None:
@@ -51,7 +58,7 @@ class SwarmNews:
         outage = self._report["outage"] or (None if self._report["is_ready"] else self._outage)
         if bool(outage) != bool(self._outage):
             self._changed_at = now
-        if outage and not self._outage:
+        if outage and not self._outage and self._report["missed_machine"]:
             was_unsteady = self._is_unsteady
             self._is_unsteady = len(self._outages) == MAX_OUTAGES and now - self._outages[0] < STEADY_SECONDS
             self._is_unsteady |= was_unsteady and now - self._outages[-1] < STEADY_SECONDS
@@ -59,7 +66,7 @@ class SwarmNews:
             if self._is_unsteady and not was_unsteady:
                 self._told_outage = outage
                 who = self._report["missed_machine"]
-                self._say(f"warning: {who} keeps leaving and returning; check its network, or take it out with `dsd down`")
+                self._say(f"warning: {who} keeps leaving and returning; {self._remedy_for_flapping}")
         self._outage = outage
 
     def _tell_outage(self) -> None:
@@ -70,7 +77,7 @@ class SwarmNews:
         self._told_outage = self._outage
 
     def _tell_departures(self, now: float) -> None:
-        departed: Mapping[str, str] = self._report["departed"]
+        departed: Mapping[str, str] = self._report.get("departed", {})
         self._gone_since = {peer: self._gone_since.get(peer, now) for peer in departed}
         self._told_gone &= departed.keys()
         for peer, text in departed.items():
@@ -81,8 +88,8 @@ class SwarmNews:
                 self._say(f"note: {text}")
 
     def _tell_capacity(self) -> None:
-        tokens, longest, draft_model = (self._report[key] for key in ("context_length", "model_context_length", "draft_model"))
-        if tokens and tokens != self._told_context:
+        tokens, longest, draft_model = map(self._report.get, ("context_length", "model_context_length", "draft_model"))
+        if tokens and longest and tokens != self._told_context:
             self._told_context = tokens
             self._say(f"context: {describe_context(tokens, longest, self._report['context_limits'])}")
         if draft_model and draft_model != self._told_draft_model:

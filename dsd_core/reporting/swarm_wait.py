@@ -1,6 +1,6 @@
 """Find the reason why a swarm cannot serve a request yet, from its nodes' records."""
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from dsd_core.membership.departures import Departure
@@ -58,9 +58,15 @@ def wait_for(model: SwarmModel, records: tuple[PeerRecord, ...], departed: Seque
 
 def _gaps(records: Sequence[PeerRecord], num_layers: int) -> str:
     """Return the first few ranges of layers that no record holds, as in "0:4, 9:12"."""
+    gaps = gaps_between((record.holding.span for record in records), num_layers)
+    return ", ".join(f"{gap.start}:{gap.stop}" for gap in gaps[:MAX_NAMED_GAPS])
+
+
+def gaps_between(spans: Iterable[range], num_layers: int) -> list[range]:
+    """Return the ranges of a model's layers that are in none of `spans`."""
     gaps, end = [], 0
-    for span in [*sorted((record.holding.span for record in records), key=lambda span: span.start), range(num_layers, 0)]:
+    for span in [*sorted(spans, key=lambda span: span.start), range(num_layers, 0)]:
         if span.start > end:
-            gaps.append(f"{end}:{span.start}")
+            gaps.append(range(end, span.start))
         end = max(end, span.stop)
-    return ", ".join(gaps[:MAX_NAMED_GAPS])
+    return gaps

@@ -16,9 +16,11 @@ from dsd_core.installed_release import installed_release
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord, Role
 from dsd_core.network.identity import KEY_FILE, Identity
+from dsd_core.network.joining import last_swarm
 from dsd_core.network.joining.last_swarm import LastSwarm
 from dsd_core.network.links.interfaces import local_hosts
 from dsd_core.network.seeds import Seeds
+from dsd_core.node_files import node_directories, running_nodes
 from dsd_launcher.doctor.facts import Facts
 from dsd_launcher.doctor.probes import probe_swarm
 from dsd_launcher.home import Home
@@ -27,6 +29,7 @@ from dsd_launcher.saved_setup import chosen
 from dsd_node.__main__ import cli as node_cli
 from dsd_node.commands.doctor import check_firewall, check_gpu, check_libraries
 from dsd_node.commands.findings import Finding, Level
+from dsd_node.commands.status import findings_of
 from dsd_node.gpu_setup.unused_gpu import outdated_build, unused_gpu
 from dsd_node.membership.machine_report import published_name
 from dsd_node.reachability.announced_address import evidence_of_members, investigate
@@ -66,11 +69,17 @@ async def examine(home: Home, setup: Setup, state: State | None) -> Facts:
 
 def check_without_setup(home: Home) -> list[Finding]:
     """Check a machine on which `dsd up` has never started."""
+    checks = check_libraries(), *check_firewall(Address("0.0.0.0", DEFAULT_PORT))
+    is_default = home.directory == Home().directory
+    if nodes := running_nodes(None if is_default else home.directory):  # They have taken the GPU's memory.
+        note = Finding("swarm", Level.NOTE, "`dsd-node start` runs this machine's node; `dsd-node doctor` tests its network")
+        return [*(finding for state in nodes.values() for finding in findings_of(state)), note, *checks]
     says = f"this machine is in no swarm yet; {HOW_TO_START}"
     if home.relay_dir.exists():
         says = "this machine only relays; `dsd doctor` on any member tests the paths to it"
-    checks = check_libraries(), *check_firewall(Address("0.0.0.0", DEFAULT_PORT)), *check_gpu("auto")
-    return [Finding("swarm", Level.NOTE, says), *checks]
+    elif any((path / last_swarm.FILE).exists() for path in (node_directories() if is_default else [home.directory])):
+        says = "this machine's node is stopped; `dsd-node start` runs it again, and `dsd-node doctor` checks it"
+    return [Finding("swarm", Level.NOTE, says), *checks, *check_gpu("auto")]
 
 
 def _seeds(home: Home, setup: Setup, peer: PeerId | None, listen: Address | None) -> Seeds:

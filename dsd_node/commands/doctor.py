@@ -32,9 +32,11 @@ from dsd_core.network.seeds import Seeds
 from dsd_core.network.status import error_of
 from dsd_core.network.tls.certificates import peer_id_at
 from dsd_core.network.transport import Secure
+from dsd_core.node_files import NodeState
 from dsd_core.wire.v1 import peer_pb2
 from dsd_node.commands.findings import Finding, Level, has_no_errors, print_findings, print_json
 from dsd_node.commands.libraries import require_sound_libraries
+from dsd_node.commands.status import findings_of
 from dsd_node.cut_check import TOLERANCE, choose_cut, relative_error, run_spans
 from dsd_node.gpu_setup.self_test import SAMPLE_GGUF, compare_with_cpu
 from dsd_node.gpu_setup.unused_gpu import outdated_build, unused_gpu
@@ -59,9 +61,13 @@ GIB = 1 << 30
 TESTED_RELEASES = "install the tested versions: in a checkout, " + install_command("--constraint", "constraints.txt", ".")
 
 
-async def doctor(config: NodeConfig) -> bool:
-    """Run all checks and print the findings. Return True if none of them is an error."""
-    found = [*await _machine(config), *await asyncio.to_thread(check_firewall, config.listen), *await _network(config)]
+async def doctor(config: NodeConfig, running: NodeState | None = None) -> bool:
+    """Run all checks and print the findings. Return True if none of them is an error.
+
+    A `running` node has taken the memory, so its own report stands for the checks of the model.
+    """
+    found = [*findings_of(running), check_libraries()] if running else await _machine(config)
+    found += [*await asyncio.to_thread(check_firewall, config.listen), *await _network(config)]
     if config.json:
         print_json(found)
     else:

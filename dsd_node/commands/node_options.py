@@ -18,7 +18,7 @@ from dsd_node.reachability.hosts import default_listen
 from dsd_node.relay.limits import RelayConfig, parse_nodes
 from dsd_node.sizing import Sizing
 
-_CONVERSIONS: dict[str, Callable[[Any], object]] = {
+CONVERSIONS: dict[str, Callable[[Any], object]] = {
     "layers": lambda text: None if text == "auto" else text,
     "role": Role,
     "listen": Address.parse,
@@ -36,13 +36,14 @@ _CONVERSIONS: dict[str, Callable[[Any], object]] = {
 def node_config(given: Mapping[str, Any]) -> NodeConfig:
     """Return the settings for the running command's arguments. Raises UsageError."""
     fields: dict[str, Any] = {"model": None, "layers": None, **given}
-    fields |= {name: convert(given[name]) for name, convert in _CONVERSIONS.items() if given.get(name) is not None}
+    fields |= {name: convert(given[name]) for name, convert in CONVERSIONS.items() if given.get(name) is not None}
     is_plain = given.get("insecure_loopback")
     listen = fields["listen"] = fields.get("listen") or default_listen(() if is_plain else given.get("join", ()))
     if is_plain:
         listen.require_loopback()
     fields["data_dir"] = given.get("data_dir") or data_dirs.of_node(listen.port)
     take = fields.pop
+    take("fresh", None)  # It concerns the saved options.
     if "relay_nodes" in given:
         fields["relay"] = RelayConfig(take("relay_nodes"), take("relay_bandwidth"), take("relay_port", None))
     if "sessions" in given:

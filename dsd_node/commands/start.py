@@ -1,12 +1,14 @@
 """`dsd-node start`: listen, load a span, print the ready message, and serve until stopped."""
 
+import asyncio
 import logging
+import sys
 from contextlib import AsyncExitStack
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from dsd_core.errors import UsageError
+from dsd_core.errors import DsdError, UsageError
 from dsd_core.model.interface import Span
 from dsd_core.model.loading_bar import load_with_bar
 from dsd_core.network.access.control import AccessControl
@@ -17,6 +19,8 @@ from dsd_core.network.tls.known_peers import KnownPeers
 from dsd_core.network.transport import Secure, transport
 from dsd_core.tasks import in_background
 from dsd_node.commands.libraries import require_sound_libraries
+from dsd_node.commands.node_news import follow_node
+from dsd_node.commands.saved_options import SavedOptions, as_flags
 from dsd_node.directory_lock import DirectoryLock
 from dsd_node.listening import wait_for_addresses
 from dsd_node.membership.own_admission import while_admitted
@@ -30,8 +34,10 @@ from dsd_node.prefix_expiry import expire_hourly
 
 log = logging.getLogger(__name__)
 
+LISTEN_POLL_SECONDS = 0.1
 
-async def serve(config: NodeConfig, load: Load | None = None) -> None:
+
+async def serve(config: NodeConfig, load: Load | None = None, *, status: NodeStatus | None = None) -> None:
     """Run a node until it is stopped. Raises DsdError if it cannot start.
 
     With automatic layer placement, the node switches to other layers when the swarm is faster or complete that way.
@@ -44,7 +50,7 @@ async def serve(config: NodeConfig, load: Load | None = None) -> None:
         raise UsageError("nodes without TLS cannot gossip", "leave out --join, and give the client each node's address")
     if isinstance(ends, Secure) and seeds.secret:
         seeds, ends = _as_founder(seeds, ends, config.data_dir)
-    metrics, status = Metrics(), NodeStatus(config)
+    metrics, status = Metrics(), status or NodeStatus(config)
     async with AsyncExitStack() as cleanup:
         lock = cleanup.enter_context(DirectoryLock(config.data_dir))
         await cleanup.enter_async_context(in_background(expire_hourly(config.data_dir, lock)))
@@ -53,6 +59,31 @@ async def serve(config: NodeConfig, load: Load | None = None) -> None:
             if config.metrics:
                 await cleanup.enter_async_context(metrics.served(config.metrics))
             await Node(config, seeds, ends, metrics, status).run(load or partial(_load, status=status), lock)
+
+
+async def serve_for_volunteer(config: NodeConfig, options: SavedOptions | None) -> None:
+    """Run a node that no `dsd up` supervises: it saves its own options, and reports its own state."""
+    status = NodeStatus(config)
+
+    async def report() -> None:
+        # Until it has its port and its lock, the directory may be that of another node. One without TLS joins no swarm.
+        while not (status.listening or status.has_loaded):  # noqa: ASYNC110 - the loading thread sets one of them
+            await asyncio.sleep(LISTEN_POLL_SECONDS)
+        if options:
+            seeds = find_seeds(config.join, private=config.private, data_dir=config.data_dir)
+            options.save(is_private=seeds.anchor is not None)
+            if (flags := as_flags(options.reused)) and not config.json:
+                print(f"options: {flags}, as at the last start; --fresh forgets them", file=sys.stderr, flush=True)
+        if status.listening:
+            await follow_node(config, status)
+
+    try:
+        async with in_background(report()):
+            await serve(config, status=status)
+    except DsdError:
+        if options and status.listening and not status.has_loaded:
+            options.roll_back()
+        raise
 
 
 def _as_founder(seeds: Seeds, ends: Secure, data_dir: Path | None) -> tuple[Seeds, Secure]:

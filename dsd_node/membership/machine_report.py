@@ -1,7 +1,6 @@
 """Keeps a node's peer record up to date with its machine's name, hardware, download progress, problem and work done."""
 
 import asyncio
-import logging
 import math
 import socket
 from collections import Counter
@@ -14,14 +13,11 @@ from dsd_node.metrics import Metrics
 from dsd_node.node_config import NodeConfig
 from dsd_node.node_status import NodeStatus
 
-log = logging.getLogger(__name__)
-
 ROUNDS_PER_MEMBER = 0.25
 """Gossip rounds between two updates, per member of the swarm, since each update travels to every member."""
 MIN_ROUNDS = 2.0
 WORK_ROUNDS_PER_MEMBER = 1.0
 """The same for the work done, which changes all the time. A large swarm renews its records that often anyway."""
-LOG_ROUNDS = 3600.0
 
 
 class MachineReport:
@@ -34,7 +30,7 @@ class MachineReport:
         self._status = status
         self._gossiper = gossiper
         self._metrics = metrics or Metrics()
-        self._counted_at = self._logged_at = -math.inf
+        self._counted_at = -math.inf
         self._machine = MachineInfo(published_name(config.name, is_private=is_private))
 
     def use(self, gpus: Sequence[str], memory_bytes: int, layout: str = "") -> None:
@@ -55,9 +51,6 @@ class MachineReport:
         if not is_due or not requests or tokens == self._machine.computed_tokens:
             return
         self._machine, self._counted_at = replace(self._machine, served_requests=requests, computed_tokens=tokens), now
-        if now - self._logged_at >= LOG_ROUNDS:
-            self._logged_at = now
-            log.info("work done since the start: requests %d, tokens %d", requests, tokens)
 
     def publish(self) -> None:
         loaded, total = self._status.progress

@@ -1,0 +1,160 @@
+"""Tells a volunteer what the swarm lacks, whether it needs this node, and what the node has done: one line for each change.
+
+The same state goes into a file, for `dsd-node status` and the doctors.
+"""
+
+import asyncio
+import logging
+import sys
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import asdict, replace
+
+from dsd_core.address import Address
+from dsd_core.errors import StorageFull, UsageError
+from dsd_core.membership.departures import Departure
+from dsd_core.membership.record import PeerRecord, Role, State, is_same_model
+from dsd_core.network.private_json import write_json
+from dsd_core.node_files import STATE_FILE, NodeState
+from dsd_core.pipelines.model_mismatch import MAX_NAME_CHARACTERS
+from dsd_core.pipelines.needs import held_models
+from dsd_core.pipelines.partition.flow import Connections
+from dsd_core.pipelines.partition.leaving import can_do_without
+from dsd_core.reporting.missing_machines import machine_name, missed_machines
+from dsd_core.reporting.swarm_news import SwarmNews
+from dsd_core.reporting.swarm_wait import wait_for
+from dsd_core.waiting import describe_problem
+from dsd_node.node_config import NodeConfig
+from dsd_node.node_status import NodeStatus
+from dsd_node.phase import Phase
+
+log = logging.getLogger(__name__)
+
+MEMBERS_PER_ROUND = 20
+"""A look at the swarm reads every record, so a larger swarm is looked at less often than once a round."""
+SETTLE_SECONDS = 3.0
+"""How long the node's use must stay the same to be told. It changes several times while neighbours move."""
+FIRST_WORK_PAUSE_SECONDS, MAX_WORK_PAUSE_SECONDS = 10.0, 3600.0
+"""The pause between two lines about the work doubles from the first to the second, since a busy node's never stops changing."""
+
+
+async def follow_node(config: NodeConfig, status: NodeStatus) -> None:
+    """Print and publish the state of a node that listens, until cancelled."""
+    assert status.listening
+    address, peer = status.listening
+    port = config.listen.port or address.port
+    listen = Address("127.0.0.1" if config.listen.is_unspecified else config.listen.host, port)
+    state, published, judged_layout = NodeState(str(listen), peer), None, None
+    news = NodeNews(_print_line if log.isEnabledFor(logging.INFO) and not config.json else lambda _: None)
+    file = config.data_dir / STATE_FILE if config.data_dir else None
+    try:
+        while True:
+            records, departed = status.records(), status.departed()
+            own = next((record for record in records if record.peer == peer), None)
+            layout = sorted(map(_place_of, records)), [each.record.peer for each in departed]
+            if layout != judged_layout:
+                judged_layout, state = layout, await asyncio.to_thread(with_standing, state, own, records, departed)
+            state = replace(state, activity=_activity(status, own), work=_work(own) or state.work)
+            if own and status.phase in (Phase.SERVING, Phase.UNLOADED):  # Otherwise this node is the missing one.
+                missed = missed_machines(own.holding, records, departed)
+                news.tell(state, machine_name(missed[0].record) if missed else "", asyncio.get_running_loop().time())
+            if file and state != published:
+                published = state
+                with suppress(StorageFull, UsageError):  # The node warns of that for the files that matter.
+                    await asyncio.to_thread(write_json, file, asdict(state))
+            await asyncio.sleep(config.round_seconds * max(1, len(records) / MEMBERS_PER_ROUND))
+    finally:
+        if file:
+            with suppress(OSError):
+                file.unlink()
+
+
+class NodeNews:
+    """Turns a node's successive states into lines. Outages are told as `dsd up` tells them."""
+
+    def __init__(self, say: Callable[[str], None]) -> None:
+        self._say = say
+        self._outages = SwarmNews(say, self._say_ready, remedy_for_flapping="more machines would let the swarm do without it")
+        self._state = NodeState("", "")
+        self._has_told_model = False
+        self._told_use = self._told_work = ""
+        self._use_changed_at = self._work_due_at = 0.0
+        self._work_pause = FIRST_WORK_PAUSE_SECONDS
+
+    def tell(self, state: NodeState, missed_machine: str, now: float) -> None:
+        """Take the state at `now` seconds, and the name of a machine that has left with layers that no other has."""
+        if state.use != self._state.use:
+            self._use_changed_at = now
+        self._state = state
+        if state.model:
+            outage = None if state.is_ready else state.model
+            self._outages.note({"outage": outage, "is_ready": state.is_ready, "missed_machine": missed_machine})
+            self._outages.tell(now)
+            if state.is_ready and not self._has_told_model:
+                self._say_ready()
+            self._has_told_model = True
+        if state.is_ready and state.use != self._told_use and now - self._use_changed_at >= SETTLE_SECONDS:
+            self._told_use = state.use
+            self._say(f"this node: {state.use}")
+        if state.work != self._told_work and now >= self._work_due_at:
+            self._told_work, self._work_due_at = state.work, now + self._work_pause
+            self._work_pause = min(2 * self._work_pause, MAX_WORK_PAUSE_SECONDS)
+            self._say(f"served: {state.work}")
+
+    def _say_ready(self) -> None:
+        self._say(f"model: {self._state.model}")
+
+
+def with_standing(
+    state: NodeState, own: PeerRecord | None, records: Sequence[PeerRecord], departed: Sequence[Departure]
+) -> NodeState:
+    """Return `state` with what the swarm lacks, and whether it needs the node `own`. This may take a tenth of a second."""
+    model = next((each for each in held_models(records) if own and is_same_model(each, own.holding)), None)
+    if own is None or own.role is not Role.TARGET or model is None:
+        return replace(state, model="", is_ready=False, use="", is_used=own is not None and own.role is Role.DRAFTER)
+    if wait := wait_for(model, tuple(records), departed):
+        return replace(state, model=wait.message, is_ready=False, use="unused until the model is ready", is_used=False)
+
+    holding = own.holding
+    serving = (each.holding for each in records if each.state is State.SERVING and is_same_model(each.holding, holding))
+    is_used = holding.span in Connections(holding.num_layers, (each.span for each in serving))
+    if not is_used:
+        use = f"unused; no pipeline can run through layers {holding.span.start}:{holding.span.stop}"
+    elif not can_do_without(records, own.peer):
+        use = "needed; the model stops without it"
+    elif own.placement.is_spare:
+        use = "spare; it takes requests when the faster machines are busy or leave"
+    else:
+        use = "in a pipeline; the other machines could take over its layers"
+    ready = f"{holding.model[:MAX_NAME_CHARACTERS]!r} is ready; all {holding.num_layers} layers are served"
+    return replace(state, model=ready, is_ready=True, use=use, is_used=is_used)
+
+
+def _place_of(record: PeerRecord) -> tuple[object, ...]:
+    """Return the parts of a record on which a node's standing depends."""
+    placement = record.placement
+    return record.peer, record.state, record.holding, placement.reach, placement.is_spare, placement.is_leaving
+
+
+def _activity(status: NodeStatus, own: PeerRecord | None) -> str:
+    if status.pause:
+        return f"paused; {describe_problem(status.pause)}"
+    if own is None or not own.holding.span:
+        return f"waiting; {' '.join(status.waits_for.split())}" if status.waits_for else "starting"
+    verbs = {Phase.SERVING: "serving", Phase.UNLOADED: "idle, and has unloaded", Phase.LEAVING: "handing over"}
+    verb = verbs.get(status.phase, "draining" if own.state is State.DRAINING else "loading")
+    span, (loaded, total) = own.holding.span, status.progress
+    text = f"{verb} layers {span.start}:{span.stop} of {own.holding.model[:MAX_NAME_CHARACTERS]!r}"
+    text += f", {100 * loaded // total}%" if total and verb == "loading" else ""
+    return f"{text}, but {describe_problem(status.problem)}" if status.problem else text
+
+
+def _work(own: PeerRecord | None) -> str:
+    if own is None or not (requests := own.machine.served_requests):
+        return ""
+    return f"{requests:,} request{'s' * (requests != 1)} and {own.machine.computed_tokens:,} tokens since the start"
+
+
+def _print_line(text: str) -> None:
+    with suppress(OSError):  # The node serves on if the reader of its output has gone.
+        print(text, file=sys.stderr, flush=True)

@@ -1,0 +1,154 @@
+"""The options of a node's earlier starts, so that a restart without flags takes no more than its volunteer gave.
+
+They are in `options.json` in the data directory: `version` 1, and `options` with a string or a boolean for each flag.
+"""
+
+import json
+import logging
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import click
+from click.core import ParameterSource
+
+from dsd_core.cli.settings import settable
+from dsd_core.cli.shell import command_line
+from dsd_core.errors import StorageFull, UsageError
+from dsd_core.network import private_file
+from dsd_core.network.private_json import MAX_FILE_BYTES, write_json
+from dsd_core.written_text import normalise_text
+from dsd_node.commands.node_options import CONVERSIONS, node_config
+from dsd_node.node_config import NodeConfig
+
+log = logging.getLogger(__name__)
+
+FILE, VERSION = "options.json", 1
+Options = dict[str, str | bool]
+
+OF_MACHINE = (
+    "memory", "hours", "name", "device", "idle-unload", "keep", "prefix-cache-disk", "peer-share", "relay", "relay-bandwidth",
+    "share-weights", "upload-limit", "no-port-mapping", "no-lan",
+)  # fmt: skip
+"""What the volunteer gives. It holds in any swarm."""
+OF_NETWORK = ("listen", "announce", "relay-port")
+OF_MODEL = (
+    "model", "layers", "role", "context-length", "sessions", "kv-cache-type", "cpu-moe", "swa-full", "dtype", "deterministic",
+    "draft-head",
+)  # fmt: skip
+ENDED_BY = {
+    "join": (*OF_NETWORK, *OF_MODEL),
+    "listen": OF_NETWORK,
+    "insecure-loopback": OF_NETWORK,
+    "model": OF_MODEL,
+    "role": OF_MODEL,
+}
+"""The saved options that no longer apply once a flag is given: they describe another swarm, address or model."""
+EXPLICIT = (ParameterSource.COMMANDLINE, ParameterSource.ENVIRONMENT)
+
+
+@dataclass(frozen=True, slots=True)
+class SavedOptions:
+    """What one start saves. `save` and `roll_back` block, and only warn if they fail."""
+
+    data_dir: Path
+    earlier: Options
+    current: Options
+    reused: Options
+    """The part of `current` that comes from earlier starts."""
+
+    def save(self, *, is_private: bool) -> None:
+        """A private swarm's model is left out: its founder may switch it, and then the saved name would switch it back."""
+        follows_orders = is_private and "layers" not in self.current
+        self._write({flag: value for flag, value in self.current.items() if not (follows_orders and flag == "model")})
+
+    def roll_back(self) -> None:
+        """Forget options with which the node could not start, except for those that bound what it takes."""
+        self._write(self.earlier | {flag: self.current[flag] for flag in ("memory", "hours") if flag in self.current})
+
+    def _write(self, options: Options) -> None:
+        try:
+            write_json(self.data_dir / FILE, {"version": VERSION, "options": options})
+        except (StorageFull, UsageError) as error:
+            log.warning("the next start needs these options again: %s", error)
+
+
+def with_saved_options(given: Mapping[str, Any], start: click.Command) -> tuple[NodeConfig, SavedOptions | None]:
+    """Return the settings of the running command, with the saved options that it does not override. Raises UsageError.
+
+    Flags and the environment precede the saved options, and those precede config.toml. `dsd up` saves its own.
+    """
+    given = dict(given)
+    config = node_config(given)
+    if config.data_dir is None or config.pause_dir:
+        return config, None
+    context = click.get_current_context()
+    options = {flag: option for flag, option in settable(start).items() if option.name in given}
+    names = {flag: str(option.name) for flag, option in options.items()}
+    explicit = {flag: given[name] for flag, name in names.items() if context.get_parameter_source(name) in EXPLICIT}
+    earlier = {} if given.get("fresh") else read_options(config.data_dir, start)
+    ended = {*explicit, *(each for flag in explicit for each in ENDED_BY.get(flag, ()))}
+    reused = {flag: value for flag, value in earlier.items() if flag in options and flag not in ended}
+    for flag, value in reused.items():
+        given[names[flag]] = options[flag].type.convert(value, options[flag], context)
+        context.set_parameter_source(names[flag], ParameterSource.DEFAULT_MAP)
+    config = node_config(given | {"data_dir": config.data_dir})
+
+    kept = (*OF_MACHINE, *OF_NETWORK, *OF_MODEL)
+    current = reused | {flag: _as_saved(flag, value) for flag, value in explicit.items() if flag in kept and value != ""}
+    if "join" in explicit and not config.listen.is_loopback:  # Without --join, the default is loopback.
+        current.setdefault("listen", str(config.listen))
+    assert config.data_dir
+    return config, SavedOptions(config.data_dir, earlier, current, reused)
+
+
+def _as_saved(flag: str, value: object) -> str | bool:
+    if flag == "model" and Path(str(value)).exists():  # The next start may have another working directory.
+        return str(Path(str(value)).absolute())
+    return value if isinstance(value, bool) else f"{value:.12g}" if isinstance(value, float) else str(value)
+
+
+def read_options(data_dir: Path, start: click.Command) -> Options:
+    """Return the saved options by flag. Raises UsageError unless every one is understood, since it may be a limit."""
+    path = data_dir / FILE
+    if (content := private_file.read(path, MAX_FILE_BYTES)) is None:
+        return {}
+    try:
+        return _parse(normalise_text(content), settable(start))
+    except ValueError as error:
+        remedy = "give your limits again with `dsd-node start --fresh --memory GIB ...`"
+        raise UsageError(f"the options in {path} cannot be used: {error}", "repair the file", remedy) from None
+
+
+def _parse(content: bytes, options: Mapping[str, click.Option]) -> Options:
+    try:
+        stored = json.loads(content)
+    except (ValueError, RecursionError):
+        raise ValueError("it is not valid JSON") from None
+    if not isinstance(stored, dict) or stored.keys() != {"version", "options"} or not isinstance(stored["options"], dict):
+        raise ValueError("it must have a version and options")
+    if stored["version"] != VERSION:
+        raise ValueError("it has another format, perhaps from a later release")
+    for flag, value in stored["options"].items():
+        if flag not in (*OF_MACHINE, *OF_NETWORK, *OF_MODEL):
+            raise ValueError(f"{flag[:40]!r} is no saved option")
+        option = options[flag]
+        try:
+            if value == "" or not isinstance(value, bool if option.is_flag else str):
+                raise TypeError
+            CONVERSIONS.get(str(option.name), str)(option.type.convert(value, option, None))
+        except (click.BadParameter, UsageError, TypeError, ValueError):
+            raise ValueError(f"the value of {flag!r} is invalid") from None
+    return dict(stored["options"])
+
+
+def as_flags(options: Options) -> str:
+    """Return options as they would be typed."""
+    words = []
+    for flag, value in options.items():
+        if isinstance(value, str):
+            words += [f"--{flag}", value]
+        elif value or flag == "share-weights":
+            words.append(f"--{flag}" if value else f"--no-{flag}")
+    return command_line(words)

@@ -1,0 +1,105 @@
+"""What a volunteer's terminal, `dsd-node status` and the doctors say about a node."""
+
+import json
+from dataclasses import asdict, replace
+
+import pytest
+from click.testing import CliRunner
+
+from dsd_client.commands.home_swarm import with_home_swarm
+from dsd_core import data_dirs
+from dsd_core.address import Address
+from dsd_core.errors import NoPeers
+from dsd_core.membership.departures import Departure
+from dsd_core.membership.record import MachineInfo, PlacementInfo, State
+from dsd_core.network.identity import Identity
+from dsd_core.network.private_json import write_json
+from dsd_core.network.seeds import Seeds
+from dsd_core.node_files import STATE_FILE, NodeState
+from dsd_node.__main__ import cli
+from dsd_node.commands.node_news import MAX_WORK_PAUSE_SECONDS, NodeNews, with_standing
+from dsd_node.directory_lock import DirectoryLock
+from tests.core.membership.conftest import HOLDING, record_of
+
+EMPTY = NodeState("127.0.0.1:4100", Identity.ephemeral().peer_id)
+READY = "'tiny' is ready; all 8 layers are served"
+
+
+def node(first, end, name="", **changes):
+    holding = replace(HOLDING, model="tiny", span=range(first, end), num_layers=8)
+    return record_of(Identity.ephemeral(), holding=holding, machine=MachineInfo(name), **changes)
+
+
+FIRST, LAST = node(0, 5), node(5, 8, "attic")
+
+
+@pytest.mark.parametrize(
+    ("own", "others", "model", "use"),
+    [
+        (FIRST, [], "no node holds layers 5:8 of 'tiny'", "unused until"),
+        (FIRST, [node(5, 8, state=State.JOINING)], "layers 5:8 of 'tiny' are still loading", "unused until"),
+        (FIRST, [LAST], READY, "needed"),
+        (FIRST, [LAST, node(0, 5)], READY, "in a pipeline"),
+        (node(0, 5, placement=PlacementInfo(is_spare=True)), [FIRST, LAST], READY, "spare"),
+        (node(6, 8), [FIRST, LAST], READY, "unused; no pipeline can run through layers 6:8"),
+    ],
+)
+def test_a_node_knows_what_the_swarm_lacks_and_whether_it_is_needed(own, others, model, use):
+    state = with_standing(EMPTY, own, [own, *others], [])
+    assert (state.model.startswith(model), state.use.startswith(use)) == (True, True), state
+    assert (state.is_ready, state.is_used) == (model == READY, not use.startswith("unused"))
+
+
+def told(*steps):
+    """Return the lines for steps of (state, missed machine, seconds)."""
+    lines, now = [], 0
+    news = NodeNews(lines.append)
+    for state, missed, seconds in steps:
+        for _ in range(seconds):
+            news.tell(state, missed, now := now + 1)
+    return lines
+
+
+ALONE, WHOLE = with_standing(EMPTY, FIRST, [FIRST], []), with_standing(EMPTY, FIRST, [FIRST, LAST], [])
+LEFT = with_standing(EMPTY, FIRST, [FIRST], [Departure(LAST, 0.0)])
+
+
+def test_each_change_is_one_line():
+    lines = told((ALONE, "", 60), (WHOLE, "", 60), (LEFT, "attic", 60), (WHOLE, "", 60))
+    assert lines == [
+        "waiting: no node holds layers 5:8 of 'tiny'; add a machine",
+        f"model: {READY}",
+        "this node: needed; the model stops without it",
+        f"waiting: {LEFT.model}",
+        f"model: {READY}",
+    ]
+    assert LEFT.model.startswith("attic (layers 5:8) stopped answering at ")
+
+
+def test_a_machine_that_comes_and_goes_is_named_once_without_advice_for_dsd_up():
+    lines = told(*[(WHOLE, "", 5), (LEFT, "attic", 5)] * 50)
+    assert lines[-1] == "warning: attic keeps leaving and returning; more machines would let the swarm do without it"
+    assert len(lines) < 10
+
+
+def test_the_work_is_told_at_once_and_then_ever_more_rarely():
+    lines = told(*((replace(WHOLE, work=f"{count} requests"), "", 1) for count in range(1, 3 * int(MAX_WORK_PAUSE_SECONDS))))
+    served = [line for line in lines if line.startswith("served: ")]
+    assert served[:3] == ["served: 1 requests", "served: 11 requests", "served: 31 requests"]
+    assert len(served) < 15
+
+
+def test_commands_find_a_running_node_but_not_a_killed_one(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path))
+    directory, nothing = data_dirs.of_node(4100), {"join": (), "data_dir": None, "insecure_loopback": False}
+    write_json(directory / STATE_FILE, asdict(WHOLE))
+    with DirectoryLock(directory) as lock:
+        lock.take()
+        printed = CliRunner().invoke(cli, ["status"], catch_exceptions=False).output
+        assert f"model: {READY}\nthis node: needed; the model stops without it\nserved: no request yet\n" in printed
+        [found] = json.loads(CliRunner().invoke(cli, ["status", "--json"]).output)["nodes"]
+        assert (found["data_dir"], found["is_used"]) == (str(directory), True)
+        assert Seeds.parse(with_home_swarm(nothing)["join"]).peers == ((Address("127.0.0.1", 4100), WHOLE.peer_id),)
+    assert with_home_swarm(nothing) == nothing
+    with pytest.raises(NoPeers, match="no node is running on this machine; run `dsd-node start`"):
+        CliRunner().invoke(cli, ["status"], catch_exceptions=False)

@@ -1,0 +1,144 @@
+"""A restart of `dsd-node start` takes the options of the earlier ones."""
+
+import json
+import random
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from dsd_core.address import Address
+from dsd_core.errors import InvalidSpan, UsageError
+from dsd_core.membership.ids import PeerId
+from dsd_core.network import private_file
+from dsd_core.sizes import GIB
+from dsd_node.__main__ import cli
+from dsd_node.commands import start as start_command
+from dsd_node.commands.saved_options import FILE, read_options
+from dsd_node.limits.hours import Hours
+
+FROZEN = Path(__file__).parents[2] / "stored_formats" / "node_options" / FILE
+VOLUNTEER = "--join", "server.example.org", "--memory", "2", "--hours", "22-7", "--name", "attic", "--layers", "0:3"
+
+
+@pytest.fixture
+def start(tmp_path, monkeypatch):
+    """Run `dsd-node start` up to the moment at which its node listens, and return the node's settings."""
+    started = []
+
+    async def follow_node(config, status):
+        started[-1][1].set_result(None)
+
+    def run(*arguments, error=None, env=None):
+        async def serve(config, load=None, *, status=None):
+            started.append((config, start_command.asyncio.get_running_loop().create_future()))
+            if status:
+                status.listening = config.listen, PeerId("id")
+                await started[-1][1]
+            if error:
+                raise error
+
+        monkeypatch.setattr(start_command, "serve", serve)
+        done = CliRunner().invoke(cli, ["start", "--data-dir", str(tmp_path), *arguments], catch_exceptions=False, env=env)
+        run.printed = done.stderr
+        return started[-1][0]
+
+    monkeypatch.setattr(start_command, "follow_node", follow_node)
+    monkeypatch.setattr(start_command, "LISTEN_POLL_SECONDS", 0)
+    monkeypatch.setattr("dsd_core.cli.logs.configure", lambda **_: None)
+    return run
+
+
+def test_a_restart_without_flags_keeps_the_limits_the_name_and_the_address(start):
+    first = start(*VOLUNTEER)
+    assert start.printed == ""
+    for _ in range(2):
+        again = start()
+        assert (again.memory, again.hours, again.name, again.layers) == (2 * GIB, Hours.parse("22-7"), "attic", "0:3")
+        assert again.listen == first.listen == Address("0.0.0.0", 4100)
+    assert "--memory 2 " in start.printed
+    assert "--fresh" in start.printed
+
+
+def test_flags_and_the_environment_win_and_are_saved(start):
+    start(*VOLUNTEER)
+    assert start("--memory", "4").memory == 4 * GIB
+    assert start(env={"DSD_NAME": "cellar"}).name == "cellar"
+    assert start("--hours", "").hours is None
+    again = start()
+    assert (again.memory, again.name, again.hours) == (4 * GIB, "cellar", None)
+
+
+def test_saved_limits_precede_the_settings_file(start, tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    private_file.replace(tmp_path / "dsd" / "config.toml", b"[node]\nmemory = 8\n")
+    start("--memory", "2")
+    assert (start().memory, start("--fresh").memory) == (2 * GIB, 8 * GIB)
+
+
+def test_another_swarm_or_model_keeps_only_what_still_applies(start):
+    start(*VOLUNTEER, "--model", "smollm2")
+    other_model = start("--model", "dsd-embedded")
+    assert (other_model.layers, other_model.listen.host, other_model.memory) == (None, "0.0.0.0", 2 * GIB)
+    other_swarm = start("--join", "127.0.0.1:4200")
+    assert (other_swarm.model, other_swarm.listen.host, other_swarm.memory) == (None, "127.0.0.1", 2 * GIB)
+
+
+def test_a_private_swarms_model_is_not_saved_since_its_founder_may_switch_it(start):
+    start("--private", "--model", "smollm2")
+    assert start().model is None
+
+
+def test_a_failed_start_keeps_its_limits_and_forgets_its_other_options(start):
+    start("--name", "attic")
+    with pytest.raises(InvalidSpan):
+        start("--layers", "0:99", "--memory", "1", error=InvalidSpan("no such layers"))
+    again = start()
+    assert (again.layers, again.memory, again.name) == (None, GIB, "attic")
+
+
+def test_dsd_up_neither_reads_nor_changes_them(start, tmp_path):
+    start("--memory", "2")
+    assert start("--pause-dir", str(tmp_path), "--name", "x").memory is None
+    assert (start().memory, start().name) == (2 * GIB, None)
+
+
+def test_the_first_format_is_read(start, tmp_path):
+    private_file.replace(tmp_path / FILE, FROZEN.read_bytes())
+    config = start()
+    assert (config.memory, config.hours, config.share_weights, config.lan) == (GIB // 2, Hours.parse("22-7"), False, False)
+    assert (config.sizing.min_sessions, config.idle_unload_seconds, str(config.listen)) == (2, 600, "0.0.0.0:4100")
+
+
+DAMAGED = [{"memory": value} for value in ("", "lots", "0", "nan", "inf", None, 2, True, ["2"])]
+DAMAGED += [{"hours": "22-"}, {"memroy": "2"}, {"no-lan": "yes"}, {"listen": "nowhere"}, {"join": "host"}, None, []]
+
+
+@pytest.mark.parametrize(
+    "content",
+    [
+        *(json.dumps({"version": 1, "options": options}).encode() for options in DAMAGED),
+        *(b"", b"\xff\0", b"[]", b"{}", b"[" * 60_000, b'{"version": 2, "options": {}}'),
+    ],
+    ids=lambda content: repr(content[-24:]),
+)
+def test_a_damaged_file_stops_the_start_with_one_line_until_the_limits_are_given_again(start, tmp_path, content):
+    private_file.replace(tmp_path / FILE, content)
+    with pytest.raises(UsageError, match=r"^the options in .*options\.json cannot be used: .*--fresh[^\n]*$"):
+        start("--name", "attic")
+    assert (tmp_path / FILE).read_bytes() == content
+    start("--fresh", "--memory", "1")
+    assert start().memory == GIB
+
+
+def test_no_cut_or_changed_byte_drops_an_option_silently(tmp_path):
+    whole, chance = FROZEN.read_bytes().strip(), random.Random(0)
+    (tmp_path / FILE).touch(0o600)
+    for _ in range(300):
+        at = chance.randrange(len(whole))
+        (tmp_path / FILE).write_bytes(whole[:at] + chance.choice([b"", chance.randbytes(1) + whole[at + 1 :]]))
+        try:
+            options = read_options(tmp_path, cli.commands["start"])
+        except UsageError:
+            continue
+        assert options.keys() == json.loads(whole)["options"].keys()

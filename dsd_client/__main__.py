@@ -259,6 +259,11 @@ def _refuse_report_conflicts(what: str, max_new_tokens: int | None) -> None:
     metavar="N",
     help="Maximum number of queued completions; further requests get HTTP 429.",
 )
+@click.option(
+    "--status-page",
+    metavar="HOST:PORT",
+    help="Show the swarm to anyone there, read-only and without a key; such as 0.0.0.0:4190. Implies --wait.",
+)
 @click.option("--wait", is_flag=True, help="Listen at once, and answer 503 until the swarm is ready, instead of exiting.")
 @click.option("--json", "as_json", is_flag=True, help="Print one line of JSON when ready; with --wait, one for each state.")
 def serve(
@@ -271,6 +276,7 @@ def serve(
     cors_origins: tuple[str, ...],
     concurrency: int,
     queue: int,
+    status_page: str | None,
     wait: bool,
     as_json: bool,
     **given: Any,
@@ -291,7 +297,7 @@ def serve(
         admission = AdmissionConfig(concurrency, queue)
         controls = click.get_current_context().obj  # set by `dsd up`
         settings = options, host, port, api_key, admission, as_json, api_keys, aliases, cors_origins
-        command.run(serve(*settings, wait=wait, controls=controls, embedding_models=embedding_models))
+        command.run(serve(*settings, wait=wait, controls=controls, embedding_models=embedding_models, status_page=status_page))
 
 
 @cli.command()

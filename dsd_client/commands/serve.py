@@ -1,6 +1,7 @@
 """`dsd-client serve`: expose the swarm through OpenAI's, Anthropic's and Ollama's HTTP APIs."""
 
 import asyncio
+import logging
 import signal
 import sys
 from collections.abc import Callable, Iterator, Sequence
@@ -22,6 +23,9 @@ from dsd_client.gateway.server import require_key_beyond_loopback, require_origi
 from dsd_client.gateway.server import serve as serve_gateway
 from dsd_client.gateway.web.controls import Controls
 from dsd_client.gateway.web.pairing import serve_paired_devices
+from dsd_client.gateway.web.public_status import published_address
+from dsd_client.gateway.web.status_page import StatusPage
+from dsd_core.address import Address
 from dsd_core.cli.events import Events
 from dsd_core.cli.interpreter import prepare_to_serve
 from dsd_core.network.http_server import listening
@@ -30,6 +34,8 @@ from dsd_core.reporting.swarm_wait import SwarmWait
 from dsd_core.tasks import in_background
 from dsd_core.waiting import retry
 from dsd_core.wake_lock import stay_awake_while
+
+log = logging.getLogger(__name__)
 
 
 async def serve(
@@ -46,12 +52,15 @@ async def serve(
     wait: bool = False,
     controls: Controls | None = None,
     embedding_models: Sequence[str] = (),
+    status_page: str | None = None,
 ) -> None:
     """Run the gateway until cancelled. Raises DsdError if it cannot start.
 
     With `wait`, it answers at once, and opens its client when the swarm is ready. Without `--model`, it serves every model of
-    the swarm.
+    the swarm. `status_page` is the HOST:PORT of the page that needs no key.
     """
+    status_address = Address.parse(status_page) if status_page else None
+    wait = wait or status_address is not None  # A swarm that lacks layers has the most reason to show itself.
     keys = read_keys(api_keys) if api_keys else []
     require_key_beyond_loopback(host, api_key, keys)
     require_origins(cors_origins)
@@ -85,6 +94,8 @@ async def serve(
             gateway.open(await open_default(options.client, first_client), first_client)
             report()
         await cleanup.enter_async_context(in_background(_track_swarm(gateway, options, first_client, report)))
+        if status_address:
+            await _show_status(gateway, status_address, options.client["join"], events, cleanup)
         if controls is not None:
             await cleanup.enter_async_context(in_background(HomeReport(gateway, events).run()))
             drafters = follow_drafter(gateway.router.pool, options.client["drafter"], controls.drafter)
@@ -93,6 +104,19 @@ async def serve(
             await cleanup.enter_async_context(in_background(stay_awake_while(lambda: gateway.admission.running > 0)))
         with _when_interrupted_again(gateway.stop):
             await serve_gateway(gateway, *listeners)
+
+
+async def _show_status(
+    gateway: Gateway, address: Address, join: Sequence[str], events: Events, cleanup: AsyncExitStack
+) -> None:
+    listeners = cleanup.enter_context(listening(address.host, address.port))
+    published = published_address(join)
+    await cleanup.enter_async_context(in_background(StatusPage(gateway, published).serve(listeners)))
+    url = _url(address.host, listeners[0].getsockname()[1])
+    events.emit("status_page", url=url)
+    log.info("anyone can see the swarm at %s", url)
+    if published is None or published.is_loopback:
+        log.warning("the status page offers no address that others can join; for a public swarm, add --join PUBLIC-HOST")
 
 
 async def _track_swarm(

@@ -40,6 +40,8 @@ test_operations.py."""
 PROMPT = re.compile(r"^\w*\$ +(.*)$")
 SERVER = "server$ "
 """The prompt of the first command of a swarm across machines."""
+IN_NAMESPACES = "docs/PUBLIC.md"
+"""tests/faults/nat/test_public_swarm.py runs its commands."""
 CLIS = {"dsd-client": client_cli, "dsd-node": node_cli}
 
 
@@ -47,12 +49,13 @@ def blocks(document: str, language: str) -> list[str]:
     return re.findall(rf"^```{language}\n(.*?)^```", (ROOT / document).read_text(), re.DOTALL | re.MULTILINE)
 
 
-def console_blocks() -> list[str]:
-    return [block for name in DOCUMENTS for block in blocks(name, "console")]
+def console_blocks(*, but: str = "") -> list[str]:
+    return [block for name in DOCUMENTS if name != but for block in blocks(name, "console")]
 
 
 def commands(*, on_one_machine: bool = False) -> list[list[str]]:
-    return [line for block in console_blocks() if not (on_one_machine and SERVER in block) for line in commands_in(block)]
+    found = console_blocks(but=IN_NAMESPACES if on_one_machine else "")
+    return [line for block in found if not (on_one_machine and SERVER in block) for line in commands_in(block)]
 
 
 def commands_in(block: str) -> list[list[str]]:

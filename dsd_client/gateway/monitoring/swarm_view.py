@@ -113,11 +113,7 @@ async def swarm_view(gateway: Gateway, wanted: str | None = None) -> SwarmView:
         "is_covered": not wait and bool(layers) and all(layers),
         "coverage": layers,
         "peers": [asdict(peer) for peer in peers],
-        "load": {
-            "running": gateway.admission.running,
-            "waiting": gateway.admission.waiting,
-            "tokens_per_second": gateway.metrics.tokens_per_second,
-        },
+        "load": load_of(gateway),
         "missing_memory_bytes": missing,
         "waiting": {"reason": wait.reason, "message": wait.message} if wait else None,
         "has_controls": gateway.config.controls is not None,
@@ -134,6 +130,11 @@ async def swarm_view(gateway: Gateway, wanted: str | None = None) -> SwarmView:
         ],
         "drafts": drafts,
     }
+
+
+def load_of(gateway: Gateway) -> Load:
+    admission = gateway.admission
+    return {"running": admission.running, "waiting": admission.waiting, "tokens_per_second": gateway.metrics.tokens_per_second}
 
 
 async def _survey_of_outage(client: Client) -> Survey:

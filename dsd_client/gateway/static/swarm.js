@@ -1,5 +1,6 @@
 // Draws the swarm: layer coverage, the gateway's load, and every node and relay.
 
+import { drawCoverage, drawLoad, spanBar } from "./coverage.js";
 import { byId, create, update } from "./dom.js";
 import { count, draftHead, duration, layers, reachability } from "./format.js";
 import { facts, hardware, heading, problem, progress } from "./machines.js";
@@ -15,9 +16,7 @@ export function drawSwarm(swarm, machine) {
   byId("swarm").classList.remove("stale");
   showPeers(swarm.peers);
   drawCoverage(swarm.coverage);
-  byId("load-speed").textContent = swarm.load.tokens_per_second.toFixed(1);
-  byId("load-running").textContent = swarm.load.running;
-  byId("load-waiting").textContent = swarm.load.waiting;
+  drawLoad(swarm.load);
   update(byId("peers"), swarm.peers.map(peerItem));
   update(byId("departed"), swarm.departed.map(({ message }) => create("li", "hint", create("bdi", "", message))));
   byId("drafts").textContent = draftsText(swarm.drafts, machine?.drafter);
@@ -29,20 +28,6 @@ function draftsText(drafts, pending) {
   if (!drafts) return "";
   const gain = drafts.tokens_per_round ? `, ${drafts.tokens_per_round.toFixed(1)} tokens per round` : "";
   return `Drafts: ${drafts.source ?? "none"}${gain}${pending ? `; ${pending}` : ""}.`;
-}
-
-function drawCoverage(coverage) {
-  const holes = coverage.filter((nodes) => !nodes).length;
-  const fewest = Math.min(...coverage);
-  let text = `All ${coverage.length} layers are served${fewest > 1 ? `, each by at least ${fewest} nodes` : ""}.`;
-  if (holes) text = `${holes} of ${coverage.length} layers are not served.`;
-  if (!coverage.length) text = "No layer is served.";
-  byId("coverage-text").textContent = text;
-  const cells = coverage.map((nodes, layer) => {
-    const cell = create("span", nodes > 1 ? "often" : nodes ? "once" : "never");
-    return Object.assign(cell, { title: `layer ${layer}: ${count(nodes, "node")}` });
-  });
-  update(byId("coverage"), cells);
 }
 
 function peerItem(peer, _, peers) {
@@ -73,13 +58,6 @@ function work({ sessions, waiting, served_requests: requests, computed_tokens: t
   if (!sessions && !requests) return null;
   const done = requests && `served ${count(requests, "request")}, ${(tokens ?? 0).toLocaleString("en")}\u00a0tokens`;
   return facts(sessions === 0 ? "idle" : sessions && count(sessions, "session"), waiting && `${waiting}\u00a0waiting`, done);
-}
-
-function spanBar([first, end], numLayers) {
-  const filled = create("i");
-  filled.style.left = `${(100 * first) / numLayers}%`;
-  filled.style.width = `${(100 * (end - first)) / numLayers}%`;
-  return create("div", "span layers", filled);
 }
 
 /** List the relays that peers use. A relay-only node holds no layers, so it appears only here. */

@@ -1,0 +1,51 @@
+// The status page, which needs no key. It draws status.json, and asks again while it is visible.
+
+import { drawCoverage, drawLoad, spanBar } from "./coverage.js";
+import { byId, command, create, update } from "./dom.js";
+import { count, layers, size } from "./format.js";
+import { facts, hardware, heading } from "./machines.js";
+
+const POLL_MILLISECONDS = 5000;
+
+function drawStatus(status) {
+  Object.assign(byId("ready"), status.is_ready ? { className: "yes", textContent: "ready" } : { className: "no", textContent: "not ready" });
+  byId("status-model").firstChild.textContent = status.model ?? "No machine has a model yet";
+  drawCoverage(status.coverage);
+  drawLoad(status.load);
+  byId("load-machines").textContent = status.machine_count;
+  byId("load-cache").textContent = `${Math.round(100 * status.load.kv_cache_usage)}%`;
+  const spans = status.missing_layers.map((span) => span.join(":")).join(", ");
+  const memory = status.missing_memory_bytes ? ` One more machine with ${size(status.missing_memory_bytes)} would complete the model.` : "";
+  Object.assign(byId("lack"), { hidden: !spans, textContent: `No machine holds layers ${spans}.${memory}` });
+  byId("joining").hidden = !status.join_command;
+  if (status.join_command) {
+    update(byId("join-command"), [command(status.join_command)]);
+    update(byId("chat-command"), [command(status.chat_command)]);
+  }
+  update(byId("peers"), status.machines.map(machineItem.bind(null, status.coverage.length)));
+  const unlisted = status.machine_count - status.machines.length;
+  byId("more-peers").textContent = unlisted ? `and ${unlisted} more` : "";
+}
+
+function machineItem(numLayers, machine) {
+  const served = machine.served_requests && `served ${count(machine.served_requests, "request")}`;
+  const title = heading({ ...machine, name: machine.name ?? "a volunteer" });
+  return create("li", machine.state, title, spanBar(machine.layers, numLayers), facts(layers(machine), ...hardware(machine), served));
+}
+
+async function poll() {
+  try {
+    if (!document.hidden || !byId("coverage-text").textContent) {
+      // Under a proxy's sub-path, the page's own URL may lack its last slash.
+      const response = await fetch(`${location.pathname.replace(/\/*$/, "")}/status.json`, { signal: AbortSignal.timeout(2 * POLL_MILLISECONDS) });
+      drawStatus(await response.json());
+      byId("status").classList.remove("stale");
+    }
+  } catch {
+    Object.assign(byId("ready"), { className: "", textContent: "the gateway does not answer" });
+    byId("status").classList.add("stale");
+  }
+  setTimeout(poll, POLL_MILLISECONDS);
+}
+
+poll();

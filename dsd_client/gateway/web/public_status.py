@@ -1,0 +1,104 @@
+"""What a swarm shows of itself without a key. It names no prompt, caller, key, peer id or volunteer's address."""
+
+from collections.abc import Sequence
+
+from typing_extensions import TypedDict
+
+from dsd_client.gateway.models.served_model import advertised_name
+from dsd_client.gateway.monitoring.swarm_view import Load
+from dsd_client.peers.swarm_listing import SwarmListing
+from dsd_core.address import Address
+from dsd_core.membership.record import PeerRecord, State
+from dsd_core.network.seeds import Seeds
+from dsd_core.pipelines.partition.shortfall import MAX_LAYERS, missing_memory
+from dsd_core.reporting.swarm_wait import gaps_between
+
+MAX_LISTED_MACHINES = 64
+"""Every visitor gets the whole list every few seconds."""
+
+
+class PublicLoad(Load):
+    """The gateway's load, and the fraction of the whole swarm's KV cache that is in use."""
+
+    kv_cache_usage: float
+
+
+class PublicMachine(TypedDict):
+    """A machine that serves or loads layers of the model. `name` and `gpu` are its own text."""
+
+    name: str | None
+    state: str
+    layers: tuple[int, int]
+    gpu: str | None
+    memory_bytes: int
+    served_requests: int
+
+
+class PublicStatus(TypedDict):
+    """The content of status.json. `coverage` counts the machines that serve each layer."""
+
+    model: str | None
+    is_ready: bool
+    coverage: list[int]
+    missing_layers: list[tuple[int, int]]
+    missing_memory_bytes: int | None
+    load: PublicLoad
+    machine_count: int
+    machines: list[PublicMachine]
+    join_command: str | None
+    chat_command: str | None
+
+
+def published_address(join: Sequence[str]) -> Address | None:
+    """Return the address at which visitors may join: one that the operator has typed, of a public swarm.
+
+    The addresses in tokens and peer lists are those of volunteers.
+    """
+    seeds = Seeds.parse(join)
+    typed = [address for address, peer in seeds.peers if peer is None and seeds.anchor is None]
+    return min(typed, key=lambda address: address.is_loopback, default=None)
+
+
+def public_status(listing: SwarmListing, load: Load, address: Address | None) -> PublicStatus:
+    """Describe the default model of `listing`. If it lacks layers, this may take a tenth of a second."""
+    absent = {each.record.peer for each in listing.departed}
+    listing = SwarmListing(tuple(each for each in listing.records if each.peer not in absent), listing.order)
+    model = listing.default()
+    holders = listing.holders(model) if model else []
+    # One peer that misstates the model's length must not change the page.
+    num_layers = min(MAX_LAYERS, sorted(each.holding.num_layers for each in holders)[len(holders) // 2]) if holders else 0
+    holders = [each for each in holders if each.holding.num_layers == num_layers]
+    holders.sort(key=lambda each: (each.holding.span.start, each.holding.span.stop, each.peer))
+    serving = [each for each in holders if each.state is State.SERVING]
+    gaps = gaps_between((each.holding.span for each in holders), num_layers)
+    total = sum(each.capacity.total_positions for each in serving)
+    free = sum(min(each.capacity.free_positions, each.capacity.total_positions) for each in serving)
+    return {
+        "model": advertised_name(model.names[0]) if model else None,
+        "is_ready": bool(model and SwarmListing(tuple(holders)).is_ready(model)),
+        "coverage": [sum(layer in each.holding.span for each in serving) for layer in range(num_layers)],
+        "missing_layers": [(gap.start, gap.stop) for gap in gaps],
+        "missing_memory_bytes": missing_memory(holders, model) if model and gaps else 0,
+        "load": {**load, "kv_cache_usage": round(1 - free / total, 3) if total else 0.0},
+        "machine_count": len(holders),
+        "machines": [_machine(each) for each in holders[:MAX_LISTED_MACHINES]],
+        # A node adopts the swarm's model, so no peer's text has to go into a command. Only IPv6's brackets need quotes.
+        "join_command": f"dsd-node start --join {_word(address)}" if address else None,
+        "chat_command": f"dsd-client chat --join {_word(address)}" if address else None,
+    }
+
+
+def _word(address: Address) -> str:
+    return f'"{address}"' if ":" in address.host else str(address)
+
+
+def _machine(record: PeerRecord) -> PublicMachine:
+    machine, span = record.machine, record.holding.span
+    return {
+        "name": None if record.swarm else machine.name or None,  # In a private swarm it is the host name by default.
+        "state": "loading" if record.state is State.JOINING else record.state.value,
+        "layers": (span.start, span.stop),
+        "gpu": machine.gpu or None,
+        "memory_bytes": machine.memory_bytes,
+        "served_requests": machine.served_requests,
+    }

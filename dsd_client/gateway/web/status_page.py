@@ -1,0 +1,149 @@
+"""Serves the status page and its JSON to anyone, on a port of their own.
+
+The gateway's application is not behind that port, so none of its routes can open by mistake. A visit gets bytes that were
+rendered before, and so takes next to no time from the streams on the same event loop.
+"""
+
+import asyncio
+import base64
+import hashlib
+import json
+import re
+import socket
+from collections.abc import Sequence
+from contextlib import AsyncExitStack, suppress
+from importlib.resources import files
+from typing import cast
+
+from dsd_client.gateway.gateway import Gateway
+from dsd_client.gateway.http.edge import SECURITY_HEADERS
+from dsd_client.gateway.monitoring.swarm_view import load_of
+from dsd_client.gateway.web.public_status import PublicStatus, public_status
+from dsd_client.peers.swarm_listing import SwarmListing
+from dsd_core.address import Address
+from dsd_core.errors import DsdError
+
+STYLES = ("page.css", "machines.css", "swarm.css", "status.css")
+MODULES = ("dom.js", "format.js", "machines.js", "coverage.js", "status.js")
+"""Each module imports only earlier ones, so they can be joined into one script."""
+REFRESH_SECONDS = 2.0
+MAX_VISITORS = 4096
+"""The most open connections. The gateway's requests need the rest of its file descriptors."""
+VISIT_SECONDS = 10.0
+MAX_REQUEST_BYTES = 16 << 10
+
+
+class StatusPage:
+    """Answers each connection's one request, and closes it."""
+
+    def __init__(self, gateway: Gateway, join_address: Address | None) -> None:
+        self._gateway = gateway
+        self._join_address = join_address
+        self._responses = {b"/": _page()}
+        self._visits: set[_Visit] = set()
+        self._publish(public_status(SwarmListing(), load_of(gateway), join_address))
+
+    async def serve(self, listeners: Sequence[socket.socket]) -> None:
+        """Serve until cancelled, and render the JSON anew every `REFRESH_SECONDS`."""
+        loop = asyncio.get_running_loop()
+        async with AsyncExitStack() as cleanup:
+            cleanup.callback(self._end_visits)
+            for listener in listeners:
+                server = await loop.create_server(lambda: _Visit(self, self._visits), sock=listener, backlog=MAX_VISITORS)
+                cleanup.callback(server.close)
+            while True:
+                listing = await self._listing()
+                self._publish(await asyncio.to_thread(public_status, listing, load_of(self._gateway), self._join_address))
+                await asyncio.sleep(REFRESH_SECONDS)
+
+    def respond(self, request: bytes) -> bytes:
+        """Return the response to the head of an HTTP request."""
+        line = re.match(rb"(GET|HEAD) (/[^ ?\r\n]*)\S* HTTP/1\.[01]\r\n", request)
+        response = self._responses.get(line[2], NOT_FOUND) if line else NOT_ALLOWED
+        return response[: response.index(b"\r\n\r\n") + 4] if line and line[1] == b"HEAD" else response
+
+    async def _listing(self) -> SwarmListing:
+        """Return the nodes of the default model, or none if the swarm has stopped answering."""
+        router = self._gateway.router
+        if router.waiting:
+            return SwarmListing(router.waiting.records, router.listing.order)
+        served = router.default
+        with suppress(DsdError), served.in_use():
+            listing = await served.client.listing(follow=True)
+            return SwarmListing() if listing.silence else listing
+        return SwarmListing()
+
+    def _publish(self, status: PublicStatus) -> None:
+        headers = {"Access-Control-Allow-Origin": "*", "Cross-Origin-Resource-Policy": "cross-origin"}
+        self._responses[b"/status.json"] = _response("200 OK", "application/json", json.dumps(status).encode(), headers)
+
+    def _end_visits(self) -> None:
+        for visit in list(self._visits):
+            visit.abort()
+
+
+class _Visit(asyncio.Protocol):
+    """One connection, which has `VISIT_SECONDS` to send its request and take the response."""
+
+    def __init__(self, page: StatusPage, visits: set["_Visit"]) -> None:
+        self._page = page
+        self._visits = visits
+        self._request = b""
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast(asyncio.Transport, transport)
+        self._deadline = asyncio.get_running_loop().call_later(VISIT_SECONDS, self.abort)
+        self._visits.add(self)
+        if len(self._visits) > MAX_VISITORS:
+            self._finish(BUSY)
+
+    def data_received(self, data: bytes) -> None:
+        self._request += data
+        if b"\r\n\r\n" in self._request:
+            self._finish(self._page.respond(self._request))
+        elif len(self._request) > MAX_REQUEST_BYTES:
+            self._finish(NOT_ALLOWED)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._deadline.cancel()
+        self._visits.discard(self)
+
+    def abort(self) -> None:
+        self._transport.abort()
+
+    def _finish(self, response: bytes) -> None:
+        if not self._transport.is_closing():
+            self._transport.write(response)
+            self._transport.close()
+
+
+def _response(status: str, media_type: str, body: bytes, headers: dict[str, str] | None = None) -> bytes:
+    fields = {"Content-Type": f"{media_type}; charset=utf-8", "Content-Length": str(len(body)), "Connection": "close"}
+    fields |= {"Cache-Control": "no-cache", **SECURITY_HEADERS, **(headers or {})}
+    head = [f"HTTP/1.1 {status}", *(f"{name}: {value}" for name, value in fields.items())]
+    return "\r\n".join(head).encode() + b"\r\n\r\n" + body
+
+
+NOT_FOUND = _response("404 Not Found", "text/plain", b"this port has only / and /status.json\n")
+NOT_ALLOWED = _response("400 Bad Request", "text/plain", b"this port answers only GET and HEAD, of / and /status.json\n")
+BUSY = _response("503 Service Unavailable", "text/plain", b"too many visitors; try again\n", {"Retry-After": "5"})
+
+
+def _page() -> bytes:
+    """Return the response with the whole page, whose policy admits only its own style and script."""
+    static = files("dsd_client.gateway") / "static"
+    style = "".join((static / name).read_text("utf-8") for name in STYLES)
+    modules = "".join((static / name).read_text("utf-8") for name in MODULES)
+    script = re.sub(r"^(import .*|export )", "", modules, flags=re.MULTILINE)
+    icon = "data:image/svg+xml;base64," + base64.b64encode((static / "icon.svg").read_bytes()).decode()
+    html = (static / "status.html").read_text("utf-8").replace('"ICON"', f'"{icon}"')
+    html = html.replace("</style>", f"{style}</style>").replace("</script>", f"{script}</script>")
+    policy = (
+        f"default-src 'none'; script-src {_source(script)}; style-src {_source(style)}; img-src data:; connect-src 'self'; "
+        "base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'"
+    )
+    return _response("200 OK", "text/html", html.encode(), {"Content-Security-Policy": policy})
+
+
+def _source(inline: str) -> str:
+    return f"'sha256-{base64.b64encode(hashlib.sha256(inline.encode()).digest()).decode()}'"

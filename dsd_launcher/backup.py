@@ -15,6 +15,7 @@ from dsd_core.home_files import Setup
 from dsd_core.network import private_file
 from dsd_core.network.access import control, ledger
 from dsd_core.network.access.founder import PROOFS_FILE, founders_key
+from dsd_core.network.access.owner_key import replace_owner_key
 from dsd_core.network.identity import KEY_FILE, Identity
 from dsd_core.network.joining import last_swarm
 from dsd_core.network.tls.certificates import peer_id_at
@@ -96,6 +97,7 @@ def restore(home: Home, source: Path) -> None:
     except OSError as error:
         raise UsageError(f"cannot create {home.directory}: {error.strerror}", "name another with --data-dir") from None
     backup.write_node(home.node_dir)
+    replace_owner_key(home.node_dir)  # A backup does not know which keys have been replaced since.
     # The setup comes last, so that an interrupted restore can be repeated.
     setup = home.read_setup() or Setup((backup.code.encode(),), is_founder=True, options=backup.options)
     home.save_setup(setup)

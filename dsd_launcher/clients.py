@@ -6,8 +6,11 @@ from pathlib import Path
 
 from dsd_client.__main__ import NOT_IN_REPORT
 from dsd_client.__main__ import cli as client_cli
-from dsd_core.errors import NoPeers
+from dsd_core.errors import NoPeers, Refused
 from dsd_core.home_files import Phase, State
+from dsd_core.membership.ids import PeerId
+from dsd_core.network.access.control import AccessControl, Right
+from dsd_core.network.seeds import Seeds
 from dsd_core.node_files import NodeState, join_token_of, running_nodes
 from dsd_launcher.home import Home
 from dsd_launcher.output import printable, show
@@ -34,7 +37,9 @@ def run_client(home: Home, name: str, arguments: Sequence[str]) -> None:
             if name == "status" and "--json" not in flags:
                 show("not ready: this machine has not found its swarm's model")
             raise NoPeers(printable(state.detail))  # A client would wait for half a minute to learn the same.
-        os.environ["DSD_JOIN"] = " ".join(home.client_options()["join"])
+        join = home.client_options()["join"]
+        _require_admitted(home, Seeds.parse(join))
+        os.environ["DSD_JOIN"] = " ".join(join)
         os.environ["DSD_DATA_DIR"] = str(home.client_dir)
         if "trust" in setup.options:
             os.environ["DSD_TRUST"] = setup.options["trust"]
@@ -51,6 +56,12 @@ def _volunteers_node(home: Home) -> tuple[Path, NodeState] | None:
     """Return a node that `dsd-node start` runs on a machine without `dsd up`, with its data directory."""
     nodes = {} if home.setup_file.exists() else running_nodes(None if home.directory == Home().directory else home.directory)
     return next(iter(nodes.items()), None)
+
+
+def _require_admitted(home: Home, seeds: Seeds) -> None:
+    """Raise Refused if this machine's node has learned that it is revoked. No peer may be left to tell the client."""
+    if objection := AccessControl(PeerId(""), seeds.secret, seeds.invitation, home.node_dir).own_objection(Right.USE):
+        raise Refused(objection)
 
 
 def show_status(home: Home, arguments: Sequence[str]) -> None:

@@ -2,12 +2,15 @@
 
 import sys
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from dsd_client import __main__ as client
+from dsd_core.errors import UsageError
 from dsd_core.home_files import Phase
 from dsd_core.membership.record import PeerRecord
+from dsd_core.network.access.founder import founders_key
 from dsd_launcher.advice import for_use
 from dsd_launcher.home import Home, Wish
 from dsd_launcher.invitation import invitation
@@ -27,7 +30,9 @@ class HomeControls(HomeMembers):
 
     def __init__(self, home: Home) -> None:
         super().__init__(home)
-        self._is_founder = self.owner_key() is not None
+        self._is_founder = False
+        with suppress(UsageError):  # The node reports a damaged file.
+            self._is_founder = founders_key(home.node_dir, home.require_setup().seeds.secret) is not None
 
     def machine(self) -> "Machine":
         state, is_paused = self._home.read_state(), self._home.has_wish(Wish.PAUSE)

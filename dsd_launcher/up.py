@@ -1,11 +1,8 @@
 """`dsd up`: settle the setup, say how to add a machine, and run the node and the gateway."""
 
-import os
 import subprocess
 import sys
-import threading
 import time
-import webbrowser
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, replace
@@ -21,6 +18,7 @@ from dsd_core.home_files import Setup, State
 from dsd_core.installed_release import installed_release
 from dsd_launcher.advice import for_up
 from dsd_launcher.backup import advise_backup
+from dsd_launcher.browser import open_page
 from dsd_launcher.child import Program
 from dsd_launcher.home import Home, Wish
 from dsd_launcher.invitation import introduction, invitation
@@ -80,7 +78,7 @@ def up(home: Home, update: Callable[[Setup | None], Setup], presentation: Presen
         with closing(Output(home.log_file, verbose=presentation.verbose)) as output:
             output.log("dsd", f"this machine runs DSD {installed_release()}")
             _say_notes(output, home, setup, previous, ports)
-            progress = Progress(state, output, partial(_open_page, home) if presentation.opens_browser else lambda _: None)
+            progress = Progress(state, output, partial(open_page, home) if presentation.opens_browser else lambda _: None)
             programs = _Programs(home, setup, ports, output)
             progress.on_switch = programs.keep_model
             try:
@@ -118,7 +116,7 @@ def _show_running(home: Home, setup: Setup, presentation: Presentation) -> None:
             show(f"your own link, which also manages the members: {link}")
         _show_invitation(home, setup, state)
     if state.url and presentation.opens_browser:
-        _open_page(home, state.url, wait_seconds=2.0)
+        open_page(home, state.url, wait_seconds=2.0)
 
 
 def _wait_for_orphans(home: Home) -> None:
@@ -208,12 +206,3 @@ def _say_notes(output: Output, home: Home, setup: Setup, previous: Setup | None,
         output.say(f"note: {dns_advice(address)}")
     for usual, port in ports.replaced.items():
         output.say(f"note: another program uses port {usual}, so DSD takes {port}")
-
-
-def _open_page(home: Home, url: str, wait_seconds: float = 0.0) -> None:
-    """Open the page in the user's browser, if there is a desktop. Some browsers block their caller, hence the thread."""
-    has_desktop = any(os.environ.get(name) for name in ("DISPLAY", "WAYLAND_DISPLAY", "BROWSER"))
-    if has_desktop or sys.platform != "linux":  # Otherwise a text browser would take over the terminal.
-        opening = threading.Thread(target=webbrowser.open, args=(owners_link(home, url),), name="browser", daemon=True)
-        opening.start()
-        opening.join(wait_seconds)

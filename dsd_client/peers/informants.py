@@ -15,8 +15,9 @@ from dsd_client.peers.dialler import Dialler
 from dsd_client.peers.directory import Directory
 from dsd_client.peers.drafter_peer import DrafterPeer
 from dsd_client.peers.peer_list import WHOLE, PeerList, list_drafters, list_stages
+from dsd_client.peers.revocation_watch import RevocationWatch
 from dsd_core.address import Address
-from dsd_core.errors import DsdError, ErrorText, NoPeers
+from dsd_core.errors import Code, DsdError, ErrorText, NoPeers, Refused
 from dsd_core.membership.departures import Departure
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord
@@ -48,9 +49,10 @@ MAX_LAN_QUERIES = 32
 class PeerDiscovery:
     """Discovers stages and drafters by querying a new random sample of the known peers each time."""
 
-    def __init__(self, directory: Directory, dialler: Dialler, seeds: Seeds) -> None:
+    def __init__(self, directory: Directory, dialler: Dialler, seeds: Seeds, revocations: RevocationWatch) -> None:
         """Restrict discovery to the members of the swarm of `seeds`."""
         self._seeds = seeds
+        self._revocations = revocations
         self._directory = directory
         self._dialler = dialler
         self._swarm = seeds.swarm or b""
@@ -72,7 +74,8 @@ class PeerDiscovery:
         """List the stages of a model, or of all models if `manifest_hash` is "". Return None if no queried peer knows any.
 
         `limit` and `wanted` are those of `list_stages`. Raises NoPeers if a join code was given without a host, and no node of
-        its swarm responds. A list `to_watch` comes from the peer whose connection is cheapest to keep, if that answers soon.
+        its swarm responds, and Refused if they give no list because this client is revoked. A list `to_watch` comes from the
+        peer whose connection is cheapest to keep, if that answers soon.
         """
         ask = partial(self._stages_at, manifest_hash=manifest_hash, limit=limit, wanted=wanted)
         queries: list[Query[PeerList]] = [partial(ask, contact) for contact in self._sample_contacts(to_watch=to_watch)]
@@ -89,9 +92,12 @@ class PeerDiscovery:
             self._hedge_seconds = HEDGE_SECONDS * (len(found.alive) + found.omitted > WHOLE_LIST)
             self._dialler.learn([*found.suspected, *found.alive, *found.relays])
             self.departed = found.departed
-        elif self._seeds.code and self._seeds.may_be_on_lan and not self._dialler.answered:
+            return found
+        if self.is_unanswered:
+            await self._revocations.explain_silence()
+        if self._seeds.code and self._seeds.may_be_on_lan and not self._dialler.answered:
             raise NoPeers(LAN_IS_OFF if is_lan_off else NOT_ON_LAN)
-        return found
+        return None
 
     async def _stages_on_lan(self, list_at: Callable[[Contact], Coroutine[object, object, PeerList]], delay: float) -> PeerList:
         """Search the LAN after `delay` seconds, and return the first peer list of a node that is found there."""
@@ -126,6 +132,9 @@ class PeerDiscovery:
                 found = await list_stages(used, manifest_hash, self._swarm, limit, wanted)
         except DsdError as error:
             log.debug("%s", error)
+            is_member = isinstance(error, Refused) and error.code not in (Code.IMPOSTOR, Code.PRIVATE_SWARM)
+            if is_member and contact.peer and self._seeds.code:  # It can say whether the code is retired.
+                self._dialler.mark_verified(contact)
             return PeerList()
         self._answers += 1
         if found or self._seeds.code:  # A node without a list may have just started, and is then worth waiting for.

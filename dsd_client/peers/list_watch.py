@@ -30,8 +30,10 @@ class ListWatch:
         return self._found if self._waiting else None
 
     def start(self, found: PeerList) -> None:
-        """Watch a list that has just arrived, unless it is from an earlier release, which has to be polled."""
-        if found.informant and found.version and not self._waiting:
+        """Watch a list that has just arrived instead of the last, unless it is from an earlier release, which is polled."""
+        if found.informant and found.version:
+            for earlier in self._waiting:
+                earlier.cancel()
             self._found = found
             self._waiting.start(self._wait_for_change(found.informant, found.version))
 

@@ -3,6 +3,7 @@
 import asyncio
 import math
 import random
+from collections.abc import Sequence
 from contextlib import suppress
 
 from dsd_client.peers.contact import Contact
@@ -16,6 +17,8 @@ from dsd_core.tasks import TaskSet, cancel_all
 INTERVAL_SECONDS = 15.0
 ASKED_PEERS = 6
 """Every answer counts, unlike for a peer list, so that a revoked node cannot hide its revocation by answering first."""
+IDLE_INTERVAL_SECONDS = 60.0
+"""How often an idle client asks a second peer, since the one whose list it watches may be hiding its own revocation."""
 ANSWER_SECONDS = 2.0
 """How long a client that no peer gives a list waits to learn whether it has been revoked."""
 
@@ -25,8 +28,8 @@ class RevocationWatch:
         self._directory = directory
         self._dialler = dialler
         self._access = access
-        self._asked_at = -math.inf
-        self._calls = TaskSet()
+        self._asked_at = self._cross_checked_at = -math.inf
+        self._calls, self._cross_check = TaskSet(), TaskSet()
 
     def refresh(self) -> None:
         """Ask some peers in the background, unless that was done recently."""
@@ -40,7 +43,23 @@ class RevocationWatch:
         names = list(dict.fromkeys(contact.name for contact in known))[:ASKED_PEERS]
         for contact in known:
             if contact.name in names:
-                self._calls.start(self._ask(contact))
+                self._calls.start(self._ask_until_answered([contact]))
+
+    def cross_check(self, informant: Contact | None) -> None:
+        """Ask one peer other than `informant` in the background, unless that was done recently."""
+        now = asyncio.get_running_loop().time()
+        if not self._access.is_private or self._cross_check or now < self._cross_checked_at + IDLE_INTERVAL_SECONDS:
+            return
+        self._cross_checked_at = now
+        # The peers of earlier lists count too, since a revoked informant soon lists only itself.
+        known = self._dialler.known([*self._directory.candidates, *map(Contact.of, self._dialler.records)])
+        others = [each for each in known if not (informant and each.peer == informant.peer) and not self.is_revoked(each)]
+        random.shuffle(others)
+        self._cross_check.start(self._ask_until_answered(others[:ASKED_PEERS]))
+
+    def is_revoked(self, contact: Contact | None) -> bool:
+        record = self._dialler.record_of(contact.peer) if contact else None
+        return record is not None and bool(self._access.revocations.sequence) and not self._access.admits_node(record)
 
     def catch_up(self, sequence: int) -> bool:
         """Return whether this client has the revocations that a peer has. If the two lists differ, exchange them at once.
@@ -68,10 +87,12 @@ class RevocationWatch:
         self.require_admitted()
 
     async def close(self) -> None:
-        await cancel_all(list(self._calls))
+        await cancel_all([*self._calls, *self._cross_check])
 
-    async def _ask(self, contact: Contact) -> None:
-        with suppress(DsdError):
-            _, channel = await self._dialler.dial(contact)
-            with channel as used:
-                await exchange_revocations(used, self._access, offers=False)
+    async def _ask_until_answered(self, contacts: Sequence[Contact]) -> None:
+        for contact in contacts:
+            with suppress(DsdError):
+                _, channel = await self._dialler.dial(contact)
+                with channel as used:
+                    await exchange_revocations(used, self._access, offers=False)
+                return

@@ -67,9 +67,10 @@ class Roster:
         self.gossips = isinstance(transport, Secure)
         self.directory = Directory(seeds.peers)
         self.revocations = RevocationWatch(self.directory, dialler, transport.access)
-        self.informants = PeerDiscovery(self.directory, dialler, seeds)
+        self.informants = PeerDiscovery(self.directory, dialler, seeds, self.revocations)
         self._watch = ListWatch(dialler)
-        self._lists_revocations = False
+        self._informant: Contact | None = None
+        """The peer that gave the last list to watch, if its lists tell of new revocations."""
         self._key = str(transport.peer_id)
         self.looked_at = self._widened_at = -math.inf
         self.listed, self._listed_limit = PeerList(), WHOLE
@@ -125,20 +126,27 @@ class Roster:
         return SwarmListing(found.alive, self._order, found.departed, self._silence)
 
     def _unchanged(self) -> PeerList | None:
-        if found := self._watch.current:
+        """Return the watched list unless it may be outdated. Raises Refused once this client is known to be revoked."""
+        self.revocations.require_admitted()
+        if (found := self._watch.current) is None or self.revocations.is_revoked(found.informant):
+            return None
+        self.revocations.cross_check(found.informant)
+        if found:
             self.directory.confirm(asyncio.get_running_loop().time())
         return found
 
     def _refresh_revocations(self, *, to_watch: bool) -> None:
         """Ask several peers, unless the watched list tells of new revocations. A request never relies on that one peer."""
-        if not (to_watch and self._lists_revocations):
+        if to_watch and self._informant:
+            self.revocations.cross_check(self._informant)
+        else:
             self.revocations.refresh()
 
     def _start_watch(self, found: PeerList | None) -> None:
         if found is None:
             return
-        self._lists_revocations = bool(found.version)
-        if found.version and not self.is_closed and self.revocations.catch_up(found.revocations_sequence):
+        self._informant = found.informant if found.version and not self.revocations.is_revoked(found.informant) else None
+        if self._informant and not self.is_closed and self.revocations.catch_up(found.revocations_sequence):
             self._watch.start(found)
 
     async def refresh(self, model: ModelShape, limit: int = FOR_ROUTING, *, to_watch: bool = False) -> bool:
@@ -152,7 +160,6 @@ class Roster:
         if found is None:
             if self.informants.is_unanswered:
                 self._silence = self.informants.silence or NO_ANSWER
-            await self.revocations.explain_silence()
             self.directory.forget_expired(now)
             return False
         self.looked_at = now
@@ -213,7 +220,6 @@ class Roster:
         while self.gossips:
             if found := await self._list_models():
                 return self._listing(found).served
-            await self.revocations.explain_silence()
             if not wait or not self._dialler.answered or clock() + PAUSE_SECONDS > until:
                 break
             if not is_logged:
@@ -236,7 +242,6 @@ class Roster:
         self._refresh_revocations(to_watch=to_watch)
         if found := await self.informants.stages("", limit, self._wanted(), to_watch=to_watch):
             return found
-        await self.revocations.explain_silence()
         self.require_peers()
         if error := await self._why_unlisted():
             raise error

@@ -185,6 +185,7 @@ class Swarm:
         with suppress(DsdError, TimeoutError):
             async with asyncio.timeout(EXPLAIN_SECONDS):  # A silent machine may have been noticed while it was probed.
                 await self.roster.refresh(model)
+        self.roster.revocations.require_admitted()  # To a revoked client, all machines seem silent.
         name_outage(error, model, self.roster.listed, self.roster.informants.silence, has_code=self._has_code)
 
     def _seconds_worth_waiting(self, gap: DsdError) -> float:

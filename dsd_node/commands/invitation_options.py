@@ -49,12 +49,13 @@ def invitation_commands(
     @click.command()
     @click.argument("names", metavar="[NAME]...", nargs=-1)
     @click.option("--shared", cls=_PerCall, is_flag=True, help="Retire the shared join code and its tokens, for good.")
+    @click.option("--owner-key", cls=_PerCall, is_flag=True, help="Replace the key with which the page manages members.")
     @data_dir_option
-    def revoke(names: tuple[str, ...], shared: bool, data_dir: Path | None) -> None:
+    def revoke(names: tuple[str, ...], shared: bool, owner_key: bool, data_dir: Path | None) -> None:
         """Exclude all machines of NAME from the swarm, within a minute.
 
-        After --shared only invitations admit. It first names the running nodes that this expels.
+        After --shared only invitations admit. It first names the running nodes that this expels, and replaces the owner's key.
         """
-        open_invitations(data_dir).revoke(names, shared_code=shared)
+        open_invitations(data_dir).revoke(names, shared_code=shared, owner_key=owner_key)
 
     return [invite, invitations, revoke]

@@ -15,6 +15,7 @@ import click
 from dsd_core.address import Address
 from dsd_core.cli import command
 from dsd_core.errors import DsdError, ErrorText, UsageError
+from dsd_core.home_files import HomeFiles
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord, Role
 from dsd_core.membership.relays import sole_relay
@@ -22,6 +23,7 @@ from dsd_core.network.access.exchange import exchange_revocations
 from dsd_core.network.access.founder import founders_key
 from dsd_core.network.access.invitation import FOUNDER_NAME, Grant, checked_name, folded_name
 from dsd_core.network.access.ledger import Ledger
+from dsd_core.network.access.owner_key import replace_owner_key
 from dsd_core.network.joining.first_contact import one_address_each
 from dsd_core.network.joining.join_token import JoinToken
 from dsd_core.network.joining.last_swarm import LastSwarm
@@ -36,6 +38,7 @@ MAX_SEED_PEERS = 6
 """The machines that an invitation names. One of them must be on when it is first used, and it should fit a chat message."""
 OBJECTION_SECONDS = 10
 """How long `revoke --shared` waits in a terminal before it expels a node. A question would stop a script that is run there."""
+NEW_LINK = "to manage members on the page, run `dsd up` again, which prints the new link"
 NOT_FOUNDER = ErrorText(
     "only the machine that created a private swarm can invite and revoke",
     "run this there, with its --data-dir if it has one (a swarm that a relay created has no founder)",
@@ -131,13 +134,20 @@ class Invitations:
 
     # -- revoke --------------------------------------------------------------------------------------------------------
 
-    def revoke(self, names: Sequence[str], *, shared_code: bool) -> None:
+    def revoke(self, names: Sequence[str], *, shared_code: bool, owner_key: bool = False) -> None:
+        if owner_key:
+            replace_owner_key(self._node_dir)
+            click.echo(f"revoked: the owner's key; {NEW_LINK}")
+            if not names and not shared_code:
+                return
         if shared_code and not self._access.revocations.is_code_retired:
             self._name_shared_members()
         outcome, *notes = command.run(self.withdraw(names, shared_code=shared_code))
         click.echo(outcome)
         for note in notes:
             _note(note)
+        if shared_code and not owner_key and HomeFiles(self._node_dir.parent).setup_file.exists():
+            _note(f"the owner's key is replaced too; {NEW_LINK}")
 
     def _name_shared_members(self) -> None:
         """Say whom retiring the shared code expels. It goes to stderr, since scripts read the outcome from stdout."""
@@ -158,6 +168,8 @@ class Invitations:
         _, records = await asyncio.gather(self._exchange_with_seeds(), self._records())
         grants = self._grants(records)
         self._ledger.revoke(names, shared_code=shared_code, seen=list(grants))
+        if shared_code:  # Whoever has the old key could invite themselves again.
+            replace_owner_key(self._node_dir)
         revoked = ", ".join([*map(checked_name, names), *(["the shared code"] if shared_code else [])])
         if await self._exchange_with_seeds():
             lines = [f"revoked: {revoked}; the swarm has been told, and enforces that within a minute"]

@@ -5,6 +5,8 @@ import pytest
 
 from benchmarks.overhead.home_start import printed
 from benchmarks.serving.switch import up
+from dsd_launcher.browser import _address_to_open
+from dsd_launcher.home import Home
 from tests.client.gateway.chat_page import browser
 from tests.faults.test_page_machines import assert_fits, is_visible
 from tests.faults.weights.test_switch_commands import SMALL, dsd, light_install
@@ -49,11 +51,11 @@ async def test_only_the_founders_own_browser_invites_lists_and_revokes(browser, 
         key = link.partition("=")[2]
         async with browser.page(url) as page:
             await page.resize(1366, 850)
-            assert "only the founder can manage members; run `dsd up`" in await click(page, "#open-members")
+            assert "this browser lacks the owner's key" in await click(page, "#open-members")
             assert not await is_visible(page, "#member-form")
 
-        async with browser.page(link) as page:
-            await page.until("location.hash === ''")
+        async with browser.page(_address_to_open(Home(north), url)) as page:
+            await page.until("location.protocol === 'http:' && location.hash === '' && document.readyState === 'complete'")
             await page.reload()
             await page.resize(1366, 850)
             await click(page, "#open-members")
@@ -83,6 +85,7 @@ async def test_only_the_founders_own_browser_invites_lists_and_revokes(browser, 
                 await assert_fits(page, "members-retire")
                 await click(page, "#member-outcome .primary")
             assert await page.texts("#member-list .state") == ["revoked", "retired"]
+            assert (await http.get(f"{url}/v1/dsd/machine/members", headers={"X-DSD-Owner-Key": key})).status_code == 403
 
             await click(page, "#close-members")
             await assert_fits(page, "members-button", in_drawer=True)

@@ -11,8 +11,11 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 PROXY_HEADERS = ("forwarded", "via", "x-forwarded-for", "x-forwarded-host", "x-forwarded-proto", "x-real-ip")
 """Headers that reverse proxies add. A proxy on this machine connects from loopback on behalf of anyone."""
-LOCAL_DOMAINS = (".localhost", ".local", ".internal")
-"""Top-level domains that nobody can register. Docker and Podman name their host under the last."""
+LOCAL_DOMAINS = (".localhost", ".internal")
+"""Top-level domains that nobody can register. Docker and Podman name their host under the second.
+
+`.local` is absent, since any device on the LAN can claim a name under it by mDNS.
+"""
 LOCAL_ORIGINS = (
     r"https?://(([a-z0-9-]+\.)*localhost|127\.0\.0\.1|0\.0\.0\.0|\[::1\])(:[0-9]+)?",
     r"(app|file|tauri|vscode-file|vscode-webview)://[^/]*",
@@ -46,7 +49,8 @@ def has_local_host(headers: Headers) -> bool:
     try:
         return ipaddress.ip_address(host.strip("[]")).is_private
     except ValueError:
-        return host.endswith(LOCAL_DOMAINS) or host == socket.gethostname().lower().partition(".")[0]
+        own_name = socket.gethostname().lower().partition(".")[0]
+        return host.endswith(LOCAL_DOMAINS) or host in (own_name, f"{own_name}.local")
 
 
 class Origins:

@@ -2,13 +2,13 @@
 
 import asyncio
 from collections.abc import Sequence
-from contextlib import suppress
 from typing import Any
 
 from dsd_client.gateway.gateway import Gateway
 from dsd_client.gateway.monitoring.drafts import drafts_of
 from dsd_core.cli.events import Events
-from dsd_core.errors import DsdError
+from dsd_core.errors import DsdError, Refused
+from dsd_core.home_files import Phase
 from dsd_core.membership.record import PeerRecord, State
 from dsd_core.pipelines.memory.memory_plan import REQUEST_SHARE
 from dsd_core.pipelines.partition.leaving import can_do_without
@@ -35,12 +35,16 @@ class HomeReport:
         self._capacity: dict[str, Any] = {}
 
     async def run(self) -> None:
-        last = None
+        """Raises Refused once a guest is revoked, which ends its `dsd up`. On a member, the node does that."""
+        last, controls = None, self._gateway.config.controls
         while True:
-            with suppress(DsdError):  # There is no model for now, which other events report.
+            try:
                 if not self._gateway.waiting and (report := await self._report()) != last:
                     last = report
                     self._events.emit("swarm", **report)
+            except DsdError as error:  # Any other means that there is no model for now, which other events report.
+                if isinstance(error, Refused) and controls and controls.machine()["state"] == Phase.USING:
+                    raise
             await asyncio.sleep(POLL_SECONDS)
 
     async def _report(self) -> dict[str, Any]:

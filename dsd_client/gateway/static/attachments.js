@@ -40,7 +40,9 @@ function show(blobs) {
 
 function attach(files) {
   const complain = (text) => (byId("notice").textContent = text);
-  complain(takesImages ? "" : "This model reads only text.");
+  const hasImage = [...files].some((file) => file.type.startsWith("image/"));
+  const refusal = hasImage ? "This model reads only text." : "Only images can be attached.";
+  complain(takesImages ? "" : refusal);
   for (const file of takesImages ? files : []) {
     reading = reading.then(async () => {
       if (attached.length >= MAX_IMAGES) return complain(`A message can have at most ${MAX_IMAGES} images.`);

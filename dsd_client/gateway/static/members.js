@@ -7,18 +7,22 @@ import { loadOwnerKey, saveOwnerKey } from "./storage.js";
 
 const ROUTE = "v1/dsd/machine/members";
 
-let keyOfLink = null; // for a browser that stores nothing
+let unsavedKey = null; // for a browser that stores nothing
 
-const asOwner = () => ({ "X-DSD-Owner-Key": keyOfLink ?? loadOwnerKey() });
+const asOwner = () => ({ "X-DSD-Owner-Key": unsavedKey ?? loadOwnerKey() });
 const hints = (notes) => notes.map((note) => create("p", "hint", `Note: ${note}.`));
 const machines = (names) => names.map((name) => create("bdi", "machine-name", name));
+
+function keepKey(key) {
+  saveOwnerKey(key);
+  unsavedKey = loadOwnerKey() === key ? null : key;
+}
 
 function takeKeyFromLink() {
   const key = /^#owner=([0-9a-f]+)$/.exec(location.hash)?.[1];
   if (!key) return;
   history.replaceState(null, "", location.pathname + location.search);
-  keyOfLink = key;
-  saveOwnerKey(key);
+  keepKey(key);
   if (byId("members").open) act(refresh);
 }
 
@@ -82,7 +86,8 @@ function confirm(label, whom, ...question) {
 }
 
 async function revoke(whom) {
-  const { message, notes } = await post(`${ROUTE}/revoke`, whom, asOwner());
+  const { message, notes, owner_key: newKey } = await post(`${ROUTE}/revoke`, whom, asOwner());
+  if (newKey) keepKey(newKey);
   showOutcome(create("p", "", `${message[0].toUpperCase()}${message.slice(1)}.`), ...hints(notes));
   await refresh();
 }

@@ -5,7 +5,7 @@ adds no header makes its visitors look local.
 """
 
 import hmac
-from typing import Annotated, Any, Protocol
+from typing import Annotated, Any, NotRequired, Protocol
 
 from fastapi import APIRouter, Depends, Request, Response
 from fastapi.security import APIKeyHeader
@@ -17,6 +17,7 @@ from dsd_client.gateway.web.local_requests import NotLocal, is_from_this_machine
 
 OWNER_KEY = APIKeyHeader(name="x-dsd-owner-key", scheme_name="OwnerKey", auto_error=False)
 NOT_OWNER = "only the founder can manage members; run `dsd up` on the machine that created the swarm, and open its link there"
+NO_KEY = "this browser lacks the owner's key, or has a replaced one; run `dsd up` again, and open the link that it prints"
 
 
 class Member(TypedDict):
@@ -50,8 +51,11 @@ class Invited(TypedDict):
 
 
 class Revoked(TypedDict):
+    """The outcome. Retiring the shared code replaces the owner's key, and `owner_key` is then the new one."""
+
     message: str
     notes: list[str]
+    owner_key: NotRequired[str]
 
 
 class InviteRequest(Body):
@@ -82,9 +86,10 @@ class MemberControls(Protocol):
 
 def member_routes(controls: MemberControls) -> APIRouter:
     def require_owner(request: Request, response: Response, given: Annotated[str | None, Depends(OWNER_KEY)]) -> None:
-        key = controls.owner_key() if given and is_from_this_machine(request) else None
-        if not (key and given and hmac.compare_digest(given.encode(), key.encode())):
+        if not (is_from_this_machine(request) and (key := controls.owner_key())):
             raise NotLocal(NOT_OWNER)
+        if not hmac.compare_digest((given or "").encode(), key.encode()):
+            raise NotLocal(NO_KEY)
         response.headers["Cache-Control"] = "no-store"
 
     router = APIRouter(prefix="/members", dependencies=[Depends(require_owner)])

@@ -28,14 +28,15 @@ async def outcome(origin):
     return [(each.status_code, each.headers.get("Access-Control-Allow-Origin")) for each in responses]
 
 
-@pytest.mark.parametrize("host", ["host.docker.internal:11434", "PC.local", "app.localhost", "10.0.2.2:1", "0.0.0.0:11434"])
-async def test_a_local_host_name_is_answered_unless_a_proxy_forwards_it(host):
+@pytest.mark.parametrize("host", ["host.docker.internal:1", "pc", "PC.local", "app.localhost", "10.0.2.2:1", "0.0.0.0:11434"])
+async def test_a_local_host_name_is_answered_unless_a_proxy_forwards_it(host, monkeypatch):
+    monkeypatch.setattr("socket.gethostname", lambda: "Pc.lan")
     assert (await send({"Host": host})).status_code == 200
     assert (await send({"Host": host, "X-Forwarded-For": "192.0.2.7"})).status_code == 403
 
 
-@pytest.mark.parametrize("host", ["chat.example", "host.docker.internal.example", "example.notlocal", ""])
-async def test_a_public_host_name_is_refused(host):
+@pytest.mark.parametrize("host", ["chat.example", "host.docker.internal.example", "example.notlocal", "evil.local", ""])
+async def test_a_host_name_that_another_machine_can_have_is_refused(host):
     assert (await send({"Host": host})).status_code == 403
 
 

@@ -24,7 +24,7 @@ TEMPLATES = {
     "conditions": "{{- if .System }}[{{ .System }}] {{ else }}none{{ end -}}\n Q: {{.Prompt}} A:{{ .Response }} end",
     "loop": "{{ range .Messages }}{{ .Content }}{{ end }}",
 }
-HOSTS = ("host.docker.internal:11434", "pc.local", "app.localhost", "10.0.2.2:11434", "0.0.0.0:11434", "chat.example")
+HOSTS = ("host.docker.internal:11434", "app.localhost", "10.0.2.2:11434", "0.0.0.0:11434", "chat.example")
 ORIGINS = (
     "app://obsidian.md", "file://", "tauri://localhost", "vscode-webview://a", "vscode-file://vscode-app",
     "http://localhost:3000", "https://127.0.0.1", "https://chat.example", "null", "chrome-extension://a",

@@ -4,8 +4,10 @@ import json
 
 import pytest
 
+from dsd_core.network.access.control import RETIRED
 from dsd_core.network.joining.join_code import JoinCode
 from dsd_core.network.seeds import NOT_ON_LAN
+from dsd_launcher.home import Home
 from tests.faults.home.networks import (
     EVERYWHERE,
     FIRST_HALF,
@@ -53,6 +55,17 @@ def test_swarms_on_one_lan_stay_apart(internet, programs):
         refused = programs.run(d, "dsd_client", "generate", "--join", f"{ours}@{stranger}", *MODEL, "Hello")
         assert refused.returncode != 0
         assert "does not prove that it has this join code" in refused.stderr
+
+
+def test_a_client_whose_code_is_retired_is_told_so_by_a_node_on_the_lan(internet, programs, tmp_path):
+    lan, founder = Link(internet), ("--data-dir", str(tmp_path / "founder"))
+    a, b = lan.host("192.168.7.2/24"), lan.host("192.168.7.3/24")
+    code = Home(tmp_path / "home").create_swarm().encode()
+    (tmp_path / "home" / "node").rename(tmp_path / "founder")
+    assert programs.node(a, "--join", code, *MODEL, *founder).ready
+    assert "the swarm has been told" in programs.run(a, "dsd_node", "revoke", "--shared", *founder).stdout
+    done = programs.run(b, "dsd_client", "status", "--join", code)
+    assert (done.returncode, RETIRED in done.stderr) == (4, True), done.stderr
 
 
 def test_without_multicast_the_message_says_to_add_the_host(internet, programs):

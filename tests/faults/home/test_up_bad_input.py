@@ -166,7 +166,7 @@ def test_a_service_keeps_the_key_and_the_pause_and_prints_no_secret(lan):
     pc, phone, key = lan.machine("pc"), lan.machine("phone"), "the-owner-s-key"
     controls = f"http://{pc.host.ip}:4180/v1/dsd/machine"
     by_hand = pc.up(MODEL, "--host", "0.0.0.0", "--api-key", key)
-    assert [url.partition("/#owner=")[0] for url in pc.opened_pages] == ["http://127.0.0.1:4180"]
+    assert pc.opened_pages == [(pc.home / "open-page.html").as_uri()]
     assert not [child for child in by_hand.descendants if key in " ".join(child.cmdline())]
     assert '"is_paused":true' in phone.host.run(sys.executable, "-c", POST, f"{controls}/pause", key)
     assert pc.dsd("down").returncode == 0

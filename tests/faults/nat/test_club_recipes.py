@@ -2,8 +2,9 @@
 
 import json
 import signal
+import subprocess
 import sys
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 
 import psutil
@@ -14,7 +15,7 @@ from dsd_core.network.joining.join_token import JoinToken
 from tests.faults.home.machines import MEMORY_GIB, MODEL, Machine
 from tests.faults.nat.network import internet_or_skip
 from tests.faults.nat.programs import SECONDS, wait_until
-from tests.faults.nat.test_club import Tutorial, assert_no_warnings, commands_in
+from tests.faults.nat.test_club import REVOCATION_SECONDS, Tutorial, assert_no_warnings, commands_in
 
 
 @pytest.fixture
@@ -84,6 +85,32 @@ def test_a_paused_founder_relays_and_after_a_power_cut_invites_and_revokes(inter
     refused = east.dsd("generate", "--join", secret_only, "--model", MODEL, "Hello")
     assert refused.returncode != 0
     assert "the founder has retired this swarm's shared code" in refused.stderr
+
+
+def test_a_running_guest_that_is_revoked_after_the_founder_has_paused_is_told_so(internet, machine, programs):
+    first, east, founder, member, _ = readme_club(internet, machine)
+    guest = machine("guest")
+    using = guest.up("--join", code := first.dsd("invite", "guest").stdout.split()[-1])
+    using.wait_for("^ready: ")
+    assert first.dsd("pause").returncode == first.dsd("resume").returncode == 0
+    founder.wait_for("^serving: ", times=2)
+    program = programs.client(internet.home().host(), code)
+    assert len(program.complete(4)["tokens"]) == 4
+
+    assert "the swarm has been told" in first.dsd("revoke", "guest").stdout
+    with suppress(subprocess.TimeoutExpired):
+        using.process.wait(REVOCATION_SECONDS / 3)
+    assert (using.process.poll(), "does not answer" in using.output) == (4, False), using.output
+    assert "the founder has revoked the invitation of guest" in using.output.splitlines()[-1]
+    for _ in range(2):
+        print(json.dumps({"prompt": [5, 6], "tokens": 4}), file=program.process.stdin, flush=True)
+        assert "the founder has revoked the invitation of guest" in program.next_message()["error"]
+
+    assert "the swarm has been told" in first.dsd("revoke", "east").stdout
+    assert member.process.wait(SECONDS) == 2
+    for name, expelled in (("guest", guest), ("east", east)):
+        status = expelled.dsd("status")
+        assert (status.returncode, f"has revoked the invitation of {name}" in status.stderr) == (4, True), status.stderr
 
 
 def test_a_small_server_connects_homes_that_forward_no_port(internet, machine):

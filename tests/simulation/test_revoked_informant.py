@@ -1,0 +1,56 @@
+"""An idle guest learns of a revocation although the node whose list it watches is the revoked one, and hides that."""
+
+import asyncio
+
+import pytest
+
+from dsd_core.errors import DsdError
+from dsd_core.network.access.control import AccessControl
+from dsd_core.tasks import in_background
+from dsd_node.membership.list_version import ListVersion
+from tests.simulation.loop import PROCESS
+from tests.simulation.model import MIB
+from tests.simulation.test_idle_club import MODEL, Club
+from tests.simulation.world import simulated
+
+pytestmark = pytest.mark.faults("simulation")
+
+
+@simulated
+async def test_a_revoked_node_that_reports_no_change_gets_no_prompt_of_an_idle_guest(world):
+    club = Club(world, 3, 4096 * MIB)
+    await club.start(layers=f"0:{MODEL.num_layers}")
+    *others, revoked = club.machines
+    learn, update = AccessControl.learn, ListVersion.update
+
+    def is_revoked():
+        return PROCESS.get().machine is revoked
+
+    async def follow():
+        while True:
+            await client.listing(follow=True)
+            await asyncio.sleep(1)
+
+    async with world.client(join=[club.seeds.token([(revoked.address, revoked.peer_id)]).encode()]) as client:
+        roster = client._opener.swarm.roster
+        with pytest.MonkeyPatch.context() as patch:
+            named = roster.directory.named
+            patch.setattr(roster.informants, "_sample_contacts", lambda **_: named)
+            await asyncio.sleep(30)
+            await client.listing(follow=True)
+        async with in_background(follow()):
+            await asyncio.sleep(5)
+            assert roster._watch.current.informant.peer == revoked.peer_id
+            world.patches.function(AccessControl, "learn", lambda access, signed: not is_revoked() and learn(access, signed))
+            world.patches.function(ListVersion, "update", lambda version, changes: is_revoked() or update(version, changes))
+            club.ledger.revoke([revoked.name])
+            await asyncio.sleep(62)
+            assert roster.revocations._access.revocations.sequence
+            await asyncio.sleep(20)
+            assert roster._watch.current.informant.peer != revoked.peer_id
+            for machine in others:
+                machine.kill()
+            await asyncio.sleep(30)
+            with pytest.raises(DsdError):
+                await client.generate(list(b"Secret"), max_new_tokens=8)
+            assert ord("S") not in revoked.prompted_at

@@ -250,8 +250,11 @@ def doctor(as_json: bool, data_dir: Path | None) -> None:
     """
     from dsd_launcher.doctor.command import doctor
     from dsd_launcher.home import Home
+    from dsd_launcher.saved_setup import require_valid_options
 
-    if not doctor(Home(data_dir), as_json=as_json):
+    if setup := (home := Home(data_dir)).read_setup():
+        require_valid_options(setup.options)
+    if not doctor(home, as_json=as_json):
         click.get_current_context().exit(1)
 
 

@@ -19,10 +19,11 @@ from dsd_core.network.access.owner_key import replace_owner_key
 from dsd_core.network.identity import KEY_FILE, Identity
 from dsd_core.network.joining import last_swarm
 from dsd_core.network.tls.certificates import peer_id_at
-from dsd_launcher.backup_file import MAX_BYTES, Backup, kept_options
+from dsd_launcher.backup_file import MAX_BYTES, Backup
 from dsd_launcher.home import Home
 from dsd_launcher.output import printable, show
 from dsd_launcher.switching import plain_node_after_start
+from dsd_launcher.up_options import backed_up
 from dsd_node.switching import order_book
 
 HANDSHAKE_SECONDS = 3.0
@@ -64,13 +65,15 @@ def _backup_of(node_dir: Path, setup: Setup | None) -> Backup | None:
         return backup
     if backup.token.swarm != setup.seeds.swarm:
         return None
-    return replace(backup, model=backup.model or setup.model or "", options=kept_options(setup.options))
+    return replace(backup, model=backup.model or setup.model or "", options=backed_up(setup.options))
 
 
-def advise_backup(home: Home, setup: Setup) -> None:
-    """Tell a founder to make a backup, once for each swarm."""
+def advise_backup(home: Home, setup: Setup, previous: Setup | None = None) -> None:
+    """Tell a founder to make a backup: once for each swarm, and when an option changes that a backup holds."""
     if setup.is_founder and _note_advised(home, setup):
         show("Only this machine can invite, revoke and switch models. Run `dsd backup` once, in case its disk fails.\n")
+    elif setup.is_founder and previous and backed_up(setup.options) != backed_up(previous.options):
+        show("Your backup lacks the new options. Run `dsd backup` again, or a restore returns to the earlier ones.\n")
 
 
 def _note_advised(home: Home, setup: Setup) -> bool:
@@ -104,12 +107,23 @@ def restore(home: Home, source: Path) -> None:
     _note_advised(home, setup)
 
     show("restored: this machine is the founder; `dsd up` starts it, and members tell it of later revocations and switches")
+    _show_options(setup)
     if announced := setup.options.get("announce"):
         show(f"It announces {printable(announced)}: lead that to this machine, or run `dsd up --announce HOST:PORT`.")
     elif addresses:
         show(f"It was at {addresses[0]}. If a router forwards a port to it, run `dsd up --announce HOST:PORT`.")
     show("At a new address, a member that does not find it within a minute restarts with `dsd up --join HOST:PORT`.")
     show("If nobody can dial this machine, run that here instead, with the address of a member or relay.")
+
+
+def _show_options(setup: Setup) -> None:
+    """Name the options in force, and the privacy settings that are not, since they may be newer than the backup."""
+    flags = " ".join(f"--{flag}={value}" for flag, value in backed_up(setup.options).items())
+    show(f"It has these options: {printable(flags)}" if flags else "The backup has no options of `dsd up`.")
+    if "trust" not in setup.options:
+        show("Its prompts may reach every member. If you had limited that, run `dsd up --trust NAMES`.")
+    if "prefix-cache-disk" not in setup.options:
+        show("It caches prompts on its disk. If you had turned that off, run `dsd up --prefix-cache-disk 0`.")
 
 
 def refuse_second_swarm(home: Home) -> None:

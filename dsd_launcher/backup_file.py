@@ -16,12 +16,11 @@ from dsd_core.network.identity import KEY_FILE, Identity
 from dsd_core.network.joining.join_code import JoinCode
 from dsd_core.network.joining.join_token import JoinToken
 from dsd_core.network.joining.last_swarm import LastSwarm
+from dsd_launcher.up_options import backed_up
 from dsd_node.switching import order_book
 
 FORMAT, VERSION = "dsd-backup", 1
 MAX_BYTES = MAX_FILE_BYTES
-KEPT_OPTIONS = ("announce", "name", "trust", "auto-switch", "context-length")
-"""The options of `dsd up` that concern the swarm. The others are of the lost machine."""
 
 
 @dataclass(frozen=True, slots=True, repr=False)
@@ -100,16 +99,12 @@ class Backup:
             order=bytes.fromhex(fields["order"]),
             revocations=bytes.fromhex(fields["revocations"]),
             invitations=[Entry.from_json(each) for each in fields["invitations"]],
-            options=kept_options(fields["options"]),
+            options=backed_up(fields["options"]),
         )
         are_texts = all(isinstance(text, str) for text in (backup.model, *backup.options.values()))
         if not (are_texts and is_founder(backup.identity.peer_id, backup.proof, backup.token.secret or b"")):
             raise ValueError("the fields do not describe a founder")
         return backup
-
-
-def kept_options(options: Mapping[str, str]) -> dict[str, str]:
-    return {flag: value for flag, value in options.items() if flag in KEPT_OPTIONS}
 
 
 def checksum(fields: Mapping[str, object]) -> str:

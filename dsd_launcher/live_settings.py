@@ -10,16 +10,16 @@ from dsd_core.home_files import Phase, Setup
 from dsd_core.sizes import GIB, parse_gib
 from dsd_launcher.advice import for_up
 from dsd_launcher.home import Home, Wish
+from dsd_launcher.option_checks import parse_number
 from dsd_launcher.output import printable, show
 from dsd_launcher.programs import drafter_of
-from dsd_launcher.saved_setup import chosen, parse_number
+from dsd_launcher.saved_setup import chosen
 from dsd_launcher.switching import POLL_SECONDS, StepLines, apply_auto_switch
+from dsd_launcher.up_options import LIVE_FLAGS
 from dsd_node import control
 from dsd_node.__main__ import cli as node_cli
 from dsd_node.sizing import DEFAULT_SIZING
 
-LIVE_OPTIONS = ("memory", "context-length", "drafter", "idle-unload", "auto-switch")
-"""The options that a running machine applies. The others decide its addresses, its device or its disk."""
 PUBLISH_SECONDS = 0.5
 """The launcher has published the node's new layers by then."""
 
@@ -34,7 +34,7 @@ def change_settings(home: Home, setup: Setup, previous: Setup | None) -> None:
         remedy = "`dsd use MODEL` switches all machines" if setup.is_founder else "stop it with `dsd down`, and try again"
         raise UsageError("`dsd up` is already running here with another model", remedy)
     changed = [flag for flag in {**previous.options, **setup.options} if setup.options.get(flag) != previous.options.get(flag)]
-    if fixed := [f"--{flag}" for flag in changed if flag not in LIVE_OPTIONS or not setup.seeds.may_serve]:
+    if fixed := [f"--{flag}" for flag in changed if flag not in LIVE_FLAGS or not setup.seeds.may_serve]:
         raise UsageError(f"{' and '.join(fixed)} cannot change while `dsd up` runs", "stop it with `dsd down`, and try again")
     if "auto-switch" in changed:  # The node looks it up for each request, so it needs no reload.
         changed.remove("auto-switch")

@@ -2,13 +2,14 @@
 
 
 from dsd_client.__main__ import cli as client_cli
+from dsd_core.cli import settings
 from dsd_core.fetched_drafter import FETCHED, needs_fetching
 from dsd_core.home_files import Setup
 from dsd_launcher.child import Program
 from dsd_launcher.home import Home
 from dsd_launcher.ports import Ports
 from dsd_launcher.saved_setup import chosen
-from dsd_launcher.up_options import UP_FLAGS
+from dsd_launcher.up_options import options_for
 from dsd_node.__main__ import cli as node_cli
 
 NODE, GATEWAY = "node", "gateway"
@@ -18,9 +19,9 @@ PREFIX_CACHE_GIB = "20"
 
 def node_program(home: Home, setup: Setup, ports: Ports) -> Program:
     disk = chosen(setup, node_cli, "prefix-cache-disk") or PREFIX_CACHE_GIB
-    options = {**setup.options, "data-dir": home.node_dir, "listen": ports.node, "prefix-cache-disk": disk}
+    options = {**options_for("node", setup.options), "data-dir": home.node_dir, "listen": ports.node, "prefix-cache-disk": disk}
     arguments = ["start", f"--pause-dir={home.directory}", *_common_arguments(setup.model)]
-    arguments += [f"--{key}={value}" for key, value in options.items() if key in node_cli.options and f"--{key}" in UP_FLAGS]
+    arguments += [f"--{key}={value}" for key, value in options.items()]
     if needs_fetching(drafter := drafter_of(setup)):
         arguments.append(f"--reserve-for-drafter={drafter}")
     return Program(NODE, "dsd_node", arguments, {"DSD_JOIN": " ".join(setup.join)})
@@ -29,10 +30,10 @@ def node_program(home: Home, setup: Setup, ports: Ports) -> Program:
 def gateway_program(home: Home, setup: Setup, ports: Ports) -> Program:
     arguments = [str(home.directory), "serve", *_common_arguments(None if setup.is_founder else setup.model)]
     arguments += [f"--data-dir={home.client_dir}", f"--port={ports.gateway}", f"--drafter={client_drafter(setup, '')}"]
-    arguments += [f"--{key}={setup.options[key]}" for key in ("host", "acceptance") if key in setup.options]
+    arguments += [f"--{key}={value}" for key, value in options_for("gateway", setup.options).items()]
     environment = {"DSD_JOIN": " ".join(home.client_join(setup, ports.node))}
-    environment |= {"DSD_TRUST": setup.options["trust"]} if "trust" in setup.options else {}
-    environment |= {"DSD_API_KEY": setup.options["api-key"]} if "api-key" in setup.options else {}
+    for key, value in options_for("gateway's environment", setup.options).items():
+        environment[settings.variable(client_cli.options[key])] = value
     return Program(GATEWAY, "dsd_launcher.gateway", arguments, environment)
 
 

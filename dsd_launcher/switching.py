@@ -13,9 +13,9 @@ from dsd_core.network.joining.last_swarm import LastSwarm
 from dsd_core.network.seeds import Seeds
 from dsd_launcher.advice import for_use
 from dsd_launcher.home import Home, Wish
+from dsd_launcher.model_names import model_name
 from dsd_launcher.output import printable, show
 from dsd_launcher.progress import PERCENT_STEP
-from dsd_launcher.saved_setup import model_name
 from dsd_launcher.transfer import Transfer, percent
 from dsd_node.switching.requests import Report, Step, allow_auto_switch, read_report, submit
 

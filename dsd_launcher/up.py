@@ -62,7 +62,10 @@ def up(home: Home, update: Callable[[Setup | None], Setup], presentation: Presen
             return
         is_new_code = previous is None or previous.model is None or not previous.is_same_swarm(setup)
         if setup.is_founder and setup.model and is_new_code:
-            _require_model(setup.model)
+            _require_servable("--", setup.model)
+        device = setup.options.get("device", "auto")
+        if setup.seeds.may_serve and device not in ("auto", "cpu", previous and previous.options.get("device")):
+            _require_servable(f"--device={device}")
         for wish in (Wish.STOP, Wish.RESTART, Wish.AT_ONCE):
             home.set_wish(wish, False)
         _wait_for_orphans(home)
@@ -74,7 +77,7 @@ def up(home: Home, update: Callable[[Setup | None], Setup], presentation: Presen
         if not presentation.is_service:
             home.set_wish(Wish.PAUSE, False)
             _show_invitation(home, setup, state)
-            advise_backup(home, setup)
+            advise_backup(home, setup, previous)
         with closing(Output(home.log_file, verbose=presentation.verbose)) as output:
             output.log("dsd", f"this machine runs DSD {installed_release()}")
             _say_notes(output, home, setup, previous, ports)
@@ -136,9 +139,9 @@ def _save(home: Home, setup: Setup, previous: Setup | None) -> None:
         home.save_setup(setup)
 
 
-def _require_model(model: str) -> None:
-    """Raise the error of a model that cannot be served. A hub that is slow or away is for the node to wait for."""
-    words = [sys.executable, "-m", "dsd_node.commands.model_check", "--", model]
+def _require_servable(*arguments: str) -> None:
+    """Raise the error of a model or a device that cannot serve. A hub that is slow or away is for the node to wait for."""
+    words = [sys.executable, "-m", "dsd_node.commands.model_check", *arguments]
     with suppress(subprocess.TimeoutExpired):
         done = subprocess.run(
             words, stdin=subprocess.DEVNULL, capture_output=True, text=True, errors="replace", timeout=MODEL_CHECK_SECONDS

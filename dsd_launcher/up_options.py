@@ -1,31 +1,126 @@
-"""The options of `dsd up`. One that `up` does not name is saved, and goes to the node if that has the same flag."""
+"""The options of `dsd up`, each with everything that the launcher must know about it."""
+
+from collections.abc import Mapping
+from typing import Literal
 
 from click import Option
+
+from dsd_core.decoding.choice.acceptance import SAFE_MODES
+from dsd_launcher import option_checks as checks
+
+
+class SavedOption(Option):
+    """An option that holds for later runs too."""
+
+    def __init__(
+        self,
+        flag: str,
+        metavar: str,
+        help: str,
+        check: checks.Check,
+        *,
+        goes_to: Literal["node", "gateway", "gateway's environment", "launcher"] = "node",
+        is_live: bool = False,
+        is_backed_up: bool = False,
+        is_reported: bool = False,
+    ) -> None:
+        """`goes_to` is the program that takes the same flag. Other users can read a command line, but no environment.
+
+        A running machine applies an option that `is_live`. One that `is_backed_up` concerns the swarm or its privacy, and not
+        only this machine. The doctor's report shows the value of one that `is_reported`, and of any other only the flag.
+        """
+        super().__init__([f"--{flag}"], metavar=metavar, help=help)
+        self.flag, self.check, self.goes_to = flag, check, goes_to
+        self.is_live, self.is_backed_up, self.is_reported = is_live, is_backed_up, is_reported
+
 
 UP_OPTIONS = (
     Option(["--model", "named_model"], hidden=True),  # Errors of the node and the gateway advise --model.
     Option(["--join"], multiple=True, metavar="CODE[@HOST]|TOKEN", help="The swarm to join. On a LAN its code is enough."),
     Option(["--new"], is_flag=True, help="Leave the saved swarm, and create one with a new code."),
-    Option(["--memory"], metavar="GIB", help="Memory for weights and KV cache, such as 8 or 8GB. [default: the free memory]"),
-    Option(["--device"], metavar="DEVICE", help="Device to compute on: cpu, cuda:1, all, ... [default: auto]"),
-    Option(["--context-length"], metavar="TOKENS", help="Session length to leave KV cache for. [default: 32768 if it fits]"),
-    Option(["--drafter"], metavar="MODEL|none", help="Draft model for speculation. [default: auto, a small one of its family]"),
-    Option(["--acceptance"], metavar="RULE", help="adaptive or late accept near misses in prose: lossy. [default: exact]"),
-    Option(["--idle-unload"], metavar="MINUTES", help="Free the model's memory after this long without a request."),
-    Option(["--auto-switch"], metavar="on|off", help="Switch to a stored model that a request names. [default: on]"),
-    Option(["--hours"], metavar="FROM-TO", help="Lend this machine only at these local times, such as 22-7."),
-    Option(["--prefix-cache-disk"], metavar="GIB", help="Disk space for cached prompts; 0 for none. [default: 20]"),
-    Option(["--name"], metavar="TEXT", help="This machine's name in the swarm. [default: the host name]"),
-    Option(["--upload-limit"], metavar="MBITS", help="Cap on the weights sent to other machines, in Mbit/s."),
-    Option(["--listen"], metavar="HOST:PORT", help="Address of the node. [default: all, on port 4100 or the next free one]"),
-    Option(["--announce"], metavar="HOST:PORT", help="Public address of the node, if the router forwards a port to it."),
-    Option(["--trust"], metavar="NAMES", help="Send prompts only to these: the founder, invited people or peer ids, as A,B."),
-    Option(["--host"], metavar="HOST", help="Address of the page and API; others need --api-key. [default: localhost]"),
-    Option(["--port"], metavar="PORT", help="Port of the page and API. [default: 4180, or the next free one]"),
-    Option(["--api-key"], metavar="KEY", help="Key that the page and API require. [default: $DSD_API_KEY]"),
+    SavedOption(
+        "memory", "GIB", "Memory for weights and KV cache, such as 8 or 8GB. [default: the free memory]",
+        checks.memory, is_live=True, is_reported=True,
+    ),
+    SavedOption(
+        "device", "DEVICE", "Device to compute on: cpu, cuda:1, all, ... [default: auto]",
+        checks.devices, is_reported=True,
+    ),
+    SavedOption(
+        "context-length", "TOKENS", "Session length to leave KV cache for. [default: 32768 if it fits]",
+        checks.tokens, is_live=True, is_backed_up=True, is_reported=True,
+    ),
+    SavedOption(
+        "drafter", "MODEL|none", "Draft model for speculation. [default: auto, a small one of its family]",
+        checks.drafter, goes_to="launcher", is_live=True, is_reported=True,
+    ),
+    SavedOption(
+        "acceptance", "RULE", "adaptive or late accept near misses in prose: lossy. [default: exact]",
+        checks.one_of(*SAFE_MODES), goes_to="gateway",
+    ),
+    SavedOption(
+        "idle-unload", "MINUTES", "Free the model's memory after this long without a request.",
+        checks.minutes, is_live=True, is_reported=True,
+    ),
+    SavedOption(
+        "auto-switch", "on|off", "Switch to a stored model that a request names. [default: on]",
+        checks.one_of("on", "off"), goes_to="launcher", is_live=True, is_backed_up=True, is_reported=True,
+    ),
+    SavedOption(
+        "hours", "FROM-TO", "Lend this machine only at these local times, such as 22-7.",
+        checks.hours, is_reported=True,
+    ),
+    SavedOption(
+        "prefix-cache-disk", "GIB", "Disk space for cached prompts; 0 for none. [default: 20]",
+        checks.disk_space, is_backed_up=True,
+    ),
+    SavedOption(
+        "name", "TEXT", "This machine's name in the swarm. [default: the host name]",
+        checks.any_text, is_backed_up=True,
+    ),
+    SavedOption(
+        "upload-limit", "MBITS", "Cap on the weights sent to other machines, in Mbit/s.",
+        checks.megabits,
+    ),
+    SavedOption(
+        "listen", "HOST:PORT", "Address of the node. [default: all, on port 4100 or the next free one]",
+        checks.listen_address, goes_to="launcher", is_reported=True,
+    ),
+    SavedOption(
+        "announce", "HOST:PORT", "Public address of the node, if the router forwards a port to it.",
+        checks.public_address, is_backed_up=True, is_reported=True,
+    ),
+    SavedOption(
+        "trust", "NAMES", "Send prompts only to these: the founder, invited people or peer ids, as A,B.",
+        checks.trusted, goes_to="gateway's environment", is_backed_up=True,
+    ),
+    SavedOption(
+        "host", "HOST", "Address of the page and API; others need --api-key. [default: localhost]",
+        checks.host, goes_to="gateway",
+    ),
+    SavedOption(
+        "port", "PORT", "Port of the page and API. [default: 4180, or the next free one]",
+        checks.port, goes_to="launcher",
+    ),
+    SavedOption(
+        "api-key", "KEY", "Key that the page and API require. [default: $DSD_API_KEY]",
+        checks.key, goes_to="gateway's environment",
+    ),
     Option(["--no-browser"], is_flag=True, help="Do not open the page."),
     Option(["--service", "is_service"], is_flag=True, hidden=True),
     Option(["-v", "--verbose"], is_flag=True, help="Also print the logs of the node and the gateway."),
-)
+)  # fmt: skip
 COMMON_UP_FLAGS = "--join --memory --context-length --name --announce --no-browser --new"
 UP_FLAGS = frozenset({"--data-dir", *(option.opts[-1] for option in UP_OPTIONS)})
+SAVED_OPTIONS = {option.flag: option for option in UP_OPTIONS if isinstance(option, SavedOption)}
+LIVE_FLAGS = frozenset(flag for flag, option in SAVED_OPTIONS.items() if option.is_live)
+REPORTED_FLAGS = frozenset(flag for flag, option in SAVED_OPTIONS.items() if option.is_reported)
+
+
+def options_for(goes_to: str, values: Mapping[str, str]) -> dict[str, str]:
+    """Return the saved `values` that go to a program. One of a later release goes to none."""
+    return {flag: value for flag, value in values.items() if flag in SAVED_OPTIONS and SAVED_OPTIONS[flag].goes_to == goes_to}
+
+
+def backed_up(values: Mapping[str, str]) -> dict[str, str]:
+    return {flag: value for flag, value in values.items() if flag in SAVED_OPTIONS and SAVED_OPTIONS[flag].is_backed_up}

@@ -4,7 +4,9 @@ from dataclasses import dataclass
 
 from dsd_core.backends.llama_cpp.heads.source import find_head
 from dsd_core.backends.llama_cpp.model import GgufModel
+from dsd_core.backends.llama_cpp.planning.machine import MachineMemory
 from dsd_core.backends.llama_cpp.runtime import GgufRuntime
+from dsd_core.backends.torch_support import has_torch
 from dsd_core.errors import UsageError
 from dsd_core.model.interface import Model, Runtime
 
@@ -31,3 +33,15 @@ def with_draft_head(model: Model, runtime: Runtime, name: str | None) -> Runtime
         return None
     head = find_head(name, model, runtime.cutter)
     return None if head is None else runtime.with_head(head)
+
+
+def require_device(device: str) -> None:
+    """Raise UsageError unless one of the backends has the device. Which of them serves depends on the swarm's model."""
+    try:
+        MachineMemory.probe(device).hardware(None)
+    except UsageError:
+        if not has_torch():
+            raise
+        from dsd_core.backends.pytorch.span import choose_device
+
+        choose_device(device)

@@ -15,10 +15,9 @@ from dsd_core.reporting.missing_machines import machine_name
 from dsd_core.sizes import format_bytes
 from dsd_launcher.doctor.facts import Facts, Member
 from dsd_launcher.output import printable
+from dsd_launcher.up_options import REPORTED_FLAGS
 from dsd_node.commands.findings import Finding
 
-SHOWN_OPTIONS = ("memory", "device", "context-length", "drafter", "idle-unload", "auto-switch", "hours", "listen", "announce")
-"""The options whose values are shown. Of any other, such as the API key, only the name is."""
 _IP_ADDRESS = re.compile(r"\d+(?:\.\d+){3}|(?:[0-9a-fA-F]{0,4}:){2,7}[0-9a-fA-F]{1,4}")
 
 
@@ -26,7 +25,7 @@ def render_report(setup: Setup, facts: Facts, found: Sequence[Finding]) -> str:
     """Return the report as Markdown."""
     state = facts.state
     role = "founder" if setup.is_founder else "member" if setup.seeds.may_serve else "guest"
-    options = (f"--{flag}={value if flag in SHOWN_OPTIONS else '(set)'}" for flag, value in setup.options.items())
+    options = (f"--{flag}={value if flag in REPORTED_FLAGS else '(set)'}" for flag, value in setup.options.items())
     sections = {
         "Findings": [finding.describe() for finding in found],
         "This machine": [

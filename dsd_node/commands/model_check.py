@@ -1,18 +1,23 @@
-"""`python -m dsd_node.commands.model_check NAME` exits with the error of a model that cannot be opened, and else with 0.
+"""`python -m dsd_node.commands.model_check [--device DEVICE] [NAME]` exits with the error of one that is unusable, or with 0.
 
-`dsd up` runs it before it hands out a new swarm's code. In a process of its own, the backends' memory is freed afterwards.
+`dsd up` runs it before it saves them. In a process of its own, the backends' memory is freed afterwards.
 """
 
 import click
 
+from dsd_core.backends.capabilities import require_device
 from dsd_core.backends.find import find_model
 from dsd_core.cli import command
 
 
 @click.command()
-@click.argument("name")
-def check(name: str) -> None:
-    find_model(name)
+@click.option("--device")
+@click.argument("name", required=False)
+def check(name: str | None, device: str | None) -> None:
+    if name:
+        find_model(name)
+    if device:
+        require_device(device)
 
 
 if __name__ == "__main__":

@@ -6,6 +6,7 @@ import shutil
 import socket
 import sys
 import time
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -84,6 +85,22 @@ def test_one_small_private_file_restores_the_founder_without_the_old_machines_op
     setup = updated(new.read_setup(), None, (), {}, new=False, is_restored=new.is_restored)
     assert setup == Setup(north.read_setup().join, None, True, {"trust": "east"})
     assert read_backup(new.directory).encode() == file.read_bytes()
+
+
+def test_a_restore_keeps_the_privacy_options_and_names_those_that_the_backup_lacks(north, new, tmp_path):
+    north.save_setup(replace(north.read_setup(), options={"prefix-cache-disk": "0", "memory": "8"}))
+    dsd(north, "backup", tmp_path / "backup.json")
+    printed = dsd(new, "restore", tmp_path / "backup.json")
+    assert new.read_setup().options == {"prefix-cache-disk": "0"}
+    assert "It has these options: --prefix-cache-disk=0\nIts prompts may reach every member" in printed
+    assert "caches prompts" not in printed
+
+
+@pytest.mark.parametrize(("flag", "is_advised"), [("trust", True), ("memory", False)])
+def test_a_change_that_the_backup_lacks_asks_for_a_new_one(north, file, capsys, flag, is_advised):
+    previous = north.read_setup()
+    advise_backup(north, replace(previous, options={**previous.options, flag: "9"}), previous)
+    assert ("Run `dsd backup` again" in capsys.readouterr().out) == is_advised
 
 
 @pytest.mark.parametrize("part", ["", "node"])

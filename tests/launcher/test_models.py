@@ -23,7 +23,8 @@ from dsd_core.network.identity import Identity
 from dsd_launcher.__main__ import cli
 from dsd_launcher.gateway import HomeControls
 from dsd_launcher.home import Home, Wish
-from dsd_launcher.saved_setup import model_name, updated
+from dsd_launcher.model_names import model_name
+from dsd_launcher.saved_setup import updated
 from dsd_node.sizing import Sizing
 from dsd_node.switching import requests
 from dsd_node.switching.choices import list_choices

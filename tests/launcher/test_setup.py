@@ -17,6 +17,8 @@ from dsd_launcher.__main__ import cli
 from dsd_launcher.home import Home
 from dsd_launcher.invitation import invitation
 from dsd_launcher.saved_setup import rolled_back, updated
+from dsd_launcher.up_options import SAVED_OPTIONS
+from dsd_node.__main__ import cli as node_cli
 
 CODE, OTHER_CODE = JoinCode.generate().encode(), JoinCode.generate().encode()
 MISTYPED = CODE[:-1] + ("0" if CODE[-1] != "0" else "1")
@@ -124,6 +126,63 @@ def test_invalid_arguments_are_explained_and_write_nothing(tmp_path, arguments, 
     assert message in str(error)
     assert CODE[:11] not in str(error)
     assert not (tmp_path / "home").exists()
+
+
+INVALID_VALUES = {
+    "memory": ["lots"],
+    "device": ["cpu,"],
+    "context-length": ["0"],
+    "drafter": ["recall:missing.bin", "recall:~nobody-has-this-name/cache"],
+    "acceptance": ["fixed"],
+    "idle-unload": ["nan"],
+    "auto-switch": ["yes"],
+    "hours": ["22,"],
+    "prefix-cache-disk": ["-1", "1e9"],
+    "upload-limit": ["fast", "0"],
+    "listen": ["4100", "0.0.0.0:0"],
+    "announce": ["home.example.org", "0.0.0.0:4100", "home.example.org:0"],
+    "trust": ["east,"],
+    "host": ["localhost:4180", "http://localhost", "0.0.0.0"],
+    "port": ["http", "65536"],
+    "api-key": ["cl\u00e9"],
+}
+"""Any text is a name."""
+
+
+@pytest.mark.parametrize("flag", [flag for flag in SAVED_OPTIONS if flag != "name"])
+def test_an_invalid_value_of_any_saved_option_is_named_and_not_saved(flag, monkeypatch):
+    monkeypatch.delenv("DSD_API_KEY", raising=False)
+    for value in INVALID_VALUES[flag]:
+        with pytest.raises(UsageError, match=f"^--{flag} "):
+            after(FOUNDER, **{flag: value})
+
+
+@pytest.mark.parametrize("host", ["localhost", "0.0.0.0", "::", "[::1]", "fe80::1%eth0", "pc.lan"])
+def test_a_host_of_any_form_is_saved_with_a_key(host):
+    assert after(FOUNDER, **{"host": host, "api-key": "key"}).options["host"] == host
+
+
+@pytest.mark.parametrize("command", ["up", "doctor"])
+def test_an_invalid_value_that_an_earlier_release_saved_is_named_and_can_be_forgotten(tmp_path, command):
+    Home(tmp_path).save_setup(saved := Setup((CODE,), "smollm2", True, {"announce": "home.example.org"}))
+    error = CliRunner().invoke(cli, [command, "--data-dir", str(tmp_path)]).exception
+    assert "--announce is 'home.example.org'" in str(error)
+    assert "forget it with `dsd up --announce=`" in str(error)
+    assert after(saved, announce="").options == {}
+
+
+@pytest.mark.faults("commands")
+def test_a_device_that_this_machine_lacks_is_not_saved(tmp_path, monkeypatch):
+    monkeypatch.setattr("dsd_launcher.up.Supervisor", None)
+    (home := Home(tmp_path)).save_setup(FOUNDER)
+    error = CliRunner().invoke(cli, ["up", "--device=gpu9", "--data-dir", str(tmp_path)]).exception
+    assert ("no device 'gpu9'" in str(error), home.read_setup()) == (True, FOUNDER)
+
+
+def test_each_saved_option_goes_to_a_program_that_has_it():
+    programs = {"node": node_cli, "gateway": client_cli, "gateway's environment": client_cli}
+    passed_on = [option for option in SAVED_OPTIONS.values() if option.goes_to != "launcher"]
+    assert [option.flag for option in passed_on if option.flag not in programs[option.goes_to].options] == []
 
 
 def test_the_documented_file_opens_and_unknown_keys_are_ignored(tmp_path):

@@ -6,7 +6,7 @@ from dsd_core.gguf.choice import choose
 from dsd_core.hub.names import HubName, strip_hub_url
 from dsd_core.network.joining.join_code import JoinCode
 from dsd_core.network.seeds import Seeds
-from dsd_launcher.saved_setup import model_name
+from dsd_launcher.model_names import model_name
 
 HUB = "https://huggingface.co/org/Tiny-GGUF"
 FILES = ["tiny-Q8_0.gguf", "tiny-Q4_K_M.gguf", *(f"Q6_K/tiny-Q6_K-0000{part}-of-00002.gguf" for part in (1, 2))]

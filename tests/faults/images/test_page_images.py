@@ -140,6 +140,6 @@ async def test_a_text_only_model_refuses_images_and_old_conversations_still_open
     await next_frames(page)
     assert (await page.texts("#notice"), await is_visible(page, "#attach")) == (["This model reads only text."], False)
     await page.evaluate(DROP_TEXT_FILE)
-    await until_text(page, "#notice", "Only images can be attached")
+    await until_text(page, "#notice", "Only images can be attached.")
     await exchange(page, "more", "Yes")
     assert [each["content"] for each in await page.evaluate("requests[0].messages")] == ["Be brief.", "hi", "Hello", "more"]

@@ -1,0 +1,48 @@
+"""Tells a model's name on the command line from a host or a join code, and makes it independent of the working directory."""
+
+import ipaddress
+from contextlib import suppress
+from pathlib import Path
+
+from dsd_core import embedded
+from dsd_core.address import Address
+from dsd_core.errors import UsageError
+from dsd_core.hub.names import expand_short_name
+from dsd_core.network.joining.join_code import JoinCode
+from dsd_core.network.joining.pasted_codes import unwrapped
+
+
+def is_host(argument: str) -> bool:
+    with suppress(ValueError):
+        return bool(ipaddress.ip_address(argument))
+    if _is_surely_a_model(argument) or argument.lower().endswith(".gguf"):
+        return False
+    with suppress(UsageError):
+        return bool(Address.parse_host(argument))
+    return False
+
+
+def _is_surely_a_model(argument: str) -> bool:
+    name = argument.partition(":")[0]
+    is_known = expand_short_name(argument) != argument or name in embedded.DIRECTORIES
+    return is_known or "/" in argument or "\\" in argument or _local_model(argument) is not None
+
+
+def model_name(argument: str) -> str:
+    """Return a model's name in a form that holds in any working directory."""
+    bare = unwrapped(argument)
+    is_secret = JoinCode.looks_like_one(bare.partition("@")[0]) or bare.startswith("dsd1")
+    if is_secret and not _is_surely_a_model(argument) and not argument.lower().endswith(".gguf"):
+        # As a model name, it would be sent to the hub.
+        raise UsageError("that looks like a join code", "write `dsd up --join CODE`", "name a model as OWNER/NAME")
+    return _local_model(argument) or argument
+
+
+def _local_model(argument: str) -> str | None:
+    """Return the absolute form of PATH or PATH:QUANTISATION, or None if there is no such path."""
+    directory, colon, quantisation = argument.rpartition(":")
+    for text, suffix in ((argument, ""), (directory, colon + quantisation)):
+        with suppress(OSError, RuntimeError, ValueError):  # It is too long for a path, or names an unknown user's home.
+            if text and (path := Path(text).expanduser()).exists():
+                return str(path.absolute()) + suffix
+    return None

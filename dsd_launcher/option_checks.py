@@ -1,0 +1,136 @@
+"""Checks the values of `dsd up`'s options, and returns them in the form in which they are saved. All raise UsageError.
+
+`dsd --help` imports this module, so each function imports what only it needs.
+"""
+
+import math
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+from dsd_core.address import Address
+from dsd_core.cli.option_types import require_whole_list
+from dsd_core.errors import UsageError, without_codes
+from dsd_core.sizes import parse_gib
+
+Check = Callable[[str, str], str]
+"""Takes a flag without its dashes, and a value that is not empty."""
+MAX_DISK_GIB = 1 << 20
+
+
+def _invalid(flag: str, value: str, remedy: str) -> UsageError:
+    return UsageError(f"--{flag} is {without_codes(value)[:40]!r}", remedy)
+
+
+def parse_number(flag: str, value: str, least: float = 0.0, most: float = math.inf) -> float:
+    with suppress(ValueError):
+        if least <= (number := float(value)) < most:
+            return number
+    raise _invalid(flag, value, f"write a number of at least {least:g}" if least else "write a number, such as 10")
+
+
+def one_of(*choices: str) -> Check:
+    def check(flag: str, value: str) -> str:
+        if value not in choices:
+            raise _invalid(flag, value, f"write {', '.join(choices[:-1])} or {choices[-1]}")
+        return value
+
+    return check
+
+
+def any_text(flag: str, value: str) -> str:
+    return value
+
+
+def memory(flag: str, value: str) -> str:
+    if (gib := parse_gib(value)) is None:
+        raise _invalid(flag, value, "write a size such as 8, 8GB or 512MB")
+    return f"{gib:.12g}"
+
+
+def disk_space(flag: str, value: str) -> str:
+    return f"{parse_number(flag, str(parse_gib(value) or value), most=MAX_DISK_GIB):.12g}"
+
+
+def devices(flag: str, value: str) -> str:
+    """Whether this machine has them takes a backend to tell, so `dsd up` checks that in a process of its own."""
+    require_whole_list(flag, value)
+    return value
+
+
+def tokens(flag: str, value: str) -> str:
+    if not (value.isdecimal() and 0 < len(value.lstrip("0")) < 10):
+        raise _invalid(flag, value, "write a number of tokens, such as 32768")
+    return value
+
+
+def minutes(flag: str, value: str) -> str:
+    """0 means never, and so forgets the option."""
+    return value if parse_number(flag, value) else ""
+
+
+def megabits(flag: str, value: str) -> str:
+    from dsd_node.node_config import MIN_UPLOAD_MEGABITS
+
+    parse_number(flag, value, least=MIN_UPLOAD_MEGABITS)
+    return value
+
+
+def hours(flag: str, value: str) -> str:
+    from dsd_node.limits.hours import Hours
+
+    require_whole_list(flag, value)
+    Hours.parse(value)
+    return value
+
+
+def drafter(flag: str, value: str) -> str:
+    from dsd_core.fetched_drafter import needs_fetching
+    from dsd_launcher.model_names import model_name
+
+    if not value.startswith("recall:"):
+        return model_name(value) if value != "auto" and needs_fetching(value) else value
+    with suppress(OSError, RuntimeError, ValueError):  # It is too long for a path, or names an unknown user's home.
+        if (path := Path(value.removeprefix("recall:")).expanduser().absolute()).is_file():
+            return f"recall:{path}"
+    raise _invalid(flag, value, "name a file that `dsd remember` has written")
+
+
+def trusted(flag: str, value: str) -> str:
+    from dsd_client.peers.exclusions import parse_trusted
+
+    require_whole_list(flag, value)
+    return ",".join(sorted(parse_trusted(value, has_names=True) or ()))
+
+
+def listen_address(flag: str, value: str) -> str:
+    with suppress(UsageError):
+        if Address.parse_host(value).port:
+            return value
+    raise _invalid(flag, value, "write HOST:PORT with a port above 0, such as 0.0.0.0:4100")
+
+
+def public_address(flag: str, value: str) -> str:
+    with suppress(UsageError):
+        if (address := Address.parse(value)).port and not address.is_unspecified:
+            return value
+    raise _invalid(flag, value, "write the HOST:PORT by which others reach this machine, such as home.example.org:4100")
+
+
+def host(flag: str, value: str) -> str:
+    with suppress(UsageError):
+        if Address.parse_host(value.partition("%")[0]).host.count(":") == value.count(":"):  # An IPv6 zone may follow.
+            return value
+    raise _invalid(flag, value, "write an address of this machine without a port, such as 0.0.0.0")
+
+
+def port(flag: str, value: str) -> str:
+    if not (value.isdecimal() and len(value) < 10 and int(value) <= 65535):
+        raise _invalid(flag, value, "write a number up to 65535")
+    return value
+
+
+def key(flag: str, value: str) -> str:
+    if not value.isascii():
+        raise UsageError(f"--{flag} has a character that is not ASCII", "choose another key")
+    return value

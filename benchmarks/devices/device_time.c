@@ -28,6 +28,8 @@
 #include "tensor.h"
 
 enum { MAX_POINTS = 16, MAX_PASSES = 16, MIN_FREE_ROWS = 16 };
+/* The granularity of a mask's columns, and minus infinity as a float16. */
+enum { CELL_STEP = 256, MASKED = 0xfc00 };
 /* The index of the pointer `synchronize` in the struct ggml_backend. */
 enum { SYNCHRONIZE_INDEX = 8 };
 /* A pass with less than this many seconds left has finished. */
@@ -109,10 +111,26 @@ static double layer_us(const struct model *model, int rows) {
     return us_of(&model->costs, rows) + (model->is_reused ? 0 : rebuild_share * us_of(&model->costs, 1));
 }
 
-/* As on CUDA, the rows of each stream pay for all cells of their mask, even for those of other sequences. */
+/* Returns the columns of a slice's mask that CUDA reads, even those of other sequences. Where the mask has several slices, or
+ * lists its cells in `kv_rows` as llama.cpp 1.0 does for a unified KV cache, it skips the padding at the end. */
+static int64_t cells_read(const struct tensor *mask, const struct tensor *kv_rows, int slice) {
+    int64_t cells = mask->ne[0];
+    if (kv_rows) {
+        const int32_t *list = (int32_t *)(kv_rows->data + slice * kv_rows->nb[1]);
+        while (cells > CELL_STEP && list[cells - CELL_STEP] < 0) cells -= CELL_STEP;
+    } else if (mask->ne[3] > 1) {
+        const uint16_t *last_row = (uint16_t *)(mask->data + slice * mask->nb[3] + (mask->ne[1] - 1) * mask->nb[1]);
+        while (cells > CELL_STEP && last_row[cells - CELL_STEP] == MASKED) cells -= CELL_STEP;
+    }
+    return cells;
+}
+
+/* A slice is a sequence's rows, or all rows of a pass that llama.cpp cannot divide into equal runs of one sequence each. */
 static double attention_us(const struct tensor *flash_attention) {
     const struct tensor *queries = flash_attention->src[0], *mask = flash_attention->src[3];
-    return mask ? queries->ne[3] * mask->ne[0] * us_of(&attention, queries->ne[1]) : 0;
+    int64_t cells = 0;
+    for (int slice = 0; mask && slice < mask->ne[3]; slice++) cells += cells_read(mask, flash_attention->src[5], slice);
+    return cells * us_of(&attention, queries->ne[1]);
 }
 
 static void set_up(void) {

@@ -55,14 +55,24 @@ class Gpus:
     host: HostWork = field(default_factory=HostWork)
     link_row: float = 0.0
     """The ms for which a row occupies a link between stages."""
-    cells: int = 0
-    """The tokens in the KV caches of all sessions. Stages do not advertise what they cost."""
+    depth: int = 0
+    """The tokens in each session's KV cache. Stages do not advertise what they cost."""
+    has_kv_rows: bool = False
+    """Whether the stages run llama.cpp 1.0, whose passes attend only to their own sessions' cells."""
     forms_groups: bool = True
     """False for the stages of earlier releases."""
 
     def attention(self, rows: int) -> float:
-        """Return the ms that the KV cache adds to a pass through the whole model."""
-        return 1000 * curve_of(self.profile.attention).seconds(rows) * self.cells / ATTENTION_CELLS if self.cells else 0.0
+        """Return the ms in which so many rows attend to one session's KV cache, in the whole model."""
+        return 1000 * curve_of(self.profile.attention).seconds(rows) * self.depth / ATTENTION_CELLS if self.depth else 0.0
+
+    def attention_of_pass(self, frames: Sequence[Frame], sessions: int) -> float:
+        """Return the ms of attention of a pass with these frames, at a stage whose KV cache holds so many `sessions`."""
+        rows = [len(frame.nodes) for frame in frames]
+        if not self.has_kv_rows:
+            return sessions * self.attention(sum(rows))
+        are_chains = all(row.parent == above.id for frame in frames for above, row in itertools.pairwise(frame.nodes))
+        return len(frames) * self.attention(rows[0] if are_chains and len(set(rows)) == 1 else sum(rows))
 
 
 def curve_of(times: PassTimes, share: float = 1.0, overhead: float = 0.0) -> CostCurve:
@@ -156,9 +166,10 @@ class SimulatedStage:
         self._is_busy, rows = True, sum(len(frame.nodes) for _, frame, _ in batch)
         if not rows:
             return self._deliver(batch, rig.now, 0.0)
-        self.batches.append([len(frame.nodes) for _, frame, _ in batch if frame.nodes])
+        frames = [frame for _, frame, _ in batch if frame.nodes]
+        self.batches.append([len(frame.nodes) for frame in frames])
         host = rig.gpus.host.around_pass
-        ms = self.model.next_pass_ms(rows) + self._share * rig.gpus.attention(rows) + host
+        ms = self.model.next_pass_ms(rows) + self._share * rig.gpus.attention_of_pass(frames, len(rig.sessions)) + host
         if len(rig.stages) == len(rig.sessions) == 1:
             ms = 1000 * self._run_ahead.seconds_left(batch[0][1], ms / 1000, rig.now)
         self.gpu.run(max(0.0, ms - host), partial(rig.call_in, host / 1000, partial(self._deliver, batch, rig.now, ms / 1000)))
@@ -170,14 +181,14 @@ class SimulatedStage:
         if alive:
             self._costs.add_pass(rows, seconds)
             self._run_ahead.answered_at, self.delay = rig.now, self.delay + max(0.0, seconds - undisturbed)
+        for each, _, _ in batch:
+            self._groups.on_result(each, rig.now, rig.gpus.depth if rig.gpus.has_kv_rows else 0)
         for index, (each, frame, time) in enumerate(alive):
             sharing = self._groups.sharing(each, len(alive), rows - len(frame.nodes))
             spent = time.plus(seconds, len(alive) - 1 + len(self._waiting), sharing if rig.gpus.forms_groups else UNSHARED)
             transfer = 0.0 if self is rig.stages[-1] else len(frame.nodes) * rig.gpus.link_row / 1000
             self._link_free_at = max(self._link_free_at, rig.now + index * rig.gpus.host.further_frame / 1000) + transfer
             rig.call_at(self._link_free_at, partial(each.leave, self._number, frame, spent))
-        for each, _, _ in batch:
-            self._groups.on_result(each, rig.now)
         self._is_busy = False
         self._schedule()
         for each, _, _ in batch:

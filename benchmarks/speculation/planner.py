@@ -1,7 +1,7 @@
 """Run the speculation planner on simulated GPUs in virtual time, against an ideal llama-server with RPC.
 
 Host work is free for both, so the result is what the policy alone achieves. The rival batches all agents, runs one machine at a
-time, always replays its graphs, and has its best fixed draft length. Nothing is prefilled.
+time, always replays its graphs, has a KV cache for each agent, and has its best fixed draft length. Nothing is prefilled.
 """
 
 import argparse
@@ -32,13 +32,14 @@ async def main(arguments: Sequence[str] | None = None) -> None:
     add("--shares", type=numbers, default=[0.5, 0.5], metavar="X,...", help="of each stage; the first drafts (%(default)s)")
     add("--acceptance", type=float, default=0.76, metavar="P", help="of first candidates (%(default)s)")
     add("--tokens", type=positive, default=500, metavar="N", help="of each answer, up to 1,999 (%(default)s)")
+    add("--kv-rows", action="store_true", help="DSD's stages run llama.cpp 1.0 instead of the pinned wheel")
     given = parser.parse_args(arguments)
     if unknown := set(given.profiles) - PROFILES.keys():
         parser.error(f"there is no profile {min(unknown)}; choose from {', '.join(PROFILES)}")
     columns = "profile", "agents", "depth", "RPC, ms", "DSD, ms", "speedup", "rows", "sessions", "graphs replayed", "GPUs busy"
     table = Table(*columns, title="TPOT and passes in simulation, with free host work")
     for name, (agents, depth) in product(given.profiles, LOADS):
-        rig = Rig(Gpus(PROFILES[name], tuple(given.shares), host=FREE_HOST, cells=agents * depth))
+        rig = Rig(Gpus(PROFILES[name], tuple(given.shares), host=FREE_HOST, depth=depth, has_kv_rows=given.kv_rows))
         texts = [acceptance(given.acceptance, seed=seed + 1) for seed in range(agents)]
         for text in texts:
             GpuWorld(Streaming(), text, rig)
@@ -63,7 +64,7 @@ def ideal_rpc(gpus: Gpus, texts: Sequence[Acceptance], tokens: int) -> float:
                 place += 1 + len(list(takewhile(lambda rank: rank == 1, text.ranks[place : place + drafts])))
                 rounds += 1
             committed += place - 1
-        rows = len(texts) * (drafts + 1)
-        return (1000 * (target.seconds(rows) + drafts * step) + gpus.attention(rows)) * rounds / committed
+        rows, attention = len(texts) * (drafts + 1), len(texts) * gpus.attention(drafts + 1)
+        return (1000 * (target.seconds(rows) + drafts * step) + attention) * rounds / committed
 
     return min(map(tpot, range(MAX_RPC_DRAFTS + 1)))

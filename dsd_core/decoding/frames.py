@@ -107,6 +107,8 @@ class Sharing:
     """The fewest decoding sessions at any stage, including its own; 0 if a stage cannot form groups."""
     usual_rows: int = 0
     """The median of their `Frame.wanted_rows` at the first stage."""
+    wants_chains: bool = False
+    """Whether passes are cheaper at every stage if each of their frames is a chain of `usual_rows` rows."""
 
 
 UNSHARED = Sharing()
@@ -131,7 +133,8 @@ class ComputeTime:
         if self.total:
             other_rows = (self.total * self.sharing.other_rows + seconds * sharing.other_rows) / (self.total + seconds)
             decoding = min(self.sharing.decoding, sharing.decoding)
-            sharing = Sharing(sharing.sessions, round(other_rows), decoding, self.sharing.usual_rows)
+            wants_chains = self.sharing.wants_chains and sharing.wants_chains
+            sharing = Sharing(sharing.sessions, round(other_rows), decoding, self.sharing.usual_rows, wants_chains)
         return ComputeTime(self.total + seconds, slowest, others, self.transfer, self.slowest_transfer, sharing)
 
     def plus_transfer(self, seconds: float) -> "ComputeTime":

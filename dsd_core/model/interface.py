@@ -197,6 +197,15 @@ def max_pass_rows(span: Span) -> int:
     return getattr(span, "max_pass_rows", DEFAULT_MEMORY_OPTIONS.pass_rows)
 
 
+def skippable_cells(span: Span, rows: TreeRows) -> int:
+    """Return the KV cells of a session that other sessions' rows pay for only if they share a pass with `rows`.
+
+    They do not even then if all frames of the pass are chains of one length. A backend need not define it if the shape of a
+    pass makes no difference.
+    """
+    return int(span.skippable_cells(rows)) if hasattr(span, "skippable_cells") else 0
+
+
 def tokens_within(span: Span, nbytes: int) -> int:
     """Return the most tokens that one session can hold in `nbytes`. Windows and recurrent states make the cost non-linear."""
     return bisect_right(range(1, 1 << 31), nbytes, key=span.kv_bytes)

@@ -8,13 +8,16 @@ sessions evenly, whichever clients they belong to, and later stages keep togethe
 one pass for the others. Any other frame never waits for a group.
 
 Each frame also says how many rows its session would like to send. All are told the median, so that passes keep their size.
+
+llama.cpp 1.0 lets each session attend to its own KV cells alone only if all frames of a pass are chains of one length.
+Otherwise every row pays for the cells of the whole group. So deep sessions are asked for chains of that size instead of trees.
 """
 
 import math
 from collections import deque
 from collections.abc import Hashable, Sequence
 from dataclasses import dataclass
-from statistics import median_high
+from statistics import fmean, median_high
 
 from dsd_core.decoding.frames import MAX_GROUPS, Frame, Sharing
 from dsd_node.stage.decoding_sessions import DECODING_SECONDS
@@ -25,6 +28,9 @@ FOLLOW_SHARE = 0.25
 """A later stage's wait for the rest of a group, as a share of a pass. Its frames left together, or took another pipeline."""
 UNSHARED_BATCHES = 3
 """After so many batches in a row whose sessions each took a pass, the backend is taken to be unable to share one."""
+MIN_SKIPPED_CELLS = 24_576
+"""The other sessions' KV cells in a group from which chains pay. Simulated on `dense` GPUs, chains lose 4 % to trees at 4,000
+cells, tie at 16,000, and gain 10 to 20 % at 96,000."""
 
 
 @dataclass(slots=True)
@@ -33,6 +39,7 @@ class _Member:
     """The groups that its latest frame asked for; 0 if none, or if it has since kept a group waiting in vain."""
     wanted_rows: int = 0
     upstream_sessions: int = 0
+    skippable_cells: int = 0
     arrived_at: float = 0.0
     left_at: float = math.inf
     """When its latest pass ended; infinite while its frame is here."""
@@ -55,7 +62,7 @@ class Groups:
         """Return the report for a session whose pass had so many decoding `sessions`, and rows that are not its own."""
         decoding = len(self._members) + (session not in self._members) if self._unshared_batches < UNSHARED_BATCHES else 0
         wanted = [member.wanted_rows for member in self._members.values() if member.wanted_rows]
-        return Sharing(sessions, other_rows, decoding, median_high(wanted or [0]))
+        return Sharing(sessions, other_rows, decoding, median_high(wanted or [0]), self._wants_chains())
 
     def on_frame(self, session: Hashable, now: float, frame: Frame, upstream_sessions: int) -> None:
         """Record a decode frame whose pass at the previous stage had `upstream_sessions`."""
@@ -63,10 +70,11 @@ class Groups:
         member.groups, member.wanted_rows, member.upstream_sessions = frame.groups, frame.wanted_rows, upstream_sessions
         member.arrived_at, member.absence, member.left_at = now, max(0.0, now - member.left_at), math.inf
 
-    def on_result(self, session: Hashable, now: float) -> None:
+    def on_result(self, session: Hashable, now: float, skippable_cells: int = 0) -> None:
+        """Record the end of a frame's pass. `skippable_cells` is as in the model interface."""
         self._idle_since = now
         if member := self._members.get(session):
-            member.left_at = now
+            member.left_at, member.skippable_cells = now, skippable_cells
 
     def on_batch(self, sessions: int, passes: int) -> None:
         """Record how many forward passes the backend needed for a batch."""
@@ -100,6 +108,10 @@ class Groups:
         asked = [member.groups for member in self._members.values() if member.groups]
         groups = median_high(asked)
         return groups, math.ceil(len(asked) / groups)
+
+    def _wants_chains(self) -> bool:
+        cells = [member.skippable_cells for member in self._members.values() if member.groups]
+        return any(cells) and sum(cells) / self._division()[0] - fmean(cells) >= MIN_SKIPPED_CELLS
 
     def _deadline(self, waiting: Sequence[Hashable], pass_seconds: float) -> float:
         since = max(self._members[waiting[0]].arrived_at, self._idle_since)

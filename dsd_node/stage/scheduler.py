@@ -14,6 +14,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
+from itertools import chain
 from typing import Any, Protocol, TypeVar
 
 from dsd_core.decoding.choice.target import ChoiceRule
@@ -22,11 +23,11 @@ from dsd_core.decoding.stage_tree import StageTree
 from dsd_core.errors import Code, DsdError, Refused
 from dsd_core.grammar.matcher import Matcher
 from dsd_core.model.compute_thread import ComputeThread
-from dsd_core.model.interface import Output, SessionKvCache, Span, Taps, max_pass_rows, samples_of
+from dsd_core.model.interface import Output, SessionKvCache, Span, Taps, max_pass_rows, samples_of, skippable_cells
 from dsd_core.model.swapping import SwappingSpan
 from dsd_core.network.status import LOADING
 from dsd_core.wire.hidden import HiddenStates
-from dsd_node.stage.batch import BatchItem, Computed, QueuedFrame, prepare_item, with_drafts
+from dsd_node.stage.batch import BatchItem, Computed, QueuedFrame, divide_batch, prepare_item, with_drafts
 from dsd_node.stage.batch_window import BatchWindow
 from dsd_node.stage.chunk_sizes import MIN_BUDGET_ROWS, MIN_CHUNK_TOKENS, PassDemands, prefill_budget, turn_rows, turn_seconds
 from dsd_node.stage.decoding_sessions import DecodingSessions
@@ -408,7 +409,7 @@ class Scheduler:
         self._occupy(seconds)
         if any(item.waiting.prompt is not None for item in items):
             self.prefill_seconds = seconds
-        done = self._thread.submit(partial(self._compute, items, asyncio.get_running_loop()))
+        done = self._thread.submit(partial(self._compute, items, self.costs.typical_seconds, asyncio.get_running_loop()))
         done.add_done_callback(partial(self._on_batch_done, items))
 
     def _on_batch_done(self, items: Sequence[BatchItem], done: "asyncio.Future[None]") -> None:
@@ -449,10 +450,13 @@ class Scheduler:
 
     # -- on the compute thread -----------------------------------------------------------------------------------------
 
-    def _compute(self, items: Sequence[BatchItem], loop: asyncio.AbstractEventLoop) -> None:
+    def _compute(self, items: Sequence[BatchItem], decode_seconds: float, loop: asyncio.AbstractEventLoop) -> None:
         """Run a batch, and post the results of each forward pass to the event loop as soon as it finishes."""
         began, following = time.perf_counter(), iter(items)
-        for outputs in self.span.compute([item.rows for item in items]):
+        for item in items:
+            item.skippable_cells = skippable_cells(self.span, item.rows)
+        parts = ([item.rows for item in part] for part in divide_batch(items, self.prefill_costs, decode_seconds))
+        for outputs in chain.from_iterable(map(self.span.compute, parts)):
             together = [next(following) for _ in outputs]
             found = [self._postprocess(item, output) for item, output in zip(together, outputs, strict=True)]
             ended = time.perf_counter()
@@ -487,7 +491,7 @@ class Scheduler:
             prompt = item.waiting.prompt
             if prompt is None:
                 self._batch_window.on_result(item.waiting.tree, now)
-                self._groups.on_result(item.waiting.tree, now)
+                self._groups.on_result(item.waiting.tree, now, item.skippable_cells)
             elif prompt.rows > prompt.taken_rows:
                 self._prompts.expect(prompt, until=now + NEXT_CHUNK_SHARE * seconds)
             self._begin_turn(item, seconds, now)

@@ -142,6 +142,12 @@ class LlamaSpan(ResizingSpan):
         """
         return with_retries(batch, self._compute_together, self._clean)
 
+    def skippable_cells(self, rows: TreeRows) -> int:
+        """Implement the interface's function of this name. A prefix that two sessions share is read by both anyway."""
+        if not self._has_kv_rows:
+            return 0
+        return max(0, int(rows.positions[0]) - self._shared.longest(rows.kv_cache, besides=self._prefixes))
+
     def would_copy_for(self, tokens: int) -> bool:
         is_disturbed = bool(self._prefixes) or not self._holds(self._occupancy(Allocation(tokens)))
         return bool(self._kv_caches) and not self._worker.ended and is_disturbed
@@ -316,6 +322,7 @@ class LlamaSpan(ResizingSpan):
         self._loan.lend_beside(self._allocated_bytes)
         self._max_rows = reply.fields["rows"]
         self._max_logit_rows: int = reply.fields["asked"]
+        self._has_kv_rows: bool = reply.fields["has_kv_rows"]
         self._offload.update(reply.fields["free"])
 
 

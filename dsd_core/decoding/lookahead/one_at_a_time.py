@@ -38,6 +38,8 @@ MAX_CATCH_UP = 16
 """From this many unseen tokens on, a request to the drafter counts as a prefill."""
 MAX_STEP_GROWTH = 1.2
 """Beside other sessions, a draft step counts as at most so many times as long as was expected."""
+UNEVEN_PASS_SHARE = 0.3
+"""What a frame of another size adds to a round where stages want chains. The whole group then attends to all its KV cells."""
 REPLAN_SECONDS = 0.05
 """The shortest time between two plans, which keeps planning below 1 % of a core."""
 
@@ -96,7 +98,16 @@ class OneAtATime(Lookahead):
         drafts = self._choose(view) if (view.tree.tip.children or view.draft_after) and not view.is_prompt else ()
         self.in_flight.send(view, view.lanes[0], drafts)
         wanted_rows = self._estimates.frame_size.usual if drafts and self._length is None else 1 + len(drafts)
+        if self._chain_rows and drafts:  # Chains of one size show nothing about longer ones.
+            wanted_rows = 1 + self.blocking.lookahead
         return Verify(view.lanes[0].id, drafts, self.grouped.groups, wanted_rows if self.grouped.groups else 0)
+
+    @property
+    def _chain_rows(self) -> int:
+        """The rows of the chain that every session of the group should send, or 0 if any tree will do."""
+        sharing, is_free = self._estimates.sharing, self._length is None
+        is_wanted = sharing.wants_chains and self.grouped.groups and is_free
+        return min(sharing.usual_rows, self._max_rows, len(self.grouped.curve)) if is_wanted else 0
 
     def _propose(self, view: View) -> tuple[Propose, ...]:
         if view.drafting or not self.may_draft(view):
@@ -106,12 +117,15 @@ class OneAtATime(Lookahead):
             while end.children and view.tree[end.children[0]].kind is not DraftKind.HEAD:  # The group drafts anyway.
                 end = view.tree[end.children[0]]
         steps, min_probability = (0, 0.0) if end.expanded or end.children else self._draft_limit()
+        if steps and self._chain_rows > 1:
+            steps, min_probability = view.tree.tip.position + self._chain_rows - 1 - end.position, 0.0
         if (steps := min(steps, view.deepest - end.position)) <= 0:
             return ()
         self.expect_drafts(view, steps)
         self._asked_at_tip = view.tree.tip.id
         if self.grouped.groups:
-            return (Propose((end.id,), steps, self._candidates, min_probability, self._estimates.sharing.sessions),)
+            candidates = 1 if self._chain_rows else self._candidates
+            return (Propose((end.id,), steps, candidates, min_probability, self._estimates.sharing.sessions),)
         return (Propose((end.id,), steps, min_probability=min_probability),)
 
     def _draft_limit(self) -> tuple[int, float]:
@@ -139,7 +153,12 @@ class OneAtATime(Lookahead):
         least = 0.0 if self._length else measured.pipeline_row_seconds * max(size.rate, 1 / measured.plain_seconds) / 2
         agreed = min(self._estimates.sharing.usual_rows, limit + 1) if measured.groups else 0
         drafts, tokens = list[TreeTokenId](), [1.0]
-        while len(drafts) < limit and (best := queue.best_unsent(lambda token: token.position > view.deepest)):
+        is_chain = self._chain_rows > 0
+
+        def is_excluded(token: TreeToken) -> bool:
+            return token.position > view.deepest or (is_chain and token.parent != (drafts[-1] if drafts else view.tree.tip.id))
+
+        while len(drafts) < limit and (best := queue.best_unsent(is_excluded)):
             if best.probability < least and len(tokens) >= max(size.usual, agreed):
                 break  # Not even a row of half the mean cost would pay.
             queue.take_unsent()
@@ -150,6 +169,8 @@ class OneAtATime(Lookahead):
         drafting, sizes = self.rounds.drafting_seconds, range(2, min(limit + 1, max(len(tokens), 2 * size.usual)) + 1)
         seconds = [measured.round_seconds(0.0, drafting) if drafting else measured.plain_seconds]
         seconds += [measured.round_seconds(MIN_GAIN_RATIO * measured.extra(rows), drafting) for rows in sizes]
+        if is_chain:
+            seconds = [each * (1 + UNEVEN_PASS_SHARE * (rows != agreed)) for rows, each in enumerate(seconds, start=1)]
         return tuple(drafts[: size.choose(tokens, seconds, measured.new_graph_seconds, agreed) - 1])
 
     def raises_ttft(self, view: View, sharing: float) -> bool:

@@ -93,6 +93,18 @@ def test_a_backend_that_computes_sessions_one_by_one_invites_no_groups(stage):
     assert stage.sharing("a", 1, 0).decoding == 0
 
 
+@pytest.mark.parametrize(
+    ("sessions", "cells", "wants_chains"),
+    [("abcd", 32_000, True), ("abcd", 8000, False), ("abcdefgh", 16_000, True), ("ab", 100_000, False), ("abcd", 0, False)],
+)
+def test_chains_are_wanted_if_a_group_has_many_cells_to_skip(sessions, cells, wants_chains):
+    stage = Groups(is_first=True)
+    arrive(stage, sessions, 0)
+    for session in sessions:
+        stage.on_result(session, 1, cells)
+    assert stage.sharing("a", 2, 4).wants_chains == wants_chains
+
+
 def test_a_stage_that_drops_the_report_keeps_its_pipeline_from_forming_groups():
     frame, sharing = Frame((), 0, groups=2, wanted_rows=5), Sharing(2, 5, 4, 5)
     message = frame_to_wire(frame, NO_TIME.plus(0.03, 1, sharing))

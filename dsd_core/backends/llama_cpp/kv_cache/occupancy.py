@@ -4,7 +4,7 @@ session      system prompt | question A | answer A | free     counts in full, si
 prefix                     | question B | answer B            counts only the cells that no session or newer prefix holds
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass
 
 from dsd_core.model.interface import SessionKvCache
@@ -51,9 +51,9 @@ class SharedCells:
     def __init__(self) -> None:
         self._tokens: dict[SessionKvCache, dict[SessionKvCache, int]] = {}
 
-    def longest(self, kv_cache: SessionKvCache) -> int:
+    def longest(self, kv_cache: SessionKvCache, besides: Container[SessionKvCache] = ()) -> int:
         """Return how many of its tokens are shared with any other."""
-        return max(self._tokens.get(kv_cache, {}).values(), default=0)
+        return max((tokens for other, tokens in self._tokens.get(kv_cache, {}).items() if other not in besides), default=0)
 
     def add(self, copy: SessionKvCache, source: SessionKvCache, length: int) -> None:
         for other, tokens in [(source, length), *self._tokens.get(source, {}).items()]:

@@ -42,8 +42,8 @@ from dsd_core.backends.llama_cpp.worker.batch_invariance import AppendOnlyCache,
 from dsd_core.backends.llama_cpp.worker.batched_copies import CopyBatcher
 from dsd_core.backends.llama_cpp.worker.blas import restrict_blas
 from dsd_core.backends.llama_cpp.worker.cpu_turns import CpuTurns, queue_directory
-from dsd_core.backends.llama_cpp.worker.error_log import collect_errors, load_failure, reason_of
-from dsd_core.backends.llama_cpp.worker.fused_ops import create_context
+from dsd_core.backends.llama_cpp.worker.error_log import collect_errors, load_failure, reason_of, watch_log
+from dsd_core.backends.llama_cpp.worker.fused_ops import KV_ROWS_ENABLED, create_context
 from dsd_core.backends.llama_cpp.worker.graph_runner import GraphRunner
 from dsd_core.backends.llama_cpp.worker.head_context import HeadContext, require_head_support
 from dsd_core.backends.llama_cpp.worker.idle_head import IdleHead
@@ -185,7 +185,8 @@ class _Span:
             raise load_failure("create the draft head's context", errors)
         self._size = cells, sequences, request.windows
         self._put_state(state)
-        return Message("sized", {"rows": self._rows, "asked": max(sequences, MIN_LOGIT_ROWS), "free": self.free_bytes()})
+        limits = {"rows": self._rows, "asked": max(sequences, MIN_LOGIT_ROWS)}
+        return Message("sized", {**limits, "has_kv_rows": self._has_kv_rows, "free": self.free_bytes()})
 
     def compute(self, request: Message) -> Message:
         packed, rows, *images = request.arrays
@@ -343,8 +344,10 @@ class _Span:
         # With embeddings, newer releases allocate no logits, but run a recurrent model's sequences one by one.
         params.embeddings = not self._ends and not self._is_recurrent
         params.n_threads = params.n_threads_batch = self._threads
-        with self._copies.attaching():
+        logged: list[bytes] = []
+        with self._copies.attaching(), watch_log(logged.append):
             self._context = self._create_context(params, max(rows, params.n_seq_max))
+        self._has_kv_rows = any(KV_ROWS_ENABLED in line for line in logged)
         self._is_causal = True
         if self._context is None:
             return False

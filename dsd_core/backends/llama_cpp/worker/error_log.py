@@ -48,13 +48,13 @@ class _Log:
 
     def __init__(self) -> None:
         self.collected: list[str] | None = None
-        self.watcher: Callable[[bytes], None] | None = None
+        self.watchers: list[Callable[[bytes], None]] = []
         self.first_error = ""
         self._is_error = False
 
     def __call__(self, level: int, text: bytes, _: None) -> None:
-        if self.watcher is not None:
-            self.watcher(text)
+        for watcher in self.watchers:
+            watcher(text)
         self._is_error = level == ERROR or (level == CONTINUED and self._is_error)
         if level == WARNING:
             os.write(2, b"%s%s\n" % (WARNING_MARK.encode(), b" ".join(text.split())))
@@ -91,11 +91,11 @@ def collect_errors() -> Iterator[list[str]]:
 @contextmanager
 def watch_log(watcher: Callable[[bytes], None]) -> Iterator[None]:
     """Call `watcher` with each line of any level that llama.cpp logs inside the `with` block, before llama.cpp goes on."""
-    _log.watcher = watcher
+    _log.watchers.append(watcher)
     try:
         yield
     finally:
-        _log.watcher = None
+        _log.watchers.pop()
 
 
 def reason_of(errors: Sequence[str]) -> str:

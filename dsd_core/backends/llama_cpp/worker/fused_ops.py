@@ -22,6 +22,8 @@ _GRAPH_BEGINS = re.compile(rb"reserving a graph for ubatch with n_tokens = +(\d+
 """Only llama.cpp's log tells the probes from the graph of the largest pass, which follows them and sizes the buffers."""
 PROBE_ROWS = (1, 16)
 """The rows per sequence of llama.cpp's probes."""
+KV_ROWS_ENABLED = b"Flash Attention over K/V rows enabled"
+"""llama.cpp 1.0 logs this if passes read only the KV cells of their own sequences: on NVIDIA GPUs, Metal and CPUs."""
 
 
 def create_context(calls: Any, model: int | None, params: Any) -> int | None:

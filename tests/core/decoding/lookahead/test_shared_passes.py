@@ -1,5 +1,6 @@
 """Several sessions on the same GPUs, in virtual time."""
 
+import math
 from collections import Counter
 from dataclasses import replace
 from statistics import fmean
@@ -10,6 +11,7 @@ from benchmarks.devices.profiles import PROFILES
 from benchmarks.emulation.gpu_world import Gpus, GpuWorld, Rig
 from benchmarks.emulation.virtual_time import RIGHT, acceptance
 from dsd_core.decoding.lookahead.streaming import Streaming, WarmState
+from dsd_node.stage import groups
 
 LAN = Gpus(PROFILES["dense"])
 HOMES = replace(LAN, shares=(1 / 3,) * 3, delay=19, link_row=2.1)
@@ -35,6 +37,30 @@ def test_sessions_travel_in_as_many_groups_as_there_are_stages(stages, sessions)
     assert list(map(sessions_per_pass, rig.stages)) == pytest.approx([sessions / stages] * stages, rel=0.1)
     assert rig.drafter.model.rows / rig.drafter.model.passes > 0.8 * sessions / stages
     assert {each.token for session in rig.sessions for each in session.committed} == {RIGHT}
+
+
+def share_of_equal_chains(gpus):
+    """Return the share of the later passes whose sessions each attend only to their own cells, and the TPOT."""
+    rig, charges = rig_of(gpus), []
+    with pytest.MonkeyPatch.context() as patch:
+
+        def attention_of_pass(self, frames, sessions, charge=Gpus.attention_of_pass):
+            charges.append((charge(self, frames, sessions), sum(self.attention(len(frame.nodes)) for frame in frames)))
+            return charges[-1][0]
+
+        patch.setattr(Gpus, "attention_of_pass", attention_of_pass)
+        tpot = rig.answer(2 * TOKENS)
+    return fmean(paid == pytest.approx(own) for paid, own in charges[len(charges) // 3 :]), tpot
+
+
+@pytest.mark.faults("core")
+def test_deep_groups_send_chains_of_one_length_where_the_library_then_skips_cells(monkeypatch):
+    deep = replace(LAN, depth=94_000, has_kv_rows=True)
+    chains, chains_tpot = share_of_equal_chains(deep)
+    monkeypatch.setattr(groups, "MIN_SKIPPED_CELLS", math.inf)
+    trees, trees_tpot = share_of_equal_chains(deep)
+    assert chains > 0.9 > 0.5 > trees
+    assert chains_tpot < 0.95 * trees_tpot
 
 
 def test_separate_clients_form_groups_too():

@@ -10,11 +10,11 @@ from dsd_node.gpu_setup.hardware import CudaDriver
 from dsd_node.gpu_setup.release import Asset, Target, choose_archives, parse_assets
 
 OLD_CARD, NEW_CARD = CudaDriver((12, 4), ((6, 1),)), CudaDriver((13, 4), ((12, 0),))
-PC_BUILDS = [("vulkan", None), ("rocm", None), ("cuda", OLD_CARD), ("cuda", NEW_CARD)]
+PC_BUILDS = [("cpu", None), ("vulkan", None), ("rocm", None), ("cuda", OLD_CARD), ("cuda", NEW_CARD)]
 BUILDS = {
     Target("ubuntu", "x64"): PC_BUILDS,
     Target("win", "x64"): PC_BUILDS,
-    Target("ubuntu", "arm64"): [("vulkan", None), ("cuda", NEW_CARD)],
+    Target("ubuntu", "arm64"): [("cpu", None), ("vulkan", None), ("cuda", NEW_CARD)],
     Target("macos", "arm64"): [("metal", None)],
 }
 

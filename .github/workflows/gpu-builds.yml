@@ -22,6 +22,8 @@ jobs:
         env:
           GH_TOKEN: ${{ github.token }}
         run: ~/.local/lib/dsd/env/bin/python .github/check_gpu_builds.py
+      - name: Install the CPU build, and pass its self-test
+        run: ~/.local/bin/dsd-node setup --no-wheel --yes
       - name: Install the Vulkan build, and pass its self-test on Mesa's software driver
         env:
           GGML_VK_VISIBLE_DEVICES: "0" # llama.cpp skips software drivers otherwise.

@@ -51,7 +51,7 @@ def upgrade(home: Home, named: str | None, *, yes: bool) -> None:
         return
     setup = [sys.executable, "-I", "-m", "dsd_node", "setup", *["--yes"] * yes]
     if subprocess.run(setup).returncode:
-        show("the GPU build of llama.cpp was not updated; to try again, run `dsd setup`")
+        show("the build of llama.cpp was not updated; to try again, run `dsd setup`")
     show(f"upgraded to DSD {new_version}; {start} starts it")
 
 

@@ -4,7 +4,7 @@ import asyncio
 import shutil
 import time
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
 import grpc.aio
@@ -39,7 +39,7 @@ from dsd_node.commands.libraries import require_sound_libraries
 from dsd_node.commands.status import findings_of
 from dsd_node.cut_check import TOLERANCE, choose_cut, relative_error, run_spans
 from dsd_node.gpu_setup.self_test import SAMPLE_GGUF, compare_with_cpu
-from dsd_node.gpu_setup.unused_gpu import outdated_build, unused_gpu
+from dsd_node.gpu_setup.unused_gpu import kernels_in_use, outdated_build, unused_cpu_build, unused_gpu
 from dsd_node.listening import bind
 from dsd_node.membership.swarm_membership import find_seeds
 from dsd_node.node_config import NodeConfig, parse_layers
@@ -99,11 +99,17 @@ async def _machine(config: NodeConfig) -> list[Finding]:
 
 
 def check_libraries() -> Finding:
+    """Check the versions of the libraries, and name llama.cpp's CPU kernels."""
     try:
         require_sound_libraries()
     except DsdError as error:
         return Finding("libraries", Level.WRONG, str(error))
-    return Finding("libraries", Level.OK, "no version that is known to be unsafe")
+    says = "no version that is known to be unsafe"
+    with suppress(DsdError):  # Other checks report a llama.cpp that is missing or broken.
+        says += f"; {kernels_in_use()}"
+        if problem := unused_cpu_build():
+            return Finding("libraries", Level.WARNING, f"{says}; {problem}")
+    return Finding("libraries", Level.OK, says)
 
 
 def check_gpu(device: str) -> list[Finding]:

@@ -1,4 +1,4 @@
-"""`dsd-node setup`: install the llama.cpp build for this machine's GPU."""
+"""`dsd-node setup`: install the llama.cpp build for this machine's GPU or CPU."""
 
 import click
 
@@ -13,16 +13,17 @@ RELEASES = "https://api.github.com/repos/ggml-org/llama.cpp/releases/tags"
     type=click.Choice(["auto", "cuda", "rocm", "vulkan", "metal", "cpu"]),
     help="The build to use; cpu removes the GPU build. [default: the last choice, or else auto]",
 )
+@click.option("--no-wheel", is_flag=True, help="Use the build even if the wheel is as fast. The newest models need it.")
 @click.option("-y", "--yes", is_flag=True, help="Download without asking.")
 @click.option("--dry-run", is_flag=True, help="Show what would be downloaded, and change nothing.")
 @click.option("--releases", default=RELEASES, metavar="URL", help="A mirror of llama.cpp's release API. [default: GitHub]")
 @with_log_options
-def setup(backend: str | None, yes: bool, dry_run: bool, releases: str) -> None:
-    """Install the llama.cpp build for this machine's GPU.
+def setup(backend: str | None, yes: bool, dry_run: bool, releases: str, no_wheel: bool = False) -> None:
+    """Install the llama.cpp build for this machine's GPU or CPU.
 
-    It is checked against its published SHA-256, and used only if it passes a self-test. The CPU build stays, and takes over
-    if the GPU build fails. Run this again after upgrading DSD or changing the GPU.
+    It is checked against its published SHA-256, and used only if it passes a self-test. A CPU build must also be faster than
+    the wheel, which stays, and takes over if the build fails. Run this again after upgrading DSD or changing the GPU.
     """
     from dsd_node.gpu_setup.install import Setup
 
-    Setup(backend, releases, yes=yes, dry_run=dry_run).run()
+    Setup(backend, releases, yes=yes, dry_run=dry_run, no_wheel=no_wheel).run()

@@ -1,1 +1,1 @@
-"""Detects GPUs, and installs and tests the llama.cpp build that uses them."""
+"""Detects GPUs, and installs and tests the llama.cpp build for them, or else for the CPU."""

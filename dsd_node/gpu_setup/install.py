@@ -21,7 +21,7 @@ from dsd_core.backends.llama_cpp.native.gpu_build import RELEASE_TAGS, SETUP, Re
 from dsd_core.errors import DsdError, StorageFull, UsageError
 from dsd_core.file_lock import lock_file
 from dsd_core.retention.deletion import Kind, delete_folder
-from dsd_node.gpu_setup import archives, hardware, self_test
+from dsd_node.gpu_setup import archives, cpu_self_test, hardware, self_test
 from dsd_node.gpu_setup.download import download, fetch_assets
 from dsd_node.gpu_setup.errors import BuildUnusable, NotPublished
 from dsd_node.gpu_setup.release import Asset, Target, choose_archives
@@ -33,43 +33,68 @@ BACKENDS = {"NVIDIA": ("cuda", "vulkan"), "AMD": ("vulkan",), "Intel": ("vulkan"
 
 
 class Setup:
-    """One run of `dsd-node setup`. `choice` is `--backend`, or None for that of the last run."""
+    """One run of `dsd-node setup`. `choice` is `--backend`, or None for that of the last run.
 
-    def __init__(self, choice: str | None, releases: str, *, yes: bool, dry_run: bool) -> None:
+    With `no_wheel`, a build that works is installed even if the wheel uses the GPU or is as fast.
+    """
+
+    def __init__(self, choice: str | None, releases: str, *, yes: bool, dry_run: bool, no_wheel: bool = False) -> None:
         self._record = gpu_build.read_record()
         self._choice = choice or self._record.choice
         self._releases = releases.rstrip("/")
         self._yes = yes
         self._dry_run = dry_run
+        self._no_wheel = no_wheel
         self._listings: dict[str, dict[str, Asset]] = {}
 
     def run(self) -> None:
-        """Raises a DsdError if there is a GPU and no build for it could be installed."""
+        """Raises a DsdError if no build could be installed for a GPU, or none at all with `no_wheel`."""
         if os.environ.get(library.VARIABLE):
             click.echo(f"{library.VARIABLE} is set, and takes precedence over what this command installs.")
         if self._choice == "cpu":
             with self._directory():
-                self._save(Record("cpu"))
+                self._save(Record("cpu") if self._record.gpu_library else replace(self._record, choice="cpu"))
             click.echo(f"Models {'would ' * self._dry_run}run on the CPU. To use a GPU, run {SETUP} --backend auto.")
+            self._offer_cpu_build()
         elif self._choice != "auto":
             self._use_first_of([self._choice])
         elif vendors := hardware.gpu_vendors():
             click.echo(f"Found a GPU from {' and one from '.join(vendors)}.")
-            self._use_first_of(BACKENDS[vendors[0]])
+            try:
+                self._use_first_of(BACKENDS[vendors[0]])
+            except BuildUnusable:
+                self._offer_cpu_build()
+                raise
             if vendors[0] == "AMD" and Target.of_this_machine().has_rocm:
                 click.echo(f"If you have installed AMD's ROCm, {SETUP} --backend rocm may prefill faster.")
         else:
             if self._record.choice != "auto":
                 with self._directory():
                     self._save(replace(self._record, choice="auto"))
-            click.echo("Found no GPU that llama.cpp supports, so there is nothing to download.")
+            click.echo("Found no GPU that llama.cpp supports.")
+            self._offer_cpu_build()
         if not library.packaged_libraries() and not gpu_build.read_record().library:
-            click.echo(f"GGUF models need llama.cpp's CPU build; run {library.INSTALL}")
+            click.echo(f"GGUF models need llama.cpp; run {library.INSTALL}")
+
+    def _offer_cpu_build(self) -> None:
+        """Install the CPU build if it is faster than the wheel. A failure is one line, and an error only with `no_wheel`."""
+        # A GPU build has the same CPU kernels. The wheel for macOS has the best ones, and the archive would use Metal.
+        if self._record.gpu_library or sys.platform == "darwin":
+            return
+        if not (self._record.library or self._yes or self._dry_run or self._no_wheel or _has_terminal()):
+            return click.echo(f"llama.cpp's own CPU build may be faster than the wheel. To try it, run {SETUP} --yes.")
+        try:
+            with self._directory():
+                self._use("cpu", Target.of_this_machine())
+        except DsdError as error:
+            if self._no_wheel:
+                raise
+            click.echo(f"The cpu build is not installed: {error.cause}.")
 
     def _use_first_of(self, backends: Sequence[str]) -> None:
         target = Target.of_this_machine()
         with self._directory():
-            if self._choice == "auto" and not self._record.library and self._package_works():
+            if self._choice == "auto" and not (self._record.gpu_library or self._no_wheel) and self._package_works():
                 return self._save(Record())
             for backend in backends[:-1]:
                 try:
@@ -91,7 +116,7 @@ class Setup:
         for path in library.packaged_libraries():
             with suppress(DsdError):
                 if gpus_of(path):
-                    return self._retest(path).passed
+                    return self._retest(path, "auto").passed
         return False
 
     def _use(self, backend: str, target: Target) -> None:
@@ -101,10 +126,11 @@ class Setup:
         except OSError as error:
             raise BuildUnusable(f"NVIDIA's driver does not load ({loader_message(error)})") from None
         if self._record.library and self._record.tag in RELEASE_TAGS and self._record.backend == backend:
-            outcome = self._retest(self._record.library)
+            outcome = self._retest(self._record.library, backend, is_latest=self._record.tag == RELEASE_TAGS[0])
             if outcome.passed:
-                return self._save(replace(self._record, choice=self._choice))
-            if outcome.is_faulty:  # Without a driver, nodes fall back to the CPU by themselves.
+                self._save(replace(self._record, choice=self._choice))
+                return self._update(backend, target, cuda)
+            if outcome.is_faulty or backend == "cpu":  # Without a driver, nodes fall back to the CPU by themselves.
                 self._save(Record(self._record.choice))
         for tag in RELEASE_TAGS[:-1]:
             try:
@@ -112,6 +138,15 @@ class Setup:
             except NotPublished as error:
                 click.echo(f"Trying the next release, because {error}.")
         return self._fetch(RELEASE_TAGS[-1], backend, target, cuda)
+
+    def _update(self, backend: str, target: Target, cuda: hardware.CudaDriver | None) -> None:
+        """Replace a working build with that of the preferred release. A failure is one line, and no error."""
+        if self._record.tag == RELEASE_TAGS[0]:
+            return
+        try:
+            self._fetch(RELEASE_TAGS[0], backend, target, cuda)
+        except DsdError as error:
+            click.echo(f"It stays in use, because {RELEASE_TAGS[0]} cannot be installed: {error.cause}.")
 
     def _fetch(self, tag: str, backend: str, target: Target, cuda: hardware.CudaDriver | None) -> None:
         if tag not in self._listings:  # GitHub allows few requests an hour.
@@ -123,20 +158,19 @@ class Setup:
         if not self._dry_run and self._is_confirmed():
             self._install(tag, backend, assets)
 
-    def _retest(self, path: Path) -> self_test.Outcome:
+    def _retest(self, path: Path, backend: str, *, is_latest: bool = True) -> self_test.Outcome:
         """Test a library that is already installed, and report the outcome."""
         click.echo(f"Testing {path} ...")
-        outcome = self_test.run_in_child(path)
-        click.echo(
-            f"It works, so there is nothing to download: {outcome.says}." if outcome.passed else f"It fails: {outcome.says}."
-        )
+        outcome = _test(path, backend)
+        works = "It works, so there is nothing to download" if is_latest else "It works"
+        click.echo(f"{works if outcome.passed else 'It fails'}: {outcome.says}.")
         return outcome
 
     def _is_confirmed(self) -> bool:
         if self._yes:
             return True
         with suppress(EOFError):
-            if sys.stdin and sys.stdin.isatty():
+            if _has_terminal():
                 return input("Download? [Y/n] ").strip().lower() in ("", "y", "yes")
         raise UsageError("there is no terminal to confirm the download", f"run {SETUP} --yes")
 
@@ -158,9 +192,11 @@ class Setup:
             if not (directory / gpu_build.LIBRARY_NAME).is_file():
                 raise BuildUnusable(f"{assets[0].name} has no {gpu_build.LIBRARY_NAME}")
             click.echo("Testing it, which can take a few minutes ...")
-            outcome = self_test.run_in_child(directory / gpu_build.LIBRARY_NAME)
+            outcome = _test(directory / gpu_build.LIBRARY_NAME, backend)
             if not outcome.passed:
                 raise BuildUnusable(outcome.says)
+            if outcome.speedup <= 1 and not self._no_wheel:
+                raise BuildUnusable(f"it is no faster than the wheel ({outcome.says})")
             self._save(record)
         finally:
             if gpu_build.read_record() != record:
@@ -172,6 +208,7 @@ class Setup:
     def _save(self, record: Record) -> None:
         """Switch to `record`, and delete the builds that it replaces."""
         if self._dry_run:
+            self._record = record
             return
         gpu_build.write_record(record)
         self._record = record
@@ -201,6 +238,14 @@ class Setup:
             if error.errno in StorageFull.NUMBERS:
                 raise StorageFull(f"cannot write to {root} ({error.strerror})", "free disk space") from None
             raise UsageError(f"cannot write to {root} ({error.strerror})", "check its owner and permissions") from None
+
+
+def _test(path: Path, backend: str) -> self_test.Outcome:
+    return cpu_self_test.run_in_child(path) if backend == "cpu" else self_test.run_in_child(path)
+
+
+def _has_terminal() -> bool:
+    return bool(sys.stdin and sys.stdin.isatty())
 
 
 def _download_with_bar(asset: Asset, path: Path) -> None:

@@ -1,5 +1,6 @@
 """Chooses among the archives of a llama.cpp release. Their names follow its workflows release.yml and release-publish.yml:
 
+llama-TAG-bin-ubuntu-x64.tar.gz             llama-TAG-bin-win-cpu-x64.zip
 llama-TAG-bin-ubuntu-vulkan-x64.tar.gz      llama-TAG-bin-win-vulkan-x64.zip        llama-TAG-bin-macos-arm64.tar.gz
 llama-TAG-bin-ubuntu-cuda-12.8-x64.tar.gz   with cudart-llama-TAG-bin-ubuntu-cuda-12.8-x64.tar.gz
 llama-TAG-bin-win-cuda-12.4-x64.zip         with cudart-llama-bin-win-cuda-12.4-x64.zip
@@ -43,11 +44,11 @@ class Target:
 
     @classmethod
     def of_this_machine(cls) -> "Target":
-        """Raises UsageError if llama.cpp publishes no GPU build for this platform."""
+        """Raises UsageError if llama.cpp publishes no suitable build for this platform."""
         system, processor = SYSTEMS.get(sys.platform), PROCESSORS.get(platform.machine().lower())
         if system is None or processor is None or (system, processor) == ("macos", "x64"):
             advice = "build it yourself, and set DSD_LLAMA_LIBRARY to its library"
-            raise UsageError(f"llama.cpp publishes no GPU build for {sys.platform} on {platform.machine()}", advice)
+            raise UsageError(f"llama.cpp publishes no suitable build for {sys.platform} on {platform.machine()}", advice)
         return cls(system, processor)
 
     @property
@@ -87,8 +88,9 @@ def choose_archives(
         name = builds[_best_cuda(list(builds), cuda)]
         names = [name, "cudart-" + (name.replace(f"-{tag}", "") if target.system == "win" else name)]
     else:
-        # Without a backend in its name, an archive is for Metal on macOS, and for the CPU elsewhere.
-        names = [f"{start}-{end}" if (backend, target.system) == ("metal", "macos") else f"{start}-{backend}-{end}"]
+        # Without a backend in its name, an archive is for Metal on macOS, and for the CPU on Linux.
+        is_unnamed = (backend, target.system) in (("metal", "macos"), ("cpu", "ubuntu"))
+        names = [f"{start}-{end}" if is_unnamed else f"{start}-{backend}-{end}"]
     for name in names:
         if name not in assets:
             raise NotPublished(f"llama.cpp {tag} has no {name}")

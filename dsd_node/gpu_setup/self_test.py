@@ -4,9 +4,11 @@
 """
 
 import json
+import math
 import os
 import subprocess
 import sys
+from collections.abc import Callable, Mapping
 from contextlib import closing
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -36,6 +38,8 @@ class Outcome:
     says: str
     is_faulty: bool = False
     """Whether the GPU computed wrong results or crashed, as opposed to being absent or full."""
+    speedup: float = math.inf
+    """The speed of a CPU build relative to the wheel. It is infinite for a GPU, and if no wheel works."""
 
 
 def compare_with_cpu(device: str) -> Outcome:
@@ -68,11 +72,11 @@ def _run_growing_batches(runtime: Runtime, layers: range) -> None:
                 compute_alone(span, TreeRows(memory, places + 1, places, places, (), places, None, range(rows)))
 
 
-def run_in_child(path: Path) -> Outcome:
-    """Run the self-test on the library at `path`."""
+def run_in_child(path: Path, module: str = __name__, variables: Mapping[str, str] = {}) -> Outcome:
+    """Run the self-test of `module` on the library at `path`, with further environment variables."""
     paths = [str(Path(dsd_node.__file__).parent.parent), *filter(None, [os.environ.get("PYTHONPATH")])]
-    environment = {**os.environ, library.VARIABLE: str(path), "PYTHONPATH": os.pathsep.join(paths)}
-    command = [sys.executable, "-P", "-m", "dsd_node.gpu_setup.self_test"]
+    environment = {**os.environ, **variables, library.VARIABLE: str(path), "PYTHONPATH": os.pathsep.join(paths)}
+    command = [sys.executable, "-P", "-m", module]
     try:
         done = subprocess.run(command, env=environment, stdin=subprocess.DEVNULL, capture_output=True, timeout=TIMEOUT_SECONDS)
     except subprocess.TimeoutExpired:
@@ -83,13 +87,14 @@ def run_in_child(path: Path) -> Outcome:
     return Outcome(**json.loads(done.stdout.splitlines()[-1]))
 
 
-def main() -> None:
+def report(test: Callable[[], Outcome]) -> None:
+    """Run a self-test in the child process, and print its outcome for `run_in_child`."""
     try:
-        outcome = compare_with_cpu("auto")
+        outcome = test()
     except DsdError as error:  # Its advice is about DSD_LLAMA_LIBRARY, which the user has not set.
         outcome = Outcome(False, error.cause)
     print(json.dumps(asdict(outcome)))
 
 
 if __name__ == "__main__":
-    main()
+    report(lambda: compare_with_cpu("auto"))

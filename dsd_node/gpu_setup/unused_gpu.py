@@ -1,4 +1,4 @@
-"""Tells the user why a node does not use this machine's GPU, and which command changes that."""
+"""Tells the user which CPU kernels are in use, why a GPU or an installed build is not, and which command changes that."""
 
 import logging
 import os
@@ -20,7 +20,9 @@ log = logging.getLogger(__name__)
 
 @cache
 def warn_about_gpu(wanted: str, device: str, *, is_gguf: bool) -> None:
-    """Log one line, once, if `--device wanted` has led to the CPU beside a GPU, or to an outdated GPU build. This blocks."""
+    """Log a line, once, if `--device wanted` has led to the CPU beside a GPU, or a build is outdated or broken. This blocks."""
+    if is_gguf and device == "cpu" and (line := unused_cpu_build()):
+        log.warning("%s", line)
     if wanted.lower() == "cpu":
         return
     if is_gguf:
@@ -36,14 +38,14 @@ def warn_about_gpu(wanted: str, device: str, *, is_gguf: bool) -> None:
 def unused_gpu() -> str | None:
     """Return why llama.cpp finds no GPU, and the remedy. None if it finds one, there is none, or none is wanted."""
     record, vendors, named = read_record(), gpu_vendors(), os.environ.get(library.VARIABLE)
-    if record.choice == "cpu" or not (vendors or record.library):
+    if record.choice == "cpu" or not (vendors or record.gpu_library):
         return None
     with suppress(DsdError):
         if gpus_of(preferred_library(library.candidates())):
             return None  # The planner has passed it over, and said why.
     unused = f"the {vendors[0]} GPU is unused" if vendors else "no GPU is used"
-    if record.library and not named:
-        cause = load_error(record.library) or NO_DEVICE
+    if record.gpu_library and not named:
+        cause = load_error(record.gpu_library) or NO_DEVICE
         return f"{unused}, because llama.cpp's {record.backend} build fails ({cause}); check the driver, then run {SETUP}"
     try:
         cause = load_error(library.find()) or "the installed llama.cpp finds none"
@@ -52,10 +54,26 @@ def unused_gpu() -> str | None:
     return f"{unused}: {cause}; {f'unset {library.VARIABLE} and ' if named else ''}run {SETUP}"
 
 
+def unused_cpu_build() -> str | None:
+    """Return why the CPU build of `setup` no longer loads, and the remedy. None if it does, or if there is none."""
+    record = read_record()
+    if record.backend != "cpu" or not record.library or os.environ.get(library.VARIABLE):
+        return None
+    if preferred_library(library.candidates()) == record.library or not (cause := load_error(record.library)):
+        return None
+    return f"the wheel is in use, because llama.cpp's cpu build fails ({cause}); run {SETUP}"
+
+
+def kernels_in_use() -> str:
+    """Name the CPU kernels that a worker would use now, and their build. Raises a DsdError if no library loads."""
+    with closing(WorkerProcess.start()) as worker:
+        return f"{worker.ask('kernels').fields['kernels']}, of {worker.build}"
+
+
 def outdated_build() -> str | None:
     """Return a line if the GPU build predates an upgrade of DSD. It stays in use for as long as its release is supported."""
     record = read_record()
-    if not record.library or record.tag in RELEASE_TAGS or os.environ.get(library.VARIABLE):
+    if not record.gpu_library or record.tag in RELEASE_TAGS or os.environ.get(library.VARIABLE):
         return None
     return f"the GPU build is llama.cpp {record.tag}, and DSD is made for {RELEASE_TAGS[0]}; run {SETUP}"
 

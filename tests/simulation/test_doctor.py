@@ -26,6 +26,7 @@ from dsd_launcher.progress import Progress
 from dsd_node.commands.doctor import check_gpu
 from dsd_node.commands.invitations import Invitations
 from dsd_node.gpu_setup.hardware import gpu_vendors
+from dsd_node.gpu_setup.unused_gpu import kernels_in_use
 from dsd_node.reachability.port_mapping import router_host
 from dsd_node.reachability.system_firewall import check_system_firewall
 from tests.simulation.loop import PROCESS
@@ -50,7 +51,13 @@ class Club:
         self.north, self.east, self.south, self.guest = (
             world.add(name, Computer(place=0.005 * number)) for number, name in enumerate(names, 1)
         )
-        for function, result in ((is_taken, False), (check_gpu, []), (gpu_vendors, []), (check_system_firewall, [])):
+        for function, result in (
+            (is_taken, False),
+            (check_gpu, []),
+            (gpu_vendors, []),
+            (check_system_firewall, []),
+            (kernels_in_use, ""),
+        ):
             world.patches.everywhere(function, lambda *_, result=result: result)
         world.patches.everywhere(router_host, lambda: asyncio.sleep(0))
 

@@ -20,7 +20,7 @@ from tests.core.gguf.tiny_models import SINCE_1_0
 from tests.faults.home.machines import LIGHT_INSTALL
 from tests.releases import ROOT
 
-ADVICE = r"models need llama.cpp 1.0; run .*pip install .*llama-cpp-python==0.3.38 .* DSD_LLAMA_LIBRARY=\S+/libllama.so"
+ADVICE = "models need llama.cpp 1.0; unset DSD_LLAMA_LIBRARY, run dsd setup --no-wheel, and restart"
 MAX_HEADER_BYTES = 2 << 20
 """The first read of a header, and the samples that identify a model. One layer has more than three times as much."""
 
@@ -91,11 +91,11 @@ def test_a_client_that_only_tokenizes_gets_the_same_advice(family, tmp_path):
         find(str(path)).tokenizer()
 
 
-@pytest.mark.parametrize(("version", "must_compile"), [("0.3.36", True), ("0.3.38", False)])
-def test_a_compiled_library_only_needs_its_variable(version, must_compile, tmp_path, monkeypatch):
+@pytest.mark.parametrize(("version", "is_1_0"), [("0.3.36", False), ("0.3.38", True)])
+def test_a_compiled_library_only_needs_its_variable(version, is_1_0, tmp_path, monkeypatch):
     (installed := tmp_path / f"llama_cpp_python-{version}.dist-info").mkdir()
     (installed / "METADATA").write_text(f"Name: llama_cpp_python\nVersion: {version}\n")
     monkeypatch.syspath_prepend(tmp_path)
     advice = library.needs_1_0("deepseek41").remedy
-    assert ("pip install" in advice) == must_compile
-    assert re.search(r"set DSD_LLAMA_LIBRARY=\S+ for every DSD command", advice)
+    assert ("dsd setup" in advice) != is_1_0
+    assert bool(re.search(r"set DSD_LLAMA_LIBRARY=\S+ for every DSD command", advice)) == is_1_0

@@ -51,15 +51,16 @@ def vulkan_archive(libraries):
 
 
 class Machine:
-    """A machine without torch whose nvidia-smi suggests an NVIDIA GPU. Only its Vulkan driver works at first."""
+    """A machine without torch on which nvidia-smi suggests an NVIDIA GPU, if `has_gpu`. Only Vulkan works at first."""
 
-    def __init__(self, folder, server):
+    def __init__(self, folder, server, has_gpu=True):
         self.folder, self.server = folder, server
         self.builds = folder / "däta dir" / "dsd" / "llama.cpp"
-        (folder / "nvidia-smi").touch(0o755)
-        self.install_nvidia_driver(status=100)
+        if has_gpu:
+            (folder / "nvidia-smi").touch(0o755)
+            self.install_nvidia_driver(status=100)
         inherited = {name: value for name, value in os.environ.items() if name not in ("DSD_LLAMA_LIBRARY", "CONDA_PREFIX")}
-        self.environment = inherited | server.environment | driver_environment() | {
+        self.environment = inherited | server.environment | (driver_environment() if has_gpu else {}) | {
             "XDG_DATA_HOME": str(folder / "däta dir"),
             "PATH": f"{folder}:{os.environ['PATH']}",
             "LD_LIBRARY_PATH": str(folder),

@@ -1,5 +1,6 @@
 """`dsd-node doctor` notices a GPU that llama.cpp cannot use, and a device on which a cut is wrong."""
 
+import re
 import sys
 from dataclasses import replace
 from pathlib import Path
@@ -31,6 +32,11 @@ def test_an_unused_gpu_gets_the_setup_command(vendors: list[str], monkeypatch: p
     expected = [("warning", says.format(vendor)) for vendor in vendors[:1]]
     assert [(finding.level, finding.says) for finding in doctor.check_gpu("auto")] == expected
     assert doctor.check_gpu("cpu") == []
+
+
+def test_the_kernels_in_use_are_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv(library.VARIABLE, raising=False)
+    assert re.search(r"; CPU kernels with (AVX, AVX2|NEON).*, of llama.cpp \S+ \(xllamacpp", doctor.check_libraries().says)
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="the loader's messages differ")

@@ -20,6 +20,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from dsd_core.backends.llama_cpp.native.gpu_build import RELEASE_TAGS
 
 TAG = RELEASE_TAGS[0]
+CPU = f"llama-{TAG}-bin-ubuntu-x64.tar.gz"
 VULKAN = f"llama-{TAG}-bin-ubuntu-vulkan-x64.tar.gz"
 CUDA = f"llama-{TAG}-bin-ubuntu-cuda-12.8-x64.tar.gz"
 CUDART = f"cudart-{CUDA}"

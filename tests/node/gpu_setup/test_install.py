@@ -22,7 +22,7 @@ from dsd_node.commands import setup as command
 from dsd_node.gpu_setup import hardware, install, release, self_test, unused_gpu
 from dsd_node.gpu_setup.errors import BuildUnusable, DownloadFailed
 from dsd_node.gpu_setup.self_test import Outcome
-from tests.node.gpu_setup.release_server import CUDA, CUDART, TAG, VULKAN, release_server, tar_of
+from tests.node.gpu_setup.release_server import CPU, CUDA, CUDART, TAG, VULKAN, release_server, tar_of
 from tests.ports import free_port
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux trusts the test's certificate by SSL_CERT_FILE")
@@ -41,7 +41,7 @@ def machine(tmp_path, monkeypatch):
     monkeypatch.setattr(hardware, "cuda_driver", lambda: hardware.CudaDriver((12, 8), ((8, 9),)))
     monkeypatch.setattr(install, "gpus_of", lambda path: [])
     monkeypatch.setattr(unused_gpu, "gpus_of", lambda path: [])
-    monkeypatch.setattr(self_test, "run_in_child", lambda path: machine.outcomes.get(path.read_text(), Outcome(True, "ok")))
+    monkeypatch.setattr(self_test, "run_in_child", lambda path, *_: machine.outcomes.get(path.read_text(), Outcome(True, "ok")))
     return machine
 
 
@@ -90,12 +90,91 @@ def test_a_package_that_already_uses_the_gpu_needs_no_download(server, machine, 
     monkeypatch.setattr(install, "gpus_of", lambda path: ["metal"])
     assert "nothing to download" in setup("--yes")
     assert server.downloads == []
+    machine.vendors = ["AMD"]
+    setup("--yes", "--no-wheel")
+    assert server.downloads == [VULKAN]
 
 
-def test_without_a_gpu_nothing_is_fetched_or_written(server, machine):
-    machine.vendors, server.status = [], 500
-    assert "Found no GPU" in setup()
+@pytest.fixture
+def cpu_only(server, machine):
+    machine.vendors, server.archives[CPU] = [], tar_of({"libllama.so": b"cpu"})
+
+
+@pytest.mark.usefixtures("cpu_only")
+def test_without_a_gpu_or_consent_nothing_is_fetched_or_written(server):
+    server.status = 500
+    assert setup().splitlines() == [
+        "Found no GPU that llama.cpp supports.",
+        "llama.cpp's own CPU build may be faster than the wheel. To try it, run dsd setup --yes.",
+    ]
     assert not gpu_build.root().exists()
+
+
+@pytest.mark.usefixtures("cpu_only")
+def test_a_faster_cpu_build_is_kept_until_it_fails(server, machine):
+    machine.outcomes["cpu"] = Outcome(True, "ok", speedup=1.1)
+    setup("--yes")
+    assert (read_record().library.read_text(), unused_gpu.unused_gpu()) == ("cpu", None)
+    machine.outcomes["cpu"] = Outcome(True, "ok", speedup=0.9)
+    assert "nothing to download" in setup("--backend", "cpu")
+    assert (server.downloads, read_record().backend, read_record().choice) == ([CPU], "cpu", "cpu")
+    machine.outcomes["cpu"] = Outcome(False, "GLIBC_2.38 not found")
+    setup("--yes")
+    assert read_record() == Record("cpu")
+
+
+@pytest.mark.usefixtures("cpu_only")
+@pytest.mark.parametrize(
+    ("outcome", "cause"),
+    [
+        (Outcome(True, "0.9 times", speedup=0.9), "it is no faster than the wheel (0.9 times)"),
+        (Outcome(False, "its logits differ", is_faulty=True), "its logits differ"),
+        (None, "answered with HTTP 500"),
+    ],
+)
+def test_a_cpu_build_that_is_slower_wrong_or_unreachable_is_one_line_and_no_error(outcome, cause, server, machine):
+    machine.outcomes["cpu"], server.status = outcome, 200 if outcome else 500
+    line = setup("--yes").splitlines()[-1]
+    assert (line.startswith("The cpu build is not installed: "), cause in line) == (True, True)
+    assert [path.name for path in files()] == ["setup.lock"]
+
+
+@pytest.mark.usefixtures("cpu_only")
+def test_no_wheel_takes_a_slower_build_but_not_a_wrong_one(machine):
+    machine.outcomes["cpu"] = Outcome(False, "its logits differ", is_faulty=True)
+    with pytest.raises(BuildUnusable, match="its logits differ"):
+        setup("--yes", "--no-wheel")
+    machine.outcomes["cpu"] = Outcome(True, "ok", speedup=0.9)
+    setup("--yes", "--no-wheel")
+    assert read_record().backend == "cpu"
+
+
+@pytest.mark.usefixtures("cpu_only")
+def test_the_cpu_build_serves_until_the_gpu_works(server, machine, monkeypatch):
+    machine.vendors, machine.outcomes["vulkan"] = ["AMD"], Outcome(False, "no driver")
+    with pytest.raises(BuildUnusable, match="no driver"):
+        setup("--yes")
+    monkeypatch.setattr(unused_gpu, "preferred_library", lambda candidates: candidates[0])
+    monkeypatch.setattr(unused_gpu, "load_error", lambda path: "")
+    assert read_record().backend == "cpu"
+    assert unused_gpu.unused_gpu() == "the AMD GPU is unused: the installed llama.cpp finds none; run dsd setup"
+    machine.outcomes.clear()
+    setup("--yes")
+    machine.vendors = []
+    setup("--yes")
+    assert (server.downloads, read_record().backend) == ([VULKAN, CPU, VULKAN], "vulkan")
+
+
+def test_a_working_build_of_an_earlier_release_gives_way_only_to_a_working_one(server, machine):
+    setup("--yes")
+    write_record(old := replace(read_record(), tag=RELEASE_TAGS[1]))
+    old.library.write_text("earlier cuda")
+    machine.outcomes["cuda"] = Outcome(False, "no kernel image")
+    assert f"It stays in use, because {TAG} cannot be installed: no kernel image." in setup("--yes")
+    assert read_record() == old
+    machine.outcomes.clear()
+    setup("--yes")
+    assert (read_record().tag, old.library.exists()) == (TAG, False)
 
 
 def test_a_dry_run_names_the_downloads_and_changes_nothing(server):
@@ -133,7 +212,7 @@ def test_the_next_release_is_taken_if_the_first_lacks_an_archive(lacks, server):
     assert server.downloads[-2:] == list(later)
     assert (read_record().tag, read_record().backend, unused_gpu.outdated_build()) == (RELEASE_TAGS[1], "cuda", None)
     assert [path.name for path in gpu_build.root().iterdir() if path.is_dir()] == [read_record().directory]
-    assert "nothing to download" in setup("--yes")
+    assert "It stays in use" in setup("--yes")
 
 
 def test_vulkan_is_taken_if_no_release_has_cuda(server):
@@ -215,7 +294,7 @@ FAULTS = {
     "full disk": (StorageFull, "are free; free disk space"),
     "disk fills up": (StorageFull, "No space left on device"),
     "no driver": (BuildUnusable, "libvulkan.so.1: cannot open"),
-    "unknown platform": (UsageError, "no GPU build for linux on riscv64"),
+    "unknown platform": (UsageError, "no suitable build for linux on riscv64"),
     "second setup": (UsageError, "another dsd setup is running"),
 }
 

@@ -19,6 +19,7 @@ BUILDS = (
     "ubuntu-x64.tar.gz", "ubuntu-vulkan-x64.tar.gz", "ubuntu-vulkan-arm64.tar.gz", "macos-arm64.tar.gz", "win-cpu-x64.zip",
     "win-vulkan-x64.zip", "ubuntu-cuda-12.8-x64.tar.gz", "ubuntu-cuda-13.4-x64.tar.gz", "ubuntu-cuda-13.4-arm64.tar.gz",
     "win-cuda-12.4-x64.zip", "win-cuda-13.4-x64.zip", "ubuntu-rocm-10.0-x64.tar.gz", "win-rocm-10.0-x64.zip",
+    "ubuntu-arm64.tar.gz",
 )  # fmt: skip
 NAMES = [f"llama-b1-bin-{build}" for build in BUILDS]
 NAMES += [f"cudart-llama-{'b1-' * ('ubuntu' in build)}bin-{build}" for build in BUILDS if "cuda" in build]
@@ -33,6 +34,9 @@ def chosen(target, backend, cuda=None, assets=ASSETS):
 @pytest.mark.parametrize(
     ("system", "machine", "backend", "build"),
     [
+        ("linux", "x86_64", "cpu", "ubuntu-x64.tar.gz"),
+        ("linux", "aarch64", "cpu", "ubuntu-arm64.tar.gz"),
+        ("win32", "AMD64", "cpu", "win-cpu-x64.zip"),
         ("linux", "x86_64", "vulkan", "ubuntu-vulkan-x64.tar.gz"),
         ("linux", "aarch64", "vulkan", "ubuntu-vulkan-arm64.tar.gz"),
         ("win32", "AMD64", "vulkan", "win-vulkan-x64.zip"),
@@ -49,7 +53,7 @@ def test_each_platform_gets_its_archive(system, machine, backend, build, monkeyp
     if build:
         assert chosen(Target.of_this_machine(), backend) == [f"llama-b1-bin-{build}"]
     else:
-        with pytest.raises(UsageError, match=f"no GPU build for {system} on {machine}"):
+        with pytest.raises(UsageError, match=f"no suitable build for {system} on {machine}"):
             Target.of_this_machine()
 
 

@@ -38,6 +38,15 @@ def load_errors(folder: Path, backends: str = "cuda|hip|metal|sycl|vulkan") -> l
     return errors
 
 
+def cpu_variant(folder: Path) -> str:
+    """Name the CPU variant that ggml picks on this processor, such as haswell, or "" if there are no variants."""
+    scores = {}
+    for path in _libraries(folder, "cpu"):
+        with suppress(OSError, AttributeError):
+            scores[path.stem.partition("ggml-cpu-")[2]] = C.CDLL(str(path)).ggml_backend_score()
+    return max(scores, key=lambda name: scores[name], default="")
+
+
 def loader_message(error: Exception) -> str:
     """Return why a library did not load, without the advice for programmers that ctypes appends on Windows."""
     return str(error).partition(". Try using the full path")[0]

@@ -1,14 +1,26 @@
 """The kernels of llama.cpp's CPU backend, which differ by build and processor."""
 
 import ctypes as C
+import re
 from itertools import count, takewhile
+from pathlib import Path
 from typing import Any
 
+from dsd_core.backends.llama_cpp.native.backend_libraries import cpu_variant
+
+VECTOR_EXTENSION = re.compile(r"\b(AVX\w*|NEON|DOTPROD|MATMUL_INT8|SVE|SME) = 1\b")
+"""An entry of llama_print_system_info that decides which kernels multiply quantised matrices."""
 _ListBufferTypes = C.CFUNCTYPE(C.POINTER(C.c_void_p), C.c_void_p)
 _SIGNATURES: dict[str, tuple[Any, ...]] = {
     "ggml_backend_reg_get_proc_address": (C.c_void_p, C.c_void_p, C.c_char_p),
     "ggml_backend_buft_name": (C.c_char_p, C.c_void_p),
 }
+
+
+def describe_kernels(calls: Any, folder: Path) -> str:
+    """Name the CPU kernels of the build in `folder`, as in "armv8.2_2 kernels with NEON, DOTPROD"."""
+    extensions = ", ".join(VECTOR_EXTENSION.findall(calls.llama_print_system_info().decode(errors="replace")))
+    return f"{cpu_variant(folder) or 'CPU'} kernels with {extensions or 'neither AVX nor NEON'}"
 
 
 def disable_amx(calls: Any) -> None:

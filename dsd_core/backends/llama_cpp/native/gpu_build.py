@@ -1,4 +1,4 @@
-"""The record of the GPU build of llama.cpp that `dsd-node setup` has installed and tested.
+"""The record of the build of llama.cpp, for a GPU or the CPU, that `dsd-node setup` has installed and tested.
 
 Each build has a directory of its own, which never changes. Replacing `installed.json` switches to another build atomically,
 and a process keeps the build that it started with.
@@ -18,11 +18,11 @@ from dsd_core.retention.deletion import Kind, delete_folder
 from dsd_core.retention.lease import Lease
 
 SETUP = "dsd setup"
-RELEASE_TAGS = ("b11550", "b11552", "b11554")
+RELEASE_TAGS = ("b12651", "b11550", "b11552", "b11554")
 """The llama.cpp releases whose archives `setup` installs, the preferred one first.
 
-They follow the pinned wheel closely, but cannot be derived from it: llama.cpp publishes a tag's archives only if all of its
-builds succeed, and the wheel's own tag has none.
+The first is llama.cpp 1.0, at the commit of `library.SOURCE_PACKAGE`. The others follow the pinned wheel closely: llama.cpp
+publishes a tag's archives only if all of its builds succeed, and the wheel's own tag has none.
 """
 LIBRARY_NAME = {"win32": "llama.dll", "darwin": "libllama.dylib"}.get(sys.platform, "libllama.so")
 RECORD_NAME, LOCK_NAME = "installed.json", "in-use.lock"
@@ -46,13 +46,17 @@ class Record:
     def library(self) -> Path | None:
         return root() / self.directory / LIBRARY_NAME if self.directory else None
 
+    @property
+    def gpu_library(self) -> Path | None:
+        return None if self.backend == "cpu" else self.library
+
 
 def root() -> Path:
     return data_dirs.default("llama.cpp")
 
 
 def read_record() -> Record:
-    """Return the record. A missing or damaged one means that no build is installed, so that the CPU build takes over."""
+    """Return the record. A missing or damaged one means that no build is installed, so that the wheel takes over."""
     try:
         stored = json.loads((root() / RECORD_NAME).read_bytes())
         if stored.get("version", 1) != RECORD_VERSION:

@@ -1,6 +1,6 @@
 """Locates and loads llama.cpp's shared library, and checks that it is a supported release.
 
-The search order is DSD_LLAMA_LIBRARY, the GPU build of `dsd-node setup`, the pinned wheel, the `llama-cpp-python` wheel, then
+The search order is DSD_LLAMA_LIBRARY, the build of `dsd-node setup`, the pinned wheel, the `llama-cpp-python` wheel, then
 the active conda environment. `process.py` prefers one that has a GPU. Only the worker (`worker/`) loads the library, because
 a failed assertion aborts the process.
 """
@@ -107,7 +107,7 @@ class Library:
 
     @property
     def build(self) -> str:
-        """The release, and the GPU build or wheel that it came in. The library does not know its own build number."""
+        """The release, and the archive or wheel that it came in. The library does not know its own build number."""
         record, package = read_record(), self.path.parent
         if self.path == record.library:
             return f"llama.cpp {self.release.llama} ({record.tag}, {record.backend})"
@@ -181,11 +181,12 @@ def packaged_libraries() -> list[Path]:
 
 def needs_1_0(architecture: str) -> UnsupportedModel:
     """Return the error for an architecture that the loaded library is too old for."""
-    built = sysconfig.get_path("platlib") / SOURCE_LIBRARY
-    advice = f"set {VARIABLE}={built} for every DSD command, and restart"
     name, version = SOURCE_PACKAGE.split("==")
-    if version not in (installed.version for installed in importlib.metadata.distributions(name=name)):
-        advice = f"run {install_command(SOURCE_PACKAGE)} to compile it (for a GPU, see docs/GPUS.md), {advice}"
+    if version in (installed.version for installed in importlib.metadata.distributions(name=name)):
+        advice = f"set {VARIABLE}={sysconfig.get_path('platlib') / SOURCE_LIBRARY} for every DSD command, and restart"
+    else:
+        unset = f"unset {VARIABLE}, " if os.environ.get(VARIABLE) else ""
+        advice = f"{unset}run {SETUP} --no-wheel, and restart"
     return UnsupportedModel(f"{architecture} models need llama.cpp 1.0", advice)
 
 

@@ -7,6 +7,7 @@ from dataclasses import astuple, dataclass
 
 from dsd_core.backends.llama_cpp.ipc.messages import Message, RequestHandler
 from dsd_core.backends.llama_cpp.native import backend_libraries
+from dsd_core.backends.llama_cpp.native.cpu_kernels import describe_kernels
 from dsd_core.backends.llama_cpp.native.gpu_build import SETUP
 from dsd_core.backends.llama_cpp.native.library import Library
 from dsd_core.backends.llama_cpp.worker import error_log
@@ -127,7 +128,7 @@ def devices_in(reply: Message) -> list[Device]:
 
 
 def answers(library: Library) -> dict[str, RequestHandler]:
-    """Return the handlers `devices`, which lists the fields of each `Device`, and `backend_error`, for a missing GPU."""
+    """Return the handlers `devices`, with the fields of each `Device`, `backend_error`, for a missing GPU, and `kernels`."""
 
     def devices(request: Message) -> Message:
         found = devices_of(library, request.fields.get("wanted", "all"))
@@ -137,7 +138,10 @@ def answers(library: Library) -> dict[str, RequestHandler]:
         errors = [*backend_libraries.load_errors(library.path.parent), error_log.first_error()]
         return Message("backend_error", {"error": errors[0]})
 
-    return {"devices": devices, "backend_error": backend_error}
+    def kernels(request: Message) -> Message:
+        return Message("kernels", {"kernels": describe_kernels(library.calls, library.path.parent)})
+
+    return {"devices": devices, "backend_error": backend_error, "kernels": kernels}
 
 
 def _plain_name(name: str) -> str:

@@ -1,6 +1,7 @@
 """The device and host memory that llama.cpp takes for each part of a GGUF model, from its header alone."""
 
 import math
+import platform
 import re
 import sys
 from collections import Counter
@@ -27,6 +28,8 @@ PATTERNED = ("gemma4", "mimo2", "step35")
 """Architectures whose sliding layers llama.cpp reads from the file, besides those with a default period."""
 REPACKED = ("Q4_0", "Q4_K", "IQ4_NL", "MXFP4")
 """Tensor types that llama.cpp rearranges for the CPU. A tied LM head is then a second copy of the embedding."""
+REPACKED_ON_ARM = (*REPACKED, "Q5_K", "Q6_K", "Q8_0", "Q1_0")
+"""Those of Arm processors with dot-product instructions."""
 KV_BLOCK = 32
 """Elements per block of a quantised KV cache. A block cannot span attention heads."""
 TYPICAL_TOKENS = 8192
@@ -110,7 +113,8 @@ class Footprint:
     def _host_ends(self, weights: Counter[str], *, has_head: bool) -> Ends:
         """Return the host memory of the embedding and the LM head. Only Linux can release the one that a span does not use."""
         embedding, head, is_tied = weights[EMBEDDING], weights[HEAD], self._cutter.is_tied
-        is_repacked = TENSOR_TYPES[self._cutter.tensors["token_embd.weight"].type].name in REPACKED
+        repacked = REPACKED_ON_ARM if platform.machine().lower() in ("aarch64", "arm64") else REPACKED
+        is_repacked = TENSOR_TYPES[self._cutter.tensors["token_embd.weight"].type].name in repacked
         first = embedding + weights[PER_LAYER_EMBEDDING]
         last = has_head * (embedding * is_repacked if is_tied else head)
         if is_tied or self._cutter.serves_head:

@@ -1,0 +1,102 @@
+"""`dsd-node setup` on a machine without a GPU, with an archive of llama.cpp 1.0 that is built from its source package.
+
+Which library is faster depends on the machine and its load, so only a build that sleeps is judged by its speed.
+"""
+
+import json
+import sys
+
+import pytest
+
+from dsd_core.backends.llama_cpp.native.gpu_build import RELEASE_TAGS
+from dsd_node.gpu_setup.hardware import gpu_vendors
+from tests.core.backends.llama_cpp.test_library_choice import compiled
+from tests.core.gguf.small_model import METADATA, write_model
+from tests.faults.gguf.source_build import library_1_0
+from tests.faults.install.test_setup import MODEL, Machine
+from tests.node.gpu_setup.release_server import CPU, release_server, tar_of
+from tests.tiers import NOT_APPLICABLE
+
+pytestmark = pytest.mark.skipif(
+    sys.platform != "linux" or bool(gpu_vendors()), reason=f"{NOT_APPLICABLE}this needs Linux without a GPU"
+)
+
+WRAPPER = """
+#define _GNU_SOURCE
+#include <dlfcn.h>
+#include <unistd.h>
+typedef struct { int rows; void *arrays[6]; } Batch;
+int llama_decode(void *context, Batch batch) {
+    BEFORE_PASS
+    return ((int (*)(void *, Batch)) dlsym(RTLD_NEXT, "llama_decode"))(context, batch);
+}
+float *llama_get_logits(void *context) {
+    float *logits = ((float *(*)(void *)) dlsym(RTLD_NEXT, "llama_get_logits"))(context);
+    AFTER_PASS
+    return logits;
+}
+"""
+"""A library that is the real one, but for two statements."""
+FAULTS = {
+    "crashes": ("__builtin_trap();", "", "llama.cpp ended"),
+    "computes wrongly": ("", "for (int i = 0; i < 128; i++) logits[i] = 0;", "its logits differ from the wheel's by"),
+    "is slow": ("usleep(batch.rows == 1 ? 1000000 : 0);", "", "it is no faster than the wheel"),
+}
+
+
+@pytest.fixture(scope="module")
+def built(request):
+    return library_1_0(request.config.cache)
+
+
+@pytest.fixture(scope="module")
+def libraries(built):
+    files = built.parent.glob("lib*.so*")
+    return {path.name: path.readlink().name if path.is_symlink() else path.read_bytes() for path in files}
+
+
+@pytest.fixture
+def machine(tmp_path):
+    with release_server(tmp_path) as server:
+        yield Machine(tmp_path, server, has_gpu=False)
+
+
+def libraries_finding(machine):
+    done = machine.run("dsd_node", "doctor", "--json", "--listen", "127.0.0.1:0", "--no-port-mapping", "--model", MODEL)
+    [finding] = [each for each in json.loads(done.stdout)["findings"] if each["subject"] == "libraries"]
+    return finding["level"], finding["says"]
+
+
+def test_a_node_uses_the_build_until_it_no_longer_loads(machine, libraries, tmp_path):
+    metadata = {key.replace("llama.", "deepseek41."): value for key, value in METADATA.items()}
+    newest = write_model(tmp_path / "new.gguf", {**metadata, "general.architecture": "deepseek41"})
+    plan = "dsd_node", "plan", "--model", str(newest)
+    assert "need llama.cpp 1.0; run dsd setup --no-wheel" in machine.run(*plan).stderr
+
+    machine.server.archives = {CPU: tar_of(libraries, compression=0)}
+    assert "times as fast as the wheel. Nodes and clients use it" in machine.setup("--no-wheel")
+    assert "need llama.cpp 1.0" not in machine.run(*plan).stderr
+    level, says = libraries_finding(machine)
+    assert (level, "kernels with AVX" in says, f"1.0.0-dev ({RELEASE_TAGS[0]}, cpu)" in says) == ("ok", True, True)
+    with machine.node() as (generate, library, warnings):
+        assert (library.parent, warnings) == (machine.builds / machine.record()["directory"], [])
+        generate()
+
+    library.resolve().write_text("damaged")
+    with machine.node() as (_, library, warnings):
+        assert "xllamacpp" in library.name
+        assert ["the wheel is in use" in line and "file too short" in line for line in warnings] == [True]
+    level, says = libraries_finding(machine)
+    assert (level, "xllamacpp" in says) == ("warning", True)
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+def test_a_bad_build_leaves_the_wheel_in_use_with_one_line(fault, machine, built, libraries, tmp_path):
+    before, after, cause = FAULTS[fault]
+    source = WRAPPER.replace("BEFORE_PASS", before).replace("AFTER_PASS", after)
+    wrapper = compiled(tmp_path / "wrapper", source, built, "-Wl,-rpath,$ORIGIN")
+    machine.server.archives = {CPU: tar_of(libraries | {"libllama.so": wrapper.read_bytes()}, compression=0)}
+    *_, testing, line = machine.setup().splitlines()
+    assert testing.startswith("Testing it")
+    assert line.startswith(f"The cpu build is not installed: {cause}")
+    assert [path.name for path in machine.builds.iterdir()] == ["setup.lock"]

@@ -10,6 +10,7 @@ from dsd_core.backends.llama_cpp.planning.devices import GPU, Device
 from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.backends.llama_cpp.source import find
 from dsd_core.errors import InvalidSpan, UsageError
+from dsd_core.gguf.cuts import Cutter
 from dsd_core.gguf.span_file import SpanFile
 from dsd_core.model.memory_options import MemoryOptions
 from dsd_core.pipelines.memory.hardware import Gpu, Hardware
@@ -20,6 +21,7 @@ from tests.core.gguf import real_sizes
 from tests.core.gguf.small_model import write_model
 
 MIB, GIB = 1 << 20, 1 << 30
+Q8_0 = 8
 CARD = Device("cuda", "", GPU, 0, 24 * GIB, 24 * GIB)
 
 
@@ -45,6 +47,17 @@ def test_an_outer_span_holds_the_embedding_or_the_head_but_not_both(tmp_path: Pa
     first, middle, last = (size.span_bytes(range(layer, layer + 1)) for layer in (0, 40, 79))
     assert (first - middle) // MIB == 821
     assert 821 < (last - middle) / MIB < 900
+
+
+def test_a_tied_head_in_q8_0_is_a_second_copy_only_on_arm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    bound = runtime(write_model(tmp_path / "model.gguf", kind=Q8_0))
+    tensors = {name: tensor for name, tensor in bound.cutter.tensors.items() if name != "output.weight"}
+    tied = replace(bound, cutter=Cutter(bound.cutter.model, tensors))
+    last = {}
+    for processor in ("x86_64", "aarch64"):
+        monkeypatch.setattr("platform.machine", lambda processor=processor: processor)
+        last[processor] = tied.parts().cpu_ends.last
+    assert last["aarch64"] - last["x86_64"] == tensors["token_embd.weight"].nbytes
 
 
 def test_gpu_and_host_memory_are_counted_separately(tmp_path: Path) -> None:

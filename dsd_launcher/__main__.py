@@ -346,7 +346,7 @@ def plan(arguments: tuple[str, ...], data_dir: Path | None) -> None:
 @cli.command(context_settings=PASS_ON)
 @click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
 def setup(arguments: tuple[str, ...]) -> None:
-    """Install the llama.cpp build for this machine's GPU."""
+    """Install the llama.cpp build for this machine's GPU or CPU."""
     from dsd_launcher.node_commands import run_node
 
     run_node("setup", *arguments)

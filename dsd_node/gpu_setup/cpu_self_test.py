@@ -18,12 +18,12 @@ from numpy.typing import NDArray
 
 from dsd_core.backends.find import find_model
 from dsd_core.backends.llama_cpp.native import library
+from dsd_core.backends.llama_cpp.planning.random_model import LAYERS, write_random_model
 from dsd_core.errors import DsdError
 from dsd_core.model.cpu_cores import THREADS_VARIABLE
 from dsd_core.model.interface import Model, Span, TreeRows, compute_alone
 from dsd_node.cut_check import TOLERANCE, relative_error, run_spans
 from dsd_node.gpu_setup import self_test
-from dsd_node.gpu_setup.random_model import LAYERS, write_random_model
 from dsd_node.gpu_setup.self_test import Outcome
 from dsd_node.gpu_setup.unused_gpu import kernels_in_use
 

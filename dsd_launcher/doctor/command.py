@@ -6,7 +6,7 @@ from dsd_core.cli import command
 from dsd_core.errors import DsdError
 from dsd_core.network import private_file
 from dsd_launcher.doctor.diagnosis import diagnose
-from dsd_launcher.doctor.examination import check_without_setup, examine
+from dsd_launcher.doctor.examination import check_volunteers_nodes, check_without_setup, examine
 from dsd_launcher.doctor.report import render_report
 from dsd_launcher.home import Home
 from dsd_node.commands.findings import has_no_errors, print_findings, print_json
@@ -24,7 +24,7 @@ def doctor(home: Home, *, as_json: bool) -> bool:
             print_findings(found)
         return has_no_errors(found)
     facts = command.run(examine(home, setup, home.read_state() if home.is_running() else None))
-    found, path = diagnose(facts), None
+    found, path = [*diagnose(facts), *check_volunteers_nodes(home)], None
     try:
         private_file.replace(home.directory / REPORT_FILE, render_report(setup, facts, found).encode())
         path = str(home.directory / REPORT_FILE)

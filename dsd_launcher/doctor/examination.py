@@ -71,15 +71,21 @@ def check_without_setup(home: Home) -> list[Finding]:
     """Check a machine on which `dsd up` has never started."""
     checks = check_libraries(), *check_firewall(Address("0.0.0.0", DEFAULT_PORT))
     is_default = home.directory == Home().directory
-    if nodes := running_nodes(None if is_default else home.directory):  # They have taken the GPU's memory.
-        note = Finding("swarm", Level.NOTE, "`dsd-node start` runs this machine's node; `dsd-node doctor` tests its network")
-        return [*(finding for state in nodes.values() for finding in findings_of(state)), note, *checks]
+    if found := check_volunteers_nodes(home):  # They have taken the GPU's memory.
+        return [*found, *checks]
     says = f"this machine is in no swarm yet; {HOW_TO_START}"
     if home.relay_dir.exists():
         says = "this machine only relays; `dsd doctor` on any member tests the paths to it"
     elif any((path / last_swarm.FILE).exists() for path in (node_directories() if is_default else [home.directory])):
         says = "this machine's node is stopped; `dsd-node start` runs it again, and `dsd-node doctor` checks it"
     return [Finding("swarm", Level.NOTE, says), *checks, *check_gpu("auto")]
+
+
+def check_volunteers_nodes(home: Home) -> list[Finding]:
+    """Report the nodes that `dsd-node start` runs on this machine, or in the directory that the user has named."""
+    nodes = running_nodes(None if home.directory == Home().directory else home.directory)
+    note = Finding("node", Level.NOTE, "`dsd-node start` runs a node here; `dsd-node doctor` tests its network")
+    return [finding for state in nodes.values() for finding in (note, *findings_of(state))]
 
 
 def _seeds(home: Home, setup: Setup, peer: PeerId | None, listen: Address | None) -> Seeds:

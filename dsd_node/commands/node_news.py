@@ -5,6 +5,7 @@ The same state goes into a file, for `dsd-node status` and the doctors.
 
 import asyncio
 import logging
+import math
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -36,6 +37,8 @@ SETTLE_SECONDS = 3.0
 """How long the node's use must stay the same to be told. It changes several times while neighbours move."""
 FIRST_WORK_PAUSE_SECONDS, MAX_WORK_PAUSE_SECONDS = 10.0, 3600.0
 """The pause between two lines about the work doubles from the first to the second, since a busy node's never stops changing."""
+WORK_WRITE_SECONDS = 10.0
+"""The shortest time between two writes of the file if only the work has changed."""
 
 
 async def follow_node(config: NodeConfig, status: NodeStatus) -> None:
@@ -44,12 +47,13 @@ async def follow_node(config: NodeConfig, status: NodeStatus) -> None:
     address, peer = status.listening
     port = config.listen.port or address.port
     listen = Address("127.0.0.1" if config.listen.is_unspecified else config.listen.host, port)
-    state, published, judged_layout = NodeState(str(listen), peer), None, None
+    state, judged_layout = NodeState(str(listen), peer), None
+    published, published_at = NodeState("", ""), -math.inf
     news = NodeNews(_print_line if log.isEnabledFor(logging.INFO) and not config.json else lambda _: None)
     file = config.data_dir / STATE_FILE if config.data_dir else None
     try:
         while True:
-            records, departed = status.records(), status.departed()
+            now, records, departed = asyncio.get_running_loop().time(), status.records(), status.departed()
             own = next((record for record in records if record.peer == peer), None)
             layout = sorted(map(_place_of, records)), [each.record.peer for each in departed]
             if layout != judged_layout:
@@ -57,9 +61,10 @@ async def follow_node(config: NodeConfig, status: NodeStatus) -> None:
             state = replace(state, activity=_activity(status, own), work=_work(own) or state.work)
             if own and status.phase in (Phase.SERVING, Phase.UNLOADED):  # Otherwise this node is the missing one.
                 missed = missed_machines(own.holding, records, departed)
-                news.tell(state, machine_name(missed[0].record) if missed else "", asyncio.get_running_loop().time())
-            if file and state != published:
-                published = state
+                news.tell(state, machine_name(missed[0].record) if missed else "", now)
+            is_due = replace(state, work=published.work) != published or now - published_at >= WORK_WRITE_SECONDS
+            if file and state != published and is_due:
+                published, published_at = state, now
                 with suppress(StorageFull, UsageError):  # The node warns of that for the files that matter.
                     await asyncio.to_thread(write_json, file, asdict(state))
             await asyncio.sleep(config.round_seconds * max(1, len(records) / MEMBERS_PER_ROUND))

@@ -198,10 +198,9 @@ def max_pass_rows(span: Span) -> int:
 
 
 def skippable_cells(span: Span, rows: TreeRows) -> int:
-    """Return the KV cells of a session that other sessions' rows pay for only if they share a pass with `rows`.
+    """Return the KV cells of a session that the other rows of its pass skip if all frames are chains of one length.
 
-    They do not even then if all frames of the pass are chains of one length. A backend need not define it if the shape of a
-    pass makes no difference.
+    A backend need not define it if the shape of a pass makes no difference.
     """
     return int(span.skippable_cells(rows)) if hasattr(span, "skippable_cells") else 0
 

@@ -1,7 +1,6 @@
 """A frame on its way through the scheduler: queued, placed in a batch, and computed."""
 
 import asyncio
-from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from dsd_core.decoding.choice.target import NO_HISTORY, ChoiceRule
@@ -13,7 +12,6 @@ from dsd_core.model.interface import SessionKvCache, Taps, TreeRows
 from dsd_core.model.sampler import Sampler, SampleRequest
 from dsd_core.wire.hidden import HiddenStates
 from dsd_node.stage.head_drafter import HeadDrafter
-from dsd_node.stage.prefill_costs import PrefillCosts
 from dsd_node.stage.prefill_queue import Backlog
 
 
@@ -87,26 +85,6 @@ def prepare_item(waiting: QueuedFrame) -> BatchItem | None:
     taps = waiting.taps.only(live) if waiting.taps else None
     rows = TreeRows.placed(waiting.kv_cache, alive, placement, hidden, taps, _sampling(waiting, alive))
     return BatchItem(waiting, alive, rows)
-
-
-def divide_batch(items: Sequence[BatchItem], costs: PrefillCosts, decode_seconds: float) -> list[list[BatchItem]]:
-    """Divide a batch, in order, into the parts that share a pass.
-
-    All rows of a pass with a prompt's chunk attend to the KV cells of all its sessions. So the chunk begins a further pass if
-    that saves more attention than a pass costs: its fixed cost, and at least the `decode_seconds` of a decode pass, since a
-    CPU's fixed cost hides behind the rows of a large one.
-    """
-    parts: list[list[BatchItem]] = []
-    rows = cells = 0
-    for item in items:
-        own_rows, own_cells = len(item.frame.nodes), item.skippable_cells
-        saved_seconds = costs.cell_seconds * (own_rows * cells + rows * own_cells)
-        if not parts or (item.waiting.prompt is not None and saved_seconds > max(costs.fixed_seconds, decode_seconds)):
-            parts.append([])
-            rows = cells = 0
-        parts[-1].append(item)
-        rows, cells = rows + own_rows, cells + own_cells
-    return parts
 
 
 def with_drafts(item: BatchItem, result: Computed | Exception) -> Computed | Exception:

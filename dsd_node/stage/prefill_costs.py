@@ -41,8 +41,6 @@ class PrefillCosts:
         """The same for the latest pass that was too small for an upload."""
         self._fitted_row_seconds = 0.0
         self._best_small_row_seconds = 0.0
-        self.cell_seconds = 0.0
-        """The time in which a row attends to one KV cell, by the latest pass of a deep session."""
         self._row_seconds_by_depth: dict[int, float] = {}
         """The latest `row_seconds` for each power of two of a session's cached tokens."""
         self._latest: tuple[int, float] | None = None
@@ -70,8 +68,6 @@ class PrefillCosts:
         if self.is_fitted:  # Otherwise, passes that one disturbance has shrunk below a tile would stay that small.
             self._latest = rows, seconds
             self._row_seconds_by_depth[depth.bit_length()] = self.row_seconds
-            if depth > MAX_FITTED_DEPTH:
-                self.cell_seconds = (self.row_seconds - self._fitted_row_seconds) / depth
 
     @property
     def row_seconds(self) -> float:

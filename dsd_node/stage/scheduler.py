@@ -14,7 +14,6 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from itertools import chain
 from typing import Any, Protocol, TypeVar
 
 from dsd_core.decoding.choice.target import ChoiceRule
@@ -27,7 +26,7 @@ from dsd_core.model.interface import Output, SessionKvCache, Span, Taps, max_pas
 from dsd_core.model.swapping import SwappingSpan
 from dsd_core.network.status import LOADING
 from dsd_core.wire.hidden import HiddenStates
-from dsd_node.stage.batch import BatchItem, Computed, QueuedFrame, divide_batch, prepare_item, with_drafts
+from dsd_node.stage.batch import BatchItem, Computed, QueuedFrame, prepare_item, with_drafts
 from dsd_node.stage.batch_window import BatchWindow
 from dsd_node.stage.chunk_sizes import MIN_BUDGET_ROWS, MIN_CHUNK_TOKENS, PassDemands, prefill_budget, turn_rows, turn_seconds
 from dsd_node.stage.decoding_sessions import DecodingSessions
@@ -409,7 +408,7 @@ class Scheduler:
         self._occupy(seconds)
         if any(item.waiting.prompt is not None for item in items):
             self.prefill_seconds = seconds
-        done = self._thread.submit(partial(self._compute, items, self.costs.typical_seconds, asyncio.get_running_loop()))
+        done = self._thread.submit(partial(self._compute, items, asyncio.get_running_loop()))
         done.add_done_callback(partial(self._on_batch_done, items))
 
     def _on_batch_done(self, items: Sequence[BatchItem], done: "asyncio.Future[None]") -> None:
@@ -450,13 +449,12 @@ class Scheduler:
 
     # -- on the compute thread -----------------------------------------------------------------------------------------
 
-    def _compute(self, items: Sequence[BatchItem], decode_seconds: float, loop: asyncio.AbstractEventLoop) -> None:
+    def _compute(self, items: Sequence[BatchItem], loop: asyncio.AbstractEventLoop) -> None:
         """Run a batch, and post the results of each forward pass to the event loop as soon as it finishes."""
         began, following = time.perf_counter(), iter(items)
         for item in items:
             item.skippable_cells = skippable_cells(self.span, item.rows)
-        parts = ([item.rows for item in part] for part in divide_batch(items, self.prefill_costs, decode_seconds))
-        for outputs in chain.from_iterable(map(self.span.compute, parts)):
+        for outputs in self.span.compute([item.rows for item in items]):
             together = [next(following) for _ in outputs]
             found = [self._postprocess(item, output) for item, output in zip(together, outputs, strict=True)]
             ended = time.perf_counter()

@@ -3,6 +3,7 @@
 The library of the emulated GPUs counts them in the graphs that llama.cpp computes, at a microsecond per row and cell.
 """
 
+import asyncio
 import sys
 from contextlib import closing
 
@@ -12,8 +13,12 @@ import pytest
 from benchmarks.devices.device_time import Gpus
 from benchmarks.devices.profiles import ATTENTION_CELLS, Profile
 from dsd_core.backends.llama_cpp.native import library
+from dsd_core.decoding import frames
+from dsd_core.decoding.stage_tree import StageTree
 from dsd_core.model.interface import skippable_cells
-from tests.core.backends.llama_cpp.tiny_models import LAYERS, VOCABULARY, Chain, Frame, rows_of, write_model
+from dsd_node.stage import groups
+from dsd_node.stage.scheduler import Scheduler
+from tests.core.backends.llama_cpp.tiny_models import LAYERS, VOCABULARY, Chain, Frame, load, rows_of, write_model
 from tests.faults.gguf.source_build import library_1_0
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="not applicable: LD_PRELOAD")
@@ -99,3 +104,22 @@ def test_cells_are_skippable_unless_another_running_session_shares_them(model):
         assert skippable(span, source) == skippable(span, copy) == DEPTH - 200
         span.keep(source, range(1, DEPTH + 1))
         assert skippable(span, copy) == DEPTH
+
+
+@pytest.mark.usefixtures("on_1_0")
+async def test_a_stage_asks_for_chains_once_its_group_is_deep(model, monkeypatch):
+    monkeypatch.setattr(groups, "MIN_SKIPPED_CELLS", 12)
+    first, last = load(model, 2)
+    last.close()
+
+    async def wishes(scheduler):
+        tree, kv_cache, found = StageTree(CELLS), await scheduler.reserve(CELLS), []
+        for tip in range(0, 24, 4):
+            rows = tuple(frames.FrameRow(row + 1, row, token=1) for row in range(tip, tip + 4))
+            tree.register(frame := frames.Frame(rows, tip, groups=1, wanted_rows=4))
+            found.append((await scheduler.compute(tree, kv_cache, frame, None, None)).sharing.wants_chains)
+        return found
+
+    with closing(Scheduler(first)) as scheduler:
+        for found in await asyncio.gather(wishes(scheduler), wishes(scheduler)):
+            assert (found[1], found[4]) == (False, True), "at 4 and at 16 tokens each"

@@ -32,7 +32,7 @@ async def main(arguments: Sequence[str] | None = None) -> None:
     add("--shares", type=numbers, default=[0.5, 0.5], metavar="X,...", help="of each stage; the first drafts (%(default)s)")
     add("--acceptance", type=float, default=0.76, metavar="P", help="of first candidates (%(default)s)")
     add("--tokens", type=positive, default=500, metavar="N", help="of each answer, up to 1,999 (%(default)s)")
-    add("--kv-rows", action="store_true", help="DSD's stages run llama.cpp 1.0 instead of the pinned wheel")
+    add("--kv-rows", action="store_true", help="DSD's stages skip KV cells, as llama.cpp 1.0 does on CUDA and Metal")
     given = parser.parse_args(arguments)
     if unknown := set(given.profiles) - PROFILES.keys():
         parser.error(f"there is no profile {min(unknown)}; choose from {', '.join(PROFILES)}")

@@ -91,6 +91,7 @@ def frame_to_wire(
         other_rows=time.sharing.other_rows,
         decoding_sessions=time.sharing.decoding,
         usual_rows=time.sharing.usual_rows,
+        wants_chains=time.sharing.wants_chains,
         transfer_micros=_micros(time.transfer),
         slowest_transfer_micros=_micros(time.slowest_transfer),
         draining=draining,
@@ -127,7 +128,9 @@ def time_from_wire(message: stage_pb2.Frame | stage_pb2.StreamVerdictsResponse) 
     if message.slowest_micros > message.compute_micros:
         raise ProtocolError(f"one stage claims {message.slowest_micros} of {message.compute_micros} microseconds in all")
     transfer = message.transfer_micros / 1e6, min(message.slowest_transfer_micros, message.transfer_micros) / 1e6
-    sharing = Sharing(message.pass_sessions, message.other_rows, message.decoding_sessions, message.usual_rows)
+    sharing = Sharing(
+        message.pass_sessions, message.other_rows, message.decoding_sessions, message.usual_rows, message.wants_chains
+    )
     return ComputeTime(message.compute_micros / 1e6, message.slowest_micros / 1e6, message.other_sessions, *transfer, sharing)
 
 
@@ -147,6 +150,7 @@ def verdicts_to_wire(
         other_rows=time.sharing.other_rows,
         decoding_sessions=time.sharing.decoding,
         usual_rows=time.sharing.usual_rows,
+        wants_chains=time.sharing.wants_chains,
         transfer_micros=_micros(time.transfer),
         slowest_transfer_micros=_micros(time.slowest_transfer),
         draining=draining,

@@ -1046,6 +1046,7 @@ class Frame(google.protobuf.message.Message):
     GROUPS_FIELD_NUMBER: builtins.int
     WANTED_ROWS_FIELD_NUMBER: builtins.int
     USUAL_ROWS_FIELD_NUMBER: builtins.int
+    WANTS_CHAINS_FIELD_NUMBER: builtins.int
     TRANSFER_MICROS_FIELD_NUMBER: builtins.int
     SLOWEST_TRANSFER_MICROS_FIELD_NUMBER: builtins.int
     DRAINING_FIELD_NUMBER: builtins.int
@@ -1077,6 +1078,8 @@ class Frame(google.protobuf.message.Message):
     first stage. Passes of equal size replay their graph.
     """
     usual_rows: builtins.int
+    wants_chains: builtins.bool
+    """Whether every upstream stage would skip many KV cells if each frame of a pass were a chain of `usual_rows` rows."""
     transfer_micros: builtins.int
     """The time that this frame occupies the links between stages, at the rates that their senders see: in total, and at the
     slowest link. A link that has never been full counts as 0.
@@ -1145,6 +1148,7 @@ class Frame(google.protobuf.message.Message):
         groups: builtins.int = ...,
         wanted_rows: builtins.int = ...,
         usual_rows: builtins.int = ...,
+        wants_chains: builtins.bool = ...,
         transfer_micros: builtins.int = ...,
         slowest_transfer_micros: builtins.int = ...,
         draining: builtins.bool = ...,
@@ -1158,7 +1162,7 @@ class Frame(google.protobuf.message.Message):
         ready_rows: builtins.int | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_head_depth", b"_head_depth", "_ready_rows", b"_ready_rows", "_replayed_from", b"_replayed_from", "head_depth", b"head_depth", "hidden", b"hidden", "image_rows", b"image_rows", "ready_rows", b"ready_rows", "replayed_from", b"replayed_from", "taps", b"taps"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_head_depth", b"_head_depth", "_ready_rows", b"_ready_rows", "_replayed_from", b"_replayed_from", "compute_micros", b"compute_micros", "decoding_sessions", b"decoding_sessions", "draining", b"draining", "groups", b"groups", "head_depth", b"head_depth", "hidden", b"hidden", "image_rows", b"image_rows", "keep", b"keep", "later_rows", b"later_rows", "nodes", b"nodes", "other_rows", b"other_rows", "other_sessions", b"other_sessions", "parents", b"parents", "pass_sessions", b"pass_sessions", "ready_rows", b"ready_rows", "replay_to", b"replay_to", "replayed_from", b"replayed_from", "slowest_micros", b"slowest_micros", "slowest_transfer_micros", b"slowest_transfer_micros", "taps", b"taps", "tokens", b"tokens", "transfer_micros", b"transfer_micros", "usual_rows", b"usual_rows", "waiting", b"waiting", "wanted_rows", b"wanted_rows", "wants_verdict", b"wants_verdict"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_head_depth", b"_head_depth", "_ready_rows", b"_ready_rows", "_replayed_from", b"_replayed_from", "compute_micros", b"compute_micros", "decoding_sessions", b"decoding_sessions", "draining", b"draining", "groups", b"groups", "head_depth", b"head_depth", "hidden", b"hidden", "image_rows", b"image_rows", "keep", b"keep", "later_rows", b"later_rows", "nodes", b"nodes", "other_rows", b"other_rows", "other_sessions", b"other_sessions", "parents", b"parents", "pass_sessions", b"pass_sessions", "ready_rows", b"ready_rows", "replay_to", b"replay_to", "replayed_from", b"replayed_from", "slowest_micros", b"slowest_micros", "slowest_transfer_micros", b"slowest_transfer_micros", "taps", b"taps", "tokens", b"tokens", "transfer_micros", b"transfer_micros", "usual_rows", b"usual_rows", "waiting", b"waiting", "wanted_rows", b"wanted_rows", "wants_chains", b"wants_chains", "wants_verdict", b"wants_verdict"]) -> None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_head_depth", b"_head_depth"]) -> typing.Literal["head_depth"] | None: ...
     @typing.overload
@@ -1228,6 +1232,7 @@ class StreamVerdictsResponse(google.protobuf.message.Message):
     OTHER_ROWS_FIELD_NUMBER: builtins.int
     DECODING_SESSIONS_FIELD_NUMBER: builtins.int
     USUAL_ROWS_FIELD_NUMBER: builtins.int
+    WANTS_CHAINS_FIELD_NUMBER: builtins.int
     TRANSFER_MICROS_FIELD_NUMBER: builtins.int
     SLOWEST_TRANSFER_MICROS_FIELD_NUMBER: builtins.int
     DRAINING_FIELD_NUMBER: builtins.int
@@ -1245,6 +1250,7 @@ class StreamVerdictsResponse(google.protobuf.message.Message):
     other_rows: builtins.int
     decoding_sessions: builtins.int
     usual_rows: builtins.int
+    wants_chains: builtins.bool
     transfer_micros: builtins.int
     slowest_transfer_micros: builtins.int
     draining: builtins.bool
@@ -1291,6 +1297,7 @@ class StreamVerdictsResponse(google.protobuf.message.Message):
         other_rows: builtins.int = ...,
         decoding_sessions: builtins.int = ...,
         usual_rows: builtins.int = ...,
+        wants_chains: builtins.bool = ...,
         transfer_micros: builtins.int = ...,
         slowest_transfer_micros: builtins.int = ...,
         draining: builtins.bool = ...,
@@ -1301,7 +1308,7 @@ class StreamVerdictsResponse(google.protobuf.message.Message):
         drafts: global___HeadDrafts | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_replayed_from", b"_replayed_from", "drafts", b"drafts", "replayed_from", b"replayed_from"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_replayed_from", b"_replayed_from", "choices", b"choices", "compute_micros", b"compute_micros", "decoding_sessions", b"decoding_sessions", "drafts", b"drafts", "draining", b"draining", "margins", b"margins", "nodes", b"nodes", "other_rows", b"other_rows", "other_sessions", b"other_sessions", "pass_sessions", b"pass_sessions", "prefilled", b"prefilled", "replayed_from", b"replayed_from", "scored_log_probs", b"scored_log_probs", "slowest_micros", b"slowest_micros", "slowest_transfer_micros", b"slowest_transfer_micros", "statistics", b"statistics", "transfer_micros", b"transfer_micros", "usual_rows", b"usual_rows", "waiting", b"waiting"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_replayed_from", b"_replayed_from", "choices", b"choices", "compute_micros", b"compute_micros", "decoding_sessions", b"decoding_sessions", "drafts", b"drafts", "draining", b"draining", "margins", b"margins", "nodes", b"nodes", "other_rows", b"other_rows", "other_sessions", b"other_sessions", "pass_sessions", b"pass_sessions", "prefilled", b"prefilled", "replayed_from", b"replayed_from", "scored_log_probs", b"scored_log_probs", "slowest_micros", b"slowest_micros", "slowest_transfer_micros", b"slowest_transfer_micros", "statistics", b"statistics", "transfer_micros", b"transfer_micros", "usual_rows", b"usual_rows", "waiting", b"waiting", "wants_chains", b"wants_chains"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_replayed_from", b"_replayed_from"]) -> typing.Literal["replayed_from"] | None: ...
 
 global___StreamVerdictsResponse = StreamVerdictsResponse

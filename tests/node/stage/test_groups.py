@@ -5,7 +5,7 @@ import math
 import pytest
 
 from dsd_core.decoding.frames import NO_TIME, Frame, Sharing
-from dsd_core.wire.codec import frame_from_wire, frame_to_wire, time_from_wire
+from dsd_core.wire.codec import frame_from_wire, frame_to_wire, time_from_wire, verdicts_to_wire
 from dsd_node.stage.groups import FOLLOW_SHARE, UNSHARED_BATCHES, Groups
 
 AT_ONCE = -math.inf
@@ -103,6 +103,16 @@ def test_chains_are_wanted_if_a_group_has_many_cells_to_skip(sessions, cells, wa
     for session in sessions:
         stage.on_result(session, 1, cells)
     assert stage.sharing("a", 2, 4).wants_chains == wants_chains
+
+
+def test_chains_are_wanted_only_if_every_stage_gains_from_them():
+    gains, frame = Sharing(2, 5, 4, 5, wants_chains=True), Frame((), 0)
+    message = frame_to_wire(frame, NO_TIME.plus(0.03, 1, gains))
+    assert time_from_wire(message).plus(0.03, 1, gains).sharing.wants_chains
+    assert not time_from_wire(message).plus(0.03, 1, Sharing(2, 5, 4, 5)).sharing.wants_chains
+    assert time_from_wire(verdicts_to_wire((), NO_TIME.plus(0.03, 1, gains))).sharing == gains
+    message.ClearField("wants_chains")
+    assert not time_from_wire(message).plus(0.03, 1, gains).sharing.wants_chains
 
 
 def test_a_stage_that_drops_the_report_keeps_its_pipeline_from_forming_groups():

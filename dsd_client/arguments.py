@@ -1,20 +1,25 @@
 """Checks the arguments of the SDK's calls, and reads their short forms. A wrong one raises UsageError."""
 
+import operator
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, fields, replace
 from difflib import get_close_matches
 from numbers import Integral, Real
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, TypedDict, cast
 
-from dsd_client.conversation_options import OPTIONS, ConversationOptions
+from dsd_client.conversation_options import OPTIONS, ConversationOptions, OptionsBesidesSchema
 from dsd_client.surrogates import replace_surrogates
+from dsd_core.caller_errors import as_usage_error
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.errors import UsageError
 
+if TYPE_CHECKING:
+    from dsd_client.chat.chat_arguments import Tool
 
-class SessionOptions(ConversationOptions, total=False):
-    """A conversation's options, and single sampling parameters. Each replaces its value in `sampling`, or the model's."""
+
+class _SamplingOptions(TypedDict, total=False):
+    """Single sampling parameters. Each replaces its value in `sampling`, or the model's."""
 
     temperature: float | None
     top_p: float | None
@@ -26,13 +31,29 @@ class SessionOptions(ConversationOptions, total=False):
     presence_penalty: float | None
 
 
-class RequestOptions(SessionOptions, total=False):
-    """The options of one completion."""
-
+class _Limits(TypedDict, total=False):
     max_tokens: int | None
     """OpenAI's name for `max_new_tokens`."""
     timeout: float | None
     """The time limit of the whole request in seconds, after which it raises TimedOut. There is none by default."""
+
+
+class SessionOptions(ConversationOptions, _SamplingOptions):
+    """The options of a conversation."""
+
+
+class RequestOptions(SessionOptions, _Limits):
+    """The options of one completion."""
+
+
+class ChatOptions(OptionsBesidesSchema, _SamplingOptions, _Limits, total=False):
+    """All keyword arguments of a chat but `schema`, for the overloads that take their answer's type from that."""
+
+    tools: Sequence["Tool"]
+    tool_choice: "str | Tool | None"
+    template: Mapping[str, Any] | None
+    max_new_tokens: int | None
+    stop: Sequence[str]
 
 
 Kind = tuple[Any, str]
@@ -104,6 +125,10 @@ def conversation_options(options: Mapping[str, Any], defaults: SamplingParams) -
         raise UsageError(
             f"schema is of type {type(schema).__name__}", "it must be a JSON Schema as a dict, or a pydantic model"
         )
+    with as_usage_error("caller or is_tool_step cannot be sent"):
+        given.get("caller", "").encode()
+        if "is_tool_step" in given:
+            given["is_tool_step"] = bool(operator.index(given["is_tool_step"]))
     if single := {name: given.pop(name) for name in SAMPLING_NAMES if name in given}:
         given["sampling"] = replace(given.get("sampling", defaults), **single)
     return cast(ConversationOptions, given)

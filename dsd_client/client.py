@@ -7,11 +7,12 @@
 """
 
 import asyncio
+import operator
 import os
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Mapping, Sequence
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager, closing, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Literal, Unpack
+from typing import TYPE_CHECKING, Any, Literal, Unpack, cast, overload
 
 import numpy as np
 from numpy.typing import NDArray
@@ -23,6 +24,7 @@ from dsd_client.arguments import (
     PATH,
     TEXT,
     WHOLE,
+    ChatOptions,
     Request,
     RequestOptions,
     SessionOptions,
@@ -38,6 +40,8 @@ from dsd_client.conversation_options import (
     MIN_IMAGE_TOKENS,
     TIMEOUT_SECONDS,
     ConversationOptions,
+    Parsed,
+    Schema,
     SchemaClass,
     complete,
 )
@@ -64,7 +68,9 @@ from dsd_client.session.warm_start import WarmStartCache
 from dsd_client.target_model import TargetModel
 from dsd_client.token_cache import TokenCache
 from dsd_core.address import Address
+from dsd_core.caller_errors import as_usage_error
 from dsd_core.decoding.choice.target import Grammar
+from dsd_core.decoding.prefix import packed
 from dsd_core.disk.sweeping import sweep_if_due
 from dsd_core.errors import DsdError, ErrorText, TimedOut, UsageError
 from dsd_core.model.compute_thread import ComputeThread
@@ -142,7 +148,8 @@ class Client:
         self._mmproj = None if mmproj is None else os.fspath(mmproj)
         self._image_max_tokens = image_max_tokens
         join = join.split() if isinstance(join, str) else texts_of("join", join)
-        self._choice = SwarmChoice(join, model, data_dir, insecure_loopback, trust)
+        with as_usage_error("data_dir or trust cannot be used"):
+            self._choice = SwarmChoice(join, model, data_dir, insecure_loopback, trust)
         # Without TLS all peers share one identity, so a wrong verdict cannot be attributed.
         self._audits, self._audit_rate = audit is not None and not insecure_loopback, audit_rate
         self._drafts = os.path.abspath(os.path.expanduser(drafter)) if isinstance(drafter, os.PathLike) else drafter
@@ -326,6 +333,8 @@ class Client:
         This is the rest of the context length. Stages of 0.4.0 and earlier reserve the whole limit, so if their KV cache bounds
         the context, it is half of that rest. Raise DsdError if there is no pipeline.
         """
+        with as_usage_error("prompt_tokens is no whole number"):
+            operator.index(prompt_tokens)
         return await self._opener.default_max_tokens(prompt_tokens)
 
     async def stream(
@@ -392,8 +401,20 @@ class Client:
         require(TEXT, caller=caller)
         require(FUNCTION, on_prefill=on_prefill)
         tokens = await self._opener.tokens(raw_prompt(prompt))
-        scorer = PromptScorer(tokens, logprobs=logprobs, start=start, timeout=self._timeout, on_prefill=on_prefill)
+        with as_usage_error("logprobs, start or caller cannot be used"):
+            caller.encode()
+            scorer = PromptScorer(tokens, logprobs=logprobs, start=start, timeout=self._timeout, on_prefill=on_prefill)
         return await scorer.run(self._opener.swarm, self.target.shape, self._opener.prefixes_of(caller))
+
+    @overload
+    async def chat(
+        self, messages: Sequence["ChatMessage"], *, schema: SchemaClass[Parsed], **options: Unpack[ChatOptions]
+    ) -> "ChatAnswer[Parsed | None, Result]": ...
+
+    @overload
+    async def chat(
+        self, messages: Sequence["ChatMessage"], *, schema: Mapping[str, Any] | None = None, **options: Unpack[ChatOptions]
+    ) -> "ChatAnswer[Any, Result]": ...
 
     async def chat(
         self,
@@ -405,7 +426,7 @@ class Client:
         max_new_tokens: int | None = None,
         stop: Sequence[str] = (),
         **options: Unpack[RequestOptions],
-    ) -> "ChatAnswer":
+    ) -> "ChatAnswer[Any, Result]":
         """Return the chat completion for `messages`.
 
         Messages and tools use the format of OpenAI's API, and a tool may also be a Python function. `tool_choice` is "auto"
@@ -416,7 +437,17 @@ class Client:
         asked: dict[str, Any] = {"tools": tools, "tool_choice": tool_choice, "template": template, **options}
         async for chunk in self.stream_chat(messages, max_new_tokens=max_new_tokens, stop=stop, **asked):
             answer = chunk.answer
-        return answer
+        return cast("ChatAnswer[Any, Result]", answer)
+
+    @overload
+    def stream_chat(
+        self, messages: Sequence["ChatMessage"], *, schema: SchemaClass[Parsed], **options: Unpack[ChatOptions]
+    ) -> AsyncGenerator["ChatChunk[Parsed | None]", None]: ...
+
+    @overload
+    def stream_chat(
+        self, messages: Sequence["ChatMessage"], *, schema: Mapping[str, Any] | None = None, **options: Unpack[ChatOptions]
+    ) -> AsyncGenerator["ChatChunk", None]: ...
 
     async def stream_chat(
         self,
@@ -534,14 +565,18 @@ class Client:
         Schemas, grammars, and frequency and presence penalties apply to one completion, whose prompt length is `answer_at`.
         """
         require(WHOLE, positions=positions, answer_at=answer_at)
+        with as_usage_error("positions or beginning cannot be used"):
+            operator.index(positions)
+            packed(beginning)
         given = complete(conversation_options(options, self.target.sampling))
         async with self._opener.open(given, self._drafter, positions, at_once, answer_at, beginning) as answers:
             yield answers
 
     async def compile_constraint(
-        self, *, schema: Mapping[str, Any] | SchemaClass | None = None, grammar: str | None = None
+        self, *, schema: Schema | None = None, grammar: str | None = None
     ) -> Grammar | None:
         """Compile `schema` or `grammar` for constrained decoding. Raise UsageError naming any unsupported part."""
+        require(TEXT, grammar=grammar)
         return await self._opener.compile_constraint(schema, grammar)
 
     @property

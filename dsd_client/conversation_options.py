@@ -2,8 +2,9 @@
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Annotated, Any, Final, Protocol, TypedDict, cast
+from typing import TYPE_CHECKING, Annotated, Any, Final, Protocol, TypedDict, TypeVar, cast
 
+from dsd_core.caller_errors import as_usage_error
 from dsd_core.decoding.choice.acceptance import TOLERANCE_NATS
 from dsd_core.decoding.drafting.contexts import CANDIDATES
 from dsd_core.decoding.frames import MAX_TOP_COUNT
@@ -21,13 +22,25 @@ IMAGE_MAX_TOKENS, MIN_IMAGE_TOKENS = 1024, 64
 SPECULATIONS = ("off", "blocking", "streaming")
 HEAD_DRAFTS = ("auto", "only", "off")
 
+Parsed = TypeVar("Parsed")
+Parsed_co = TypeVar("Parsed_co", covariant=True)
 
-class SchemaClass(Protocol):
+
+class SchemaClass(Protocol[Parsed_co]):
     """A class that provides a JSON schema and parses matching JSON, such as a pydantic model."""
 
     def model_json_schema(self) -> dict[str, Any]: ...
 
-    def model_validate_json(self, json_data: str) -> Any: ...
+    def model_validate_json(self, json_data: str) -> Parsed_co: ...
+
+
+Schema = Mapping[str, Any] | SchemaClass[Any]
+
+
+def definition_of(schema: Schema) -> Mapping[str, Any]:
+    """Return the JSON Schema that a dict is, or that a class has. Raises UsageError."""
+    with as_usage_error("schema has no JSON Schema", "pass one as a dict, or a pydantic model whose fields have JSON types"):
+        return schema if isinstance(schema, Mapping) else schema.model_json_schema()
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,8 +51,8 @@ class Option:
     limits: tuple[int, int] | None = None
 
 
-class ConversationOptions(TypedDict, total=False):
-    """The options that are fixed when a conversation opens."""
+class OptionsBesidesSchema(TypedDict, total=False):
+    """`schema` stands apart, since its type decides that of a chat's answer."""
 
     sampling: Annotated["SamplingParams | None", Option(None)]
     """The sampling parameters. They default to the model's own generation settings."""
@@ -73,8 +86,6 @@ class ConversationOptions(TypedDict, total=False):
     """The end user's name, if one client serves several. Draft caches and cached prefixes are isolated per caller."""
     choice_index: Annotated[int, Option(0, (0, 2**32 - 1))]
     """The zero-based index that distinguishes several completions of the same prompt and seed."""
-    schema: Annotated[Mapping[str, Any] | SchemaClass | None, Option(None)]
-    """A JSON schema or pydantic model that constrains the completion. None allows any text."""
     grammar: Annotated[str | None, Option(None)]
     """A grammar that constrains the completion, in the format of llguidance's LLMatcher, with JSON schemas as subgrammars."""
     is_tool_step: Annotated[bool, Option(False)]
@@ -87,6 +98,13 @@ class ConversationOptions(TypedDict, total=False):
     """Called on the client's event loop with the reason why a running request has no pipeline, and with None once it has."""
     on_queue: Annotated[Callable[[int | None], None] | None, Option(None)]
     """Called on the client's event loop with the position in a queue for KV cache, from 1, and with None on leaving it."""
+
+
+class ConversationOptions(OptionsBesidesSchema, total=False):
+    """The options that are fixed when a conversation opens."""
+
+    schema: Annotated[Schema | None, Option(None)]
+    """A JSON schema or pydantic model that constrains the completion. None allows any text."""
 
 
 OPTIONS: Final[Mapping[str, Option]] = {

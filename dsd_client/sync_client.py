@@ -7,16 +7,16 @@ import threading
 from collections.abc import AsyncGenerator, Callable, Collection, Coroutine, Iterator, Mapping, Sequence
 from concurrent.futures import CancelledError, Future
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, Unpack
+from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, Unpack, overload
 
 import numpy as np
 from numpy.typing import NDArray
 
 from dsd_client import forks
-from dsd_client.arguments import RequestOptions, SessionOptions
+from dsd_client.arguments import ChatOptions, RequestOptions, SessionOptions
 from dsd_client.chat.output_structure import OutputStructure
 from dsd_client.client import Client
-from dsd_client.conversation_options import MAX_NEW_TOKENS, TIMEOUT_SECONDS
+from dsd_client.conversation_options import MAX_NEW_TOKENS, TIMEOUT_SECONDS, Parsed, SchemaClass
 from dsd_client.embeddings.results import RankedDocument
 from dsd_client.images.encoder import ImageEncoder
 from dsd_client.peers.peer_view import PeerView
@@ -140,6 +140,16 @@ class SyncClient:
         """Return the log-probabilities of a prompt's tokens. See `Client.score`."""
         return self._run(self._client.score(prompt, logprobs=logprobs, start=start, caller=caller, on_prefill=on_prefill))
 
+    @overload
+    def chat(
+        self, messages: Sequence["ChatMessage"], *, schema: SchemaClass[Parsed], **options: Unpack[ChatOptions]
+    ) -> "ChatAnswer[Parsed | None, Result]": ...
+
+    @overload
+    def chat(
+        self, messages: Sequence["ChatMessage"], *, schema: Mapping[str, Any] | None = None, **options: Unpack[ChatOptions]
+    ) -> "ChatAnswer[Any, Result]": ...
+
     def chat(
         self,
         messages: Sequence["ChatMessage"],
@@ -150,10 +160,20 @@ class SyncClient:
         max_new_tokens: int | None = None,
         stop: Sequence[str] = (),
         **options: Unpack[RequestOptions],
-    ) -> "ChatAnswer":
+    ) -> "ChatAnswer[Any, Result]":
         """Return the chat completion for `messages`. See `Client.chat` for the arguments."""
         asked: dict[str, Any] = {"tools": tools, "tool_choice": tool_choice, "template": template, **options}
         return self._run(self._client.chat(messages, max_new_tokens=max_new_tokens, stop=stop, **asked))
+
+    @overload
+    def stream_chat(
+        self, messages: Sequence["ChatMessage"], *, schema: SchemaClass[Parsed], **options: Unpack[ChatOptions]
+    ) -> Iterator["ChatChunk[Parsed | None]"]: ...
+
+    @overload
+    def stream_chat(
+        self, messages: Sequence["ChatMessage"], *, schema: Mapping[str, Any] | None = None, **options: Unpack[ChatOptions]
+    ) -> Iterator["ChatChunk"]: ...
 
     def stream_chat(
         self,

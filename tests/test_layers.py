@@ -20,7 +20,7 @@ IMPURE = {
 }
 """Of the standard library: clocks, chance, threads, the outside world, and ways around this test."""
 CORE = (
-    "dsd_core.decoding", "dsd_core.membership", "dsd_core.pipelines", "dsd_core.errors", "dsd_core.address", "dsd_core.sizes",
+    "dsd_core.decoding", "dsd_core.membership", "dsd_core.pipelines", "dsd_core.errors", "dsd_core.caller_errors", "dsd_core.address", "dsd_core.sizes",
     "dsd_core.activations", "numpy",
 )  # fmt: skip
 

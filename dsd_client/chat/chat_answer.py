@@ -5,9 +5,10 @@ import json
 from collections.abc import AsyncGenerator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import zip_longest
-from typing import Any
+from typing import Any, Generic, cast
 
-from pydantic_core import to_json
+from pydantic_core import PydanticSerializationError, to_json
+from typing_extensions import TypeVar
 
 from dsd_client.capacity import reduced_capacity
 from dsd_client.chat.chat_arguments import ChatMessage, Tool, read_messages, read_tools
@@ -16,10 +17,16 @@ from dsd_client.chat.output_parser import OutputPart, ReasoningDelta
 from dsd_client.chat.request import prepare_chat
 from dsd_client.chat.tools.functions import PythonTool
 from dsd_client.chat.tools.parser import ToolCallFragment
-from dsd_client.conversation_options import MAX_NEW_TOKENS, ConversationOptions, SchemaClass
+from dsd_client.conversation_options import MAX_NEW_TOKENS, ConversationOptions, Schema, definition_of
 from dsd_client.results import Result
+from dsd_core.caller_errors import as_usage_error
 from dsd_core.decoding.events import FinishReason
 from dsd_core.errors import OutOfCapacity, UsageError
+
+Value_co = TypeVar("Value_co", covariant=True, default=Any)
+"""The type of an answer's `value`: `Model | None` with `schema=Model`."""
+Result_co = TypeVar("Result_co", covariant=True, bound=Result | None, default=Result | None)
+"""The type of an answer's `result`: `Result` once it is complete."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,30 +50,34 @@ class Call:
         return self._tool.run(self.arguments)
 
     def reply(self, result: Any) -> dict[str, Any]:
-        """Return the message that gives the model this call's result. Anything but a string is written as JSON."""
-        content = result if isinstance(result, str) else to_json(result, serialize_unknown=True).decode()
+        """Return the message that gives the model this call's result. Anything but a string becomes JSON, if it can."""
+        try:
+            content = result if isinstance(result, str) else to_json(result, serialize_unknown=True).decode()
+        except PydanticSerializationError:  # It contains itself, or bytes that are no text.
+            content = repr(result)
         return {"role": "tool", "tool_call_id": self.id, "content": content}
 
     @property
     def values(self) -> dict[str, Any]:
-        """The parsed arguments of the call. Raises ValueError if the call was truncated."""
-        read: dict[str, Any] = json.loads(self.arguments)
+        """The parsed arguments of the call. Raises a UsageError that is a ValueError too if the call was truncated."""
+        with as_usage_error(f"the call of {self.name} is incomplete", "ask again with a larger max_tokens"):
+            read: dict[str, Any] = json.loads(self.arguments)
         return read
 
 
 @dataclass(frozen=True, slots=True)
-class ChatAnswer:
+class ChatAnswer(Generic[Value_co, Result_co]):
     """A chat completion as generated so far. It is complete once `result` is set."""
 
     text: str = ""
     thoughts: str = ""
     calls: tuple[Call, ...] = ()
-    value: Any = None
+    value: Value_co = cast(Any, None)  # noqa: RUF009
     """The parsed structured output, as an instance of the pydantic model if one was given.
 
     It is None without a schema, or if the completion was truncated or calls a tool.
     """
-    result: Result | None = None
+    result: Result_co = cast(Any, None)  # noqa: RUF009
     """The tokens, finish reason and statistics of the finished completion."""
 
     @property
@@ -105,12 +116,12 @@ class CallDelta:
 
 
 @dataclass(frozen=True, slots=True)
-class ChatChunk:
+class ChatChunk(Generic[Value_co]):
     """One streamed update: the new content, reasoning and tool call arguments, and the completion accumulated so far."""
 
     text: str
     thoughts: str
-    answer: ChatAnswer = field(repr=False)
+    answer: ChatAnswer[Value_co] = field(repr=False)
     calls: tuple[CallDelta, ...] = ()
 
 
@@ -126,11 +137,12 @@ async def chat(
 ) -> AsyncGenerator[ChatChunk, None]:
     """Stream a chat completion for `Client.stream_chat`. The last chunk holds the whole completion and its result."""
     schema = options.get("schema")
-    definition = schema if schema is None or isinstance(schema, Mapping) else schema.model_json_schema()
+    definition = None if schema is None else definition_of(schema)
     choice, functions = read_tools(tools, tool_choice)
     turns, context = await asyncio.to_thread(read_messages, messages), client.target.shape.max_positions
     token_cache = client.token_cache(options.get("caller", ""))
-    request = await prepare_chat(client, turns, choice, definition, template, context=context, token_cache=token_cache)
+    with as_usage_error("the tools, schema or template cannot be put into a prompt", "use only what JSON can hold"):
+        request = await prepare_chat(client, turns, choice, definition, template, context=context, token_cache=token_cache)
     is_bounded = request.form.budget is not None and request.form.budget.tokens > 0
     if (choice.told or schema is not None or is_bounded) and options.get("grammar"):
         raise UsageError("grammar cannot be combined with a schema or tools, or with a reasoning budget", "leave out grammar")
@@ -174,9 +186,12 @@ def _chunk(before: ChatAnswer, parts: Sequence[OutputPart], functions: Mapping[s
     return ChatChunk(answer.text[len(before.text) :], answer.thoughts[len(before.thoughts) :], answer, tuple(deltas))
 
 
-def _value(schema: Mapping[str, Any] | SchemaClass, answer: ChatAnswer, result: Result) -> Any:
+def _value(schema: Schema, answer: ChatAnswer, result: Result) -> Any:
     if answer.calls or result.finish_reason is not FinishReason.STOP:
         return None
-    if isinstance(schema, Mapping):
-        return json.loads(answer.text)
-    return schema.model_validate_json(answer.text)
+    try:
+        with as_usage_error("the answer does not validate", "ask again, or describe the rule in the prompt"):
+            return json.loads(answer.text) if isinstance(schema, Mapping) else schema.model_validate_json(answer.text)
+    except UsageError as error:
+        error.text, error.token_ids = answer.text, tuple(result.token_ids)
+        raise

@@ -7,6 +7,7 @@ import re
 from pathlib import Path
 from typing import Any
 
+from dsd_core.caller_errors import as_usage_error
 from dsd_core.errors import UsageError
 
 MAX_IMAGE_BYTES = 20 << 20
@@ -63,6 +64,7 @@ def file_bytes(url: str) -> bytes:
         raise InvalidImage("the image's data is not valid base64", "encode the file again") from None
 
 
+@as_usage_error("the image is neither a path nor bytes")
 def _read(path: str | os.PathLike[str]) -> bytes:
     try:
         with Path(path).expanduser().open("rb") as file:

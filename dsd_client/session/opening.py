@@ -1,13 +1,12 @@
 """Opens a session: sizes it, compiles its constraints, encodes its images, and connects its first lane and its drafter."""
 
 import asyncio
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
 
-from dsd_client.conversation_options import ConversationOptions, SchemaClass
+from dsd_client.conversation_options import ConversationOptions, Schema, definition_of
 from dsd_client.drafters.local import DrafterSource, SessionDrafter
 from dsd_client.drafters.recall import RecallSource
 from dsd_client.images.blind_drafter import BlindDrafter
@@ -82,7 +81,7 @@ class SessionOpener:
         uses_head = may_use_head(given, drafts)
         asked = AcceptanceOptions(given["acceptance"], given["tolerance"], given["drift_budget"], given["latency_factor"])
         schema = given["schema"]
-        schema = schema if schema is None or isinstance(schema, Mapping) else schema.model_json_schema()
+        schema = None if schema is None else definition_of(schema)
         grammar = await self.compile_constraint(schema, given["grammar"])
         rule = choice_rule(given, self.target, asked, drafts, grammar, answer_at)
         matcher = await self.grammars.matcher(grammar) if grammar else None
@@ -135,10 +134,9 @@ class SessionOpener:
         finally:
             self.warm_starts.give_back(pipeline, given["caller"], learnt)
 
-    async def compile_constraint(self, schema: Mapping[str, Any] | SchemaClass | None, grammar: str | None) -> Grammar | None:
+    async def compile_constraint(self, schema: Schema | None, grammar: str | None) -> Grammar | None:
         if schema is not None:
-            definition = schema if isinstance(schema, Mapping) else schema.model_json_schema()
-            grammar = await asyncio.to_thread(schema_grammar, definition)
+            grammar = await asyncio.to_thread(schema_grammar, definition_of(schema))
         if grammar is None:
             return None
         asked = Grammar(grammar, tuple(sorted(self.target.end_tokens)), tags_as_text=self.target.has_text_tags)

@@ -18,6 +18,7 @@ from dsd_client.session.prefix_index import PrefixIndex
 from dsd_client.session.relaxation import Relaxation
 from dsd_client.session.tracing import Traced, begin
 from dsd_client.target_model import TargetModel
+from dsd_core.caller_errors import as_usage_error
 from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.decoding.counts import Counts
 from dsd_core.decoding.events import CommittedToken, DraftKind, FinishReason, Origin
@@ -95,18 +96,19 @@ class AnswerStream:
         """
         if self._conversation.session.answering:
             raise UsageError("the previous request is still running", "wait for it to finish or close it first")
-        if max_new_tokens < 1:
-            raise UsageError(f"max_new_tokens is {max_new_tokens}", "it must be at least 1")
-        if self._rule.needs_prompt_length and len(prompt) != self._rule.answer_at:
-            expected = self._rule.answer_at
-            raise UsageError(f"the conversation is for one prompt of {expected} tokens, not {len(prompt)}", "open another")
-        images = self._conversation.images
-        images.require_same(prompt)
-        text_tokens = without_images(prompt) if images else prompt
-        self._tokens, self._claims, self._checked = [], [], self._checked[:0]
-        if structure is None or self._schema is not None:
-            structure = OutputStructure(schema=self._schema)
-        text = Detokenizer(self._target.tokenizer, text_tokens, structure.stop_scanner(stop), marks)
+        with as_usage_error("the prompt, max_new_tokens or stop cannot be used"):
+            if max_new_tokens < 1:
+                raise UsageError(f"max_new_tokens is {max_new_tokens}", "it must be at least 1")
+            if self._rule.needs_prompt_length and len(prompt) != self._rule.answer_at:
+                expected = self._rule.answer_at
+                raise UsageError(f"the conversation is for one prompt of {expected} tokens, not {len(prompt)}", "open another")
+            images = self._conversation.images
+            images.require_same(prompt)
+            text_tokens = without_images(prompt) if images else prompt
+            self._tokens, self._claims, self._checked = [], [], self._checked[:0]
+            if structure is None or self._schema is not None:
+                structure = OutputStructure(schema=self._schema)
+            text = Detokenizer(self._target.tokenizer, text_tokens, structure.stop_scanner(stop), marks)
         relaxation, zones = self._relaxation.for_output(structure, self._rule.grammar), None
         if relaxation.texts is not None:
             detokenizer = Detokenizer(self._target.tokenizer, text_tokens, marks=marks)

@@ -19,8 +19,8 @@ from dsd_core.network.http_server import listen
 from tests.zygote import ONLINE_PYTHON
 
 ROOT = Path(__file__).parents[2]
-EXAMPLES = sorted({path.name for path in (ROOT / "examples").glob("*.py")} - {"chain.py", "search.py"})
-"""chain.py needs LangChain, so tests/faults/clients installs that and runs it. search.py has its own test."""
+EXAMPLES = sorted({path.name for path in (ROOT / "examples").glob("*.py")} - {"chain.py", "search.py", "extract.py"})
+"""chain.py needs LangChain, so tests/faults/clients installs that and runs it. The others have their own tests."""
 RESULTS = {"ask.py": [42], "blocking.py": [42, 30], "openai_client.py": [42], "stream.py": [11], "web_app.py": [42]}
 """The correct results of each example's word problems."""
 
@@ -54,6 +54,13 @@ def test_every_example_runs_and_prints_the_expected_results(nodes: LocalSwarm, g
     )
     assert done.returncode == 0, done.stderr
     assert [int(result) for result in re.findall(r"#### (\d+)", done.stdout)] == RESULTS[name], done.stdout
+
+
+@pytest.mark.faults("commands")
+def test_the_extraction_prints_the_fields_of_its_model(nodes: LocalSwarm) -> None:
+    command = [sys.executable, str(ROOT / "examples" / "extract.py"), *nodes.joins]
+    done = subprocess.run(command, env=os.environ | {"PYTHONPATH": str(ROOT)}, capture_output=True, text=True, timeout=120)
+    assert re.fullmatch(r"(Mia|Tom) has \d+ shells\n", done.stdout), done.stderr
 
 
 @pytest.mark.faults("commands")

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
+from dsd_core.caller_errors import as_usage_error
 from dsd_core.decoding.choice.history import History, HistoryLike
 from dsd_core.errors import UsageError
 
@@ -42,10 +43,13 @@ class SamplingParams:
     penalty_window: int = 0
     """If positive, all three penalties cover this many latest tokens, of the prompt too, like llama.cpp's `repeat_last_n`."""
 
+    @as_usage_error("a sampling parameter cannot be used")
     def __post_init__(self) -> None:
         _require(math.isfinite(self.temperature) and self.temperature >= 0, "temperature", self.temperature, "at least 0")
         _require(0 < self.top_p <= 1, "top-p", self.top_p, "above 0 and at most 1")
         _require(self.top_k >= 0, "top-k", self.top_k, "at least 0")
+        if self.top_k >= 2**32:
+            raise ValueError("top_k must be below 2^32")
         penalty, weakest = self.repetition_penalty, 1 / MAX_REPETITION_PENALTY
         _require(
             weakest <= penalty <= MAX_REPETITION_PENALTY,

@@ -1,14 +1,15 @@
 """`Client.chat` and `Client.stream_chat`: text, structured output and tool calls."""
 
 import json
-from collections.abc import AsyncIterator
+import pickle
+from collections.abc import AsyncIterator, Callable
 from typing import Any, Literal
 
 import pytest
 import pytest_asyncio
-from pydantic import BaseModel, Field
+from pydantic import BaseModel, Field, PydanticUserError, ValidationError, field_validator
 
-from dsd_client import Client, FinishReason
+from dsd_client import Call, Client, FinishReason, SamplingParams, image_part
 from dsd_client.conversation_options import MAX_NEW_TOKENS
 from dsd_core.errors import UsageError
 from tests.conftest import build_model, build_tokenizer, save, swarm_of
@@ -43,6 +44,62 @@ async def test_a_schema_yields_a_parsed_value_unless_the_output_is_truncated(cli
     assert cut_off.value is None
     assert cut_off.result is not None
     assert cut_off.result.finish_reason is FinishReason.LENGTH
+
+
+@pytest.mark.parametrize(("raised", "caught"), [(ValueError, ValidationError), (KeyError, KeyError)])
+async def test_a_failed_validator_raises_a_usage_error_with_the_text_and_its_own_class(client, raised, caught):
+    class Checked(Shells):
+        @field_validator("shells")
+        @classmethod
+        def refuse(cls, shells):
+            raise raised("too few")
+
+    with pytest.raises(caught, match=r"^the answer does not validate \(.*too few.*\); ask again[^\n]*$") as failure:
+        await client.chat(HELLO, schema=Checked)
+    error = failure.value
+    assert (isinstance(error, UsageError), error.code) == (True, "usage_error")
+    assert Shells.model_validate_json(error.text)
+    assert (str(copy := pickle.loads(pickle.dumps(error))), copy.text) == (str(error), error.text)
+    assert caught is KeyError or [fault["loc"] for fault in error.errors()] == [("shells",)]
+
+
+class Unwritable(BaseModel):
+    function: Callable[[], int]
+
+
+async def ask(client, prompt):
+    async with client.conversation(positions=64) as answers:
+        await anext(answers.ask(prompt, max_new_tokens=1))
+
+
+SET_TOOL = {"type": "function", "function": {"name": "count", "parameters": {"a": {1}}}}
+ESCAPES = {
+    "truncated call": (json.JSONDecodeError, lambda _: Call("1", "count", "{").values),
+    "model of a chat": (PydanticUserError, lambda client: client.chat(HELLO, schema=Unwritable)),
+    "model of a raw prompt": (PydanticUserError, lambda client: client.generate("mia", schema=Unwritable)),
+    "tool": (TypeError, lambda client: client.chat(HELLO, tools=[SET_TOOL])),
+    "template": (TypeError, lambda client: client.chat(HELLO, template={1: 2})),
+    "caller": (UnicodeEncodeError, lambda client: client.generate("mia", caller="\ud800")),
+    "top_k": (ValueError, lambda client: client.generate("mia", top_k=2**32)),
+    "score": (TypeError, lambda client: client.score("mia has", start=None)),
+    "positions": (TypeError, lambda client: client.conversation(positions=None).__aenter__()),
+    "ask": (OverflowError, lambda client: ask(client, [-1])),
+    "sampling": (TypeError, lambda _: SamplingParams(temperature=None)),
+    "image": (TypeError, lambda _: image_part(None)),
+    "trust": (TypeError, lambda _: Client("127.0.0.1:1", trust=1)),
+}
+
+
+@pytest.mark.parametrize("name", ESCAPES)
+async def test_an_error_of_a_callers_value_is_a_usage_error_and_keeps_its_class(client, name):
+    kind, call = ESCAPES[name]
+    with pytest.raises(kind) as failure:
+        await call(client)
+    assert (isinstance(failure.value, UsageError), "\n" in str(failure.value)) == (True, False)
+
+
+def test_a_tools_result_that_json_cannot_hold_is_sent_as_python_writes_it():
+    assert Call("1", "read", "{}").reply(b"\xff")["content"] == repr(b"\xff")
 
 
 @pytest.mark.faults("core")

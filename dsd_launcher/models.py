@@ -22,13 +22,14 @@ from dsd_launcher.home import Home
 from dsd_launcher.output import printable, show
 from dsd_launcher.saved_setup import chosen
 from dsd_launcher.switching import plain_node
+from dsd_node.__main__ import cli as node_cli
 from dsd_node.sizing import Sizing
 from dsd_node.switching.choices import CATALOGUED, SWARM, ModelChoice, list_choices, swarm_memory
 
 SWARM_SECONDS = 5.0
 """How long the swarm gets to answer. The rest of the list is of use without it."""
 HEADINGS = {SWARM: "in the swarm:", CATALOGUED: "catalogue:"}
-FITS = {True: "fits", False: "too large", None: ""}
+FITS = {True: "fits", False: "too large", None: "may fit"}
 MAX_NAME_COLUMN = 60
 """Longer names push only their own line to the right."""
 
@@ -48,7 +49,7 @@ def print_models(home: Home, *, as_json: bool, is_default_home: bool) -> None:
     for source, group in groupby(choices, key=lambda choice: choice.source):
         show(HEADINGS.get(source, f"on this machine ({source}):"))
         for choice in group:
-            show(printable(_line(choice, width)))
+            show(printable(_line(choice, width, knows_memory=bool(sum(memory) or own_bytes))))
     print_disk_usage(disk, width)
     if sum(memory):
         machines = "1 machine" if len(memory) == 1 else f"{len(memory)} machines"
@@ -62,13 +63,12 @@ def print_models(home: Home, *, as_json: bool, is_default_home: bool) -> None:
 
 def sizing_of(setup: Setup | None) -> Sizing:
     """Return the workload that this machine's node leaves KV cache for."""
-    length = setup.options.get("context-length", "") if setup else ""
+    length = chosen(setup or Setup(()), node_cli, "context-length") or ""
     return Sizing(context_length=int(length)) if length.isdecimal() else Sizing()
 
 
 def _own_memory(setup: Setup | None) -> tuple[int, int]:
     """Return the bytes that a node here could fill on its fastest devices, and in all; zeros if that cannot be measured."""
-    from dsd_node.__main__ import cli as node_cli
     from dsd_node.placement.machine_bytes import machine_bytes
 
     setup = setup or Setup(())
@@ -89,8 +89,8 @@ async def _records(seeds: Seeds) -> Sequence[PeerRecord]:
         await swarm.close()
 
 
-def _line(choice: ModelChoice, width: int) -> str:
+def _line(choice: ModelChoice, width: int, *, knows_memory: bool) -> str:
     size = format_bytes(choice.size_bytes) if choice.size_bytes else "?"
-    fit = FITS[choice.fits] if choice.is_supported else "unsupported"
+    fit = FITS[choice.fits] * knows_memory if choice.is_supported else "unsupported"
     title = choice.title if choice.name in CATALOGUE else choice.missing_library
     return f"{'*' if choice.is_current else ' '} {choice.name:{width}}  {size:>9}  {fit:9}  {title}".rstrip()

@@ -20,11 +20,12 @@ from dsd_core.hub.file_stamp import file_stamp
 from dsd_core.hub.local_models import lm_studio_models, ollama_models
 from dsd_core.hub.repository import CONFIG, Directory, weight_files
 from dsd_core.hub.suggestions import cached_models
+from dsd_core.pipelines.memory.hardware import Hardware
+from dsd_core.pipelines.memory.memory_plan import MemoryPlanner, Workload
+from dsd_core.pipelines.memory.model_parts import ModelParts
 
 HUB_CACHE, LM_STUDIO, OLLAMA = "hub cache", "LM Studio", "Ollama"
 CONVERSION = "Q8_0"
-CHECKPOINT_MEMORY_FACTOR = 1.5
-"""The memory of a safetensors model as a multiple of its files. The exact figure would need PyTorch."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,12 +39,19 @@ class LocalModel:
     stamp: str = ""
     """Changes with its files."""
 
-    def memory_bytes(self, positions: int, sessions: int) -> int | None:
-        """Return the memory for the weights, the buffers and the KV cache of these sessions; None if it cannot be served."""
-        if self.gguf is None:
-            return int(CHECKPOINT_MEMORY_FACTOR * self.size_bytes)
+    @property
+    def is_supported(self) -> bool:
         with suppress(DsdError, OSError):
-            return _gguf_memory(self.gguf, self.stamp, positions, sessions)
+            return self.gguf is None or _parts(self.gguf, self.stamp) is not None
+        return False
+
+    def planner(self, memory: int, context_length: int, *, counts_transients: bool) -> MemoryPlanner | None:
+        """Return the planner of a node with `memory` bytes on a CPU, for one session; None unless llama.cpp serves it."""
+        with suppress(DsdError, OSError):
+            if self.gguf and (found := _parts(self.gguf, self.stamp)):
+                parts, longest = found
+                hardware = Hardware(memory, counts_transients=counts_transients)
+                return MemoryPlanner(parts, hardware, Workload(min(context_length, longest), 1, 1, longest))
         return None
 
     def missing_library(self) -> str:
@@ -85,7 +93,7 @@ def _checkpoint(repository_id: str, snapshot: Path) -> Iterator[LocalModel]:
         yield LocalModel(repository_id, HUB_CACHE, nbytes)
         return
     converted = LocalModel(f"{repository_id}:{CONVERSION}", HUB_CACHE, nbytes, f"{snapshot}:{CONVERSION}")
-    if is_causal or converted.memory_bytes(1, 1):  # Of other kinds of model, only those with vision can be converted.
+    if is_causal or converted.is_supported:  # Of other kinds of model, only those with vision can be converted.
         yield converted
 
 
@@ -112,10 +120,10 @@ def _find(name: str, stamp: str) -> GgufModel | None:
 
 
 @lru_cache(maxsize=256)
-def _gguf_memory(name: str, stamp: str, positions: int, sessions: int) -> int | None:
-    """Return the figure that `dsd-node plan` prints for a CPU. `stamp` only keys the cache."""
+def _parts(name: str, stamp: str) -> tuple[ModelParts, int] | None:
+    """Return the bytes of a model's parts on a CPU, and its context length. `stamp` only keys the cache."""
     model = _find(name, stamp)
     if model is None:
         return None
     runtime = GgufRuntime(Device("cpu", "", CPU, 0, 0, 0), model.shape, model.weights, model.cutter)
-    return runtime.size(min(positions, model.shape.max_positions), sessions).span_bytes(range(model.shape.num_layers))
+    return runtime.parts(), model.shape.max_positions

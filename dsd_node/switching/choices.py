@@ -13,12 +13,11 @@ from dsd_core.pipelines.needs import held_models
 from dsd_core.pipelines.partition.shortfall import missing_memory
 from dsd_core.pipelines.switch.switching import holders
 from dsd_node.sizing import Sizing
+from dsd_node.switching.fit import catalogue_fit, local_fit
 
 SWARM, CATALOGUED = "swarm", "catalogue"
-CATALOGUE_CACHE_TOKENS = 16_384
-"""The tokens of KV cache for which the catalogue states its sizes."""
-BUFFER_FACTOR = 1.05
-"""Allows for buffers, and for the memory that is left over because a layer cannot be divided."""
+MAX_SPILL_BYTES = 128 << 30
+"""The host memory that a desktop may have. A GPU's node can spill layers into it, but its record states only the GPU's."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,7 +29,7 @@ class ModelChoice:
     source: str
     size_bytes: int | None
     fits: bool | None
-    """An estimate from the machines' total memory; None if that is unknown."""
+    """Whether a switch would be accepted; None if only the switch can tell, or no machine's memory is known."""
     is_current: bool = False
     is_supported: bool = True
     missing_library: str = ""
@@ -50,23 +49,24 @@ def list_choices(
 
     A model fits with one session, since nodes give up spare sessions before they give up layers.
     """
-    memory = sum(swarm_memory(records)) or own_memory
+    budgets = swarm_memory(records) if any(swarm_memory(records)) else [own_memory]
+    spill = MAX_SPILL_BYTES * sum(bool(record.machine.gpu) for record in records)
 
-    def fits(needed: float | None) -> bool | None:
-        if not memory:
-            return None
-        return needed is not None and BUFFER_FACTOR * needed <= memory
+    def judged(fits: bool | None, size_bytes: int) -> bool | None:
+        may_spill = spill and size_bytes <= sum(budgets) + spill
+        return None if not any(budgets) or (fits is False and may_spill) else fits
 
     choices = _served(records, anchor)
     short_names = {entry.hub_name: name for name, entry in CATALOGUE.items()}
     for model in local_models():
-        needed, name = model.memory_bytes(sizing.context_length, 1), short_names.get(model.name, model.name)
-        missing = model.missing_library() if needed else ""
-        supported = bool(needed) and not missing
-        choices.append(ModelChoice(name, model.name, model.source, model.size_bytes, fits(needed), False, supported, missing))
+        name, missing = short_names.get(model.name, model.name), model.missing_library() if model.is_supported else ""
+        fits = judged(model.is_supported and local_fit(model, budgets, sizing.context_length), model.size_bytes)
+        supported = model.is_supported and not missing
+        choices.append(ModelChoice(name, model.name, model.source, model.size_bytes, fits, False, supported, missing))
     for name, entry in CATALOGUE.items():
-        needed = int(1e9 * (entry.file_gigabytes + entry.cache_gigabytes * sizing.context_length / CATALOGUE_CACHE_TOKENS))
-        choices.append(ModelChoice(name, entry.hub_name, CATALOGUED, int(1e9 * entry.file_gigabytes), fits(needed)))
+        size_bytes = int(1e9 * entry.file_gigabytes)
+        fits = judged(catalogue_fit(entry, budgets, sizing.context_length), size_bytes)
+        choices.append(ModelChoice(name, entry.hub_name, CATALOGUED, size_bytes, fits))
     # Models of the swarm are told apart by their hashes, so two of them may have one name.
     listed, unique = set[str](), []
     for choice in choices:

@@ -3,6 +3,7 @@
 import json
 import random
 import shutil
+from bisect import bisect_left
 from dataclasses import replace
 
 import pytest
@@ -20,11 +21,14 @@ from dsd_core.hub.ollama import LAYER_TYPE
 from dsd_core.membership.orders import SwitchInfo
 from dsd_core.membership.record import MachineInfo, PlacementInfo
 from dsd_core.network.identity import Identity
+from dsd_core.pipelines.partition.members import SpanHolder, Speed
+from dsd_core.pipelines.switch.switching import can_hold
 from dsd_launcher.__main__ import cli
 from dsd_launcher.gateway import HomeControls
 from dsd_launcher.home import Home, Wish
 from dsd_launcher.model_names import model_name
 from dsd_launcher.saved_setup import updated
+from dsd_node.placement.serving_plan import plan_serving
 from dsd_node.sizing import Sizing
 from dsd_node.switching import requests
 from dsd_node.switching.choices import list_choices
@@ -93,6 +97,40 @@ def test_fit_counts_only_machines_that_follow_switches_and_includes_the_kv_cache
     assert [choices[name].fits for name in ("ollama:tiny:latest", "qwen3-8b", "gpt-oss-20b")] == [True, True, False]
     assert not next(each for each in list_choices(records, None, Sizing(32_768)) if each.name == "qwen3-8b").fits
     assert {choice.fits for choice in list_choices([], None, Sizing())} == {None}
+
+
+def swarm_with(*budgets, gpu=""):
+    machines = (MachineInfo(gpu=gpu, memory_bytes=budget) for budget in budgets)
+    return [record_of(Identity.ephemeral(), machine=machine, switch=SwitchInfo()) for machine in machines]
+
+
+def fit_of(name, records):
+    return next(each.fits for each in list_choices(records, None, Sizing()) if each.name == name)
+
+
+def switch_accepts(name, budgets):
+    """Plan the model as each node does for a switch, and decide as the founder does."""
+    plans = [plan_serving(name, "cpu", "auto", budget, ()) for budget in budgets]
+    members = [SpanHolder(str(index), range(0), Speed(1.0), plan.offer().reach) for index, plan in enumerate(plans)]
+    return can_hold([member for member in members if any(member.reach)], plans[0].size)
+
+
+@pytest.mark.faults("gguf")
+@pytest.mark.parametrize("machines", [1, 2, 4])
+def test_a_local_model_is_too_large_exactly_where_a_switch_is_refused(user, machines):
+    name, budgets = "ollama:tiny:latest", range(1 << 14, 1 << 32, 1 << 14)
+    least = budgets[bisect_left(budgets, True, key=lambda budget: fit_of(name, swarm_with(*[budget] * machines)) is not False)]
+    assert [switch_accepts(name, [budget] * machines) for budget in (least - budgets.step, least)] == [False, True]
+    assert fit_of(name, swarm_with(*[budgets[-1]] * machines)) is True
+
+
+def test_a_model_whose_header_is_unknown_fits_only_with_room_on_every_machine(user):
+    assert [fit_of("qwen3-8b", swarm_with(*[(6 << 30) // count] * count)) for count in (1, 8)] == [True, None]
+
+
+def test_a_model_that_a_gpus_machine_could_spill_is_not_called_too_large(user):
+    records = swarm_with(8 << 30, gpu="RTX 4060")
+    assert [fit_of(name, records) for name in ("qwen3-8b", "qwen3-coder-30b", "qwen3.5-397b")] == [True, None, False]
 
 
 def test_before_the_first_up_the_fit_is_that_of_this_machine(user, monkeypatch):

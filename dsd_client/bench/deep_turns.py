@@ -53,7 +53,7 @@ class DeepTurns:
             wanted = min(2 * depth, MAX_DEPTH - depth, GROWTH_SHARE * min(affordable, limit - depth))
             if wanted < turn_tokens:
                 break
-            say(f"a conversation of {depth + wanted:,.0f} tokens; {deadline - clock():.0f} s left at most")
+            say(f"a conversation of {depth + wanted:,.0f} tokens")
             characters = int(wanted * characters / added)
             if (grown := await conversation.turn(characters, 1)) is None:
                 break

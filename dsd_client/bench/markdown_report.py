@@ -25,6 +25,8 @@ MODES = {
     "head alone": "streaming with only the draft head",
     "no head": "streaming without the draft head",
 }
+SPEED_HEADER = "mode", "TTFT (ms)", "TPOT (ms)", "tokens/s", "speedup", "drafts accepted", "same text", "graphs reused"
+BRIEF_COLUMNS = 6
 ENDINGS = {
     Ending.TIME_LIMIT: "The time limit ended the run",
     Ending.FAILURE: "A failure ended the run",
@@ -98,8 +100,15 @@ def _cuts(run: TimedRun) -> str:
     return "\n".join(["**This run is incomplete.**\n", *(f"- {note}" for note in notes)]) if notes else ""
 
 
-def _speed(run: TimedRun, comparison: Comparison) -> list[str]:
-    totals = [
+def render_brief(run: TimedRun) -> str:
+    """Return only the main figures, in a table that fits a terminal."""
+    rows = [(row[0].partition(" (")[0], *row[1:BRIEF_COLUMNS]) for row in _speed_rows(run, run.compare(list(run.paired)))]
+    table = _table(SPEED_HEADER[:BRIEF_COLUMNS], rows) if rows else "No completion was measured."
+    return "\n\n".join(filter(None, (_cuts(run), table, _prefill(run.prefill))))
+
+
+def _speed_rows(run: TimedRun, comparison: Comparison) -> list[Sequence[str]]:
+    return [
         (
             f"{name} ({MODES[name]})",
             f"{figure.first_token_ms:.0f}",
@@ -112,6 +121,9 @@ def _speed(run: TimedRun, comparison: Comparison) -> list[str]:
         )
         for name, figure in comparison.figures.items()
     ]
+
+
+def _speed(run: TimedRun, comparison: Comparison) -> list[str]:
     by_prompt = [
         (
             topic,
@@ -121,9 +133,8 @@ def _speed(run: TimedRun, comparison: Comparison) -> list[str]:
         )
         for topic, turn in run.paired.items()
     ]
-    header = "mode", "TTFT (ms)", "TPOT (ms)", "tokens/s", "speedup", "drafts accepted", "same text", "graphs reused"
     return [
-        _table(header, totals),
+        _table(SPEED_HEADER, _speed_rows(run, comparison)),
         "TTFT is the median time to the first token, and TPOT the mean time per later token. Speedup is against off. "
         "Same text compares the output with the first mode's; rounding, which depends on the batch size, can change it. "
         "Graphs reused is the share of the last stage's passes for which llama.cpp built no new graph.",

@@ -154,7 +154,7 @@ class TimedRun:
             tokens = max(1, min(self.max_new_tokens, await client.context_length() - len(prompt)))
             turn = self.turns[topic] = {}
             for index, mode in enumerate(modes):
-                say(f"prompt {number} of {len(self.topics)}, {mode.name}; {max(0, deadline - clock()):.0f} s left at most")
+                say(f"prompt {number} of {len(self.topics)}, {mode.name}")
                 before = await self._graph_counts()
                 try:
                     timing = await self._time(client, prompt, mode, tokens, deadline, waiting=len(modes) - index - 1)
@@ -172,14 +172,19 @@ class TimedRun:
             modes, turn_seconds = [mode for mode in modes if mode.name in turn], clock() - started
         self.ending = Ending.COMPLETE
 
-    async def measure_prefill(self, client: Client, deadline: float) -> None:
+    async def measure_prefill(self, client: Client, deadline: float, say: Callable[[str], None]) -> None:
         """Time a prompt of `PREFILL_TOKENS`, or as many as the context holds, until `deadline` at the latest."""
         clock = asyncio.get_running_loop().time
         try:
             text = await _chat_prompt(client, " ".join(PROMPTS.values()))
             prompt = list(islice(cycle(text), min(PREFILL_TOKENS, await client.context_length() - 1)))
             started = clock()
-            timing = await self._time(client, prompt, OFF, 1, deadline, waiting=0)
+            say(f"a long prompt of {len(prompt):,} tokens")
+            options: ConversationOptions = {
+                **OFF.options,
+                "on_prefill": lambda done, total: say(f"a long prompt, {done:,} of {total:,} tokens"),
+            }
+            timing = await self._time(client, prompt, Mode(OFF.name, options), 1, deadline, waiting=0)
         except DsdError as error:
             self.failures[PREFILL] = error
             return

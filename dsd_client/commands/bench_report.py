@@ -11,9 +11,11 @@ from itertools import count
 from pathlib import Path
 
 from rich.console import Console
+from rich.markdown import Markdown
+from rich.text import Text
 
 from dsd_client.bench.comparison import HEAD_MODES, MODES
-from dsd_client.bench.markdown_report import render
+from dsd_client.bench.markdown_report import render, render_brief
 from dsd_client.bench.report import require_writable_directory, unwritable
 from dsd_client.bench.stage_profile import graph_counts
 from dsd_client.bench.swarm_facts import gather_facts
@@ -33,6 +35,20 @@ SEED = 1
 FILE_STEM = "dsd-report"
 
 
+class Countdown:
+    """What is being measured, and the time until the whole run's `deadline`, which is read anew for each redraw."""
+
+    def __init__(self, deadline: float) -> None:
+        self._deadline = deadline
+        self._step = "connecting"
+
+    def say(self, step: str) -> None:
+        self._step = step
+
+    def __rich__(self) -> Text:
+        return Text(f"{max(0.0, self._deadline - time.monotonic()):.0f} s left at most: {self._step}")
+
+
 async def bench_report(options: GenerationOptions, directory: Path, max_prompts: int, started: float) -> None:
     """Write the report to a new file in `directory`, and print it. The budget counts from the monotonic time `started`.
 
@@ -40,11 +56,13 @@ async def bench_report(options: GenerationOptions, directory: Path, max_prompts:
     """
     require_writable_directory(directory)
     deadline = asyncio.get_running_loop().time() + BUDGET_SECONDS - (time.monotonic() - started)
+    countdown = Countdown(started + BUDGET_SECONDS)
     async with AsyncExitStack() as stack:
+        status = stack.enter_context(Console(stderr=True).status(countdown))
         try:
             async with asyncio.timeout_at(deadline):
                 client = await stack.enter_async_context(Client(**{**options.client, "keep": False}))
-                status = stack.enter_context(Console(stderr=True).status("warming up"))
+                countdown.say("warming up")
                 sampling = replace(client.target.sampling, **{"seed": SEED, **options.sampling, "logit_bias": ()})
                 run = TimedRun(list(PROMPTS)[:max_prompts], MODES, options.limit or NEW_TOKENS, sampling)
                 await run.warm_up(client)
@@ -57,17 +75,17 @@ async def bench_report(options: GenerationOptions, directory: Path, max_prompts:
             run.modes = (*MODES, *HEAD_MODES)
         try:
             seconds_left = deadline - asyncio.get_running_loop().time()
-            await run.measure(client, deadline - PREFILL_SHARE * seconds_left, status.update)
+            await run.measure(client, deadline - PREFILL_SHARE * seconds_left, countdown.say)
             if run.ending is not Ending.FAILURE:
-                status.update("a long prompt")
-                await run.measure_prefill(client, deadline)
+                await run.measure_prefill(client, deadline, countdown.say)
             if run.prefill and run.prefill.is_finished:
                 await stack.aclose()  # Two drafters may not fit.
                 status.start()
-                await _measure_depth(run, options, deadline, status.update)
+                countdown.say("an agent's turns")
+                await _measure_depth(run, options, deadline, countdown.say)
         finally:
             status.stop()
-            _publish(render(facts, run), directory)
+            _publish(render(facts, run), render_brief(run), directory)
     if run.failures:
         raise next(iter(run.failures.values()))
 
@@ -82,11 +100,16 @@ async def _measure_depth(run: TimedRun, options: GenerationOptions, deadline: fl
         run.failures[DEPTH] = error
 
 
-def _publish(report: str, directory: Path) -> None:
+def _publish(report: str, brief: str, directory: Path) -> None:
+    """Write the report, and print it whole unless a terminal would scroll its main figures away."""
+    path = None
     try:
         path = write_new_file(report, directory)
     finally:
-        print(report, flush=True)  # Even on a full disk, the measurements are not lost.
+        if path and sys.stdout.isatty():
+            Console().print(Markdown(brief))
+        else:  # Even on a full disk, the measurements are not lost.
+            print(report, flush=True)
     print(f"wrote {path}; nothing was sent. To share it, paste it into a 'Benchmark report' issue", file=sys.stderr)
 
 

@@ -14,10 +14,10 @@ from markdown_it import MarkdownIt
 from dsd_client.__main__ import cli
 from dsd_client.bench import deep_turns, timed_run
 from dsd_client.bench.comparison import MODES
-from dsd_client.bench.markdown_report import render
+from dsd_client.bench.markdown_report import render, render_brief
 from dsd_client.bench.swarm_facts import CLIENT, MachineFacts, facts_of, public_drafter_name, public_model_name
 from dsd_client.bench.timed_run import PROMPTS, Ending, TimedRun
-from dsd_client.commands.bench_report import BUDGET_SECONDS, write_new_file
+from dsd_client.commands.bench_report import BUDGET_SECONDS, Countdown, _publish, write_new_file
 from dsd_client.commands.home_swarm import with_home_swarm
 from dsd_client.peers.stage import Stage
 from dsd_client.results import Stats
@@ -97,7 +97,7 @@ def measure(monkeypatch):
         loop.time = lambda: selector.now
         with suppress(asyncio.CancelledError), asyncio.Runner(loop_factory=lambda: loop) as runner:
             if is_prefill:
-                runner.run(run.measure_prefill(client, BUDGET_SECONDS))
+                runner.run(run.measure_prefill(client, BUDGET_SECONDS, lambda _: None))
             else:
                 runner.run(run.measure(client, BUDGET_SECONDS, lambda _: None))
         return run, selector.now
@@ -369,3 +369,24 @@ def test_the_home_swarm_is_the_default_only_while_dsd_up_runs(tmp_path, monkeypa
 def test_an_option_that_conflicts_with_the_report_is_named_in_the_error(words):
     with pytest.raises(UsageError, match=words.split()[0]):
         cli.main(["bench", "--report", *words.split()], standalone_mode=False)
+
+
+def test_the_countdown_runs_to_the_end_of_the_whole_run_without_being_told(monkeypatch):
+    countdown, shown = Countdown(240.0), []
+    countdown.say("prompt 1 of 6, off")
+    for now in (10.0, 35.0, 250.0):
+        monkeypatch.setattr("time.monotonic", lambda now=now: now)
+        shown.append(countdown.__rich__().plain)
+    assert shown == [f"{seconds} s left at most: prompt 1 of 6, off" for seconds in (230, 205, 0)]
+
+
+def test_a_terminal_gets_the_speed_table_and_a_pipe_the_whole_report(measure, tmp_path, capsys, monkeypatch):
+    run, _ = measure(lambda mode, _: (0.5, 0.1 if mode == "off" else 0.025))
+    _publish("the whole report", render_brief(run), tmp_path)
+    assert capsys.readouterr().out == "the whole report\n"
+    monkeypatch.setattr("sys.stdout.isatty", lambda: True)
+    _publish("the whole report", render_brief(run), tmp_path)
+    shown, note = capsys.readouterr()
+    assert ("streaming" in shown, "4.00" in shown, "---" in shown, "whole" in shown) == (True, True, False, False)
+    assert len(shown.splitlines()) < 16
+    assert "dsd-report-2.md" in note

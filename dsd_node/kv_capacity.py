@@ -41,10 +41,12 @@ def warn_of_short_context(span: Span, budget: int, max_positions: int, config: N
     if _is_capped(span, budget, config):
         memory = f"raise --memory ({_memory_gib(span, max_positions, config)} for all)"
     layers = "serve fewer --layers" if config.layers else "raise --context-length to take fewer layers"
-    first = "" if is_private else f" (a client's first: {new})"
+    whose, first = "a request", "" if is_private else f" (a client's first: {new})"
+    if known == max_positions:
+        whose, known, first = "a client's first request", new, ""
     log.warning(
-        "the KV cache holds %d tokens, so a request may use %d of the model's %d%s; for more, %s, or %s",
-        tokens_within(span, budget), known, max_positions, first, memory, layers,
+        "the KV cache holds %d tokens, so %s may use %d of the model's %d%s; for more, %s, or %s",
+        tokens_within(span, budget), whose, known, max_positions, first, memory, layers,
     )  # fmt: skip
 
 

@@ -50,6 +50,12 @@ def test_a_private_swarm_is_not_warned_of_a_limit_for_first_requests(caplog):
     assert ["a client's first" in message for message in caplog.messages] == [False, True]
 
 
+def test_a_limit_that_binds_only_first_requests_is_named_as_that(caplog):
+    span, budget, _, config = given(7)
+    warn_of_short_context(span, budget, 14336, config)
+    assert int(re.search(r"so a client's first request may use (\d+) of the model's 14336;", caplog.text)[1]) < 14336
+
+
 def test_a_lack_of_free_memory_is_not_blamed_on_the_memory_option():
     span, _, max_positions, config = given(64)
     with pytest.raises(OutOfCapacity, match="free some memory"):

@@ -12,7 +12,10 @@ from dsd_core.cli.command import INTERRUPTED, TERMINATED, cancelled_by_sigterm
 
 GROUPS = {
     "embeddings": ("embeddings",),
-    "overhead": ("row_coding", "torch_paths", "thin", "relay", "home_start", "hub_start", "installed_size", "windows"),
+    "overhead": (
+        "row_coding", "torch_paths", "thin", "relay", "home_start", "hub_start", "installed_size", "windows",
+        "chat_start",
+    ),
     "speculation": ("ablation", "planner"),
     "placement": ("homes", "settling", "staying", "returning", "distant_homes", "clubs", "peer_lists", "what_fits"),
     "papers": ("law", "table1", "communication"),

@@ -19,6 +19,7 @@ from dsd_client.commands.options import (
     with_trust,
 )
 from dsd_client.commands.prompt_text import PromptCommand, prompt_text
+from dsd_client.terminal.spinner import SPINNER
 from dsd_core.cli.grouped_help import GroupedCommand
 from dsd_core.cli.log_options import with_log_options
 from dsd_core.cli.option_types import UnsplitString, UserPath
@@ -100,6 +101,8 @@ def chat(words: tuple[str, ...], system: str | None, resume: bool, no_history: b
 
     With a QUESTION, print the answer and exit. Text piped to stdin is prepended to it.
     """
+    SPINNER.start()
+    click.get_current_context().call_on_close(SPINNER.stop)
     options = GenerationOptions.parse(given)
     question = prompt_text(" ".join(words)) if words else None
     if question is not None and not question.strip():

@@ -40,11 +40,21 @@ SECTIONS = {
 """The commands under each heading of `--help`. Any others come last."""
 
 
+def _passed_on_to(name: str) -> click.Command:
+    from dsd_client.__main__ import cli as client_cli
+    from dsd_node.__main__ import cli as node_cli
+
+    return (node_cli if name in ("plan", "setup") else client_cli).commands[name]
+
+
 class _Commands(click.Group):
     def resolve_command(self, ctx: click.Context, args: list[str]) -> tuple[str | None, click.Command | None, list[str]]:
         if args[0] in OTHER_NAMES and not ctx.resilient_parsing:
             raise UsageError(f"there is no `dsd {args[0]}`", f"{OTHER_NAMES[args[0]]}")
-        return super().resolve_command(ctx, args)
+        name, command, rest = super().resolve_command(ctx, args)
+        if ctx.resilient_parsing and name and command and command.context_settings is PASS_ON:
+            command = _passed_on_to(name)  # The shell is completing, and only that command knows the options.
+        return name, command, rest
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """List the commands by `SECTIONS`, each with its whole first sentence, and then the options."""
@@ -293,6 +303,11 @@ def resume(data_dir: Path | None) -> None:
 @DATA_DIR
 def chat(arguments: tuple[str, ...], data_dir: Path | None) -> None:
     """Chat with the swarm's model in the terminal, or ask it one question."""
+    from dsd_client.terminal.spinner import SPINNER
+
+    if not {"-h", "--help"}.intersection(arguments):
+        SPINNER.start()  # The imports below take seconds.
+        click.get_current_context().call_on_close(SPINNER.stop)
     from dsd_launcher.clients import run_client
     from dsd_launcher.home import Home
 

@@ -22,9 +22,10 @@ from dsd_client.commands.options import GenerationOptions
 from dsd_client.images.prompt import Tile, tiles_of
 from dsd_client.results import Chunk, Stats
 from dsd_client.sync_client import SyncAnswers, SyncClient
-from dsd_client.terminal.keyboard import NEW_LINE_KEY, EditorKeyboard, Keyboard, LineKeyboard
+from dsd_client.terminal.keyboard import NEW_LINE_KEY, QUOTES, EditorKeyboard, Keyboard, LineKeyboard, unquoted
 from dsd_client.terminal.prefill_line import PrefillLine
 from dsd_client.terminal.screen import PlainScreen, Screen, TerminalScreen
+from dsd_client.terminal.spinner import SPINNER
 from dsd_core.decoding.choice.acceptance import SAFE_MODES
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.decoding.events import FinishReason
@@ -43,7 +44,7 @@ MIN_FREE_TOKENS = 2048
 MAX_TITLE_CHARACTERS = 60
 """Maximum length of a conversation's title in the `/history` list, in characters."""
 COMMANDS = {
-    "/help": "show this list",
+    "/help": "show this list (or /?)",
     "/clear": "start a new conversation",
     "/system TEXT": "start a new conversation with this system prompt",
     "/image PATH": "attach an image to the next message, or to the text after PATH",
@@ -54,10 +55,10 @@ COMMANDS = {
     "/stats": "show statistics of the last completion",
     "/colors": "switch between colouring tokens by origin and rendering Markdown",
     "/save FILE": "export the conversation as Markdown, or as JSON if FILE ends in .json",
-    "/exit": "quit (or press Ctrl-D)",
+    "/exit": "quit (or /bye, exit or Ctrl-D)",
 }
 HELP = "\n".join(f"{name:<16}{what}" for name, what in COMMANDS.items())
-KEYS = f"{NEW_LINE_KEY} inserts a line break; Ctrl-C stops generation."
+KEYS = f"{NEW_LINE_KEY} inserts a line break, and so does Enter between {QUOTES} and {QUOTES}; Ctrl-C stops generation."
 PRIVACY_NOTICE = "The operators of the nodes can read what you write."
 
 
@@ -75,6 +76,7 @@ def chat(
     A terminal gets rendered Markdown; otherwise output is plain text and notices go to stderr. `keeps` saves the conversation
     in the data directory. `resume` continues the latest saved one, and also switches to its model if `any_model` is set.
     """
+    SPINNER.stop()
     screen, keyboard = _terminal(options, keeps)
     chats = SavedChats(options.client["data_dir"], writes=keeps)
     resumed = _latest(chats, screen, is_shown=question is None) if resume else None
@@ -213,9 +215,13 @@ class _Chat:
         match name:
             case "":
                 pass
-            case "/exit":
+            case _ if (text := unquoted(line)) is not None:
+                return self._send(text) if text.strip() else True
+            case "/exit" | "/bye":
                 return False
-            case "/help":
+            case "exit" | "quit" if not rest:
+                return False
+            case "/help" | "/?":
                 self._note(f"{HELP}\n{KEYS}")
             case "/clear":
                 self._new_conversation()

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from dsd_client.commands.options import GenerationOptions
 from dsd_client.sync_client import SyncClient
+from dsd_client.terminal.spinner import SPINNER
 from dsd_core import embedded
 from dsd_core.errors import DsdError
 from dsd_core.pipelines.needs import SwarmModel
@@ -39,7 +40,11 @@ def open_client(options: GenerationOptions, cleanup: ExitStack, note: Callable[[
     is_switching = isinstance(given["model"], SwarmModel)
     while True:
         try:
-            return cleanup.enter_context(SyncClient(**given))
+            SPINNER.start()
+            try:
+                return cleanup.enter_context(SyncClient(**given))
+            finally:
+                SPINNER.stop()
         except DsdError as error:
             if not is_switching or reason_to_wait(error) is None:
                 raise

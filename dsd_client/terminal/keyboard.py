@@ -18,6 +18,18 @@ HISTORY_FILE = "chat_history"
 LEAVE = "/exit or Ctrl-D to leave."
 NEW_LINE_KEY = "Ctrl-Enter" if sys.platform == "win32" else "Alt-Enter"
 """The key that inserts a line break. Windows consoles take Alt-Enter for full screen."""
+QUOTES = '"""'
+"""As in Ollama, a message that starts with them goes on until they are closed."""
+
+
+def is_unfinished(message: str) -> bool:
+    return message.lstrip().startswith(QUOTES) and message.count(QUOTES) % 2 == 1
+
+
+def unquoted(message: str) -> str | None:
+    """Return the text between `QUOTES` that enclose a whole message, or None if they do not."""
+    is_quoted = len(message) >= 2 * len(QUOTES) and message.startswith(QUOTES) and message.endswith(QUOTES)
+    return message[len(QUOTES) : -len(QUOTES)].strip("\n") if is_quoted else None
 
 
 class Keyboard(Protocol):
@@ -29,7 +41,7 @@ class Keyboard(Protocol):
 
 
 class LineKeyboard:
-    """Reads one user message per line, from a pipe or a simple terminal."""
+    """Reads one user message per line or between `QUOTES`, from a pipe or a simple terminal."""
 
     def __init__(self, prompt: str, note: Callable[[str], None]) -> None:
         self._prompt = prompt
@@ -39,10 +51,14 @@ class LineKeyboard:
 
     def read(self) -> str | None:
         while True:
+            message = None
             try:
-                return input(self._prompt)
+                message = input(self._prompt)
+                while is_unfinished(message):
+                    message += "\n" + input(" " * len(self._prompt))
+                return message
             except EOFError:
-                return None
+                return message
             except KeyboardInterrupt:
                 self._note(f"\n{LEAVE}")
 
@@ -88,7 +104,10 @@ def _bindings() -> KeyBindings:
 
     @bindings.add("enter")
     def send(event: KeyPressEvent) -> None:
-        event.current_buffer.validate_and_handle()
+        if is_unfinished(event.current_buffer.text):
+            event.current_buffer.insert_text("\n")
+        else:
+            event.current_buffer.validate_and_handle()
 
     @bindings.add("escape", "enter")
     def new_line(event: KeyPressEvent) -> None:

@@ -9,10 +9,11 @@ from contextlib import AbstractContextManager, contextmanager
 from typing import Protocol
 
 from markdown_it import MarkdownIt
-from rich.console import Console, ConsoleOptions, Group, RenderResult
+from rich.console import Console, ConsoleOptions, ConsoleRenderable, Group, RenderableType, RenderResult
+from rich.control import Control
 from rich.live import Live
 from rich.markdown import Markdown
-from rich.segment import Segment
+from rich.segment import ControlType, Segment, Segments
 from rich.text import Text
 
 from dsd_client.chat.output_parser import OutputPart, reasoning_in, text_in
@@ -29,6 +30,8 @@ REFRESHES_PER_SECOND = 12.0
 REASONING_STYLE = "dim italic"
 RESERVED_LINES = 2
 """The number of terminal lines reserved for the status line and the cursor below it."""
+ERASE_BELOW = Segments([Segment("\r\x1b[J", control=[(ControlType.ERASE_IN_LINE, 0)])])
+"""Erases the cursor's line and all below it. rich has no name for that code, so it is marked as the nearest."""
 
 
 class Screen(Protocol):
@@ -139,8 +142,8 @@ class _LiveMarkdown:
 
     def __init__(self, console: Console) -> None:
         self._console = console
-        self._live = Live(
-            console=console, transient=True, refresh_per_second=REFRESHES_PER_SECOND, vertical_overflow="visible"
+        self._live = _ResizableLive(
+            console=console, transient=True, refresh_per_second=REFRESHES_PER_SECOND
         )
         self._thoughts = ""
         self._text = ""
@@ -168,7 +171,7 @@ class _LiveMarkdown:
             self._print_reasoning()
         self._print_up_to(settled(self._text))
         rest = _Markdown(self._text[self._printed :])
-        self._live.update(_Tail(Group(Text(self._thoughts, REASONING_STYLE), rest, self._status(len(chunk.route)))))
+        self._live.update(Group(Text(self._thoughts, REASONING_STYLE), rest, self._status(len(chunk.route))))
 
     def _print_reasoning(self) -> None:
         """Print the buffered reasoning, once the content starts or the completion ends."""
@@ -200,17 +203,39 @@ class _Markdown(Markdown):
         self.parsed = parser.parse(with_line_breaks(text))
 
 
-class _Tail:
-    """Renders only the last lines that fit the terminal, because lines that scroll away cannot be redrawn."""
+class _ResizableLive(Live):
+    """Leaves the cursor at the top of its lines, and erases all below it before it redraws them.
 
-    def __init__(self, content: Group) -> None:
+    rich's own way is to count the lines upwards, which misses some once a narrowed terminal has wrapped them anew.
+    """
+
+    def process_renderables(self, renderables: list[ConsoleRenderable]) -> list[ConsoleRenderable]:
+        if not self._parks_cursor:
+            return super().process_renderables(renderables)
+        return [ERASE_BELOW, *renderables, _Tail(self.renderable)]
+
+    def stop(self) -> None:
+        super().stop()
+        if self._parks_cursor:
+            self.console.print(ERASE_BELOW)
+
+    @property
+    def _parks_cursor(self) -> bool:
+        return self.console.is_interactive and not self.console.legacy_windows
+
+
+class _Tail:
+    """Renders the last lines that fit the terminal, since no others can be redrawn, and moves back to their top."""
+
+    def __init__(self, content: RenderableType) -> None:
         self._content = content
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
-        lines = console.render_lines(self._content, options, pad=False)
-        for line in lines[-max(1, console.height - RESERVED_LINES) :]:
+        lines = console.render_lines(self._content, options, pad=False)[-max(1, console.height - RESERVED_LINES) :]
+        for line in lines:
             yield from line
             yield Segment.line()
+        yield Control.move(y=-len(lines))
 
 
 class _PlainAnswer:

@@ -140,6 +140,18 @@ def test_a_terminal_chat_answers_and_handles_slash_commands(terminal: Terminal) 
 
 
 @pytest.mark.faults("commands")
+@pytest.mark.parametrize("farewell", ["/bye", "exit"])
+def test_the_habits_of_ollama_work(terminal: Terminal, farewell: str) -> None:
+    terminal.read_until("> ")
+    terminal.type("/?")
+    assert "/history" in terminal.read_until("\n> ")
+    terminal.press('"""\n/exit\n"""\n/stats\n')
+    terminal.read_until("tokens in")
+    terminal.press(f"{farewell}\n")
+    assert terminal.wait() == 0
+
+
+@pytest.mark.faults("commands")
 def test_ctrl_c_stops_an_answer_and_not_the_program(slow_terminal: Terminal) -> None:
     terminal = slow_terminal
     terminal.read_until("> ")

@@ -1,9 +1,13 @@
 """`dsd` is the only program that a home needs: it passes commands on to the other two, and no advice names them."""
 
+import os
 import re
+import subprocess
+import sys
 import tomllib
 
 import pytest
+from click.shell_completion import ShellComplete
 from click.testing import CliRunner
 
 from benchmarks.overhead.home_start import printed
@@ -43,6 +47,26 @@ def test_plan_takes_the_saved_options_unless_others_are_given(tmp_path, monkeypa
     for arguments in ([], ["other", "--device=cuda"]):
         assert CliRunner().invoke(cli, ["plan", f"--data-dir={tmp_path}", *arguments]).exit_code == 0
     assert plans == [("saved", "cpu"), ("other", "cuda")]
+
+
+@pytest.mark.parametrize(("command", "typed", "offered"), [("chat", "--res", "--resume"), ("plan", "--dev", "--device")])
+def test_the_shell_completes_the_options_of_a_command_that_is_passed_on(command, typed, offered):
+    assert [each.value for each in ShellComplete(cli, {}, "dsd", "").get_completions([command], typed)] == [offered]
+
+
+SLOW_IMPORTS_FAIL = """
+import sys
+sys.modules.update(grpc=None, numpy=None, pydantic=None, rich=None)
+sys.stderr.isatty = lambda: True
+from dsd_launcher.__main__ import main
+main()
+"""
+
+
+def test_chat_shows_a_spinner_before_its_slow_imports_and_erases_it(tmp_path):
+    command = [sys.executable, "-c", SLOW_IMPORTS_FAIL, "chat", f"--data-dir={tmp_path}"]
+    shown = subprocess.run(command, capture_output=True, env=os.environ | {"TERM": "xterm"}, cwd=ROOT, timeout=60).stderr
+    assert re.match(rb"(\r. starting\r)+\r {10}\rTraceback", shown), shown
 
 
 def test_config_show_prints_both_tables():

@@ -1,4 +1,4 @@
-"""A node's links to its next stages: all are striped but a LAN, where one connection repairs losses fast enough."""
+"""A node's links to its next stages: all are striped but a fast LAN, where one connection repairs losses fast enough."""
 
 import asyncio
 import logging
@@ -17,13 +17,16 @@ from dsd_core.network.transport import Transport
 from dsd_core.tasks import TaskSet, cancel_all
 from dsd_core.wire.v1 import stage_pb2
 from dsd_node.uplink.striped_link import CONNECTIONS, StripedLink
+from dsd_node.uplink.window import SLOW_BYTES_PER_SECOND, CongestionWindow
 
 log = logging.getLogger(__name__)
 
 MIN_PINGS, MIN_PING_SECONDS = 3, 0.1
 """The evidence that a link is long. A busy processor delays single pings on a LAN too."""
+RATE_PIECE_BYTES, RATE_PIECES = 14_000, 2
+"""The evidence that a link is slow. A new TCP connection sends a piece of this size at once, so it adds no round trip."""
 RECHECK_SECONDS = 60.0
-"""How long it is remembered that a link is short."""
+"""How long it is remembered that a link is short and fast."""
 MAX_LINKS = 32
 """The most links that are remembered. Clients name the next stages, so their connections need a bound."""
 PROBE_FRAME_BYTES, MAX_PROBE_BYTES = 64 << 10, 8 << 20
@@ -43,9 +46,9 @@ class NextStage:
     striped: StripedLink | None = None
     """None while frames go on each session's own stream."""
     check: asyncio.Task[None] | None = None
-    """The latest measurement of the round trip."""
+    """The latest measurement of the round trip and the speed."""
     near_at: float | None = None
-    """When the link was found to be short, if that was the latest result."""
+    """When the link was found to be short and fast, if that was the latest result."""
     sessions: int = 0
 
     @property
@@ -77,7 +80,7 @@ class Uplink:
             return stage
         self._stages[shared] = stage
         link = stage.striped
-        if link and not stage.sessions and (link.is_refused or link.schedule.window.base_seconds < LAN_ROUND_TRIP):
+        if link and not stage.sessions and (link.is_refused or _is_fast_lan(link.schedule.window)):
             self._closing.start(link.close())
             stage.striped = None
         # A refusal is not remembered, since an older stage gives the same one as a stage that is loading.
@@ -129,36 +132,48 @@ class Uplink:
 
     async def _check(self, shared: SharedChannel, stage: NextStage) -> None:
         try:
-            round_trip = await _least_round_trip(shared)
+            round_trip, is_slow = await _time_link(shared)
         except DsdError as error:  # An older stage refuses the call.
             log.debug("frames to %s go on one connection: %s", shared.address, error)
             return
-        stage.near_at = time.perf_counter() if round_trip < LAN_ROUND_TRIP else None
+        stage.near_at = time.perf_counter() if round_trip < LAN_ROUND_TRIP and not is_slow else None
         if stage.near_at is None:
-            stage.striped = StripedLink(shared, partial(self._dial, shared, stage), round_trip, self._largest_prompt_window)
+            dial = partial(self._dial, shared, stage)
+            stage.striped = StripedLink(shared, dial, round_trip, self._largest_prompt_window, is_slow=is_slow)
 
     def _dial(self, shared: SharedChannel, stage: NextStage) -> list[SharedChannel]:
         addresses = parallel_paths(shared.address, stage.paths, CONNECTIONS)[1:]
         return [SharedChannel(address, self._transport.channel(address, stage.peer)) for address in addresses]
 
 
-async def _least_round_trip(shared: SharedChannel) -> float:
-    """Time empty pieces until the link has proved short or long, and return the least round trip in seconds."""
+def _is_fast_lan(window: CongestionWindow) -> bool:
+    return window.base_seconds < LAN_ROUND_TRIP and not window.is_slow
+
+
+async def _time_link(shared: SharedChannel) -> tuple[float, bool]:
+    """Return a link's least round trip in seconds, and whether it is slow. Any quick piece proves a link short, or fast."""
     with errors_of(f"the stage at {shared.address}"), shared as channel:
         call = stage_stub(channel).StreamPieces(timeout=2 * RACE_SECONDS)
-        answers, times = aiter(call), list[float]()
+        answers = aiter(call)
+
+        async def time_piece(nbytes: int) -> float:
+            began = time.perf_counter()
+            await call.write(stage_pb2.StreamPiecesRequest(data=bytes(nbytes)))
+            if await anext(answers, None) is None:
+                raise PeerLost(f"the stage at {shared.address} ended the call")
+            return time.perf_counter() - began
+
         try:
-            while len(times) < MIN_PINGS or sum(times) < MIN_PING_SECONDS:
-                began = time.perf_counter()
-                await call.write(stage_pb2.StreamPiecesRequest())
-                if await anext(answers, None) is None:
-                    raise PeerLost(f"the stage at {shared.address} ended the call")
-                times.append(time.perf_counter() - began)
-                if times[-1] < LAN_ROUND_TRIP:
-                    break
+            pings = [await time_piece(0)]
+            while pings[-1] >= LAN_ROUND_TRIP and (len(pings) < MIN_PINGS or sum(pings) < MIN_PING_SECONDS):
+                pings.append(await time_piece(0))
+            await time_piece(RATE_PIECE_BYTES)  # A traffic shaper lets a first burst through at full speed.
+            for _ in range(RATE_PIECES):
+                if await time_piece(RATE_PIECE_BYTES) - min(pings) < RATE_PIECE_BYTES / SLOW_BYTES_PER_SECOND:
+                    return min(pings), False
+            return min(pings), True
         finally:
             call.cancel()
-    return min(times)
 
 
 async def _send_padding(link: StripedLink) -> float:

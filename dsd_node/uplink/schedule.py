@@ -83,8 +83,8 @@ class Connection:
 class Schedule:
     """The state of one link. After every change, and regularly while it `is_busy`, send what `take` returns."""
 
-    def __init__(self, connections: int, round_trip: float) -> None:
-        self.window = CongestionWindow(round_trip)
+    def __init__(self, connections: int, round_trip: float, *, is_slow: bool = False) -> None:
+        self.window = CongestionWindow(round_trip, is_slow=is_slow)
         self.connections = [Connection() for _ in range(connections)]
         self.flows: list[Flow] = []
         """The open flows, least recently served first."""

@@ -37,10 +37,16 @@ class StripedLink:
     """Carries the flows of all sessions to one stage. Its streams run only while a flow is open."""
 
     def __init__(
-        self, shared: SharedChannel, dial: Callable[[], list[SharedChannel]], round_trip: float, other_window: Callable[[], int]
+        self,
+        shared: SharedChannel,
+        dial: Callable[[], list[SharedChannel]],
+        round_trip: float,
+        other_window: Callable[[], int],
+        *,
+        is_slow: bool = False,
     ) -> None:
         """`shared` is the first connection, and `dial` makes all the others. For `other_window`, see `Schedule`."""
-        self.schedule = Schedule(CONNECTIONS, round_trip)
+        self.schedule = Schedule(CONNECTIONS, round_trip, is_slow=is_slow)
         self.is_refused = False
         """Whether the other side has refused the streams since its last acknowledgement. It may now run an older release."""
         self._shared = shared

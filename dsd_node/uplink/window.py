@@ -12,6 +12,8 @@ from dsd_core.pipelines.partition.recent_minimum import RecentMinimum
 
 MIN_WINDOW_BYTES, FIRST_WINDOW_BYTES, MAX_WINDOW_BYTES = 16 << 10, 112 << 10, 4 << 20
 """The limits of the window. It starts at what eight TCP connections send without waiting for an acknowledgement."""
+SLOW_BYTES_PER_SECOND = 0.5e6
+"""On a slower link the first window would overflow a router's queue, and TCP's recovery from that takes seconds."""
 TARGET_SECONDS, TARGET_SHARE = 0.025, 0.25
 """The queue that the window aims at: this long, or this share of the base round trip. It must exceed the usual jitter."""
 MAX_GROWTH, MAX_DECREASE = 2.0, 0.6
@@ -42,10 +44,11 @@ class _Round:
 
 
 class CongestionWindow:
-    """Learns from acknowledgements. `round_trip` is a first measurement in seconds."""
+    """Learns from acknowledgements. `round_trip` in seconds and `is_slow` are a first measurement."""
 
-    def __init__(self, round_trip: float) -> None:
-        self.nbytes = FIRST_WINDOW_BYTES
+    def __init__(self, round_trip: float, *, is_slow: bool = False) -> None:
+        self.nbytes = MIN_WINDOW_BYTES if is_slow else FIRST_WINDOW_BYTES
+        self._seemed_slow = is_slow
         self._smoothed_seconds = self._latest_seconds = round_trip
         self.rate: float | None = None
         """The bytes per second when the link was last full, or None if it never was."""
@@ -59,6 +62,10 @@ class CongestionWindow:
     def base_seconds(self) -> float:
         """The round trip without a queue."""
         return min(*self._least_seconds, MAX_BASE_SECONDS)
+
+    @property
+    def is_slow(self) -> bool:
+        return self.rate < SLOW_BYTES_PER_SECOND if self.rate else self._seemed_slow
 
     @property
     def target_seconds(self) -> float:

@@ -20,9 +20,9 @@ MBIT, ROUND_TRIP, DRAFT_BYTES = 125_000, 0.05, 22_000
 class Home:
     """One router queue before links to several stages. A loss delays its connection by a round trip."""
 
-    def __init__(self, mbit, links=1, loss=0.0):
+    def __init__(self, mbit, links=1, loss=0.0, *, is_slow=False):
         self.rate, self.loss, self.round_trip, self.now = mbit * MBIT, loss, ROUND_TRIP, 1.0
-        self.schedules = [Schedule(CONNECTIONS, ROUND_TRIP) for _ in range(links)]
+        self.schedules = [Schedule(CONNECTIONS, ROUND_TRIP, is_slow=is_slow) for _ in range(links)]
         for schedule in self.schedules:
             for connection in schedule.connections:
                 connection.is_up = True
@@ -89,6 +89,14 @@ def test_a_prompt_fills_the_link_behind_a_short_queue(mbit, loss):
     assert home.run(10) > 0.93
     assert median(home.queues) < 0.06
     assert home.schedules[0].window.rate == pytest.approx(home.rate, rel=0.2)
+
+
+@pytest.mark.parametrize("mbit", [1, 4])
+def test_a_slow_link_is_filled_without_a_first_burst(mbit):
+    home = Home(mbit, is_slow=True)
+    home.source(0, is_prompt=True)
+    assert home.run(3) > 0.85
+    assert max(home.queues) < 0.25
 
 
 @pytest.mark.faults("sessions")

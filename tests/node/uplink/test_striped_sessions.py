@@ -21,6 +21,7 @@ from dsd_node.stage import inbox
 from dsd_node.uplink import links, reassembly, schedule, striped_link
 from dsd_node.uplink.schedule import Schedule
 from dsd_node.uplink.striped_link import CONNECTIONS
+from dsd_node.uplink.window import FIRST_WINDOW_BYTES
 from tests.conftest import dial, eventually, swarm_of
 from tests.node.conftest import close_session, open_raw
 
@@ -107,8 +108,25 @@ async def test_only_connections_that_have_carried_no_session_close_at_once(kind,
     await link.close()
 
 
+@pytest.mark.faults("sessions")
+async def test_a_near_link_that_is_slow_gets_a_window_that_starts_small(two_stages, target, monkeypatch):
+    monkeypatch.setattr(links, "LAN_ROUND_TRIP", 0.05)
+    first, second = two_stages.nodes
+    async with Link(Address.parse(second.address), bandwidth=125_000) as link:
+        found = []
+        for _ in range(2):
+            async with open_raw([first, replace(second, address=str(link.address))]) as session:
+                await eventually(lambda: not next_stage(first).is_undecided)
+                found.append(striped := next_stage(first).striped)
+                assert striped.schedule.window.nbytes < FIRST_WINDOW_BYTES / 2
+                target.greedy(PROMPT, 4).assert_same(await session.greedy(PROMPT, 4))
+            await two_stages.is_free()
+    assert found[0] is found[1]
+
+
 async def test_a_lan_keeps_one_connection(two_stages, target, monkeypatch):
     monkeypatch.setattr(links, "LAN_ROUND_TRIP", 1.0)  # A busy test machine delays every ping.
+    monkeypatch.setattr(links, "SLOW_BYTES_PER_SECOND", links.RATE_PIECE_BYTES)
     first, second = two_stages.nodes
     async with (
         Link(Address.parse(second.address)) as link,

@@ -5,6 +5,7 @@ Cached prefixes count as free KV capacity and are evicted when sessions need it.
 among those the oldest of the caller that holds the most, so one caller's many conversations do not evict those of others.
 """
 
+import asyncio
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -41,6 +42,8 @@ class CachedPrefix:
     """The ids of the tree tokens, if they belong to an open session and so have not been renumbered yet."""
     prompt_tokens: int = 0
     """How many of its tokens precede its last answer; 0 if it was loaded from the disk, which still has all of them."""
+    prefilling: asyncio.Lock | None = None
+    """For an open session, the lock that it holds while it prefills a chunk. Whoever else holds it keeps the prompt still."""
 
     @property
     def line(self) -> Sequence[int]:

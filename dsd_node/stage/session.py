@@ -8,7 +8,7 @@ A session lasts as long as its stream of frames. Closing that stream closes the 
 import asyncio
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 from typing import Any
 
@@ -123,6 +123,7 @@ class ServedSession:
         """The id of the last tree token that was cached, or computed without a verdict."""
         self._prompt: CachedPrefix | None = None
         """The prefilled prompt as a prefix cache entry, built when another session first looks for it."""
+        self._prefilling = asyncio.Lock()
         self._served = asyncio.Event()
         """Set whenever no stream of frames is being served for this session."""
         self._served.set()
@@ -219,7 +220,8 @@ class ServedSession:
             return None
         if self._prompt is None:
             rows, tokens = self._tree.line(self._prefilled_to)
-            self._prompt = CachedPrefix(self.caller, HashedTokens(tokens), self.kv_cache, self.last_frame_at, rows)
+            text = HashedTokens(tokens)
+            self._prompt = CachedPrefix(self.caller, text, self.kv_cache, self.last_frame_at, rows, prefilling=self._prefilling)
         return self._prompt
 
     def ends_at(self, row: TreeTokenId) -> None:
@@ -273,9 +275,7 @@ class ServedSession:
 
     # -- in ------------------------------------------------------------------------------------------------------------
 
-    async def _read(
-        self, requests: AsyncIterator[stage_pb2.StreamFramesRequest], first: stage_pb2.StreamFramesRequest
-    ) -> None:
+    async def _read(self, requests: AsyncIterator[stage_pb2.StreamFramesRequest], first: stage_pb2.StreamFramesRequest) -> None:
         request: stage_pb2.StreamFramesRequest | None = first
         while request is not None and not request.continues_in_pieces:
             await self._accept(request.frame)
@@ -389,18 +389,19 @@ class ServedSession:
         if self._is_recurrent and part.frame.nodes:
             await self._restore_state(part, min(part.frame.nodes[0].parent, part.frame.keep))
         prompt = self._backlog if self._backlog.is_prefill(part.frame) else None
-        computed = await self._scheduler.compute(
-            self._tree,
-            self.kv_cache,
-            part.frame,
-            part.hidden,
-            rule=self.options.rule,
-            matcher=self._matcher,
-            taps=part.taps,
-            drafter=self._drafter,
-            prompt=prompt,
-            upstream_sessions=part.time.sharing.sessions,
-        )
+        async with self._prefilling if prompt else nullcontext():
+            computed = await self._scheduler.compute(
+                self._tree,
+                self.kv_cache,
+                part.frame,
+                part.hidden,
+                rule=self.options.rule,
+                matcher=self._matcher,
+                taps=part.taps,
+                drafter=self._drafter,
+                prompt=prompt,
+                upstream_sessions=part.time.sharing.sessions,
+            )
         rows = prompt.taken_rows if prompt else len(part.frame.nodes)
         self._backlog.rows -= rows
         await self._on_computed(computed, part if rows == len(part.frame.nodes) else next(part.chunks(rows)))

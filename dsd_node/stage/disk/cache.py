@@ -4,6 +4,9 @@ A prefix is written soon after its last change, while it stays in use. Only the 
 device, a few at a time between passes. The next turn may take the prefix over meanwhile, so each copy is made from whichever
 KV cache then holds those tokens.
 
+A long prefill is written as it advances. It pauses for each copy, since its next pass would overwrite a recurrent state or
+slide a window. Its copies are large: the scheduler runs one job between two passes, and small ones would fall ever further behind.
+
 Nothing here fails a request. Whatever goes wrong with a file, the prompt is prefilled again.
 """
 
@@ -11,7 +14,7 @@ import asyncio
 import hashlib
 import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import TypeVar
@@ -23,7 +26,7 @@ from dsd_core.decoding.prefix_hashes import BLOCK, HashedTokens, PrefixHashes
 from dsd_core.errors import DsdError, InvalidWeights
 from dsd_core.model.block_files import BlockFile
 from dsd_core.model.interface import Model, SessionKvCache
-from dsd_core.model.prefix_archive import Block, Poll, PrefixArchive, open_archive
+from dsd_core.model.prefix_archive import Block, Poll, PrefixArchive, SavedPrefix, open_archive
 from dsd_core.tasks import TaskSet, cancel_all
 from dsd_node.stage.disk.store import PrefixStore, delete_all
 from dsd_node.stage.prefix_cache import CachedPrefix, Caller
@@ -42,6 +45,13 @@ MAX_UNSAVED_SECONDS = 30.0
 """After this long, a caller's prefixes are written although they keep changing."""
 MAX_COPY_BYTES = 16 << 20
 """The most that is copied from the device between two passes, unless one block is larger: a few milliseconds over PCIe."""
+MAX_STEP_BYTES = 512 << 20
+"""A prefix is committed in steps of this size, so a kill loses at most one. It is also the largest copy during a prefill, which
+has to hold what a few passes add: 56 MB for 512 tokens in a third of a 70B."""
+MIN_PREFILL_TOKENS = 256
+"""The fewest new tokens that are written while their prefill goes on. Each write repeats the last block, or a recurrent state."""
+PAUSE_SECONDS = 1.0
+"""A prompt that does not pause within this time after the running pass is waiting for its turn, and so is still anyway."""
 COPY_ATTEMPTS, COPY_RETRY_SECONDS = 5, 0.25
 """A prefix is briefly out of sight while a session opens or closes on it."""
 FIRST_POLL_SECONDS, MAX_POLL_SECONDS = 0.005, 0.1
@@ -108,8 +118,15 @@ class DiskPrefixCache:
             return
         unsaved = list(filter(self.is_unsaved, self.in_use()))
         since = self._unsaved_since = {prefix.caller: self._unsaved_since.get(prefix.caller, now) for prefix in unsaved}
-        overdue = {caller for caller, first in since.items() if is_urgent or now - first >= MAX_UNSAVED_SECONDS}
-        if due := [prefix for prefix in unsaved if now - prefix.since >= SAVE_AFTER_SECONDS or prefix.caller in overdue]:
+
+        def is_due(prefix: CachedPrefix) -> bool:
+            waited = now - since[prefix.caller]
+            if is_urgent or now - prefix.since >= SAVE_AFTER_SECONDS or waited >= MAX_UNSAVED_SECONDS:
+                return True
+            is_prefill = prefix.prefilling is not None and waited >= SAVE_AFTER_SECONDS
+            return is_prefill and len(prefix.text) - self._stored_tokens(prefix) >= MIN_PREFILL_TOKENS
+
+        if due := list(filter(is_due, unsaved)):
             self._saving = self._tasks.start(self._save_all(due))
 
     def is_unsaved(self, prefix: CachedPrefix) -> bool:
@@ -152,25 +169,39 @@ class DiskPrefixCache:
         """Return the match length and the task of each of the caller's unwritten prefixes."""
         return [(each.text.match_length(prefix), task) for each, (task, _) in self._unwritten.items() if each.caller == caller]
 
+    def _stored_tokens(self, prefix: CachedPrefix) -> int:
+        return self._store.match(_hash_of(prefix.caller), PrefixHashes(prefix.text.blocks))[1]
+
     async def _save_all(self, prefixes: Sequence[CachedPrefix]) -> None:
-        for prefix in sorted(prefixes, key=lambda prefix: -prefix.since):
+        for due in sorted(prefixes, key=lambda prefix: -prefix.since):
             async with self._writing:
-                if not self.is_unsaved(prefix) or prefix not in self.in_use():  # Its tree tokens may have new ids by now.
-                    continue
-                is_settled = True
-                with self._logging_failure():
-                    is_settled = await self._write(prefix)
+                with ExitStack() as pause:
+                    prefix = await self._pause_prefill(due, pause) or due
+                    if not self.is_unsaved(prefix) or prefix not in self.in_use():  # Its tree tokens may have new ids by now.
+                        continue
+                    is_settled = True
+                    with self._logging_failure():
+                        is_settled = await self._write(prefix, pause.close)
                 if is_settled:
                     self._settled.add(prefix)
                     self._unsaved_since.pop(prefix.caller, None)
+
+    async def _pause_prefill(self, prefix: CachedPrefix, pause: ExitStack) -> CachedPrefix | None:
+        """Stop an open session's prefill until `pause` is closed, and return its prompt as it is then."""
+        if (lock := prefix.prefilling) is None:
+            return None
+        with suppress(TimeoutError):
+            async with asyncio.timeout(PAUSE_SECONDS + 2 * self._scheduler.prefill_seconds):
+                await lock.acquire()
+                pause.callback(lock.release)
+        return next((each for each in self.in_use() if each.prefilling is lock), None)
 
     async def _save_and_free(self, prefix: CachedPrefix, has_left: asyncio.Event, *, is_wanted: bool) -> None:
         try:
             if is_wanted:
                 with self._logging_failure():
                     # It stays on the device until it is written if that will be soon, or if host memory is short.
-                    _, stored = self._store.match(_hash_of(prefix.caller), PrefixHashes(prefix.text.blocks))
-                    if 2 * (stored - self._pending_tokens) < len(prefix.text):
+                    if 2 * (self._stored_tokens(prefix) - self._pending_tokens) < len(prefix.text):
                         await swap_out(self._scheduler, prefix.kv_cache)
                         if await self._scheduler.run(partial(self._archive.move_to_host, prefix.kv_cache)):
                             has_left.set()
@@ -191,23 +222,35 @@ class DiskPrefixCache:
             log.log(logging.DEBUG if self._has_warned else logging.WARNING, "a cached prefix was not saved: %s", error)
             self._has_warned = True
 
-    async def _write(self, prefix: CachedPrefix) -> bool:
+    async def _write(self, prefix: CachedPrefix, on_copied: Callable[[], None] = lambda: None) -> bool:
         """Write what the disk lacks of a prefix. Return False if it changed meanwhile, so that another attempt may succeed."""
+        is_growing = prefix.prefilling is not None and asyncio.get_running_loop().time() - prefix.since < SAVE_AFTER_SECONDS
         saved = await self._scheduler.run(partial(self._archive.describe, prefix.kv_cache, prefix.line))
         if saved is None or saved.length > len(prefix.text):  # A cancelled takeover has shortened only its text.
             return True
-        pending = await asyncio.to_thread(self._store.begin, _hash_of(prefix.caller), prefix.text, saved, prefix.prompt_tokens)
+        for step in _in_steps(saved, self._stored_tokens(prefix)):
+            if not await self._write_step(prefix, step, MAX_STEP_BYTES if is_growing else MAX_COPY_BYTES, on_copied):
+                return False
+        return True
+
+    async def _write_step(
+        self, prefix: CachedPrefix, saved: SavedPrefix, copy_bytes: int, on_copied: Callable[[], None]
+    ) -> bool:
+        prompt_tokens = min(prefix.prompt_tokens, saved.length)
+        pending = await asyncio.to_thread(self._store.begin, _hash_of(prefix.caller), prefix.text, saved, prompt_tokens)
         if pending is None:
             return True
         files: list[BlockFile] = []
         try:
             first = min((block.start for block in pending.paths if block.start), default=0)
-            for paths in _in_copies(pending.paths):
+            for paths in _in_copies(pending.paths, copy_bytes):
                 self._pending_tokens = max(block.stop for block in paths) - first
-                if (written := await self._copy_and_write(prefix, paths)) is None:
+                poll = await self._copy(prefix, paths)
+                on_copied()
+                if poll is None:
                     await asyncio.to_thread(self._store.abort, pending)
                     return False
-                files += written
+                files += await self._until_done(poll, sum(block.nbytes for block in paths))
             await asyncio.to_thread(self._store.commit, pending, files)
         except (DsdError, TimeoutError):
             await asyncio.to_thread(self._store.abort, pending)
@@ -218,8 +261,8 @@ class DiskPrefixCache:
         log.info("saved a prefix of %d tokens to the disk, with %d new bytes", pending.entry.saved.length, nbytes)
         return True
 
-    async def _copy_and_write(self, prefix: CachedPrefix, paths: Mapping[Block, str]) -> list[BlockFile] | None:
-        """Write some blocks of a prefix from any KV cache that holds their tokens. Return None if none does."""
+    async def _copy(self, prefix: CachedPrefix, paths: Mapping[Block, str]) -> Poll[list[BlockFile]] | None:
+        """Start writing some blocks of a prefix from any KV cache that holds their tokens. Return None if none does."""
         needed = prefix.text.tokens[: max(block.stop for block in paths)]
         for attempt in range(COPY_ATTEMPTS):
             await asyncio.sleep(COPY_RETRY_SECONDS if attempt else 0)
@@ -230,7 +273,7 @@ class DiskPrefixCache:
             # Jobs run in order, so this one precedes any that renumbers the holder's tree tokens.
             holder = prefix if prefix in holders else max(holders, key=lambda each: each.since)
             if poll := await self._scheduler.run(partial(self._archive.write, holder.kv_cache, holder.line, paths)):
-                return await self._until_done(poll, sum(block.nbytes for block in paths))
+                return poll
             if holder is prefix:
                 break
         return None
@@ -281,11 +324,23 @@ def _may_be_written(prefix: CachedPrefix) -> bool:
     return prefix.caller.allows_disk and len(prefix.text) >= MIN_TOKENS
 
 
-def _in_copies(paths: Mapping[Block, str]) -> Iterator[dict[Block, str]]:
-    """Divide blocks into groups of MAX_COPY_BYTES. The end of a prefix comes first, since the next turn may change it."""
+def _in_steps(saved: SavedPrefix, stored_tokens: int) -> Iterator[SavedPrefix]:
+    """Yield ever longer beginnings of a prefix, and then all of it. One with a recurrent state or a slid window has none."""
+    nbytes = 0
+    for block in saved.blocks if saved.is_divisible and saved.min_length == 1 else ():
+        if block.stop > stored_tokens:
+            if nbytes and nbytes + block.nbytes > MAX_STEP_BYTES:
+                yield saved.covering(block.start)
+                nbytes = 0
+            nbytes += block.nbytes
+    yield saved
+
+
+def _in_copies(paths: Mapping[Block, str], max_bytes: int) -> Iterator[dict[Block, str]]:
+    """Divide blocks into groups of `max_bytes`. The end of a prefix comes first, since the next turn may change it."""
     group: list[Block] = []
     for block in sorted(paths, key=lambda block: -block.stop):
-        if group and sum(each.nbytes for each in group) + block.nbytes > MAX_COPY_BYTES:
+        if group and sum(each.nbytes for each in group) + block.nbytes > max_bytes:
             yield {each: paths[each] for each in reversed(group)}
             group = []
         group.append(block)

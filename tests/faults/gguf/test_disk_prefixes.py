@@ -1,11 +1,14 @@
 """The prefix cache on disk with recurrent states."""
 
+import asyncio
+import time
 from contextlib import AsyncExitStack
 
 import numpy as np
 import pytest
 
 from dsd_core.backends.llama_cpp.span import LlamaSpan
+from dsd_core.tasks import cancel_all
 from dsd_node.stage.calibration import calibrate
 from dsd_node.stage.disk import cache
 from tests.core.backends.llama_cpp.recurrent.tiny_hybrid import tiny_hybrid
@@ -62,6 +65,36 @@ async def test_a_hybrid_in_use_outlasts_a_power_cut(family, is_open, tmp_path, p
         result = await restarted.ask(TEXT)
         assert (result.stats.cached_tokens, min(positions)) == (576, 576)
         assert np.median(model.log_prob_errors(TEXT, result)) < 0.02
+
+
+@pytest.mark.parametrize("family", ["qwen35", "mamba2"])
+async def test_a_hybrid_keeps_the_part_of_a_prefill_before_a_power_cut(family, tmp_path, monkeypatch):
+    with tiny_hybrid(family, tmp_path) as model:
+        machines = Machines(model, [range(model.source.shape.num_layers)], tmp_path)
+        result = await (await power_cut_in_a_prefill(machines, TEXT, monkeypatch)).ask(TEXT)
+        assert 128 <= result.stats.cached_tokens < 700
+        assert np.median(model.log_prob_errors(TEXT, result)) < 0.02
+
+
+async def power_cut_in_a_prefill(machines, prompt, monkeypatch):
+    """Return the machines as they are once 200 tokens of a prefill have been written. One slow pass follows the other."""
+    run = LlamaSpan._run
+
+    def slow(span, planned, frames):
+        time.sleep(0.4 * bool(planned.rows))
+        run(span, planned, frames)
+
+    async with machines.running() as client:
+        with monkeypatch.context() as patch:
+            patch.setattr(cache, "SAVE_AFTER_SECONDS", 1.0)
+            patch.setattr(cache, "MIN_PREFILL_TOKENS", 64)
+            patch.setattr("dsd_node.stage.scheduler.prefill_budget", lambda *_, **__: 50)
+            patch.setattr(LlamaSpan, "_run", slow)
+            answer = asyncio.create_task(client.generate(prompt, max_new_tokens=1))
+            await machines.until_saved(200)
+            restarted = machines.after_a_power_cut()
+            await cancel_all([answer])
+    return restarted
 
 
 async def test_a_state_that_cannot_be_restored_outlasts_a_pause(tmp_path, positions, monkeypatch):

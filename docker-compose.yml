@@ -15,7 +15,7 @@ x-node: &node
   build: .  # without `image`: services that export one tag at the same time collide
   restart: unless-stopped
   init: true
-  stop_grace_period: 40s  # on SIGTERM, a node drains its sessions before it exits
+  stop_grace_period: 45s  # on SIGTERM, a node drains its sessions before it exits
   security_opt: [no-new-privileges]
   cap_drop: [ALL]
   environment: &environment

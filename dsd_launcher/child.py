@@ -9,11 +9,12 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from dsd_core.cli.child_process import ABSENT_FLAGS_VARIABLE, start_child, stop_child
+from dsd_core.cli.stop_signals import DRAIN_SECONDS
 from dsd_core.tasks import cancel_all, first_of
 from dsd_launcher.advice import ABSENT_FLAGS
 
-STOP_SECONDS = 40.0
-"""How long a child gets to stop before it is killed. A node drains for up to 30 s."""
+STOP_SECONDS = DRAIN_SECONDS + 10.0
+"""How long a child gets to stop before it is killed. After its drain, a node writes the last of its prefix cache."""
 ABORT_SECONDS = 2.0
 """How long it gets after a second Ctrl-C or a closed terminal: enough to tell its peers that it leaves."""
 OUTPUT_SECONDS = 1.0

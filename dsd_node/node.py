@@ -14,7 +14,7 @@ from dsd_core import embedded
 from dsd_core.backends.capabilities import gguf_architecture
 from dsd_core.backends.llama_cpp.ipc.process import SPIN_ALONE, SPIN_SHARED, SPIN_VARIABLE
 from dsd_core.backends.llama_cpp.planning.dry_run import require_loadable
-from dsd_core.cli.stop_signals import stop_signal
+from dsd_core.cli.stop_signals import DRAIN_SECONDS, stop_signal
 from dsd_core.disk.sweeping import sweep_daily
 from dsd_core.errors import DsdError, ErrorText, InvalidSpan, OutOfCapacity
 from dsd_core.hub.names import announced_name
@@ -65,14 +65,14 @@ log = logging.getLogger(__name__)
 
 GRACE_SECONDS = 2.0
 """The grace period for running RPCs when the server stops, in seconds."""
-DRAIN_SECONDS = 30.0
-"""The maximum seconds that a draining node waits for clients to migrate their sessions."""
 SIGNAL_HAND_OVER_SECONDS = 10.0
-"""How long a node serves on after a stop signal while its peers take over. With the drain it is what `deploy/` allows."""
+"""How long a node serves on after a stop signal while its peers take over. `deploy/` allows for it and the drain."""
 MOVE_DRAIN_SECONDS = 3.0
 """The drain for a move in a small swarm. Its sessions usually have nowhere to go, and new requests are waiting."""
 SWITCH_DRAIN_SECONDS = 600.0
 """The same for a change of model or settings. Running requests can go nowhere else, so they get the time to finish."""
+WAKE_HOLD_SECONDS = 600.0
+"""How long a woken node waits for the request that woke it, which waits as long for the other stages to load."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,6 +124,8 @@ class Node:
         """The move back to the span that was served last, in case the current one does not load."""
         self._unloaded: _Unloaded | None = None
         """Set from the moment a span is unloaded for lack of requests, until the next one has loaded."""
+        self._is_stopping = False
+        """Whether the owner has asked the node to leave. That is no stop signal, so the first of those cuts nothing short."""
 
     def _is_busy(self) -> bool:
         return self._service is not None and not self._service.sessions.is_idle()
@@ -334,7 +336,8 @@ class Node:
             ]
             watching = [tasks.create_task(job) for job in jobs]
             stop = stop_signal()
-            change = await first_of(self._stay(Phase.SERVING, scheduler.costs, stop), self._until_idle(loaded.service))
+            idle = self._until_idle(loaded, was_woken=self._status.phase is Phase.WAKING)
+            change = await first_of(self._stay(Phase.SERVING, scheduler.costs, stop), idle)
             if isinstance(change, Move):
                 self._status.phase = Phase.DRAINING
                 if change.cause is Cause.IDLE:
@@ -354,23 +357,28 @@ class Node:
 
     def _go_on(self, phase: Phase, stop: asyncio.Event) -> None:
         """Enter `phase`, unless the node has been stopped or paused."""
-        if stop.is_set():
-            phase = Phase.STOPPED
-        elif self._status.pause:
-            phase = Phase.PAUSED
-        self._status.phase = phase
-        stop.set()  # A stop signal while the next span loads should end the process immediately.
+        if stop.is_set() or self._is_stopping:
+            self._status.phase = Phase.STOPPED
+        else:
+            self._status.phase = Phase.PAUSED if self._status.pause else phase
+            stop.set()  # A stop signal while the next span loads should end the process immediately.
 
-    async def _until_idle(self, service: StageService) -> Move:
-        """Wait until no request has run or waited for as long as --idle-unload says."""
-        clock = asyncio.get_running_loop().time
+    async def _until_idle(self, loaded: Loaded, *, was_woken: bool) -> Move:
+        """Wait until no request has run or waited for as long as --idle-unload says.
+
+        A woken node first waits for a frame, whatever its client says meanwhile. Or stages could wake each other in turn.
+        """
+        clock, service = asyncio.get_running_loop().time, loaded.service
         busy_at, admitted = clock(), service.sessions.admitted
+        held_until = busy_at + WAKE_HOLD_SECONDS * was_woken
         while True:
             await asyncio.sleep(self._config.round_seconds)
             limit = self._current.config.idle_unload_seconds
             if service.sessions.admitted != admitted or service.has_waiting_request or not service.sessions.is_idle():
                 busy_at, admitted = clock(), service.sessions.admitted
-            elif limit is not None and clock() - busy_at >= limit:
+            elif (
+                limit is not None and clock() - busy_at >= limit and (loaded.scheduler.frames_submitted or clock() > held_until)
+            ):
                 return self._current.as_move(Cause.IDLE)
 
     async def _rest(self, unloaded: _Unloaded) -> None:
@@ -429,15 +437,15 @@ class Node:
         """Let the peers take over, on the owner's `request`, a stop signal or a pause, and say that it leaves."""
         self._status.phase = Phase.LEAVING
         if isinstance(request, Leave):
+            self._is_stopping = True
             await self._requests.confirm_leave()
             await first_of(self._presence.hand_over(self._current.plan, request.seconds), _after(stop, 0.0))
-            stop.set()
         elif stop.is_set():
             await self._presence.hand_over(self._current.plan, SIGNAL_HAND_OVER_SECONDS)
         else:
             handing_over = self._presence.hand_over(self._current.plan, self._pauses.hand_over_seconds)
             await first_of(handing_over, self._pauses.until_cut_short(), _after(stop, 0.0))
-        if stop.is_set():
+        if stop.is_set() or self._is_stopping:
             self._status.pause = None  # Peers would take its relay to be running.
         await self._presence.leave()
 

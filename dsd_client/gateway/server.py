@@ -9,6 +9,7 @@ from dsd_client.gateway.app import create_app
 from dsd_client.gateway.gateway import Gateway
 from dsd_client.gateway.http.callers import is_loopback
 from dsd_client.gateway.http.keys import Keys
+from dsd_core.cli.stop_signals import DRAIN_SECONDS
 from dsd_core.errors import UsageError
 from dsd_core.network.http_server import HttpServer
 from dsd_core.open_files import allow_open_files
@@ -17,10 +18,11 @@ from dsd_core.tasks import run_shielded
 OPEN_FILES = 1 << 15
 """Each waiting request holds a connection. This is twice as many as may wait, so that further ones get their refusal."""
 GRACE_SECONDS = 5
-"""Seconds that running requests get to finish at shutdown.
+"""Seconds that running requests get to finish at shutdown. Under `dsd up` they get as long as its node drains.
 
-The rest are then interrupted, and get the same time again to send their error.
+The rest are then interrupted, and get this time again to send their error.
 """
+POLL_SECONDS = 0.1
 
 
 def require_key_beyond_loopback(host: str, api_key: str | None, api_keys: Sequence[str] = ()) -> None:
@@ -39,17 +41,26 @@ def require_origins(origins: Sequence[str]) -> None:
 async def serve(gateway: Gateway, listener: socket.socket, *others: socket.socket) -> None:
     """Serve HTTP until cancelled, then shut down gracefully.
 
-    New connections are refused, and running requests get `GRACE_SECONDS` before they end with an error. A second cancellation
+    New connections are refused, and running requests get some time before they end with an error. A second cancellation
     ends them immediately.
     """
     allow_open_files(OPEN_FILES)
-    server = HttpServer(create_app(gateway), grace_seconds=2 * GRACE_SECONDS)
-    serving = asyncio.create_task(server.serve([listener, *others]))
+    loop, seconds = asyncio.get_running_loop(), int(DRAIN_SECONDS) if gateway.config.controls else GRACE_SECONDS
+    server = HttpServer(create_app(gateway), grace_seconds=seconds + GRACE_SECONDS)
+    deadline = 0.0
+
+    async def run() -> None:
+        await server.serve([listener, *others])
+        admission = gateway.admission  # It also counts the requests of paired devices, which have their own server.
+        while (admission.running or admission.waiting) and loop.time() < deadline:  # noqa: ASYNC110
+            await asyncio.sleep(POLL_SECONDS)
+
+    serving = asyncio.create_task(run())
     try:
         await asyncio.shield(serving)
     finally:
-        server.should_exit = True
-        stopping = asyncio.get_running_loop().call_later(GRACE_SECONDS, gateway.stop)
+        server.should_exit, deadline = True, loop.time() + seconds
+        stopping = loop.call_later(seconds, gateway.stop)
         while not serving.done():
             try:
                 await asyncio.shield(serving)

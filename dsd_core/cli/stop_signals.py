@@ -18,6 +18,8 @@ TERMINATED = 143
 
 CTRL_BREAK_EVENT, CTRL_CLOSE_EVENT, CTRL_SHUTDOWN_EVENT = 1, 2, 6
 
+DRAIN_SECONDS = 30.0
+"""How long running requests get after a stop request to a node or to `dsd up`. Whatever would kill those waits longer."""
 CLOSE_DRAIN_SECONDS = 4.0
 """How long a command may drain after its console closes. Windows kills it after 5 s, and cleanup needs the rest."""
 

@@ -1,15 +1,20 @@
 """A node's phases, and what it does in those that have no span."""
 
 import asyncio
+import signal
 import time
 
 import pytest
 
 from dsd_client.peers.swarm import WAKE_WAIT_SECONDS
+from dsd_core.cli.stop_signals import DRAIN_SECONDS
 from dsd_core.errors import DsdError
+from dsd_core.tasks import cancel_all
 from dsd_core.wire.v1.stage_pb2 import Load
+from dsd_launcher.supervisor import STOP_HAND_OVER_SECONDS
 from dsd_node import control
 from dsd_node.limits.hours import Hours, minute_of_day
+from dsd_node.node import WAKE_HOLD_SECONDS
 from dsd_node.node_status import NodeStatus
 from dsd_node.stage.disk.store import DIRECTORY, MAX_AGE_SECONDS, PrefixStore
 from tests.node.stage.disk.test_store import save, text
@@ -149,3 +154,60 @@ async def test_a_request_gives_up_on_a_stage_that_wakes_for_too_long(world, call
         with pytest.raises(DsdError, match="still loading"):
             await CALLS[call](client)
     assert time.monotonic() - began == pytest.approx(WAKE_WAIT_SECONDS, abs=5)
+
+
+@pytest.mark.faults("simulation")
+@pytest.mark.parametrize("case", ["plain", "a client older than 0.6.0", "a silent third machine"])
+@simulated
+async def test_stages_wake_together_and_only_once_for_a_request(world, monkeypatch, case):
+    stages = await two_slow_stages(world, {"first", "last"})
+    if case == "a client older than 0.6.0":  # Its probes do not say that a request waits.
+        monkeypatch.setattr("dsd_node.rpc.stage.AWAITING_PROBE_SECONDS", 0.0)
+    if case == "a silent third machine":  # Each round of probes waits for it.
+        (third := world.add("third")).start(SMALL, layers="4:8")
+        await world.until(lambda: third.served)
+    async with world.client() as client:
+        if case == "a silent third machine":
+            third.freeze()
+        loads = [len(stage.loads) for stage in stages]
+        async with asyncio.timeout(90 + 30):
+            assert list((await client.generate([1, 2], max_new_tokens=4)).token_ids) == SMALL.answer([1, 2], 4)
+        assert [len(stage.loads) - 1 for stage in stages] == loads
+        await world.until(lambda: all(stage.state == "unloaded" for stage in stages), seconds=30)
+
+
+@simulated
+async def test_a_woken_node_unloads_again_if_its_request_never_comes(world):
+    desk = world.add("desk", Computer(load_seconds=20))
+    desk.start(SMALL, idle_unload_seconds=10)
+    await world.until(lambda: desk.state == "unloaded")
+    async with world.client() as client:
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(client.generate([1, 2], max_new_tokens=4), 10)
+    await world.until(lambda: desk.state == "ready")
+    await asyncio.sleep(60)
+    assert desk.state == "ready"
+    world.skip(WAKE_HOLD_SECONDS - 60)
+    await world.until(lambda: desk.state == "unloaded", seconds=10)
+
+
+@pytest.mark.parametrize("signals", [0, 1, 2])
+@simulated
+async def test_only_a_second_signal_cuts_the_drain_of_a_node_that_was_asked_to_leave(world, signals):
+    desk = world.add("desk", Computer(layer_seconds=0.05))
+    desk.start(SMALL)
+    await world.until_served()
+    async with world.client() as client:
+        answer = asyncio.create_task(client.generate([1, 2], max_new_tokens=1000, speculation="off"))
+        await world.until(lambda: desk.computed_rows > 4)
+        control.ask(desk.data_dir, control.Leave(control.PAUSE_HAND_OVER_SECONDS))
+        asked_at = time.monotonic()
+        await asyncio.sleep(STOP_HAND_OVER_SECONDS)
+        for _ in range(signals):
+            desk.process.signal_handlers[signal.SIGTERM]()
+        rows = 0
+        while rows < desk.computed_rows:
+            rows = desk.computed_rows
+            await asyncio.sleep(1)
+        assert time.monotonic() - asked_at == pytest.approx(STOP_HAND_OVER_SECONDS if signals == 2 else DRAIN_SECONDS, abs=3)
+        await cancel_all([answer])

@@ -5,7 +5,7 @@ device, a few at a time between passes. The next turn may take the prefix over m
 KV cache then holds those tokens.
 
 A long prefill is written as it advances. It pauses for each copy, since its next pass would overwrite a recurrent state or
-slide a window. Its copies are large: the scheduler runs one job between two passes, and small ones would fall ever further behind.
+slide a window. Its copies are large: the scheduler runs one job between two passes, so small ones would fall behind.
 
 Nothing here fails a request. Whatever goes wrong with a file, the prompt is prefilled again.
 """
@@ -46,8 +46,8 @@ MAX_UNSAVED_SECONDS = 30.0
 MAX_COPY_BYTES = 16 << 20
 """The most that is copied from the device between two passes, unless one block is larger: a few milliseconds over PCIe."""
 MAX_STEP_BYTES = 512 << 20
-"""A prefix is committed in steps of this size, so a kill loses at most one. It is also the largest copy during a prefill, which
-has to hold what a few passes add: 56 MB for 512 tokens in a third of a 70B."""
+"""A prefix is committed in steps of this size, so a kill loses at most one. It is also the largest copy during a prefill,
+which has to hold what a few passes add: 56 MB for 512 tokens in a third of a 70B."""
 MIN_PREFILL_TOKENS = 256
 """The fewest new tokens that are written while their prefill goes on. Each write repeats the last block, or a recurrent state."""
 PAUSE_SECONDS = 1.0

@@ -49,7 +49,7 @@ MAX_STEP_BYTES = 512 << 20
 """A prefix is committed in steps of this size, so a kill loses at most one. It is also the largest copy during a prefill,
 which has to hold what a few passes add: 56 MB for 512 tokens in a third of a 70B."""
 MIN_PREFILL_TOKENS = 256
-"""The fewest new tokens that are written while their prefill goes on. Each write repeats the last block, or a recurrent state."""
+"""The fewest new tokens that are written while their prefill goes on. Each write repeats a block, or a recurrent state."""
 PAUSE_SECONDS = 1.0
 """A prompt that does not pause within this time after the running pass is waiting for its turn, and so is still anyway."""
 COPY_ATTEMPTS, COPY_RETRY_SECONDS = 5, 0.25

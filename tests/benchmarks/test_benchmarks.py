@@ -9,7 +9,7 @@ import pytest
 from benchmarks.drafts import drafters
 from benchmarks.overhead import relay, row_coding, torch_paths
 from benchmarks.papers import communication, law, table1
-from benchmarks.serving import disk_prefixes, fairness, memory, prefill_passes, streams
+from benchmarks.serving import disk_prefixes, fairness, memory, prefill_passes, streams, visitors
 from dsd_core import embedded
 
 pytestmark = pytest.mark.faults("benchmarks")
@@ -108,6 +108,13 @@ async def test_streams_benchmark_reports_each_concurrency_level(capsys: pytest.C
     rows = table_rows(capsys.readouterr().out)
     assert list(rows) == ["1", "4"]
     assert all(figure > 0 for row in rows.values() for figure in row)
+
+
+async def test_visitors_benchmark_loads_the_page_for_every_visitor(capsys: pytest.CaptureFixture[str]) -> None:
+    await visitors.main(["--model", f"{embedded.TARGET_NAME}:Q8_0", "--tokens", "16", "--repeats", "1"])
+    speeds, loads = capsys.readouterr().out.splitlines()
+    assert float(speeds.rpartition("ratio ")[2]) > 0
+    assert loads.startswith("500 page loads")
 
 
 async def test_disk_prefixes_benchmark_finds_its_prompt_after_a_restart(capsys, monkeypatch) -> None:

@@ -14,7 +14,7 @@ from dsd_client.peers.peer_view import Survey, survey
 from dsd_client.peers.swarm import Swarm
 from dsd_client.peers.trust_list import trusted_nodes
 from dsd_client.terminal import status_summary, status_table
-from dsd_core.errors import Code, DsdError, ErrorText, NotCovered
+from dsd_core.errors import Code, DsdError, ErrorText, NotCovered, flags_in
 from dsd_core.membership.record import NOT_DIALLABLE, PeerRecord, Role
 from dsd_core.membership.relays import sole_relay
 from dsd_core.membership.releases import release_of
@@ -60,8 +60,7 @@ async def status(
     lost_relays = [each for each in found.departed if each.record.role is Role.RELAY]
     found = replace(found, departed=gone_from(source.shape, found.departed))
     records = [*swarm.roster.listed.alive, *swarm.roster.listed.relays]
-    is_public = not (insecure_loopback or seeds.anchor)
-    if is_public and isinstance(found.problem, NotCovered) and found.problem.code != Code.UNTRUSTED:
+    if isinstance(found.problem, NotCovered) and found.problem.code != Code.UNTRUSTED and not insecure_loopback:
         _advise_joining(found.problem, seeds, records)
     if as_json:
         print(json.dumps(_as_json(source, found, drafters, records)), flush=True)
@@ -77,11 +76,14 @@ async def status(
 
 
 def _advise_joining(problem: NotCovered, seeds: Seeds, records: Sequence[PeerRecord]) -> None:
-    """Give a public swarm's error the whole command for a volunteer, whose node picks the missing layers by itself."""
+    """Give the error the whole command for a further node, which picks the missing layers by itself."""
     named = [address for address, peer in seeds.peers if peer is None]
     reachable = [each.addresses[0] for each in records if each.reachability not in NOT_DIALLABLE]
-    if host := min([*named, *reachable], key=lambda address: address.is_loopback, default=None):
-        problem.args = (ErrorText(problem.cause, f"add a machine with `dsd-node start --join {host}`"),)
+    host = min([*named, *reachable], key=lambda address: address.is_loopback, default=None)
+    if seeds.anchor and "--layers" not in flags_in(" ".join(ErrorText.of(problem).remedies)):
+        return  # It has advice for the members of a private swarm.
+    if join := "TOKEN" if seeds.anchor else host:  # A private swarm's token is a secret.
+        problem.args = (ErrorText(problem.cause, f"add a machine with `dsd-node start --join {join}`"),)
 
 
 def _as_json(source: Model, found: Survey, drafters: Sequence[PeerRecord], records: Sequence[PeerRecord]) -> dict[str, Any]:

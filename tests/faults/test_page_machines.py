@@ -257,6 +257,7 @@ async def test_real_nodes_report_names_progress_and_missing_memory(browser, targ
         assert await page.texts("#waiting .machine-name") == ["desk"]
         table = (await status()).out
         assert missing in table
+        assert "lacks layers 2:4 of 4 add a machine with `dsd-node start --join TOKEN`" in " ".join(table.split())
         assert "desk: CPU, 1.0 GiB" in table
 
         start("2:4", join=[token], name="\x1b]0;x\x07<b>laptop")

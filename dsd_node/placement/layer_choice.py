@@ -53,9 +53,10 @@ class LayerChoice:
         return [signed.record for signed in (*self._gossiper.records, *self._gossiper.suspected)]
 
     @property
-    def left(self) -> frozenset[PeerId]:
-        """The peers that have announced their leave, and have not returned."""
-        return frozenset(departure.record.peer for departure in self._gossiper.departed if departure.is_announced)
+    def given_up(self) -> set[PeerId]:
+        """The peers that nobody waits for: those that are paused, outside their hours or revoked."""
+        records = (*self.known_records, *(departure.record for departure in self._gossiper.departed))
+        return {record.peer for record in records if record.is_paused} | self._gossiper.expelled
 
     @property
     def records(self) -> list[PeerRecord]:

@@ -6,8 +6,8 @@ There is no coordinator. Each node computes the same splits from the peer record
     ready      it advertises that the download is complete and, if the move is optional, that it is idle
     switch     once all movers are ready, it drains and reloads
 
-If the model is not served anyway, a node switches at once. The layers of a node that is leaving, or that flaps, are taken over
-without delay. In a swarm of any size, a node takes the first of these that has a place for it:
+The layers of a stage that is missing, leaving or flapping are taken over without that agreement, once it is no longer worth
+waiting for (absent_stages.py). In a swarm of any size, a node takes the first of these that has a place for it:
 
     the fastest pipeline    which minimises a lone request's time per token (outlook.py)
     a further pipeline      which maximises throughput (teams.py)
@@ -19,6 +19,7 @@ from collections.abc import Sequence, Set
 from dataclasses import dataclass, replace
 
 from dsd_core.pipelines.memory.memory_plan import MemoryPlanner
+from dsd_core.pipelines.partition.absent_stages import AbsentStages
 from dsd_core.pipelines.partition.disjoint import DisjointPipelines
 from dsd_core.pipelines.partition.flow import Connections
 from dsd_core.pipelines.partition.hops import with_traffic
@@ -33,12 +34,6 @@ from dsd_core.pipelines.partition.teams import TeamPlanner
 IDLE_ROUNDS, IDLE_ROUNDS_PER_CACHE_SECOND = 60.0, 10.0
 """How long a node must have had no request before an optional move. The more a conversation would take to prefill again, the
 longer a pause in it is respected. The stages of a pipeline see the same requests, so they become idle together."""
-REPAIR_ROUNDS = 30.0
-"""How long nodes wait for a lost stage to return if the model is not served without it. Clients wait for 60 s by default."""
-SPARE_REPAIR_ROUNDS = 20.0
-"""The same if only spares have to move, which costs no stage its prefix cache."""
-AWAY_ROUNDS = 300.0
-"""How long they wait if a slower pipeline serves the model meanwhile. A reboot takes less."""
 PAUSE_ROUNDS = (0.0, 0.0, 5.0, 15.0, 45.0, 135.0, 405.0, 1215.0, 3600.0)
 """The rest before an optional move, by the number of recent ones. It bounds what false advertisements can cause."""
 MOVE_HISTORY_ROUNDS = 86_400.0
@@ -81,8 +76,7 @@ class Rebalancer:
         self._fastest = FastestPipeline(peer, self._search, self._reliability)
         self._teams = TeamPlanner(self._search)
         self._layout: tuple[Sequence[SpanHolder], DisjointPipelines] = (), DisjointPipelines()
-        self._needed_at: dict[str, float] = {}
-        """When each peer was last a stage of the fastest serving pipeline, or of this node's."""
+        self._absent = AbsentStages(self._num_layers)
         self._last_served: dict[str, range] = {}
         self._aim: Split | None = None
         """The split that this node was part of in the last round."""
@@ -129,19 +123,19 @@ class Rebalancer:
         return choose_span(self._machine(me), fixed_spans(claims, self._peer, elders))
 
     def step(
-        self, members: Sequence[SpanHolder], now: float, left: Set[str] = frozenset(), quiet: float = math.inf
+        self, members: Sequence[SpanHolder], now: float, given_up: Set[str] = frozenset(), quiet: float = math.inf
     ) -> Decision:
         """Decide from the current records, which include this node's own. Call it every round, and obey each `switch`.
 
-        `left` are peers that have announced their leave and are no longer members. `quiet` is the time since this node
-        last worked for a request.
+        `given_up` are peers that nobody waits for, such as paused ones. `quiet` is the time since this node last worked for
+        a request.
         """
         self._reliability.observe(members, now)
-        avoided = self._reliability.flapping | {each.peer for each in members if each.is_leaving}
+        avoided = self._reliability.flapping.keys() | {each.peer for each in members if each.is_leaving}
         if (staying := [each for each in members if each.peer not in avoided]) != self._layout[0]:
             self._layout = staying, DisjointPipelines.of(staying, self._num_layers)
         outlook = self._fastest.outlook(members, self._layout[1], avoided, now)
-        self._note_stages(members, outlook, avoided | left, now)
+        self._note_stages(members, outlook, given_up, now)
 
         me, split = next(member for member in members if member.peer == self._peer), outlook.split
         self._is_idle = quiet >= IDLE_ROUNDS + IDLE_ROUNDS_PER_CACHE_SECOND * me.cache_seconds
@@ -163,14 +157,18 @@ class Rebalancer:
         """Move towards this node's part of the fastest pipeline, as soon as the reason for the move allows."""
         planned = outlook.members
         me = next(each for each in planned if each.peer == self._peer)
-        if not outlook.is_claimed:
+        move = JointMove.of(split, planned)
+        if not outlook.is_claimed or outlook.is_hand_over:
             self._faster_since = None
-            return self._repair(me, members, JointMove.of(split, planned), now)
+            if self._awaits_return(move):
+                return self._prepare_repair(me, move)
+        if not outlook.is_claimed:
+            return self._finish(me, members, move, now)
         self._reliability.wait_for((), now)
         if outlook.is_hand_over:
             wanted = split.spans[me.peer]
             return Decision(is_planned=True) if wanted == me.span else Decision(wanted, not me.is_serving, is_planned=True)
-        return self._speed_up(me, outlook, split, now, awaits_return=self._absence(members, now) < AWAY_ROUNDS)
+        return self._speed_up(me, outlook, split, now)
 
     def _serve_elsewhere(self, me: SpanHolder, members: Sequence[SpanHolder], outlook: Outlook, now: float) -> Decision:
         """Move towards this node's part of a further pipeline, or else alone."""
@@ -178,7 +176,7 @@ class Rebalancer:
         staying, layout = self._layout
         if not outlook.is_claimed and outlook.split is None and me.reach and me.span == self._place:
             return Decision()  # No move would complete the model, and the missing stage expects these layers.
-        if me.peer in outlook.serving or (outlook.is_claimed and self._absence(members, now) < AWAY_ROUNDS):
+        if me.peer in outlook.serving or self._absent.are_expected:
             self._team, self._checked_at = None, None
             return Decision()
         if now - self._team_planned_at >= TEAM_PLAN_ROUNDS:
@@ -204,14 +202,17 @@ class Rebalancer:
 
     # -- the reasons to move -------------------------------------------------------------------------------------------
 
-    def _repair(self, me: SpanHolder, members: Sequence[SpanHolder], move: JointMove, now: float) -> Decision:
-        """Take this node's part of `move` while no pipeline serves the model or is being loaded."""
+    def _awaits_return(self, move: JointMove) -> bool:
+        """Return whether an absent stage is a better prospect than `move`. Once a node has begun that, all others follow."""
         has_begun = any(not stage.is_serving for stage in move.stages)
-        moves_stages = any(each.peer in self._last_served for each in move.movers)
-        patience = REPAIR_ROUNDS if moves_stages else min(REPAIR_ROUNDS, SPARE_REPAIR_ROUNDS)
-        if not has_begun and self._absence(members, now) < patience:
-            return Decision(is_planned=True)
-        return self._finish(me, members, move, now)
+        return not has_begun and self._absent.are_worth_waiting_for(self._absent.price_of(move.split, move.movers).total)
+
+    def _prepare_repair(self, me: SpanHolder, move: JointMove) -> Decision:
+        """Keep this node's layers, and download its part of `move` once the absence is too long for a brief outage."""
+        wanted = move.split.spans[me.peer]
+        is_brief = self._absent.are_worth_waiting_for(self._absent.price_of(move.split, move.movers).interruption)
+        downloads = wanted != me.span and me.is_serving and not is_brief
+        return Decision(wanted if downloads else None, is_planned=True, awaits_idle=True)
 
     def _finish(self, me: SpanHolder, members: Sequence[SpanHolder], move: JointMove, now: float) -> Decision:
         """Switch to this node's part of `move`, and note which peers have yet to follow."""
@@ -226,7 +227,7 @@ class Rebalancer:
             self._note_desertions(members, now)
         return Decision(wanted, switch=True, is_planned=True)
 
-    def _speed_up(self, me: SpanHolder, outlook: Outlook, split: Split, now: float, *, awaits_return: bool) -> Decision:
+    def _speed_up(self, me: SpanHolder, outlook: Outlook, split: Split, now: float) -> Decision:
         """Propose this node's part of a better split once the swarm is at rest. `step` switches when all are ready."""
         wanted = split.spans[me.peer]
         stages = [each for each in outlook.members if each.peer in split.spans]
@@ -234,7 +235,7 @@ class Rebalancer:
             may_move = False
         elif me.is_serving:
             # One move ends before another begins. A newcomer may also never finish loading.
-            is_at_rest = bool(outlook.serving) and all(each.is_serving for each in stages) and not awaits_return
+            is_at_rest = bool(outlook.serving) and all(each.is_serving for each in stages) and not self._absent.are_expected
             may_move = wanted == me.next_span or (is_at_rest and not self._fastest.rests_on_estimates(outlook))
         else:  # A node that is still downloading may drop layers, since that wastes nothing.
             may_move = not (me.is_ready or me.span == self._place) and set(wanted) < set(me.span)
@@ -313,12 +314,11 @@ class Rebalancer:
 
     # -- history -------------------------------------------------------------------------------------------------------
 
-    def _note_stages(self, members: Sequence[SpanHolder], outlook: Outlook, unwanted: Set[str], now: float) -> None:
+    def _note_stages(self, members: Sequence[SpanHolder], outlook: Outlook, given_up: Set[str], now: float) -> None:
         """Remember the stages that this node would wait for if they vanished."""
         own = self._layout[1].pipeline_of(self._peer)
         stages = {*outlook.serving, *(stage.peer for stage in own if all(each.is_serving for each in own))}
-        self._needed_at |= dict.fromkeys(stages, now)
-        self._needed_at = {peer: at for peer, at in self._needed_at.items() if peer not in unwanted and now - at < AWAY_ROUNDS}
+        self._absent.observe(members, stages, self._reliability.flapping, given_up, now)
         if outlook.serving:
             self._last_served = {each.peer: each.span for each in members if each.peer in outlook.serving}
         if self._peer in stages:
@@ -330,11 +330,6 @@ class Rebalancer:
         if served.keys() <= spans.keys():
             self._reliability.note_desertions((peer for peer, span in served.items() if spans[peer] != span), now)
         self._last_served = {}
-
-    def _absence(self, members: Sequence[SpanHolder], now: float) -> float:
-        """Return the time since the latest loss of a stage that has not returned; infinite if there is none."""
-        present = {member.peer for member in members}
-        return min((now - at for peer, at in self._needed_at.items() if peer not in present), default=math.inf)
 
     def _is_rested(self, now: float) -> bool:
         recent = self._moved_at = [time for time in self._moved_at if now - time < MOVE_HISTORY_ROUNDS]

@@ -14,9 +14,9 @@ MAX_DESERTIONS = 2
 LOAD_ROUNDS = 120.0
 """A serving node does without a peer, if it can, once that has been loading for this much longer than it ever has itself.
 Otherwise two machines that load slowly would give up on each other in turn."""
-FLAP_OUTAGES, FLAP_OUTAGE_ROUNDS, FLAP_WINDOW_ROUNDS = 3, 30.0, 600.0
+FLAP_OUTAGES, FLAP_OUTAGE_ROUNDS, FLAP_WINDOW_ROUNDS = 3, 30.0, 900.0
 """A peer flaps if it has had this many outages, of this length in all, within the window. A busy machine is also suspected now
-and then, but only for a round or two."""
+and then, but only for a round or two. The outages count as one absence, so the window exceeds the longest wait."""
 
 
 @dataclass(slots=True)
@@ -38,8 +38,8 @@ class Reliability:
         self._desertions: list[tuple[str, float]] = []
         self._serving: set[str] = set()
         self._outages: list[_Outage] = []
-        self.flapping: frozenset[str] = frozenset()
-        """The peers that keep failing and returning, whether they are there now or not."""
+        self.flapping: dict[str, float] = {}
+        """The total length of the outages of each peer that keeps failing and returning, whether it is there now or not."""
 
     def observe(self, members: Sequence[SpanHolder], now: float) -> None:
         others = [each for each in members if each.peer != self._peer]
@@ -89,4 +89,4 @@ class Reliability:
             counts[outage.peer] += 1
             lengths[outage.peer] += (now if outage.ended is None else outage.ended) - outage.began
         frequent = (peer for peer, count in counts.items() if count >= FLAP_OUTAGES)
-        self.flapping = frozenset(peer for peer in frequent if lengths[peer] >= FLAP_OUTAGE_ROUNDS)
+        self.flapping = {peer: lengths[peer] for peer in frequent if lengths[peer] >= FLAP_OUTAGE_ROUNDS}

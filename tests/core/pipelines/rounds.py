@@ -248,6 +248,8 @@ class Home:
     def _rebalance(self, node: SimulatedNode) -> None:
         decision = node.rebalancer.step(self._view(node), self.now)
         wanted, node.is_spare = decision.next_span, decision.is_spare
+        if decision.awaits_idle:
+            node.record = replace(node.record, is_ready=False)
         if decision.switch and wanted:
             is_ready = node.record.is_ready and node.record.next_span == wanted
             node.record = replace(node.record, span=wanted, is_serving=False, next_span=wanted, is_ready=is_ready)

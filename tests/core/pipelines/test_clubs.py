@@ -9,9 +9,8 @@ from benchmarks.placement import clubs
 from dsd_core.pipelines.memory.model_parts import ModelSize
 from dsd_core.pipelines.partition.leaving import awaits_hand_over
 from dsd_core.pipelines.partition.members import Speed
-from dsd_core.pipelines.partition.rebalancing import REPAIR_ROUNDS, SPARE_REPAIR_ROUNDS
 from tests.core.pipelines.rounds import Computer, Home
-from tests.core.pipelines.test_rebalancing import CPU, RELOAD, lie, moves
+from tests.core.pipelines.test_rebalancing import CPU, RELOAD, REPAIR_ROUNDS, SPARE_REPAIR_ROUNDS, lie, moves
 
 SIZE = ModelSize((1,) * 6)
 

@@ -7,11 +7,12 @@ from itertools import permutations
 import pytest
 
 from benchmarks.placement.homes import TARGET_RATIO, sufficient_home
+from dsd_core.pipelines.absence import MAX_ABSENCE_SECONDS
 from dsd_core.pipelines.memory.model_parts import Ends, ModelSize
 from dsd_core.pipelines.partition import reliability
 from dsd_core.pipelines.partition.members import SpanHolder, Speed
 from dsd_core.pipelines.partition.outlook import SLOWDOWN_ROUNDS
-from dsd_core.pipelines.partition.rebalancing import AWAY_ROUNDS, REPAIR_ROUNDS, Rebalancer
+from dsd_core.pipelines.partition.rebalancing import Rebalancer
 from dsd_core.pipelines.partition.reliability import FOLLOW_ROUNDS
 from dsd_core.pipelines.partition.split_choice import choose_split
 from dsd_core.pipelines.partition.splits import MAX_SEARCHED
@@ -22,6 +23,8 @@ SIZE = ModelSize((1,) * 36)
 CPU, GPU = Speed(0.008), Speed(0.0004)
 RELOAD = LOAD_ROUNDS + 2 * MAX_GOSSIP_ROUNDS
 """The longest that a joint move may leave the model unserved."""
+REPAIR_ROUNDS, SPARE_REPAIR_ROUNDS = 32, 16
+"""How long a lost stage is waited for if layers and caches weigh nothing, and the same if only spares have to move."""
 
 
 def home_of(*computers, size=SIZE, apart=40):
@@ -117,7 +120,7 @@ def test_a_large_swarm_repairs_a_gap_with_one_move():
     home = home_of(last, *fixed, Computer("free", 2, CPU), size=ModelSize((1,) * 4), apart=2)
     assert home.spans["free"] == range(2)
     home.leave("last")
-    home.run(int(REPAIR_ROUNDS) + RELOAD)
+    home.run(REPAIR_ROUNDS + RELOAD)
     assert (home.spans["free"], moves(home)) == (range(2, 4), 1)
 
 
@@ -178,7 +181,7 @@ def test_a_slowdown_moves_layers_only_once_it_has_lasted(fixed_to):
 def test_a_peer_that_is_briefly_away_moves_no_node():
     home = home_of(Computer("cpu", 36, CPU), Computer("gpu", 24, GPU))
     before, away = moves(home), home.nodes.pop("gpu")
-    home.run(int(REPAIR_ROUNDS) - 5)
+    home.run(REPAIR_ROUNDS - 5)
     home.nodes["gpu"] = away
     home.run(100)
     assert moves(home) == before
@@ -196,7 +199,7 @@ def test_nodes_wait_longer_for_a_lost_peer_while_a_spare_serves():
     home = home_of(Computer("gpu", 36, GPU), Computer("cpu", 36, CPU))
     home.leave("gpu")
     home.join(Computer("small", 12, GPU.scaled(2)))
-    home.run(int(AWAY_ROUNDS) - 5)
+    home.run(int(MAX_ABSENCE_SECONDS) - 5)
     assert (moves(home), home.unserved_rounds) == (0, 0)
     home.run(40)
     assert widths(home) == {"cpu": 24, "small": 12}
@@ -248,7 +251,7 @@ def test_a_gpu_that_comes_and_goes_under_new_keys_causes_ever_fewer_moves():
         home.place(Computer(f"gpu{turn}", 24, GPU, gpu="RTX"), range(12, 36))
         home.run_quickly(60)
         home.leave(f"gpu{turn}")
-        home.run_quickly(int(AWAY_ROUNDS))
+        home.run_quickly(int(MAX_ABSENCE_SECONDS))
     assert 0 < moves(home) <= 16
 
 

@@ -187,7 +187,7 @@ def test_the_others_do_not_wait_for_a_node_that_has_announced_its_leave():
     home = home_of(Computer("cpu", 36, CPU), Computer("gpu", 24, GPU))
     cpu = home.nodes["cpu"]
     assert not cpu.rebalancer.step([cpu.record], home.now + 1).switch
-    assert cpu.rebalancer.step([cpu.record], home.now + 2, left={"gpu"}).switch
+    assert cpu.rebalancer.step([cpu.record], home.now + 2, given_up={"gpu"}).switch
 
 
 @pytest.mark.parametrize("other", [Computer("cpu", 24, CPU), Computer("cpu", 36, CPU, is_earlier_release=True)])

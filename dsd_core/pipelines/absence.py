@@ -1,0 +1,26 @@
+"""The one rule that decides between waiting for an absent machine and replacing it. Routing, failover and placement use it.
+
+Nobody knows whether the machine will return, so this is the ski rental problem: wait about as long as the replacement would
+take. An absence then costs at most twice the better choice in hindsight.
+"""
+
+import math
+
+MAX_ABSENCE_SECONDS = 600.0
+"""The longest wait at any price. A reboot of a machine or of its router takes less."""
+WAITED_SHARE = 0.8
+"""The share of the price that is waited. The rest is a margin for the price's error, and for noticing the absence."""
+
+
+def patience_seconds(price_seconds: float = math.inf) -> float:
+    """Return how long an absence may last before the machine is replaced.
+
+    `price_seconds` is what the replacement costs: downloads, reloads, lost context and prefills. It is infinite if there is no
+    replacement, or if waiting delays nobody.
+    """
+    return min(WAITED_SHARE * price_seconds, MAX_ABSENCE_SECONDS)
+
+
+def is_worth_waiting(away_seconds: float, price_seconds: float = math.inf) -> bool:
+    """Return whether to keep waiting for a machine that has been away for `away_seconds`."""
+    return away_seconds < patience_seconds(price_seconds)

@@ -1,0 +1,92 @@
+"""The stages that a node has lost, for how long, and the price of a split without them. A gossip round counts as a second."""
+
+import math
+from collections.abc import Mapping, Sequence, Set
+from dataclasses import dataclass
+
+from dsd_core.pipelines.absence import MAX_ABSENCE_SECONDS, is_worth_waiting
+from dsd_core.pipelines.memory.tiers import span_tables
+from dsd_core.pipelines.partition.flow import Connections
+from dsd_core.pipelines.partition.members import SpanHolder
+from dsd_core.pipelines.partition.split_choice import LOAD_BYTES_PER_SECOND, RELOAD_SECONDS
+from dsd_core.pipelines.partition.splits import Split
+
+REBOOT_SECONDS = 120.0
+"""A node that announces its stop will be away for at least this long, so a move that is cheaper begins while it serves."""
+AGREEMENT_SECONDS = 15.0
+"""What a move takes besides its reload: its nodes agree by gossip, and clients find the new pipeline."""
+INTERNET_BYTES_PER_SECOND = 100e6 / 8
+"""The assumed download rate of a node whose peers are in other homes. Its adapter's rate says nothing about that."""
+
+
+@dataclass(frozen=True, slots=True)
+class Price:
+    """What a move costs, in seconds."""
+
+    download: float
+    interruption: float
+    """The reloads, and the prefills of the cached conversations."""
+    context: float
+    """The share of the context length that is lost, as that share of the longest wait."""
+
+    @property
+    def total(self) -> float:
+        return self.download + self.interruption + self.context
+
+
+class AbsentStages:
+    """One node's memory of the stages that it relies on. Call `observe` in every round."""
+
+    def __init__(self, num_layers: int) -> None:
+        self._num_layers = num_layers
+        self._stages: dict[str, tuple[SpanHolder, float]] = {}
+        """The latest record of each stage, with the time at which it last counted as one."""
+        self._present: Sequence[SpanHolder] = ()
+        self._away: dict[str, float] = {}
+        """The absence of each stage that is missing, leaving or flapping."""
+
+    def observe(
+        self, members: Sequence[SpanHolder], stages: Set[str], flapping: Mapping[str, float], given_up: Set[str], now: float
+    ) -> None:
+        """Note the `stages` that serve now. `flapping` has the sums of recent outages, and nobody waits for `given_up`."""
+        present = {each.peer: each for each in members if each.is_serving or each.next_span}  # A restart ends with its load.
+        staying = present.keys() & (stages or self._stages.keys())  # Without a pipeline, the survivors remain its stages.
+        self._stages |= {peer: (present[peer], now) for peer in sorted(staying)}
+        self._stages = {
+            peer: (stage, at) for peer, (stage, at) in self._stages.items() if peer not in given_up and is_worth_waiting(now - at)
+        }
+        self._away = {
+            peer: max(0.0 if peer in present else now - at, flapping.get(peer, 0.0), REBOOT_SECONDS * stage.is_leaving)
+            for peer, (stage, at) in self._stages.items()
+            if peer not in present or peer in flapping or stage.is_leaving
+        }
+        self._present = [each for each in members if each.peer not in self._away and each.peer not in given_up]
+
+    @property
+    def are_expected(self) -> bool:
+        """Whether a stage may still return, which would undo an optional move."""
+        return any(map(is_worth_waiting, self._away.values()))
+
+    def are_worth_waiting_for(self, price_seconds: float) -> bool:
+        """Return whether the stages that are worth waiting for at this price would complete a pipeline."""
+        awaited = [self._stages[peer][0] for peer, away in self._away.items() if is_worth_waiting(away, price_seconds)]
+        pipelines = Connections(self._num_layers, (each.span for each in (*self._present, *awaited)))
+        return any(each.span in pipelines for each in awaited)
+
+    def price_of(self, split: Split, movers: Sequence[SpanHolder]) -> Price:
+        """Return what it costs that `movers` take their parts of `split`. They work at the same time."""
+        download = reload = 0.0
+        for mover in movers:
+            span = split.spans[mover.peer]
+            rate = min(mover.bytes_per_second, INTERNET_BYTES_PER_SECOND if mover.row_seconds else math.inf)
+            download = max(download, len(set(span) - set(mover.span)) * mover.layer_bytes / rate)
+            reload = max(reload, RELOAD_SECONDS + len(span) * mover.layer_bytes / LOAD_BYTES_PER_SECOND)
+        stages = [stage for stage, _ in self._stages.values()]
+        prefill = max((stage.cache_seconds for stage in stages), default=0.0)
+        times = 2 if any(mover.peer in self._stages for mover in movers) else 1  # A stage would move back, but a spare stays.
+        context = min((self._context_of(stage) for stage in stages), default=math.inf)
+        lost_share = 1 - split.context / context if split.context < context < math.inf else 0.0
+        return Price(download, times * (AGREEMENT_SECONDS + reload + prefill), lost_share * MAX_ABSENCE_SECONDS)
+
+    def _context_of(self, stage: SpanHolder) -> float:
+        return float(span_tables(stage.profile, self._num_layers)[1][stage.span.start, stage.span.stop])

@@ -1,0 +1,103 @@
+"""The rule for waiting, and what it means for the layers of a 70B in three homes."""
+
+import math
+from dataclasses import replace
+
+import pytest
+
+from dsd_core.pipelines.absence import MAX_ABSENCE_SECONDS, is_worth_waiting, patience_seconds
+from dsd_core.pipelines.memory.model_parts import ModelSize
+from tests.core.pipelines.rounds import Computer, Home
+from tests.core.pipelines.test_rebalancing import GPU, RELOAD, REPAIR_ROUNDS, lie, moves
+
+SPANS = {"a": range(4), "b": range(4, 8), "c": range(8, 12)}
+LAYER_BYTES = 41e9 / 12
+
+
+@pytest.mark.parametrize("price", [0.1, 5, 83, 174, 734, 5000])
+def test_an_absence_costs_at_most_twice_the_better_choice_in_hindsight(price):
+    for absence in (0.05, 3, 59, 66, 140, 599, 601, 3600, math.inf):
+        delay = absence if is_worth_waiting(absence, price) else patience_seconds(price) + price
+        assert delay <= 2 * min(absence, price) or absence >= MAX_ABSENCE_SECONDS < price
+
+
+def test_no_price_is_worth_more_than_ten_minutes():
+    assert (is_worth_waiting(599), is_worth_waiting(600), is_worth_waiting(0, 0)) == (True, False, False)
+
+
+def club(*, has_spare=False, layer_bytes=LAYER_BYTES, kv_bytes=0.0, cache_seconds=0.0):
+    """Three homes, of which any two can hold the model."""
+    home = Home(ModelSize((100,) * 12), layer_bytes=layer_bytes)
+    spans = SPANS | ({"spare": SPANS["c"]} if has_spare else {})
+    for number, (name, span) in enumerate(spans.items()):
+        home.place(Computer(name, 620, GPU, gpu="RTX", place=0.01j * number, kv_bytes=kv_bytes), span)
+        lie(home, name, cache_seconds=cache_seconds)
+    home.run(5)
+    return home
+
+
+def away(home, name, rounds):
+    node = home.leave(name)
+    home.run_quickly(rounds)
+    home.nodes[name] = node
+    home.run(10)
+
+
+@pytest.mark.faults("core")
+@pytest.mark.parametrize("has_spare", [False, True])
+def test_absences_under_ten_minutes_move_no_layers_of_a_large_model(has_spare):
+    home = club(has_spare=has_spare, kv_bytes=0.0008, cache_seconds=128.0)
+    for name, rounds in [("a", 50), ("b", 590), ("c", 590), ("a", 20), ("a", 30), ("a", 40), ("a", 300)]:
+        away(home, name, rounds)
+        assert moves(home) == 0, (name, rounds)
+    assert all(node.record.next_span is None for node in home.nodes.values())
+
+
+def test_the_layers_of_a_large_model_are_downloaded_during_the_wait_and_taken_over_after_it():
+    home = club(kv_bytes=0.0008)
+    home.leave("c")
+    home.run(REPAIR_ROUNDS)
+    assert [node.record.next_span for node in home.nodes.values()] == [None, None]
+    home.run_quickly(int(MAX_ABSENCE_SECONDS) - REPAIR_ROUNDS - 5)
+    assert (moves(home), [len(node.on_disk) > 4 for node in home.nodes.values()]) == (0, [True, True])
+    home.run(5 + RELOAD)
+    assert home.pipelines()
+
+
+@pytest.mark.parametrize("costly", [{"cache_seconds": 64.0}, {"kv_bytes": 0.0008}], ids=["a cached conversation", "context"])
+def test_what_a_repair_would_lose_lengthens_the_wait(costly):
+    cheap, dear = club(layer_bytes=0.0), club(layer_bytes=0.0, **costly)
+    for home in (cheap, dear):
+        home.leave("c")
+        home.run_quickly(100)
+    assert (moves(cheap) > 0, moves(dear)) == (True, 0)
+
+
+def test_a_stop_hands_no_large_layers_over_but_a_pause_does():
+    home = club()
+    lie(home, "c", is_leaving=True)
+    home.run(20)
+    assert moves(home) == 0
+    members = [node.record for node in home.nodes.values()]
+    decision = home.nodes["b"].rebalancer.step(members, home.now, given_up={"c"})
+    assert (len(decision.next_span), decision.awaits_idle) == (6, False)
+
+
+def test_a_node_follows_a_neighbour_that_has_stopped_waiting():
+    """Nodes of 0.6.0 and earlier wait for 30 rounds at any price."""
+    home = club()
+    home.leave("c")
+    home.run(30)
+    earlier = home.nodes["a"]
+    earlier.is_obedient, earlier.record = False, replace(earlier.record, span=range(6), next_span=range(6), is_serving=False)
+    home.run(3)
+    assert home.spans["b"] == range(6, 12)
+
+
+def test_a_second_absence_does_not_prolong_the_wait_for_a_machine_that_is_gone():
+    home = club()
+    home.leave("c")
+    home.run_quickly(400)
+    away(home, "b", 100)
+    home.run_quickly(100 + 2 * RELOAD)
+    assert home.pipelines()

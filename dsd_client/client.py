@@ -7,6 +7,7 @@
 """
 
 import asyncio
+import math
 import operator
 import os
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Mapping, Sequence
@@ -72,7 +73,7 @@ from dsd_core.caller_errors import as_usage_error
 from dsd_core.decoding.choice.target import Grammar
 from dsd_core.decoding.prefix import packed
 from dsd_core.disk.sweeping import sweep_if_due
-from dsd_core.errors import DsdError, ErrorText, TimedOut, UsageError
+from dsd_core.errors import DsdError, ErrorText, PromptTooLong, TimedOut, UsageError
 from dsd_core.model.compute_thread import ComputeThread
 from dsd_core.model.interface import Model
 from dsd_core.network.banned_peers import StruckPeers
@@ -104,7 +105,8 @@ class Client:
       target's small sibling. The default uses that model if it is cached, and otherwise `"recall"`: a draft cache of earlier
       verdicts and texts. `"recall:FILE"` preloads the output of `dsd-client remember`. `"ngram"` uses prompt lookup only,
       `"swarm"` uses remote drafters, and `"none"` disables drafting.
-    - `timeout` limits one round, and the search for replacements of lost stages, in seconds.
+    - `timeout` limits one round, and the search for replacements of lost stages, in seconds. By default that is 60 s, but a
+      machine that has just left is waited for until it has been away for ten minutes.
     - `data_dir` stores the client's key and known peers. With None, neither is persisted.
     - `insecure_loopback` disables TLS, for loopback addresses only.
     - `audit` is the fraction of token blocks rechecked on another pipeline, if one exists, whatever that costs. The default,
@@ -125,7 +127,7 @@ class Client:
         model: str | os.PathLike[str] | SwarmModel | None = None,
         drafter: str | os.PathLike[str] | DrafterSource | None = None,
         *,
-        timeout: float = TIMEOUT_SECONDS,
+        timeout: float | None = None,
         data_dir: str | os.PathLike[str] | None = None,
         insecure_loopback: bool = False,
         audit: float | Literal["auto"] | None = "auto",
@@ -135,7 +137,8 @@ class Client:
         image_max_tokens: int | None = None,
         trust: Sequence[str] | None = None,
     ) -> None:
-        require_timeout(timeout)
+        if timeout is not None:
+            require_timeout(timeout)
         audit_rate = None if audit == "auto" else audit
         require(NUMBER, audit=audit_rate)
         require(WHOLE, image_max_tokens=image_max_tokens)
@@ -153,7 +156,7 @@ class Client:
         # Without TLS all peers share one identity, so a wrong verdict cannot be attributed.
         self._audits, self._audit_rate = audit is not None and not insecure_loopback, audit_rate
         self._drafts = os.path.abspath(os.path.expanduser(drafter)) if isinstance(drafter, os.PathLike) else drafter
-        self._timeout = timeout
+        self._timeout, self._absence_seconds = (TIMEOUT_SECONDS, math.inf) if timeout is None else (timeout, timeout)
         self._memory_of_answers = memory_of_answers
         self._keeps = keep
         self._token_cache = TokenCache()
@@ -201,7 +204,7 @@ class Client:
         models.push_async_callback(asyncio.to_thread, target.close)
         self._context_length = await self._first_context_length(swarm, target)
         auditor = self._start_auditor(swarm, target, cleanup) if self._audits else None
-        self._opened = SessionOpener(swarm, target, images, prefixes, auditor, self._timeout)
+        self._opened = SessionOpener(swarm, target, images, prefixes, auditor, self._timeout, self._absence_seconds)
         await asyncio.to_thread(sweep_if_due)  # A machine without a node has caches too.
         lasting, keep = self._memory_of_answers, self._keeps
         self._load_drafter = partial(
@@ -319,13 +322,19 @@ class Client:
         """Return the most tokens that a prompt and its completion may have together.
 
         This is the model's context length, or less if no pipeline can reserve that much KV cache for this client. It follows
-        the swarm as nodes come and go. While there is no pipeline, it keeps its last value.
+        the swarm as nodes come and go. While there is no pipeline, or requests wait for a machine, it keeps its last value.
         """
         shape, swarm = self.target.shape, self._opener.swarm
         with suppress(DsdError, TimeoutError):
             async with asyncio.timeout(CONTEXT_PROBE_SECONDS):
                 self._context_length = await swarm.context_length(shape)
-        return self._context_length
+        return max(self._context_length, swarm.usual_context.awaited_tokens)
+
+    def outage_behind(self, error: PromptTooLong) -> DsdError | None:
+        """Return the error to report instead, if the prompt would have fitted before a machine's absence."""
+        usual = self._shared.swarm.usual_context
+        is_outage = error.limit is not None and error.limit <= (error.prompt_tokens or 0) < usual.tokens
+        return usual.refusal(error.limit or 0) if is_outage else None
 
     async def default_max_tokens(self, prompt_tokens: int) -> int:
         """Return the token limit for a completion whose request sets none.
@@ -404,7 +413,7 @@ class Client:
         with as_usage_error("logprobs, start or caller cannot be used"):
             caller.encode()
             scorer = PromptScorer(tokens, logprobs=logprobs, start=start, timeout=self._timeout, on_prefill=on_prefill)
-        return await scorer.run(self._opener.swarm, self.target.shape, self._opener.prefixes_of(caller))
+        return await scorer.run(self._opener.swarm, self.target.shape, self._opener.prefixes_of(caller), self._absence_seconds)
 
     @overload
     async def chat(

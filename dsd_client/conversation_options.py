@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 MAX_NEW_TOKENS = 256
 """The default token limit of a raw completion. Chat completions have no fixed default limit."""
 TIMEOUT_SECONDS = 60.0
-"""The default time limit, in seconds, for one round and for finding replacements of lost stages."""
+"""The default time limit, in seconds, for one round and for finding replacements of stages that are not waited for."""
 IMAGE_MAX_TOKENS, MIN_IMAGE_TOKENS = 1024, 64
 """The default and the lowest limit on the tokens of one image. The default is less for models with wide rows."""
 SPECULATIONS = ("off", "blocking", "streaming")
@@ -91,11 +91,11 @@ class OptionsBesidesSchema(TypedDict, total=False):
     is_tool_step: Annotated[bool, Option(False)]
     """Whether the prompt ends with a tool's result, so that a hybrid model should keep its checkpoint at the question."""
     on_prefill: Annotated[Callable[[int, int], None] | None, Option(None)]
-    """Called on the client's event loop with the tokens prefilled so far and the prompt's length, until the first token."""
+    """Called on the client's event loop with the tokens prefilled so far and their total, also after a failover."""
     on_encode: Annotated[Callable[[int, int], None] | None, Option(None)]
     """Called on the client's event loop with the image tiles encoded so far and their total, unless all are cached."""
     on_wait: Annotated[Callable[[str | None], None] | None, Option(None)]
-    """Called on the client's event loop with the reason why a running request has no pipeline, and with None once it has."""
+    """Called on the client's event loop with the reason why a request has no pipeline, and with None once it has."""
     on_queue: Annotated[Callable[[int | None], None] | None, Option(None)]
     """Called on the client's event loop with the position in a queue for KV cache, from 1, and with None on leaving it."""
 

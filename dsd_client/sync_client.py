@@ -16,7 +16,7 @@ from dsd_client import forks
 from dsd_client.arguments import ChatOptions, RequestOptions, SessionOptions
 from dsd_client.chat.output_structure import OutputStructure
 from dsd_client.client import Client
-from dsd_client.conversation_options import MAX_NEW_TOKENS, TIMEOUT_SECONDS, Parsed, SchemaClass
+from dsd_client.conversation_options import MAX_NEW_TOKENS, Parsed, SchemaClass
 from dsd_client.embeddings.results import RankedDocument
 from dsd_client.images.encoder import ImageEncoder
 from dsd_client.peers.peer_view import PeerView
@@ -51,7 +51,7 @@ class SyncClient:
         model: str | os.PathLike[str] | SwarmModel | None = None,
         drafter: str | os.PathLike[str] | None = None,
         *,
-        timeout: float = TIMEOUT_SECONDS,
+        timeout: float | None = None,
         data_dir: str | os.PathLike[str] | None = None,
         insecure_loopback: bool = False,
         audit: float | Literal["auto"] | None = "auto",

@@ -84,10 +84,9 @@ _DRAFTER = click.option(
 _TIMEOUT = click.option(
     "--timeout",
     type=float,
-    default=TIMEOUT_SECONDS,
-    show_default=True,
     metavar="SECONDS",
-    help="Time limit for one pipeline round trip, and for finding replacements for lost stages.",
+    help="Time limit for one pipeline round trip, and for finding replacements for lost stages. "
+    f"[default: {TIMEOUT_SECONDS:g}, but up to 10 minutes for a machine that has just left]",
 )
 with_trust = click.option(
     "--trust",

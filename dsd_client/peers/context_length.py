@@ -2,12 +2,16 @@
 
 from bisect import bisect_left
 from collections.abc import Sequence
+from dataclasses import dataclass
 
+from dsd_client.peers.absences import Absences
 from dsd_client.peers.contact import PeerName
 from dsd_client.peers.pipeline_choice import RouteConstraints, select_pipeline
 from dsd_client.peers.stage import Stage
-from dsd_core.errors import DsdError
+from dsd_core.errors import DsdError, NoPeers
+from dsd_core.membership.departures import REMEMBER_SECONDS
 from dsd_core.network.status import tokens_within_quota
+from dsd_core.pipelines.absence import is_worth_waiting
 
 REFUSAL_SECONDS = 300.0
 """Seconds for which a limit that was inferred from a refusal applies. A node raises the quota of a peer that it has served."""
@@ -47,3 +51,35 @@ class ContextLimits:
             return min(stage.max_session_tokens, max_positions)
         tokens, expires_at = self._inferred.get(stage.name, (max_positions, now))
         return min(tokens, max_positions) if now < expires_at else max_positions
+
+
+@dataclass(slots=True)
+class UsualContext:
+    """The context length from before an absence. An agent that is told a shorter one would discard its history."""
+
+    absences: Absences
+    tokens: int = 0
+    stages: tuple[PeerName, ...] = ()
+    """The stages that could hold that many tokens."""
+    seen_at: float = 0.0
+
+    def note(self, tokens: int, stages: Sequence[Stage], now: float) -> None:
+        """Adopt the present context length, unless an absence explains that it has fallen. Layers move back only later."""
+        missed_at = max(map(self.absences.missed_at, self.stages), default=self.seen_at)
+        is_explained = missed_at > self.seen_at and is_worth_waiting(now - missed_at) and now - self.seen_at < REMEMBER_SECONDS
+        if tokens >= self.tokens or not is_explained or any(map(self.absences.is_excluded, self.stages)):
+            self.tokens, self.seen_at = tokens, now
+            self.stages = tuple(stage.name for stage in stages if stage.can_hold(tokens))
+
+    @property
+    def awaited_tokens(self) -> int:
+        """The usual context length while requests wait for one of its stages, and otherwise 0."""
+        return 0 if self.absences.awaited().keys().isdisjoint(self.stages) else self.tokens
+
+    def refusal(self, limit: int) -> NoPeers:
+        """Return the error for a prompt that exceeds only the present `limit`."""
+        absent = [each.text for name, each in self.absences.all().items() if name in self.stages]
+        cause = f"the swarm holds only {limit} of its usual {self.tokens} tokens"
+        if not absent:
+            return NoPeers(f"{cause} until its layers have moved back", "try again in a few minutes")
+        return NoPeers(f"{cause}, since {absent[0]}", "bring it back", "start a shorter conversation")

@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import math
 import os
 import random
 from collections.abc import AsyncGenerator, Callable, Coroutine, Sequence
@@ -60,6 +61,8 @@ class PeerDiscovery:
         """The departures in the last list of stages."""
         self.is_unanswered = False
         """Whether no peer has answered the last query for stages."""
+        self.unanswered_since, self.unanswered_at = math.inf, -math.inf
+        """The event loop times at which the present silence began, and at which a query last went unanswered."""
         self.silence: str | None = None
         """Names the swarm's only relay in that case."""
         self.all_paused: PeerList | None = None
@@ -82,10 +85,13 @@ class PeerDiscovery:
         is_lan_off = os.environ.get("DSD_NO_LAN", "").strip().lower() in ("1", "true", "t", "yes", "y", "on")  # as for a flag
         if self._seeds.may_be_on_lan and not is_lan_off:
             queries.append(partial(self._stages_on_lan, ask, delay=LAN_DELAY_SECONDS if queries else 0.0))
-        answers, self.all_paused = self._answers, None
+        clock = asyncio.get_running_loop().time
+        answers, began, self.all_paused = self._answers, clock(), None
         # Saved seeds may be stale, so the first list does not wait for them one by one.
         found = await _first_answer(queries, HEDGE_SECONDS if to_watch and self._dialler.answered else self._hedge_seconds)
         self.is_unanswered = self._answers == answers
+        self.unanswered_since = min(self.unanswered_since, began) if self.is_unanswered else math.inf
+        self.unanswered_at = clock() if self.is_unanswered else self.unanswered_at
         self.silence = describe_silence([*self._last.alive, *self._last.relays]) if self.is_unanswered else None
         if found:
             self._last = found

@@ -9,7 +9,7 @@ from typing import TypeGuard, TypeVar
 
 from dsd_client.peers.contact import Contact, PeerName
 from dsd_client.peers.stage import Stage, is_pipeline, names_of
-from dsd_client.peers.transfer import slow_links
+from dsd_client.peers.transfer import prefill_seconds, slow_links
 from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.decoding.images import ImageSupport
 from dsd_core.errors import DsdError, NoPeers, NotCovered, OutOfCapacity, Refused
@@ -20,9 +20,6 @@ from dsd_core.pipelines.routes.ways import advertised_round_trips
 from dsd_core.wire.codec import protocol_of
 from dsd_core.wire.hidden import DType
 from dsd_core.wire.images import IMAGE_PROTOCOL, image_support_from_wire
-
-FAILED_SECONDS, SERVING_SECONDS = 1000.0, 30.0
-"""Routing penalties, in seconds, for a stage that has just failed and for one that already serves this request."""
 
 Failure = TypeVar("Failure", bound=BaseException)
 Answers = Mapping[Contact, Stage | BaseException]
@@ -81,8 +78,7 @@ class RouteConstraints:
         return ""
 
     def offer(self, stage: Stage) -> Offer:
-        penalty = FAILED_SECONDS if stage.name in self.failed else SERVING_SECONDS if stage.name in self.serving else 0.0
-        return replace(stage.offer, seconds=stage.offer.seconds + penalty)
+        return replace(stage.offer, has_failed=stage.name in self.failed, is_taken=stage.name in self.serving)
 
 
 ANY = RouteConstraints()
@@ -207,7 +203,9 @@ def cache_aware_pipeline(
     """
 
     def expected_seconds(pipeline: tuple[Stage, ...]) -> float:
-        return ROUNDS * seconds(pipeline) - known.get(names_of(pipeline), 0) * max(stage.node_seconds for stage in pipeline)
+        # A row costs at least as much as a draft: the advertised prefill rate is that of a short context.
+        row_seconds = max(prefill_seconds(pipeline, 1), *(stage.node_seconds for stage in pipeline))
+        return ROUNDS * seconds(pipeline) - known.get(names_of(pipeline), 0) * row_seconds
 
     others = [tuple(stages[name] for name in names) for names in known if stages.keys() >= set(names)]
     # The peers of a known pipeline may have moved to other layers since.

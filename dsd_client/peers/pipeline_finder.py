@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
+from dsd_client.peers.absences import Absences
 from dsd_client.peers.contact import Contact, PeerName
 from dsd_client.peers.dialler import Dialler
 from dsd_client.peers.directory import Directory
@@ -49,7 +50,8 @@ class Selection:
 class PipelineFinder:
     """Finds pipelines among the peers of a directory, leaving out the `excluded` ones."""
 
-    def __init__(self, directory: Directory, dialler: Dialler, excluded: Exclusions) -> None:
+    def __init__(self, directory: Directory, dialler: Dialler, excluded: Exclusions, absences: Absences) -> None:
+        self._absences = absences
         self._directory = directory
         self._dialler = dialler
         self._excluded = excluded
@@ -63,26 +65,31 @@ class PipelineFinder:
 
         `awaits_stage` tells the candidates that the request waits for one of them to wake, so that the others stay loaded.
         """
-        probes = self._probe_all(self._directory.candidates, model, awaits_stage)
+        clock = asyncio.get_running_loop().time
+        began, probes = clock(), self._probe_all(self._directory.candidates, model, awaits_stage)
+
+        async def wait(tasks: Iterable[asyncio.Task[Stage]], seconds: float | None) -> Answers:
+            _, late = await asyncio.wait(tasks, timeout=seconds)
+            answers, pending = _answers(probes), [contact for contact, task in probes.items() if not task.done()]
+            self._absences.note(answers, pending, began, pending_are_silent=bool(late))
+            return answers
+
         # A peer in the lane being replaced may be frozen, so do not wait for it if the others form a pipeline.
         fresh = [task for contact, task in probes.items() if contact.name not in wishes.failed | wishes.serving]
         try:
             for awaited in (fresh or probes.values(), probes.values()):
-                await asyncio.wait(awaited, timeout=PROBE_WAIT_SECONDS)
                 with suppress(DsdError):
-                    return self._route(_answers(probes), wishes)
-            await asyncio.wait(probes.values())
+                    return self._route(await wait(awaited, PROBE_WAIT_SECONDS), wishes)
             try:
-                return self._route(_answers(probes), wishes)
+                return self._route(await wait(probes.values(), None), wishes)
             except DsdError as failure:
                 late = [contact for contact in self._directory.late_candidates if contact not in probes]
                 # A probe fails without a new connection attempt while its channel backs off, although the peer may be back.
                 unreached = [contact for contact, answer in _answers(probes).items() if isinstance(answer, NoPeers)]
                 await self._dialler.skip_backoff()
                 probes |= self._probe_all([*late, *unreached], model, awaits_stage)
-                await asyncio.wait(probes.values(), timeout=PROBE_WAIT_SECONDS)
                 with suppress(DsdError):
-                    return self._route(_answers(probes), wishes)
+                    return self._route(await wait(probes.values(), PROBE_WAIT_SECONDS), wishes)
                 answers = _answers(probes, otherwise=failure)
                 raise no_pipeline_error(failure, answers, self._stated_spans(probes), model.num_layers) from None
         finally:

@@ -8,8 +8,9 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 
+from dsd_client.peers.absences import Absences
 from dsd_client.peers.contact import Contact, PeerName
-from dsd_client.peers.context_length import ContextLimits
+from dsd_client.peers.context_length import ContextLimits, UsualContext
 from dsd_client.peers.diagnosis import name_outage, name_successor
 from dsd_client.peers.dialler import Dialler
 from dsd_client.peers.drafter_peer import DrafterPeer
@@ -31,6 +32,7 @@ from dsd_core.network.rpc.shared_channels import SharedChannels
 from dsd_core.network.seeds import Seeds
 from dsd_core.network.transport import Transport
 from dsd_core.sharing.peer_weights import PeerWeights
+from dsd_core.tasks import TaskSet, cancel_all
 
 log = logging.getLogger(__name__)
 
@@ -46,6 +48,8 @@ WAKE_WAIT_SECONDS = 600.0
 """How long a request waits for a node that reloads after --idle-unload: tens of gigabytes from a slow disk."""
 RETRY_GAP_SECONDS = 5.0
 """A waiting request selects again within this time, so an older refusal of a waking node means that nobody waits any more."""
+WATCH_SECONDS = 0.5
+"""The pause between two rounds of probes while requests wait for an absent stage."""
 EXPLAIN_SECONDS = 1.0
 """The time that an error waits for a new peer list, which may name the machine that has left."""
 
@@ -68,7 +72,10 @@ class Swarm:
         self.dialler = Dialler(transport, self._channels, seeds.code)
         self._excluded = Exclusions(banned, transport.access, self.dialler.record_of, trusted)
         self.roster = Roster(seeds, transport, self.dialler, self._excluded, last or LastSwarm(None))
-        self._finder = PipelineFinder(self.roster.directory, self.dialler, self._excluded)
+        self.absences = Absences(self.roster, self._excluded)
+        self.usual_context = UsualContext(self.absences)
+        self._finder = PipelineFinder(self.roster.directory, self.dialler, self._excluded, self.absences)
+        self._waiting_requests, self._watching = 0, TaskSet()
         self.weights = PeerWeights(transport, seeds, self.roster.weight_sources, banned=banned)
         self._chosen: dict[tuple[ModelShape, RouteConstraints], tuple[float, Selection]] = {}
         """The cached (time, selection) for each model and set of requirements."""
@@ -82,6 +89,7 @@ class Swarm:
     async def close(self) -> None:
         self.roster.is_closed = True
         self._chosen.clear()
+        await cancel_all(list(self._watching))
         await self.roster.cancel_calls()
         await self.weights.fetcher.close()
         await self._channels.close()
@@ -124,7 +132,41 @@ class Swarm:
         """
         candidates = (await self._select(model, wishes, patience)).candidates
         usable = [stage for stage in candidates if stage.peer not in self._excluded]
-        return self._limits.context_length(usable, wishes, model.max_positions, asyncio.get_running_loop().time())
+        now = asyncio.get_running_loop().time()
+        tokens = self._limits.context_length(usable, wishes, model.max_positions, now)
+        if wishes == ANY:
+            self.usual_context.note(tokens, usable, now)
+        return tokens
+
+    def reselect(self, stages: tuple[Stage, ...], wishes: RouteConstraints, reserved_tokens: int) -> tuple[Stage, ...]:
+        """Return the best pipeline for changed `wishes` without probing again, or `stages` if there is none."""
+        usable = [stage for stage in self.absences.present() if not stage.channel.is_closed]
+        with suppress(DsdError):
+            return self.load.choose(select_pipeline(usable, wishes=wishes), usable, wishes, reserved_tokens)
+        return stages
+
+    async def wait_for_change(self, model: ModelShape, seconds: float) -> None:
+        """Wait up to `seconds` for a stage to leave, return or move. All waiting requests share one series of probes."""
+        changed = self.absences.changed
+        self._waiting_requests += 1
+        if not self._watching and not self.roster.is_closed:
+            self._watching.start(self._watch(model))
+        try:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(seconds):
+                    await changed.wait()
+                self.invalidate_pipelines()
+        finally:
+            self._waiting_requests -= 1
+
+    async def _watch(self, model: ModelShape) -> None:
+        while self._waiting_requests:
+            await self.dialler.skip_backoff()
+            try:
+                self._chosen[model, ANY] = asyncio.get_running_loop().time(), await self._choose(model, ANY)
+            except DsdError:
+                self.invalidate_pipelines()
+            await asyncio.sleep(WATCH_SECONDS)
 
     async def is_too_old_for(self, model: ModelShape, protocol: int) -> bool:
         """Return whether only last stages from before `protocol` can serve now. It shares the probes of `pipeline`."""
@@ -217,7 +259,7 @@ class Swarm:
     async def _choose(self, model: ModelShape, wishes: RouteConstraints) -> Selection:
         self.roster.require_peers()
         refreshed = await self.roster.refresh(model)
-        awaits_stage = time.perf_counter() < self.waking_at + RETRY_GAP_SECONDS
+        awaits_stage = time.perf_counter() < self.waking_at + RETRY_GAP_SECONDS or self._waiting_requests > 0
         try:
             return await self._finder.find(model, wishes, awaits_stage=awaits_stage)
         except DsdError:

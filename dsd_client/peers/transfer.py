@@ -89,6 +89,11 @@ def slow_links(stages: Sequence[Stage]) -> dict[tuple[Stage, Stage], float]:
     return {pair: seconds for pair in pairs if (seconds := row_seconds(*pair, hop_formats(pair)[0]))}
 
 
+def prefill_seconds(stages: Sequence[Stage], tokens: int) -> float:
+    """Predict the time to prefill `tokens` on a pipeline. Its stages and links work at once, so the slowest sets the pace."""
+    return tokens * max([*(stage.prefill_row_seconds for stage in stages), *slow_links(stages).values()])
+
+
 def _measured_bandwidth(sender: Stage, receiver: Stage) -> float | None:
     """Return a link's bytes per second. An unmeasured one counts as the sender's typical slow link, which is its uplink."""
     measured = bandwidths_from_wire(sender.description)

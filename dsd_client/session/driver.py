@@ -17,7 +17,7 @@ from dsd_client.drafters.local import SessionDrafter
 from dsd_client.drafters.remote import peers_behind
 from dsd_client.peers.draft_head import with_head_costs
 from dsd_client.peers.pipeline_costs import pipeline_costs
-from dsd_client.peers.stage import Stage, are_near
+from dsd_client.peers.stage import Stage, are_near, have_queues
 from dsd_client.session.alarm import Alarm
 from dsd_client.session.auditing import Auditor
 from dsd_client.session.lane_link import LaneLink
@@ -39,6 +39,7 @@ from dsd_core.decoding.events import (
     LaneLost,
     LaneOpened,
     LanePrefilled,
+    LaneWaiting,
     OpenLane,
     Prune,
     Send,
@@ -50,7 +51,7 @@ from dsd_core.decoding.ids import LaneId, TokenId, TreeTokenId
 from dsd_core.decoding.prefix import packed
 from dsd_core.decoding.session import Session
 from dsd_core.errors import DsdError, Fault, NoPeers, ProtocolError
-from dsd_core.tasks import TaskSet, run_shielded
+from dsd_core.tasks import TaskSet, first_of, run_shielded
 
 log = logging.getLogger(__name__)
 
@@ -68,7 +69,8 @@ class Conversation:
     """Drives one session through any number of requests. Use `async with`; it owns the lanes and the drafter.
 
     It starts on `link` and opens further lanes from `source` on demand. It fails if no lane is serving and there was no
-    progress within `timeout` seconds of losing the last one or of leaving a queue. It cannot be reused after an error.
+    progress within `timeout` seconds of losing the last one, of leaving a queue, or of the source's wait for an absent stage.
+    It cannot be reused after an error.
     """
 
     def __init__(
@@ -81,7 +83,6 @@ class Conversation:
         timeout: float,
         auditor: Auditor | None = None,
         on_prefill: Callable[[int, int], None] | None = None,
-        on_wait: Callable[[str | None], None] | None = None,
     ) -> None:
         self.session = session
         self.finish_reason: FinishReason | None = None
@@ -99,7 +100,6 @@ class Conversation:
         self._timeout = timeout
         self._auditor = auditor
         self._on_prefill = on_prefill
-        self._on_wait = on_wait
         self._is_reporting_wait = False
         self._unshared_prompt: Sequence[TokenId] = ()
         """The prompt until its first token is committed. Other requests may then reuse its KV cache."""
@@ -120,8 +120,8 @@ class Conversation:
         self._closed_links_bytes = (0, 0)
         self._looking = {replica: asyncio.Lock() for replica in (True, False)}
         """Locks that allow one search for a replica, and one for any other lane, at a time."""
-        self._answering = asyncio.Event()
-        """Set while a request is running. Failed searches for a lane are retried only then."""
+        self._lacks_lane = asyncio.Event()
+        """Set while a request is running with too few lanes. Failed searches for one are retried only then."""
         self._tasks = TaskSet()
         self._closing = TaskSet()
         self._no_lane_since: float | None = None
@@ -182,7 +182,7 @@ class Conversation:
         """
         self.finish_reason = None
         self.heard.clear()
-        self._no_lane_since, self._furthest_prefill = None, 0
+        self._note_progress()
         tokens = packed(prompt)
         self._act(Ask(tokens, max_new_tokens, end_tokens, zones, is_exact))
         self._unshared_prompt = tokens
@@ -215,26 +215,36 @@ class Conversation:
         self._output_ready.set()
 
     def _act(self, event: Event) -> None:
+        was_stalled = isinstance(event, LaneWaiting) and not self.session.has_serving_lane
         self._perform_all(self._step(event))
+        if was_stalled and self.session.has_serving_lane:
+            self._no_lane_since = None
         if not isinstance(event, LanePrefilled):
             return
         if (reached := self.session.furthest_prefill) > self._furthest_prefill:  # A long prefill outlasts the timeout.
-            self._no_lane_since, self._furthest_prefill = None, reached
+            self._note_progress(reached)
         if self._on_prefill and (done := self.session.prefilled_tokens()) is not None:
-            self._on_prefill(done, self.session.counts.prompt_tokens)
+            self._on_prefill(done, len(self.session.tree.tokens))
+
+    def _note_progress(self, prefilled_tokens: int = 0) -> None:
+        self._no_lane_since, self._furthest_prefill = None, prefilled_tokens
+        self._source.wait.resume()
 
     def _perform_all(self, actions: Sequence[Action]) -> None:
         for action in actions:
             self._perform(action)
+        if self.session.lacks_lane:
+            self._lacks_lane.set()
+        else:
+            self._lacks_lane.clear()
         if self.session.answering:
-            self._answering.set()
             self._set_alarm()
         else:
-            self._answering.clear()
             self._alarm.stop()
 
     def _set_alarm(self) -> None:
-        due = self._give_up_at() or self.session.deadline
+        # The source may end its wait at any time.
+        due = self.session.deadline if self._give_up_at() is None else time.perf_counter() + WAIT_REPORT_SECONDS
         if due is None:
             self._alarm.stop()
         else:
@@ -257,13 +267,14 @@ class Conversation:
                 self._close(action.lane)
             case Finish():
                 self.finish_reason = action.reason
+                self._source.end_request()
                 self._output_ready.set()
             case Emit():
                 judge = action.tokens[0].judge
                 if self._unshared_prompt and judge in self._links:
                     self._source.prefilled(self._links[judge], self._unshared_prompt[:-1])
                 self._unshared_prompt = ()
-                self._no_lane_since, self._furthest_prefill = None, 0
+                self._note_progress()
                 self._committed += action.tokens
                 asyncio.get_running_loop().call_soon(self._after_sending)
 
@@ -295,7 +306,7 @@ class Conversation:
         if (give_up_at := self._give_up_at()) is None:
             self._on_event(Tick())
         elif time.perf_counter() < give_up_at:
-            self._alarm.set(give_up_at)
+            self._alarm.set(min(give_up_at, time.perf_counter() + WAIT_REPORT_SECONDS))
         else:
             self._fail(self._no_lane())
 
@@ -311,6 +322,8 @@ class Conversation:
     def _follow(self, link: LaneLink) -> None:
         self._start(self._listen, link)
         self._start(self._watch_exclusions, link)
+        if self._source.has_passed_over:
+            self._start(self._race, link)
         if self.session.config.lanes + self.session.config.standby == 1:
             self._start(self._replan, link)
 
@@ -330,6 +343,14 @@ class Conversation:
                 self._lose(link.lane, error)
                 return self._on_event(LaneLost(link.lane))
             await asyncio.sleep(EXCLUSION_SECONDS)
+
+    async def _race(self, link: LaneLink) -> None:
+        """Give up a cold lane's prefill if the warm pipeline is back first. Their shared stages may have room for only one."""
+        is_back = self._source.until_warm_pipeline_returns(lambda: len(self.session.computed_prefix(link.lane)[1]))
+        if await first_of(is_back, link.answered.wait()) and not link.answered.is_set():
+            self._source.left(link)
+            self._close(link.lane)
+            self._on_event(LaneLost(link.lane))
 
     async def _replan(self, link: LaneLink) -> None:
         """Check periodically for a significantly faster pipeline, and migrate the session's only lane once it responds."""
@@ -351,8 +372,14 @@ class Conversation:
             return LaneRequest(self.session.tree.tokens)
         if self._source.failures.suspended_on and self._closing:
             await asyncio.wait(self._closing)  # The stages cache its prefix as it closes.
-        may_queue = self.session.answering and not (replica or self.session.has_serving_lane)
-        return LaneRequest(self.session.tree.tokens, list(self._links.values()), replica, may_queue, self._answering)
+        session, links = self.session, list(self._links.values())
+        for link in links:
+            self._source.note_cached(link, len(session.computed_prefix(link.lane)[1]))
+        is_stalled = session.answering and not session.has_serving_lane
+        return LaneRequest(
+            session.tree.tokens, links, replica, is_stalled and not replica, self._lacks_lane,
+            is_extra=session.has_staying_lane, is_stalled=is_stalled,
+        )  # fmt: skip
 
     def _opened(self, link: LaneLink) -> LaneOpened:
         is_short = link.capacity < self.session.config.capacity
@@ -360,10 +387,12 @@ class Conversation:
         device = self._drafter.device if self._drafter is not None else ""
         costs = pipeline_costs(link.stages, drafts_locally=drafts_locally, drafter_device=device)
         costs = with_head_costs(costs, link.stages, link.head)
-        return LaneOpened(link.lane, *link.held, capacity=link.capacity if is_short else None, costs=costs)
+        # Images may take long to reach the first stage, which says nothing meanwhile.
+        sends_keepalives = have_queues(link.stages) and not self.images
+        return LaneOpened(link.lane, *link.held, link.capacity if is_short else None, costs, sends_keepalives)
 
     def _lose(self, lane: LaneId, error: DsdError) -> None:
-        """Close a failed lane. Its stages are reused only if there is no alternative."""
+        """Close a failed lane."""
         link = self._links.get(lane)
         if link is None:
             return
@@ -382,6 +411,8 @@ class Conversation:
         sent, received = self._closed_links_bytes
         self._closed_links_bytes = sent + link.bytes_sent, received + link.bytes_received
         end, tokens = self.session.computed_prefix(lane)
+        if self.session.answering:
+            self._source.note_cached(link, len(tokens))
         if self._unshared_prompt:
             # The prefill was interrupted. A stage in a long pass confirms the close too late for the retry.
             self._source.prefilled(link, tokens)
@@ -398,26 +429,28 @@ class Conversation:
             return None
         if self._no_lane_since is None:
             self._no_lane_since = time.perf_counter()
-        if self._on_wait and not self._is_reporting_wait:
+        self._source.wait.stall()
+        if self._source.wait.has_reader and not self._is_reporting_wait:
             self._is_reporting_wait = True
-            self._start(self._report_wait, self._on_wait)
+            self._start(self._report_wait)
         return self._source.wait_counts_from(self._no_lane_since) + self._timeout
 
-    async def _report_wait(self, on_wait: Callable[[str | None], None]) -> None:
+    async def _report_wait(self) -> None:
         """Say what the swarm lacks while no lane serves. The search for a lane learns that later: it probes a lost machine."""
-        told, is_waiting = None, True
+        is_waiting = True
         while is_waiting:
             await asyncio.sleep(WAIT_REPORT_SECONDS)
             reason = await self._source.what_is_missing() if not self.session.has_serving_lane else None
             is_waiting = self.session.answering and not self.session.has_serving_lane
-            if (reason := reason if is_waiting else None) != told:
-                told = reason
-                on_wait(reason)
+            if not is_waiting or (reason := reason or self._source.wait.reason):
+                self._source.wait.report(reason if is_waiting else None)
         self._is_reporting_wait = False
 
     def _no_lane(self) -> NoPeers:
         why = f": {self._source.last_failure}" if self._source.last_failure else "; a stage may be frozen"
-        return NoPeers(f"no replacement stages were found within {self._timeout:g} s{why}")
+        waited = time.perf_counter() - (self._no_lane_since or 0.0)
+        seconds = round(waited) if waited > self._timeout + 1 else self._timeout
+        return NoPeers(f"no replacement stages were found within {seconds:g} s{why}")
 
     # -- tasks ---------------------------------------------------------------------------------------------------------
 

@@ -4,18 +4,18 @@ A sweep tries each pipeline once, best first. If all are full, the request queue
 """
 
 import math
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from dsd_client.peers.absences import Absences
 from dsd_client.peers.contact import PeerName
 from dsd_client.peers.stage import Stage, have_queues, names_of
-from dsd_core.errors import DsdError, OutOfCapacity, PeerLost, Refused
+from dsd_core.decoding.ids import LaneId
+from dsd_core.errors import DsdError, NoPeers, OutOfCapacity, PeerLost, Refused, TimedOut
 
 Names = tuple[PeerName, ...]
 
-AVOID_SECONDS = 30.0
-"""Seconds for which a stage of a lane that failed is used only if there is no other."""
 BROKEN_SECONDS, BROKEN_PAUSE_SECONDS = 5.0, 0.25
 """The retry period and retry interval, in seconds, for opening a first lane on live stages whose connections broke."""
 RETRY_SECONDS, MAX_RETRY_SECONDS = 0.1, 2.0
@@ -26,14 +26,43 @@ RETRY_SECONDS, MAX_RETRY_SECONDS = 0.1, 2.0
 class LaneFailures:
     """What the failed lanes of a conversation mean for its next ones."""
 
-    failed_at: dict[PeerName, float] = field(default_factory=dict)
+    failed: dict[Names, tuple[Sequence[Stage], bool]] = field(default_factory=dict)
+    """The pipelines that have failed this request, and whether they did so by silence."""
+    lost_lanes: dict[Names, set[LaneId]] = field(default_factory=dict)
+    """Their lanes that had opened."""
     refused: dict[Names, DsdError] = field(default_factory=dict)
     """The errors of pipelines that have just refused a session. The next sweep skips them."""
     suspended_on: tuple[Stage, ...] = ()
     """The pipeline that has suspended the session for lack of KV cache, and keeps its place."""
 
-    def avoided(self, now: float) -> frozenset[PeerName]:
-        return frozenset(name for name, at in self.failed_at.items() if at > now - AVOID_SECONDS)
+    def blame(self, stages: Sequence[Stage], *, was_silent: bool, lane: LaneId | None = None) -> None:
+        """Note that a pipeline has failed, with its `lane` if that had opened."""
+        names = names_of(stages)
+        if names in self.failed:  # It was the last resort, so the others have failed earlier.
+            self.forgive_all_but(names)
+        self.failed[names] = stages, was_silent
+        if lane is not None and was_silent:
+            self.lost_lanes.setdefault(names, set()).add(lane)
+
+    def forgive_all_but(self, names: Names) -> None:
+        self.failed = {other: failure for other, failure in self.failed.items() if other == names}
+
+    def is_unresponsive(self, names: Names) -> bool:
+        return names in self.failed and self.failed[names][1]
+
+    def keeps_failing(self, names: Names) -> bool:
+        return len(self.lost_lanes.get(names, ())) > 1
+
+    def suspects(self, absences: Absences) -> frozenset[PeerName]:
+        """Return the stages to use only as a last resort.
+
+        If a stage of a failed pipeline has missed a probe, only that one is blamed, and only until it is back, unless it flaps.
+        """
+        suspects, absent = set[PeerName](), absences.all() if self.failed else {}
+        for names, (stages, _) in self.failed.items():
+            silent = [stage.name for stage in stages if absences.missed_at(stage.name) > stage.described_at]
+            suspects.update([name for name in silent if name in absent or self.keeps_failing(names)] if silent else names)
+        return frozenset(suspects)
 
 
 class Attempt(NamedTuple):
@@ -90,8 +119,7 @@ class LaneSearch:
         full = [names for names, error in self.tried.items() if is_full(error)]
         for names in full:
             del self.tried[names]
-            for name in names:
-                self._failures.failed_at.pop(name, None)
+            self._failures.failed.pop(names, None)
         return full
 
     def pause_of_first_lane(
@@ -101,7 +129,7 @@ class LaneSearch:
 
         If `routing_waits` for stages that are loading, a sweep that found no pipeline has already spent its patience.
         """
-        until, best = max(self._began, excused_until) + patience, self._end_sweep()
+        until, best = max(self._began, excused_until) + patience, self.end_sweep()
         match error:
             case OutOfCapacity(retry_after=seconds) if seconds is not None and now + seconds <= until:
                 self._first = best  # Its hint is an appointment.
@@ -116,14 +144,22 @@ class LaneSearch:
 
     def pause_of_further_lane(self) -> float:
         """End a sweep, and return the seconds until the next. Only the conversation's own deadline ends such a search."""
-        self._end_sweep()
+        self.end_sweep()
         self.backoff = min(2 * self.backoff or RETRY_SECONDS, MAX_RETRY_SECONDS)
         return self.backoff
 
-    def _end_sweep(self) -> tuple[Stage, ...]:
+    def end_sweep(self) -> tuple[Stage, ...]:
+        """Begin anew, and return the best pipeline if all were tried. The others get another chance before it."""
         best = self._ended_on
+        if best:
+            self._failures.forgive_all_but(names_of(best))
         self.tried, self._failures.refused, self._ended_on, self._fallback = {}, {}, (), ()
         return best
+
+
+def is_silence(error: DsdError) -> bool:
+    """Return whether `error` may only mean that a stage is away for a while."""
+    return isinstance(error, PeerLost | NoPeers | TimedOut) or (isinstance(error, Refused) and error.is_loading)
 
 
 def is_full(error: DsdError) -> bool:

@@ -1,11 +1,11 @@
-"""Open lanes for a conversation, preferring stages that have not failed recently and are not already serving it."""
+"""Opens lanes for a conversation, preferring stages that have it cached, have not failed, and are not already serving it."""
 
 import asyncio
 import logging
 import time
 from collections.abc import Awaitable, Callable, Collection, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 
 from dsd_client.capacity import KvCacheTooSmall
 from dsd_client.peers.contact import PeerName
@@ -14,15 +14,17 @@ from dsd_client.peers.drafter_peer import DrafterPeer
 from dsd_client.peers.pipeline_choice import RouteConstraints
 from dsd_client.peers.stage import Stage, have_queues, names_of
 from dsd_client.peers.swarm import WAKE_WAIT_SECONDS, Swarm
-from dsd_client.peers.transfer import slow_links
+from dsd_client.peers.transfer import prefill_seconds, slow_links
+from dsd_client.session.absence_wait import RESELECT_SECONDS, AbsenceWait, StageAwaited
 from dsd_client.session.image_frames import NO_IMAGES, SessionImages
 from dsd_client.session.lane_link import LaneLink, PrefixCaching
-from dsd_client.session.lane_search import LaneFailures, LaneSearch, is_full
+from dsd_client.session.lane_search import LaneFailures, LaneSearch, Names, is_full, is_silence
 from dsd_client.session.prefix_index import PrefixIndex
 from dsd_client.session.queueing import NotAdmitted, QueueWait
+from dsd_client.session.warm_routing import WarmRouting
 from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.decoding.ids import LaneId, TokenId
-from dsd_core.errors import DsdError, Fault, NoPeers, OutOfCapacity
+from dsd_core.errors import DsdError, ErrorText, Fault, NoPeers, OutOfCapacity
 from dsd_core.model.shape import ModelShape
 from dsd_core.model.swapping import LONG_PREFIX_TOKENS
 from dsd_core.network.status import unreachable
@@ -30,6 +32,7 @@ from dsd_core.pipelines.routes.load import ROUNDS
 from dsd_core.pipelines.routes.routing import is_worth_migrating
 from dsd_core.reporting.missing_machines import describe_outage
 from dsd_core.reporting.swarm_wait import wait_for
+from dsd_core.tasks import first_of
 from dsd_core.wire.hidden import DType
 
 log = logging.getLogger(__name__)
@@ -41,6 +44,8 @@ Most completions are shorter, and reserved capacity is unavailable to other requ
 """
 ANSWER_TOKENS = 256
 """KV tokens reserved beyond the prompt on stages with a queue. A longer answer grows as KV cache is free."""
+MIN_COMPLETION_TOKENS = 4096
+"""A completion goes to a slower pipeline, or waits for an absent one, rather than be cut shorter than this."""
 RESUMED_SHARE = 0.25
 """The share of its context that a resumed answer reserves in addition, so that it is suspended ever more rarely."""
 NODES_ARE_FULL = "the nodes are full, and too old to keep a queue"
@@ -60,6 +65,10 @@ class LaneRequest:
     may_queue: bool = True
     retries_while: asyncio.Event | None = None
     """With it, any peer's failure is retried whenever the event is set. Without it, a lasting one is raised."""
+    is_extra: bool = False
+    """One of `others` stays, so the lane replaces none."""
+    is_stalled: bool = False
+    """None of `others` serves."""
 
 
 class LaneSource:
@@ -80,12 +89,14 @@ class LaneSource:
         on_queue: Callable[[int | None], None] | None = None,
         on_wait: Callable[[str | None], None] | None = None,
         is_tool_step: bool = False,
+        absence_seconds: float = 0.0,
     ) -> None:
         """Create a source of lanes with a context length of `positions` tokens.
 
         The first lane waits up to `patience` seconds for peers that are loading missing layers. `kept` indexes the caller's
         cached prefixes; None disables prefix caching. With `uses_head`, lanes ask for the drafts of any head they have.
         `prompt_tokens` is the length of the first prompt, for error messages. The callbacks are a conversation's options.
+        A request waits at most `absence_seconds` for absent stages.
         """
         self._swarm = swarm
         self._model = model
@@ -117,7 +128,10 @@ class LaneSource:
         self._uses_head = uses_head
         self._failed_resumes = 0
         """How many lanes have resumed from a cached prefix, and failed before their first verdict."""
-        self._on_wait = on_wait
+        self._cached: dict[Names, int] = {}
+        """The tokens of this request that its lanes are known to have computed or found."""
+        self.wait = AbsenceWait(swarm, model, absence_seconds, on_wait)
+        self._warm = WarmRouting(swarm, self.failures, self.wait)
         self.queue = QueueWait(swarm, patience, on_queue)
 
     @property
@@ -136,8 +150,14 @@ class LaneSource:
         return min(self._positions, self.capacity) if self.has_opened else self.capacity
 
     def wait_counts_from(self, began: float) -> float:
-        """Return the time from which a wait for a lane counts as a failure. A queue and a waking node have their own limits."""
-        return max(began, self.queue.left_at, min(self._swarm.waking_at, began + WAKE_WAIT_SECONDS))
+        """Return the time from which a wait for a lane counts as a failure. Queues, wakes and absences have other limits."""
+        return max(began, self.queue.left_at, min(self._swarm.waking_at, began + WAKE_WAIT_SECONDS), self.wait.excused_at)
+
+    def end_request(self) -> None:
+        """Forget the failures and the waits of a request, which say little about the next one."""
+        self.wait.reset()
+        self.wait.report(None)
+        self.failures.failed, self.failures.lost_lanes, self._cached = {}, {}, {}
 
     def seen_by(self, drafters: Sequence[DrafterPeer] = ()) -> tuple[dict[str, str | None], ...]:
         """Describe the stages of all lanes so far, and `drafters`."""
@@ -149,10 +169,20 @@ class LaneSource:
 
         Call this before the first lane is opened. Draft branches get only the KV capacity that the context leaves.
         """
-        self.capacity = self.max_cached_tokens = min(self._positions + slack, await self._checked_context_length())
+        least = min(self._positions, (self._prompt_tokens or self._positions) + MIN_COMPLETION_TOKENS)
+        limit = await self.wait.outlast(partial(self._checked_context_length, least), replace(self._required, tokens=least))
+        self.capacity = self.max_cached_tokens = min(self._positions + slack, limit)
 
-    async def _checked_context_length(self) -> int:
+    async def _checked_context_length(self, least: int = 0) -> int:
+        """Return the context length. While an absence has shortened it below `least`, the request is not at fault."""
         limit = await self._swarm.context_length(self._model, self._required, patience=self._patience)
+        usual = self._swarm.usual_context
+        if limit < least and limit < usual.tokens and (self._prompt_tokens or least) <= usual.tokens:
+            awaited = [each for name, each in self._swarm.absences.awaited().items() if name in usual.stages]
+            if (seconds := max((self.wait.seconds_left([each]) for each in awaited), default=0.0)) > 0:
+                raise StageAwaited(ErrorText.of(usual.refusal(limit)), seconds)
+            if limit <= (self._prompt_tokens or 0) < usual.tokens:
+                raise usual.refusal(limit)
         if self._positions > limit:
             raise KvCacheTooSmall.of_session(self._positions, limit, self._prompt_tokens, self._model.max_positions)
         return limit
@@ -163,7 +193,8 @@ class LaneSource:
         If a stage refuses, `open_first` takes over. A pipeline that has cached most of the prompt `text` may be preferred to a
         faster one. If none is known and the prompt is long, this waits for a prefix cache lookup.
         """
-        stages = await self._choose((), text)
+        stages = await self.wait.outlast(partial(self._choose, LaneRequest(text)), self._wishes(()))
+        self.wait.report(None)
         length = self._kept.known(text).get(names_of(stages), 0) if self._kept is not None else 0
         if self._must_queue(stages, text) or self._must_look_up(stages, text, length):
             return await self.open_first(text, stages)
@@ -188,20 +219,25 @@ class LaneSource:
     async def open(self, wanted: Callable[[], Awaitable[LaneRequest]], first: tuple[Stage, ...] = ()) -> LaneLink:
         """Retry until a lane opens or the search gives up. The conversation goes on, so each attempt asks what is `wanted`."""
         began = time.perf_counter()
-        search, is_reported = LaneSearch(self.failures, began, first), False
+        search = LaneSearch(self.failures, began, first)
         link = None
         while link is None:
             lane_lost = self._lane_lost
             try:
                 async with self._opening:
                     request = await wanted()
-                    link = await self._attempt(search, request)
+                    with self.wait.attempting(self._wishes(()), reports=request.retries_while is None):
+                        link = await self._attempt(search, request)
             except DsdError as error:
                 if _is_final(error):
                     raise
                 if request.retries_while is not None:
-                    await self._back_off(search, error, lane_lost, is_stalled=not request.others)
+                    await self._back_off(search, error, lane_lost, request)
                     await request.retries_while.wait()
+                    continue
+                self.wait.stall(began)
+                if await self.wait.pause(error, self._wishes(())):
+                    search.end_sweep()
                     continue
                 now, excused_until = time.perf_counter(), self.wait_counts_from(began)
                 pause = search.pause_of_first_lane(error, now, self._patience, excused_until, routing_waits=not self.has_opened)
@@ -209,12 +245,10 @@ class LaneSource:
                     if isinstance(error, OutOfCapacity) and not is_full(error):
                         await self._checked_context_length()  # The refusal may have revealed a lower limit.
                     raise unreachable(error) from None
-                if self._on_wait and not is_reported and not have_queues(search.preferred):
-                    is_reported = True
-                    self._on_wait(NODES_ARE_FULL)
+                if not have_queues(search.preferred):
+                    self.wait.report(NODES_ARE_FULL)
                 await asyncio.sleep(pause)
-        if is_reported and self._on_wait:
-            self._on_wait(None)
+        self.wait.report(None)
         self.queue.resumes, self.queue.false_admissions = b"", 0
         return link
 
@@ -223,7 +257,15 @@ class LaneSource:
         others, text = request.others, request.text
         # A lane that is too small is replaced by a larger one, possibly on the same stages.
         taken = {names_of(link.stages): _taken(link) for link in others if link.capacity >= self._needed_tokens}
-        best = search.preferred or await self._choose(others, text)
+        for link in others if request.is_stalled else ():
+            if names_of(link.stages) in taken and link.lane not in self.failures.lost_lanes.get(names_of(link.stages), ()):
+                self.failures.blame(link.stages, was_silent=True, lane=link.lane)
+        lane_lost, unusable = self._lane_lost, {*taken, *search.tried, *self.failures.refused}
+        best = search.preferred or await self._choose(request, unusable)
+        if request.is_stalled and others and request.retries_while and not request.retries_while.is_set():
+            raise _taken(next(iter(others)))  # An overdue lane has recovered during the probes.
+        if lane_lost.is_set():  # Its pipeline may be the best one now.
+            return None
         attempt = search.next_attempt(best, taken, may_queue=request.may_queue, looks_full=self._must_queue(best, text))
         if attempt is None:
             return None
@@ -231,22 +273,29 @@ class LaneSource:
         if request.is_disjoint and (shared := [link for link in others if set(names) & set(names_of(link.stages))]):
             raise _taken(shared[0])
         try:
-            return await (self._open_in_turn(stages, others, text) if attempt.queues else self._open_at_once(stages, text))
+            return await (self._open_in_turn(stages, request) if attempt.queues else self._open_at_once(stages, text))
         except DsdError as error:
             if _is_final(error):
                 raise
             search.tried[names] = error
             self._swarm.note_refusal(stages, self._capacity_on(stages, text), error)
-            self._blame(names)
+            self._blame(stages, error)
             return None
 
-    async def _back_off(self, search: LaneSearch, error: DsdError, lane_lost: asyncio.Event, *, is_stalled: bool) -> None:
-        log.log(logging.WARNING if is_stalled and not search.backoff else logging.DEBUG, "waiting for other peers: %s", error)
+    async def _back_off(self, search: LaneSearch, error: DsdError, lane_lost: asyncio.Event, request: LaneRequest) -> None:
+        is_news = not request.others and not search.backoff
+        log.log(logging.WARNING if is_news else logging.DEBUG, "waiting for other peers: %s", error)
+        seconds = search.pause_of_further_lane()
         if not lane_lost.is_set():  # Otherwise the search has avoided that lane, and would hide why it failed.
             self.last_failure = error
-        with suppress(TimeoutError):
-            async with asyncio.timeout(search.pause_of_further_lane()):
-                await lane_lost.wait()
+
+        async def pause() -> bool:
+            is_awaited = request.is_stalled or isinstance(error, StageAwaited)
+            if not (is_awaited and await self.wait.pause(error, self._wishes(request.others), reports=False)):
+                await asyncio.sleep(seconds)
+            return False
+
+        if await first_of(lane_lost.wait(), pause()):
             search.backoff = 0.0
 
     async def _open_at_once(self, stages: tuple[Stage, ...], text: Sequence[TokenId]) -> LaneLink:
@@ -256,17 +305,22 @@ class LaneSource:
         tokens = self._reserved_tokens(text)
         return have_queues(stages) and any(self._swarm.load.of(stage, tokens).is_full for stage in stages)
 
-    async def _open_in_turn(self, stages: tuple[Stage, ...], others: Collection[LaneLink], text: Sequence[TokenId]) -> LaneLink:
+    async def _open_in_turn(self, stages: tuple[Stage, ...], request: LaneRequest) -> LaneLink:
+        text, began = request.text, time.perf_counter()
+
         def begin(session_id: bytes) -> LaneLink:
             return self._begin(stages, text, text[:-1], session_id=session_id)
 
         async def open_elsewhere(seconds: float) -> LaneLink | None:
             async with asyncio.timeout(seconds):
-                best = await self._choose(others, text)
+                best = await self._choose(request, [names_of(link.stages) for link in request.others])
             is_free = names_of(best) != names_of(stages) and not self._must_queue(best, text)
             return await self._open_at_once(best, text) if is_free else None
 
-        return await self.queue.open(stages, self._reserved_tokens(text), begin, open_elsewhere)
+        try:
+            return await self.queue.open(stages, self._reserved_tokens(text), begin, open_elsewhere)
+        finally:
+            self.wait.excuse(max(0.0, self.queue.left_at - began))
 
     async def what_is_missing(self) -> str | None:
         """Return the machines or layers that the model lacks according to the peer list, or None if that shows no gap."""
@@ -283,7 +337,7 @@ class LaneSource:
         """Return whether another pipeline is now enough faster than that of `link` to justify prefilling `tokens` there."""
         try:
             await self._swarm.remeasure(link.stages, times=1)  # Routing does not wait to measure stages in use.
-            stages = await self._choose([link])
+            stages = await self._choose(LaneRequest((), [link], is_extra=True))
         except DsdError as error:
             if error.fault < Fault.PEER:
                 raise
@@ -291,7 +345,7 @@ class LaneSource:
         if names_of(stages) == names_of(link.stages):
             return False  # The same peers at other addresses would hold the session twice.
         there, here = self._swarm.traversal_seconds(stages), self._swarm.traversal_seconds(link.stages)
-        there += tokens * max(stage.prefill_row_seconds for stage in stages) / ROUNDS
+        there += prefill_seconds(stages, tokens) / ROUNDS
         delay_there, delay_here = (self._swarm.load.delay_seconds(each, 0) for each in (stages, link.stages))
         # Load alone moves nobody: all sessions of a busy stage would move together.
         return is_worth_migrating(there, than=here) and is_worth_migrating(there + delay_there, than=here + delay_here)
@@ -301,7 +355,7 @@ class LaneSource:
         return self._swarm.exclusion_of(link.stages)
 
     def lost(self, link: LaneLink, error: DsdError, *, is_answering: bool = False) -> None:
-        """Record a lane's failure and avoid its stages for a while, unless a prefix cache miss may be the only cause."""
+        """Record a lane's failure and blame its pipeline, unless a prefix cache miss may be the only cause."""
         self.last_failure = error
         self._lane_lost.set()
         self._lane_lost = asyncio.Event()
@@ -313,34 +367,74 @@ class LaneSource:
             self.failures.suspended_on = tuple(link.stages)
             return None
         if not isinstance(error, OutOfCapacity) and self._kept is not None and link.held[0] and not link.answered.is_set():
+            self.note_cached(link, len(link.held[0]))
             self._kept.forget(names_of(link.stages), link.held[0])
             if not link.is_open:
                 return self._swarm.invalidate_pipelines()
-            self._failed_resumes += 1
+            self._failed_resumes += not (is_silence(error) and self._may_be_outage(link))
         if not link.is_open:
             self.failures.refused = {names_of(link.stages): error}
             self._swarm.note_refusal(link.stages, link.capacity, error)
-        self._blame(names_of(link.stages))
+        self._blame(link.stages, error, link.lane if link.is_open else None)
+
+    def _may_be_outage(self, link: LaneLink) -> bool:
+        """Return whether to put a resumed lane's silence down to its machines or links, rather than to its prefix."""
+        was_away = any(self._swarm.absences.missed_at(stage.name) > stage.described_at for stage in link.stages)
+        is_long = len(link.held[0]) >= LONG_PREFIX_TOKENS
+        return was_away or (is_long and self.wait.seconds_left((), prefill_seconds(link.stages, len(link.held[0]))) > 0)
+
+    def note_cached(self, link: LaneLink, tokens: int) -> None:
+        """Note how many tokens of the request a lane has. Its stages keep them if it fails, which they may never confirm."""
+        if self._kept is not None and all(stage.description.shares_prefixes for stage in link.stages):
+            self._cached[names_of(link.stages)] = max(tokens, self._cached.get(names_of(link.stages), 0))
+
+    @property
+    def has_passed_over(self) -> bool:
+        """Whether the latest lane is a cold one, in place of a pipeline that may return."""
+        return self._warm.passed_over is not None
+
+    async def until_warm_pipeline_returns(self, prefilled_tokens: Callable[[], int]) -> bool:
+        """Probe the pipeline that the latest lane has passed over, and return whether it is back in time to be sooner."""
+        if (warm := self._warm.passed_over) is None:
+            return False
+        while (is_back := self._warm.has_returned(*warm, prefilled_tokens())) is False:
+            await self._swarm.wait_for_change(self._model, RESELECT_SECONDS)
+        return bool(is_back)
 
     def left(self, link: LaneLink) -> None:
         """Note that the conversation has given up a lane. Once another has cached it, its next turn does not return."""
         self._left.add(names_of(link.stages))
 
-    def _blame(self, names: Collection[PeerName]) -> None:
-        self.failures.failed_at |= dict.fromkeys(names, time.perf_counter())
+    def _blame(self, stages: Sequence[Stage], error: DsdError, lane: LaneId | None = None) -> None:
+        self.failures.blame(stages, was_silent=is_silence(error), lane=lane)
         self._swarm.invalidate_pipelines()
 
-    async def _choose(self, others: Collection[LaneLink], text: Sequence[TokenId] = ()) -> tuple[Stage, ...]:
-        """Return the pipeline that is expected to finish first, given its load and what it has cached of `text`."""
-        failed = self.failures.avoided(time.perf_counter())
+    def _wishes(self, others: Collection[LaneLink]) -> RouteConstraints:
+        failed = self.failures.suspects(self._swarm.absences)
         serving = frozenset(name for link in others for name in names_of(link.stages))
-        wishes = replace(self._required, tokens=self._needed_tokens, dtype=self._dtype(others), failed=failed, serving=serving)
+        return replace(self._required, tokens=self._needed_tokens, dtype=self._dtype(others), failed=failed, serving=serving)
+
+    async def _choose(self, request: LaneRequest, unusable: Collection[Names] = ()) -> tuple[Stage, ...]:
+        """Return the pipeline that is expected to finish first, given its load and what it has cached of the request."""
+        text, wishes, tokens = request.text, self._wishes(request.others), self._reserved_tokens(request.text)
         patience = 0.0 if self.has_opened else self._patience
-        tokens = self._reserved_tokens(text)
         stages = await self._swarm.pipeline(self._model, wishes, patience=patience, reserved_tokens=tokens)
-        known = self._kept.known(text) if self._kept is not None and not others and not self._skip_cache else {}
-        known = {names: length for names, length in known.items() if failed.isdisjoint(names)}
-        return self._swarm.cache_aware_pipeline(stages, known, wishes, tokens) if known else stages
+        if (informed := self._wishes(request.others)).failed < wishes.failed:  # The probes have shown which stage is silent.
+            wishes, stages = informed, self._swarm.reselect(stages, informed, tokens)
+        if request.is_extra:
+            return stages
+        known = {} if self._kept is None or self._skip_cache else self._known(self._kept, text)
+        return self._warm.choose(stages, known, wishes, tokens, unusable)
+
+    def _known(self, index: PrefixIndex, text: Sequence[TokenId]) -> dict[Names, int]:
+        """Return the tokens of `text` that each pipeline is believed to have cached."""
+        known = index.known(text)
+        for names, length in self._cached.items():
+            if (length := min(length, len(text) - 1)) > known.get(names, 0):
+                known[names] = length
+                if not self._swarm.absences.awaited().keys().isdisjoint(names):  # A retry of the request should wait too.
+                    index.remember(names, text[:length])
+        return known
 
     def _dtype(self, others: Collection[LaneLink]) -> DType | None:
         alike = [*others, *([self._first] if self._first is not None and self._first.is_open else [])]
@@ -371,7 +465,7 @@ class LaneSource:
     ) -> LaneLink:
         """Start opening a lane for the context `text`, whose prefix `beginning` may be cached on the stages."""
         lane, self._next = self._next, LaneId(self._next + 1)
-        beginning = beginning[: self.max_cached_tokens]
+        beginning = beginning[: min(self.max_cached_tokens, self._warm.max_cached_tokens(stages))]
         self._used |= {stage.name: stage for stage in stages}
         self._left.discard(names_of(stages))
         keeping = None

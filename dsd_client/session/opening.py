@@ -19,7 +19,7 @@ from dsd_client.prompt_length import PIECE_CHARACTERS
 from dsd_client.session.auditing import Auditor
 from dsd_client.session.driver import Conversation
 from dsd_client.session.image_frames import NO_IMAGES, SessionImages
-from dsd_client.session.lane_source import LaneSource
+from dsd_client.session.lane_source import MIN_COMPLETION_TOKENS, LaneSource
 from dsd_client.session.output_stream import AnswerStream
 from dsd_client.session.prefix_index import PrefixIndex
 from dsd_client.session.relaxation import AcceptanceOptions, Relaxer
@@ -38,12 +38,9 @@ from dsd_client.target_model import TargetModel
 from dsd_core.decoding.choice.target import Grammar
 from dsd_core.decoding.drafting.guide import Guide
 from dsd_core.decoding.prefix import packed
-from dsd_core.errors import PromptTooLong, UsageError
+from dsd_core.errors import DsdError, PromptTooLong, UsageError
 from dsd_core.grammar.grammars import Grammars
 from dsd_core.grammar.schema import schema_grammar
-
-MIN_DEFAULT_COMPLETION_TOKENS = 4096
-"""A completion without a token limit goes to a slower, larger pipeline if the fastest leaves it fewer tokens than this."""
 
 
 @dataclass
@@ -56,6 +53,8 @@ class SessionOpener:
     prefixes: PrefixIndex | None
     auditor: Auditor | None
     timeout: float
+    absence_seconds: float
+    """The user's own timeout, or infinite if absent stages are waited for as long as that is worth it."""
 
     def __post_init__(self) -> None:
         tokenizer = self.target.tokenizer
@@ -92,7 +91,7 @@ class SessionOpener:
         source = LaneSource(
             self.swarm, self.target.shape, rule, positions, self.timeout, kept,
             uses_head=uses_head, prompt_tokens=answer_at, images=images, on_queue=given["on_queue"], on_wait=given["on_wait"],
-            is_tool_step=given["is_tool_step"],
+            is_tool_step=given["is_tool_step"], absence_seconds=self.absence_seconds,
         )  # fmt: skip
         await source.fit(branch_slack(given, drafts))
         if images:  # Only now, since encoding may take minutes that a refusal would waste.
@@ -123,9 +122,8 @@ class SessionOpener:
             drafter = BlindDrafter(drafter, self.target.tokenizer)
         try:
             async with Conversation(
-                session, link, source, drafter, timeout=self.timeout, auditor=self.auditor,
-                on_prefill=given["on_prefill"], on_wait=given["on_wait"],
-            ) as conversation:  # fmt: skip
+                session, link, source, drafter, timeout=self.timeout, auditor=self.auditor, on_prefill=given["on_prefill"]
+            ) as conversation:
                 traced = Traced(self.target.name, given["speculation"])
                 yield AnswerStream(
                     conversation, self.target, rule, relaxation, given["logprobs"], traced, self.auditor, called_at, kept,
@@ -144,10 +142,28 @@ class SessionOpener:
         return asked
 
     async def default_max_tokens(self, prompt_tokens: int) -> int:
+        """Return the limit of a completion that has none. During an absence it is the usual one, since the request waits."""
+        swarm, usual = self.swarm, self.swarm.usual_context
+        large_enough = RouteConstraints(tokens=min(prompt_tokens + MIN_COMPLETION_TOKENS, usual.tokens))
+
+        def will_wait() -> bool:
+            return usual.awaited_tokens > 0 and not swarm.absences.has_pipeline(self.target.shape.num_layers, large_enough)
+
+        try:
+            if not will_wait():
+                tokens = await self._present_max_tokens(prompt_tokens)
+                if not will_wait():
+                    return tokens
+        except DsdError:
+            if not will_wait():
+                raise
+        return max(1, usual.tokens - prompt_tokens)
+
+    async def _present_max_tokens(self, prompt_tokens: int) -> int:
         shape = self.target.shape
         wanted = shape.max_positions - prompt_tokens
         context = await self.swarm.context_length(shape, patience=self.timeout)
-        large_enough = RouteConstraints(tokens=min(prompt_tokens + MIN_DEFAULT_COMPLETION_TOKENS, context))
+        large_enough = RouteConstraints(tokens=min(prompt_tokens + MIN_COMPLETION_TOKENS, context))
         stages = await self.swarm.pipeline(shape, large_enough, patience=self.timeout)
         reservable = min(context, *(stage.max_session_tokens or context for stage in stages)) - prompt_tokens
         if have_queues(stages):  # They reserve only what a completion uses.

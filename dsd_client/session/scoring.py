@@ -50,12 +50,15 @@ class PromptScorer:
         self._tree = TokenTree()
         self._tree.extend(self._prompt)
 
-    async def run(self, swarm: Swarm, model: ModelShape, kept: PrefixIndex | None) -> PromptScores:
+    async def run(self, swarm: Swarm, model: ModelShape, kept: PrefixIndex | None, absence_seconds: float) -> PromptScores:
         """Return the scores. Raises NoPeers if nothing is scored within the timeout after a lane was lost."""
         prompt, began = self._prompt, self._now()
         if len(prompt) > (limit := min(model.max_positions, MAX_SCORED_TOKENS)):
             raise PromptTooLong.of(len(prompt), limit)
-        source = LaneSource(swarm, model, self._rule, len(prompt), self._timeout, kept, prompt_tokens=len(prompt))
+        source = LaneSource(
+            swarm, model, self._rule, len(prompt), self._timeout, kept,
+            prompt_tokens=len(prompt), absence_seconds=absence_seconds,
+        )  # fmt: skip
         if self._scored < len(prompt):
             await source.fit()
         link: LaneLink | None = None

@@ -108,6 +108,8 @@ class LaneOpened:
     """The lane's KV capacity in tokens, if it may be less than the session needs. Another lane takes over when it fills."""
     costs: PipelineCosts = UNKNOWN_COSTS
     """The cost curves that its stages advertise, and which processes share cores."""
+    sends_keepalives: bool = False
+    """Its stages report the progress of a prefill, and that they are alive during a long pass."""
 
 
 @dataclass(frozen=True, slots=True)

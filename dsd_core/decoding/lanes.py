@@ -15,11 +15,13 @@ from collections.abc import Iterable, Sequence
 from dsd_core.decoding.events import Action, CloseLane, LaneOpened, LanePrefilled, OpenLane, Prune
 from dsd_core.decoding.ids import LaneId, TreeTokenId
 from dsd_core.decoding.lane import Lane
-from dsd_core.decoding.round_clock import RoundClock
+from dsd_core.decoding.round_clock import RoundClock, round_timeout
 from dsd_core.decoding.tree import TokenTree, TreeToken
 
 MIN_FREE_KV_TOKENS = 64
 """The free KV tokens below which a lane counts as nearly full. It can commit that many while its replacement prefills."""
+PREDICTED_ROWS = 16
+"""The rows of the round whose predicted time sets a lane's first timeout. That also covers one pass over a short prompt."""
 
 
 class Lanes:
@@ -32,6 +34,8 @@ class Lanes:
         self._round_seconds = round_seconds
         self._lanes: dict[LaneId, Lane] = {}
         self._opening = 0
+        self._margin = 1.0
+        """The factor on first timeouts. It doubles when one expires, or slow lanes would keep replacing each other."""
 
     @property
     def all(self) -> Sequence[Lane]:
@@ -42,11 +46,21 @@ class Lanes:
         """The earliest time at which a lane becomes overdue, or None if no verdict is pending."""
         return min((lane.clock.deadline for lane in self._owing()), default=None)
 
+    @property
+    def staying(self) -> int:
+        """The number of lanes that need no replacement."""
+        return sum(not lane.is_leaving for lane in self._lanes.values())
+
     def get(self, lane: LaneId) -> Lane | None:
         return self._lanes.get(lane)
 
     def opened(self, event: LaneOpened) -> None:
-        clock = RoundClock(self._round_seconds, row_seconds=event.costs.transfer_seconds(1) + event.costs.tap_seconds)
+        costs, first_timeout = event.costs, None
+        if event.sends_keepalives and all(costs.stages):
+            compute_seconds = sum(curve.seconds(PREDICTED_ROWS) for curve in costs.stages if curve)
+            first_timeout = self._margin * round_timeout(compute_seconds + (costs.network_seconds or 0.0))
+        row_seconds = costs.transfer_seconds(1) + costs.tap_seconds
+        clock = RoundClock(self._round_seconds, row_seconds=row_seconds, first_timeout=first_timeout)
         lane = self._lanes[event.lane] = Lane(event.lane, clock, event.held, event.highest, event.capacity)
         lane.match_cached_prefix(self._tree)
         self._opening = max(0, self._opening - 1)
@@ -58,9 +72,11 @@ class Lanes:
         lane = self._lanes.get(lane_id)
         if lane is not None:
             lane.clock.wait_for_capacity(now)
+            lane.overdue &= now >= lane.clock.deadline or lane.clock.first_timeout is None
 
     def note_prefill(self, event: LanePrefilled, now: float) -> None:
         if (lane := self._lanes.get(event.lane)) is not None:
+            lane.clock.on_open(now)
             lane.note_prefill(self._tree, event.node, now)
 
     def refute(self, drafts: Iterable[TreeToken]) -> int:
@@ -124,6 +140,7 @@ class Lanes:
         closing = [lane for lane in self._lanes.values() if lane.overdue] if late else []
         for lane in late:
             lane.overdue = True
+            self._margin *= 1.0 if lane.answered else 2.0
         return self._close(closing)
 
     def changes(self, remaining: int) -> list[Action]:

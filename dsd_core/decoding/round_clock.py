@@ -14,6 +14,10 @@ MAX_CAPACITY_WAIT_SECONDS = 900.0
 """The maximum number of seconds for which a stage may extend its deadline by reporting that it waits for KV capacity."""
 TRANSFER_MARGIN, MAX_TRANSFER_SECONDS = 2.0, 60.0
 """A deadline is extended by this multiple of the predicted transfer time. The limit bounds the effect of a false bandwidth."""
+SHORT_PROMPT_ROWS, PREFILL_TURN_SECONDS = 64, 5.0
+"""A longer prompt may wait this long at a stage, without keepalives, while other prompts take their turns."""
+MAX_UNREPORTED_ROWS = 1024
+"""The most rows that cross a link before the stages report progress or send a keepalive, if they do so at all."""
 SMOOTHING = 1 / 8
 """The weight of the latest sample in the smoothed round-trip time, as in TCP (RFC 6298)."""
 
@@ -26,13 +30,18 @@ class _Flight:
 
 @dataclass(slots=True)
 class RoundClock:
-    """The adaptive timeout of one lane. `longest` is the maximum in seconds, and applies until a round trip is measured."""
+    """The adaptive timeout of one lane. `longest` is the maximum in seconds, and applies until a round is known."""
 
     longest: float
     deadline: float = 0.0
     """The time at which the pending verdict is overdue; meaningless while none is pending."""
     row_seconds: float = field(default=0.0, kw_only=True)
     """The time to transmit one row over the lane's slow links."""
+    first_timeout: float | None = field(default=None, kw_only=True)
+    """The timeout until a round is measured, if the stages send keepalives. It applies once they have opened the session."""
+    _hears_keepalives: bool = field(default=False, init=False)
+    _rows: int = field(default=0, init=False)
+    """The rows in flight."""
     _transfer: float = field(default=0.0, init=False)
     """The part of the deadline that allows for transmitting the rows in flight."""
     _timeout: float = 0.0
@@ -49,18 +58,30 @@ class RoundClock:
         self._flights[row] = _Flight(now, is_round)
 
     def wait(self, now: float, *, frames_to_catch_up: int = 0) -> None:
-        """Set the deadline for a verdict. A prefill gets the maximum timeout for each of its `frames_to_catch_up` chunks."""
-        self._timeout = self.longest * frames_to_catch_up or self._usual_timeout()
+        """Set the deadline for a verdict. Without keepalives, each of a prefill's `frames_to_catch_up` gets the maximum."""
+        if self._hears_keepalives:
+            takes_turns = frames_to_catch_up and self._rows > SHORT_PROMPT_ROWS
+            self._timeout = min(self.longest, self._usual_timeout() + (PREFILL_TURN_SECONDS if takes_turns else 0.0))
+        else:
+            self._timeout = self.longest * frames_to_catch_up or self._usual_timeout()
         self.restart_timeout(now)
         self._extended = False
 
+    def on_open(self, now: float) -> None:
+        """Note that every stage has opened the session, and so sends keepalives if it can."""
+        if self.first_timeout is not None and not self._hears_keepalives:
+            self._hears_keepalives = True
+            self.allow_transfer(self._rows)
+            self.wait(now, frames_to_catch_up=1)
+
     def on_prefill_progress(self, now: float) -> None:
-        """Give the next chunk of a prefill the maximum timeout, and the full time for which a stage may report waiting."""
+        """Give the next chunk of a prefill a new timeout, and the full time for which a stage may report waiting."""
         self._waits_since = None
         self.wait(now, frames_to_catch_up=1)
 
     def allow_transfer(self, rows: int) -> None:
         """Allow for `rows` rows in flight, behind which the pending verdict may have to cross the slow links."""
+        self._rows = rows = min(rows, MAX_UNREPORTED_ROWS) if self._hears_keepalives else rows
         transfer = min(TRANSFER_MARGIN * rows * self.row_seconds, MAX_TRANSFER_SECONDS)
         self.deadline += max(0.0, transfer - self._transfer)
         self._transfer = transfer
@@ -77,7 +98,7 @@ class RoundClock:
         self.deadline = now + self._timeout + self._transfer
 
     def wait_for_capacity(self, now: float) -> None:
-        """Restart the timeout while a stage waits for KV capacity, for at most MAX_CAPACITY_WAIT_SECONDS in total."""
+        """Restart the timeout on a keepalive, for at most MAX_CAPACITY_WAIT_SECONDS in total."""
         if self._waits_since is None:
             self._waits_since = now
         if now - self._waits_since < MAX_CAPACITY_WAIT_SECONDS:
@@ -98,5 +119,9 @@ class RoundClock:
 
     def _usual_timeout(self) -> float:
         if self._smoothed is None:
-            return self.longest
-        return min(self.longest, max(MIN_ROUND_TIMEOUT_SECONDS, TIMEOUT_ROUNDS * self._smoothed))
+            return min(self.longest, self.first_timeout) if self._hears_keepalives and self.first_timeout else self.longest
+        return min(self.longest, round_timeout(self._smoothed))
+
+
+def round_timeout(round_seconds: float) -> float:
+    return max(MIN_ROUND_TIMEOUT_SECONDS, TIMEOUT_ROUNDS * round_seconds)

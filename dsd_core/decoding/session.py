@@ -141,6 +141,15 @@ class Session:
         return self._lanes.any_serving()
 
     @property
+    def lacks_lane(self) -> bool:
+        """Whether a request is running with fewer lanes than it wants, not counting those that are draining or overdue."""
+        return self.answering and self._lanes.staying < self.config.lanes + self.config.standby
+
+    @property
+    def has_staying_lane(self) -> bool:
+        return self._lanes.staying > 0
+
+    @property
     def deadline(self) -> float | None:
         if not self.answering:
             return None
@@ -152,10 +161,13 @@ class Session:
         return lane.computed_prefix(self.tree) if lane is not None else (ROOT, ())
 
     def prefilled_tokens(self) -> int | None:
-        """Return how many tokens of the prompt the furthest lane has prefilled, or None outside a prefill."""
-        if self._completion is None or self._completion.begun:
+        """Return how many tokens the furthest lane has prefilled, or None unless the answer waits for a prefill."""
+        if self._completion is None:
             return None
-        return self.furthest_prefill
+        if not self._completion.begun:
+            return self.furthest_prefill
+        serving = self._lanes.serving()
+        return None if not serving or serving[0].answered else serving[0].prefilled_tokens(self.tree)
 
     @property
     def furthest_prefill(self) -> int:

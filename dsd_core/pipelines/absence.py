@@ -1,7 +1,7 @@
 """The one rule that decides between waiting for an absent machine and replacing it. Routing, failover and placement use it.
 
 Nobody knows whether the machine will return, so this is the ski rental problem: wait about as long as the replacement would
-take. An absence then costs at most twice the better choice in hindsight.
+take, then begin that, and take whichever is ready first. An absence so costs at most twice the better choice in hindsight.
 """
 
 import math

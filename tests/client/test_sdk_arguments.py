@@ -101,7 +101,7 @@ async def test_a_wrong_input_raises_usage_error(clients, method, arguments):
         await getattr(await clients(), method)(*arguments)
 
 
-@pytest.mark.parametrize("arguments", [{"join": 4100}, {"model": 1}, {"timeout": None}, {"timeout": "1"}, {"audit": "all"}])
+@pytest.mark.parametrize("arguments", [{"join": 4100}, {"model": 1}, {"timeout": "1"}, {"audit": "all"}])
 def test_a_wrong_argument_of_the_client_raises_usage_error(arguments):
     with pytest.raises(UsageError, match=next(iter(arguments))):
         Client(**{"join": "127.0.0.1:1"} | arguments)

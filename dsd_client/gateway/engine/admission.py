@@ -31,15 +31,23 @@ MAX_ADMITTED = AdmissionConfig().running + AdmissionConfig().waiting
 """The most requests that a gateway with the default limits admits. The queues before admission take as many."""
 
 
+@dataclass(frozen=True, slots=True)
+class Turn:
+    """The callbacks of a completion that has got a concurrency slot."""
+
+    on_queue: Callable[[int | None], None]
+    on_wait: Callable[[str | None], None]
+    """While it waits for an absent machine, it counts as queued, and others may have its slot."""
+
+
 class Admission:
     """Admits the concurrent completions of a request together, then queues each for a concurrency slot."""
 
     def __init__(self, config: AdmissionConfig) -> None:
         self._config = config
-        self._slots = asyncio.Semaphore(config.running)
         self._admitted = 0
-        self._with_slot = 0
-        self._queue: list[object] = []
+        self._with_slot: set[object] = set()
+        self._queue: dict[object, asyncio.Event] = {}
         """The completions that wait for a slot, in order."""
         self._at_nodes: dict[object, int] = {}
         """The position of each completion that has a slot, and waits in a node's queue."""
@@ -47,7 +55,7 @@ class Admission:
 
     @property
     def running(self) -> int:
-        return self._with_slot - len(self._at_nodes)
+        return len(self._with_slot - self._at_nodes.keys())
 
     @property
     def waiting(self) -> int:
@@ -79,12 +87,10 @@ class Admission:
             self._admitted -= answers
 
     @asynccontextmanager
-    async def turn(
-        self, on_position: Callable[[int | None], None] = lambda position: None
-    ) -> AsyncIterator[Callable[[int | None], None]]:
+    async def turn(self, on_position: Callable[[int | None], None] = lambda position: None) -> AsyncIterator[Turn]:
         """Wait for a concurrency slot, and hold it while an admitted completion runs.
 
-        `on_position` gets the position in this queue and then in the nodes', which is reported to the yielded function.
+        `on_position` gets the position in this queue and then in the nodes', which is reported to the yielded turn.
         """
         now, ticket = asyncio.get_running_loop().time, object()
 
@@ -95,17 +101,31 @@ class Admission:
                 self._at_nodes[ticket] = position
             on_position(position)
 
-        await self._acquire(ticket, on_position)
-        self._with_slot += 1
-        started = now()
+        def on_wait(reason: str | None) -> None:
+            if reason is None:
+                self._with_slot.add(ticket)  # This may exceed the limit, and then the next completions wait for longer.
+            else:
+                self._with_slot.discard(ticket)
+                self._fill_slots()
+
         try:
-            on_position(None)
-            yield on_queue
+            await self._acquire(ticket, on_position)
+            started = now()
+            try:
+                on_position(None)
+                yield Turn(on_queue, on_wait)
+            finally:
+                self._seconds += EMA_WEIGHT * (now() - started - self._seconds)
         finally:
-            self._slots.release()
-            self._with_slot -= 1
+            self._with_slot.discard(ticket)
             self._at_nodes.pop(ticket, None)
-            self._seconds += EMA_WEIGHT * (now() - started - self._seconds)
+            self._fill_slots()
+
+    def _fill_slots(self) -> None:
+        while self._queue and len(self._with_slot) < self._config.running:
+            ticket = next(iter(self._queue))
+            self._with_slot.add(ticket)
+            self._queue.pop(ticket).set()
 
     async def _acquire(self, ticket: object, on_position: Callable[[int | None], None]) -> None:
         loop = asyncio.get_running_loop()
@@ -114,15 +134,17 @@ class Admission:
         def report() -> None:
             nonlocal timer
             timer = loop.call_later(POSITION_SECONDS, report)
-            on_position(max(self._at_nodes.values(), default=0) + self._queue.index(ticket) + 1)
+            if ticket in self._queue:
+                on_position(max(self._at_nodes.values(), default=0) + list(self._queue).index(ticket) + 1)
 
-        self._queue.append(ticket)
+        self._queue[ticket] = has_slot = asyncio.Event()
+        self._fill_slots()
         timer = loop.call_later(POSITION_SECONDS, report)
         try:
-            await self._slots.acquire()
+            await has_slot.wait()
         finally:
             timer.cancel()
-            self._queue.remove(ticket)
+            self._queue.pop(ticket, None)
 
     @property
     def retry_seconds(self) -> float:

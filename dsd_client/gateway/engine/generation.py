@@ -1,7 +1,7 @@
 """Runs the completions of one request, one swarm session per choice, and merges their events in order of arrival."""
 
 import asyncio
-from collections.abc import AsyncGenerator, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -12,7 +12,7 @@ from dsd_client.chat.output_parser import OutputParser
 from dsd_client.chat.output_structure import OutputStructure
 from dsd_client.client import Client
 from dsd_client.conversation_options import ConversationOptions
-from dsd_client.gateway.engine.admission import Admission
+from dsd_client.gateway.engine.admission import Admission, Turn
 from dsd_client.gateway.engine.score_cache import ScoreCache
 from dsd_client.gateway.models.served_model import ServedModel
 from dsd_client.gateway.protocol.events import (
@@ -124,7 +124,7 @@ class CompletionGroup:
         self._is_refused = False
         self._positions: dict[int, int] = {}
         """The position of each completion that waits in a queue."""
-        self._on_queue: dict[int, Callable[[int | None], None]] = {}
+        self._turns: dict[int, Turn] = {}
         self._silent_since = asyncio.get_running_loop().time()
 
     async def __aenter__(self) -> "CompletionGroup":
@@ -198,9 +198,11 @@ class CompletionGroup:
         if self._request.reports_encoding and not self._events.full():
             self._events.put_nowait(Encoding(done, total))
 
-    def _report_wait(self, reason: str | None) -> None:
-        self._is_refused = reason == NODES_ARE_FULL
-        if self.has_started and not self._events.full():  # An earlier event would cost a refusal its HTTP status.
+    def _report_wait(self, index: int, reason: str | None) -> None:
+        was_refused, self._is_refused = self._is_refused, reason == NODES_ARE_FULL
+        self._turns[index].on_wait(None if self._is_refused else reason)
+        is_refusal = self._is_refused or (was_refused and reason is None)
+        if (self.has_started or not is_refusal) and not self._events.full():  # An event would cost a refusal its HTTP status.
             self._events.put_nowait(Stalled(reason))
 
     def _report_position(self, index: int, position: int | None) -> None:
@@ -228,7 +230,7 @@ class CompletionGroup:
         """Run a completion. If the stages are full while others of this request run, retry once one of those has finished."""
         while True:
             one_finished = self._one_finished
-            async with self._admission.turn(partial(self._report_position, index)) as self._on_queue[index]:
+            async with self._admission.turn(partial(self._report_position, index)) as self._turns[index]:
                 self._running.add(index)
                 try:
                     finished = await self._complete(index)
@@ -285,7 +287,7 @@ class CompletionGroup:
         request = self._request
         options: ConversationOptions = {**request.options, "choice_index": index % request.choices}
         options["on_prefill"], options["on_encode"] = self._report_prefill, self._report_encoding
-        options["on_wait"], options["on_queue"] = self._report_wait, self._on_queue[index]
+        options["on_wait"], options["on_queue"] = partial(self._report_wait, index), self._turns[index].on_queue
         route: Sequence[str] = ()
         async with self._client.question(
             request.prompts[index // request.choices],

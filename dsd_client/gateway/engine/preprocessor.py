@@ -65,6 +65,8 @@ class Preprocessor:
             except PromptTooLong as error:
                 if request.fills_context:  # The cut needs the prompt's end, so all of it is tokenized after all.
                     return await self._queues.oversized.run(partial(job, allow_oversized=True))
+                if outage := self._client.outage_behind(error):
+                    raise outage from None
                 if error.limit == context or error.prompt_tokens is None:
                     raise
                 # It exceeds even the model's limit, but an agent has to compact it to the swarm's.

@@ -52,9 +52,9 @@ class AbsentStages:
         present = {each.peer: each for each in members if each.is_serving or each.next_span}  # A restart ends with its load.
         staying = present.keys() & (stages or self._stages.keys())  # Without a pipeline, the survivors remain its stages.
         self._stages |= {peer: (present[peer], now) for peer in sorted(staying)}
-        self._stages = {
-            peer: (stage, at) for peer, (stage, at) in self._stages.items() if peer not in given_up and is_worth_waiting(now - at)
-        }
+        for peer, (_, at) in list(self._stages.items()):
+            if peer in given_up or not is_worth_waiting(now - at):
+                del self._stages[peer]
         self._away = {
             peer: max(0.0 if peer in present else now - at, flapping.get(peer, 0.0), REBOOT_SECONDS * stage.is_leaving)
             for peer, (stage, at) in self._stages.items()

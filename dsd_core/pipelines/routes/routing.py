@@ -39,6 +39,9 @@ class Offer:
     seconds: float = 0.0
     """The stage's compute time per frame, in seconds."""
     is_full: bool = False
+    has_failed: bool = False
+    is_taken: bool = False
+    """The stage already serves this request. A pipeline has as few failed stages as possible, and then as few taken ones."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,6 +78,11 @@ class _Route(Generic[Peer]):
 
     seconds: float
     peers: tuple[Peer, ...]
+    failed: int = 0
+    taken: int = 0
+
+    def rank(self, further_seconds: float = 0.0) -> tuple[int, int, float]:
+        return self.failed, self.taken, self.seconds + further_seconds
 
 
 def fastest_pipeline(offers: Mapping[Peer, Offer], num_layers: int, links: Links[Peer]) -> tuple[Peer, ...]:
@@ -86,13 +94,14 @@ def fastest_pipeline(offers: Mapping[Peer, Offer], num_layers: int, links: Links
     # Spans only go forward, so when stages are visited by first layer, all routes to a stage are already known.
     for peer, offer in sorted(offers.items(), key=lambda item: item[1].span.start):
         if offer.span and (arrival := _route_to(peer, offer.span.start, routes, links)) is not None:
-            routes[offer.span.stop].append(_Route(arrival.seconds + _stage_cost(offer), (*arrival.peers, peer)))
+            avoided = arrival.failed + offer.has_failed, arrival.taken + offer.is_taken
+            routes[offer.span.stop].append(_Route(arrival.seconds + _stage_cost(offer), (*arrival.peers, peer), *avoided))
     if not routes[num_layers]:
         furthest = max((boundary for boundary, found in routes.items() if found), default=0)
         raise NotCovered(
             f"no peer continues from layer {furthest} of {num_layers}", f"start a node with --layers {furthest}:{num_layers}"
         )
-    return min(routes[num_layers], key=lambda route: route.seconds + links.to(route.peers[-1]) / 2).peers
+    return min(routes[num_layers], key=lambda route: route.rank(links.to(route.peers[-1]) / 2)).peers
 
 
 def traversal_seconds(peers: Sequence[Peer], offers: Mapping[Peer, Offer], links: Links[Peer]) -> float:
@@ -114,8 +123,11 @@ def _route_to(peer: Peer, boundary: int, routes: Mapping[int, list[_Route[Peer]]
     """Return the fastest route that reaches `peer` at layer `boundary`, or None if there is none."""
     if boundary == 0:
         return _Route(links.to(peer) / 2, ())
-    arrivals = [_Route(route.seconds + links.hop(route.peers[-1], peer), route.peers) for route in routes.get(boundary, ())]
-    return min((route for route in arrivals if route.seconds < math.inf), key=lambda route: route.seconds, default=None)
+    arrivals = [
+        _Route(route.seconds + links.hop(route.peers[-1], peer), route.peers, route.failed, route.taken)
+        for route in routes.get(boundary, ())
+    ]
+    return min((route for route in arrivals if route.seconds < math.inf), key=_Route.rank, default=None)
 
 
 def _stage_cost(offer: Offer) -> float:

@@ -28,10 +28,12 @@ def test_a_suspended_answer_queues_on_its_own_stages_once():
 
 @pytest.mark.parametrize(("routed", "queued"), [("b", "b"), ("dead", "a")])
 def test_full_pipelines_are_routed_again_without_blame(routed, queued):
-    failures = LaneFailures(dict.fromkeys(["a", "b", "dead"], 0.0), {("a",): FULL, ("b",): FULL, ("dead",): PeerLost()})
+    failures = LaneFailures(refused={("a",): FULL, ("b",): FULL, ("dead",): PeerLost()})
+    for name in ("a", "b", "dead"):
+        failures.blame(pipeline(name), was_silent=name == "dead")
     search = LaneSearch(failures, 0.0)
     assert attempt(search, pipeline("a")) is None
-    assert failures.avoided(1.0) == {"dead"}
+    assert list(failures.failed) == [("dead",)]
     assert attempt(search, pipeline(routed)) == Attempt(pipeline(queued), queues=True)
 
 

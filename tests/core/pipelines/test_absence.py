@@ -8,7 +8,7 @@ import pytest
 from dsd_core.pipelines.absence import MAX_ABSENCE_SECONDS, is_worth_waiting, patience_seconds
 from dsd_core.pipelines.memory.model_parts import ModelSize
 from tests.core.pipelines.rounds import Computer, Home
-from tests.core.pipelines.test_rebalancing import GPU, RELOAD, REPAIR_ROUNDS, lie, moves
+from tests.core.pipelines.test_rebalancing import CPU, RELOAD, REPAIR_ROUNDS, lie, moves
 
 SPANS = {"a": range(4), "b": range(4, 8), "c": range(8, 12)}
 LAYER_BYTES = 41e9 / 12
@@ -16,9 +16,10 @@ LAYER_BYTES = 41e9 / 12
 
 @pytest.mark.parametrize("price", [0.1, 5, 83, 174, 734, 5000])
 def test_an_absence_costs_at_most_twice_the_better_choice_in_hindsight(price):
+    """A request takes whichever is ready first: the machine, or the replacement that begins after the wait."""
     for absence in (0.05, 3, 59, 66, 140, 599, 601, 3600, math.inf):
-        delay = absence if is_worth_waiting(absence, price) else patience_seconds(price) + price
-        assert delay <= 2 * min(absence, price) or absence >= MAX_ABSENCE_SECONDS < price
+        delay = min(absence, patience_seconds(price) + price)
+        assert delay <= 2 * min(absence, price)
 
 
 def test_no_price_is_worth_more_than_ten_minutes():
@@ -30,7 +31,7 @@ def club(*, has_spare=False, layer_bytes=LAYER_BYTES, kv_bytes=0.0, cache_second
     home = Home(ModelSize((100,) * 12), layer_bytes=layer_bytes)
     spans = SPANS | ({"spare": SPANS["c"]} if has_spare else {})
     for number, (name, span) in enumerate(spans.items()):
-        home.place(Computer(name, 620, GPU, gpu="RTX", place=0.01j * number, kv_bytes=kv_bytes), span)
+        home.place(Computer(name, 620, CPU.scaled(10), gpu="RTX", place=0.01j * number, kv_bytes=kv_bytes), span)
         lie(home, name, cache_seconds=cache_seconds)
     home.run(5)
     return home

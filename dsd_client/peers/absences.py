@@ -1,0 +1,164 @@
+"""The stages that no longer serve this client, since when, and which of them may return."""
+
+import asyncio
+import math
+import time
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass, replace
+
+from dsd_client.peers.contact import Contact, PeerName
+from dsd_client.peers.exclusions import Exclusions
+from dsd_client.peers.pipeline_choice import Answers, RouteConstraints
+from dsd_client.peers.roster import Roster
+from dsd_client.peers.stage import Stage
+from dsd_core.errors import Refused
+from dsd_core.membership.record import Role, State
+from dsd_core.pipelines.absence import is_worth_waiting
+from dsd_core.pipelines.partition.flow import Connections
+from dsd_core.reporting.missing_machines import describe_departure, describe_machine
+
+BLIP_SECONDS = 5.0
+"""How long a stage may be silent before it counts as absent. TCP takes that long to recover from a drop of a few seconds."""
+MAX_STAGES = 1024
+"""The most stages that are remembered. Those that answered longest ago are forgotten."""
+
+
+@dataclass(frozen=True, slots=True)
+class Absence:
+    """A stage that is missing, draining or loading. Times are the event loop's."""
+
+    span: range
+    since: float
+    text: str
+    """A clause that names the machine."""
+    may_return: bool = True
+    """False for a machine that is paused, outside its hours or excluded, or that serves something else."""
+    is_waking: bool = False
+    blip_ends_at: float = -math.inf
+
+
+class Absences:
+    """Learns from every round of probes, and from the departures in the peer list."""
+
+    def __init__(self, roster: Roster, excluded: Exclusions) -> None:
+        self._roster = roster
+        self._excluded = excluded
+        self._seen: dict[PeerName, Stage] = {}
+        """Each stage as it last described itself while serving, the latest last."""
+        self._missed: dict[PeerName, Absence] = {}
+        self._missed_at: dict[PeerName, float] = {}
+        """When each stage last failed a probe. This outlasts its return."""
+        self._is_cut_off = False
+        self._state: object = None
+        self.changed = asyncio.Event()
+        """Set when a stage next leaves, returns, moves or is given up."""
+
+    @staticmethod
+    def _now() -> float:
+        return asyncio.get_running_loop().time()
+
+    def note(self, answers: Answers, pending: Collection[Contact], began: float, *, pending_are_silent: bool) -> None:
+        """Note the probes that were sent at the time `began`, of which some are `pending`."""
+        serving = {each.name: each for each in answers.values() if isinstance(each, Stage) and not each.description.draining}
+        for name, stage in serving.items():
+            self._seen.pop(name, None)
+            self._seen[name] = stage
+            self._missed.pop(name, None)
+        for name in list(self._seen)[:-MAX_STAGES]:
+            self._forget(name)
+        results = {key: answer for contact, answer in answers.items() for key in (contact.address, contact.name)}
+        unanswered = {key for contact in pending for key in (contact.address, contact.name)}
+        for name, stage in list(self._seen.items()):
+            is_pending = name in unanswered or (name not in results and stage.address in unanswered)
+            if name in serving or stage.described_at > began or (is_pending and not pending_are_silent):
+                continue
+            answer = results.get(name) or results.get(stage.address)
+            if is_pending or answer is not None:
+                self._miss(stage, answer, began, is_silent=is_pending)
+            elif self._roster.listed.omitted:  # The sample of a large swarm has left it out.
+                self._forget(name)
+            else:
+                self._miss(stage, None, stage.described_at, is_silent=False)
+        if serving and self._is_cut_off:  # The fault was this machine's link, and its connections recover one by one.
+            self._missed = {name: replace(each, blip_ends_at=self._now() + BLIP_SECONDS) for name, each in self._missed.items()}
+        if serving or pending_are_silent or not pending:
+            self._is_cut_off = not serving
+        state = {name: stage.span for name, stage in self._seen.items() if name not in self._missed}, set(self.awaited())
+        if state != self._state:
+            self._state = state
+            self.changed.set()
+            self.changed = asyncio.Event()
+
+    def _miss(self, stage: Stage, answer: Stage | BaseException | None, since: float, *, is_silent: bool) -> None:
+        machine = describe_machine(stage.record) if stage.record else f"the peer at {stage.address}"
+        since = max(stage.described_at, min(since, self._roster.informants.unanswered_since))
+        absence = Absence(stage.span, since, f"{machine} does not answer", blip_ends_at=since + BLIP_SECONDS * is_silent)
+        absence = self._missed.get(stage.name, absence)
+        if isinstance(answer, Stage):
+            absence = replace(absence, text=f"{machine} is stopping")
+        elif isinstance(answer, Refused) and answer.is_loading:
+            absence = replace(absence, text=f"{machine} is loading", may_return=True, is_waking=answer.is_waking)
+        elif isinstance(answer, Refused):
+            absence = replace(absence, text=f"{machine} does not serve", may_return=False)
+        self._missed[stage.name], self._missed_at[stage.name] = absence, self._now()
+
+    def _forget(self, name: PeerName) -> None:
+        for known in (self._seen, self._missed, self._missed_at):
+            known.pop(name, None)
+
+    def all(self) -> dict[PeerName, Absence]:
+        """Return every known absence. The peer list says best when one began, and knows machines that were never probed."""
+        listed, found = self._roster.listed, dict(self._missed)
+        for departure in listed.departed:
+            record, since = departure.record, self._now() - (time.time() - departure.at)
+            if record.role is Role.TARGET and (record.peer in found or record.peer not in self._seen):
+                own = found.get(record.peer) or Absence(record.holding.span, since, "")
+                last_seen = self._seen[record.peer].described_at if record.peer in self._seen else since
+                found[record.peer] = replace(own, since=max(since, last_seen), text=describe_departure(departure))
+        records = (*listed.alive, *listed.relays, *(departure.record for departure in listed.departed))
+        paused = {record.peer for record in records if record.is_paused}
+        return {
+            name: replace(each, may_return=False) if name in paused or self.is_excluded(name) else each
+            for name, each in found.items()
+        }
+
+    def awaited(self) -> dict[PeerName, Absence]:
+        """Return the absences that are worth waiting for if nothing can replace them."""
+        now = self._now()
+        return {name: each for name, each in self.all().items() if each.may_return and is_worth_waiting(now - each.since)}
+
+    def needed(self, num_layers: int, wishes: RouteConstraints) -> list[Absence]:
+        """Return the awaited stages whose return would give a pipeline for `wishes`, or none if there is one without them."""
+        if self.has_pipeline(num_layers, wishes):
+            return []
+        present = [stage.span for stage in self.present() if wishes.allow(stage)]
+        suited = [each for name, each in self.awaited().items() if name not in self._seen or wishes.allow(self._seen[name])]
+        pipelines = Connections(num_layers, [*present, *(each.span for each in suited)])
+        return [each for each in suited if each.span in pipelines and each.span not in present]
+
+    def has_pipeline(self, num_layers: int, wishes: RouteConstraints) -> bool:
+        return Connections(num_layers, (stage.span for stage in self.present() if wishes.allow(stage))).has_pipeline
+
+    def is_repair_under_way(self, num_layers: int) -> bool:
+        """Return whether the listed nodes download or load other layers, with which they will form a pipeline."""
+        staying = [record for record in self._roster.listed.alive if record.state is not State.DRAINING]
+        usable = [record for record in staying if record.peer not in self._excluded]
+        spans = (record.placement.next_span or record.holding.span for record in usable)
+        return any(record.placement.next_span for record in usable) and Connections(num_layers, spans).has_pipeline
+
+    def present(self) -> list[Stage]:
+        """Return the usable stages that answered their latest probe."""
+        return [stage for name, stage in self._seen.items() if name not in self._missed and not self.is_excluded(name)]
+
+    def last_seen(self, names: Iterable[PeerName]) -> tuple[Stage, ...]:
+        """Return these stages as they last described themselves, or none if one is unknown."""
+        names = list(names)
+        return tuple(self._seen[name] for name in names) if self._seen.keys() >= set(names) else ()
+
+    def missed_at(self, name: PeerName) -> float:
+        """Return when a stage last failed a probe, or no peer at all answered."""
+        return max(self._missed_at.get(name, -math.inf), self._roster.informants.unanswered_at)
+
+    def is_excluded(self, name: PeerName) -> bool:
+        peer = self._seen[name].peer if name in self._seen else name
+        return isinstance(peer, str) and peer in self._excluded

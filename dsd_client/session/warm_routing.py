@@ -1,0 +1,78 @@
+"""Chooses between a warm pipeline, which has a conversation cached, and a cold one, which would have to prefill it."""
+
+import asyncio
+import sys
+from collections.abc import Collection, Mapping, Sequence
+
+from dsd_client.peers.pipeline_choice import RouteConstraints
+from dsd_client.peers.stage import Stage, is_pipeline, names_of
+from dsd_client.peers.swarm import Swarm
+from dsd_client.peers.transfer import prefill_seconds
+from dsd_client.session.absence_wait import AbsenceWait, StageAwaited, describe_absences
+from dsd_client.session.lane_search import LaneFailures, Names
+from dsd_core.model.swapping import LONG_PREFIX_TOKENS
+
+RESUME_SHARE = 0.25
+"""What it takes to resume a cached context, at worst from the disk, as a share of its prefill."""
+
+
+class WarmRouting:
+    """One conversation's choices."""
+
+    def __init__(self, swarm: Swarm, failures: LaneFailures, wait: AbsenceWait) -> None:
+        self._swarm = swarm
+        self._failures = failures
+        self._wait = wait
+        self._known: Mapping[Names, int] = {}
+        self.passed_over: tuple[Names, int] | None = None
+        """The absent pipeline that the latest choice did not wait for, with its cached tokens."""
+
+    def choose(
+        self, fastest: tuple[Stage, ...], known: Mapping[Names, int], wishes: RouteConstraints, tokens: int,
+        unusable: Collection[Names],
+    ) -> tuple[Stage, ...]:  # fmt: skip
+        """Return the pipeline that is expected to finish first, or raise StageAwaited if that one is worth waiting for.
+
+        `known` has the cached tokens of pipelines, and `tokens` is the KV cache to reserve. The `unusable` pipelines have just
+        failed to open a lane, or have the one that is being replaced.
+        """
+        usable = {names: length for names, length in known.items() if names not in unusable and wishes.failed.isdisjoint(names)}
+        ready = self._swarm.cache_aware_pipeline(fastest, usable, wishes, tokens) if usable else fastest
+        self._known, self.passed_over, absences = known, None, self._swarm.absences.all()
+        for names in sorted(known, key=known.__getitem__, reverse=True):
+            lost_tokens, stages = known[names] - known.get(names_of(ready), 0), self._swarm.absences.last_seen(names)
+            absent = [absences[name] for name in names if name in absences]
+            is_late = bool(absent) or self._failures.is_unresponsive(names)
+            if lost_tokens <= 0 or not is_late or not stages or not is_pipeline(stages) or not all(map(wishes.allow, stages)):
+                continue
+            if any(map(self._swarm.absences.is_excluded, names)) or not all(each.may_return for each in absent):
+                continue
+            self._wait.stall()
+            seconds = self._wait.seconds_left(absent, prefill_seconds(ready, lost_tokens))
+            may_return = bool(absent) and lost_tokens >= LONG_PREFIX_TOKENS and not self._failures.keeps_failing(names)
+            if may_return and names not in unusable:
+                seconds = max(seconds, min(each.blip_ends_at for each in absent) - asyncio.get_running_loop().time())
+            if seconds <= 0:
+                self.passed_over = self.passed_over or ((names, known[names]) if may_return else None)
+            elif absent:
+                raise StageAwaited(describe_absences(absent), seconds)
+            elif names in unusable:
+                route = " -> ".join(str(stage.address) for stage in stages)
+                raise StageAwaited(f"the stages {route} have this conversation cached, but do not compute", seconds)
+            else:
+                return stages
+        return ready
+
+    def max_cached_tokens(self, stages: Sequence[Stage]) -> int:
+        """Return how much a lane may look up. Stages that it shares with a pipeline that may return must keep their rest."""
+        if self.passed_over is None or names_of(stages) == self.passed_over[0]:
+            return sys.maxsize
+        return self._known.get(names_of(stages), 0) if set(names_of(stages)) & set(self.passed_over[0]) else sys.maxsize
+
+    def has_returned(self, names: Names, cached_tokens: int, prefilled_tokens: int) -> bool | None:
+        """Return whether a warm pipeline is back while a cold one prefills, or None once it could no longer be sooner."""
+        absent = [absence for name, absence in self._swarm.absences.all().items() if name in names]
+        is_sooner = cached_tokens - prefilled_tokens > RESUME_SHARE * cached_tokens
+        if not is_sooner or self._failures.keeps_failing(names) or not all(each.may_return for each in absent):
+            return None
+        return not absent

@@ -12,6 +12,7 @@ from dsd_client.peers.pipeline_choice import Answers, RouteConstraints
 from dsd_client.peers.roster import Roster
 from dsd_client.peers.stage import Stage
 from dsd_core.errors import Refused
+from dsd_core.membership.departures import Departure
 from dsd_core.membership.record import Role, State
 from dsd_core.pipelines.absence import is_worth_waiting
 from dsd_core.pipelines.partition.flow import Connections
@@ -73,12 +74,12 @@ class Absences:
             if name in serving or stage.described_at > began or (is_pending and not pending_are_silent):
                 continue
             answer = results.get(name) or results.get(stage.address)
-            if is_pending or answer is not None:
+            if is_pending or answer is not None or name in self._roster.directory.records:
                 self._miss(stage, answer, began, is_silent=is_pending)
             elif self._roster.listed.omitted:  # The sample of a large swarm has left it out.
                 self._forget(name)
             else:
-                self._miss(stage, None, stage.described_at, is_silent=False)
+                self._miss(stage, None, None, is_silent=False)
         if serving and self._is_cut_off:  # The fault was this machine's link, and its connections recover one by one.
             self._missed = {name: replace(each, blip_ends_at=self._now() + BLIP_SECONDS) for name, each in self._missed.items()}
         if serving or pending_are_silent or not pending:
@@ -89,32 +90,45 @@ class Absences:
             self.changed.set()
             self.changed = asyncio.Event()
 
-    def _miss(self, stage: Stage, answer: Stage | BaseException | None, since: float, *, is_silent: bool) -> None:
+    def _miss(self, stage: Stage, answer: Stage | BaseException | None, began: float | None, *, is_silent: bool) -> None:
+        """Note that a stage does not serve. Without the time at which a probe `began`, it is not even listed any more."""
         machine = describe_machine(stage.record) if stage.record else f"the peer at {stage.address}"
-        since = max(stage.described_at, min(since, self._roster.informants.unanswered_since))
-        absence = Absence(stage.span, since, f"{machine} does not answer", blip_ends_at=since + BLIP_SECONDS * is_silent)
+        evidence = [self._time_of(each) for each in self._departures() if each.record.peer == stage.peer]
+        evidence += [] if began is None else [began, self._roster.informants.unanswered_since]
+        since = max(stage.described_at, min(evidence, default=stage.described_at))
+        absence = Absence(stage.span, since, f"{machine} does not answer")
+        absence = replace(absence, blip_ends_at=began + BLIP_SECONDS) if is_silent and began else absence
+        listed = self._roster.directory.records.get(stage.peer)
         absence = self._missed.get(stage.name, absence)
         if isinstance(answer, Stage):
             absence = replace(absence, text=f"{machine} is stopping")
         elif isinstance(answer, Refused) and answer.is_loading:
             absence = replace(absence, text=f"{machine} is loading", may_return=True, is_waking=answer.is_waking)
+        elif answer is None and listed and listed.state is State.JOINING:
+            absence = replace(absence, text=f"{machine} is loading", may_return=True)
         elif isinstance(answer, Refused):
             absence = replace(absence, text=f"{machine} does not serve", may_return=False)
         self._missed[stage.name], self._missed_at[stage.name] = absence, self._now()
+
+    def _departures(self) -> list[Departure]:
+        return [each for each in self._roster.listed.departed if each.record.role is Role.TARGET]
+
+    def _time_of(self, departure: Departure) -> float:
+        return self._now() - (time.time() - departure.at)
 
     def _forget(self, name: PeerName) -> None:
         for known in (self._seen, self._missed, self._missed_at):
             known.pop(name, None)
 
     def all(self) -> dict[PeerName, Absence]:
-        """Return every known absence. The peer list says best when one began, and knows machines that were never probed."""
+        """Return every known absence, also of the machines that have left before this client probed them."""
         listed, found = self._roster.listed, dict(self._missed)
-        for departure in listed.departed:
-            record, since = departure.record, self._now() - (time.time() - departure.at)
-            if record.role is Role.TARGET and (record.peer in found or record.peer not in self._seen):
-                own = found.get(record.peer) or Absence(record.holding.span, since, "")
-                last_seen = self._seen[record.peer].described_at if record.peer in self._seen else since
-                found[record.peer] = replace(own, since=max(since, last_seen), text=describe_departure(departure))
+        for departure in self._departures():
+            record, text = departure.record, describe_departure(departure)
+            if record.peer in found:
+                found[record.peer] = replace(found[record.peer], text=text)
+            elif record.peer not in self._seen:
+                found[record.peer] = Absence(record.holding.span, self._time_of(departure), text)
         records = (*listed.alive, *listed.relays, *(departure.record for departure in listed.departed))
         paused = {record.peer for record in records if record.is_paused}
         return {

@@ -55,8 +55,6 @@ class PipelineFinder:
         self._directory = directory
         self._dialler = dialler
         self._excluded = excluded
-        self._described: dict[PeerName, Stage] = {}
-        """The candidate stages of the most recent pipeline selection."""
         self._left_out: set[str] = set()
         """The reasons already logged for excluding peers, so that each is logged once."""
 
@@ -100,7 +98,6 @@ class PipelineFinder:
         answers = one_per_peer(answers)
         described = [answer for answer in answers.values() if isinstance(answer, Stage)]
         stages = [stage for stage in described if stage.peer not in self._excluded]
-        self._described = {stage.name: stage for stage in stages}
         failures = failures_of(answers)
         failures += [error for stage in described if (error := self._excluded.error_for(stage.peer, stage.address))]
         failures += exclusion_errors(stages, wishes)
@@ -130,7 +127,7 @@ class PipelineFinder:
 
         `known` maps pipelines to their number of cached prompt tokens, and `delay` gives the seconds per round that load adds.
         """
-        usable = (stage for stage in self._described.values() if stage.peer not in self._excluded)
+        usable = (stage for stage in self._absences.present() if not stage.channel.is_closed)
         allowed = {stage.name: stage for stage in usable if wishes.allow(stage)}
         return cache_aware_pipeline(soonest, known, allowed, lambda stages: self.traversal_seconds(stages) + delay(stages))
 

@@ -131,7 +131,9 @@ class Swarm:
         The two share their probes, so calling both takes no more round trips than calling one.
         """
         candidates = (await self._select(model, wishes, patience)).candidates
-        usable = [stage for stage in candidates if stage.peer not in self._excluded]
+        # A stage may have answered another request's probe since these were selected.
+        latest = {stage.name: stage for stage in (*self.absences.present(), *candidates)}
+        usable = [stage for stage in latest.values() if stage.peer not in self._excluded]
         now = asyncio.get_running_loop().time()
         tokens = self._limits.context_length(usable, wishes, model.max_positions, now)
         if wishes == ANY:

@@ -14,7 +14,7 @@ from dsd_client.peers.swarm import Swarm
 from dsd_client.session.lane_search import MAX_RETRY_SECONDS
 from dsd_core.errors import DsdError, ErrorText, Fault, NoPeers, PromptTooLong
 from dsd_core.model.shape import ModelShape
-from dsd_core.pipelines.absence import patience_seconds
+from dsd_core.pipelines.absence import is_worth_waiting, patience_seconds
 from dsd_core.reporting.missing_machines import MAX_NAMED_MACHINES, describe_outage
 
 Result = TypeVar("Result")
@@ -52,6 +52,8 @@ class AbsenceWait:
         """Whom the request waited for in its latest pause."""
         self.excused_at = -math.inf
         """When it last chose to wait. The default timeout counts from then."""
+        self.is_over = False
+        """Whether it has no pipeline, and its stalls add up to the longest wait."""
 
     def stall(self, since: float | None = None) -> None:
         """Note that the request makes no progress, from the `perf_counter` time `since` or from now."""
@@ -61,7 +63,7 @@ class AbsenceWait:
     def resume(self) -> None:
         if self._stalled_at is not None:
             self._earlier_seconds, self._stalled_at = self._seconds, None
-        self.reason, self.excused_at = None, -math.inf
+        self.reason, self.excused_at, self.is_over = None, -math.inf, False
 
     def reset(self) -> None:
         """Begin the count of another request."""
@@ -108,6 +110,7 @@ class AbsenceWait:
             return True
         if seconds <= 0 or error.fault < Fault.PEER or isinstance(error, PromptTooLong):
             self.reason, self.excused_at = None, -math.inf
+            self.is_over = self._limit == math.inf and not is_worth_waiting(self._seconds + RESELECT_SECONDS)
             return False
         if reports:
             self.report(self.reason)

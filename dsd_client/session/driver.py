@@ -51,6 +51,7 @@ from dsd_core.decoding.ids import LaneId, TokenId, TreeTokenId
 from dsd_core.decoding.prefix import packed
 from dsd_core.decoding.session import Session
 from dsd_core.errors import DsdError, Fault, NoPeers, ProtocolError
+from dsd_core.pipelines.absence import MAX_ABSENCE_SECONDS
 from dsd_core.tasks import TaskSet, first_of, run_shielded
 
 log = logging.getLogger(__name__)
@@ -126,6 +127,8 @@ class Conversation:
         self._closing = TaskSet()
         self._no_lane_since: float | None = None
         """The time at which the last serving lane was lost. It is reset by a commit, or by a prefill that gets further."""
+        self._alive_at = time.perf_counter()
+        """When the request last advanced, or got a keepalive."""
         self._furthest_prefill = 0
         """The most tokens that any lane has prefilled since the last commit."""
 
@@ -217,8 +220,8 @@ class Conversation:
     def _act(self, event: Event) -> None:
         was_stalled = isinstance(event, LaneWaiting) and not self.session.has_serving_lane
         self._perform_all(self._step(event))
-        if was_stalled and self.session.has_serving_lane:
-            self._no_lane_since = None
+        if isinstance(event, LaneWaiting) and self.session.has_serving_lane:
+            self._no_lane_since, self._alive_at = None if was_stalled else self._no_lane_since, time.perf_counter()
         if not isinstance(event, LanePrefilled):
             return
         if (reached := self.session.furthest_prefill) > self._furthest_prefill:  # A long prefill outlasts the timeout.
@@ -227,7 +230,7 @@ class Conversation:
             self._on_prefill(done, len(self.session.tree.tokens))
 
     def _note_progress(self, prefilled_tokens: int = 0) -> None:
-        self._no_lane_since, self._furthest_prefill = None, prefilled_tokens
+        self._no_lane_since, self._furthest_prefill, self._alive_at = None, prefilled_tokens, time.perf_counter()
         self._source.wait.resume()
 
     def _perform_all(self, actions: Sequence[Action]) -> None:
@@ -429,11 +432,11 @@ class Conversation:
             return None
         if self._no_lane_since is None:
             self._no_lane_since = time.perf_counter()
-        self._source.wait.stall()
+        self._source.wait.stall(self._alive_at)
         if self._source.wait.has_reader and not self._is_reporting_wait:
             self._is_reporting_wait = True
             self._start(self._report_wait)
-        return self._source.wait_counts_from(self._no_lane_since) + self._timeout
+        return self._source.wait_counts_from(self._no_lane_since) + (0.0 if self._source.wait.is_over else self._timeout)
 
     async def _report_wait(self) -> None:
         """Say what the swarm lacks while no lane serves. The search for a lane learns that later: it probes a lost machine."""
@@ -448,8 +451,7 @@ class Conversation:
 
     def _no_lane(self) -> NoPeers:
         why = f": {self._source.last_failure}" if self._source.last_failure else "; a stage may be frozen"
-        waited = time.perf_counter() - (self._no_lane_since or 0.0)
-        seconds = round(waited) if waited > self._timeout + 1 else self._timeout
+        seconds = MAX_ABSENCE_SECONDS if self._source.wait.is_over else self._timeout
         return NoPeers(f"no replacement stages were found within {seconds:g} s{why}")
 
     # -- tasks ---------------------------------------------------------------------------------------------------------

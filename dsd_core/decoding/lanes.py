@@ -20,8 +20,8 @@ from dsd_core.decoding.tree import TokenTree, TreeToken
 
 MIN_FREE_KV_TOKENS = 64
 """The free KV tokens below which a lane counts as nearly full. It can commit that many while its replacement prefills."""
-PREDICTED_ROWS = 16
-"""The rows of the round whose predicted time sets a lane's first timeout. That also covers one pass over a short prompt."""
+PREDICTED_ROWS = 4
+"""The rows of the typical round whose predicted time sets a lane's first timeout."""
 
 
 class Lanes:

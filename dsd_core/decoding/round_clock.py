@@ -14,7 +14,7 @@ MAX_CAPACITY_WAIT_SECONDS = 900.0
 """The maximum number of seconds for which a stage may extend its deadline by reporting that it waits for KV capacity."""
 TRANSFER_MARGIN, MAX_TRANSFER_SECONDS = 2.0, 60.0
 """A deadline is extended by this multiple of the predicted transfer time. The limit bounds the effect of a false bandwidth."""
-SHORT_PROMPT_ROWS, PREFILL_TURN_SECONDS = 64, 5.0
+SHORT_PROMPT_ROWS, PREFILL_TURN_SECONDS = 16, 5.0
 """A longer prompt may wait this long at a stage, without keepalives, while other prompts take their turns."""
 MAX_UNREPORTED_ROWS = 1024
 """The most rows that cross a link before the stages report progress or send a keepalive, if they do so at all."""

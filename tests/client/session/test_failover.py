@@ -120,11 +120,12 @@ async def test_failover_to_a_standby_lane_does_not_resend_the_prompt(replicas: I
             chunks += 1
             if chunks == 80:
                 assert [node.sessions for node in replicas.nodes] == [1, 1, 1, 1], "a lane each"
-                at_the_kill = conversation.bytes_sent
+                [standby] = [link for link in conversation._links.values() if link.route != conversation.route]
+                at_the_kill = standby.bytes_sent
                 await serving(replicas, conversation.route)[0].kill()
         target.greedy(long, 100).assert_same(answers.result.token_ids)
         assert answers.result.stats.reroutes == 1
-        assert conversation.bytes_sent - at_the_kill < 1500, "the prompt's two hundred tokens take more"
+        assert 0 < standby.bytes_sent - at_the_kill < 1500, "the prompt's two hundred tokens take more"
     await replicas.is_free()
 
 

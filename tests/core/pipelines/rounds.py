@@ -78,6 +78,7 @@ class SimulatedNode:
     on_disk: set[int] = field(default_factory=set)
     moves: int = 0
     is_spare: bool = False
+    hides_readiness: bool = False
     is_obedient: bool = True
     """If false, the node decides nothing, and a test sets its record."""
     load: float = 1.0
@@ -222,7 +223,7 @@ class Home:
             self.changed_at = self.now
         elif is_done and node.record.next_span:
             _store(node, node.record.next_span)
-            node.record = replace(node.record, is_ready=True)
+            node.record = replace(node.record, is_ready=not node.hides_readiness)
         if node.record.is_serving and node.record.span in self._used:
             self._time_requests(node)
         if not (computer.is_fixed_to or node.record.is_leaving):
@@ -248,8 +249,7 @@ class Home:
     def _rebalance(self, node: SimulatedNode) -> None:
         decision = node.rebalancer.step(self._view(node), self.now)
         wanted, node.is_spare = decision.next_span, decision.is_spare
-        if decision.awaits_idle:
-            node.record = replace(node.record, is_ready=False)
+        node.hides_readiness = decision.awaits_idle
         if decision.switch and wanted:
             is_ready = node.record.is_ready and node.record.next_span == wanted
             node.record = replace(node.record, span=wanted, is_serving=False, next_span=wanted, is_ready=is_ready)

@@ -7,6 +7,7 @@ import pytest
 
 from dsd_core.pipelines.absence import MAX_ABSENCE_SECONDS, is_worth_waiting, patience_seconds
 from dsd_core.pipelines.memory.model_parts import ModelSize
+from dsd_core.pipelines.partition.reliability import FLAP_WINDOW_ROUNDS
 from tests.core.pipelines.rounds import Computer, Home
 from tests.core.pipelines.test_rebalancing import CPU, RELOAD, REPAIR_ROUNDS, lie, moves
 
@@ -47,15 +48,16 @@ def away(home, name, rounds):
 @pytest.mark.faults("core")
 @pytest.mark.parametrize("has_spare", [False, True])
 def test_absences_under_ten_minutes_move_no_layers_of_a_large_model(has_spare):
-    home = club(has_spare=has_spare, kv_bytes=0.0008, cache_seconds=128.0)
+    home = club(has_spare=has_spare, kv_bytes=0.0004, cache_seconds=128.0)
     for name, rounds in [("a", 50), ("b", 590), ("c", 590), ("a", 20), ("a", 30), ("a", 40), ("a", 300)]:
         away(home, name, rounds)
         assert moves(home) == 0, (name, rounds)
-    assert all(node.record.next_span is None for node in home.nodes.values())
+    home.run_quickly(int(FLAP_WINDOW_ROUNDS))
+    assert (moves(home), {node.record.next_span for node in home.nodes.values()}) == (0, {None})
 
 
 def test_the_layers_of_a_large_model_are_downloaded_during_the_wait_and_taken_over_after_it():
-    home = club(kv_bytes=0.0008)
+    home = club(kv_bytes=0.0004)
     home.leave("c")
     home.run(REPAIR_ROUNDS)
     assert [node.record.next_span for node in home.nodes.values()] == [None, None]
@@ -65,7 +67,7 @@ def test_the_layers_of_a_large_model_are_downloaded_during_the_wait_and_taken_ov
     assert home.pipelines()
 
 
-@pytest.mark.parametrize("costly", [{"cache_seconds": 64.0}, {"kv_bytes": 0.0008}], ids=["a cached conversation", "context"])
+@pytest.mark.parametrize("costly", [{"cache_seconds": 64.0}, {"kv_bytes": 0.0004}], ids=["a cached conversation", "context"])
 def test_what_a_repair_would_lose_lengthens_the_wait(costly):
     cheap, dear = club(layer_bytes=0.0), club(layer_bytes=0.0, **costly)
     for home in (cheap, dear):
@@ -100,5 +102,6 @@ def test_a_second_absence_does_not_prolong_the_wait_for_a_machine_that_is_gone()
     home.leave("c")
     home.run_quickly(400)
     away(home, "b", 100)
-    home.run_quickly(100 + 2 * RELOAD)
+    home.run_quickly(100)
+    home.run(2 * RELOAD)
     assert home.pipelines()

@@ -1,0 +1,301 @@
+"""Requests wait for a machine that has just left, for as long as that is cheaper than doing without it."""
+
+import asyncio
+import math
+import time
+from contextlib import asynccontextmanager
+
+import pytest
+
+from dsd_core.errors import DsdError, NoPeers, PromptTooLong
+from dsd_core.network.access.founder import founders_key
+from dsd_core.network.access.ledger import Ledger
+from dsd_core.network.joining.join_token import JoinToken
+from dsd_core.network.seeds import Seeds
+from dsd_core.pipelines.absence import MAX_ABSENCE_SECONDS
+from dsd_node.sizing import Sizing
+from tests.simulation.machine import Computer
+from tests.simulation.model import GIB, MIB, FakeModel
+from tests.simulation.world import simulated
+
+pytestmark = pytest.mark.faults("simulation")
+
+MODEL = FakeModel("sim/four", num_layers=4, layer_bytes=100 * MIB, token_bytes=MIB // 20, end_bytes=MIB)
+COMPUTER = Computer(layer_seconds=0.05, row_share=0.25)
+LONG, SHORT = list(b"the quick brown fox " * 100), list(b"abc")
+PREFILL_SECONDS = 58.0
+"""What the pipeline takes for LONG and two turns."""
+TOKENS = 60
+
+
+class Club:
+    """The stages `a` and `b`, perhaps with a slower spare for `b`, and a conversation."""
+
+    def __init__(self, world, client, prompt):
+        self.world, self.client, self.prompt = world, client, list(prompt)
+        self.a, self.b, self.spare = map(world.machines.get, ("a", "b", "spare"))
+        self.reasons, self.progress, self.tokens = [], [], []
+
+    def rows(self):
+        return sum(machine.computed_rows for machine in self.world.machines.values())
+
+    async def turn(self, tokens=TOKENS):
+        """Return the seconds that a turn takes, and check its answer."""
+        began, self.tokens = time.monotonic(), []
+        options = {"on_wait": self.reasons.append, "on_prefill": lambda *told: self.progress.append((len(self.tokens), *told))}
+        async for chunk in self.client.stream(self.prompt, max_new_tokens=tokens, **options):
+            self.tokens += [token.id for token in chunk.tokens]
+        assert self.tokens == MODEL.answer(self.prompt, tokens)
+        self.prompt += [*self.tokens, *b" and "]
+        return time.monotonic() - began
+
+    async def disturbed(self, event, *, in_answer=True):
+        """Return the seconds of a turn during which `event` begins, and the rows that were computed again."""
+        rows, self.tokens, self.reasons = self.rows(), [], []
+
+        async def disturb():
+            await self.world.until(lambda: len(self.tokens) >= 5 or not in_answer)
+            await event
+
+        disturbing = asyncio.create_task(disturb())
+        try:
+            await asyncio.sleep(0 if in_answer else 2.5)
+            return await self.turn(), self.rows() - rows - 2 * TOKENS
+        finally:
+            disturbing.cancel()
+            await asyncio.wait([disturbing])
+
+    async def cut(self, machine, seconds=math.inf):
+        self.world.network.partition([machine])
+        await asyncio.sleep(min(seconds, 3600))
+        self.world.network.heal()
+
+    async def reboot(self, machine, seconds, *, is_announced=False):
+        await machine.stop() if is_announced else machine.kill()
+        await asyncio.sleep(seconds)
+        machine.start()
+
+    async def flap(self, machine, down=12.0, up=1.5):
+        while True:
+            await self.cut(machine, down)
+            await asyncio.sleep(up)
+
+    async def hang(self, machine):
+        """Let it answer probes, but compute nothing."""
+        machine.slowdown = 1e5
+
+    async def kill(self, machine):
+        machine.kill()
+
+
+@asynccontextmanager
+async def club_of(world, *, has_spare=False, prompt=LONG, **options):
+    world.max_callbacks *= 3
+    for name, layers in {"a": "0:2", "b": "2:4", **({"spare": "2:4"} if has_spare else {})}.items():
+        computer = Computer(layer_seconds=0.05, row_share=0.25, link_seconds=0.005) if name == "spare" else COMPUTER
+        machine = world.add(name, computer)
+        machine.start(MODEL, layers=layers, prefix_cache_disk_bytes=GIB, sizing=Sizing(context_length=3000, sessions=1))
+        await world.until(lambda machine=machine: machine.served)
+    await world.until_served()
+    async with world.client(audit=None, **options) as client:
+        club = Club(world, client, prompt)
+        club.usual_seconds = min(await club.turn(), await club.turn())
+        assert club.b.computed_rows > len(prompt)
+        await asyncio.sleep(40)  # The stages write it to their disks.
+        yield club
+
+
+# -- with a spare ------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("in_answer", [True, False], ids=["in an answer", "as a turn begins"])
+@pytest.mark.parametrize("event", ["blip", "own link", "reboot", "stop and start"])
+@simulated
+async def test_an_absence_that_is_shorter_than_a_prefill_costs_no_rows(world, event, in_answer):
+    async with club_of(world, has_spare=True) as club:
+        events = {
+            "blip": lambda: club.cut(club.b, 25),
+            "own link": lambda: club.cut(world.laptop, 100),
+            "reboot": lambda: club.reboot(club.b, 15),
+            "stop and start": lambda: club.reboot(club.b, 10, is_announced=True),
+        }
+        _, rows_again = await club.disturbed(events[event](), in_answer=in_answer)
+    assert (rows_again < 300, club.spare.computed_rows) == (True, 0)
+
+
+@simulated
+async def test_a_final_absence_costs_at_most_twice_the_prefill_which_shows_its_progress(world):
+    async with club_of(world, has_spare=True) as club:
+        seconds, _ = await club.disturbed(club.cut(club.b))
+    assert 1.5 * PREFILL_SECONDS < seconds - club.usual_seconds < 1.8 * PREFILL_SECONDS
+    assert any(reason and "b (layers 2:4)" in reason for reason in club.reasons)
+    assert club.reasons[-1] is None
+    done = [done for tokens, done, total in club.progress if tokens and total > len(LONG)]
+    assert (len(set(done)) > 2, done) == (True, sorted(done))
+
+
+@simulated
+async def test_a_warm_pipeline_that_returns_during_the_cold_prefill_serves(world):
+    async with club_of(world, has_spare=True) as club:
+        seconds, _ = await club.disturbed(club.cut(club.b, 55))
+    assert 0 < club.spare.computed_rows < len(LONG)
+    assert seconds - club.usual_seconds < 55 + 15
+
+
+@pytest.mark.parametrize(("event", "seconds"), [("kill", 1.5), ("cut", 4.5), ("hang", 4.5)])
+@simulated
+async def test_a_short_conversation_fails_over_at_once(world, event, seconds):
+    async with club_of(world, has_spare=True, prompt=SHORT) as club:
+        club.prompt = list(b"new")
+        taken, _ = await club.disturbed(getattr(club, event)(club.b))
+    assert taken - club.usual_seconds < seconds
+
+
+@simulated
+async def test_a_stage_that_hangs_before_the_first_round_is_replaced_within_seconds(world):
+    async with club_of(world, has_spare=True, prompt=SHORT) as club:
+        club.prompt = list(b"new")
+        taken, _ = await club.disturbed(club.hang(club.b), in_answer=False)
+    assert taken - club.usual_seconds < 15, "its node sends keepalives for the first ten seconds of a prefill pass"
+
+
+@simulated
+async def test_a_stage_that_prefills_far_slower_than_predicted_is_kept(world):
+    async with club_of(world, has_spare=True, prompt=SHORT) as club:
+        club.b.slowdown, club.prompt = 3.0, LONG
+        assert await club.turn(4) > 3 * PREFILL_SECONDS
+    assert club.spare.computed_rows == 0
+
+
+@pytest.mark.parametrize("event", ["flap", "hang"])
+@simulated
+async def test_a_machine_that_flaps_or_hangs_holds_a_request_no_longer_than_one_that_is_gone(world, event):
+    async with club_of(world, has_spare=True) as club:
+        seconds, _ = await club.disturbed(getattr(club, event)(club.b))
+    assert seconds - club.usual_seconds < 1.8 * PREFILL_SECONDS
+
+
+@simulated
+async def test_a_paused_machine_is_replaced_at_once(world):
+    async with club_of(world, has_spare=True) as club:
+        club.b.pause()
+        await world.until(lambda: club.b.state == "paused")
+        assert await club.turn() - club.usual_seconds < 1.2 * PREFILL_SECONDS
+
+
+@simulated
+async def test_an_explicit_timeout_leaves_time_for_the_failover(world):
+    async with club_of(world, has_spare=True, timeout=20) as club:
+        seconds, _ = await club.disturbed(club.kill(club.b))
+    assert seconds - club.usual_seconds < 10 + 1.2 * PREFILL_SECONDS
+
+
+# -- without a spare ---------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("in_answer", [True, False], ids=["in an answer", "as a turn begins"])
+@pytest.mark.parametrize("event", ["cut", "reboot"])
+@simulated
+async def test_a_request_outlasts_an_absence_of_nine_minutes_and_names_the_machine(world, event, in_answer):
+    async with club_of(world) as club:
+        seconds, rows_again = await club.disturbed(getattr(club, event)(club.b, 540), in_answer=in_answer)
+    assert (seconds - club.usual_seconds < 540 + 20, rows_again < 300) == (True, True)
+    assert ("b (layers 2:4)" in club.reasons[0], club.reasons[-1]) == (True, None)
+
+
+@pytest.mark.parametrize("in_answer", [True, False], ids=["in an answer", "as a turn begins"])
+@pytest.mark.parametrize(("timeout", "limit"), [(None, MAX_ABSENCE_SECONDS), (90, 90)])
+@simulated
+async def test_the_wait_ends_after_ten_minutes_or_at_an_explicit_timeout(world, timeout, limit, in_answer):
+    async with club_of(world, prompt=SHORT, timeout=timeout) as club:
+        began = time.monotonic()
+        with pytest.raises(DsdError, match=r"b \(layers 2:4\) stopped answering"):
+            await club.disturbed(club.kill(club.b), in_answer=in_answer)
+        assert time.monotonic() - began == pytest.approx(limit, abs=10)
+        if timeout is None:
+            with pytest.raises(DsdError):
+                async with asyncio.timeout(5):
+                    await club.turn()
+
+
+@simulated
+async def test_a_machine_that_flaps_holds_a_request_for_ten_minutes_at_most(world):
+    async with club_of(world, prompt=SHORT) as club:
+        flapping, began = asyncio.create_task(club.flap(club.b, 50, 6)), time.monotonic()
+        with pytest.raises(NoPeers):
+            await club.turn(2000)
+        served_seconds = len(club.tokens) * club.usual_seconds / TOKENS
+        assert time.monotonic() - began - served_seconds < MAX_ABSENCE_SECONDS + 15
+        flapping.cancel()
+
+
+@simulated
+async def test_a_paused_machine_is_not_waited_for(world):
+    async with club_of(world, prompt=SHORT) as club:
+        club.b.pause()
+        await world.until(lambda: club.b.state == "paused")
+        with pytest.raises(DsdError, match="paused"):
+            async with asyncio.timeout(5):
+                await club.turn()
+
+
+@simulated
+async def test_the_wait_for_a_machine_ends_when_it_is_revoked(world):
+    founder = world.add("a", COMPUTER)
+    founder.start(MODEL, layers="0:2")
+    seeds = Seeds.parse([await world.join_token()])
+    ledger = Ledger(founder.data_dir, *founders_key(founder.data_dir, seeds.secret), seeds.secret)
+    guest = world.add("b", COMPUTER)
+    token = JoinToken(((founder.address, founder.peer_id),), seeds.swarm, seeds.secret, ledger.invite("b", may_serve=True))
+    guest.start(MODEL, layers="2:4", join=[token.encode()])
+    await world.until_served()
+    async with world.client() as client:
+        guest.kill()
+        request = asyncio.create_task(client.generate(SHORT, max_new_tokens=2))
+        await asyncio.sleep(30)
+        assert not request.done()
+        ledger.revoke(["b"])
+        with pytest.raises(DsdError):
+            await asyncio.wait_for(request, 30)
+
+
+@simulated
+async def test_a_waiting_request_can_be_cancelled_and_then_probes_no_more(world):
+    async with club_of(world, prompt=SHORT) as club:
+        club.b.kill()
+        request = asyncio.create_task(club.turn())
+        await world.until(lambda: club.reasons)
+        request.cancel()
+        await asyncio.wait([request], timeout=1)
+        assert request.cancelled()
+        await asyncio.sleep(15)
+        assert not club.client._swarm._watching
+
+
+@simulated
+async def test_a_prompt_that_fitted_waits_for_the_larger_machine_and_is_never_called_too_long(world):
+    large, small = world.add("large", Computer()), world.add("small", Computer(500 * MIB, 0.02))
+    for machine in (large, small):
+        machine.start(MODEL, layers="0:4", sizing=Sizing(context_length=200, sessions=1))
+        await world.until(lambda machine=machine: machine.served)
+    await world.until_served()
+    assert (await small.describe()).most_capacity < len(LONG)
+    async with world.client() as client:
+        context = await client.context_length()
+        large.kill()
+        await asyncio.sleep(3)
+        request = asyncio.create_task(client.generate(LONG, max_new_tokens=2))
+        await asyncio.sleep(100)
+        assert (await client.context_length(), request.done()) == (context, False)
+        assert len((await asyncio.wait_for(client.generate(SHORT, max_new_tokens=2), 5)).token_ids) == 2
+        large.start()
+        assert list((await request).token_ids) == MODEL.answer(LONG, 2)
+
+        large.kill()
+        await asyncio.sleep(3)
+        with pytest.raises(NoPeers, match=f"of its usual {context} tokens, since large"):
+            await client.generate(LONG, max_new_tokens=2)
+        limit = await client.context_length()
+        assert limit < len(LONG)
+        assert isinstance(client.outage_behind(PromptTooLong.of(len(LONG), limit)), NoPeers)
+        assert client.outage_behind(PromptTooLong.of(context, limit)) is None

@@ -169,6 +169,9 @@ class Absences:
         names = list(names)
         return tuple(self._seen[name] for name in names) if self._seen.keys() >= set(names) else ()
 
+    def is_missed(self, name: PeerName) -> bool:
+        return name in self._missed
+
     def missed_at(self, name: PeerName) -> float:
         """Return when a stage last failed a probe, or no peer at all answered."""
         return max(self._missed_at.get(name, -math.inf), self._roster.informants.unanswered_at)

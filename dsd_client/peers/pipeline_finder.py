@@ -5,6 +5,7 @@ import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 
 from dsd_client.peers.absences import Absences
 from dsd_client.peers.contact import Contact, PeerName
@@ -191,7 +192,10 @@ class PipelineFinder:
     async def _asked(
         self, contact: Contact, peer: PeerId, channel: SharedChannel, model: ModelShape, awaits_stage: bool = False
     ) -> Stage:
-        stage = await Stage.at(contact.address, peer, channel, model, self._directory.serving.get(peer), awaits_stage)
+        probe = partial(Stage.at, contact.address, peer, channel, model, self._directory.serving.get(peer), awaits_stage)
+        stage = await probe()
+        if self._absences.is_missed(stage.name) and not stage.description.draining:
+            stage = await probe()  # The first round trip may have included the rest of its absence.
         # The address at which this client reached the stage may be useless to the stage before it, as 127.0.0.1 is.
         if (record := self._dialler.record_of(peer)) and advertised_paths(record) != (contact.address,):
             stage = replace(stage, other_addresses=record.addresses, relays=record.relays)

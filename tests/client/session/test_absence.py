@@ -204,15 +204,15 @@ async def test_a_request_outlasts_an_absence_of_nine_minutes_and_names_the_machi
 
 
 @pytest.mark.parametrize("in_answer", [True, False], ids=["in an answer", "as a turn begins"])
-@pytest.mark.parametrize(("timeout", "limit"), [(None, MAX_ABSENCE_SECONDS), (90, 90)])
+@pytest.mark.parametrize(("given", "limit"), [(None, MAX_ABSENCE_SECONDS), (90, 90)])
 @simulated
-async def test_the_wait_ends_after_ten_minutes_or_at_an_explicit_timeout(world, timeout, limit, in_answer):
-    async with club_of(world, prompt=SHORT, timeout=timeout) as club:
+async def test_the_wait_ends_after_ten_minutes_or_at_an_explicit_timeout(world, given, limit, in_answer):
+    async with club_of(world, prompt=SHORT, timeout=given) as club:
         began = time.monotonic()
         with pytest.raises(DsdError, match=r"b \(layers 2:4\) stopped answering"):
             await club.disturbed(club.kill(club.b), in_answer=in_answer)
         assert time.monotonic() - began == pytest.approx(limit, abs=10)
-        if timeout is None:
+        if given is None:
             with pytest.raises(DsdError):
                 async with asyncio.timeout(5):
                     await club.turn()

@@ -246,8 +246,9 @@ class Conversation:
             self._alarm.stop()
 
     def _set_alarm(self) -> None:
-        # The source may end its wait at any time.
-        due = self.session.deadline if self._give_up_at() is None else time.perf_counter() + WAIT_REPORT_SECONDS
+        due = self.session.deadline
+        if (give_up_at := self._give_up_at()) is not None:  # The source may end its wait at any time.
+            due = min(give_up_at, time.perf_counter() + WAIT_REPORT_SECONDS)
         if due is None:
             self._alarm.stop()
         else:
@@ -309,7 +310,7 @@ class Conversation:
         if (give_up_at := self._give_up_at()) is None:
             self._on_event(Tick())
         elif time.perf_counter() < give_up_at:
-            self._alarm.set(min(give_up_at, time.perf_counter() + WAIT_REPORT_SECONDS))
+            self._set_alarm()
         else:
             self._fail(self._no_lane())
 

@@ -12,6 +12,8 @@ from dsd_client.session.absence_wait import AbsenceWait, StageAwaited, describe_
 from dsd_client.session.lane_search import LaneFailures, Names
 from dsd_core.model.swapping import LONG_PREFIX_TOKENS
 
+SKEWED_SECONDS = 60.0
+"""For this long after an absence, the round trips that peers advertise may include it, and make a warm pipeline look slow."""
 RESUME_SHARE = 0.25
 """What it takes to resume a cached context, at worst from the disk, as a share of its prefill."""
 
@@ -39,19 +41,25 @@ class WarmRouting:
         usable = {names: length for names, length in known.items() if names not in unusable and wishes.failed.isdisjoint(names)}
         ready = self._swarm.cache_aware_pipeline(fastest, usable, wishes, tokens) if usable else fastest
         self._known, self.passed_over, absences = known, None, self._swarm.absences.all()
+        now = asyncio.get_running_loop().time()
         for names in sorted(known, key=known.__getitem__, reverse=True):
             lost_tokens, stages = known[names] - known.get(names_of(ready), 0), self._swarm.absences.last_seen(names)
             absent = [absences[name] for name in names if name in absences]
             is_late = bool(absent) or self._failures.is_unresponsive(names)
-            if lost_tokens <= 0 or not is_late or not stages or not is_pipeline(stages) or not all(map(wishes.allow, stages)):
+            if lost_tokens <= 0 or not stages or not is_pipeline(stages) or not all(map(wishes.allow, stages)):
                 continue
             if any(map(self._swarm.absences.is_excluded, names)) or not all(each.may_return for each in absent):
+                continue
+            is_back = now - max(map(self._swarm.absences.missed_at, names)) < SKEWED_SECONDS
+            if is_back and not absent and names in usable and lost_tokens >= LONG_PREFIX_TOKENS:
+                return stages
+            if not is_late:
                 continue
             self._wait.stall()
             seconds = self._wait.seconds_left(absent, prefill_seconds(ready, lost_tokens))
             may_return = bool(absent) and lost_tokens >= LONG_PREFIX_TOKENS and not self._failures.keeps_failing(names)
             if may_return and names not in unusable:
-                seconds = max(seconds, min(each.blip_ends_at for each in absent) - asyncio.get_running_loop().time())
+                seconds = max(seconds, min(each.blip_ends_at for each in absent) - now)
             if seconds <= 0:
                 self.passed_over = self.passed_over or ((names, known[names]) if may_return else None)
             elif absent:

@@ -209,7 +209,7 @@ async def test_a_refusal_by_one_stage_frees_the_others(new_swarm: InProcessSwarm
 
 async def test_a_stage_that_died_after_discovery_raises_no_peers(new_swarm: InProcessSwarm, target: TinyModel) -> None:
     nodes = [await new_swarm.start(target, span) for span in (range(2), range(2, LAYERS))]
-    async with Client(new_swarm.addresses, str(target), "none") as client:
+    async with Client(new_swarm.addresses, str(target), "none", timeout=0.3) as client:
         await nodes[1].kill()
         with pytest.raises(NoPeers, match=nodes[1].address):
             await client.generate([5, 6, 7], max_new_tokens=3)

@@ -17,6 +17,8 @@ Otherwise two machines that load slowly would give up on each other in turn."""
 FLAP_OUTAGES, FLAP_OUTAGE_ROUNDS, FLAP_WINDOW_ROUNDS = 3, 30.0, 900.0
 """A peer flaps if it has had this many outages, of this length in all, within the window. A busy machine is also suspected now
 and then, but only for a round or two. The outages count as one absence, so the window exceeds the longest wait."""
+MAX_FLAP_ROUNDS = 60.0
+"""The most that one outage adds to that sum. A few sleeps or reboots in a row are no flapping."""
 
 
 @dataclass(slots=True)
@@ -87,6 +89,6 @@ class Reliability:
             if outage.ended is None and outage.peer in serving:
                 outage.ended = now
             counts[outage.peer] += 1
-            lengths[outage.peer] += (now if outage.ended is None else outage.ended) - outage.began
+            lengths[outage.peer] += min((now if outage.ended is None else outage.ended) - outage.began, MAX_FLAP_ROUNDS)
         frequent = (peer for peer, count in counts.items() if count >= FLAP_OUTAGES)
         self.flapping = {peer: lengths[peer] for peer in frequent if lengths[peer] >= FLAP_OUTAGE_ROUNDS}

@@ -49,7 +49,7 @@ def away(home, name, rounds):
 @pytest.mark.parametrize("has_spare", [False, True])
 def test_absences_under_ten_minutes_move_no_layers_of_a_large_model(has_spare):
     home = club(has_spare=has_spare, kv_bytes=0.0004, cache_seconds=128.0)
-    for name, rounds in [("a", 50), ("b", 590), ("c", 590), ("a", 20), ("a", 30), ("a", 40), ("a", 300)]:
+    for name, rounds in [("a", 50), ("b", 590), ("c", 590), ("a", 20), ("a", 30), ("a", 440), ("a", 410)]:
         away(home, name, rounds)
         assert moves(home) == 0, (name, rounds)
     home.run_quickly(int(FLAP_WINDOW_ROUNDS))

@@ -441,6 +441,7 @@ class _Chat:
                         beginning=prompt,
                         on_prefill=self._screen.prefilling,
                         on_queue=self._screen.queued,
+                        on_wait=self._screen.waiting,
                         on_encode=self._progress.show_encoding,
                         sampling=self._sampling,
                         **self.options.conversation,

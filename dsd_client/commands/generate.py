@@ -31,12 +31,14 @@ async def generate(
         logprobs=logprobs,
         on_prefill=progress.show,
         on_queue=progress.show_position,
+        on_wait=progress.show_wait,
         **options.conversation,
     ) as (chunks, answers):
         try:
             async for chunk in chunks:
                 progress.clear()
                 _show_chunk(chunk, form)
+                progress.follows_text = True
         except DsdError as error:
             _show_interrupted(answers, error, form)
             raise

@@ -376,7 +376,7 @@ def _request(
         idle_seconds=IDLE_SECONDS,
         activations=activations_to_wire(activations_of(stages)),
         reports_prefill=downstream is None,
-        caller_tag=_caller_tag(keeping, stages, index) if keeping else b"",
+        caller_tag=caller_tag(keeping, stages, index) if keeping else b"",
         weights_id=stages[index].description.weights_id if keeping else b"",
         keep=keeping is not None,
         keep_on_disk=keeping is not None and keeping.allows_disk,
@@ -384,7 +384,7 @@ def _request(
     )
 
 
-def _caller_tag(keeping: PrefixCaching, stages: Sequence[Stage], index: int) -> bytes:
+def caller_tag(keeping: PrefixCaching, stages: Sequence[Stage], index: int) -> bytes:
     """Return the tag under which stage `index` caches the session. Its KV cache depends on the weights of all up to it.
 
     A stage keys its cache by its own weights, so only other weights change the tag. Formats that follow the link share one

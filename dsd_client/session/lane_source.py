@@ -20,6 +20,7 @@ from dsd_client.session.image_frames import NO_IMAGES, SessionImages
 from dsd_client.session.lane_link import LaneLink, PrefixCaching
 from dsd_client.session.lane_search import LaneFailures, LaneSearch, Names, is_full, is_silence
 from dsd_client.session.prefix_index import PrefixIndex
+from dsd_client.session.prefix_lookup import look_up
 from dsd_client.session.queueing import NotAdmitted, QueueWait
 from dsd_client.session.warm_routing import WarmRouting
 from dsd_core.decoding.choice.target import ChoiceRule
@@ -130,6 +131,7 @@ class LaneSource:
         """How many lanes have resumed from a cached prefix, and failed before their first verdict."""
         self._cached: dict[Names, int] = {}
         """The tokens of this request that its lanes are known to have computed or found."""
+        self._has_looked_up = False
         self.wait = AbsenceWait(swarm, model, absence_seconds, on_wait)
         self._warm = WarmRouting(swarm, self.failures, self.wait)
         self.queue = QueueWait(swarm, patience, on_queue)
@@ -157,7 +159,7 @@ class LaneSource:
         """Forget the failures and the waits of a request, which say little about the next one."""
         self.wait.reset()
         self.wait.report(None)
-        self.failures.failed, self.failures.lost_lanes, self._cached = {}, {}, {}
+        self.failures.failed, self.failures.lost_lanes, self._cached, self._has_looked_up = {}, {}, {}, False
 
     def seen_by(self, drafters: Sequence[DrafterPeer] = ()) -> tuple[dict[str, str | None], ...]:
         """Describe the stages of all lanes so far, and `drafters`."""
@@ -370,6 +372,7 @@ class LaneSource:
             self.note_cached(link, len(link.held[0]))
             self._kept.forget(names_of(link.stages), link.held[0])
             if not link.is_open:
+                self._has_looked_up = False  # A replica may have what was evicted here.
                 return self._swarm.invalidate_pipelines()
             self._failed_resumes += not (is_silence(error) and self._may_be_outage(link))
         if not link.is_open:
@@ -423,12 +426,19 @@ class LaneSource:
             wishes, stages = informed, self._swarm.reselect(stages, informed, tokens)
         if request.is_extra:
             return stages
-        known = {} if self._kept is None or self._skip_cache else self._known(self._kept, text)
+        known = {} if self._kept is None or self._skip_cache else await self._known(self._kept, text, stages, wishes)
         return self._warm.choose(stages, known, wishes, tokens, unusable)
 
-    def _known(self, index: PrefixIndex, text: Sequence[TokenId]) -> dict[Names, int]:
-        """Return the tokens of `text` that each pipeline is believed to have cached."""
-        known = index.known(text)
+    async def _known(
+        self, index: PrefixIndex, text: Sequence[TokenId], fastest: Sequence[Stage], wishes: RouteConstraints
+    ) -> dict[Names, int]:
+        """Return the tokens of `text` that each pipeline is believed to have cached. Replicas are asked once per request."""
+        known, usable = index.known(text), [stage for stage in self._swarm.absences.present() if wishes.allow(stage)]
+        names = max(known, key=known.__getitem__, default=())
+        warmest = self._swarm.absences.last_seen(names) or fastest
+        if len(usable) > len(fastest) and not self._has_looked_up and self._must_look_up(warmest, text, known.get(names, 0)):
+            self._has_looked_up = True
+            self._cached = await look_up(usable, wishes, PrefixCaching(index.tag, text[:-1])) | self._cached
         for names, length in self._cached.items():
             if (length := min(length, len(text) - 1)) > known.get(names, 0):
                 known[names] = length
@@ -449,7 +459,7 @@ class LaneSource:
         """Record that the stages of a closed lane have cached `tokens`."""
         if self._kept is None or not tokens:
             return
-        self._kept.remember(names_of(link.stages), tokens)
+        self._kept.remember(names_of(link.stages), tokens, on_disk=all(each.description.has_disk_cache for each in link.stages))
         if names_of(link.stages) not in self._left:
             for pipeline in self._left:  # Earlier turns end differently, so the first half stands for the conversation.
                 self._kept.forget(pipeline, tokens[: len(tokens) // 2 + 1])

@@ -28,6 +28,8 @@ SECRET_BYTES = 32
 """Bytes of the secret that callers' tags are derived from."""
 PREFIX_TTL_SECONDS = 1800.0
 """The lifetime of a prefix index entry, in seconds. No stage holds a prefix in memory for longer."""
+DISK_TTL_SECONDS = 7 * 86_400.0
+"""The same if all stages have a prefix cache on disk."""
 MAX_INDEXED_PREFIXES = 256
 """The maximum number of indexed prefixes across all callers.
 
@@ -80,7 +82,7 @@ class PrefixIndex:
         """Return the tag under which `peer` caches this caller's prefixes."""
         return hmac.digest(self._secret, b"dsd-context-v1:" + public_bytes_of(peer) + self._caller.encode(), hashlib.sha256)
 
-    def remember(self, pipeline: PipelinePeers, tokens: Sequence[TokenId]) -> None:
+    def remember(self, pipeline: PipelinePeers, tokens: Sequence[TokenId], *, on_disk: bool = False) -> None:
         """Record that a pipeline has cached `tokens`, replacing the entries that they extend."""
         new = np.array(tokens, dtype=np.uint32)
         common = {text: _common_length(text.tokens, new) for text in self._own(pipeline)}
@@ -89,7 +91,8 @@ class PrefixIndex:
         # Stages discard the last answer of a long prefix for a turn that leaves it out.
         rewritten = [text for text, length in common.items() if length >= LONG_PREFIX_TOKENS and text.has_prompt_within(length)]
         self._drop([*{*extended, *rewritten}])
-        self._texts.append(_CachedPrefix(self._caller, pipeline, new, _now() + PREFIX_TTL_SECONDS, prompt_tokens))
+        until = _now() + (DISK_TTL_SECONDS if on_disk else PREFIX_TTL_SECONDS)
+        self._texts.append(_CachedPrefix(self._caller, pipeline, new, until, prompt_tokens))
         if len(self._texts) > MAX_INDEXED_PREFIXES:
             most = Counter(text.caller for text in self._texts)
             self._drop([max(self._texts, key=lambda text: most[text.caller])])

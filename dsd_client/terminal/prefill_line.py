@@ -1,8 +1,10 @@
 """The position in the queue, and the progress of prefill and image encoding, as one transient line on stderr."""
 
+import shutil
 import sys
 
 from dsd_client.session.queueing import position_text
+from dsd_client.terminal.colors import strip_controls
 
 
 def prefill_text(done: int, total: int) -> str:
@@ -13,11 +15,17 @@ def queue_text(position: int) -> str:
     return f"the swarm is busy: {position_text(position)}"
 
 
+def wait_text(reason: str) -> str:
+    return f"waiting: {strip_controls(reason)}"
+
+
 class PrefillLine:
     """A prefill progress line, shown only if stderr is a terminal. It must be cleared before any other output."""
 
     def __init__(self) -> None:
         self._width = 0
+        self.follows_text = False
+        """Whether the cursor stands behind a part of an answer, which the line must not overwrite."""
 
     def show(self, done: int, total: int) -> None:
         if done:
@@ -36,8 +44,17 @@ class PrefillLine:
         else:
             self._write(queue_text(position))
 
+    def show_wait(self, reason: str | None) -> None:
+        if reason is None:
+            self.clear()
+        else:  # A line that wraps could not be erased.
+            self._write(wait_text(reason)[: shutil.get_terminal_size().columns - 1])
+
     def _write(self, text: str) -> None:
         if sys.stderr.isatty():
+            if self.follows_text:
+                self.follows_text = False
+                print(file=sys.stderr)
             text = text.ljust(self._width)
             self._width = len(text)
             print(f"\r{text}", end="", file=sys.stderr, flush=True)

@@ -19,7 +19,7 @@ from rich.text import Text
 from dsd_client.chat.output_parser import OutputPart, reasoning_in, text_in
 from dsd_client.results import Chunk, Stats
 from dsd_client.terminal import colors
-from dsd_client.terminal.prefill_line import PrefillLine, prefill_text, queue_text
+from dsd_client.terminal.prefill_line import PrefillLine, prefill_text, queue_text, wait_text
 from dsd_core.decoding.events import Origin
 
 Show = Callable[[Chunk, Sequence[OutputPart]], None]
@@ -45,11 +45,15 @@ class Screen(Protocol):
         ...
 
     def prefilling(self, done: int, total: int) -> None:
-        """Show prefill progress until the first chunk. Called from the client's thread."""
+        """Show prefill progress until the next chunk. Called from the client's thread."""
         ...
 
     def queued(self, position: int | None) -> None:
         """Show the position in the queue, until it is None. Called from the client's thread."""
+        ...
+
+    def waiting(self, reason: str | None) -> None:
+        """Show whom the completion waits for, until that is None. Called from the client's thread."""
         ...
 
     def answered(self, stats: Stats, peers: int) -> None:
@@ -74,6 +78,9 @@ class PlainScreen:
 
     def queued(self, position: int | None) -> None:
         self._progress.show_position(position)
+
+    def waiting(self, reason: str | None) -> None:
+        self._progress.show_wait(reason)
 
     @contextmanager
     def answering(self) -> Iterator[Show]:
@@ -112,6 +119,12 @@ class TerminalScreen:
             self._progress.show_position(position)
         else:
             self._answer.show_progress(queue_text(position) if position else "")
+
+    def waiting(self, reason: str | None) -> None:
+        if self._answer is None:
+            self._progress.show_wait(reason)
+        else:
+            self._answer.show_progress(wait_text(reason) if reason else "")
 
     @contextmanager
     def answering(self) -> Iterator[Show]:
@@ -161,7 +174,8 @@ class _LiveMarkdown:
         self._print_up_to(len(self._text))
 
     def show_progress(self, text: str) -> None:
-        self._live.update(Text(text, "dim"))
+        so_far = (Text(self._thoughts, REASONING_STYLE), _Markdown(self._text[self._printed :])) if self._origins else ()
+        self._live.update(Group(*so_far, Text(text, "dim")))
 
     def show(self, chunk: Chunk, parts: Sequence[OutputPart]) -> None:
         self._thoughts += colors.strip_controls(reasoning_in(parts))
@@ -261,10 +275,12 @@ def _clearing(progress: PrefillLine, show: Show) -> Iterator[Show]:
     def clear_and_show(chunk: Chunk, parts: Sequence[OutputPart]) -> None:
         progress.clear()
         show(chunk, parts)
+        progress.follows_text = True
 
     try:
         yield clear_and_show
     finally:
+        progress.follows_text = False
         progress.clear()
 
 

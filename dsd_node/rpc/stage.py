@@ -109,7 +109,12 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         VERSIONS.agree(versions_from_wire(request.protocol_version, request.oldest_protocol_version), peer="the caller")
         if request.awaits_stage:
             self._awaited_until = time.monotonic() + AWAITING_PROBE_SECONDS
-        return self.describe(self._transport.caller(context), request.cpu_salt)
+        description = self.describe(caller := self._transport.caller(context), request.cpu_salt)
+        if request.HasField("lookup"):
+            prefix = prefix_from_wire(request.lookup.beginning)
+            wanted = KvRequest(caller, 0, None, self._caller_of(caller, request.lookup), prefix)
+            description.cached_tokens = self._opener.cached_tokens(wanted)
+        return description
 
     def describe(self, caller: PeerId, cpu_salt: bytes = b"") -> stage_pb2.DescribeResponse:
         description = describe_span(self._source, self._scheduler, cpu_salt)
@@ -291,19 +296,20 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
     def _is_owners(self, context: Context) -> bool:
         return origin_of(context.peer()).is_local(each.interface for each in self._transport.links.own)
 
-    def _kv_request(self, options: SessionOptions, request: stage_pb2.OpenSessionRequest) -> KvRequest:
-        """Build the KV cache request of a new session. Without authentication, only the tag separates callers' prefixes."""
-        owner = options.owner
+    def _caller_of(self, owner: PeerId, request: stage_pb2.OpenSessionRequest) -> Caller | None:
+        """Return whose prefixes a session uses, if any. Without authentication, only the tag separates callers."""
         has_name = owner != PLAINTEXT_PEER_ID or request.caller_tag
         keeps = request.keep and has_name and self._kv_allocator.kept.seconds > 0
         # Each fixed format has its own prefixes. Those chosen per hop share fp32's, so a new estimate costs no prefill.
         tag = bytes([request.activations]) + caller_tag_from_wire(request.caller_tag) if keeps else b""
-        caller = Caller(owner, tag, request.keep_on_disk and self._kv_allocator.disk is not None) if keeps else None
+        return Caller(owner, tag, request.keep_on_disk and self._kv_allocator.disk is not None) if keeps else None
+
+    def _kv_request(self, options: SessionOptions, request: stage_pb2.OpenSessionRequest) -> KvRequest:
         return KvRequest(
-            owner,
+            options.owner,
             request.capacity,
             options.max_tokens,
-            caller,
+            self._caller_of(options.owner, request),
             prefix_from_wire(request.beginning),
             request.beginning.is_expected,
             min(request.reserved_tokens, options.max_tokens or 0),

@@ -83,6 +83,7 @@ class DescribeRequest(google.protobuf.message.Message):
     OLDEST_PROTOCOL_VERSION_FIELD_NUMBER: builtins.int
     CPU_SALT_FIELD_NUMBER: builtins.int
     AWAITS_STAGE_FIELD_NUMBER: builtins.int
+    LOOKUP_FIELD_NUMBER: builtins.int
     PADDING_FIELD_NUMBER: builtins.int
     protocol_version: builtins.int
     """The caller's newest protocol version. Peers use the newest common one; the stage refuses if there is
@@ -96,6 +97,10 @@ class DescribeRequest(google.protobuf.message.Message):
     """A request of the caller waits for another stage to wake. This counts as a use, so that the stage does not unload meanwhile."""
     padding: builtins.bytes
     """Ignored. An upstream stage times padded calls to measure the link's bandwidth, which works with every release."""
+    @property
+    def lookup(self) -> global___OpenSessionRequest:
+        """Asks for `cached_tokens`, and opens nothing. Only `beginning`, `caller_tag`, `activations` and the `keep` fields are read."""
+
     def __init__(
         self,
         *,
@@ -103,9 +108,11 @@ class DescribeRequest(google.protobuf.message.Message):
         oldest_protocol_version: builtins.int = ...,
         cpu_salt: builtins.bytes = ...,
         awaits_stage: builtins.bool = ...,
+        lookup: global___OpenSessionRequest | None = ...,
         padding: builtins.bytes = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["awaits_stage", b"awaits_stage", "cpu_salt", b"cpu_salt", "oldest_protocol_version", b"oldest_protocol_version", "padding", b"padding", "protocol_version", b"protocol_version"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["lookup", b"lookup"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["awaits_stage", b"awaits_stage", "cpu_salt", b"cpu_salt", "lookup", b"lookup", "oldest_protocol_version", b"oldest_protocol_version", "padding", b"padding", "protocol_version", b"protocol_version"]) -> None: ...
 
 global___DescribeRequest = DescribeRequest
 
@@ -153,6 +160,7 @@ class DescribeResponse(google.protobuf.message.Message):
     PLATFORM_FIELD_NUMBER: builtins.int
     HAS_QUEUE_FIELD_NUMBER: builtins.int
     LOAD_FIELD_NUMBER: builtins.int
+    CACHED_TOKENS_FIELD_NUMBER: builtins.int
     protocol_version: builtins.int
     """The stage's newest protocol version."""
     model: builtins.str
@@ -219,6 +227,8 @@ class DescribeResponse(google.protobuf.message.Message):
     """The most layers that a session may tap there. 0 stands for 3."""
     has_queue: builtins.bool
     """The stage implements QueueSession and `reserved_tokens`. A client uses them only if every stage of the pipeline does."""
+    cached_tokens: builtins.int
+    """The tokens that a session like `lookup` would find in memory or on the disk. Older stages do not say."""
     @property
     def pass_rows(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
         """The cost of a decode pass with logits for every row: columns of equal length, at most 32, with rows increasing from 1."""
@@ -292,9 +302,11 @@ class DescribeResponse(google.protobuf.message.Message):
         platform: global___Platform | None = ...,
         has_queue: builtins.bool = ...,
         load: global___Load | None = ...,
+        cached_tokens: builtins.int | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["head", b"head", "images", b"images", "load", b"load", "platform", b"platform"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["accepts_prunes", b"accepts_prunes", "activations", b"activations", "cpu_tag", b"cpu_tag", "dials_relays", b"dials_relays", "downstream_bandwidths", b"downstream_bandwidths", "downstream_peers", b"downstream_peers", "draining", b"draining", "dtype", b"dtype", "end_layer", b"end_layer", "fingerprint", b"fingerprint", "first_layer", b"first_layer", "follows_link", b"follows_link", "gpu_tags", b"gpu_tags", "has_disk_cache", b"has_disk_cache", "has_queue", b"has_queue", "head", b"head", "hidden_size", b"hidden_size", "images", b"images", "llguidance", b"llguidance", "load", b"load", "manifest_hash", b"manifest_hash", "max_positions", b"max_positions", "max_taps", b"max_taps", "model", b"model", "most_capacity", b"most_capacity", "num_layers", b"num_layers", "oldest_protocol_version", b"oldest_protocol_version", "pass_micros", b"pass_micros", "pass_rows", b"pass_rows", "passes_taps", b"passes_taps", "platform", b"platform", "prefers_chains", b"prefers_chains", "prefill_row_micros", b"prefill_row_micros", "protocol_version", b"protocol_version", "sessions_grow", b"sessions_grow", "shares_prefixes", b"shares_prefixes", "state_width", b"state_width", "vocab_size", b"vocab_size", "weight_bits", b"weight_bits", "weights_id", b"weights_id"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_cached_tokens", b"_cached_tokens", "cached_tokens", b"cached_tokens", "head", b"head", "images", b"images", "load", b"load", "platform", b"platform"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_cached_tokens", b"_cached_tokens", "accepts_prunes", b"accepts_prunes", "activations", b"activations", "cached_tokens", b"cached_tokens", "cpu_tag", b"cpu_tag", "dials_relays", b"dials_relays", "downstream_bandwidths", b"downstream_bandwidths", "downstream_peers", b"downstream_peers", "draining", b"draining", "dtype", b"dtype", "end_layer", b"end_layer", "fingerprint", b"fingerprint", "first_layer", b"first_layer", "follows_link", b"follows_link", "gpu_tags", b"gpu_tags", "has_disk_cache", b"has_disk_cache", "has_queue", b"has_queue", "head", b"head", "hidden_size", b"hidden_size", "images", b"images", "llguidance", b"llguidance", "load", b"load", "manifest_hash", b"manifest_hash", "max_positions", b"max_positions", "max_taps", b"max_taps", "model", b"model", "most_capacity", b"most_capacity", "num_layers", b"num_layers", "oldest_protocol_version", b"oldest_protocol_version", "pass_micros", b"pass_micros", "pass_rows", b"pass_rows", "passes_taps", b"passes_taps", "platform", b"platform", "prefers_chains", b"prefers_chains", "prefill_row_micros", b"prefill_row_micros", "protocol_version", b"protocol_version", "sessions_grow", b"sessions_grow", "shares_prefixes", b"shares_prefixes", "state_width", b"state_width", "vocab_size", b"vocab_size", "weight_bits", b"weight_bits", "weights_id", b"weights_id"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["_cached_tokens", b"_cached_tokens"]) -> typing.Literal["cached_tokens"] | None: ...
 
 global___DescribeResponse = DescribeResponse
 

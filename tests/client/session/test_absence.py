@@ -190,6 +190,24 @@ async def test_an_explicit_timeout_leaves_time_for_the_failover(world):
     assert seconds - club.usual_seconds < 10 + 1.2 * PREFILL_SECONDS
 
 
+@pytest.mark.parametrize("days", [0, 3])
+@simulated
+async def test_a_restarted_client_finds_a_conversation_on_the_slower_replica(world, days):
+    options = {"audit": None, "data_dir": world.directory / "client"}
+    async with club_of(world, has_spare=True, prompt=SHORT) as club, world.client(**options) as first:
+        club.client, club.prompt = first, list(LONG)
+        club.b.kill()
+        await club.turn(4)
+        club.b.start()
+        await asyncio.sleep(40)
+    world.skip(days * 86_400)
+    await asyncio.sleep(60)
+    async with world.client(**options) as club.client:
+        rows = club.b.computed_rows
+        assert await club.turn(4) < PREFILL_SECONDS / 10
+    assert club.b.computed_rows == rows
+
+
 # -- without a spare ---------------------------------------------------------------------------------------------------
 
 

@@ -1,0 +1,60 @@
+"""Asks every replica how much of a prompt it has cached. The client's own index does not outlast its restart."""
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
+
+from dsd_client.peers.contact import PeerName
+from dsd_client.peers.pipeline_choice import RouteConstraints, select_pipeline
+from dsd_client.peers.stage import Stage, names_of
+from dsd_client.peers.transfer import activations_of
+from dsd_client.session.lane_link import PrefixCaching, caller_tag
+from dsd_client.session.lane_search import Names
+from dsd_core.decoding.prefix_hashes import BLOCK
+from dsd_core.errors import DsdError
+from dsd_core.network.rpc.stubs import stage_stub
+from dsd_core.network.status import errors_of
+from dsd_core.wire import VERSIONS
+from dsd_core.wire.activations import activations_to_wire
+from dsd_core.wire.codec import prefix_to_wire
+from dsd_core.wire.v1 import stage_pb2
+
+LOOKUP_SECONDS = 2.0
+"""How long a request waits for a replica that has just answered a probe."""
+
+
+async def look_up(stages: Sequence[Stage], wishes: RouteConstraints, keeping: PrefixCaching) -> dict[Names, int]:
+    """Return the fastest pipeline of `stages` for each cached length of `keeping.text`, with that length in tokens."""
+    # Only hashes are sent, since most of these stages will not serve the request.
+    beginning = prefix_to_wire(keeping.text[: len(keeping.text) // BLOCK * BLOCK], is_expected=False)
+    routes: dict[PeerName, tuple[Stage, ...]] = {}
+    for stage in stages:  # A stage's tag depends on the pipeline around it.
+        if stage.name not in routes:
+            others = [each for each in stages if each is stage or set(each.span).isdisjoint(stage.span)]
+            route = _pipeline_of(others, wishes)
+            routes = dict.fromkeys(names_of(route), route) | routes
+    asked = [(route, names_of(route).index(name)) for name, route in routes.items()]
+    lengths = await asyncio.gather(*(_cached_tokens(route, index, keeping, beginning) for route, index in asked))
+    cached, found = dict(zip(routes, lengths, strict=True)), dict[Names, int]()
+    for length in sorted(set(lengths) - {0}):
+        if route := _pipeline_of([stage for stage in stages if cached.get(stage.name, 0) >= length], wishes):
+            found[names_of(route)] = min(length, len(keeping.text))
+    return found
+
+
+def _pipeline_of(stages: Sequence[Stage], wishes: RouteConstraints) -> tuple[Stage, ...]:
+    with suppress(DsdError):
+        return select_pipeline(stages, wishes=replace(wishes, serving=frozenset()))
+    return ()
+
+
+async def _cached_tokens(route: Sequence[Stage], index: int, keeping: PrefixCaching, beginning: stage_pb2.Beginning) -> int:
+    request = stage_pb2.DescribeRequest(protocol_version=VERSIONS.newest, oldest_protocol_version=VERSIONS.oldest)
+    request.lookup.beginning.CopyFrom(beginning)
+    request.lookup.caller_tag = caller_tag(keeping, route, index)
+    request.lookup.activations = activations_to_wire(activations_of(route))
+    request.lookup.keep, request.lookup.keep_on_disk = True, keeping.allows_disk
+    with suppress(DsdError), route[index].channel as channel, errors_of(f"the peer at {route[index].address}"):
+        return (await stage_stub(channel).Describe(request, timeout=LOOKUP_SECONDS)).cached_tokens
+    return 0

@@ -2,7 +2,7 @@
 
 import pytest
 
-from benchmarks.placement import clubs, distant_homes, homes, returning, settling, staying
+from benchmarks.placement import absences, clubs, distant_homes, homes, returning, settling, staying
 from tests.faults.home.machines import MEMORY_GIB, MODEL
 
 pytestmark = pytest.mark.faults("benchmarks")
@@ -39,6 +39,13 @@ async def test_distant_homes_benchmark_reports_both_ways_of_planning(capsys):
     await distant_homes.main(["--swarms=1", "--waver-rounds=120"])
     ignored, known = rows_of(capsys.readouterr().out)
     assert (ignored[0], known[0], known[-1]) == ("ignored", "known", "0")
+
+
+async def test_absences_benchmark_reports_a_day_and_brief_absences(capsys):
+    await absences.main(["--only=week", "--days=1", "--calm-seconds=5", "--week-tokens=1000"])
+    assert [(row[0], row[4]) for row in rows_of(capsys.readouterr().out)] == [("none", "0"), ("free", "0")]
+    await absences.main(["--only=brief", "--tokens=1000"])
+    assert {row[2] for row in rows_of(capsys.readouterr().out) if row[0]} == {"0"}
 
 
 async def test_clubs_benchmark_reports_the_flow_and_the_repair(capsys):

@@ -1,0 +1,63 @@
+"""A conversation with a 70B outlasts absences: the goals of the benchmark `absences`, at a small size."""
+
+import math
+from functools import partial
+
+import pytest
+
+from dsd_core.model.prefix_archive import BLOCK_TOKENS
+from tests.simulation.absences import BRIEF, Absence, Homes, cost_absences, live_week, serve_with_volunteers
+from tests.simulation.world import simulate, simulated
+
+pytestmark = pytest.mark.faults("simulation")
+
+TOKENS = 12_000
+"""More than two of the homes hold. They take 22 s to prefill."""
+
+
+@pytest.mark.parametrize("spare", ["none", "free", "replica"])
+def test_a_day_of_absences_fails_no_turn_and_moves_no_layer(spare):
+    week = simulate(partial(live_week, tokens=TOKENS, spare=spare, days=1, calm_seconds=30.0))
+    assert week.absences >= 4
+    assert ([turn.errors for turn in week.turns if turn.errors], week.moves) == ([], 0)
+
+
+@pytest.mark.parametrize("absence", [Absence("blip", 50.0), Absence("reboot", 90.0, turn_after=5.0)], ids=str)
+@simulated
+async def test_a_turn_waits_for_a_stage_that_nothing_can_replace(world, absence):
+    async with Homes.talking(world, TOKENS, "none") as homes:
+        turns = [await homes.take_turn_in(absence, homes.agent.route[1]), await homes.agent.take_turn()]
+        assert ([turn.errors for turn in turns], homes.moves) == ([[], []], 0)
+
+
+def test_a_brief_absence_beside_a_replica_costs_no_cached_row():
+    absences = [absence for absence in BRIEF if 0 < absence.seconds <= 10]
+    costs = simulate(partial(cost_absences, tokens=2 * TOKENS, spare="replica", absences=absences))
+    assert [(cost.turn.errors, cost.cached_again) for cost in costs] == [([], 0)] * len(absences)
+
+
+def test_a_restarted_gateway_finds_every_whole_block_of_its_conversation():
+    restarts = [Absence("restart", 0.0, turn_after=0.0)] * 3
+    costs = simulate(partial(cost_absences, tokens=TOKENS, spare="replica", absences=restarts))
+    assert max(cost.cached_again for cost in costs) < BLOCK_TOKENS
+
+
+@pytest.mark.parametrize(
+    ("spare", "absence"),
+    [
+        ("replica", Absence("sleep", 20.0)),
+        ("replica", Absence("power cut", math.inf)),
+        ("free", Absence("power cut", math.inf)),
+    ],
+    ids=str,
+)
+def test_an_absence_delays_a_turn_at_most_twice_as_much_as_the_better_choice_would(spare, absence):
+    [cost] = simulate(partial(cost_absences, tokens=TOKENS, spare=spare, absences=[absence]))
+    assert len(cost.turn.errors) == (cost.replacing > 600), "only a download of over ten minutes needs a second request"
+    assert 0.9 < cost.regret <= 2
+
+
+def test_volunteers_who_come_and_go_answer_every_turn():
+    crowd = simulate(partial(serve_with_volunteers, volunteers=8, stay_seconds=900.0, seconds=300.0, agents=2))
+    assert crowd.lost_stages > 0
+    assert [turn.errors for turn in crowd.turns if turn.errors] == []

@@ -351,7 +351,8 @@ class Conversation:
     async def _race(self, link: LaneLink) -> None:
         """Give up a cold lane's prefill if the warm pipeline is back first. Their shared stages may have room for only one."""
         is_back = self._source.until_warm_pipeline_returns(lambda: len(self.session.computed_prefix(link.lane)[1]))
-        if await first_of(is_back, link.answered.wait()) and not link.answered.is_set():
+        await first_of(is_back, link.answered.wait())
+        if not link.answered.is_set():
             self._source.left(link)
             self._close(link.lane)
             self._on_event(LaneLost(link.lane))

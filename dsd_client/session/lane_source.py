@@ -275,7 +275,10 @@ class LaneSource:
         if request.is_disjoint and (shared := [link for link in others if set(names) & set(names_of(link.stages))]):
             raise _taken(shared[0])
         try:
-            return await (self._open_in_turn(stages, request) if attempt.queues else self._open_at_once(stages, text))
+            opening = self._open_in_turn(stages, request) if attempt.queues else self._open_at_once(stages, text)
+            if not self.has_passed_over:
+                return await opening
+            return await first_of(opening, self.until_warm_pipeline_returns(lambda: 0))  # A cold pipeline may open slowly.
         except DsdError as error:
             if _is_final(error):
                 raise
@@ -314,8 +317,12 @@ class LaneSource:
             return self._begin(stages, text, text[:-1], session_id=session_id)
 
         async def open_elsewhere(seconds: float) -> LaneLink | None:
-            async with asyncio.timeout(seconds):
-                best = await self._choose(request, [names_of(link.stages) for link in request.others])
+            passed_over = self._warm.passed_over
+            try:
+                async with asyncio.timeout(seconds):
+                    best = await self._choose(request, [names_of(link.stages) for link in request.others])
+            finally:
+                self._warm.passed_over = passed_over  # `request` may be outdated, and the wait for that pipeline goes on.
             is_free = names_of(best) != names_of(stages) and not self._must_queue(best, text)
             return await self._open_at_once(best, text) if is_free else None
 
@@ -396,13 +403,17 @@ class LaneSource:
         """Whether the latest lane is a cold one, in place of a pipeline that may return."""
         return self._warm.passed_over is not None
 
-    async def until_warm_pipeline_returns(self, prefilled_tokens: Callable[[], int]) -> bool:
-        """Probe the pipeline that the latest lane has passed over, and return whether it is back in time to be sooner."""
-        if (warm := self._warm.passed_over) is None:
-            return False
-        while (is_back := self._warm.has_returned(*warm, prefilled_tokens())) is False:
+    async def until_warm_pipeline_returns(self, prefilled_tokens: Callable[[], int]) -> None:
+        """Probe the pipeline that the latest lane has passed over, and return only if it is back in time to be sooner."""
+        warm, began = self._warm.passed_over, time.perf_counter()
+        while warm:
+            is_back = self._warm.has_returned(*warm, prefilled_tokens(), time.perf_counter() - began)
+            if is_back:
+                return
+            if is_back is None:
+                break
             await self._swarm.wait_for_change(self._model, RESELECT_SECONDS)
-        return bool(is_back)
+        await asyncio.Event().wait()
 
     def left(self, link: LaneLink) -> None:
         """Note that the conversation has given up a lane. Once another has cached it, its next turn does not return."""

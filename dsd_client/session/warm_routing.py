@@ -77,10 +77,17 @@ class WarmRouting:
             return sys.maxsize
         return self._known.get(names_of(stages), 0) if set(names_of(stages)) & set(self.passed_over[0]) else sys.maxsize
 
-    def has_returned(self, names: Names, cached_tokens: int, prefilled_tokens: int) -> bool | None:
-        """Return whether a warm pipeline is back while a cold one prefills, or None once it could no longer be sooner."""
+    def has_returned(self, names: Names, cached_tokens: int, prefilled_tokens: int, seconds: float) -> bool | None:
+        """Return whether a warm pipeline is back, or None once it could no longer be sooner than a cold one.
+
+        That one has prefilled `prefilled_tokens` in `seconds`.
+        """
         absent = [absence for name, absence in self._swarm.absences.all().items() if name in names]
-        is_sooner = cached_tokens - prefilled_tokens > RESUME_SHARE * cached_tokens
+        if not (stages := self._swarm.absences.last_seen(names)):
+            return None
+        row_seconds = prefill_seconds(stages, 1)
+        remaining = (cached_tokens - prefilled_tokens) * max(row_seconds, seconds / prefilled_tokens if prefilled_tokens else 0)
+        is_sooner = remaining > RESUME_SHARE * cached_tokens * row_seconds
         if not is_sooner or self._failures.keeps_failing(names) or not all(each.may_return for each in absent):
             return None
         return not absent

@@ -180,8 +180,12 @@ async def test_the_context_follows_the_largest_pipeline(new_swarm, coder, monkey
         for length, node in ((SMALL - 1, fast), (LARGE - 1, slow)):
             assert {chunk.route async for chunk in http.sdk.stream([5] * length, max_new_tokens=1)} == {(node.address,)}
         await slow.kill()
+        assert await advertised(http) == LARGE, "an agent must not compact its history for a reboot"
+        assert [(await complete(http, length)).status_code for length in (1, SMALL, LARGE)] == [200, 503, 400]
+        monkeypatch.setattr("dsd_core.pipelines.absence.MAX_ABSENCE_SECONDS", 0.01)
+        monkeypatch.setattr("dsd_client.peers.context_length.is_worth_waiting", lambda seconds: True)
         assert await advertised(http) == SMALL
-        assert (await complete(http, SMALL)).status_code == 400
+        assert [(await complete(http, length)).status_code for length in (SMALL, LARGE)] == [503, 400]
         await fast.kill()
         assert await advertised(http) == SMALL
         assert (await complete(http, 1)).status_code == 503

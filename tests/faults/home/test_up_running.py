@@ -90,6 +90,8 @@ def test_a_machine_that_pauses_or_loses_power_is_named_everywhere(lan):
     wait_until(lambda: laptop.state["is_needed"])
     assert laptop.dsd("pause").stderr.startswith("warning: the other machines cannot hold the model")
     first.wait_for(r"^waiting: laptop \(layers .*\) was paused or stopped at \d\d:\d\d; run `dsd resume`")
+    answer = ask(desk)  # Only a paused machine is not waited for.
+    assert (answer.startswith("503 laptop "), "was paused" in answer) == (True, True), answer
     laptop.dsd("resume")
     first.wait_for("^ready: ", times=2)
 
@@ -99,8 +101,7 @@ def test_a_machine_that_pauses_or_loses_power_is_named_everywhere(lan):
     first.wait_for(f"^waiting: laptop .*{named}.*`dsd up`")
     print(f"named after {time.monotonic() - cut_at:.1f} s")
     assert named in swarm_of(desk)["outage"]
-    answer, status = ask(desk), desk.dsd("status")
-    assert (answer.startswith("503 laptop "), named in answer) == (True, True), answer
+    status = desk.dsd("status")
     assert (named in status.stdout, named in status.stderr, "--layers" in status.stderr) == (True, True, False)
 
 

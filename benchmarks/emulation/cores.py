@@ -72,3 +72,18 @@ class Cores:
         self._plan()
         for job in done:
             job.done()
+
+
+class CoresInTurn(Cores):
+    """Runs one job at a time, in order of arrival, as llama.cpp's workers do on the cores that they share."""
+
+    def __init__(self, clock: Clock) -> None:
+        super().__init__(1, clock)
+        self.slowdown = 1.0
+        """How many times as long jobs take, because other programs use the cores."""
+        self._free_at = 0.0
+
+    def run(self, milliseconds: float, done: Callable[[], None], *, is_clients: bool = False) -> None:
+        self.busy += milliseconds / 1000
+        self._free_at = max(self._free_at, self._clock.now) + self.slowdown * milliseconds / 1000
+        self._clock.call_in(self._free_at - self._clock.now, done)

@@ -61,7 +61,8 @@ class CpuWorld(World):
     ) -> None:
         stages, shared = machines.stages, machines.shared
         network = ((stages + 1) * delay + stages * machines.hop) / 1000
-        costs = replace(PipelineCosts((machines.real,) * stages, network, shared and stages > 1, shared), **advertised)
+        costs = PipelineCosts((machines.real,) * stages, network, shared and stages > 1)
+        costs = replace(costs, **{"drafter_stage": 0 if shared else None, **advertised})
         cell = Cell(stages, delay, machines.draft, 0, 0)
         super().__init__(policy, cell, text, costs=costs, weather=machines.weather, seed=seed)
         self._machines, self._prefill_steps = machines, PREFILL_STEPS

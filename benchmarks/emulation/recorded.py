@@ -1,7 +1,8 @@
-"""Read and write recorded completions, to which `fit_ranking` fits the draft cache.
+"""Read and write recorded completions, to which `fit_ranking` fits the draft cache, and which `replay_world.py` replays.
 
 A recording is a JSON Lines file with one completion per line. `prompt` and `answer` are token ids. For each completion token,
-`top` and `log_probs` hold the target's top tokens and `entropy` its entropy. `python -m benchmarks record` writes this format.
+`top` and `log_probs` hold the target's top tokens, `entropy` its entropy, and `drafts` a draft model's candidates with their
+confidences. `python -m benchmarks record` writes this format.
 """
 
 import json
@@ -9,6 +10,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from dsd_core.decoding.drafting.contexts import Candidates
+from dsd_core.decoding.events import DraftedToken
 from dsd_core.decoding.frames import Candidate, Verdict
 from dsd_core.decoding.ids import ROOT, TokenId
 
@@ -30,13 +33,18 @@ class Trace(Text):
     """A recorded completion with the target's verdict at each position."""
 
     verdicts: tuple[Verdict, ...]
+    drafts: tuple[Candidates, ...] = ()
+    """A draft model's candidates for each position, if one was recorded."""
+    temperature: float = 0.0
 
     @classmethod
     def parse(cls, line: str) -> "Trace":
         fields = json.loads(line)
         entropies = fields.get("entropy") or [0.0] * len(fields["answer"])
         known = zip(fields["answer"], fields["top"], fields["log_probs"], entropies, strict=True)
-        return cls(tuple(fields["prompt"]), tuple(fields["answer"]), tuple(_verdict(*each) for each in known))
+        verdicts = tuple(_verdict(*each) for each in known)
+        drafts = tuple(tuple(DraftedToken(*each) for each in candidates) for candidates in fields.get("drafts", ()))
+        return cls(tuple(fields["prompt"]), tuple(fields["answer"]), verdicts, drafts, fields.get("temperature", 0.0))
 
     def line(self) -> str:
         """Serialize the trace as one line of a recording."""
@@ -47,6 +55,8 @@ class Trace(Text):
             "top": [tokens for tokens, _ in best],
             "log_probs": [log_probs for _, log_probs in best],
             "entropy": [round(verdict.entropy or 0.0, 3) for verdict in self.verdicts],
+            "drafts": [[(each.token, round(each.confidence, 3)) for each in candidates] for candidates in self.drafts],
+            "temperature": self.temperature,
         }
         return json.dumps(fields, separators=(",", ":"))
 

@@ -66,7 +66,7 @@ SETTINGS = {
     "shared CPU, noise": Setting(replace(SHARED, weather=ROUGH)),
     "rows said to be free": Setting(OWN, {"stages": (curve(40, 40, 40, 40, 40),) * STAGES}),
     "costs far too high": Setting(SHARED, {"stages": (curve(4e3, 4e4, 1e5, 2e5, 1e6),) * STAGES}),
-    "cores said to be shared": Setting(OWN, {"stages_share_cores": True, "drafter_shares_cores": True}),
+    "cores said to be shared": Setting(OWN, {"stages_share_cores": True, "drafter_stage": 0}),
     "large drafter": Setting(replace(SHARED, draft=48), draft_share=0.5),
     "thin stages": Setting(Machines(curve(1.8, 2.8, 4.8, 9, 34), draft=1.5, shared=True, hop=0.8)),
     "one node, wrong drafter": Setting(Machines(curve(5.25, 5.5, 6, 7, 13, stages=1), 2, stages=1), is_drafter_wrong=True),

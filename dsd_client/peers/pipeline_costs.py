@@ -18,24 +18,26 @@ def pipeline_costs(
     `extra_row_bytes` gives, for each hop between stages, the bytes per row that the session sends besides hidden states.
     """
     curves = tuple(stage.costs for stage in stages)
-    own_tag, tags = cpu_tag(CPU_SALT), list[bytes]()
-    for stage, curve in zip(stages, curves, strict=True):
-        if len(stage.description.cpu_tag) == TAG_BYTES:
-            tags.append(stage.description.cpu_tag)
-        elif curve is None and stage.address.is_loopback:  # An older node advertises nothing, so its address has to do.
-            tags.append(own_tag)
-    own_gpus = set(gpu_tags(CPU_SALT, drafter_device))
-    beside = (index for index, stage in enumerate(stages) if not own_gpus.isdisjoint(stage.description.gpu_tags))
+    cores, own_gpus = list(map(_cores_of, stages)), set(gpu_tags(CPU_SALT, drafter_device))
+    own_devices = own_gpus or ({cpu_tag(CPU_SALT)} if drafts_locally else set())
+    beside = (index for index, stage in enumerate(stages) if own_devices & {cores[index], *stage.description.gpu_tags})
     return PipelineCosts(
         stages=curves,
         network_seconds=_network_seconds(stages),
-        stages_share_cores=len(set(tags)) < len(tags),
-        drafter_shares_cores=drafts_locally and not own_gpus and own_tag in tags,
+        stages_share_cores=any(tag and cores.count(tag) > 1 for tag in cores),
         drafter_stage=next(beside, None),
         on_gpus=any(stage.description.gpu_tags for stage in stages),
         prefers_chains=any(stage.description.prefers_chains for stage in stages),
         link_row_seconds=_link_row_seconds(stages, extra_row_bytes),
     )
+
+
+def _cores_of(stage: Stage) -> bytes:
+    """Return the tag of the cores on which a stage computes, or no bytes if it uses a GPU or they are unknown."""
+    if len(stage.description.cpu_tag) == TAG_BYTES:
+        return stage.description.cpu_tag
+    # An older node advertises nothing, so its address has to do.
+    return cpu_tag(CPU_SALT) if stage.costs is None and stage.address.is_loopback else b""
 
 
 def _link_row_seconds(stages: Sequence[Stage], extra_row_bytes: Sequence[int]) -> tuple[float, ...]:

@@ -46,8 +46,6 @@ class PipelineCosts:
     """The sum of the one-way delays of all hops, from the client back to the client; None if unknown."""
     stages_share_cores: bool = False
     """Two or more stages run on one machine."""
-    drafter_shares_cores: bool = False
-    """A draft model runs on the same machine as a stage."""
     prefers_chains: bool = False
     """A stage has recurrent layers, so every further branch of a draft tree costs it a whole pass."""
     has_head: bool = False
@@ -59,7 +57,7 @@ class PipelineCosts:
     head_drafts_blocks: bool = False
     """The head drafts all its steps in one pass, so their number costs it nothing."""
     drafter_stage: int | None = None
-    """The index of the stage whose GPU the draft model shares, if any. That GPU is idle while the other stages compute."""
+    """The index of the stage whose GPU or cores the draft model shares, if any. They are idle while other machines compute."""
     on_gpus: bool = False
     """A stage computes on a GPU, which may replay the graph of passes of equal size."""
 

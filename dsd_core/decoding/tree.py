@@ -30,6 +30,8 @@ class TreeToken:
     """The drafter's estimated probability that the target chooses this token, given that it chose its ancestors."""
     kind: DraftKind = DraftKind.MODEL
     """The source of the token, if it is a draft."""
+    is_sure: bool = False
+    """Whether it is a lookup's draft that has spared the draft model a step."""
     verdict: Verdict | None = None
     judge: LaneId | None = None
     """The lane that returned the verdict."""

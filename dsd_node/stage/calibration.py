@@ -16,7 +16,9 @@ from dsd_node.stage.scheduler import Scheduler
 log = logging.getLogger(__name__)
 
 BUDGET_SECONDS = 1.0
-"""The compute time of one calibration. Passes of one and two rows are timed once even if they take longer."""
+"""The compute time of one calibration. Passes of NEEDED_ROWS are timed once even if they take longer."""
+NEEDED_ROWS = (1, 2, 4)
+"""A CPU's kernels take rows in fours, so four can cost less than three. No client would try a size that looks expensive."""
 MAX_SWEEPS = 2
 LOCK_SECONDS = 4.0
 """The longest wait for other nodes of this machine to finish calibrating."""
@@ -64,7 +66,7 @@ async def _probe_decoding(scheduler: Scheduler) -> None:
             for rows in COARSE_ROW_COUNTS + STEP_ROW_COUNTS:
                 if scheduler.frames_submitted != frames_before:
                     return
-                if rows * row_seconds > remaining and not (sweep == 0 and rows <= 2):
+                if rows * row_seconds > remaining and not (sweep == 0 and rows in NEEDED_ROWS):
                     continue
                 try:
                     seconds = await scheduler.probe(rows)

@@ -128,6 +128,11 @@ class HitRate:
         self._right += right - self._right / self.memory
         self._expected += expected - self._expected / self.memory
 
+    def forget(self, weight: float) -> None:
+        """Let all observations so far count as at most `weight` expected hits."""
+        if self._expected > weight:
+            self._right, self._expected = self._right * weight / self._expected, weight
+
 
 @dataclass(frozen=True, slots=True)
 class _PendingDraft:

@@ -10,6 +10,9 @@ from dsd_core.decoding.ids import TokenId
 from dsd_core.decoding.images import is_image_token
 from dsd_core.decoding.tree import TokenTree, TreeToken
 
+SURE_LOOKUP = 0.8
+"""The confidence from which a lookup's draft spares the draft model its step."""
+
 
 class DraftBuilder:
     """Leaves out duplicates, drafts that the grammar forbids, and branches where the stages prefer chains."""
@@ -68,6 +71,16 @@ class DraftBuilder:
             candidates = sorted((*others, *candidates), key=lambda each: -each.confidence)
         for rank, drafted in enumerate(each for each in candidates if self._allows(parent, each.token)):
             self._add(parent, drafted, len(parent.children) if others else rank)
+
+    def add_sure_lookup(self, parent: TreeToken) -> TreeToken | None:
+        """Add and return the best lookup after a leaf if it is nearly certain. The leaf then needs no drafter."""
+        if self._recall is None or parent.expanded or parent.children or self.is_last(parent):
+            return None
+        for best in self._recall.after(self._tree, parent)[:1]:
+            if best.confidence >= SURE_LOOKUP and self._allows(parent, best.token) and (draft := self._add(parent, best)):
+                parent.expanded = draft.is_sure = True
+                return draft
+        return None
 
     def add_guided(self, parent: TreeToken) -> bool:
         """Add the tokens that the grammar forces or suggests after `parent`, and return whether no others are needed."""

@@ -54,6 +54,8 @@ class Estimates:
     reliability: Reliability = field(default_factory=Reliability)
     undrafted: int = 0
     """Tokens committed since the last draft step."""
+    unread: int = 0
+    """The tokens of the latest request that the drafter has not read."""
     known: bool = False
     """Costs have been advertised, or a frame has been answered."""
     costs: PipelineCosts = UNKNOWN_COSTS
@@ -65,6 +67,7 @@ class Estimates:
     """The slowest stage's share of a frame's compute time."""
     _shares: tuple[float, ...] = (1.0,)
     """Each stage's advertised share of it."""
+    _advertised_slowest: float = 1.0
     _other_sessions: float = 0.0
     _network: LowQuantile = field(default_factory=LowQuantile)
     sharing: Sharing = UNSHARED
@@ -88,14 +91,14 @@ class Estimates:
                 on_gpus=costs.on_gpus,
             )
             slowest = max([*(curve.seconds(1) for curve in curves), *costs.link_row_seconds])
-            self._slowest_share = slowest / self.target.seconds(1)
+            self._slowest_share = self._advertised_slowest = slowest / self.target.seconds(1)
             self._network, self.known = LowQuantile(costs.network_seconds or 0.0), costs.network_seconds is not None
         elif not self.known:
             self.target = CostModel(self.target.seconds, shared=self._shared)
 
     @property
     def _shared(self) -> tuple[bool, bool]:
-        return self.costs.stages_share_cores, self.costs.drafter_shares_cores
+        return self.costs.stages_share_cores, self.costs.drafter_stage is not None and not self.costs.on_gpus
 
     @property
     def draft_seconds(self) -> float:
@@ -105,21 +108,42 @@ class Estimates:
         return max(self.draft_share, MIN_STEP_SHARE) * self.target.seconds(1)
 
     @property
-    def drafter_sharing(self) -> float:
-        """How strongly drafter and stages compete for cores, from 0 to 1. Stages beside it are evidence too."""
-        if self.shares_gpu:
-            return 0.0
-        return max(self.target.exponents[1], self.target.exponents[0] * self._shared[1])
+    def drafter_stage(self) -> int | None:
+        """The stage whose device the drafter shares. If none says so, but draft steps slow the passes, the first counts."""
+        is_measured = self.target.exponents[1] >= MIN_SHARING and not self.costs.on_gpus
+        return 0 if self.costs.drafter_stage is None and is_measured else self.costs.drafter_stage
 
     @property
-    def shares_gpu(self) -> bool:
-        return self.costs.drafter_stage is not None
+    def shares_device(self) -> bool:
+        return self.drafter_stage is not None
 
-    def gpu_turn(self, rows: int) -> tuple[float, float]:
-        """Predict when a frame's pass begins and ends on the drafter's GPU, in seconds after it enters an idle pipeline."""
+    @property
+    def leads_on_cores(self) -> bool:
+        """Whether the drafter shares the cores of the first stage."""
+        return self.drafter_stage == 0 and not self.costs.on_gpus
+
+    @property
+    def device_share(self) -> float:
+        """The share of a frame's compute time that falls on the drafter's device."""
+        return 0.0 if self.drafter_stage is None else self._share_of(self.drafter_stage)
+
+    def _share_of(self, stage: int) -> float:
+        """Return the share of a stage's device: that stage's own, or everything if the stages share cores.
+
+        Verdicts report only the slowest stage's time. The other stages divide the rest as advertised.
+        """
+        share = self._shares[stage]
+        if share < self._advertised_slowest - MIN_SECONDS < 1 - 2 * MIN_SECONDS:
+            share *= (1 - self._slowest_share) / (1 - self._advertised_slowest)
+        elif len(self._shares) > 1:
+            share = self._slowest_share
+        return float(share ** (1 - self.target.exponents[0]))
+
+    def device_turn(self, rows: int) -> tuple[float, float]:
+        """Predict when a frame's pass begins and ends on the drafter's device, in seconds after it enters an idle pipeline."""
         index, seconds = self.costs.drafter_stage or 0, self.target.seconds(rows)
         begins = self._network.seconds * index / max(1, len(self._shares) - 1) + seconds * sum(self._shares[:index])
-        return begins, begins + seconds * self._shares[index]
+        return begins, begins + seconds * self.device_share
 
     @property
     def _bottleneck_share(self) -> float:
@@ -149,10 +173,10 @@ class Estimates:
             curve=tuple(hops + seconds for seconds in self.target.curve[: self.target.max_rows]),
             bottleneck_share=self._bottleneck_share,
             stage_sharing=self.target.exponents[0],
-            drafter_sharing=self.drafter_sharing if has_drafter else 0.0,
             other_sessions=self._other_sessions,
             runs_ahead=self.costs.runs_ahead,
-            gpu_share=self._shares[self.costs.drafter_stage or 0] if has_drafter and self.shares_gpu else 0.0,
+            device_share=self.device_share if has_drafter else 0.0,
+            first_share=self._share_of(0),
             new_graph_seconds=self.target.new_graph_seconds,
         )
 
@@ -179,12 +203,12 @@ class Estimates:
 
     def without_drafts(self) -> "Estimates":
         """Copy what is known about machines and links for another caller, without anything that depends on the text."""
-        return replace(deepcopy(self), reliability=Reliability(), frame_size=FrameSize(), undrafted=0)
+        return replace(deepcopy(self), reliability=Reliability(), frame_size=FrameSize(), undrafted=0, unread=0)
 
     def on_drafted(self, branches: int, seconds: float, *, alone: bool = False) -> None:
         """Record a draft step. Unless it ran `alone`, it may have waited for a pass, and its time is only an upper bound."""
         self.undrafted = 0
-        if not alone and (self.shares_gpu or self.drafter_sharing >= MIN_SHARING):
+        if not alone and self.shares_device:
             seconds = min(seconds, self.drafter.seconds(branches) if self.drafter.passes else self.draft_seconds)
         self.drafter.add(branches, max(seconds, MIN_SECONDS))
 

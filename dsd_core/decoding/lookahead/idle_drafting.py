@@ -39,7 +39,8 @@ class IdleDrafting(Lookahead):
 
     def applies(self, view: View) -> bool:
         """Whether a draft model shares a stage's GPU, and its drafts pay."""
-        pays = self._estimates.shares_gpu and view.asks and self._rounds.rounds.lookahead > 0
+        shares_gpu = self._estimates.shares_device and self._estimates.costs.on_gpus
+        pays = shares_gpu and view.asks and self._rounds.rounds.lookahead > 0
         if not pays or not view.is_prompt:
             return pays and not self._rounds.grouped.groups  # Another group's pass fills the idle time.
         # The GPU of a later stage is idle when the prompt leaves, and so its drafter prefills at once.
@@ -88,7 +89,7 @@ class IdleDrafting(Lookahead):
     def _draft_while_idle(self, view: View) -> list[Propose]:
         if view.drafting or self._rounds.measured.other_sessions > MAX_OTHER_SESSIONS:
             return []
-        begins, ends = self._rounds.in_flight.gpu_idle(view.lanes[0].id, view.now)
+        begins, ends = self._rounds.in_flight.device_idle(view.lanes[0].id, view.now)
         if ends - begins < self._estimates.draft_seconds / 2 or not self._estimates.drafter.passes:
             return []
         if begins > view.now:

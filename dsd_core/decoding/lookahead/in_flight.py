@@ -16,8 +16,8 @@ LATENESS = 0.02
 """How late verdicts may be and still be expected, as a share of the frame's service time."""
 PLAIN_FRAMES_TO_RUN_AHEAD = 2
 """After so many frames without drafts in a row, a lone node runs ahead, and reports only the rest of each pass."""
-MAX_GPU_TURNS = 16
-"""The latest frames whose passes on the drafter's GPU are remembered."""
+MAX_DEVICE_TURNS = 16
+"""The latest frames whose passes on the drafter's device are remembered."""
 
 
 @dataclass(slots=True)
@@ -71,6 +71,16 @@ class StageQueue:
         for passage in self.passages:
             passage.load = 0.0
 
+    @property
+    def awaited(self) -> int:
+        """The frames in flight that are not refuted."""
+        return sum(passage.load > 0 for passage in self.passages)
+
+    @property
+    def first_due(self) -> float:
+        """When the verdicts of the oldest of those frames are due, which may have passed."""
+        return next((each.start + each.service + each.rest for each in self.passages if each.load), inf)
+
     def next_due(self, now: float) -> float:
         """Predict when the next verdicts arrive, but for those that are late or refuted."""
         dues = (each.start + (1 + LATENESS) * each.service + each.rest for each in self.passages if each.load)
@@ -85,10 +95,12 @@ class InFlight:
         self.stages: defaultdict[LaneId, StageQueue] = defaultdict(StageQueue)
         self.advertised: dict[LaneId, PipelineCosts] = {}
         self.is_drafting = self.is_disturbed = False
-        """Whether the drafter is at work, and whether that work is a prefill on the stages' cores."""
+        """Whether the drafter is at work, and whether that work is a prefill on a stage's device."""
         self.load = 0.0
         """The expected number of frames that the lane of the latest event is computing."""
-        self._gpu_turns: deque[tuple[float, float]] = deque(maxlen=MAX_GPU_TURNS)
+        self._device_turns: deque[tuple[float, float]] = deque(maxlen=MAX_DEVICE_TURNS)
+        self.device_free_at = 0.0
+        """When the first stage will be done with the frames sent so far, if it shares cores with the drafter."""
         self._leading: LaneId | None = None
         self._plain_frames = 0
         self._now = self._frame_seconds = self._draft_seconds = 0.0
@@ -114,9 +126,11 @@ class InFlight:
         last = frozenset(split_into_frames(rows, 1 + len(missing), view.chunk)[-1])
         load, work = estimates.target.seconds(len(rows)) / trip, (self._frame_seconds, self._draft_seconds)
         self.stages[lane.id].send(passage := Passage(last, view.now, service, trip - service, is_usual, load, work))
-        if estimates.shares_gpu:
-            taken, freed = estimates.gpu_turn(len(rows))
-            self._gpu_turns.append((passage.start + taken, passage.start + freed))
+        if estimates.shares_device:
+            taken, freed = estimates.device_turn(len(rows))
+            start = max(view.now, self.device_free_at) if estimates.leads_on_cores else passage.start
+            self._device_turns.append((start + taken, start + freed))
+            self.device_free_at = start + freed
         self.load = sum(passage.load for passage in self.stages[lane.id].passages)
 
     def answer(self, lane: LaneId, rows: Sequence[TreeTokenId | None], time: ComputeTime, now: float) -> None:
@@ -124,6 +138,8 @@ class InFlight:
         self._advance(now)
         passage = self.stages[lane].answer(rows, now)
         self.load = sum(passage.load for passage in self.stages[lane].passages)
+        behind = sum(self.estimates.device_turn(len(each.rows))[1] for each in self.stages[lane].passages)
+        self.device_free_at = min(self.device_free_at, now + behind)
         if passage is None or (passage.is_usual and len(rows) < len(passage.rows)):
             return
         seconds = max(now - passage.sent_at, MIN_SECONDS)
@@ -133,11 +149,11 @@ class InFlight:
         time = costs.with_transfer(time, len(passage.rows) + time.sharing.other_rows, seconds)
         self.estimates.on_answered(len(passage.rows), seconds, time, is_usual=passage.is_usual, frames=frames, drafts=drafts)
 
-    def gpu_idle(self, lane: LaneId, now: float) -> tuple[float, float]:
-        """Predict the next span of time, before the lane's last verdicts, in which its frames leave the drafter's GPU idle."""
+    def device_idle(self, lane: LaneId, now: float) -> tuple[float, float]:
+        """Predict the next span of time, before the lane's last verdicts, in which the drafter's device is idle."""
         begins = ends = now
         for passage in self.stages[lane].passages:
-            taken, freed = (passage.start + seconds for seconds in self.estimates.gpu_turn(len(passage.rows)))
+            taken, freed = (passage.start + seconds for seconds in self.estimates.device_turn(len(passage.rows)))
             if taken > begins + self.estimates.draft_seconds / 2:
                 return begins, taken
             begins, ends = max(begins, freed), passage.start + passage.service + passage.rest
@@ -145,9 +161,9 @@ class InFlight:
 
     def was_alone(self, since: float, seconds: float) -> bool:
         """Return whether a draft request that has just ended had its device to itself, by and large."""
-        if not self.estimates.shares_gpu:
+        if not self.estimates.shares_device:
             return not self.load
-        overlap = sum(max(0.0, min(freed, since + seconds) - max(taken, since)) for taken, freed in self._gpu_turns)
+        overlap = sum(max(0.0, min(freed, since + seconds) - max(taken, since)) for taken, freed in self._device_turns)
         return overlap < seconds / 4
 
     def _advance(self, now: float) -> None:

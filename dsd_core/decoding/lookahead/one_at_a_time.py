@@ -14,9 +14,10 @@ from dsd_core.decoding.frames import ComputeTime
 from dsd_core.decoding.ids import ROOT, LaneId, TokenId, TreeTokenId
 from dsd_core.decoding.lookahead.cost_model import MAX_ROWS
 from dsd_core.decoding.lookahead.draft_queue import DraftQueue
-from dsd_core.decoding.lookahead.estimates import MIN_SHARING, Estimates
+from dsd_core.decoding.lookahead.estimates import Estimates
 from dsd_core.decoding.lookahead.in_flight import InFlight
-from dsd_core.decoding.lookahead.plan import Plan, best_blocking, best_rounds, plan
+from dsd_core.decoding.lookahead.loss_limit import LossLimit
+from dsd_core.decoding.lookahead.plan import Plan, best_blocking, best_rounds, best_turn, plan
 from dsd_core.decoding.lookahead.policy import Lookahead, Move, Propose, Verify, View
 from dsd_core.decoding.tree import TreeToken
 
@@ -56,9 +57,17 @@ class OneAtATime(Lookahead):
         self._estimates = estimates or Estimates()
         self._max_rows = max_rows
         self.in_flight = InFlight(self._estimates)
-        self.drafts_overdue_at = self._drafts_asked_at = 0.0
+        self.drafts_overdue_at = self._drafts_asked_at = self._draft_delay = 0.0
         self._drafted_to = -MAX_CATCH_UP
         """The position up to which the drafter has seen the text."""
+        self._loss_limit, self._is_staking = LossLimit(), False
+        """The request's account, and whether the running draft request is charged to it."""
+        self._is_catching_up = False
+        """Whether the latest draft request includes tokens that lookups had drafted, and so takes longer than a step."""
+        self._prefilled = self._chunk = 0
+        """The prompt's new tokens that the last stage has reported, and how many of them came with its latest report."""
+        self._kept = 0
+        """The tokens of the prompt that the drafter is taken to have from the conversation's last turn."""
         self.is_prefilling = False
         """Whether the latest draft request includes a prefill, so that its duration says nothing about draft steps."""
         self._replan_at, self._asked_at_tip, self._asked_steps = 0.0, ROOT, 0
@@ -68,6 +77,13 @@ class OneAtATime(Lookahead):
     def observe(self, view: View) -> None:
         """Advance the clock, and update the plans if they are old."""
         self.in_flight.observe(view)
+        if not view.is_prompt:
+            self._estimates.unread = self._unread(view)
+        elif not view.tip_sent:
+            self._estimates.reliability.change_subject()
+            self._loss_limit, self._prefilled, self._chunk = LossLimit(), 0, 0
+            # The drafter keeps a conversation as the stages do, as far as it has read it.
+            self._kept = max(0, view.lanes[0].read_before - self._estimates.unread)
         if view.now >= self._replan_at and self._estimates.known:
             self._replan_at = view.now if view.is_prompt else view.now + REPLAN_SECONDS
             self._replan(has_drafter=view.asks)
@@ -77,10 +93,11 @@ class OneAtATime(Lookahead):
         self.grouped = self._estimates.in_groups(self.measured)
         """The measurements for rounds, which differ from `measured` if there are sessions to form groups with."""
         self.plan, self.blocking = plan(self.measured), best_blocking(self.grouped)
-        self.rounds = best_rounds(self.measured) if self.measured.gpu_share and not self.grouped.groups else self.blocking
-        self._optimistic = self.blocking
-        if not self.blocking.lookahead or self._estimates.drafter_sharing >= MIN_SHARING:
-            self._optimistic = best_blocking(self._estimates.in_groups(self._estimates.measurements(optimism=TEXT_SPREAD)))
+        foresees = self.measured.device_share and not self.stalls_target and not self.grouped.groups
+        self.rounds = best_rounds(self.measured) if foresees else self.blocking
+        self._optimistic, self._hopeful = self.blocking, self._estimates.measurements(optimism=TEXT_SPREAD)
+        if not self.blocking.lookahead or self.stalls_target:
+            self._optimistic = best_blocking(self._estimates.in_groups(self._hopeful))
 
     def moves(self, view: View) -> Sequence[Move]:
         self.wake_at = None
@@ -97,6 +114,8 @@ class OneAtATime(Lookahead):
         """Send the tip with the drafts that pay. Drafts in the prompt's frame would delay the first token."""
         drafts = self._choose(view) if (view.tree.tip.children or view.draft_after) and not view.is_prompt else ()
         self.in_flight.send(view, view.lanes[0], drafts)
+        if self._limits_loss:
+            self._loss_limit.spend(self._stake(1 + len(drafts)), drafts)
         wanted_rows = self._estimates.frame_size.usual if drafts and self._length is None else 1 + len(drafts)
         if self._chain_rows and drafts:  # Chains of one size show nothing about longer ones.
             wanted_rows = 1 + self.blocking.lookahead
@@ -110,23 +129,51 @@ class OneAtATime(Lookahead):
         return min(sharing.usual_rows, self._max_rows, len(self.grouped.curve)) if is_wanted else 0
 
     def _propose(self, view: View) -> tuple[Propose, ...]:
-        if view.drafting or not self.may_draft(view):
+        if view.drafting:
             return ()
         end = view.last_forced_token()
         if self.grouped.groups and self._length is None and self._asked_at_tip != view.tree.tip.id:
             while end.children and view.tree[end.children[0]].kind is not DraftKind.HEAD:  # The group drafts anyway.
                 end = view.tree[end.children[0]]
+        end, looked_up = self._follow_lookups(view, end)
+        if not self.may_draft(view):
+            return ()
         steps, min_probability = (0, 0.0) if end.expanded or end.children else self._draft_limit()
+        steps = max(0, self._affordable(steps, self.measured.draft_seconds) - looked_up)
         if steps and self._chain_rows > 1:
             steps, min_probability = view.tree.tip.position + self._chain_rows - 1 - end.position, 0.0
         if (steps := min(steps, view.deepest - end.position)) <= 0:
             return ()
         self.expect_drafts(view, steps)
-        self._asked_at_tip = view.tree.tip.id
+        self._asked_at_tip, self._is_staking = view.tree.tip.id, self._limits_loss
         if self.grouped.groups:
             candidates = 1 if self._chain_rows else self._candidates
             return (Propose((end.id,), steps, candidates, min_probability, self._estimates.sharing.sessions),)
         return (Propose((end.id,), steps, min_probability=min_probability),)
+
+    @property
+    def _limits_loss(self) -> bool:
+        """A GPU's rounds hardly cost more than plain ones, and a group's costs are shared."""
+        return self._length is None and self._estimates.known and not (self._estimates.costs.on_gpus or self.grouped.groups)
+
+    def _stake(self, rows: int, drafting: float = 0.0) -> float:
+        """Return what a round of so many rows and seconds of drafting loses if its first draft is wrong, in tokens' time."""
+        return (self.measured.extra(min(rows, len(self.measured.curve))) + drafting) / self.measured.plain_seconds
+
+    def _affordable(self, drafts: int, step_seconds: float = 0.0) -> int:
+        """Return the most drafts, up to `drafts`, that the request may stake."""
+        while self._limits_loss and drafts and self._stake(1 + drafts, drafts * step_seconds) > self._loss_limit.balance:
+            drafts -= 1
+        return drafts
+
+    def _follow_lookups(self, view: View, end: TreeToken) -> tuple[TreeToken, int]:
+        """Extend a leaf by nearly certain lookups, up to the largest frame. Return the new leaf, and the drafts added."""
+        if end.children or view.is_prompt or not view.asks or self._length is not None:
+            return end, 0
+        start, last = end.position, view.tree.tip.position + min(self._max_rows, len(self.grouped.curve)) - 1
+        while end.position < last and view.builder is not None and (draft := view.builder.add_sure_lookup(end)):
+            end = draft
+        return end, end.position - start
 
     def _draft_limit(self) -> tuple[int, float]:
         """Return the most steps to draft, and the joint probability below which a run stops earlier."""
@@ -150,6 +197,7 @@ class OneAtATime(Lookahead):
         queue.refresh()
         measured, size = self.grouped, self._estimates.frame_size
         limit = max(0, min(self._length or min(self._max_rows, len(measured.curve)) - 1, view.free_slots))
+        limit = self._affordable(limit)
         least = 0.0 if self._length else measured.pipeline_row_seconds * max(size.rate, 1 / measured.plain_seconds) / 2
         agreed = min(self._estimates.sharing.usual_rows, limit + 1) if measured.groups else 0
         drafts, tokens = list[TreeTokenId](), [1.0]
@@ -179,38 +227,66 @@ class OneAtATime(Lookahead):
         allowed = max(MAX_TTFT_SHARE * estimates.round_trip(rows), min(estimates.round_trip(1), MAX_TTFT_DELAY))
         return sharing * estimates.target.seconds(rows) > allowed
 
+    @property
+    def stalls_target(self) -> bool:
+        """Whether the drafter's prefill keeps a stage waiting. A GPU is done with it in a few passes' time."""
+        return self._estimates.shares_device and not self._estimates.costs.on_gpus
+
+    def _unread(self, view: View) -> int:
+        return max(0, view.tree.tip.position - max(self._drafted_to, self._kept - 1))
+
+    def is_idle_during_prefill(self, view: View) -> bool:
+        """Whether the drafter's cores are done with the prompt while a later stage is not, judging by its progress."""
+        estimates, lane = self._estimates, view.lanes[0]
+        if not (view.asks and estimates.leads_on_cores):
+            return False
+        done, total = lane.prefilled_tokens(view.tree) - lane.read_before, len(view.tree.tokens) - lane.read_before
+        if done > self._prefilled:
+            self._prefilled, self._chunk = done, done - self._prefilled
+        # When the last stage reports a chunk, the first has finished the next one, and is at the one after it.
+        return done * self.measured.bottleneck_share / estimates.device_share + 2 * self._chunk >= total
+
     def may_draft(self, view: View) -> bool:
-        """On shared cores the drafter's prefill stalls the target. It must not raise TTFT, and must be expected to pay."""
-        estimates, unseen = self._estimates, min(view.tree.tip.position - self._drafted_to, len(view.tree.tokens))
-        if not view.asks or estimates.drafter_sharing < MIN_SHARING:
+        """A prefill that stalls the target must not raise TTFT, and must be expected to pay."""
+        estimates, unseen = self._estimates, self._unread(view)
+        if not view.asks or not self.stalls_target:
             return view.asks
         if view.is_prompt:
-            return self._length is None and not self.raises_ttft(view, estimates.drafter_sharing)
+            is_harmless = self.is_idle_during_prefill(view) or not self.raises_ttft(view, estimates.device_share)
+            return self._length is None and is_harmless
         if unseen < MAX_CATCH_UP or self._length is not None:
             return True
         plain = self.measured.plain_seconds
-        saved = plain - min(self._optimistic.token_seconds, self.plan.token_seconds)
+        saved = plain - min(self._optimistic.token_seconds, best_turn(self._hopeful)[0])
         gain = saved * view.remaining + PROBE_SHARE * plain * estimates.undrafted
         return gain > unseen * estimates.draft_share * self.measured.pipeline_row_seconds
 
-    def expect_drafts(self, view: View, steps: int) -> None:
+    def expect_drafts(self, view: View, steps: int, delay: float = 0.0, after: TreeToken | None = None) -> None:
         """Wait for the drafter twice the predicted time of `steps`, or one round trip if that is longer. Do not wait for its
-        prefill, for a drafter that is slower than the target, or for a probe on other cores. A fixed length always waits."""
-        draft, trip, tip = self._estimates.draft_seconds, self._estimates.round_trip(1), view.tree.tip.position
+        prefill, for a drafter that is slower than the target, or for a probe on other cores. A fixed length always waits.
+
+        The drafter's device is busy for another `delay` seconds. The drafts follow `after`, or else the tip.
+        """
+        draft, trip, tip = self._estimates.draft_seconds, self._estimates.round_trip(1), (after or view.tree.tip).position
+        self._is_catching_up = after is not None and tip > self._drafted_to + 1
         self.is_prefilling = not self.is_prefilling and not -MAX_ROWS <= tip - self._drafted_to < MAX_CATCH_UP
-        is_needless = not self.rounds.lookahead and self._estimates.drafter_sharing < MIN_SHARING
+        is_needless = not self.rounds.lookahead and not self.stalls_target
         patience = 0.0 if self.is_prefilling or draft > trip or is_needless else max(2 * steps * draft, trip)
-        self.drafts_overdue_at = view.now + patience if self._length is None else inf
-        self._drafts_asked_at, self._asked_steps = view.now, steps
+        self.drafts_overdue_at = view.now + patience + delay * bool(patience) if self._length is None else inf
+        self._drafts_asked_at, self._asked_steps, self._draft_delay = view.now, steps, delay
         self._drafted_to, self.in_flight.is_drafting = tip + steps, True
-        self.in_flight.is_disturbed = self.is_prefilling and self._estimates.drafter_sharing >= MIN_SHARING
+        self.in_flight.is_disturbed = self.is_prefilling and self.stalls_target
 
     def on_lane_opened(self, lane: LaneId, costs: PipelineCosts) -> None:
         self.in_flight.advertised[lane] = costs
 
     def on_drafted(self, levels: int, seconds: float, *, branches: int = 1) -> None:
+        is_staking, self._is_staking = self._is_staking, False
         if not self.is_prefilling:
-            alone = self.in_flight.was_alone(self._drafts_asked_at, seconds)
+            self._loss_limit.spend(self._stake(1, seconds) * is_staking)
+            waited = min(self._draft_delay, seconds / 2)
+            seconds -= waited
+            alone = not self._is_catching_up and self.in_flight.was_alone(self._drafts_asked_at + waited, seconds)
             step = seconds / max(1, levels)
             if self.grouped.groups:  # It has waited about a step for others, and at its limit also for their further levels.
                 growth = 1.0 if levels >= self._asked_steps else MAX_STEP_GROWTH
@@ -223,3 +299,4 @@ class OneAtATime(Lookahead):
     def on_committed(self, candidates: Sequence[TreeToken], choice: TokenId) -> None:
         self._estimates.reliability.judge(candidates, choice)
         self._estimates.undrafted += 1
+        self._loss_limit.on_committed(candidates, choice)

@@ -11,6 +11,7 @@ each of them, and a draft step is paid once. A round then ends when the busiest 
 """
 
 import math
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
 
@@ -31,10 +32,14 @@ HOLD_WEIGHT, HARM_WEIGHT, MAX_HOLD_ROWS = 0.7, 2.5, 5
 longest run that a frame waits for, since the links are idle meanwhile."""
 MIN_IDLE_SHARE = 0.25
 """The least share of a round trip for which the bottleneck counts as idle, which keeps the floor finite without latency."""
-BUSY_GPU_SHARE = 0.21
-"""The share of a round trip from which the drafter's GPU is busy. Simulated, unlikely drafts paid at 0.18, and not at 0.23."""
+MAX_TURN_ROWS = 16
+"""The largest frame of `taking_turns.py`. Beyond it, a CPU's rows get no cheaper."""
+BUSY_DEVICE_SHARE = 0.21
+"""The share of a round trip from which a device is busy. Simulated, unlikely drafts paid at 0.18, and not at 0.23."""
+DEAR_ROWS = 1.3
+"""Rows are dear if two cost so many times as much as one."""
 UNSEEN_DRAFT_SHARE = 0.5
-"""The share of a group's drafting that adds to its GPU's load. The rest is host work, or is in the passes that it slows."""
+"""The share of a group's drafting that adds to its device's load. The rest is host work, or is in the passes that it slows."""
 FORESEEN_SHARE = 0.6
 """The share of a round's drafts that can be made before the verdicts that it follows, if there is time. It was simulated."""
 
@@ -53,13 +58,13 @@ class Measurements:
     bottleneck_share: float = 1.0
     stage_sharing: float = 0.0
     """How strongly the stages compete with each other for cores, from 0 to 1."""
-    drafter_sharing: float = 0.0
-    """How strongly the drafter competes with the stages for cores, from 0 to 1."""
     other_sessions: float = 0.0
     """The mean number of other sessions that wait for a pass. Each of them loses the time of a draft too."""
     runs_ahead: bool = False
-    gpu_share: float = 0.0
-    """The share of the compute time that falls on the drafter's GPU."""
+    device_share: float = 0.0
+    """The share of the compute time that falls on the drafter's device."""
+    first_share: float = 0.0
+    """The share that falls on the first stage's device."""
     new_graph_seconds: float = 0.0
     """The extra time of a frame's passes if their size differs from that of the passes before."""
     groups: int = 0
@@ -80,14 +85,15 @@ class Measurements:
         alone, compute = self.round_trip_seconds + extra + drafting, self.curve[0] + extra
         if not self.groups:
             return alone
-        own_gpu = self.gpu_share * compute + UNSEEN_DRAFT_SHARE * drafting
-        busiest = max(self.bottleneck_share * compute + self.drafter_sharing * drafting, own_gpu, drafting)
+        busiest = max(self.bottleneck_share * compute, self.device_share * compute + UNSEEN_DRAFT_SHARE * drafting, drafting)
         return max(alone, self.groups * busiest)
 
     @property
-    def is_gpu_busy(self) -> bool:
-        """Whether the drafter shares a GPU whose passes it would often delay."""
-        return self.gpu_share * self.curve[0] > BUSY_GPU_SHARE * self.round_trip_seconds
+    def takes_turns(self) -> bool:
+        """Whether a tree in flight would often delay passes: by its draft steps, or without a drafter by its dear rows."""
+        has_dear_rows = len(self.curve) > 1 and self.curve[1] > DEAR_ROWS * self.curve[0]
+        share = self.device_share if self.draft_seconds else self.bottleneck_share * has_dear_rows
+        return share * self.curve[0] > BUSY_DEVICE_SHARE * self.round_trip_seconds
 
     @cached_property
     def pipeline_row_seconds(self) -> float:
@@ -138,7 +144,7 @@ def plan(measured: Measurements) -> Plan:
     rows = min(range(1, len(measured.curve) + 1), key=lambda n: useful * service(n) / n + other_stages * extra(n))
 
     # A frame delays other sessions, and on shared cores the verdict that is awaited. Below the floor it saves less than that.
-    stolen = min(measured.stage_sharing + measured.other_sessions, 1.0) * service(1) + measured.drafter_sharing * draft
+    stolen = min(measured.stage_sharing + measured.other_sessions, 1.0) * service(1)
     floor = min(HARM_WEIGHT * stolen * service(1) / trip / max(trip - service(1), MIN_IDLE_SHARE * trip), MAX_FLOOR)
     threshold = max(threshold, floor * row / max(service(1), row))
 
@@ -148,9 +154,8 @@ def plan(measured: Measurements) -> Plan:
 
     def token_seconds(n: int) -> float:
         """Between two rejections come a round trip, a frame of n rows per interval, and one refuted frame."""
-        overlap = measured.drafter_sharing * min(service(n), n * draft)
-        interval = max(service(n), n * draft) + overlap
-        if own := measured.gpu_share * (measured.curve[0] + extra(n)):  # The drafter's GPU computes passes and drafts.
+        interval, overlap = max(service(n), n * draft), 0.0
+        if own := measured.device_share * (measured.curve[0] + extra(n)):  # The drafter's device computes passes and drafts.
             interval, overlap = max(interval, own + n * draft), min(own, n * draft)
         later = measured.stage_sharing * service(n) + overlap + interval / (1 - p**n)
         held = (n - 1) * draft + extra(n) + p**n * later if hold < 1 else math.inf
@@ -160,11 +165,28 @@ def plan(measured: Measurements) -> Plan:
     return Plan(threshold, max(FIRST_ROW_SHARE * threshold, floor), rows, seconds, hold, min(max(best, 2), MAX_HOLD_ROWS))
 
 
-def single_row_seconds(measured: Measurements) -> float:
-    """Predict the time per token of `single_rows.py`. After a rejection, the tip may wait for the pass of a refuted draft."""
-    p, own, trip = measured.acceptance, measured.gpu_share * measured.curve[0], measured.round_trip_seconds
-    interval = max(measured.service(1), own + measured.draft_seconds)
-    return p * interval + (1 - p) * max(trip, own + interval)
+def best_turn(
+    measured: Measurements, beliefs: Sequence[float] = (), probability: float = 1.0, most: int = MAX_TURN_ROWS
+) -> tuple[float, int]:
+    """Return the least time per token of `taking_turns.py`, and the rows, up to `most`, of the frame that has it.
+
+    `beliefs` are those of the drafts that follow the frame's first row already. Each further one takes a draft step, and is
+    right at the acceptance rate. Frames follow each other at an interval. A rejection also waits for the rest of its frame's
+    way, or for the next frame's pass at the first stage, and a larger frame is charged for making that longer.
+    So it is if its first row, which has this `probability`, is wrong.
+    """
+    p, draft, options = measured.acceptance, measured.draft_seconds, list[tuple[float, int]]()
+    tokens, alive, first_rest = 0.0, 1.0, 0.0
+    for rows in range(1, min(most, len(measured.curve)) + 1):
+        tokens, alive = tokens + alive, alive * (beliefs[rows - 1] if rows <= len(beliefs) else p)
+        steps, extra = max(0, rows - len(beliefs)), measured.extra(rows)
+        compute = measured.curve[0] + extra
+        interval = max(measured.service(rows), measured.device_share * compute + steps * draft)
+        rest = max(0, steps - 1) * draft + max(measured.round_trip_seconds + extra - interval, measured.first_share * compute)
+        first_rest = first_rest if options else rest
+        in_the_way = (1 - probability) / probability * measured.first_share * extra
+        options.append(((interval + (1 - alive) * (rest - first_rest) + in_the_way) / tokens + (1 - p) * first_rest, rows))
+    return min(options)
 
 
 @dataclass(frozen=True, slots=True)
@@ -198,7 +220,7 @@ def best_rounds(measured: Measurements) -> BestBlocking:
     best = BestBlocking(0, measured.plain_seconds, measured.plain_seconds, 1.0)
     for k in range(1, min(len(measured.curve), MAX_DRAFT_LENGTH + 1)):
         verifying = trip + measured.extra(k + 1)
-        idle = verifying - measured.gpu_share * measured.curve[k]
+        idle = verifying - measured.device_share * measured.curve[k]
         seconds = verifying + k * draft - FORESEEN_SHARE * min(k * draft, idle)
         if (token_seconds := seconds * (1 - p) / (1 - p ** (k + 1))) < best.token_seconds:
             row = max(measured.extra(min(k + 2, len(measured.curve))) - measured.extra(k), 0.0) / 2

@@ -58,6 +58,13 @@ class View:
             token = self.tree[token.children[0]]
         return token
 
+    def add_free_drafts(self, token: TreeToken) -> None:
+        """Add the drafts after `token` that need no drafter. With a drafter, a lookup's count only if it is nearly certain."""
+        if self.draft_after is not None:
+            self.draft_after(token)
+        if self.asks and self.builder is not None:
+            self.builder.add_sure_lookup(token)
+
     @property
     def deepest(self) -> int:
         """The last position whose verdict can be of use."""

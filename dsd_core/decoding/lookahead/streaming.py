@@ -9,7 +9,7 @@ model predicts, or the guard measures, that one frame at a time is faster, the p
 """
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from dsd_core.decoding.costs import PipelineCosts
 from dsd_core.decoding.drafting.contexts import CANDIDATES as CANDIDATES
@@ -23,9 +23,10 @@ from dsd_core.decoding.lookahead.guard import SlowdownGuard
 from dsd_core.decoding.lookahead.head_depth import HeadDepth
 from dsd_core.decoding.lookahead.idle_drafting import IdleDrafting
 from dsd_core.decoding.lookahead.one_at_a_time import OneAtATime
-from dsd_core.decoding.lookahead.plan import single_row_seconds
+from dsd_core.decoding.lookahead.plan import MAX_TURN_ROWS, best_turn
 from dsd_core.decoding.lookahead.policy import Lookahead, Move, Propose, Verify, View
-from dsd_core.decoding.lookahead.single_rows import SingleRows
+from dsd_core.decoding.lookahead.reliability import PRIOR_ACCEPTANCE
+from dsd_core.decoding.lookahead.taking_turns import TakingTurns
 from dsd_core.decoding.tree import TreeToken
 
 MAX_STEP_BRANCHES, MAX_DRAFTS = 8, 1024
@@ -59,7 +60,7 @@ class Streaming(Lookahead):
         """It also keeps the estimates and plans up to date, and tracks the drafter."""
         self._in_flight = self._fallback.in_flight
         self._idle = IdleDrafting(self._fallback, state.estimates, candidates, lookahead or MAX_ROWS)
-        self._single_rows = SingleRows(self._fallback, state.estimates, candidates)
+        self._turns = TakingTurns(self._fallback, state.estimates, candidates, lookahead or MAX_ROWS)
         self._candidates = candidates
         self._lookahead = lookahead
         self._is_pipelined = self._has_committed = False
@@ -89,7 +90,7 @@ class Streaming(Lookahead):
         """Return the policy that acts now, or None if trees are pipelined."""
         if not self._is_pipelined or self._idle.awaits_prefill(view):
             return self._idle if self._idle.applies(view) else self._fallback
-        return self._single_rows if self._fallback.measured.is_gpu_busy and len(view.lanes) == 1 else None
+        return self._turns if self._fallback.measured.takes_turns and len(view.lanes) == 1 else None
 
     def _choose_mode(self, view: View) -> None:
         """Choose between pipelining and one frame at a time."""
@@ -105,8 +106,13 @@ class Streaming(Lookahead):
         fallback, measured, grouped = self._fallback, self._fallback.measured, self._fallback.grouped
         if grouped.groups * grouped.service(GROUP_FRAME_ROWS) > GROUP_LOAD * grouped.round_trip_seconds:
             return False
-        if measured.is_gpu_busy:
-            return not view.is_prompt and not grouped.groups and single_row_seconds(measured) < fallback.rounds.token_seconds
+        if measured.takes_turns:
+            if grouped.groups or (view.is_prompt and not fallback.is_idle_during_prefill(view)):
+                return False
+            # Turns follow each draft's own confidence, so a low rate is no reason to prefer plain decoding.
+            hopeful = replace(measured, acceptance=max(measured.acceptance, PRIOR_ACCEPTANCE))
+            most = 1 if self._estimates.costs.on_gpus else MAX_TURN_ROWS
+            return best_turn(measured if fallback.rounds.lookahead else hopeful, most=most)[0] < fallback.rounds.token_seconds
         return fallback.plan.token_seconds < (fallback.blocking.token_seconds if view.asks else measured.plain_seconds)
 
     @property
@@ -243,8 +249,8 @@ class Streaming(Lookahead):
             "node_seconds": measured.bottleneck_share * measured.pipeline_row_seconds,
             "round_trip_seconds": measured.round_trip_seconds,
             "stage_sharing": measured.stage_sharing,
-            "drafter_sharing": measured.drafter_sharing,
-            "gpu_share": measured.gpu_share,
+            "drafter_sharing": 0.0 if self._estimates.costs.on_gpus else measured.device_share,
+            "gpu_share": measured.device_share if self._estimates.costs.on_gpus else 0.0,
             "pipelined": int(self._is_pipelined),
             "groups": 0 if self._is_pipelined else self._fallback.grouped.groups,
             "new_graph_seconds": measured.new_graph_seconds,

@@ -79,8 +79,8 @@ def test_the_whole_curve_follows_a_slowdown_and_a_recovery():
 async def test_calibration_keeps_to_its_budget(row_seconds):
     await calibrate(FakeEngine(row_seconds, log := []))
     sizes = [rows for _, rows in log]
-    assert sizes[:2] == [1, 2]
-    assert sum(sizes) * row_seconds <= max(BUDGET_SECONDS, 3 * row_seconds)
+    assert {1, 2, 4} <= set(sizes[:4]), "four rows can cost a CPU less than two"
+    assert sum(sizes) * row_seconds <= max(BUDGET_SECONDS, (1 + 2 + 4) * row_seconds)
 
 
 @pytest.mark.parametrize(
@@ -151,7 +151,7 @@ async def test_a_client_learns_costs_and_shared_cores(new_swarm, target, device,
         stages = await client._swarm.pipeline(client.target.shape)
     costs = pipeline_costs([replace(stage, round_trip=0.1) for stage in stages], drafts_locally=True)
     assert [tuple(dict(curve.points)) for curve in costs.stages] == [ROW_COUNTS] * 2
-    assert costs.stages_share_cores == costs.drafter_shares_cores == (device == "cpu")
+    assert costs.stages_share_cores == (costs.drafter_stage == 0) == (device == "cpu")
     assert costs.network_seconds == pytest.approx(0.15)
 
 
@@ -160,6 +160,6 @@ async def test_a_client_learns_which_stage_shares_its_drafters_gpu(new_swarm, ta
         (await new_swarm.start(target, layers)).engine.device = device
     async with Client(new_swarm.addresses, str(target), "none") as client:
         stages = await client._swarm.pipeline(client.target.shape)
-    for device, index in {"cuda": 0, "cuda:2": 1, "cuda:3": None, "cpu": None, "": None}.items():
-        costs = pipeline_costs(stages, drafts_locally=True, drafter_device=device)
-        assert (costs.drafter_stage, costs.drafter_shares_cores) == (index, "cuda" not in device)
+    for device, index in {"cuda": 0, "cuda:2": 1, "cuda:3": None, "cpu": 0, "": 0}.items():
+        assert pipeline_costs(stages, drafts_locally=True, drafter_device=device).drafter_stage == index
+    assert pipeline_costs(stages, drafts_locally=False).drafter_stage is None

@@ -71,9 +71,10 @@ class CpuTurns:
         """Wait until `threads` cores are free, and hold them to the end of the `with` block that this call heads.
 
         A single thread meets no barriers, and does not queue, unless its process may use more (`max_threads`). Otherwise one
-        worker's trial of a single thread would slow the others, and make them all give up their threads.
+        worker's trial of a single thread would slow the others, and make them all give up their threads. It queues on a
+        single core too, where a draft step would hold up the pass that the next stage waits for.
         """
-        if not self._directory or threads == max_threads == 1:
+        if not self._directory or threads == max_threads == 1 < self._cores.bit_count():
             return self
         ticket = Ticket(time.time_ns(), os.getpid(), threads, self._cores)
         name = ticket.name

@@ -88,3 +88,11 @@ def test_a_process_notices_others_between_its_turns(queue):
             shared.append(turns.is_shared)
             time.sleep(0.02)  # file times are coarse
     assert shared[1:] == [False, True, True, False]
+
+
+@pytest.mark.parametrize(("cores", "waits"), [({0}, True), ({0, 1}, False)])
+def test_single_threads_take_turns_only_on_a_single_core(queue, cores, waits):
+    with CpuTurns(queue, cores).turn(1):
+        done = start_pass(queue, cores, threads=1)
+        assert done.wait(0.15 if waits else 20) is not waits
+    assert done.wait(20)

@@ -18,7 +18,7 @@ BAD_INPUT = {
     "costs far too high": {"stages": (curve(4e3, 4e4, 1e5, 2e5, 1e6),) * STAGES},
     "no costs": {"stages": (None,) * STAGES},
     "one released node": {"stages": (COMPUTE_BOUND, None, COMPUTE_BOUND)},
-    "sharing not advertised": {"stages_share_cores": False, "drafter_shares_cores": False},
+    "sharing not advertised": {"stages_share_cores": False, "drafter_stage": None},
     "a stage slows down": {"slow_from": 16},
     "a slow drafter": {"draft": 100},
 }
@@ -89,7 +89,7 @@ def test_drafts_follow_a_short_prefill_if_that_saves_more_than_it_can_cost(delay
 
 @pytest.mark.parametrize("shared", [True, False])
 def test_measurements_overrule_what_is_advertised_about_cores(shared):
-    world = answered(Streaming(), 10, 96, shared=shared, stages_share_cores=not shared, drafter_shares_cores=not shared)
+    world = answered(Streaming(), 10, 96, shared=shared, stages_share_cores=not shared, drafter_stage=None if shared else 0)
     assert (world.session.report()["stage_sharing"] > 0.4) is shared, world.session.report()
 
 

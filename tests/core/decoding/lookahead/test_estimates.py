@@ -86,7 +86,7 @@ def test_noise_does_not_make_rows_free(rows: int) -> None:
 
 
 def test_waiting_for_shared_cores_does_not_make_the_drafter_look_slow() -> None:
-    estimates = advertised(drafter_shares_cores=True)
+    estimates = advertised(drafter_stage=0)
     estimates.on_drafted(1, 0.001, alone=True)
     for seconds in (0.02, 0.02, 0.001) * 20:
         estimates.on_drafted(1, seconds)

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dsd_core.decoding.lookahead.cost_model import MAX_ROWS
-from dsd_core.decoding.lookahead.plan import Measurements, best_blocking, plan
+from dsd_core.decoding.lookahead.plan import MAX_TURN_ROWS, Measurements, best_blocking, best_turn, plan
 
 
 def pipeline(p=0.7, draft=0.002, launch=0.005, row=0.00025, stages=4, network=0.05):
@@ -25,8 +25,10 @@ def test_cheaper_rows_make_larger_frames_with_less_likely_drafts():
 
 @given(pipelines, st.floats(0, 1), st.floats(0, 32))
 def test_any_costs_give_a_usable_plan(measured, sharing, others):
-    measured = replace(measured, stage_sharing=sharing, drafter_sharing=sharing, other_sessions=others)
-    planned, blocking = plan(measured), best_blocking(measured)
+    measured = replace(measured, stage_sharing=sharing, device_share=sharing, other_sessions=others)
+    planned, blocking, (turn_seconds, turn_rows) = plan(measured), best_blocking(measured), best_turn(measured)
+    assert turn_seconds > 0
+    assert 1 <= turn_rows <= MAX_TURN_ROWS
     assert 0 < min(planned.threshold, planned.first_threshold) <= max(planned.threshold, planned.first_threshold) < 1
     assert 1 <= planned.frame_rows <= MAX_ROWS
     assert 0 < blocking.min_probability <= 1
@@ -48,11 +50,11 @@ def test_run_ahead_makes_a_weak_drafter_useless():
 def test_expensive_rows_on_shared_cores_are_still_batched():
     """A live client's estimates at 50 ms, where each frame pays a whole pass."""
     passes = (0.095, 0.159, 0.209, 0.272, 0.360, 0.452, 0.539, 0.629)
-    assert plan(Measurements(0.764, 0.022, 0.209, passes, 0.97, stage_sharing=0.97, drafter_sharing=0.97)).hold_rows > 1
+    assert plan(Measurements(0.764, 0.022, 0.209, passes, 0.97, stage_sharing=0.97, device_share=0.97)).hold_rows > 1
 
 
 def test_cheap_rows_on_shared_cores_do_not_wait_for_a_long_run():
     """The toy model's estimates at 10 ms, where the drafter is the bottleneck."""
-    planned = plan(replace(pipeline(0.91, 0.003, 0.008, 0.0003, 1, 0.058), stage_sharing=0.93, drafter_sharing=0.93))
+    planned = plan(replace(pipeline(0.91, 0.003, 0.008, 0.0003, 1, 0.058), stage_sharing=0.93, device_share=0.93))
     assert planned.hold < 1
     assert planned.hold_rows == 5 < planned.frame_rows

@@ -76,7 +76,7 @@ def test_drafting_goes_on_while_verdicts_are_awaited() -> None:
 def answered(*frame_seconds: float, shared: bool = False) -> WarmState:
     """Return the state after frames of one row, over links of 80 ms and four equal stages."""
     learnt = WarmState(Estimates())
-    learnt.estimates.assume(PipelineCosts(stages_share_cores=shared, drafter_shares_cores=shared))
+    learnt.estimates.assume(PipelineCosts(stages_share_cores=shared, drafter_stage=0 if shared else None))
     for seconds in frame_seconds:
         learnt.estimates.on_answered(1, 0.08 + seconds, ComputeTime(seconds, seconds / 4), is_usual=True)
     return learnt

@@ -1,0 +1,129 @@
+"""Speculation on CPUs in virtual time, with recorded requests. Every replay checks that the text is the recorded one.
+
+`recorded_requests.jsonl` has six greedy answers of SmolLM2-1.7B, with the drafts of SmolLM2-135M. `python -m benchmarks record`
+made it.
+"""
+
+from collections import Counter
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from benchmarks.emulation.gpu_world import Gpus
+from benchmarks.emulation.recorded import read_recording
+from benchmarks.emulation.replay_world import ReplayWorld
+from benchmarks.speculation.replay import ONE_CORE, TWO_CPUS, speedups
+from dsd_core.decoding.drafting.recall import DraftCache
+from dsd_core.decoding.events import DraftKind
+from dsd_core.decoding.lookahead.loss_limit import FIRST_ALLOWANCE, TOKEN_ALLOWANCE
+from dsd_core.decoding.lookahead.plan import Measurements, best_turn
+from dsd_core.decoding.lookahead.policy import Plain
+from dsd_core.decoding.lookahead.reliability import Reliability
+from dsd_core.decoding.lookahead.streaming import Streaming, WarmState
+from dsd_core.decoding.tree import TreeToken
+
+
+def hit_rate(trace):
+    return sum(drafts[0].token == token for drafts, token in zip(trace.drafts, trace.answer, strict=True)) / len(trace.answer)
+
+
+TRACES = sorted(read_recording(Path(__file__).with_name("recorded_requests.jsonl")), key=hit_rate)
+HARDEST, EASIEST = TRACES[0], TRACES[-1]
+ORDERS = {
+    "easy first": TRACES[::-1],
+    "hard first": TRACES,
+    "in turns": [TRACES[index] for index in (-1, 0, -2, 1, -3, 2)],
+}
+ONE_CPU = Gpus(ONE_CORE, (1.0,))
+
+
+def replayed(trace, machines=TWO_CPUS, state=None):
+    world = ReplayWorld(Streaming(state=state), trace, machines, DraftCache())
+    world.tpot_ms()
+    return world
+
+
+def sizes_of(world):
+    return Counter(sum(batch) for batch in world.rig.stages[0].batches[1:])
+
+
+def with_wrong_drafts(trace):
+    """A drafter that is as confident as ever, and never right."""
+    return replace(trace, drafts=tuple((replace(drafts[0], token=1),) for drafts in trace.drafts))
+
+
+@pytest.mark.sampled("core")
+@pytest.mark.parametrize("order", ORDERS)
+@pytest.mark.parametrize("delay", [0, 17], ids=["LAN", "two homes"])
+def test_a_second_cpu_speeds_up_every_request_whatever_came_before(order, delay):
+    assert min(speedups(ORDERS[order], replace(TWO_CPUS, delay=delay))) > 1.1
+
+
+@pytest.mark.sampled("core")
+@pytest.mark.parametrize("order", ORDERS)
+def test_without_a_draft_model_no_request_is_slower_than_plain_decoding(order):
+    assert min(speedups(ORDERS[order], Gpus(ONE_CORE, (0.46, 0.54), drafter_at=None), asks=False)) >= 0.97
+
+
+def test_the_drafts_of_a_drafter_that_has_become_useless_are_soon_no_longer_sent():
+    state = WarmState()
+    replayed(EASIEST, state=state)
+    world = replayed(with_wrong_drafts(HARDEST), state=state)
+    plain_ms = ReplayWorld(Plain(), HARDEST, TWO_CPUS, DraftCache()).tpot_ms()
+    assert plain_ms / (1000 * (world.committed_at[-1] - world.committed_at[-21]) / 20) >= 0.97
+
+
+@pytest.mark.parametrize("second", [HARDEST, with_wrong_drafts(HARDEST)], ids=["chat", "wrong drafts"])
+def test_on_one_cpu_a_request_after_an_easy_one_loses_at_most_its_allowance(second):
+    tokens, speedup = len(second.answer) - 1, speedups([EASIEST, second], ONE_CPU)[1]
+    assert tokens / speedup - tokens <= FIRST_ALLOWANCE + TOKEN_ALLOWANCE * tokens
+
+
+def test_chat_after_code_is_sent_row_by_row_and_copied_text_in_fours():
+    state = WarmState()
+    easy, hard = (sizes_of(replayed(trace, state=state)) for trace in (EASIEST, HARDEST))
+    assert sum(rows * count for rows, count in easy.items() if rows >= 4) > len(EASIEST.answer) / 2
+    assert easy[2] + easy[3] <= 1, "four rows cost less than either, so only the answer's end has fewer"
+    assert hard[1] > 0.9 * hard.total()
+
+
+def test_the_drafter_is_not_asked_while_lookup_is_right():
+    world = replayed(EASIEST)
+    copied = world.session.counts.right[DraftKind.COPY]
+    assert copied > len(EASIEST.answer) / 2
+    assert world.drafter.model.passes < len(EASIEST.answer) - 0.7 * copied
+
+
+def test_draft_steps_hardly_delay_the_stage_whose_cores_they_share():
+    world = replayed(HARDEST)
+    assert world.drafter.model.passes > 0.9 * len(HARDEST.answer)
+    assert world.rig.stages[0].delay < 0.12 * (world.committed_at[-1] - world.committed_at[0])
+
+
+def test_a_machine_that_becomes_busy_gets_fewer_drafts():
+    idle, busy = (ReplayWorld(Streaming(), TRACES[2], TWO_CPUS, DraftCache()) for _ in range(2))
+    busy.rig.call_in(2.5, lambda: setattr(busy.rig.stages[0].gpu, "slowdown", 4))
+    for world in (idle, busy):
+        world.tpot_ms()
+    assert busy.drafter.model.passes < 0.7 * idle.drafter.model.passes
+    assert busy.session.counts.wasted < idle.session.counts.wasted
+
+
+@pytest.mark.parametrize(("beliefs", "rows"), [([], 1), ([0.3] * 8, 1), ([0.97] * 8, 4), ([0.97] * 2, 4)])
+def test_a_frame_has_several_rows_only_at_a_step_of_the_curve_and_for_a_likely_run(beliefs, rows):
+    curve = 0.142, 0.232, 0.302, 0.220, 0.320, 0.400, 0.480, 0.457
+    measured = Measurements(0.7, 0.022, 0.004, curve, bottleneck_share=0.58, device_share=0.42, first_share=0.42)
+    assert best_turn(measured, beliefs)[1] == rows
+
+
+def test_the_acceptance_rate_follows_a_change_of_subject_within_a_few_drafts():
+    within, between = Reliability(), Reliability()
+    for reliability in (within, between):
+        for _ in range(200):
+            reliability.judge([TreeToken(1, 0, token=1, position=0)], 1)
+    between.change_subject()
+    for reliability in (within, between):
+        for choice in (0, 1, 0, 1, 0, 1, 0):
+            reliability.judge([TreeToken(1, 0, token=1, position=0)], choice)
+        assert reliability.first_candidates.value < 0.72

@@ -22,11 +22,15 @@ MAX_CHUNK_SECONDS, MAX_SHARED_CHUNK_SECONDS = 20.0, 3.0
 """The time limit of a pass for a lone prompt, and beside other sessions. Progress is reported only between passes."""
 MIN_LARGE_PASS = 3.0
 """The duration, in fixed costs, that no time limit shortens a pass below."""
-MIN_PIPELINED_ROWS = 128
-"""The smallest pass that is chosen to keep later stages busy.
+MIN_PIPELINED_ROWS, KERNEL_ROWS = 128, 16
+"""The smallest pass that is chosen to keep later stages busy. Where that takes over CHUNK_SECONDS, passes shrink in steps of
+the rows that a CPU's widest kernel takes at once.
 
 For 350 tokens on four stages, TTFT was 146 ms with one chunk, 118 to 126 ms with chunks of 128, and 140 ms with chunks of 64.
 """
+MAX_UNTILED_ROWS, MAX_UNTILED_DEPTH = 512, 1024
+"""Only a prompt of at most so many new rows, and cached tokens, has passes below a tile. Those tell nothing about the fixed
+cost, and with 2,048 cached tokens a CPU took 1.7 times as long for 63 rows as for 64."""
 MAX_FIRST_TRIAL_SHARE, MAX_TRIAL_SHARE = 0.3, 0.05
 """The most that a large pass may add to a prompt's TTFT if it is only tried: to learn the fixed cost, and to confirm it. A
 stage that never learns of an upload prefills every prompt seven times too slowly."""
@@ -78,6 +82,7 @@ class PassDemands:
     route: Route = WHOLE_MODEL
     depth: int = 0
     """The tokens that the session has in the KV cache."""
+    one_row_seconds: float = 0.0
 
 
 def prefill_budget(costs: PrefillCosts, load: PassDemands, min_rows: int = MIN_BUDGET_ROWS) -> int:
@@ -90,6 +95,12 @@ def prefill_budget(costs: PrefillCosts, load: PassDemands, min_rows: int = MIN_B
     if can_be_large and (rows := _large_pass(costs, load, load.decode_seconds)):
         return rows
     return min(_small_pass(costs, load.decode_seconds, min_rows), load.max_rows)
+
+
+def in_whole_kernels(costs: PrefillCosts, rows: int) -> int:
+    """Return the rows of a CPU's pass for a budget of about `rows`. A row costs twice as much in 5 as in 16."""
+    whole = max(KERNEL_ROWS, rows - rows % KERNEL_ROWS)
+    return whole if whole * costs.mean_row_seconds <= MAX_SHARED_CHUNK_SECONDS else rows
 
 
 def turn_rows(costs: PrefillCosts, load: PassDemands) -> int:
@@ -136,7 +147,9 @@ def _without_decoding(costs: PrefillCosts, load: PassDemands) -> int:
     efficient = int(costs.fixed_seconds / (fixed_share * costs.row_seconds))
     rows = max(1, max(efficient, int(CHUNK_SECONDS / costs.mean_row_seconds)) // TILE_ROWS) * TILE_ROWS
     if load.route.later_stages and load.prompt_rows:
-        rows = min(rows, max(MIN_PIPELINED_ROWS, _pipelined_rows(costs, load)))
+        fewest = KERNEL_ROWS if load.prompt_rows <= MAX_UNTILED_ROWS and load.depth <= MAX_UNTILED_DEPTH else TILE_ROWS
+        least = min(MIN_PIPELINED_ROWS, max(fewest, CHUNK_SECONDS / costs.mean_row_seconds))
+        rows = min(rows, _rounded_up(max(least, _pipelined_rows(costs, load))))
     trial_share = MAX_TRIAL_SHARE if costs.is_fitted else MAX_FIRST_TRIAL_SHARE
     if not load.is_shared and load.route.later_stages * costs.trial_rows < trial_share * load.prompt_rows:
         rows = max(rows, costs.trial_rows)
@@ -144,13 +157,14 @@ def _without_decoding(costs: PrefillCosts, load: PassDemands) -> int:
     return min(rows, max(MIN_BUDGET_ROWS, _rows_within(costs, max(limit, MIN_LARGE_PASS * costs.fixed_seconds))))
 
 
-def _pipelined_rows(costs: PrefillCosts, load: PassDemands) -> int:
+def _pipelined_rows(costs: PrefillCosts, load: PassDemands) -> float:
     """Return the size of pass that minimises TTFT.
 
     With the prompt's N rows in k equal passes, the part of TTFT that depends on k is k * fixed cost + N / k * the time of a
-    row in all later links and stages, which the last pass has still to cross.
+    row in all later links and stages, which the last pass has still to cross. Until the fixed cost is known, it counts as a
+    pass of one row, which reads the weights too.
     """
-    route, fixed = load.route, costs.fixed_seconds
+    route, fixed = load.route, costs.fixed_seconds if costs.is_fitted else load.one_row_seconds
     if not fixed:
         return 0
     tail = load.prompt_rows * (route.later_stages * costs.row_seconds + route.link_row_seconds)
@@ -159,7 +173,12 @@ def _pipelined_rows(costs: PrefillCosts, load: PassDemands) -> int:
     rows = load.prompt_rows / passes
     if route.link_row_seconds > costs.row_seconds:  # Passes cost nothing as long as they keep the slower link busy.
         rows = min(rows, fixed / (route.link_row_seconds - costs.row_seconds))
-    return math.ceil(rows / TILE_ROWS) * TILE_ROWS
+    return rows
+
+
+def _rounded_up(rows: float) -> int:
+    step = TILE_ROWS if rows > TILE_ROWS else KERNEL_ROWS
+    return math.ceil(rows / step) * step
 
 
 def _rows_within(costs: PrefillCosts, seconds: float) -> int:

@@ -49,9 +49,14 @@ class PassCosts:
             self.add_probe(rows, seconds)
 
     @property
+    def one_row_seconds(self) -> float:
+        """The fastest probe of one row, or 0 before any."""
+        return self._probed.get(1, 0.0)
+
+    @property
     def typical_seconds(self) -> float:
         """The duration of recent decode passes of any size, or else of a probe of one row; 0 before either."""
-        return _lower_quartile([seconds for _, seconds in self._recent]) or self._probed.get(1, 0.0)
+        return _lower_quartile([seconds for _, seconds in self._recent]) or self.one_row_seconds
 
     def curve(self) -> CostCurve | None:
         """Return the current estimate, or None before the first probe.

@@ -28,7 +28,15 @@ from dsd_core.network.status import LOADING
 from dsd_core.wire.hidden import HiddenStates
 from dsd_node.stage.batch import BatchItem, Computed, QueuedFrame, prepare_item, with_drafts
 from dsd_node.stage.batch_window import BatchWindow
-from dsd_node.stage.chunk_sizes import MIN_BUDGET_ROWS, MIN_CHUNK_TOKENS, PassDemands, prefill_budget, turn_rows, turn_seconds
+from dsd_node.stage.chunk_sizes import (
+    MIN_BUDGET_ROWS,
+    MIN_CHUNK_TOKENS,
+    PassDemands,
+    in_whole_kernels,
+    prefill_budget,
+    turn_rows,
+    turn_seconds,
+)
 from dsd_node.stage.decoding_sessions import DecodingSessions
 from dsd_node.stage.groups import Groups
 from dsd_node.stage.head_drafter import HeadDrafter
@@ -331,6 +339,10 @@ class Scheduler:
             budget = min(free_rows, prefill_budget(self.prefill_costs, self._load(chunk.tree, prompt))) - sum(taken.values())
             if budget < MIN_BUDGET_ROWS:
                 break
+            if self.uses_cpu:
+                others = decode_rows + sum(taken.values())
+                whole = in_whole_kernels(self.prefill_costs, others + budget) - others
+                budget = whole if MIN_BUDGET_ROWS <= whole <= free_rows - sum(taken.values()) else budget
             if not chunk.tree.is_indivisible(chunk.frame):
                 chunk.frame = replace(chunk.frame, nodes=chunk.frame.nodes[:budget])
             taken[prompt] = len(chunk.frame.nodes)
@@ -346,8 +358,8 @@ class Scheduler:
         decode_seconds = self.costs.typical_seconds if others_decode else None
         if prompt is None:
             return PassDemands(max_rows, decode_seconds, depth=tree.held)
-        is_shared = self._prompts.has_others(prompt)
-        return PassDemands(max_rows, decode_seconds, is_shared, prompt.prompt_rows, prompt.route, tree.held)
+        is_shared, one_row = self._prompts.has_others(prompt), self.costs.one_row_seconds
+        return PassDemands(max_rows, decode_seconds, is_shared, prompt.prompt_rows, prompt.route, tree.held, one_row)
 
     def _held_until(self, now: float) -> float:
         """Return until when it is the decoding sessions' turn. It ends early if they all close."""

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from dsd_node.stage.calibration import PREFILL_PROBES
-from dsd_node.stage.chunk_sizes import MAX_CHUNK_SECONDS, PassDemands, Route, prefill_budget, turn_rows
+from dsd_node.stage.chunk_sizes import MAX_CHUNK_SECONDS, PassDemands, Route, in_whole_kernels, prefill_budget, turn_rows
 from dsd_node.stage.prefill_costs import MIN_UPLOAD_ROWS, PrefillCosts
 
 pytestmark = pytest.mark.quick
@@ -170,3 +170,25 @@ def test_a_first_stage_that_was_never_probed_learns_of_its_upload_from_one_promp
     costs, load = calibrated(stage, probes=()), PassDemands(4096, prompt_rows=2000, route=Route(stages - 1, stages))
     prefill(costs, stage, load)
     assert len(prefill(costs, stage, load)) <= 2
+
+
+def slow_cpu(rows):
+    """Half of SmolLM2-1.7B on one core."""
+    return 0.06 + 0.012 * rows
+
+
+@pytest.mark.parametrize(("prompt", "depth", "rows"), [(40, 0, 16), (100, 0, 32), (1000, 0, 64), (100, 2000, 64)])
+def test_a_slow_first_stage_pipelines_even_a_short_prompt(prompt, depth, rows):
+    load = PassDemands(512, prompt_rows=prompt, route=Route(1, 2), depth=depth, one_row_seconds=slow_cpu(1))
+    costs = PrefillCosts()
+    costs.add(16, slow_cpu(16))
+    assert prefill_budget(costs, load) == rows
+    assert prefill_budget(costs, replace(load, route=Route(0, 2))) == 64, "no later stage waits for the last one"
+
+
+def test_a_cpus_pass_beside_decoding_fills_a_kernel_unless_that_stalls_a_reader():
+    quick, slow = PrefillCosts(), PrefillCosts()
+    quick.add(5, 0.17)
+    slow.add(5, 5.0)
+    assert [in_whole_kernels(quick, rows) for rows in (5, 16, 41)] == [16, 16, 32]
+    assert in_whole_kernels(slow, 5) == 5

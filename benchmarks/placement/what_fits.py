@@ -21,7 +21,7 @@ from benchmarks.emulation.virtual_gpu.rig import Rig, open_rig
 from benchmarks.emulation.virtual_gpu.swarm import POLL_SECONDS, START_SECONDS, Member, dsd_up
 from dsd_core.backends.find import find_model
 from dsd_core.backends.llama_cpp.runtime import GgufRuntime
-from dsd_core.backends.siblings import AUTO, drafter_bytes
+from dsd_core.backends.siblings import AUTO, drafter_size
 from dsd_core.pipelines.memory.memory_plan import Workload
 from dsd_core.pipelines.partition.flow import Connections
 from dsd_core.pipelines.partition.members import SpanHolder, Speed
@@ -91,7 +91,7 @@ def predict(rig: Rig, model: Path, count: int, spec: MachineSpec) -> Placement |
         runtime = source.runtime("auto")
     assert isinstance(runtime, GgufRuntime)
     assert runtime.machine is not None
-    workload = Workload(SESSION_POSITIONS, SESSIONS, 1, source.shape.max_positions, drafter_bytes(source, AUTO), True)
+    workload = Workload(SESSION_POSITIONS, SESSIONS, 1, source.shape.max_positions, drafter_size(source, AUTO).memory, True)
     runtime = runtime.planned(replace(runtime.machine, speeds={runtime.device: bandwidth}), workload)
     plan, parts = ServingPlan(source, runtime, runtime.size(SESSION_POSITIONS), memory=0), runtime.parts()
 

@@ -33,6 +33,17 @@ AUTO = "auto"
 
 
 @dataclass(frozen=True, slots=True)
+class DrafterSize:
+    """The bytes of a draft model's weights, and the memory that a node reserves for it."""
+
+    weights: int = 0
+    memory: int = 0
+
+
+NO_DRAFTER = DrafterSize()
+
+
+@dataclass(frozen=True, slots=True)
 class Sibling:
     """A draft model in both formats, from repositories that need no access token."""
 
@@ -121,28 +132,29 @@ def have_same_tokens(draft_ids: Mapping[str, int], target_ids: Mapping[str, int]
     return len(draft_ids.items() & target_ids.items()) >= MIN_SHARED_VOCABULARY * max(len(draft_ids), len(target_ids))
 
 
-def drafter_bytes(target: Model, choice: str) -> int:
-    """Return the memory for the draft model `choice`, or else for the target's sibling; 0 if there is neither.
+def drafter_size(target: Model, choice: str) -> DrafterSize:
+    """Return the size of the draft model `choice`, or else of the target's sibling, or NO_DRAFTER.
 
     A named drafter may be missing, or belong to the model before a switch. The node reports that when it fetches one.
     """
     if choice == AUTO and _is_toy(target):
-        return 0
+        return NO_DRAFTER
     try:
         vocabulary = vocabulary_of(target)
     except DsdError:
-        return 0
+        return NO_DRAFTER
     if choice != AUTO:
         with suppress(DsdError):
             named = find_model(choice)
             if have_same_tokens(vocabulary_of(named), vocabulary):
-                size = named.runtime("cpu").size(min(RESERVED_TOKENS, named.shape.max_positions))
-                return size.span_bytes(range(named.shape.num_layers))
+                runtime, layers = named.runtime("cpu"), range(named.shape.num_layers)
+                bare, reserved = runtime.parts().size(), runtime.size(min(RESERVED_TOKENS, named.shape.max_positions))
+                return DrafterSize(bare.span_bytes(layers) - bare.buffers, reserved.span_bytes(layers))
     sibling = _sibling_of(target, vocabulary)
     if sibling is None:
-        return 0
+        return NO_DRAFTER
     weights = int(1e9 * sibling.gguf_gigabytes) * (1 if isinstance(target, GgufModel) else CHECKPOINT_FACTOR)
-    return weights + RESERVED_TOKENS * sibling.token_bytes + BUFFER_BYTES
+    return DrafterSize(weights, weights + RESERVED_TOKENS * sibling.token_bytes + BUFFER_BYTES)
 
 
 def can_give_way(drafter: Model | str) -> bool:

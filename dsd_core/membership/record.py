@@ -163,6 +163,8 @@ class PlacementInfo:
     """What the node's links and its prefix cache cost; None from releases that plan without them."""
     is_estimated: bool = False
     """Too few requests have been timed on the node's span, so its speed may be far off."""
+    draft_layers: float = 0.0
+    """The time of a step of its gateway's draft model, in multiples of `layer_seconds`; 0 without one, and on a GPU."""
 
 
 @dataclass(frozen=True, slots=True)

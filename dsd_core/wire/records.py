@@ -127,6 +127,7 @@ def _placement_fields(placement: PlacementInfo) -> peer_pb2.PeerRecord:
         is_leaving=placement.is_leaving,
         is_speed_provisional=placement.is_provisional,
         is_speed_estimated=placement.is_estimated,
+        draft_layers=placement.draft_layers,
     )
 
 
@@ -336,6 +337,7 @@ def _placement(said: peer_pb2.PeerRecord) -> PlacementInfo:
         is_provisional=said.is_speed_provisional,
         is_estimated=said.is_speed_estimated,
         traffic=traffic_from_bytes(said.traffic),
+        draft_layers=said.draft_layers if 0 <= said.draft_layers <= num_layers else 0.0,
     )
 
 

@@ -1,13 +1,15 @@
 """Selection of the model and the layers that a node serves, from its memory budget and the swarm's needs."""
 
+import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
+from statistics import fmean
 from typing import Any, Protocol
 
 from dsd_core.backends.find import find_pinned, find_wanted
 from dsd_core.backends.memory_planning import filling_machine, planner_of, with_memory_of
-from dsd_core.backends.siblings import can_give_way, drafter_bytes
+from dsd_core.backends.siblings import NO_DRAFTER, can_give_way, drafter_size
 from dsd_core.membership.ids import Handle, PeerId, handle_of
 from dsd_core.membership.names import clean_name
 from dsd_core.membership.orders import OrderedModel
@@ -52,6 +54,7 @@ class ServingPlan:
     sizing: Sizing = DEFAULT_SIZING
     drafter_bytes: int = 0
     """The memory of the draft model that `sizing` names."""
+    draft_layers: float = 0.0
 
     @property
     def all_layers(self) -> range:
@@ -128,6 +131,7 @@ class ServingPlan:
             speed=self.speed or median_speed(members.values()),
             reach=offer.reach,
             profile=offer.profile,
+            draft_layers=offer.draft_layers,
             gpu=clean_name(describe_gpus(self.runtime.gpus)),
             is_provisional=True,
         )
@@ -154,7 +158,8 @@ class ServingPlan:
     def offer(self) -> PlacementInfo:
         """Return what a node with automatic placement advertises: its speed, the spans that fit, and what they cost."""
         speed, (reach, profile) = self.speed or Speed(0.0), self._spans
-        return PlacementInfo(speed.layer_seconds, speed.head_seconds, reach, profile=profile, is_provisional=True)
+        times = speed.layer_seconds, speed.head_seconds
+        return PlacementInfo(*times, reach, profile=profile, is_provisional=True, draft_layers=self.draft_layers)
 
     @cached_property
     def _spans(self) -> tuple[bytes, Profile | None]:
@@ -206,7 +211,8 @@ def plan_serving(
 
 def plan_runtime(source: Model, runtime: Runtime, sizing: Sizing) -> ServingPlan:
     """Plan the memory of a runtime that has the options of `sizing`. It may time blank layers on each device."""
-    memory, drafter = sizing.options.budget, drafter_bytes(source, sizing.drafter) if sizing.drafter else 0
+    drafts = drafter_size(source, sizing.drafter) if sizing.drafter else NO_DRAFTER
+    memory, drafter = sizing.options.budget, drafts.memory
     gives_way = bool(sizing.drafter and sizing.options.drafter_loan and can_give_way(sizing.drafter))
     workload = replace(_workload(source, sizing, drafter), drafter_gives_way=gives_way)
     runtime, usable = filling_machine(runtime, workload, time_blank_layers)
@@ -215,7 +221,15 @@ def plan_runtime(source: Model, runtime: Runtime, sizing: Sizing) -> ServingPlan
     enough = runtime.size(source.shape.max_positions, sizing.sessions).span_bytes(whole) + drafter
     budget = next(each for each in (memory, usable, enough) if each is not None)
     weights = bare.span_bytes(whole) - bare.buffers
-    return ServingPlan(source, runtime, size, budget, weight_bytes=weights, sizing=sizing, drafter_bytes=drafter)
+    plan = ServingPlan(source, runtime, size, budget, weight_bytes=weights, sizing=sizing, drafter_bytes=drafter)
+    return replace(plan, draft_layers=_draft_layers(runtime, drafts.weights))
+
+
+def _draft_layers(runtime: Runtime, drafter_weights: int) -> float:
+    """Return `PlacementInfo.draft_layers`. The time of one row follows the bytes of weights that it reads."""
+    parts = runtime.parts()
+    read = fmean(layer.weights + layer.experts * parts.active_share for layer in parts.layers)
+    return math.ceil(4 * drafter_weights / read) / 4 if drafter_weights and runtime.device == "cpu" else 0.0
 
 
 def _workload(source: Model, sizing: Sizing, drafter: int) -> Workload:

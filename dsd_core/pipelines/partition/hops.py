@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 
 from dsd_core.activations.choice import USUAL_LAN_ROUND_TRIP
 from dsd_core.pipelines.partition.members import SpanHolder
+from dsd_core.pipelines.partition.overlap import with_overlap
 from dsd_core.pipelines.routes.routing import ROWS_PER_ROUND
 
 LOADING_RTT_SECONDS = 0.05
@@ -50,6 +51,7 @@ class Hops:
 
 def with_traffic(members: Sequence[SpanHolder]) -> list[SpanHolder]:
     """Give all the members of a small swarm their distances from the users. Searches over some of them then agree."""
+    members = with_overlap(members)
     if not all(member.usual_row_seconds for member in members if member.reach):
         # Nodes of earlier releases plan without these figures, and would not take their part of another split.
         return [replace(member, row_seconds={}, cache_seconds=0.0) for member in members]

@@ -21,6 +21,9 @@ SPEED_NOISE = 1.15
 """The factor by which the passes of requests may differ between equal machines."""
 ESTIMATE_ERROR = 3.2
 """The factor by which a speed test or a synthetic pass may err either way: three, and the rounding of advertised speeds."""
+OVERLAP_NOISE = 1.5
+"""How much slower a machine may seem and still count as equal, if it would join only to compute at the same time as others.
+With half of the layers, a machine that is twice as slow would make every answer slower."""
 DEFAULT_BYTES_PER_SECOND, MAX_BYTES_PER_SECOND = 50e6, 500e6
 """The assumed download rate of a node whose link is unknown, which is that of good Wi-Fi, and the most that a disk takes."""
 
@@ -77,6 +80,10 @@ class SpanHolder:
     has_user: bool = False
     user_seconds: float | None = None
     """The mean one-way delay to the members that have users; None on a LAN. `hops.with_traffic` sets it."""
+    draft_layers: float = 0.0
+    """See `PlacementInfo`."""
+    overlaps: bool = False
+    """Whether splits are planned for stages that work on one answer at once. `overlap.with_overlap` sets it."""
 
     @property
     def send_seconds(self) -> float:
@@ -139,6 +146,7 @@ def members_of(records: Iterable[PeerRecord]) -> list[SpanHolder]:
             is_leaving=record.placement.is_leaving,
             layer_bytes=record.placement.model_bytes / record.holding.num_layers,
             bytes_per_second=_download_rate(record),
+            draft_layers=record.placement.draft_layers,
         ).carrying(record.placement.traffic, peers)
         for record in records
     ]
@@ -190,6 +198,8 @@ def without_speed_noise(members: Sequence[SpanHolder]) -> list[SpanHolder]:
 def _may_be_equal(one: SpanHolder, other: SpanHolder) -> bool:
     """Two GPUs of one name are equal unless one is far slower. Their passes also differ by depth and by spilling."""
     faster, slower = sorted(each.speed.layer_seconds for each in (one, other))
+    if other.overlaps and other.speed.layer_seconds > OVERLAP_NOISE * one.speed.layer_seconds:
+        return False
     doubtful = sum(each.is_provisional or bool(each.gpu) for each in (one, other))
     return one.gpu == other.gpu and slower <= max(SPEED_NOISE, ESTIMATE_ERROR**doubtful) * faster
 

@@ -148,7 +148,7 @@ class SplitChoice:
 
     def _evened(self, stages: Sequence[SpanHolder], split: Split, best: Split, target: float, *, in_order: bool) -> Split:
         """Return the even split of `stages` if they are equally fast and it is nearly as good as `split`, and else `split`."""
-        if len(stages) == 1 or len({(stage.speed, stage.gpu) for stage in stages}) > 1:
+        if len(stages) == 1 or stages[0].overlaps or len({(stage.speed, stage.gpu) for stage in stages}) > 1:
             return split
         context = max(split.context / AGREEMENT_SLACK, min(split.context, target))
         layers = math.ceil(self._num_layers / len(stages))

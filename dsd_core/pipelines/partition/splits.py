@@ -3,21 +3,24 @@
     time per token = each stage's compute time + STAGE_SECONDS per stage + the hops (hops.py)
 
 Dynamic programming over (first stage, set of stages, last stage, layer boundary) finds the exact optimum, in time exponential
-in the machines (orders.py).
+in the machines (orders.py). Where stages overlap (overlap.py), the busiest machine counts most. The search is then repeated
+with ever lower limits on a machine's time.
 """
 
 import math
-from collections.abc import Mapping, Sequence, Set
-from dataclasses import dataclass
+from collections.abc import Iterable, Mapping, Sequence, Set
+from dataclasses import dataclass, replace
 from functools import lru_cache
 
 import numpy as np
+from numpy.typing import NDArray
 
 from dsd_core.membership.profile import Profile
 from dsd_core.pipelines.memory.tiers import span_tables
 from dsd_core.pipelines.partition.hops import WAY_IN_WEIGHT, Hops, Seconds
 from dsd_core.pipelines.partition.members import SpanHolder, Speed
-from dsd_core.pipelines.partition.orders import cheapest_chain, cheapest_order
+from dsd_core.pipelines.partition.orders import Path, cheapest_chain, cheapest_order
+from dsd_core.pipelines.partition.overlap import draft_seconds, overlapped_seconds
 
 MAX_SEARCHED = 8
 """The most nodes whose subsets and orders are searched. Nodes in a given order may be any number."""
@@ -25,6 +28,8 @@ STAGE_SECONDS = 0.0005
 """The time that a stage adds to a round besides its forward pass: decoding, scheduling and encoding the frame."""
 EVEN_SHARE = 1e-4
 """The weight of a stage's time multiplied by its share of the layers. It only picks the most even of equally fast splits."""
+MIN_OVERLAP_GAIN = 1.08
+"""How many times as fast overlapping stages must get by a further machine. With equal ones, that ends the search at four."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,6 +45,8 @@ class Split:
     """One token's time in the slowest stage, which limits the rate of a prefill."""
     transfer_seconds: tuple[float, ...] = ()
     """The part of `seconds` that each hop between stages spends on sending hidden states."""
+    busiest_seconds: float = 0.0
+    """One token's time on the busiest machine, drafting included."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,6 +58,8 @@ class Bounds:
     slowdown: float = math.inf
     """The most by which spilling into slower memory may multiply a stage's time."""
     layers: float = math.inf
+    busy_seconds: float = math.inf
+    """Like `stage_seconds`, but with the time that the stage's machine spends on drafting."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,28 +98,62 @@ class SplitSearch:
         `prices`, one for each member, favour splits that change little. They are not part of the result's time. With
         `uses_all`, the stages are all the members, and with `in_order` also in their order.
         """
-        if not members:
-            return None
+        priced = dict(zip(members, prices or [Prices()] * len(members), strict=True))
+        cost, best = self._cheapest(priced, bounds, in_order=in_order, uses_all=uses_all)
+        found = best
+        while best and found and members[0].overlaps:
+            stages = {stage: priced[stage] for peer in found.spans for stage in members if stage.peer == peer}
+            even_cost, even = self._cheapest(stages, self._evenest(list(stages), bounds), in_order=True)
+            adds_stage = len(found.spans) > len(best.spans)
+            if even and even_cost * (MIN_OVERLAP_GAIN if adds_stage else 1) < cost:
+                cost, best = even_cost, even
+            elif adds_stage:
+                break
+            tighter = replace(bounds, busy_seconds=(even or found).busiest_seconds / MIN_OVERLAP_GAIN)
+            _, found = self._cheapest(priced, tighter, in_order=in_order, uses_all=uses_all)
+        return best
+
+    def _cheapest(
+        self, priced: Mapping[SpanHolder, Prices], bounds: Bounds, *, in_order: bool, uses_all: bool = False
+    ) -> tuple[float, Split | None]:
+        """Return the split with the shortest round and lowest prices, after its time per token plus those prices."""
+        if not (members := list(priced)):
+            return math.inf, None
         network = Hops.among(members)
         hops, closing = network.delays + network.transfers, network.closing + WAY_IN_WEIGHT * network.way_in
-        prices = prices or [Prices()] * len(members)
-        stages = [self._stage_costs(member, bounds, price) for member, price in zip(members, prices, strict=True)]
+        stages = [self._stage_costs(member, bounds, price) for member, price in priced.items()]
         path = cheapest_chain(stages, hops) if in_order else cheapest_order(stages, hops, closing, uses_all=uses_all)
         if not path:
-            return None
-        order, count = [index for index, _ in path], self.num_layers
+            return math.inf, None
+        split = self._split_along(path, members, network)
+        prices = (self._change(members[index], priced[members[index]])[span.start, span.stop] for index, span in path)
+        return split.seconds + sum(prices), split
+
+    def _split_along(self, path: Path, members: Sequence[SpanHolder], network: Hops) -> Split:
+        order, count, hops = [index for index, _ in path], self.num_layers, network.delays + network.transfers
         compute = [members[index].speed.seconds(span, count, members[index].profile) for index, span in path]
         seconds = sum(compute) + STAGE_SECONDS * len(path) + hops[order[:-1], order[1:]].sum()
         seconds += network.closing[order[-1], order[0]]
+        busiest = max(stage + draft_seconds(members[index]) for stage, index in zip(compute, order, strict=True))
+        if members[0].overlaps:
+            seconds = overlapped_seconds(seconds, compute[0], busiest)
         context = min(span_tables(members[index].profile, count)[1][span.start, span.stop] for index, span in path)
         spans, transfers = {members[index].peer: span for index, span in path}, network.transfers[order[:-1], order[1:]]
-        return Split(spans, float(seconds), float(context), max(compute), tuple(transfers.tolist()))
+        return Split(spans, float(seconds), float(context), max(compute), tuple(transfers.tolist()), busiest)
+
+    def _evenest(self, order: Sequence[SpanHolder], bounds: Bounds) -> Bounds:
+        """Return `bounds` with the lowest limit on a machine's time that all of `order` can meet."""
+        tables = (np.where(self._fits(member, bounds), self._busy(member, bounds), math.inf) for member in order)
+        return replace(bounds, busy_seconds=self._least_maximum(tables))
 
     def slowest_stage(self, order: Sequence[SpanHolder], context: float = 0.0) -> float:
         """Return the least compute time that the slowest stage can have with all of `order`; infinite if they do not fit."""
+        return self._least_maximum(self._compute(member, context) for member in order)
+
+    def _least_maximum(self, tables: Iterable[Seconds]) -> float:
         reached = np.where(self._stops[0] == 0, 0.0, math.inf)
-        for member in order:
-            reached = np.maximum(reached[:, None], self._compute(member, context)).min(axis=0)
+        for table in tables:
+            reached = np.maximum(reached[:, None], table).min(axis=0)
         return float(reached[-1])
 
     def can_chain(self, order: Sequence[SpanHolder]) -> bool:
@@ -121,18 +164,30 @@ class SplitSearch:
     def _compute(self, member: SpanHolder, context: float) -> Seconds:
         return _compute_table(member.span, member.reach, member.speed, member.profile, context, self.num_layers, self.refused)
 
+    def _busy(self, member: SpanHolder, bounds: Bounds) -> Seconds:
+        return self._compute(member, bounds.context) + draft_seconds(member)
+
+    def _fits(self, member: SpanHolder, bounds: Bounds) -> NDArray[np.bool_]:
+        slowdowns = span_tables(member.profile, self.num_layers)[0] / self._divisors
+        fits: NDArray[np.bool_] = self._compute(member, bounds.context) <= bounds.stage_seconds
+        fits &= slowdowns <= bounds.slowdown
+        fits &= (self._lengths <= bounds.layers) & (self._busy(member, bounds) <= bounds.busy_seconds)
+        return fits
+
+    def _change(self, member: SpanHolder, prices: Prices) -> Seconds:
+        held, target = member.span, member.target
+        kept = np.maximum(0, np.minimum(self._stops, held.stop) - np.maximum(self._starts, held.start))
+        change: Seconds = prices.reload + (self._lengths - kept) * prices.new_layer
+        change[held.start, held.stop] = change[target.start, target.stop] = 0
+        return change
+
     def _stage_costs(self, member: SpanHolder, bounds: Bounds, prices: Prices) -> Seconds:
         """Return the member's cost for each span, shape [first layer, end layer]; infinite for those that it cannot serve."""
-        held, target, compute = member.span, member.target, self._compute(member, bounds.context)
-        units = span_tables(member.profile, self.num_layers)[0]
-        fits = (compute <= bounds.stage_seconds) & (units / self._divisors <= bounds.slowdown)
-        fits &= self._lengths <= bounds.layers
-
-        kept = np.maximum(0, np.minimum(self._stops, held.stop) - np.maximum(self._starts, held.start))
-        change = prices.reload + (self._lengths - kept) * prices.new_layer
-        change[held.start, held.stop] = change[target.start, target.stop] = 0
-        unevenness = EVEN_SHARE * compute * self._divisors / self.num_layers
-        return np.where(fits, compute + STAGE_SECONDS + change + unevenness, math.inf)
+        compute = self._compute(member, bounds.context)
+        costs = compute + STAGE_SECONDS + self._change(member, prices) + EVEN_SHARE * compute * self._divisors / self.num_layers
+        if draft_seconds(member):  # Of equally fast splits, the one in which the drafter's machine comes first wins.
+            costs += STAGE_SECONDS * (self._starts > 0)
+        return np.where(self._fits(member, bounds), costs, math.inf)
 
 
 @lru_cache(maxsize=256)

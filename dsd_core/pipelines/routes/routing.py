@@ -21,6 +21,8 @@ DEFAULT_RTT_SECONDS = 0.15
 """The assumed RTT to an unmeasured peer, in seconds: high enough to favour measured peers without ruling it out."""
 ROWS_PER_ROUND = 12
 """The rows that a link carries per decode round: a frame of 4, and a prompt of 512 tokens spread over 64 rounds."""
+USUAL_ACCEPTANCE = 0.7
+"""The share of a small sibling's first drafts that are right. SmolLM2's has 0.57 in chat, and 0.98 in code."""
 FULL_PENALTY_SECONDS = 10.0
 """The penalty in seconds for a stage without free KV capacity. Such a stage remains a last resort, because one of its sessions
 may end before ours opens."""

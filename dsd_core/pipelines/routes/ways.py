@@ -5,6 +5,7 @@ from typing import TypeVar
 
 from dsd_core.membership.ids import handle_of
 from dsd_core.membership.record import PeerRecord, State
+from dsd_core.pipelines.routes.routing import USUAL_ACCEPTANCE
 
 Place = TypeVar("Place", bound=Hashable)
 
@@ -24,8 +25,14 @@ def advertised_round_trips(records: Mapping[Place, PeerRecord]) -> dict[tuple[Pl
 
 
 def stage_seconds(record: PeerRecord) -> float:
-    """Return the peer's compute time for a typical frame in seconds, or 0 if it has not measured it yet."""
-    return record.capacity.frame_seconds + TYPICAL_FRAME_TOKENS * record.capacity.node_seconds
+    """Return the peer's compute time for a typical frame in seconds, or 0 if it has not measured it yet.
+
+    Stages that are placed to overlap (`partition/overlap.py`) count only in part, so that clients prefer the same pipeline.
+    """
+    seconds = record.capacity.frame_seconds + TYPICAL_FRAME_TOKENS * record.capacity.node_seconds
+    if not record.placement.draft_layers:
+        return seconds
+    return seconds * (1 - USUAL_ACCEPTANCE * (1 - len(record.holding.span) / record.holding.num_layers))
 
 
 def has_kv_capacity(record: PeerRecord) -> bool:

@@ -22,6 +22,8 @@ def node_program(home: Home, setup: Setup, ports: Ports) -> Program:
     options = {**options_for("node", setup.options), "data-dir": home.node_dir, "listen": ports.node, "prefix-cache-disk": disk}
     arguments = ["start", f"--pause-dir={home.directory}", *_common_arguments(setup.model)]
     arguments += [f"--{key}={value}" for key, value in options.items()]
+    if setup.options.get("deterministic") == "on":
+        arguments.append("--deterministic")
     if needs_fetching(drafter := drafter_of(setup)):
         arguments.append(f"--reserve-for-drafter={drafter}")
     return Program(NODE, "dsd_node", arguments, {"DSD_JOIN": " ".join(setup.join)})

@@ -1,7 +1,7 @@
 """The options of `dsd up`, each with everything that the launcher must know about it."""
 
 from collections.abc import Mapping
-from typing import Literal
+from typing import Any, Literal
 
 from click import Option
 
@@ -23,13 +23,16 @@ class SavedOption(Option):
         is_live: bool = False,
         is_backed_up: bool = False,
         is_reported: bool = False,
+        is_switch: bool = False,
     ) -> None:
         """`goes_to` is the program that takes the same flag. Other users can read a command line, but no environment.
 
         A running machine applies an option that `is_live`. One that `is_backed_up` concerns the swarm or its privacy, and not
         only this machine. The doctor's report shows the value of one that `is_reported`, and of any other only the flag.
+        One that `is_switch` takes no value, and is saved as "on".
         """
-        super().__init__([f"--{flag}"], metavar=metavar, help=help)
+        switch: dict[str, Any] = {"is_flag": True, "flag_value": "on", "default": None} if is_switch else {"metavar": metavar}
+        super().__init__([f"--{flag}"], help=help, **switch)
         self.flag, self.check, self.goes_to = flag, check, goes_to
         self.is_live, self.is_backed_up, self.is_reported = is_live, is_backed_up, is_reported
 
@@ -106,6 +109,11 @@ UP_OPTIONS = (
         "api-key", "KEY", "Key that the page and API require. [default: $DSD_API_KEY]",
         checks.key, goes_to="gateway's environment",
     ),
+    SavedOption(
+        "deterministic", "", "Give the same text for a seed, whatever the drafts. It is slower, and every machine needs it.",
+        checks.one_of("on", "off"), goes_to="launcher", is_reported=True, is_switch=True,
+    ),
+    Option(["--no-deterministic", "deterministic"], flag_value="", default=None, help="Forget --deterministic."),
     Option(["--no-browser"], is_flag=True, help="Do not open the page."),
     Option(["--service", "is_service"], is_flag=True, hidden=True),
     Option(["-v", "--verbose"], is_flag=True, help="Also print the logs of the node and the gateway."),

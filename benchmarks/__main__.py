@@ -16,25 +16,26 @@ GROUPS = {
         "row_coding", "torch_paths", "thin", "relay", "home_start", "hub_start", "installed_size", "windows",
         "chat_start",
     ),
-    "speculation": ("ablation", "planner"),
-    "placement": ("homes", "settling", "staying", "returning", "distant_homes", "clubs", "peer_lists", "what_fits"),
+    "speculation": ("ablation", "planner", "replay"),
+    "placement": ("homes", "settling", "staying", "returning", "distant_homes", "clubs", "peer_lists", "what_fits", "absences"),
     "papers": ("law", "table1", "communication"),
     "acceptance": ("margins", "activations", "rotated_error"),
     "drafts": ("drafters", "heads", "record", "fit_ranking"),
     "images": ("images",),
-    "serving": ("fairness", "disk_prefixes", "streams", "prefill_passes", "memory", "big_moe", "passes", "switch"),
+    "serving": ("fairness", "disk_prefixes", "streams", "prefill_passes", "memory", "big_moe", "passes", "switch", "visitors"),
 }
 MODULES = {
     "devices": "benchmarks.devices",
     "timeline": "benchmarks.timeline.command",
     "real_models": "benchmarks.real_models",
+    "two_machines": "benchmarks.two_machines.command",
     **{name: f"benchmarks.{group}.{name}" for group, names in GROUPS.items() for name in names},
     "many_users": "benchmarks.serving.many_users",
     "weights": "benchmarks.weights.transfer",
     "storage": "benchmarks.weights.storage",
 }
 """The module whose `main` runs each benchmark."""
-NEED_INPUT_FILES = ("real_models", "record", "fit_ranking", "weights", "storage")
+NEED_INPUT_FILES = ("real_models", "two_machines", "replay", "record", "fit_ranking", "weights", "storage")
 NEED_TOOLS = (
     "devices", "embeddings", "many_users", "installed_size", "windows", "home_start", "hub_start", "rotated_error", "what_fits",
     "timeline",

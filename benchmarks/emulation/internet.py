@@ -17,7 +17,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import astuple, dataclass
 from enum import Enum
 from pathlib import Path
@@ -92,15 +92,8 @@ class Host:
         """Return the command line that runs `arguments` on this host."""
         return ["ip", "netns", "exec", self.namespace, *arguments]
 
-    @contextmanager
-    def entered(self) -> Iterator[None]:
-        """Move the calling thread to this host. The sockets, threads and processes that it creates meanwhile stay there."""
-        with open("/proc/thread-self/ns/net") as outside, open(f"/run/netns/{self.namespace}") as inside:
-            _enter(inside.fileno())
-            try:
-                yield
-            finally:
-                _enter(outside.fileno())
+    def entered(self) -> AbstractContextManager[None]:
+        return entered(self.namespace)
 
     def set_uplink(self, uplink: Uplink) -> None:
         """Change the uplink for all later packets. Connections stay open."""
@@ -188,6 +181,17 @@ class _Links(ExitStack):
         if not answer:
             raise RuntimeError(f"the emulated links ended at the command {words}")
         return [int(word) for word in answer.split()]
+
+
+@contextmanager
+def entered(namespace: str) -> Iterator[None]:
+    """Move the calling thread to a namespace. The sockets, threads and processes that it creates meanwhile stay there."""
+    with open("/proc/thread-self/ns/net") as outside, open(f"/run/netns/{namespace}") as inside:
+        _enter(inside.fileno())
+        try:
+            yield
+        finally:
+            _enter(outside.fileno())
 
 
 def unavailable() -> str | None:

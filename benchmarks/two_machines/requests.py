@@ -1,0 +1,100 @@
+"""Times chat requests over HTTP, and the share of the cores that the hypervisor stole meanwhile."""
+
+import json
+import time
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
+from dataclasses import dataclass
+from http.client import HTTPConnection, HTTPResponse
+from statistics import fmean
+from typing import Any
+
+import psutil
+
+from benchmarks.emulation.internet import entered
+from dsd_core.errors import DsdError
+
+SILENT_SECONDS = 600.0
+"""llama-server sends nothing during a prefill."""
+SAMPLING = {"top_p": 0.95, "top_k": 0, "min_p": 0, "seed": 1}
+
+
+@dataclass(frozen=True, slots=True)
+class Server:
+    """A server on the loopback address of a network namespace."""
+
+    namespace: str
+    port: int
+
+
+@dataclass(frozen=True, slots=True)
+class Timing:
+    """Requests that started together. Times are in seconds, and TTFT and TPOT are means over the requests."""
+
+    ttft: float
+    tpot: float
+    seconds: float
+    prompt_tokens: int
+    tokens: int
+    text: str
+    steal: float
+    stats: dict[str, Any]
+    """What the server says about the first request."""
+
+
+def measure(server: Server, prompts: Sequence[str], tokens: int, temperature: float) -> Timing:
+    """Send all prompts at once, and block until they are answered. Raises OSError or DsdError."""
+    model = fetch(server, "/v1/models")["data"][0]["id"]
+    fields = {"model": model, "max_tokens": tokens, "temperature": temperature, **SAMPLING}
+    stolen, began = psutil.cpu_times().steal, time.perf_counter()
+    with ThreadPoolExecutor(len(prompts)) as pool:
+        answers = list(pool.map(lambda prompt: _ask(server, prompt, fields), prompts))
+    seconds = time.perf_counter() - began
+    return Timing(
+        ttft=fmean(each.ttft for each in answers),
+        tpot=fmean(each.tpot for each in answers),
+        seconds=seconds,
+        prompt_tokens=sum(each.prompt_tokens for each in answers),
+        tokens=sum(each.tokens for each in answers),
+        text="".join(each.text for each in answers),
+        steal=(psutil.cpu_times().steal - stolen) / seconds / (psutil.cpu_count() or 1),
+        stats=answers[0].stats,
+    )
+
+
+def fetch(server: Server, path: str) -> Any:
+    with _request(server, "GET", path) as response:
+        return json.load(response)
+
+
+def _ask(server: Server, prompt: str, fields: dict[str, Any]) -> Timing:
+    streamed = {"stream": True, "stream_options": {"include_usage": True}}
+    body = json.dumps({"messages": [{"role": "user", "content": prompt}], **fields, **streamed})
+    began, pieces, seen = time.perf_counter(), list[tuple[float, str]](), dict[str, Any]()
+    with _request(server, "POST", "/v1/chat/completions", body) as response:
+        for line in response:
+            if line.startswith(b"data: {"):
+                event = json.loads(line.removeprefix(b"data: "))
+                if "error" in event:
+                    raise DsdError(f"a request failed: {event['error']}")
+                seen |= {name: value for name, value in event.items() if value}
+                texts = (choice["delta"].get("content") for choice in event["choices"])
+                pieces += [(time.perf_counter() - began, text) for text in texts if text]
+    if not pieces:
+        raise DsdError("an answer was empty", "choose other prompts with --first")
+    first, last, usage = pieces[0][0], pieces[-1][0], seen["usage"]
+    tokens, text = usage["completion_tokens"], "".join(text for _, text in pieces)
+    stats = seen.get("dsd") or seen.get("timings") or {}
+    return Timing(first, (last - first) / max(1, tokens - 1), last, usage["prompt_tokens"], tokens, text, 0.0, stats)
+
+
+@contextmanager
+def _request(server: Server, method: str, path: str, body: str | None = None) -> Iterator[HTTPResponse]:
+    with closing(HTTPConnection("127.0.0.1", server.port, timeout=SILENT_SECONDS)) as connection:
+        with entered(server.namespace):
+            connection.request(method, path, body, {"Content-Type": "application/json"})
+        with connection.getresponse() as response:
+            if response.status != 200:
+                raise DsdError(f"{path} answered with {response.status}: {response.read().decode().strip()}")
+            yield response

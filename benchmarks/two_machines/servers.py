@@ -1,0 +1,175 @@
+"""Two machines, each a network namespace with half of the cores, and the HTTP servers that run on them."""
+
+import asyncio
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager, suppress
+from dataclasses import dataclass
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+from benchmarks.emulation.internet import Internet
+from benchmarks.overhead.home_start import printed, two_machines
+from benchmarks.processes import ENDS_WITH_PARENT, KILL, spawn_async
+from benchmarks.two_machines.requests import Server, fetch
+from dsd_core.errors import DsdError, TimedOut, UsageError
+
+NODE_PORT, GATEWAY_PORT = 4100, 4180
+START_SECONDS = 600.0
+"""The founder gives up layers only after it has been idle for a minute."""
+POLL_SECONDS, RPC_START_SECONDS = 0.5, 1.0
+SWARM_PATH = "/v1/dsd/swarm"
+CONTEXT_PER_USER = 2048
+MIN_DRAFT_PROBABILITY = 0.6
+"""llama-server's drafter stops before a less likely token."""
+
+_ports = count(5000)
+
+
+@dataclass(frozen=True, slots=True)
+class Machine:
+    namespace: str
+    ip: str
+    cores: Sequence[int]
+    folder: Path
+    """It holds the machine's data and logs."""
+
+    @asynccontextmanager
+    async def run(
+        self, name: str, *command: object, variables: Mapping[str, str] = {}, stop: int = KILL
+    ) -> AsyncIterator[asyncio.StreamReader]:
+        """Run a command on this machine during the block, and yield its output."""
+        pinned = "ip", "netns", "exec", self.namespace, "taskset", "--cpu-list", ",".join(map(str, self.cores))
+        environment = {**os.environ, "XDG_DATA_HOME": str(self.folder), "HF_HUB_OFFLINE": "1", "DSD_NO_PORT_MAPPING": "1"}
+        with (self.folder / f"{name}.log").open("ab") as log:
+            whole = *pinned, *ENDS_WITH_PARENT, *map(str, command)
+            starting = spawn_async(*whole, stop=stop, stdout=subprocess.PIPE, stderr=log, env=environment | dict(variables))
+            async with starting as running:
+                assert running.stdout
+                yield running.stdout
+
+
+@contextmanager
+def machines(folder: Path, internet: Internet | None) -> Iterator[list[Machine]]:
+    """Yield two machines on one cable, or on the emulated `internet`. Raises UsageError."""
+    cores = sorted(os.sched_getaffinity(0))
+    if os.geteuid() or len(cores) < 2 or not shutil.which("ip"):
+        raise UsageError("two machines need root, `ip` and two cores")
+    with ExitStack() as stack:
+        if internet:
+            hosts = [(host.namespace, host.ip) for host in (internet.host(), internet.host())]
+        else:
+            hosts = [(name, f"192.168.1.{number}") for number, name in enumerate(stack.enter_context(two_machines()), 2)]
+        half, found = len(cores) // 2, list[Machine]()
+        for index, host in enumerate(hosts):
+            (own := folder / f"machine-{index + 1}").mkdir(parents=True)
+            found.append(Machine(*host, cores[index * half : (index + 1) * half], own))
+        yield found
+
+
+@asynccontextmanager
+async def dsd_up(
+    pair: Sequence[Machine], target: Path, spans: Sequence[str], options: Sequence[str], *, has_drafter: bool
+) -> AsyncIterator[Server]:
+    """Run `dsd up` on both machines, and yield the first one's gateway. Without `spans`, the nodes choose their layers."""
+    command = sys.executable, "-m", "dsd_launcher", "up", "--no-browser", *options
+    first, second = ({"DSD_LAYERS": span} if span else {} for span in spans or ("", ""))
+    async with AsyncExitStack() as stack:
+        founder = await stack.enter_async_context(pair[0].run("up", *command, target, variables=first, stop=signal.SIGTERM))
+        code = await printed(founder, r" +dsd up --join ([\w-]+)\S*")
+        if not spans:
+            await printed(founder, r"(serving): .*")
+        join = f"--join={code}@{pair[0].ip}:{NODE_PORT}"
+        await stack.enter_async_context(pair[1].run("up", *command, join, variables=second, stop=signal.SIGTERM))
+        gateway = Server(pair[0].namespace, GATEWAY_PORT)
+        await _wait_for("split of the model", gateway, SWARM_PATH, _is_split)
+        if has_drafter:
+            await _wait_for("draft model", gateway, SWARM_PATH, lambda swarm: swarm["drafts"]["source"] != "recall")
+        yield gateway
+
+
+def _is_split(swarm: Any) -> bool:
+    """Return whether two nodes serve the model, and neither has a layer of the other."""
+    return bool(swarm["is_covered"]) and set(swarm["coverage"]) == {1} and len(spans_of(swarm)) == 2
+
+
+def spans_of(swarm: Any) -> list[str]:
+    """Return the layers of the serving nodes in a gateway's status."""
+    return sorted("{}:{}".format(*peer["layers"]) for peer in swarm["peers"] if peer["state"] == "serving")
+
+
+@asynccontextmanager
+async def plain_gateway(machine: Machine) -> AsyncIterator[Server]:
+    """Yield a further gateway of the machine's swarm, which does not speculate."""
+    port = next(_ports)
+    options = "--drafter=none", "--speculation=off", f"--port={port}"
+    async with machine.run("plain", sys.executable, "-m", "dsd_client", "serve", *options):
+        await _wait_for("gateway", server := Server(machine.namespace, port), "/ready")
+        yield server
+
+
+@dataclass(frozen=True, slots=True)
+class Rival:
+    """A setting of llama-server: the layers on the second machine, and the source and the most of its drafts."""
+
+    remote_layers: int
+    drafts: str
+    length: int
+
+    @classmethod
+    def parse(cls, text: str) -> "Rival":
+        """Parse LAYERS, or LAYERS:ngramK, LAYERS:modelK or LAYERS:bothK."""
+        if (match := re.fullmatch(r"(\d+)(?::(ngram|model|both)(\d+))?", text)) is None:
+            raise ValueError(text)
+        return cls(int(match[1]), match[2] or "", int(match[3] or 0))
+
+    def __str__(self) -> str:
+        where = f"RPC {self.remote_layers}" if self.remote_layers else "one machine"
+        return f"{where}:{self.drafts}{self.length}" if self.drafts else where
+
+    def draft_options(self, drafter: Path | None) -> list[object]:
+        options: list[object] = []
+        if self.drafts in ("ngram", "both"):
+            options += ["--spec-type", "ngram-simple", "--spec-ngram-simple-size-n", 3]
+            options += ["--spec-ngram-simple-size-m", self.length]
+        if self.drafts in ("model", "both"):
+            options += ["--spec-type", "draft-simple", "-md", drafter, "-ngld", 0, "-devd", "none"]
+            options += ["--spec-draft-n-max", self.length, "--spec-draft-p-min", MIN_DRAFT_PROBABILITY]
+        return options
+
+
+@asynccontextmanager
+async def llama_server(
+    pair: Sequence[Machine], programs: Path, target: Path, drafter: Path | None, rival: Rival, users: int
+) -> AsyncIterator[Server]:
+    """Run llama-server on the first machine. It keeps the LM head, so that no logits cross the link."""
+    port, threads = next(_ports), len(pair[0].cores)
+    options = ["-m", target, "--fit", "off", "-t", threads, "-np", users, "-c", CONTEXT_PER_USER * users, "--port", port]
+    async with AsyncExitStack() as stack:
+        if rival.remote_layers:
+            remote = programs / "ggml-rpc-server", "-H", pair[1].ip, "-p", port, "-t", threads
+            await stack.enter_async_context(pair[1].run("rpc", *remote))
+            await asyncio.sleep(RPC_START_SECONDS)
+            options += ["--rpc", f"{pair[1].ip}:{port}", "-ngl", rival.remote_layers + 1]
+            options += ["-ot", r"^(token_embd|output|output_norm)\.weight=CPU"]
+        command = programs / "llama-server", *options, *rival.draft_options(drafter)
+        await stack.enter_async_context(pair[0].run("llama-server", *command))
+        await _wait_for("llama-server", server := Server(pair[0].namespace, port), "/health")
+        yield server
+
+
+async def _wait_for(what: str, server: Server, path: str, is_ready: Callable[[Any], bool] = bool) -> None:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(START_SECONDS):
+            while True:
+                with suppress(OSError, DsdError):
+                    if is_ready(await asyncio.to_thread(fetch, server, path)):
+                        return
+                await asyncio.sleep(POLL_SECONDS)
+    raise TimedOut(f"there is no {what} after {START_SECONDS:.0f} s", "see the logs under --out")

@@ -14,6 +14,7 @@ from dsd_core.decoding.frames import ComputeTime
 from dsd_core.decoding.ids import ROOT, LaneId, TokenId, TreeTokenId
 from dsd_core.decoding.lookahead.cost_model import MAX_ROWS
 from dsd_core.decoding.lookahead.draft_queue import DraftQueue
+from dsd_core.decoding.lookahead.drafter_prefill import MAX_CATCH_UP, DrafterPrefill
 from dsd_core.decoding.lookahead.estimates import Estimates
 from dsd_core.decoding.lookahead.in_flight import InFlight
 from dsd_core.decoding.lookahead.loss_limit import LossLimit
@@ -35,8 +36,6 @@ TEXT_SPREAD = 0.07
 """How much the acceptance rate varies between texts. An idle drafter is judged by a rate that is higher by this much."""
 MAX_TTFT_SHARE, MAX_TTFT_DELAY = 0.15, 0.1
 """The share by which speculation may raise TTFT, or else the seconds, if they are fewer than the round trip that it saves."""
-MAX_CATCH_UP = 16
-"""From this many unseen tokens on, a request to the drafter counts as a prefill."""
 MAX_STEP_GROWTH = 1.2
 """Beside other sessions, a draft step counts as at most so many times as long as was expected."""
 UNEVEN_PASS_SHARE = 0.3
@@ -58,16 +57,11 @@ class OneAtATime(Lookahead):
         self._max_rows = max_rows
         self.in_flight = InFlight(self._estimates)
         self.drafts_overdue_at = self._drafts_asked_at = self._draft_delay = 0.0
-        self._drafted_to = -MAX_CATCH_UP
-        """The position up to which the drafter has seen the text."""
+        self._prefill = DrafterPrefill()
         self._loss_limit, self._is_staking = LossLimit(), False
         """The request's account, and whether the running draft request is charged to it."""
         self._is_catching_up = False
         """Whether the latest draft request includes tokens that lookups had drafted, and so takes longer than a step."""
-        self._prefilled = self._chunk = 0
-        """The prompt's new tokens that the last stage has reported, and how many of them came with its latest report."""
-        self._kept = 0
-        """The tokens of the prompt that the drafter is taken to have from the conversation's last turn."""
         self.is_prefilling = False
         """Whether the latest draft request includes a prefill, so that its duration says nothing about draft steps."""
         self._replan_at, self._asked_at_tip, self._asked_steps = 0.0, ROOT, 0
@@ -78,12 +72,11 @@ class OneAtATime(Lookahead):
         """Advance the clock, and update the plans if they are old."""
         self.in_flight.observe(view)
         if not view.is_prompt:
-            self._estimates.unread = self._unread(view)
+            self._estimates.unread = self._prefill.unread(view)
         elif not view.tip_sent:
             self._estimates.reliability.change_subject()
-            self._loss_limit, self._prefilled, self._chunk = LossLimit(), 0, 0
-            # The drafter keeps a conversation as the stages do, as far as it has read it.
-            self._kept = max(0, view.lanes[0].read_before - self._estimates.unread)
+            self._loss_limit = LossLimit()
+            self._prefill.begin_request(view, self._estimates.unread)
         if view.now >= self._replan_at and self._estimates.known:
             self._replan_at = view.now if view.is_prompt else view.now + REPLAN_SECONDS
             self._replan(has_drafter=view.asks)
@@ -232,23 +225,15 @@ class OneAtATime(Lookahead):
         """Whether the drafter's prefill keeps a stage waiting. A GPU is done with it in a few passes' time."""
         return self._estimates.shares_device and not self._estimates.costs.on_gpus
 
-    def _unread(self, view: View) -> int:
-        return max(0, view.tree.tip.position - max(self._drafted_to, self._kept - 1))
-
     def is_idle_during_prefill(self, view: View) -> bool:
         """Whether the drafter's cores are done with the prompt while a later stage is not, judging by its progress."""
-        estimates, lane = self._estimates, view.lanes[0]
-        if not (view.asks and estimates.leads_on_cores):
+        if not (view.asks and self._estimates.leads_on_cores):
             return False
-        done, total = lane.prefilled_tokens(view.tree) - lane.read_before, len(view.tree.tokens) - lane.read_before
-        if done > self._prefilled:
-            self._prefilled, self._chunk = done, done - self._prefilled
-        # When the last stage reports a chunk, the first has finished the next one, and is at the one after it.
-        return done * self.measured.bottleneck_share / estimates.device_share + 2 * self._chunk >= total
+        return self._prefill.is_first_stage_done(view, self.measured.bottleneck_share / self._estimates.device_share)
 
     def may_draft(self, view: View) -> bool:
         """A prefill that stalls the target must not raise TTFT, and must be expected to pay."""
-        estimates, unseen = self._estimates, self._unread(view)
+        estimates, unseen = self._estimates, self._prefill.unread(view)
         if not view.asks or not self.stalls_target:
             return view.asks
         if view.is_prompt:
@@ -268,13 +253,13 @@ class OneAtATime(Lookahead):
         The drafter's device is busy for another `delay` seconds. The drafts follow `after`, or else the tip.
         """
         draft, trip, tip = self._estimates.draft_seconds, self._estimates.round_trip(1), (after or view.tree.tip).position
-        self._is_catching_up = after is not None and tip > self._drafted_to + 1
-        self.is_prefilling = not self.is_prefilling and not -MAX_ROWS <= tip - self._drafted_to < MAX_CATCH_UP
+        self._is_catching_up = after is not None and tip > self._prefill.drafted_to + 1
+        self.is_prefilling = not self.is_prefilling and not -MAX_ROWS <= tip - self._prefill.drafted_to < MAX_CATCH_UP
         is_needless = not self.rounds.lookahead and not self.stalls_target
         patience = 0.0 if self.is_prefilling or draft > trip or is_needless else max(2 * steps * draft, trip)
         self.drafts_overdue_at = view.now + patience + delay * bool(patience) if self._length is None else inf
         self._drafts_asked_at, self._asked_steps, self._draft_delay = view.now, steps, delay
-        self._drafted_to, self.in_flight.is_drafting = tip + steps, True
+        self._prefill.drafted_to, self.in_flight.is_drafting = tip + steps, True
         self.in_flight.is_disturbed = self.is_prefilling and self.stalls_target
 
     def on_lane_opened(self, lane: LaneId, costs: PipelineCosts) -> None:

@@ -18,6 +18,7 @@ from benchmarks.emulation.internet import Internet
 from benchmarks.overhead.home_start import printed, two_machines
 from benchmarks.processes import ENDS_WITH_PARENT, KILL, spawn_async
 from benchmarks.two_machines.requests import Server, fetch
+from dsd_client.gateway.monitoring.drafts import SOURCES
 from dsd_core.errors import DsdError, TimedOut, UsageError
 
 NODE_PORT, GATEWAY_PORT = 4100, 4180
@@ -90,13 +91,18 @@ async def dsd_up(
         gateway = Server(pair[0].namespace, GATEWAY_PORT)
         await _wait_for("split of the model", gateway, SWARM_PATH, _is_split)
         if has_drafter:
-            await _wait_for("draft model", gateway, SWARM_PATH, lambda swarm: swarm["drafts"]["source"] != "recall")
+            await _wait_for("draft model", gateway, SWARM_PATH, has_draft_model)
         yield gateway
 
 
 def _is_split(swarm: Any) -> bool:
     """Return whether two nodes serve the model, and neither has a layer of the other."""
     return bool(swarm["is_covered"]) and set(swarm["coverage"]) == {1} and len(spans_of(swarm)) == 2
+
+
+def has_draft_model(swarm: Any) -> bool:
+    """Return whether a gateway's status names a draft model. Until that has loaded, it drafts by lookup."""
+    return swarm["drafts"]["source"] not in (None, *SOURCES.values())
 
 
 def spans_of(swarm: Any) -> list[str]:

@@ -1,0 +1,81 @@
+"""The prompts and the report of `two_machines`, without servers, and `replay`, which simulates it."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from benchmarks.speculation import replay
+from benchmarks.two_machines.prompts import KINDS, prompt_of, prompt_of_length
+from benchmarks.two_machines.report import DSD, PLAIN, Result, Task, print_report
+from benchmarks.two_machines.requests import Timing
+from benchmarks.two_machines.servers import Rival, has_draft_model
+from dsd_core.errors import UsageError
+
+RECORDING = Path(__file__).parents[1] / "core/decoding/lookahead/recorded_requests.jsonl"
+
+
+@pytest.fixture
+def data(tmp_path):
+    datasets = {
+        "mt_bench": [{"turns": [f"Tell story {number}."]} for number in range(2)],
+        "gsm8k": [{"question": f"What is {number}{' plus one' * 100}?"} for number in range(2)],
+        "humaneval": [{"prompt": f"def f{number}():\n", "canonical_solution": "    pass\n"} for number in range(4)],
+    }
+    for name, records in datasets.items():
+        (tmp_path / f"{name}.jsonl").write_text("\n".join(map(json.dumps, records)))
+    return tmp_path
+
+
+def result(system, step, kind, seconds, text="Yes.", tokens=10):
+    return Result(system, Task(step, kind, 0, 0.0), Timing(seconds, seconds, seconds, 5, tokens, text, 0.0, {}))
+
+
+def test_no_prompt_is_asked_twice_and_edits_use_other_functions_than_code(data):
+    assert len({prompt_of(data, kind, index) for kind in KINDS for index in range(2)}) == 2 * len(KINDS)
+    assert "def f0():\n```" in prompt_of(data, "code", 0)
+    assert "def f3():\n    pass\n```" in prompt_of(data, "edit", 0)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_prompt_beyond_the_dataset_is_refused(data, kind):
+    with pytest.raises(UsageError, match=f"no {kind} prompt number 4"):
+        prompt_of(data, kind, 4)
+
+
+def test_prompts_for_ttft_have_their_length_and_begin_differently(data):
+    prompts = [prompt_of_length(data, tokens, index).split() for tokens in (100, 300) for index in range(2)]
+    assert [len(words) for words in prompts] == [80, 80, 234, 234]
+    assert len({words[0] for words in prompts}) == 4
+
+
+def test_the_report_compares_with_the_best_rpc_and_names_the_worst_request(capsys):
+    plain, drafting, alone = (str(Rival.parse(text)) for text in ("8", "8:both3", "0"))
+    seconds = {DSD: (0.1, 0.025), PLAIN: (0.09, 0.09), plain: (0.12, 0.12), drafting: (0.2, 0.05), alone: (0.01, 0.01)}
+    results = [result(system, "decode", KINDS[index], own[index]) for system, own in seconds.items() for index in range(2)]
+    results += [result(DSD, "ttft", "100", 1.0), result(plain, "ttft", "100", 1.5), result(DSD, "users", "4", 2.0)]
+    print_report([*results, result(DSD, "decode", "chat", 0.0, tokens=1)])
+    printed = capsys.readouterr().out
+    rows = [[cell.strip() for cell in line.split("│")[1:-1]] for line in printed.splitlines() if line.startswith("│")]
+    assert {row[0]: row[-1] for row in rows} == {
+        "TPOT, ms: chat": "1.20",
+        "TPOT, ms: math": "2.00",
+        "TPOT, ms: all": "2.00",
+        "TTFT, s: 100": "1.50",
+        "ms per token of all users: 4": "",
+    }
+    assert "The worst request had 0.90 times the speed of plain decoding. 2 of 2 texts agree." in printed
+
+
+def test_timing_waits_until_the_draft_model_has_loaded():
+    sources = None, "the draft cache", "SmolLM2-135M-Instruct-Q8_0.gguf"
+    assert [has_draft_model({"drafts": {"source": source}}) for source in sources] == [False, False, True]
+
+
+async def test_replay_prints_each_requests_speed_over_plain_decoding(tmp_path, capsys):
+    (recording := tmp_path / "two.jsonl").write_text("".join(RECORDING.read_text().splitlines(keepends=True)[:2]))
+    await replay.main([str(recording), "--shares", "0.4,0.6", "--delay", "1"])
+    each, summary = capsys.readouterr().out.splitlines()
+    speeds = [float(text) for text in each.partition(": ")[2].split()]
+    assert len(speeds) == 2
+    assert float(summary.rpartition("worst ")[2]) == min(speeds) > 1

@@ -103,8 +103,8 @@ def up(
 
     MODEL is a Hugging Face model id, a directory or a GGUF file. The first run creates a private swarm, or joins one.
 
-    The swarm, the model and the options that take a value are saved, so `dsd up` alone resumes. An empty value, as in
-    --memory=, forgets an option. While it runs, a second `dsd up` changes --memory, --context-length, --drafter,
+    The swarm, the model, --deterministic and the options that take a value are saved, so `dsd up` alone resumes. An empty
+    value, as in --memory=, forgets an option. While it runs, a second `dsd up` changes --memory, --context-length, --drafter,
     --idle-unload or --auto-switch.
 
     The further settings in config.toml apply too; `dsd config show` lists them.

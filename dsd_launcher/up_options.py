@@ -110,7 +110,7 @@ UP_OPTIONS = (
         checks.key, goes_to="gateway's environment",
     ),
     SavedOption(
-        "deterministic", "", "Give the same text for a seed, whatever the drafts. It is slower, and every machine needs it.",
+        "deterministic", "", "The same text for a seed, but slower. Every machine needs it. GGUF on a CPU only.",
         checks.one_of("on", "off"), goes_to="launcher", is_reported=True, is_switch=True,
     ),
     Option(["--no-deterministic", "deterministic"], flag_value="", default=None, help="Forget --deterministic."),

@@ -12,8 +12,8 @@ GROUPS = {
     "Model": "--model --layers --role --draft-head --recommend-drafter --share-weights --upload-limit --auto-switch",
     "Images": "--mmproj --image-max-tokens",
     "Hardware": (
-        "--device --dtype --deterministic --memory --context-length --sessions --kv-cache-type --cpu-moe --swa-full "
-        "--idle-unload --prefix-cache-disk"
+        "--device --dtype --deterministic --no-deterministic --memory --context-length --sessions --kv-cache-type --cpu-moe "
+        "--swa-full --idle-unload --prefix-cache-disk"
     ),
     "HTTP server": (
         "--host --port --api-key --api-keys --status-page --alias --embedding-model --cors-origin --concurrency --queue"
@@ -40,7 +40,8 @@ class GroupedCommand(click.Command):
         self._common = common.split()
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        rows = {param: row for param in self.get_params(ctx) if (row := param.get_help_record(ctx))}
+        options = (param for param in self.get_params(ctx) if isinstance(param, click.Option))
+        rows = {param: row for param in options if (row := param.get_help_record(ctx))}
         sections: dict[str, list[tuple[str, str]]] = {}
         by_flag = {flag: param for param in rows for flag in param.opts}
         is_long = len(rows) >= MIN_GROUPED_OPTIONS

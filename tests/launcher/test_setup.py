@@ -16,6 +16,8 @@ from dsd_core.network.joining.join_token import JoinToken
 from dsd_launcher.__main__ import cli
 from dsd_launcher.home import Home
 from dsd_launcher.invitation import invitation
+from dsd_launcher.ports import Ports
+from dsd_launcher.programs import node_program
 from dsd_launcher.saved_setup import rolled_back, updated
 from dsd_launcher.up_options import SAVED_OPTIONS
 from dsd_node.__main__ import cli as node_cli
@@ -145,6 +147,7 @@ INVALID_VALUES = {
     "host": ["localhost:4180", "http://localhost", "0.0.0.0"],
     "port": ["http", "65536"],
     "api-key": ["cl\u00e9"],
+    "deterministic": ["yes"],
 }
 """Any text is a name."""
 
@@ -177,6 +180,21 @@ def test_a_device_that_this_machine_lacks_is_not_saved(tmp_path, monkeypatch):
     (home := Home(tmp_path)).save_setup(FOUNDER)
     error = CliRunner().invoke(cli, ["up", "--device=gpu9", "--data-dir", str(tmp_path)]).exception
     assert ("no device 'gpu9'" in str(error), home.read_setup()) == (True, FOUNDER)
+
+
+def test_deterministic_reaches_the_node_in_every_run_until_it_is_forgotten(tmp_path, monkeypatch):
+    monkeypatch.setattr("dsd_launcher.up.up", lambda home, update, _: home.save_setup(update(home.read_setup())))
+    (home := Home(tmp_path)).save_setup(FOUNDER)
+    for flags, is_on in [([], False), (["--deterministic"], True), ([], True), (["--no-deterministic"], False)]:
+        CliRunner().invoke(cli, ["up", *flags, "--data-dir", str(tmp_path)], catch_exceptions=False)
+        arguments = node_program(home, home.read_setup(), Ports(Address("127.0.0.1", 4100), "4180", {})).arguments
+        assert node_cli.commands["start"].make_context("start", list(arguments[1:])).params["deterministic"] is is_on
+    assert home.read_setup() == FOUNDER
+
+
+def test_the_help_lists_only_options_as_common_and_a_switch_beside_its_opposite():
+    common, _, others = CliRunner().invoke(cli, ["up", "--help"]).output.partition("Common options:")[2].partition("\n\n")
+    assert ("[MODEL]" in common, "deterministic" in common, "--no-deterministic" in others) == (False, False, True)
 
 
 def test_each_saved_option_goes_to_a_program_that_has_it():

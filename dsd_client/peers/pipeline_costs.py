@@ -27,6 +27,7 @@ def pipeline_costs(
         stages_share_cores=any(tag and cores.count(tag) > 1 for tag in cores),
         drafter_stage=next(beside, None),
         on_gpus=any(stage.description.gpu_tags for stage in stages),
+        drafter_on_cpu=cpu_tag(CPU_SALT) in own_devices.intersection(cores),
         prefers_chains=any(stage.description.prefers_chains for stage in stages),
         link_row_seconds=_link_row_seconds(stages, extra_row_bytes),
     )

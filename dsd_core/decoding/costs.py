@@ -60,6 +60,13 @@ class PipelineCosts:
     """The index of the stage whose GPU or cores the draft model shares, if any. They are idle while other machines compute."""
     on_gpus: bool = False
     """A stage computes on a GPU, which may replay the graph of passes of equal size."""
+    drafter_on_cpu: bool = False
+    """The draft model computes on a CPU. That goes without saying unless a stage is `on_gpus`."""
+
+    @property
+    def drafts_on_gpu(self) -> bool:
+        """Whether the device that the draft model may share with a stage is a GPU."""
+        return self.on_gpus and not self.drafter_on_cpu
 
     @property
     def runs_ahead(self) -> bool:

@@ -98,7 +98,7 @@ class Estimates:
 
     @property
     def _shared(self) -> tuple[bool, bool]:
-        return self.costs.stages_share_cores, self.costs.drafter_stage is not None and not self.costs.on_gpus
+        return self.costs.stages_share_cores, self.costs.drafter_stage is not None and not self.costs.drafts_on_gpu
 
     @property
     def draft_seconds(self) -> float:
@@ -120,7 +120,7 @@ class Estimates:
     @property
     def leads_on_cores(self) -> bool:
         """Whether the drafter shares the cores of the first stage."""
-        return self.drafter_stage == 0 and not self.costs.on_gpus
+        return self.drafter_stage == 0 and not self.costs.drafts_on_gpu
 
     @property
     def device_share(self) -> float:

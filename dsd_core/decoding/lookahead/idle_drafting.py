@@ -39,7 +39,7 @@ class IdleDrafting(Lookahead):
 
     def applies(self, view: View) -> bool:
         """Whether a draft model shares a stage's GPU, and its drafts pay."""
-        shares_gpu = self._estimates.shares_device and self._estimates.costs.on_gpus
+        shares_gpu = self._estimates.shares_device and self._estimates.costs.drafts_on_gpu
         pays = shares_gpu and view.asks and self._rounds.rounds.lookahead > 0
         if not pays or not view.is_prompt:
             return pays and not self._rounds.grouped.groups  # Another group's pass fills the idle time.

@@ -223,7 +223,7 @@ class OneAtATime(Lookahead):
     @property
     def stalls_target(self) -> bool:
         """Whether the drafter's prefill keeps a stage waiting. A GPU is done with it in a few passes' time."""
-        return self._estimates.shares_device and not self._estimates.costs.on_gpus
+        return self._estimates.shares_device and not self._estimates.costs.drafts_on_gpu
 
     def is_idle_during_prefill(self, view: View) -> bool:
         """Whether the drafter's cores are done with the prompt while a later stage is not, judging by its progress."""

@@ -111,7 +111,7 @@ class Streaming(Lookahead):
                 return False
             # Turns follow each draft's own confidence, so a low rate is no reason to prefer plain decoding.
             hopeful = replace(measured, acceptance=max(measured.acceptance, PRIOR_ACCEPTANCE))
-            most = 1 if self._estimates.costs.on_gpus else MAX_TURN_ROWS
+            most = 1 if self._estimates.costs.drafts_on_gpu else MAX_TURN_ROWS
             return best_turn(measured if fallback.rounds.lookahead else hopeful, most=most)[0] < fallback.rounds.token_seconds
         return fallback.plan.token_seconds < (fallback.blocking.token_seconds if view.asks else measured.plain_seconds)
 
@@ -249,8 +249,8 @@ class Streaming(Lookahead):
             "node_seconds": measured.bottleneck_share * measured.pipeline_row_seconds,
             "round_trip_seconds": measured.round_trip_seconds,
             "stage_sharing": measured.stage_sharing,
-            "drafter_sharing": 0.0 if self._estimates.costs.on_gpus else measured.device_share,
-            "gpu_share": measured.device_share if self._estimates.costs.on_gpus else 0.0,
+            "drafter_sharing": 0.0 if self._estimates.costs.drafts_on_gpu else measured.device_share,
+            "gpu_share": measured.device_share if self._estimates.costs.drafts_on_gpu else 0.0,
             "pipelined": int(self._is_pipelined),
             "groups": 0 if self._is_pipelined else self._fallback.grouped.groups,
             "new_graph_seconds": measured.new_graph_seconds,

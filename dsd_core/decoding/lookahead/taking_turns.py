@@ -50,7 +50,7 @@ class TakingTurns(Lookahead):
             is_tip = first.token.id == view.tree.tip.id
             if not is_tip and (first.probability < MIN_PROBABILITY or not view.has_capacity(len(sent) + 1)):
                 break
-            run, rows = self._plan_frame(view, first, len(sent))
+            run, rows = self._plan_frame(view, first, view.free_slots - len(sent) + (not view.tip_sent))
             if rows > len(run) and (not view.drafting or view.now < self._rounds.drafts_overdue_at):
                 proposals = self._draft(view, run[-1], rows - len(run), is_awaited=is_tip)
                 if not (proposals or view.drafting):
@@ -74,19 +74,19 @@ class TakingTurns(Lookahead):
 
         A CPU's passes vary too much to go by the clock. There each verdict makes way for a frame, as in TCP.
         """
-        if self._estimates.costs.on_gpus:
+        if self._estimates.costs.drafts_on_gpu:
             self.wake_at = stage.free_at if view.now < stage.free_at else None
             return self.wake_at is None
         return stage.awaited < self._estimates.round_trip(1) / self._estimates.service(1) - MIN_IDLE_TURN
 
-    def _plan_frame(self, view: View, first: Prospect, leaving: int) -> tuple[list[TreeToken], int]:
+    def _plan_frame(self, view: View, first: Prospect, free_rows: int) -> tuple[list[TreeToken], int]:
         """Return the likeliest run of tokens from `first` on, and the rows of its frame, for which it may need more drafts.
 
-        A GPU's frame waits for none, since it would lose the graph that passes of one row replay.
+        The KV caches have room for `free_rows` rows, of which an unsent tip is one.
+        A GPU's frame waits for no drafts, since it would lose the graph that passes of one row replay.
         """
         measured, belief = self._rounds.measured, self._estimates.reliability.belief
-        most = min(self._max_rows, len(measured.curve), view.deepest - first.token.position + 1)
-        most = min(most, view.free_slots - leaving + 1)
+        most = min(self._max_rows, len(measured.curve), view.deepest - first.token.position + 1, free_rows)
         run, beliefs = [first.token], list[float]()
         while len(run) <= most:
             view.add_free_drafts(run[-1])

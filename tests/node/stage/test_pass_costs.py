@@ -151,7 +151,7 @@ async def test_a_client_learns_costs_and_shared_cores(new_swarm, target, device,
         stages = await client._swarm.pipeline(client.target.shape)
     costs = pipeline_costs([replace(stage, round_trip=0.1) for stage in stages], drafts_locally=True)
     assert [tuple(dict(curve.points)) for curve in costs.stages] == [ROW_COUNTS] * 2
-    assert costs.stages_share_cores == (costs.drafter_stage == 0) == (device == "cpu")
+    assert costs.stages_share_cores == (costs.drafter_stage == 0) == costs.drafter_on_cpu == (device == "cpu")
     assert costs.network_seconds == pytest.approx(0.15)
 
 
@@ -161,5 +161,6 @@ async def test_a_client_learns_which_stage_shares_its_drafters_gpu(new_swarm, ta
     async with Client(new_swarm.addresses, str(target), "none") as client:
         stages = await client._swarm.pipeline(client.target.shape)
     for device, index in {"cuda": 0, "cuda:2": 1, "cuda:3": None, "cpu": 0, "": 0}.items():
-        assert pipeline_costs(stages, drafts_locally=True, drafter_device=device).drafter_stage == index
+        costs = pipeline_costs(stages, drafts_locally=True, drafter_device=device)
+        assert (costs.drafter_stage, costs.drafts_on_gpu) == (index, device.startswith("cuda"))
     assert pipeline_costs(stages, drafts_locally=False).drafter_stage is None

@@ -13,12 +13,14 @@ import pytest
 from benchmarks.emulation.gpu_world import Gpus
 from benchmarks.emulation.recorded import read_recording
 from benchmarks.emulation.replay_world import ReplayWorld
+from benchmarks.emulation.virtual_time import RIGHT, Acceptance, Cell, World
 from benchmarks.speculation.replay import ONE_CORE, TWO_CPUS, speedups
+from dsd_core.decoding.costs import CostCurve, PipelineCosts
 from dsd_core.decoding.drafting.recall import DraftCache
 from dsd_core.decoding.events import DraftKind
 from dsd_core.decoding.lookahead.loss_limit import FIRST_ALLOWANCE, TOKEN_ALLOWANCE
 from dsd_core.decoding.lookahead.plan import Measurements, best_turn
-from dsd_core.decoding.lookahead.policy import Plain
+from dsd_core.decoding.lookahead.policy import Plain, Verify
 from dsd_core.decoding.lookahead.reliability import Reliability
 from dsd_core.decoding.lookahead.streaming import Streaming, WarmState
 from dsd_core.decoding.tree import TreeToken
@@ -127,3 +129,27 @@ def test_the_acceptance_rate_follows_a_change_of_subject_within_a_few_drafts():
         for choice in (0, 1, 0, 1, 0, 1, 0):
             reliability.judge([TreeToken(1, 0, token=1, position=0)], choice)
         assert reliability.first_candidates.value < 0.72
+
+
+@pytest.mark.parametrize("slots", [3, 7])
+def test_a_run_of_drafts_never_exceeds_the_free_kv_capacity(slots):
+    excess = []
+
+    class NearlyFull(Streaming):
+        def moves(self, view):
+            view.capacity = len(view.tree.tokens) + slots
+            moves = super().moves(view)
+            if drafts := sum(len(move.drafts) for move in moves if isinstance(move, Verify)):
+                excess.append(drafts - view.free_slots)
+            return moves
+
+    ReplayWorld(NearlyFull(), EASIEST, TWO_CPUS, DraftCache()).tpot_ms()
+    assert max(excess) == 0
+
+
+@pytest.mark.parametrize("on_gpus", [False, True], ids=["two CPUs", "the other machine has a GPU"])
+def test_a_drafter_on_a_stages_cores_does_not_read_a_long_prompt_for_a_short_answer(on_gpus):
+    curves = (CostCurve(((1, 0.06), (4, 0.09))),) * 2
+    costs = PipelineCosts(curves, 0.003, drafter_stage=0, on_gpus=on_gpus, drafter_on_cpu=True)
+    world = World(Streaming(), Cell(2, 1, 20, 50, 10), Acceptance([0] * 4100, [], [0.0]), costs=costs)
+    assert world.run(8, (RIGHT,) * 4000).session.counts.drafted == 0

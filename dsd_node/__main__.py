@@ -194,7 +194,8 @@ def start(**given: Any) -> None:
     node, options = with_saved_options(given, start)
     from dsd_node.commands.start import serve, serve_for_volunteer  # importing torch, transformers and grpc takes seconds
 
-    command.run(serve(node) if node.pause_dir else serve_for_volunteer(node, options))
+    log_format = click.get_current_context().params["log_format"]
+    command.run(serve(node) if node.pause_dir else serve_for_volunteer(node, options, log_format))
 
 
 def _as_for_start(*flags: str, **changes: Any) -> Callable[[click.Command], click.Command]:

@@ -41,15 +41,22 @@ WORK_WRITE_SECONDS = 10.0
 """The shortest time between two writes of the file if only the work has changed."""
 
 
-async def follow_node(config: NodeConfig, status: NodeStatus) -> None:
-    """Print and publish the state of a node that listens, until cancelled."""
+def line_writer(config: NodeConfig, log_format: str) -> Callable[[str], None]:
+    """Return the function that writes a line for the volunteer. In a JSON log, every line of stderr must be a record."""
+    if log_format == "json":
+        return log.info
+    return _print_line if log.isEnabledFor(logging.INFO) and not config.json else lambda _: None
+
+
+async def follow_node(config: NodeConfig, status: NodeStatus, say: Callable[[str], None]) -> None:
+    """Tell and publish the state of a node that listens, until cancelled."""
     assert status.listening
     address, peer = status.listening
     port = config.listen.port or address.port
     listen = Address("127.0.0.1" if config.listen.is_unspecified else config.listen.host, port)
     state, judged_layout = NodeState(str(listen), peer), None
     published, published_at = NodeState("", ""), -math.inf
-    news = NodeNews(_print_line if log.isEnabledFor(logging.INFO) and not config.json else lambda _: None)
+    news = NodeNews(say)
     file = config.data_dir / STATE_FILE if config.data_dir else None
     try:
         while True:

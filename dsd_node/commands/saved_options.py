@@ -5,6 +5,7 @@ They are in `options.json` in the data directory: `version` 1, and `options` wit
 
 import json
 import logging
+import os
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -41,10 +42,13 @@ ENDED_BY = {
     "join": (*OF_NETWORK, *OF_MODEL),
     "listen": OF_NETWORK,
     "insecure-loopback": OF_NETWORK,
-    "model": OF_MODEL,
-    "role": OF_MODEL,
+    "model": (*OF_NETWORK, *OF_MODEL),
+    "role": (*OF_NETWORK, *OF_MODEL),
 }
-"""The saved options that no longer apply once a flag is given: they describe another swarm, address or model."""
+"""The saved options that no longer apply once a flag is given: they describe another swarm, address or model.
+
+A start that names its model must not be open to other machines because an earlier one was.
+"""
 EXPLICIT = (ParameterSource.COMMANDLINE, ParameterSource.ENVIRONMENT)
 
 
@@ -60,7 +64,7 @@ class SavedOptions:
 
     def save(self, *, is_private: bool) -> None:
         """A private swarm's model is left out: its founder may switch it, and then the saved name would switch it back."""
-        follows_orders = is_private and "layers" not in self.current
+        follows_orders = is_private and self.current.get("layers", "auto") == "auto"
         self._write({flag: value for flag, value in self.current.items() if not (follows_orders and flag == "model")})
 
     def roll_back(self) -> None:
@@ -104,8 +108,10 @@ def with_saved_options(given: Mapping[str, Any], start: click.Command) -> tuple[
 
 
 def _as_saved(flag: str, value: object) -> str | bool:
-    if flag == "model" and Path(str(value)).exists():  # The next start may have another working directory.
-        return str(Path(str(value)).absolute())
+    if flag == "model" or (flag == "draft-head" and value not in ("auto", "off")):
+        # The next start may have another working directory. A directory's name may end in :QUANTISATION.
+        is_local = os.path.exists(str(value)) or os.path.isdir(str(value).rpartition(":")[0])
+        return str(Path(str(value)).absolute()) if is_local else str(value)
     return value if isinstance(value, bool) else f"{value:.12g}" if isinstance(value, float) else str(value)
 
 

@@ -2,7 +2,6 @@
 
 import asyncio
 import logging
-import sys
 from contextlib import AsyncExitStack
 from dataclasses import replace
 from functools import partial
@@ -19,7 +18,7 @@ from dsd_core.network.tls.known_peers import KnownPeers
 from dsd_core.network.transport import Secure, transport
 from dsd_core.tasks import in_background
 from dsd_node.commands.libraries import require_sound_libraries
-from dsd_node.commands.node_news import follow_node
+from dsd_node.commands.node_news import follow_node, line_writer
 from dsd_node.commands.saved_options import SavedOptions, as_flags
 from dsd_node.directory_lock import DirectoryLock
 from dsd_node.listening import wait_for_addresses
@@ -61,9 +60,11 @@ async def serve(config: NodeConfig, load: Load | None = None, *, status: NodeSta
             await Node(config, seeds, ends, metrics, status).run(load or partial(_load, status=status), lock)
 
 
-async def serve_for_volunteer(config: NodeConfig, options: SavedOptions | None) -> None:
+async def serve_for_volunteer(config: NodeConfig, options: SavedOptions | None, log_format: str) -> None:
     """Run a node that no `dsd up` supervises: it saves its own options, and reports its own state."""
-    status = NodeStatus(config)
+    status, say = NodeStatus(config), line_writer(config, log_format)
+    if options and (flags := as_flags(options.reused)):  # It comes first, since one of them may make the start fail.
+        say(f"options: {flags}, as at the last start; --fresh forgets them")
 
     async def report() -> None:
         # Until it has its port and its lock, the directory may be that of another node. One without TLS joins no swarm.
@@ -72,10 +73,8 @@ async def serve_for_volunteer(config: NodeConfig, options: SavedOptions | None) 
         if options:
             seeds = find_seeds(config.join, private=config.private, data_dir=config.data_dir)
             options.save(is_private=seeds.anchor is not None)
-            if (flags := as_flags(options.reused)) and not config.json:
-                print(f"options: {flags}, as at the last start; --fresh forgets them", file=sys.stderr, flush=True)
         if status.listening:
-            await follow_node(config, status)
+            await follow_node(config, status, say)
 
     try:
         async with in_background(report()):

@@ -1,6 +1,7 @@
 """A restart of `dsd-node start` takes the options of the earlier ones."""
 
 import json
+import logging
 import random
 from pathlib import Path
 
@@ -8,7 +9,7 @@ import pytest
 from click.testing import CliRunner
 
 from dsd_core.address import Address
-from dsd_core.errors import InvalidSpan, UsageError
+from dsd_core.errors import AddressInUse, InvalidSpan, UsageError
 from dsd_core.membership.ids import PeerId
 from dsd_core.network import private_file
 from dsd_core.sizes import GIB
@@ -22,11 +23,11 @@ VOLUNTEER = "--join", "server.example.org", "--memory", "2", "--hours", "22-7", 
 
 
 @pytest.fixture
-def start(tmp_path, monkeypatch):
+def start(tmp_path, monkeypatch, caplog):
     """Run `dsd-node start` up to the moment at which its node listens, and return the node's settings."""
     started = []
 
-    async def follow_node(config, status):
+    async def follow_node(config, status, say):
         started[-1][1].set_result(None)
 
     def run(*arguments, error=None, env=None):
@@ -43,6 +44,7 @@ def start(tmp_path, monkeypatch):
         run.printed = done.stderr
         return started[-1][0]
 
+    caplog.set_level(logging.INFO, "dsd_node")
     monkeypatch.setattr(start_command, "follow_node", follow_node)
     monkeypatch.setattr(start_command, "LISTEN_POLL_SECONDS", 0)
     monkeypatch.setattr("dsd_core.cli.logs.configure", lambda **_: None)
@@ -79,14 +81,52 @@ def test_saved_limits_precede_the_settings_file(start, tmp_path, monkeypatch):
 def test_another_swarm_or_model_keeps_only_what_still_applies(start):
     start(*VOLUNTEER, "--model", "smollm2")
     other_model = start("--model", "dsd-embedded")
-    assert (other_model.layers, other_model.listen.host, other_model.memory) == (None, "0.0.0.0", 2 * GIB)
+    assert (other_model.layers, other_model.listen.host, other_model.memory) == (None, "127.0.0.1", 2 * GIB)
     other_swarm = start("--join", "127.0.0.1:4200")
     assert (other_swarm.model, other_swarm.listen.host, other_swarm.memory) == (None, "127.0.0.1", 2 * GIB)
 
 
-def test_a_private_swarms_model_is_not_saved_since_its_founder_may_switch_it(start):
-    start("--private", "--model", "smollm2")
+@pytest.mark.parametrize("flags", [("--model", "dsd-embedded"), ("--role", "drafter")])
+def test_a_start_that_names_its_model_stays_on_loopback_after_a_public_one(start, flags):
+    start("--model", "smollm2", "--listen", "0.0.0.0:4100", "--announce", "server.example.org:4100")
+    local = start(*flags)
+    assert (local.listen, local.announce) == (Address("127.0.0.1", 4100), None)
+
+
+@pytest.mark.parametrize("layers", [(), ("--layers", "auto")])
+def test_a_private_swarms_model_is_not_saved_since_its_founder_may_switch_it(start, layers):
+    start("--private", "--model", "smollm2", *layers)
     assert start().model is None
+
+
+def test_local_models_and_heads_are_found_from_another_working_directory(start, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "weights").mkdir()
+    (tmp_path / "head.gguf").touch()
+    start("--model", "weights:Q8_0", "--draft-head", "head.gguf")
+    again = start()
+    assert (again.model, again.draft_head) == (f"{tmp_path / 'weights'}:Q8_0", str(tmp_path / "head.gguf"))
+
+
+def test_a_model_name_that_is_too_long_for_a_path_reaches_the_node(start):
+    assert start("--model", "x" * 5000).model == "x" * 5000
+
+
+def test_a_start_that_cannot_listen_has_named_the_options_that_it_reused(start, tmp_path, monkeypatch):
+    async def serve(config, *, status):
+        raise AddressInUse("the address is taken")
+
+    start("--listen", "192.0.2.1:4100")
+    monkeypatch.setattr(start_command, "serve", serve)
+    done = CliRunner().invoke(cli, ["start", "--data-dir", str(tmp_path)])
+    assert (type(done.exception), "options: --listen 192.0.2.1:4100," in done.stderr) == (AddressInUse, True)
+
+
+def test_a_json_log_gets_the_volunteers_lines_as_records(start, caplog):
+    start("--name", "100%s")
+    start("--log-format", "json")
+    assert start.printed == ""
+    assert "options: --name 100%s, as at the last start" in caplog.text
 
 
 def test_a_failed_start_keeps_its_limits_and_forgets_its_other_options(start):

@@ -9,13 +9,14 @@ from typing import Any
 
 from rich.console import Console
 
+from dsd_client.peers.diagnosis import join_command
 from dsd_client.peers.model_choice import find_target
 from dsd_client.peers.peer_view import Survey, survey
 from dsd_client.peers.swarm import Swarm
 from dsd_client.peers.trust_list import trusted_nodes
 from dsd_client.terminal import status_summary, status_table
-from dsd_core.errors import Code, DsdError, ErrorText, NotCovered, flags_in
-from dsd_core.membership.record import NOT_DIALLABLE, PeerRecord, Role
+from dsd_core.errors import Code, DsdError, ErrorText, NotCovered
+from dsd_core.membership.record import PeerRecord, Role
 from dsd_core.membership.relays import sole_relay
 from dsd_core.membership.releases import release_of
 from dsd_core.model.interface import Model
@@ -76,14 +77,11 @@ async def status(
 
 
 def _advise_joining(problem: NotCovered, seeds: Seeds, records: Sequence[PeerRecord]) -> None:
-    """Give the error the whole command for a further node, which picks the missing layers by itself."""
-    named = [address for address, peer in seeds.peers if peer is None]
-    reachable = [each.addresses[0] for each in records if each.reachability not in NOT_DIALLABLE]
-    host = min([*named, *reachable], key=lambda address: address.is_loopback, default=None)
-    if seeds.anchor and "--layers" not in flags_in(" ".join(ErrorText.of(problem).remedies)):
+    """Give the error the whole command for a further node. The status names the layers itself."""
+    if seeds.anchor and "dsd-node start" not in problem.remedy:
         return  # It has advice for the members of a private swarm.
-    if join := "TOKEN" if seeds.anchor else host:  # A private swarm's token is a secret.
-        problem.args = (ErrorText(problem.cause, f"add a machine with `dsd-node start --join {join}`"),)
+    if command := join_command(seeds, records):
+        problem.args = (ErrorText(problem.cause, f"add a machine with `{command}`"),)
 
 
 def _as_json(source: Model, found: Survey, drafters: Sequence[PeerRecord], records: Sequence[PeerRecord]) -> dict[str, Any]:

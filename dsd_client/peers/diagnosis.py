@@ -2,14 +2,17 @@
 
 import asyncio
 import logging
+import re
 from collections.abc import Sequence
 
 from dsd_client.peers.contact import Contact
 from dsd_client.peers.dialler import Dialler
 from dsd_client.peers.peer_list import PeerList
 from dsd_core.errors import Code, DsdError, ErrorText, NoPeers, NotCovered, Refused
+from dsd_core.membership.record import NOT_DIALLABLE, PeerRecord
 from dsd_core.model.shape import ModelShape
 from dsd_core.network.joining.seed_records import seed_records, stale_token_message
+from dsd_core.network.seeds import Seeds
 from dsd_core.pipelines.model_mismatch import MAX_NAME_CHARACTERS
 from dsd_core.pipelines.needs import SwarmModel
 from dsd_core.reporting.missing_machines import describe_outage
@@ -23,6 +26,22 @@ def name_outage(error: DsdError, model: ModelShape, listed: PeerList, silence: s
         error.args = (outage,)
     elif isinstance(error, NotCovered) and has_code and error.code != Code.UNTRUSTED:
         error.args = (ErrorText(error.cause, "run `dsd up` on the machine that had them, or add a machine"),)
+
+
+def join_command(seeds: Seeds, records: Sequence[PeerRecord]) -> str | None:
+    """Return the command for a further node, which picks the missing layers by itself, or None if no node can be dialled."""
+    named = [address for address, peer in seeds.peers if peer is None]
+    reachable = [each.addresses[0] for each in records if each.reachability not in NOT_DIALLABLE]
+    host = min([*named, *reachable], key=lambda address: address.is_loopback, default=None)
+    join = "TOKEN" if seeds.anchor else host  # A private swarm's token is a secret.
+    return f"dsd-node start --join {join}" if join else None
+
+
+def advise_joining(error: DsdError, seeds: Seeds, listed: PeerList) -> None:
+    """Replace the advice to pin a span with --layers, which suits only nodes that cannot gossip, by a whole command."""
+    span = re.search(r"--layers (\d+:\d+)$", error.remedy)
+    if span and (command := join_command(seeds, [*listed.alive, *listed.relays])):
+        error.args = (ErrorText(error.cause, f"add a machine for layers {span[1]} with `{command}`"),)
 
 
 def name_successor(error: DsdError, successor: SwarmModel) -> None:

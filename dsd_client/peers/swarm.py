@@ -11,7 +11,7 @@ from dataclasses import replace
 from dsd_client.peers.absences import Absences
 from dsd_client.peers.contact import Contact, PeerName
 from dsd_client.peers.context_length import ContextLimits, UsualContext
-from dsd_client.peers.diagnosis import name_outage, name_successor
+from dsd_client.peers.diagnosis import advise_joining, name_outage, name_successor
 from dsd_client.peers.dialler import Dialler
 from dsd_client.peers.drafter_peer import DrafterPeer
 from dsd_client.peers.exclusions import Exclusions
@@ -67,7 +67,7 @@ class Swarm:
     ) -> None:
         """Start from `seeds`, and save discovered peers in `last`. Only `trusted` peers that are not `banned` see requests."""
         banned = banned or BannedPeers(None)
-        self._has_code = seeds.code is not None
+        self._seeds = seeds
         self._channels = SharedChannels(transport)
         self.dialler = Dialler(transport, self._channels, seeds.code)
         self._excluded = Exclusions(banned, transport.access, self.dialler.record_of, trusted)
@@ -230,7 +230,9 @@ class Swarm:
             async with asyncio.timeout(EXPLAIN_SECONDS):  # A silent machine may have been noticed while it was probed.
                 await self.roster.refresh(model)
         self.roster.revocations.require_admitted()  # To a revoked client, all machines seem silent.
-        name_outage(error, model, self.roster.listed, self.roster.informants.silence, has_code=self._has_code)
+        name_outage(error, model, self.roster.listed, self.roster.informants.silence, has_code=self._seeds.code is not None)
+        if self.roster.gossips:
+            advise_joining(error, self._seeds, self.roster.listed)
 
     def _seconds_worth_waiting(self, gap: DsdError) -> float:
         if isinstance(gap, Refused):

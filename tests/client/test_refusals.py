@@ -139,7 +139,7 @@ async def test_uncovered_layers_raise_not_covered_with_the_layers_to_serve(
     monkeypatch.setattr(swarm, "DISCOVERY_WAIT_SECONDS", 0.0)
     error = await opening([four_stages.addresses[index] for index in held], target)
     assert type(error) is NotCovered
-    assert f"--layers {missing}" in str(error)
+    assert error.remedy == f"add a machine for layers {missing} with `dsd-node start --join {four_stages.addresses[held[0]]}`"
 
 
 async def test_stages_with_different_dtypes_are_refused(new_swarm: InProcessSwarm, target: TinyModel) -> None:

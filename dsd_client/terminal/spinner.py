@@ -15,11 +15,13 @@ class _Spinner:
     def __init__(self) -> None:
         self._thread: threading.Thread | None = None
         self._stop = threading.Event()
+        self._terminal = sys.stderr
 
     def start(self) -> None:
         """Spin until `stop`, if stderr is a terminal."""
         if self._thread is None and sys.stderr.isatty() and os.environ.get("TERM") != "dumb":
             self._stop.clear()
+            self._terminal = sys.stderr
             self._write(f"| {TEXT}")
             self._thread = threading.Thread(target=self._spin, name="spinner", daemon=True)
             self._thread.start()
@@ -37,10 +39,11 @@ class _Spinner:
                 return
             self._write(f"{frame} {TEXT}")
 
-    @staticmethod
-    def _write(text: str) -> None:
+    def _write(self, text: str) -> None:
+        if sys.stderr is not self._terminal:  # A progress bar has replaced it, and would print each frame as a line.
+            return
         with suppress(OSError):  # The terminal has been closed.
-            print(f"\r{text}\r", end="", file=sys.stderr, flush=True)
+            print(f"\r{text}\r", end="", file=self._terminal, flush=True)
 
 
 SPINNER = _Spinner()

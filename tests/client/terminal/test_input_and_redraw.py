@@ -2,6 +2,7 @@
 
 import io
 import re
+import time
 
 import pytest
 from prompt_toolkit.application import create_app_session
@@ -10,11 +11,29 @@ from prompt_toolkit.output import DummyOutput
 from rich.console import Console
 
 from dsd_client.results import Chunk
+from dsd_client.terminal import spinner
 from dsd_client.terminal.keyboard import EditorKeyboard, LineKeyboard, unquoted
 from dsd_client.terminal.screen import TerminalScreen
+from dsd_core.model.loading_bar import loading_bar
 
 TYPED = ['"""one', "", '/exit """two""" three', '"""', "next"]
 MESSAGE = 'one\n\n/exit """two""" three'
+
+
+def test_the_spinner_leaves_no_lines_above_a_progress_bar(monkeypatch):
+    terminal = io.StringIO()
+    terminal.isatty = lambda: True
+    monkeypatch.setattr("sys.stderr", terminal)
+    monkeypatch.setenv("TERM", "xterm")
+    monkeypatch.setattr(spinner, "FRAME_SECONDS", 0.001)
+    spinner.SPINNER.start()
+    try:
+        with loading_bar("the drafter"):
+            time.sleep(0.05)
+    finally:
+        spinner.SPINNER.stop()
+    assert "loading the drafter" in terminal.getvalue()
+    assert re.findall(r"starting\r?\n", terminal.getvalue()) == []
 
 
 def test_a_pipe_continues_a_message_until_its_quotes_close(monkeypatch):

@@ -94,11 +94,20 @@ def texts_of(name: str, value: Any) -> list[str]:
     """Return the strings of an argument that is one string, several, or None."""
     if value is None or isinstance(value, str):
         return [] if value is None else [value]
-    texts = list(value) if isinstance(value, Iterable) and not isinstance(value, Mapping) else [value]
+    with as_usage_error(f"{name} cannot be read"):
+        texts = list(value) if isinstance(value, Iterable) and not isinstance(value, Mapping) else [value]
     for text in texts:
         if not isinstance(text, str):
             raise UsageError(f"{name} has a value of type {type(text).__name__}", "it must be a string or a list of strings")
     return texts
+
+
+def encoder_name(model: Any, truncate: Any) -> str | None:
+    """Check the arguments that `embed` and `rerank` share, and return the model's name."""
+    require(PATH, model=model)
+    with as_usage_error("model or truncate cannot be used"):
+        bool(truncate)
+        return None if model is None else os.fsdecode(model)
 
 
 def raw_prompt(prompt: Any) -> str | Sequence[int]:

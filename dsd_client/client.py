@@ -30,6 +30,7 @@ from dsd_client.arguments import (
     RequestOptions,
     SessionOptions,
     conversation_options,
+    encoder_name,
     raw_prompt,
     require,
     require_timeout,
@@ -504,9 +505,8 @@ class Client:
         only the first values. A text beyond the model's context raises PromptTooLong, unless `truncate` drops its end.
         Like sentence-transformers, it reads only the model's `max_seq_length`, unless `truncate` is False.
         """
-        require(PATH, model=model)
         require(WHOLE, dimensions=dimensions)
-        name, inputs = None if model is None else os.fspath(model), texts_of("texts", texts)
+        name, inputs = encoder_name(model, truncate), texts_of("texts", texts)
         if not any(inputs):
             raise UsageError("there is nothing to embed", "pass at least one text that is not empty")
         embedded = await self._open_embedder.embed(inputs, name, truncate=truncate, dimensions=dimensions)
@@ -524,9 +524,8 @@ class Client:
     ) -> list[RankedDocument]:
         """Return the `top_n` documents that answer `query` best, the best first. The model runs like that of `embed`."""
         require(TEXT, query=query)
-        require(PATH, model=model)
         require(WHOLE, top_n=top_n)
-        name, texts = None if model is None else os.fspath(model), texts_of("documents", documents)
+        name, texts = encoder_name(model, truncate), texts_of("documents", documents)
         return (await self._open_embedder.rerank(query, texts, name, top_n=top_n, truncate=truncate)).documents
 
     @asynccontextmanager

@@ -107,6 +107,15 @@ def test_a_wrong_argument_of_the_client_raises_usage_error(arguments):
         Client(**{"join": "127.0.0.1:1"} | arguments)
 
 
+@pytest.mark.parametrize(("texts", "truncate", "also"), [(np.array("a"), None, TypeError), ("a", np.ones(2), ValueError)])
+async def test_an_array_that_embed_or_rerank_cannot_read_raises_usage_error(texts, truncate, also):
+    client = Client("127.0.0.1:1")
+    for request in (client.embed(texts, truncate=truncate), client.rerank("why?", texts, truncate=truncate)):
+        with pytest.raises(UsageError, match="cannot be") as raised:
+            await request
+        assert isinstance(raised.value, also)
+
+
 async def test_a_client_that_is_not_open_says_so():
     client = Client("127.0.0.1:1")
     for request in (client.generate("a"), client.chat(QUESTION), client.embed("a"), client.peers()):

@@ -443,7 +443,7 @@ class Node:
         elif stop.is_set():
             await self._presence.hand_over(self._current.plan, SIGNAL_HAND_OVER_SECONDS)
         else:
-            handing_over = self._presence.hand_over(self._current.plan, self._pauses.hand_over_seconds)
+            handing_over = self._presence.hand_over(self._current.plan, self._pauses.hand_over_seconds, is_pause=True)
             await first_of(handing_over, self._pauses.until_cut_short(), _after(stop, 0.0))
         if stop.is_set() or self._is_stopping:
             self._status.pause = None  # Peers would take its relay to be running.

@@ -99,7 +99,7 @@ class Presence:
         """Begin `earlier`, because the current span did not load."""
         self.begin(current, earlier)
 
-    async def hand_over(self, plan: ServingPlan, seconds: float) -> None:
+    async def hand_over(self, plan: ServingPlan, seconds: float, *, is_pause: bool = False) -> None:
         """Wait up to `seconds` until the peers serve the model without this node, if they can."""
 
     async def leave(self) -> None:

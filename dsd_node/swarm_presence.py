@@ -293,9 +293,9 @@ class SwarmPresence(Presence):
         else:
             self.begin(current, earlier)
 
-    async def hand_over(self, plan: ServingPlan, seconds: float) -> None:
+    async def hand_over(self, plan: ServingPlan, seconds: float, *, is_pause: bool = False) -> None:
         if self._config.role is Role.TARGET and seconds > 0:
-            await hand_over(self._choice, plan, seconds)
+            await hand_over(self._choice, plan, seconds, is_pause=is_pause)
 
     async def leave(self) -> None:
         self._choice.advertise(next_span=None, is_ready=False)

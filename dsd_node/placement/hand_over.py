@@ -5,24 +5,29 @@ import logging
 from dataclasses import replace
 
 from dsd_core.membership.record import PeerRecord
-from dsd_core.pipelines.partition.leaving import HAND_OVER_SECONDS, awaits_hand_over
+from dsd_core.pipelines.partition.leaving import awaits_hand_over, is_waited_for
 from dsd_node.placement.layer_choice import LayerChoice
 from dsd_node.placement.serving_plan import ServingPlan
 
 log = logging.getLogger(__name__)
 
 
-async def hand_over(choice: LayerChoice, plan: ServingPlan, seconds: float = HAND_OVER_SECONDS) -> None:
+async def hand_over(choice: LayerChoice, plan: ServingPlan, seconds: float, *, is_pause: bool) -> None:
     """Say that this node is leaving, and wait up to `seconds` until others serve the model without it.
 
-    It returns at once if they already do, or cannot hold the model. The node must serve meanwhile, and decide no moves.
+    It returns at once if they already do, cannot hold the model, or will wait for its return, which they never do for a
+    pause. The node must serve meanwhile, and decide no moves.
     """
     choice.placement = replace(choice.placement, is_leaving=True, next_span=None, is_ready=False)
 
     def is_needed(records: list[PeerRecord]) -> bool:
         return awaits_hand_over(plan.members(records), choice.peer, len(plan.all_layers), plan.size.refused)
 
-    if not await asyncio.to_thread(is_needed, choice.all_records):
+    def will_be_replaced(records: list[PeerRecord]) -> bool:
+        return is_pause or not is_waited_for(plan.members(records), choice.peer, len(plan.all_layers), plan.size.refused)
+
+    records = choice.all_records
+    if not await asyncio.to_thread(lambda: is_needed(records) and will_be_replaced(records)):
         return
     log.info("handing this node's layers over to its peers, for %.0f s at most", seconds)
     choice.republish()

@@ -3,11 +3,17 @@
 from collections.abc import Iterable, Sequence, Set
 
 from dsd_core.membership.record import PeerRecord, Role, State, is_same_model
+from dsd_core.pipelines.absence import is_worth_waiting
+from dsd_core.pipelines.partition.absent_stages import REBOOT_SECONDS, AbsentStages
+from dsd_core.pipelines.partition.disjoint import DisjointPipelines
 from dsd_core.pipelines.partition.gaps import can_split
-from dsd_core.pipelines.partition.members import SpanHolder, members_of
+from dsd_core.pipelines.partition.hops import with_traffic
+from dsd_core.pipelines.partition.joint_move import JointMove
+from dsd_core.pipelines.partition.members import SpanHolder, members_of, without_speed_noise
 from dsd_core.pipelines.partition.placement import uncovered_layers
 from dsd_core.pipelines.partition.shortfall import MAX_LAYERS
-from dsd_core.pipelines.partition.splits import SplitSearch
+from dsd_core.pipelines.partition.split_choice import choose_split
+from dsd_core.pipelines.partition.splits import MAX_SEARCHED, SplitSearch
 
 HAND_OVER_SECONDS = 45.0
 """How long a stopping node serves on by default while others take over its layers."""
@@ -31,6 +37,20 @@ def awaits_hand_over(members: Sequence[SpanHolder], peer: str, num_layers: int, 
         return False
     # Nodes of earlier releases, which have no profile, do not move for a peer that still serves.
     return _can_cover([each if each.profile else each.pinned(each.span) for each in others], num_layers, refused)
+
+
+def is_waited_for(members: Sequence[SpanHolder], peer: str, num_layers: int, refused: Set[range] = frozenset()) -> bool:
+    """Return whether the others would rather wait for the stopping node `peer` than take over its layers now."""
+    others = [each for each in members if each.peer != peer and not each.is_leaving]
+    if not 0 < len(others) <= MAX_SEARCHED or _form_pipeline(others, num_layers):
+        return False
+    split = choose_split(tuple(without_speed_noise(with_traffic(others))), num_layers, frozenset(refused), False)
+    if split is None:
+        return False
+    absent = AbsentStages(num_layers)
+    stages = DisjointPipelines.of(members, num_layers).pipeline_of(peer)
+    absent.observe(members, {stage.peer for stage in stages}, {}, frozenset(), 0.0)
+    return is_worth_waiting(REBOOT_SECONDS, absent.price_of(split, JointMove.of(split, others).movers).total)
 
 
 def _can_cover(members: Sequence[SpanHolder], num_layers: int, refused: Set[range] = frozenset()) -> bool:

@@ -7,6 +7,7 @@ import pytest
 
 from dsd_core.pipelines.absence import MAX_ABSENCE_SECONDS, is_worth_waiting, patience_seconds
 from dsd_core.pipelines.memory.model_parts import ModelSize
+from dsd_core.pipelines.partition.leaving import is_waited_for
 from dsd_core.pipelines.partition.reliability import FLAP_WINDOW_ROUNDS
 from tests.core.pipelines.rounds import Computer, Home
 from tests.core.pipelines.test_rebalancing import CPU, RELOAD, REPAIR_ROUNDS, lie, moves
@@ -84,6 +85,30 @@ def test_a_stop_hands_no_large_layers_over_but_a_pause_does():
     members = [node.record for node in home.nodes.values()]
     decision = home.nodes["b"].rebalancer.step(members, home.now, given_up={"c"})
     assert (len(decision.next_span), decision.awaits_idle) == (6, False)
+
+
+@pytest.mark.parametrize(("layer_bytes", "waits"), [(LAYER_BYTES, True), (0.0, False)])
+def test_a_stopping_node_knows_whether_the_others_will_wait_for_it(layer_bytes, waits):
+    home = club(layer_bytes=layer_bytes)
+    lie(home, "c", is_leaving=True)
+    assert is_waited_for([node.record for node in home.nodes.values()], "c", 12) == waits
+    home.run(20)
+    assert (moves(home) == 0) == waits
+
+
+@pytest.mark.faults("core")
+@pytest.mark.parametrize("blips", [False, True], ids=["calm", "its link keeps dropping"])
+def test_the_layers_move_back_after_a_repair_has_shortened_the_context(blips):
+    home = club(kv_bytes=0.004)
+    gone = home.leave("c")
+    home.run_quickly(int(MAX_ABSENCE_SECONDS) + 3 * RELOAD)
+    assert [len(span) for span in home.spans.values()] == [6, 6]
+    home.join(gone.computer, gone)
+    for _ in range(6):
+        home.run_quickly(100)
+        if blips:
+            away(home, "c", 5)
+    assert [len(span) for span in home.spans.values()] == [4, 4, 4]
 
 
 def test_a_node_follows_a_neighbour_that_has_stopped_waiting():

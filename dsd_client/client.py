@@ -7,6 +7,7 @@
 """
 
 import asyncio
+import logging
 import math
 import operator
 import os
@@ -56,11 +57,13 @@ from dsd_client.images.encoder import ImageEncoder
 from dsd_client.images.prompt import ImagePrompt
 from dsd_client.peers.draft_head import usable_head
 from dsd_client.peers.peer_view import PeerView, Survey, survey
+from dsd_client.peers.pipeline_choice import ANY
 from dsd_client.peers.pipeline_health import require_healthy_pipeline
 from dsd_client.peers.swarm import Swarm
 from dsd_client.peers.swarm_choice import SwarmChoice
 from dsd_client.peers.swarm_listing import SwarmListing
 from dsd_client.results import Chunk, PromptScores, Result, Token
+from dsd_client.session.absence_wait import AbsenceWait
 from dsd_client.session.auditing import Auditor, pipeline_without
 from dsd_client.session.opening import SessionOpener
 from dsd_client.session.output_stream import AnswerStream
@@ -94,6 +97,11 @@ NOT_OPEN = ErrorText("the client is not open", "use `async with Client(...) as c
 OTHER_LOOP = ErrorText(
     "this Client was opened on another event loop, such as an earlier asyncio.run", "use SyncClient, which has its own"
 )
+
+
+def _log_wait(reason: str | None) -> None:
+    if reason:
+        logging.getLogger(__name__).warning("waiting: %s", reason)
 
 
 class Client:
@@ -218,7 +226,9 @@ class Client:
         return await self._choice.open_model(swarm)
 
     async def _first_context_length(self, swarm: Swarm, target: TargetModel) -> int:
-        return await swarm.context_length(target.shape, patience=self._timeout)
+        """Return the context length, once any machine that has just left, and that the model needs, is back."""
+        wait = AbsenceWait(swarm, target.shape, self._absence_seconds, _log_wait)
+        return await wait.outlast(partial(swarm.context_length, target.shape, patience=self._timeout), ANY)
 
     def _start_auditor(self, swarm: Swarm, target: TargetModel, cleanup: AsyncExitStack) -> Auditor:
         auditor = Auditor(

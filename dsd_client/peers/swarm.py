@@ -229,6 +229,8 @@ class Swarm:
         with suppress(DsdError, TimeoutError):
             async with asyncio.timeout(EXPLAIN_SECONDS):  # A silent machine may have been noticed while it was probed.
                 await self.roster.refresh(model)
+        if isinstance(error, Refused):  # It may be this client that is refused, whichever machine has left.
+            await self.roster.revocations.explain_silence()
         self.roster.revocations.require_admitted()  # To a revoked client, all machines seem silent.
         name_outage(error, model, self.roster.listed, self.roster.informants.silence, has_code=self._seeds.code is not None)
         if self.roster.gossips:

@@ -112,6 +112,7 @@ class AbsenceWait:
             self.reason, self.excused_at = None, -math.inf
             self.is_over = self._limit == math.inf and not is_worth_waiting(self._seconds + RESELECT_SECONDS)
             return False
+        self._swarm.roster.revocations.require_admitted()  # To a revoked client, all machines seem absent.
         if reports:
             self.report(self.reason)
         if self._limit == math.inf:
@@ -133,7 +134,8 @@ class AbsenceWait:
         seconds = max((self.seconds_left([each]) for each in needed), default=0.0)
         if seconds > 0:
             return seconds, describe_outage(self._model, listed.alive, listed.departed) or describe_absences(needed)
-        if absences.is_repair_under_way(layers) and not absences.has_pipeline(layers, wishes):
+        # Moving layers may restore the pipeline or its context, but gives no stage a feature that it lacks.
+        if absences.is_repair_under_way(layers) and not absences.has_pipeline(layers, RouteConstraints(tokens=wishes.tokens)):
             # The nodes have waited as long as this request, and their reload follows.
             return min(2 * patience_seconds(), self._limit) - self._seconds, "other machines are taking over the missing layers"
         return 0.0, None

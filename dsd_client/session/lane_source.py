@@ -407,7 +407,7 @@ class LaneSource:
         """Probe the pipeline that the latest lane has passed over, and return only if it is back in time to be sooner."""
         warm, began = self._warm.passed_over, time.perf_counter()
         while warm:
-            is_back = self._warm.has_returned(*warm, prefilled_tokens(), time.perf_counter() - began)
+            is_back = self._warm.has_returned(warm, prefilled_tokens(), time.perf_counter() - began)
             if is_back:
                 return
             if is_back is None:

@@ -1,8 +1,10 @@
 """Chooses between a warm pipeline, which has a conversation cached, and a cold one, which would have to prefill it."""
 
 import asyncio
+import math
 import sys
 from collections.abc import Collection, Mapping, Sequence
+from typing import NamedTuple
 
 from dsd_client.peers.pipeline_choice import RouteConstraints
 from dsd_client.peers.stage import Stage, is_pipeline, names_of
@@ -18,6 +20,15 @@ RESUME_SHARE = 0.25
 """What it takes to resume a cached context, at worst from the disk, as a share of its prefill."""
 
 
+class PassedOver(NamedTuple):
+    """A warm pipeline that a choice did not wait for."""
+
+    names: Names
+    cached_tokens: int
+    answered_until: float
+    """If no probe had missed a stage by this time, one must do so later. Otherwise it hangs, and its answers show no return."""
+
+
 class WarmRouting:
     """One conversation's choices."""
 
@@ -26,8 +37,8 @@ class WarmRouting:
         self._failures = failures
         self._wait = wait
         self._known: Mapping[Names, int] = {}
-        self.passed_over: tuple[Names, int] | None = None
-        """The absent pipeline that the latest choice did not wait for, with its cached tokens."""
+        self.passed_over: PassedOver | None = None
+        """The result of the latest choice."""
 
     def choose(
         self, fastest: tuple[Stage, ...], known: Mapping[Names, int], wishes: RouteConstraints, tokens: int,
@@ -57,11 +68,12 @@ class WarmRouting:
                 continue
             self._wait.stall()
             seconds = self._wait.seconds_left(absent, prefill_seconds(ready, lost_tokens))
-            may_return = bool(absent) and lost_tokens >= LONG_PREFIX_TOKENS and not self._failures.keeps_failing(names)
-            if may_return and names not in unusable:
+            may_return = lost_tokens >= LONG_PREFIX_TOKENS and not self._failures.keeps_failing(names)
+            if may_return and absent and names not in unusable:
                 seconds = max(seconds, min(each.blip_ends_at for each in absent) - now)
             if seconds <= 0:
-                self.passed_over = self.passed_over or ((names, known[names]) if may_return else None)
+                if may_return and not self.passed_over:
+                    self.passed_over = PassedOver(names, known[names], -math.inf if absent else now)
             elif absent:
                 raise StageAwaited(describe_absences(absent), seconds)
             elif names in unusable:
@@ -73,15 +85,16 @@ class WarmRouting:
 
     def max_cached_tokens(self, stages: Sequence[Stage]) -> int:
         """Return how much a lane may look up. Stages that it shares with a pipeline that may return must keep their rest."""
-        if self.passed_over is None or names_of(stages) == self.passed_over[0]:
+        if self.passed_over is None or names_of(stages) == self.passed_over.names:
             return sys.maxsize
-        return self._known.get(names_of(stages), 0) if set(names_of(stages)) & set(self.passed_over[0]) else sys.maxsize
+        return self._known.get(names_of(stages), 0) if set(names_of(stages)) & set(self.passed_over.names) else sys.maxsize
 
-    def has_returned(self, names: Names, cached_tokens: int, prefilled_tokens: int, seconds: float) -> bool | None:
+    def has_returned(self, warm: PassedOver, prefilled_tokens: int, seconds: float) -> bool | None:
         """Return whether a warm pipeline is back, or None once it could no longer be sooner than a cold one.
 
         That one has prefilled `prefilled_tokens` in `seconds`.
         """
+        names, cached_tokens, answered_until = warm
         absent = [absence for name, absence in self._swarm.absences.all().items() if name in names]
         if not (stages := self._swarm.absences.last_seen(names)):
             return None
@@ -90,4 +103,4 @@ class WarmRouting:
         is_sooner = remaining > RESUME_SHARE * cached_tokens * row_seconds
         if not is_sooner or self._failures.keeps_failing(names) or not all(each.may_return for each in absent):
             return None
-        return not absent
+        return not absent and max(map(self._swarm.absences.missed_at, names)) >= answered_until

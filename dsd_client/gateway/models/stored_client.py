@@ -1,4 +1,4 @@
-"""A client of a model that is stored but not served. It tokenizes and validates requests, and needs no pipeline."""
+"""The clients that a running gateway opens, for models that are served and for those that are only stored."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -12,7 +12,16 @@ from dsd_core.pipelines.needs import ordered_model
 from dsd_core.pipelines.switch.stored import StoredModel
 
 
+class ListedClient(Client):
+    """Its opening waits for no absent machine, since the gateway must go on following the peer list, and tries again."""
+
+    async def _first_context_length(self, swarm: Swarm, target: TargetModel) -> int:
+        return await swarm.context_length(target.shape, patience=self._timeout)
+
+
 class StoredClient(Client):
+    """It tokenizes and validates requests, and needs no pipeline."""
+
     def __init__(self, stored: StoredModel, options: Mapping[str, Any]) -> None:
         super().__init__(**{**options, "drafter": "none", "audit": None, "keep": False})
         self.stored = stored

@@ -7,6 +7,7 @@ from typing import Any
 
 from dsd_client.client import Client
 from dsd_client.gateway.models.model_picker import ModelPicker
+from dsd_client.gateway.models.stored_client import ListedClient
 from dsd_client.peers.swarm import Swarm
 from dsd_client.peers.swarm_listing import SwarmListing
 from dsd_core.errors import DsdError, Refused
@@ -57,7 +58,7 @@ class ClientOpener:
         pauses = backoff()
         while True:
             try:
-                return await cleanup.enter_async_context(Client(**_with_default(self._options, self._listing)))
+                return await cleanup.enter_async_context(ListedClient(**_with_default(self._options, self._listing)))
             except DsdError as error:
                 # One node's refusal may pass: it drains, or serves another model until the right node comes.
                 reason = reason_to_wait(error) or (Reason.PEERS if isinstance(error, Refused) else None)

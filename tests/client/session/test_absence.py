@@ -4,15 +4,17 @@ import asyncio
 import math
 import time
 from contextlib import asynccontextmanager
+from dataclasses import replace
 
 import pytest
 
-from dsd_core.errors import DsdError, NoPeers, PromptTooLong
+from dsd_core.errors import DsdError, NoPeers, PromptTooLong, Refused
 from dsd_core.network.access.founder import founders_key
 from dsd_core.network.access.ledger import Ledger
 from dsd_core.network.joining.join_token import JoinToken
 from dsd_core.network.seeds import Seeds
 from dsd_core.pipelines.absence import MAX_ABSENCE_SECONDS
+from dsd_node import control
 from dsd_node.sizing import Sizing
 from tests.simulation.machine import Computer
 from tests.simulation.model import GIB, MIB, FakeModel
@@ -89,11 +91,10 @@ class Club:
 
 
 @asynccontextmanager
-async def club_of(world, *, has_spare=False, prompt=LONG, **options):
+async def club_of(world, *, has_spare=False, prompt=LONG, usual=COMPUTER, **options):
     world.max_callbacks *= 3
     for name, layers in {"a": "0:2", "b": "2:4", **({"spare": "2:4"} if has_spare else {})}.items():
-        computer = Computer(layer_seconds=0.05, row_share=0.25, link_seconds=0.005) if name == "spare" else COMPUTER
-        machine = world.add(name, computer)
+        machine = world.add(name, replace(usual, link_seconds=0.005) if name == "spare" else usual)
         machine.start(MODEL, layers=layers, prefix_cache_disk_bytes=GIB, sizing=Sizing(context_length=3000, sessions=1))
         await world.until(lambda machine=machine: machine.served)
     await world.until_served()
@@ -140,6 +141,14 @@ async def test_a_warm_pipeline_that_returns_during_the_cold_prefill_serves(world
         seconds, _ = await club.disturbed(club.cut(club.b, 55))
     assert 0 < club.spare.computed_rows < len(LONG)
     assert seconds - club.usual_seconds < 55 + 15
+
+
+@simulated
+async def test_a_warm_pipeline_also_serves_again_if_it_was_given_up_before_any_probe_missed_it(world):
+    async with club_of(world, has_spare=True, usual=Computer(layer_seconds=0.05, row_share=0.002)) as club:
+        club.spare.slowdown = 60.0
+        seconds, _ = await club.disturbed(club.cut(club.b, 10))
+    assert seconds - club.usual_seconds < 10 + 12
 
 
 @pytest.mark.parametrize(("event", "seconds"), [("kill", 1.5), ("cut", 4.5), ("hang", 4.5)])
@@ -275,6 +284,52 @@ async def test_the_wait_for_a_machine_ends_when_it_is_revoked(world):
         ledger.revoke(["b"])
         with pytest.raises(DsdError):
             await asyncio.wait_for(request, 30)
+
+
+@simulated
+async def test_a_revoked_client_is_told_so_instead_of_waiting(world):
+    founder = world.add("a", COMPUTER)
+    founder.start(MODEL, layers="0:2")
+    seeds = Seeds.parse([await world.join_token()])
+    ledger = Ledger(founder.data_dir, *founders_key(founder.data_dir, seeds.secret), seeds.secret)
+    world.add("b", COMPUTER).start(MODEL, layers="2:4")
+    await world.until_served()
+    token = JoinToken(((founder.address, founder.peer_id),), seeds.swarm, seeds.secret, ledger.invite("ann", may_serve=False))
+    async with world.client(join=[token.encode()]) as client:
+        world.machines["b"].kill()
+        request = asyncio.create_task(client.generate(SHORT, max_new_tokens=2))
+        await asyncio.sleep(30)
+        ledger.revoke(["ann"])
+        with pytest.raises(Refused, match="revoked the invitation of ann"):
+            await asyncio.wait_for(request, 90)
+
+
+@pytest.mark.parametrize("is_announced", [False, True], ids=["power cut", "stop"])
+@simulated
+async def test_a_client_that_opens_during_an_absence_waits_and_names_the_machine(world, caplog, is_announced):
+    async with club_of(world, prompt=SHORT) as club:
+        rebooting = asyncio.create_task(club.reboot(club.b, 200, is_announced=is_announced))
+    await asyncio.sleep(20)
+    with pytest.raises(DsdError, match=r"b \(layers 2:4\)"):
+        async with asyncio.timeout(30), world.client(timeout=10):
+            pass
+    caplog.clear()
+    async with world.client() as club.client:
+        await club.turn(4)
+    await rebooting
+    assert "waiting: b (layers 2:4)" in caplog.text
+
+
+@pytest.mark.parametrize("event", ["cut", "reboot"])
+@simulated
+async def test_a_waiting_request_keeps_the_other_stages_from_unloading(world, event):
+    async with club_of(world, prompt=SHORT) as club:
+        control.ask(club.a.data_dir, control.Reload(None, idle_unload_seconds=30))
+        await asyncio.sleep(5)
+        await club.turn(4)
+        loads = len(club.a.loads)
+        await club.disturbed(getattr(club, event)(club.b, 200), in_answer=False)
+        assert len(club.a.loads) == loads
 
 
 @simulated

@@ -172,7 +172,8 @@ async def test_a_stage_that_hangs_before_the_first_round_is_replaced_within_seco
 async def test_a_stage_that_prefills_far_slower_than_predicted_is_kept(world):
     async with club_of(world, has_spare=True, prompt=SHORT) as club:
         club.b.slowdown, club.prompt = 3.0, LONG
-        assert await club.turn(4) > 3 * PREFILL_SECONDS
+        predicted = len(LONG) * 2 * COMPUTER.layer_seconds * COMPUTER.row_share  # for the two layers of b
+        assert await club.turn(4) > 3 * predicted
     assert club.spare.computed_rows == 0
 
 

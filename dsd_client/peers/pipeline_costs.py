@@ -33,6 +33,12 @@ def pipeline_costs(
     )
 
 
+def leads_on_own_cores(stages: Sequence[Stage]) -> bool:
+    """Return whether the first of several stages, and no other, computes on the cores of this process."""
+    is_here = [_cores_of(stage) == cpu_tag(CPU_SALT) for stage in stages]
+    return len(stages) > 1 and is_here[0] and not any(is_here[1:])
+
+
 def _cores_of(stage: Stage) -> bytes:
     """Return the tag of the cores on which a stage computes, or no bytes if it uses a GPU or they are unknown."""
     if len(stage.description.cpu_tag) == TAG_BYTES:

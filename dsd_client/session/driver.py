@@ -16,8 +16,8 @@ from typing import Any, TypeVarTuple
 from dsd_client.drafters.local import SessionDrafter
 from dsd_client.drafters.remote import peers_behind
 from dsd_client.peers.draft_head import with_head_costs
-from dsd_client.peers.pipeline_costs import pipeline_costs
-from dsd_client.peers.stage import Stage, have_queues
+from dsd_client.peers.pipeline_costs import leads_on_own_cores, pipeline_costs
+from dsd_client.peers.stage import Stage, are_near, have_queues
 from dsd_client.session.alarm import Alarm
 from dsd_client.session.auditing import Auditor
 from dsd_client.session.lane_link import LaneLink
@@ -113,8 +113,9 @@ class Conversation:
         """Set when new tokens, the end of the completion or a failure is ready for the consumer."""
         self._alarm = Alarm(self._on_timer)
         self._links: dict[LaneId, LaneLink] = {link.lane: link}
-        self._may_draft = link.begun
-        """Set once the prompt has left, so that starting the drafter does not delay it."""
+        self._may_draft = link.answered if are_near(link.stages) and not leads_on_own_cores(link.stages) else link.begun
+        """Set once drafting may start. Near stages may be on this machine, so that is after the first verdict, unless the
+        policy knows when these cores are idle."""
         self._closed_links_bytes = (0, 0)
         self._looking = {replica: asyncio.Lock() for replica in (True, False)}
         """Locks that allow one search for a replica, and one for any other lane, at a time."""

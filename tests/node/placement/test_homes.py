@@ -14,6 +14,7 @@ from dsd_core.backends.llama_cpp.planning.machine import MachineMemory
 from dsd_core.backends.llama_cpp.planning.offload import Offload
 from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.backends.llama_cpp.source import find
+from dsd_core.backends.siblings import DrafterSize
 from dsd_core.errors import OutOfCapacity
 from dsd_core.model.memory_options import MemoryOptions
 from dsd_core.pipelines.memory.layout import MemoryLayout
@@ -283,7 +284,7 @@ def test_unified_memory_and_a_reserved_share_count_once() -> None:
 def test_a_drafter_gets_its_memory_before_the_kv_cache_but_not_at_the_cost_of_cpu_layers(
     free: float, factor: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(serving_plan, "drafter_bytes", lambda model, choice: 700 << 20)
+    monkeypatch.setattr(serving_plan, "drafter_size", lambda model, choice: DrafterSize(memory=700 << 20))
     plan = plan_of(qwen3_8b(tmp_path), pc(28, ("cuda", free, 300)), Sizing(drafter="auto"))
     layout = plan.planner.layout(range(36))
     assert layout.reserved_bytes == (700 << 20) * factor

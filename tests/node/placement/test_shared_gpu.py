@@ -11,7 +11,7 @@ from dsd_core.backends.llama_cpp.planning import offload
 from dsd_core.backends.llama_cpp.planning.machine import MachineMemory
 from dsd_core.backends.llama_cpp.source import find
 from dsd_core.backends.llama_cpp.span import LlamaSpan
-from dsd_core.backends.siblings import BUFFER_BYTES, RESERVED_TOKENS, drafter_cache_bytes
+from dsd_core.backends.siblings import BUFFER_BYTES, RESERVED_TOKENS, DrafterSize, drafter_cache_bytes
 from dsd_core.errors import OutOfCapacity
 from dsd_core.model.memory_options import MemoryOptions
 from dsd_node.placement import serving_plan
@@ -31,7 +31,7 @@ class Card:
         monkeypatch.setattr(WorkerProcess, "own_handler", self.new_worker)
         monkeypatch.setattr(MachineMemory, "probe", lambda wanted: self.machine)
         monkeypatch.setattr(offload, "available_bytes", lambda: 60 * GIB)
-        monkeypatch.setattr(serving_plan, "drafter_bytes", lambda model, choice: QWEN3_DRAFTER_BYTES)
+        monkeypatch.setattr(serving_plan, "drafter_size", lambda model, choice: DrafterSize(memory=QWEN3_DRAFTER_BYTES))
 
     def free(self, worker=None):
         return self.machine.devices[0].total_bytes - (self.used.get(worker, 0) if worker else sum(self.used.values()))

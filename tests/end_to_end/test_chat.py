@@ -101,13 +101,17 @@ def slow_terminal(join: list[str]) -> Iterator[Terminal]:
 
 @pytest.mark.faults("commands")
 def test_a_terminal_chat_answers_and_handles_slash_commands(terminal: Terminal) -> None:
+    def answer() -> str:
+        """A slow prefill shows its progress first, and erases it."""
+        return re.sub(r"(\rprefill: [^\r]*)+\r +\r", "", terminal.read_until("\n> "))
+
     terminal.read_until("/help for help")
     terminal.read_until("> ")
     terminal.type("/stats")
     assert "no completion yet" in terminal.read_until("\n> ")
 
     terminal.type("hello there")
-    first = terminal.read_until("\n> ")
+    first = answer()
     assert len(first.strip("\r\n> ")) > 3
     terminal.type("/stats")
     stats = terminal.read_until("\n> ")
@@ -129,11 +133,11 @@ def test_a_terminal_chat_answers_and_handles_slash_commands(terminal: Terminal) 
     terminal.type("/clear")
     terminal.read_until("> ")
     terminal.type("hello there")
-    assert terminal.read_until("\n> ") == first
+    assert answer() == first
     terminal.type("/system be brief, or silent")
     terminal.read_until("> ")
     terminal.type("hello there")
-    assert terminal.read_until("\n> ") != first
+    assert answer() != first
 
     terminal.type("/exit")
     assert terminal.wait() == 0

@@ -137,7 +137,8 @@ async def test_a_node_stays_loaded_while_a_request_waits_for_its_kv_cache():
     idle = SimpleNamespace(_config=config, _current=SimpleNamespace(config=config, as_move=lambda cause: cause))
     service = StageService.__new__(StageService)
     service.sessions, service._awaited_until = SimpleNamespace(admitted=0, has_arrivals=True, is_idle=lambda: True), 0.0
-    unloading = asyncio.create_task(node.Node._until_idle(idle, service))
+    loaded = SimpleNamespace(service=service, scheduler=SimpleNamespace(frames_submitted=0))
+    unloading = asyncio.create_task(node.Node._until_idle(idle, loaded, was_woken=False))
     assert not (await asyncio.wait([unloading], timeout=0.2))[0]
     service.sessions.has_arrivals = False
     assert await unloading is node.Cause.IDLE

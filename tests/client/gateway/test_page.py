@@ -135,7 +135,8 @@ async def test_every_file_is_served_locally_under_a_strict_policy(served_gateway
             assert all(each.startswith("/page/") for each in paths)
             pending += paths - seen
     static = files("dsd_client.gateway") / "static"
-    assert {f"/page/{file.name}" for file in static.iterdir() if file.name not in ("index.html", "vendor")} < seen
+    others = "index.html", "vendor", "status.html", "status.css", "status.js"  # The status page has a server of its own.
+    assert {f"/page/{file.name}" for file in static.iterdir() if file.name not in others} < seen
 
 
 def test_vendored_libraries_have_their_version_and_licence():

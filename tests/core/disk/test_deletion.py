@@ -16,6 +16,7 @@ EXEMPT = {
     "dsd_launcher/pairing.py": (1, "the key of the paired devices, when the user revokes it"),
     "dsd_node/switching/requests.py": (1, "the empty file that lets requests switch the model"),
     "dsd_node/reachability/announced_address.py": (1, "the note that the announced address is in doubt"),
+    "dsd_node/commands/node_news.py": (1, "the state that the same node has published, when it stops"),
     "dsd_launcher/supervisor.py": (1, "a request to the node"),
     "dsd_launcher/service/installation.py": (2, "the two files of a service, when the user uninstalls it"),
     "dsd_launcher/upgrade/environment.py": (1, "the copy of the environment that a killed upgrade has left"),

@@ -207,6 +207,8 @@ class NotCovered(DsdError):
 
     exit_code = 9
     fault = Fault.PEER
+    layers_to_add: range | None = None
+    """The layers for which the error advises a further `dsd-node`, if it does."""
 
 
 class PromptTooLong(DsdError):

@@ -78,7 +78,7 @@ async def status(
 
 def _advise_joining(problem: NotCovered, seeds: Seeds, records: Sequence[PeerRecord]) -> None:
     """Give the error the whole command for a further node. The status names the layers itself."""
-    if seeds.anchor and "dsd-node start" not in problem.remedy:
+    if seeds.anchor and problem.layers_to_add is None:
         return  # It has advice for the members of a private swarm.
     if command := join_command(seeds, records):
         problem.args = (ErrorText(problem.cause, f"add a machine with `{command}`"),)

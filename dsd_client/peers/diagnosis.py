@@ -2,7 +2,6 @@
 
 import asyncio
 import logging
-import re
 from collections.abc import Sequence
 
 from dsd_client.peers.contact import Contact
@@ -26,6 +25,10 @@ def name_outage(error: DsdError, model: ModelShape, listed: PeerList, silence: s
         error.args = (outage,)
     elif isinstance(error, NotCovered) and has_code and error.code != Code.UNTRUSTED:
         error.args = (ErrorText(error.cause, "run `dsd up` on the machine that had them, or add a machine"),)
+    else:
+        return
+    if isinstance(error, NotCovered):
+        error.layers_to_add = None
 
 
 def join_command(seeds: Seeds, records: Sequence[PeerRecord]) -> str | None:
@@ -39,9 +42,9 @@ def join_command(seeds: Seeds, records: Sequence[PeerRecord]) -> str | None:
 
 def advise_joining(error: DsdError, seeds: Seeds, listed: PeerList) -> None:
     """Replace the advice to pin a span with --layers, which suits only nodes that cannot gossip, by a whole command."""
-    span = re.search(r"--layers (\d+:\d+)$", error.remedy)
+    span = error.layers_to_add if isinstance(error, NotCovered) else None
     if span and (command := join_command(seeds, [*listed.alive, *listed.relays])):
-        error.args = (ErrorText(error.cause, f"add a machine for layers {span[1]} with `{command}`"),)
+        error.args = (ErrorText(error.cause, f"add a machine for layers {span.start}:{span.stop} with `{command}`"),)
 
 
 def name_successor(error: DsdError, successor: SwarmModel) -> None:

@@ -100,9 +100,11 @@ def fastest_pipeline(offers: Mapping[Peer, Offer], num_layers: int, links: Links
             routes[offer.span.stop].append(_Route(arrival.seconds + _stage_cost(offer), (*arrival.peers, peer), *avoided))
     if not routes[num_layers]:
         furthest = max((boundary for boundary, found in routes.items() if found), default=0)
-        raise NotCovered(
+        error = NotCovered(
             f"no peer continues from layer {furthest} of {num_layers}", f"start a node with --layers {furthest}:{num_layers}"
         )
+        error.layers_to_add = range(furthest, num_layers)
+        raise error
     return min(routes[num_layers], key=lambda route: route.rank(links.to(route.peers[-1]) / 2)).peers
 
 

@@ -385,7 +385,7 @@ def show_config(origin: bool) -> None:
 
 @cli.command()
 @click.argument("source", required=False)
-@click.option("-y", "--yes", is_flag=True, help="Download a newer GPU build of llama.cpp without asking.")
+@click.option("-y", "--yes", is_flag=True, help="Download a newer build of llama.cpp without asking.")
 @click.option("--self-test", is_flag=True, hidden=True)
 @DATA_DIR
 def upgrade(source: str | None, yes: bool, self_test: bool, data_dir: Path | None) -> None:

@@ -48,7 +48,7 @@ class Setup:
         self._listings: dict[str, dict[str, Asset]] = {}
 
     def run(self) -> None:
-        """Raises a DsdError if no build could be installed for a GPU, or none at all with `no_wheel`."""
+        """Raises a DsdError if no build could be installed for a GPU, or with `no_wheel` none of the preferred release."""
         if os.environ.get(library.VARIABLE):
             click.echo(f"{library.VARIABLE} is set, and takes precedence over what this command installs.")
         if self._choice == "cpu":
@@ -73,6 +73,8 @@ class Setup:
                     self._save(replace(self._record, choice="auto"))
             click.echo("Found no GPU that llama.cpp supports.")
             self._offer_cpu_build()
+        if self._no_wheel and not self._dry_run and self._record.tag != RELEASE_TAGS[0]:
+            raise BuildUnusable(f"llama.cpp {RELEASE_TAGS[0]} is not installed", "choose another --backend, or compile it")
         if not library.packaged_libraries() and not gpu_build.read_record().library:
             click.echo(f"GGUF models need llama.cpp; run {library.INSTALL}")
 
@@ -146,7 +148,7 @@ class Setup:
         try:
             self._fetch(RELEASE_TAGS[0], backend, target, cuda)
         except DsdError as error:
-            click.echo(f"It stays in use, because {RELEASE_TAGS[0]} cannot be installed: {error.cause}.")
+            click.echo(f"It stays in use, because {RELEASE_TAGS[0]} cannot be installed: {error}.")
 
     def _fetch(self, tag: str, backend: str, target: Target, cuda: hardware.CudaDriver | None) -> None:
         if tag not in self._listings:  # GitHub allows few requests an hour.

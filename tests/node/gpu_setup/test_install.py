@@ -171,6 +171,8 @@ def test_a_working_build_of_an_earlier_release_gives_way_only_to_a_working_one(s
     old.library.write_text("earlier cuda")
     machine.outcomes["cuda"] = Outcome(False, "no kernel image")
     assert f"It stays in use, because {TAG} cannot be installed: no kernel image." in setup("--yes")
+    with pytest.raises(BuildUnusable, match=f"{TAG} is not installed"):
+        setup("--yes", "--no-wheel")
     assert read_record() == old
     machine.outcomes.clear()
     setup("--yes")

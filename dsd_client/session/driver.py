@@ -347,7 +347,7 @@ class Conversation:
             await asyncio.sleep(EXCLUSION_SECONDS)
 
     async def _race(self, link: LaneLink) -> None:
-        """Give up a cold lane's prefill if the warm pipeline is back first. Their shared stages may have room for only one."""
+        """Give up a cold lane's prefill if the warm pipeline is back first. Shared stages may lack KV capacity for both."""
         is_back = self._source.until_warm_pipeline_returns(lambda: len(self.session.computed_prefix(link.lane)[1]))
         await first_of(is_back, link.answered.wait())
         if not link.answered.is_set():

@@ -17,7 +17,7 @@ from dsd_core.model.swapping import LONG_PREFIX_TOKENS
 SKEWED_SECONDS = 60.0
 """For this long after an absence, the round trips that peers advertise may include it, and make a warm pipeline look slow."""
 RESUME_SHARE = 0.25
-"""What it takes to resume a cached context, at worst from the disk, as a share of its prefill."""
+"""The time to restore a cached prefix, at worst from the disk, as a share of its prefill time."""
 
 
 class PassedOver(NamedTuple):

@@ -1,4 +1,4 @@
-"""What the drafter has yet to read of a request, and whether a prompt has left its cores, so that it can read for free."""
+"""Tracks the tokens that the drafter has yet to prefill, and whether the stage on its cores has finished the prompt."""
 
 from dsd_core.decoding.lookahead.policy import View
 

@@ -10,7 +10,7 @@ from dsd_core.decoding.ids import TokenId, TreeTokenId
 from dsd_core.decoding.tree import TreeToken
 
 FIRST_ALLOWANCE, TOKEN_ALLOWANCE = 2.0, 0.01
-"""What a request may lose at once, which buys one or two rounds of three drafts, and what each token adds to that."""
+"""A request's initial allowance, which covers one or two rounds of three drafts, and its growth per committed token."""
 
 
 class LossLimit:

@@ -82,7 +82,7 @@ class TakingTurns(Lookahead):
     def _plan_frame(self, view: View, first: Prospect, free_rows: int) -> tuple[list[TreeToken], int]:
         """Return the likeliest run of tokens from `first` on, and the rows of its frame, for which it may need more drafts.
 
-        The KV caches have room for `free_rows` rows, of which an unsent tip is one.
+        The KV caches have capacity for `free_rows` rows, of which an unsent tip is one.
         A GPU's frame waits for no drafts, since it would lose the graph that passes of one row replay.
         """
         measured, belief = self._rounds.measured, self._estimates.reliability.belief

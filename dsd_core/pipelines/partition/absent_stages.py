@@ -14,7 +14,7 @@ from dsd_core.pipelines.partition.splits import Split
 REBOOT_SECONDS = 120.0
 """A node that announces its stop will be away for at least this long, so a move that is cheaper begins while it serves."""
 AGREEMENT_SECONDS = 15.0
-"""What a move takes besides its reload: its nodes agree by gossip, and clients find the new pipeline."""
+"""The time of a move besides its reload: its nodes agree by gossip, and clients find the new pipeline."""
 INTERNET_BYTES_PER_SECOND = 100e6 / 8
 """The assumed download rate of a node whose peers are in other homes. Its adapter's rate says nothing about that."""
 

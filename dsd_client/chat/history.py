@@ -209,7 +209,7 @@ class ChatHistory:
         """Render all messages into `_text` and `_images`."""
         messages, images = self._image_marks.mark(self._all_messages, self._control.quote)
         tools = self._control.quote(self.tools)
-        if (thought := self._begun_thought) is not None and (tags := self.output_format.thoughts):
+        if (thought := self._begun_thought) is not None and (tags := detect_reasoning_format(self.target.tokenizer).thoughts):
             prompt = render_chat(self.target.tokenizer, messages[:-1], tools, self._known_variables, Ending.NEW_TURN)
             self._text = with_open_reasoning(prompt, tags) + self._control.quote(thought)
         else:

@@ -35,7 +35,7 @@ class Kind(Enum):
     EARLIER_PROJECTOR = rf"shared/({_HASH}\.gguf|{_DRAFT})|projectors/edge\d+-[0-9a-f]{{32}}/{_SPAN_FILE}"
     PREFIX = rf"[0-9a-f]{{32}}\.(prefix|block)|{_DRAFT}"
     SAVED_CHAT = r"\d{4}-\d\d-\d\d-\d{6}-[0-9a-f]{4}\.json"
-    GPU_BUILD = r"[^/]+-[^/]+-[0-9a-f]{8}(\.old)*"
+    LLAMA_BUILD = r"[^/]+-[^/]+-[0-9a-f]{8}(\.old)*"
 
     def owns(self, path: Path) -> bool:
         """Return whether DSD has given `path` its name."""

@@ -217,7 +217,7 @@ class Setup:
             if installed_build.read_record() != record:
                 with suppress(OSError):
                     # The error that follows is the command's one line.
-                    delete_folder(directory, Kind.GPU_BUILD, "it could not be installed", level=logging.DEBUG)
+                    delete_folder(directory, Kind.LLAMA_BUILD, "it could not be installed", level=logging.DEBUG)
         click.echo(f"Installed: {outcome.says}. Nodes and clients use it from their next start.")
 
     def _save(self, record: Record) -> None:

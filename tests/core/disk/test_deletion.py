@@ -65,5 +65,5 @@ def test_a_deletion_is_logged_once_and_skips_foreign_and_missing_files(tmp_path,
 def test_a_folder_is_deleted_only_if_dsd_has_named_it(tmp_path):
     for name in ("b11549-cuda-0a1b2c3d", "my-own-build"):
         (tmp_path / name / "lib").mkdir(parents=True)
-        delete_folder(tmp_path / name, Kind.GPU_BUILD, "it was replaced")
+        delete_folder(tmp_path / name, Kind.LLAMA_BUILD, "it was replaced")
     assert [path.name for path in tmp_path.iterdir()] == ["my-own-build"]

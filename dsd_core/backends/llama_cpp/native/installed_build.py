@@ -92,7 +92,7 @@ def remove_unused() -> int:
 
 
 def _is_build(path: Path) -> bool:
-    return Kind.GPU_BUILD.owns(path) and path.is_dir() and not path.is_symlink()
+    return Kind.LLAMA_BUILD.owns(path) and path.is_dir() and not path.is_symlink()
 
 
 def _remove(directory: Path) -> bool:
@@ -102,7 +102,7 @@ def _remove(directory: Path) -> bool:
         lease.close()
         # Renaming first deletes all or nothing: Windows refuses it while any file in the directory is open.
         renamed = directory.rename(directory.with_name(f"{directory.name}.old"))
-        delete_folder(renamed, Kind.GPU_BUILD, "this build of llama.cpp has been replaced")
+        delete_folder(renamed, Kind.LLAMA_BUILD, "this build of llama.cpp has been replaced")
     except OSError:
         return False
     return True

@@ -65,10 +65,10 @@ class AbsentStages:
         """Whether a stage may still return, which would undo an optional move."""
         return any(map(is_worth_waiting, self._away.values()))
 
-    def are_worth_waiting_for(self, price_seconds: float) -> bool:
-        """Return whether the stages that are worth waiting for at this price would complete a pipeline."""
+    def are_worth_waiting_for(self, price_seconds: float, needed: Sequence[SpanHolder]) -> bool:
+        """Return whether the stages worth this wait would complete a pipeline. `needed` nodes count even if they flap."""
         awaited = [self._stages[peer][0] for peer, away in self._away.items() if is_worth_waiting(away, price_seconds)]
-        pipelines = Connections(self._num_layers, (each.span for each in (*self._present, *awaited)))
+        pipelines = Connections(self._num_layers, (each.span for each in (*self._present, *needed, *awaited)))
         return any(each.span in pipelines for each in awaited)
 
     def price_of(self, split: Split, movers: Sequence[SpanHolder]) -> Price:

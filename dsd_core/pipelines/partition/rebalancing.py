@@ -210,9 +210,9 @@ class Rebalancer:
         Its part of `move` is downloaded once the absence is too long for a brief outage.
         """
         price, wanted = self._absent.price_of(move.split, move.movers), move.split.spans[me.peer]
-        if not all(stage.is_serving for stage in move.stages) or not self._absent.are_worth_waiting_for(price.total):
+        if not (all(each.is_serving for each in move.stages) and self._absent.are_worth_waiting_for(price.total, move.stages)):
             return None
-        is_brief = self._absent.are_worth_waiting_for(price.interruption)
+        is_brief = self._absent.are_worth_waiting_for(price.interruption, move.stages)
         downloads = wanted != me.span and me.is_serving and not is_brief
         return Decision(wanted if downloads else None, is_planned=True, awaits_idle=True)
 

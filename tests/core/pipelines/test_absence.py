@@ -111,6 +111,18 @@ def test_peers_that_have_flapped_take_over_from_a_leaving_node_if_no_others_can(
     assert (bool(home.pipelines()), moves(home), home.unserved_rounds) == (True, 1, 0)
 
 
+def test_a_reboot_moves_no_layers_beside_a_flapping_stage_that_every_split_needs():
+    home = Home(ModelSize((100,) * 12), layer_bytes=LAYER_BYTES)
+    for name, memory, span in [("a", 520, range(3)), ("b", 720, range(3, 9)), ("c", 520, range(9, 12))]:
+        home.place(Computer(name, memory, CPU.scaled(10), gpu="RTX", kv_bytes=0.0004), span)
+    home.run(5)
+    for _ in range(10):
+        away(home, "b", 65)
+    assert moves(home) == 0
+    away(home, "a", 60)
+    assert moves(home) == 0
+
+
 @pytest.mark.faults("core")
 @pytest.mark.parametrize("blips", [False, True], ids=["calm", "its link keeps dropping"])
 def test_the_layers_move_back_after_a_repair_has_shortened_the_context(blips):

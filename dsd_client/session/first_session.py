@@ -13,20 +13,18 @@ from dsd_core.errors import DsdError
 from dsd_core.pipelines.memory.memory_plan import REQUEST_SHARE
 
 SESSION_SECONDS = 10.0
-"""The time limit for a session of one token. The request goes on waiting for its own stages if that is not enough."""
+"""The time limit for a session of one token. If that is not enough, the waiting request tries again later."""
 
 
-async def run_first_session(swarm: Swarm, rule: ChoiceRule, wishes: RouteConstraints, tokens: int) -> bool:
-    """Compute one token on a pipeline whose full quota holds `tokens`. Return whether there is such a pipeline."""
-    present = swarm.absences.present()
-    large = [each for each in present if each.record and REQUEST_SHARE * each.record.capacity.total_positions >= tokens]
-    try:
-        stages = select_pipeline(large, wishes=wishes)
-    except DsdError:
-        return False
-    with suppress(DsdError, TimeoutError):
-        async with asyncio.timeout(SESSION_SECONDS):
-            link = await LaneLink(LaneId(0), stages, ChoiceRule(rule.params), 1).opened()
-            await AuditLane(link, [TokenId(0)], wanted=[0]).run()
-    swarm.invalidate_pipelines()
-    return True
+async def run_first_session(swarm: Swarm, rule: ChoiceRule, wishes: RouteConstraints, wanted: int, least: int) -> bool:
+    """Compute one token on a pipeline whose full quota holds `wanted` tokens, or else `least`. Return whether one did."""
+    quotas = {each: REQUEST_SHARE * each.record.capacity.total_positions for each in swarm.absences.present() if each.record}
+    for tokens in (wanted, least):
+        with suppress(DsdError, TimeoutError):
+            stages = select_pipeline([stage for stage, quota in quotas.items() if quota >= tokens], wishes=wishes)
+            async with asyncio.timeout(SESSION_SECONDS):
+                link = await LaneLink(LaneId(0), stages, ChoiceRule(rule.params), 1).opened()
+                await AuditLane(link, [TokenId(0)], wanted=[0]).run()
+            swarm.invalidate_pipelines()
+            return True
+    return False

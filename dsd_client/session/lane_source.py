@@ -48,7 +48,7 @@ ANSWER_TOKENS = 256
 """KV tokens reserved beyond the prompt on stages with a queue. A longer answer grows as KV cache is free."""
 MIN_COMPLETION_TOKENS = 4096
 """A completion goes to a slower pipeline, or waits for an absent one, rather than be cut shorter than this."""
-RESUMED_SHARE = 0.25
+RESUMED_HEADROOM_SHARE = 0.25
 """The share of its context that a resumed answer reserves in addition, so that it is suspended ever more rarely."""
 NODES_ARE_FULL = "the nodes are full, and too old to keep a queue"
 
@@ -167,7 +167,8 @@ class LaneSource:
         limit = await self._swarm.context_length(self._model, self._required, patience=self._patience)
         usual = self._swarm.usual_context
         if limit < least <= usual.tokens and self._may_be_stranger:
-            self._may_be_stranger = not await run_first_session(self._swarm, self._rule, self._required, least)
+            for_prompt = (self._prompt_tokens or least) + 1
+            self._may_be_stranger = not await run_first_session(self._swarm, self._rule, self._required, least, for_prompt)
             limit = await self._swarm.context_length(self._model, self._required, patience=self._patience)
         if limit < least and limit < usual.tokens and (self._prompt_tokens or least) <= usual.tokens:
             awaited = [each for name, each in self._swarm.absences.awaited().items() if name in usual.stages]
@@ -424,7 +425,7 @@ class LaneSource:
 
     def _reserved_tokens(self, text: Sequence[TokenId]) -> int:
         """Return the KV tokens that a lane for the context `text` reserves on stages with a queue."""
-        headroom = ANSWER_TOKENS + (int(RESUMED_SHARE * len(text)) if self.has_opened else 0)
+        headroom = ANSWER_TOKENS + (int(RESUMED_HEADROOM_SHARE * len(text)) if self.has_opened else 0)
         return min(self._needed_tokens, len(text) + headroom)
 
     def _capacity_on(self, stages: Sequence[Stage], text: Sequence[TokenId]) -> int:

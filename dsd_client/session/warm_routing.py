@@ -17,7 +17,7 @@ from dsd_core.model.swapping import LONG_PREFIX_TOKENS
 
 SKEWED_SECONDS = 60.0
 """For this long after an absence, the round trips that peers advertise may include it, and make a warm pipeline look slow."""
-RESUME_SHARE = 0.25
+RESTORE_TIME_SHARE = 0.25
 """The time to restore a cached prefix, at worst from the disk, as a share of its prefill time."""
 
 
@@ -99,7 +99,7 @@ class WarmRouting:
             absent = [absence for name, absence in absences.all().items() if name in warm.names]
             row_seconds, done = prefill_seconds(stages, 1), prefilled_tokens()
             cold_seconds = (warm.cached_tokens - done) * max(row_seconds, (now() - began) / done if done else 0)
-            is_sooner = cold_seconds > RESUME_SHARE * warm.cached_tokens * row_seconds
+            is_sooner = cold_seconds > RESTORE_TIME_SHARE * warm.cached_tokens * row_seconds
             if not is_sooner or self._failures.keeps_failing(warm.names) or not all(each.may_return for each in absent):
                 break
             if not absent and max(map(absences.missed_at, warm.names)) >= warm.answered_until:

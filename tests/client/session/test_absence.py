@@ -502,21 +502,40 @@ async def test_a_prompt_that_fitted_waits_for_the_larger_machine_and_is_never_ca
         assert client.outage_behind(PromptTooLong.of(context, limit)) is None
 
 
-@simulated
-async def test_a_prompt_that_needs_the_full_quota_of_a_public_node_that_has_never_served_the_client_is_answered(world):
+@asynccontextmanager
+async def stranded(world, **options):
+    """Yield a client whose public node has just left, and a prompt that needs the full quota of the node that remains."""
     large, small = world.add("large", Computer()), world.add("small", Computer(500 * MIB, 0.02))
     for machine in (large, small):
         machine.start(MODEL, private=False, layers="0:4", sizing=Sizing(context_length=200, sessions=1))
         await world.until(lambda machine=machine: machine.served)
     await world.until_served()
     prompt = LONG[: (await small.describe()).most_capacity + 10]
-    async with world.client(audit=None) as client:
+    async with world.client(audit=None, **options) as client:
         await client.generate(prompt, max_new_tokens=2)
         assert small.computed_rows == 0
         large.kill()
         await asyncio.sleep(3)
+        yield client, prompt
+
+
+@pytest.mark.parametrize("times_out", [False, True], ids=["at once", "after a first session has timed out"])
+@simulated
+async def test_a_prompt_that_needs_the_full_quota_of_a_public_node_is_answered(world, monkeypatch, times_out):
+    async with stranded(world) as (client, prompt):
+        if times_out:
+            monkeypatch.setattr("dsd_client.session.first_session.SESSION_SECONDS", 0.0)
+            asyncio.get_running_loop().call_later(20, monkeypatch.undo)
         answer = await asyncio.wait_for(client.generate(prompt, max_new_tokens=2), 60)
     assert list(answer.token_ids) == MODEL.answer(prompt, 2)
+
+
+@simulated
+async def test_a_full_quota_that_holds_only_the_prompt_is_offered_for_a_shorter_completion(world):
+    async with stranded(world, timeout=30) as (client, prompt):
+        with pytest.raises(PromptTooLong) as refused:
+            await client.generate(prompt, max_new_tokens=len(prompt))
+    assert refused.value.limit > len(prompt)
 
 
 @simulated

@@ -21,8 +21,13 @@ from dsd_client.emulation.local_swarm import LocalSwarm, spans
 from dsd_client.target_model import TargetModel
 from dsd_core.backends.find import find_model
 from dsd_core.model.compute_thread import ComputeThread
-from testbed.emulation.link_process import LinkProcess
-from testbed.emulation.wrong_drafter import WrongDrafts
+
+try:
+    from testbed.emulation.link_process import LinkProcess
+    from testbed.emulation.wrong_drafter import WrongDrafts
+except ModuleNotFoundError:  # a checkout before 0.7.0
+    from benchmarks.emulation.link_process import LinkProcess  # type: ignore[import-not-found,no-redef]
+    from benchmarks.emulation.wrong_drafter import WrongDrafts  # type: ignore[import-not-found,no-redef]
 
 
 @dataclass(frozen=True, slots=True)

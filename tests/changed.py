@@ -36,12 +36,13 @@ TOUCHED = {
     "dsd_core/pipelines/": "core simulation home",
     "dsd_core/pipelines/memory/": "core depth",
     "dsd_core/pipelines/switch/": "core simulation weights week",
+    "dsd_core/reporting/": "core commands nat home",
     "dsd_core/retention/": "load weights week",
     "dsd_core/sharing/": "weights week",
     "dsd_core/windows/": "windows",
     "dsd_core/wire/": "core sessions releases",
     "dsd_client/": "sessions commands releases",
-    "dsd_client/chat/": "core sessions grammars agents",
+    "dsd_client/chat/": "core sessions grammars clients agents differential",
     "dsd_client/drafters/": "sessions gguf",
     "dsd_client/embeddings/": "sessions differential",
     "dsd_client/gateway/": "sessions openapi clients agents differential",
@@ -77,7 +78,10 @@ TOUCHED = {
     "tests/zygote.py": EVERY_GROUP,
     "docs/": "commands",
     "docs/CLUB.md": "nat",
+    "docs/HTTP.md": "commands differential",
+    "docs/INSTALL.md": "commands install",
     "docs/PUBLIC.md": "nat",
+    "docs/PYTHON.md": "commands install",
     "docs/SIZING.md": "depth",
     "examples/": "commands",
     "deploy/": "commands",
@@ -85,6 +89,7 @@ TOUCHED = {
     "docker-compose.yml": "commands",
     "README.md": "commands nat",
     "install.": "install",
+    "without-torch.txt": "install",
     "constraints.txt": EVERY_GROUP,
     "pyproject.toml": "install commands",
 }
@@ -98,8 +103,10 @@ def touched_groups(paths: Iterable[str]) -> list[str]:
     for path in paths:
         if start := max((start for start in TOUCHED if path.startswith(start)), key=len, default=None):
             touched.update(TOUCHED[start].split())
-        elif path.startswith("tests/") and path.endswith(".py"):
-            touched.update(group for test in tests_using(ROOT / path) for group in groups_of(test))
+        elif path.startswith("tests/"):
+            touched.update(groups_of_folder(ROOT / path))
+            if path.endswith(".py"):
+                touched.update(group for test in tests_using(ROOT / path) for group in groups_of(test))
     return [group for group in GROUPS if group in touched]
 
 
@@ -116,8 +123,12 @@ def tests_using(module: Path) -> list[Path]:
 
 def groups_of(test: Path) -> set[str]:
     marked = re.findall(r'mark\.(?:faults|scaled|sampled)\("(\w+)"\)', test.read_text("utf-8"))
-    folders = (marker for folder, marker in FOLDER_MARKERS.items() if test.is_relative_to(ROOT / "tests" / folder))
-    return {*marked, *(group for marker in folders for group in marker.args)}
+    return {*marked, *groups_of_folder(test)}
+
+
+def groups_of_folder(file: Path) -> set[str]:
+    markers = (marker for folder, marker in FOLDER_MARKERS.items() if file.is_relative_to(ROOT / "tests" / folder))
+    return {group for marker in markers for group in marker.args}
 
 
 def changed_files(base: str, repository: Path = ROOT) -> list[str]:

@@ -17,6 +17,8 @@ from tests.tiers import GROUPS
         (["tests/faults/nat/test_status.py"], ["nat"]),
         (["tests/faults/windows/conftest.py"], ["windows"]),
         (["tests/faults/windows/suite.py"], ["windows"]),
+        (["tests/faults/week/steps/power.py"], ["week"]),
+        (["docs/HTTP.md"], ["commands", "differential"]),
         (["tests/faults/test_that_was_deleted.py", "tests/test_lint.py", "LICENSE"], []),
     ],
 )

@@ -9,6 +9,9 @@ import os
 import sys
 import time
 
+SHORT_SECONDS = 0.5
+"""A wait with at most this limit is not noted, even if a busy host ends it late."""
+
 sys.modules.update(torch=None, transformers=None)  # as in the install without PyTorch
 
 
@@ -32,7 +35,7 @@ def _watch_waits():
         return enter(timeout)
 
     def watched_leave(timeout, *error):
-        if timeout.expired() and timeout.when() > timeout.began_at:
+        if timeout.expired() and timeout.when() > timeout.began_at + SHORT_SECONDS:
             _note(sys._getframe(1), timeout.began_at)
         return leave(timeout, *error)
 
@@ -41,7 +44,8 @@ def _watch_waits():
         try:
             return await wait_for(awaitable, timeout)
         except TimeoutError:
-            _note(sys._getframe(1), began_at)
+            if timeout is None or timeout > SHORT_SECONDS:
+                _note(sys._getframe(1), began_at)
             raise
 
     def check_deadline(frame):

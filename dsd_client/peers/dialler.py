@@ -94,13 +94,13 @@ class Dialler:
                 useful.append(contact)
         return sorted(dict.fromkeys(useful), key=lambda contact: contact not in self.answered)
 
-    async def dial(self, contact: Contact) -> tuple[PeerId, SharedChannel]:
+    async def dial(self, contact: Contact, *, is_exact: bool = False) -> tuple[PeerId, SharedChannel]:
         """Return the peer id and a channel for a contact. A bare address resolves to the peer seen there, or by a handshake.
 
-        An address that the peer advertises stands for all its paths. Raises NoPeers if none of several connects.
+        An address that the peer advertises stands for all its paths, unless it `is_exact`. Raises NoPeers if none connects.
         """
         peer = contact.peer or self.holders.get(contact.address) or await self._meet(contact.address)
-        record = self.record_of(peer)
+        record = None if is_exact else self.record_of(peer)
         paths = advertised_paths(record) if record and contact.address in record.addresses else (contact.address,)
         try:
             return peer, await self._channels.shortest(paths, peer)

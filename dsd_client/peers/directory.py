@@ -86,6 +86,11 @@ class Directory:
         return [*self.named, *map(Contact.of, self.serving.values())]
 
     @property
+    def on_this_machine(self) -> list[Contact]:
+        """The seed peers at loopback addresses, such as the node beside the gateway of `dsd up`."""
+        return [seed for seed in self.named if seed.address.is_loopback]
+
+    @property
     def late_candidates(self) -> list[Contact]:
         """Fallback contacts that are not listed as serving, but may be serving by now if the list is stale."""
         return [Contact.of(record) for record in (*self.aside.values(), *(record for record, _ in self._earlier.values()))]

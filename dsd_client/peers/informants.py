@@ -197,9 +197,9 @@ class PeerDiscovery:
         known = self._dialler.known([*self._directory.candidates, *self._directory.recent_relays])
         random.shuffle(known)
         if to_watch:
-            seeds = (seed for seed in self._directory.named if seed.address.is_loopback)
-            own = {seed.peer or self._dialler.holders.get(seed.address) for seed in seeds} - {None}
+            own = {seed.peer or self._dialler.holders.get(seed.address) for seed in self._directory.on_this_machine} - {None}
             known.sort(key=lambda contact: (contact.peer not in own, self._dialler.needs_relay(contact.peer)))
+            known.sort(key=self._revocations.is_revoked)
         # A peer is tried at all of its addresses, since only one may work.
         names = list(dict.fromkeys(contact.name for contact in known))[:QUERY_FANOUT]
         sample = [contact for contact in known if contact.name in names]

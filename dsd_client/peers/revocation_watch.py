@@ -46,16 +46,28 @@ class RevocationWatch:
                 self._calls.start(self._ask_until_answered([contact]))
 
     def cross_check(self, informant: Contact | None) -> None:
-        """Ask one peer other than `informant` in the background, unless that was done recently."""
+        """Ask one more peer in the background, unless that was done recently or `informant` is the irrevocable founder.
+
+        A node on this machine is asked first, even if it is the informant: it hides nothing from its owner, and hears of
+        revocations by gossip. Any other peer costs a new connection each time, which is more than all other idle traffic.
+        """
         now = asyncio.get_running_loop().time()
         if not self._access.is_private or self._cross_check or now < self._cross_checked_at + IDLE_INTERVAL_SECONDS:
             return
         self._cross_checked_at = now
+        if self._is_founder(informant):
+            return
         # The peers of earlier lists count too, since a revoked informant soon lists only itself.
         known = self._dialler.known([*self._directory.candidates, *map(Contact.of, self._dialler.records)])
         others = [each for each in known if not (informant and each.peer == informant.peer) and not self.is_revoked(each)]
         random.shuffle(others)
-        self._cross_check.start(self._ask_until_answered(others[:ASKED_PEERS]))
+        self._cross_check.start(self._ask_until_answered([*self._directory.on_this_machine, *others[:ASKED_PEERS]]))
+
+    def _is_founder(self, contact: Contact | None) -> bool:
+        if contact is None or (record := self._dialler.record_of(contact.peer)) is None:
+            return False
+        grant = self._access.grant_of(record.peer, record.credential)
+        return grant is not None and grant.founder.peer == record.peer
 
     def is_revoked(self, contact: Contact | None) -> bool:
         record = self._dialler.record_of(contact.peer) if contact else None
@@ -92,7 +104,8 @@ class RevocationWatch:
     async def _ask_until_answered(self, contacts: Sequence[Contact]) -> None:
         for contact in contacts:
             with suppress(DsdError):
-                _, channel = await self._dialler.dial(contact)
+                # Any node can advertise a loopback address, so only an answer at that address shows that it runs here.
+                _, channel = await self._dialler.dial(contact, is_exact=contact in self._directory.on_this_machine)
                 with channel as used:
                     await exchange_revocations(used, self._access, offers=False)
                 return

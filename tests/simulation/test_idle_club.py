@@ -9,6 +9,7 @@ import pytest
 
 from dsd_client.peers.swarm import Swarm
 from dsd_core.activations.choice import LAN_ROUND_TRIP
+from dsd_core.address import Address
 from dsd_core.membership.membership import MembershipConfig
 from dsd_core.network.access.control import saved_revocations
 from dsd_core.network.access.founder import founders_key
@@ -20,6 +21,7 @@ from dsd_core.tasks import in_background
 from dsd_launcher.backup_file import Backup
 from dsd_node.placement import distant_links
 from dsd_node.stage import bandwidth
+from testbed.simulation.loop import PROCESS
 from testbed.simulation.machine import Computer
 from testbed.simulation.model import MIB
 from testbed.simulation.world import simulated
@@ -257,3 +259,28 @@ async def test_a_guests_list_is_marked_as_outdated_until_a_machine_answers_again
         club.machines[0].start(MODEL)
         await asyncio.sleep(45)
         assert (await client.listing(follow=True)).silence is None
+
+
+@pytest.mark.parametrize("has_node", [False, True], ids=["guest of the founder", "gateway beside a node"])
+@simulated
+async def test_an_idle_gateway_opens_no_connection_to_check_a_node_that_hides_no_revocation(world, has_node):
+    club = Club(world, 3, 4096 * MIB)
+    await club.start(layers=f"0:{MODEL.num_layers}")
+    founder, member, _ = club.machines
+    seed = (Address("127.0.0.1", member.address.port), member.peer_id) if has_node else (founder.address, founder.peer_id)
+    dialled, dial = [], world.network.dial
+
+    async def noting_dial(caller, address):
+        if caller is gateway and not address.is_loopback:
+            dialled.append(address)
+        return await dial(caller, address)
+
+    async with world.client(on=member if has_node else None, join=[club.seeds.token([seed]).encode()]) as client:
+        gateway, roster = PROCESS.get(), client._opener.swarm.roster
+        world.patches.setattr(roster.informants, "_sample_contacts", lambda **_: roster.directory.named)
+        for second in range(200):
+            if second == 60:
+                world.patches.setattr(world.network, "dial", noting_dial)
+            await client.listing(follow=True)
+            await asyncio.sleep(1)
+        assert dialled == []

@@ -1,9 +1,12 @@
 """An idle guest learns of a revocation although the node whose list it watches is the revoked one, and hides that."""
 
 import asyncio
+from dataclasses import replace
 
 import pytest
 
+from dsd_client.peers.contact import Contact
+from dsd_core.address import Address
 from dsd_core.errors import DsdError
 from dsd_core.network.access.control import AccessControl
 from dsd_core.tasks import in_background
@@ -16,8 +19,9 @@ from tests.simulation.test_idle_club import MODEL, Club
 pytestmark = pytest.mark.faults("simulation")
 
 
+@pytest.mark.parametrize("claims_loopback", [False, True])
 @simulated
-async def test_a_revoked_node_that_reports_no_change_gets_no_prompt_of_an_idle_guest(world):
+async def test_a_revoked_node_that_reports_no_change_gets_no_prompt_of_an_idle_guest(world, claims_loopback):
     club = Club(world, 3, 4096 * MIB)
     await club.start(layers=f"0:{MODEL.num_layers}")
     *others, revoked = club.machines
@@ -43,6 +47,10 @@ async def test_a_revoked_node_that_reports_no_change_gets_no_prompt_of_an_idle_g
             assert roster._watch.current.informant.peer == revoked.peer_id
             world.patches.function(AccessControl, "learn", lambda access, signed: not is_revoked() and learn(access, signed))
             world.patches.function(ListVersion, "update", lambda version, changes: is_revoked() or update(version, changes))
+            if claims_loopback:
+                here, record = Address("127.0.0.1", revoked.address.port), roster._dialler.record_of(revoked.peer_id)
+                roster._dialler.learn([replace(record, addresses=(*record.addresses, here))])
+                roster.directory.named.append(Contact(here, revoked.peer_id))
             club.ledger.revoke([revoked.name])
             await asyncio.sleep(62)
             assert roster.revocations._access.revocations.sequence

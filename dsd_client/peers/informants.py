@@ -18,7 +18,7 @@ from dsd_client.peers.drafter_peer import DrafterPeer
 from dsd_client.peers.peer_list import WHOLE, PeerList, list_drafters, list_stages
 from dsd_client.peers.revocation_watch import RevocationWatch
 from dsd_core.address import Address
-from dsd_core.errors import Code, DsdError, ErrorText, NoPeers, Refused
+from dsd_core.errors import Code, DsdError, ErrorText, NoPeers, OutOfCapacity, ProtocolError, Refused
 from dsd_core.membership.departures import Departure
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord
@@ -62,13 +62,13 @@ class PeerDiscovery:
         self.is_unanswered = False
         """Whether no peer has answered the last query for stages."""
         self.unanswered_since, self.unanswered_at = math.inf, -math.inf
-        """The event loop times at which the present silence began, and at which a query last went unanswered."""
+        """The event loop times at which the present silence began, and at which a query last reached no peer."""
         self.silence: str | None = None
         """Names the swarm's only relay in that case."""
         self.all_paused: PeerList | None = None
         """An answer to the last query for stages that lists none, but some paused machine."""
         self._last = PeerList()
-        self._answers = 0
+        self._answers = self._refusals = 0
         self._hedge_seconds = 0.0
 
     async def stages(
@@ -86,12 +86,13 @@ class PeerDiscovery:
         if self._seeds.may_be_on_lan and not is_lan_off:
             queries.append(partial(self._stages_on_lan, ask, delay=LAN_DELAY_SECONDS if queries else 0.0))
         clock = asyncio.get_running_loop().time
-        answers, began, self.all_paused = self._answers, clock(), None
+        answers, refusals, began, self.all_paused = self._answers, self._refusals, clock(), None
         # Saved seeds may be stale, so the first list does not wait for them one by one.
         found = await _first_answer(queries, HEDGE_SECONDS if to_watch and self._dialler.answered else self._hedge_seconds)
         self.is_unanswered = self._answers == answers
-        self.unanswered_since = min(self.unanswered_since, began) if self.is_unanswered else math.inf
-        self.unanswered_at = clock() if self.is_unanswered else self.unanswered_at
+        is_cut_off = self.is_unanswered and self._refusals == refusals  # A peer that gives no list has still been reached.
+        self.unanswered_since = min(self.unanswered_since, began) if is_cut_off else math.inf
+        self.unanswered_at = clock() if is_cut_off else self.unanswered_at
         self.silence = describe_silence([*self._last.alive, *self._last.relays]) if self.is_unanswered else None
         if found:
             self._last = found
@@ -141,6 +142,7 @@ class PeerDiscovery:
         except DsdError as error:
             log.debug("%s", error)
             is_member = isinstance(error, Refused) and error.code not in (Code.IMPOSTOR, Code.PRIVATE_SWARM)
+            self._refusals += isinstance(error, ProtocolError | OutOfCapacity)
             if is_member and contact.peer and self._seeds.code:  # It can say whether the code is retired.
                 self._dialler.mark_verified(contact)
             return PeerList()

@@ -30,6 +30,8 @@ class LaneFailures:
     """The pipelines that have failed this request, and whether they did so by silence."""
     lost_lanes: dict[Names, set[LaneId]] = field(default_factory=dict)
     """Their lanes that had opened."""
+    hung: set[Names] = field(default_factory=set)
+    """Those that have answered probes without computing. A probe that they miss or answer later says nothing."""
     refused: dict[Names, DsdError] = field(default_factory=dict)
     """The errors of pipelines that have just refused a session. The next sweep skips them."""
     suspended_on: tuple[Stage, ...] = ()
@@ -51,7 +53,7 @@ class LaneFailures:
         return names in self.failed and self.failed[names][1]
 
     def keeps_failing(self, names: Names) -> bool:
-        return len(self.lost_lanes.get(names, ())) > 1
+        return names in self.hung or len(self.lost_lanes.get(names, ())) > 1
 
     def suspects(self, absences: Absences) -> frozenset[PeerName]:
         """Return the stages to use only as a last resort.
@@ -62,7 +64,7 @@ class LaneFailures:
         for names, (stages, was_silent) in self.failed.items():
             # An outage of the peer list may explain a pipeline's silence, but not a wrong answer.
             missed_at = absences.missed_at if was_silent else absences.probe_missed_at
-            silent = [stage.name for stage in stages if missed_at(stage.name) > stage.described_at]
+            silent = [stage.name for stage in stages if missed_at(stage.name) > stage.described_at and names not in self.hung]
             suspects.update([name for name in silent if name in absent or self.keeps_failing(names)] if silent else names)
         return frozenset(suspects)
 
@@ -91,6 +93,11 @@ class LaneSearch:
     def preferred(self) -> tuple[Stage, ...]:
         """The pipeline to try next without routing, if any. A draining stage still resumes the answers that it suspended."""
         return self._first or self._failures.suspended_on
+
+    @property
+    def has_tried_all(self) -> bool:
+        """Whether the sweep has ended although a whole pipeline answers probes."""
+        return bool(self._ended_on)
 
     def next_attempt(
         self, best: tuple[Stage, ...], taken: Mapping[Names, DsdError], *, may_queue: bool, looks_full: bool

@@ -22,11 +22,11 @@ from dsd_client.session.lane_link import LaneLink
 from dsd_client.session.lane_search import LaneFailures, LaneSearch, Names, is_full, is_silence
 from dsd_client.session.prefix_index import PrefixIndex
 from dsd_client.session.prefix_tracker import PrefixTracker
-from dsd_client.session.queueing import NotAdmitted, QueueWait
+from dsd_client.session.queueing import REROUTE_SECONDS, NotAdmitted, QueueStalled, QueueWait
 from dsd_client.session.warm_routing import WarmRouting
 from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.decoding.ids import LaneId, TokenId
-from dsd_core.errors import DsdError, ErrorText, Fault, NoPeers, OutOfCapacity
+from dsd_core.errors import DsdError, ErrorText, Fault, NoPeers, OutOfCapacity, TimedOut
 from dsd_core.model.shape import ModelShape
 from dsd_core.model.swapping import LONG_PREFIX_TOKENS
 from dsd_core.network.status import unreachable
@@ -51,6 +51,7 @@ MIN_COMPLETION_TOKENS = 4096
 RESUMED_HEADROOM_SHARE = 0.25
 """The share of its context that a resumed answer reserves in addition, so that it is suspended ever more rarely."""
 NODES_ARE_FULL = "the nodes are full, and too old to keep a queue"
+STAGE_HANGS = "a stage answers calls but does not compute; the request goes on when it does"
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,7 +146,8 @@ class LaneSource:
         """Forget the failures and the waits of a request, which say little about the next one."""
         self.wait.reset()
         self.wait.report(None)
-        self.failures.failed, self.failures.lost_lanes = {}, {}
+        self.failures.failed, self.failures.lost_lanes, self.failures.hung = {}, {}, set()
+        self.warm.returned = ()
         self.prefixes.end_request()
 
     def seen_by(self, drafters: Sequence[DrafterPeer] = ()) -> tuple[dict[str, str | None], ...]:
@@ -266,6 +268,8 @@ class LaneSource:
             if _is_final(error):
                 raise
             search.tried[names] = error
+            if isinstance(error, TimedOut) and names == self.warm.returned:
+                self.failures.hung.add(names)
             self._swarm.note_refusal(stages, self._capacity_on(stages, text), error)
             self._blame(stages, error)
             return None
@@ -273,13 +277,15 @@ class LaneSource:
     async def _back_off(self, search: LaneSearch, error: DsdError, lane_lost: asyncio.Event, request: LaneRequest) -> None:
         is_news = not request.others and not search.backoff
         log.log(logging.WARNING if is_news else logging.DEBUG, "waiting for other peers: %s", error)
+        hangs = request.is_stalled and search.has_tried_all and is_silence(error) and self.failures.lost_lanes
+        awaited = StageAwaited(STAGE_HANGS, self.wait.seconds_left(())) if hangs else error
         seconds = search.pause_of_further_lane()
         if not lane_lost.is_set():  # Otherwise the search has avoided that lane, and would hide why it failed.
             self.last_failure = error
 
         async def pause() -> bool:
             is_awaited = request.is_stalled or isinstance(error, StageAwaited)
-            if not (is_awaited and await self.wait.pause(error, self._wishes(request.others), reports=False)):
+            if not (is_awaited and await self.wait.pause(awaited, self._wishes(request.others), reports=False)):
                 await asyncio.sleep(seconds)
             return False
 
@@ -294,23 +300,35 @@ class LaneSource:
         return have_queues(stages) and any(self._swarm.load.of(stage, tokens).is_full for stage in stages)
 
     async def _open_in_turn(self, stages: tuple[Stage, ...], request: LaneRequest) -> LaneLink:
-        text, began = request.text, time.perf_counter()
+        text, names, began = request.text, names_of(stages), time.perf_counter()
 
         def begin(session_id: bytes) -> LaneLink:
             return self._begin(stages, text, text[:-1], session_id=session_id)
 
-        async def open_elsewhere(seconds: float) -> LaneLink | None:
-            passed_over = self.warm.passed_over
+        async def open_elsewhere(still_seconds: float) -> LaneLink | None:
+            passed_over, unusable = self.warm.passed_over, [names_of(link.stages) for link in request.others]
+            if hangs := still_seconds >= REROUTE_SECONDS:
+                self.wait.stall(time.perf_counter() - still_seconds)
+                self.failures.blame(stages, was_silent=True)
+                self.failures.hung.add(names)
+                unusable.append(names)
             try:
-                async with asyncio.timeout(seconds):
-                    best = await self._choose(request, [names_of(link.stages) for link in request.others])
+                async with asyncio.timeout(REROUTE_SECONDS):
+                    best = await self._choose(request, unusable)
             finally:
                 self.warm.passed_over = passed_over  # `request` may be outdated, and the wait for that pipeline goes on.
-            is_free = names_of(best) != names_of(stages) and not self._must_queue(best, text)
+            if hangs and names_of(best) not in (*unusable, *self.failures.hung):
+                raise QueueStalled(still_seconds)
+            is_free = names_of(best) != names and not self._must_queue(best, text)
             return await self._open_at_once(best, text) if is_free else None
 
+        absence_seconds = self.wait.seconds_left(()) if self.failures.lost_lanes else None
         try:
-            return await self.queue.open(stages, self._reserved_tokens(text), begin, open_elsewhere, request.others)
+            tokens = self._reserved_tokens(text)
+            return await self.queue.open(stages, tokens, begin, open_elsewhere, request.others, absence_seconds)
+        except QueueStalled as stall:
+            began += stall.seconds  # That time counts as an absence.
+            raise
         finally:
             self.wait.excuse(max(0.0, self.queue.left_at - began))
 

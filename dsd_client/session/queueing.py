@@ -16,7 +16,7 @@ from dsd_client.peers.stage import CALL_SECONDS, Stage, names_of
 from dsd_client.peers.swarm import Swarm
 from dsd_client.session.lane_link import LaneLink, close_session, new_session_id
 from dsd_client.session.lane_search import BROKEN_PAUSE_SECONDS, is_full
-from dsd_core.errors import DsdError, ErrorText, Fault, OutOfCapacity
+from dsd_core.errors import DsdError, ErrorText, Fault, OutOfCapacity, TimedOut
 from dsd_core.network.rpc.stubs import stage_stub
 from dsd_core.network.status import errors_of
 from dsd_core.tasks import TaskSet, cancel_all, run_shielded
@@ -37,11 +37,19 @@ MAX_FALSE_ADMISSIONS = 32
 """How often a stage may refuse a request that its queue has admitted. A backend can lack memory that the budget counts on."""
 
 OpenElsewhere = Callable[[float], Awaitable[LaneLink | None]]
-"""Opens a lane on another pipeline, if routing finds one with capacity within so many seconds."""
+"""Opens a lane on another pipeline, if one has capacity. It is told for how many seconds the queue has stood still."""
 
 
 class NotAdmitted(OutOfCapacity):
     """A stage's queue is full or stands still, so retrying at once is pointless."""
+
+
+class QueueStalled(TimedOut):
+    """A request leaves a queue that has stood still for `seconds`, for another pipeline that may need what it has reserved."""
+
+    def __init__(self, seconds: float) -> None:
+        super().__init__("the queue for KV cache stands still", "a stage may be frozen")
+        self.seconds = seconds
 
 
 def position_text(position: int) -> str:
@@ -54,10 +62,7 @@ class QueuedRequest:
     def __init__(
         self, stages: Sequence[Stage], tokens: int, patience: float, on_position: Callable[[int], None], resumes: bytes = b""
     ) -> None:
-        """`patience` is how long the queue may stand still, in seconds.
-
-        `resumes` names the session of an unfinished answer, which outwaits even idle sessions that cannot be preempted.
-        """
+        """`patience` is how long the queue may stand still, in seconds. `resumes` names an unfinished answer's session."""
         self.session_id = new_session_id(time.time())
         self.is_taken = False
         """Whether a session has been opened with `session_id`."""
@@ -65,7 +70,8 @@ class QueuedRequest:
             session_id=self.session_id, reserved_tokens=tokens, resumed_session_id=resumes
         )
         self._stages = stages
-        self._patience = MAX_POSITION_SECONDS if resumes else patience
+        self._patience = patience
+        self._still_since = math.inf
         self._on_position = on_position
         self._renewals = TaskSet()
 
@@ -78,6 +84,11 @@ class QueuedRequest:
 
     async def __aexit__(self, *_: object) -> None:
         await run_shielded(self._leave())
+
+    @property
+    def still_seconds(self) -> float:
+        """For how long the queue has neither moved nor had anything computed."""
+        return max(0.0, time.perf_counter() - self._still_since)
 
     async def is_admitted(self, within: float) -> bool:
         """Return whether every stage has reserved KV cache `within` seconds. Raises NotAdmitted, or a stage's failure."""
@@ -108,6 +119,7 @@ class QueuedRequest:
                 best, moved_at, advanced_at = said.position, now(), now()
             elif said.is_advancing:
                 advanced_at = now()
+            self._still_since = math.inf if said.is_advancing else time.perf_counter() - (now() - advanced_at)
             asked_at = now()
             until = min(moved_at + MAX_POSITION_SECONDS, math.inf if said.is_advancing else advanced_at + self._patience)
             try:
@@ -117,6 +129,7 @@ class QueuedRequest:
             except TimeoutError:
                 message = ErrorText(f"the queue for KV cache at {self._stages[index].address} stands still", "try again later")
                 raise NotAdmitted(message, retry_after=STALLED_RETRY_SECONDS) from None
+        self._still_since = math.inf
 
     async def _join(self, index: int) -> stage_pb2.QueueSessionResponse:
         """Join a stage's queue, or keep the place. An unfinished answer waits even for a place."""
@@ -163,12 +176,16 @@ class QueueWait:
 
     async def open(
         self, stages: tuple[Stage, ...], tokens: int, begin: Callable[[bytes], LaneLink], open_elsewhere: OpenElsewhere,
-        others: Collection[LaneLink] = (),
+        others: Collection[LaneLink] = (), absence_seconds: float | None = None,
     ) -> LaneLink:  # fmt: skip
         """Queue on `stages` and `begin` a lane there with the admitted session id, unless one opens elsewhere first.
 
         `others` are the conversation's own lanes. A wait for just the KV cache that they hold is not reported as a queue.
+        After a lane has gone silent, a queue that stands still may hang, and gets the `absence_seconds` of an absent stage.
+        Otherwise an unfinished answer outwaits even idle sessions that cannot be preempted.
         """
+        patience = MAX_POSITION_SECONDS if self.resumes else self._patience
+        patience = patience if absence_seconds is None else max(self._patience, absence_seconds)
         sharing = [lane for lane in others if not set(names_of(stages)).isdisjoint(names_of(lane.stages))]
 
         def report(position: int) -> None:
@@ -180,7 +197,7 @@ class QueueWait:
                 waiting.callback(self._leave)
                 waiting.callback(self._swarm.load.add(stages))
                 self._left_at = math.inf
-                async with QueuedRequest(stages, tokens, self._patience, report, self.resumes) as request:
+                async with QueuedRequest(stages, tokens, patience, report, self.resumes) as request:
                     if (link := await _lane_before_admission(request, open_elsewhere)) is None:
                         if error := self._swarm.exclusion_of(stages):  # The wait may have been long.
                             raise error
@@ -212,10 +229,10 @@ class QueueWait:
 async def _lane_before_admission(request: QueuedRequest, open_elsewhere: OpenElsewhere) -> LaneLink | None:
     while not await request.is_admitted(within=REROUTE_SECONDS * random.uniform(1, 2)):
         try:
-            if link := await open_elsewhere(REROUTE_SECONDS):
+            if link := await open_elsewhere(request.still_seconds):
                 return link
         except DsdError as error:
-            if error.fault < Fault.PEER:
+            if error.fault < Fault.PEER or isinstance(error, QueueStalled):
                 raise
         except TimeoutError:
             pass

@@ -41,6 +41,8 @@ class WarmRouting:
         self._known: Mapping[Names, int] = {}
         self.passed_over: PassedOver | None = None
         """The result of the latest choice."""
+        self.returned: Names = ()
+        """The pipeline for whose return a cold one was last given up."""
 
     def choose(
         self, fastest: tuple[Stage, ...], known: Mapping[Names, int], wishes: RouteConstraints, tokens: int,
@@ -103,6 +105,10 @@ class WarmRouting:
             if not is_sooner or self._failures.keeps_failing(warm.names) or not all(each.may_return for each in absent):
                 break
             if not absent and max(map(absences.missed_at, warm.names)) >= warm.answered_until:
+                self.returned = warm.names
                 return
+            if not absent and all(stage.described_at > warm.answered_until for stage in stages):
+                self._failures.hung.add(warm.names)
+                break
             await self._swarm.wait_for_change(self._model, RESELECT_SECONDS)
         await asyncio.Event().wait()

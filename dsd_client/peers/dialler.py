@@ -100,7 +100,9 @@ class Dialler:
         An address that the peer advertises stands for all its paths, unless it `is_exact`. Raises NoPeers if none connects.
         """
         peer = contact.peer or self.holders.get(contact.address) or await self._meet(contact.address)
-        record = None if is_exact else self.record_of(peer)
+        if is_exact:  # `shortest` would prefer a link on the LAN to any address that it is given.
+            return peer, await self._channels.to(contact.address, peer)
+        record = self.record_of(peer)
         paths = advertised_paths(record) if record and contact.address in record.addresses else (contact.address,)
         try:
             return peer, await self._channels.shortest(paths, peer)

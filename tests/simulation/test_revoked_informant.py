@@ -51,6 +51,11 @@ async def test_a_revoked_node_that_reports_no_change_gets_no_prompt_of_an_idle_g
                 here, record = Address("127.0.0.1", revoked.address.port), roster._dialler.record_of(revoked.peer_id)
                 roster._dialler.learn([replace(record, addresses=(*record.addresses, here))])
                 roster.directory.named.append(Contact(here, revoked.peer_id))
+
+                async def on_this_lan(peer):
+                    return [revoked.address] if peer == revoked.peer_id else []
+
+                world.patches.setattr(roster._dialler._transport.links, "preferred", on_this_lan)
             club.ledger.revoke([revoked.name])
             await asyncio.sleep(62)
             assert roster.revocations._access.revocations.sequence

@@ -112,15 +112,16 @@ class QueuedRequest:
     async def _pass(self, index: int) -> None:
         now = asyncio.get_running_loop().time
         best, moved_at, advanced_at = math.inf, now(), now()
-        said = await self._join(index)
+        said, was_advancing = await self._join(index), True
         while said.position:
             self._on_position(said.position)
             if said.position < best:
                 best, moved_at, advanced_at = said.position, now(), now()
             elif said.is_advancing:
                 advanced_at = now()
-            self._still_since = math.inf if said.is_advancing else time.perf_counter() - (now() - advanced_at)
-            asked_at = now()
+            # One reply proves nothing: a healthy queue also stands still for the moment before an idle session is preempted.
+            self._still_since = math.inf if said.is_advancing or was_advancing else time.perf_counter() - (now() - advanced_at)
+            asked_at, was_advancing = now(), said.is_advancing
             until = min(moved_at + MAX_POSITION_SECONDS, math.inf if said.is_advancing else advanced_at + self._patience)
             try:
                 async with asyncio.timeout_at(until):

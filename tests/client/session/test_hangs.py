@@ -3,18 +3,21 @@
 import asyncio
 import math
 import time
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 
 import pytest
 
 from dsd_client import Client
+from dsd_client.session.lane_search import LaneFailures
 from dsd_core.errors import DsdError
 from dsd_core.pipelines.absence import MAX_ABSENCE_SECONDS
 from dsd_core.tasks import in_background
+from dsd_node.limits.admission import QUIET_SECONDS
+from dsd_node.sizing import Sizing
 from testbed.simulation.machine import Computer
 from testbed.simulation.model import MIB
 from testbed.simulation.world import simulated
-from tests.client.session.test_absence import COMPUTER, LONG, PREFILL_SECONDS, SHORT, club_of
+from tests.client.session.test_absence import COMPUTER, LONG, MODEL, PREFILL_SECONDS, SHORT, club_of
 
 pytestmark = pytest.mark.faults("simulation")
 
@@ -90,3 +93,23 @@ async def test_without_a_spare_an_answer_waits_ten_minutes_for_a_hung_stage(worl
         with pytest.raises(DsdError):
             await club.disturbed(hang())
         assert time.monotonic() - began == pytest.approx(MAX_ABSENCE_SECONDS, abs=NOTICE_SECONDS)
+
+
+@simulated
+async def test_a_long_queue_behind_an_idle_conversation_is_not_taken_for_hung(world, monkeypatch):
+    blamed, positions = [], []
+    monkeypatch.setattr(LaneFailures, "blame", lambda failures, *_, **__: blamed.append(failures))
+    monkeypatch.setattr("dsd_node.stage.kv_waits.FAR_POSITION", 1)
+    for name, layers in {"a": "0:2", "b": "2:4"}.items():
+        world.add(name, TIGHT).start(MODEL, layers=layers, sizing=Sizing(context_length=3000, sessions=1))
+    await world.until_served()
+    async with world.client(audit=None) as client, AsyncExitStack() as stack:
+        await asyncio.sleep(0.2)  # The node looks for idle sessions once a second.
+        await stack.enter_async_context(client.conversation(positions=len(LONG) + 40, beginning=LONG, speculation="off"))
+        for index in range(6):  # Some ask in the moment between the conversation's falling idle and its preemption.
+            await asyncio.sleep(0.1)
+            request = client.generate([index, *LONG], max_new_tokens=2, on_queue=positions.append)
+            await stack.enter_async_context(in_background(request))
+        await asyncio.sleep(2 * QUIET_SECONDS)
+    assert 6 in positions
+    assert not any(failures.hung for failures in blamed)

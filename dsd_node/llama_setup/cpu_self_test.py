@@ -64,7 +64,7 @@ def compare_with_wheel(folder: Path, width: int = WIDTH) -> Outcome:
             return Outcome(is_finite, f"{kernels}; {'no wheel works here' if is_finite else 'its logits are not finite'}")
         error = relative_error(build.logits, wheel.logits)
         if not error <= TOLERANCE:  # NaN is wrong too
-            return Outcome(False, f"its logits differ from the wheel's by {error:.0%} ({kernels})", is_faulty=True)
+            return Outcome(False, f"its logits differ from the wheel's by {error:.0%} ({kernels})")
         prefill, decode = (_speedup(build.span, wheel.span, rows) for rows in (PREFILL_ROWS, 1))
     says = f"{kernels}; it prefills {prefill:.2f} and decodes {decode:.2f} times as fast as the wheel"
     return Outcome(True, says, speedup=math.sqrt(prefill * decode))

@@ -149,10 +149,15 @@ class Household:
         able = [each for each in self.healthy if each in among and each.served and _holds(each, each.served, tokens)]
         return bool(self.world.pipelines(model, able))
 
+    def has_withdrawn(self, machine: Machine) -> bool:
+        """Return whether a machine is paused or revoked. A request may then fail at once, before the next check sees it."""
+        return machine.is_pausing or machine in self.paused or machine in self.revoked_at
+
     def is_worth_waiting_for(self, route: dict[Machine, Load], model: FakeModel, tokens: int) -> bool:
         """Return whether each stage of an earlier answer serves as it did then, or is away and must be waited for."""
         return bool(route) and all(
             (machine.loads[-1].model, machine.loads[-1].layers) == (model, load.layers)
+            and not self.has_withdrawn(machine)
             and time.monotonic() < self.awaited_until.get(machine, 0.0)
             and _holds(machine, load, tokens)
             for machine, load in route.items()

@@ -91,7 +91,7 @@ class Invariants:
             self._busy_at, self._requests = now, home.requests
         self._unready_at |= {machine: now for machine in home.machines if not machine.served}
         for machine in home.machines:
-            if machine.is_pausing or machine in home.paused or machine in home.revoked_at:
+            if home.has_withdrawn(machine):
                 home.awaited_until.pop(machine, None)
             elif machine.served and machine not in home.leaving:
                 home.awaited_until[machine] = now + AWAITED_SECONDS

@@ -11,6 +11,7 @@ from dsd_core.errors import DsdError, NoPeers, Refused, UsageError
 from dsd_core.membership.events import ForwardedRecord, Gossip
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord, Role, is_same_model
+from dsd_core.network.access.control import Right
 from dsd_core.network.access.founder import second_founder
 from dsd_core.network.joining.seed_records import seed_records, stale_token_message
 from dsd_core.network.links.scopes import Scope, scope_of
@@ -194,7 +195,8 @@ class UsefulnessWatch:
             before = self._own_record()
             theirs = _record_of(own, await self._records_at(address, own))
         except Refused as refusal:
-            return not refusal.is_impostor  # This process would admit itself.
+            # This process would admit itself, unless it has just learned that it is revoked.
+            return not (refusal.is_impostor or self._transport.access.own_objection(Right.USE))
         except DsdError:
             return False
         if theirs is None:

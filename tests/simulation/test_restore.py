@@ -2,10 +2,12 @@
 
 import asyncio
 from dataclasses import replace
+from unittest.mock import patch
 
 import pytest
 
 from dsd_core.errors import Refused
+from dsd_core.network.access.ledger import Ledger
 from dsd_core.network.joining.last_swarm import LastSwarm
 from dsd_launcher.backup_file import Backup
 from dsd_node.commands.invitations import Invitations
@@ -125,6 +127,58 @@ async def test_a_founder_without_other_nodes_learns_later_revocations_from_a_gue
     await bob_asks()
     await assert_refused(world, ann, "ann")
     assert north.served
+
+
+@simulated
+async def test_a_new_invitation_admits_a_machine_that_has_missed_its_second_revocation(world):
+    _, _, backup = await club(world)
+    south = await member(world, "south")
+    await restore_alone(world, backup)
+    world.network.heal()
+    await revoke(world, "south")
+    await world.until(lambda: south.error)
+    invite(world, "south")
+    await revoke(world, "south")
+    await asyncio.sleep(60)
+    south.start(join=[invite(world, "south")])
+    await asyncio.sleep(120)
+    assert (south.error, bool(south.served)) == (None, True)
+
+
+@simulated
+async def test_a_new_invitation_admits_a_guest_that_has_missed_its_second_revocation(world):
+    _, _, backup = await club(world)
+    await restore_alone(world, backup)
+    world.network.heal()
+
+    async def ann_asks(code):
+        async with world.client(join=[code], data_dir=world.directory / "ann") as client:
+            return await client.generate([1], max_new_tokens=1)
+
+    first = invite(world, "ann", may_serve=False)
+    await revoke(world, "ann")
+    await asyncio.sleep(60)
+    with pytest.raises(Refused, match="revoked the invitation of ann"):
+        await ann_asks(first)
+    invite(world, "ann", may_serve=False)
+    await revoke(world, "ann")
+    await asyncio.sleep(60)
+    assert list((await ann_asks(invite(world, "ann", may_serve=False))).token_ids) == FIRST.answer([1], 1)
+
+
+@simulated
+async def test_a_node_that_is_revoked_only_by_name_exits_again_after_a_restart(world):
+    _, _, backup = await club(world)
+    with patch.object(Ledger, "_generation", return_value=1000):  # Like a random key of 0.5.0, no backup can tell this one.
+        south = await member(world, "south")
+    south.kill()
+    await restore_alone(world, backup)
+    await revoke(world, "south")
+    world.network.heal()
+    for _ in range(2):
+        south.start()
+        await asyncio.sleep(60)
+        assert "revoked the invitation of south" in str(south.error)
 
 
 @pytest.mark.parametrize("attempt", [None, TOO_LARGE], ids=["no switch", "a failed switch"])

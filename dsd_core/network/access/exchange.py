@@ -43,5 +43,7 @@ async def answer_exchange(
 
 
 async def _take(signed: bytes, access: AccessControl) -> None:
-    if signed and access.learn(signed):
+    is_news = bool(signed) and access.learn(signed)
+    access.has_exchanged = True
+    if is_news:
         await asyncio.to_thread(access.try_to_save)

@@ -33,8 +33,12 @@ class Revocations:
     """Whether the swarm's shared join code and tokens no longer admit anyone."""
 
     def __contains__(self, grant: Grant) -> bool:
+        return handle_of(grant.key) in self.invitations or self.revokes_only_by_name(grant)
+
+    def revokes_only_by_name(self, grant: Grant) -> bool:
+        """Return whether a grant is revoked although its key is not listed. A later list may exempt it."""
         is_name_revoked = name_handle(grant.name) in self.invitations and exemption_handle(grant) not in self.invitations
-        return is_name_revoked or handle_of(grant.key) in self.invitations
+        return is_name_revoked and handle_of(grant.key) not in self.invitations
 
     def merged_with(self, other: "Revocations") -> "Revocations":
         """Return the later list if it revokes all that the earlier one does, or else their union, which supersedes both."""

@@ -33,7 +33,10 @@ class Directory:
         self._relays_heard: Mapping[PeerId, tuple[PeerRecord, float]] = {}
         """The dedicated relays of this and earlier lists, with the time last listed, oldest first."""
         self._earlier: Mapping[PeerId, tuple[PeerRecord, float]] = {}
-        """Serving peers from earlier lists, with the time last listed. A node that has just restarted lists no others yet."""
+        """Serving peers from earlier lists. A node that has just restarted or woken lists no others yet.
+
+        Each has the time at which its list was replaced, since an idle client may have got that list long before.
+        """
         self._suspected: Mapping[PeerId, Address] = {}
         self._disputed: Set[Address] = frozenset()
         """Addresses that more than one peer claims."""
@@ -48,7 +51,7 @@ class Directory:
 
     def update_from(self, found: PeerList, now: float, kept: Collection[PeerId] = ()) -> None:
         """Update the directory from a peer list received at time `now`. Among many replicas, the `kept` peers are preferred."""
-        earlier = {**self._earlier, **{peer: (record, self._heard_at) for peer, record in self.serving.items()}}
+        earlier = {**self._earlier, **{peer: (record, now) for peer, record in self.serving.items()}}
         self._earlier = {peer: (record, at) for peer, (record, at) in earlier.items() if now - at <= _lifetime(record)}
         self._heard_at = now
         self.relays = [Contact.of(record) for record in found.relays if not record.relays]

@@ -47,12 +47,13 @@ def test_a_relay_that_one_list_lacks_is_still_asked_until_its_record_expires() -
     assert directory.recent_relays == [Contact(HERE, ALICE)]
 
 
-def test_a_peer_that_stopped_serving_is_a_late_candidate_until_its_record_expires() -> None:
+def test_a_peer_that_stopped_serving_is_a_late_candidate_for_its_records_lifetime_after_the_first_list_without_it() -> None:
     directory = told(record(ALICE), record(BOB, THERE))
-    directory.update_from(PeerList((record(ALICE, state=State.JOINING),)), now=59.0)
-    assert directory.candidates == []
-    assert set(directory.late_candidates) == {Contact(HERE, ALICE), Contact(THERE, BOB)}
-    directory.update_from(PeerList(), now=61.0)
+    for now in (1000.0, 1059.0):
+        directory.update_from(PeerList((record(ALICE, state=State.JOINING),)), now=now)
+        assert directory.candidates == []
+        assert set(directory.late_candidates) == {Contact(HERE, ALICE), Contact(THERE, BOB)}
+    directory.update_from(PeerList(), now=1061.0)
     assert directory.late_candidates == []
 
 

@@ -442,6 +442,20 @@ async def test_a_client_that_opens_during_an_absence_waits_and_names_the_machine
     assert "waiting: b (layers 2:4)" in caplog.text
 
 
+@simulated
+async def test_an_idle_client_still_tries_a_stage_that_a_restarted_node_does_not_list_yet(world, monkeypatch):
+    async with club_of(world, prompt=SHORT) as club:
+        await asyncio.sleep(2 * MAX_ABSENCE_SECONDS)
+        roster = club.client._swarm.roster
+        listed = roster.informants.stages
+
+        async def without_b(*given, **options):
+            return (await listed(*given, **options)).of(lambda record: record.peer != club.b.peer_id)
+
+        monkeypatch.setattr(roster.informants, "stages", without_b)
+        assert await club.turn() < 2 * club.usual_seconds
+
+
 @pytest.mark.parametrize("event", ["cut", "reboot"])
 @simulated
 async def test_a_waiting_request_keeps_the_other_stages_from_unloading(world, event):

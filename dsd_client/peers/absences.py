@@ -120,7 +120,7 @@ class Absences:
         absence = Absence(stage.span, since, f"{machine} does not answer")
         absence = replace(absence, blip_ends_at=began + BLIP_SECONDS) if is_silent and began else absence
         listed = self._roster.directory.records.get(stage.peer)
-        absence = self._missed.get(stage.name, absence)
+        absence = replace(self._missed.get(stage.name, absence), is_waking=False)  # It may have gone down while it woke.
         if isinstance(answer, Stage):
             absence = replace(absence, text=f"{machine} is stopping")
         elif isinstance(answer, Refused) and answer.is_loading:

@@ -469,6 +469,17 @@ async def test_a_waiting_request_keeps_the_other_stages_from_unloading(world, ev
 
 
 @simulated
+async def test_a_request_waits_for_a_machine_that_reboots_while_it_wakes(world):
+    async with club_of(world, prompt=SHORT) as club:
+        control.ask(club.b.data_dir, control.Reload(None, idle_unload_seconds=30))
+        await world.until(lambda: club.b.state == "unloaded")
+        request = asyncio.create_task(club.turn(4))
+        await world.until(lambda: any(each.is_waking for each in club.client._swarm.absences.all().values()))
+        await club.reboot(club.b, 200)
+        assert await request > 200
+
+
+@simulated
 async def test_a_waiting_request_can_be_cancelled_and_then_probes_no_more(world):
     async with club_of(world, prompt=SHORT) as club:
         club.b.kill()

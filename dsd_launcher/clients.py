@@ -60,7 +60,9 @@ def _volunteers_node(home: Home) -> tuple[Path, NodeState] | None:
 
 def _require_admitted(home: Home, seeds: Seeds) -> None:
     """Raise Refused if this machine's node has learned that it is revoked. No peer may be left to tell the client."""
-    if objection := AccessControl(PeerId(""), seeds.secret, seeds.invitation, home.node_dir).own_objection(Right.USE):
+    access = AccessControl(PeerId(""), seeds.secret, seeds.invitation, home.node_dir)
+    access.is_list_confirmed = True  # The node brings it up to date whenever it joins.
+    if objection := access.own_objection(Right.USE):
         raise Refused(objection)
 
 

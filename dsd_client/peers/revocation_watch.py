@@ -105,7 +105,9 @@ class RevocationWatch:
         for contact in contacts:
             with suppress(DsdError):
                 # Any node can advertise a loopback address, so only an answer at that address shows that it runs here.
-                _, channel = await self._dialler.dial(contact, is_exact=contact in self._directory.on_this_machine)
+                is_local = contact in self._directory.on_this_machine
+                _, channel = await self._dialler.dial(contact, is_exact=is_local)
                 with channel as used:
                     await exchange_revocations(used, self._access, offers=False)
+                self._access.is_list_confirmed |= not is_local  # A node on this machine has missed the same news.
                 return

@@ -443,6 +443,7 @@ class Gossiper:
     async def _exchange_revocations(self, shared: SharedChannel) -> None:
         with suppress(DsdError), shared as channel:  # A later round tries again.
             await exchange_revocations(channel, self.access)
+            self.access.is_list_confirmed = True
         self.expel_revoked()
 
     async def _verified(self, gossip: Gossip) -> Gossip:

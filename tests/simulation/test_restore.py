@@ -7,8 +7,11 @@ from unittest.mock import patch
 import pytest
 
 from dsd_core.errors import Refused
+from dsd_core.network.access.exchange import exchange_revocations
 from dsd_core.network.access.ledger import Ledger
 from dsd_core.network.joining.last_swarm import LastSwarm
+from dsd_core.network.seeds import Seeds
+from dsd_core.network.transport import Secure
 from dsd_launcher.backup_file import Backup
 from dsd_node.commands.invitations import Invitations
 from dsd_node.switching.requests import Step, read_report
@@ -131,7 +134,8 @@ async def test_a_founder_without_other_nodes_learns_later_revocations_from_a_gue
 
 @simulated
 async def test_a_new_invitation_admits_a_machine_that_has_missed_its_second_revocation(world):
-    _, _, backup = await club(world)
+    """Its own gateway asks it for the revocations before any member does."""
+    _, east, backup = await club(world)
     south = await member(world, "south")
     await restore_alone(world, backup)
     world.network.heal()
@@ -140,7 +144,15 @@ async def test_a_new_invitation_admits_a_machine_that_has_missed_its_second_revo
     invite(world, "south")
     await revoke(world, "south")
     await asyncio.sleep(60)
-    south.start(join=[invite(world, "south")])
+    world.network.partition([world.founder, east])
+    south.start(join=[code := invite(world, "south")])
+    await asyncio.sleep(5)
+    seeds = Seeds.parse([code])
+    gateway = Secure.from_data_dir(world.directory / "gateway", seeds.secret, seeds.invitation)
+    async with gateway.channel(south.address, south.peer_id) as channel:
+        await exchange_revocations(channel, gateway.access, offers=False)
+    await asyncio.sleep(5)
+    world.network.heal()
     await asyncio.sleep(120)
     assert (south.error, bool(south.served)) == (None, True)
 

@@ -61,8 +61,8 @@ class AccessControl:
         self.credential = invitation.credential_for(peer) if invitation else b""
         self.revocations = Revocations()
         self.signed_revocations = b""
-        self.has_exchanged = False
-        """Whether it has compared its revocations with a peer's. Until then they are the saved ones, of any age."""
+        self.is_list_confirmed = False
+        """Whether another machine has sent or confirmed the revocations. Until then they are the saved ones, of any age."""
         swarm = swarm_id(secret) if secret else self._grant.founder.proof if self._grant else None
         self._path = data_dir / DIRECTORY / swarm.hex() if data_dir and swarm else None
         self._founders_key: Identity | None = None
@@ -125,7 +125,7 @@ class AccessControl:
         if grant is None:
             return RETIRED if self.revocations.is_code_retired else ""
         # This peer's invitation may be newer than its saved list. If it gave up now, it would never find that out.
-        is_in_doubt = grant == self._grant and not self.has_exchanged and self.revocations.revokes_only_by_name(grant)
+        is_in_doubt = grant == self._grant and not self.is_list_confirmed and self.revocations.revokes_only_by_name(grant)
         if grant in self.revocations and not is_in_doubt:
             return ErrorText(f"the founder has revoked the invitation of {grant.name}", "ask the founder for a new one")
         if right is Right.SERVE and not grant.may_serve:

@@ -43,7 +43,6 @@ async def answer_exchange(
 
 
 async def _take(signed: bytes, access: AccessControl) -> None:
-    is_news = bool(signed) and access.learn(signed)
-    access.has_exchanged = True
-    if is_news:
+    if signed and access.learn(signed):
+        access.is_list_confirmed = True
         await asyncio.to_thread(access.try_to_save)

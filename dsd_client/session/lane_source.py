@@ -108,6 +108,8 @@ class LaneSource:
         """The session's KV capacity in tokens. On stages whose sessions cannot grow, it starts smaller and is reopened."""
         self.max_cached_tokens = self.capacity
         """The longest prefix that a new lane may take from the prefix cache."""
+        self._has_shrunk = False
+        """Whether the swarm has lost the pipelines that `fit` found large enough for the slack."""
         self._patience = patience
         self._first: LaneLink | None = None
         """The first lane that was opened. Later lanes must use its dtype."""
@@ -136,7 +138,7 @@ class LaneSource:
     @property
     def _needed_tokens(self) -> int:
         """The KV capacity that a pipeline must offer. A replacement may lack the slack for draft branches."""
-        return min(self._positions, self.capacity) if self.has_opened else self.capacity
+        return min(self._positions, self.capacity) if self.has_opened or self._has_shrunk else self.capacity
 
     def wait_counts_from(self, began: float) -> float:
         """Return the time from which a wait for a lane counts as a failure. Queues, wakes and absences have other limits."""
@@ -405,7 +407,14 @@ class LaneSource:
         """Return the pipeline that is expected to finish first, given its load and what it has cached of the request."""
         text, wishes, tokens = request.text, self._wishes(request.others), self._reserved_tokens(request.text)
         patience = 0.0 if self.has_opened else self._patience
-        stages = await self._swarm.pipeline(self._model, wishes, patience=patience, reserved_tokens=tokens)
+        without_slack = replace(wishes, tokens=self._positions)
+        try:
+            stages = await self._swarm.pipeline(self._model, wishes, patience=patience, reserved_tokens=tokens)
+        except DsdError:
+            if wishes.tokens <= self._positions or not self._swarm.absences.has_pipeline(self._model.num_layers, without_slack):
+                raise
+            self._has_shrunk = True
+            return await self._choose(request, unusable)
         if (informed := self._wishes(request.others)).failed < wishes.failed:  # The probes have shown which stage is silent.
             wishes, stages = informed, self._swarm.reselect(stages, informed, tokens)
         if request.is_extra:

@@ -25,14 +25,20 @@ async def test_a_paused_node_survives_a_change_of_its_traffic_during_the_drain(w
     assert (desk.state, desk.error) == ("paused", None)
 
 
-@simulated
-async def test_an_answer_fails_over_to_a_node_that_has_no_slack_for_draft_branches(world):
+async def large_node_with_a_small_replica(world):
+    """Return the large node. The small one holds an answer of 200 tokens, but no slack for its draft branches."""
     large, small = world.add("large", Computer(layer_seconds=0.02)), world.add("small", Computer(800 * MIB, 0.1))
     for machine in (large, small):
         machine.start(MODEL, layers="0:4", sizing=Sizing(context_length=200, sessions=1))
         await world.until(lambda machine=machine: machine.served)
     await world.until_served()
     assert 203 <= (await small.describe()).most_capacity < 203 + BRANCH_SLACK
+    return large
+
+
+@simulated
+async def test_an_answer_fails_over_to_a_node_that_has_no_slack_for_draft_branches(world):
+    large = await large_node_with_a_small_replica(world)
     async with world.client(drafter="ngram") as client:
         request = asyncio.create_task(client.generate(list(b"abc"), max_new_tokens=200))
         await world.until(lambda: large.prompted_at)
@@ -41,3 +47,13 @@ async def test_an_answer_fails_over_to_a_node_that_has_no_slack_for_draft_branch
         result = await request
     assert list(result.token_ids) == MODEL.answer(b"abc", 200)
     assert result.stats.reroutes == 1
+
+
+@simulated
+async def test_a_request_that_was_sized_for_a_lost_node_starts_without_slack_for_draft_branches(world):
+    large = await large_node_with_a_small_replica(world)
+    async with world.client(drafter="ngram") as client:
+        await client.generate(list(b"xyz"), max_new_tokens=1)
+        large.kill()
+        result = await client.generate(list(b"abc"), max_new_tokens=200)
+    assert list(result.token_ids) == MODEL.answer(b"abc", 200)

@@ -2,6 +2,7 @@
 
 import math
 import re
+from dataclasses import replace
 
 from google.protobuf.message import DecodeError
 
@@ -243,6 +244,12 @@ def record_from_wire(said: peer_pb2.PeerRecord) -> PeerRecord:
         adapters=adapters_from_bytes(said.links),
         nat=nat_report_from_bytes(said.nat_report),
     )
+
+
+def with_listed_figures(record: PeerRecord) -> PeerRecord:
+    """Return a node's own record with its times and placement as its peers decode them, rounded and cut to size."""
+    said = record_to_wire(record)
+    return replace(record, capacity=_capacity(said.capacity), round_trips=_round_trips(said), placement=_placement(said))
 
 
 def handles_from_wire(column: bytes) -> tuple[Handle, ...]:

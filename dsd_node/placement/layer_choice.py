@@ -13,6 +13,7 @@ from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord, PlacementInfo, Role, State
 from dsd_core.membership.traffic import Traffic
 from dsd_core.pipelines.switch.switching import form_pipeline
+from dsd_core.wire.records import with_listed_figures
 from dsd_node.membership.gossip import Gossiper
 from dsd_node.membership.own_record import OwnRecord
 from dsd_node.placement.serving_plan import ServingPlan
@@ -41,16 +42,26 @@ class LayerChoice:
         """Waits until the links to the present peers are measured."""
         self._traffic: Traffic | None = None
         self._own_record: Callable[[], OwnRecord] | None = None
+        self._listed: tuple[PeerRecord, PeerRecord] | None = None
+        """This node's latest record, and the same as its peers read it."""
 
     @property
     def all_records(self) -> list[PeerRecord]:
         """The records of all live members."""
-        return [signed.record for signed in self._gossiper.records]
+        return [self._as_listed(signed.record) for signed in self._gossiper.records]
 
     @property
     def known_records(self) -> list[PeerRecord]:
         """The same, and those of suspected members. A busy machine is suspected now and then, and refutes it within seconds."""
-        return [signed.record for signed in (*self._gossiper.records, *self._gossiper.suspected)]
+        return [*self.all_records, *(signed.record for signed in self._gossiper.suspected)]
+
+    def _as_listed(self, record: PeerRecord) -> PeerRecord:
+        """All nodes must plan from the same figures. With its own unrounded speed, each of two equals would win the tie."""
+        if record.peer != self.peer:
+            return record
+        if self._listed is None or self._listed[0] is not record:
+            self._listed = record, with_listed_figures(record)
+        return self._listed[1]
 
     @property
     def given_up(self) -> set[PeerId]:

@@ -10,7 +10,7 @@ import pytest
 
 from dsd_core.errors import OutOfCapacity, StorageFull
 from dsd_core.pipelines.partition.own_speed import MIN_SAMPLES
-from dsd_core.pipelines.partition.rebalancing import IDLE_ROUNDS
+from dsd_core.pipelines.partition.rebalancing import IDLE_ROUNDS, Rebalancer
 from testbed.simulation.machine import Computer
 from testbed.simulation.model import FakeModel, FakeRuntime
 from testbed.simulation.world import simulated
@@ -195,3 +195,21 @@ async def test_a_founder_stops_downloading_layers_that_a_faster_machine_takes(wo
     await world.until(lambda: founder.fetched_layers)
     await start(world, gpu=GPU)
     assert (widths(world), founder.fetched_layers) == ({"cpu": [3], "gpu": [9]}, 3)
+
+
+@simulated
+async def test_all_nodes_plan_from_the_same_figures(world, monkeypatch):
+    views, step = {}, Rebalancer.step
+
+    def note_and_step(rebalancer, members, *given):
+        views[rebalancer._peer] = list(members)
+        return step(rebalancer, members, *given)
+
+    monkeypatch.setattr(Rebalancer, "step", note_and_step)
+    await start(world, a=computer(7), b=computer(7))
+    async with in_use(world):
+        await asyncio.sleep(TIMED_SECONDS)
+    await asyncio.sleep(IDLE_SECONDS)
+    one, other = views.values()
+    assert len(one) == 2
+    assert one == other

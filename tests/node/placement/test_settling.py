@@ -2,6 +2,8 @@
 
 from types import SimpleNamespace
 
+import pytest
+
 from dsd_core.membership.record import PlacementInfo, State
 from dsd_node.placement import layer_choice
 from dsd_node.placement.layer_choice import LayerChoice
@@ -10,6 +12,11 @@ from testbed.simulation.world import simulated
 
 def claim_of(peer, span=range(2)):
     return SimpleNamespace(record=SimpleNamespace(peer=peer, state=State.JOINING, holding=SimpleNamespace(span=span)))
+
+
+@pytest.fixture(autouse=True)
+def records_without_figures(monkeypatch):
+    monkeypatch.setattr(layer_choice, "with_listed_figures", lambda record: record)
 
 
 async def settled(layers, on_survey=None):

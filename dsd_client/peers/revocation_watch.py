@@ -105,9 +105,9 @@ class RevocationWatch:
         for contact in contacts:
             with suppress(DsdError):
                 # Any node can advertise a loopback address, so only an answer at that address shows that it runs here.
-                is_local = contact in self._directory.on_this_machine
-                _, channel = await self._dialler.dial(contact, is_exact=is_local)
+                peer, channel = await self._dialler.dial(contact, is_exact=contact in self._directory.on_this_machine)
                 with channel as used:
                     await exchange_revocations(used, self._access, offers=False)
-                self._access.is_list_confirmed |= not is_local  # A node on this machine has missed the same news.
+                local = {seed.peer or self._dialler.holders.get(seed.address) for seed in self._directory.on_this_machine}
+                self._access.is_list_confirmed |= peer not in local  # A node on this machine has missed the same news.
                 return

@@ -62,16 +62,18 @@ class DisorderedLink(LaneLink):
         await super()._write(frame, image_rows)
 
     async def serve(self, deliver: Deliver) -> NoReturn:
-        async with asyncio.TaskGroup() as late:
+        def disturb(event: LaneEvent) -> None:
+            if not isinstance(event, VerdictsArrived):
+                deliver(event)
+                return
+            for piece in self.disorder.pieces(event):
+                late.create_task(self._deliver(piece, deliver))
 
-            def disturb(event: LaneEvent) -> None:
-                if not isinstance(event, VerdictsArrived):
-                    deliver(event)
-                    return
-                for piece in self.disorder.pieces(event):
-                    late.create_task(self._deliver(piece, deliver))
-
-            await super().serve(disturb)
+        try:
+            async with asyncio.TaskGroup() as late:
+                await super().serve(disturb)
+        except ExceptionGroup as errors:  # The driver expects the lane's own error, also from a lane that it has closed.
+            raise errors.exceptions[0] from None
 
     async def _deliver(self, piece: VerdictsArrived, deliver: Deliver) -> None:
         await asyncio.sleep(self.disorder.delay("verdicts delayed"))

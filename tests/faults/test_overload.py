@@ -1,4 +1,4 @@
-"""A node gets four times as many requests as it can hold. They wait in turn, and a caller that cannot queue is refused."""
+"""A node gets four times as many requests as it can hold. They wait in turn, and a caller that skips the queue is refused."""
 
 import asyncio
 import os
@@ -123,6 +123,8 @@ async def knocking(node: LocalNode, knocks: Knocks) -> AsyncIterator[None]:
             request = stage_pb2.OpenSessionRequest(
                 session_id=secrets.token_bytes(SESSION_ID_BYTES),
                 capacity=POSITIONS,
+                most_capacity=POSITIONS,
+                reserved_tokens=POSITIONS,  # Without it, the caller counts as an old client, whose retries earn it a turn.
                 sampling=rule_to_wire(ChoiceRule(SamplingParams(), 0, 0)),
                 idle_seconds=60,
             )

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 import pytest_asyncio
 
+from dsd_core.decoding.prefix_hashes import BLOCK
 from dsd_core.gguf import span_files
 from tests.client.conftest import far, prompt  # noqa: F401  # fixtures
 from tests.conftest import InProcessSwarm, TinyModel, one_stage  # noqa: F401  # anew, with the target below
@@ -53,3 +54,9 @@ async def three_stages(target: Twin) -> AsyncIterator[InProcessSwarm]:
         await swarm.start(target, layers)
     yield swarm
     await swarm.stop()
+
+
+@pytest.fixture
+def passes_of_whole_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Fix the size of prefill passes, which otherwise follows the host's speed. A hybrid's checkpoints lie between them."""
+    monkeypatch.setattr("dsd_node.stage.scheduler.prefill_budget", lambda *_: 2 * BLOCK)

@@ -124,6 +124,7 @@ async def test_concurrent_sessions_draft_as_on_the_unsplit_model(client, headed,
 
 
 @pytest.mark.faults("gguf")
+@pytest.mark.usefixtures("passes_of_whole_blocks")
 async def test_the_prefix_cache_keeps_the_heads_state(client, headed, drafted):
     prompt = TEXT[400:700]
     first = await client.generate(prompt, max_new_tokens=6, **FIXED)

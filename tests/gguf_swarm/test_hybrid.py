@@ -62,6 +62,7 @@ async def test_concurrent_requests_in_every_mode_match_the_unsplit_model(client:
     assert sum(result.stats.drafted for result in results) > 0
 
 
+@pytest.mark.usefixtures("passes_of_whole_blocks")
 async def test_cached_tokens_are_those_that_no_stage_computed(client: Client, hybrid: TinyHybrid, computed: list[int]) -> None:
     async def ask(prompt: list[int], cached: int) -> list[int]:
         computed.clear()
@@ -78,6 +79,7 @@ async def test_cached_tokens_are_those_that_no_stage_computed(client: Client, hy
     await ask([*TEXT[:150], 2, *TEXT[500:600]], 128)
 
 
+@pytest.mark.usefixtures("passes_of_whole_blocks")
 async def test_an_edit_in_an_open_session_resumes_from_the_last_checkpoint_before_it(
     client: Client, hybrid: TinyHybrid, computed: list[int]
 ) -> None:

@@ -6,11 +6,28 @@ import pytest
 
 from dsd_client import Client
 from dsd_core.tasks import cancel_all
+from dsd_node.stage import scheduler, synthetic_pass
 from dsd_node.stage.calibration import calibrate
-from testbed.emulation.virtual_gpu.card import CardSpec
+from testbed.emulation.virtual_gpu.card import Card, CardSpec
 from testbed.emulation.virtual_gpu.machine import MachineSpec
 from tests.conftest import eventually
 from tests.virtual_gpu import Planned
+
+
+class CardClock:
+    """Stands in for the `time` module. It advances only by the card's modelled work, so a busy host changes no pass's time."""
+
+    def __init__(self, card, spec, slowdown):
+        self._card = Card(card.path)  # Its counts are reset independently of the test's.
+        self._spec, self._slowdown = spec, slowdown
+        self._seconds = 0.0
+
+    def perf_counter(self):
+        counts = self._card.counts()
+        self._card.reset_counts()
+        copy_seconds = (counts.up.nbytes + counts.down.nbytes) / self._spec.bus_bandwidth
+        self._seconds += self._slowdown * (sum(each.seconds for each in counts.passes) + copy_seconds)
+        return self._seconds
 
 
 @pytest.mark.parametrize(
@@ -18,11 +35,16 @@ from tests.virtual_gpu import Planned
     [("Qwen3-30B-A3B", 12, 24, 4, 17_000), ("Llama-3.3-70B", 8, 24, 5, 3000), ("Qwen3-30B-A3B", 8, 3.5, 6, 12_000)],
     ids=["mixture", "dense", "experts in RAM"],
 )
-async def test_a_prompt_beside_an_answer_costs_little_more_than_alone(rig, new_swarm, name, layers, gib, slowdown, tokens):
+async def test_a_prompt_beside_an_answer_costs_little_more_than_alone(
+    rig, new_swarm, monkeypatch, name, layers, gib, slowdown, tokens
+):
     spec, model = CardSpec(gib), Planned(rig.model(name, layers), context=tokens + 8000)
     machine = rig.machine(MachineSpec((spec,)))
     card = machine.card
     card.set_time_scale(0)
+    clock = CardClock(card, spec, slowdown)
+    for module in (scheduler, synthetic_pass):
+        monkeypatch.setattr(module, "time", clock)
     with machine.entered():
         node = await new_swarm.start(model, range(layers))
     assert node.engine.span.layout.uploads == (gib < 24)

@@ -1,6 +1,7 @@
 """Two stages in different homes, on uplinks of 20 Mbit/s with 25 ms of delay and 0.1 % loss."""
 
 import subprocess
+from collections import Counter
 from contextlib import closing
 from dataclasses import dataclass, replace
 
@@ -62,18 +63,25 @@ def run(program, *command):
     return subprocess.run(program.host.command(*command), capture_output=True, text=True, check=True).stdout
 
 
-def busy_ports(program, target, least_bytes):
-    """Return the local ports of the program's connections to the host `target` that have sent at least so many bytes."""
+def sent_bytes(program, target):
+    """Return what each of the program's connections to the host `target` has sent, by its local port."""
     lines = run(program, "ss", "-HtniO", "state", "established", "dst", target).splitlines()
     sent = {line.split()[2].rpartition(":")[2]: line.partition("bytes_sent:")[2].partition(" ")[0] for line in lines}
-    return [port for port, nbytes in sent.items() if int(nbytes or 0) >= least_bytes]
+    return Counter({port: int(nbytes or 0) for port, nbytes in sent.items()})
+
+
+def busy_ports(program, target, least_bytes):
+    """Return the local ports of the program's connections to the host `target` that have sent at least so many bytes."""
+    return [port for port, nbytes in sent_bytes(program, target).items() if nbytes >= least_bytes]
 
 
 def test_a_prompt_uses_all_connections_and_never_fills_the_routers_queue(homes):
-    before = homes.first.host.traffic
+    # Only the prompt's bytes count: another connection may have carried a measurement of the bandwidth.
+    before, sent_before = homes.first.host.traffic, sent_bytes(homes.first, homes.last.host.ip)
     assert homes.clients[0].complete(TOKENS, LONG_PROMPT)["tokens"] == homes.expected
-    after = homes.first.host.traffic
-    assert len(busy_ports(homes.first, homes.last.host.ip, 50_000)) == CONNECTIONS
+    after, sent = homes.first.host.traffic, sent_bytes(homes.first, homes.last.host.ip) - sent_before
+    print(sorted(sent.values()))
+    assert sum(nbytes >= 50_000 for nbytes in sent.values()) == CONNECTIONS
     assert after.sent_bytes - before.sent_bytes > 1_000_000
     assert after.dropped_packets == before.dropped_packets
 

@@ -2,7 +2,8 @@
 
     python -m tests.faults.silent HOST:PORT CONNECTIONS DIRECTORY
 
-It prints how many seconds each was let be: a list of those without TLS, and one of those with it.
+It prints JSON. `seconds` has how long each stayed open: a list of those without TLS, and one of those with it. `slowdown` is
+the factor by which other processes delayed this one.
 """
 
 import asyncio
@@ -23,7 +24,7 @@ AT_ONCE = 64
 
 
 class Silence:
-    """Connections to one place, and how long each was let be."""
+    """Connections to one place, and how long each stayed open."""
 
     def __init__(self, place: Address, context: ssl.SSLContext | None) -> None:
         self.seconds: list[float] = []
@@ -47,11 +48,17 @@ class Silence:
             writer.transport.abort()
 
 
+def slowdown() -> float:
+    """Return the time in which this thread has wanted a core, divided by the time in which it had one."""
+    running, waiting, _ = map(int, Path("/proc/self/schedstat").read_text().split())
+    return (running + waiting) / running
+
+
 async def main(place: str, connections: str, directory: str) -> None:
     context = tls_context(ssl.PROTOCOL_TLS_CLIENT, client_leaf(Identity.ephemeral()), Path(directory))
     silences = [Silence(Address.parse(place), None), Silence(Address.parse(place), context)]
     await asyncio.gather(*(silence.keep(int(connections)) for silence in silences))
-    print(json.dumps([silence.seconds for silence in silences]))
+    print(json.dumps({"seconds": [silence.seconds for silence in silences], "slowdown": slowdown()}))
 
 
 if __name__ == "__main__":

@@ -25,7 +25,8 @@ CONNECTIONS = 2000
 """Of each kind."""
 TOKENS = 16
 LIMIT_SECONDS = dict(SERVER_OPTIONS)["grpc.server_handshake_timeout_ms"] / 1000
-CLOSED_SECONDS = LIMIT_SECONDS + 1.0
+LATE_SECONDS = 1.0
+"""How long after the limit a connection may close, on a host that runs nothing else."""
 DEADLINE_SECONDS = 120.0
 
 
@@ -69,18 +70,21 @@ async def test_silent_connections_are_closed_while_real_requests_succeed(target:
             while not saying_nothing.done():
                 most = max(most, _open_files(node) - before)
                 await asyncio.sleep(0.05)
-        for seconds, name in zip(await saying_nothing, ("before TLS", "after TLS"), strict=True):
+        seconds_by_kind, slowdown = await saying_nothing
+        print(f"the host was {slowdown:.1f} times as slow as an idle one")
+        for seconds, name in zip(seconds_by_kind, ("before TLS", "after TLS"), strict=True):
             print(f"{len(seconds)} silent {name}: closed after {late(seconds):.2f} s")
             assert len(seconds) == CONNECTIONS
-            assert late(seconds) <= CLOSED_SECONDS
+            assert late(seconds) <= LIMIT_SECONDS + slowdown * LATE_SECONDS
         print(f"{most} held at once; {len(meanwhile)} honest calls, {late(meanwhile):.2f} s at most, {late(calm):.2f} s before")
-        assert most > CONNECTIONS // 2
+        assert most > CONNECTIONS / 2 / slowdown  # A busy host opens fewer before the first are closed.
         assert len(meanwhile) > 10
         await eventually(lambda: _open_files(node) <= before + 1)
 
 
-async def _silent(address: str, directory: Path) -> list[list[float]]:
+async def _silent(address: str, directory: Path) -> tuple[list[list[float]], float]:
     """A process of its own, so that it does not slow the honest."""
     arguments = (address, str(CONNECTIONS), str(directory))
     done = await run_to_end(sys.executable, "-m", silent.__name__, *arguments, seconds=DEADLINE_SECONDS)
-    return json.loads(done.stdout)
+    report = json.loads(done.stdout)
+    return report["seconds"], report["slowdown"]

@@ -304,15 +304,14 @@ def test_ctrl_c_stops_generate_with_code_130(commands: Commands, nodes: LocalSwa
 def test_ctrl_c_interrupts_a_stalled_hub_request(commands: Commands, tmp_path: Path, command: tuple[str, ...]) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         hub = {"HF_ENDPOINT": f"http://127.0.0.1:{silent.getsockname()[1]}", "HF_HOME": str(tmp_path)}
-        asking = commands.start(*command, "--model", "some/model", env=os.environ | hub)
+        endless = dict.fromkeys(("HF_HUB_ETAG_TIMEOUT", "HF_HUB_DOWNLOAD_TIMEOUT"), "3600")  # Only Ctrl-C can end the request.
+        asking = commands.start(*command, "--model", "some/model", env=os.environ | hub | endless)
         silent.settimeout(60)
         with silent.accept()[0]:
             asking.send_signal(signal.SIGINT)
-            started = time.monotonic()
             found = ended(asking)
     assert found.code == 130
     assert "Traceback" not in found.err
-    assert time.monotonic() - started < 5  # where the hub's library would have waited for ten, and tried again
 
 
 # -- help --------------------------------------------------------------------------------------------------------------

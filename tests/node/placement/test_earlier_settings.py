@@ -1,11 +1,9 @@
 """Where a node that names its model takes the settings from, when it starts again."""
 
-import time
-
 import pytest
 
 from dsd_core.network.joining.last_swarm import LastSwarm
-from tests.conftest import eventually
+from tests.conftest import eventually, time_limit
 from tests.node.placement.test_newcomers import Nodes, config, stopped
 
 
@@ -23,8 +21,7 @@ async def test_a_node_with_fixed_layers_keeps_its_settings_and_does_not_wait_for
         await eventually(lambda: serves(tmp_path) == f"{target}+yarn=2")
         await nodes.end(0)
         await nodes.end(0)
-        began = time.monotonic()
-        await nodes.start(config([seed["address"]], round_seconds=10.0, **joiner))
-        assert time.monotonic() - began < 30, "three gossip rounds"
+        async with time_limit(30):  # Waiting for the seed would take three gossip rounds.
+            await nodes.start(config([seed["address"]], round_seconds=60.0, **joiner))
         await eventually(lambda: serves(tmp_path))
         assert serves(tmp_path) == f"{target}+yarn=2"

@@ -32,6 +32,8 @@ class Progress:
         self.state = state
         self.has_worked: set[str] = set()
         """The children that got as far as serving, or for the gateway listening, in this run of `dsd up`."""
+        self.is_expelled = False
+        """Whether the swarm no longer admits this machine, as after a revocation."""
         self.on_switch: Callable[[str], None] = lambda _: None
         """Gets the model's name when this machine's node has switched its swarm."""
         self.is_serving = False
@@ -100,6 +102,7 @@ class Progress:
             case {"event": "relay", "is_sole": is_sole}:
                 state.is_sole_relay = is_sole
             case {"event": "expelled"}:
+                self.is_expelled = True
                 self.has_worked.discard(NODE)  # Its error then ends `dsd up`, instead of causing a restart.
             case {"event": "switched", "model": model}:
                 self.on_switch(model)

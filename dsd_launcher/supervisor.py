@@ -79,6 +79,7 @@ class Supervisor:
             if stop.is_set():
                 return
             if not self._has_node and ended.code == errors.Refused.exit_code:  # The invitation is revoked or forged.
+                self._progress.is_expelled = True
                 raise ProcessFailed(for_up(ended.cause), ended.code)
             if program.name not in self._progress.has_worked:
                 self._require_hope(program, ended, runs)

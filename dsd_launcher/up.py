@@ -87,7 +87,8 @@ def up(home: Home, update: Callable[[Setup | None], Setup], presentation: Presen
             try:
                 command.run(Supervisor(home, programs, progress, has_node=setup.seeds.may_serve).run())
             except* ProcessFailed:
-                if setup != previous:
+                # The options did not cause an expulsion, and `--trust` must still hold under the next invitation.
+                if setup != previous and not progress.is_expelled:
                     home.save_setup(rolled_back(setup, previous))
                 raise
 

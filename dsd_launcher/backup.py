@@ -73,7 +73,7 @@ def advise_backup(home: Home, setup: Setup, previous: Setup | None = None) -> No
     if setup.is_founder and _note_advised(home, setup):
         show("Only this machine can invite, revoke and switch models. Run `dsd backup` once, in case its disk fails.\n")
     elif setup.is_founder and previous and backed_up(setup.options) != backed_up(previous.options):
-        show("Your backup lacks the new options. Run `dsd backup` again, or a restore returns to the earlier ones.\n")
+        show("No backup has the new options yet. Run `dsd backup`, or a restore returns to the earlier ones.\n")
 
 
 def _note_advised(home: Home, setup: Setup) -> bool:

@@ -39,7 +39,7 @@ def introduction(home: Home, setup: Setup) -> str:
     if invitation := setup.seeds.invitation:
         return f"This machine has the invitation of {invitation.grant.name}. To add another of yours, run this on it"
     if _is_code_retired(home, setup):
-        return "To add a machine, run this on the one that created the swarm"
+        return f"To add a machine, run this on {'this one' if setup.is_founder else 'the one that created the swarm'}"
     return "To add a machine, run this on it"
 
 

@@ -102,7 +102,7 @@ def test_a_restore_keeps_the_privacy_options_and_names_those_that_the_backup_lac
 def test_a_change_that_the_backup_lacks_asks_for_a_new_one(north, file, capsys, flag, is_advised):
     previous = north.read_setup()
     advise_backup(north, replace(previous, options={**previous.options, flag: "9"}), previous)
-    assert ("Run `dsd backup` again" in capsys.readouterr().out) == is_advised
+    assert ("No backup has the new options" in capsys.readouterr().out) == is_advised
 
 
 @pytest.mark.parametrize("part", ["", "node"])

@@ -27,6 +27,8 @@ TOKENS = 16
 LIMIT_SECONDS = dict(SERVER_OPTIONS)["grpc.server_handshake_timeout_ms"] / 1000
 LATE_SECONDS = 1.0
 """How long after the limit a connection may close, on a host that runs nothing else."""
+OWN_SLOWDOWN = 2.0
+"""The factor by which the test's own processes may delay each other on two cores. It relaxes no bound."""
 DEADLINE_SECONDS = 120.0
 
 
@@ -71,7 +73,7 @@ async def test_silent_connections_are_closed_while_real_requests_succeed(target:
                 most = max(most, _open_files(node) - before)
                 await asyncio.sleep(0.05)
         seconds_by_kind, slowdown = await saying_nothing
-        print(f"the host was {slowdown:.1f} times as slow as an idle one")
+        print(f"other load relaxes the bounds {slowdown:.1f}-fold")
         for seconds, name in zip(seconds_by_kind, ("before TLS", "after TLS"), strict=True):
             print(f"{len(seconds)} silent {name}: closed after {late(seconds):.2f} s")
             assert len(seconds) == CONNECTIONS
@@ -87,4 +89,4 @@ async def _silent(address: str, directory: Path) -> tuple[list[list[float]], flo
     arguments = (address, str(CONNECTIONS), str(directory))
     done = await run_to_end(sys.executable, "-m", silent.__name__, *arguments, seconds=DEADLINE_SECONDS)
     report = json.loads(done.stdout)
-    return report["seconds"], report["slowdown"]
+    return report["seconds"], max(1.0, report["slowdown"] / OWN_SLOWDOWN)

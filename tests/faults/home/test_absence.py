@@ -19,7 +19,7 @@ import pytest
 
 from tests.faults.home.machines import MODEL, lan  # noqa: F401
 from tests.faults.home.networks import EVERYWHERE, internet_fixture, programs_fixture  # noqa: F401
-from tests.faults.home.test_up_running import STREAM
+from tests.faults.home.test_up_running import STREAM, ask, swarm_of
 from tests.faults.nat.programs import SECONDS, wait_until
 from tests.faults.week import model as tiny
 from tests.faults.week.sockets import socket_in
@@ -237,6 +237,9 @@ def test_a_turn_waits_for_dsd_down_and_up_even_if_its_own_machine_restarts_meanw
     for machine in (attic, laptop):
         machine.up(*first.invitations[1], "--drafter=none")
     first.wait_for("^ready: ")
+    # The gateway names a stage by its address until it has probed it with its record at hand.
+    wait_until(lambda: "laptop" in json.dumps(swarm_of(desk)))
+    assert ask(desk)
     for restarts in (False, True):
         laptop.dsd("down")
         if restarts:

@@ -203,6 +203,14 @@ static int layer_of(const char *name, const char *prefix) {
     return *rest ? -1 : layer;
 }
 
+/* Returns the layer that a tensor stands for, or -1. OLMo 2 has a norm only after attention; other models have both. */
+static int layer_marked_by(const char *name) {
+    static int has_attn_norm;
+    int layer = layer_of(name, "attn_norm-");
+    has_attn_norm |= layer >= 0;
+    return has_attn_norm ? layer : layer_of(name, "attn_post_norm-");
+}
+
 int ggml_graph_compute(void *graph, void *plan) {
     FIND_REAL(ggml_graph_compute);
     if (!device) set_up();
@@ -214,7 +222,7 @@ int ggml_graph_compute(void *graph, void *plan) {
         const struct tensor *tensor = node(graph, i);
         if (model == &target && !strcmp(op_name(tensor->op), "FLASH_ATTN_EXT")) us += attention_us(tensor);
         const char *name = tensor->name;
-        int layer = layer_of(name, "attn_norm-");
+        int layer = layer_marked_by(name);
         if (layer >= 0) model = is_stage ? &target : &drafter;
         else if ((layer = layer_of(name, "concat_embd-")) >= 0) model = &drafter; /* the layer of an EAGLE-3 head */
         else continue;

@@ -1,16 +1,12 @@
 """The bytes of single tokens. A character may span several tokens, each of which alone decodes to U+FFFD."""
 
-import re
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from typing import Any
 
-_PRINTABLE = (*range(0x21, 0x7F), *range(0xA1, 0xAD), *range(0xAE, 0x100))
-_BYTE_OF = {chr(byte): byte for byte in _PRINTABLE}
-"""The byte that each character of a byte-level BPE token's name stands for."""
-_BYTE_OF |= {chr(0x100 + place): byte for place, byte in enumerate(sorted({*range(0x100)} - {*_PRINTABLE}))}
-_BYTE_FALLBACK = re.compile("<0x([0-9A-F]{2})>")
+from dsd_core.decoding.drafting.vocabulary import BYTE_FALLBACK, BYTE_OF
+
 _CONTINUATION_BYTES = bytes(range(0x80, 0xC0))
 
 
@@ -20,10 +16,10 @@ def token_bytes(tokenizer: Any, token: int) -> bytes:
         return bytes(pieces[token]) if token < len(pieces) else b""
     text: str = tokenizer.decode([token], skip_special_tokens=False)
     name = (tokenizer.convert_ids_to_tokens(token) or "") if hasattr(tokenizer, "convert_ids_to_tokens") else ""
-    if byte := _BYTE_FALLBACK.fullmatch(name):
+    if byte := BYTE_FALLBACK.fullmatch(name):
         return bytes.fromhex(byte[1])
-    if "\ufffd" in text and name and set(name) <= _BYTE_OF.keys():
-        return bytes(map(_BYTE_OF.__getitem__, name))
+    if "\ufffd" in text and name and set(name) <= BYTE_OF.keys():
+        return bytes(map(BYTE_OF.__getitem__, name))
     return f" {text}".encode() if name.replace("▁", " ") == f" {text}" else text.encode()  # SentencePiece drops a first space.
 
 

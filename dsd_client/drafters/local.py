@@ -234,9 +234,10 @@ def load_drafter(
     """
     if model == "ngram":
         return NgramSource(thread)
+    from dsd_core.backends.draft_vocabulary import have_same_tokens
     from dsd_core.backends.find import find_model
     from dsd_core.backends.llama_cpp.drafter.loading import start_worker
-    from dsd_core.backends.siblings import drafter_cache_bytes, have_same_tokens, vocabulary_of
+    from dsd_core.backends.siblings import drafter_cache_bytes, vocabulary_of
     from dsd_core.model.loading_bar import load_with_bar
 
     source = find_model(model) if isinstance(model, str) else model

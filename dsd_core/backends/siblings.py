@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from pathlib import PurePath
 
 from dsd_core import toy_model
+from dsd_core.backends.draft_vocabulary import have_same_tokens
 from dsd_core.backends.find import find_model
 from dsd_core.backends.llama_cpp.model import GgufModel
 from dsd_core.backends.llama_cpp.tokenizer.token_table import PADDING
@@ -20,9 +21,6 @@ from dsd_core.sizes import format_bytes
 
 MIN_SIZE_RATIO = 5
 """How many times larger than its drafter a target must be, in layers times hidden size squared."""
-MIN_SHARED_VOCABULARY = 0.99
-"""The share of tokens that must have the same id in target and drafter. Models of one family differ in their control tokens,
-which costs a few drafts and cannot change the output."""
 RESERVED_TOKENS = 8192
 """The tokens of a drafter's KV cache that a node leaves memory for at least. A longer context then gets a window."""
 BUFFER_BYTES = 256 << 20
@@ -126,10 +124,6 @@ def vocabulary_of(model: Model) -> Mapping[str, int]:
         if isinstance(tokens, list):
             return {token: number for number, token in enumerate(tokens) if not PADDING.fullmatch(str(token))}
     return model.tokenizer().get_vocab()  # The toy models have their tokenizer beside the file.
-
-
-def have_same_tokens(draft_ids: Mapping[str, int], target_ids: Mapping[str, int]) -> bool:
-    return len(draft_ids.items() & target_ids.items()) >= MIN_SHARED_VOCABULARY * max(len(draft_ids), len(target_ids))
 
 
 def drafter_size(target: Model, choice: str) -> DrafterSize:

@@ -14,10 +14,11 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import PureWindowsPath
 
+from dsd_core.backends.draft_vocabulary import have_same_tokens
 from dsd_core.backends.drafter_cache import MAX_DRAFTER_BYTES, cached_drafter
 from dsd_core.backends.find import find_model, pinnable
 from dsd_core.backends.shared_models import PeerModels, root_of
-from dsd_core.backends.siblings import AUTO, can_give_way, drafter_cache_bytes, have_same_tokens, sibling_for, vocabulary_of
+from dsd_core.backends.siblings import AUTO, can_give_way, drafter_cache_bytes, sibling_for, vocabulary_of
 from dsd_core.cli.events import Events
 from dsd_core.errors import DsdError, OutOfCapacity, PeerLost, VocabularyMismatch, cause_of
 from dsd_core.fetched_drafter import FetchedDrafter

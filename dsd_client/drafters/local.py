@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
@@ -10,7 +11,7 @@ from dsd_core.backends.llama_cpp.drafter.client import DraftSession, DraftWorker
 from dsd_core.backends.llama_cpp.drafter.loan import GAVE_WAY, is_reclaimed
 from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.decoding.drafting.belief import Sharpness
-from dsd_core.decoding.drafting.contexts import Contexts, Drafter, Proposal
+from dsd_core.decoding.drafting.contexts import Contexts, Drafter, Proposal, TimedProposals
 from dsd_core.decoding.drafting.guessers import MultiStep, NgramGuesser, WithNgrams
 from dsd_core.decoding.drafting.text_index import IndexCache
 from dsd_core.errors import Code, DsdError, VocabularyMismatch, cause_of
@@ -86,7 +87,9 @@ class LocalDrafter:
         try:
             if self._made is None:
                 self._made = self._make()
-            return self._made.propose(contexts, steps=steps, candidates=candidates, least=least)
+            began = time.perf_counter()
+            proposals = self._made.propose(contexts, steps=steps, candidates=candidates, least=least)
+            return TimedProposals(proposals, time.perf_counter() - began)
         except (DsdError, MemoryError, RuntimeError) as error:  # PyTorch reports a full GPU as a RuntimeError.
             self.name, self.device = _fallback_name(error), ""
             self._close()

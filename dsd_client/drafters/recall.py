@@ -10,7 +10,7 @@ from dsd_client.drafters.remote import SwarmSource
 from dsd_client.target_model import TargetModel
 from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.decoding.drafting.cache_file import MAX_DRAFT_CACHE_BYTES, from_bytes
-from dsd_core.decoding.drafting.contexts import Contexts, Proposal
+from dsd_core.decoding.drafting.contexts import Contexts, Proposal, TimedProposals, compute_seconds
 from dsd_core.decoding.drafting.recall import DraftCache, DraftCacheMerger, Recall
 from dsd_core.decoding.drafting.successors import WIDTH, Successors
 from dsd_core.decoding.drafting.text_index import IndexCache
@@ -136,7 +136,7 @@ class RecallDrafter:
         proposals: tuple[Proposal, ...] = tuple(() for _ in contexts.tails)
         if self.drafter is not None:
             proposals = await self.drafter.propose(contexts, steps=steps, candidates=candidates, least=least)
-        return self._merger.added(contexts, proposals, candidates)
+        return TimedProposals(self._merger.added(contexts, proposals, candidates), compute_seconds(proposals))
 
     async def close(self) -> None:
         """Close the second drafter. The draft cache remains for the caller's later sessions."""

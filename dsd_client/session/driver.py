@@ -24,7 +24,7 @@ from dsd_client.session.lane_link import LaneLink
 from dsd_client.session.lane_source import LaneRequest, LaneSource
 from dsd_client.session.tracing import RequestTrace
 from dsd_core.decoding.choice.zones import Zones
-from dsd_core.decoding.drafting.contexts import Contexts
+from dsd_core.decoding.drafting.contexts import Contexts, compute_seconds
 from dsd_core.decoding.events import (
     Action,
     Ask,
@@ -462,7 +462,7 @@ class Conversation:
         await self._may_draft.wait()
         while True:
             proposals = await self._drafter.propose(contexts, steps=draft.steps, candidates=draft.candidates, least=draft.least)
-            actions = self._step(draft.answered(proposals))
+            actions = self._step(draft.answered(proposals, compute_seconds(proposals)))
             if len(actions) != 1 or not isinstance(actions[0], Draft):
                 return self._perform_all(actions)
             draft, contexts = actions[0], self.session.tree.contexts(actions[0].parents)

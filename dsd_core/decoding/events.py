@@ -92,6 +92,8 @@ class Drafted:
 
     request: DraftId
     branches: tuple[Branch, ...]
+    seconds: float | None = None
+    """The drafter's own compute time, if it has reported one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -187,14 +189,14 @@ class Draft:
     group_size: int = field(default=1, repr=False)
     """See `Contexts.group_size`."""
 
-    def answered(self, proposals: Sequence[Sequence[tuple[DraftedToken, ...]]]) -> Drafted:
+    def answered(self, proposals: Sequence[Sequence[tuple[DraftedToken, ...]]], seconds: float | None = None) -> Drafted:
         """Build the Drafted event from the drafter's branches for each parent, best first."""
         branches = (
             Branch(parent, run, rank)
             for parent, proposal in zip(self.parents, proposals, strict=True)
             for rank, run in enumerate(proposal)
         )
-        return Drafted(self.request, tuple(branches))
+        return Drafted(self.request, tuple(branches), seconds)
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,7 +4,7 @@ from dataclasses import dataclass, replace
 
 from dsd_client.drafters.local import DrafterSource, SessionDrafter
 from dsd_core.decoding.choice.target import ChoiceRule
-from dsd_core.decoding.drafting.contexts import Contexts, Proposal
+from dsd_core.decoding.drafting.contexts import Contexts, Proposal, TimedProposals, compute_seconds
 from dsd_core.decoding.events import DraftedToken
 from dsd_core.decoding.ids import TokenId
 
@@ -46,7 +46,8 @@ class WrongDrafter:
         self, contexts: Contexts, *, steps: int, candidates: int, least: float = 0.0
     ) -> tuple[Proposal, ...]:
         proposals = await self.right.propose(contexts, steps=steps, candidates=candidates, least=least)
-        return tuple(tuple(tuple(map(self._wrong, branch)) for branch in proposal) for proposal in proposals)
+        wrong = (tuple(tuple(map(self._wrong, branch)) for branch in proposal) for proposal in proposals)
+        return TimedProposals(wrong, compute_seconds(proposals))
 
     async def close(self) -> None:
         await self.right.close()

@@ -1,6 +1,6 @@
 """The drafter interface: batched requests for continuations at several points of a session's tree."""
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -22,6 +22,23 @@ Candidates = tuple[DraftedToken, ...]
 
 Proposal = tuple[tuple[DraftedToken, ...], ...]
 """The branches drafted for one context, best first. They differ in their first token, and there may be none."""
+
+
+class TimedProposals(tuple[Proposal, ...]):
+    """The proposals of a drafter that times itself, as a stage does. Of any other, a session knows only the round trip."""
+
+    seconds: float | None
+    """The time for which the drafter computed, without its waits for a core or for other requests."""
+
+    def __new__(cls, proposals: Iterable[Proposal], seconds: float | None) -> "TimedProposals":
+        timed = super().__new__(cls, proposals)
+        timed.seconds = seconds
+        return timed
+
+
+def compute_seconds(proposals: Sequence[Proposal]) -> float | None:
+    """Return the time that a drafter has reported with its proposals, if any."""
+    return proposals.seconds if isinstance(proposals, TimedProposals) else None
 
 
 @dataclass(frozen=True, slots=True)

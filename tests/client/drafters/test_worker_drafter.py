@@ -5,6 +5,7 @@ import os
 import signal
 import sys
 import threading
+import time
 from contextlib import closing
 from dataclasses import replace
 
@@ -19,7 +20,7 @@ from dsd_core.backends.llama_cpp.native.linked_stream import can_stream
 from dsd_core.backends.llama_cpp.passes.sampling import sampler_fields
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.decoding.choice.target import ChoiceRule
-from dsd_core.decoding.drafting.contexts import Contexts
+from dsd_core.decoding.drafting.contexts import Contexts, compute_seconds
 from dsd_core.disk.stored_models import remove_model
 from dsd_core.errors import OutOfCapacity, UsageError
 from dsd_core.gguf import span_files
@@ -104,6 +105,18 @@ async def test_several_levels_take_one_request_and_no_thread_or_further_process(
     assert [request.fields["added"] for request in requests] == [(3,)]
     assert "worker drafter" not in [thread.name for thread in threading.enumerate()]
     assert psutil.Process(source._span.process.pid).children() == []
+    await drafter.close()
+
+
+async def test_the_reported_time_leaves_out_the_wait_for_the_worker(source):
+    drafter, worker = await source.open(GREEDY, 100), psutil.Process(source._span.process.pid)
+    await drafter.propose(REQUESTS[0], steps=1, candidates=1)
+    worker.suspend()
+    asked_at, request = time.perf_counter(), asyncio.create_task(drafter.propose(REQUESTS[1], steps=2, candidates=1))
+    await asyncio.sleep(0.1)
+    waited = time.perf_counter() - asked_at
+    worker.resume()
+    assert 0 < compute_seconds(await request) <= time.perf_counter() - asked_at - waited
     await drafter.close()
 
 

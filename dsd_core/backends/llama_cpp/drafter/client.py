@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from dsd_core.backends.llama_cpp.drafter.request_queue import ALONE, MAX_BATCH_TOKENS, PROPOSE, Fields, RequestQueue
 from dsd_core.backends.llama_cpp.ipc.messages import Message
 from dsd_core.backends.llama_cpp.passes.sampling import sampler_fields
-from dsd_core.decoding.drafting.contexts import Contexts, Proposal
+from dsd_core.decoding.drafting.contexts import Contexts, Proposal, TimedProposals
 from dsd_core.decoding.drafting.text_index import MIN_SHARED
 from dsd_core.decoding.events import DraftedToken, DraftKind
 from dsd_core.decoding.ids import TokenId
@@ -137,7 +137,7 @@ class DraftSession:
         if "error" in reply:
             raise DsdError(reply["error"])
         self._committed = trunk
-        return tuple(tuple(map(_decode, proposal)) for proposal in reply["proposals"])
+        return TimedProposals((tuple(map(_decode, proposal)) for proposal in reply["proposals"]), reply["seconds"])
 
     async def close(self) -> None:
         if self._queue is not None:

@@ -10,6 +10,7 @@ neither a pipe nor the client's GIL.
     drafter propose  requests, which share each level's pass. Each has the same, and tails, steps, candidates, least: as for
                      `Drafter.propose` -> level_seconds: the time of the last level; and replies, of which each has
                          proposals: for each tail, its branches of [token, confidence, kind, siblings]
+                         and seconds: the time of its levels, without the waits for a turn on the cores
                          or error: why the session cannot draft
                          or no fields, if it needs a prefill and must be repeated alone. A lone request computes one chunk of it
     drafter close    session; keeps: whether a later session may continue it
@@ -18,7 +19,6 @@ A request has as many levels as fit before the next frame or verdict, since noth
 sampler on the device is not used: it ties the graph to sequence ids, which change with every branch.
 """
 
-import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -27,6 +27,7 @@ from typing import Any
 
 from dsd_core.backends.llama_cpp.ipc.messages import Message, RequestHandler
 from dsd_core.backends.llama_cpp.source import GgufModel, find
+from dsd_core.backends.llama_cpp.worker.cpu_turns import CpuTurns
 from dsd_core.backends.llama_cpp.worker.sampler import sampler_of
 from dsd_core.decoding.drafting.belief import Sharpness
 from dsd_core.decoding.drafting.contexts import Contexts, Guesser
@@ -115,9 +116,9 @@ class DraftServer:
                     growth = Growth(session.drafter, contexts, fields["steps"], fields["candidates"], fields["least"])
                     begun[growth] = session.model, reply
 
-        growing, level_seconds = list(begun), 0.0
+        growing, level_seconds, seconds = list(begun), 0.0, dict.fromkeys(begun, 0.0)
         while growing:
-            level_began = time.perf_counter()
+            level_began = CpuTurns.own_clock()
             if len(growing) > 1:
                 ModelDrafter.compute_together({begun[growth][0]: growth.contexts for growth in growing})
             if is_shared:  # A session that has lost its KV cache would prefill its whole window while the others wait.
@@ -126,12 +127,15 @@ class DraftServer:
             for growth in growing:
                 with _error_into(begun[growth][1]):
                     growth.add_level()
-            level_seconds = time.perf_counter() - level_began
+            level_seconds = CpuTurns.own_clock() - level_began
+            for growth in growing:
+                seconds[growth] += level_seconds
             growing = still_growing(growth for growth in growing if "error" not in begun[growth][1])
 
         for growth, (_, reply) in begun.items():
             if "error" not in reply:
                 reply["proposals"] = [list(map(_encode, proposal)) for proposal in growth.proposals]
+                reply["seconds"] = seconds[growth]
         return Message("proposed", {"replies": replies, "level_seconds": level_seconds})
 
     def _close(self, request: Message) -> Message:

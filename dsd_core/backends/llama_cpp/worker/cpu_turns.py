@@ -58,6 +58,14 @@ class CpuTurns:
     It runs for every pass, so it uses plain strings and `os`: `pathlib` took longer than the system calls.
     """
 
+    _waited_seconds = 0.0
+    """The time for which this process has waited for its turns."""
+
+    @classmethod
+    def own_clock(cls) -> float:
+        """Return the seconds of a clock that stands still while this process waits for a turn."""
+        return time.perf_counter() - cls._waited_seconds
+
     def __init__(self, directory: Path | None, cores: set[int]) -> None:
         self.is_shared = False
         """Whether another process took a turn between the last two turns of this one, or was ahead of it."""
@@ -77,7 +85,7 @@ class CpuTurns:
         if not self._directory or threads == max_threads == 1 < self._cores.bit_count():
             return self
         ticket = Ticket(time.time_ns(), os.getpid(), threads, self._cores)
-        name = ticket.name
+        name, began = ticket.name, time.perf_counter()
         try:
             self.is_shared = _private_directory(self._directory).st_mtime_ns != self._left_ns
             path = f"{self._directory}/{name}"
@@ -87,6 +95,7 @@ class CpuTurns:
                 self.is_shared = True
         except OSError:
             pass  # Turns only add speed.
+        CpuTurns._waited_seconds += time.perf_counter() - began
         return self
 
     def __enter__(self) -> None:

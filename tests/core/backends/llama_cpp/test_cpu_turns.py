@@ -52,6 +52,18 @@ def test_passes_run_in_order_of_arrival(queue):
     assert not list(queue.iterdir())
 
 
+def test_a_processes_own_clock_stands_still_while_it_waits_for_its_turn(queue):
+    began, own_began = time.perf_counter(), CpuTurns.own_clock()
+    with CpuTurns(queue, {0, 1}).turn(2):
+        done = start_pass(queue)
+        while len(list(queue.iterdir())) < 2:
+            time.sleep(0.005)
+        assert not done.wait(0.1)
+    assert done.wait(20)
+    own_seconds = CpuTurns.own_clock() - own_began
+    assert 0 <= own_seconds <= time.perf_counter() - began - 0.1
+
+
 @pytest.mark.parametrize(("cores", "threads"), [((2, 3), 2), ((0, 1, 2, 3), 2), ((0, 1), 1)])
 def test_passes_that_do_not_compete_run_at_once(queue, cores, threads):
     with CpuTurns(queue, {0, 1}).turn(2):

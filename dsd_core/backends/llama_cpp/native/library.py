@@ -248,8 +248,8 @@ def _ggml_dlls(folder: Path) -> list[C.CDLL]:
 def _release_of(calls: _Calls) -> Release:
     llama = _call_for_string(calls, "llama_version") or _commit(_call_for_string(calls, "ggml_commit"))
     ggml = _call_for_string(calls, "ggml_version")
-    for release in RELEASES:
-        if (release.llama, release.ggml) == (llama, ggml):
+    for release in RELEASES:  # A build says "-dev" unless it is configured with LLAMA_BUILD_IS_DEV=OFF.
+        if release.llama in (llama, f"{llama}-dev") and release.ggml == ggml:
             return release
     found = f"llama.cpp {llama or 'unnamed'} with ggml {ggml or 'unnamed'}"
     raise UsageError(f"{found} is not a supported release", _install_advice())

@@ -2,12 +2,17 @@
 
 import logging
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 from typing import TypeVar
 
+from dsd_core.backends.llama_cpp.heads.source import require_reachable
+from dsd_core.backends.llama_cpp.model import GgufModel
 from dsd_core.backends.llama_cpp.planning.dry_run import require_loadable_head
-from dsd_core.backends.shared_models import with_any_head
-from dsd_core.errors import DsdError, InvalidSpan, InvalidWeights, OutOfCapacity, UnsupportedModel
+from dsd_core.backends.llama_cpp.runtime import GgufRuntime
+from dsd_core.backends.shared_models import expected_head, with_any_head
+from dsd_core.errors import DsdError, InvalidSpan, InvalidWeights, ModelNotFound, OutOfCapacity, UnsupportedModel
+from dsd_core.pipelines.memory.head_room import has_room
 from dsd_node.placement.serving_plan import SESSION_POSITIONS, ServingPlan
 
 log = logging.getLogger(__name__)
@@ -17,8 +22,26 @@ Result = TypeVar("Result")
 AUTO, OFF = "auto", "off"
 
 
-def load_with_head(load: Callable[[ServingPlan, range], Result], plan: ServingPlan, layers: range, name: str) -> Result:
-    """Load or download a span and, if it is the model's last, the head that --draft-head selects. Runs in a thread."""
+def planned_for_head(plan: ServingPlan, name: str) -> ServingPlan:
+    """Return a plan whose placement leaves memory for the head that --draft-head selects. Runs in a thread.
+
+    After a switch, a named head gives way to the model's own. An unusable head is reported when the last span loads.
+    """
+    if name == OFF or not (isinstance(plan.source, GgufModel) and isinstance(plan.runtime, GgufRuntime)):
+        return plan
+    for wanted in (None,) if name == AUTO else (name, None):
+        with suppress(DsdError):
+            return replace(plan, head=expected_head(plan.source, wanted, plan.runtime.cutter))
+    return plan
+
+
+def load_with_head(
+    load: Callable[[ServingPlan, range], Result], plan: ServingPlan, layers: range, name: str, *, is_stored_only: bool = False
+) -> Result:
+    """Load or download a span and, if it is the model's last, the head that --draft-head selects. Runs in a thread.
+
+    With `is_stored_only`, a stored span does not wait for the download of an automatic head.
+    """
     is_named = name not in (AUTO, OFF)
     if name == OFF or layers.stop != plan.all_layers.stop:
         if is_named:
@@ -26,6 +49,10 @@ def load_with_head(load: Callable[[ServingPlan, range], Result], plan: ServingPl
         return load(plan, layers)
     try:
         if with_head := _with_head(plan, layers, name if is_named else None):
+            if not is_named:
+                _require_affordable(plan, with_head, layers)
+                _require_at_hand(plan, with_head, layers, is_stored_only=is_stored_only)
+            require_loadable_head(with_head.runtime)
             return _load_both(load, with_head, layers)
     except DsdError as error:
         if is_named or isinstance(error, InvalidSpan):
@@ -47,10 +74,26 @@ def _with_head(plan: ServingPlan, layers: range, name: str | None) -> ServingPla
     runtime = with_any_head(plan.source, plan.runtime, name)
     if runtime is None:
         return None
-    # Placement ignores heads, so that one never costs the swarm a layer. A head may take the KV cache of all sessions but one.
+    # A head never costs the swarm a layer, but it may take the KV cache of all sessions but one.
     positions = min(plan.source.shape.max_positions, SESSION_POSITIONS)
     missing = runtime.size(positions).span_bytes(layers) - plan.memory
     if missing > 0 and not replace(plan, runtime=runtime).fits(layers):  # It may spill to the host.
         raise OutOfCapacity(f"the draft head needs {missing} more bytes of memory", "serve fewer layers", "raise --memory")
-    require_loadable_head(runtime)
     return replace(plan, runtime=runtime)
+
+
+def _require_affordable(plan: ServingPlan, with_head: ServingPlan, layers: range) -> None:
+    alone = plan.estimate(layers)
+    if alone and not has_room(alone, with_head.estimate(layers)):
+        raise OutOfCapacity("its memory would cost too much context or speed", "serve fewer layers", "raise --memory")
+
+
+def _require_at_hand(plan: ServingPlan, with_head: ServingPlan, layers: range, *, is_stored_only: bool) -> None:
+    """Raise ModelNotFound if layers that could be served now would have to wait for a head that cannot be downloaded."""
+    runtime = with_head.runtime
+    assert isinstance(runtime, GgufRuntime)
+    if runtime.head is None or runtime.is_stored(layers) or not plan.runtime.is_stored(layers):
+        return
+    if is_stored_only:
+        raise ModelNotFound("it is not on the disk, and a switch on request downloads nothing", "run `dsd use`")
+    require_reachable(runtime.head)

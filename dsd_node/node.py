@@ -31,7 +31,7 @@ from dsd_core.tasks import first_of, in_background
 from dsd_core.wake_lock import stay_awake_while
 from dsd_node.control import Leave
 from dsd_node.directory_lock import DirectoryLock
-from dsd_node.draft_head import AUTO, OFF
+from dsd_node.draft_head import AUTO, OFF, planned_for_head
 from dsd_node.kv_capacity import context_length
 from dsd_node.limits.quotas import Limits, Quotas
 from dsd_node.listening import bind
@@ -485,6 +485,7 @@ def _plan(
     require_loadable(plan.source)
     if config.role is Role.TARGET:
         warn_about_model(plan.source, config)
+        plan = planned_for_head(plan, config.draft_head)
     is_deterministic = config.deterministic and config.role is Role.TARGET
     return replace(plan, runtime=plan.runtime.deterministic()) if is_deterministic else plan
 

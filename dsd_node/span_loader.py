@@ -41,6 +41,8 @@ class SpanLoader:
         """The files of a move that has begun."""
         self._downloads: WeakSet[FileClaim] = WeakSet()
         """The finished downloads that a move, a switch or new settings still wait for."""
+        self.is_stored_only = False
+        """Whether the swarm's model was chosen by a request, which must not start a download."""
 
     @property
     def is_working(self) -> bool:
@@ -67,7 +69,7 @@ class SpanLoader:
     def _work(self, job: Callable[[ServingPlan, range], Result], plan: ServingPlan, layers: range) -> Result:
         self._jobs.append(layers)
         try:
-            return load_with_head(job, plan, layers, self._head_of(plan))
+            return load_with_head(job, plan, layers, self._head_of(plan), is_stored_only=self.is_stored_only)
         finally:
             self._jobs.remove(layers)
 

@@ -15,6 +15,7 @@ from dsd_core.backends.llama_cpp.model import GgufModel
 from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.backends.torch_support import TorchMissing
 from dsd_core.errors import DsdError, InvalidWeights, ModelNotFound, ModelUnavailable, NoPeers, UnsupportedModel
+from dsd_core.gguf.cuts import Cutter
 from dsd_core.gguf.draft_heads import HeadPlan, plan_head
 from dsd_core.gguf.local_file import LocalFile
 from dsd_core.gguf.weights import Weights
@@ -186,7 +187,7 @@ def make_offer(model: Model, head_name: str | None, on_chunk: Callable[[int], No
         opened = {*weights.files, *(head.source.files if head else ()), *weights.file.model.with_role(OVERRIDES)}
         return pass_on(weights.file.model, opened, copies)
     groups = [OwnFiles(MODEL, weights, model.sampled_ranges())]
-    if head is not None and head.source is not weights and head.source.are_local:
+    if head is not None and head.is_in_hash_list and head.source is not weights and head.source.are_local:
         groups.append(OwnFiles(HEAD, head.source))
     if projector := _intact_projector(model):
         groups.append(OwnFiles(PROJECTOR, projector))
@@ -195,13 +196,17 @@ def make_offer(model: Model, head_name: str | None, on_chunk: Callable[[int], No
     return hash_and_offer(groups, copies, on_chunk)
 
 
+def expected_head(model: GgufModel, name: str | None, cutter: Cutter) -> HeadPlan | None:
+    """Return the head that this node would load with the last span, whether or not it serves that. Raises DsdError."""
+    # It must not wait for a peer's hashing: two nodes that have joined each other would both wait.
+    if name is None and (head := _founders_head(model, waits=False)):
+        return plan_head(head, model.weights, cutter)
+    return find_head(name, model, cutter)
+
+
 def _head_plan(model: GgufModel, name: str | None) -> HeadPlan | None:
-    """Return the head that this node would load with the last span, whether or not it serves that."""
     try:
-        # Hashing must not wait for a peer's hashing: two nodes that have joined each other would both wait.
-        if name is None and (head := _founders_head(model, waits=False)):
-            return plan_head(head, model.weights, model.cutter)
-        return find_head(name, model, model.cutter)
+        return expected_head(model, name, model.cutter)
     except DsdError as error:
         log.log(logging.WARNING if name else logging.INFO, "no draft head is offered to peers: %s", error)
         return None

@@ -30,8 +30,9 @@ MTP_SHAPE_KEYS = ("embedding_length", "attention.key_length", "expert_count", "e
 """Hyperparameters in which an MTP file must equal its model."""
 MAX_HEAD_LAYERS = 16
 """The most layers that a head's file may declare. Of MTP layers only the first is used, for every draft step."""
-FINAL_TAP_ARCHITECTURES = ("deepseek4",)
-"""The architectures whose last layer can be tapped too. The others compute it only for the rows with logits."""
+FINAL_TAP_ARCHITECTURES = ("deepseek4", "gpt-oss", "nemotron_h", "nemotron_h_moe")
+"""The architectures whose last layer's output can be tapped too, before the final norm, as llama.cpp's own heads read it.
+Most others compute that layer only for the rows with logits."""
 MAX_VOCABULARY_DIFFERENCE = 0.01
 """The fraction of tokens that may differ between a head and its model. Fine-tunes rename reserved tokens."""
 EMBEDDING, TOKENS = "token_embd.weight", "tokenizer.ggml.tokens"
@@ -72,6 +73,8 @@ class HeadPlan:
     """The head as it was found, which may be the model's own file."""
     own: tuple[Cut, Weights] | None = None
     """The plan and the source of the head's own file, if it needs one."""
+    is_in_hash_list: bool = True
+    """Whether a founder that has its file lists it with the model's, so that it counts in the model's root."""
 
     @property
     def own_bytes(self) -> int:
@@ -111,7 +114,8 @@ def _plan_mtp(model: Hyperparameters, head: Weights, target: Weights, cutter: Cu
         raise UnsupportedModel(f"the MTP layer of {model.architecture} models is not supported", "pass --draft-head off")
     places = {name: place for name, place in target.places.items() if not name.startswith(f"blk.{layer}.")}
     places |= {name: place for name, place in head.places.items() if name.startswith(f"blk.{layer}.")}
-    weights = replace(target, places=places)
+    # With an MTP layer of the model's own, its stored spans may have other tensors under the same names.
+    weights = replace(target, places=places, base_hash="" if has_mtp_layer(target, layer) else target.source_hash)
     with_head = cutter.for_head(_with_draft_layers(base, model), weights.tensors, draft_layers=1)
     width = base.number("embedding_length") if base.architecture in MTP_AFTER_MERGE else cutter.hidden_size
     return HeadPlan(HeadFile(MTP, (layer,), width, with_head.position_bytes[layer]), weights, with_head, head)
@@ -134,8 +138,7 @@ def _plan_eagle3(model: Hyperparameters, head: Weights, target: Weights, cutter:
         raise UnsupportedModel(f"{head.file} is not an EAGLE-3 head of one layer with three target_layers", "choose another")
     if (width := model.number("target_hidden_size")) != cutter.hidden_size:
         raise _mismatch(head, "model", f"hidden size {width}, not {cutter.hidden_size}")
-    if not 0 < layers.min() <= layers.max() < cutter.num_layers:
-        raise _mismatch(head, "model", f"it reads layers {layers.tolist()}, and 1 to {cutter.num_layers - 1} can be tapped")
+    _require_tappable(layers.tolist(), head, cutter)
     file = HeadFile(EAGLE3, tuple(layers.tolist()), width, int(position_bytes(model, None)[0]))
     return _plan_own_file(file, model, head, target, cutter)
 
@@ -149,14 +152,18 @@ def _plan_dflash(model: Hyperparameters, head: Weights, target: Weights, cutter:
         raise damaged(str(head.file), f"it has {model.stored_layers} layers")
     if (width := model.number("embedding_length")) != base.number("embedding_length"):
         raise _mismatch(head, "model", f"hidden size {width}, not {base.number('embedding_length')}")
-    last = cutter.num_layers - (base.architecture not in FINAL_TAP_ARCHITECTURES)
-    if not 0 < layers.min() <= layers.max() <= last:
-        raise _mismatch(head, "model", f"it reads layers {layers.tolist()}, and 1 to {last} can be tapped")
+    _require_tappable(layers.tolist(), head, cutter)
     block = _block_of(model, head, _vocab_size(target))
     kind, nbytes = DSPARK if block.follows_best else DFLASH, int(position_bytes(model, None).sum())
     file = HeadFile(kind, tuple(layers.tolist()), cutter.hidden_size, nbytes, streams=cutter.streams, block=block)
     file = replace(file, unread_width=cutter.hidden_size - cutter.streams * width)
     return _plan_own_file(file, model, head, target, cutter)
+
+
+def _require_tappable(layers: list[int], head: Weights, cutter: Cutter) -> None:
+    last = cutter.num_layers - (cutter.model.architecture not in FINAL_TAP_ARCHITECTURES)
+    if not 0 < min(layers) <= max(layers) <= last:
+        raise _mismatch(head, "model", f"it reads layers {layers}, and 1 to {last} can be tapped")
 
 
 def _block_of(model: Hyperparameters, head: Weights, vocab_size: int) -> Block:

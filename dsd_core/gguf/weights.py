@@ -55,6 +55,8 @@ class Weights:
     """The file and location of every tensor, by tensor name."""
     files: Mapping[StoredFile, int]
     """All parts of the model in order, each with the bytes of its header. A part may hold no tensor."""
+    base_hash: str = ""
+    """The `source_hash` of a model to which these weights only add an MTP layer, or ""."""
 
     @classmethod
     def of(cls, files: Sequence[StoredFile]) -> "Weights":
@@ -116,14 +118,13 @@ class Weights:
     @property
     def source_hash(self) -> str:
         """Hex SHA-256 that identifies these very files. Unlike the fingerprint, it changes with any byte of them."""
-        identities = sorted(file.identity for file in {place.file for place in self.places.values()})
-        return hashlib.sha256(os.fsencode("\n".join(identities))).hexdigest()
+        return source_hash_of({place.file for place in self.places.values()})
 
     @property
     def source_hashes(self) -> list[str]:
-        """`source_hash`, and for a peer's copy of one file on the hub also the hash that the original has."""
+        """The hashes under which these tensors may be stored. A peer's copy of one file on the hub also has the original's."""
         origin = self.file.origin if len(self.files) == 1 and isinstance(self.file, CopiesAnother) else ""
-        return [self.source_hash, origin] if origin else [self.source_hash]
+        return list(dict.fromkeys(filter(None, (self.source_hash, self.base_hash, origin))))
 
     @property
     def are_local(self) -> bool:
@@ -161,6 +162,10 @@ class Weights:
         embedding = self.places.get("token_embd.weight")
         if embedding is None or len(embedding.tensor.shape) != 2:
             raise damaged(str(self.file), "it has no token embedding")
+
+
+def source_hash_of(files: Iterable[StoredFile]) -> str:
+    return hashlib.sha256(os.fsencode("\n".join(sorted(file.identity for file in files)))).hexdigest()
 
 
 def part_names(name: str) -> list[str]:

@@ -24,6 +24,8 @@ FALLBACK_SECONDS = 10.0
 """Timeout of a lookup that the cache can answer instead. It ignores the HF_HUB_* timeouts, which may be very long."""
 MIN_LOOKUP_SECONDS = 30.0
 """Timeout of a lookup without a cached fallback, unless HF_HUB_DOWNLOAD_TIMEOUT is longer: a mirror can be slow to start."""
+OPTIONAL_SECONDS = 3.0
+"""Timeout of a lookup for a file that a model can do without, such as a draft head. The model waits that long."""
 MAX_HISTORY_PAGES = 20
 """Pages of a branch's history that are searched for a commit."""
 
@@ -67,6 +69,19 @@ class Listing:
             except (NetworkError, UnicodeEncodeError) as error:  # The latter is for a token that is not ASCII.
                 log.warning("the hub did not list %s (%s); using the cached revision", repository_id, reason_of(error))
                 return cached
+
+    @classmethod
+    def find_optional(cls, repository_id: str) -> Self:
+        """Like `find` for the main branch, but the cache answers first, and the hub gets a single, short attempt."""
+        if cached := cls._remembered(repository_id, "main"):
+            return cached
+        with hub_errors(repository_id, "the list of files"):
+            return cls._request(repository_id, "main", OPTIONAL_SECONDS)
+
+    def require_hub(self) -> None:
+        """Raise ModelNotFound unless the hub answers at once. A download would retry for over a minute."""
+        with hub_errors(self.repository_id, "the list of files"):
+            self._request(self.repository_id, self.commit, OPTIONAL_SECONDS)
 
     @classmethod
     def _request_with_retries(cls, repository_id: str, revision: str) -> Self:

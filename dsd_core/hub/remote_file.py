@@ -53,6 +53,14 @@ class HubFile:
             store(self._beginning, cached)
         return cached[:count]
 
+    @property
+    def has_beginning(self) -> bool:
+        """Whether its first bytes are cached."""
+        return self._beginning.is_file()
+
+    def require_hub(self) -> None:
+        self._files.require_hub()
+
     def forget_beginning(self) -> None:
         """Drop the cached first bytes, so that they are downloaded again."""
         store(self._beginning, b"")

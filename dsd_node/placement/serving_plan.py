@@ -8,8 +8,10 @@ from statistics import fmean
 from typing import Any, Protocol
 
 from dsd_core.backends.find import find_pinned, find_wanted
+from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.backends.memory_planning import filling_machine, planner_of, with_memory_of
 from dsd_core.backends.siblings import NO_DRAFTER, can_give_way, drafter_size
+from dsd_core.gguf.draft_heads import HeadPlan
 from dsd_core.membership.ids import Handle, PeerId, handle_of
 from dsd_core.membership.names import clean_name
 from dsd_core.membership.orders import OrderedModel
@@ -18,6 +20,7 @@ from dsd_core.membership.record import PeerRecord, PlacementInfo, Role, State, i
 from dsd_core.membership.traffic import Traffic
 from dsd_core.model.interface import Model, Runtime, Span
 from dsd_core.network.banned_peers import BannedPeers
+from dsd_core.pipelines.memory.head_room import stated_estimate
 from dsd_core.pipelines.memory.layout import MemoryLayout
 from dsd_core.pipelines.memory.memory_plan import MemoryPlanner, Workload
 from dsd_core.pipelines.memory.model_parts import ModelSize
@@ -55,6 +58,8 @@ class ServingPlan:
     drafter_bytes: int = 0
     """The memory of the draft model that `sizing` names."""
     draft_layers: float = 0.0
+    head: HeadPlan | None = field(default=None, repr=False)
+    """The draft head that placement leaves memory for."""
 
     @property
     def all_layers(self) -> range:
@@ -167,7 +172,16 @@ class ServingPlan:
         if len(self.all_layers) > MAX_REACH_LAYERS:
             return b"", None
         reach = bytes(len(self.planner.widest(start)) for start in self.all_layers)
-        return reach, profile_of(self.estimate, reach)
+        if self.head is None or not isinstance(self.runtime, GgufRuntime):
+            return reach, profile_of(self.estimate, reach)
+        with_head = replace(self, runtime=self.runtime.with_head(self.head))
+
+        def estimate(span: range) -> SpanEstimate | None:
+            if (alone := self.estimate(span)) is None or span.stop < len(reach):
+                return alone
+            return stated_estimate(alone, with_head.estimate(span), self.source.shape.max_positions)
+
+        return reach, profile_of(estimate, reach)
 
 
 class PeerSource(Protocol):

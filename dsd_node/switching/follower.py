@@ -121,6 +121,8 @@ class Follower:
     async def run(self) -> None:
         try:
             while True:
+                order = self._book.latest()
+                self._loader.is_stored_only = order is not None and order.is_stored_only
                 try:
                     actions = await asyncio.to_thread(self._decisions.step, self._situation(), self._rounds())
                     if self._failure is None:  # Otherwise the step is outdated.

@@ -168,6 +168,10 @@ class GgufRuntime:
         return self.weights.are_local
 
     def is_stored(self, layers: range) -> bool:
+        if (head := self.head) and head.own and layers.stop == self.shape.num_layers:
+            directory = _head_directory(head, self.shape.vocab_size)
+            if not (head.source.are_local or span_files.path_of(directory, range(1), head.source).exists()):
+                return False
         cut = self.cutter.cut(layers)
         return self.weights.are_local or span_links.is_stored(self._span_directory, layers, cut, self.weights)
 
@@ -310,11 +314,15 @@ def _span_class(file: SpanFile) -> type[LlamaSpan]:
     return WindowedSpan if file.window else LlamaSpan
 
 
+def _head_directory(plan: HeadPlan, vocab_size: int) -> Path:
+    return span_files.root() / f"{plan.file.kind}-{vocab_size}"
+
+
 def _add_head(file: SpanFile, plan: HeadPlan, claim: FileClaim, progress: Progress | None) -> SpanFile:
     """Add a draft head to the last span. A head's own file is cached like a span of one layer, and added to `claim`."""
     head = plan.file
     if plan.own is not None:
-        directory = span_files.root() / f"{head.kind}-{file.vocab_size}"
+        directory = _head_directory(plan, file.vocab_size)
         path, lease = span_files.provide(directory, range(1), *plan.own, progress or (lambda loaded, total: None))
         claim.add(lease)
         head = replace(head, path=path)

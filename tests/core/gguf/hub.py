@@ -44,6 +44,8 @@ class Hub:
     """The files of each commit after the first."""
     history: list[str] = field(default_factory=lambda: [COMMIT])
     """The commits of the main branch, newest first."""
+    repositories: dict[str, Path] = field(default_factory=dict)
+    """The files of further repositories, by id."""
 
     def upload(self, directory: Path, *, pull_request: bool = False) -> str:
         commit = f"{len(self.commits) + 1:040x}"
@@ -64,7 +66,8 @@ class Handler(BaseHTTPRequestHandler):
         path = unquote(self.path.split("?")[0])
         named = re.search(r"[0-9a-f]{40}", path)
         self.commit = named[0] if named else self.hub.history[0]
-        self.directory = self.hub.commits.get(self.commit, self.hub.directory)
+        further = next((files for name, files in self.hub.repositories.items() if f"/{name}/" in f"{path}/"), None)
+        self.directory = further or self.hub.commits.get(self.commit, self.hub.directory)
         file = self.directory / path.rpartition(f"/resolve/{self.commit}/")[2]
         if path.startswith("/api/models/"):
             self.hub.lookups.append(path)
@@ -75,7 +78,7 @@ class Handler(BaseHTTPRequestHandler):
             self.answer(status, b"", headers)
         elif self.hub.status is not None:
             self.answer(self.hub.status, b"", {})
-        elif CHECKPOINT not in path:
+        elif CHECKPOINT not in path and further is None:
             self.answer(404, b"", {"X-Error-Code": "RepoNotFound"})
         elif self.commit not in (COMMIT, *self.hub.commits):
             self.answer(404, b"", {"X-Error-Code": "RevisionNotFound"})

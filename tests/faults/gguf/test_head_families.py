@@ -1,16 +1,23 @@
 """`tests/core/backends/llama_cpp/heads/test_head.py` on every family with an MTP layer, and with the other heads."""
 
 from contextlib import closing
+from dataclasses import replace
 
+import numpy as np
 import pytest
 
-from dsd_core.gguf.draft_heads import MTP_ARCHITECTURES
+from dsd_core.backends.llama_cpp.heads.taps import from_bfloat16
+from dsd_core.gguf.draft_heads import FINAL_TAP_ARCHITECTURES, MTP_ARCHITECTURES
+from dsd_core.model.interface import Taps, compute_alone
 from tests.core.backends.llama_cpp.heads.test_head import *  # noqa: F403
 from tests.core.backends.llama_cpp.heads.tiny_heads import (
+    LAYERS,
     SPANS,
     TEXT,
+    Gguf,
     HeadedModel,
     all_logits,
+    chain_rows,
     eagle3_for,
     headed_model,
     inputs_of,
@@ -21,7 +28,7 @@ CASES = [
     *(f"mtp-{family}" for family in MTP_ARCHITECTURES),
     *(f"beside-{family}" for family in ("qwen35", "step35", "glm5-next", "deepseek4", "qwen4exp")),
     *(f"eagle3-{family}" for family in ("llama", "qwen3", "gpt-oss", "qwen35", "nemotron_h")),
-    *("dflash-qwen3", "dflash-glm5-next", "dspark-qwen35", "dspark-deepseek4"),
+    *("dflash-qwen3", "dflash-glm5-next", "dflash-gemma4", "dspark-qwen35", "dspark-deepseek4"),
 ]
 
 
@@ -43,3 +50,18 @@ def test_an_eagle3_head_may_own_or_borrow_the_embedding_and_the_lm_head(tmp_path
             last.draft_head.extend(memory, inputs_of(model.whole, model.whole.reserve(20), TEXT[:20]))
             found.append(all_logits(last.draft_head, memory).tolist())
     assert found[0] == pytest.approx(found[1], abs=1e-4)
+
+
+@pytest.mark.parametrize("family", sorted(set(FINAL_TAP_ARCHITECTURES) - {"deepseek4"}))
+def test_the_last_tap_is_the_last_layers_output_before_the_final_norm_for_every_row(family, tmp_path):
+    """The final norm and the LM head must turn the taps of a prefill, which asks for one row of logits, into all rows'."""
+    with headed_model(f"eagle3-{family}", tmp_path) as model, closing(model.runtime().load(range(LAYERS))) as plain:
+        layers, rows = model.whole.draft_head.layers, 40
+        taps = compute_alone(model.whole, chain_rows(model.whole.reserve(rows), TEXT[:rows], Taps(layers))).taps
+        expected = compute_alone(plain, replace(chain_rows(plain.reserve(rows), TEXT[:rows]), asked=range(rows))).scores
+        assert (layers[-1], model.whole.draft_head.info.taps) == (LAYERS, layers[:-1])
+    states, weights = from_bfloat16(taps.data).reshape(rows, len(layers), -1)[:, -1], Gguf.read(model.path).tensors
+    magnitudes = np.sqrt((states**2).mean(axis=1, keepdims=True))
+    logits = (states / magnitudes * weights["output_norm.weight"]) @ weights["output.weight"].T
+    assert abs(logits - expected).max() < 0.02 * expected.std()
+    assert magnitudes.min() > 2 * abs(weights["output_norm.weight"]).max()

@@ -53,6 +53,7 @@ class LoadWeights(Request):
     deterministic: bool = False
     head: str | None = None
     """The file with the draft head, if there is one."""
+    taps_last_layer: bool = False
     yarn: tuple[float, int] | None = None
 
     @classmethod
@@ -71,6 +72,7 @@ class LoadWeights(Request):
             threads=threads,
             deterministic=deterministic,
             head=str(file.head.path or file.path) if file.head else None,
+            taps_last_layer=file.head is not None and file.num_layers in file.head.layers,
             yarn=file.yarn,
         )
 

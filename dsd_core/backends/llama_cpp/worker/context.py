@@ -153,7 +153,7 @@ class _Span:
         if request.head:
             self._head_placement = TensorPlacement(self._calls, devices[-1:], {})
             model = self._model if self._has_mtp else self._load_model(Path(request.head), self._head_placement)
-            self._head = HeadContext(self._library, model, is_mtp=self._has_mtp, yarn=self._yarn)
+            self._head = HeadContext(self._library, model, request)
         self._is_recurrent = request.recurrent
         self._shares_cells = request.shares_cells
         has_state = self._calls.llama_model_is_recurrent(self._model) or self._calls.llama_model_is_hybrid(self._model)

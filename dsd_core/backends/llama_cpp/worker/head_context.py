@@ -19,6 +19,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dsd_core.backends.llama_cpp.ipc.messages import Message
+from dsd_core.backends.llama_cpp.ipc.requests import LoadWeights
 from dsd_core.backends.llama_cpp.native.layouts import Batch, set_yarn
 from dsd_core.backends.llama_cpp.native.library import INSTALL, Library
 from dsd_core.backends.llama_cpp.worker.batch import memory_at
@@ -59,12 +60,13 @@ def require_head_support(library: Library) -> None:
 class HeadContext:
     """A head's context and its sessions. The context refers to the target's, so it is closed and opened with that."""
 
-    def __init__(self, library: Library, model: int, *, is_mtp: bool, yarn: tuple[float, int] | None = None) -> None:
-        self._yarn = yarn
+    def __init__(self, library: Library, model: int, request: LoadWeights) -> None:
         require_head_support(library)
         self._calls = library.calls
         self._model = model
-        self._is_mtp = is_mtp
+        self._is_mtp = request.head == request.path
+        self._taps_last_layer = request.taps_last_layer
+        self._yarn = request.yarn
         self._width: int = self._calls.llama_model_n_embd_out(model)
         self._vocabulary: int = self._calls.llama_vocab_n_tokens(self._calls.llama_model_get_vocab(model))
         self._sessions = HeadCells(_window(self._calls, model))
@@ -85,7 +87,8 @@ class HeadContext:
         if self._is_mtp:
             params.ctx_type = MTP_CONTEXT
             set_yarn(params, self._yarn)  # An MTP layer is one of the model's.
-            getattr(self._calls, SET_STATES)(target, True, False)  # for all rows, not only those with logits
+        if self._taps_last_layer:  # That layer is otherwise computed only for the rows with logits.
+            getattr(self._calls, SET_STATES)(target, True, False)
         self._context = create_context(self._calls, self._model, params)
         self._is_causal = True
         if self._context is not None:

@@ -47,6 +47,21 @@ def test_a_head_is_chosen_by_model_name_kind_and_quantisation(files, chosen):
     assert head_file_for("Big-Q4_K_M.gguf", ["Big-Q4_K_M.gguf", *files], ("mtp", "dspark")) == chosen
 
 
+@pytest.mark.parametrize(("is_stored", "chosen"), [(False, "MXFP4"), (True, "BF16")])
+def test_an_unquantised_head_is_kept_but_not_downloaded_beside_a_smaller_one(is_stored, chosen):
+    files = ["Big-Q2_K.gguf", "dspark-Big-BF16.gguf", "dspark-Big-MXFP4.gguf"]
+    assert head_file_for(files[0], files, ("dspark",), lambda _: is_stored) == f"dspark-Big-{chosen}.gguf"
+
+
+def test_an_eagle3_file_is_found_unless_another_kind_of_head_is_there(tmp_path):
+    model = TARGET.without_mtp().write(tmp_path / "tiny-Q4_0.gguf")
+    for quantisation in ("BF16", "Q8_0"):
+        eagle3_for(TARGET).write(tmp_path / f"eagle3-tiny-{quantisation}.gguf")
+    assert file_of_head(model) == "eagle3-tiny-Q8_0.gguf"
+    TARGET.only_mtp().write(tmp_path / "mtp-model.gguf")
+    assert file_of_head(model) == "mtp-model.gguf"
+
+
 def test_the_models_own_mtp_layer_takes_precedence_over_a_sibling_file(tmp_path):
     without = TARGET.without_mtp().write(tmp_path / "tiny-Q4_0.gguf")
     assert file_of_head(without) is None

@@ -20,7 +20,7 @@ from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.backends.llama_cpp.source import find
 from dsd_core.backends.llama_cpp.span import LlamaSpan
 from dsd_core.gguf import span_files
-from dsd_core.gguf.draft_heads import MASK_TOKEN, plan_head
+from dsd_core.gguf.draft_heads import FINAL_TAP_ARCHITECTURES, MASK_TOKEN, plan_head
 from dsd_core.gguf.format import TensorShape, Value, decode, encode, lay_out, read_header
 from dsd_core.gguf.local_file import LocalFile
 from dsd_core.gguf.weights import Weights
@@ -154,12 +154,12 @@ def header_only_target(architecture: str = "glm4moe") -> Gguf:
     return Gguf({"general.architecture": architecture, **byte_tokenizer(260)}, tensors).changed(settings)
 
 
-def eagle3_for(target: Gguf) -> Gguf:
+def eagle3_for(target: Gguf, layers: Sequence[int] = TAPPED) -> Gguf:
     """Build a random EAGLE-3 head that knows every second token, and borrows the embedding."""
     width, vocabulary = target.setting("embedding_length"), target.setting("vocab_size")
     settings = {
         **tiny_models.BASE, "vocab_size": vocabulary, "embedding_length": width, "block_count": 1,
-        "target_layers": np.array(TAPPED, np.int32), "target_hidden_size": width,
+        "target_layers": np.array(layers, np.int32), "target_hidden_size": width,
     }  # fmt: skip
     layer = {
         "attn_norm": (width,), "attn_norm_2": (width,), "attn_q": (96, 2 * width), "attn_k": (48, 2 * width),
@@ -277,7 +277,8 @@ def headed_model(case: str, folder: Path, *, deterministic: bool = True) -> Iter
     if kind == "beside":
         head = target.only_mtp().write(folder / "mtp-tiny-F32.gguf")
     elif kind == "eagle3":
-        head = eagle3_for(target).write(folder / "eagle3-tiny-F32.gguf")
+        layers = (*TAPPED[1:], LAYERS) if family in FINAL_TAP_ARCHITECTURES else TAPPED  # as gpt-oss-120B's head does
+        head = eagle3_for(target, layers).write(folder / "eagle3-tiny-F32.gguf")
     elif kind != "mtp":
         head = block_head_for(target, kind).write(folder / f"{kind.rstrip('2')}-tiny-F32.gguf")
     with pytest.MonkeyPatch.context() as patch:

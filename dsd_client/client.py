@@ -49,6 +49,7 @@ from dsd_client.conversation_options import (
     complete,
 )
 from dsd_client.deadline import Deadline
+from dsd_client.drafters.auto import drafter_candidates, missing_drafter
 from dsd_client.drafters.choice import choose_drafter, draft_model_in, name_of
 from dsd_client.drafters.local import DrafterSource
 from dsd_client.embeddings.results import RankedDocument
@@ -110,10 +111,10 @@ class Client:
     - `join` is one or more seed peers as HOST[:PORT], CODE[@HOST] or join tokens. It defaults to the last swarm in `data_dir`.
       Without either, the client takes the swarm, data directory and trusted nodes of a `dsd up` that runs on this machine.
     - `model` is a path or Hugging Face id. It defaults to the model that the swarm serves.
-    - `drafter` is a path, a Hugging Face id or a custom DrafterSource. `"auto"` downloads the swarm's recommendation or the
-      target's small sibling. The default uses that model if it is cached, and otherwise `"recall"`: a draft cache of earlier
-      verdicts and texts. `"recall:FILE"` preloads the output of `dsd-client remember`. `"ngram"` uses prompt lookup only,
-      `"swarm"` uses remote drafters, and `"none"` disables drafting.
+    - `drafter` is a path, a Hugging Face id or a custom DrafterSource. `"auto"` downloads the swarm's recommendation, or a
+      small model that suits the target. The default uses that model if it is cached, and otherwise `"recall"`: a draft cache of
+      earlier verdicts and texts. `"recall:FILE"` preloads the output of `dsd-client remember`. `"ngram"` uses prompt lookup
+      only, `"swarm"` uses remote drafters, and `"none"` disables drafting.
     - `timeout` limits one round, and the search for replacements of lost stages, in seconds. By default that is 60 s, but a
       machine that has just left is waited for until it has been away for ten minutes.
     - `data_dir` stores the client's key and known peers. With None, neither is persisted.
@@ -219,6 +220,7 @@ class Client:
         self._load_drafter = partial(
             choose_drafter, model=model, target=target, swarm=swarm, thread=thread, keep=keep, lasting=lasting
         )
+        self._drafter_candidates = partial(drafter_candidates, model, target.tokenizer)
         self._drafter = await asyncio.to_thread(self._load_drafter, self._drafts)
         models.push_async_callback(self._unload_draft_model)
 
@@ -249,6 +251,13 @@ class Client:
         await self._unload_draft_model()
         self._drafter, self._drafts = await asyncio.to_thread(self._load_drafter, drafter), drafter
         self._shared.warm_starts = WarmStartCache()  # They hold the costs and acceptance rates of the last drafter.
+
+    async def missing_drafter(self) -> str:
+        """Return the draft model that `drafter="auto"` would download, or "" if one is loaded, cached, or of no use."""
+        if self.has_draft_model:
+            return ""
+        recommended = self._opener.swarm.roster.recommended_drafter(self.target.shape)
+        return await asyncio.to_thread(lambda: missing_drafter(self._drafter_candidates(recommended)))
 
     @property
     def has_draft_model(self) -> bool:

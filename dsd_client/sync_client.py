@@ -225,9 +225,21 @@ class SyncClient:
         """Return the model that has replaced this client's as the swarm's default, or None."""
         return self._run(self._client.successor())
 
+    def missing_drafter(self) -> str:
+        """Return the draft model that `drafter="auto"` would download, or "". See `Client.missing_drafter`."""
+        return self._run(self._client.missing_drafter())
+
+    def replace_drafter(self, drafter: str) -> None:
+        """Let later sessions draft with `drafter`. See `Client.replace_drafter`."""
+        self._run(self._client.replace_drafter(drafter))
+
     def takes_images(self) -> bool:
         """Return whether the model reads images. See `Client.takes_images`."""
         return self._run(self._client.takes_images())
+
+    @property
+    def drafter_name(self) -> str:
+        return self._client.drafter_name
 
     @property
     def images(self) -> ImageEncoder:

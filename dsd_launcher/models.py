@@ -46,10 +46,12 @@ def print_models(home: Home, *, as_json: bool, is_default_home: bool) -> None:
         show(json.dumps({**listed, "own_memory_bytes": own_bytes or None, "disk": disk}))
         return
     width = min(MAX_NAME_COLUMN, max(len(choice.name) for choice in choices))
+    drafts_width = min(MAX_NAME_COLUMN, max(len(_drafts(choice)) for choice in choices))
+    show(f"  {'':{width}}  {'size':>9}  {'fit':9}  drafts")
     for source, group in groupby(choices, key=lambda choice: choice.source):
         show(HEADINGS.get(source, f"on this machine ({source}):"))
         for choice in group:
-            show(printable(_line(choice, width, knows_memory=bool(sum(memory) or own_bytes))))
+            show(printable(_line(choice, width, drafts_width, knows_memory=bool(sum(memory) or own_bytes))))
     print_disk_usage(disk, width)
     if sum(memory):
         machines = "1 machine" if len(memory) == 1 else f"{len(memory)} machines"
@@ -89,8 +91,16 @@ async def _records(seeds: Seeds) -> Sequence[PeerRecord]:
         await swarm.close()
 
 
-def _line(choice: ModelChoice, width: int, *, knows_memory: bool) -> str:
+def _drafts(choice: ModelChoice) -> str:
+    if not choice.is_supported:
+        return ""
+    drafter = "?" if choice.drafter is None else choice.drafter or "recall"
+    return f"{drafter}, {choice.draft_head} head" if choice.draft_head else drafter
+
+
+def _line(choice: ModelChoice, width: int, drafts_width: int, *, knows_memory: bool) -> str:
     size = format_bytes(choice.size_bytes) if choice.size_bytes else "?"
     fit = FITS[choice.fits] * knows_memory if choice.is_supported else "unsupported"
     title = choice.title if choice.name in CATALOGUE else choice.missing_library
-    return f"{'*' if choice.is_current else ' '} {choice.name:{width}}  {size:>9}  {fit:9}  {title}".rstrip()
+    rest = f"{_drafts(choice):{drafts_width}}  {title}" if choice.is_supported else title
+    return f"{'*' if choice.is_current else ' '} {choice.name:{width}}  {size:>9}  {fit:9}  {rest}".rstrip()

@@ -57,7 +57,7 @@ UP_OPTIONS = (
         checks.tokens, is_live=True, is_backed_up=True, is_reported=True,
     ),
     SavedOption(
-        "drafter", "MODEL|none", "Draft model for speculation. [default: auto, a small one of its family]",
+        "drafter", "MODEL|none", "Draft model for speculation. [default: auto, a small one that suits it]",
         checks.drafter, goes_to="launcher", is_live=True, is_reported=True,
     ),
     SavedOption(

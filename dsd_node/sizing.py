@@ -18,7 +18,7 @@ class Sizing:
     min_sessions: int = 1
     """The sessions that are kept even if that costs layers, or makes them spill to the host."""
     drafter: str | None = None
-    """The draft model to leave memory for: a name, "auto" for the model's sibling, or None."""
+    """The draft model to leave memory for: a name, "auto" for the model's sibling or the general drafter, or None."""
 
 
 DEFAULT_SIZING = Sizing()

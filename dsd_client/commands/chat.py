@@ -89,10 +89,11 @@ def chat(
         before = before if is_unnamed else options  # The swarm may have switched since that conversation.
     messages: list[dict[str, Any]] = []
     attachments, unsent = Attachments(screen.note), ""
+    may_ask = question is None and sys.stdin.isatty() and sys.stdout.isatty()
     while True:
         try:
             with ExitStack() as cleanup:
-                client = open_client(options, cleanup, screen.note)
+                client = open_client(options, cleanup, screen.note, may_ask=may_ask)
                 history = ChatHistory(client.target, system, messages, images=client.images)
                 if resumed:
                     history.restore(resumed)

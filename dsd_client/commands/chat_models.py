@@ -5,8 +5,11 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
+from dsd_client.commands.drafter_offer import offer_drafter
 from dsd_client.commands.options import GenerationOptions
+from dsd_client.drafters.auto import CACHED
 from dsd_client.sync_client import SyncClient
 from dsd_client.terminal.spinner import SPINNER
 from dsd_core import toy_model
@@ -34,9 +37,18 @@ def absolute_name(model: str) -> str:
     return str(Path(name).resolve()) if Path(name).exists() else name
 
 
-def open_client(options: GenerationOptions, cleanup: ExitStack, note: Callable[[str], None]) -> SyncClient:
-    """Open a client, which `cleanup` closes. The model that the swarm is switching to is awaited until Ctrl-C."""
-    given, pauses = dict(options.client), backoff(MAX_PAUSE_SECONDS)
+def open_client(options: GenerationOptions, cleanup: ExitStack, note: Callable[[str], None], *, may_ask: bool) -> SyncClient:
+    """Open a client, which `cleanup` closes. If it `may_ask`, a user who has named no drafter is offered one."""
+    if not may_ask or options.client["drafter"]:
+        return _open_once_served(dict(options.client), cleanup, note)
+    client = _open_once_served({**options.client, "drafter": CACHED}, cleanup, note)
+    offer_drafter(client, Path(options.client["data_dir"]), note)
+    return client
+
+
+def _open_once_served(given: dict[str, Any], cleanup: ExitStack, note: Callable[[str], None]) -> SyncClient:
+    """Open a client with the `given` arguments. The model that the swarm is switching to is awaited until Ctrl-C."""
+    pauses = backoff(MAX_PAUSE_SECONDS)
     is_switching = isinstance(given["model"], SwarmModel)
     while True:
         try:

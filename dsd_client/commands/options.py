@@ -77,7 +77,7 @@ class TokenBias(click.ParamType[tuple[int, float]]):
 _DRAFTER = click.option(
     "--drafter",
     metavar=f"auto|{MODEL_NAME}|recall[:FILE]|ngram|swarm|none",
-    help="Source of draft tokens. auto: download the swarm's recommended draft model, or the target's small sibling. "
+    help="Source of draft tokens. auto: download the swarm's recommended draft model, or a small one that suits the target. "
     "recall: a draft cache of earlier predictions and texts, optionally preloaded from a FILE written by `remember`. "
     "ngram: prompt lookup. swarm: a draft model served by a peer. [default: auto if that model is cached, else recall]",
 )

@@ -1,4 +1,4 @@
-"""Choose a draft model for the user: the swarm's recommendation, or else the target's small sibling."""
+"""Choose a draft model for the user: the swarm's recommendation, or else the target's sibling or the general drafter."""
 
 import logging
 from pathlib import Path
@@ -7,7 +7,8 @@ from dsd_client.drafters.local import DrafterSource, load_drafter
 from dsd_client.target_model import TargetModel
 from dsd_core.backends.drafter_cache import cached_drafter
 from dsd_core.backends.shared_models import PeerModels
-from dsd_core.backends.siblings import find_sibling
+from dsd_core.backends.siblings import find_drafter
+from dsd_core.backends.torch_support import has_torch
 from dsd_core.errors import DsdError, cause_of
 from dsd_core.fetched_drafter import FetchedDrafter
 from dsd_core.hub.names import HubName
@@ -17,12 +18,23 @@ from dsd_core.sharing.peer_weights import PeerWeights
 
 log = logging.getLogger(__name__)
 
+CACHED = "cached:"
+"""A client's `drafter` that works like the default, but prints no hint, since the caller offers the download itself."""
+
 
 def drafter_candidates(model: Model, tokenizer: Tokenizer, recommended: str) -> list[HubName]:
     """Return the drafters to try, best first. `recommended` comes from peers, and counts only if it names a hub repository."""
-    names = [recommended, find_sibling(model, tokenizer.get_vocab())]
+    names = [recommended, find_drafter(model, tokenizer.get_vocab())]
     parsed = map(HubName.parse, dict.fromkeys(names))
     return [name for name in parsed if name is not None and "/" in name.repository_id]
+
+
+def missing_drafter(candidates: list[HubName]) -> str:
+    """Return the best candidate that this installation could run, unless it is in the cache. The hub is not contacted."""
+    for name in candidates:
+        if name.quantisation or "gguf" in name.repository_id.lower() or has_torch():
+            return "" if cached_drafter(name) else str(name)
+    return ""
 
 
 def load_fetched_drafter(
@@ -43,7 +55,7 @@ def load_fetched_drafter(
 
 
 def load_auto_drafter(
-    candidates: list[HubName], target: TargetModel, thread: ComputeThread, *, download: bool
+    candidates: list[HubName], target: TargetModel, thread: ComputeThread, *, download: bool, hints: bool = True
 ) -> DrafterSource | None:
     """Load the first candidate that works, or return None. Without `download`, only the cache is searched.
 
@@ -67,6 +79,6 @@ def load_auto_drafter(
             failures.append(f"{name} ({cause_of(error)})")
     if failures:
         log.warning("cannot draft with %s; continuing with --drafter %s", " or ".join(failures), chosen)
-    elif drafter is None:
+    elif drafter is None and hints:
         log.info("hint: --drafter auto downloads %s, a draft model that can speed up decoding", candidates[0])
     return drafter

@@ -3,7 +3,7 @@
 from functools import partial
 from pathlib import Path
 
-from dsd_client.drafters.auto import drafter_candidates, load_auto_drafter, load_fetched_drafter
+from dsd_client.drafters.auto import CACHED, drafter_candidates, load_auto_drafter, load_fetched_drafter
 from dsd_client.drafters.local import DrafterSource, DraftModelSource, NgramSource, load_drafter
 from dsd_client.drafters.recall import RecallSource
 from dsd_client.drafters.remote import SwarmSource
@@ -38,10 +38,10 @@ def choose_drafter(
             found = load_fetched_drafter(fetched, target, swarm.weights, thread)
             return with_recall(beside=found)
         drafter = None if name == toy_model.TARGET_NAME else "recall"
-    if not drafter or drafter == "auto":
+    if not drafter or drafter in ("auto", CACHED):
         if name != toy_model.TARGET_NAME:
             names = drafter_candidates(model, target.tokenizer, swarm.roster.recommended_drafter(target.shape))
-            found = load_auto_drafter(names, target, thread, download=drafter == "auto")
+            found = load_auto_drafter(names, target, thread, download=drafter == "auto", hints=drafter != CACHED)
             return with_recall(beside=found)
         drafter = toy_model.DRAFTER_NAME + colon + quantisation
     if drafter == "none":

@@ -7,11 +7,13 @@ from dataclasses import dataclass
 from functools import lru_cache
 from pathlib import Path
 
+from dsd_core.backends.llama_cpp.heads.source import head_kind
 from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess
 from dsd_core.backends.llama_cpp.native.library import needs_1_0
 from dsd_core.backends.llama_cpp.planning.devices import CPU, Device
 from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.backends.llama_cpp.source import GgufModel, find
+from dsd_core.backends.siblings import choose_among_known, drafter_for, short_title
 from dsd_core.backends.torch_support import has_torch
 from dsd_core.errors import DsdError
 from dsd_core.gguf.choice import matching, models_among, part_names_of, quantisation
@@ -38,6 +40,8 @@ class LocalModel:
     """A name that opens it on llama.cpp without the network; None for a checkpoint that PyTorch runs."""
     stamp: str = ""
     """Changes with its files."""
+    checkpoint: Path | None = None
+    """Its directory, if PyTorch runs it."""
 
     @property
     def is_supported(self) -> bool:
@@ -53,6 +57,15 @@ class LocalModel:
                 hardware = Hardware(memory, counts_transients=counts_transients)
                 return MemoryPlanner(parts, hardware, Workload(min(context_length, longest), 1, 1, longest))
         return None
+
+    def drafts(self) -> tuple[str | None, str]:
+        """Return the short title of its automatic draft model and the kind of its head, each "" for none. None is unknown."""
+        with suppress(DsdError, OSError, ValueError, TypeError, KeyError):
+            if self.gguf:
+                return _gguf_drafts(self.gguf, self.stamp)
+            if self.checkpoint:
+                return _checkpoint_drafter(self.name, self.checkpoint), ""
+        return None, ""
 
     def missing_library(self) -> str:
         """Return what to install if this machine's llama.cpp is too old for the model, or else ""."""
@@ -90,7 +103,7 @@ def _checkpoint(repository_id: str, snapshot: Path) -> Iterator[LocalModel]:
     is_causal = "CausalLM" in str(json.loads((snapshot / CONFIG).read_bytes())["architectures"])
     nbytes = sum((snapshot / file).stat().st_size for file in weight_files(Directory(snapshot)))
     if is_causal and has_torch():
-        yield LocalModel(repository_id, HUB_CACHE, nbytes)
+        yield LocalModel(repository_id, HUB_CACHE, nbytes, checkpoint=snapshot)
         return
     converted = LocalModel(f"{repository_id}:{CONVERSION}", HUB_CACHE, nbytes, f"{snapshot}:{CONVERSION}")
     if is_causal or converted.is_supported:  # Of other kinds of model, only those with vision can be converted.
@@ -112,6 +125,22 @@ def _missing_library(name: str, stamp: str) -> str:
         return ""
     with closing(WorkerProcess.start()) as worker:
         return "" if worker.quirks.has_1_0_architectures else str(needs_1_0(model.cutter.needs_1_0))
+
+
+@lru_cache(maxsize=256)
+def _gguf_drafts(name: str, stamp: str) -> tuple[str | None, str]:
+    model = _find(name, stamp)
+    return (short_title(drafter_for(model)), head_kind(model)) if model else (None, "")
+
+
+@lru_cache(maxsize=256)
+def _checkpoint_drafter(name: str, snapshot: Path) -> str:
+    """Choose from the JSON files, since opening the model would import PyTorch. A family's marker is an added token."""
+    config = json.loads((snapshot / CONFIG).read_bytes())
+    added = json.loads((snapshot / "tokenizer.json").read_bytes())["added_tokens"]
+    vocabulary = {token["content"]: token["id"] for token in added}
+    drafter = choose_among_known(name, config["num_hidden_layers"], config["hidden_size"], vocabulary)
+    return short_title(drafter.safetensors) if drafter else ""
 
 
 @lru_cache(maxsize=1)

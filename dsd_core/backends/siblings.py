@@ -1,4 +1,4 @@
-"""The small model that drafts for each common family of targets.
+"""The small model that drafts for each common family of targets, and the general drafter for all other targets.
 
 A family is recognised by its vocabulary, so fine-tunes, renamed files and Ollama blobs need no entry of their own.
 """
@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import PurePath
 
 from dsd_core import toy_model
-from dsd_core.backends.draft_vocabulary import have_same_tokens
+from dsd_core.backends.draft_vocabulary import can_draft
 from dsd_core.backends.find import find_model
 from dsd_core.backends.llama_cpp.model import GgufModel
 from dsd_core.backends.llama_cpp.tokenizer.token_table import PADDING
@@ -20,7 +20,10 @@ from dsd_core.model.interface import Model, Runtime
 from dsd_core.sizes import format_bytes
 
 MIN_SIZE_RATIO = 5
-"""How many times larger than its drafter a target must be, in layers times hidden size squared."""
+"""How many times larger than its drafter a target must be, in layers times hidden size squared.
+
+For a mixture of experts that follows the parameters which one token reads, and so its time. gpt-oss-20b reads six times as many
+as the general drafter and counts as 6.8; OLMoE reads twice as many and counts as 2.3."""
 RESERVED_TOKENS = 8192
 """The tokens of a drafter's KV cache that a node leaves memory for at least. A longer context then gets a window."""
 BUFFER_BYTES = 256 << 20
@@ -36,6 +39,8 @@ class DrafterSize:
 
     weights: int = 0
     memory: int = 0
+    is_general: bool = False
+    """Whether it stands in for a sibling. It gains less than one, so it must not cost the target any context."""
 
 
 NO_DRAFTER = DrafterSize()
@@ -59,6 +64,9 @@ class Sibling:
     """A word that must occur in the target's name, to tell apart families that share a vocabulary."""
 
 
+GENERAL_DRAFTER = Sibling(("<think>", 151667), 28, 1024, "Qwen/Qwen3-0.6B", "Qwen/Qwen3-0.6B-GGUF:Q8_0", 0.64, 114_688)
+"""The drafter of targets without a sibling, through a translation between the tokenizers. docs/DRAFTS.md gives the reasons."""
+
 SIBLINGS = (
     Sibling(
         ("<repo_name>", 3), 30, 576,
@@ -68,7 +76,7 @@ SIBLINGS = (
         ("<|eot_id|>", 128009), 16, 2048,
         "unsloth/Llama-3.2-1B-Instruct", "bartowski/Llama-3.2-1B-Instruct-GGUF:Q4_K_M", 0.81, 32_768,
     ),
-    Sibling(("<think>", 151667), 28, 1024, "Qwen/Qwen3-0.6B", "Qwen/Qwen3-0.6B-GGUF:Q8_0", 0.64, 114_688),
+    GENERAL_DRAFTER,
     Sibling(("<think>", 248068), 24, 1024, "Qwen/Qwen3.5-0.8B", "unsloth/Qwen3.5-0.8B-GGUF:Q8_0", 0.82, 32_768),
     Sibling(
         ("<think>", 151648), 28, 1536,
@@ -88,17 +96,30 @@ SIBLINGS = (
 """The known draft models. The first match wins, because Qwen3 also has the marker token of Qwen2.5."""
 
 
-def find_sibling(target: Model, vocabulary: Mapping[str, int]) -> str:
-    """Return the drafter in the target's own format, or "" if the family is unknown or the target is too small to gain."""
-    sibling = _sibling_of(target, vocabulary)
-    if sibling is None:
+def find_drafter(target: Model, vocabulary: Mapping[str, int]) -> str:
+    """Return the target's sibling or else the general drafter, in the target's own format; "" if it is too small to gain."""
+    drafter = choose_among_known(_name_of(target), target.shape.num_layers, target.shape.hidden_size, vocabulary)
+    if drafter is None:
         return ""
-    return sibling.gguf if isinstance(target, GgufModel) else sibling.safetensors
+    return drafter.gguf if isinstance(target, GgufModel) else drafter.safetensors
 
 
-def sibling_for(target: Model) -> str:
-    """Like `find_sibling`, for a caller that has no tokenizer. Raises DsdError."""
-    return "" if _is_toy(target) else find_sibling(target, vocabulary_of(target))
+def drafter_for(target: Model) -> str:
+    """Like `find_drafter`, for a caller that has no tokenizer. Raises DsdError."""
+    return "" if _is_toy(target) else find_drafter(target, vocabulary_of(target))
+
+
+def choose_among_known(name: str, num_layers: int, hidden_size: int, vocabulary: Mapping[str, int]) -> Sibling | None:
+    """Return the family's sibling if the target is large enough for it, or else the general drafter if it is for that."""
+    for drafter in filter(None, (_sibling_in_family(name, vocabulary), GENERAL_DRAFTER)):
+        if num_layers / drafter.num_layers * (hidden_size / drafter.hidden_size) ** 2 >= MIN_SIZE_RATIO:
+            return drafter
+    return None
+
+
+def _sibling_in_family(name: str, vocabulary: Mapping[str, int]) -> Sibling | None:
+    family = (each for each in SIBLINGS if vocabulary.get(each.marker[0]) == each.marker[1] and each.keyword in name.lower())
+    return next(family, None)
 
 
 def _is_toy(target: Model) -> bool:
@@ -106,15 +127,14 @@ def _is_toy(target: Model) -> bool:
     return target.name.partition(":")[0] in toy_model.DIRECTORIES
 
 
-def _sibling_of(target: Model, vocabulary: Mapping[str, int]) -> Sibling | None:
+def _name_of(target: Model) -> str:
     title = target.weights.header.value("general.name") if isinstance(target, GgufModel) else ""
-    name, shape = f"{PurePath(target.name).name} {title}", target.shape
-    for sibling in SIBLINGS:
-        token, token_id = sibling.marker
-        if vocabulary.get(token) == token_id and sibling.keyword in name.lower():
-            ratio = shape.num_layers / sibling.num_layers * (shape.hidden_size / sibling.hidden_size) ** 2
-            return sibling if ratio >= MIN_SIZE_RATIO else None
-    return None
+    return f"{PurePath(target.name).name} {title}"
+
+
+def short_title(drafter: str) -> str:
+    """Return a drafter's name without its owner, format and quantisation, as in "Qwen3-0.6B"."""
+    return drafter.partition(":")[0].rpartition("/")[2].removesuffix("-GGUF").removesuffix("-Instruct").removesuffix("-it")
 
 
 def vocabulary_of(model: Model) -> Mapping[str, int]:
@@ -127,9 +147,9 @@ def vocabulary_of(model: Model) -> Mapping[str, int]:
 
 
 def drafter_size(target: Model, choice: str) -> DrafterSize:
-    """Return the size of the draft model `choice`, or else of the target's sibling, or NO_DRAFTER.
+    """Return the size of the draft model `choice`, or else of the one that `find_drafter` chooses, or NO_DRAFTER.
 
-    A named drafter may be missing, or belong to the model before a switch. The node reports that when it fetches one.
+    A named drafter may be missing, or share too few tokens with the target. The node reports that when it fetches one.
     """
     if choice == AUTO and _is_toy(target):
         return NO_DRAFTER
@@ -140,22 +160,33 @@ def drafter_size(target: Model, choice: str) -> DrafterSize:
     if choice != AUTO:
         with suppress(DsdError):
             named = find_model(choice)
-            if have_same_tokens(vocabulary_of(named), vocabulary):
+            if can_draft(vocabulary_of(named), vocabulary):
                 runtime, layers = named.runtime("cpu"), range(named.shape.num_layers)
                 bare, reserved = runtime.parts().size(), runtime.size(min(RESERVED_TOKENS, named.shape.max_positions))
                 return DrafterSize(bare.span_bytes(layers) - bare.buffers, reserved.span_bytes(layers))
-    sibling = _sibling_of(target, vocabulary)
-    if sibling is None:
+    name = _name_of(target)
+    drafter = choose_among_known(name, target.shape.num_layers, target.shape.hidden_size, vocabulary)
+    if drafter is None:
         return NO_DRAFTER
-    weights = int(1e9 * sibling.gguf_gigabytes) * (1 if isinstance(target, GgufModel) else CHECKPOINT_FACTOR)
-    return DrafterSize(weights, weights + RESERVED_TOKENS * sibling.token_bytes + BUFFER_BYTES)
+    weights = int(1e9 * drafter.gguf_gigabytes) * (1 if isinstance(target, GgufModel) else CHECKPOINT_FACTOR)
+    memory = weights + RESERVED_TOKENS * drafter.token_bytes + BUFFER_BYTES
+    return DrafterSize(weights, memory, is_general=drafter is not _sibling_in_family(name, vocabulary))
+
+
+def download_bytes(drafter: str) -> int | None:
+    """Return about how much a known drafter's download is, or None for any other. A checkpoint has 16 bits per weight."""
+    for each in (*SIBLINGS, GENERAL_DRAFTER):
+        if drafter in (each.gguf, each.safetensors):
+            bits = 8.5 if each.gguf.endswith("Q8_0") else 5
+            return int(1e9 * each.gguf_gigabytes * (1 if drafter == each.gguf else 16 / bits))
+    return None
 
 
 def can_give_way(drafter: Model | str) -> bool:
     """Return whether a GGUF target's draft model runs in a process of its own, whose end frees all of its memory."""
     try:
         return drafter == AUTO or isinstance(find_model(drafter) if isinstance(drafter, str) else drafter, GgufModel)
-    except DsdError:  # The plan is then for the sibling.
+    except DsdError:  # The plan is then for the automatic drafter.
         return True
 
 

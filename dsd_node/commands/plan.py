@@ -66,7 +66,7 @@ class Report:
     """The sessions that the layers that fit are sure to leave memory for."""
     context_length: int
     draft_head_bytes: int
-    """A draft head's memory on the last stage at `context_length`. The estimates leave it out, since the model can do without."""
+    """A draft head's memory on the last stage at `context_length`. The estimates leave it out, since it is optional."""
     estimates: list[Estimate]
 
 

@@ -57,6 +57,7 @@ class ServingPlan:
     sizing: Sizing = DEFAULT_SIZING
     drafter_bytes: int = 0
     """The memory of the draft model that `sizing` names."""
+    is_drafter_general: bool = False
     draft_layers: float = 0.0
     head: HeadPlan | None = field(default=None, repr=False)
     """The draft head that placement leaves memory for."""
@@ -67,7 +68,8 @@ class ServingPlan:
 
     @cached_property
     def planner(self) -> MemoryPlanner:
-        return planner_of(self.runtime, _workload(self.source, self.sizing, self.drafter_bytes), self.memory)
+        workload = _workload(self.source, self.sizing, self.drafter_bytes, is_general=self.is_drafter_general)
+        return planner_of(self.runtime, workload, self.memory)
 
     def fits(self, span: range) -> bool:
         """Return whether the node can serve `span` in any way."""
@@ -228,7 +230,7 @@ def plan_runtime(source: Model, runtime: Runtime, sizing: Sizing) -> ServingPlan
     drafts = drafter_size(source, sizing.drafter) if sizing.drafter else NO_DRAFTER
     memory, drafter = sizing.options.budget, drafts.memory
     gives_way = bool(sizing.drafter and sizing.options.drafter_loan and can_give_way(sizing.drafter))
-    workload = replace(_workload(source, sizing, drafter), drafter_gives_way=gives_way)
+    workload = replace(_workload(source, sizing, drafter, is_general=drafts.is_general), drafter_gives_way=gives_way)
     runtime, usable = filling_machine(runtime, workload, time_blank_layers)
     size = runtime.size(workload.context_length, workload.min_sessions)
     whole, bare = range(source.shape.num_layers), runtime.parts().size()
@@ -236,7 +238,7 @@ def plan_runtime(source: Model, runtime: Runtime, sizing: Sizing) -> ServingPlan
     budget = next(each for each in (memory, usable, enough) if each is not None)
     weights = bare.span_bytes(whole) - bare.buffers
     plan = ServingPlan(source, runtime, size, budget, weight_bytes=weights, sizing=sizing, drafter_bytes=drafter)
-    return replace(plan, draft_layers=_draft_layers(runtime, drafts.weights))
+    return replace(plan, is_drafter_general=drafts.is_general, draft_layers=_draft_layers(runtime, drafts.weights))
 
 
 def _draft_layers(runtime: Runtime, drafter_weights: int) -> float:
@@ -246,6 +248,6 @@ def _draft_layers(runtime: Runtime, drafter_weights: int) -> float:
     return math.ceil(4 * drafter_weights / read) / 4 if drafter_weights and runtime.device == "cpu" else 0.0
 
 
-def _workload(source: Model, sizing: Sizing, drafter: int) -> Workload:
-    most = source.shape.max_positions
-    return Workload(min(most, sizing.context_length), sizing.sessions, min(sizing.min_sessions, sizing.sessions), most, drafter)
+def _workload(source: Model, sizing: Sizing, drafter: int, *, is_general: bool) -> Workload:
+    most, least = source.shape.max_positions, min(sizing.min_sessions, sizing.sessions)
+    return Workload(min(most, sizing.context_length), sizing.sessions, least, most, drafter, drafter_spares_context=is_general)

@@ -14,11 +14,11 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import PureWindowsPath
 
-from dsd_core.backends.draft_vocabulary import have_same_tokens
+from dsd_core.backends.draft_vocabulary import can_draft
 from dsd_core.backends.drafter_cache import MAX_DRAFTER_BYTES, cached_drafter
 from dsd_core.backends.find import find_model, pinnable
 from dsd_core.backends.shared_models import PeerModels, root_of
-from dsd_core.backends.siblings import AUTO, can_give_way, drafter_cache_bytes, sibling_for, vocabulary_of
+from dsd_core.backends.siblings import AUTO, can_give_way, drafter_cache_bytes, drafter_for, vocabulary_of
 from dsd_core.cli.events import Events
 from dsd_core.errors import DsdError, OutOfCapacity, PeerLost, VocabularyMismatch, cause_of
 from dsd_core.fetched_drafter import FetchedDrafter
@@ -167,7 +167,7 @@ class GatewayDrafter:
         await self._changed.wait()
 
     async def _supply(self, request: Request) -> None:
-        """Fetch the named drafter if it suits the model, and otherwise follow the founder's or fetch the sibling."""
+        """Fetch the named drafter if it suits the model, and otherwise follow the founder's or fetch the automatic one."""
         if request.lacking_bytes:
             raise OutOfCapacity(f"the model needs the {format_bytes(request.lacking_bytes)} of memory that one would take")
         if request.choice != AUTO and await self._fetch_named(request):
@@ -187,12 +187,12 @@ class GatewayDrafter:
                     held = candidate
                 else:
                     retry_at[candidate] = time.monotonic() + RETRY_SECONDS
-                if isinstance(error, OutOfCapacity) and candidate == Candidate(own):  # The node has planned for the sibling.
-                    own = await asyncio.to_thread(sibling_for, request.target) or own
+                if isinstance(error, OutOfCapacity) and candidate == Candidate(own):  # The node has planned for its own.
+                    own = await asyncio.to_thread(drafter_for, request.target) or own
             await asyncio.sleep(POLL_SECONDS)
 
     async def _fetch_named(self, request: Request) -> bool:
-        """Fetch the drafter that the user named. Return False if it is of another family, as after a switch."""
+        """Fetch the drafter that the user named. Return False if it shares too few tokens with the model."""
         is_quiet = False
         while error := await self._try(request, Candidate(request.choice), is_quiet=is_quiet):
             if isinstance(error, VocabularyMismatch):
@@ -241,8 +241,8 @@ class GatewayDrafter:
         """Put a drafter's weights on the disk. Runs in a thread, which ends soon after `cancelled` is set."""
         model, name = self._open(candidate)
         root = root_of(model)
-        if not have_same_tokens(vocabulary_of(model), vocabulary_of(request.target)):
-            raise VocabularyMismatch("it uses different token ids than the model")
+        if not can_draft(vocabulary_of(model), vocabulary_of(request.target)):
+            raise VocabularyMismatch("it uses different token ids than the model, and shares too few tokens with it")
         runtime, layers = model.runtime("cpu"), range(model.shape.num_layers)
         size = runtime.size(0)
         if candidate.name != request.choice and size.span_bytes(layers) - size.buffers > MAX_DRAFTER_BYTES:
@@ -292,9 +292,9 @@ class GatewayDrafter:
 
 
 def _own_pick(target: Model, recommended: str) -> str:
-    """Return the swarm's recommendation if it names a hub repository, or else the target's sibling, or ""."""
+    """Return the swarm's recommendation if it names a hub repository, or else the target's automatic drafter, or ""."""
     hub = HubName.parse(recommended)
-    return str(hub) if hub and "/" in hub.repository_id else sibling_for(target)
+    return str(hub) if hub and "/" in hub.repository_id else drafter_for(target)
 
 
 def _key(request: Request | None) -> object:

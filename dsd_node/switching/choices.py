@@ -2,10 +2,13 @@
 
 import os
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from dsd_core.backends.model_list import local_models
-from dsd_core.hub.catalogue import CATALOGUE
+from dsd_core.backends.siblings import AUTO, short_title
+from dsd_core.hub.catalogue import CATALOGUE, entry_in
+from dsd_core.hub.names import SHORT_NAMES, HubName
+from dsd_core.membership.recommendation import recommended_drafter
 from dsd_core.membership.record import PeerRecord, Role, State, is_same_model
 from dsd_core.network.access.founder import latest_order
 from dsd_core.network.access.invitation import Anchor
@@ -34,6 +37,10 @@ class ModelChoice:
     is_supported: bool = True
     missing_library: str = ""
     """What to install, if it is unsupported only because this machine's llama.cpp is too old."""
+    drafter: str | None = None
+    """The short title of its automatic draft model; "" if only recall drafts for it, and None if that is unknown."""
+    draft_head: str = ""
+    """The kind of its automatic draft head, or "" if none is known."""
 
 
 def swarm_memory(records: Sequence[PeerRecord]) -> list[int]:
@@ -62,11 +69,14 @@ def list_choices(
         name, missing = short_names.get(model.name, model.name), model.missing_library() if model.is_supported else ""
         fits = judged(model.is_supported and local_fit(model, budgets, sizing.context_length), model.size_bytes)
         supported = model.is_supported and not missing
-        choices.append(ModelChoice(name, model.name, model.source, model.size_bytes, fits, False, supported, missing))
+        choice = ModelChoice(name, model.name, model.source, model.size_bytes, fits, False, supported, missing)
+        drafter, head = model.drafts() if supported else (None, "")
+        choices.append(replace(choice, drafter=drafter, draft_head=head))
     for name, entry in CATALOGUE.items():
         size_bytes = int(1e9 * entry.file_gigabytes)
         fits = judged(catalogue_fit(entry, budgets, sizing.context_length), size_bytes)
         choices.append(ModelChoice(name, entry.hub_name, CATALOGUED, size_bytes, fits))
+    choices = [_with_known_drafts(choice, choices) for choice in choices]
     # Models of the swarm are told apart by their hashes, so two of them may have one name.
     listed, unique = set[str](), []
     for choice in choices:
@@ -75,6 +85,19 @@ def list_choices(
             listed.add(full_name)
             unique.append(choice)
     return unique
+
+
+def _with_known_drafts(choice: ModelChoice, choices: Sequence[ModelChoice]) -> ModelChoice:
+    """Complete what drafts for a model from its copy on this machine, and from the catalogue's entry for its repository."""
+    if not choice.is_supported:
+        return choice
+    copies = (each for each in choices if choice.name in (each.name, each.title))
+    known = [(each.drafter, each.draft_head) for each in (choice, *copies)]
+    hub = HubName.parse(SHORT_NAMES.get(choice.name, choice.name))
+    if entry := hub and entry_in(hub.repository_id):
+        known.append((entry.drafter, entry.head))
+    drafter = next((drafter for drafter, _ in known if drafter is not None), None)
+    return replace(choice, drafter=drafter, draft_head=next((head for _, head in known if head), ""))
 
 
 def _served(records: Sequence[PeerRecord], anchor: Anchor | None) -> list[ModelChoice]:
@@ -86,5 +109,7 @@ def _served(records: Sequence[PeerRecord], anchor: Anchor | None) -> list[ModelC
         missing = missing_memory(records, model)
         fits = None if missing is None else not missing
         title = os.path.basename(name) if os.path.isabs(name) else name
-        choices.append(ModelChoice(name, title, SWARM, min(sizes, default=None), fits, is_current))
+        fetched = (record.sharing.drafter for record in holders(records, model) if record.sharing.drafter != AUTO)
+        drafter = short_title(next(filter(None, fetched), recommended_drafter(records, model))) or None
+        choices.append(ModelChoice(name, title, SWARM, min(sizes, default=None), fits, is_current, drafter=drafter))
     return sorted(choices, key=lambda choice: not choice.is_current)

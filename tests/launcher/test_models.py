@@ -2,6 +2,7 @@
 
 import json
 import random
+import re
 import shutil
 from bisect import bisect_left
 from dataclasses import replace
@@ -11,15 +12,16 @@ from click.testing import CliRunner
 from huggingface_hub import constants
 
 from dsd_core import toy_model
-from dsd_core.backends import model_list
+from dsd_core.backends import model_list, siblings
 from dsd_core.backends.find import find_model
+from dsd_core.backends.siblings import choose_among_known, short_title
 from dsd_core.errors import ModelNotFound, UsageError
 from dsd_core.hub import local_models
 from dsd_core.hub.catalogue import CATALOGUE
 from dsd_core.hub.names import HubName, announced_name, expand_short_name
 from dsd_core.hub.ollama import LAYER_TYPE
 from dsd_core.membership.orders import SwitchInfo
-from dsd_core.membership.record import MachineInfo, PlacementInfo
+from dsd_core.membership.record import MachineInfo, PlacementInfo, SharingInfo
 from dsd_core.network.identity import Identity
 from dsd_core.pipelines.partition.members import SpanHolder, Speed
 from dsd_core.pipelines.switch.switching import can_hold
@@ -32,6 +34,7 @@ from dsd_node.placement.serving_plan import plan_serving
 from dsd_node.sizing import Sizing
 from dsd_node.switching import requests
 from dsd_node.switching.choices import list_choices
+from tests.core.backends.llama_cpp.heads.tiny_heads import eagle3_for, header_only_target
 from tests.core.gguf.small_model import write_model
 from tests.core.membership.conftest import HOLDING, record_of
 
@@ -85,6 +88,63 @@ def test_every_local_model_is_listed_with_its_size_under_a_name_that_opens_it(us
     assert models[0]["size_bytes"] == (user / ".ollama" / "models" / "blobs" / f"sha256-{DIGEST}").stat().st_size
     assert sorted(user.glob("[.d]*/**/*")) == before
     assert all(f"  {name} " in listed(user) for name in (*LOCAL_NAMES, *CATALOGUE))
+
+
+def test_every_catalogue_model_of_4b_or_more_has_a_draft_model(user, monkeypatch):
+    monkeypatch.setattr("dsd_launcher.models._own_memory", lambda setup: (0, 0))
+    models = {model["name"]: model for model in json.loads(listed(user, "--json"))["models"] if model["name"] in CATALOGUE}
+    assert [name for name in CATALOGUE if not models[name]["drafter"]] == ["smollm2"]
+    assert {models[name]["drafter"] for name in CATALOGUE} <= {"", *(short_title(each.gguf) for each in siblings.SIBLINGS)}
+    text = listed(user)
+    assert re.search(r"gpt-oss-120b .* Qwen3-0.6B, eagle3 head +ggml-org/", text)
+    assert re.search(r"smollm2 .* recall +HuggingFaceTB/", text)
+
+
+QWEN3, QWEN35, GEMMA4, LLAMA3 = {"<think>": 151667}, {"<think>": 248068}, {"<|turn>": 105}, {"<|eot_id|>": 128009}
+HEADERS = {
+    "smollm2": ({"<repo_name>": 3}, 30, 576), "qwen3-8b": (QWEN3, 36, 4096), "qwen3-coder-30b": (QWEN3, 48, 2048),
+    "qwen3.5-4b": (QWEN35, 32, 2560), "qwen3.5-9b": (QWEN35, 32, 4096), "qwen3.6-35b": (QWEN35, 40, 2048),
+    "qwen3.8-27b": (QWEN35, 64, 5120), "qwen3.5-122b": (QWEN35, 48, 3072), "qwen3.5-397b": (QWEN35, 60, 4096),
+    "qwen3.8-flash-next": (QWEN35, 48, 2560), "gemma4-12b": (GEMMA4, 48, 3840), "gemma4-26b": (GEMMA4, 30, 2816),
+    "gemma4-31b": (GEMMA4, 60, 5376), "gpt-oss-20b": ({}, 24, 2880), "gpt-oss-120b": ({}, 36, 2880),
+    "llama3.1-8b": (LLAMA3, 32, 4096), "llama3.3-70b": (LLAMA3, 80, 8192), "nemotron3-super": ({}, 88, 4096),
+    "minimax-m2.7": ({}, 62, 3072), "minimax-m3": ({}, 60, 6144), "deepseek-v4-flash": ({}, 43, 4096),
+    "glm5.3-flash": ({}, 45, 4096),
+}  # fmt: skip
+"""Each catalogue model's marker token, layers and hidden size."""
+
+
+def test_the_catalogue_names_the_drafter_that_a_node_chooses_from_the_header():
+    for name, entry in CATALOGUE.items():
+        vocabulary, layers, width = HEADERS[name]
+        chosen = choose_among_known(entry.hub_name, layers, width, vocabulary)
+        assert (short_title(chosen.gguf) if chosen else "") == entry.drafter, name
+
+
+def test_a_local_model_is_listed_with_the_drafter_and_head_of_its_files(user, monkeypatch):
+    monkeypatch.setattr(siblings, "GENERAL_DRAFTER", siblings.Sibling(("", 0), 1, 96, "a/general", "a/general-GGUF:Q8_0"))
+    target, folder = header_only_target(), user / "drive d" / "org"
+    target.write(folder / "own-GGUF" / "own-Q4_0.gguf")
+    target.without_mtp().write(folder / "beside-GGUF" / "beside-Q4_0.gguf")
+    eagle3_for(target).write(folder / "beside-GGUF" / "eagle3-beside-Q8_0.gguf")
+    shutil.copytree(toy_model.TARGET, user / "hf" / "hub" / "models--org--checkpoint" / "snapshots" / COMMIT)
+    drafts = {each.name: (each.drafter, each.draft_head) for each in list_choices([], None, Sizing())}
+    names = "lmstudio:own-Q4_0", "lmstudio:beside-Q4_0", "org/checkpoint", "ollama:tiny:latest"
+    assert [drafts[name] for name in names] == [("general", "mtp"), ("general", "eagle3"), ("general", ""), ("", "")]
+
+
+@pytest.mark.parametrize(
+    ("model", "fetched", "drafts"),
+    [
+        ("org/unknown", "", (None, "")),
+        ("org/unknown", "org/small-GGUF:Q8_0", ("small", "")),
+        ("ggml-org/gpt-oss-20b-GGUF:MXFP4", "auto", ("Qwen3-0.6B", "eagle3")),
+    ],
+)
+def test_the_swarms_model_is_listed_with_the_drafter_that_its_machines_have(user, model, fetched, drafts):
+    record = record_of(Identity.ephemeral(), holding=replace(HOLDING, model=model), sharing=SharingInfo(drafter=fetched))
+    served = list_choices([record], None, Sizing())[0]
+    assert (served.drafter, served.draft_head) == drafts
 
 
 def test_fit_counts_only_machines_that_follow_switches_and_includes_the_kv_cache(user):

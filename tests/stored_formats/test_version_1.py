@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from dsd_client.commands.drafter_offer import read_answers
 from dsd_core.gguf.format import encode
 from dsd_core.gguf.local_file import LocalFile
 from dsd_core.gguf.weights import Weights
@@ -40,6 +41,10 @@ def test_a_saved_setup_is_resumed(directory):
 def test_a_paired_phone_keeps_its_key_and_port(directory):
     pairing = read_pairing(Home(directory))
     assert (pairing.key, pairing.port) == ("q2Vt7Yx0c9LrPz4mHs8KdW1e", 4280)
+
+
+def test_the_answers_about_drafter_downloads_are_remembered(directory):
+    assert read_answers(directory) == {"Qwen/Qwen3-0.6B-GGUF:Q8_0": True, "owner/recommended": False}
 
 
 def test_a_stored_span_counts_while_its_files_exist(directory, monkeypatch):

@@ -5,6 +5,7 @@ In order of importance:
 1. The span fits, with the sessions that the user insists on, or else one. If need be, passes get smaller.
 2. As little as possible spills from the GPUs to the host.
 3. A draft model has its memory. If it can give way, the KV cache takes that too once a long context needs it.
+   One that must spare the context has its memory only if the longest request stays as long.
 4. One request can have TARGET_CONTEXT tokens.
 5. Passes are large. If they upload weights, that comes before spare sessions. On GPUs alone, context comes first.
 6. All other memory is KV cache: for longer requests, then for the draft model's whole context, and for more sessions.
@@ -66,6 +67,8 @@ class Workload:
     """The memory to leave free on the fastest device for a draft model, if the span can spare it."""
     drafter_gives_way: bool = False
     """Whether the draft model can be unloaded while the KV cache needs its memory."""
+    drafter_spares_context: bool = False
+    """Whether a span rather goes without the draft model than with a shorter context."""
 
 
 class MemoryPlanner:
@@ -128,18 +131,14 @@ class MemoryPlanner:
         """Return how the machine should serve the span, or None if it cannot."""
         if span in self.refused:
             return None
-        workload, shared = self.workload, None
-        if reserved := workload.drafter_bytes:
-            rest = self.hardware.without(reserved)
-            alone, beside = self._smallest(span, self.hardware), self._smallest(span, rest)
-            if alone and beside and beside.layer_units <= MAX_DRAFTER_SLOWDOWN * alone.layer_units:
-                shared = self._fill(span, rest) or beside
-        if shared and (not workload.drafter_gives_way or self.context_tokens(shared) == workload.max_context):
-            return self._with_drafter(shared, reserved)
-        if shared and (lent := self._lending(self._with_all_memory(shared, self.hardware))):
-            return lent
+        workload = self.workload
+        shared = self._beside_drafter(span) if workload.drafter_bytes else None
+        if shared and (not workload.drafter_spares_context or self.context_tokens(shared) == workload.max_context):
+            return shared
         layout = self._fill(span, self.hardware)
-        return (self._lending(layout) if layout and reserved and workload.drafter_gives_way else None) or layout
+        if shared and layout and self.context_tokens(shared) >= self.context_tokens(layout):
+            return shared
+        return (self._lending(layout) if layout and workload.drafter_bytes and workload.drafter_gives_way else None) or layout
 
     def attempts(self, span: range) -> Iterator[MemoryLayout]:
         """Yield the span's layout, and then ever smaller ones, for as long as loading runs out of memory."""
@@ -188,6 +187,17 @@ class MemoryPlanner:
         layout = self._upgrade(layout, hardware, (replace(demand, tokens=tokens) for tokens in longer), slowdown)
         layout = self._with_context_of_slower_gpus(layout, hardware)
         return self._with_all_memory(self._with_large_passes(layout, hardware), hardware)
+
+    def _beside_drafter(self, span: range) -> MemoryLayout | None:
+        """Lay out a span in the memory that the draft model leaves. Return None if it then does not fit, or is too slow."""
+        workload, rest = self.workload, self.hardware.without(self.workload.drafter_bytes)
+        alone, beside = self._smallest(span, self.hardware), self._smallest(span, rest)
+        if not (alone and beside and beside.layer_units <= MAX_DRAFTER_SLOWDOWN * alone.layer_units):
+            return None
+        shared = self._fill(span, rest) or beside
+        if not workload.drafter_gives_way or self.context_tokens(shared) == workload.max_context:
+            return self._with_drafter(shared, workload.drafter_bytes)
+        return self._lending(self._with_all_memory(shared, self.hardware))
 
     def _with_drafter(self, layout: MemoryLayout, least: int) -> MemoryLayout:
         """Reserve the `least` bytes that a layout leaves to a draft model, or more if that costs the layout nothing."""

@@ -175,11 +175,12 @@ MODELS = {
     "Llama-3.3-70B": HollowModel("llama", LLAMA3, 80, 8192, 64, 8, 128, 28_672, 131_072, drafter="Llama-3.2-1B"),
     "gpt-oss-120B": HollowModel(
         "gpt-oss", GPT_OSS, 36, 2880, 64, 8, 64, 2880, 131_072, experts=128, active_experts=4,
-        types=(Q8_0, Q8_0), settings={"attention.sliding_window": 128},
+        types=(Q8_0, Q8_0), settings={"attention.sliding_window": 128}, drafter="Qwen3-0.6B",
     ),
     "MiniMax-M2": HollowModel(
         "minimax-m2", MINIMAX, 62, 3072, 48, 8, 128, 1536, 196_608, experts=256, active_experts=8,
-        settings={"expert_gating_func": 2},
+        settings={"expert_gating_func": 2}, drafter="Qwen3-0.6B",
     ),
 }  # fmt: skip
 MODELS["Qwen3.5-27B-MTP"] = replace(MODELS["Qwen3.5-27B"], mtp_layers=1)
+MODELS["gpt-oss-20B"] = replace(MODELS["gpt-oss-120B"], layers=24, experts=32)

@@ -9,7 +9,7 @@ from huggingface_hub import constants
 
 from dsd_core.backends.find import find_model
 from dsd_core.backends.shared_models import make_offer
-from dsd_core.backends.siblings import sibling_for
+from dsd_core.backends.siblings import drafter_for
 from dsd_core.sharing import hashing
 from testbed.emulation.virtual_gpu.hollow_model import MODELS
 from testbed.emulation.virtual_gpu.machine import Machine
@@ -19,7 +19,7 @@ from testbed.emulation.virtual_gpu.rig import Rig
 def cache_drafter(rig: Rig, model: Path, machine: Machine) -> None:
     """Put a hollow drafter where the hub's client would have stored the one that DSD chooses."""
     drafter = next((each.drafter for name, each in MODELS.items() if model.name.startswith(name)), "")
-    if drafter and not machine.hub_cache.exists() and (sibling := sibling_for(find_model(str(model)))):
+    if drafter and not machine.hub_cache.exists() and (sibling := drafter_for(find_model(str(model)))):
         repository, _, quantisation = sibling.partition(":")
         directory, commit = machine.hub_cache / f"models--{repository.replace('/', '--')}", "0" * 40
         for part in ("refs", f"snapshots/{commit}"):

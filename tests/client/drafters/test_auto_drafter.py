@@ -13,7 +13,7 @@ from dsd_core.backends import drafter_download, siblings
 from dsd_core.backends.drafter_cache import cached_drafter
 from dsd_core.backends.drafter_download import download_drafter
 from dsd_core.backends.find import find_model
-from dsd_core.backends.siblings import Sibling, find_sibling
+from dsd_core.backends.siblings import Sibling, find_drafter
 from dsd_core.errors import OutOfCapacity, UnsupportedModel, UsageError
 from dsd_core.hub.names import HubName
 from dsd_core.membership.recommendation import recommended_drafter
@@ -24,6 +24,7 @@ from tests.core.gguf.small_model import write_model
 from tests.node.placement.test_newcomers import Nodes, config, stopped
 
 QWEN2 = {"<|im_start|>": 151644}
+GENERAL = "Qwen3-0.6B-GGUF:Q8_0"
 
 
 @pytest.fixture
@@ -65,7 +66,7 @@ async def test_the_default_drafter_prints_a_hint_until_auto_has_cached_the_sibli
     assert hub.lookups + hub.requests == requests
 
 
-async def test_an_unknown_family_is_mentioned_only_if_auto_was_asked_for(one_stage, hub, ask):
+async def test_a_target_too_small_for_a_drafter_is_mentioned_only_if_auto_was_asked_for(one_stage, hub, ask):
     assert await ask(one_stage.addresses, None) == ("recall", [])
     name, [line] = await ask(one_stage.addresses, "auto")
     assert name == "recall"
@@ -180,11 +181,16 @@ def test_only_complete_files_of_the_right_quantisation_count_as_cached(hub):
         ("Qwen3.8 27B", {"<think>": 248068}, 64, 5120, "Qwen3.5-0.8B-GGUF:Q8_0"),
         ("Qwen3.5 2B", {"<think>": 248068}, 24, 2048, ""),
         ("Gemma 4 31B", {"<|turn>": 105}, 60, 5376, "gemma-4-E2B-it-GGUF:Q4_K_M"),
-        ("Gemma 4 26B A4B", {"<|turn>": 105}, 30, 2816, ""),
-        ("Mistral 7B", {"[INST]": 3}, 32, 4096, ""),
+        ("Gemma 4 26B A4B", {"<|turn>": 105}, 30, 2816, GENERAL),
+        ("Llama 3.2 3B", {"<|eot_id|>": 128009}, 28, 3072, GENERAL),
+        ("Mistral 7B", {"[INST]": 3}, 32, 4096, GENERAL),
+        ("gpt-oss 20B", {}, 24, 2880, GENERAL),
+        ("OLMo 2 1B", {}, 16, 2048, ""),
+        ("OLMoE 1B 7B", {}, 16, 2048, ""),
+        ("Granite 3.1 3B A800M", {}, 32, 1536, ""),
     ],
 )
 def test_a_local_file_is_recognised_by_its_metadata(title, vocabulary, layers, width, expected, tmp_path):
     model = find_model(str(write_model(tmp_path / "sha256-0123", {"general.name": title})))
     model = replace(model, shape=replace(model.shape, num_layers=layers, hidden_size=width))
-    assert find_sibling(model, vocabulary).partition("/")[2] == expected
+    assert find_drafter(model, vocabulary).partition("/")[2] == expected

@@ -179,7 +179,7 @@ async def test_a_drafter_beyond_the_nodes_plan_gives_way_to_the_sibling(swarm, t
         await eventually(lambda: swarm.machines[0].record().sharing.drafter_root)
     else:
         monkeypatch.setattr(gateway_drafter, "_own_pick", lambda *_: str(large))
-    monkeypatch.setattr(gateway_drafter, "sibling_for", lambda _: str(sibling))
+    monkeypatch.setattr(gateway_drafter, "drafter_for", lambda _: str(sibling))
     joined, events = await swarm.join(**EVENTS), []
     model = find_model(str(sibling))
     memory = model.runtime().size(model.shape.max_positions).span_bytes(range(model.shape.num_layers))

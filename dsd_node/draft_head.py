@@ -6,11 +6,9 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import TypeVar
 
-from dsd_core.backends.llama_cpp.heads.source import require_reachable
-from dsd_core.backends.llama_cpp.model import GgufModel
+from dsd_core.backends.capabilities import require_reachable_head
 from dsd_core.backends.llama_cpp.planning.dry_run import require_loadable_head
-from dsd_core.backends.llama_cpp.runtime import GgufRuntime
-from dsd_core.backends.shared_models import expected_head, with_any_head
+from dsd_core.backends.shared_models import with_any_head, with_expected_head
 from dsd_core.errors import DsdError, InvalidSpan, InvalidWeights, ModelNotFound, OutOfCapacity, UnsupportedModel
 from dsd_core.pipelines.memory.head_room import has_room
 from dsd_node.placement.serving_plan import SESSION_POSITIONS, ServingPlan
@@ -27,11 +25,11 @@ def planned_for_head(plan: ServingPlan, name: str) -> ServingPlan:
 
     After a switch, a named head gives way to the model's own. An unusable head is reported when the last span loads.
     """
-    if name == OFF or not (isinstance(plan.source, GgufModel) and isinstance(plan.runtime, GgufRuntime)):
+    if name == OFF:
         return plan
     for wanted in (None,) if name == AUTO else (name, None):
         with suppress(DsdError):
-            return replace(plan, head=expected_head(plan.source, wanted, plan.runtime.cutter))
+            return replace(plan, with_head=with_expected_head(plan.source, plan.runtime, wanted))
     return plan
 
 
@@ -90,10 +88,8 @@ def _require_affordable(plan: ServingPlan, with_head: ServingPlan, layers: range
 
 def _require_at_hand(plan: ServingPlan, with_head: ServingPlan, layers: range, *, is_stored_only: bool) -> None:
     """Raise ModelNotFound if layers that could be served now would have to wait for a head that cannot be downloaded."""
-    runtime = with_head.runtime
-    assert isinstance(runtime, GgufRuntime)
-    if runtime.head is None or runtime.is_stored(layers) or not plan.runtime.is_stored(layers):
+    if with_head.runtime.is_stored(layers) or not plan.runtime.is_stored(layers):
         return
     if is_stored_only:
         raise ModelNotFound("it is not on the disk, and a switch on request downloads nothing", "run `dsd use`")
-    require_reachable(runtime.head)
+    require_reachable_head(with_head.runtime)

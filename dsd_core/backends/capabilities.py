@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from dsd_core.backends.llama_cpp.heads.source import find_head
+from dsd_core.backends.llama_cpp.heads.source import find_head, require_reachable
 from dsd_core.backends.llama_cpp.model import GgufModel
 from dsd_core.backends.llama_cpp.planning.machine import MachineMemory
 from dsd_core.backends.llama_cpp.runtime import GgufRuntime
@@ -33,6 +33,19 @@ def with_draft_head(model: Model, runtime: Runtime, name: str | None) -> Runtime
         return None
     head = find_head(name, model, runtime.cutter)
     return None if head is None else runtime.with_head(head)
+
+
+def with_head_of(runtime: Runtime, other: Runtime) -> Runtime:
+    """Return `runtime` with the draft head of another runtime of the same model."""
+    if isinstance(runtime, GgufRuntime) and isinstance(other, GgufRuntime) and other.head:
+        return runtime.with_head(other.head)
+    return runtime
+
+
+def require_reachable_head(runtime: Runtime) -> None:
+    """Raise ModelNotFound if the runtime's draft head is on the hub, and that does not answer at once."""
+    if isinstance(runtime, GgufRuntime) and runtime.head:
+        require_reachable(runtime.head)
 
 
 def require_device(device: str) -> None:

@@ -173,6 +173,14 @@ def with_any_head(model: Model, runtime: Runtime, name: str | None) -> Runtime |
     return with_draft_head(model, runtime, name)
 
 
+def with_expected_head(model: Model, runtime: Runtime, name: str | None) -> Runtime | None:
+    """Like `with_any_head`, but for planning, which does not wait while the founder is hashing."""
+    if not (isinstance(model, GgufModel) and isinstance(runtime, GgufRuntime)):
+        return None
+    head = _expected_head(model, name, runtime.cutter)
+    return runtime.with_head(head) if head else None
+
+
 def make_offer(model: Model, head_name: str | None, on_chunk: Callable[[int], None], *, with_head: bool) -> Offer:
     """Collect what this machine can send of a GGUF model, hashing it unless it came from peers. Raises DsdError."""
     assert isinstance(model, GgufModel), "see can_share"
@@ -196,7 +204,7 @@ def make_offer(model: Model, head_name: str | None, on_chunk: Callable[[int], No
     return hash_and_offer(groups, copies, on_chunk)
 
 
-def expected_head(model: GgufModel, name: str | None, cutter: Cutter) -> HeadPlan | None:
+def _expected_head(model: GgufModel, name: str | None, cutter: Cutter) -> HeadPlan | None:
     """Return the head that this node would load with the last span, whether or not it serves that. Raises DsdError."""
     # It must not wait for a peer's hashing: two nodes that have joined each other would both wait.
     if name is None and (head := _founders_head(model, waits=False)):
@@ -206,7 +214,7 @@ def expected_head(model: GgufModel, name: str | None, cutter: Cutter) -> HeadPla
 
 def _head_plan(model: GgufModel, name: str | None) -> HeadPlan | None:
     try:
-        return expected_head(model, name, model.cutter)
+        return _expected_head(model, name, model.cutter)
     except DsdError as error:
         log.log(logging.WARNING if name else logging.INFO, "no draft head is offered to peers: %s", error)
         return None

@@ -7,11 +7,10 @@ from functools import cached_property
 from statistics import fmean
 from typing import Any, Protocol
 
+from dsd_core.backends.capabilities import with_head_of
 from dsd_core.backends.find import find_pinned, find_wanted
-from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.backends.memory_planning import filling_machine, planner_of, with_memory_of
 from dsd_core.backends.siblings import NO_DRAFTER, can_give_way, drafter_size
-from dsd_core.gguf.draft_heads import HeadPlan
 from dsd_core.membership.ids import Handle, PeerId, handle_of
 from dsd_core.membership.names import clean_name
 from dsd_core.membership.orders import OrderedModel
@@ -59,8 +58,8 @@ class ServingPlan:
     """The memory of the draft model that `sizing` names."""
     is_drafter_general: bool = False
     draft_layers: float = 0.0
-    head: HeadPlan | None = field(default=None, repr=False)
-    """The draft head that placement leaves memory for."""
+    with_head: Runtime | None = field(default=None, repr=False)
+    """A runtime with the draft head that placement leaves memory for. Only its head counts."""
 
     @property
     def all_layers(self) -> range:
@@ -174,9 +173,9 @@ class ServingPlan:
         if len(self.all_layers) > MAX_REACH_LAYERS:
             return b"", None
         reach = bytes(len(self.planner.widest(start)) for start in self.all_layers)
-        if self.head is None or not isinstance(self.runtime, GgufRuntime):
+        if self.with_head is None:
             return reach, profile_of(self.estimate, reach)
-        with_head = replace(self, runtime=self.runtime.with_head(self.head))
+        with_head = replace(self, runtime=with_head_of(self.runtime, self.with_head))
 
         def estimate(span: range) -> SpanEstimate | None:
             if (alone := self.estimate(span)) is None or span.stop < len(reach):

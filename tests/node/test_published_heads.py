@@ -2,7 +2,6 @@
 
 import time
 from contextlib import closing
-from dataclasses import replace
 from unittest.mock import Mock
 
 import pytest
@@ -86,7 +85,7 @@ def head_stored(plan, **options):
 def test_a_stored_span_gains_its_head_without_a_second_download_and_then_needs_no_hub(hub, kind, fetched):
     [span] = span_files.root().glob("*/*.gguf")
     content, plan = span.read_bytes(), plan_of(REPOSITORY)
-    assert head_stored(plan) == planned_for_head(plan, "auto").head.file.kind == kind.split()[0]
+    assert head_stored(plan) == planned_for_head(plan, "auto").with_head.head.file.kind == kind.split()[0]
     assert fetched
     assert not [name for name in fetched if name.startswith(tuple(f"blk.{layer}." for layer in range(1, LAYERS)))]
     assert span.read_bytes() == content
@@ -101,7 +100,7 @@ def test_a_stored_span_gains_its_head_without_a_second_download_and_then_needs_n
 def test_without_the_hub_a_stored_span_serves_after_one_attempt(hub, fetched, outage, has_header, monkeypatch, caplog):
     plan = plan_of(REPOSITORY)
     if has_header:
-        assert planned_for_head(plan, "auto").head
+        assert planned_for_head(plan, "auto").with_head
     monkeypatch.setattr(listing, "OPTIONAL_SECONDS", 0.2)
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", outage == "offline")
     monkeypatch.setattr("dsd_core.hub.errors.time", Mock(wraps=time, sleep=Mock(side_effect=AssertionError("a retry"))))
@@ -134,6 +133,6 @@ def test_an_eagle3_file_changes_a_local_models_root_only_if_it_is_named(tmp_path
         return make_offer(plan.source, head, lambda percent: None, with_head=True).root
 
     before, head = root(), eagle3_for(TARGET).write(tmp_path / "eagle3-tiny-Q8_0.gguf")
-    assert planned_for_head(plan, "auto").head.file.kind == "eagle3"
-    assert planned_for_head(plan, "off") == replace(plan, head=None)
+    assert planned_for_head(plan, "auto").with_head.head.file.kind == "eagle3"
+    assert planned_for_head(plan, "off").with_head is None
     assert root() == before != root(str(head))

@@ -50,7 +50,7 @@ def test_the_general_drafter_costs_a_gguf_model_neither_layers_nor_context(gpt_o
     options = MemoryOptions(drafter_loan=tmp_path if can_lend else None)
     alone, beside = (plan_of(gpt_oss, machine, Sizing(options=options, drafter=name)) for name in (None, "auto"))
     spans = [span for length in range(1, LAYERS + 1) for span in (range(length), range(LAYERS - length, LAYERS))]
-    assert any([drafter_bytes_at_no_cost(alone, beside, span) for span in spans])
+    assert max(drafter_bytes_at_no_cost(alone, beside, span) for span in spans) > 0
 
 
 @pytest.mark.faults("sessions")
@@ -101,10 +101,11 @@ def outcome(plans, head):
 def test_placement_leaves_memory_for_a_head_where_model_and_context_fit(gpt_oss, tmp_path, gib, head_layers, has_head):
     plan = plan_of(gpt_oss, pc(60), Sizing(options=MemoryOptions(budget=gib * GIB)))
     head = head_of(plan, tmp_path, head_layers)
-    before, after = outcome([plan] * 3, head), outcome([replace(plan, head=head)] * 3, head)
+    planned = replace(plan, with_head=plan.runtime.with_head(head))
+    before, after = outcome([plan] * 3, head), outcome([planned] * 3, head)
     assert (before[0] >= TARGET_CONTEXT, before[1]) == (True, False)
     assert (after[0] >= HEADLESS_SHARE * TARGET_CONTEXT, after[1]) == (True, has_head)
-    assert replace(plan, head=head).offer().reach == plan.offer().reach
+    assert planned.offer().reach == plan.offer().reach
 
 
 @pytest.mark.parametrize(("spare_gib", "name", "is_loaded"), [(3, "auto", True), (1.6, "auto", False), (1.6, "named", True)])

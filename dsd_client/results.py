@@ -114,6 +114,9 @@ class Stats:
     """Relaxed acceptance made this completion at most e to this power times as likely, so the mean over completions bounds the
     KL divergence from exact sampling. None if there is no bound, for the reason in `acceptance_note`."""
 
+    drafter_note: str = ""
+    """Why the drafter was asked for few of the tokens or none, or "" if it drafted most of them."""
+
     @property
     def verified(self) -> int:
         """The positions of the completion that had a draft: accepted drafts plus rejections.

@@ -286,6 +286,7 @@ class _RequestMeter:
             seed=rule.params.seed or 0,
             policy=self._conversation.session.report(),
             drafter=self._conversation.drafter_name,
+            drafter_note=self._conversation.session.drafter_note(),
             drafts=_by_kind(counts),
             activations=tuple(each.value for each in conversation.activations),
             seen_by=conversation.seen_by,

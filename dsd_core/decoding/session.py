@@ -183,6 +183,10 @@ class Session:
         """Return the policy's estimates and plan, for a request's statistics."""
         return self._policy.report()
 
+    def drafter_note(self) -> str:
+        """Return why the latest request hardly asked the drafter, or "" if it did or there is none."""
+        return self._policy.drafter_note() if self.config.asks_drafter else ""
+
     def settle(self) -> None:
         """Do the bookkeeping that the last step's actions did not need. Otherwise the next step begins with it."""
         if self._recall is not None:
@@ -277,7 +281,8 @@ class Session:
                 self.tree[parent].expanded = True
         if not request.is_prompt:
             levels = max((len(branch.tokens) for branch in drafted.branches), default=0)
-            self._policy.on_drafted(min(levels, request.steps), now - request.asked_at)
+            seconds = now - request.asked_at if drafted.seconds is None else drafted.seconds
+            self._policy.on_drafted(min(levels, request.steps), seconds)
 
     def _take_verdicts(self, arrived: VerdictsArrived, now: float) -> None:
         lane = self._lanes.get(arrived.lane)

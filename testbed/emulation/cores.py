@@ -39,6 +39,10 @@ class Cores:
         self._jobs.append(_Job(milliseconds / 1000, done, is_clients))
         self._plan()
 
+    def next_turn(self) -> float:
+        """Return the time at which a job that is added now begins."""
+        return self._clock.now
+
     def _rates(self) -> Iterator[tuple[_Job, float]]:
         """Yield each job with its share of a core."""
         of_client = sum(job.is_clients for job in self._jobs)
@@ -83,7 +87,10 @@ class CoresInTurn(Cores):
         """How many times as long jobs take, because other programs use the cores."""
         self._free_at = 0.0
 
+    def next_turn(self) -> float:
+        return max(self._free_at, self._clock.now)
+
     def run(self, milliseconds: float, done: Callable[[], None], *, is_clients: bool = False) -> None:
         self.busy += milliseconds / 1000
-        self._free_at = max(self._free_at, self._clock.now) + self.slowdown * milliseconds / 1000
+        self._free_at = self.next_turn() + self.slowdown * milliseconds / 1000
         self._clock.call_in(self._free_at - self._clock.now, done)

@@ -203,10 +203,11 @@ class SimulatedDrafter:
         self._gpu = Cores(1, rig) if at is None else rig.stages[at].gpu
         self.model = _Model(rig.gpus.profile.drafter, 1.0, rig.gpus.profile.rebuild_share)
         self.sessions = 0
-        self._waiting: dict[Growth, Callable[[], None]] = {}
+        self._waiting: dict[Growth, Callable[[float], None]] = {}
         self._is_busy = False
 
-    def submit(self, request: Growth, answer: Callable[[], None]) -> None:
+    def submit(self, request: Growth, answer: Callable[[float], None]) -> None:
+        """Queue a request. `answer` gets the seconds of its levels, without the waits for a turn on the cores."""
         self._waiting[request] = answer
         if len(self._waiting) < min(request.contexts.group_size, self.sessions):
             self._rig.call_in(self.model.curve.seconds(1), lambda: self._dispatch() if request in self._waiting else None)
@@ -217,7 +218,7 @@ class SimulatedDrafter:
         if self._is_busy or not self._waiting:
             return
         batch, self._waiting, self._is_busy = self._waiting, {}, True
-        rig, host = self._rig, self._rig.gpus.host
+        rig, host, spent = self._rig, self._rig.gpus.host, dict.fromkeys(batch, 0.0)
 
         def level(growing: Sequence[Growth]) -> None:
             if not growing:
@@ -226,11 +227,17 @@ class SimulatedDrafter:
             for request in growing:
                 request.add_level()
             seconds = (host.draft_level + host.draft_branch * rows) / 1000
-            self._gpu.run(self.model.next_pass_ms(rows), partial(rig.call_in, seconds, partial(level, still_growing(growing))))
+            end = partial(end_level, growing, self._gpu.next_turn())
+            self._gpu.run(self.model.next_pass_ms(rows), partial(rig.call_in, seconds, end))
+
+        def end_level(growing: Sequence[Growth], began: float) -> None:
+            for request in growing:
+                spent[request] += rig.now - began
+            level(still_growing(growing))
 
         def answer() -> None:
-            for each in batch.values():
-                each()
+            for request, each in batch.items():
+                each(spent[request])
             self._is_busy = False
             self._dispatch()
 
@@ -297,4 +304,4 @@ class GpuWorld(World):
     def _draft(self, draft: Draft) -> None:
         contexts = self.session.tree.contexts(draft.parents, draft.group_size)
         request = Growth(self, contexts, draft.steps, draft.candidates, draft.least)
-        self.drafter.submit(request, lambda: self._step(draft.answered(request.proposals)))
+        self.drafter.submit(request, lambda seconds: self._step(draft.answered(request.proposals, seconds)))

@@ -33,10 +33,19 @@ class Head:
 
 
 class HeadWorld(World):
-    """A cold client in its default mode, with a head, a drafter whose acceptance rate is `drafter`, both or neither."""
+    """A client in its default mode, with a head, a drafter whose acceptance rate is `drafter`, both or neither."""
 
-    def __init__(self, cell: Cell, head: Head | None, drafter: float | None, *, seed: int = 1, chains: bool = False) -> None:
-        state = WarmState()
+    def __init__(
+        self,
+        cell: Cell,
+        head: Head | None,
+        drafter: float | None,
+        *,
+        seed: int = 1,
+        chains: bool = False,
+        state: WarmState | None = None,
+    ) -> None:
+        state = state or WarmState()
         policy = WithHead(Streaming(state=state), state)
         curve = CostCurve(tuple((rows, (cell.launch + cell.node * rows) / 1000) for rows in (1, 16)))
         network = (cell.stages + 1) * cell.delay / 1000

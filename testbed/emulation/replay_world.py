@@ -67,8 +67,8 @@ class ReplayWorld(GpuWorld):
         contexts = self.session.tree.contexts(draft.parents, draft.group_size)
         request = Growth(self._with_ngrams, contexts, draft.steps, draft.candidates, draft.least)
 
-        def answer() -> None:
-            self._step(draft.answered(self._merger.added(contexts, request.proposals, draft.candidates)))
+        def answer(seconds: float) -> None:
+            self._step(draft.answered(self._merger.added(contexts, request.proposals, draft.candidates), seconds))
 
         self.drafter.submit(request, answer)
 

@@ -36,6 +36,8 @@ REVERSION = 0.01
 """How far a GPU's curve returns to its advertised shape per pass. Frames of a steady size would never correct the others."""
 REPLAY_SMOOTHING = 1 / 4
 """The weight of the latest pass in the share of replayed graphs that the curve assumes."""
+SURPRISE, MAX_UNDOUBTED_PASSES = 0.25, 1024
+"""The change of a log time or an exponent that is measured again from the prior, and the passes after which all of it is."""
 
 _LOG_ROWS = np.log(np.arange(1, MAX_ROWS + 1))
 _LOG_SIZES = np.log(SIZES)
@@ -74,23 +76,43 @@ class CostModel:
     ) -> None:
         """`prior` gives seconds by rows. `shared` says whether frames, and draft steps, are expected to compete with a pass."""
         self._prior = np.array([prior(rows) for rows in range(1, MAX_ROWS + 1)])
-        self._state = np.append(np.zeros(len(SIZES)), (DEPTH_EXPONENT, 0.0, NEW_GRAPH_SHARE * on_gpus, *shared))
-        """The log corrections, and then c, d, g, a and b."""
-        self._covariance = (_ADVERTISED if advertised else _GUESSED) + _CONTEXT
+        self._first_state = np.append(np.zeros(len(SIZES)), (DEPTH_EXPONENT, 0.0, NEW_GRAPH_SHARE * on_gpus, *shared))
+        self._first_covariance = (_ADVERTISED if advertised else _GUESSED) + _CONTEXT
         self._graph_weights = -self._prior[0] / self._prior * on_gpus
         self._reversion = REVERSION * on_gpus
-        self._log_depth = self._replayed_share = 0.0
-        self.new_graph_seconds = NEW_GRAPH_SHARE * on_gpus * prior(1)
+        self.start_over()
+        self._confirmed: np.ndarray | None = self._first_state
+        """The state that `doubt` compares with; None while it is being measured again."""
+
+    def start_over(self) -> None:
+        """Forget all passes."""
+        self._state, self._covariance = self._first_state.copy(), self._first_covariance
+        """The state is the log corrections, and then c, d, g, a and b."""
+        self._confirmed, self._log_depth, self._replayed_share = None, 0.0, 0.0
+        self.new_graph_seconds = float(self._state[-3] * self._prior[0])
         """The extra time of a pass if it cannot replay the graph of those before."""
         self._was_outlier = True  # A prior that fails its first test gets no second one.
         self.passes = Counter[int]()
         """The number of measured passes of each size."""
-        self.exponents = [float(each) for each in shared]
+        self.exponents: list[float] = self._state[-2:].tolist()
         """How strongly a pass competes with frames, and with draft steps; from 0 to 1, and 0 for what may be noise."""
         self.curve: tuple[float, ...] = tuple(self._prior.tolist())
         """Seconds of a pass of 1 to MAX_ROWS rows, at the present depth and with as many replayed graphs as lately."""
         self.max_rows = FIRST_ROWS
         """The largest pass that the evidence supports: it grows to twice the largest one measured."""
+
+    def doubt(self) -> None:
+        """Start over if the passes have brought a surprise that has not been checked. Call this between requests.
+
+        A plan avoids the sizes and the concurrency that seem dear, and would never find out that they are not.
+        """
+        if self._confirmed is None:
+            self._confirmed = self._state.copy() if self.passes else None
+            return
+        expected = self._confirmed if self.passes.total() < MAX_UNDOUBTED_PASSES else self._first_state
+        change = np.abs(self._state - expected)
+        if max(*change[: SIZES.index(FIRST_ROWS) + 1], *change[-2:]) > SURPRISE:
+            self.start_over()
 
     def seconds(self, rows: int) -> float:
         return self.curve[rows - 1] if rows <= MAX_ROWS else self.curve[-1] * rows / MAX_ROWS

@@ -1,6 +1,7 @@
 """A client's running estimates of pipeline costs, drafter costs and the acceptance rate. Old measurements decay."""
 
 from collections import deque
+from collections.abc import Sequence
 from copy import deepcopy
 from dataclasses import dataclass, field, replace
 from math import ceil
@@ -8,10 +9,13 @@ from statistics import fmean
 
 from dsd_core.decoding.costs import UNKNOWN_COSTS, PipelineCosts
 from dsd_core.decoding.frames import UNSHARED, ComputeTime, Sharing
+from dsd_core.decoding.ids import TokenId
 from dsd_core.decoding.lookahead.cost_model import FIRST_ROWS, CostModel
 from dsd_core.decoding.lookahead.frame_size import FrameSize
 from dsd_core.decoding.lookahead.plan import Measurements
 from dsd_core.decoding.lookahead.reliability import MAX_CONFIDENCE, PRIOR_ACCEPTANCE, Reliability
+from dsd_core.decoding.lookahead.retry import Retry
+from dsd_core.decoding.tree import TreeToken
 
 ROW_SHARE, BRANCH_SHARE = 0.2, 0.1
 """The assumed relative cost of one more row in a pass without an advertised curve, and of one more branch in a draft step."""
@@ -75,6 +79,20 @@ class Estimates:
     frame_size: FrameSize = field(default_factory=FrameSize)
     _latest_rows: tuple[int, int] = (0, 0)
     """The rows of the latest two frames' passes."""
+    _retry: Retry = field(default_factory=Retry)
+
+    def begin_request(self, *, has_drafter: bool) -> None:
+        """Doubt the bad news that would keep its own correction from being measured."""
+        self.reliability.change_subject()
+        self._other_sessions = 0.0
+        if self.costs.network_seconds is not None:
+            self._network = LowQuantile(min(self._network.seconds, self.costs.network_seconds))
+        self.target.doubt()
+        if has_drafter and self._retry.begin_request(cost=self.drafter_slowness):
+            self.reliability.doubt()
+            self.drafter.doubt()
+            if self.drafter_slowness > 1:
+                self.drafter.start_over()
 
     def assume(self, costs: PipelineCosts) -> None:
         """Start over from what a pipeline advertises. A stage without a curve counts as the average of the others."""
@@ -103,9 +121,16 @@ class Estimates:
     @property
     def draft_seconds(self) -> float:
         """The time of a draft step for one branch, assumed until one is measured."""
-        if self.drafter.passes:
-            return self.drafter.seconds(1)
+        return self.drafter.seconds(1) if self.drafter.passes else self._assumed_draft_seconds
+
+    @property
+    def _assumed_draft_seconds(self) -> float:
         return max(self.draft_share, MIN_STEP_SHARE) * self.target.seconds(1)
+
+    @property
+    def drafter_slowness(self) -> float:
+        """How many times as long as assumed a draft step takes, and at least 1. The drafter's prefill is slower by as much."""
+        return max(1.0, self.draft_seconds / self._assumed_draft_seconds)
 
     @property
     def drafter_stage(self) -> int | None:
@@ -203,14 +228,19 @@ class Estimates:
 
     def without_drafts(self) -> "Estimates":
         """Copy what is known about machines and links for another caller, without anything that depends on the text."""
-        return replace(deepcopy(self), reliability=Reliability(), frame_size=FrameSize(), undrafted=0, unread=0)
+        return replace(deepcopy(self), reliability=Reliability(), frame_size=FrameSize(), _retry=Retry(), undrafted=0, unread=0)
 
-    def on_drafted(self, branches: int, seconds: float, *, alone: bool = False) -> None:
-        """Record a draft step. Unless it ran `alone`, it may have waited for a pass, and its time is only an upper bound."""
+    def on_drafted(self, branches: int, seconds: float, *, is_upper_bound: bool = False) -> None:
+        """Record the drafter's compute time for a step."""
         self.undrafted = 0
-        if not alone and self.shares_device:
+        if is_upper_bound:
             seconds = min(seconds, self.drafter.seconds(branches) if self.drafter.passes else self.draft_seconds)
         self.drafter.add(branches, max(seconds, MIN_SECONDS))
+
+    def on_committed(self, candidates: Sequence[TreeToken], choice: TokenId) -> None:
+        self.reliability.judge(candidates, choice)
+        self._retry.on_committed(was_useful=any(draft.token == choice for draft in candidates))
+        self.undrafted += 1
 
     def on_answered(
         self, rows: int, seconds: float, time: ComputeTime, *, is_usual: bool, frames: float = 0.0, drafts: float = 0.0

@@ -4,7 +4,9 @@ Raw speeds cannot be compared, since a text with fewer rejections is faster eith
 blocking speculation would have needed for the very same tokens, and keeps a running balance (a CUSUM test).
 """
 
-from dataclasses import KW_ONLY, dataclass
+from dataclasses import KW_ONLY, dataclass, field
+
+from dsd_core.decoding.lookahead.retry import Retry
 
 MIN_FALLBACK_TOKENS, MAX_FALLBACK_TOKENS = 24, 3072
 """The shortest and the longest fallback, in tokens. Each fallback in a row is twice as long as the one before."""
@@ -25,6 +27,12 @@ class SlowdownGuard:
     _accepted: int = 0
     """Drafts accepted in the current round of blocking speculation."""
     _last: float | None = None
+    _retry: Retry = field(default_factory=Retry)
+
+    def begin_request(self) -> None:
+        """End the fallback of an earlier request, unless that has failed lately. A guard that starts engaged stays so."""
+        if self._retry.tokens and self._retry.begin_request():
+            self.engaged, self._rounds_ahead = False, max(self._rounds_ahead, 0.0)
 
     def pause(self) -> None:
         """Stop the clock until the next `charge`."""
@@ -34,6 +42,7 @@ class SlowdownGuard:
         """Record a committed token, and credit a round if it would have ended one with `lookahead` drafts. It `is_right`
         if it was the drafter's first candidate."""
         self._accepted = self._accepted + 1 if is_right and self._accepted < lookahead else 0
+        self._retry.on_committed(was_useful=not self.engaged)
         if self.engaged:
             self._engaged_tokens += 1
             if self._engaged_tokens >= self._backoff:

@@ -4,7 +4,8 @@ from dsd_core.decoding.drafting.belief import HitRate
 from dsd_core.decoding.frames import MAX_HEAD_DEPTH
 from dsd_core.decoding.lookahead.estimates import LowQuantile
 from dsd_core.decoding.lookahead.plan import Measurements
-from dsd_core.decoding.lookahead.reliability import PRIOR_ACCEPTANCE, PRIOR_WEIGHT
+from dsd_core.decoding.lookahead.reliability import PRIOR_ACCEPTANCE, PRIOR_WEIGHT, STALE_WEIGHT
+from dsd_core.decoding.lookahead.retry import Retry
 
 FIRST_DEPTH = 3
 """The depth while no costs are known, and for good if an older stage drops the depth of each frame."""
@@ -24,6 +25,13 @@ class HeadDepth:
         self.step = LowQuantile()
         """The seconds of one pass of the head."""
         self._pause, self._tokens = MIN_PAUSE_TOKENS, 0
+        self._retry = Retry()
+
+    def begin_request(self) -> None:
+        """Let the next few drafts decide the depth, unless the head has lately been tried in vain."""
+        if self._retry.begin_request():
+            self.hits.forget(STALE_WEIGHT if self.hits.value > self.hits.prior else 0.0)
+            self.best, self.step = self.best or FIRST_DEPTH, LowQuantile()
 
     @property
     def asked(self) -> int:
@@ -31,6 +39,7 @@ class HeadDepth:
         return self.best or int(self._tokens >= self._pause)
 
     def on_committed(self) -> None:
+        self._retry.on_committed(was_useful=self.best > 0)
         self._tokens += 1
         if self._tokens >= self._pause + PROBE_TOKENS:
             pause = self._pause // 2 if self.best else self._pause * 2

@@ -16,8 +16,6 @@ LATENESS = 0.02
 """How late verdicts may be and still be expected, as a share of the frame's service time."""
 PLAIN_FRAMES_TO_RUN_AHEAD = 2
 """After so many frames without drafts in a row, a lone node runs ahead, and reports only the rest of each pass."""
-MAX_DEVICE_TURNS = 16
-"""The latest frames whose passes on the drafter's device are remembered."""
 
 
 @dataclass(slots=True)
@@ -98,7 +96,6 @@ class InFlight:
         """Whether the drafter is at work, and whether that work is a prefill on a stage's device."""
         self.load = 0.0
         """The expected number of frames that the lane of the latest event is computing."""
-        self._device_turns: deque[tuple[float, float]] = deque(maxlen=MAX_DEVICE_TURNS)
         self.device_free_at = 0.0
         """When the first stage will be done with the frames sent so far, if it shares cores with the drafter."""
         self._leading: LaneId | None = None
@@ -127,10 +124,8 @@ class InFlight:
         load, work = estimates.target.seconds(len(rows)) / trip, (self._frame_seconds, self._draft_seconds)
         self.stages[lane.id].send(passage := Passage(last, view.now, service, trip - service, is_usual, load, work))
         if estimates.shares_device:
-            taken, freed = estimates.device_turn(len(rows))
             start = max(view.now, self.device_free_at) if estimates.leads_on_cores else passage.start
-            self._device_turns.append((start + taken, start + freed))
-            self.device_free_at = start + freed
+            self.device_free_at = start + estimates.device_turn(len(rows))[1]
         self.load = sum(passage.load for passage in self.stages[lane.id].passages)
 
     def answer(self, lane: LaneId, rows: Sequence[TreeTokenId | None], time: ComputeTime, now: float) -> None:
@@ -158,13 +153,6 @@ class InFlight:
                 return begins, taken
             begins, ends = max(begins, freed), passage.start + passage.service + passage.rest
         return begins, ends
-
-    def was_alone(self, since: float, seconds: float) -> bool:
-        """Return whether a draft request that has just ended had its device to itself, by and large."""
-        if not self.estimates.shares_device:
-            return not self.load
-        overlap = sum(max(0.0, min(freed, since + seconds) - max(taken, since)) for taken, freed in self._device_turns)
-        return overlap < seconds / 4
 
     def _advance(self, now: float) -> None:
         elapsed, self._now = max(0.0, now - self._now), now

@@ -14,6 +14,7 @@ from dsd_core.decoding.frames import ComputeTime
 from dsd_core.decoding.ids import ROOT, LaneId, TokenId, TreeTokenId
 from dsd_core.decoding.lookahead.cost_model import MAX_ROWS
 from dsd_core.decoding.lookahead.draft_queue import DraftQueue
+from dsd_core.decoding.lookahead.drafter_note import DrafterUse
 from dsd_core.decoding.lookahead.drafter_prefill import MAX_CATCH_UP, DrafterPrefill
 from dsd_core.decoding.lookahead.estimates import Estimates
 from dsd_core.decoding.lookahead.in_flight import InFlight
@@ -30,14 +31,10 @@ MIN_GAIN_RATIO = 1.1
 """The minimum gain of drafts as a multiple of their cost. It is above 1 because costs are measured with noise."""
 PROBE_AFTER, PROBE_SHARE = 64, 0.015
 """Tokens without a draft after which one is made to measure the drafter, and the share of that time that its prefill gets."""
-GROUP_PROBE_AFTER = 2
-"""The same tokens while drafts pay for the other sessions, since this one has probably mistaken a wait for a slow drafter."""
 TEXT_SPREAD = 0.07
 """How much the acceptance rate varies between texts. An idle drafter is judged by a rate that is higher by this much."""
 MAX_TTFT_SHARE, MAX_TTFT_DELAY = 0.15, 0.1
 """The share by which speculation may raise TTFT, or else the seconds, if they are fewer than the round trip that it saves."""
-MAX_STEP_GROWTH = 1.2
-"""Beside other sessions, a draft step counts as at most so many times as long as was expected."""
 UNEVEN_PASS_SHARE = 0.3
 """What a frame of another size adds to a round where stages want chains. The whole group then attends to all its KV cells."""
 REPLAN_SECONDS = 0.05
@@ -56,15 +53,15 @@ class OneAtATime(Lookahead):
         self._estimates = estimates or Estimates()
         self._max_rows = max_rows
         self.in_flight = InFlight(self._estimates)
-        self.drafts_overdue_at = self._drafts_asked_at = self._draft_delay = 0.0
-        self._prefill = DrafterPrefill()
+        self.drafts_overdue_at = 0.0
+        self._prefill, self._use = DrafterPrefill(), DrafterUse()
         self._loss_limit, self._is_staking = LossLimit(), False
         """The request's account, and whether the running draft request is charged to it."""
         self._is_catching_up = False
         """Whether the latest draft request includes tokens that lookups had drafted, and so takes longer than a step."""
         self.is_prefilling = False
         """Whether the latest draft request includes a prefill, so that its duration says nothing about draft steps."""
-        self._replan_at, self._asked_at_tip, self._asked_steps = 0.0, ROOT, 0
+        self._replan_at, self._asked_at_tip = 0.0, ROOT
         self._replan(has_drafter=True)
         self.plan = Plan(threshold=1.0, first_threshold=0.0, frame_rows=1)  # Until costs are known, send the tip alone.
 
@@ -74,8 +71,8 @@ class OneAtATime(Lookahead):
         if not view.is_prompt:
             self._estimates.unread = self._prefill.unread(view)
         elif not view.tip_sent:
-            self._estimates.reliability.change_subject()
-            self._loss_limit = LossLimit()
+            self._estimates.begin_request(has_drafter=view.asks)
+            self._loss_limit, self._use, self._replan_at = LossLimit(), DrafterUse(), view.now
             self._prefill.begin_request(view, self._estimates.unread)
         if view.now >= self._replan_at and self._estimates.known:
             self._replan_at = view.now if view.is_prompt else view.now + REPLAN_SECONDS
@@ -177,8 +174,7 @@ class OneAtATime(Lookahead):
             return min(FIRST_DRAFTS, longest), 0.0
         best = self.blocking if self.blocking.lookahead else self._optimistic
         if not best.lookahead:
-            others_draft = self.grouped.groups and estimates.sharing.usual_rows > 1
-            return min(estimates.undrafted // (GROUP_PROBE_AFTER if others_draft else PROBE_AFTER), 1, longest), 0.0
+            return min(estimates.undrafted // PROBE_AFTER, 1, longest), 0.0
         factor = max(1.0, MAX_RUN_FACTOR * min(estimates.reliability.trust(DraftKind.MODEL, 0), 1.0))
         return min(round(factor * best.lookahead), longest), best.min_probability
 
@@ -244,7 +240,9 @@ class OneAtATime(Lookahead):
         plain = self.measured.plain_seconds
         saved = plain - min(self._optimistic.token_seconds, best_turn(self._hopeful)[0])
         gain = saved * view.remaining + PROBE_SHARE * plain * estimates.undrafted
-        return gain > unseen * estimates.draft_share * self.measured.pipeline_row_seconds
+        prefill_seconds = unseen * estimates.draft_share * estimates.drafter_slowness * self.measured.pipeline_row_seconds
+        self._use.is_prefill_refused = gain <= prefill_seconds
+        return not self._use.is_prefill_refused
 
     def expect_drafts(self, view: View, steps: int, delay: float = 0.0, after: TreeToken | None = None) -> None:
         """Wait for the drafter twice the predicted time of `steps`, or one round trip if that is longer. Do not wait for its
@@ -258,7 +256,6 @@ class OneAtATime(Lookahead):
         is_needless = not self.rounds.lookahead and not self.stalls_target
         patience = 0.0 if self.is_prefilling or draft > trip or is_needless else max(2 * steps * draft, trip)
         self.drafts_overdue_at = view.now + patience + delay * bool(patience) if self._length is None else inf
-        self._drafts_asked_at, self._asked_steps, self._draft_delay = view.now, steps, delay
         self._prefill.drafted_to, self.in_flight.is_drafting = tip + steps, True
         self.in_flight.is_disturbed = self.is_prefilling and self.stalls_target
 
@@ -269,19 +266,15 @@ class OneAtATime(Lookahead):
         is_staking, self._is_staking = self._is_staking, False
         if not self.is_prefilling:
             self._loss_limit.spend(self._stake(1, seconds) * is_staking)
-            waited = min(self._draft_delay, seconds / 2)
-            seconds -= waited
-            alone = not self._is_catching_up and self.in_flight.was_alone(self._drafts_asked_at + waited, seconds)
-            step = seconds / max(1, levels)
-            if self.grouped.groups:  # It has waited about a step for others, and at its limit also for their further levels.
-                growth = 1.0 if levels >= self._asked_steps else MAX_STEP_GROWTH
-                step = min(seconds / (levels + 1), growth * self._estimates.draft_seconds)
-            self._estimates.on_drafted(branches, step, alone=alone)
+            self._estimates.on_drafted(branches, seconds / max(1, levels), is_upper_bound=self._is_catching_up)
 
     def on_verdicts(self, lane: LaneId, rows: Sequence[TreeTokenId | None], time: ComputeTime, now: float) -> None:
         self.in_flight.answer(lane, rows, time, now)
 
     def on_committed(self, candidates: Sequence[TreeToken], choice: TokenId) -> None:
-        self._estimates.reliability.judge(candidates, choice)
-        self._estimates.undrafted += 1
+        self._estimates.on_committed(candidates, choice)
         self._loss_limit.on_committed(candidates, choice)
+        self._use.on_committed(candidates)
+
+    def drafter_note(self) -> str:
+        return self._use.note(self._estimates)

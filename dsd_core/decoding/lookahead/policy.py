@@ -127,7 +127,7 @@ class Lookahead:
         """A lane has opened on a pipeline that advertises `costs`."""
 
     def on_drafted(self, levels: int, seconds: float) -> None:
-        """The drafter drafted `levels` tokens deep in `seconds`. Requests made during the prefill are not reported."""
+        """The drafter computed `levels` tokens deep for `seconds`. Requests made during the prefill are not reported."""
 
     def on_verdicts(self, lane: LaneId, rows: Sequence[TreeTokenId | None], time: ComputeTime, now: float) -> None:
         """Verdicts arrived for these rows (None for a forgotten one), on which the stages spent `time`."""
@@ -138,6 +138,10 @@ class Lookahead:
     def report(self) -> Mapping[str, float]:
         """Return the policy's estimates and plan, for a request's statistics."""
         return {}
+
+    def drafter_note(self) -> str:
+        """Return why the latest request hardly asked the drafter, or "" if it did."""
+        return ""
 
 
 class Plain(Lookahead):

@@ -38,6 +38,12 @@ class Reliability:
             rate.forget(STALE_WEIGHT)
         self._doubt = 0.0
 
+    def doubt(self) -> None:
+        """Forget the rates that are below their priors."""
+        for rate in (self.first_candidates, *self._ratios.values()):
+            if rate.value < rate.prior:
+                rate.forget(0.0)
+
     def trust(self, kind: DraftKind, rank: int) -> float:
         return self._ratios[kind, rank].value
 

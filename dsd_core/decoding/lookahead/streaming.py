@@ -74,6 +74,8 @@ class Streaming(Lookahead):
     def moves(self, view: View) -> Sequence[Move]:
         self.wake_at, self._leaving = None, 0
         self._leaves = self._leaves if view.drafting else []
+        if view.is_prompt and not view.tip_sent:
+            self._guard.begin_request()
         self._fallback.observe(view)
         self._choose_mode(view)
         if policy := self._other_policy(view):
@@ -237,6 +239,9 @@ class Streaming(Lookahead):
         self._has_committed = True
         is_right = any(draft.rank == 0 and draft.token == choice for draft in candidates)
         self._guard.credit(self._fallback.blocking.lookahead, is_right=is_right)
+
+    def drafter_note(self) -> str:
+        return self._fallback.drafter_note()
 
     def report(self) -> Mapping[str, float]:
         if not self._estimates.known:

@@ -41,6 +41,8 @@ class WithHead(Lookahead):
         self._head_seconds, self._silent_tokens = 0.0, 0
 
     def moves(self, view: View) -> Sequence[Move]:
+        if view.is_prompt and not view.tip_sent:
+            self._depth.begin_request()
         if self._arrived is not None:
             self._add_drafts(view, *self._arrived)
         if self._depth.asked and not view.tip_sent and self._estimates.known and view.lanes[0].id in self._tap_seconds:
@@ -98,6 +100,9 @@ class WithHead(Lookahead):
             if not is_right:
                 self._unjudged.clear()
         self._depth.on_committed()
+
+    def drafter_note(self) -> str:
+        return self._policy.drafter_note()
 
     def report(self) -> Mapping[str, float]:
         depth = {"head_depth": self._fixed_depth or self._depth.asked} if self._tap_seconds else {}

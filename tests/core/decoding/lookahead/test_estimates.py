@@ -85,26 +85,26 @@ def test_noise_does_not_make_rows_free(rows: int) -> None:
     assert estimates.measurements().pipeline_row_seconds > 0
 
 
-def test_waiting_for_shared_cores_does_not_make_the_drafter_look_slow() -> None:
+def test_catching_up_does_not_make_the_drafter_look_slow() -> None:
     estimates = advertised(drafter_stage=0)
-    estimates.on_drafted(1, 0.001, alone=True)
+    estimates.on_drafted(1, 0.001)
     for seconds in (0.02, 0.02, 0.001) * 20:
-        estimates.on_drafted(1, seconds)
+        estimates.on_drafted(1, seconds, is_upper_bound=True)
     assert estimates.draft_seconds == pytest.approx(0.001, rel=0.15)
 
 
 def test_a_slowdown_of_a_fast_drafter_is_noticed_at_once():
     estimates = Estimates()
     for _ in range(96):
-        estimates.on_drafted(1, 0.004, alone=True)
+        estimates.on_drafted(1, 0.004)
     assert estimates.draft_seconds == pytest.approx(0.004, rel=0.01)
     for _ in range(3):
-        estimates.on_drafted(1, 0.04, alone=True)
+        estimates.on_drafted(1, 0.04)
     assert estimates.draft_seconds == pytest.approx(0.04, rel=0.1)
 
 
 def test_a_slow_first_draft_step_is_forgotten_at_once():
     estimates = Estimates()
     for seconds in (0.02, 0.004):
-        estimates.on_drafted(1, seconds, alone=True)
+        estimates.on_drafted(1, seconds)
     assert estimates.draft_seconds == pytest.approx(0.004, rel=0.05)

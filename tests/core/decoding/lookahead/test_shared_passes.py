@@ -18,10 +18,10 @@ HOMES = replace(LAN, shares=(1 / 3,) * 3, delay=19, link_row=2.1)
 TOKENS = 80
 
 
-def rig_of(gpus, sessions=4, **options):
+def rig_of(gpus, sessions=4, first_seed=1, **options):
     rig = Rig(gpus)
     for seed in range(sessions):
-        GpuWorld(Streaming(), acceptance(0.8, seed=1 + seed % 4), rig, **options)
+        GpuWorld(Streaming(), acceptance(0.8, seed=first_seed + seed % 4), rig, **options)
     return rig
 
 
@@ -41,7 +41,12 @@ def test_sessions_travel_in_as_many_groups_as_there_are_stages(stages, sessions)
 
 def share_of_equal_chains(gpus):
     """Return the share of the later passes whose sessions each attend only to their own cells, and the TPOT."""
-    rig, charges = rig_of(gpus), []
+    shares, tpots = zip(*(run_with_charges(rig_of(gpus, first_seed=seed)) for seed in (1, 5, 9)), strict=True)
+    return fmean(shares), fmean(tpots)
+
+
+def run_with_charges(rig):
+    charges = []
     with pytest.MonkeyPatch.context() as patch:
 
         def attention_of_pass(self, frames, sessions, charge=Gpus.attention_of_pass):
@@ -86,7 +91,7 @@ def test_a_session_whose_first_drafts_fail_goes_on_drafting_with_its_group():
 @pytest.mark.faults("core")
 def test_a_session_that_has_mistaken_a_wait_for_a_slow_drafter_soon_drafts_again():
     rig, state = rig_of(LAN, 3), WarmState()
-    state.estimates.on_drafted(1, 0.3, alone=True)
+    state.estimates.on_drafted(1, 0.3)
     misled = GpuWorld(Streaming(state=state), acceptance(0.8), rig)
     rig.answer(2 * TOKENS)
     assert len(misled.committed) > 1.8 * misled.session.counts.frames

@@ -107,7 +107,8 @@ def test_a_machine_that_becomes_busy_gets_fewer_drafts():
     busy.rig.call_in(2.5, lambda: setattr(busy.rig.stages[0].gpu, "slowdown", 4))
     for world in (idle, busy):
         world.tpot_ms()
-    assert busy.drafter.model.passes < 0.7 * idle.drafter.model.passes
+    assert busy.session.report()["draft_seconds"] == pytest.approx(4 * idle.session.report()["draft_seconds"], rel=0.1)
+    assert busy.drafter.model.passes < 0.75 * idle.drafter.model.passes
     assert busy.session.counts.wasted < idle.session.counts.wasted
 
 

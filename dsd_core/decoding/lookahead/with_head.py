@@ -1,11 +1,13 @@
 """Speculation with a draft head at the last stage (MTP, EAGLE-3, DFlash), whose drafts arrive with the verdicts.
 
-They join the session's tree like those of any other source, and the policy sends the likeliest of all.
+They join the session's tree like those of any other source, and the policy sends the likeliest of all. Beside a draft model,
+the head either replaces it, or only drafts the token after each verdict (`head_depth.py`).
 """
 
 from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from itertools import takewhile
 
 from dsd_core.decoding.costs import PipelineCosts
 from dsd_core.decoding.events import DraftedToken, DraftKind
@@ -45,9 +47,13 @@ class WithHead(Lookahead):
             self._depth.begin_request()
         if self._arrived is not None:
             self._add_drafts(view, *self._arrived)
-        if self._depth.asked and not view.tip_sent and self._estimates.known and view.lanes[0].id in self._tap_seconds:
-            lane = view.lanes[0].id
-            self._depth.replan(self._estimates.measurements(), self._tap_seconds[lane], drafts_blocks=lane in self._block_lanes)
+        lane = view.lanes[0].id
+        has_model = view.asks and not view.is_prompt and not self._fixed_depth and lane in self._tap_seconds
+        if (self._depth.asked or has_model) and not view.tip_sent and self._estimates.known and lane in self._tap_seconds:
+            measured, drafts_blocks = self._estimates.measurements(), lane in self._block_lanes
+            self._depth.replan(measured, self._tap_seconds[lane], drafts_blocks=drafts_blocks, has_model=has_model)
+        if has_model and self._depth.replaces_model and view.builder is not None:
+            view = replace(view, asks=False, draft_after=view.builder.add_lookups)
         moves = self._policy.moves(view)
         self.wake_at = self._policy.wake_at
         return moves
@@ -62,6 +68,10 @@ class WithHead(Lookahead):
             self._depth.step.add(drafts.seconds / (1 if view.lanes[0].id in self._block_lanes else len(drafts.steps)))
         steps = [[DraftedToken(*each, DraftKind.HEAD) for each in step[: self._candidates]] for step in drafts.steps]
         self._unjudged = deque(step[0].token for step in steps)
+        if view.asks and view.builder.chains_only and not (self._depth.replaces_model or self._fixed_depth):
+            # A position of a chain has one draft, so the model gets those for which it is likelier to be right.
+            least = self._depth.model_hits.value / self._estimates.reliability.trust(DraftKind.HEAD, 0)
+            steps = list(takewhile(lambda step: step[0].confidence > least, steps))
         if self._depth.best or self._fixed_depth:
             view.builder.add_head_drafts(steps)
 
@@ -93,6 +103,9 @@ class WithHead(Lookahead):
 
     def on_committed(self, candidates: Sequence[TreeToken], choice: TokenId) -> None:
         self._policy.on_committed(candidates, choice)
+        for draft in candidates:
+            if draft.rank == 0 and draft.kind is DraftKind.MODEL:
+                self._depth.model_hits.judge(draft.token == choice)
         self._silent_tokens += bool(self._depth.asked and self._tap_seconds)
         if self._unjudged or (self._depth.asked and self._silent_tokens > MAX_SILENT_TOKENS):
             is_right = bool(self._unjudged) and self._unjudged.popleft() == choice

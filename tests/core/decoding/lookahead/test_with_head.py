@@ -94,6 +94,17 @@ def test_the_default_is_about_as_fast_as_the_better_source(cell):
 
 
 @pytest.mark.faults("core")
+@pytest.mark.parametrize(("of_head", "of_model"), [(0.75, 0.75), (0.85, 0.5), (0.5, 0.85)])
+@pytest.mark.parametrize("cell", [Cell(2, 1.3, 5, 26, 1.2), Cell(3, 25, 5, 17.5, 0.8)], ids=["LAN", "three homes"])
+def test_in_chains_a_head_and_a_drafter_are_about_as_fast_as_the_better_of_them(cell, of_head, of_model):
+    def milliseconds(head, drafter):
+        return sum(HeadWorld(cell, head, drafter, seed=seed, chains=True).run(150).milliseconds for seed in (1, 2))
+
+    head = Head(of_head, step=1.5)
+    assert min(milliseconds(head, None), milliseconds(None, of_model)) / milliseconds(head, of_model) >= 0.95
+
+
+@pytest.mark.faults("core")
 def test_a_head_does_not_slow_a_far_better_drafter():
     drafter, both = HeadWorld(FAR, None, 0.9).run(128), HeadWorld(FAR, Head(), 0.9).run(128)
     assert drafter.milliseconds / both.milliseconds >= 0.97

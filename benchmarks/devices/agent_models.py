@@ -1,5 +1,6 @@
 """A target and a drafter with random weights, a real width, a real tokenizer and a real chat template.
 
+They are Llamas, or Qwen3.5 hybrids with the same logits, of which the target has an MTP head that is as good as the drafter.
 They need skipped_layers.c. The logits then depend on the last token alone, so drafts are equally good at every depth.
 """
 
@@ -19,6 +20,8 @@ from testbed.emulation.wide_model import Q4_K_M
 
 TARGET_LAYERS, TARGET_CONTEXT = 48, 131_072
 DRAFTER_LAYERS, DRAFTER_CONTEXT = 16, 8192
+ATTENTION_INTERVAL = 4
+"""Of a hybrid's layers, every fourth attends, and the others are recurrent."""
 Q1_0 = 41
 BLOCK_VALUES, BLOCK_BYTES = TENSOR_TYPES[Q1_0].elements, TENSOR_TYPES[Q1_0].nbytes
 """The embedding has one bit per value, which keeps it small. A width is rounded up to whole blocks."""
@@ -27,7 +30,7 @@ HEAD_SIZE = 8
 CHANNELS, COMPUTED_LOGITS = 32, 4096
 """The shape of an LM head in skipped_layers.c."""
 DRAFTER_ERROR = 0.11
-"""The noise in a row of the drafter's LM head, relative to the row's length."""
+"""The noise in a row of the LM head of the drafter or the MTP layer, relative to the row's length."""
 ACCEPTANCE = 0.75
 """How often llama-server accepts a draft with the agents' sampling, as measured over 1,000 tokens."""
 LOGIT_SCALE = 8
@@ -40,14 +43,31 @@ class AgentModels:
     target: Path
     drafter: Path
     heads: Path
-    """The LM heads of both, as float32 [2, CHANNELS, COMPUTED_LOGITS]."""
+    """The LM heads of both and of the MTP layer, as float32 [3, CHANNELS, COMPUTED_LOGITS]."""
+    is_hybrid: bool
+
+    @property
+    def recurrent_layers(self) -> int:
+        return self.is_hybrid * (TARGET_LAYERS - TARGET_LAYERS // ATTENTION_INTERVAL)
 
 
-def cached_models(folder: Path, vocabulary: Path, template: Path, width: int) -> AgentModels:
+@dataclass(frozen=True, slots=True)
+class _Shape:
+    architecture: str
+    layers: int
+    context: int
+    blocks: int
+    """The width in blocks of the embedding."""
+    mtp_layers: int = 0
+
+
+def cached_models(folder: Path, vocabulary: Path, template: Path, width: int, *, is_hybrid: bool = False) -> AgentModels:
     """Return models with the tokenizer of the GGUF file `vocabulary`. They are written below `folder` unless they are there."""
     source, blocks = template.read_text("utf-8"), math.ceil(width / BLOCK_VALUES)
-    folder = folder.resolve() / f"agents-{vocabulary.stem}-{hashlib.sha256(source.encode()).hexdigest()[:8]}"
-    models = AgentModels(folder / f"target-{blocks * BLOCK_VALUES}.gguf", folder / "drafter.gguf", folder / "heads.f32")
+    architecture = "qwen35" if is_hybrid else "llama"
+    folder = folder.resolve() / f"agents-{architecture}-{vocabulary.stem}-{hashlib.sha256(source.encode()).hexdigest()[:8]}"
+    target = folder / f"target-{blocks * BLOCK_VALUES}.gguf"
+    models = AgentModels(target, folder / "drafter.gguf", folder / "heads.f32", is_hybrid)
     if not models.target.exists():
         file = LocalFile.open(vocabulary)
         places = read_header(file).places
@@ -58,43 +78,77 @@ def cached_models(folder: Path, vocabulary: Path, template: Path, width: int) ->
         folder.mkdir(parents=True, exist_ok=True)
         if not models.drafter.exists():
             _write_heads(models.heads, tokens)
-            _write_model(models.drafter, tokenizer, len(tokens), DRAFTER_LAYERS, DRAFTER_CONTEXT, blocks=1)
-        _write_model(models.target, tokenizer, len(tokens), TARGET_LAYERS, TARGET_CONTEXT, blocks)
+            _write_model(models.drafter, tokenizer, len(tokens), _Shape(architecture, DRAFTER_LAYERS, DRAFTER_CONTEXT, 1))
+        shape = _Shape(architecture, TARGET_LAYERS, TARGET_CONTEXT, blocks, mtp_layers=int(is_hybrid))
+        _write_model(models.target, tokenizer, len(tokens), shape)
     return models
 
 
 def _write_heads(path: Path, tokens: Sequence[str]) -> None:
-    head, noise = np.random.default_rng(0).standard_normal((2, CHANNELS, COMPUTED_LOGITS), np.float32)
+    head, *noises = np.random.default_rng(0).standard_normal((3, CHANNELS, COMPUTED_LOGITS), np.float32)
     head /= np.linalg.norm(head, axis=0)
-    heads = LOGIT_SCALE * np.stack([head, head + DRAFTER_ERROR * noise / CHANNELS**0.5])
+    heads = LOGIT_SCALE * np.stack([head, *(head + DRAFTER_ERROR * noise / CHANNELS**0.5 for noise in noises)])
     heads[..., [index for index, token in enumerate(tokens[:COMPUTED_LOGITS]) if not WORD.fullmatch(token)]] = 0
     heads.tofile(path)
 
 
-def _write_model(path: Path, tokenizer: Mapping[str, bytes], vocab_size: int, layers: int, context: int, blocks: int) -> None:
-    """Write a model whose weights are zero, but for the embedding."""
-    width = blocks * BLOCK_VALUES
-    metadata: dict[str, Value] = {
-        "general.architecture": "llama",
-        "general.file_type": Q4_K_M,
-        "llama.context_length": context,
-        "llama.block_count": layers,
-        "llama.embedding_length": width,
-        "llama.feed_forward_length": 1,
-        "llama.attention.head_count": 1,
-        "llama.attention.head_count_kv": 1,
-        "llama.attention.key_length": HEAD_SIZE,
-        "llama.attention.value_length": HEAD_SIZE,
-        "llama.attention.layer_norm_rms_epsilon": 1e-5,
-        "llama.rope.dimension_count": HEAD_SIZE,
+def _hyperparameters(shape: _Shape) -> dict[str, Value]:
+    own: dict[str, Value] = {
+        "context_length": shape.context,
+        "block_count": shape.layers + shape.mtp_layers,
+        "embedding_length": shape.blocks * BLOCK_VALUES,
+        "feed_forward_length": 1,
+        "attention.head_count": 1,
+        "attention.head_count_kv": 1,
+        "attention.key_length": HEAD_SIZE,
+        "attention.value_length": HEAD_SIZE,
+        "attention.layer_norm_rms_epsilon": 1e-5,
+        "rope.dimension_count": HEAD_SIZE,
     }
-    norm = TensorShape(F32, (width,))
-    matrices = {"attn_output": (HEAD_SIZE, width), "ffn_gate": (width, 1), "ffn_up": (width, 1), "ffn_down": (1, width)}
-    matrices |= dict.fromkeys(("attn_q", "attn_k", "attn_v"), (width, HEAD_SIZE))
-    of_layer = {"attn_norm": norm, "ffn_norm": norm} | {name: TensorShape(F16, shape) for name, shape in matrices.items()}
-    tensors = {"token_embd.weight": TensorShape(Q1_0, (width, vocab_size)), "output_norm.weight": norm}
-    tensors |= {f"blk.{layer}.{name}.weight": shape for layer in range(layers) for name, shape in of_layer.items()}
-    layout = lay_out({**{key: encode(value) for key, value in metadata.items()}, **tokenizer}, tensors)
+    if shape.architecture == "qwen35":
+        own |= {"ssm.conv_kernel": 4, "ssm.inner_size": HEAD_SIZE, "ssm.state_size": HEAD_SIZE}
+        own |= {"ssm.time_step_rank": 1, "ssm.group_count": 1, "full_attention_interval": ATTENTION_INTERVAL}
+        own |= {"rope.dimension_sections": np.array([2, 1, 1, 0], np.int32), "nextn_predict_layers": shape.mtp_layers}
+    general: dict[str, Value] = {"general.architecture": shape.architecture, "general.file_type": Q4_K_M}
+    return general | {f"{shape.architecture}.{key}": value for key, value in own.items()}
+
+
+def _layer_tensors(shape: _Shape, layer: int) -> dict[str, TensorShape]:
+    width, size = shape.blocks * BLOCK_VALUES, HEAD_SIZE
+    weights: dict[str, tuple[int, ...]] = {
+        "attn_norm": (width,),
+        "ffn_gate": (width, 1),
+        "ffn_up": (width, 1),
+        "ffn_down": (1, width),
+    }
+    attention = {"attn_q": (width, size), "attn_k": (width, size), "attn_v": (width, size), "attn_output": (size, width)}
+    others = {}
+    if shape.architecture == "llama":
+        weights |= {"ffn_norm": (width,), **attention}
+    elif layer < shape.layers and (layer + 1) % ATTENTION_INTERVAL:
+        weights |= {"post_attention_norm": (width,), "attn_qkv": (width, 3 * size), "attn_gate": (width, size)}
+        weights |= {"ssm_conv1d": (4, 3 * size), "ssm_alpha": (width, 1), "ssm_beta": (width, 1)}
+        weights |= {"ssm_norm": (size,), "ssm_out": (size, width)}
+        others = dict.fromkeys(("ssm_dt.bias", "ssm_a"), TensorShape(F32, (1,)))
+    else:
+        weights |= {"post_attention_norm": (width,), **attention, "attn_q": (width, 2 * size)}
+        weights |= {"attn_q_norm": (size,), "attn_k_norm": (size,)}
+    if layer >= shape.layers:
+        weights |= {"nextn.enorm": (width,), "nextn.hnorm": (width,)}
+        others = {"nextn.eh_proj.weight": TensorShape(Q1_0, (2 * width, width))}
+    typed = {
+        f"{name}.weight": TensorShape(F16 if len(dims) == 2 and width in dims else F32, dims) for name, dims in weights.items()
+    }
+    return {f"blk.{layer}.{name}": tensor for name, tensor in (typed | others).items()}
+
+
+def _write_model(path: Path, tokenizer: Mapping[str, bytes], vocab_size: int, shape: _Shape) -> None:
+    """Write a model whose weights are zero, but for the embedding."""
+    blocks, width = shape.blocks, shape.blocks * BLOCK_VALUES
+    tensors = {"token_embd.weight": TensorShape(Q1_0, (width, vocab_size)), "output_norm.weight": TensorShape(F32, (width,))}
+    for layer in range(shape.layers + shape.mtp_layers):
+        tensors |= _layer_tensors(shape, layer)
+    layout = lay_out({**{key: encode(value) for key, value in _hyperparameters(shape).items()}, **tokenizer}, tensors)
 
     # Block by block, so that a token's first channels are the same at every width.
     embedding = np.random.default_rng(0).integers(256, size=(blocks, vocab_size, BLOCK_BYTES), dtype=np.uint8)

@@ -34,6 +34,8 @@ class Run:
     pieces: Sequence[Piece]
     cpu_seconds: Mapping[str, float]
     steal_share: float
+    sent_rows: int | None = None
+    """The rows of frames that the stages computed, if the server counts them."""
 
 
 @dataclass(slots=True)
@@ -59,13 +61,16 @@ class Contender:
                 turns.append(await asyncio.to_thread(agent.turn, self.server.machine, work.answer_tokens))
             return turns
 
+        rows_before = await asyncio.to_thread(self.server.sent_rows)
         cpu_before, started, stolen_before = self.server.cpu_seconds(), time.monotonic(), psutil.cpu_times().steal
         by_agent = await asyncio.gather(*map(take_turns, self.agents))
         steal_share = (psutil.cpu_times().steal - stolen_before) / (time.monotonic() - started)
         cpu_seconds = {name: seconds - cpu_before[name] for name, seconds in self.server.cpu_seconds().items()}
         pieces = self.server.machines.log.since(started)
         require_emulation(pieces)
-        return Run([turn for turns in by_agent for turn in turns], pieces, cpu_seconds, steal_share)
+        rows = await asyncio.to_thread(self.server.sent_rows)
+        sent_rows = None if rows is None or rows_before is None else rows - rows_before
+        return Run([turn for turns in by_agent for turn in turns], pieces, cpu_seconds, steal_share, sent_rows)
 
 
 async def alternate(contenders: Sequence[Contender], work: Work, runs: int, attempts: int = MAX_ATTEMPTS) -> None:

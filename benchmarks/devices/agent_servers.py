@@ -1,6 +1,7 @@
 """The emulated machines that agents talk to, and DSD's gateway on them."""
 
 import asyncio
+import re
 import subprocess
 import sys
 import time
@@ -22,6 +23,7 @@ from testbed.emulation.internet import Uplink
 
 SKIPPED_LAYERS = Path(__file__).with_name("skipped_layers.c")
 POLL_SECONDS = 0.1
+METRICS_PORT = 4190
 LOSSLESS_MTU = 16_000
 """Stands in for a network card's segmentation offload. Forwarding a gigabit in packets of 1,500 bytes would take a core."""
 
@@ -39,6 +41,7 @@ class Bed:
     def machines(self, checkout: Path = THIS_CHECKOUT) -> Iterator[Machines]:
         profile = self.profile
         gpus = Gpus(profile, TARGET_LAYERS, DRAFTER_LAYERS, rebuild_share=profile.rebuild_share, attention=profile.attention)
+        gpus = replace(gpus, recurrent_layers=self.models.recurrent_layers)
         with emulated_machines(gpus, self.count, self.uplink, checkout=checkout) as machines:
             library = machines.all[0].folder / "skipped_layers.so"
             subprocess.run(["cc", "-O3", "-shared", "-fPIC", SKIPPED_LAYERS, "-o", library, "-ldl"], check=True)
@@ -61,6 +64,7 @@ class Server:
 
     machines: Machines
     program: Program
+    has_nodes: bool = False
 
     @property
     def machine(self) -> Machine:
@@ -76,6 +80,17 @@ class Server:
         last_lines = self.program.log.read_text(errors="replace").strip().splitlines()[-3:]
         raise DsdError(f"the {self.program.log.stem} did not start; its last lines are {last_lines}")
 
+    def sent_rows(self) -> int | None:
+        """Return the rows of frames that DSD's stages have computed so far, in all. Their passes' other rows are replays."""
+        if not self.has_nodes:
+            return None
+        rows = 0
+        for machine in self.machines.all:
+            with request(machine, "GET", "/metrics", port=METRICS_PORT) as response:
+                [count] = re.findall(rb"^dsd_node_computed_nodes_total (\S+)", response.read(), re.MULTILINE)
+            rows += int(float(count))
+        return rows
+
     def cpu_seconds(self) -> dict[str, float]:
         """Return the CPU time so far of the HTTP server, of the other programs on its machines, and of their children."""
         own, devices = psutil.Process(self.program.process.pid), {each.environment["DEVICE"] for each in self.machines.all}
@@ -90,15 +105,18 @@ class Server:
 
 
 @asynccontextmanager
-async def gateway(machines: Machines, models: AgentModels, flags: Sequence[str] = ()) -> AsyncIterator[Server]:
-    """Start a node on each machine, and a gateway with the drafter on the first."""
-    async with swarm(machines, str(models.target)) as nodes:
+async def gateway(
+    machines: Machines, models: AgentModels, flags: Sequence[str] = (), *, has_drafter: bool = True, has_head: bool = False
+) -> AsyncIterator[Server]:
+    """Start a node on each machine, and a gateway on the first, which runs the drafter."""
+    options = "--metrics", f"127.0.0.1:{METRICS_PORT}", *(() if has_head else ("--draft-head", "off"))
+    async with swarm(machines, str(models.target), all_options=options) as nodes:
         # A lasting draft cache would learn these models by heart, which real ones do not allow.
         command = [
             sys.executable, "-m", "dsd_client", "serve", "--model", models.target, "--alias", MODEL_NAME, "--join", nodes.join,
-            "--port", HTTP_PORT, "--drafter", models.drafter, "--memory-of-answers", "off", *flags,
+            "--port", HTTP_PORT, "--drafter", models.drafter if has_drafter else "recall", "--memory-of-answers", "off", *flags,
         ]  # fmt: skip
         async with machines.all[0].run("gateway", *map(str, command)) as program:
-            server = Server(machines, program)
+            server = Server(machines, program, has_nodes=True)
             await asyncio.to_thread(server.wait_until_serving, "/v1/models")
             yield server

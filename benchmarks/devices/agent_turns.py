@@ -2,6 +2,7 @@
 
     python -m benchmarks devices agent_turns --tokenizer VOCABULARY --template TEMPLATE --rpc DIR
     python -m benchmarks devices agent_turns --tokenizer VOCABULARY --template TEMPLATE --agents 4 --depths 500,30000
+    python -m benchmarks devices agent_turns --tokenizer VOCABULARY --template TEMPLATE --targets llama,hybrid,hybrid-head
 
 The published files are llama.cpp's models/ggml-vocab-qwen2.gguf and models/templates/Qwen3-Coder.jinja. The machines are
 emulated, and the weights random. TPOT and the whole turn are means over the turns; TTFT and the longest stall are medians.
@@ -14,7 +15,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from itertools import product
 from pathlib import Path
 from statistics import fmean, median
@@ -36,11 +37,36 @@ from testbed.emulation.gpu_profiles import LINKS, PROFILES, Profile
 MAX_DECODE_ROWS = 32
 
 
+@dataclass(frozen=True, slots=True)
+class Target:
+    """A model, and where DSD gets its drafts."""
+
+    is_hybrid: bool
+    has_drafter: bool = True
+    has_head: bool = False
+
+
+TARGETS = {
+    "llama": Target(is_hybrid=False),
+    "hybrid": Target(is_hybrid=True),
+    "hybrid-head": Target(is_hybrid=True, has_drafter=False, has_head=True),
+    "hybrid-both": Target(is_hybrid=True, has_head=True),
+}
+
+
+def _target(name: str) -> str:
+    if name not in TARGETS:
+        raise argparse.ArgumentTypeError(f"choose from {', '.join(TARGETS)}")
+    return name
+
+
 def _parser() -> argparse.ArgumentParser:
     parser = settings.step_parser("agent_turns", __doc__)
     add = parser.add_argument
     add("--tokenizer", type=Path, required=True, metavar="FILE", help="a GGUF file with a tokenizer")
     add("--template", type=Path, required=True, metavar="FILE", help="a chat template")
+    targets = f"of {', '.join(TARGETS)}; RPC runs the last (%(default)s)"
+    add("--targets", type=list_of(_target), default="llama", metavar="NAME,...", help=targets)
     add("--profile", choices=PROFILES, default="dense", help="(%(default)s)")
     add("--host-only", action="store_true", help="narrow rows, free attention and fast prefill: depth then costs only the host")
     add("--link", choices=LINKS, default="lan", help="(%(default)s)")
@@ -64,18 +90,20 @@ def _parser() -> argparse.ArgumentParser:
 async def main(arguments: Sequence[str]) -> None:
     given = _parser().parse_args(arguments)
     profile = _host_only(PROFILES[given.profile]) if given.host_only else PROFILES[given.profile]
-    models = cached_models(given.models, given.tokenizer, given.template, profile.width)
-    bed = Bed(models, profile, given.machines, LINKS[given.link])
     asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(max(given.agents) + 1))
     async with AsyncExitStack() as stack:
         gateways = {}
-        for suffix, checkout in settings.checkouts(given.against).items():
+        for name, (suffix, checkout) in product(given.targets, settings.checkouts(given.against).items()):
+            target = TARGETS[name]
+            models = cached_models(given.models, given.tokenizer, given.template, profile.width, is_hybrid=target.is_hybrid)
+            bed = Bed(models, profile, given.machines, LINKS[given.link])
             machines = stack.enter_context(bed.machines(checkout))
-            gateways[f"DSD{suffix}"] = await stack.enter_async_context(gateway(machines, models, given.flags))
+            server = gateway(machines, models, given.flags, has_drafter=target.has_drafter, has_head=target.has_head)
+            gateways[f"DSD{suffix}" + f", {name}" * (given.targets != ["llama"])] = await stack.enter_async_context(server)
         for depth, agents in product(given.depths, given.agents):
             contenders = await _measure(bed, gateways, agents, depth, given)
             title = f"Emulated: {settings.Setting(given.profile, given.machines, given.link)}; agents: {agents}"
-            Console(width=settings.TABLE_WIDTH).print(_times(contenders, title), _work(contenders))
+            Console(width=settings.TABLE_WIDTH).print(_times(contenders, title), _work(contenders), _counts(contenders))
 
 
 def _host_only(profile: Profile) -> Profile:
@@ -91,11 +119,11 @@ async def _measure(
     work, numbers = Work(given.turns, given.result_tokens, given.tokens), range(agents)
     contenders = [Contender(name, server, [Agent(number, depth) for number in numbers]) for name, server in gateways.items()]
     if given.without_tools:
-        plain = [Agent(number, depth, tools=[]) for number in numbers]
-        with gateways["DSD"].machines.free_prefill():
+        plain, first = [Agent(number, depth, tools=[]) for number in numbers], contenders[0].server
+        with first.machines.free_prefill():
             for agent, twin in zip(plain, contenders[0].agents, strict=True):
-                await asyncio.to_thread(agent.pad_like, twin, gateways["DSD"].machine)
-        contenders.append(Contender("DSD without tools", gateways["DSD"], plain))
+                await asyncio.to_thread(agent.pad_like, twin, first.machine)
+        contenders.append(Contender("DSD without tools", first, plain))
     for contender in contenders:
         print(f"{contender.name}: prefilling about {depth:,} tokens for each agent", file=sys.stderr)
         await contender.fill()
@@ -110,7 +138,7 @@ async def _measure(
 
 def _times(contenders: Sequence[Contender], title: str) -> Table:
     columns = "depth", "uncached", "TTFT", "TPOT", "longest stall", "whole turn", "most steal, %"
-    table = Table("", *columns, title=title, caption="Times are in ms; in brackets, over DSD's")
+    table = Table("", *columns, title=title, caption="Times are in ms; in brackets, over the first line's")
     dsd_times: Sequence[float] = ()
     for contender in contenders:
         turns = [turn for run in contender.runs for turn in run.turns]
@@ -149,4 +177,17 @@ def _work(contenders: Sequence[Contender]) -> Table:
             f"{sum(piece.rows for piece in passes(pieces, of_stages=False)) / len(turns):.0f}",
             *(f"{ms:.1f}" for ms in (*cpu_ms, sum(cpu_ms))),
         )
+    return table
+
+
+def _counts(contenders: Sequence[Contender]) -> Table:
+    columns = "decode passes", "their rows", "replayed or padding rows, prompts included"
+    table = Table("", *columns, title="A stage's work per token")
+    for contender in contenders:
+        stage_tokens = len(contender.server.machines.all) * sum(turn.tokens for run in contender.runs for turn in run.turns)
+        rows = [piece.rows for run in contender.runs for piece in passes(run.pieces)]
+        decode = [count for count in rows if count <= MAX_DECODE_ROWS]
+        sent = [run.sent_rows for run in contender.runs if run.sent_rows is not None]
+        replayed = f"{(sum(rows) - sum(sent)) / stage_tokens:.2f}" if sent else ""
+        table.add_row(contender.name, f"{len(decode) / stage_tokens:.2f}", f"{sum(decode) / stage_tokens:.2f}", replayed)
     return table

@@ -107,9 +107,9 @@ class Agent:
 
 
 @contextmanager
-def request(machine: Machine, method: str, path: str, body: str | None = None) -> Iterator[HTTPResponse]:
+def request(machine: Machine, method: str, path: str, body: str | None = None, port: int = HTTP_PORT) -> Iterator[HTTPResponse]:
     """Yield the response of the server on `machine`. Raises OSError, or DsdError for a refusal."""
-    with closing(HTTPConnection("127.0.0.1", HTTP_PORT, timeout=SILENT_SECONDS)) as connection:
+    with closing(HTTPConnection("127.0.0.1", port, timeout=SILENT_SECONDS)) as connection:
         with machine.host.entered():
             connection.request(method, path, body, {"Content-Type": "application/json"})
         with connection.getresponse() as response:

@@ -1,7 +1,8 @@
 """llama-server with RPC as the agents' server, and the search for its best draft length.
 
 A draft length is fixed at the start, and a first prefill over RPC takes minutes. So a server without RPC prefills the
-conversations once and saves its slots, and every timed server restores them.
+conversations once and saves its slots, and every timed server restores them. A saved slot lacks a hybrid's
+checkpoints, so a hybrid is prefilled by every server.
 """
 
 import asyncio
@@ -10,9 +11,9 @@ import json
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
-from statistics import median
+from statistics import fmean, median
 
 import numpy as np
 
@@ -42,13 +43,23 @@ class LlamaServer:
     machines: Machines
     agents: int
     depth: int
+    uses_head: bool = False
+    """Whether the drafts come from the target's MTP head instead of the drafter."""
 
     @asynccontextmanager
     async def at_its_best(self, draft_lengths: Sequence[int]) -> AsyncIterator[Contender]:
-        """Yield a warm server with the fastest of the draft lengths, of which 0 means no drafter."""
-        await self._save_slots()
-        first = min(draft_lengths, key=self._predicted_tpot_ms)
-        async with self._restored(await best_length(draft_lengths, first, self._probed_tpot_ms)) as contender:
+        """Yield a warm server with the fastest of the draft lengths, of which 0 means no drafter.
+
+        A hybrid drafts with its head, unless the drafter is faster at the head's best length.
+        """
+        is_hybrid, first = self.bed.models.is_hybrid, min(draft_lengths, key=self._predicted_tpot_ms)
+        if not is_hybrid:
+            await self._save_slots()
+        best = replace(self, uses_head=is_hybrid)
+        drafts = await best_length(draft_lengths, first, best._probed_tpot_ms)
+        if is_hybrid and drafts and await self._probed_tpot_ms(drafts) < await best._probed_tpot_ms(drafts):
+            best, drafts = self, await best_length(draft_lengths, drafts, self._probed_tpot_ms)
+        async with best._restored(drafts) as contender:
             await contender.run(PROBE)
             yield contender
 
@@ -62,7 +73,8 @@ class LlamaServer:
         async with self._restored(drafts) as contender:
             turns = (await contender.run(PROBE)).turns
         rounds_ms = [gap for turn in turns for gap in sorted(turn.gaps_ms)[turn.accepted_drafts :]]
-        tpot_ms = median(rounds_ms) / _tokens_per_round(drafts)
+        # A hybrid's drafter has every round with a rejection computed twice, which a median may hide.
+        tpot_ms = (fmean if self.bed.models.is_hybrid else median)(rounds_ms) / _tokens_per_round(drafts)
         print(f"{contender.name}: expected TPOT {tpot_ms:.1f} ms", file=sys.stderr)
         return tpot_ms
 
@@ -89,10 +101,15 @@ class LlamaServer:
                 addresses.append(str(address))
             split = "--rpc", ",".join(addresses), "-ngl", "99", "--tensor-split", tensor_split(TARGET_LAYERS, len(addresses))
             server = await stack.enter_async_context(self._started(drafts, *split))
-            for agent in agents:
-                await asyncio.to_thread(_slot_action, server, agent, "restore", self._slot_file(agent))
+            source = "head" if self.uses_head else "drafter"
+            contender = Contender(f"RPC, {source}, k = {drafts}", server, agents)
+            if self.bed.models.is_hybrid:
+                await contender.fill()
+            else:
+                for agent in agents:
+                    await asyncio.to_thread(_slot_action, server, agent, "restore", self._slot_file(agent))
             self.machines.internet.set_uplinks(self.bed.uplink)
-            yield Contender(f"RPC, k = {drafts}", server, agents)
+            yield contender
 
     @asynccontextmanager
     async def _started(self, drafts: int, *options: str) -> AsyncIterator[Server]:
@@ -102,8 +119,9 @@ class LlamaServer:
             "-np", self.agents, "--port", HTTP_PORT, "--slot-save-path", models.target.parent, "--cache-ram", 0, *options,
         ]  # fmt: skip
         if drafts:
+            drafter = "draft-simple", "-md", models.drafter, "-ngld", 0, "-devd", "none"
             command += [
-                "--spec-type", "draft-simple", "-md", models.drafter, "-ngld", 0, "-devd", "none", "--spec-draft-n-max", drafts,
+                "--spec-type", *(["draft-mtp"] if self.uses_head else drafter), "--spec-draft-n-max", drafts,
                 "--no-spec-draft-backend-sampling", "--spec-draft-sampling", "probabilistic",
             ]  # fmt: skip
         # It does not end with its stdin.

@@ -18,11 +18,14 @@ enum {
     MAX_VOCABULARY = 1 << 19,
 };
 
+enum { TARGET, DRAFTER, MTP, MODELS };
+
 static int (*compute)(void *graph, void *plan);
 static int (*node_count)(void *graph);
 static struct tensor **(*nodes_of)(void *graph);
 static const char *(*op_name)(int op);
-static float head[CHANNELS][COMPUTED_LOGITS], logits[MAX_VOCABULARY];
+static float heads[MODELS][CHANNELS][COMPUTED_LOGITS], logits[MAX_VOCABULARY];
+static int is_stage;
 
 /* Looks ggml's functions up through its caller, since Python does not load it into the global scope. */
 static void initialise(void *return_address) {
@@ -35,9 +38,9 @@ static void initialise(void *return_address) {
     compute = dlsym(RTLD_NEXT, "ggml_graph_compute");
     for (int token = 0; token < MAX_VOCABULARY; token++) logits[token] = 4 * (drand48() + drand48() + drand48()) - 10;
     FILE *file = fopen(getenv("HEADS"), "rb");
-    long start = getenv("IS_STAGE") ? 0 : sizeof head;
-    if (!file || fseek(file, start, SEEK_SET) || !fread(head, sizeof head, 1, file)) perror("HEADS"), abort();
+    if (!file || !fread(heads, sizeof heads, 1, file)) perror("HEADS"), abort();
     fclose(file);
+    is_stage = getenv("IS_STAGE") != NULL;
 }
 
 static int has_op(const struct tensor *node, const char *name) { return !strcmp(op_name(node->op), name); }
@@ -57,31 +60,32 @@ static void copy_rows(struct tensor *to, const struct tensor *from, const int32_
     free(rows);
 }
 
-static void write_logits(struct tensor *output, const struct tensor *states) {
+static void write_logits(struct tensor *output, const struct tensor *states, const int32_t *ids, int model) {
     for (int row = 0; row < output->ne[1]; row++) {
-        const float *state = (float *)(states->data + row * states->nb[1]);
-        memset(logits, 0, sizeof head[0]);
+        const float *state = (float *)(states->data + (output->ne[1] == states->ne[1] ? row : ids[row]) * states->nb[1]);
+        memset(logits, 0, sizeof heads[0][0]);
         for (int channel = 0; channel < CHANNELS; channel++) {
             float sign = state[channel] > 0 ? 1 : -1;
-            for (int token = 0; token < COMPUTED_LOGITS; token++) logits[token] += sign * head[channel][token];
+            for (int token = 0; token < COMPUTED_LOGITS; token++) logits[token] += sign * heads[model][channel][token];
         }
         memcpy(output->data + row * output->nb[1], logits, output->nb[1]);
     }
 }
 
-/* Writes the results of the skipped nodes that anybody reads. The first of them normalises the input. */
+/* Writes the results of the skipped nodes that anybody reads. The first of them normalises the input, which for an MTP layer is
+ * the embedding of the next token. */
 static void write_results(struct tensor **nodes, int count) {
-    int last_layer = count - 1;
+    int last_layer = count - 1, model = is_stage ? TARGET : DRAFTER;
     while (last_layer > 0 && !is_layer_output(nodes[last_layer])) last_layer--;
     struct tensor *states = nodes[0]->src[0];
     const int32_t *output_rows = NULL;
     for (int index = 1; index < count; index++) {
         struct tensor *node = nodes[index];
-        if (has_op(node, "GET_ROWS")) {
-            output_rows = (int32_t *)node->src[1]->data;
-        } else if (!strcmp(node->name, "result_output")) {
-            write_logits(node, states);
-        } else if (index == last_layer || node->flags & FLAG_OUTPUT || !strcmp(node->name, "result_norm")) {
+        if (!strncmp(node->name, "mtp_", strlen("mtp_"))) model = MTP;
+        if (!strcmp(node->name, "result_output")) write_logits(node, states, output_rows, model);
+        if (node->ne[0] != states->ne[0]) continue; /* Recurrent states are read by GET_ROWS too. */
+        if (has_op(node, "GET_ROWS")) output_rows = (int32_t *)node->src[1]->data;
+        if (index == last_layer || node->flags & FLAG_OUTPUT || !strcmp(node->name, "result_norm")) {
             copy_rows(node, states, output_rows);
             states = node;
         }

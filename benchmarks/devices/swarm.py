@@ -70,7 +70,9 @@ class Swarm:
 
 
 @asynccontextmanager
-async def swarm(machines: Machines, model: str, *, last_options: Sequence[str] = ()) -> AsyncIterator[Swarm]:
+async def swarm(
+    machines: Machines, model: str, *, all_options: Sequence[str] = (), last_options: Sequence[str] = ()
+) -> AsyncIterator[Swarm]:
     """Start nodes with equal spans, in the machines' order. They are told only their layers, and how to find each other."""
     join = f"{machines.all[0].host.ip}:{PORT}"
     options = [["--layers", layers, "--join", join] for layers in spans(find_model(model).shape.num_layers, len(machines.all))]
@@ -80,7 +82,7 @@ async def swarm(machines: Machines, model: str, *, last_options: Sequence[str] =
         nodes = []
         for machine, own in zip(machines.all, options, strict=True):
             command = sys.executable, "-m", "dsd_node", "start", "--model", model, "--data-dir", str(machine.folder / "node")
-            nodes.append(await stack.enter_async_context(machine.run("node", *command, "--json", *own)))
+            nodes.append(await stack.enter_async_context(machine.run("node", *command, "--json", *own, *all_options)))
             if len(nodes) == 1:
                 await _ready(nodes[0])
         for node in nodes[1:]:

@@ -6,6 +6,8 @@
  *
  * STAGE_US and DRAFTER_US each hold pairs of rows and their cost in one layer, in microseconds. ATTENTION_US holds the same for
  * one cell of the target's KV cache. A pass whose graph is not the previous one's adds REBUILD_SHARE of the cost of one row.
+ * STATE_US is the copy of a recurrent layer's state on the GPU, of which a pass's time includes two, and HOST_STATE_US its way to
+ * or from the host. HEAD_US is what the logits add to a pass of an MTP layer.
  * Prefill takes no time while the file FREE_PREFILL exists. Every piece of a pass is appended to PASS_LOG.
  */
 #define _GNU_SOURCE
@@ -34,6 +36,8 @@ enum { CELL_STEP = 256, MASKED = 0xfc00 };
 enum { SYNCHRONIZE_INDEX = 8 };
 /* A pass with less than this many seconds left has finished. */
 static const double ROUNDING = 1e-7;
+/* The size of a drafter's recurrent state over its target's, as with Qwen3.5 0.8B and 27B, and the same for its layers. */
+static const double DRAFTER_STATE_SHARE = 1.0 / 8, DRAFTER_LAYER_SHARE = 1.0 / 3;
 
 /* Declares `real` as the function that the enclosing one replaces. */
 #define FIND_REAL(function)        \
@@ -45,7 +49,7 @@ static struct tensor *(*node)(void *, int);
 static const char *(*op_name)(int);
 static int64_t (*rows_of)(void *);
 static int is_stage, log_file = -1, device_file = -1, is_allocated;
-static double rebuild_share;
+static double rebuild_share, state_us, host_state_us, head_us;
 
 static struct curve {
     double rows[MAX_POINTS], us[MAX_POINTS];
@@ -56,7 +60,7 @@ static struct curve {
 static struct model {
     struct curve costs;
     int layer, rows, is_reused;
-} target = {.layer = INT_MAX}, drafter = {.layer = INT_MAX};
+} target = {.layer = INT_MAX}, drafter = {.layer = INT_MAX}, mtp = {.layer = INT_MAX};
 
 /* The GPU, in shared memory: the seconds of work that each pass had left at the time `at`. */
 static struct device {
@@ -133,15 +137,28 @@ static double attention_us(const struct tensor *flash_attention) {
     return cells * us_of(&attention, queries->ne[1]);
 }
 
+static int holds_states(const struct tensor *tensor) { return !strncmp(tensor->name, "cache_s_l", strlen("cache_s_l")); }
+
+/* Returns how many further recurrent states a node copies: those of further sequences, snapshots, and states that give way. */
+static int64_t further_states(struct tensor *tensor) {
+    if (!strcmp(op_name(tensor->op), "GET_ROWS") && holds_states(tensor->src[0])) return rows_of(tensor) - 2;
+    return !strcmp(op_name(tensor->op), "CPY") && holds_states(tensor->src[1]) ? rows_of(tensor) : 0;
+}
+
 static void set_up(void) {
     node_count = find("ggml_graph_n_nodes");
     node = find("ggml_graph_node");
     op_name = find("ggml_op_name");
     rows_of = find("ggml_nrows");
     read_curve(&target.costs, "STAGE_US");
+    read_curve(&mtp.costs, "STAGE_US");
     read_curve(&drafter.costs, "DRAFTER_US");
     read_curve(&attention, "ATTENTION_US");
     rebuild_share = atof(getenv("REBUILD_SHARE"));
+    double share = is_stage ? 1 : DRAFTER_STATE_SHARE / DRAFTER_LAYER_SHARE;
+    state_us = share * atof(getenv("STATE_US"));
+    host_state_us = share * atof(getenv("HOST_STATE_US"));
+    head_us = atof(getenv("HEAD_US"));
     log_file = open(getenv("PASS_LOG"), O_WRONLY | O_APPEND | O_CLOEXEC);
     device_file = open(getenv("DEVICE"), O_RDWR | O_CREAT | O_CLOEXEC, 0600);
     if (device_file < 0 || ftruncate(device_file, sizeof *device)) perror("DEVICE"), abort();
@@ -217,14 +234,17 @@ int ggml_graph_compute(void *graph, void *plan) {
     wait_for_pass();
     double started = now(), us = 0;
     struct model *model = NULL;
-    int begins_pass = 0;
+    int begins_pass = 0, is_mtp = 0;
     for (int i = 0; i < node_count(graph); i++) {
-        const struct tensor *tensor = node(graph, i);
+        struct tensor *tensor = node(graph, i);
         if (model == &target && !strcmp(op_name(tensor->op), "FLASH_ATTN_EXT")) us += attention_us(tensor);
+        us += state_us * further_states(tensor);
         const char *name = tensor->name;
+        if (is_mtp && !strcmp(name, "result_output") && rows_of(tensor)) us += head_us;
         int layer = layer_marked_by(name);
         if (layer >= 0) model = is_stage ? &target : &drafter;
         else if ((layer = layer_of(name, "concat_embd-")) >= 0) model = &drafter; /* the layer of an EAGLE-3 head */
+        else if ((layer = layer_of(name, "mtp_eh_proj-")) >= 0) model = &mtp, is_mtp = 1;
         else continue;
         int rows = rows_of(node(graph, i));
         if (layer <= model->layer) { /* A stage that reads hidden states computes its pass in pieces. */
@@ -259,6 +279,27 @@ void ggml_backend_tensor_get_async(void *backend, const void *tensor, void *data
     is_copying_asynchronously = 1;
     real(backend, tensor, data, offset, size);
     is_copying_asynchronously = 0;
+}
+
+/* Waits for a recurrent state's way between the GPU and the host. */
+static void transfer(const struct tensor *tensor, size_t size) {
+    if (!holds_states(tensor) || !access(getenv("FREE_PREFILL"), F_OK)) return;
+    if (!device) set_up();
+    wait_for_pass();
+    start_pass(host_state_us * size / tensor->nb[1] / 1e6);
+    wait_for_pass();
+}
+
+void ggml_backend_tensor_get(const struct tensor *tensor, void *data, size_t offset, size_t size) {
+    FIND_REAL(ggml_backend_tensor_get);
+    transfer(tensor, size);
+    real(tensor, data, offset, size);
+}
+
+void ggml_backend_tensor_set(struct tensor *tensor, const void *data, size_t offset, size_t size) {
+    FIND_REAL(ggml_backend_tensor_set);
+    transfer(tensor, size);
+    real(tensor, data, offset, size);
 }
 
 /* llama.cpp allocates a graph exactly when it cannot reuse the previous one. */

@@ -4,7 +4,7 @@ import subprocess
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from testbed.emulation.gpu_profiles import ATTENTION_CELLS, PassTimes, Profile
+from testbed.emulation.gpu_profiles import ATTENTION_CELLS, HOST_BYTES_PER_SECOND, STATE_BYTES, PassTimes, Profile
 
 SOURCE = Path(__file__).with_suffix(".c")
 
@@ -21,18 +21,27 @@ class Gpus:
     rebuild_share: float = 0.0
     attention: PassTimes = field(default_factory=dict)
     """These two are as in `Profile`, whose own are charged only if they are given here."""
+    recurrent_layers: int = 0
+    """Those of the target's layers that share STATE_BYTES. The others share the time of attention."""
 
     def install(self, folder: Path) -> tuple[dict[str, str], "PassLog"]:
         """Build the library in `folder`. Return the environment of a process, but for its DEVICE, and the log."""
         library, log = folder / "device_time.so", folder / "passes"
         subprocess.run(["cc", "-O2", "-shared", "-fPIC", SOURCE, "-o", library, "-ldl", "-lm"], check=True)
         log.touch()
+        attention_layers = self.target_layers - self.recurrent_layers
+        state_bytes = self.slowdown * STATE_BYTES / self.recurrent_layers if self.recurrent_layers else 0
+        # A step of an MTP head is mostly its LM head, and takes about as long as a step of a small draft model.
+        head_ms = max(0.0, self.profile.drafter[1] - self.profile.target[1] / self.target_layers)
         environment = {
             "LD_PRELOAD": str(library),
             "PASS_LOG": str(log),
             "STAGE_US": self._per_layer(self.profile.target, self.target_layers),
             "DRAFTER_US": self._per_layer(self.profile.drafter, self.drafter_layers),
-            "ATTENTION_US": self._per_layer(self.attention or {1: 0, 2: 0}, self.target_layers * ATTENTION_CELLS),
+            "ATTENTION_US": self._per_layer(self.attention or {1: 0, 2: 0}, attention_layers * ATTENTION_CELLS),
+            "STATE_US": str(1e6 * 2 * state_bytes / self.profile.bytes_per_second),
+            "HOST_STATE_US": str(1e6 * state_bytes / HOST_BYTES_PER_SECOND),
+            "HEAD_US": str(1000 * self.slowdown * head_ms),
             "REBUILD_SHARE": str(self.rebuild_share),
             "FREE_PREFILL": str(folder / "free-prefill"),
             "OMP_NUM_THREADS": "1",

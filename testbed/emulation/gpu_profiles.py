@@ -8,6 +8,10 @@ from testbed.emulation.internet import HOME_UPLINK, Uplink
 PassTimes = Mapping[int, float]
 """The milliseconds of a pass through a whole model, by its rows. It is linear between entries, and beyond the last two."""
 ATTENTION_CELLS = 32_768
+STATE_BYTES = 150 << 20
+"""A hybrid's recurrent state, which is that of Qwen3.8 27B on every profile."""
+HOST_BYTES_PER_SECOND = 10e9
+"""A copy between a GPU and pageable host memory."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,6 +25,8 @@ class Profile:
     """What `ATTENTION_CELLS` cells of KV cache add to a pass of the target, by the rows that attend to them."""
     rebuild_share: float = 0.0
     """What a pass that cannot reuse its graph takes in addition, as a share of a one-row pass."""
+    bytes_per_second: float = 750e9
+    """The speed of its memory, at which it reads and writes recurrent states."""
 
 
 BESIDE_DENSE, BESIDE_MOE = {1: 4.2, 2: 4.3}, {1: 3.0, 2: 3.1}
@@ -33,10 +39,17 @@ PROFILES = {
         8192, {1: 105, 2: 124, 4: 150, 8: 260, 16: 410, 32: 430, 512: 4400}, BESIDE_DENSE, {1: 40, 8: 200, 512: 6900}
     ),
     "moe-cuda": Profile(
-        2880, {1: 17.5, 2: 27, 4: 41, 8: 50, 16: 66, 32: 91, 512: 310}, BESIDE_MOE, {1: 6, 4: 6, 512: 117}, CUDA_GRAPH_GAIN
+        2880,
+        {1: 17.5, 2: 27, 4: 41, 8: 50, 16: 66, 32: 91, 512: 310},
+        BESIDE_MOE,
+        {1: 6, 4: 6, 512: 117},
+        CUDA_GRAPH_GAIN,
+        bytes_per_second=230e9,
     ),
     "moe-metal": Profile(2880, {1: 11.3, 2: 17, 4: 26, 8: 45, 16: 73, 32: 115, 512: 500}, BESIDE_MOE, {1: 3, 8: 15, 512: 400}),
-    "moe-vulkan": Profile(2048, {1: 22, 2: 29, 4: 42, 8: 65, 9: 109, 32: 200, 512: 860}, BESIDE_MOE, {1: 5, 512: 950}),
+    "moe-vulkan": Profile(
+        2048, {1: 22, 2: 29, 4: 42, 8: 65, 9: 109, 32: 200, 512: 860}, BESIDE_MOE, {1: 5, 512: 950}, bytes_per_second=200e9
+    ),
     # From 32 rows on, llama.cpp uploads the experts to the GPU for the pass.
     "host": Profile(
         2880,

@@ -168,12 +168,24 @@ async def test_deep_agent_turns_cost_the_stages_and_the_drafter_only_their_new_t
     sizes = f"--agents 2 --depths 1,3000 --runs 2 --attempts 1 --tokens 32 --models {tmp_path}"
     files = f"--tokenizer={vocabulary}", f"--template={template}"
     await main(["agent_turns", *files, *sizes.split(), "--flags=--speculation blocking --lookahead 2"])
-    shallow, shallow_work, deep, deep_work = rows_of(capsys.readouterr().out)
+    shallow, shallow_work, counts, deep, deep_work, _ = rows_of(capsys.readouterr().out)
     assert int(shallow[1]) < DRAFTER_CONTEXT < int(deep[1])
+    assert float(counts[3]) == 0, "a Llama replays nothing"
     assert 0 < int(deep[2]) < 700, "a turn's uncached tokens, of a small vocabulary"
     assert int(deep[2]) < int(deep_work[4]) < 1000, "the drafter's rows per turn"
     assert min(map(float, deep_work[5:])) > 0, "each kind of process is counted"
     assert float(deep_work[2]) > float(shallow_work[2]) + 2, "attention to 16,000 cells adds 4 ms to a stage's pass"
+
+
+async def test_a_hybrids_head_drafts_and_its_replays_are_counted(tmp_path, capsys):
+    vocabulary, template = build_family("bpe-gguf", tmp_path).file, tmp_path / "chat.jinja"
+    template.write_text(TEMPLATE)
+    sizes = f"--targets hybrid-head --profile moe-cuda --depths 1 --runs 1 --attempts 1 --tokens 32 --models {tmp_path}"
+    files = f"--tokenizer={vocabulary}", f"--template={template}"
+    await main(["agent_turns", *files, *sizes.split(), "--flags=--speculation blocking --lookahead 2"])
+    _, _, (_, passes, _, replayed) = rows_of(capsys.readouterr().out)
+    assert float(passes) < 0.8, "the head's drafts are mostly right"
+    assert float(replayed) > 0
 
 
 async def test_homes_reports_the_path_and_the_cost_of_another_user(tmp_path, capsys):

@@ -14,6 +14,8 @@ class Quirks:
     from their index, and has other names for some graph tensors.
     """
     has_1_0_architectures: bool = False
+    rolls_back_states: bool = False
+    """Whether it rolls recurrent states back as `recurrent/pool.py` describes. Earlier releases compute wrong logits."""
 
 
 NO_QUIRKS = Quirks()

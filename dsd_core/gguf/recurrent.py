@@ -9,7 +9,10 @@ from numpy.typing import NDArray
 from dsd_core.gguf.hyperparameters import Hyperparameters
 
 STATES_PER_SESSION = 6
-"""The recurrent states that a session reserves: one for committed tokens, up to three checkpoints, and the rest for drafts."""
+"""The recurrent states that a session reserves: one for committed tokens, one for drafts, and four checkpoints."""
+MAX_SNAPSHOTS = 4
+"""The drafts of one frame that a stage can take back without a replay, if it has the memory. Each costs a state per sequence,
+and a fifth would make rounds about 2 % faster."""
 
 COMPRESS_RATIOS = "attention.compress_ratios"
 INDEXED_RATIO = 4

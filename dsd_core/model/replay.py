@@ -19,6 +19,9 @@ class CheckpointingCache:
 class ReplayingCache(CheckpointingCache, ABC):
     """A `SessionKvCache` with recurrent state."""
 
+    prompt_tokens = 0
+    """The length that the session's latest prompt will have once all of it has arrived, or 0 if that is unknown."""
+
     @abstractmethod
     def to_replay(self, row: int) -> range:
         """Return the positions to recompute before a child of tree token `row`; none if that is unknown. Thread-safe."""
@@ -26,6 +29,11 @@ class ReplayingCache(CheckpointingCache, ABC):
 
 class ReplayingSpan(ABC):
     """A `Span` whose sessions have a `ReplayingCache`."""
+
+    @property
+    @abstractmethod
+    def rollback_rows(self) -> int:
+        """The most drafts after a frame's first row that can be rejected without a replay. Thread-safe."""
 
     @abstractmethod
     def replay(self, kv_cache: SessionKvCache, row: int, rows: int) -> None:

@@ -8,10 +8,11 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
 
+from dsd_core.decoding.frames import Frame
 from dsd_core.decoding.ids import TreeTokenId
 from dsd_core.decoding.stage_tree import StageTree
 from dsd_core.model.interface import SessionKvCache
-from dsd_core.model.replay import CheckpointingCache, ReplayingSpan, to_replay
+from dsd_core.model.replay import CheckpointingCache, ReplayingCache, ReplayingSpan, to_replay
 from dsd_core.wire.v1 import stage_pb2
 from dsd_node.stage.scheduler import Scheduler
 
@@ -31,6 +32,14 @@ class Replay:
         self._kv_cache = kv_cache
         self._keepalive_seconds = keepalive_seconds
         self._unreported: int | None = None
+
+    def on_arrival(self, tree: StageTree, frame: Frame, later_rows: int) -> None:
+        """Tell the KV cache where a prompt ends. Its checkpoint may lie in a chunk before the last."""
+        if isinstance(self._kv_cache, ReplayingCache):
+            prefilled = [row.id for row in frame.nodes if not row.wants_verdict]
+            if prefilled and prefilled[-1] in tree:
+                rest = 1 if frame.nodes[-1].wants_verdict else later_rows
+                self._kv_cache.prompt_tokens = tree[prefilled[-1]].position + 1 + rest
 
     async def run(self, tree: StageTree, row: TreeTokenId, keep_alive: Callable[[], Awaitable[None]]) -> None:
         """Prepare to continue after the committed token `row`."""

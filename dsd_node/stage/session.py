@@ -317,6 +317,7 @@ class ServedSession:
         if is_indivisible:  # With taps it might not fit one message, so the draft head skips it.
             frame, taps = replace(frame, head_depth=0), None
         self._backlog.add(frame, self.last_frame_at, message.later_rows)
+        self._replay.on_arrival(self._tree, frame, message.later_rows)
         arrived = InboundFrame(
             frame,
             hidden,

@@ -84,7 +84,7 @@ async def test_an_edit_in_an_open_session_resumes_from_the_last_checkpoint_befor
     client: Client, hybrid: TinyHybrid, computed: list[int]
 ) -> None:
     async with client.conversation(positions=400, speculation="off") as answers:
-        for prompt, cached in ((TEXT[10:310], 0), ([*TEXT[10:306], 1, 2], 256), ([*TEXT[10:210], 3], 0)):
+        for prompt, cached in ((TEXT[10:310], 0), ([*TEXT[10:306], 1, 2], 292), ([*TEXT[10:210], 3], 0)):
             computed.clear()
             async for _ in answers.ask(prompt, max_new_tokens=4):
                 pass

@@ -102,7 +102,7 @@ class ResizingSpan(SharedCacheSpan):
 
     def _ensure_capacity(self, allocation: Allocation) -> None:
         """Evict prefixes or enlarge the KV cache until an allocation fits. Raises OutOfCapacity."""
-        if self._planned_cells > self._cells and self._is_shrunk and not self._kv_caches:
+        if self._allocates_ahead and self._is_shrunk and not self._kv_caches:
             self._offload.update(self.send(AskFree()).fields["free"])
             with suppress(OutOfCapacity):
                 self._grow_for(allocation)
@@ -158,6 +158,11 @@ class ResizingSpan(SharedCacheSpan):
             self._shrink()
 
     @property
+    def _allocates_ahead(self) -> bool:
+        """Whether a first session gets a larger KV cache than the initial one, even if it needs none."""
+        return self._planned_cells > self._cells
+
+    @property
     def _cells(self) -> int:
         return self._size.cells
 
@@ -172,8 +177,12 @@ class ResizingSpan(SharedCacheSpan):
         """Round up what sessions need besides cells, so that resizes stay rare, and provide it for at least `sessions`."""
         return size
 
+    def _roomier(self, needed: CacheSize) -> Iterator[CacheSize]:
+        """Yield the sizes that a GPU would rather have than one for a single conversation, the best first."""
+        return (self._with_headroom(needed, count) for count in range(self._max_resident, 1, -1))
+
     def _cache_bytes(self, size: CacheSize) -> int:
-        return size.cells * self._file.position_bytes + size.sequences * self._file.state_bytes
+        return size.cells * self._file.position_bytes + size.sequences * (1 + size.snapshots) * self._file.state_bytes
 
     def _fits(self, size: CacheSize, copied_bytes: int) -> bool:
         """Return whether a KV cache of this size fits in memory, with a temporary host copy of its contents."""
@@ -224,8 +233,7 @@ class ResizingSpan(SharedCacheSpan):
         alone = widest(self._with_headroom(needed, 1), self._planned_cells) or needed
         # Further conversations get windows and states from what one request could not use, and never from other programs.
         context = min(self._file.max_positions, REQUEST_SHARE * alone.cells)
-        counts = range(self._max_resident, 1, -1)
-        sizes = (widest(self._with_headroom(needed, count), alone.cells, is_needed=False) for count in counts)
+        sizes = (widest(size, alone.cells, is_needed=False) for size in self._roomier(needed))
         return next((size for size in sizes if size and size.cells >= context), alone)
 
     def _shrink(self) -> None:

@@ -336,11 +336,11 @@ class SharedCacheSpan(SwappingSpan):
         """Describe the blocks of a path, or of all of a swapped-out prefix. Return None if they cannot be saved."""
         return archived_cells(self._file, kv_cache, line, self._block_tokens)
 
-    def settle_for_copy(self, kv_cache: LlamaSessionCache) -> Sequence[int]:
-        """Bring the worker's sequences up to date, and return the unused ones that `SaveBlocks` needs."""
+    def settle_for_copy(self, kv_cache: LlamaSessionCache) -> int | None:
+        """Bring the worker's sequences up to date, and return the unused one that `SaveBlocks` may need."""
         self._finish_swap_in(kv_cache)
         self._run(self._sequences.settle(), {})
-        return ()
+        return None
 
     def adopt(self, saved: SavedPrefix, number: int, parent_blocks: Sequence[Bytes]) -> LlamaSessionCache:
         """Return a swapped-out prefix for the blocks that the worker has read under the id `number`."""

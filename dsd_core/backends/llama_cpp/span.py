@@ -7,6 +7,7 @@ All sessions and cached prefixes share one KV cache (`shared_cache.py`), which i
 """
 
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 from numpy.typing import NDArray
@@ -317,7 +318,8 @@ class LlamaSpan(ResizingSpan):
     def _resize(self, size: CacheSize, *, empty: bool = False, windows: int | None = None) -> None:
         rows, min_rows = self._pass_limit.rows, self._pass_limit.min_rows
         request = Resize(cells=size.cells, sequences=size.sequences, empty=empty, windows=windows, rows=rows, min_rows=min_rows)
-        reply = self.send(request)
+        reply = self.send(replace(request, snapshots=size.snapshots))
+        size = replace(size, snapshots=reply.fields["snapshots"])
         self._size, self._allocated_bytes = size, self._cache_bytes(size)
         self._loan.lend_beside(self._allocated_bytes)
         self._max_rows = reply.fields["rows"]

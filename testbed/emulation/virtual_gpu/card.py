@@ -11,7 +11,7 @@ from pathlib import Path
 from testbed.emulation.virtual_gpu.counts import Copies, Counts, Traffic
 
 MIB, GIB = 1 << 20, 1 << 30
-MAX_PROCESSES, CONTENTS = 64, 4
+MAX_PROCESSES, CONTENTS = 64, 5
 DISCRETE, INTEGRATED = 1, 2
 """Values of ggml_backend_dev_type. Metal calls its unified memory discrete."""
 

@@ -23,14 +23,16 @@ class Traffic:
 
     weights: Copies
     kv: Copies
-    """The KV cache and recurrent states of stages and their draft heads."""
+    """The KV cache of stages and their draft heads."""
     drafter_kv: Copies
     activations: Copies
-    """Everything else: hidden states, logits, masks and positions."""
+    """Hidden states, logits, masks and positions."""
+    states: Copies
+    """Recurrent states."""
 
     @property
     def nbytes(self) -> int:
-        return self.weights.nbytes + self.kv.nbytes + self.drafter_kv.nbytes + self.activations.nbytes
+        return sum(each.nbytes for each in (self.weights, self.kv, self.drafter_kv, self.activations, self.states))
 
 
 @dataclass(frozen=True, slots=True)

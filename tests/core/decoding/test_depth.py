@@ -36,6 +36,7 @@ class Llama:
         self.tree = self.planner.open_prefix(CAPACITY, depth)
         if isinstance(self.tree, StateTree):
             self.tree.anchor.node = self.tree.base
+            self.planner.pool.on_restored(self.tree.anchor)
             self.tree.inputs.blocks = [np.zeros(BLOCK_TOKENS)] * (depth // BLOCK_TOKENS)
 
     def resume(self, kept):

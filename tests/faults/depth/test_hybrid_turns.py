@@ -3,16 +3,16 @@
 from random import Random
 
 from dsd_client import Client
-from dsd_core.decoding.prefix_hashes import BLOCK
 from testbed.emulation.virtual_gpu.counts import Role
 from testbed.emulation.virtual_gpu.machine import pc
 from tests.conftest import eventually
 from tests.virtual_gpu import Planned
 
 LAYERS, DEPTH, NEW_TOKENS, ANSWER = 64, 60_000, 900, 16
+STATE_BYTES = 150 << 20
 THINK = [5, 6]
 """The end of a prompt, which the template drops from the history with the reasoning."""
-EXTRA_ROWS = 2 * BLOCK + 8 * ANSWER
+EXTRA_ROWS = 16 + 8 * ANSWER
 """A bound on the rows from a checkpoint to the new tokens, and on an answer's drafts with their replays."""
 
 
@@ -22,6 +22,8 @@ def text(tokens, seed):
 
 def assert_costs_only(new_tokens, counts):
     assert (counts.down.kv.nbytes, counts.up.kv.nbytes, counts.allocations) == (0, 0, [])
+    assert counts.up.states.nbytes <= STATE_BYTES  # One checkpoint is restored, and a few are taken.
+    assert counts.down.states.nbytes <= 4 * STATE_BYTES
     assert new_tokens <= counts.rows <= new_tokens + EXTRA_ROWS
     assert len(counts.passes) <= new_tokens / 64 + 2 * ANSWER
     assert 0 < sum(each.rows for each in counts.passes_of(Role.HEAD)) <= new_tokens + EXTRA_ROWS
@@ -43,7 +45,10 @@ async def test_turns_of_a_hybrid_with_a_head_cost_their_new_tokens(rig, new_swar
         history, chat = text(DEPTH, "system"), []
         first = await turn(history)
         assert first.rows <= DEPTH + EXTRA_ROWS
-        assert first.down.nbytes < 1.1 * DEPTH * 4 * node.engine.span.hidden_size  # The head reads each hidden state.
+        assert (
+            first.down.nbytes - first.down.states.nbytes < 1.1 * DEPTH * 4 * node.engine.span.hidden_size
+        )  # The head reads each hidden state.
+        assert first.down.states.nbytes < STATE_BYTES * (20 + DEPTH / 1024)
 
         for number in range(3):
             history += text(NEW_TOKENS, number)

@@ -7,8 +7,7 @@ import numpy as np
 import pytest
 
 from dsd_client import Client
-from dsd_core.backends.llama_cpp.recurrent.states import PROMPT_TAIL
-from dsd_core.decoding.prefix_hashes import BLOCK
+from dsd_core.backends.llama_cpp.recurrent.checkpoints import PROMPT_TAIL
 from dsd_core.errors import OutOfCapacity
 from dsd_core.model.prefix_archive import BLOCK_TOKENS
 from dsd_node.stage import kv_allocator
@@ -74,7 +73,7 @@ def assert_nothing_moved(machine, node, name):
 async def test_a_conversation_grows_in_place_over_30_turns_beside_a_chat(rig, name, spec):
     async with serving(rig, name, spec) as (machine, node, client):
         agent, chat = Agent(client, 1), Agent(client, 2, caller="second user")
-        replayed = (BLOCK + PROMPT_TAIL) * (name == HYBRID)  # from the checkpoint of the previous prompt
+        replayed = PROMPT_TAIL * (name == HYBRID)  # from the checkpoint of the previous prompt
         await agent.turn(1500)
         allocations = len(machine.card.counts().allocations)
         for _ in range(30):

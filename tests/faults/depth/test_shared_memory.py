@@ -9,10 +9,9 @@ import pytest
 from dsd_core.backends.llama_cpp.kv_cache.occupancy import CELL_STEP
 from dsd_core.backends.llama_cpp.planning.devices import GPU, INTEGRATED, Device
 from dsd_core.backends.llama_cpp.planning.offload import Offload
-from dsd_core.backends.llama_cpp.recurrent.states import PROMPT_TAIL
+from dsd_core.backends.llama_cpp.recurrent.checkpoints import PROMPT_TAIL
 from dsd_core.backends.llama_cpp.span import INITIAL_CELLS
 from dsd_core.backends.llama_cpp.worker import context as worker_context
-from dsd_core.decoding.prefix_hashes import BLOCK
 from dsd_core.errors import OutOfCapacity
 from dsd_core.model import host_memory
 from dsd_core.pipelines.memory.memory_plan import REQUEST_SHARE
@@ -64,7 +63,7 @@ async def test_on_a_full_mac_a_conversation_grows_in_few_steps_and_is_never_pref
         agent, chat, span, sizes = Agent(client, 1), Agent(client, 2, caller="second user"), node.engine.span, set()
         await agent.turn(10_000)
         for _ in range(20):
-            assert await agent.turn(1000) <= (BLOCK + PROMPT_TAIL) * (name == HYBRID)
+            assert await agent.turn(1000) <= PROMPT_TAIL * (name == HYBRID)
             await chat.turn(10)
             assert span._cells < 2 * len(agent.prompt)
             sizes.add(span._cells)

@@ -108,5 +108,5 @@ async def test_a_state_that_cannot_be_restored_outlasts_a_pause(tmp_path, positi
                 await calibrate(node.engine)
             positions.clear()
             result = await client.generate(TEXT, max_new_tokens=4, logprobs=1)
-        assert (result.stats.cached_tokens, min(positions)) == (576, 576)
+        assert (result.stats.cached_tokens, min(positions)) == (592, 592)
         assert np.median(model.log_prob_errors(TEXT, result)) < 0.02

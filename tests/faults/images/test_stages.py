@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 import pytest_asyncio
 
-from dsd_core.backends.llama_cpp.recurrent import states as recurrent_states
+from dsd_core.backends.llama_cpp.recurrent import checkpoints
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.decoding.images import FIRST_IMAGE_TOKEN, Image, chunk_ranges, image_tokens
@@ -105,8 +105,7 @@ async def test_the_prefix_cache_tells_two_images_apart(stages):
 async def test_a_prefix_with_images_continues_from_the_disk(models, family, tmp_path, monkeypatch):
     """The second session starts inside the text, so a recurrent span replays the first image from its saved rows."""
     monkeypatch.setattr(disk_cache, "MIN_TOKENS", 1)
-    monkeypatch.setattr(recurrent_states, "BLOCK", 4)
-    monkeypatch.setattr(recurrent_states, "PROMPT_TAIL", LENGTH - 4)
+    monkeypatch.setattr(checkpoints, "PROMPT_TAIL", LENGTH - 4)
     model = models(family)
     prompt, machines = model.prompts["main"], Machines(model, model.halves, tmp_path)
     for length in (0, 40):

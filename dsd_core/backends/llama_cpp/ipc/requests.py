@@ -81,7 +81,8 @@ class LoadWeights(Request):
 class Resize(Request):
     """Reallocate the KV cache, and preserve its contents unless `empty`.
 
-    The reply has `rows` and `asked`, the most rows and rows with logits of a pass, and `free`.
+    The reply has `rows` and `asked`, the most rows and rows with logits of a pass, `free`, and `snapshots`, which is 0 if
+    llama.cpp cannot roll this architecture's states back.
     """
 
     KIND = "resize"
@@ -93,6 +94,17 @@ class Resize(Request):
     rows: int = PASS_ROWS
     """The rows of the largest pass. They are halved, down to `min_rows`, until its buffers fit."""
     min_rows: int = TILE_ROWS
+    snapshots: int = 0
+    """The earlier recurrent states that each sequence keeps of its latest pass."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class RollBack(Request):
+    """Truncate a sequence of a recurrent span to `length` tokens. The reply's `ok` is False if llama.cpp refuses."""
+
+    KIND = "roll back"
+    sequence: int
+    length: int
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -200,8 +212,8 @@ class SaveStates(Request):
     """The id and length of each sequence."""
     block_tokens: int = 0
     """The tokens per block of the anchor's keys and values, or 0 to save them in one piece with its state."""
-    unused: Sequence[int] = ()
-    """Two empty sequences, which blocks need."""
+    unused: int = 0
+    """An empty sequence, which blocks need."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -219,8 +231,8 @@ class SaveBlocks(Request):
     number: int
     parts: Sequence[tuple[str, int, int, int]]
     """What each block holds (CELLS, STATE or WHOLE), its sequence, and its first position and the one after its last."""
-    unused: Sequence[int] = ()
-    """Two empty sequences, which the cells of a recurrent span need."""
+    unused: int | None = None
+    """An empty sequence, on a recurrent span. Any other has one that the worker keeps for itself."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -77,7 +77,7 @@ class ArchivingSpan(Protocol):
 
     def archived(self, kv_cache: LlamaSessionCache, line: Sequence[int]) -> Archived | None: ...
 
-    def settle_for_copy(self, kv_cache: LlamaSessionCache) -> Sequence[int]: ...
+    def settle_for_copy(self, kv_cache: LlamaSessionCache) -> int | None: ...
 
     def swap_out(self, kv_cache: LlamaSessionCache) -> bool: ...
 
@@ -100,7 +100,7 @@ class LlamaArchive:
         if kv_cache.closed:
             return None
         own, span = require_open(kv_cache), self._span
-        unused = span.settle_for_copy(own) if own.stored is None else ()
+        unused = span.settle_for_copy(own) if own.stored is None else None
         if (archived := span.archived(own, line)) is None:
             return None
         held = {(block.kind, block.start, block.stop): index for index, block in enumerate(archived.saved.blocks)}

@@ -23,6 +23,8 @@ class CacheSize:
     sequences: int
     window_cells: int = 0
     """The cells of each sliding-window layer that evicts old tokens."""
+    snapshots: int = 0
+    """The earlier recurrent states that each sequence keeps. They save replays, but no session needs them."""
 
     def holds(self, needed: "CacheSize") -> bool:
         has_windows = min(needed.window_cells, self.cells) <= self.window_cells

@@ -17,9 +17,10 @@ from numpy.typing import NDArray
 from dsd_core.backends.llama_cpp.ipc.requests import CELLS, STATE, WHOLE
 from dsd_core.backends.llama_cpp.kv_cache.archive import PARENT_BLOCKS, Archived, estimated_bytes
 from dsd_core.backends.llama_cpp.passes.image_inputs import ImageInputs
-from dsd_core.backends.llama_cpp.recurrent.states import Checkpoint, SequencePool, State, StateTree
+from dsd_core.backends.llama_cpp.recurrent.checkpoints import Checkpoint
+from dsd_core.backends.llama_cpp.recurrent.pool import SequencePool
+from dsd_core.backends.llama_cpp.recurrent.states import StateTree
 from dsd_core.decoding.images import Embedding, Image
-from dsd_core.gguf.recurrent import STATES_PER_SESSION
 from dsd_core.gguf.span_file import SpanFile
 from dsd_core.model.block_files import Bytes
 from dsd_core.model.prefix_archive import BLOCK_TOKENS, Block, SavedPrefix, block_ranges
@@ -30,13 +31,15 @@ def archived_tree(
 ) -> Archived | None:
     """Describe a path whose deepest state becomes the anchor. Return None if it has no state worth saving.
 
-    `sequences` counts those of the context that has the states. `sizes` has the bytes of a swapped-out tree's blocks.
+    Without `block_tokens`, that state must be no checkpoint. `sequences` counts those of the context that has the states.
+    `sizes` has the bytes of a swapped-out tree's blocks.
     """
     anchor = tree.deepest_above(tree.tokens[line[-1]])
-    if anchor is None or not anchor.length:
+    if anchor is None or not anchor.length or not tree.trim(anchor):
         return None
-    checkpoints = {kind: state for kind, state in tree.checkpoints.items() if state.length <= anchor.length}
-    parts = [(CELLS, anchor.sequence, *ends) for ends in (block_ranges(anchor.length, block_tokens) if block_tokens else [])]
+    checkpoints = {kind: state for kind, state in tree.checkpoints.saved.items() if state.length <= anchor.length}
+    holder = tree.anchor if anchor.is_checkpoint else anchor
+    parts = [(CELLS, holder.sequence, *ends) for ends in (block_ranges(anchor.length, block_tokens) if block_tokens else [])]
     parts.append((STATE if block_tokens else WHOLE, anchor.sequence, 0, anchor.length))
     parts += [(STATE, state.sequence, 0, state.length) for state in checkpoints.values()]
     # An undivided anchor loads only into a context with as many sequences.
@@ -72,11 +75,12 @@ def archived_tree(
 def restored_tree(saved: SavedPrefix, parent_blocks: Sequence[Bytes], input_width: int | None) -> StateTree:
     """Rebuild the swapped-out tree of a saved prefix. Its inputs are hidden states of `input_width`, or else token ids."""
     fields = saved.fields
-    pool = SequencePool(list(range(STATES_PER_SESSION)))  # The sequences of a swapped-out tree are never used.
-    tree = StateTree(saved.length, pool)
+    pool = SequencePool()  # The sequences of a swapped-out tree are never used.
+    tree = StateTree(saved.length, pool, anchor_sequence=0)
     tree.begin(saved.length, saved.length)
     tree.anchor.node, tree.saved_sequences = tree.tokens[fields["anchor"]], fields["sequences"]
-    tree.checkpoints = {Checkpoint[name]: State(tree.tokens[length], pool.take()) for name, length in fields["checkpoints"]}
+    for name, length in fields["checkpoints"]:
+        tree.checkpoints.saved[Checkpoint[name]] = pool.new_checkpoint(tree.tokens[length])
     tree.image_inputs = ImageInputs(tuple(Image(*image) for image in fields["images"]))
     for block, data in zip(saved.blocks[-len(parent_blocks) :], parent_blocks, strict=True):
         if block.kind == "inputs":

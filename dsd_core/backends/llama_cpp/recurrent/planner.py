@@ -1,24 +1,42 @@
-"""Plans the forward passes of a span with recurrent layers. The caller must run each pass before requesting the next."""
+"""Plans the forward passes of a span with recurrent layers. The caller must run each pass before requesting the next.
+
+All sequences of a pass need the same number of rows: llama.cpp splits any other batch into several, and reorders it. Where
+states have snapshots, shorter frames are padded to the longest, and the padding is rolled back like a rejected draft.
+"""
 
 from collections.abc import Iterable, Iterator, Sequence
-from heapq import heappush
 
 from dsd_core.backends.llama_cpp.kv_cache.branches import BranchToken, NewTokens, Row, SessionTree
 from dsd_core.backends.llama_cpp.kv_cache.sequences import Operation, Pass, Planner
-from dsd_core.backends.llama_cpp.recurrent.states import SequencePool, State, StateTree
+from dsd_core.backends.llama_cpp.recurrent.pool import RollBack, SequencePool
+from dsd_core.backends.llama_cpp.recurrent.states import Run, StateTree
 
 
 class StatePlanner(Planner):
-    """The planner for sequences that cannot be truncated. It needs STATES_PER_SESSION sequences for each open session."""
+    """Needs a sequence for each open session, and one more. The sessions' draft states share those beyond their anchors."""
 
-    def __init__(self, count: int, *, batches_sessions: bool = True) -> None:
-        self.count = 0
-        self._pool = SequencePool()
+    def __init__(
+        self, count: int, snapshots: int = 0, roll_back: RollBack = lambda *_: False, *, batches_sessions: bool = True
+    ) -> None:
+        self.pool = SequencePool(roll_back)
+        self._trees: list[StateTree] = []
         self._batches_sessions = batches_sessions
-        self.grow(count)
+        self.reset(count, snapshots)
+
+    def reset(self, count: int, snapshots: int) -> None:
+        """Give each anchor a sequence of a new context, which the caller must fill. No session may have draft states."""
+        self.count = count
+        self.pool.reset(count, snapshots)
+        for tree in self._trees:
+            tree.anchor.sequence = self.pool.take()
+
+    def grow(self, count: int) -> None:
+        assert count == self.count, "`reset` has followed the context"
 
     def open(self, capacity: int) -> StateTree:
-        return StateTree(capacity, self._pool)
+        self.unused()
+        self._trees.append(tree := StateTree(capacity, self.pool, self.pool.take()))
+        return tree
 
     def open_prefix(self, capacity: int, length: int) -> StateTree:
         tree = self.open(capacity)
@@ -32,43 +50,48 @@ class StatePlanner(Planner):
         tree.tokens.reset(numbers)
         tree.inputs.copy_from(original.inputs)
         tree.number, tree.image_inputs = original.number, original.image_inputs.only(numbers)
+        if not line:
+            return tree
+        while (deepest := original.deepest_above(original.tokens[line[-1]])) and not original.trim(deepest):
+            pass
+        if deepest is None or not deepest.length:
+            return tree
 
-        def copied(state: State) -> State:
-            return State(tree.tokens[state.length], self._pool.take(state.sequence if is_resident else None))
-
-        deepest = original.deepest_above(original.tokens[line[-1]]) if line else None
-        if deepest is not None and deepest.length:
-            self._pool.release(tree.anchor.sequence)
-            tree.anchor = copied(deepest)
-            for kind, state in original.checkpoints.items():
-                if state.length <= deepest.length:
-                    tree.checkpoints[kind] = copied(state)
+        tree.anchor.node = tree.tokens[deepest.length]
+        for kind, state in original.checkpoints.saved.items():
+            if state.length <= deepest.length:
+                node = tree.tokens[state.length]
+                tree.checkpoints.saved[kind] = self.pool.new_checkpoint(node, state if is_resident else None)
+        if is_resident:
+            self.pool.release(tree.anchor)
+            if deepest.is_checkpoint:
+                tree.anchor.sequence = self.pool.restored(deepest, original.anchor).sequence
+            else:
+                deepest.reach = 0  # llama.cpp refuses to roll back a state that two sequences share.
+                tree.anchor.sequence = self.pool.take(self.pool.copyable(deepest))
         return tree
 
     def keep(self, branches: SessionTree, line: Sequence[int]) -> None:
         super().keep(branches, line)
         state_tree(branches).commit(branches.tokens[len(line)])
-        state_tree(branches).is_new_request = True
+        state_tree(branches).checkpoints.begin_request()
 
     def free(self, branches: SessionTree, nodes: Iterable[int]) -> None:
         for node in branches.to_free(nodes):
             branches.remove(node)
 
     def close(self, branches: SessionTree) -> None:
-        for state in state_tree(branches).states:
-            self._pool.release(state.sequence)
+        self._trees.remove(tree := state_tree(branches))
+        for state in tree.states:
+            self.pool.release(state)
 
-    def grow(self, count: int) -> None:
-        for sequence in range(self.count, count):
-            heappush(self._pool.free, sequence)
-        self.count = count
-
-    def unused(self, count: int) -> list[int]:
-        """Return `count` sequences that no session has. They are empty after the pass of `settle`."""
-        return self._pool.free[:count]
+    def unused(self) -> int:
+        """Return a sequence that no session has, at the cost of a draft state if need be. It is empty after `settle`."""
+        self._borrow(None)
+        return self.pool.free[0]
 
     def take_due(self) -> list[Operation]:
-        due, self._pool.due = self._pool.due, []
+        due, self.pool.due = self.pool.due, []
         return due
 
     def settle(self) -> Pass:
@@ -76,25 +99,80 @@ class StatePlanner(Planner):
 
     def plan(self, arrivals: Sequence[NewTokens], *, rows: int, asked: int) -> Iterator[Pass]:
         for arrival in arrivals:
-            arrival.branches.add(arrival)
+            state_tree(arrival.branches).add(arrival, shares_passes=len(arrivals) > 1)
         return self.passes([state_tree(arrival.branches) for arrival in arrivals], rows=rows, asked=asked)
 
     def passes(self, trees: Sequence[StateTree], *, rows: int, asked: int) -> Iterator[Pass]:
-        """Yield passes until the sessions have nothing left to compute.
+        """Yield passes until the sessions have nothing left to compute."""
+        most = min(rows, asked)
+        while runs := [run for tree in trees if (run := tree.next_run(rows, self._borrow))]:
+            runs = self._together(runs, most) if self._batches_sessions else runs[:1]
+            if len(runs) == 1:
+                del runs[0].nodes[_rows_within(runs[0].nodes, asked) :]
+            runs.sort(key=lambda run: run.state.sequence)
+            if not self._spare_snapshots(runs):
+                runs = runs[:1]
+            self.pool.on_pass([run.state for run in runs])
+            width = max(len(run.nodes) for run in runs)
+            yield Pass(self.take_due(), [row for run in runs for row in self._extend(run, width)])
 
-        All sequences of a pass get the same number of rows. llama.cpp splits any other batch into several, and reorders it.
+    def _together(self, runs: Sequence[Run], most: int) -> list[Run]:
+        """Return runs that can share a pass of up to `most` rows, or else one run.
+
+        Sessions that need further passes go first, so that those with a single one can share their last.
         """
-        while runs := [(tree, *run) for tree in trees if (run := tree.next_run(rows))]:
-            runs = runs[: min(rows, asked) if self._batches_sessions else 1]
-            width = min(_rows_within(nodes[: rows // len(runs)], asked // len(runs)) for _, _, nodes in runs)
-            planned = self.settle()
-            for tree, state, nodes in sorted(runs, key=lambda run: run[1].sequence):
-                for node in nodes[:width]:
-                    index, is_asked = (None, False) if node.computed else (node.index, node.is_asked)
-                    planned.rows.append(Row(tree, node.number, index, node.position, is_asked, [state.sequence]))
-                    node.computed = node.cached = True
-                    state.node = node
-            yield planned
+        first = min(runs, key=lambda run: (run.tree.waiting[-1:] == run.nodes[-1:], len(run.nodes)))
+        longest = self.pool.snapshots + 1
+
+        def filling(width: int) -> list[Run]:
+            fitting = (
+                run for run in runs if len(run.nodes) == width or (len(run.nodes) < width <= longest and run.can_be_padded)
+            )
+            return sorted(fitting, key=lambda run: run is not first)[: max(1, most // width)]
+
+        widths = sorted({len(run.nodes) for run in runs})
+        return max((chosen for width in widths if (chosen := filling(width))[0] is first), key=len)
+
+    def _spare_snapshots(self, runs: Sequence[Run]) -> bool:
+        """Roll back the anchors that a pass would displace. Return False if it would displace frames in flight instead."""
+        if not (displaced := self.pool.displaced_by([run.state for run in runs])):
+            return True
+        harmed = [
+            tree
+            for tree in self._trees
+            if any(state.sequence in displaced and (state.reach or state.excess) for state in (tree.anchor, *tree.drafts))
+        ]
+        if any(tree.drafts for tree in harmed):
+            return False
+        for tree in harmed:
+            tree.settle_anchor()
+        return not harmed or self._spare_snapshots(runs)  # A refused rollback has freed a cell, and taken another.
+
+    def _extend(self, run: Run, width: int) -> list[Row]:
+        """Advance a run's state, and return its rows, padded to `width` with the last one's input."""
+        state, last, sequences = run.state, run.nodes[-1], [run.state.sequence]
+        # A frame whose pass fails is removed whole, and must then not be taken for one that can be rolled back.
+        new = sum(not node.computed for node in run.nodes)
+        state.reach = max(0, new - 1) if width <= self.pool.snapshots + 1 else 0
+        state.node, state.excess, state.is_rolled_back = last, width - len(run.nodes), False
+        rows = []
+        for node in run.nodes:
+            index, is_asked = (None, False) if node.computed else (node.index, node.is_asked)
+            rows.append(Row(run.tree, node.number, index, node.position, is_asked, sequences))
+            node.computed = node.cached = True
+        padding = range(state.length, state.length + state.excess)
+        return rows + [Row(run.tree, last.number, None, position, False, sequences) for position in padding]
+
+    def _borrow(self, borrower: StateTree | None) -> bool:
+        """Make sure of a free sequence, unless the `borrower` has its share of draft states. Return whether there is one."""
+        if not self.pool.free:
+            richest = max(
+                (tree for tree in self._trees if tree is not borrower), key=lambda tree: len(tree.spare_drafts), default=None
+            )
+            own = len(borrower.drafts) if borrower else 0
+            if richest is not None and len(richest.spare_drafts) > own + (own > 0):
+                richest.drop_drafts(richest.spare_drafts[:1])
+        return bool(self.pool.free)
 
 
 def state_tree(branches: SessionTree) -> StateTree:

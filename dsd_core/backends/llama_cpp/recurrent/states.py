@@ -3,98 +3,54 @@ r"""One session's recurrent states: where they are in its token tree, and which 
     root ... checkpoint ... checkpoint ... anchor ... tip - draft state - draft state
                                                           \- draft state
 
-A state cannot be rolled back, so a llama.cpp sequence is only ever copied whole, extended, or removed whole. llama.cpp accepts
-a partial copy, and a partial removal with `n_rs_seq`, but then computes wrong logits.
-
 Invariants:
 1. States are only a cache. Every live token's input is saved, so it can be replayed from the deepest state above it.
-2. The anchor ends at a committed token. Checkpoints are earlier copies of it, and share its KV cells.
-3. Drafts are computed in descendants of the anchor. A draft state becomes the anchor when its last token is committed.
-4. A session uses at most STATES_PER_SESSION sequences, and at most `capacity` KV cells including those of replayed tokens.
+2. The anchor ends at a committed token, or has a snapshot at one. So it computes a short frame that begins with the tip.
+3. Other drafts are computed in copies. A draft state becomes the anchor when its last token, or a snapshot, is committed.
+4. A session uses at most `capacity` KV cells, including those of replayed tokens, besides the excess of its states.
 """
 
-from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass, field
-from enum import Enum
-from heapq import heappop, heappush
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
 
 from dsd_core.backends.llama_cpp.kv_cache.branches import BranchToken, NewTokens, SessionTree, common_ancestor, is_on_path
-from dsd_core.backends.llama_cpp.kv_cache.sequences import Copy, Operation, Remove
 from dsd_core.backends.llama_cpp.passes.image_inputs import ImageInputs
+from dsd_core.backends.llama_cpp.recurrent.checkpoints import Checkpoints
+from dsd_core.backends.llama_cpp.recurrent.pool import SequencePool, State
 from dsd_core.backends.llama_cpp.recurrent.saved_inputs import SavedInputs
-from dsd_core.decoding.prefix_hashes import BLOCK
-from dsd_core.gguf.recurrent import STATES_PER_SESSION
 
 MAX_LAG = 4
 """The most committed tokens that are replayed along with new drafts. Beyond it, the anchor catches up in a pass of its own."""
 MAX_LAG_IN_FLIGHT = 32
 """The same limit while there are draft states, which catching up discards."""
-PROMPT_TAIL = 8
-"""The minimum tokens between a prompt's checkpoint and its end. Chat templates rewrite the last few in the next turn."""
+MAX_DRAFT_STATES = 12
+"""More than the frames that a session has in flight between homes."""
 
 
-class Checkpoint(Enum):
-    """The places to which later requests usually return."""
+@dataclass(frozen=True, slots=True)
+class Run:
+    """The tokens that a state computes in one pass."""
 
-    PROMPT = "shortly before the end of the latest question, from where a template may rewrite a whole tool loop"
-    STEP = "shortly before the end of the latest prompt that ends with a tool's result, or that precedes the latest question"
-    FORK = "where a prompt left the cached text, such as the end of a system prompt"
-
-
-@dataclass(slots=True)
-class SequencePool:
-    """The unused sequence ids of a context, and the operations to apply before its next pass."""
-
-    free: list[int] = field(default_factory=list)
-    due: list[Operation] = field(default_factory=list)
-
-    def take(self, source: int | None = None) -> int:
-        """Return an empty sequence, or a copy of `source`."""
-        sequence = heappop(self.free)
-        if source is not None:
-            self.due.append(Copy(source, sequence, 0, -1))
-        return sequence
-
-    def release(self, sequence: int) -> None:
-        self.due.append(Remove(sequence, 0))
-        heappush(self.free, sequence)
-
-
-@dataclass(slots=True, eq=False)
-class State:
-    """A llama.cpp sequence that holds the path to `node`."""
-
-    node: BranchToken
-    sequence: int
-    source: "State | None" = None
-    """The state that this draft state continues, and whose KV cells it shares."""
-    leaf: BranchToken | None = None
-    """The token that this draft state was made to reach, which may take several passes."""
+    tree: "StateTree"
+    state: State
+    nodes: list[BranchToken]
 
     @property
-    def length(self) -> int:
-        return self.node.position + 1
-
-    def sources(self) -> "Iterator[State]":
-        state = self.source
-        while state is not None:
-            yield state
-            state = state.source
+    def can_be_padded(self) -> bool:
+        """Padding takes the anchor's one rollback, which a frame that continues these drafts would need before a verdict."""
+        tree = self.tree
+        return self.state is tree.anchor and tree.verifies_in_rounds and tree.waiting[-1:] == self.nodes[-1:]
 
 
 class StateTree(SessionTree):
     """A session's token tree with its recurrent states."""
 
-    def __init__(self, capacity: int, pool: SequencePool) -> None:
+    def __init__(self, capacity: int, pool: SequencePool, anchor_sequence: int) -> None:
         super().__init__(capacity)
         self.inputs = SavedInputs(self.tokens)
         self.image_inputs = ImageInputs()
-        self.anchor = State(self.tokens.at(-1), pool.take())
-        self.checkpoints: dict[Checkpoint, State] = {}
-        self.prompt_checkpoint = Checkpoint.PROMPT
-        """The checkpoint that moves along with the prefill."""
-        self.is_new_request = True
-        """Whether the checkpoints are still those of earlier requests."""
+        self.anchor = State(self.tokens.at(-1), anchor_sequence)
+        self.checkpoints = Checkpoints(pool)
         self.drafts: list[State] = []
         """The states below the tip, oldest first."""
         self.saved_sequences = 0
@@ -102,64 +58,72 @@ class StateTree(SessionTree):
         self._pool = pool
         self._goal = self.tokens.at(-1)
         """The committed token that the anchor must reach before any draft is computed."""
-        self._planned: tuple[Checkpoint, int] | None = None
-        """The checkpoint to take when the anchor has this many tokens."""
+        self._committed = 0
+        """The length of the path to the tip."""
+        self._rounds = 0
+        """The latest frames in a row that were a chain from a committed token on."""
 
     @property
     def states(self) -> list[State]:
-        return [self.anchor, *self.drafts, *self.checkpoints.values()]
+        return [self.anchor, *self.drafts, *self.checkpoints.saved.values()]
+
+    @property
+    def verifies_in_rounds(self) -> bool:
+        """Whether its client seems to wait for the verdicts of each frame. The first of two may have been a prompt."""
+        return self._rounds > 2
+
+    @property
+    def spare_drafts(self) -> list[State]:
+        """The draft states that another session may take, oldest first: all but one that is still being extended."""
+        return [state for state in self.drafts if state.leaf is state.node or state.leaf not in self.waiting]
 
     def deepest_above(self, node: BranchToken) -> State | None:
-        """Return the longest state on the path to `node`, if there is one."""
-        for state in sorted(self.states, key=lambda state: -state.length):
-            if is_on_path(state.node, node):
-                return state
-        return None
+        """Return the longest state that ends on the path to `node`, if there is one."""
+        return _deepest_above(self.states, node)
 
-    def add(self, arrival: NewTokens) -> None:
+    def resumable_length(self, node: BranchToken) -> int:
+        """Return how many tokens of the path to `node` need no replay."""
+        return max(state.length_towards(node) or 0 for state in self.states)
+
+    def add(self, arrival: NewTokens, *, shares_passes: bool = False) -> None:
         """Add a frame's tokens, and decide whether the anchor advances before the drafts are computed."""
         super().add(arrival)
-        last = self.waiting[-1]
+        first, last = self.waiting[0], self.waiting[-1]
         tip = last if arrival.keep is None else self.tokens.get(arrival.keep) or last
         parents = {node.parent for node in self.waiting}
-        for leaf in (node for node in self.waiting if node not in parents):
+        leaves = [node for node in self.waiting if node not in parents]
+        for leaf in leaves:
             tip = common_ancestor(tip, leaf)
         self.commit(tip)
-        if tip is last or tip.position + 1 - self.anchor.length > (MAX_LAG_IN_FLIGHT if self.drafts else MAX_LAG):
-            self._catch_up(tip)
-        if not tip.computed and tip is not self.waiting[0]:
-            self._plan_prompt_checkpoint(self.waiting[0].position, tip.position + 1, is_last_chunk=arrival.wants_verdicts)
+        self._rounds = self._rounds + 1 if len(leaves) == 1 and not tip.computed else 0
+        if not tip.computed:
+            start, length = first.position, self.anchor.length
+            self.checkpoints.plan_prefill(start, self._committed, length, wants_verdicts=arrival.wants_verdicts)
 
-    def replay(self, node: BranchToken, rows: int) -> None:
-        """Plan to advance the anchor by at most `rows` tokens towards `node`, at which the next prompt branches off."""
+        lag = self._committed - self.anchor.length
+        if tip is last or self.checkpoints.planned:
+            self._catch_up(tip)
+        elif self._rounds and last.position - tip.position <= self._pool.snapshots:
+            # Only the anchor's passes keep their graph, and can be padded to the length of other sessions' frames.
+            if not self._fits_anchor(last) and (lag > MAX_LAG or shares_passes or self.anchor.excess):
+                self._catch_up(tip.above)
+        elif lag > (MAX_LAG_IN_FLIGHT if self.drafts else MAX_LAG):
+            self._catch_up(tip)
+
+    def replay(self, node: BranchToken, rows: int, *, is_fork: bool = True) -> None:
+        """Plan to advance the anchor by at most `rows` tokens towards `node`, at which the next prompt may branch off."""
         self.commit(node)
         self._catch_up(self.tokens.ancestor_at(node, self.anchor.length + rows))
-        if (boundary := (node.position + 1) // BLOCK * BLOCK) > self.anchor.length:
-            self._planned = Checkpoint.FORK, boundary
+        if is_fork:
+            self.checkpoints.plan_fork(node.position + 1, self.anchor.length)
 
     def commit(self, tip: BranchToken) -> None:
-        """Make the deepest state above `tip` the anchor, and release the states that cannot continue from it."""
-        best = self.deepest_above(tip)
-        length = best.length if best else 0
-        self.drop_drafts(
-            state
-            for state in self.drafts
-            if state is not best
-            and (best is None or best not in state.sources() or not is_on_path(tip, state.node))
-        )
-        for kind in [kind for kind, state in self.checkpoints.items() if state.length > length]:
-            self._pool.release(self.checkpoints.pop(kind).sequence)
-        if best is not self.anchor:
-            self._pool.release(self.anchor.sequence)
-            if best is not None and best in self.drafts:
-                self.drafts.remove(best)
-                self.anchor, best.source = best, None
-            else:
-                self.anchor = self.copy_of(best) if best else State(self.tokens.at(-1), self._pool.take())
-        self._goal, self._planned = self.anchor.node, None
+        """Make the state that gets closest to `tip` the anchor, and release the states that cannot continue from it."""
+        reached = {state: length for state in self.states if (length := state.length_towards(tip)) is not None}
+        self._anchor_at(max(reached, key=reached.__getitem__, default=None), tip)
 
     def remove(self, node: BranchToken) -> tuple[BranchToken, list[BranchToken]]:
-        """Remove a token, its descendants, and every state that contains one of them."""
+        """Remove a token and its descendants. A state that contains one of them is rolled back, or else lost."""
         parent, removed = super().remove(node)
         if node.parent is None:
             self.inputs.truncate(node.position)
@@ -168,44 +132,115 @@ class StateTree(SessionTree):
             for gone in removed:
                 del self.inputs.rows[gone.number]
                 self.image_inputs.embeddings.pop(gone.number, None)
+        for state in (self.anchor, *self.drafts):
+            if not self.tokens.holds(state.node) and state.node.position - parent.position <= state.reach:
+                state.retreat(parent)
         self.drop_drafts(state for state in self.drafts if not self.tokens.holds(state.node))
         if not self.tokens.holds(self.anchor.node):
-            self.commit(parent)
+            self._anchor_at(_deepest_above(self.checkpoints.saved.values(), parent), parent)
         return parent, removed
 
     def drop_states(self) -> None:
         """Release all states. Work in progress starts again from the root."""
         goal = self._goal
-        self.commit(self.tokens.at(-1))
+        self._anchor_at(None, self.tokens.at(-1))
         self._goal = goal
 
-    def copy_of(self, state: State) -> State:
-        return State(state.node, self._pool.take(state.sequence if state.length else None))
+    def drop_drafts(self, states: Iterable[State]) -> None:
+        for state in list(states):
+            self.drafts.remove(state)
+            self._pool.release(state)
 
-    def next_run(self, rows: int) -> tuple[State, list[BranchToken]] | None:
-        """Return a state and up to `rows` tokens that the caller may append to it, or None when all are computed."""
-        if self._planned and self._planned[1] == self.anchor.length:
-            self._take_checkpoint(self._planned[0])
-        if self.anchor.length <= self._goal.position and self.tokens.holds(self._goal):
-            stop = self.tokens.ancestor_at(self._goal, self._planned[1]) if self._planned else self._goal
-            return self.anchor, self._run(self.anchor, stop, rows)
+    def settle_anchor(self) -> None:
+        """Leave the anchor at a committed token, with neither excess nor snapshots."""
+        if self.anchor.length > self._committed and self.anchor.reach:
+            self.drop_drafts(self.drafts)
+            self.anchor.retreat(self.tokens.ancestor_at(self.anchor.node, self._committed))
+        self.trim(self.anchor)
+        self.anchor.reach = 0
+
+    def trim(self, state: State) -> bool:
+        """Roll a state's excess back. If llama.cpp refuses, give the state up for a replay, and return False."""
+        if self._pool.trim(state):
+            return True
+        if state is self.anchor:
+            lost, goal, planned = state.node, self._goal, self.checkpoints.planned
+            committed = self._committed
+            self._anchor_at(_deepest_above(self.checkpoints.saved.values(), lost), lost)
+            self._committed, self.checkpoints.planned = committed, planned
+            self._goal = max(goal, self.tokens.ancestor_at(lost, committed), key=lambda token: token.position)
+        else:
+            self.drop_drafts([state])
+        return False
+
+    def next_run(self, rows: int, borrow: Callable[["StateTree"], bool]) -> Run | None:
+        """Return up to `rows` tokens to compute, or None if there are none, or no sequence for them yet.
+
+        `borrow` frees a sequence for a draft state, or returns False.
+        """
         # Backwards, the first waiting token is always a leaf, and the likeliest branch gets the newest state.
         while self.waiting and self.waiting[-1].computed:
             self.waiting.pop()
+        is_behind = self.anchor.length <= self._goal.position and self.tokens.holds(self._goal)
+        if is_behind or self.checkpoints.planned:
+            if not self.trim(self.anchor):
+                return self.next_run(rows, borrow)
+            self.checkpoints.take_due(self.anchor)
+        if is_behind:
+            planned = self.checkpoints.planned
+            return self._run(self.anchor, self.tokens.ancestor_at(self._goal, planned[0][0]) if planned else self._goal, rows)
         if not self.waiting:
             return None
-        leaf = self.waiting[-1]
-        state = self.drafts[-1] if self.drafts and self.drafts[-1].leaf is leaf else self._draft_state(leaf)
-        return state, self._run(state, leaf, rows)
 
-    def _run(self, state: State, end: BranchToken, rows: int) -> list[BranchToken]:
+        leaf = self.waiting[-1]
+        if self.drafts and self.drafts[-1].leaf is leaf:
+            return self._run(self.drafts[-1], leaf, rows)
+        base = _deepest_above([self.anchor, *self.drafts], leaf)
+        if base is None or (base is self.anchor and base.excess and base.length > self._committed):
+            self.settle_anchor()
+            return self.next_run(rows, borrow)
+        is_rolled_back = base.is_rolled_back or base.excess > 0
+        if not self.trim(base):
+            return self.next_run(rows, borrow)
+        if self._fits_anchor(leaf) and leaf.position - base.node.position <= rows:
+            return self._run(base, leaf, rows)
+        state = self._draft_state(base, leaf, borrow, may_copy=base is self.anchor or not is_rolled_back)
+        return None if state is None else self._run(state, leaf, rows)
+
+    def _fits_anchor(self, leaf: BranchToken) -> bool:
+        """Return whether the anchor can compute all waiting tokens, and keep a snapshot at a committed one."""
+        is_short = leaf.position - self.anchor.node.position <= self._pool.snapshots + 1
+        return self._rounds > 0 and is_short and not self.drafts and self.anchor.length < self._committed
+
+    def _run(self, state: State, end: BranchToken, rows: int) -> Run:
         """Return the first `rows` tokens that a state lacks on the path to `end`."""
         below_trunk = []
         while end.position >= state.length and end.parent is not None:
             below_trunk.append(end)
             end = end.parent
         in_trunk = map(self.tokens.at, range(state.length, end.position + 1)[:rows])
-        return [*in_trunk, *reversed(below_trunk)][:rows]
+        return Run(self, state, [*in_trunk, *reversed(below_trunk)][:rows])
+
+    def _anchor_at(self, best: State | None, tip: BranchToken) -> None:
+        """Make `best` the anchor. It can return to the path to `tip`, and None stands for the root."""
+        self.drop_drafts(
+            state
+            for state in self.drafts
+            if state is not best and (best is None or best not in state.sources() or not is_on_path(tip, state.node))
+        )
+        if best is None:
+            self._pool.release(self.anchor)
+            self.anchor = State(self.tokens.at(-1), self._pool.take())
+        elif best in self.drafts:
+            self._pool.release(self.anchor)
+            self.drafts.remove(best)
+            self.anchor, best.source = best, None
+        elif best is not self.anchor:
+            self._pool.restore(self.anchor, best)
+        if self.anchor.reach and not is_on_path(tip, self.anchor.node):
+            self.anchor.retreat(common_ancestor(self.anchor.node, tip))
+        self.checkpoints.truncate(self.anchor.length)
+        self._committed, self._goal = tip.position + 1, self.tokens.at(-1)
 
     def _fold(self, last: int) -> None:
         super()._fold(last)
@@ -224,53 +259,28 @@ class StateTree(SessionTree):
         self.drop_drafts(self.drafts)  # they would hold a second copy of the KV cells that the anchor gains
         self._goal = goal
 
-    def _plan_prompt_checkpoint(self, start: int, stop: int, *, is_last_chunk: bool) -> None:
-        """Move the checkpoint along with the prefill of positions [start, stop).
-
-        Its best place is the last block boundary before the prompt's tail, since the prefix cache matches whole blocks. Only
-        the last chunk is split for that. A checkpoint at the start of a chunk costs no pass.
-        """
-        boundary = (stop - PROMPT_TAIL) // BLOCK * BLOCK
-        latest = max((state.length for state in self.checkpoints.values()), default=0)
-        crosses_boundary = not is_last_chunk and -start % BLOCK < stop - start
-        if is_last_chunk and boundary >= self.anchor.length:
-            length = boundary
-        elif stop - start >= PROMPT_TAIL and (crosses_boundary or start - latest > 2 * BLOCK):
-            length = start
-        else:
-            return
-        if length > latest:
-            self._planned = self.prompt_checkpoint, length
-
-    def _take_checkpoint(self, kind: Checkpoint) -> None:
-        """Copy the anchor. A new question keeps the last checkpoint before it, or editing it would replay all tokens."""
-        if kind is Checkpoint.PROMPT and self.is_new_request and kind in self.checkpoints:
-            question, step = self.checkpoints[kind], self.checkpoints.get(Checkpoint.STEP)
-            if step is None or step.length < question.length:
-                self.checkpoints[Checkpoint.STEP] = self.checkpoints.pop(kind)
-                if step is not None:
-                    self._pool.release(step.sequence)
-        self.is_new_request &= kind is Checkpoint.FORK
-        if kind in self.checkpoints:
-            self._pool.release(self.checkpoints[kind].sequence)
-        self.checkpoints[kind], self._planned = self.copy_of(self.anchor), None
-
-    def _draft_state(self, leaf: BranchToken) -> State:
-        """Return a state in which to compute `leaf`: a copy of the deepest one above it or, failing that, that state itself.
+    def _draft_state(
+        self, base: State, leaf: BranchToken, borrow: Callable[["StateTree"], bool], *, may_copy: bool
+    ) -> State | None:
+        """Return a state in which to compute `leaf`: a copy of `base` or, failing that, that draft state itself.
 
         Other branches are evicted first. The older states of the leaf's own branch stay, as they are the next anchors.
         """
-        base = self.deepest_above(leaf)
-        assert base is not None, "the anchor is above every waiting token"
+
+        def has_sequence() -> bool:
+            return len(self.drafts) < MAX_DRAFT_STATES and borrow(self)
+
         branch = {base, *base.sources()}
         for other in [state for state in self.drafts if state not in branch]:
-            if len(self.states) == STATES_PER_SESSION or self._cells() + leaf.position + 1 - base.length > self.capacity:
+            if self._cells() + leaf.position + 1 - base.length > self.capacity or (may_copy and not has_sequence()):
                 self.drop_drafts([other])
-        if len(self.states) == STATES_PER_SESSION:
+        if may_copy and has_sequence():
+            state = State(base.node, self._pool.take(self._pool.copyable(base)))
+        elif base is self.anchor:
+            return None
+        else:
             self.drafts.remove(base)
             state = State(base.node, base.sequence)
-        else:
-            state = self.copy_of(base)
         state.source, state.leaf = base, leaf
         self.drafts.append(state)
         return state
@@ -280,7 +290,6 @@ class StateTree(SessionTree):
         segments = {each for state in self.drafts for each in (state, *state.sources())}
         return self.anchor.length + sum(state.length - state.source.length for state in segments if state.source)
 
-    def drop_drafts(self, states: Iterable[State]) -> None:
-        for state in list(states):
-            self.drafts.remove(state)
-            self._pool.release(state.sequence)
+
+def _deepest_above(states: Iterable[State], node: BranchToken) -> State | None:
+    return next((state for state in sorted(states, key=lambda state: -state.length) if is_on_path(state.node, node)), None)

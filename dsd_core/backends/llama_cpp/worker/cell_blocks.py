@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 
 from dsd_core.backends.llama_cpp.worker import serialised_cells
-from dsd_core.backends.llama_cpp.worker.kv_cache import KvCache, State
+from dsd_core.backends.llama_cpp.worker.kv_cache import PARTIAL_ONLY, KvCache, State
 
 MAX_PIECE_TOKENS = 1024
 """The most tokens of one copy. A piece is briefly in host memory twice."""
@@ -16,14 +16,14 @@ MAX_PIECE_TOKENS = 1024
 Ranges = Sequence[tuple[int, int]]
 
 
-def save_cells(cache: KvCache, sequence: int, ranges: Ranges, unused: Sequence[int], window: int = 0) -> list[State]:
-    """Serialise the cells of each range of positions. `unused` has an empty sequence, and a second on a recurrent span."""
-    scratch, *empty = unused
+def save_cells(cache: KvCache, sequence: int, ranges: Ranges, scratch: int, window: int = 0) -> list[State]:
+    """Serialise the cells of each range of positions, without a recurrent state. `scratch` is an empty sequence."""
+    no_state = cache.save_sequence(scratch, PARTIAL_ONLY) if cache.is_recurrent else None
 
     def save(start: int, stop: int) -> State:
         cache.copy(sequence, scratch, start, stop)
-        if empty:
-            cache.copy(empty[0], scratch, 0, -1)  # A copy adds cells, but replaces the recurrent state.
+        if no_state is not None:
+            cache.restore_sequence(scratch, no_state, PARTIAL_ONLY)
         state = cache.save_sequence(scratch)
         cache.remove(scratch, 0)
         return state

@@ -29,6 +29,7 @@ from dsd_core.backends.llama_cpp.ipc.requests import (
     CountGraphs,
     LoadWeights,
     Resize,
+    RollBack,
     Slide,
     TimePlainPasses,
     UseThreads,
@@ -51,7 +52,7 @@ from dsd_core.backends.llama_cpp.worker.idle_head import IdleHead
 from dsd_core.backends.llama_cpp.worker.kv_cache import KvCache, State
 from dsd_core.backends.llama_cpp.worker.pass_tensors import PassTensors
 from dsd_core.backends.llama_cpp.worker.plain_passes import reused_graphs, time_plain_passes
-from dsd_core.backends.llama_cpp.worker.recurrent_cache import SeparateCaches
+from dsd_core.backends.llama_cpp.worker.recurrent_cache import AppendOnlyRecurrentCache, RecurrentKvCache, SeparateCaches
 from dsd_core.backends.llama_cpp.worker.saved_prefixes import SavedPrefixes
 from dsd_core.backends.llama_cpp.worker.tensor_placement import TensorPlacement
 from dsd_core.errors import OutOfCapacity, UnsupportedModel, UsageError
@@ -102,6 +103,7 @@ def answers(library: Library, during_pass: Callable[[], None] = lambda: None) ->
         CheckInvariance.KIND: span.check_invariance,
         CountGraphs.KIND: span.count_graphs,
         TimePlainPasses.KIND: span.time_plain_passes,
+        RollBack.KIND: span.roll_back,
         Slide.KIND: span.slide,
         UseThreads.KIND: span.use_threads,
         **SavedPrefixes(span.cache_and_spare, lambda: span.window).answers(),
@@ -120,7 +122,8 @@ class _Span:
         self._model: int | None = None
         self._context: int | None = None
         self._cache: KvCache
-        self._size: tuple[int, int, int | None] = (0, 0, None)
+        self._size: tuple[int, int, int | None, int] = (0, 0, None, 0)
+        """The context's cells, sequences, windows and snapshots, as in `Resize`."""
         self._runner = GraphRunner(library.calls)
         self._rows = 0
         """The rows of the context's largest pass."""
@@ -169,24 +172,28 @@ class _Span:
         """Reallocate the KV cache, freeing the old one first so that both need not fit in memory."""
         request = Resize.of(message)
         cells, sequences = request.cells, request.sequences
+        size = cells, sequences, request.windows, request.snapshots
         had_one = self._context is not None
         state = self._cache.save() if had_one and not request.empty else None
         self._drop()
         with collect_errors() as errors:
-            is_open = self._open_largest(cells, sequences, request.windows, request.rows, request.min_rows)
+            is_open = self._open_largest(size, request.rows, request.min_rows)
         if not is_open:
             if not had_one:
                 raise load_failure(f"create a context of {cells} tokens", errors)
-            if not self._open_largest(*self._size, self._rows, TILE_ROWS):
+            if not self._open_largest(self._size, self._rows, TILE_ROWS):
                 raise MemoryError(f"another program has taken the KV cache's memory: {reason_of(errors)}")
             self._put_state(state)
             what = f"there is no memory for a KV cache of {cells} tokens ({reason_of(errors)})"
             raise OutOfCapacity(what, "close other programs, or serve fewer layers")
         if self._head and not self._head.is_open and not had_one:  # later, the span only stops drafting
             raise load_failure("create the draft head's context", errors)
-        self._size = cells, sequences, request.windows
+        self._size = size
         self._put_state(state)
-        limits = {"rows": self._rows, "asked": max(sequences, MIN_LOGIT_ROWS)}
+        limits = {"rows": self._rows, "asked": max(sequences, MIN_LOGIT_ROWS), "snapshots": 0}
+        if request.snapshots:
+            self._calls.declare({"llama_n_rs_seq": (C.c_uint32, C.c_void_p)})
+            limits["snapshots"] = self._calls.llama_n_rs_seq(self._context)
         return Message("sized", {**limits, "has_kv_rows": self._has_kv_rows, "free": self.free_bytes()})
 
     def compute(self, request: Message) -> Message:
@@ -257,6 +264,10 @@ class _Span:
             self._library.release_threads()
         return Message("timed", {"points": points, "new_graph": new_graph})
 
+    def roll_back(self, message: Message) -> Message:
+        request = RollBack.of(message)
+        return Message("rolled back", {"ok": self._cache.try_remove(request.sequence, request.length)})
+
     def slide(self, message: Message) -> Message:
         request = Slide.of(message)
         self._cache.slide(request.source, range(request.start, request.stop), request.lengths, self._spare)
@@ -272,7 +283,7 @@ class _Span:
     @property
     def _spare(self) -> int:
         """The id of a scratch sequence that belongs to no session."""
-        _, sequences, windows = self._size
+        _, sequences, windows, _ = self._size
         return sequences if windows is None else 0
 
     def _forward_pass(self, shape: Hashable, run: Callable[[], Result]) -> Result:
@@ -329,11 +340,11 @@ class _Span:
                 raise load_failure(f"load {path}", errors)
         return model
 
-    def _open_largest(self, cells: int, sequences: int, windows: int | None, rows: int, min_rows: int) -> bool:
+    def _open_largest(self, size: tuple[int, int, int | None, int], rows: int, min_rows: int) -> bool:
         """Create a context for the largest pass that fits, from `rows` down to `min_rows`. Return False if none does."""
         # A context that is no larger than the last one is kept even on a full card, since sessions would lose their KV cache.
-        grows = any((new or 0) > (old or 0) for new, old in zip((cells, sequences, windows), self._size, strict=True))
-        while not self._open(cells, sequences, windows, rows) or ((grows or rows > self._rows) and self._has_spilled()):
+        grows = any((new or 0) > (old or 0) for new, old in zip(size, self._size, strict=True))
+        while not self._open(*size, rows) or ((grows or rows > self._rows) and self._has_spilled()):
             self._drop()
             if rows <= min_rows:
                 return False
@@ -341,15 +352,17 @@ class _Span:
         self._rows = rows
         return True
 
-    def _open(self, cells: int, sequences: int, windows: int | None, rows: int) -> bool:
+    def _open(self, cells: int, sequences: int, windows: int | None, snapshots: int, rows: int) -> bool:
         """Create a context for passes of up to `rows` rows. Return False if llama.cpp cannot."""
         if self._deterministic or not self._is_recurrent:
             sequences += 2  # scratch and garbage
         if self._is_recurrent and self._shares_cells:  # A restored checkpoint no longer shares the cells of its sliding window.
             cells += sequences * self.window
+        cells += snapshots * (sequences if self._shares_cells else 1)  # for the rows that await their rollback
         params = self._calls.llama_context_default_params()
         params.n_ctx, params.n_seq_max, params.kv_unified = cells, sequences, True
         params.n_batch = params.n_ubatch = rows
+        params.n_rs_seq = snapshots
         set_yarn(params, self._yarn)
         # llama.cpp allocates logits for this many rows, and for at least one row per sequence.
         params.n_outputs_max = params.n_outputs_max_per_seq = max(sequences, MIN_LOGIT_ROWS if self._ends else rows)
@@ -374,9 +387,12 @@ class _Span:
         if not self._shares_cells:
             self._cache = SeparateCaches(self._calls, self._context)
         elif self._deterministic:
-            self._cache = AppendOnlyCache(self._calls, self._context, garbage=sequences - 1)
+            append_only = AppendOnlyRecurrentCache if self._is_recurrent else AppendOnlyCache
+            self._cache = append_only(self._calls, self._context, garbage=sequences - 1)
         else:
-            self._cache = KvCache(self._calls, self._context, self._copies.batching)
+            self._cache = (RecurrentKvCache if self._is_recurrent else KvCache)(
+                self._calls, self._context, self._copies.batching
+            )
         if self._head:
             self._head.open(self._context, cells, self._threads)
         return True

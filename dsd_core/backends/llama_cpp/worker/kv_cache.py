@@ -19,6 +19,8 @@ PARTIAL_ONLY = 1
 class KvCache:
     """A handle to a context's KV cache, valid while the context lives. llama.cpp chooses the cell for each new token."""
 
+    is_recurrent = False
+
     def __init__(self, calls: Any, context: int, batching: Callable[[], AbstractContextManager[None]] = nullcontext) -> None:
         self.batching = batching
         """Merges the copies to and from a GPU within a block (`batched_copies.py`)."""
@@ -28,8 +30,12 @@ class KvCache:
 
     def remove(self, sequence: int, start: int) -> None:
         """Truncate a sequence to `start` positions."""
-        if not self._calls.llama_memory_seq_rm(self._memory, sequence, start, -1):
+        if not self.try_remove(sequence, start):
             raise RuntimeError("llama.cpp cannot roll back this model's KV cache")
+
+    def try_remove(self, sequence: int, start: int) -> bool:
+        """Truncate a sequence, or return False if its recurrent state has no snapshot there."""
+        return bool(self._calls.llama_memory_seq_rm(self._memory, sequence, start, -1))
 
     def copy(self, source: int, target: int, start: int, stop: int) -> None:
         """Share the cells at positions [start, stop) with another sequence. A `stop` of -1 means all the rest."""

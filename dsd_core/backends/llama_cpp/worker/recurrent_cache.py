@@ -1,25 +1,69 @@
 """The worker's operations on recurrent states."""
 
 from collections.abc import Sequence
-from functools import partial
+from functools import cached_property, partial
 
 from dsd_core.backends.llama_cpp.ipc.requests import RestoreStates, SaveStates
+from dsd_core.backends.llama_cpp.worker.batch_invariance import AppendOnlyCache
 from dsd_core.backends.llama_cpp.worker.cell_blocks import restore_cells, save_cells
 from dsd_core.backends.llama_cpp.worker.kv_cache import PARTIAL_ONLY, KvCache, State
 from dsd_core.model.prefix_archive import block_ranges
 
+FIRST_HOST_SEQUENCE = 256
+"""The first id that llama.cpp cannot give a sequence. Ids from it on name checkpoints."""
 
-class SeparateCaches(KvCache):
-    """The KV cache of an architecture whose sequences share no cells."""
+
+class RecurrentKvCache(KvCache):
+    """A KV cache with checkpoints: sequences in host memory that have a recurrent state, but no keys and values.
+
+    Copying one into a sequence of llama.cpp replaces only that sequence's state.
+    """
+
+    is_recurrent = True
+
+    @cached_property
+    def _checkpoints(self) -> dict[int, State]:
+        return {}
+
+    def remove(self, sequence: int, start: int) -> None:
+        if sequence < FIRST_HOST_SEQUENCE:
+            return super().remove(sequence, start)
+        self._checkpoints.pop(sequence, None)
 
     def copy(self, source: int, target: int, start: int, stop: int) -> None:
+        if max(source, target) < FIRST_HOST_SEQUENCE:
+            return self._copy_cells(source, target, start, stop)
+        if not self.restore_sequence(target, self.save_sequence(source, PARTIAL_ONLY), PARTIAL_ONLY):
+            raise MemoryError("a checkpoint could not be restored")
+
+    def save_sequence(self, sequence: int, flags: int = 0) -> State:
+        return super().save_sequence(sequence, flags) if sequence < FIRST_HOST_SEQUENCE else self._checkpoints[sequence]
+
+    def restore_sequence(self, sequence: int, state: State, flags: int = 0) -> bool:
+        if sequence < FIRST_HOST_SEQUENCE:
+            return super().restore_sequence(sequence, state, flags)
+        self._checkpoints[sequence] = state
+        return True
+
+    def _copy_cells(self, source: int, target: int, start: int, stop: int) -> None:
+        super().copy(source, target, start, stop)
+
+
+class AppendOnlyRecurrentCache(RecurrentKvCache, AppendOnlyCache):
+    """The same for batch-invariant passes."""
+
+
+class SeparateCaches(RecurrentKvCache):
+    """The KV cache of an architecture whose sequences share no cells."""
+
+    def _copy_cells(self, source: int, target: int, start: int, stop: int) -> None:
         """Copy a whole sequence now. llama.cpp would defer it to the next pass, when the source may have been cleared."""
         if not self.restore_sequence(target, self.save_sequence(source)):
             raise MemoryError("a sequence could not be copied")
 
 
 def save_states(cache: KvCache, request: SaveStates) -> list[State]:
-    """Serialise the anchor, and only the recurrent state of the other sequences, which must be prefixes of it.
+    """Serialise the anchor, and add the checkpoints.
 
     In blocks, the anchor is its keys and values block by block, followed by its recurrent state.
     """
@@ -37,12 +81,9 @@ def restore_states(cache: KvCache, saved: Sequence[State], request: RestoreState
     (anchor, cells), *checkpoints = request.states
     blocks = -(-cells // request.block_tokens) if request.block_tokens else 0
     if blocks:
-        restore_cells(cache, saved[:blocks], request.block_tokens, [anchor], -1, request.unused[0])
+        restore_cells(cache, saved[:blocks], request.block_tokens, [anchor], -1, request.unused)
     restore_anchor = partial(cache.restore_sequence, anchor, saved[blocks], PARTIAL_ONLY if blocks else 0)
     if not cache.write(0 if blocks else cells, restore_anchor):
         raise MemoryError("the KV cache has no free cells for a saved session")
-    for state, (sequence, length) in zip(saved[blocks + 1 :], checkpoints, strict=True):
-        cache.copy(anchor, sequence, 0, -1)
-        if not cache.restore_sequence(sequence, state, PARTIAL_ONLY):
-            raise MemoryError("a checkpoint could not be restored")
-        cache.remove(sequence, length)  # allowed now: only keys and values lie beyond the state
+    for state, (sequence, _) in zip(saved[blocks + 1 :], checkpoints, strict=True):
+        cache.restore_sequence(sequence, state, PARTIAL_ONLY)

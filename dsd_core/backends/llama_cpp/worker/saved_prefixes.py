@@ -57,7 +57,7 @@ class SavedPrefixes:
     def _swap_out(self, message: Message) -> Message:
         request, (cache, spare) = SwapOut.of(message), self._cache()
         ranges = block_ranges(request.length, request.block_tokens)[request.start // request.block_tokens :]
-        blocks = save_cells(cache, request.sequence, ranges, [spare], self._window())
+        blocks = save_cells(cache, request.sequence, ranges, spare, self._window())
         return self._store(request.number, self._blocks.get(request.number, []) + blocks)
 
     def _swap_in(self, message: Message) -> Message:
@@ -95,7 +95,9 @@ class SavedPrefixes:
         for (part, sequence), alike in groupby(request.parts, key=lambda each: (each[0], each[1])):
             ranges = [(start, stop) for *_, start, stop in alike]
             if part == CELLS:
-                blocks += save_cells(cache, sequence, ranges, request.unused or [spare], self._window())
+                blocks += save_cells(
+                    cache, sequence, ranges, spare if request.unused is None else request.unused, self._window()
+                )
             else:
                 blocks += [cache.save_sequence(sequence, PARTIAL_ONLY if part == STATE else 0) for _ in ranges]
         return self._store(request.number, blocks)

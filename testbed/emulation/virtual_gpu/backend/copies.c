@@ -11,7 +11,8 @@ static int32_t positions[MAX_ROWS], output_rows[MAX_ROWS];
 
 static void count_copy(Card *card, Copies *by_content, const Tensor *tensor, size_t size) {
     Content content = ACTIVATIONS;
-    if (strstr(tensor->name, "cache_")) content = role == DRAFTER ? DRAFTER_KV_CACHE : KV_CACHE;
+    if (strstr(tensor->name, "cache_r_l") || strstr(tensor->name, "cache_s_l")) content = STATES;
+    else if (strstr(tensor->name, "cache_")) content = role == DRAFTER ? DRAFTER_KV_CACHE : KV_CACHE;
     else if (strstr(tensor->name, "blk.") || strstr(tensor->name, ".weight")) content = WEIGHTS;
     by_content[content].count++;
     by_content[content].bytes += size;

@@ -13,7 +13,7 @@
 
 enum { MIB = 1 << 20, MAX_PROCESSES = 64, MAX_GRAPHS = 1024 };
 typedef enum { STAGE, DRAFTER, HEAD } Role;
-typedef enum { WEIGHTS, KV_CACHE, DRAFTER_KV_CACHE, ACTIVATIONS, CONTENTS } Content;
+typedef enum { WEIGHTS, KV_CACHE, DRAFTER_KV_CACHE, ACTIVATIONS, STATES, CONTENTS } Content;
 typedef struct { _Atomic int64_t count, bytes; } Copies;
 
 /* The contents of a card's file, which all its processes map. card.py has the same layout, and documents the settings. */

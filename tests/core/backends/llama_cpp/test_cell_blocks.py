@@ -67,7 +67,7 @@ class CountingCache:
     """A KV cache whose every sequence has the given cells."""
 
     def __init__(self, state):
-        self.copies, self.batching = 0, nullcontext
+        self.copies, self.batching, self.is_recurrent = 0, nullcontext, False
         self.save_sequence, self.restore_sequence = partial(self._count, state), partial(self._count, True)
         self.copy = self.remove = lambda *_: None
         self.write = lambda _, attempt: attempt()
@@ -81,7 +81,7 @@ class CountingCache:
 def test_neighbouring_blocks_take_one_copy_unless_their_form_is_unknown(blocks, is_known, copies):
     state = serialised_cells.join(blocks[0]) if is_known else np.full(100, 7, np.uint8)
     source, target = CountingCache(state), CountingCache(state)
-    saved = cell_blocks.save_cells(source, 0, block_ranges(len(LINE)), [1])
+    saved = cell_blocks.save_cells(source, 0, block_ranges(len(LINE)), 1)
     cell_blocks.restore_cells(target, saved, 128, [0], -1, 1)
     assert (len(saved), (source.copies, target.copies)) == (3, copies)
 

@@ -44,6 +44,9 @@ class RandomClient:
             self.tip = self._add(self.tip)
         for _ in range(random.integers(kind in ("accept", "ahead"), 6)):
             self._add(self._below()[-1] if random.random() < 0.6 else int(random.choice(self._below())))
+        return self._step_from(before)
+
+    def _step_from(self, before: set[int]) -> Step:
         self.paths = {node: self.paths[node] for node in sorted({0, *self.paths[self.tip], *self._below()})}
         nodes = [node for node in self.paths if node not in before]
         return Step(nodes, [(0, *self.paths[node])[-2] for node in nodes], sorted(before - set(self.paths)), self.tip)
@@ -65,12 +68,70 @@ class RandomClient:
         return TreeRows(memory, nodes, parents, positions, step.freed, tokens, hidden, asked, keep=step.keep)
 
 
+class ChainClient(RandomClient):
+    """Sends chains, as clients do to a hybrid: in rounds for a while, then with frames in flight, and now and then a tree."""
+
+    def __init__(self, random: np.random.Generator) -> None:
+        super().__init__(random)
+        self._in_flight = 0.0
+
+    def step(self) -> Step:
+        random, before = self.random, set(self.paths)
+        if not 0 < len(self.paths[self.tip]) < 180 or len(self._below()) > 40 or random.random() < 0.04:
+            return super().step()
+        if random.random() < 0.1:
+            self._in_flight = random.choice([0.0, 0.0, 0.7])
+        last = self._below()[-1]
+        drafts = self.paths[last][len(self.paths[self.tip]) :]
+        self.tip = (self.tip, *drafts)[random.integers(len(drafts) + 1)]
+        if random.random() >= self._in_flight:
+            last = self.tip = self._add(self.tip)
+        for _ in range(random.choice([1, 1, 2, 3, 3, 4, 4, 9]) - (last not in before and random.random() < 0.2)):
+            last = self._add(last)
+        return self._step_from(before)
+
+
 def prefill(whole: Span, text: Sequence[int], asked: int = 1, memory: SessionKvCache | None = None) -> np.ndarray:
     """Return the logits of the last rows of a text, computed in a new session or in the empty `memory`."""
     places = np.arange(len(text))
     with nullcontext(memory) if memory else closing(whole.reserve(len(text))) as memory:
         rows = TreeRows(memory, places + 1, places, places, (), np.array(text), None, range(len(text) - asked, len(text)))
         return compute_alone(whole, rows).scores
+
+
+def chain_errors(chain: Sequence[Span], whole: Span, rounds: int, seed: int = 0) -> np.ndarray:
+    """Return the largest error of each verdict's logits, while four sessions of a stage take passes in changing groups."""
+    random, errors = np.random.default_rng(seed), []
+    for span in chain:
+        span.preallocate(1 << 30)
+    sessions = {ChainClient(random): [span.reserve(CAPACITY) for span in chain] for _ in range(4)}
+    for turn in range(rounds):
+        if turn % 6 == 0:
+            clients = list(random.permutation(list(sessions)))
+            groups = [clients[: (split := random.integers(1, 4))], clients[split:]]
+        errors += _round(chain, whole, {client: sessions[client] for client in groups[turn % 2]})
+        if turn % 5 == 4:  # A session that has just had a frame goes on as a copy, or through the prefix cache.
+            client = groups[turn % 2][0]
+            sessions[client] = [
+                _renewed(span, memory, client, turn // 5 % 3) for span, memory in zip(chain, sessions[client], strict=True)
+            ]
+            client.restart(client.text(client.tip))
+    for memories in sessions.values():
+        for memory in memories:
+            memory.close()
+    return np.array(errors)
+
+
+def _renewed(span: Span, memory: SessionKvCache, client: RandomClient, way: int) -> SessionKvCache:
+    path = client.paths[client.tip]
+    span.keep(memory, path)
+    if way == 0:
+        with closing(memory):
+            return span.copy(memory, range(1, len(path) + 1), CAPACITY)
+    if way == 1:
+        span.swap_out(memory)
+    span.resume(memory, len(path), CAPACITY)
+    return memory
 
 
 def logit_errors(chain: Sequence[Span], whole: Span, rounds: int, seed: int = 0) -> np.ndarray:

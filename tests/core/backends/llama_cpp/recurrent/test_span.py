@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from dsd_core.backends.llama_cpp.planning import offload
-from dsd_core.backends.llama_cpp.recurrent.span import RecurrentSpan
+from dsd_core.backends.llama_cpp.recurrent.span import SEQUENCES_PER_SESSION, RecurrentSpan
 from dsd_core.backends.llama_cpp.self_test import check_state_reset
 from dsd_core.errors import OutOfCapacity, UnsupportedModel
 from dsd_core.gguf.recurrent import STATES_PER_SESSION
@@ -46,11 +46,11 @@ def test_states_are_allocated_as_sessions_open_and_freed_after_them(model: TinyH
     span, sessions = model.whole, []
     for count in range(1, 10):
         sessions.append(span.reserve(10))
-        assert count <= span._size.sequences / STATES_PER_SESSION <= 1.25 * count
+        assert count <= span._size.sequences / SEQUENCES_PER_SESSION <= 1.25 * count
     assert sessions[0].nbytes > STATES_PER_SESSION * span._file.state_bytes > 0
     for memory in sessions:
         memory.close()
-    assert span._size.sequences == STATES_PER_SESSION
+    assert span._size.sequences == SEQUENCES_PER_SESSION
 
 
 def test_a_session_whose_states_do_not_fit_is_refused(model: TinyHybrid, monkeypatch: pytest.MonkeyPatch) -> None:

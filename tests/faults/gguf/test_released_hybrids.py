@@ -1,0 +1,30 @@
+"""A hybrid's stages of 0.7.0, whose checkpoints lay in sequences: its stored prefixes, and a pipeline with one of today's."""
+
+from contextlib import ExitStack
+
+import numpy as np
+import pytest
+
+from dsd_client import Client
+from tests.core.backends.llama_cpp.recurrent.tiny_hybrid import tiny_hybrid
+from tests.faults.gguf.test_disk_prefixes import TEXT
+from tests.releases import ROOT, node, released  # noqa: F401  # a fixture
+
+
+@pytest.mark.parametrize("released", ["4234d094"], indirect=True)
+@pytest.mark.parametrize(("family", "upgraded"), [("qwen35", 0), ("deepseek4", 1)])
+async def test_an_upgraded_stage_continues_from_its_disk_beside_an_old_one(family, upgraded, released, tmp_path):  # noqa: F811
+    async def ask(sources, prompt):
+        with ExitStack() as nodes:
+            addresses = []
+            for number, (source, layers) in enumerate(zip(sources, model.halves, strict=True)):
+                options = "--model", str(model), "--layers", f"{layers.start}:{layers.stop}", "--prefix-cache-disk", "1"
+                addresses.append(nodes.enter_context(node(source, tmp_path / f"node-{number}", *options)))
+            async with Client(addresses, str(model), str(model), data_dir=tmp_path / "client", audit=None) as client:
+                return await client.generate(prompt, max_new_tokens=24, logprobs=1, speculation="blocking", lookahead=3)
+
+    with tiny_hybrid(family, tmp_path) as model:
+        await ask([released] * 2, TEXT[:600])
+        result = await ask([ROOT if number == upgraded else released for number in range(2)], TEXT)
+        assert result.stats.cached_tokens == 576
+        assert np.median(model.log_prob_errors(TEXT, result)) < 0.02

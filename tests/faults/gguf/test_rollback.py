@@ -1,0 +1,115 @@
+"""Recurrent states under rejected drafts, on both libraries: every hybrid's logits against those of the whole model."""
+
+from contextlib import closing
+
+import numpy as np
+import pytest
+
+from dsd_core.backends.llama_cpp.native import library
+from dsd_core.backends.llama_cpp.recurrent.pool import SequencePool
+from dsd_core.backends.llama_cpp.recurrent.span import RecurrentSpan
+from dsd_core.gguf.families import FAMILIES
+from dsd_core.model.interface import TreeRows, compute_alone
+from tests.core.backends.llama_cpp.recurrent.random_trees import chain_errors, prefill
+from tests.core.backends.llama_cpp.recurrent.tiny_hybrid import tiny_hybrid
+from tests.core.backends.llama_cpp.test_archive import result_of
+from tests.core.gguf.tiny_models import SINCE_1_0
+from tests.faults.gguf.source_build import library_1_0
+from tests.faults.gguf.test_architectures import ROUNDING
+from tests.scale import count
+
+HYBRIDS = [name for name, family in FAMILIES.items() if family.is_recurrent]
+ROLLED_BACK = {
+    "qwen35", "qwen35moe", "qwen4exp", "glm5-next", "nemotron_h", "nemotron_h_moe", "lfm2", "lfm2moe", "bailingmoe3",
+    "deepseek4", "deepseek41",
+}  # fmt: skip
+ROUNDS = count(30, 30, 120)
+
+
+@pytest.fixture
+def on_1_0(request, monkeypatch):
+    monkeypatch.setenv(library.VARIABLE, str(library_1_0(request.config.cache)))
+
+
+@pytest.fixture
+def rollbacks(monkeypatch):
+    """The results of all rollbacks that spans ask llama.cpp for."""
+    results, roll_back = [], RecurrentSpan._roll_back
+    monkeypatch.setattr(RecurrentSpan, "_roll_back", lambda *given: results.append(roll_back(*given)) or results[-1])
+    return results
+
+
+def worst_error(family, folder, rounds=ROUNDS):
+    """Rounding can flip the choice of an expert or of sparse attention's tokens. A wrong state spoils a whole frame or more."""
+    with tiny_hybrid(family, folder) as model, model.chain() as chain:
+        errors = chain_errors(chain, model.whole, rounds)
+        return np.quantile(errors, 0.98 if "expert_count" in model.source.cutter.model.values else 1.0)
+
+
+@pytest.mark.parametrize("family", [name for name in HYBRIDS if name not in SINCE_1_0])
+def test_the_wheel_replays_and_is_never_asked_to_roll_back(family, tmp_path, monkeypatch, rollbacks):
+    monkeypatch.delenv(library.VARIABLE, raising=False)
+    assert worst_error(family, tmp_path) < ROUNDING
+    assert not rollbacks
+
+
+@pytest.mark.parametrize("family", HYBRIDS)
+def test_llama_cpp_1_0_rolls_back_where_it_can(family, tmp_path, on_1_0, rollbacks):
+    assert worst_error(family, tmp_path) < ROUNDING
+    assert set(rollbacks) == ({True} if family in ROLLED_BACK else set())
+
+
+@pytest.mark.parametrize("family", ["qwen35", "glm5-next", "deepseek4"])
+def test_a_state_whose_rollback_is_pending_continues_from_the_disk(family, tmp_path, on_1_0, rollbacks):
+    with tiny_hybrid(family, tmp_path) as model:
+        span, text, steps = model.whole, np.random.default_rng(0).integers(90, size=150), np.arange(4)
+        archive, line = span.open_archive(), range(1, 143)
+        span.preallocate(1 << 30)
+        with closing(span.reserve(200)) as kv_cache:
+            prefill(span, text[:140], memory=kv_cache)
+            drafted = np.array([*text[140:142], 0, 0])
+            compute_alone(span, TreeRows(kv_cache, 141 + steps, 140 + steps, 140 + steps, (), drafted, None, steps, keep=141))
+            span.keep(kv_cache, line)
+            saved = archive.describe(kv_cache, line)
+            paths = {block: str(tmp_path / f"{index}.block") for index, block in enumerate(saved.blocks)}
+            files = result_of(archive.write(kv_cache, line, paths))
+        span.preallocate(1 << 30)
+        with closing(result_of(archive.read(saved, files))) as kv_cache:
+            span.resume(kv_cache, len(line), 200)
+            assert not kv_cache.to_replay(len(line))
+            rows = TreeRows(kv_cache, 143 + steps, 142 + steps, 142 + steps, (), text[142:146], None, range(4))
+            logits = compute_alone(span, rows).scores
+        assert np.median(abs(logits - prefill(span, text[:146], 4)).max(axis=1)) < ROUNDING
+    assert rollbacks == [True]
+
+
+def test_every_refused_rollback_is_replayed(tmp_path, on_1_0, monkeypatch):
+    random, roll_back = np.random.default_rng(0), RecurrentSpan._roll_back
+    monkeypatch.setattr(RecurrentSpan, "_roll_back", lambda *given: random.random() < 0.5 and roll_back(*given))
+    assert worst_error("qwen35", tmp_path) < ROUNDING
+
+
+def test_copying_a_sequence_before_its_rollback_has_taken_effect_is_caught(tmp_path, on_1_0, monkeypatch):
+    monkeypatch.setattr(SequencePool, "copyable", lambda _, state: state)
+    assert worst_error("qwen35", tmp_path) > 4 * ROUNDING
+
+
+def test_rolling_back_a_state_that_a_pass_has_displaced_is_caught(tmp_path, on_1_0, monkeypatch):
+    monkeypatch.setattr(SequencePool, "displaced_by", lambda *_: set())
+    assert worst_error("qwen35", tmp_path) > 4 * ROUNDING
+
+
+def test_rounds_with_rejections_reuse_their_graph(tmp_path, on_1_0):
+    with tiny_hybrid("qwen35", tmp_path) as model:
+        (span := model.whole).preallocate(1 << 30)
+        with closing(span.reserve(200)) as kv_cache:
+            prefill(span, [1] * 20, memory=kv_cache)
+            before, parent, depth, freed, steps = span.graph_counts(), 20, 20, (), np.arange(4)
+            for number, first in enumerate(range(21, 101, 4)):
+                parents = np.array([parent, *range(first, first + 3)])
+                compute_alone(
+                    span, TreeRows(kv_cache, first + steps, parents, depth + steps, freed, steps, None, range(4), keep=first)
+                )
+                parent, depth, freed = first + number % 4, depth + 1 + number % 4, range(first + number % 4 + 1, first + 4)
+            after = span.graph_counts()
+    assert (after.passes - before.passes, after.reused - before.reused) == (20, 19)

@@ -29,6 +29,7 @@ def pipeline_costs(
         on_gpus=any(stage.description.gpu_tags for stage in stages),
         drafter_on_cpu=cpu_tag(CPU_SALT) in own_devices.intersection(cores),
         prefers_chains=any(stage.description.prefers_chains for stage in stages),
+        rollback_rows=min((stage.description.rollback_rows for stage in stages if stage.description.prefers_chains), default=0),
         link_row_seconds=_link_row_seconds(stages, extra_row_bytes),
     )
 

@@ -62,6 +62,8 @@ class PipelineCosts:
     """A stage computes on a GPU, which may replay the graph of passes of equal size."""
     drafter_on_cpu: bool = False
     """The draft model computes on a CPU. That goes without saying unless a stage is `on_gpus`."""
+    rollback_rows: int = 0
+    """If it `prefers_chains`: the most drafts after a frame's first row that every stage takes back without a replay."""
 
     @property
     def drafts_on_gpu(self) -> bool:

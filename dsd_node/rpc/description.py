@@ -45,6 +45,7 @@ def describe_span(source: Model, scheduler: Scheduler, cpu_salt: bytes) -> stage
         state_width=span.hidden_size,
         accepts_prunes=True,
         prefers_chains=isinstance(span, ReplayingSpan),
+        rollback_rows=span.rollback_rows if isinstance(span, ReplayingSpan) else 0,
         dials_relays=True,
         head=head_info_to_wire(head.info) if (head := head_of(span)) else None,
         passes_taps=passes_taps(span),

@@ -82,10 +82,10 @@ def curve_of(times: PassTimes, share: float = 1.0, overhead: float = 0.0) -> Cos
 class Rig:
     """The clock, stages and drafter that sessions share. Passes that overlap on one GPU get equal shares of it."""
 
-    def __init__(self, gpus: Gpus) -> None:
+    def __init__(self, gpus: Gpus, new_stage: "Callable[[Rig, int], SimulatedStage] | None" = None) -> None:
         self.gpus, self.now = gpus, 0.0
         self.sessions: list[GpuWorld] = []
-        self.stages = [SimulatedStage(self, number) for number in range(len(gpus.shares))]
+        self.stages = [(new_stage or SimulatedStage)(self, number) for number in range(len(gpus.shares))]
         self.drafter = SimulatedDrafter(self)
         self._agenda: list[tuple[float, int, Callable[[], None]]] = []
         self._order = itertools.count()
@@ -123,11 +123,12 @@ class _Model:
     def __init__(self, times: PassTimes, share: float, new_graph_share: float) -> None:
         self.curve, self.new_graph_ms = curve_of(times, share), new_graph_share * share * times[1]
         self.passes = self.replays = self.rows = 0
-        self._latest: deque[int] = deque(maxlen=2)
+        self._latest: deque[object] = deque(maxlen=2)
 
-    def next_pass_ms(self, rows: int) -> float:
-        is_replayed = list(self._latest) == [rows, rows]
-        self._latest.append(rows)
+    def next_pass_ms(self, rows: int, shape: object = None) -> float:
+        """`shape` is whatever else the graph depends on."""
+        is_replayed = list(self._latest) == [(rows, shape)] * 2
+        self._latest.append((rows, shape))
         self.passes, self.replays, self.rows = self.passes + 1, self.replays + is_replayed, self.rows + rows
         return 1000 * self.curve.seconds(rows) + (0.0 if is_replayed else self.new_graph_ms)
 
@@ -169,10 +170,18 @@ class SimulatedStage:
         frames = [frame for _, frame, _ in batch if frame.nodes]
         self.batches.append([len(frame.nodes) for frame in frames])
         host = rig.gpus.host.around_pass
-        ms = self.model.next_pass_ms(rows) + self._share * rig.gpus.attention_of_pass(frames, len(rig.sessions)) + host
+        ms = self._layers_ms([(each, frame) for each, frame, _ in batch]) + host
+        ms += self._share * rig.gpus.attention_of_pass(frames, len(rig.sessions))
         if len(rig.stages) == len(rig.sessions) == 1:
             ms = 1000 * self._run_ahead.seconds_left(batch[0][1], ms / 1000, rig.now)
         self.gpu.run(max(0.0, ms - host), partial(rig.call_in, host / 1000, partial(self._deliver, batch, rig.now, ms / 1000)))
+
+    def _layers_ms(self, batch: Sequence[tuple["GpuWorld", Frame]]) -> float:
+        return self.model.next_pass_ms(sum(len(frame.nodes) for _, frame in batch))
+
+    def advertise(self, costs: PipelineCosts) -> PipelineCosts:
+        """Add what this stage says of itself besides its curve."""
+        return costs
 
     def _deliver(self, batch: Sequence[tuple["GpuWorld", Frame, ComputeTime]], began: float, undisturbed: float) -> None:
         rig, seconds = self._rig, self._rig.now - began
@@ -257,7 +266,9 @@ class GpuWorld(World):
             drafter_stage=rig.gpus.drafter_at,
             on_gpus=True,
         )
-        super().__init__(policy, Cell(stages, delay, 0, 0, 0), text, costs=costs)
+        super().__init__(policy, Cell(stages, delay, 0, 0, 0), text, costs=rig.stages[0].advertise(costs))
+        self.freed: list[list[int]] = [[] for _ in rig.stages]
+        """The computed tokens that each stage has dropped, for a stage that wants to know."""
         self.drafter = SimulatedDrafter(rig) if is_separate else rig.drafter
         self.drafter.sessions += 1
         rig.sessions.append(self)
@@ -287,6 +298,7 @@ class GpuWorld(World):
         """Return what is still alive of a frame whose pass begins."""
         placement = self._lanes[LaneId(0)][number].tree.place(frame)
         self._computed += len(placement.rows)
+        self.freed[number] += placement.freed
         return replace(frame, nodes=tuple(frame.nodes[row] for row in placement.rows), keep=placement.keep)
 
     def leave(self, number: int, frame: Frame, time: ComputeTime) -> None:

@@ -203,6 +203,7 @@ class Estimates:
             device_share=self.device_share if has_drafter else 0.0,
             first_share=self._share_of(0),
             new_graph_seconds=self.target.new_graph_seconds,
+            rollback_rows=self.costs.rollback_rows if self.costs.prefers_chains else None,
         )
 
     def in_groups(self, measured: Measurements) -> Measurements:
@@ -215,7 +216,8 @@ class Estimates:
         curve = tuple(self._hop_seconds + self.target.seconds(ceil(size * each)) for each in rows)
         if self.sharing.usual_rows > 1:  # The others draft, so a few rejections must not stop this one for good.
             measured = replace(measured, acceptance=max(measured.acceptance, PRIOR_ACCEPTANCE))
-        graph = 0.0 if sessions % groups else size * measured.new_graph_seconds  # Unequal groups replay no graph.
+        replays = not sessions % groups and not (self.costs.prefers_chains and groups > 1)
+        graph = replays * size * measured.new_graph_seconds  # Neither unequal groups nor a hybrid's replay a graph.
         return replace(measured, curve=curve, other_sessions=0.0, runs_ahead=False, new_graph_seconds=graph, groups=groups)
 
     def _division(self) -> tuple[int, int]:
@@ -254,6 +256,8 @@ class Estimates:
         is_replayed, self._latest_rows = self._latest_rows == (rows, rows), (self._latest_rows[1], rows)
         sessions, groups = self._division()
         is_replayed &= sessions == 1 or rows * groups == sessions * time.sharing.usual_rows
+        if self.costs.prefers_chains:  # A hybrid's graph also depends on its sequences, and most frames get new ones.
+            is_replayed &= not frames and groups == 1 and rows <= sessions * (1 + self.costs.rollback_rows)
         if not self.known:
             self.known, self._network.seconds = True, max(0.0, seconds - total)
             if not any(self.costs.stages):

@@ -115,7 +115,7 @@ class OneAtATime(Lookahead):
     def _chain_rows(self) -> int:
         """The rows of the chain that every session of the group should send, or 0 if any tree will do."""
         sharing, is_free = self._estimates.sharing, self._length is None
-        is_wanted = sharing.wants_chains and self.grouped.groups and is_free
+        is_wanted = (sharing.wants_chains or self._estimates.costs.prefers_chains) and self.grouped.groups and is_free
         return min(sharing.usual_rows, self._max_rows, len(self.grouped.curve)) if is_wanted else 0
 
     def _propose(self, view: View) -> tuple[Propose, ...]:

@@ -40,6 +40,8 @@ DEAR_ROWS = 1.3
 """Rows are dear if two cost so many times as much as one."""
 UNSEEN_DRAFT_SHARE = 0.5
 """The share of a group's drafting that adds to its device's load. The rest is host work, or is in the passes that it slows."""
+LONG_FRAME_SHARE = 0.5
+"""What a frame beyond a hybrid's snapshots costs besides its replay, as a share of a pass: state copies and new graphs."""
 FORESEEN_SHARE = 0.6
 """The share of a round's drafts that can be made before the verdicts that it follows, if there is time. It was simulated."""
 
@@ -69,6 +71,8 @@ class Measurements:
     """The extra time of a frame's passes if their size differs from that of the passes before."""
     groups: int = 0
     """The groups that take turns at the stages, if the session travels in one. `curve` is then that of the whole group."""
+    rollback_rows: int | None = None
+    """For a hybrid: the most drafts of a frame that it takes back without a replay."""
 
     @property
     def round_trip_seconds(self) -> float:
@@ -99,12 +103,24 @@ class Measurements:
     def pipeline_row_seconds(self) -> float:
         """The mean cost of one more row over all stages, up to the largest frame that has been measured."""
         rows = len(self.curve) // 2
-        return self.extra(rows) / (rows - 1)
+        return self.rows_seconds(rows) / (rows - 1)
 
     def extra(self, rows: int) -> float:
-        """Return how many seconds more `rows` rows cost than one. Noise must not make them free."""
+        """Return how many seconds more `rows` rows cost than one, with what a rejection among them is expected to cost."""
+        return self.rows_seconds(rows) + self._replay_seconds(rows)
+
+    def rows_seconds(self, rows: int) -> float:
+        """Return the same without rejections. Noise must not make rows free."""
         seconds = max(self.curve[rows - 1] - self.curve[0], (rows - 1) * self.curve[0] / (2 * MAX_ROWS))
         return seconds * (1 + self.other_sessions)
+
+    def _replay_seconds(self, rows: int) -> float:
+        """A hybrid without a snapshot at a rejection computes the frame's rows before it again."""
+        if self.rollback_rows is None or rows <= self.rollback_rows + 1:
+            return 0.0
+        p = self.acceptance
+        replayed = (1 - p ** (rows - 1)) / (1 - p) - (rows - 1) * p ** (rows - 1)
+        return replayed * self.rows_seconds(rows) / (rows - 1) + bool(self.rollback_rows) * LONG_FRAME_SHARE * self.curve[0]
 
     def service(self, rows: int) -> float:
         """Return tau, the seconds for which `rows` rows occupy the bottleneck."""
@@ -223,6 +239,6 @@ def best_rounds(measured: Measurements) -> BestBlocking:
         idle = verifying - measured.device_share * measured.curve[k]
         seconds = verifying + k * draft - FORESEEN_SHARE * min(k * draft, idle)
         if (token_seconds := seconds * (1 - p) / (1 - p ** (k + 1))) < best.token_seconds:
-            row = max(measured.extra(min(k + 2, len(measured.curve))) - measured.extra(k), 0.0) / 2
+            row = max(measured.rows_seconds(min(k + 2, len(measured.curve))) - measured.rows_seconds(k), 0.0) / 2
             best = BestBlocking(k, seconds, token_seconds, min((draft + row) / (p * token_seconds), 1.0), seconds - verifying)
     return best

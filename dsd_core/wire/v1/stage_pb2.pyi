@@ -153,6 +153,7 @@ class DescribeResponse(google.protobuf.message.Message):
     DOWNSTREAM_PEERS_FIELD_NUMBER: builtins.int
     DOWNSTREAM_BANDWIDTHS_FIELD_NUMBER: builtins.int
     PREFERS_CHAINS_FIELD_NUMBER: builtins.int
+    ROLLBACK_ROWS_FIELD_NUMBER: builtins.int
     HEAD_FIELD_NUMBER: builtins.int
     PASSES_TAPS_FIELD_NUMBER: builtins.int
     MAX_TAPS_FIELD_NUMBER: builtins.int
@@ -221,6 +222,8 @@ class DescribeResponse(google.protobuf.message.Message):
     """The values per row of the hidden states that the stage sends. If absent, `hidden_size`."""
     prefers_chains: builtins.bool
     """The span has recurrent layers: each further branch of a draft tree costs a whole pass."""
+    rollback_rows: builtins.int
+    """With `prefers_chains`: the most drafts after a frame's first row that it can take back without a replay."""
     passes_taps: builtins.bool
     """The stage forwards `Frame.head_depth` and tapped hidden states."""
     max_taps: builtins.int
@@ -295,6 +298,7 @@ class DescribeResponse(google.protobuf.message.Message):
         downstream_peers: collections.abc.Iterable[builtins.bytes] | None = ...,
         downstream_bandwidths: collections.abc.Iterable[builtins.int] | None = ...,
         prefers_chains: builtins.bool = ...,
+        rollback_rows: builtins.int = ...,
         head: global___DraftHead | None = ...,
         passes_taps: builtins.bool = ...,
         max_taps: builtins.int = ...,
@@ -305,7 +309,7 @@ class DescribeResponse(google.protobuf.message.Message):
         cached_tokens: builtins.int | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_cached_tokens", b"_cached_tokens", "cached_tokens", b"cached_tokens", "head", b"head", "images", b"images", "load", b"load", "platform", b"platform"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_cached_tokens", b"_cached_tokens", "accepts_prunes", b"accepts_prunes", "activations", b"activations", "cached_tokens", b"cached_tokens", "cpu_tag", b"cpu_tag", "dials_relays", b"dials_relays", "downstream_bandwidths", b"downstream_bandwidths", "downstream_peers", b"downstream_peers", "draining", b"draining", "dtype", b"dtype", "end_layer", b"end_layer", "fingerprint", b"fingerprint", "first_layer", b"first_layer", "follows_link", b"follows_link", "gpu_tags", b"gpu_tags", "has_disk_cache", b"has_disk_cache", "has_queue", b"has_queue", "head", b"head", "hidden_size", b"hidden_size", "images", b"images", "llguidance", b"llguidance", "load", b"load", "manifest_hash", b"manifest_hash", "max_positions", b"max_positions", "max_taps", b"max_taps", "model", b"model", "most_capacity", b"most_capacity", "num_layers", b"num_layers", "oldest_protocol_version", b"oldest_protocol_version", "pass_micros", b"pass_micros", "pass_rows", b"pass_rows", "passes_taps", b"passes_taps", "platform", b"platform", "prefers_chains", b"prefers_chains", "prefill_row_micros", b"prefill_row_micros", "protocol_version", b"protocol_version", "sessions_grow", b"sessions_grow", "shares_prefixes", b"shares_prefixes", "state_width", b"state_width", "vocab_size", b"vocab_size", "weight_bits", b"weight_bits", "weights_id", b"weights_id"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_cached_tokens", b"_cached_tokens", "accepts_prunes", b"accepts_prunes", "activations", b"activations", "cached_tokens", b"cached_tokens", "cpu_tag", b"cpu_tag", "dials_relays", b"dials_relays", "downstream_bandwidths", b"downstream_bandwidths", "downstream_peers", b"downstream_peers", "draining", b"draining", "dtype", b"dtype", "end_layer", b"end_layer", "fingerprint", b"fingerprint", "first_layer", b"first_layer", "follows_link", b"follows_link", "gpu_tags", b"gpu_tags", "has_disk_cache", b"has_disk_cache", "has_queue", b"has_queue", "head", b"head", "hidden_size", b"hidden_size", "images", b"images", "llguidance", b"llguidance", "load", b"load", "manifest_hash", b"manifest_hash", "max_positions", b"max_positions", "max_taps", b"max_taps", "model", b"model", "most_capacity", b"most_capacity", "num_layers", b"num_layers", "oldest_protocol_version", b"oldest_protocol_version", "pass_micros", b"pass_micros", "pass_rows", b"pass_rows", "passes_taps", b"passes_taps", "platform", b"platform", "prefers_chains", b"prefers_chains", "prefill_row_micros", b"prefill_row_micros", "protocol_version", b"protocol_version", "rollback_rows", b"rollback_rows", "sessions_grow", b"sessions_grow", "shares_prefixes", b"shares_prefixes", "state_width", b"state_width", "vocab_size", b"vocab_size", "weight_bits", b"weight_bits", "weights_id", b"weights_id"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_cached_tokens", b"_cached_tokens"]) -> typing.Literal["cached_tokens"] | None: ...
 
 global___DescribeResponse = DescribeResponse

@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 import pytest_asyncio
 
+from dsd_core.backends import siblings
 from dsd_core.backends.find import find_model
 from dsd_core.backends.llama_cpp.model import GgufModel
 from dsd_core.disk.stored_models import last_served, remove_model
@@ -134,6 +135,30 @@ async def test_after_a_switch_on_request_only_a_stored_drafter_is_used(hub, swar
     swarm.order = on_request
     founder.sharing.drafter.follow(None)
     assert (await outcome(capsys, founder, name))[-1]["state"] == "ready"
+
+
+OTHER_IDS = {"tokenizer.ggml.tokens": [f"token {number}" for number in reversed(range(VOCABULARY))]}
+"""The target's tokens under other ids."""
+
+
+async def test_a_named_drafter_with_another_tokenizer_is_planned_for_and_fetched(swarm, tmp_path, capsys):
+    founder, file = swarm.machines[0], str(write_model(tmp_path / "other.gguf", OTHER_IDS, seed=1))
+    size = siblings.drafter_size(founder.model, file)
+    assert (0 < size.weights < size.memory, size.is_general) == (True, False)
+    assert FetchedDrafter.decode((await outcome(capsys, founder, file))[-1]["drafter"]).title == "other.gguf"
+
+
+@pytest.mark.faults("weights")
+async def test_a_family_without_a_sibling_gets_the_general_drafter_and_shares_it(hub, swarm, capsys, monkeypatch):
+    name = f"{REPOSITORY}:Q8_0"
+    write_model(hub.directory / "small-Q8_0.gguf", OTHER_IDS, seed=1, kind=8)
+    monkeypatch.setattr(siblings, "GENERAL_DRAFTER", siblings.Sibling(("", 0), 1, 8, "", name))
+    founder = swarm.machines[0]
+    assert FetchedDrafter.decode((await outcome(capsys, founder, "auto"))[-1]["drafter"]).title == name
+    await eventually(lambda: founder.record().sharing.drafter_root)
+    hub.status = 404
+    *_, downloading, ready = await outcome(capsys, await swarm.join(**EVENTS), "auto")
+    assert (downloading["from_peers"], FetchedDrafter.decode(ready["drafter"]).title) == (True, name)
 
 
 async def offered_from_hub(swarm, capsys):

@@ -50,6 +50,20 @@ async def test_the_drafter_gives_way_to_a_long_prompt_and_returns_when_its_cache
         assert "drafter failed" not in member.log
 
 
+async def test_the_general_drafter_drafts_for_gpt_oss_and_costs_it_no_context(rig):
+    model, machine = rig.model("gpt-oss-20B"), rig.machine(pc(16, ram_gib=16))
+    async with dsd_up(rig, model, [rig.machine(pc(16, ram_gib=16))], "--drafter=recall") as (member,):
+        context = await member.context_length()
+    assert 32_768 < context < 131_072, "memory limits the context, so a drafter that kept its share would shorten it"
+    async with dsd_up(rig, model, [machine], "--prefix-cache-disk=0") as (member,):
+        assert await drafts_with_model(member)
+        assert await member.context_length() >= context
+        machine.card.set_time_scale(0)
+        assert (await Conversation(member.url).turn(context - 1000)).prompt_tokens > context - 1000
+        assert not machine.card.counts().failed_allocations
+        assert "drafter failed" not in member.log
+
+
 async def test_a_refusal_keeps_the_cache_and_names_a_setting_that_fits_the_prompt(rig):
     machines = [rig.machine(pc(2.5)) for _ in range(2)]
     async with dsd_up(rig, rig.model("Qwen3-30B-A3B", layers=8), machines, layers=["0:4", "4:8"]) as members:

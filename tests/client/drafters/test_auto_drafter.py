@@ -1,5 +1,6 @@
 """`--drafter auto` and the default drafter, against a hub on loopback."""
 
+import json
 import logging
 import shutil
 from dataclasses import replace
@@ -71,6 +72,19 @@ async def test_a_target_too_small_for_a_drafter_is_mentioned_only_if_auto_was_as
     name, [line] = await ask(one_stage.addresses, "auto")
     assert name == "recall"
     assert line.startswith("no smaller draft model is known")
+
+
+@pytest.mark.faults("sessions")
+async def test_auto_gives_a_family_without_a_sibling_the_general_drafter(one_stage, hub, ask, monkeypatch):
+    monkeypatch.setattr(siblings, "GENERAL_DRAFTER", Sibling(("", 0), 1, 8, CHECKPOINT, f"{CHECKPOINT}:Q8_0"))
+    tokenizer = json.loads((hub.directory / "tokenizer.json").read_text())
+    ids = tokenizer["model"]["vocab"]
+    ids |= {token: len(ids) - number for token, number in ids.items() if number}  # No ordinary token keeps its id.
+    (hub.directory / "tokenizer.json").write_text(json.dumps(tokenizer))
+    assert (await ask(one_stage.addresses, None))[0] == "recall"
+    assert hub.lookups == hub.requests == []
+    name, notices = await ask(one_stage.addresses, "auto")
+    assert (name.startswith(CHECKPOINT), notices) == (True, [])
 
 
 def test_without_torch_only_a_drafter_that_converts_is_downloaded(hub, monkeypatch):

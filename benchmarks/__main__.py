@@ -20,7 +20,7 @@ GROUPS = {
     "placement": ("homes", "settling", "staying", "returning", "distant_homes", "clubs", "peer_lists", "what_fits", "absences"),
     "papers": ("law", "table1", "communication"),
     "acceptance": ("margins", "activations", "rotated_error"),
-    "drafts": ("drafters", "heads", "record", "fit_ranking"),
+    "drafts": ("drafters", "heads", "record", "fit_ranking", "translation"),
     "images": ("images",),
     "serving": ("fairness", "disk_prefixes", "streams", "prefill_passes", "memory", "big_moe", "passes", "switch", "visitors"),
 }
@@ -35,7 +35,7 @@ MODULES = {
     "storage": "benchmarks.weights.storage",
 }
 """The module whose `main` runs each benchmark."""
-NEED_INPUT_FILES = ("real_models", "two_machines", "replay", "record", "fit_ranking", "weights", "storage")
+NEED_INPUT_FILES = ("real_models", "two_machines", "replay", "record", "fit_ranking", "translation", "weights", "storage")
 NEED_TOOLS = (
     "devices", "embeddings", "many_users", "installed_size", "windows", "home_start", "hub_start", "rotated_error", "what_fits",
     "timeline",

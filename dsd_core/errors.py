@@ -237,7 +237,7 @@ class PromptTooLong(DsdError):
 
 
 class VocabularyMismatch(DsdError):
-    """The draft model and the target model use different token ids."""
+    """A draft model shares too few tokens with the target, or a draft cache file has another vocabulary."""
 
     exit_code = 11
     fault = Fault.USER

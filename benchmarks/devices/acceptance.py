@@ -25,6 +25,7 @@ from benchmarks.devices.requests import Request, overrun, total
 from benchmarks.devices.rpc import rpc_machines
 from benchmarks.devices.settings import Setting
 from benchmarks.devices.swarm import swarm
+from benchmarks.drafts.record import chat_prompt
 from benchmarks.option_types import list_of, names_from, positive
 from benchmarks.real_models.intervals import mean_interval, mean_ratio
 from benchmarks.real_models.model_files import Pair
@@ -36,7 +37,9 @@ from testbed.emulation.device_time import Gpus
 from testbed.emulation.gpu_profiles import LINKS, PROFILES
 from testbed.emulation.internet import Uplink
 
-SPECULATION = {"blocking": "blocking", "default": "streaming", "off": "off"}
+SPECULATION = {"blocking": "blocking", "default": "streaming", "off": "off", "recall": "streaming"}
+WITHOUT_MODEL = {"off": "none", "recall": "recall"}
+"""The drafter of each mode that has no draft model."""
 PLAIN_TOKENS = 8
 """Without speculation the TPOT depends on no prompt, so one short completion measures it."""
 
@@ -71,15 +74,20 @@ async def main(arguments: Sequence[str]) -> None:
     add("--machines", type=positive, default=3, metavar="N", help="(%(default)s)")
     add("--link", choices=LINKS, default="unlimited", help="(%(default)s)")
     add("--modes", type=names_from(SPECULATION), default=list(SPECULATION), metavar=",".join(SPECULATION))
+    add("--exact", action="store_true", help="leave out the modes with adaptive acceptance")
+    add("--temperature", type=float, default=0.0, metavar="T", help="of DSD's modes (%(default)s)")
+    add("--ask", action="append", metavar="TEXT", help="a question of your own, instead of the datasets; may be repeated")
     add("--slowdown", type=positive, default=12, metavar="N", help="the factor on all times (%(default)s)")
     add("--parallel", type=positive, default=4, metavar="N", help="modes that run at once (%(default)s)")
     given = parser.parse_args(arguments)
     pair = pair_files(given)
     target = TargetModel.load(pair.target)
     prompts = load_prompts(given.data, given.datasets, range(given.prompts), target)
+    if given.ask:
+        prompts = [Prompt("question", index, chat_prompt(target, text)) for index, text in enumerate(given.ask)]
     modes = [Mode("RPC", drafts=drafts) for drafts in given.rpc_drafts] if given.rpc else []
     for name in given.modes:
-        modes += [Mode(name)] if name == "off" else [Mode(name), Mode(name, is_adaptive=True)]
+        modes += [Mode(name)] if name in WITHOUT_MODEL or given.exact else [Mode(name), Mode(name, is_adaptive=True)]
     setting, layers = Setting(given.profile, given.machines, given.link), find_model(pair.drafter).shape.num_layers
     gpus = Gpus(PROFILES[given.profile], target.shape.num_layers, layers, slowdown=given.slowdown)
     uplink = _slowed(setting.uplink, given.slowdown)
@@ -102,7 +110,8 @@ async def main(arguments: Sequence[str]) -> None:
     decoding = [piece for each in answers.values() for answer in each if answer.request for piece in answer.request.decode]
     of_stages, of_drafters = ([piece for piece in decoding if piece.is_stage == is_stage] for is_stage in (True, False))
     caption = f"CPU overrun: {overrun(of_stages):.2f} of the stages' time, {overrun(of_drafters):.2f} of the drafters'"
-    Console(width=settings.TABLE_WIDTH).print(_speed_table(title, answers), _adaptive_table(answers), caption)
+    tables = [_speed_table(title, answers)] + ([] if given.exact else [_adaptive_table(answers)])
+    Console(width=settings.TABLE_WIDTH).print(*tables, caption)
 
 
 def _slowed(uplink: Uplink, factor: int) -> Uplink:
@@ -115,11 +124,12 @@ async def _ask_dsd(
 ) -> list[Answer]:
     is_plain, answers = mode.name == "off", []
     with emulated_machines(gpus, given.machines, uplink) as machines:
-        async with swarm(machines, pair.target) as nodes, nodes.user("none" if is_plain else pair.drafter) as user:
+        async with swarm(machines, pair.target) as nodes, nodes.user(WITHOUT_MODEL.get(mode.name, pair.drafter)) as user:
             for prompt in prompts[:1] if is_plain else prompts:
                 request = await user.ask(
                     prompt.tokens,
                     PLAIN_TOKENS if is_plain else given.tokens,
+                    temperature=given.temperature,
                     speculation=SPECULATION[mode.name],
                     acceptance="adaptive" if mode.is_adaptive else "exact",
                     logprobs=1,
@@ -154,6 +164,7 @@ def _speed_table(title: str, answers: Mapping[Mode, Sequence[Answer]]) -> Table:
     tpots = {mode: geometric_mean(answer.tpot_ms for answer in each) for mode, each in answers.items()}
     baselines = {
         "over off": tpots.get(Mode("off")),
+        "over recall": tpots.get(Mode("recall")),
         "over the best RPC": min((tpot for mode, tpot in tpots.items() if mode.drafts), default=None),
     }
     known = {name: tpot for name, tpot in baselines.items() if tpot}

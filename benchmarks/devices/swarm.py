@@ -23,21 +23,23 @@ START_SECONDS = 180.0
 
 
 class User:
-    """A client in a process of its own, which makes one greedy request at a time."""
+    """A client in a process of its own, which makes one request at a time."""
 
     def __init__(self, program: Program, machines: Machines) -> None:
         self._program = program
         self._machines = machines
         self._numbers = count()
 
-    async def ask(self, prompt: str | Sequence[int], tokens: int, **options: Unpack[ConversationOptions]) -> Request:
+    async def ask(
+        self, prompt: str | Sequence[int], tokens: int, *, temperature: float = 0.0, **options: Unpack[ConversationOptions]
+    ) -> Request:
         """Return a finished request. Cancelling the call cancels the request. Raises DsdError.
 
         Each request has a caller of its own by default, so that it gains nothing from the caches of an earlier one.
         """
         number, traffic_before = next(self._numbers), self._machines.traffic
         asked = {"number": number, "prompt": prompt, "max_new_tokens": tokens, "caller": str(number), **options}
-        self._program.write_line(json.dumps(asked))
+        self._program.write_line(json.dumps(asked | {"temperature": temperature}))
         try:
             while (reply := json.loads(await self._program.read_line()))["number"] != number:
                 continue  # A cancelled request had just finished.

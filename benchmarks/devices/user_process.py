@@ -14,8 +14,6 @@ import uvloop
 from dsd_client import Client, SamplingParams
 from dsd_core.errors import DsdError
 
-GREEDY = SamplingParams(temperature=0.0, seed=0)
-
 
 async def _serve(joins: list[str], model: str, drafter: str) -> None:
     """Answer one request at a time. The next line, which may be empty, cancels a request that is under way."""
@@ -33,10 +31,10 @@ async def _serve(joins: list[str], model: str, drafter: str) -> None:
                     answering = tasks.create_task(_answer(client, **json.loads(line)))
 
 
-async def _answer(client: Client, number: int, prompt: str | list[int], **options: Any) -> None:
+async def _answer(client: Client, number: int, prompt: str | list[int], temperature: float = 0.0, **options: Any) -> None:
     reply: dict[str, Any] = {"number": number, "started": time.monotonic()}
     try:
-        reply |= (await client.generate(prompt, sampling=GREEDY, **options)).as_json()
+        reply |= (await client.generate(prompt, sampling=SamplingParams(temperature, seed=0), **options)).as_json()
     except DsdError as error:
         reply["error"] = str(error)
     print(json.dumps(reply), flush=True)

@@ -4,6 +4,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -14,7 +15,9 @@ from dsd_core.decoding.drafting.belief import Sharpness
 from dsd_core.decoding.drafting.contexts import Contexts, Drafter, Proposal, TimedProposals
 from dsd_core.decoding.drafting.guessers import MultiStep, NgramGuesser, WithNgrams
 from dsd_core.decoding.drafting.text_index import IndexCache
-from dsd_core.errors import Code, DsdError, VocabularyMismatch, cause_of
+from dsd_core.decoding.drafting.translation.guesser import Translation
+from dsd_core.decoding.drafting.translation.translator import Translator
+from dsd_core.errors import Code, DsdError, cause_of
 from dsd_core.model.compute_thread import ComputeThread
 from dsd_core.model.drafter_memory import UNPLANNED_BYTES, DrafterMemory
 from dsd_core.model.sampler import Sampler
@@ -164,7 +167,9 @@ class DraftModelSource:
         runtime: "Runtime | None" = None,
         cache_bytes: int = UNPLANNED_BYTES,
         loan: Path | None = None,
+        translator: Translator | None = None,
     ) -> None:
+        self._translation = Translation(translator) if translator else None
         self._loan = loan
         self.runtime = runtime
         """The runtime that loaded `span`."""
@@ -202,21 +207,22 @@ class DraftModelSource:
     def make(self, rule: ChoiceRule, capacity: int, caller: str | None = None) -> Drafter:
         """Create one session's drafter, for use on the calling thread."""
         from dsd_core.model.drafter import ModelDrafter
+        from dsd_core.model.drafter_session import DrafterSession
 
         assert not isinstance(self._span, DraftWorker), "the model computes in this process"
         self._span.use_few_cores()
-        model = ModelDrafter(
+        new_model = partial(
+            ModelDrafter,
             self._span,
-            rule,
-            capacity,
             positions=self._source.shape.max_positions,
             sharpness=self._sharpness,
             is_awaited=self._thread.is_awaited,
-            vocab_size=self._target_vocab_size,
             memory=self._memory,
-            caller=caller,
         )
-        return MultiStep(WithNgrams(model, None if caller is None else self._indexes.of(caller)))
+        session = DrafterSession.open(
+            new_model, rule, capacity, vocab_size=self._target_vocab_size, translation=self._translation, caller=caller
+        )
+        return MultiStep(WithNgrams(session.guesser, None if caller is None else self._indexes.of(caller)))
 
 
 def load_drafter(
@@ -230,28 +236,24 @@ def load_drafter(
     memory: int = 0,
     loan: Path | None = None,
 ) -> DrafterSource:
-    """Load `ngram`, or a model with the target's token ids, however its embedding is padded.
+    """Load `ngram`, or a draft model. One with another tokenizer than the target's is translated.
 
     `auto_name` is the hub name of a model that the user did not choose. `memory` is what a node has left for it, if any,
     and `loan` the directory through which it recalls that. Raises VocabularyMismatch, or what loading raises.
     """
     if model == "ngram":
         return NgramSource(thread)
-    from dsd_core.backends.draft_vocabulary import have_same_tokens
+    from dsd_core.backends.draft_vocabulary import translator_for
     from dsd_core.backends.find import find_model
     from dsd_core.backends.llama_cpp.drafter.loading import start_worker
     from dsd_core.backends.siblings import drafter_cache_bytes, vocabulary_of
     from dsd_core.model.loading_bar import load_with_bar
 
     source = find_model(model) if isinstance(model, str) else model
-    if not have_same_tokens(vocabulary_of(source), target_tokenizer.get_vocab()):
-        raise VocabularyMismatch(
-            f"the drafter {auto_name or source.name} uses different token ids than the target",
-            "choose a drafter of the same family",
-            "--drafter ngram",
-        )
+    sizes = source.shape.vocab_size, target_vocab_size
+    translator = translator_for(vocabulary_of(source), target_tokenizer.get_vocab(), sizes=sizes, name=auto_name or source.name)
     runtime = source.runtime(device)
     cache_bytes = drafter_cache_bytes(source, runtime, memory) if memory else UNPLANNED_BYTES
-    worker = start_worker(runtime, thread, cache_bytes, loan)
+    worker = start_worker(runtime, thread, cache_bytes, loan, translator)
     span = worker or load_with_bar(runtime, range(source.shape.num_layers), "the drafter")
-    return DraftModelSource(source, span, thread, target_vocab_size, auto_name, runtime, cache_bytes, loan)
+    return DraftModelSource(source, span, thread, target_vocab_size, auto_name, runtime, cache_bytes, loan, translator)

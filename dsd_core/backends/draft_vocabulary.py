@@ -2,7 +2,9 @@
 
 from collections.abc import Mapping
 
-from dsd_core.decoding.drafting.vocabulary import bytes_of
+from dsd_core.decoding.drafting.translation.translator import Translator
+from dsd_core.decoding.drafting.translation.vocabulary import ByteVocabulary, bytes_of
+from dsd_core.errors import VocabularyMismatch
 
 MIN_SHARED_VOCABULARY = 0.99
 """The share of tokens that must have the same id in target and drafter. Models of one family differ in their control tokens,
@@ -15,14 +17,34 @@ of them; BERT's vocabulary and the toy model's have at most 0.3."""
 
 
 def have_same_tokens(draft_ids: Mapping[str, int], target_ids: Mapping[str, int]) -> bool:
-    return len(draft_ids.items() & target_ids.items()) >= MIN_SHARED_VOCABULARY * max(len(draft_ids), len(target_ids))
+    same = sum(target_ids.get(name) == token for name, token in draft_ids.items())
+    return same >= MIN_SHARED_VOCABULARY * max(len(draft_ids), len(target_ids))
 
 
 def can_draft(draft_vocabulary: Mapping[str, int], target_vocabulary: Mapping[str, int]) -> bool:
     """Return whether a model has the target's token ids, or shares enough tokens with it to be translated."""
     if have_same_tokens(draft_vocabulary, target_vocabulary):
         return True
-    names = (name for name, token in target_vocabulary.items() if token < COMMON_TOKENS)
-    common = set(bytes_of(names, target_vocabulary))
-    shared = common.intersection(bytes_of(draft_vocabulary, draft_vocabulary))
-    return len(shared) > MIN_SHARED_COMMON_TOKENS * len(common)
+    return _shares_common_tokens(ByteVocabulary.of(draft_vocabulary), target_vocabulary)
+
+
+def translator_for(
+    draft_vocabulary: Mapping[str, int], target_vocabulary: Mapping[str, int], *, sizes: tuple[int, int], name: str
+) -> Translator | None:
+    """Return the translator that the drafter `name` needs, or None if it has the target's ids. Raises VocabularyMismatch.
+
+    `sizes` are the numbers of the drafter's and the target's logits. No id beyond them is ever used.
+    """
+    if have_same_tokens(draft_vocabulary, target_vocabulary):
+        return None
+    draft = ByteVocabulary.of(draft_vocabulary, sizes[0])
+    if not _shares_common_tokens(draft, target_vocabulary):
+        cause = f"the drafter {name} uses different token ids than the target, and shares too few tokens with it"
+        raise VocabularyMismatch(cause, "choose a drafter of the same family", "--drafter ngram")
+    return Translator(draft, ByteVocabulary.of(target_vocabulary, sizes[1]))
+
+
+def _shares_common_tokens(draft: ByteVocabulary, target_vocabulary: Mapping[str, int]) -> bool:
+    names = [name for name, token in target_vocabulary.items() if token < COMMON_TOKENS]
+    shared = sum(draft.find(text) is not None for text in bytes_of(names, target_vocabulary))
+    return shared > MIN_SHARED_COMMON_TOKENS * len(names)

@@ -10,9 +10,10 @@ from numpy.typing import NDArray
 
 from dsd_core.decoding.choice.history import History, HistoryLike
 from dsd_core.decoding.choice.target import NO_HISTORY, ChoiceRule
-from dsd_core.decoding.drafting.belief import Sharpness
+from dsd_core.decoding.drafting.belief import Belief, Sharpness
 from dsd_core.decoding.drafting.contexts import Candidates, Contexts
 from dsd_core.decoding.drafting.draft_tree import DraftTree
+from dsd_core.decoding.drafting.shortlist import Shortlist
 from dsd_core.decoding.drafting.window import FIRST_TOKENS, ContextWindow
 from dsd_core.decoding.frames import Frame
 from dsd_core.decoding.ids import TokenId, TreeTokenId
@@ -81,11 +82,18 @@ class ModelDrafter:
         Raises UnsupportedModel if the model's logits are not finite, and OutOfCapacity if not even a small window fits. The
         drafter is of no further use then.
         """
+        return tuple(belief.candidates(count) if belief else () for belief in self._beliefs(contexts))
+
+    def predict(self, contexts: Contexts) -> Sequence[Shortlist | None]:
+        """Like `guess`, but return each context's whole shortlist."""
+        return [belief.shortlist if belief else None for belief in self._beliefs(contexts)]
+
+    def _beliefs(self, contexts: Contexts) -> Sequence[Belief | None]:
         while self._is_awaited() and len(contexts.trunk) <= self._capacity:
             if not self.prefill(contexts.trunk):
                 self._compute(Contexts(self._window.visible, contexts.tails))
-                return tuple(belief.candidates(count) if belief else () for belief in self._tree.beliefs())
-        return ((),) * len(contexts.tails)
+                return self._tree.beliefs()
+        return [None] * len(contexts.tails)
 
     def prefill(self, trunk: Sequence[TokenId]) -> bool:
         """Compute one chunk of the committed tokens. Return False instead if `guess` can compute the rest in its first pass."""

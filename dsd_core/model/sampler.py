@@ -34,7 +34,7 @@ class Sampler:
         rule = self.rule
         if self.draft_vocab_size is not None:
             place = {"position": position + self.skipped, "choice_index": rule.choice_index, "answer_at": rule.answer_at}
-            return shortlist(logits[: self.draft_vocab_size], rule.params, history=history, **place)
+            return shortlist(logits[: self.draft_vocab_size], rule.params, history=history, ids=None, **place)
         if mask is None or rule.scored_tokens:
             return verdict(TreeTokenId(row), logits, rule, position=position, history=history)
         with MaskedLogits(logits, mask) as (masked, allowed):

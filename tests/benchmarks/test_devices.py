@@ -218,6 +218,9 @@ async def test_acceptance_reports_the_loss_beside_the_gain(tmp_path, capsys):
     *speeds, adaptive = rows_of(capsys.readouterr().out)
     assert [row[0] for row in speeds] == ["default", "default, adaptive", "off"]
     assert float(adaptive[3]) < 0, "a log-probability"
+    own = ["--modes", "recall", "--exact", "--temperature", "0.7", "--ask", QUESTIONS[0]]
+    await main(["acceptance", *files, *sizes.split(), *own])
+    assert [(row[0], row[2]) for row in rows_of(capsys.readouterr().out)] == [("recall", "1.00")]
 
 
 async def test_big_moe_compares_a_node_with_llama_cpp_and_with_its_plan(tmp_path, capsys):

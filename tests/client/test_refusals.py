@@ -10,6 +10,7 @@ from typing import Any
 import grpc.aio
 import pytest
 import pytest_asyncio
+from tokenizers import Tokenizer, models
 
 from dsd_client import Client, SamplingParams
 from dsd_client.peers import swarm
@@ -39,7 +40,7 @@ from dsd_node.limits import retry_hints
 from dsd_node.limits.quotas import Limits
 from testbed.simulation.world import simulated
 from tests.client.conftest import Clients
-from tests.conftest import LAYERS, POSITIONS, InProcessSwarm, TinyModel, build_model, build_tokenizer, dial, save
+from tests.conftest import LAYERS, POSITIONS, InProcessSwarm, TinyModel, build_model, dial, save
 
 
 async def opening(join: list[str], model: object, drafter: object = "ngram") -> DsdError:
@@ -244,17 +245,17 @@ async def test_a_directory_without_safetensors_raises_invalid_weights(
     assert "safetensors" in str(error)
 
 
-async def test_a_drafter_with_another_vocabulary_raises_vocabulary_mismatch(
+async def test_a_drafter_that_shares_too_few_tokens_raises_vocabulary_mismatch(
     one_stage: InProcessSwarm, target: TinyModel, drafter: TinyModel, tmp_path: Path
 ) -> None:
     other = tmp_path / "other"
     shutil.copytree(drafter.directory, other)
-    tokenizer = build_tokenizer()
-    tokenizer.add_tokens([f"word{number}" for number in range(20)])
-    tokenizer.save_pretrained(other)
+    words = models.WordLevel({f"word{number}": number for number in range(300)}, "word0")
+    Tokenizer(words).save(str(other / "tokenizer.json"))
     error = await opening(one_stage.addresses, target, other)
     assert type(error) is VocabularyMismatch
     assert str(other) in str(error)
+    assert "\n" not in str(error)
 
 
 async def test_a_missing_drafter_raises_model_not_found(one_stage: InProcessSwarm, target: TinyModel) -> None:

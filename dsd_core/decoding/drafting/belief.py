@@ -56,6 +56,8 @@ class Belief:
     """The derivative of the log-probability of all other tokens together with respect to log sharpness."""
     information: float
     """The Fisher information of this position about log sharpness."""
+    shortlist: Shortlist | None = field(default=None, compare=False)
+    """What the candidates were chosen from, unless that was a whole vocabulary."""
 
     def candidates(self, count: int) -> Candidates:
         """Return up to `count` candidates: the best one, and any others that are likely enough to be worth a row."""
@@ -95,6 +97,7 @@ class Sharpness:
             gradients=[height - mean for height in known_heights],
             other_gradient=other_height - mean,
             information=mean_square - mean * mean,
+            shortlist=perturbed if isinstance(perturbed, Shortlist) else None,
         )
 
     def learn(self, belief: Belief, choice: TokenId) -> None:

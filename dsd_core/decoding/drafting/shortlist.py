@@ -41,29 +41,39 @@ def shortlist(
     history: HistoryLike,
     choice_index: int = 0,
     answer_at: int = 0,
+    ids: NDArray[np.int64] | None = None,
 ) -> Shortlist:
     """Return the shortlist for the token at `position`, given its logits [vocab]. The arguments are those of `scores`.
 
-    It is empty if a logit is NaN or +inf, or if all are -inf.
+    With `ids` [n], the logits [n] are those of these tokens only. The result is empty if a logit is NaN or +inf, or if all are
+    -inf.
     """
-    shaped = adjusted(logits, history, params, answer_at)
+    if ids is None:
+        shaped = adjusted(logits, history, params, answer_at)
+    elif params.counts_tokens or params.logit_bias:
+        spread = np.zeros(ids.max() + 1, np.float32)
+        spread[ids] = logits
+        shaped = adjusted(spread, history, params, answer_at)[ids]
+    else:
+        shaped = logits
     highest = shaped.item(shaped.argmax())
     if not math.isfinite(highest):
         return Shortlist(np.empty(0, np.int64), np.empty(0, np.float32))
     if params.temperature == 0:
-        tokens = indices_of_best(shaped, SHORTLIST_TOKENS)
-        tokens = tokens[shaped[tokens] > -np.inf]
-        return Shortlist(tokens, shaped[tokens])
+        places = indices_of_best(shaped, SHORTLIST_TOKENS)
+        places = places[shaped[places] > -np.inf]
+        return Shortlist(places if ids is None else ids[places], shaped[places])
 
     # The gap does not shrink with the temperature: the target's logits differ from the drafter's, however cold it samples.
     temperature = max(params.temperature, MIN_TEMPERATURE)
-    tokens = at_least(shaped, highest - MAX_GAP_NATS * max(temperature, 1.0))
-    if tokens.size > 1 and not params.samples_all_tokens:
-        tokens = tokens[kept_tokens(shaped[tokens], params.top_k, params.top_p, params.min_p, temperature)]
+    places = at_least(shaped, highest - MAX_GAP_NATS * max(temperature, 1.0))
+    if places.size > 1 and not params.samples_all_tokens:
+        places = places[kept_tokens(shaped[places], params.top_k, params.top_p, params.min_p, temperature)]
+    tokens = places if ids is None else ids[places]
     if tokens.size == 1:
         return Shortlist(tokens, np.zeros(1, np.float32))
     assert params.seed is not None, "whoever opens a session draws its seed"
-    perturbed = (shaped[tokens].astype(np.float64) - highest) / temperature
+    perturbed = (shaped[places].astype(np.float64) - highest) / temperature
     perturbed += gumbel_noise(params.seed, choice_index, position, tokens)
     best = indices_of_best(perturbed, SHORTLIST_TOKENS)
     return Shortlist(tokens[best], perturbed[best].astype(np.float32))

@@ -7,6 +7,7 @@ from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
+from tokenizers import Tokenizer, models
 
 from dsd_client import Client
 from dsd_client.drafters.auto import drafter_candidates
@@ -110,7 +111,8 @@ async def test_an_unusable_drafter_is_skipped_with_a_one_line_notice(one_stage, 
         case "damaged":
             (hub.directory / "model.safetensors").write_bytes(b"<html>" * 10)
         case "vocabulary":
-            add_tokens(hub.directory, 20)
+            words = models.WordLevel({f"word{number}": number for number in range(300)}, "word0")
+            Tokenizer(words).save(str(hub.directory / "tokenizer.json"))
         case "weights memory":
             monkeypatch.setattr("dsd_core.model.loading_bar.load_with_bar", no_memory)
         case "KV memory":

@@ -8,6 +8,7 @@ from dsd_core.backends.llama_cpp.drafter.client import DraftWorker
 from dsd_core.backends.llama_cpp.drafter.loan import borrow, is_reclaimed
 from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess
 from dsd_core.backends.llama_cpp.runtime import GgufRuntime
+from dsd_core.decoding.drafting.translation.translator import Translator
 from dsd_core.errors import PeerLost, UnsupportedModel
 from dsd_core.hub.file_stamp import file_stamp, require_unchanged
 from dsd_core.model.compute_thread import ComputeThread
@@ -16,7 +17,9 @@ from dsd_core.model.loading_bar import loading_bar
 from dsd_core.retention.in_use import FileClaim
 
 
-def start_worker(runtime: Runtime, thread: ComputeThread, cache_bytes: int, loan: Path | None = None) -> DraftWorker | None:
+def start_worker(
+    runtime: Runtime, thread: ComputeThread, cache_bytes: int, loan: Path | None = None, translator: Translator | None = None
+) -> DraftWorker | None:
     """Load a runtime's whole model as a drafter, or return None if it is not llama.cpp's. Raises what loading raises."""
     if not isinstance(runtime, GgufRuntime):
         return None
@@ -24,13 +27,16 @@ def start_worker(runtime: Runtime, thread: ComputeThread, cache_bytes: int, loan
         file, lease = runtime.span_file(range(runtime.shape.num_layers), progress, may_link=True)
         claim = FileClaim([lease])
         on_failure.callback(claim.close)
-        worker = DraftWorker(partial(_start, file.path, file_stamp(file.path), runtime.device, cache_bytes, loan), thread)
+        start = partial(_start, file.path, file_stamp(file.path), runtime.device, cache_bytes, loan, translator)
+        worker = DraftWorker(start, thread)
         claim.attach_to(worker)
         on_failure.pop_all()
     return worker
 
 
-def _start(path: Path, stamp: str, device: str, cache_bytes: int, loan: Path | None) -> WorkerProcess:
+def _start(
+    path: Path, stamp: str, device: str, cache_bytes: int, loan: Path | None, translator: Translator | None
+) -> WorkerProcess:
     """Return a worker with the model loaded, or one that has ended if the node has reclaimed the `loan` of its memory."""
     require_unchanged(path, stamp)
     with ExitStack() as on_failure:
@@ -38,8 +44,9 @@ def _start(path: Path, stamp: str, device: str, cache_bytes: int, loan: Path | N
         on_failure.callback(process.close)
         if loan:
             borrow(loan, process)
+        vocabularies = translator.arrays if translator else ()
         try:
-            process.ask("drafter load", path=str(path), device=device, cache_bytes=cache_bytes)
+            process.ask("drafter load", *vocabularies, path=str(path), device=device, cache_bytes=cache_bytes)
         except PeerLost as error:  # llama.cpp aborted: the file is not what it expects
             if is_reclaimed(loan):
                 return process

@@ -3,7 +3,8 @@
 All levels of a request are drafted here, and logits are reduced where llama.cpp has left them. Between two forward passes lies
 neither a pipe nor the client's GIL.
 
-    drafter load     path, device, cache_bytes: loads the whole model, which may be a linked file, into this process
+    drafter load     path, device, cache_bytes: loads the whole model, which may be a linked file, into this process. If its
+                     tokenizer is not the target's, the arrays are those of a `Translator`. All requests have the target's ids
     drafter open     session, sampler, capacity, caller; continues: a closed session, whose committed tokens it starts with
                      -> held: their number, or 0 if they are gone
     drafter append   session; kept, added: the committed tokens, as a change of those of the session's previous request
@@ -19,11 +20,14 @@ A request has as many levels as fit before the next frame or verdict, since noth
 sampler on the device is not used: it ties the graph to sequence ids, which change with every branch.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
+
+from numpy.typing import NDArray
 
 from dsd_core.backends.llama_cpp.ipc.messages import Message, RequestHandler
 from dsd_core.backends.llama_cpp.source import GgufModel, find
@@ -33,6 +37,8 @@ from dsd_core.decoding.drafting.belief import Sharpness
 from dsd_core.decoding.drafting.contexts import Contexts, Guesser
 from dsd_core.decoding.drafting.guessers import Growth, WithNgrams, still_growing
 from dsd_core.decoding.drafting.text_index import IndexCache
+from dsd_core.decoding.drafting.translation.guesser import Translation
+from dsd_core.decoding.drafting.translation.translator import Translator
 from dsd_core.decoding.events import DraftedToken
 from dsd_core.decoding.prefix import Trunk
 from dsd_core.errors import DsdError
@@ -40,6 +46,7 @@ from dsd_core.gguf.linked_file import SUFFIX, LinkedModel
 from dsd_core.gguf.weights import Weights
 from dsd_core.model.drafter import ModelDrafter
 from dsd_core.model.drafter_memory import MAX_PREFIXES, DrafterMemory
+from dsd_core.model.drafter_session import DrafterSession
 from dsd_core.model.memory_options import MemoryOptions
 
 
@@ -47,6 +54,7 @@ from dsd_core.model.memory_options import MemoryOptions
 class _Session:
     model: ModelDrafter
     drafter: Guesser
+    translate: Callable[[Contexts], Contexts]
     committed: Trunk = field(default_factory=Trunk)
 
     def follow(self, fields: Mapping[str, Any]) -> Trunk:
@@ -58,17 +66,18 @@ class _Session:
 class DraftServer:
     """A loaded draft model and its sessions."""
 
-    def __init__(self, path: str, device: str, cache_bytes: int) -> None:
+    def __init__(self, path: str, device: str, cache_bytes: int, vocabularies: Sequence[NDArray[Any]] = ()) -> None:
         """Load the model, whose KV cache never exceeds `cache_bytes`. Raises what `Runtime.load` raises."""
         is_linked = path.endswith(SUFFIX)
         model = GgufModel.of(path, Weights.of([LinkedModel.open(Path(path))])) if is_linked else find(path)
         assert model is not None, "the path is that of a GGUF file"
-        self._positions = model.shape.max_positions
         runtime = model.runtime(device).with_memory(MemoryOptions(cache_limit=cache_bytes))
         self._span = runtime.load(range(model.shape.num_layers))
         self._memory = DrafterMemory(self._span, cache_bytes)
         self._span.use_few_cores()
-        self._sharpness = Sharpness()
+        positions = model.shape.max_positions
+        self._new_model = partial(ModelDrafter, self._span, positions=positions, sharpness=Sharpness(), memory=self._memory)
+        self._translation = Translation(Translator.from_arrays(vocabularies)) if vocabularies else None
         self._sessions: dict[int, _Session] = {}
         self._indexes = IndexCache()
         self._closed: dict[int, Trunk] = {}
@@ -84,19 +93,17 @@ class DraftServer:
 
     def _open(self, request: Message) -> Message:
         sampler, caller = sampler_of(request.fields["sampler"]), request.fields["caller"]
-        model = ModelDrafter(
-            self._span,
+        model, guesser, translate = DrafterSession.open(
+            self._new_model,
             sampler.rule,
             request.fields["capacity"],
-            positions=self._positions,
-            sharpness=self._sharpness,
             vocab_size=sampler.draft_vocab_size,
-            memory=self._memory,
+            translation=self._translation,
             caller=caller,
         )
         indexes = None if caller is None else self._indexes.of(caller)
         committed = self._closed.pop(request.fields["continues"], Trunk())
-        self._sessions[request.fields["session"]] = _Session(model, WithNgrams(model, indexes), committed)
+        self._sessions[request.fields["session"]] = _Session(model, WithNgrams(guesser, indexes), translate, committed)
         return Message("opened", {"held": len(committed)})
 
     def _append(self, request: Message) -> Message:
@@ -105,24 +112,26 @@ class DraftServer:
 
     def _propose(self, request: Message) -> Message:
         replies: list[dict[str, Any]] = [{} for _ in request.fields["requests"]]
-        begun: dict[Growth, tuple[ModelDrafter, dict[str, Any]]] = {}
+        begun: dict[Growth, tuple[_Session, dict[str, Any]]] = {}
         is_shared = len(replies) > 1
         for fields, reply in zip(request.fields["requests"], replies, strict=True):
             session = self._sessions[fields["session"]]
             contexts = Contexts(session.follow(fields), tuple(map(tuple, fields["tails"])))
             with _error_into(reply):
+                trunk = session.translate(contexts).trunk
                 # Between two chunks, others draft and a cancellation acts.
-                if not (session.model.next_chunk(contexts.trunk) if is_shared else session.model.prefill(contexts.trunk)):
+                if not (session.model.next_chunk(trunk) if is_shared else session.model.prefill(trunk)):
                     growth = Growth(session.drafter, contexts, fields["steps"], fields["candidates"], fields["least"])
-                    begun[growth] = session.model, reply
+                    begun[growth] = session, reply
 
         growing, level_seconds, seconds = list(begun), 0.0, dict.fromkeys(begun, 0.0)
         while growing:
             level_began = CpuTurns.own_clock()
             if len(growing) > 1:
-                ModelDrafter.compute_together({begun[growth][0]: growth.contexts for growth in growing})
+                asked = [(begun[growth][0], growth.contexts) for growth in growing]
+                ModelDrafter.compute_together({session.model: session.translate(contexts) for session, contexts in asked})
             if is_shared:  # A session that has lost its KV cache would prefill its whole window while the others wait.
-                begun = {growth: (model, reply) for growth, (model, reply) in begun.items() if model.has_kv_cache}
+                begun = {growth: (each, reply) for growth, (each, reply) in begun.items() if each.model.has_kv_cache}
                 growing = [growth for growth in growing if growth in begun]
             for growth in growing:
                 with _error_into(begun[growth][1]):

@@ -84,7 +84,7 @@ class _Handlers:
         from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess
 
         WorkerProcess.own_handler = lambda: _Handlers(self._library, iter(())).handle
-        self._answers |= DraftServer(**request.fields).answers()
+        self._answers |= DraftServer(**request.fields, vocabularies=request.arrays).answers()
         gc.freeze()
         return Message("done")
 

@@ -2,9 +2,12 @@
 
 import asyncio
 import time
+from collections import Counter
 from contextlib import suppress
 
 from dsd_core.errors import DsdError
+from dsd_node.placement.current_model import Cause, Move
+from dsd_node.placement.moves import Mover
 from dsd_node.stage.session_table import SessionTable
 from dsd_node.switching.requests import read_report
 from testbed.simulation.loop import PROCESS
@@ -29,7 +32,9 @@ class Invariants:
 
     def __init__(self, home: Household) -> None:
         self._home, self._users, self._require = home, home.users, home.world.require
-        self._layout = self._layout_at_change = home.layout
+        self._layout, self._changes = home.layout, home.changes
+        self._moves = Counter[Machine]()
+        """The moves that each machine has begun since the last change. Its loads may still be those of earlier moves."""
         self._observed_at = self._busy_at = time.monotonic()
         self._requests = 0
         self._unready_at = dict.fromkeys(home.machines, time.monotonic())
@@ -38,14 +43,19 @@ class Invariants:
         self._listed_at = dict.fromkeys(home.machines, 0.0)
         self._tables: dict[Machine, tuple[object, SessionTable]] = {}
         """The latest span of each machine, with its sessions."""
-        create = SessionTable.__init__
+        create, begin = SessionTable.__init__, Mover.begin
 
         def create_and_note(table: SessionTable, *given, **options) -> None:
             create(table, *given, **options)
             machine = PROCESS.get().machine
             self._tables[machine] = machine.span, table
 
+        def begin_and_count(mover: Mover, move: Move) -> None:
+            self._moves[PROCESS.get().machine] += move.cause in (Cause.SPLIT, Cause.DEMAND)
+            begin(mover, move)
+
         home.world.patches.function(SessionTable, "__init__", create_and_note)
+        home.world.patches.function(Mover, "begin", begin_and_count)
 
     async def watch(self) -> None:
         while True:
@@ -84,8 +94,8 @@ class Invariants:
             home.faulty_at = now
         if home.layout != self._layout:
             home.moved_at, self._layout = now, home.layout
-        if home.changes != self._layout_at_change[0]:
-            self._layout_at_change = home.layout
+        if home.changes != self._changes:
+            self._changes, self._moves = home.changes, Counter()
         self._observe_switch(now)
         if home.requests != self._requests:
             self._busy_at, self._requests = now, home.requests
@@ -124,8 +134,8 @@ class Invariants:
                 self._require(waited < STANDSTILL_SECONDS, f"{user}'s request of {request.started_at:.0f} s stands still")
 
     def _layers_stop_moving(self) -> None:
-        for machine, before in zip(self._home.machines, self._layout_at_change[1:], strict=True):
-            self._require(machine.moves - before <= MAX_MOVES, f"{machine} keeps moving although nothing changes")
+        for machine, moves in self._moves.items():
+            self._require(moves <= MAX_MOVES, f"{machine} keeps moving although nothing changes")
 
     def _only_trusted_nodes_see_prompts(self, machine: Machine) -> None:
         for user in self._users:

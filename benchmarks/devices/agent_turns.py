@@ -117,9 +117,11 @@ async def _measure(
     bed: Bed, gateways: Mapping[str, Server], agents: int, depth: int, given: argparse.Namespace
 ) -> list[Contender]:
     work, numbers = Work(given.turns, given.result_tokens, given.tokens), range(agents)
-    contenders = [Contender(name, server, [Agent(number, depth) for number in numbers]) for name, server in gateways.items()]
+    contenders = [
+        Contender(name, server, [Agent(number, depth, agents) for number in numbers]) for name, server in gateways.items()
+    ]
     if given.without_tools:
-        plain, first = [Agent(number, depth, tools=[]) for number in numbers], contenders[0].server
+        plain, first = [Agent(number, depth, agents, tools=[]) for number in numbers], contenders[0].server
         with first.machines.free_prefill():
             for agent, twin in zip(plain, contenders[0].agents, strict=True):
                 await asyncio.to_thread(agent.pad_like, twin, first.machine)

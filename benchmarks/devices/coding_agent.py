@@ -51,10 +51,11 @@ class Turn:
 class Agent:
     """Has read about `depth` tokens, and adds `fields` to its requests. Like reasoning, answers stay out of the next prompt."""
 
-    def __init__(self, number: int, depth: int, **fields: object) -> None:
+    def __init__(self, number: int, depth: int, team: int = 1, **fields: object) -> None:
+        """Agents of teams of other sizes share no prefix. A hybrid would replay a turn that an earlier team has gone past."""
         self.number = number
         self.messages: list[dict[str, Any]] = [
-            {"role": "system", "content": f"{number}: You edit code."},
+            {"role": "system", "content": f"{number} of {team}: You edit code."},
             {"role": "user", "content": "Find the bug."},
         ]
         self._fields = {"model": MODEL_NAME, "messages": self.messages, "tools": TOOLS, **SAMPLING, **fields}

@@ -136,7 +136,7 @@ class LlamaServer:
                 await program.process.wait()
 
     def _new_agents(self) -> list[Agent]:
-        return [Agent(number, self.depth, id_slot=number) for number in range(self.agents)]
+        return [Agent(number, self.depth, self.agents, id_slot=number) for number in range(self.agents)]
 
     def _slot_file(self, agent: Agent) -> Path:
         """A slot's state does not depend on the target's width, so all profiles share the file."""

@@ -44,6 +44,8 @@ class SavedPrefix:
     """Whether its leading blocks alone make a shorter prefix."""
     fields: Mapping[str, Any] = field(default_factory=dict)
     """What else the backend needs to restore it, as JSON values."""
+    version: int = 1
+    """2 if it has a checkpoint that releases before 0.8.0 do not know."""
 
     def covering(self, length: int) -> "SavedPrefix":
         """Return the least part of it that holds the first `length` tokens."""

@@ -1,9 +1,10 @@
-"""The file that describes one prefix on disk, format `dsd-prefix-1`.
+"""The file that describes one prefix on disk, format `dsd-prefix-1` or `dsd-prefix-2`.
 
     b"dsd-prefix-1\\n" | SHA-256 of the rest, 32 bytes | one line of JSON | the tokens, little-endian uint32
 
 The JSON names the span and the caller by their hashes, and each block by its file's name, size and SHA-256. So a block is
 loaded only if the entry is intact, belongs to this span and this caller, and vouches for its every byte.
+The two versions differ only in what a backend's fields may hold (`SavedPrefix.version`).
 """
 
 import hashlib
@@ -19,7 +20,7 @@ from dsd_core.decoding.prefix_hashes import GENERATION_PROMPT_TOKENS, HashedToke
 from dsd_core.model.prefix_archive import Block, SavedPrefix
 from dsd_core.model.swapping import LONG_PREFIX_TOKENS
 
-MAGIC = b"dsd-prefix-1\n"
+MAGICS = {1: b"dsd-prefix-1\n", 2: b"dsd-prefix-2\n"}
 DIGEST_BYTES = 32
 NAME = re.compile(r"[0-9a-f]{32}")
 """The form of a block's name, which therefore cannot lead out of the directory."""
@@ -84,13 +85,15 @@ def encode(entry: Entry) -> bytes:
         ],
     }
     body = json.dumps(described, default=np.generic.item).encode() + b"\n" + _token_bytes(entry.text.tokens)
-    return MAGIC + hashlib.sha256(body).digest() + body
+    return MAGICS[saved.version] + hashlib.sha256(body).digest() + body
 
 
 def decode(content: bytes) -> Entry | None:
     """Return the entry, or None if the content is damaged or of another format."""
-    digest, body = content[len(MAGIC) :][:DIGEST_BYTES], content[len(MAGIC) + DIGEST_BYTES :]
-    if not content.startswith(MAGIC) or hashlib.sha256(body).digest() != digest:
+    version = next((version for version, magic in MAGICS.items() if content.startswith(magic)), None)
+    _, _, rest = content.partition(b"\n")
+    digest, body = rest[:DIGEST_BYTES], rest[DIGEST_BYTES:]
+    if version is None or hashlib.sha256(body).digest() != digest:
         return None
     line, _, packed = body.partition(b"\n")
     try:
@@ -98,9 +101,8 @@ def decode(content: bytes) -> Entry | None:
         rows = described["blocks"]
         blocks = tuple(Block(str(kind), int(start), int(stop), int(nbytes)) for kind, start, stop, _, nbytes, _ in rows)
         files = tuple(StoredBlock(str(name), int(nbytes), str(sha256)) for *_, name, nbytes, sha256 in rows)
-        saved = SavedPrefix(
-            len(tokens), blocks, int(described["min_length"]), bool(described["is_divisible"]), dict(described["fields"])
-        )
+        min_length, is_divisible = int(described["min_length"]), bool(described["is_divisible"])
+        saved = SavedPrefix(len(tokens), blocks, min_length, is_divisible, dict(described["fields"]), version)
         entry = Entry(str(described["span"]), str(described["caller"]), HashedTokens(tokens), saved, files)
     except (ValueError, TypeError, KeyError, OverflowError, RecursionError):
         return None

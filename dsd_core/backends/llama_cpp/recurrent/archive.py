@@ -69,7 +69,9 @@ def archived_tree(
         "image_width": image_width,
     }
     shortest = min(state.length for state in (anchor, *checkpoints.values()))
-    return Archived(SavedPrefix(len(line), tuple(blocks), shortest, is_divisible=False, fields=fields), assemblers, parts)
+    version = 2 if Checkpoint.EARLIER in checkpoints else 1
+    saved = SavedPrefix(len(line), tuple(blocks), shortest, is_divisible=False, fields=fields, version=version)
+    return Archived(saved, assemblers, parts)
 
 
 def restored_tree(saved: SavedPrefix, parent_blocks: Sequence[Bytes], input_width: int | None) -> StateTree:

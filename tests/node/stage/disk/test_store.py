@@ -159,6 +159,12 @@ def test_no_change_to_an_entry_goes_unnoticed():
         assert [entries.decode(changed) for changed in (flipped, content[:at], content + flipped[:at] + b"0")] == [None] * 3
 
 
+def test_an_entry_of_format_2_keeps_its_version_and_its_checkpoints():
+    entry = entries.decode(content := FROZEN.with_name("format_2.prefix").read_bytes())
+    assert (entry.saved.version, entry.saved.fields["checkpoints"]) == (2, [["EARLIER", 256], ["PROMPT", 292]])
+    assert entries.encode(entry) == content
+
+
 @pytest.mark.parametrize("free_bytes", [None, 0], ids=["read", "mapped"])
 def test_a_cache_of_format_1_is_read_and_verified(tmp_path, free_bytes, monkeypatch):
     monkeypatch.setattr("dsd_core.model.block_files.available_bytes", lambda: free_bytes)

@@ -227,8 +227,9 @@ class GgufRuntime:
             span = _span_class(file)(file, self.device, deterministic=self.is_deterministic, options=self.options)
             if not file.family.is_listed:
                 check_rollback(span, self.cutter.model.architecture)
-            if file.family.is_recurrent and self.chosen.kind != CPU:
+            if isinstance(span, RecurrentSpan) and self.chosen.kind != CPU:
                 check_state_reset(span, self.device)
+                span.check_snapshots()
             on_failure.pop_all()
         claim.attach_to(span)
         return span

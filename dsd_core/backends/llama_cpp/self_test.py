@@ -45,6 +45,28 @@ def check_state_reset(span: Span, device: str) -> None:
         raise UnsupportedModel(f"llama.cpp does not clear recurrent states on {device}", "use another build", "--device cpu")
 
 
+def survives_rejection(span: Span) -> bool:
+    """Return whether a span computes the same for a frame's drafts after it has taken them back, and got them again."""
+    places = np.arange(PROMPT_ROWS + STEP_ROWS + 1, dtype=np.int64)
+    noise = np.random.default_rng(0).standard_normal((len(places), span.hidden_size), np.float32)
+
+    def compute(kv_cache: SessionKvCache, rows: slice, first: int, freed: Sequence[int] = ()) -> NDArray[np.float32]:
+        own = places[rows]
+        ids = first + places[: len(own)]
+        parents = np.where(ids > first, ids - 1, rows.start)
+        hidden = None if span.starts else HiddenStates(DType.FLOAT32, len(own), span.hidden_size, noise[rows].tobytes())
+        keep = first if rows.start else PROMPT_ROWS
+        output = compute_alone(span, TreeRows(kv_cache, ids, parents, own, freed, own, hidden, range(len(own)), keep=keep))
+        values = np.frombuffer(output.hidden.data, np.float32) if output.hidden else np.array(output.scores)
+        return values.reshape(len(own), -1)
+
+    with closing(span.reserve(CAPACITY)) as kv_cache:
+        compute(kv_cache, slice(0, PROMPT_ROWS), 1)
+        expected = compute(kv_cache, slice(PROMPT_ROWS, -1), PROMPT_ROWS + 1)[1:]
+        found = compute(kv_cache, slice(PROMPT_ROWS + 1, None), len(places), freed=[PROMPT_ROWS + 2])[:-1]
+    return bool(np.std(found - expected) <= TOLERANCE * np.std(expected))
+
+
 def _first_failure(span: Span) -> str:
     """Return what went wrong, or ""."""
     random = np.random.default_rng(0)

@@ -59,6 +59,23 @@ def test_sessions_fill_the_planned_cache_and_leave_the_headroom(rig, case):
         assert card.counts().min_free_bytes >= headroom(card.total_bytes) - ESTIMATE_ERROR
 
 
+@pytest.mark.parametrize(("gib", "snapshots"), [(12, 4), (5, 4), (4, 3)])
+def test_a_hybrids_snapshots_leave_it_its_context_and_the_headroom(rig, gib, snapshots):
+    """The wheel allocates snapshots as 1.0 does. Nothing is rolled back here."""
+    machine = rig.machine(pc(gib, ram_gib=60))
+    with machine.entered():
+        runtime = Planned(rig.model("Qwen3.5-27B", 8), 4096).runtime()
+        with closing(runtime.load(range(8))) as span:
+            span._can_roll_back, context = True, runtime.planner().context_tokens(span.layout)
+            span.preallocate(span.kv_bytes(span.layout.tokens))
+            session = span.reserve(300)
+            machine.card.reset_counts()
+            span.grow(session, context)
+            print(context, span._size, machine.card.free_bytes // MIB)
+            assert (span._size.snapshots, machine.card.counts().allocations) == (snapshots, [])
+            assert machine.card.free_bytes >= headroom(machine.card.total_bytes) - ESTIMATE_ERROR
+
+
 @pytest.mark.parametrize("spec", [pc(2, 2), mac(4.5), strix_halo(4, dedicated_gib=2)], ids=["two cards", "mac", "strix halo"])
 async def test_a_next_turn_near_the_planned_context_stays_on_the_gpus(rig, spec):
     machine = rig.machine(spec)

@@ -9,6 +9,7 @@ from dsd_core.backends.llama_cpp.native import library
 from dsd_core.backends.llama_cpp.recurrent.pool import SequencePool
 from dsd_core.backends.llama_cpp.recurrent.span import RecurrentSpan
 from dsd_core.gguf.families import FAMILIES
+from dsd_core.gguf.recurrent import MAX_SNAPSHOTS
 from dsd_core.model.interface import TreeRows, compute_alone
 from tests.core.backends.llama_cpp.recurrent.random_trees import chain_errors, prefill
 from tests.core.backends.llama_cpp.recurrent.tiny_hybrid import tiny_hybrid
@@ -97,6 +98,25 @@ def test_copying_a_sequence_before_its_rollback_has_taken_effect_is_caught(tmp_p
 def test_rolling_back_a_state_that_a_pass_has_displaced_is_caught(tmp_path, on_1_0, monkeypatch):
     monkeypatch.setattr(SequencePool, "displaced_by", lambda *_: set())
     assert worst_error("qwen35", tmp_path) > 4 * ROUNDING
+
+
+@pytest.mark.parametrize("is_broken", [False, True])
+def test_a_device_whose_snapshots_are_wrong_falls_back_to_replays(is_broken, tmp_path, on_1_0, rollbacks, monkeypatch):
+    def trim_wrongly(pool, state, trim=SequencePool.trim):
+        """Leave the state of the frame's last row in place, as a kernel without snapshots would."""
+        if state.excess and trim(pool, state):
+            stale = pool.take(state)
+            pool.release(state)
+            state.sequence = stale
+        return True
+
+    if is_broken:
+        monkeypatch.setattr(SequencePool, "trim", trim_wrongly)
+    with tiny_hybrid("qwen35", tmp_path) as model, model.chain() as chain:
+        for span in chain:
+            span.check_snapshots()
+            assert span.rollback_rows == (0 if is_broken else MAX_SNAPSHOTS)
+    assert rollbacks == [True] * len(chain)
 
 
 def test_rounds_with_rejections_reuse_their_graph(tmp_path, on_1_0):

@@ -8,7 +8,8 @@ import numpy as np
 import pytest
 
 from dsd_core.backends.llama_cpp.planning import offload
-from dsd_core.backends.llama_cpp.recurrent.span import SEQUENCES_PER_SESSION, RecurrentSpan
+from dsd_core.backends.llama_cpp.recurrent.sizing import SEQUENCES_PER_SESSION
+from dsd_core.backends.llama_cpp.recurrent.span import RecurrentSpan
 from dsd_core.backends.llama_cpp.self_test import check_state_reset
 from dsd_core.errors import OutOfCapacity, UnsupportedModel
 from dsd_core.gguf.recurrent import STATES_PER_SESSION

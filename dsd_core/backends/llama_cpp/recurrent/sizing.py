@@ -1,0 +1,118 @@
+"""Decides how many sequences and snapshots the context of a span with recurrent layers gets.
+
+llama.cpp allocates a state for every sequence of a context, used or not, so the number of sequences follows the sessions.
+Snapshots multiply those states. No session needs them, so they get only the memory that the KV cache can spare.
+"""
+
+from collections.abc import Iterator
+from dataclasses import replace
+from itertools import product
+
+from dsd_core.backends.llama_cpp.kv_cache.occupancy import CacheSize, Occupancy, round_cells
+from dsd_core.backends.llama_cpp.recurrent.checkpoints import Checkpoint
+from dsd_core.backends.llama_cpp.span import INITIAL_SEQUENCES, MAX_RESIDENT_WITH_STATE, MAX_SEQUENCES, LlamaSpan
+from dsd_core.errors import OutOfCapacity
+from dsd_core.gguf.recurrent import MAX_SNAPSHOTS, STATES_PER_SESSION
+from dsd_core.model.replay import ReplayingSpan
+
+BUFFERED_LAYER_STATES = 2
+"""The compute buffer per sequence, in states of an average layer. Qwen3.5-27B took about this on a virtual GPU."""
+SEQUENCES_PER_SESSION = STATES_PER_SESSION - len(Checkpoint)
+"""The sequences that a session needs without snapshots: its anchor, and a draft state."""
+SPARE_SEQUENCES = 3
+"""The sequences for frames in flight and further conversations on a CPU, which can resize its KV cache quickly."""
+MIN_SNAPSHOTS = 2
+"""Fewer would only suit frames that are too short to pay."""
+
+
+class StateSizingSpan(LlamaSpan, ReplayingSpan):
+    """The part of `RecurrentSpan` that fits its states into memory."""
+
+    _max_sessions = MAX_SEQUENCES // STATES_PER_SESSION
+    _initial_sequences = SEQUENCES_PER_SESSION
+    _max_resident = MAX_RESIDENT_WITH_STATE
+    _can_roll_back: bool
+    _is_serving = False
+    """Whether a stage has asked for the KV cache. A draft model, which steps one row at a time, has no use for snapshots."""
+
+    @property
+    def rollback_rows(self) -> int:
+        return self._size.snapshots if self._is_serving else MAX_SNAPSHOTS * self._can_roll_back
+
+    def preallocate(self, nbytes: int) -> None:
+        self._is_serving = nbytes > 0
+        super().preallocate(nbytes)
+
+    @property
+    def _allocates_ahead(self) -> bool:
+        return self._is_serving or super()._allocates_ahead
+
+    @property
+    def _session_sequences(self) -> int:
+        """The sequences of a session without snapshots. Separate caches load only into a context with equally many, so theirs
+        are as many as a stored prefix is likely to have had."""
+        return SEQUENCES_PER_SESSION if self._file.family.shares_cells else STATES_PER_SESSION
+
+    def _needs(self, occupancy: Occupancy) -> CacheSize:
+        """With snapshots a session seldom needs a draft state, so all can share one."""
+        cells, count = super()._needs(occupancy).cells, len(occupancy.capacities)
+        if not self._file.family.shares_cells:
+            cells = round_cells(max(occupancy.capacities, default=0) + occupancy.truncated)
+        return CacheSize(cells, count + 1 if self._size.snapshots else count * self._session_sequences)
+
+    def _needs_after_resize(self, occupancy: Occupancy) -> CacheSize:
+        """Return a size without snapshots, which takes no more than the sessions have reserved."""
+        sequences = max(1, len(occupancy.capacities)) * self._session_sequences
+        if not self._file.family.shares_cells and self._needs(occupancy).sequences <= self._size.sequences:
+            sequences = self._size.sequences
+        return replace(super()._needs_after_resize(occupancy), sequences=sequences)
+
+    def _may_grow_for(self, occupancy: Occupancy) -> bool:
+        """Separate caches lose every state when their number changes, so a cached prefix never raises it."""
+        keeps_states = self._file.family.shares_cells or self._needs(occupancy).sequences <= self._size.sequences
+        return keeps_states and super()._may_grow_for(occupancy)
+
+    def _roomier(self, needed: CacheSize) -> Iterator[CacheSize]:
+        """Yield sizes with snapshots, and then without, with ever fewer sequences for drafts and further conversations."""
+        count = needed.sequences // self._session_sequences
+        spare = max(count // 4, self._is_serving * (self._max_resident if self._gpus else SPARE_SEQUENCES))
+        snapshots = range(MAX_SNAPSHOTS * (self._is_serving and self._can_roll_back), MIN_SNAPSHOTS - 1, -1)
+        if not self._file.family.shares_cells:
+            counts = range(self._max_resident if self._planned_cells and not self._kv_caches else count, count - 1, -1)
+            for conversations, each in product(counts, [*snapshots[:1], 0]):
+                yield replace(needed, sequences=conversations * self._session_sequences, snapshots=each)
+            return
+        for sequences, each in product(range(count + spare, count, -1), snapshots):
+            if each > MIN_SNAPSHOTS or sequences == count + 1:
+                yield replace(needed, sequences=sequences, snapshots=each)
+        for further in range(spare - self._is_serving, 0, -1):
+            yield replace(needed, sequences=(count + further) * SEQUENCES_PER_SESSION)
+
+    def _ample(self, needed: CacheSize, copied_bytes: int) -> CacheSize:
+        size = super()._ample(needed, copied_bytes)
+        if needed.cells <= self._planned_cells:
+            return size
+        roomier = (replace(each, cells=size.cells) for each in self._roomier(needed))
+        return next((each for each in roomier if self._is_affordable(each, copied_bytes)), size)
+
+    def _cache_bytes(self, size: CacheSize) -> int:
+        """Checkpoints count only where they lie in the same memory as the KV cache."""
+        sessions = size.sequences // self._session_sequences
+        cells = size.cells if self._file.family.shares_cells else size.cells * max(1, sessions)
+        is_in_host = not self._gpus or any(gpu.shares_host_memory for gpu in self._gpus)
+        checkpoints = is_in_host * sessions * len(Checkpoint)
+        return super()._cache_bytes(replace(size, cells=cells)) + checkpoints * self._file.state_bytes
+
+    def _fits(self, size: CacheSize, copied_bytes: int) -> bool:
+        """Each state widens a GPU's compute buffers. Beyond the initial sequences, that counts against the KV cache."""
+        further = max(0, size.sequences * (1 + size.snapshots) - INITIAL_SEQUENCES) if self._gpus else 0
+        logit_bytes = 4 * self.vocab_size if self.ends else 0
+        buffers = further * (logit_bytes + BUFFERED_LAYER_STATES * self._file.state_bytes // len(self._file.layers))
+        if buffers and not self._offload.fits(self._cache_bytes(size) + buffers, self._allocated_bytes, copied_bytes):
+            return False
+        return super()._fits(size, copied_bytes)
+
+    def _refusal(self, tokens: int, size: CacheSize) -> OutOfCapacity:
+        if size.sequences > self._size.sequences and size.cells <= self._cells:
+            return OutOfCapacity(f"the recurrent states of another session ({self.kv_bytes(0)} bytes) do not fit", "ask later")
+        return super()._refusal(tokens, size)

@@ -59,9 +59,12 @@ def test_sessions_fill_the_planned_cache_and_leave_the_headroom(rig, case):
         assert card.counts().min_free_bytes >= headroom(card.total_bytes) - ESTIMATE_ERROR
 
 
-@pytest.mark.parametrize(("gib", "snapshots"), [(12, 4), (5, 4), (4, 3)])
+@pytest.mark.parametrize(("gib", "snapshots"), [(12, 4), (5, 4), (4, 2)])
 def test_a_hybrids_snapshots_leave_it_its_context_and_the_headroom(rig, gib, snapshots):
-    """The wheel allocates snapshots as 1.0 does. Nothing is rolled back here."""
+    """On 4 GiB, a third snapshot for two sequences would take 37 MiB, and the context leaves 11.
+
+    The wheel allocates snapshots as 1.0 does. Nothing is rolled back here.
+    """
     machine = rig.machine(pc(gib, ram_gib=60))
     with machine.entered():
         runtime = Planned(rig.model("Qwen3.5-27B", 8), 4096).runtime()
@@ -71,7 +74,6 @@ def test_a_hybrids_snapshots_leave_it_its_context_and_the_headroom(rig, gib, sna
             session = span.reserve(300)
             machine.card.reset_counts()
             span.grow(session, context)
-            print(context, span._size, machine.card.free_bytes // MIB)
             assert (span._size.snapshots, machine.card.counts().allocations) == (snapshots, [])
             assert machine.card.free_bytes >= headroom(machine.card.total_bytes) - ESTIMATE_ERROR
 

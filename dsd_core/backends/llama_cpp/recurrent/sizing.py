@@ -31,7 +31,8 @@ class StateSizingSpan(LlamaSpan, ReplayingSpan):
     _max_sessions = MAX_SEQUENCES // STATES_PER_SESSION
     _initial_sequences = SEQUENCES_PER_SESSION
     _max_resident = MAX_RESIDENT_WITH_STATE
-    _can_roll_back: bool
+    _can_roll_back = True
+    """Whether nothing has ruled snapshots out. Once cleared it stays so, also for a restarted worker."""
     _is_serving = False
     """Whether a stage has asked for the KV cache. A draft model, which steps one row at a time, has no use for snapshots."""
 
@@ -97,8 +98,9 @@ class StateSizingSpan(LlamaSpan, ReplayingSpan):
 
     def _cache_bytes(self, size: CacheSize) -> int:
         """Checkpoints count only where they lie in the same memory as the KV cache."""
-        sessions = size.sequences // self._session_sequences
-        cells = size.cells if self._file.family.shares_cells else size.cells * max(1, sessions)
+        unshared = size.sequences // self._session_sequences
+        cells = size.cells if self._file.family.shares_cells else size.cells * max(1, unshared)
+        sessions = size.sequences - 1 if size.snapshots else unshared  # the most that `_needs` admits
         is_in_host = not self._gpus or any(gpu.shares_host_memory for gpu in self._gpus)
         checkpoints = is_in_host * sessions * len(Checkpoint)
         return super()._cache_bytes(replace(size, cells=cells)) + checkpoints * self._file.state_bytes

@@ -233,7 +233,7 @@ class RecurrentSpan(StateSizingSpan):
         super()._load()
         # Compacting an append-only cache would lose the snapshots. With a sliding window, another session's pass may take the
         # cells that a rollback brings back into the window, and llama.cpp then computes wrong logits.
-        self._can_roll_back = self._worker.quirks.rolls_back_states and not self._deterministic and not self._window
+        self._can_roll_back &= self._worker.quirks.rolls_back_states and not self._deterministic and not self._window
 
     def _allocate_empty(self, cells: int) -> StatePlanner:
         self._is_serving = False

@@ -7,7 +7,9 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
+from dsd_core.backends.llama_cpp.kv_cache.occupancy import CacheSize
 from dsd_core.backends.llama_cpp.planning import offload
+from dsd_core.backends.llama_cpp.recurrent.checkpoints import Checkpoint
 from dsd_core.backends.llama_cpp.recurrent.sizing import SEQUENCES_PER_SESSION
 from dsd_core.backends.llama_cpp.recurrent.span import RecurrentSpan
 from dsd_core.backends.llama_cpp.self_test import check_state_reset
@@ -52,6 +54,12 @@ def test_states_are_allocated_as_sessions_open_and_freed_after_them(model: TinyH
     for memory in sessions:
         memory.close()
     assert span._size.sequences == SEQUENCES_PER_SESSION
+
+
+@pytest.mark.parametrize(("snapshots", "sessions"), [(0, 3), (4, 5)])
+def test_a_cpu_counts_the_checkpoints_of_all_sessions_that_fit(model: TinyHybrid, snapshots: int, sessions: int) -> None:
+    states = model.whole._cache_bytes(CacheSize(0, 6, snapshots=snapshots)) / model.whole._file.state_bytes
+    assert states == 6 * (1 + snapshots) + sessions * len(Checkpoint)
 
 
 def test_a_session_whose_states_do_not_fit_is_refused(model: TinyHybrid, monkeypatch: pytest.MonkeyPatch) -> None:

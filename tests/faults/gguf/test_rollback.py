@@ -1,6 +1,8 @@
 """Recurrent states under rejected drafts, on both libraries: every hybrid's logits against those of the whole model."""
 
+import os
 from contextlib import closing
+from textwrap import dedent
 
 import numpy as np
 import pytest
@@ -8,6 +10,7 @@ import pytest
 from dsd_core.backends.llama_cpp.native import library
 from dsd_core.backends.llama_cpp.recurrent.pool import SequencePool
 from dsd_core.backends.llama_cpp.recurrent.span import RecurrentSpan
+from dsd_core.errors import OutOfCapacity
 from dsd_core.gguf.families import FAMILIES
 from dsd_core.gguf.recurrent import MAX_SNAPSHOTS
 from dsd_core.model.interface import TreeRows, compute_alone
@@ -38,6 +41,31 @@ def rollbacks(monkeypatch):
     results, roll_back = [], RecurrentSpan._roll_back
     monkeypatch.setattr(RecurrentSpan, "_roll_back", lambda *given: results.append(roll_back(*given)) or results[-1])
     return results
+
+
+@pytest.fixture
+def fail_next_pass(tmp_path, monkeypatch):
+    """Return a function that stops a worker's next pass after llama.cpp has assigned its cells, as a lack of memory does."""
+    flag = tmp_path / "fail"
+    code = f"""
+        import ctypes as C, os
+        from dsd_core.backends.llama_cpp.worker.graph_runner import GraphRunner
+        decode, abort = GraphRunner.decode, C.CFUNCTYPE(C.c_bool, C.c_void_p)(lambda _: True)
+
+        def failing(runner, context, *given):
+            if not os.path.exists({str(flag)!r}):
+                return decode(runner, context, *given)
+            os.remove({str(flag)!r})
+            runner._calls.declare(dict(llama_set_abort_callback=(None, C.c_void_p, type(abort), C.c_void_p)))
+            runner._calls.llama_set_abort_callback(context, abort, None)
+            assert decode(runner, context, *given) == 2
+            return -2
+
+        GraphRunner.decode = failing
+    """
+    (tmp_path / "sitecustomize.py").write_text(dedent(code))
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+    return flag.touch
 
 
 def worst_error(family, folder, rounds=ROUNDS):
@@ -116,7 +144,44 @@ def test_a_device_whose_snapshots_are_wrong_falls_back_to_replays(is_broken, tmp
         for span in chain:
             span.check_snapshots()
             assert span.rollback_rows == (0 if is_broken else MAX_SNAPSHOTS)
+            span._worker.close()
+            span.reserve(10).close()
+            assert span.rollback_rows == (0 if is_broken else MAX_SNAPSHOTS), "a new worker has the same kernels"
     assert rollbacks == [True] * len(chain)
+
+
+@pytest.mark.parametrize("has_snapshots", [False, True], ids=["wheel", "1.0, padded"])
+def test_all_sessions_go_on_after_a_shared_pass_has_failed(has_snapshots, tmp_path, request, monkeypatch, fail_next_pass):
+    """The pass of the outer two sessions displaces the state of the one between them."""
+    if has_snapshots:
+        request.getfixturevalue("on_1_0")
+    else:
+        monkeypatch.delenv(library.VARIABLE, raising=False)
+    texts = np.random.default_rng(0).integers(90, size=(3, 40))
+
+    def frame(session, start, stop):
+        places = np.arange(start, stop)
+        tokens, keep = texts[session, start:stop], start + 1 if has_snapshots else stop
+        return TreeRows(sessions[session], places + 1, places, places, (), tokens, None, range(stop - start), keep=keep)
+
+    with tiny_hybrid("qwen35", tmp_path) as model:
+        (span := model.whole).preallocate(1 << 30)
+        sessions = [span.reserve(40) for _ in texts]
+        for session, text in enumerate(texts):
+            prefill(span, text[:20], memory=sessions[session])
+        for session in range(3):
+            for start in (20, 21, 22):
+                compute_alone(span, frame(session, start, start + 1))
+        cells = span._sequences.pool._cells.of_sequence
+        first, _, last = sorted(range(3), key=lambda session: cells[sessions[session].branches.anchor.sequence])
+
+        fail_next_pass()
+        results = [
+            each for group in span.compute([frame(first, 23, 26 - has_snapshots), frame(last, 23, 26)]) for each in group
+        ]
+        assert [type(result) for result in results] == [OutOfCapacity] * 2
+        found = [compute_alone(span, frame(session, 23, 26)).scores for session in range(3)]
+        np.testing.assert_allclose(found, [prefill(span, text[:26], 3) for text in texts], atol=ROUNDING)
 
 
 def test_rounds_with_rejections_reuse_their_graph(tmp_path, on_1_0):

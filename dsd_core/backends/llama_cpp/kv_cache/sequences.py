@@ -103,6 +103,10 @@ class Planner(ABC):
     def settle(self) -> Pass:
         """Return a pass without rows, after which the KV cache may be saved or restored."""
 
+    def on_failed_pass(self, planned: Pass) -> set[SessionTree]:
+        """Return the sessions that cannot go on, because the rows that the pass should have recomputed count as cached."""
+        return {row.branches for row in planned.rows if row.index is None}
+
     def keep(self, branches: SessionTree, line: Sequence[int]) -> None:
         """Prune the tree to the fully cached path `line`, and renumber it as 1, 2, ..."""
         tokens = branches.tokens

@@ -52,8 +52,7 @@ class BatchFrames:
             return
         for frame in self.running.values():  # The worker has not read their sampling histories.
             self._sampling.release(frame.kv_cache)
-        # The planner takes the rows that the pass should have recomputed to be cached.
-        damaged = {row.branches for row in planned.rows if row.index is None}
+        damaged = self._planner.on_failed_pass(planned)
         raise PassTooLarge(ErrorText.of(error), can_shrink, [self.running[tree].kv_cache for tree in damaged]) from None
 
     def close(self) -> None:

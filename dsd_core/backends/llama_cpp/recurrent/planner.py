@@ -116,6 +116,19 @@ class StatePlanner(Planner):
             width = max(len(run.nodes) for run in runs)
             yield Pass(self.take_due(), [row for run in runs for row in self._extend(run, width)])
 
+    def on_failed_pass(self, planned: Pass) -> set[SessionTree]:
+        """Give up the states that the pass may have spoilt. All can be replayed, so no session is damaged.
+
+        llama.cpp assigns the cells before it allocates the graph that moves their data. So a pass of several sequences may have
+        left any other state in a cell with wrong contents.
+        """
+        used = {sequence for row in planned.rows for sequence in row.sequences}
+        for tree in self._trees:
+            for state in (*tree.drafts, tree.anchor):
+                if len(used) > 1 or state.sequence in used:
+                    tree.give_up(state)
+        return set()
+
     def _together(self, runs: Sequence[Run], most: int) -> list[Run]:
         """Return runs that can share a pass of up to `most` rows, or else one run.
 

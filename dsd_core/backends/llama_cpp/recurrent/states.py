@@ -163,6 +163,11 @@ class StateTree(SessionTree):
         """Roll a state's excess back. If llama.cpp refuses, give the state up for a replay, and return False."""
         if self._pool.trim(state):
             return True
+        self.give_up(state)
+        return False
+
+    def give_up(self, state: State) -> None:
+        """Release a state that has become useless. The anchor returns to its deepest checkpoint, without draft states."""
         if state is self.anchor:
             lost, goal, planned = state.node, self._goal, self.checkpoints.planned
             committed = self._committed
@@ -171,7 +176,6 @@ class StateTree(SessionTree):
             self._goal = max(goal, self.tokens.ancestor_at(lost, committed), key=lambda token: token.position)
         else:
             self.drop_drafts([state])
-        return False
 
     def next_run(self, rows: int, borrow: Callable[["StateTree"], bool]) -> Run | None:
         """Return up to `rows` tokens to compute, or None if there are none, or no sequence for them yet.

@@ -6,7 +6,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import TypeVar
 
-from dsd_core.backends.capabilities import require_reachable_head
+from dsd_core.backends.capabilities import head_spares_context, require_reachable_head
 from dsd_core.backends.llama_cpp.planning.dry_run import require_loadable_head
 from dsd_core.backends.shared_models import with_any_head, with_expected_head
 from dsd_core.errors import DsdError, InvalidSpan, InvalidWeights, ModelNotFound, OutOfCapacity, UnsupportedModel
@@ -82,7 +82,7 @@ def _with_head(plan: ServingPlan, layers: range, name: str | None) -> ServingPla
 
 def _require_affordable(plan: ServingPlan, with_head: ServingPlan, layers: range) -> None:
     alone = plan.estimate(layers)
-    if alone and not has_room(alone, with_head.estimate(layers)):
+    if alone and not has_room(alone, with_head.estimate(layers), spares_context=head_spares_context(with_head.runtime)):
         raise OutOfCapacity("its memory would cost too much context or speed", "serve fewer layers", "raise --memory")
 
 

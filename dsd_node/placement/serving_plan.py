@@ -7,7 +7,7 @@ from functools import cached_property
 from statistics import fmean
 from typing import Any, Protocol
 
-from dsd_core.backends.capabilities import with_head_of
+from dsd_core.backends.capabilities import head_spares_context, with_head_of
 from dsd_core.backends.find import find_pinned, find_wanted
 from dsd_core.backends.memory_planning import filling_machine, planner_of, with_memory_of
 from dsd_core.backends.siblings import NO_DRAFTER, can_give_way, drafter_size
@@ -176,11 +176,12 @@ class ServingPlan:
         if self.with_head is None:
             return reach, profile_of(self.estimate, reach)
         with_head = replace(self, runtime=with_head_of(self.runtime, self.with_head))
+        most, spares_context = self.source.shape.max_positions, head_spares_context(self.with_head)
 
         def estimate(span: range) -> SpanEstimate | None:
             if (alone := self.estimate(span)) is None or span.stop < len(reach):
                 return alone
-            return stated_estimate(alone, with_head.estimate(span), self.source.shape.max_positions)
+            return stated_estimate(alone, with_head.estimate(span), most, spares_context=spares_context)
 
         return reach, profile_of(estimate, reach)
 

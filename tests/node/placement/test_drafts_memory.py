@@ -12,7 +12,7 @@ from dsd_core.gguf.format import TensorShape
 from dsd_core.gguf.local_file import LocalFile
 from dsd_core.gguf.weights import Weights
 from dsd_core.model.memory_options import MemoryOptions
-from dsd_core.pipelines.memory.head_room import HEADLESS_SHARE, has_room
+from dsd_core.pipelines.memory.head_room import HEADLESS_SHARE, SPARED_CONTEXT_SHARE, has_room
 from dsd_core.pipelines.memory.memory_plan import TARGET_CONTEXT
 from dsd_core.pipelines.partition.members import SpanHolder, Speed
 from dsd_core.pipelines.partition.split_choice import SplitChoice
@@ -77,20 +77,25 @@ def head_of(plan, folder, layers=1):
     return plan_head(Weights.of([LocalFile.open(path)]), plan.source.weights, plan.source.cutter)
 
 
-def outcome(plans, head):
-    """Split a model over machines of which the last is the fastest. Return its context, and whether its head has room."""
+def split_of(plans, lead=2.0):
+    """Split a model over machines of which the last is `lead` times as fast as the others."""
     members, last = [], len(plans) - 1
     for number, plan in enumerate(plans):
-        offer, seconds = plan.offer(), 0.0002 if number == last else 0.0004
+        offer, seconds = plan.offer(), 0.0004 / lead if number == last else 0.0004
         profile = profile_from_bytes(profile_to_bytes(offer.profile))  # All that any release knows of the machine.
         members.append(SpanHolder(str(number), range(0), Speed(seconds, 2 * seconds), offer.reach, profile=profile))
+    return SplitChoice(LAYERS).choose(members).spans
+
+
+def outcome(plans, head, lead=2.0):
+    """Return the context of that split, and whether its head has room."""
     contexts, has_head = [], False
-    for peer, span in SplitChoice(LAYERS).choose(members).spans.items():
+    for peer, span in split_of(plans, lead).items():
         plan = plans[int(peer)]
         estimate = plan.estimate(span)
         if span.stop == LAYERS:
             with_head = replace(plan, runtime=plan.runtime.with_head(head)).estimate(span)
-            has_head = has_room(estimate, with_head)
+            has_head = has_room(estimate, with_head, spares_context=not head.is_in_hash_list)
             estimate = with_head if has_head else estimate
         contexts.append(estimate.context)
     return min(contexts), has_head
@@ -106,6 +111,16 @@ def test_placement_leaves_memory_for_a_head_where_model_and_context_fit(gpt_oss,
     assert (before[0] >= TARGET_CONTEXT, before[1]) == (True, False)
     assert (after[0] >= HEADLESS_SHARE * TARGET_CONTEXT, after[1]) == (True, has_head)
     assert planned.offer().reach == plan.offer().reach
+
+
+@pytest.mark.faults("sessions")
+@pytest.mark.parametrize(("gib", "has_head"), [(23.2, False), (25, True), (26, True), (32, True)])
+def test_a_head_that_0_7_0_did_not_find_gets_memory_only_where_the_context_stays(gpt_oss, tmp_path, gib, has_head):
+    plan = plan_of(gpt_oss, pc(4, ("cuda", gib, 800)))
+    head = replace(head_of(plan, tmp_path), is_in_hash_list=False)
+    alone = min(plan.estimate(span).context for span in split_of([plan] * 3, lead=1.02).values())
+    context, is_loaded = outcome([replace(plan, with_head=plan.runtime.with_head(head))] * 3, head, lead=1.02)
+    assert (context >= SPARED_CONTEXT_SHARE * alone, is_loaded) == (True, has_head)
 
 
 @pytest.mark.parametrize(("spare_gib", "name", "is_loaded"), [(3, "auto", True), (1.6, "auto", False), (1.6, "named", True)])

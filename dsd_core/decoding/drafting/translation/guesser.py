@@ -194,10 +194,9 @@ class TranslatingGuesser:
     def _lengthen(self, position: _Position, guess: _Guess, following: Shortlist) -> bool:
         """Move the probability of `guess` to the longer tokens that it makes with what follows. Return whether any moved."""
         translator, whole = self._translator, guess.probability
-        first = translator.first_token(guess.text)
         for token, share in _likely(following)[0]:
             text = guess.text + translator.draft.text(token)
-            if (longer := translator.first_token(text)) is not None and longer != first:
+            if (longer := translator.target.longest_prefix(text, len(guess.text))) is not None:
                 position.guesses.setdefault(longer, []).append(_Guess(text, whole * share, (*(guess.tail or ()), token)))
                 guess.probability -= whole * share
         guess.probability = max(guess.probability, whole * MIN_PROBABILITY)

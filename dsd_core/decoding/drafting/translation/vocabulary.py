@@ -19,10 +19,13 @@ BYTE_OF |= {chr(0x100 + place): byte for place, byte in enumerate(sorted({*range
 BYTE_FALLBACK = re.compile("<0x([0-9A-F]{2})>")
 """The name of a SentencePiece token for one byte of a character that has no token."""
 
-FILTER_SLOTS = 1 << 21
-"""The size of a hash filter, which spares nine of ten searches for a text that is no token."""
+HASH_SLOTS = 1 << 20
+"""The size of the hash table. With 250,000 tokens, one slot in 40 is shared."""
+EMPTY, SHARED = -1, -2
+"""The values of a slot without a token, and of one with several, which a binary search then tells apart."""
 
-_TO_LATIN_1 = str.maketrans(BYTE_OF)
+_TO_LATIN_1 = [BYTE_OF.get(chr(code), code) for code in range(0x200)]
+"""A table for `str.translate`, which is faster with a list than with a dictionary."""
 _CHARACTER = re.compile(rb"[\xc0-\xff][\x80-\xbf]{0,3}|.", re.DOTALL)
 
 
@@ -32,11 +35,11 @@ class ByteVocabulary:
     A dictionary of 250,000 tokens would take five times the memory.
     """
 
-    def __init__(self, data: NDArray[Any], starts: NDArray[Any], order: NDArray[Any], hashes: NDArray[Any]) -> None:
-        """Token i is `data[starts[i]:starts[i + 1]]`. `order` has the ids sorted by those bytes, and `hashes` is the filter."""
+    def __init__(self, data: NDArray[Any], starts: NDArray[Any], order: NDArray[Any], slots: NDArray[Any]) -> None:
+        """Token i is `data[starts[i]:starts[i + 1]]`. `order` has the ids sorted by those bytes, and `slots` by their hash."""
         self._data = data.tobytes()
-        self._starts, self._order, self._hashes = starts.data, order.data, hashes.data
-        self.arrays = np.frombuffer(self._data, np.uint8), starts, order, hashes
+        self._starts, self._order, self._slots = starts.data, order.data, slots.data
+        self.arrays = np.frombuffer(self._data, np.uint8), starts, order, slots
 
     @classmethod
     def of(cls, vocabulary: Mapping[str, int], size: int = 1 << 31) -> "ByteVocabulary":
@@ -45,14 +48,16 @@ class ByteVocabulary:
         for token, text in zip(vocabulary.values(), bytes_of(vocabulary, vocabulary), strict=True):
             if token < size:
                 texts[token] = text
-        starts = np.cumsum([0, *map(len, texts)], dtype=np.uint32)
-        order = np.array(sorted(range(len(texts)), key=texts.__getitem__), np.uint32)
-        hashes = np.zeros(FILTER_SLOTS, np.uint8)
-        hashes[np.fromiter(map(crc32, texts), np.uint32, len(texts)) % FILTER_SLOTS] = 1
         data = bytearray()
         for text in texts:  # `join` would take 80 bytes for each.
             data += text
-        return cls(np.frombuffer(data, np.uint8), starts, order, hashes)
+        starts = np.cumsum([0, *map(len, texts)], dtype=np.uint32)
+        order = np.array(sorted(range(len(texts)), key=texts.__getitem__), np.uint32)
+        hashes, ids = np.fromiter(map(crc32, texts), np.uint32, len(texts)) % HASH_SLOTS, np.arange(len(texts), dtype=np.int32)
+        slots = np.full(HASH_SLOTS, EMPTY, np.int32)
+        slots[hashes] = ids
+        slots[hashes[slots[hashes] != ids]] = SHARED
+        return cls(np.frombuffer(data, np.uint8), starts, order, slots)
 
     def __len__(self) -> int:
         return len(self._order)
@@ -63,14 +68,15 @@ class ByteVocabulary:
 
     def find(self, text: bytes) -> TokenId | None:
         """Return the token with these bytes. Of two, it is the later one, and so never SentencePiece's byte fallback."""
-        if not text or not self._hashes[crc32(text) % FILTER_SLOTS]:
+        if not text or (token := self._slots[crc32(text) % HASH_SLOTS]) == EMPTY:
             return None
-        token = self._order[bisect_right(self._order, text, key=self.text) - 1]
+        if token == SHARED:
+            token = self._order[bisect_right(self._order, text, key=self.text) - 1]
         return TokenId(token) if self.text(token) == text else None
 
-    def longest_prefix(self, text: bytes) -> TokenId | None:
-        """Return the longest token with which `text` begins."""
-        for length in range(len(text), 0, -1):
+    def longest_prefix(self, text: bytes, longer_than: int = 0) -> TokenId | None:
+        """Return the longest token with which `text` begins, if it is `longer_than` so many bytes."""
+        for length in range(len(text), longer_than, -1):
             if (token := self.find(text[:length])) is not None:
                 return token
         return None

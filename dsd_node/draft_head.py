@@ -91,5 +91,5 @@ def _require_at_hand(plan: ServingPlan, with_head: ServingPlan, layers: range, *
     if with_head.runtime.is_stored(layers) or not plan.runtime.is_stored(layers):
         return
     if is_stored_only:
-        raise ModelNotFound("it is not on the disk, and a switch on request downloads nothing", "run `dsd use`")
+        raise ModelNotFound("it is not on the disk, and a switch on request downloads nothing", "restart the node")
     require_reachable_head(with_head.runtime)

@@ -34,7 +34,7 @@ def read_answers(data_dir: Path) -> dict[str, bool]:
 
 def offer_drafter(client: SyncClient, data_dir: Path, note: Callable[[str], None]) -> None:
     """Download and load the draft model that `client` lacks, if the user agrees or has agreed. The chat goes on in any case."""
-    if (name := HubName.parse(client.missing_drafter())) is None:
+    if (name := HubName.parse(client.missing_drafter())) is None or (download_bytes(str(name)) or 0) > MAX_DRAFTER_BYTES:
         return
     earlier = read_answers(data_dir).get(str(name))
     try:

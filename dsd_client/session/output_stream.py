@@ -286,9 +286,14 @@ class _RequestMeter:
             seed=rule.params.seed or 0,
             policy=self._conversation.session.report(),
             drafter=self._conversation.drafter_name,
-            drafter_note=self._conversation.session.drafter_note(),
+            drafter_note=self._conversation.session.drafter_note() if self._has_draft_model else "",
             drafts=_by_kind(counts),
             activations=tuple(each.value for each in conversation.activations),
             seen_by=conversation.seen_by,
             **relaxed,
         )
+
+    @property
+    def _has_draft_model(self) -> bool:
+        """A drafter that has fallen back to n-gram lookup gives the reason in its name."""
+        return not self._conversation.drafter_name.startswith("ngram")

@@ -6,12 +6,13 @@ import shutil
 import subprocess
 import sys
 from contextlib import closing
+from types import SimpleNamespace
 
 import pytest
 import pytest_asyncio
 from huggingface_hub import constants
 
-from dsd_client.commands.drafter_offer import FILE, read_answers
+from dsd_client.commands.drafter_offer import FILE, offer_drafter, read_answers
 from dsd_core.network import private_file
 from tests.core.gguf.hub import CHECKPOINT, serving
 from tests.end_to_end.conftest import SECONDS
@@ -77,3 +78,9 @@ async def test_a_consent_outlasts_an_outage_but_does_not_reach_a_pipe(arguments,
 def test_a_damaged_or_later_file_gives_no_consent(content, tmp_path):
     private_file.replace(tmp_path / "client" / FILE, content)
     assert read_answers(tmp_path / "client") == {}
+
+
+def test_a_drafter_that_is_too_large_to_download_is_not_offered(tmp_path):
+    notes = []
+    offer_drafter(SimpleNamespace(missing_drafter=lambda: "google/gemma-4-E2B-it"), tmp_path, notes.append)
+    assert (notes, read_answers(tmp_path)) == ([], {})

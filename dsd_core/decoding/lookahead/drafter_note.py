@@ -21,13 +21,13 @@ class DrafterUse:
 
     tokens: int = 0
     drafted: int = 0
-    """The positions for which the drafter had proposed a candidate."""
+    """The positions for which the draft model had proposed a candidate."""
     spared: int = 0
-    """The positions that only a nearly certain lookup or a head had drafted."""
+    """The positions that only a lookup or a head had drafted."""
     is_prefill_refused: bool = False
 
     def on_committed(self, candidates: Sequence[TreeToken]) -> None:
-        is_drafted = any(not draft.is_sure and draft.kind is not DraftKind.HEAD for draft in candidates)
+        is_drafted = any(draft.kind is DraftKind.MODEL for draft in candidates)
         self.tokens += 1
         self.drafted += is_drafted
         self.spared += bool(candidates) and not is_drafted

@@ -104,7 +104,7 @@ async def test_all_sessions_go_on_after_the_worker_fails_in_mid_pass(new_swarm, 
                 if fate == "dies":  # once the request has been sent
                     patch.setattr(process, "read", lambda stream: os.kill(worker.pid, signal.SIGKILL) or read(stream))
                 else:
-                    patch.setattr(process, "WORKER_TIMEOUT_SECONDS", 0.3)
+                    patch.setattr(process, "PASS_GRACE_SECONDS", 0.3)  # Its earlier passes give the rest of the timeout.
                 return run(span, planned, frames)
         return run(span, planned, frames)
 

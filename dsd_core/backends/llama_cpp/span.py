@@ -8,6 +8,7 @@ All sessions and cached prefixes share one KV cache (`shared_cache.py`), which i
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from numpy.typing import NDArray
@@ -17,7 +18,7 @@ from dsd_core.backends.llama_cpp.drafter.loan import DrafterLoan
 from dsd_core.backends.llama_cpp.heads.head import LlamaHead
 from dsd_core.backends.llama_cpp.heads.taps import BatchTaps
 from dsd_core.backends.llama_cpp.ipc.messages import Message
-from dsd_core.backends.llama_cpp.ipc.process import WORKER_TIMEOUT_SECONDS, WorkerProcess
+from dsd_core.backends.llama_cpp.ipc.process import WORKER_TIMEOUT_SECONDS, PassTimeout, WorkerProcess
 from dsd_core.backends.llama_cpp.ipc.requests import (
     CheckInvariance,
     LoadWeights,
@@ -106,7 +107,7 @@ class LlamaSpan(ResizingSpan):
         self._deterministic = deterministic
         self._options = options
         self.layout = options.layout
-        self._pass_limit = PassLimit(options.pass_rows)
+        self._pass_limit, self._pass_timeout = PassLimit(options.pass_rows), PassTimeout()
         self._threads = fixed_threads() or default_threads()
         self.draft_head = LlamaHead(file.head, self._ask) if file.head else None
         self._taps = BatchTaps(file)
@@ -268,7 +269,8 @@ class LlamaSpan(ResizingSpan):
 
     def _run(self, planned: Pass, frames: Mapping[SessionTree, SessionFrame]) -> None:
         """Run one forward pass and distribute its output to the sessions' frames."""
-        run_pass(self._ask, self._file, planned, frames, self._taps, self._sampling)
+        with self._pass_timeout.timing(len(planned.rows)) as seconds:
+            run_pass(partial(self._ask, patience=seconds), self._file, planned, frames, self._taps, self._sampling)
 
     def send(self, request: Request) -> Message:
         return self._ask(request.KIND, patience=WORKER_TIMEOUT_SECONDS + self.copy_seconds, **request.to_fields())

@@ -5,9 +5,10 @@ import signal
 import subprocess
 import sys
 import threading
+import time
 from collections import deque
-from collections.abc import Callable, Mapping
-from contextlib import closing, suppress
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import closing, contextmanager, suppress
 from functools import cache
 from pathlib import Path
 from typing import Any, ClassVar
@@ -26,6 +27,9 @@ from dsd_core.gguf.quirks import NO_QUIRKS, Quirks
 WORKER_MODULE = "dsd_core.backends.llama_cpp.worker"
 WORKER_TIMEOUT_SECONDS = 600.0
 """The default timeout of a worker request in seconds, sized for a frame of the largest models on the slowest machines."""
+PASS_GRACE_SECONDS, PASS_SLOWDOWN = 120.0, 20.0
+"""A pass has hung after this long, plus this multiple of its predicted time. It may have to read evicted weights from the disk,
+or be far deeper in a conversation than the passes before it."""
 
 SPIN_VARIABLE, SPIN = "GOMP_SPINCOUNT", "100000"
 """The default OpenMP spin count: how many iterations an idle thread busy-waits before it sleeps.
@@ -51,6 +55,29 @@ FIRST_NTSTATUS_ERROR = 0xC000_0000
 
 Sequel = Callable[[], Message]
 """Returns the second message of a request. It is called while the worker already works on the first."""
+
+
+class PassTimeout:
+    """Derives the timeout of a forward pass from those before it, so that a hung worker is replaced while its clients wait."""
+
+    def __init__(self) -> None:
+        self._latest: dict[int, tuple[int, float]] = {}
+        """The rows and the seconds of the latest pass of each order of magnitude."""
+
+    def seconds(self, rows: int) -> float:
+        """Return the timeout. A row never takes longer in a large pass than in a small one."""
+        if not (rows and self._latest):  # A pass without rows moves KV cells.
+            return WORKER_TIMEOUT_SECONDS
+        measured_rows, seconds = self._latest[min(self._latest, key=lambda size: abs(size - rows.bit_length()))]
+        return min(PASS_GRACE_SECONDS + PASS_SLOWDOWN * seconds * max(1.0, rows / measured_rows), WORKER_TIMEOUT_SECONDS)
+
+    @contextmanager
+    def timing(self, rows: int) -> Iterator[float]:
+        """Enclose a pass, and yield its timeout."""
+        began = time.monotonic()
+        yield self.seconds(rows)
+        if rows:
+            self._latest[rows.bit_length()] = rows, time.monotonic() - began
 
 
 class WorkerProcess:

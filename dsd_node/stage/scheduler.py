@@ -251,7 +251,8 @@ class Scheduler:
     @property
     def has_stalled(self) -> bool:
         """Whether the compute thread has been on one job for far longer than predicted."""
-        return self._is_busy and asyncio.get_running_loop().time() > self._stalls_at + self._copy_seconds
+        has_job = self._is_busy or self._decoding.allocating > 0
+        return has_job and asyncio.get_running_loop().time() > self._stalls_at + self._copy_seconds
 
     @property
     def has_long_job(self) -> bool:
@@ -445,6 +446,8 @@ class Scheduler:
             self.prefill_costs.add(rows, seconds, has_logits=has_logits, depth=int(largest.rows.positions[0]))
 
     async def _allocated(self, allocation: "asyncio.Future[SessionKvCache]", *, is_new: bool = True) -> SessionKvCache:
+        if not (self._is_busy or self._decoding.allocating):  # A backend that has hung while idle shows it here first.
+            self._stalls_at = asyncio.get_running_loop().time() + STALL_SECONDS
         self._decoding.allocating += 1
         try:
             return await (asyncio.shield(allocation) if is_new else allocation)

@@ -4,7 +4,7 @@ The exact search (split_choice.py) takes at most MAX_SEARCHED nodes. If a swarm 
 pipeline and the fastest free nodes. If such a swarm has no pipeline, all its nodes help to fill the gaps (gaps.py).
 """
 
-from collections.abc import Hashable, Sequence, Set
+from collections.abc import Hashable, Mapping, Sequence, Set
 from dataclasses import dataclass, replace
 
 from dsd_core.pipelines.partition.disjoint import DisjointPipelines
@@ -14,7 +14,7 @@ from dsd_core.pipelines.partition.hops import with_traffic
 from dsd_core.pipelines.partition.members import SpanHolder, among, without_speed_noise
 from dsd_core.pipelines.partition.recent_minimum import RecentMinimum
 from dsd_core.pipelines.partition.reliability import Reliability
-from dsd_core.pipelines.partition.split_choice import choose_split
+from dsd_core.pipelines.partition.split_choice import MIN_CONTEXT_GAIN, choose_split, target_context
 from dsd_core.pipelines.partition.splits import MAX_SEARCHED, Split, SplitSearch
 
 SLOWDOWN_ROUNDS = 300.0
@@ -82,7 +82,27 @@ class FastestPipeline:
         self._balances = len(layout.pipelines) > 1 and all(each.usual_row_seconds for each in planned if each.reach)
         if len(planned) <= MAX_SEARCHED:
             planned = without_speed_noise(with_traffic(self._without_brief_slowdowns(planned, now)))
+            if (slow := self._reliability.slow_loaders(now)) and self._can_do_without(slow, planned):
+                self._reliability.give_up_on(slow)  # Nobody can check the progress that they report.
         return replace(self._plan(planned, avoided, now), members=planned)
+
+    def _can_do_without(self, peers: Set[str], members: Sequence[SpanHolder]) -> bool:
+        """Return whether the other members can serve about every request that all could."""
+        whole, rest = self.choose(members), self.choose([each for each in members if each.peer not in peers])
+        return bool(whole and rest and MIN_CONTEXT_GAIN * rest.context > min(whole.context, target_context(members)))
+
+    def restored(self, spans: Mapping[str, range], outlook: Outlook) -> Split | None:
+        """Return the split from before a repair, if the stages that it lost are back in place, and would lengthen the context.
+
+        It may be too slow to be chosen anew. It is enough that it would have been kept.
+        """
+        back = {each.peer: each for each in outlook.members if each.peer in spans and each.is_serving and not each.is_leaving}
+        if outlook.split is None or len(back) < len(spans) or not (lost := spans.keys() - outlook.split.spans.keys()):
+            return None
+        if any(back[peer].span != spans[peer] for peer in lost):
+            return None
+        split = self.choose([replace(each, span=spans.get(each.peer, each.span), next_span=None) for each in outlook.members])
+        return split if split and split.spans == spans and split.context > outlook.split.context else None
 
     def rests_on_estimates(self, outlook: Outlook) -> bool:
         """Return whether the serving stages would stay if those that no requests have timed were as fast as any machine.

@@ -78,6 +78,7 @@ class Rebalancer:
         self._layout: tuple[Sequence[SpanHolder], DisjointPipelines] = (), DisjointPipelines()
         self._absent = AbsentStages(self._num_layers)
         self._last_served: dict[str, range] = {}
+        self._before_repair: dict[str, range] = {}
         self._aim: Split | None = None
         """The split that this node was part of in the last round."""
         self._team: Split | None = None
@@ -148,6 +149,11 @@ class Rebalancer:
                 return replace(self._finish(me, members, move, now), is_spare=is_spare)
             if self._aim is self._team and not is_planned:
                 return replace(self._join_team(me, move, now), is_spare=is_spare)
+        may_restore = is_planned and outlook.serving and avoided.isdisjoint(self._before_repair)
+        if may_restore and (old := self._fastest.restored(self._before_repair, outlook)):
+            # The proposal tells the returned stages that they are needed, so it does not wait until this node is idle.
+            self._aim, wanted = old, old.spans.get(me.peer, me.span)
+            return Decision(None if wanted == me.span else wanted, is_planned=True, awaits_idle=not self._is_idle)
         if split and is_planned:
             self._aim, self._team, self._checks = split, None, (None, None)
             return self._serve_fastest(members, outlook, split, now)
@@ -223,6 +229,11 @@ class Rebalancer:
         wanted = move.split.spans[me.peer]
         if wanted == me.span:
             return Decision(is_planned=True, awaits_peers=bool(awaited))
+        staying = {each.peer for each in members if each.is_serving and not each.is_leaving}
+        if self._last_served.keys() - move.split.spans.keys() - staying:
+            self._before_repair = self._last_served
+        elif move.split.spans == self._before_repair:
+            self._before_repair = {}
         if wanted == me.next_span:  # It is a joint move that this node has prepared.
             self._moved_at.append(now)
         else:

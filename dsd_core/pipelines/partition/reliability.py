@@ -5,7 +5,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
-from dsd_core.pipelines.absence import LoadDeadline
+from dsd_core.pipelines.absence import LoadDeadline, is_worth_waiting
 from dsd_core.pipelines.partition.members import SpanHolder
 
 FOLLOW_ROUNDS, DISTRUST_ROUNDS = 15.0, 1800.0
@@ -38,6 +38,7 @@ class Reliability:
         self._peer = peer
         self._served_at, self._longest_load = math.inf, 0.0
         self._loaded_by: dict[str, LoadDeadline] = {}
+        self._loading_since: dict[str, float] = {}
         self._awaited_since: dict[str, float] = {}
         self._distrusted_until: dict[str, float] = {}
         self._desertions: list[tuple[str, float]] = []
@@ -74,6 +75,14 @@ class Reliability:
             if now - since >= FOLLOW_ROUNDS:
                 self._distrusted_until[peer] = now + DISTRUST_ROUNDS
 
+    def slow_loaders(self, now: float) -> set[str]:
+        """Return the peers that have been loading for longer than a machine that is gone would be waited for."""
+        return {peer for peer, since in self._loading_since.items() if not is_worth_waiting(now - since)}
+
+    def give_up_on(self, loading: Iterable[str]) -> None:
+        for peer in loading:
+            self._loaded_by[peer].at = -math.inf
+
     def note_desertions(self, peers: Iterable[str], now: float) -> None:
         self._desertions += [(peer, now) for peer in peers if peer != self._peer]
 
@@ -86,6 +95,7 @@ class Reliability:
         rounds = LOAD_ROUNDS + self._longest_load
         loading = [each for each in others if not each.is_serving and (me.is_serving or self._is_overdue(each.peer, now))]
         self._loaded_by = {each.peer: self._loaded_by.get(each.peer) or LoadDeadline(now + rounds) for each in loading}
+        self._loading_since = {each.peer: self._loading_since.get(each.peer, now) for each in loading}
         for each in loading:
             download = DOWNLOAD_SLOWDOWN * me.download_seconds(len(each.span))
             self._loaded_by[each.peer].note(each.loaded_share, now, whole_seconds=download, stall_seconds=rounds)

@@ -79,6 +79,8 @@ class SimulatedNode:
     moves: int = 0
     is_spare: bool = False
     hides_readiness: bool = False
+    quiet_rounds: float = math.inf
+    """The time since it last worked for a request."""
     is_obedient: bool = True
     """If false, the node decides nothing, and a test sets its record."""
     load: float = 1.0
@@ -247,7 +249,7 @@ class Home:
         node.busy_until = self.now + (CLAIM_ROUNDS if node.claims_left else loading)
 
     def _rebalance(self, node: SimulatedNode) -> None:
-        decision = node.rebalancer.step(self._view(node), self.now)
+        decision = node.rebalancer.step(self._view(node), self.now, quiet=node.quiet_rounds)
         wanted, node.is_spare = decision.next_span, decision.is_spare
         node.hides_readiness = decision.awaits_idle
         if decision.switch and wanted:

@@ -138,6 +138,27 @@ def test_the_layers_move_back_after_a_repair_has_shortened_the_context(blips):
     assert [len(span) for span in home.spans.values()] == [4, 4, 4]
 
 
+@pytest.mark.faults("core")
+@pytest.mark.parametrize("busy_rounds", [0, 400], ids=["idle", "in use"])
+def test_a_repair_that_shortened_the_context_is_undone_although_three_stages_are_slower(busy_rounds):
+    """The third stage adds two fifths to the time per token. That is kept, but would not be chosen."""
+    home = Home(ModelSize((100,) * 12), layer_bytes=LAYER_BYTES)
+    for name, span in SPANS.items():
+        home.place(Computer(name, 620, CPU.scaled(22 if name == "c" else 10), gpu="RTX", kv_bytes=0.001), span)
+    home.run_quickly(400)
+    assert moves(home) == 0
+    gone = home.leave("c")
+    home.run_quickly(int(MAX_ABSENCE_SECONDS) + 3 * RELOAD)
+    assert [len(span) for span in home.spans.values()] == [6, 6]
+    home.join(gone.computer, gone)
+    home.nodes["a"].quiet_rounds = home.nodes["b"].quiet_rounds = 0.0
+    home.run_quickly(busy_rounds)
+    assert moves(home) == 2
+    home.nodes["a"].quiet_rounds = home.nodes["b"].quiet_rounds = math.inf
+    home.run_quickly(1000)
+    assert (home.spans, moves(home)) == (SPANS, 4)
+
+
 def test_a_node_follows_a_neighbour_that_has_stopped_waiting():
     """Nodes of 0.6.0 and earlier wait for 30 rounds at any price."""
     home = club()
@@ -170,6 +191,19 @@ def test_survivors_keep_their_layers_only_while_a_spares_download_advances(share
         lie(home, "spare", loaded_share=share_at(rounds))
         home.run(10)
     assert [home.nodes[name].moves for name in "ac"] == [0 if is_kept else 1] * 2
+    assert bool(home.pipelines()) != is_kept
+
+
+@pytest.mark.faults("core")
+@pytest.mark.parametrize(("kv_bytes", "is_kept"), [(0.0, False), (0.004, True)], ids=["the same context", "a shorter one"])
+def test_a_claimed_download_is_awaited_beyond_ten_minutes_only_if_the_survivors_would_serve_less(kv_bytes, is_kept):
+    home = club(has_spare=True, kv_bytes=kv_bytes)
+    home.leave("b")
+    home.nodes["spare"].is_obedient = False
+    lie(home, "spare", span=SPANS["b"], next_span=SPANS["b"], is_serving=False, is_ready=False)
+    for rounds in range(0, int(MAX_ABSENCE_SECONDS) + 40, 10):
+        lie(home, "spare", loaded_share=rounds / 1500)
+        home.run(10)
     assert bool(home.pipelines()) != is_kept
 
 

@@ -53,6 +53,7 @@ class Bed:
                     "LD_PRELOAD": f"{library}:{machine.environment['LD_PRELOAD']}",
                     "HEADS": str(self.models.heads),
                     "HOME": str(machine.folder),
+                    "XDG_DATA_HOME": str(machine.folder / "data"),  # The next bed has other keys at the same addresses.
                 }
                 changed.append(replace(machine, environment={**machine.environment, **added}))
             yield replace(machines, all=changed)

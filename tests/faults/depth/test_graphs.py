@@ -49,8 +49,9 @@ def has_woken_threads(span):
 
 
 def hidden_states(span, hidden=None, taps=None):
+    """Compute an inner chunk of a prompt. At a prompt's end, a hybrid would also download a checkpoint."""
     with closing(span.reserve(len(TEXT))) as kv_cache:
-        return compute_alone(span, chain_rows(kv_cache, TEXT, taps, hidden)).hidden
+        return compute_alone(span, replace(chain_rows(kv_cache, TEXT, taps, hidden), asked=())).hidden
 
 
 def assert_close(found, expected):

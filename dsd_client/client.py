@@ -58,18 +58,17 @@ from dsd_client.images.encoder import ImageEncoder
 from dsd_client.images.prompt import ImagePrompt
 from dsd_client.peers.draft_head import usable_head
 from dsd_client.peers.peer_view import PeerView, Survey, survey
-from dsd_client.peers.pipeline_choice import ANY
 from dsd_client.peers.pipeline_health import require_healthy_pipeline
 from dsd_client.peers.swarm import Swarm
 from dsd_client.peers.swarm_choice import SwarmChoice
 from dsd_client.peers.swarm_listing import SwarmListing
 from dsd_client.results import Chunk, PromptScores, Result, Token
-from dsd_client.session.absence_wait import AbsenceWait
 from dsd_client.session.auditing import Auditor, pipeline_without
 from dsd_client.session.opening import SessionOpener
 from dsd_client.session.output_stream import AnswerStream
 from dsd_client.session.prefix_index import PrefixIndex
 from dsd_client.session.scoring import PromptScorer
+from dsd_client.session.waiting import RequestWait
 from dsd_client.session.warm_start import WarmStartCache
 from dsd_client.target_model import TargetModel
 from dsd_client.token_cache import TokenCache
@@ -229,8 +228,8 @@ class Client:
 
     async def _first_context_length(self, swarm: Swarm, target: TargetModel) -> int:
         """Return the context length, once any machine that has just left, and that the model needs, is back."""
-        wait = AbsenceWait(swarm, target.shape, self._absence_seconds, _log_wait)
-        return await wait.outlast(partial(swarm.context_length, target.shape, patience=self._timeout), ANY)
+        wait = RequestWait(swarm, target.shape, self._timeout, self._absence_seconds, _log_wait)
+        return await wait.outlast(partial(swarm.context_length, target.shape))
 
     def _start_auditor(self, swarm: Swarm, target: TargetModel, cleanup: AsyncExitStack) -> Auditor:
         auditor = Auditor(
@@ -331,8 +330,7 @@ class Client:
 
     async def has_draft_head(self) -> bool:
         """Return whether the best pipeline has a usable MTP or EAGLE-3 head. Raise DsdError if there is no pipeline."""
-        shape = self.target.shape
-        return usable_head(await self._opener.swarm.pipeline(shape, patience=self._timeout)) is not None
+        return usable_head(await self._opener.pipeline()) is not None
 
     async def is_too_old_for(self, protocol: int) -> bool:
         """Return whether only last stages from before `protocol` can serve this client. Raise DsdError without any peer."""
@@ -433,7 +431,9 @@ class Client:
         with as_usage_error("logprobs, start or caller cannot be used"):
             caller.encode()
             scorer = PromptScorer(tokens, logprobs=logprobs, start=start, timeout=self._timeout, on_prefill=on_prefill)
-        return await scorer.run(self._opener.swarm, self.target.shape, self._opener.prefixes_of(caller), self._absence_seconds)
+        swarm, shape = self._opener.swarm, self.target.shape
+        wait = RequestWait(swarm, shape, self._timeout, self._absence_seconds, caller=caller)
+        return await scorer.run(swarm, shape, wait, self._opener.prefixes_of(caller))
 
     @overload
     async def chat(

@@ -98,7 +98,7 @@ class SwarmFacts:
 async def gather_facts(client: Client) -> tuple[SwarmFacts, Sequence[Stage]]:
     """Describe the pipeline that a new session would use, and return its stages too. Raises DsdError without one."""
     opener = client._opener  # The SDK offers neither its stages nor its drafter.
-    pipeline = await opener.swarm.pipeline(client.target.shape, patience=opener.timeout)
+    pipeline = await opener.pipeline()
     stages = await opener.swarm.remeasure(pipeline, PROBES)
     drafter = client._drafter.beside if isinstance(client._drafter, RecallSource) else client._drafter
     own = await asyncio.to_thread(_client_facts, drafter.runtime if isinstance(drafter, DraftModelSource) else None)

@@ -4,8 +4,8 @@ from bisect import bisect_left
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from dsd_client.peers.absences import Absences
 from dsd_client.peers.contact import PeerName
+from dsd_client.peers.known_stages import KnownStages
 from dsd_client.peers.pipeline_choice import RouteConstraints, select_pipeline
 from dsd_client.peers.stage import Stage
 from dsd_core.errors import DsdError, NoPeers
@@ -60,7 +60,7 @@ class ContextLimits:
 class UsualContext:
     """The context length from before an absence. An agent that is told a shorter one would discard its history."""
 
-    absences: Absences
+    known: KnownStages
     tokens: int = 0
     stages: tuple[PeerName, ...] = ()
     """The stages that could hold that many tokens."""
@@ -68,12 +68,12 @@ class UsualContext:
 
     def note(self, tokens: int, stages: Sequence[Stage], now: float) -> None:
         """Adopt the present context length, unless an absence explains that it has fallen. Layers move back only later."""
-        missed_at = max(map(self.absences.missed_at, self.stages), default=self.seen_at)
+        missed_at = max(map(self.known.health.missed_at, self.stages), default=self.seen_at)
         is_explained = missed_at > self.seen_at and is_worth_waiting(now - missed_at) and now - self.seen_at < REMEMBER_SECONDS
-        if tokens >= self.tokens or not is_explained or any(map(self.absences.is_excluded, self.stages)):
+        if tokens >= self.tokens or not is_explained or any(map(self.known.is_excluded, self.stages)):
             self.tokens, self.seen_at = tokens, now
             self.stages = tuple(stage.name for stage in stages if stage.can_hold(tokens))
-        if unprobed := self.absences.unprobed():
+        if unprobed := self.known.unprobed():
             self._add_unprobed(unprobed, stages)
 
     def _add_unprobed(self, records: Sequence[PeerRecord], stages: Sequence[Stage]) -> None:
@@ -93,11 +93,11 @@ class UsualContext:
     @property
     def awaited_tokens(self) -> int:
         """The usual context length while requests wait for one of its stages, and otherwise 0."""
-        return 0 if self.absences.awaited().keys().isdisjoint(self.stages) else self.tokens
+        return self.tokens if self.known.awaited(self.stages) else 0
 
     def refusal(self, limit: int) -> NoPeers:
         """Return the error for a prompt that exceeds only the present `limit`."""
-        absent = [each.text for name, each in self.absences.all().items() if name in self.stages]
+        absent = [each.text for each in self.known.health.absent(self.stages).values()]
         cause = f"the swarm holds only {limit} of its usual {self.tokens} tokens"
         if not absent:
             return NoPeers(f"{cause} until its machines have loaded their layers again", "try again in a few minutes")

@@ -40,7 +40,7 @@ class Directory:
         self._suspected: Mapping[PeerId, Address] = {}
         self._disputed: Set[Address] = frozenset()
         """Addresses that more than one peer claims."""
-        self._heard_at = -math.inf
+        self._heard_at, self._is_unlisted = -math.inf, False
 
     def add_seed(self, contact: Contact) -> None:
         """Add a peer that was found on the LAN. Beyond MAX_FOUND, the one that was found first is dropped."""
@@ -53,7 +53,7 @@ class Directory:
         """Update the directory from a peer list received at time `now`. Among many replicas, the `kept` peers are preferred."""
         earlier = {**self._earlier, **{peer: (record, now) for peer, record in self.serving.items()}}
         self._earlier = {peer: (record, at) for peer, (record, at) in earlier.items() if now - at <= _lifetime(record)}
-        self._heard_at = now
+        self.confirm(now)
         self.relays = [Contact.of(record) for record in found.relays if not record.relays]
         self._remember_relays(found.relays, now)
         others = [record for record in found.alive if record.state is not State.SERVING]
@@ -65,7 +65,7 @@ class Directory:
 
     def confirm(self, now: float) -> None:
         """Note that the last peer list is still current."""
-        self._heard_at = now
+        self._heard_at, self._is_unlisted = now, False
 
     def _remember_relays(self, relays: Iterable[PeerRecord], now: float) -> None:
         heard = {**self._relays_heard, **{record.peer: (record, now) for record in relays}}
@@ -77,6 +77,12 @@ class Directory:
     def recent_relays(self) -> list[Contact]:
         """The relays to ask for peers. One that the last list lacks may have restarted, and be the only way in by now."""
         return [Contact.of(record) for record, _ in self._relays_heard.values()]
+
+    def note_unlisted(self, now: float) -> None:
+        """Note that a query has brought no list. Peers expire from the first such query, since an idle client asks nobody."""
+        if not self._is_unlisted:
+            self._heard_at, self._is_unlisted = now, True
+        self.forget_expired(now)
 
     def forget_expired(self, now: float) -> None:
         """Drop the serving peers that no peer list has confirmed for too long."""

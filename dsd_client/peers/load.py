@@ -70,7 +70,7 @@ class SwarmLoad:
             offer, busy = wishes.offer(stage), stage.offer.seconds + self.delay_seconds([stage], tokens)
             offers[stage] = replace(offer, seconds=offer.seconds - stage.offer.seconds + busy * random.uniform(1, 1 + NEAR_TIE))
         try:
-            return fastest_pipeline(offers, fastest[0].description.num_layers, links_of(usable))
+            return fastest_pipeline(offers, fastest[0].description.num_layers, links_of(usable), wishes.strikes_among(usable))
         except NotCovered:
             return fastest
 

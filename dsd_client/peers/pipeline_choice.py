@@ -1,7 +1,7 @@
 """Selects a pipeline from the stages that responded to a probe."""
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import pairwise
@@ -15,6 +15,7 @@ from dsd_core.decoding.images import ImageSupport
 from dsd_core.errors import DsdError, NoPeers, NotCovered, OutOfCapacity, Refused
 from dsd_core.grammar import RELEASE
 from dsd_core.model.swapping import LONG_PREFIX_TOKENS
+from dsd_core.pipelines.failover.health import Route
 from dsd_core.pipelines.routes.load import ROUNDS
 from dsd_core.pipelines.routes.routing import Links, Offer, fastest_pipeline
 from dsd_core.pipelines.routes.ways import advertised_round_trips
@@ -31,11 +32,13 @@ LATENCY_NOISE_SECONDS = 0.05
 
 @dataclass(frozen=True, slots=True)
 class RouteConstraints:
-    """Requirements and preferences for a pipeline. Stages in `failed` or `serving` are used only as a last resort."""
+    """Requirements and preferences for a pipeline. What is in `failed`, `strikes` or `serving` is only a last resort."""
 
     dtype: DType | None = None
     failed: frozenset[PeerName] = frozenset()
     serving: frozenset[PeerName] = frozenset()
+    strikes: tuple[tuple[Route, int], ...] = ()
+    """Stages, hops and whole pipelines, each with its weight."""
     protocol: int = 1
     """The minimum protocol version of the last stage. Only that stage samples, so the others may be older."""
     llguidance: str = ""
@@ -81,7 +84,12 @@ class RouteConstraints:
         return ""
 
     def offer(self, stage: Stage) -> Offer:
-        return replace(stage.offer, has_failed=stage.name in self.failed, is_taken=stage.name in self.serving)
+        return replace(stage.offer, is_taken=stage.name in self.serving)
+
+    def strikes_among(self, stages: Collection[Stage]) -> dict[tuple[Stage, ...], int]:
+        by_name: dict[object, Stage] = {stage.name: stage for stage in stages}
+        strikes = (*self.strikes, *(((name,), 1) for name in self.failed))
+        return {tuple(map(by_name.__getitem__, route)): weight for route, weight in strikes if by_name.keys() >= set(route)}
 
 
 ANY = RouteConstraints()
@@ -117,7 +125,7 @@ def select_pipeline(
     if not offers:
         raise failures[0] if failures else NoPeers("no peer has answered", "check that one is running")
     try:
-        route = fastest_pipeline(offers, stages[0].description.num_layers, links_of(stages))
+        route = fastest_pipeline(offers, stages[0].description.num_layers, links_of(stages), wishes.strikes_among(offers))
     except NotCovered:
         _require_relay_support(offers)
         if failures:

@@ -7,11 +7,11 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 
-from dsd_client.peers.absences import Absences
 from dsd_client.peers.contact import Contact, PeerName
 from dsd_client.peers.dialler import Dialler
 from dsd_client.peers.directory import Directory
 from dsd_client.peers.exclusions import Exclusions
+from dsd_client.peers.known_stages import KnownStages
 from dsd_client.peers.pipeline_choice import (
     Answers,
     RouteConstraints,
@@ -23,14 +23,14 @@ from dsd_client.peers.pipeline_choice import (
     one_per_peer,
     select_pipeline,
 )
-from dsd_client.peers.stage import Stage
+from dsd_client.peers.stage import Stage, names_of
 from dsd_core.errors import DsdError, NoPeers, Refused
 from dsd_core.membership.ids import PeerId
 from dsd_core.model.shape import ModelShape
 from dsd_core.network.channels import wait_for_disconnect
 from dsd_core.network.links.paths import advertised_paths
 from dsd_core.network.rpc.shared_channels import SharedChannel
-from dsd_core.pipelines.routes.routing import traversal_seconds
+from dsd_core.pipelines.routes.routing import contains, traversal_seconds
 from dsd_core.pipelines.routes.ways import may_be_moving
 from dsd_core.tasks import cancel_all
 
@@ -51,8 +51,8 @@ class Selection:
 class PipelineFinder:
     """Finds pipelines among the peers of a directory, leaving out the `excluded` ones."""
 
-    def __init__(self, directory: Directory, dialler: Dialler, excluded: Exclusions, absences: Absences) -> None:
-        self._absences = absences
+    def __init__(self, directory: Directory, dialler: Dialler, excluded: Exclusions, stages: KnownStages) -> None:
+        self._stages = stages
         self._directory = directory
         self._dialler = dialler
         self._excluded = excluded
@@ -70,15 +70,19 @@ class PipelineFinder:
         async def wait(tasks: Iterable[asyncio.Task[Stage]], seconds: float | None) -> Answers:
             _, late = await asyncio.wait(tasks, timeout=seconds)
             answers, pending = _answers(probes), [contact for contact, task in probes.items() if not task.done()]
-            self._absences.note(answers, pending, began, pending_are_silent=bool(late))
+            self._stages.note_probes(answers, pending, began, pending_are_silent=bool(late))
             return answers
 
         # A peer in the lane being replaced may be frozen, so do not wait for it if the others form a pipeline.
-        fresh = [task for contact, task in probes.items() if contact.name not in wishes.failed | wishes.serving]
+        doubted = wishes.failed.union(wishes.serving, *(route for route, _ in wishes.strikes))
+        fresh = [task for contact, task in probes.items() if contact.name not in doubted]
         try:
-            for awaited in (fresh or probes.values(), probes.values()):
-                with suppress(DsdError):
-                    return self._route(await wait(awaited, PROBE_WAIT_SECONDS), wishes)
+            with suppress(DsdError):
+                found = self._route(await wait(fresh or probes.values(), PROBE_WAIT_SECONDS), wishes)
+                if not any(contains(names_of(found.pipeline), route) for route, _ in wishes.strikes):
+                    return found
+            with suppress(DsdError):
+                return self._route(await wait(probes.values(), PROBE_WAIT_SECONDS), wishes)
             try:
                 return self._route(await wait(probes.values(), None), wishes)
             except DsdError as failure:
@@ -128,7 +132,7 @@ class PipelineFinder:
 
         `known` maps pipelines to their number of cached prompt tokens, and `delay` gives the seconds per round that load adds.
         """
-        usable = (stage for stage in self._absences.present() if not stage.channel.is_closed)
+        usable = (stage for stage in self._stages.present() if not stage.channel.is_closed)
         allowed = {stage.name: stage for stage in usable if wishes.allow(stage)}
         return cache_aware_pipeline(soonest, known, allowed, lambda stages: self.traversal_seconds(stages) + delay(stages))
 
@@ -194,7 +198,7 @@ class PipelineFinder:
     ) -> Stage:
         probe = partial(Stage.at, contact.address, peer, channel, model, self._directory.serving.get(peer), awaits_stage)
         stage = await probe()
-        if self._absences.is_missed(stage.name) and not stage.description.draining:
+        if self._stages.is_missed(stage.name) and not stage.description.draining:
             stage = await probe()  # The first round trip may have included the rest of its absence.
         # The address at which this client reached the stage may be useless to the stage before it, as 127.0.0.1 is.
         if (record := self._dialler.record_of(peer)) and advertised_paths(record) != (contact.address,):

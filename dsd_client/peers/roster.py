@@ -4,7 +4,7 @@ import asyncio
 import logging
 import math
 import secrets
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import replace
 
@@ -75,6 +75,7 @@ class Roster:
         self.looked_at = self._widened_at = -math.inf
         self.listed, self._listed_limit = PeerList(), WHOLE
         """The last list of a model's peers, and the size that was asked for."""
+        self.on_list: Callable[[PeerList], None] = lambda _: None
         self._silence: str | None = None
         self._used: dict[PeerId, None] = {}
         """The stages of this client's pipelines, the latest last. They may have cached its prefixes."""
@@ -160,7 +161,7 @@ class Roster:
         if found is None:
             if self.informants.is_unanswered:
                 self._silence = self.informants.silence or NO_ANSWER
-            self.directory.forget_expired(now)
+            self.directory.note_unlisted(now)
             return False
         self.looked_at = now
         await self._adopt(found.of(lambda record: is_same_model(record.holding, model)), limit, self._key)
@@ -185,6 +186,7 @@ class Roster:
             alive = tuple(await asyncio.to_thread(sample_pipelines, found.alive, limit, key, wanted))
             found = replace(found, alive=alive, omitted=found.omitted + len(found.alive) - len(alive))
         self.listed, self._listed_limit, self._silence = found, limit, None
+        self.on_list(found)
         kept = self._excluded.trusted_among(found.alive) or self._used
         self.directory.update_from(found, asyncio.get_running_loop().time(), kept)
 

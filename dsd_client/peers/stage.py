@@ -31,6 +31,8 @@ from dsd_core.wire.hidden import DType, dtype_from_wire
 from dsd_core.wire.v1 import stage_pb2
 from dsd_core.wire.versions import versions_from_wire
 
+Names = tuple[PeerName, ...]
+
 CALL_SECONDS = 10.0
 """The timeout for connecting to a stage and getting its description, in seconds."""
 NEAR_SECONDS = LAN_ROUND_TRIP
@@ -161,7 +163,7 @@ def is_pipeline(stages: Sequence[Stage]) -> bool:
     return [0, *stops] == [*starts, stages[-1].description.num_layers] and len({stage.dtype for stage in stages}) == 1
 
 
-def names_of(stages: Iterable[Stage]) -> tuple[PeerName, ...]:
+def names_of(stages: Iterable[Stage]) -> Names:
     """Return the peer names of a pipeline's stages, in order."""
     return tuple(stage.name for stage in stages)
 

@@ -1,25 +1,23 @@
 """The client's entry point to a swarm: its connections, and the choice of pipelines among the listed peers."""
 
 import asyncio
-import logging
 import math
-import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 
-from dsd_client.peers.absences import Absences
 from dsd_client.peers.contact import Contact, PeerName
 from dsd_client.peers.context_length import ContextLimits, UsualContext
 from dsd_client.peers.diagnosis import advise_joining, name_outage, name_successor
 from dsd_client.peers.dialler import Dialler
 from dsd_client.peers.drafter_peer import DrafterPeer
 from dsd_client.peers.exclusions import Exclusions
+from dsd_client.peers.known_stages import KnownStages
 from dsd_client.peers.load import SwarmLoad
 from dsd_client.peers.peer_list import FOR_STATUS
 from dsd_client.peers.pipeline_choice import ANY, RouteConstraints, select_pipeline
-from dsd_client.peers.pipeline_finder import PipelineFinder, Selection
-from dsd_client.peers.roster import PAUSE_SECONDS, Roster, is_recent
+from dsd_client.peers.pipeline_finder import PROBE_WAIT_SECONDS, PipelineFinder, Selection
+from dsd_client.peers.roster import Roster, is_recent
 from dsd_client.peers.stage import Stage
 from dsd_core.address import Address
 from dsd_core.errors import DsdError, NoPeers, NotCovered, ProtocolError, Refused, TimedOut
@@ -34,24 +32,8 @@ from dsd_core.network.transport import Transport
 from dsd_core.sharing.peer_weights import PeerWeights
 from dsd_core.tasks import TaskSet, cancel_all
 
-log = logging.getLogger(__name__)
-
-DISCOVERY_WAIT_SECONDS = 3.0
-"""The time to wait for uncovered layers before a client's first pipeline, in seconds.
-
-Nodes that were started together may not have discovered each other yet. A longer wait would delay the error when a node really
-is missing.
-"""
-RELAY_WAIT_SECONDS = 20.0
-"""The time to wait for a needed peer whose relays have all failed, in seconds. It must notice, and register with another."""
-WAKE_WAIT_SECONDS = 600.0
-"""How long a request waits for a node that reloads after --idle-unload: tens of gigabytes from a slow disk."""
-RETRY_GAP_SECONDS = 5.0
-"""A waiting request selects again within this time, so an older refusal of a waking node means that nobody waits any more."""
 WATCH_SECONDS = 0.5
 """The pause between two rounds of probes while requests wait for an absent stage."""
-EXPLAIN_SECONDS = 1.0
-"""The time that an error waits for a new peer list, which may name the machine that has left."""
 
 
 class Swarm:
@@ -72,9 +54,9 @@ class Swarm:
         self.dialler = Dialler(transport, self._channels, seeds.code)
         self._excluded = Exclusions(banned, transport.access, self.dialler.record_of, trusted)
         self.roster = Roster(seeds, transport, self.dialler, self._excluded, last or LastSwarm(None))
-        self.absences = Absences(self.roster, self._excluded)
-        self.usual_context = UsualContext(self.absences)
-        self._finder = PipelineFinder(self.roster.directory, self.dialler, self._excluded, self.absences)
+        self.stages = KnownStages(self.roster, self._excluded)
+        self.usual_context = UsualContext(self.stages)
+        self._finder = PipelineFinder(self.roster.directory, self.dialler, self._excluded, self.stages)
         self._waiting_requests, self._watching = 0, TaskSet()
         self.weights = PeerWeights(transport, seeds, self.roster.weight_sources, banned=banned)
         self._chosen: dict[tuple[ModelShape, RouteConstraints], tuple[float, Selection]] = {}
@@ -83,8 +65,6 @@ class Swarm:
         self.load = SwarmLoad()
         self._has_found = False
         """Whether this client has ever found a pipeline."""
-        self.waking_at = -math.inf
-        """The `perf_counter` time at which a pipeline last lacked a node that was reloading after --idle-unload."""
 
     async def close(self) -> None:
         self.roster.is_closed = True
@@ -108,31 +88,28 @@ class Swarm:
     # -- pipeline selection --------------------------------------------------------------------------------------------
 
     async def pipeline(
-        self, model: ModelShape, wishes: RouteConstraints = ANY, *, patience: float = 0.0, reserved_tokens: int = 0
+        self, model: ModelShape, wishes: RouteConstraints = ANY, *, reserved_tokens: int = 0
     ) -> tuple[Stage, ...]:
         """Return the stages, in order, that are fastest under the present load for a request of `reserved_tokens`.
 
-        An unresponsive peer is awaited only if no pipeline exists without it. Peers that are loading the missing layers are
-        awaited for `patience` seconds. Before the first pipeline, uncovered layers are also awaited briefly. Unless `wishes`
-        are specific to a session, a recently selected pipeline may be reused.
-
-        Raises NoPeers, Refused, NotCovered, OutOfCapacity or TimedOut.
+        An unresponsive peer is awaited only if no pipeline exists without it. Unless `wishes` are specific to a session, a
+        recently selected pipeline may be reused. Raises NoPeers, Refused, NotCovered, OutOfCapacity or TimedOut.
         """
-        found = await self._select(model, wishes, patience)
+        found = await self._select(model, wishes)
         usable = [stage for stage in found.candidates if stage.peer not in self._excluded and not stage.channel.is_closed]
         pipeline = self.load.choose(found.pipeline, usable, wishes, reserved_tokens)
         self._channels.keep_warm()
         self.roster.note_used([stage.peer for stage in pipeline])
         return pipeline
 
-    async def context_length(self, model: ModelShape, wishes: RouteConstraints = ANY, *, patience: float = 0.0) -> int:
-        """Return the most tokens that one session can hold on any pipeline. It waits and raises like `pipeline`.
+    async def context_length(self, model: ModelShape, wishes: RouteConstraints = ANY) -> int:
+        """Return the most tokens that one session can hold on any pipeline. It raises like `pipeline`.
 
         The two share their probes, so calling both takes no more round trips than calling one.
         """
-        candidates = (await self._select(model, wishes, patience)).candidates
+        candidates = (await self._select(model, wishes)).candidates
         # A stage may have answered another request's probe since these were selected.
-        latest = {stage.name: stage for stage in (*self.absences.present(), *candidates)}
+        latest = {stage.name: stage for stage in (*self.stages.present(), *candidates)}
         usable = [stage for stage in latest.values() if stage.peer not in self._excluded]
         now = asyncio.get_running_loop().time()
         tokens = self._limits.context_length(usable, wishes, model.max_positions, now)
@@ -142,14 +119,14 @@ class Swarm:
 
     def reselect(self, stages: tuple[Stage, ...], wishes: RouteConstraints, reserved_tokens: int) -> tuple[Stage, ...]:
         """Return the best pipeline for changed `wishes` without probing again, or `stages` if there is none."""
-        usable = [stage for stage in self.absences.present() if not stage.channel.is_closed]
+        usable = [stage for stage in self.stages.present() if not stage.channel.is_closed]
         with suppress(DsdError):
             return self.load.choose(select_pipeline(usable, wishes=wishes), usable, wishes, reserved_tokens)
         return stages
 
     async def wait_for_change(self, model: ModelShape, seconds: float) -> None:
         """Wait up to `seconds` for a stage to leave, return or move. All waiting requests share one series of probes."""
-        changed = self.absences.changed
+        changed = self.stages.changed
         self._waiting_requests += 1
         if not self._watching and not self.roster.is_closed:
             self._watching.start(self._watch(model))
@@ -176,7 +153,7 @@ class Swarm:
         if all(max(each.protocol_versions) >= protocol for each in holders if each.holding.span.stop == model.num_layers):
             return False
         try:
-            usable = [stage for stage in (await self._select(model, ANY, 0.0)).candidates if stage.peer not in self._excluded]
+            usable = [stage for stage in (await self._select(model, ANY)).candidates if stage.peer not in self._excluded]
             return not select_pipeline(usable, wishes=RouteConstraints(protocol=protocol))
         except DsdError:
             return True
@@ -185,35 +162,22 @@ class Swarm:
         """Record that a pipeline failed to open a session of `tokens` tokens, which may reveal its context length."""
         self._limits.note_refusal(stages, tokens, error, asyncio.get_running_loop().time())
 
-    async def _select(self, model: ModelShape, wishes: RouteConstraints, patience: float) -> Selection:
-        clock = asyncio.get_running_loop().time
-        began, logged = clock(), set[type[DsdError]]()
-        while True:
-            tried_at = clock()
-            try:
-                found = await self._chain(model, wishes)
-            except (Refused, NoPeers, NotCovered) as gap:
-                if isinstance(gap, Refused) and gap.is_waking:
-                    self.waking_at = time.perf_counter()
-                    patience = max(patience, WAKE_WAIT_SECONDS) if patience else 0.0
-                lacks_relay = self.dialler.relay_failed_at >= tried_at
-                seconds = min(patience, max(self._seconds_worth_waiting(gap), RELAY_WAIT_SECONDS if lacks_relay else 0.0))
-                if clock() + PAUSE_SECONDS > began + seconds:
-                    await self.explain(gap, model)
-                    raise
-                if type(gap) not in logged:
-                    whom = "it" if isinstance(gap, Refused) else "one that may be coming"
-                    log.info("%s; waiting for %s, %.0f s at most", gap.cause, whom, seconds)
-                    logged.add(type(gap))
-                if isinstance(gap, NotCovered) or lacks_relay:
-                    self.roster.looked_at = -math.inf  # The cached list lacks peers that have joined since.
-            except (TimedOut, ProtocolError) as error:  # After a switch, a node contradicts its cached record.
-                await self.explain(error, model)
-                raise
-            else:
-                self._has_found = True
-                return found
-            await asyncio.sleep(PAUSE_SECONDS)
+    @property
+    def is_new(self) -> bool:
+        """Whether this client has never found a pipeline in a swarm that gossips."""
+        return self.roster.gossips and not self._has_found
+
+    async def _select(self, model: ModelShape, wishes: RouteConstraints) -> Selection:
+        began = asyncio.get_running_loop().time()
+        try:
+            found = await self._chain(model, wishes)
+        except (Refused, NoPeers, NotCovered, TimedOut, ProtocolError) as error:  # After a switch, a node belies its record.
+            await self.explain(error, model)
+            if (isinstance(error, NotCovered) and self.is_new) or self.dialler.relay_failed_at >= began:
+                self.roster.looked_at = -math.inf  # The cached list lacks peers that join now.
+            raise
+        self._has_found = True
+        return found
 
     async def explain(self, error: DsdError, model: ModelShape) -> None:
         """Reword the error of a swarm without a pipeline, if it has switched its model, or a needed machine has left."""
@@ -221,13 +185,13 @@ class Swarm:
             return
         is_loading = isinstance(error, Refused) and error.is_loading
         with suppress(TimeoutError):
-            async with asyncio.timeout(EXPLAIN_SECONDS):
+            async with asyncio.timeout(PROBE_WAIT_SECONDS):
                 if (self._has_found or is_loading) and (successor := await self.roster.successor(model)):
                     return name_successor(error, successor)
         if is_loading:
             return
         with suppress(DsdError, TimeoutError):
-            async with asyncio.timeout(EXPLAIN_SECONDS):  # A silent machine may have been noticed while it was probed.
+            async with asyncio.timeout(PROBE_WAIT_SECONDS):  # A silent machine may have been noticed while it was probed.
                 await self.roster.refresh(model)
         if isinstance(error, Refused):  # It may be this client that is refused, whichever machine has left.
             await self.roster.revocations.explain_silence()
@@ -235,11 +199,6 @@ class Swarm:
         name_outage(error, model, self.roster.listed, self.roster.informants.silence, has_code=self._seeds.code is not None)
         if self.roster.gossips:
             advise_joining(error, self._seeds, self.roster.listed)
-
-    def _seconds_worth_waiting(self, gap: DsdError) -> float:
-        if isinstance(gap, Refused):
-            return math.inf if gap.is_loading else 0.0
-        return DISCOVERY_WAIT_SECONDS if isinstance(gap, NotCovered) and self.roster.gossips and not self._has_found else 0.0
 
     async def _chain(self, model: ModelShape, wishes: RouteConstraints) -> Selection:
         # The fastest pipeline under fewer requirements is also the fastest under these, if it meets them.
@@ -265,7 +224,7 @@ class Swarm:
     async def _choose(self, model: ModelShape, wishes: RouteConstraints) -> Selection:
         self.roster.require_peers()
         refreshed = await self.roster.refresh(model)
-        awaits_stage = time.perf_counter() < self.waking_at + RETRY_GAP_SECONDS or self._waiting_requests > 0
+        awaits_stage = self._waiting_requests > 0
         try:
             return await self._finder.find(model, wishes, awaits_stage=awaits_stage)
         except DsdError:

@@ -2,8 +2,8 @@
 
     verdicts, drafts, lanes found and lost, deadlines --> session.step --> send, draft, emit, open and close lanes
 
-Events are handled as they arrive, however slowly the output is consumed. All decisions are made in the pure core, which can be
-replayed from this module's DEBUG log.
+Events are handled as they arrive, however slowly the output is consumed. The session can be replayed from this module's
+DEBUG log. `lane_source.py` performs the actions of the search for lanes.
 """
 
 import asyncio
@@ -23,6 +23,7 @@ from dsd_client.session.auditing import Auditor
 from dsd_client.session.lane_link import LaneLink
 from dsd_client.session.lane_source import LaneRequest, LaneSource
 from dsd_client.session.tracing import RequestTrace
+from dsd_client.session.waiting import WAIT_REPORT_SECONDS
 from dsd_core.decoding.choice.zones import Zones
 from dsd_core.decoding.drafting.contexts import Contexts, compute_seconds
 from dsd_core.decoding.events import (
@@ -50,16 +51,13 @@ from dsd_core.decoding.events import (
 from dsd_core.decoding.ids import LaneId, TokenId, TreeTokenId
 from dsd_core.decoding.prefix import packed
 from dsd_core.decoding.session import Session
-from dsd_core.errors import DsdError, Fault, NoPeers, ProtocolError
-from dsd_core.pipelines.absence import MAX_ABSENCE_SECONDS
+from dsd_core.errors import DsdError, Fault, ProtocolError
 from dsd_core.tasks import TaskSet, first_of, run_shielded
 
 log = logging.getLogger(__name__)
 
 Given = TypeVarTuple("Given")
 
-WAIT_REPORT_SECONDS = 0.5
-"""Seconds between looks at why a request has no lane. A failover that takes less is not reported."""
 REPLAN_SECONDS = 15.0
 """Seconds between checks for a significantly faster pipeline."""
 EXCLUSION_SECONDS = 5.0
@@ -69,9 +67,8 @@ EXCLUSION_SECONDS = 5.0
 class Conversation:
     """Drives one session through any number of requests. Use `async with`; it owns the lanes and the drafter.
 
-    It starts on `link` and opens further lanes from `source` on demand. It fails if no lane is serving and there was no
-    progress within `timeout` seconds of losing the last one, of leaving a queue, or of the source's wait for an absent stage.
-    It cannot be reused after an error.
+    It starts on `link` and opens further lanes from `source` on demand. It fails if no lane serves when the source's
+    budget for waiting runs out. It cannot be reused after an error.
     """
 
     def __init__(
@@ -81,7 +78,6 @@ class Conversation:
         source: LaneSource,
         drafter: SessionDrafter | None,
         *,
-        timeout: float,
         auditor: Auditor | None = None,
         on_prefill: Callable[[int, int], None] | None = None,
     ) -> None:
@@ -98,7 +94,8 @@ class Conversation:
         self.images = source.images
         self._source = source
         self._drafter = drafter
-        self._timeout = timeout
+        self._budget = source.wait.budget
+        self._now = asyncio.get_running_loop().time
         self._auditor = auditor
         self._on_prefill = on_prefill
         self._is_reporting_wait = False
@@ -123,9 +120,7 @@ class Conversation:
         """Set while a request is running with too few lanes. Failed searches for one are retried only then."""
         self._tasks = TaskSet()
         self._closing = TaskSet()
-        self._no_lane_since: float | None = None
-        """The time at which the last serving lane was lost. It is reset by a commit, or by a prefill that gets further."""
-        self._alive_at = time.perf_counter()
+        self._alive_at = self._now()
         """When the request last advanced, or got a keepalive."""
         self._furthest_prefill = 0
         """The most tokens that any lane has prefilled since the last commit."""
@@ -219,7 +214,7 @@ class Conversation:
         was_stalled = isinstance(event, LaneWaiting) and not self.session.has_serving_lane
         self._perform_all(self._step(event))
         if isinstance(event, LaneWaiting) and self.session.has_serving_lane:
-            self._no_lane_since, self._alive_at = None if was_stalled else self._no_lane_since, time.perf_counter()
+            self._budget.timeout_from, self._alive_at = None if was_stalled else self._budget.timeout_from, self._now()
         if not isinstance(event, LanePrefilled):
             return
         if (reached := self.session.furthest_prefill) > self._furthest_prefill:  # A long prefill outlasts the timeout.
@@ -228,8 +223,8 @@ class Conversation:
             self._on_prefill(done, len(self.session.tree.tokens))
 
     def _note_progress(self, prefilled_tokens: int = 0) -> None:
-        self._no_lane_since, self._furthest_prefill, self._alive_at = None, prefilled_tokens, time.perf_counter()
-        self._source.wait.resume()
+        self._furthest_prefill, self._alive_at = prefilled_tokens, self._now()
+        self._budget.resume(self._alive_at)
 
     def _perform_all(self, actions: Sequence[Action]) -> None:
         for action in actions:
@@ -245,8 +240,9 @@ class Conversation:
 
     def _set_alarm(self) -> None:
         due = self.session.deadline
-        if (give_up_at := self._give_up_at()) is not None:  # The source may end its wait at any time.
-            due = min(give_up_at, time.perf_counter() + WAIT_REPORT_SECONDS)
+        if not self.session.has_serving_lane:
+            self._note_stall()
+            due = time.perf_counter() + min(self._budget.deadline - self._now(), WAIT_REPORT_SECONDS)  # It may move any time.
         if due is None:
             self._alarm.stop()
         else:
@@ -272,9 +268,10 @@ class Conversation:
                 self._source.end_request()
                 self._output_ready.set()
             case Emit():
-                judge = action.tokens[0].judge
-                if self._unshared_prompt and judge in self._links:
-                    self._source.prefixes.prefilled(self._links[judge], self._unshared_prompt[:-1])
+                if (judge := action.tokens[0].judge) in self._links:
+                    self._source.advanced(self._links[judge])
+                    if self._unshared_prompt:
+                        self._source.prefixes.prefilled(self._links[judge], self._unshared_prompt[:-1])
                 self._unshared_prompt = ()
                 self._note_progress()
                 self._committed += action.tokens
@@ -305,12 +302,12 @@ class Conversation:
 
     def _on_timer(self) -> None:
         """Handle the timer: tick the session, or fail if it has had no lane for too long."""
-        if (give_up_at := self._give_up_at()) is None:
+        if self.session.has_serving_lane:
             self._on_event(Tick())
-        elif time.perf_counter() < give_up_at:
+        elif self._now() < self._budget.deadline:
             self._set_alarm()
         else:
-            self._fail(self._no_lane())
+            self._fail(self._budget.error())
 
     # -- lanes ---------------------------------------------------------------------------------------------------------
 
@@ -324,7 +321,7 @@ class Conversation:
     def _follow(self, link: LaneLink) -> None:
         self._start(self._listen, link)
         self._start(self._watch_exclusions, link)
-        if self._source.warm.passed_over:
+        if link.lane in self._source.races:
             self._start(self._race, link)
         if self.session.config.lanes + self.session.config.standby == 1:
             self._start(self._replan, link)
@@ -348,7 +345,7 @@ class Conversation:
 
     async def _race(self, link: LaneLink) -> None:
         """Give up a cold lane's prefill if the warm pipeline is back first. Shared stages may lack KV capacity for both."""
-        is_back = self._source.warm.until_back(partial(self.session.computed_tokens, link.lane))
+        is_back = self._source.until_back(self._source.races.pop(link.lane), partial(self.session.computed_tokens, link.lane))
         await first_of(is_back, link.answered.wait())
         if not link.answered.is_set():
             self._source.prefixes.left(link)
@@ -365,7 +362,7 @@ class Conversation:
 
     async def _open_lane(self, replica: bool) -> None:
         async with self._looking[replica]:
-            link = await self._source.open(partial(self._wanted_lane, replica))
+            link = await self._source.open(partial(self._wanted_lane, replica), is_replica=replica)
         self._links[link.lane] = link
         self._follow(link)
         self._on_event(self._opened(link))
@@ -373,15 +370,15 @@ class Conversation:
     async def _wanted_lane(self, replica: bool) -> LaneRequest:
         if not (self._links or self._source.has_opened):  # A refusal of the first lane is raised to the caller.
             return LaneRequest(self.session.tree.tokens)
-        if self._source.failures.suspended_on and self._closing:
+        if self._source.wait.search.is_suspended and self._closing:
             await asyncio.wait(self._closing)  # The stages cache its prefix as it closes.
         session, links = self.session, list(self._links.values())
         for link in links:
             self._source.prefixes.note_cached(link, session.computed_tokens(link.lane))
         is_stalled = session.answering and not session.has_serving_lane
         return LaneRequest(
-            session.tree.tokens, links, replica, is_stalled and not replica, self._lacks_lane,
-            is_extra=session.has_staying_lane, is_stalled=is_stalled,
+            session.tree.tokens, links, self._lacks_lane, is_disjoint=replica, is_extra=session.has_staying_lane,
+            is_stalled=is_stalled,
         )  # fmt: skip
 
     def _opened(self, link: LaneLink) -> LaneOpened:
@@ -427,32 +424,22 @@ class Conversation:
         kept = await link.close(end)
         self._source.prefixes.ended(link, tokens[:kept])
 
-    def _give_up_at(self) -> float | None:
-        if self.session.has_serving_lane:
-            return None
-        if self._no_lane_since is None:
-            self._no_lane_since = time.perf_counter()
-        self._source.wait.stall(self._alive_at)
+    def _note_stall(self) -> None:
+        self._budget.stall(self._now(), since=self._alive_at)
         if self._source.wait.has_reader and not self._is_reporting_wait:
             self._is_reporting_wait = True
             self._start(self._report_wait)
-        return self._source.wait_counts_from(self._no_lane_since) + (0.0 if self._source.wait.is_over else self._timeout)
 
     async def _report_wait(self) -> None:
         """Say what the swarm lacks while no lane serves. The search for a lane learns that later: it probes a lost machine."""
         is_waiting = True
         while is_waiting:
             await asyncio.sleep(WAIT_REPORT_SECONDS)
-            reason = await self._source.what_is_missing() if not self.session.has_serving_lane else None
+            reason = await self._source.wait.what_is_missing() if not self.session.has_serving_lane else None
             is_waiting = self.session.answering and not self.session.has_serving_lane
             if not is_waiting or (reason := reason or self._source.wait.reason):
                 self._source.wait.report(reason if is_waiting else None)
         self._is_reporting_wait = False
-
-    def _no_lane(self) -> NoPeers:
-        why = f": {self._source.last_failure}" if self._source.last_failure else "; a stage may be frozen"
-        seconds = MAX_ABSENCE_SECONDS if self._source.wait.is_over else self._timeout
-        return NoPeers(f"no replacement stages were found within {seconds:g} s{why}")
 
     # -- tasks ---------------------------------------------------------------------------------------------------------
 

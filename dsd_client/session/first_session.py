@@ -18,7 +18,7 @@ SESSION_SECONDS = 10.0
 
 async def run_first_session(swarm: Swarm, rule: ChoiceRule, wishes: RouteConstraints, wanted: int, least: int) -> bool:
     """Compute one token on a pipeline whose full quota holds `wanted` tokens, or else `least`. Return whether one did."""
-    quotas = {each: REQUEST_SHARE * each.record.capacity.total_positions for each in swarm.absences.present() if each.record}
+    quotas = {each: REQUEST_SHARE * each.record.capacity.total_positions for each in swarm.stages.present() if each.record}
     for tokens in (wanted, least):
         with suppress(DsdError, TimeoutError):
             stages = select_pipeline([stage for stage, quota in quotas.items() if quota >= tokens], wishes=wishes)

@@ -5,7 +5,7 @@ import hashlib
 import secrets
 import time
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from itertools import pairwise
 from typing import NoReturn, Self
@@ -192,6 +192,20 @@ class LaneLink:
     def is_open(self) -> bool:
         """True once every stage has reserved KV cache for the session."""
         return all(task.done() and not task.cancelled() and task.exception() is None for task in self._opening)
+
+    @property
+    def refusals(self) -> dict[int, DsdError]:
+        """The error of each stage that has failed to open the session, by its index."""
+        errors = (task.exception() if task.done() and not task.cancelled() else None for task in self._opening)
+        return {index: error for index, error in enumerate(errors) if isinstance(error, DsdError)}
+
+    async def stuck_stage(self, seconds: float) -> Stage | None:
+        """Return the first stage that says within `seconds` that it computes nothing. Of older stages, only the first says."""
+        asking = (WriteWatchdog(channel, self._session_id, seconds).check_progress() for channel in self._channels)
+        with suppress(PeerLost), errors_of("a stage"):
+            said = zip(self.stages, await asyncio.gather(*asking), strict=True)
+            return next((stage for stage, each in said if each.HasField("idle_seconds") and not each.advancing), None)
+        return None
 
     @property
     def held(self) -> tuple[Sequence[TokenId], TreeTokenId]:

@@ -1,9 +1,9 @@
-"""Opens lanes for a conversation, preferring stages that have it cached, have not failed, and are not already serving it."""
+"""Opens the lanes of a conversation. It performs the actions of a `PipelineSearch`, and tells that what has come of them."""
 
 import asyncio
 import logging
-import time
 from collections.abc import Awaitable, Callable, Collection, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 
@@ -12,28 +12,45 @@ from dsd_client.peers.contact import PeerName
 from dsd_client.peers.draft_head import usable_head
 from dsd_client.peers.drafter_peer import DrafterPeer
 from dsd_client.peers.pipeline_choice import RouteConstraints
-from dsd_client.peers.stage import Stage, have_queues, names_of
-from dsd_client.peers.swarm import WAKE_WAIT_SECONDS, Swarm
+from dsd_client.peers.stage import Names, Stage, have_queues, is_pipeline, names_of
+from dsd_client.peers.swarm import Swarm
 from dsd_client.peers.transfer import prefill_seconds
-from dsd_client.session.absence_wait import AbsenceWait, StageAwaited
 from dsd_client.session.first_session import run_first_session
 from dsd_client.session.image_frames import NO_IMAGES, SessionImages
+from dsd_client.session.lane_failures import failure_of, is_silence, stall_of
 from dsd_client.session.lane_link import LaneLink
-from dsd_client.session.lane_search import LaneFailures, LaneSearch, Names, is_full, is_silence
 from dsd_client.session.prefix_index import PrefixIndex
 from dsd_client.session.prefix_tracker import PrefixTracker
-from dsd_client.session.queueing import REROUTE_SECONDS, NotAdmitted, QueueStalled, QueueWait
-from dsd_client.session.warm_routing import WarmRouting
+from dsd_client.session.queueing import NotAdmitted, QueueWait
+from dsd_client.session.waiting import RequestWait, now
 from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.decoding.ids import LaneId, TokenId
-from dsd_core.errors import DsdError, ErrorText, Fault, NoPeers, OutOfCapacity, TimedOut
+from dsd_core.errors import DsdError, ErrorText, Fault, NoPeers, OutOfCapacity, Refused, TimedOut
 from dsd_core.model.shape import ModelShape
 from dsd_core.model.swapping import LONG_PREFIX_TOKENS
-from dsd_core.network.status import unreachable
+from dsd_core.network.status import unreachable, unreached_address
+from dsd_core.pipelines.failover.health import BLIP_SECONDS, Answered, LaneFailed, RequestEnded, Route
+from dsd_core.pipelines.failover.search import (
+    Candidate,
+    Fail,
+    Found,
+    InQueue,
+    Leave,
+    NoRoute,
+    Open,
+    PipelineSearch,
+    Prefilling,
+    Probe,
+    Race,
+    Routed,
+    StageAwaited,
+    Suspended,
+    Wait,
+    Wanted,
+    is_full,
+)
 from dsd_core.pipelines.routes.load import ROUNDS
 from dsd_core.pipelines.routes.routing import is_worth_migrating
-from dsd_core.reporting.missing_machines import describe_outage
-from dsd_core.reporting.swarm_wait import wait_for
 from dsd_core.tasks import first_of
 from dsd_core.wire.hidden import DType
 
@@ -50,8 +67,6 @@ MIN_COMPLETION_TOKENS = 4096
 """A completion goes to a slower pipeline, or waits for an absent one, rather than be cut shorter than this."""
 RESUMED_HEADROOM_SHARE = 0.25
 """The share of its context that a resumed answer reserves in addition, so that it is suspended ever more rarely."""
-NODES_ARE_FULL = "the nodes are full, and too old to keep a queue"
-STAGE_HANGS = "a stage answers calls but does not compute; the request goes on when it does"
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,14 +75,19 @@ class LaneRequest:
 
     text: Sequence[TokenId]
     others: Collection[LaneLink] = ()
-    is_disjoint: bool = False
-    may_queue: bool = True
     retries_while: asyncio.Event | None = None
-    """With it, any peer's failure is retried whenever the event is set. Without it, a lasting one is raised."""
+    """A failed search goes on only while this is set."""
+    is_disjoint: bool = False
     is_extra: bool = False
     """One of `others` stays, so the lane replaces none."""
-    is_stalled: bool = False
+    is_stalled: bool = True
     """None of `others` serves."""
+    is_at_once: bool = False
+    """The lane is returned before it is open, unless it has to queue or to look up a prefix."""
+
+
+class _QueueLeft(Exception):
+    """The request gives up its place for another pipeline, which may need what it has reserved."""
 
 
 class LaneSource:
@@ -79,23 +99,19 @@ class LaneSource:
         model: ModelShape,
         rule: ChoiceRule,
         positions: int,
-        patience: float = 0.0,
+        wait: RequestWait | None = None,
         kept: PrefixIndex | None = None,
         *,
         uses_head: bool = False,
         prompt_tokens: int | None = None,
         images: SessionImages = NO_IMAGES,
         on_queue: Callable[[int | None], None] | None = None,
-        on_wait: Callable[[str | None], None] | None = None,
         is_tool_step: bool = False,
-        absence_seconds: float = 0.0,
     ) -> None:
         """Create a source of lanes with a context length of `positions` tokens.
 
-        The first lane waits up to `patience` seconds for peers that are loading missing layers. `kept` indexes the caller's
-        cached prefixes; None disables prefix caching. With `uses_head`, lanes ask for the drafts of any head they have.
-        `prompt_tokens` is the length of the first prompt, for error messages. The callbacks are a conversation's options.
-        A request waits at most `absence_seconds` for absent stages.
+        `kept` indexes the caller's cached prefixes; None disables prefix caching. With `uses_head`, lanes ask for the drafts of
+        any head they have. `prompt_tokens` is the length of the first prompt, for error messages.
         """
         self._swarm = swarm
         self._model = model
@@ -110,11 +126,17 @@ class LaneSource:
         """The longest prefix that a new lane may take from the prefix cache."""
         self._has_shrunk = False
         """Whether the swarm has lost the pipelines that `fit` found large enough for the slack."""
-        self._patience = patience
         self._first: LaneLink | None = None
         """The first lane that was opened. Later lanes must use its dtype."""
-        self.failures = LaneFailures()
-        self.last_failure: DsdError | None = None
+        self.wait = wait or RequestWait(swarm, model, 0.0)
+        self._searches = self.wait.search, self.wait.new_search()
+        """The second one finds replicas, which may never exist. It must not hold up the first."""
+        self._routed: dict[Route, tuple[Stage, ...]] = {}
+        self._cached_tokens: dict[Names, int] = {}
+        self._advancing: set[LaneId] = set()
+        """The lanes that have delivered a token since they last stalled."""
+        self.races: dict[LaneId, Race] = {}
+        self._has_warned = False
         self._opening = asyncio.Lock()
         """Serializes the attempts, so that each choice of stages takes the other lanes into account."""
         self._lane_lost = asyncio.Event()
@@ -125,10 +147,8 @@ class LaneSource:
         self._uses_head = uses_head
         self._may_be_stranger = not swarm.is_private
         """Whether the stages that remain after an absence may grant more KV cache once they have served this client."""
-        self.prefixes = PrefixTracker(kept, swarm.absences, is_tool_step=is_tool_step)
-        self.wait = AbsenceWait(swarm, model, absence_seconds, on_wait)
-        self.warm = WarmRouting(swarm, model, self.failures, self.wait)
-        self.queue = QueueWait(swarm, patience, on_queue)
+        self.prefixes = PrefixTracker(kept, swarm.stages, is_tool_step=is_tool_step)
+        self.queue = QueueWait(swarm, self.wait.budget.timeout, on_queue)
 
     @property
     def has_opened(self) -> bool:
@@ -140,16 +160,10 @@ class LaneSource:
         """The KV capacity that a pipeline must offer. A replacement may lack the slack for draft branches."""
         return min(self._positions, self.capacity) if self.has_opened or self._has_shrunk else self.capacity
 
-    def wait_counts_from(self, began: float) -> float:
-        """Return the time from which a wait for a lane counts as a failure. Queues, wakes and absences have other limits."""
-        return max(began, self.queue.left_at, min(self._swarm.waking_at, began + WAKE_WAIT_SECONDS), self.wait.excused_at)
-
     def end_request(self) -> None:
         """Forget the failures and the waits of a request, which say little about the next one."""
-        self.wait.reset()
+        self._tell(RequestEnded(self.wait.witness))
         self.wait.report(None)
-        self.failures.failed, self.failures.lost_lanes, self.failures.hung = {}, {}, set()
-        self.warm.returned = ()
         self.prefixes.end_request()
 
     def seen_by(self, drafters: Sequence[DrafterPeer] = ()) -> tuple[dict[str, str | None], ...]:
@@ -168,15 +182,14 @@ class LaneSource:
 
     async def _checked_context_length(self, least: int = 0) -> int:
         """Return the context length. While an absence has shortened it below `least`, the request is not at fault."""
-        limit = await self._swarm.context_length(self._model, self._required, patience=self._patience)
-        usual = self._swarm.usual_context
+        limit, usual = await self._swarm.context_length(self._model, self._required), self._swarm.usual_context
         if limit < least <= usual.tokens and self._may_be_stranger:
             for_prompt = (self._prompt_tokens or least) + 1
             self._may_be_stranger = not await run_first_session(self._swarm, self._rule, self._required, least, for_prompt)
-            limit = await self._swarm.context_length(self._model, self._required, patience=self._patience)
+            limit = await self._swarm.context_length(self._model, self._required)
         if limit < least and limit < usual.tokens and (self._prompt_tokens or least) <= usual.tokens:
-            awaited = [each for name, each in self._swarm.absences.awaited().items() if name in usual.stages]
-            if (seconds := max((self.wait.seconds_left([each]) for each in awaited), default=0.0)) > 0:
+            awaited = self._swarm.stages.awaited(usual.stages)
+            if (seconds := max((self.wait.budget.seconds_left(now(), each.since) for each in awaited), default=0.0)) > 0:
                 raise StageAwaited(ErrorText.of(usual.refusal(limit)), seconds)
             if limit <= (self._prompt_tokens or 0) < usual.tokens:
                 raise usual.refusal(limit)
@@ -187,169 +200,177 @@ class LaneSource:
     async def begin(self, text: Sequence[TokenId] = ()) -> LaneLink:
         """Start the first lane without waiting for KV cache reservations, which cuts one round trip from TTFT.
 
-        If a stage refuses, `open_first` takes over. A pipeline that has cached most of the prompt `text` may be preferred to a
+        If a stage refuses, the search goes on. A pipeline that has cached most of the prompt `text` may be preferred to a
         faster one. If none is known and the prompt is long, this waits for a prefix cache lookup.
         """
-        stages = await self.wait.outlast(partial(self._choose, LaneRequest(text)), self._wishes(()))
-        self.wait.report(None)
-        length = self.prefixes.indexed_tokens(stages, text)
-        if self._must_queue(stages, text) or self.prefixes.must_look_up(stages, text, length):
-            return await self.open_first(text, stages)
-        return self._begin(stages, text, text[:length], is_expected=length > 0).expect_frames()
+        return await self.open_first(text, is_at_once=True)
 
-    async def open_first(self, text: Sequence[TokenId] = (), first: tuple[Stage, ...] = ()) -> LaneLink:
-        """Open a lane for a caller that has no other, trying the pipeline `first` before any routing."""
+    async def open_first(self, text: Sequence[TokenId] = (), *, is_at_once: bool = False) -> LaneLink:
+        """Open a lane for a caller that has no other."""
 
         async def wanted() -> LaneRequest:
-            return LaneRequest(text)
+            return LaneRequest(text, is_at_once=is_at_once)
 
-        return await self.open(wanted, first)
+        return await self.open(wanted)
 
-    async def open(self, wanted: Callable[[], Awaitable[LaneRequest]], first: tuple[Stage, ...] = ()) -> LaneLink:
-        """Retry until a lane opens or the search gives up. The conversation goes on, so each attempt asks what is `wanted`."""
-        began = time.perf_counter()
-        search = LaneSearch(self.failures, began, first)
-        link = None
-        while link is None:
+    async def open(self, wanted: Callable[[], Awaitable[LaneRequest]], *, is_replica: bool = False) -> LaneLink:
+        """Go on until a lane opens or the search gives up. So does the conversation, so each attempt asks what is `wanted`."""
+        search = self._searches[is_replica]
+        while True:
             lane_lost = self._lane_lost
-            try:
-                async with self._opening:
-                    request = await wanted()
-                    with self.wait.attempting(self._wishes(()), reports=request.retries_while is None):
-                        link = await self._attempt(search, request)
-            except DsdError as error:
-                if _is_final(error):
-                    raise
-                if request.retries_while is not None:
-                    await self._back_off(search, error, lane_lost, request)
-                    await request.retries_while.wait()
-                    continue
-                self.wait.stall(began)
-                if await self.wait.pause(error, self._wishes(())):
-                    search.end_sweep()
-                    continue
-                now, excused_until = time.perf_counter(), self.wait_counts_from(began)
-                pause = search.pause_of_first_lane(error, now, self._patience, excused_until, routing_waits=not self.has_opened)
-                if pause is None:
-                    if isinstance(error, OutOfCapacity) and not is_full(error):
-                        await self._checked_context_length()  # The refusal may have revealed a lower limit.
-                    raise unreachable(error) from None
-                if not have_queues(search.preferred):
-                    self.wait.report(NODES_ARE_FULL)
-                await asyncio.sleep(pause)
+            async with self._opening:
+                request = await wanted()
+                with self.wait.attempting(self._wishes(search, ()), reports=request.retries_while is None):
+                    outcome = await self._attempt(search, request)
+            if isinstance(outcome, LaneLink):
+                break
+            if outcome and self.has_opened:
+                is_news, self._has_warned = not (request.others or self._has_warned), self._has_warned or not request.others
+                level = logging.WARNING if is_news else logging.DEBUG
+                log.log(level, "waiting for other peers: %s", self.wait.budget.last_failure)
+            if outcome:
+                await first_of(lane_lost.wait(), self.wait.pause(outcome, reports=request.retries_while is None))
+            if request.retries_while is not None:
+                await request.retries_while.wait()
+        search.step(Found(), now())
         self.wait.report(None)
         self.queue.resumes, self.queue.false_admissions = b"", 0
+        return outcome
+
+    async def _attempt(self, search: PipelineSearch, request: LaneRequest) -> LaneLink | Wait | None:
+        """Try the next pipeline. Return its lane, or the pause before another attempt, if any."""
+        # A lane that is too small is replaced by a larger one, possibly on the same stages.
+        others, lane_lost = [link for link in request.others if link.capacity >= self._needed_tokens], self._lane_lost
+
+        def is_outdated() -> bool:
+            """Return whether an overdue lane has recovered, or a lane is lost whose pipeline may be the best one now."""
+            has_recovered = request.is_stalled and others and request.retries_while and not request.retries_while.is_set()
+            return bool(has_recovered) or lane_lost.is_set()
+
+        for link in others if request.is_stalled else ():
+            stall = await stall_of(self.wait, link)
+            if is_outdated():
+                return None
+            self._advancing.discard(link.lane)
+            self._blame(stall)
+        taken: dict[Route, DsdError] = {names_of(link.stages): _taken(link) for link in others}
+        taken |= {(stage.name,): _taken(link) for link in request.others if request.is_disjoint for stage in link.stages}
+        is_first = request.retries_while is None and not self.has_opened
+        action = search.step(Wanted(is_first, request.is_stalled, request.is_stalled and not request.is_disjoint, taken), now())
+        while isinstance(action, Probe):
+            routed = await self._route(search, request)
+            if is_outdated():
+                return None
+            action = search.step(routed, now())
+        if isinstance(action, Fail):
+            if isinstance(action.error, OutOfCapacity) and not is_full(action.error):
+                await self._checked_context_length()  # The refusal may have revealed a lower limit.
+            raise unreachable(action.error)
+        if isinstance(action, Open):
+            return await self._open(search, action, request)
+        return action if isinstance(action, Wait) else None
+
+    async def _route(self, search: PipelineSearch, request: LaneRequest) -> Routed | NoRoute:
+        """Find the pipeline that is expected to finish first, given its load and what it has cached of the request."""
+        text, tokens, began = request.text, self._reserved_tokens(request.text), now()
+        try:
+            best = await self._fastest(search, request)
+        except DsdError as error:
+            return self.wait.no_route(error, self._wishes(search, request.others), began)
+        wishes = self._wishes(search, request.others)
+        known = self._cached_tokens = {} if request.is_extra else await self.prefixes.known(text, best, wishes)
+        if usable := {names: length for names, length in known.items() if search.may_use_cache(names, now())}:
+            best = self._swarm.cache_aware_pipeline(best, usable, wishes, tokens)
+
+        def candidate(stages: tuple[Stage, ...]) -> Candidate:
+            names, looks_full = names_of(stages), self._must_queue(stages, text)
+            self._routed[names] = stages
+            return Candidate(names, have_queues(stages), looks_full, known.get(names, 0), prefill_seconds(stages, 1))
+
+        longer = (names for names, length in known.items() if length > known.get(names_of(best), 0))
+        warm = map(self._swarm.stages.last_seen, sorted(longer, key=known.__getitem__, reverse=True))
+        suited = [each for each in warm if each and is_pipeline(each) and all(map(wishes.allow, each))]
+        return Routed(candidate(best), list(map(candidate, suited)))
+
+    async def _fastest(self, search: PipelineSearch, request: LaneRequest) -> tuple[Stage, ...]:
+        wishes, tokens = self._wishes(search, request.others), self._reserved_tokens(request.text)
+        try:
+            stages = await self._swarm.pipeline(self._model, wishes, reserved_tokens=tokens)
+        except DsdError:
+            without_slack = replace(wishes, tokens=self._positions)
+            if wishes.tokens <= self._positions or not self._swarm.stages.has_pipeline(self._model.num_layers, without_slack):
+                raise
+            self._has_shrunk = True
+            return await self._fastest(search, request)
+        informed = self._wishes(search, request.others)  # The probes may have shown which stage is silent.
+        return stages if informed.strikes == wishes.strikes else self._swarm.reselect(stages, informed, tokens)
+
+    async def _open(self, search: PipelineSearch, action: Open, request: LaneRequest) -> LaneLink | None:
+        """Open a lane, and return None if that fails, or if the search has found something better meanwhile."""
+        stages, text, race, begun = self._routed[action.route], request.text, action.race, list[LaneLink]()
+        # Stages that the lane shares with a pipeline that may return must keep the rest of their prefix.
+        is_shared = race and not set(race.warm.route).isdisjoint(action.route)
+        most = min(len(text) - 1, self._cached_tokens.get(names_of(stages), 0) if is_shared else len(text))
+
+        def begin(session_id: bytes = b"", tokens: int = most, is_expected: bool = False) -> LaneLink:
+            if session_id:
+                search.step(InQueue(has_left=True), now())
+            begun.append(self._begin(stages, text, text[:tokens], is_expected=is_expected, session_id=session_id))
+            return begun[-1]
+
+        async def open_elsewhere(still_seconds: float) -> LaneLink | None:
+            search.step(InQueue(still_seconds), now())
+            other = None
+            with suppress(TimeoutError):
+                async with asyncio.timeout(BLIP_SECONDS):
+                    other = search.step(await self._route(search, request), now())
+            if isinstance(other, Leave):
+                raise _QueueLeft
+            return await self._open(search, other, replace(request, is_at_once=False)) if isinstance(other, Open) else None
+
+        async def opened() -> LaneLink:
+            if action.queues:
+                tokens, patience = self._reserved_tokens(text), search.queue_patience(action.route, now())
+                return await self.queue.open(stages, tokens, begin, open_elsewhere, request.others, patience)
+            length = self.prefixes.indexed_tokens(stages, text) if request.is_at_once else 0
+            if request.is_at_once and not self.prefixes.must_look_up(stages, text, length):
+                return begin(tokens=min(length, most), is_expected=length > 0).expect_frames()
+            return await begin().opened()
+
+        try:  # A cold pipeline may open slowly.
+            link = await (first_of(opened(), self.until_back(race, lambda: 0)) if race else opened())
+        except _QueueLeft:
+            return None
+        except DsdError as error:
+            if error.fault < Fault.PEER or isinstance(error, NotAdmitted):
+                raise
+            self._swarm.note_refusal(stages, self._capacity_on(stages, text), error)
+            self._blame(failure_of(self.wait, stages, error, begun[-1] if begun else None))
+            return None
+        finally:
+            if action.queues:
+                search.step(InQueue(has_left=True), now())
+        if race and link in begun:
+            self.races[link.lane] = race
         return link
 
-    async def _attempt(self, search: LaneSearch, request: LaneRequest) -> LaneLink | None:
-        """Try the next pipeline, and return None if it fails. Once all have failed, raise the preferred one's error."""
-        others, text = request.others, request.text
-        # A lane that is too small is replaced by a larger one, possibly on the same stages.
-        taken = {names_of(link.stages): _taken(link) for link in others if link.capacity >= self._needed_tokens}
-        for link in others if request.is_stalled else ():
-            if names_of(link.stages) in taken and link.lane not in self.failures.lost_lanes.get(names_of(link.stages), ()):
-                self.failures.blame(link.stages, was_silent=True, lane=link.lane)
-        lane_lost, unusable = self._lane_lost, {*taken, *search.tried, *self.failures.refused}
-        best = search.preferred or await self._choose(request, unusable)
-        if request.is_stalled and others and request.retries_while and not request.retries_while.is_set():
-            raise _taken(next(iter(others)))  # An overdue lane has recovered during the probes.
-        if lane_lost.is_set():  # Its pipeline may be the best one now.
-            return None
-        attempt = search.next_attempt(best, taken, may_queue=request.may_queue, looks_full=self._must_queue(best, text))
-        if attempt is None:
-            return None
-        stages, names = attempt.stages, names_of(attempt.stages)
-        if request.is_disjoint and (shared := [link for link in others if set(names) & set(names_of(link.stages))]):
-            raise _taken(shared[0])
-        try:
-            opening = self._open_in_turn(stages, request) if attempt.queues else self._open_at_once(stages, text)
-            if self.warm.passed_over is None:
-                return await opening
-            return await first_of(opening, self.warm.until_back(lambda: 0))  # A cold pipeline may open slowly.
-        except DsdError as error:
-            if _is_final(error):
-                raise
-            search.tried[names] = error
-            if isinstance(error, TimedOut) and names == self.warm.returned:
-                self.failures.hung.add(names)
-            self._swarm.note_refusal(stages, self._capacity_on(stages, text), error)
-            self._blame(stages, error)
-            return None
-
-    async def _back_off(self, search: LaneSearch, error: DsdError, lane_lost: asyncio.Event, request: LaneRequest) -> None:
-        is_news = not request.others and not search.backoff
-        log.log(logging.WARNING if is_news else logging.DEBUG, "waiting for other peers: %s", error)
-        hangs = request.is_stalled and search.has_tried_all and is_silence(error) and self.failures.lost_lanes
-        awaited = StageAwaited(STAGE_HANGS, self.wait.seconds_left(())) if hangs else error
-        seconds = search.pause_of_further_lane()
-        if not lane_lost.is_set():  # Otherwise the search has avoided that lane, and would hide why it failed.
-            self.last_failure = error
-
-        async def pause() -> bool:
-            is_awaited = request.is_stalled or isinstance(error, StageAwaited)
-            if not (is_awaited and await self.wait.pause(awaited, self._wishes(request.others), reports=False)):
-                await asyncio.sleep(seconds)
-            return False
-
-        if await first_of(lane_lost.wait(), pause()):
-            search.backoff = 0.0
-
-    async def _open_at_once(self, stages: tuple[Stage, ...], text: Sequence[TokenId]) -> LaneLink:
-        return await self._begin(stages, text, text[:-1]).opened()
+    async def until_back(self, race: Race, prefilled_tokens: Callable[[], int]) -> None:
+        """Probe the warm pipeline of a race, and return only if it is back in time to be sooner."""
+        began = now()
+        while isinstance(action := self.wait.search.step(Prefilling(race, prefilled_tokens(), now() - began), now()), Wait):
+            await self._swarm.wait_for_change(self._model, action.seconds)
+        if not isinstance(action, Leave):
+            await asyncio.Event().wait()
 
     def _must_queue(self, stages: Sequence[Stage], text: Sequence[TokenId]) -> bool:
         tokens = self._reserved_tokens(text)
         return have_queues(stages) and any(self._swarm.load.of(stage, tokens).is_full for stage in stages)
 
-    async def _open_in_turn(self, stages: tuple[Stage, ...], request: LaneRequest) -> LaneLink:
-        text, names, began = request.text, names_of(stages), time.perf_counter()
-
-        def begin(session_id: bytes) -> LaneLink:
-            return self._begin(stages, text, text[:-1], session_id=session_id)
-
-        async def open_elsewhere(still_seconds: float) -> LaneLink | None:
-            passed_over, unusable = self.warm.passed_over, [names_of(link.stages) for link in request.others]
-            if hangs := still_seconds >= REROUTE_SECONDS:
-                self.wait.stall(time.perf_counter() - still_seconds)
-                self.failures.blame(stages, was_silent=True)
-                self.failures.hung.add(names)
-                unusable.append(names)
-            try:
-                async with asyncio.timeout(REROUTE_SECONDS):
-                    best = await self._choose(request, unusable)
-            finally:
-                self.warm.passed_over = passed_over  # `request` may be outdated, and the wait for that pipeline goes on.
-            if hangs and names_of(best) not in (*unusable, *self.failures.hung):
-                raise QueueStalled(still_seconds)
-            is_free = names_of(best) != names and not self._must_queue(best, text)
-            return await self._open_at_once(best, text) if is_free else None
-
-        absence_seconds = self.wait.seconds_left(()) if self.failures.lost_lanes else None
-        try:
-            tokens = self._reserved_tokens(text)
-            return await self.queue.open(stages, tokens, begin, open_elsewhere, request.others, absence_seconds)
-        except QueueStalled as stall:
-            began += stall.seconds  # That time counts as an absence.
-            raise
-        finally:
-            self.wait.excuse(max(0.0, self.queue.left_at - began))
-
-    async def what_is_missing(self) -> str | None:
-        """Return the machines or layers that the model lacks according to the peer list, or None if that shows no gap."""
-        try:
-            listing = await self._swarm.roster.listing_of(self._model)
-        except DsdError:
-            return None
-        if outage := self._swarm.roster.informants.silence or describe_outage(self._model, listing.records, listing.departed):
-            return outage
-        wait = wait_for(model, listing.records) if (model := listing.held(self._model)) else None
-        return wait.message if wait else None
-
     async def has_faster_pipeline(self, link: LaneLink, tokens: int = 0) -> bool:
         """Return whether another pipeline is now enough faster than that of `link` to justify prefilling `tokens` there."""
         try:
             await self._swarm.remeasure(link.stages, times=1)  # Routing does not wait to measure stages in use.
-            stages = await self._choose(LaneRequest((), [link], is_extra=True))
+            stages = await self._fastest(self.wait.new_search(), LaneRequest((), [link]))
         except DsdError as error:
             if error.fault < Fault.PEER:
                 raise
@@ -366,9 +387,16 @@ class LaneSource:
         """Return the reason if a stage of an open lane has been revoked or banned since it was chosen."""
         return self._swarm.exclusion_of(link.stages)
 
+    def advanced(self, link: LaneLink) -> None:
+        """Note that a lane has delivered a token."""
+        if link.lane not in self._advancing:
+            self._advancing.add(link.lane)
+            self._has_warned = False
+            self._tell(Answered(names_of(link.stages)))
+
     def lost(self, link: LaneLink, error: DsdError, *, is_answering: bool = False) -> None:
-        """Record a lane's failure and blame its pipeline, unless a prefix cache miss may be the only cause."""
-        self.last_failure = error
+        """Record a lane's failure and blame its stages, unless a prefix cache miss may be the only cause."""
+        failed = failure_of(self.wait, link.stages, error, link)._replace(has_advanced=link.lane in self._advancing)
         self._lane_lost.set()
         self._lane_lost = asyncio.Event()
         if not is_full(error):
@@ -376,50 +404,37 @@ class LaneSource:
         if is_answering and link.is_open:
             self.queue.resumes = link.session_id
         if is_full(error) and link.is_open and have_queues(link.stages):
-            self.failures.suspended_on = tuple(link.stages)
-            return None
+            return self._tell(Suspended(failed.route))
         if not isinstance(error, OutOfCapacity) and link.held[0] and not link.answered.is_set():
             self.prefixes.doubt(link)
-            if not link.is_open:
+            is_waking = isinstance(failed.error, Refused) and failed.error.is_waking
+            if not (link.is_open or is_waking or isinstance(error, TimedOut)):
                 return self._swarm.invalidate_pipelines()
-            self.prefixes.failed_resumes += not (is_silence(error) and self._may_be_outage(link))
+            self.prefixes.failed_resumes += link.is_open and not self._may_be_outage(link, error)
         if not link.is_open:
-            self.failures.refused = {names_of(link.stages): error}
             self._swarm.note_refusal(link.stages, link.capacity, error)
-        self._blame(link.stages, error, link.lane if link.is_open else None)
+        self._blame(failed)
 
-    def _may_be_outage(self, link: LaneLink) -> bool:
-        """Return whether to put a resumed lane's silence down to its machines or links, rather than to its prefix."""
-        was_away = any(self._swarm.absences.missed_at(stage.name) > stage.described_at for stage in link.stages)
-        is_long = len(link.held[0]) >= LONG_PREFIX_TOKENS
-        return was_away or (is_long and self.wait.seconds_left((), prefill_seconds(link.stages, len(link.held[0]))) > 0)
+    def _may_be_outage(self, link: LaneLink, error: DsdError) -> bool:
+        """Return whether to put a resumed lane's failure down to its machines or links, rather than to its prefix."""
+        was_away = any(self._swarm.stages.health.missed_at(stage.name) > stage.described_at for stage in link.stages)
+        tokens = len(link.held[0])
+        seconds = self.wait.budget.seconds_left(now(), price_seconds=prefill_seconds(link.stages, tokens))
+        is_dear = tokens >= LONG_PREFIX_TOKENS and seconds > 0
+        return is_silence(error) and (was_away or is_dear or unreached_address(error) is not None)
 
-    def _blame(self, stages: Sequence[Stage], error: DsdError, lane: LaneId | None = None) -> None:
-        self.failures.blame(stages, was_silent=is_silence(error), lane=lane)
+    def _blame(self, failed: LaneFailed) -> None:
+        self._tell(failed)
         self._swarm.invalidate_pipelines()
 
-    def _wishes(self, others: Collection[LaneLink]) -> RouteConstraints:
-        failed = self.failures.suspects(self._swarm.absences)
-        serving = frozenset(name for link in others for name in names_of(link.stages))
-        return replace(self._required, tokens=self._needed_tokens, dtype=self._dtype(others), failed=failed, serving=serving)
+    def _tell(self, event: LaneFailed | Answered | Suspended | RequestEnded) -> None:
+        for search in self._searches:
+            search.step(event, now())
 
-    async def _choose(self, request: LaneRequest, unusable: Collection[Names] = ()) -> tuple[Stage, ...]:
-        """Return the pipeline that is expected to finish first, given its load and what it has cached of the request."""
-        text, wishes, tokens = request.text, self._wishes(request.others), self._reserved_tokens(request.text)
-        patience = 0.0 if self.has_opened else self._patience
-        without_slack = replace(wishes, tokens=self._positions)
-        try:
-            stages = await self._swarm.pipeline(self._model, wishes, patience=patience, reserved_tokens=tokens)
-        except DsdError:
-            if wishes.tokens <= self._positions or not self._swarm.absences.has_pipeline(self._model.num_layers, without_slack):
-                raise
-            self._has_shrunk = True
-            return await self._choose(request, unusable)
-        if (informed := self._wishes(request.others)).failed < wishes.failed:  # The probes have shown which stage is silent.
-            wishes, stages = informed, self._swarm.reselect(stages, informed, tokens)
-        if request.is_extra:
-            return stages
-        return self.warm.choose(stages, await self.prefixes.known(text, stages, wishes), wishes, tokens, unusable)
+    def _wishes(self, search: PipelineSearch, others: Collection[LaneLink]) -> RouteConstraints:
+        serving = frozenset(name for link in others for name in names_of(link.stages))
+        strikes = tuple(search.avoided(now()).items())
+        return replace(self._required, tokens=self._needed_tokens, dtype=self._dtype(others), strikes=strikes, serving=serving)
 
     def _dtype(self, others: Collection[LaneLink]) -> DType | None:
         alike = [*others, *([self._first] if self._first is not None and self._first.is_open else [])]
@@ -429,14 +444,14 @@ class LaneSource:
         self,
         stages: tuple[Stage, ...],
         text: Sequence[TokenId],
-        beginning: Sequence[TokenId] = (),
+        beginning: Sequence[TokenId],
         *,
-        is_expected: bool = False,
-        session_id: bytes = b"",
+        is_expected: bool,
+        session_id: bytes,
     ) -> LaneLink:
         """Start opening a lane for the context `text`, whose prefix `beginning` may be cached on the stages."""
         lane, self._next = self._next, LaneId(self._next + 1)
-        beginning = beginning[: min(self.max_cached_tokens, self.warm.max_cached_tokens(stages))]
+        beginning = beginning[: self.max_cached_tokens]
         self._used |= {stage.name: stage for stage in stages}
         keeping = self.prefixes.begin(stages, beginning, is_expected=is_expected)
         head = usable_head(stages) if self._uses_head else None
@@ -460,10 +475,6 @@ class LaneSource:
         limits = [stage.max_session_tokens for stage in stages if stage.max_session_tokens is not None]
         capacity = max(self._needed_tokens, min([self.capacity, *limits]))
         return capacity if grows else min(capacity, len(text) + KV_HEADROOM_TOKENS)
-
-
-def _is_final(error: DsdError) -> bool:
-    return error.fault < Fault.PEER or isinstance(error, NotAdmitted)
 
 
 def _taken(link: LaneLink) -> NoPeers:

@@ -12,8 +12,8 @@ from dsd_client.drafters.recall import RecallSource
 from dsd_client.images.blind_drafter import BlindDrafter
 from dsd_client.images.encoder import ImageEncoder
 from dsd_client.images.prompt import tiles_of
-from dsd_client.peers.pipeline_choice import RouteConstraints
-from dsd_client.peers.stage import have_queues
+from dsd_client.peers.pipeline_choice import ANY, RouteConstraints
+from dsd_client.peers.stage import Stage, have_queues
 from dsd_client.peers.swarm import Swarm
 from dsd_client.prompt_length import PIECE_CHARACTERS
 from dsd_client.session.auditing import Auditor
@@ -33,6 +33,7 @@ from dsd_client.session.setup import (
 )
 from dsd_client.session.speculation import cold_state
 from dsd_client.session.tracing import Traced
+from dsd_client.session.waiting import RequestWait
 from dsd_client.session.warm_start import WarmStartCache
 from dsd_client.target_model import TargetModel
 from dsd_core.decoding.choice.target import Grammar
@@ -65,6 +66,11 @@ class SessionOpener:
     def prefixes_of(self, caller: str) -> PrefixIndex | None:
         return self.prefixes.of(caller) if self.prefixes is not None else None
 
+    async def pipeline(self, wishes: RouteConstraints = ANY) -> tuple[Stage, ...]:
+        """Return the pipeline that a new session would use. This waits for nodes that are starting, but for no absent one."""
+        shape = self.target.shape
+        return await RequestWait(self.swarm, shape, self.timeout).outlast(partial(self.swarm.pipeline, shape, wishes), wishes)
+
     @asynccontextmanager
     async def open(
         self, given: ConversationOptions, drafts: DrafterSource | None, positions: int, at_once: bool, answer_at: int | None,
@@ -88,10 +94,10 @@ class SessionOpener:
         kept = self.prefixes_of(given["caller"])
         tiles = tiles_of(beginning)
         images = SessionImages(tiles, self.images.width) if tiles else NO_IMAGES
+        wait = RequestWait(self.swarm, self.target.shape, self.timeout, self.absence_seconds, given["on_wait"], given["caller"])
         source = LaneSource(
-            self.swarm, self.target.shape, rule, positions, self.timeout, kept,
-            uses_head=uses_head, prompt_tokens=answer_at, images=images, on_queue=given["on_queue"], on_wait=given["on_wait"],
-            is_tool_step=given["is_tool_step"], absence_seconds=self.absence_seconds,
+            self.swarm, self.target.shape, rule, positions, wait, kept, uses_head=uses_head, prompt_tokens=answer_at,
+            images=images, on_queue=given["on_queue"], is_tool_step=given["is_tool_step"],
         )  # fmt: skip
         await source.fit(branch_slack(given, drafts))
         if images:  # Only now, since encoding may take minutes that a refusal would waste.
@@ -124,7 +130,7 @@ class SessionOpener:
             drafter = BlindDrafter(drafter, self.target.tokenizer)
         try:
             async with Conversation(
-                session, link, source, drafter, timeout=self.timeout, auditor=self.auditor, on_prefill=given["on_prefill"]
+                session, link, source, drafter, auditor=self.auditor, on_prefill=given["on_prefill"]
             ) as conversation:
                 traced = Traced(self.target.name, given["speculation"])
                 yield AnswerStream(
@@ -145,11 +151,11 @@ class SessionOpener:
 
     async def default_max_tokens(self, prompt_tokens: int) -> int:
         """Return the limit of a completion that has none. During an absence it is the usual one, since the request waits."""
-        swarm, usual = self.swarm, self.swarm.usual_context
+        swarm, usual, layers = self.swarm, self.swarm.usual_context, self.target.shape.num_layers
         large_enough = RouteConstraints(tokens=min(prompt_tokens + MIN_COMPLETION_TOKENS, usual.tokens))
 
         def will_wait() -> bool:
-            return usual.awaited_tokens > 0 and not swarm.absences.has_pipeline(self.target.shape.num_layers, large_enough)
+            return usual.awaited_tokens > 0 and not swarm.stages.has_pipeline(layers, large_enough)
 
         try:
             if not will_wait():
@@ -157,16 +163,16 @@ class SessionOpener:
                 if not will_wait():
                     return tokens
         except DsdError:
-            if not (will_wait() or swarm.absences.repair_seconds_left(self.target.shape.num_layers)):
+            if not (will_wait() or swarm.stages.health.repair_seconds_left(layers, asyncio.get_running_loop().time())):
                 raise
         return max(1, usual.tokens - prompt_tokens)
 
     async def _present_max_tokens(self, prompt_tokens: int) -> int:
         shape = self.target.shape
         wanted = shape.max_positions - prompt_tokens
-        context = await self.swarm.context_length(shape, patience=self.timeout)
+        context = await RequestWait(self.swarm, shape, self.timeout).outlast(partial(self.swarm.context_length, shape))
         large_enough = RouteConstraints(tokens=min(prompt_tokens + MIN_COMPLETION_TOKENS, context))
-        stages = await self.swarm.pipeline(shape, large_enough, patience=self.timeout)
+        stages = await self.pipeline(large_enough)
         reservable = min(context, *(stage.max_session_tokens or context for stage in stages)) - prompt_tokens
         if have_queues(stages):  # They reserve only what a completion uses.
             return max(1, min(wanted, reservable))

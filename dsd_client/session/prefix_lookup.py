@@ -7,10 +7,9 @@ from dataclasses import replace
 
 from dsd_client.peers.contact import PeerName
 from dsd_client.peers.pipeline_choice import RouteConstraints, select_pipeline
-from dsd_client.peers.stage import Stage, names_of
+from dsd_client.peers.stage import Names, Stage, names_of
 from dsd_client.peers.transfer import activations_of, slow_links
 from dsd_client.session.lane_link import PrefixCaching, caller_tag
-from dsd_client.session.lane_search import Names
 from dsd_core.decoding.prefix_hashes import BLOCK
 from dsd_core.errors import DsdError
 from dsd_core.network.rpc.stubs import stage_stub

@@ -2,11 +2,10 @@
 
 from collections.abc import Sequence
 
-from dsd_client.peers.absences import Absences
+from dsd_client.peers.known_stages import KnownStages
 from dsd_client.peers.pipeline_choice import RouteConstraints
-from dsd_client.peers.stage import Stage, names_of
+from dsd_client.peers.stage import Names, Stage, names_of
 from dsd_client.session.lane_link import LaneLink, PrefixCaching
-from dsd_client.session.lane_search import Names
 from dsd_client.session.prefix_index import PrefixIndex
 from dsd_client.session.prefix_lookup import is_worth_asking, look_up
 from dsd_core.decoding.ids import TokenId
@@ -16,9 +15,9 @@ from dsd_core.model.swapping import LONG_PREFIX_TOKENS
 class PrefixTracker:
     """Without an `index`, prefix caching is off, and no pipeline has anything cached."""
 
-    def __init__(self, index: PrefixIndex | None, absences: Absences, *, is_tool_step: bool) -> None:
+    def __init__(self, index: PrefixIndex | None, stages: KnownStages, *, is_tool_step: bool) -> None:
         self._index = index
-        self._absences = absences
+        self._stages = stages
         self._is_tool_step = is_tool_step
         self._left: set[Names] = set()
         """The pipelines whose latest lane was lost or replaced."""
@@ -51,16 +50,16 @@ class PrefixTracker:
         """Return the tokens of `text` that each pipeline is believed to have cached. Replicas are asked once per request."""
         if (index := self._index) is None or self._skips_cache:
             return {}
-        known, usable = index.known(text), [stage for stage in self._absences.present() if wishes.allow(stage)]
+        known, usable = index.known(text), [stage for stage in self._stages.present() if wishes.allow(stage)]
         names = max(known, key=known.__getitem__, default=())
-        warmest = self._absences.last_seen(names) or fastest
+        warmest = self._stages.last_seen(names) or fastest
         if len(usable) > len(fastest) and not self._has_looked_up and self.must_look_up(warmest, text, known.get(names, 0)):
             self._has_looked_up = True
             self._cached = await look_up(usable, wishes, PrefixCaching(index.tag, text[:-1])) | self._cached
         for names, length in self._cached.items():
             if (length := min(length, len(text) - 1)) > known.get(names, 0):
                 known[names] = length
-                if not self._absences.awaited().keys().isdisjoint(names):  # A retry of the request should wait too.
+                if self._stages.awaited(names):  # A retry of the request should wait too.
                     index.remember(names, text[:length])
         return known
 

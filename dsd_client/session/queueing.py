@@ -15,10 +15,11 @@ from typing import Self
 from dsd_client.peers.stage import CALL_SECONDS, Stage, names_of
 from dsd_client.peers.swarm import Swarm
 from dsd_client.session.lane_link import LaneLink, close_session, new_session_id
-from dsd_client.session.lane_search import BROKEN_PAUSE_SECONDS, is_full
-from dsd_core.errors import DsdError, ErrorText, Fault, OutOfCapacity, TimedOut
+from dsd_core.errors import DsdError, ErrorText, OutOfCapacity
 from dsd_core.network.rpc.stubs import stage_stub
 from dsd_core.network.status import errors_of
+from dsd_core.pipelines.failover.health import BLIP_SECONDS
+from dsd_core.pipelines.failover.search import is_full
 from dsd_core.tasks import TaskSet, cancel_all, run_shielded
 from dsd_core.wire.v1 import stage_pb2
 
@@ -30,11 +31,8 @@ MAX_POSITION_SECONDS = 3600.0
 """The longest wait without moving up. A long answer may take that long, but a stage's word does not count for ever."""
 STALLED_RETRY_SECONDS = 30.0
 """The retry time of a request whose queue has stood still."""
-REROUTE_SECONDS = 5.0
-"""The shortest interval at which a queued request looks for a pipeline with capacity. It varies at random, so that a
-client's requests use each other's probes instead of all making their own at once."""
-MAX_FALSE_ADMISSIONS = 32
-"""How often a stage may refuse a request that its queue has admitted. A backend can lack memory that the budget counts on."""
+MAX_FALSE_ADMISSIONS, BROKEN_PAUSE_SECONDS = 32, 0.25
+"""How often a stage may refuse an admitted request, and the pause after that. A backend can lack memory that its budget has."""
 
 OpenElsewhere = Callable[[float], Awaitable[LaneLink | None]]
 """Opens a lane on another pipeline, if one has capacity. It is told for how many seconds the queue has stood still."""
@@ -42,14 +40,6 @@ OpenElsewhere = Callable[[float], Awaitable[LaneLink | None]]
 
 class NotAdmitted(OutOfCapacity):
     """A stage's queue is full or stands still, so retrying at once is pointless."""
-
-
-class QueueStalled(TimedOut):
-    """A request leaves a queue that has stood still for `seconds`, for another pipeline that may need what it has reserved."""
-
-    def __init__(self, seconds: float) -> None:
-        super().__init__("the queue for KV cache stands still", "a stage may be frozen")
-        self.seconds = seconds
 
 
 def position_text(position: int) -> str:
@@ -165,15 +155,9 @@ class QueueWait:
         self._patience = patience
         self._on_position = on_position
         self._position: int | None = None
-        self._left_at = -math.inf
         self.false_admissions = 0
         self.resumes = b""
         """The id of the session in which the present answer was interrupted."""
-
-    @property
-    def left_at(self) -> float:
-        """The `time.perf_counter` at which the request was last in a queue. That wait has its own deadline."""
-        return min(self._left_at, time.perf_counter())
 
     async def open(
         self, stages: tuple[Stage, ...], tokens: int, begin: Callable[[bytes], LaneLink], open_elsewhere: OpenElsewhere,
@@ -195,9 +179,8 @@ class QueueWait:
 
         async with AsyncExitStack() as undo:  # The caller may hang up while the place is being given up.
             with ExitStack() as waiting:
-                waiting.callback(self._leave)
+                waiting.callback(self._report, None)
                 waiting.callback(self._swarm.load.add(stages))
-                self._left_at = math.inf
                 async with QueuedRequest(stages, tokens, patience, report, self.resumes) as request:
                     if (link := await _lane_before_admission(request, open_elsewhere)) is None:
                         if error := self._swarm.exclusion_of(stages):  # The wait may have been long.
@@ -222,19 +205,10 @@ class QueueWait:
             if self._on_position:
                 self._on_position(position)
 
-    def _leave(self) -> None:
-        self._left_at = time.perf_counter()
-        self._report(None)
-
 
 async def _lane_before_admission(request: QueuedRequest, open_elsewhere: OpenElsewhere) -> LaneLink | None:
-    while not await request.is_admitted(within=REROUTE_SECONDS * random.uniform(1, 2)):
-        try:
-            if link := await open_elsewhere(request.still_seconds):
-                return link
-        except DsdError as error:
-            if error.fault < Fault.PEER or isinstance(error, QueueStalled):
-                raise
-        except TimeoutError:
-            pass
+    # The interval varies, so that a client's requests use each other's probes instead of all making their own at once.
+    while not await request.is_admitted(within=BLIP_SECONDS * random.uniform(1, 2)):
+        if link := await open_elsewhere(request.still_seconds):
+            return link
     return None

@@ -10,6 +10,7 @@ from dsd_client.session.lane_link import LaneEvent, LaneLink
 from dsd_client.session.lane_source import LaneSource
 from dsd_client.session.prefix_index import PrefixIndex
 from dsd_client.session.setup import prefill_chunk_size
+from dsd_client.session.waiting import RequestWait
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.decoding.events import LanePrefilled, LaneWaiting, VerdictsArrived
@@ -18,15 +19,13 @@ from dsd_core.decoding.ids import TokenId
 from dsd_core.decoding.lane import Lane
 from dsd_core.decoding.round_clock import RoundClock
 from dsd_core.decoding.tree import TokenTree
-from dsd_core.errors import DsdError, Fault, NoPeers, PromptTooLong, ProtocolError, TimedOut, UsageError
+from dsd_core.errors import DsdError, Fault, PromptTooLong, ProtocolError, TimedOut, UsageError
 from dsd_core.model.shape import ModelShape
 from dsd_core.tasks import first_of, run_shielded
 from dsd_core.wire.codec import MAX_SCORED_TOKENS
 
 MAX_SCORED_ROWS = 64
 """The maximum rows per frame. It bounds a session's logits on the last stage: 39 MB for a vocabulary of 152,000."""
-RETRY_SECONDS = 0.25
-"""The delay between attempts to replace a lost lane."""
 
 
 class PromptScorer:
@@ -50,37 +49,23 @@ class PromptScorer:
         self._tree = TokenTree()
         self._tree.extend(self._prompt)
 
-    async def run(self, swarm: Swarm, model: ModelShape, kept: PrefixIndex | None, absence_seconds: float) -> PromptScores:
+    async def run(self, swarm: Swarm, model: ModelShape, wait: RequestWait, kept: PrefixIndex | None) -> PromptScores:
         """Return the scores. Raises NoPeers if nothing is scored within the timeout after a lane was lost."""
         prompt, began = self._prompt, self._now()
         if len(prompt) > (limit := min(model.max_positions, MAX_SCORED_TOKENS)):
             raise PromptTooLong.of(len(prompt), limit)
-        source = LaneSource(
-            swarm, model, self._rule, len(prompt), self._timeout, kept,
-            prompt_tokens=len(prompt), absence_seconds=absence_seconds,
-        )  # fmt: skip
+        source = LaneSource(swarm, model, self._rule, len(prompt), wait, kept, prompt_tokens=len(prompt))
         if self._scored < len(prompt):
             await source.fit()
         link: LaneLink | None = None
-        cached, reroutes, give_up_at = self._scored - 1, 0, None
-        while (scored := self._scored) < len(prompt):
+        cached, reroutes = self._scored - 1, 0
+        while self._scored < len(prompt):
             # The KV cache holds no logits, so the token before the first one to score must be computed again.
-            source.max_cached_tokens = scored - 1
-            previous = link
-            try:
-                link = await (source.begin(prompt) if link is None else source.open_first(prompt))
-                reroutes += previous is not None and previous.is_open
-                cached = min(cached, len(link.held[0]))
-                await self._score_on(link, source)
-            except DsdError as error:
-                if error.fault < Fault.PEER or (link is previous and not source.has_opened):
-                    raise
-                if give_up_at is None or self._scored > scored:
-                    give_up_at = self._now() + self._timeout
-                elif self._now() < give_up_at:
-                    await asyncio.sleep(RETRY_SECONDS)
-                else:
-                    raise NoPeers(f"no replacement stages were found within {self._timeout:g} s: {error}") from None
+            source.max_cached_tokens = self._scored - 1
+            reroutes += link is not None and link.is_open
+            link = await (source.begin(prompt) if link is None else source.open_first(prompt))
+            cached = min(cached, len(link.held[0]))
+            await self._score_on(link, source)
         tokens = tuple(self._scores[position] for position in range(len(prompt)))
         route = link.route if link else ()
         return PromptScores(tokens, cached if link else 0, reroutes, route, self._now() - began, source.seen_by())
@@ -92,7 +77,11 @@ class PromptScorer:
         complete = asyncio.Event()
 
         def on_event(event: LaneEvent) -> None:
+            scored = self._scored
             self._take(lane, event)
+            if self._scored > scored:
+                source.advanced(link)
+                source.wait.budget.resume(self._now())
             if self._scored == len(self._prompt):
                 complete.set()
 
@@ -106,8 +95,9 @@ class PromptScorer:
             lane.clock.wait(self._now())
             await first_of(complete.wait(), link.serve(on_event), self._watch(lane, link))
         except DsdError as error:
+            if error.fault < Fault.PEER:
+                raise
             source.lost(link, error)
-            raise
         finally:
             await run_shielded(self._close(link, lane, source))
 

@@ -53,6 +53,7 @@ _CODE_BY_PREFIX = {
 _RELEASED_DOWNSTREAM = "stage at"
 """The words that stand for `Code.DOWNSTREAM` in the error of a released peer, which sends no code."""
 _OVER_QUOTA = re.compile(r"you may hold (\d{1,19}) bytes [A-Za-z ]+ here, not ([1-9]\d{0,18});")
+_UNREACHED = re.compile(r"the (?:stage|peer) at (\S+) (?:cannot be reached|went away)")
 
 _BROKEN_WRITE = "Internal error from Core"
 """gRPC's message for a write that finds the connection gone before the call's status has come."""
@@ -103,6 +104,12 @@ def tokens_within_quota(error: DsdError, tokens: int) -> int:
     """Return how many of a refused session's `tokens` the peer's quota allows, or 0. The first release tells it only so."""
     quota = _OVER_QUOTA.match(str(error))
     return tokens * int(quota[1]) // int(quota[2]) if quota else 0
+
+
+def unreached_address(error: DsdError) -> str | None:
+    """Return the address that a stage, or this process, says that it cannot reach. Stages tell it only in words."""
+    found = _UNREACHED.match(str(error))
+    return found[1] if found else None
 
 
 def downstream_error(failure: grpc.aio.AioRpcError, stage: str) -> DsdError:

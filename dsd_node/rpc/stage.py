@@ -266,7 +266,7 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
     async def CheckProgress(self, request: stage_pb2.CheckProgressRequest, context: Context) -> stage_pb2.CheckProgressResponse:
         session = self.sessions.running.get(bytes(request.session_id))
         options = session.options if session else self._promised.options_of(bytes(request.session_id))
-        if options is None or options.upstream != self._transport.caller(context):
+        if options is None or self._transport.caller(context) not in (options.upstream, options.owner):
             return stage_pb2.CheckProgressResponse()
         if session is None:
             return stage_pb2.CheckProgressResponse(advancing=not self._scheduler.has_stalled, idle_seconds=0.0)

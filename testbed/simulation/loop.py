@@ -21,6 +21,7 @@ TICK_SECONDS = 1e-6
 """The duration of a callback, so that no measured interval is zero."""
 THREAD_SECONDS = 1e-3
 """The longest delay of a thread's result. It is random, so that seeds differ in their races."""
+HUNG_POLL_SECONDS = 0.25
 CALLBACKS_PER_COLLECTION = 50_000
 """Garbage is collected at fixed points, because finalizers are part of what a seed replays."""
 
@@ -35,6 +36,8 @@ class Process:
         self.tasks: dict[asyncio.Task, None] = {}
         self.signal_handlers: dict[int, Callable[[], object]] = {}
         self.is_frozen = False
+        self.is_hung = False
+        """Whether its compute threads stand still, while its event loop answers calls."""
         self.is_dead = False
         self.overdue: list[_Handle] = []
         """The callbacks that have come due while it was frozen."""
@@ -226,6 +229,8 @@ class VirtualComputeThread:
         gate = getattr(work, "__self__", None)
         if isinstance(gate, threading.Event) and not gate.is_set():  # A test holds the thread up with the job `gate.wait`.
             loop.call_later(10 * THREAD_SECONDS, self._start)
+        elif PROCESS.get().is_hung:
+            loop.call_later(HUNG_POLL_SECONDS, self._start)
         else:
             loop.run_job(work).add_done_callback(self._finish)
 

@@ -157,6 +157,13 @@ class Machine:
         asyncio.get_running_loop().thaw(self.process)
         self.world.network.review()
 
+    def hang(self) -> None:
+        """Let its node answer calls, but compute nothing, as after a fault of a GPU's driver."""
+        self.process.is_hung = True
+
+    def recover(self) -> None:
+        self.process.is_hung = False
+
     async def _run(self, process: Process) -> None:
         await asyncio.sleep(0.1)  # A killed node unwinds meanwhile, which releases its file locks.
         if self.world.founder is not self and not self.config.join:
@@ -181,11 +188,15 @@ class Machine:
     def served(self) -> Load | None:
         """The layers for which clients can use it now, even if they are unloaded while idle."""
         has_layers = self.state == "unloaded" or (self.state == "ready" and self.span is not None)
-        return self.loads[-1] if has_layers and self.is_reachable else None
+        return self.loads[-1] if has_layers and self.is_reachable and not self.is_hung else None
 
     @property
     def is_reachable(self) -> bool:
         return self.process is not None and not self.process.is_frozen and self not in self.world.network.cut_off
+
+    @property
+    def is_hung(self) -> bool:
+        return self.process is not None and self.process.is_hung
 
     @property
     def moves(self) -> int:

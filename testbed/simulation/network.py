@@ -32,6 +32,7 @@ class Network:
         self.trace = hashlib.sha256()
         """The hash of every message so far, with its time and its sender."""
         self.cut_off: list[Any] = []
+        self.broken_links: list[tuple[Any, Any]] = []
         self._random = Random(f"network {seed}")
         self._uplink_free_at: defaultdict[tuple[Any, bool], float] = defaultdict(float)
 
@@ -40,7 +41,16 @@ class Network:
         self.cut_off = list(machines)
         self.review()
 
+    def break_links(self, links: Iterable[tuple[Any, Any]]) -> None:
+        """Drop all packets within each pair of machines. All others still reach both. This replaces the earlier pairs."""
+        self.broken_links = list(links)
+        self.review()
+
+    def has_broken_link(self, machine: Any) -> bool:
+        return any(machine in link for link in self.broken_links)
+
     def heal(self) -> None:
+        self.broken_links = []
         self.partition(())
 
     def review(self) -> None:
@@ -49,7 +59,8 @@ class Network:
             socket.review()
 
     def reaches(self, one: Any, other: Any) -> bool:
-        return (one in self.cut_off) == (other in self.cut_off)
+        is_broken = (one, other) in self.broken_links or (other, one) in self.broken_links
+        return (one in self.cut_off) == (other in self.cut_off) and not is_broken
 
     async def dial(self, caller: Process, address: Address) -> Any:
         """Return the server at `address` after the handshakes of TCP and TLS. The caller sets the deadline."""

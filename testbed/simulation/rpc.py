@@ -156,6 +156,11 @@ class ServedCall:
     def code(self) -> StatusCode | None:
         return self._code
 
+    def set_code(self, code: StatusCode) -> None:
+        """End the call. Only the generated method of a servicer that lacks it does this."""
+        self._send_status(code, "Method not implemented!")
+        raise grpc.aio.AbortError
+
     async def abort(self, code: StatusCode, details: str = "", trailing_metadata=()) -> None:
         self._trailing = trailing_metadata or self._trailing
         self._send_status(code, details)

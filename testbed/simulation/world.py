@@ -21,6 +21,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from contextvars import Context
 from functools import partial, wraps
 from inspect import Parameter, Signature
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -117,7 +118,7 @@ class World:
             return await seed_records(channel, at.address, Seeds.parse([await self.join_token()]).swarm or b"")
 
     def pipelines(self, model: FakeModel | None = None, among: Iterable[Machine] | None = None) -> list[dict[str, range]]:
-        """Return the layers of each machine in every complete pipeline, whatever the nodes believe."""
+        """Return the layers of each machine in every complete pipeline whose links work, whatever the nodes believe."""
         served = {each.name: each.served for each in (self.machines.values() if among is None else among) if each.served}
         complete, unfinished = [], [({}, each, 0) for each in ([model] if model else self.models.values())]
         while unfinished:
@@ -126,7 +127,8 @@ class World:
                 complete.append(stages)
             following = {name: load.layers for name, load in served.items() if (load.model, load.layers[0]) == (wanted, layer)}
             unfinished += [(stages | {name: layers}, wanted, layers.stop) for name, layers in following.items()]
-        return complete
+        routes = [(stages, [self.machines[name] for name in stages]) for stages in complete]
+        return [stages for stages, route in routes if all(self.network.reaches(*hop) for hop in pairwise(route))]
 
     async def until(self, holds: Callable[[], object], seconds: float = 300.0, what: str = "the condition is false") -> None:
         deadline = time.monotonic() + seconds
@@ -152,10 +154,11 @@ class World:
     def summary(self) -> str:
         def describe(machine: Machine) -> str:
             last = "".join(f" {load.model.name} {load.layers.start}:{load.layers.stop}" for load in machine.loads[-1:])
-            is_silent = machine.process and not machine.is_reachable
-            return f"{machine}{last} ({machine.error or ('silent' if is_silent else machine.state)})"
+            fault = "silent" if machine.process and not machine.is_reachable else machine.is_hung and "hung"
+            return f"{machine}{last} ({machine.error or fault or machine.state})"
 
-        return ", ".join(map(describe, self.machines.values()))
+        broken = (f"no link between {one} and {other}" for one, other in self.network.broken_links)
+        return ", ".join([*map(describe, self.machines.values()), *broken])
 
     # -- violations ----------------------------------------------------------------------------------------------------
 
@@ -180,7 +183,7 @@ class World:
     def end_process(self, process: Process) -> None:
         """Kill a process. Its tasks unwind to close their files, but they can send nothing, and its threads do nothing."""
         loop = asyncio.get_running_loop()
-        process.is_dead = True
+        process.is_dead, process.is_hung = True, False
         loop.thaw(process)
         self.network.close_all(process)
         for task in process.tasks:

@@ -6,9 +6,9 @@ import time
 
 import pytest
 
-from dsd_client.peers.swarm import WAKE_WAIT_SECONDS
 from dsd_core.cli.stop_signals import DRAIN_SECONDS
 from dsd_core.errors import DsdError
+from dsd_core.pipelines.absence import MAX_ABSENCE_SECONDS
 from dsd_core.tasks import cancel_all
 from dsd_core.wire.v1.stage_pb2 import Load
 from dsd_launcher.supervisor import STOP_HAND_OVER_SECONDS
@@ -146,14 +146,14 @@ CALLS = {
 @pytest.mark.parametrize("call", CALLS)
 @simulated
 async def test_a_request_gives_up_on_a_stage_that_wakes_for_too_long(world, call):
-    desk = world.add("desk", Computer(load_seconds=3 * WAKE_WAIT_SECONDS))
+    desk = world.add("desk", Computer(load_seconds=3 * MAX_ABSENCE_SECONDS))
     desk.start(SMALL, idle_unload_seconds=10)
-    await world.until(lambda: desk.state == "unloaded", seconds=4 * WAKE_WAIT_SECONDS)
+    await world.until(lambda: desk.state == "unloaded", seconds=4 * MAX_ABSENCE_SECONDS)
     async with world.client() as client:
         began = time.monotonic()
         with pytest.raises(DsdError, match="still loading"):
             await CALLS[call](client)
-    assert time.monotonic() - began == pytest.approx(WAKE_WAIT_SECONDS, abs=5)
+    assert time.monotonic() - began == pytest.approx(MAX_ABSENCE_SECONDS, abs=5)
 
 
 @pytest.mark.faults("simulation")

@@ -4,6 +4,7 @@ import math
 import time
 from collections import Counter
 from dataclasses import replace
+from itertools import chain
 from random import Random
 from typing import Any
 
@@ -132,8 +133,9 @@ class Household:
 
     @property
     def healthy(self) -> list[Machine]:
-        away = (*self.leaving, *self.paused, *self.revoked_at)
-        return [each for each in self.machines if each.is_reachable and not each.is_pausing and each not in away]
+        """The machines without any fault. The two ends of a broken link take each other for gone, and may move layers."""
+        away = (*self.leaving, *self.paused, *self.revoked_at, *chain(*self.world.network.broken_links))
+        return [each for each in self.machines if each.is_reachable and not (each.is_pausing or each.is_hung or each in away)]
 
     @property
     def is_disturbed(self) -> bool:

@@ -2,9 +2,11 @@
 
 import asyncio
 import time
-from collections import Counter
+from collections import Counter, deque
 from contextlib import suppress
+from weakref import WeakKeyDictionary
 
+from dsd_client.session.lane_source import LaneSource
 from dsd_core.errors import DsdError
 from dsd_node.placement.current_model import Cause, Move
 from dsd_node.placement.moves import Mover
@@ -25,6 +27,8 @@ STANDSTILL_SECONDS = 300.0
 """The longest time in which requests wait although there is a pipeline, and nobody gets a token."""
 MAX_MOVES = 3
 """The moves of one machine after the last change: to close a gap, to find a better split, and to correct its speed test."""
+MAX_LANES_PER_SECOND = 12
+"""The most lanes that one request may open within a second. More show a loop without a pause."""
 
 
 class Invariants:
@@ -56,6 +60,18 @@ class Invariants:
 
         home.world.patches.function(SessionTable, "__init__", create_and_note)
         home.world.patches.function(Mover, "begin", begin_and_count)
+        self._bound_lanes()
+
+    def _bound_lanes(self) -> None:
+        begin, begun_at = LaneSource._begin, WeakKeyDictionary[LaneSource, deque[float]]()
+
+        def begin_and_count(source: LaneSource, *given, **options):
+            times = begun_at.setdefault(source, deque([0.0], maxlen=MAX_LANES_PER_SECOND))
+            self._require(time.monotonic() - times[0] > 1.0, "a request floods its stages with lanes")
+            times.append(time.monotonic())
+            return begin(source, *given, **options)
+
+        self._home.world.patches.function(LaneSource, "_begin", begin_and_count)
 
     async def watch(self) -> None:
         while True:
@@ -103,7 +119,7 @@ class Invariants:
         for machine in home.machines:
             if home.has_withdrawn(machine):
                 home.awaited_until.pop(machine, None)
-            elif machine.served and machine not in home.leaving:
+            elif machine.served and machine not in home.leaving and not home.world.network.has_broken_link(machine):
                 home.awaited_until[machine] = now + AWAITED_SECONDS
         for user in self._users:
             user.follow_switch()
@@ -144,7 +160,7 @@ class Invariants:
 
     def _revocations_take_effect(self, machine: Machine, now: float) -> None:
         home = self._home
-        if not (machine.is_reachable and home.founder.is_reachable):
+        if not (machine.is_reachable and home.founder.is_reachable and home.world.network.reaches(machine, home.founder)):
             self._isolated_at[machine] = now
         informed_at = max(self._isolated_at[machine], home.skipped_at)
         if machine in home.revoked_at:

@@ -21,6 +21,8 @@ Step = Callable[[Household, User, Machine], Awaitable[object]]
 WEIGHTS: dict[Step, float] = {}
 LONG_SECONDS = 3600.0
 """How long a step waits for requests. An invariant notices one that stands still much sooner."""
+QUIET_SECONDS = 900.0
+"""Longer than any request waits for an absent machine."""
 
 
 def step(weight: float) -> Callable[[Step], Step]:
@@ -45,6 +47,12 @@ def _ask(user: User, share: float, new_tokens: int, times: int = 1, **options) -
 @step(20)
 async def chat(home, user, machine):
     return _ask(user, home.random.uniform(0.0, 0.1), home.random.choice((1, 2, 4, 12)), continues=True)
+
+
+@step(2)
+async def stand_by(home, user, machine):
+    """Ask for an answer with a standby lane, whether or not there is a second pipeline."""
+    return _ask(user, 0.1, 40, continues=True, standby=1)
 
 
 @step(3)
@@ -275,6 +283,39 @@ async def partition(home, user, machine):
         return machine
 
 
+@step(1)
+async def hang(home, user, machine):
+    if machine in home.healthy and machine.served:
+        machine.hang()
+        home.note_fault()
+        return machine
+
+
+@step(1)
+async def break_link(home, user, machine):
+    """Cut the link between two machines. The users, and any other machines, still reach both."""
+    network, other = home.world.network, home.random.choice(home.machines)
+    if other is not machine and network.reaches(machine, other):
+        network.break_links([*network.broken_links, (machine, other)])
+        home.note_fault()
+        return f"{machine} and {other}"
+
+
+@step(0.3)
+async def kill_after_quiet(home, user, machine):
+    """Let a quarter of an hour pass without a request. Then one machine loses its power, or all do, and the user asks."""
+    if any(each.requests for each in home.users) or home.healthy != home.machines:
+        return None
+    home.world.skip(QUIET_SECONDS)
+    home.skipped_at = time.monotonic()
+    await asyncio.sleep(CLEANUP_SECONDS + 2)
+    for each in (killed := home.random.choice(([machine], home.machines))):
+        each.kill()
+    home.note_fault()
+    _ask(user, 0.05, 2)
+    return killed
+
+
 @step(0.4)
 async def restore(home, user, machine):
     """Replace the founder's disk, unless it has the only copy of a revocation, or a revoked machine is yet to be invited."""
@@ -304,7 +345,14 @@ def _all_know_each_other(home: Household) -> bool:
 
 @step(25)
 async def repair(home, user, machine):
-    """Start, thaw and reconnect a machine, or else resume it. A revoked one gets a new invitation."""
+    """Mend a machine's links or its hang. Or else start, thaw and reconnect it, or resume it. A revoked one is invited anew."""
+    network = home.world.network
+    if machine.is_hung or network.has_broken_link(machine):
+        network.break_links(link for link in network.broken_links if machine not in link)
+        if machine.is_hung:
+            machine.recover()
+        home.note_fault()
+        return machine
     if machine.name in home.defiant and time.monotonic() - home.revoked_at[machine] > REVOCATION_SECONDS:
         machine.kill()
     if machine.is_reachable and machine in home.paused:
@@ -314,7 +362,7 @@ async def repair(home, user, machine):
         return machine
     if machine.is_reachable:
         return None
-    home.world.network.partition(each for each in home.world.network.cut_off if each is not machine)
+    network.partition(each for each in network.cut_off if each is not machine)
     if machine.process:
         machine.thaw()
     else:

@@ -11,9 +11,10 @@ from random import Random
 import pytest
 
 from dsd_client import Client
-from dsd_client.session.warm_routing import WarmRouting
+from dsd_core.errors import Refused
 from dsd_core.network.access.control import AccessControl
 from dsd_core.pipelines.absence import patience_seconds
+from dsd_core.pipelines.failover.search import PipelineSearch
 from dsd_core.tasks import in_background
 from dsd_node.limits.admission import SessionAdmission
 from testbed.simulation.span import FakeKvCache, FakeSpan
@@ -101,16 +102,28 @@ def test_a_repair_after_30_seconds_at_any_price_is_noticed(monkeypatch):
 
 
 def test_a_client_that_prefers_a_ready_pipeline_to_a_late_one_with_its_conversation_is_noticed(monkeypatch):
-    def choose_among_the_ready(routing, fastest, known, wishes, tokens, unusable):
-        usable = {names: length for names, length in known.items() if names not in unusable and wishes.failed.isdisjoint(names)}
-        return routing._swarm.cache_aware_pipeline(fastest, usable, wishes, tokens)
-
-    monkeypatch.setattr(WarmRouting, "choose", choose_among_the_ready)
+    monkeypatch.setattr(PipelineSearch, "_weigh_warm", lambda search, routed, now: (routed.best, None))
     assert "cached rows were prefilled again" in first_violation("absences")
 
 
+def test_a_request_that_floods_its_stages_with_lanes_is_noticed(monkeypatch):
+    async def scenario(world):
+        home = Household(world, Random(TWO_STAGES), is_private=True)
+        Invariants(home)
+        await home.start()
+        monkeypatch.setattr(PipelineSearch, "_objection", lambda search, route: None)
+        home.machines[1].span.reserve = refuse
+        await User(home, "owner", home.machines, drafter="none").ask(0.05, 2)
+
+    def refuse(tokens):
+        raise Refused("it does not want to")
+
+    with pytest.raises(Violation, match="floods its stages"):
+        simulate(scenario, TWO_STAGES)
+
+
 def wait_at_most(monkeypatch, seconds):
-    patience = "dsd_client.session.absence_wait.patience_seconds"
+    patience = "dsd_core.pipelines.failover.budget.patience_seconds"
     monkeypatch.setattr(patience, lambda price=math.inf: min(seconds, patience_seconds(price)))
 
 

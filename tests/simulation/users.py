@@ -91,7 +91,9 @@ class User:
             if request.model != self._home.model and not (request.received or request.task.cancelling()):
                 request.task.cancel()
 
-    async def ask(self, share: float, new_tokens: int, *, continues: bool = False, reads: int | None = None) -> None:
+    async def ask(
+        self, share: float, new_tokens: int, *, continues: bool = False, reads: int | None = None, standby: int = 0
+    ) -> None:
         """Send a prompt of `share` of the context, or add that much to the last text. Leave after `reads` tokens."""
         home = self._home
         with self._request() as request:
@@ -99,7 +101,7 @@ class User:
             new_tokens = min(new_tokens, context // 2)
             prompt = (self._history if continues else [self.mark]) + self._text(int(share * context))
             prompt = prompt[: context - new_tokens]
-            chunks = client.stream(prompt, max_new_tokens=new_tokens, on_queue=self._on_queue)
+            chunks = client.stream(prompt, max_new_tokens=new_tokens, on_queue=self._on_queue, standby=standby)
             cost = TurnCost(home.world.rows_of(request.model), prompt + request.model.answer(prompt, new_tokens))
             calm, history = self._calm_state(), self._history
             text = await self._read(request, prompt, new_tokens, chunks, reads)

@@ -26,10 +26,10 @@ from dsd_client.gateway.protocol.events import (
     Started,
 )
 from dsd_client.results import Chunk, PromptScores, Result
-from dsd_client.session.lane_source import NODES_ARE_FULL
 from dsd_client.session.queueing import position_text
 from dsd_core.decoding.events import FinishReason
 from dsd_core.errors import DsdError, OutOfCapacity
+from dsd_core.pipelines.failover.search import NODES_ARE_FULL
 
 MAX_QUEUED_EVENTS = 64
 """Capacity of a request's event queue. A slow reader applies backpressure to the sessions."""

@@ -41,9 +41,8 @@ class Offer:
     seconds: float = 0.0
     """The stage's compute time per frame, in seconds."""
     is_full: bool = False
-    has_failed: bool = False
     is_taken: bool = False
-    """The stage already serves this request. A pipeline has as few failed stages as possible, and then as few taken ones."""
+    """The stage already serves this request. A pipeline has as few taken stages as its strikes allow."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,24 +79,45 @@ class _Route(Generic[Peer]):
 
     seconds: float
     peers: tuple[Peer, ...]
-    failed: int = 0
+    struck: int = 0
+    """The weight of the strikes that lie wholly on it."""
+    doubted: int = 0
+    """How many stages and hops it shares with any strike."""
     taken: int = 0
 
-    def rank(self, further_seconds: float = 0.0) -> tuple[int, int, float]:
-        return self.failed, self.taken, self.seconds + further_seconds
+    def rank(self, further_seconds: float = 0.0) -> tuple[int, int, int, float]:
+        return self.struck, self.doubted, self.taken, self.seconds + further_seconds
+
+    def then(self, peer: Peer, offer: Offer, seconds: float, strikes: Mapping[tuple[Peer, ...], int]) -> "_Route[Peer]":
+        peers = (*self.peers, peer)
+        struck = sum(weight for strike, weight in strikes.items() if peers[-len(strike) :] == strike)
+        doubted = sum((peer in strike) + (len(peers) > 1 and contains(strike, peers[-2:])) for strike in strikes)
+        seconds += self.seconds + _stage_cost(offer)
+        return _Route(seconds, peers, self.struck + struck, self.doubted + doubted, self.taken + offer.is_taken)
 
 
-def fastest_pipeline(offers: Mapping[Peer, Offer], num_layers: int, links: Links[Peer]) -> tuple[Peer, ...]:
+def contains(route: Sequence[Hashable], part: Sequence[Hashable]) -> bool:
+    """Return whether `part` is a run of consecutive stages of `route`."""
+    return any(route[start : start + len(part)] == part for start in range(len(route) - len(part) + 1))
+
+
+def fastest_pipeline(
+    offers: Mapping[Peer, Offer], num_layers: int, links: Links[Peer], strikes: Mapping[tuple[Peer, ...], int] = {}
+) -> tuple[Peer, ...]:
     """Return the peers, in layer order, of the complete pipeline with the lowest predicted latency.
 
-    Ties go to the peers listed first. Raises NotCovered, naming the first unreachable layer.
+    `strikes` weighs stages, hops and whole pipelines that are only a last resort. Ties go to the peers listed first. Raises
+    NotCovered, naming the first unreachable layer.
     """
-    routes: defaultdict[int, list[_Route[Peer]]] = defaultdict(list)
+    routes: defaultdict[int, list[_Route[Peer]]] = defaultdict(list, {0: [_Route(0.0, ())]})
+    kept = 1 + sum(len(strike) > 2 for strike in strikes)  # Each struck pipeline may spoil one of the routes to a stage.
     # Spans only go forward, so when stages are visited by first layer, all routes to a stage are already known.
     for peer, offer in sorted(offers.items(), key=lambda item: item[1].span.start):
-        if offer.span and (arrival := _route_to(peer, offer.span.start, routes, links)) is not None:
-            avoided = arrival.failed + offer.has_failed, arrival.taken + offer.is_taken
-            routes[offer.span.stop].append(_Route(arrival.seconds + _stage_cost(offer), (*arrival.peers, peer), *avoided))
+        arrivals = [
+            route.then(peer, offer, links.hop(route.peers[-1], peer) if route.peers else links.to(peer) / 2, strikes)
+            for route in (routes[offer.span.start] if offer.span else ())
+        ]
+        routes[offer.span.stop] += sorted((each for each in arrivals if each.seconds < math.inf), key=_Route.rank)[:kept]
     if not routes[num_layers]:
         furthest = max((boundary for boundary, found in routes.items() if found), default=0)
         error = NotCovered(
@@ -121,17 +141,6 @@ def _hop_seconds(peers: Sequence[Peer], links: Links[Peer]) -> list[float]:
 def is_worth_migrating(seconds: float, than: float) -> bool:
     """Return whether a latency of `seconds` justifies migrating a session whose current latency is `than`."""
     return seconds < MAX_MIGRATION_RATIO * than and than - seconds >= MIN_MIGRATION_GAIN_SECONDS
-
-
-def _route_to(peer: Peer, boundary: int, routes: Mapping[int, list[_Route[Peer]]], links: Links[Peer]) -> _Route[Peer] | None:
-    """Return the fastest route that reaches `peer` at layer `boundary`, or None if there is none."""
-    if boundary == 0:
-        return _Route(links.to(peer) / 2, ())
-    arrivals = [
-        _Route(route.seconds + links.hop(route.peers[-1], peer), route.peers, route.failed, route.taken)
-        for route in routes.get(boundary, ())
-    ]
-    return min((route for route in arrivals if route.seconds < math.inf), key=_Route.rank, default=None)
 
 
 def _stage_cost(offer: Offer) -> float:

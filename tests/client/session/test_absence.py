@@ -14,13 +14,14 @@ from dsd_client.gateway.models.waiting import ClientOpener
 from dsd_client.gateway.protocol.errors import NotReady
 from dsd_client.peers.peer_list import list_stages
 from dsd_client.peers.pipeline_choice import RouteConstraints
-from dsd_client.session.absence_wait import AbsenceWait
+from dsd_client.session.waiting import RequestWait
 from dsd_core.errors import DsdError, NoPeers, PromptTooLong, Refused
 from dsd_core.network.access.founder import founders_key
 from dsd_core.network.access.ledger import Ledger
 from dsd_core.network.joining.join_token import JoinToken
 from dsd_core.network.seeds import Seeds
 from dsd_core.pipelines.absence import MAX_ABSENCE_SECONDS
+from dsd_core.pipelines.failover.health import Status
 from dsd_core.tasks import in_background
 from dsd_core.wire import VERSIONS
 from dsd_node import control
@@ -337,8 +338,8 @@ async def test_a_replacement_that_will_never_serve_holds_a_request_no_longer_tha
 async def test_a_request_for_a_feature_that_the_stages_lack_does_not_wait_for_a_pending_move(world, monkeypatch):
     async with club_of(world, prompt=SHORT) as club:
         swarm, shape = club.client._swarm, club.client.target.shape
-        monkeypatch.setattr(swarm.absences, "repair_seconds_left", lambda _: MAX_ABSENCE_SECONDS)
-        wait, too_new = AbsenceWait(swarm, shape, math.inf, None), RouteConstraints(protocol=VERSIONS.newest + 1)
+        monkeypatch.setattr(swarm.stages.health, "repair_seconds_left", lambda *_: MAX_ABSENCE_SECONDS)
+        wait, too_new = RequestWait(swarm, shape, 60.0, math.inf), RouteConstraints(protocol=VERSIONS.newest + 1)
         with pytest.raises(Refused, match="too old"):
             await asyncio.wait_for(wait.outlast(partial(swarm.pipeline, shape, too_new), too_new), 5)
         too_long = RouteConstraints(tokens=10**9)
@@ -474,7 +475,8 @@ async def test_a_request_waits_for_a_machine_that_reboots_while_it_wakes(world):
         control.ask(club.b.data_dir, control.Reload(None, idle_unload_seconds=30))
         await world.until(lambda: club.b.state == "unloaded")
         request = asyncio.create_task(club.turn(4))
-        await world.until(lambda: any(each.is_waking for each in club.client._swarm.absences.all().values()))
+        stages = club.client._swarm.stages.health.stages.values()
+        await world.until(lambda: any(each.status is Status.WAKING for each in stages))
         await club.reboot(club.b, 200)
         assert await request > 200
 

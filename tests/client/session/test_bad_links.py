@@ -16,7 +16,6 @@ from dsd_client import Client
 from dsd_client.emulation.link import Link, Way
 from dsd_client.peers import pipeline_finder
 from dsd_client.peers.swarm import Swarm
-from dsd_client.session import lane_search
 from dsd_client.session.lane_source import LaneSource
 from dsd_core.address import Address
 from dsd_core.decoding.choice.sampling import SamplingParams
@@ -24,6 +23,7 @@ from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.errors import DsdError, NoPeers
 from dsd_core.network.seeds import Seeds
 from dsd_core.network.transport import Secure
+from dsd_core.pipelines.failover import search
 from dsd_node.rpc import stage as service
 from tests.conftest import LAYERS, InProcessSwarm, TinyModel, eventually
 
@@ -150,7 +150,7 @@ async def test_a_session_is_closed_even_if_the_connection_breaks_during_the_clos
 async def test_opening_a_session_gives_up_when_the_connection_keeps_breaking(
     new_swarm: InProcessSwarm, target: TinyModel, prompt: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(lane_search, "BROKEN_SECONDS", 0.5)
+    monkeypatch.setattr(search, "BLIP_SECONDS", 0.5)
     node = await new_swarm.start(target, range(LAYERS))
     reserve = node.engine.reserve
 

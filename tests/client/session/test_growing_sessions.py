@@ -9,7 +9,7 @@ import pytest
 import pytest_asyncio
 
 from dsd_client import Client
-from dsd_client.session import lane_link, lane_search, lane_source
+from dsd_client.session import lane_failures, lane_link, lane_source
 from dsd_core.errors import OutOfCapacity
 from dsd_node.rpc import stage
 from dsd_node.stage import kv_allocator, session
@@ -57,7 +57,7 @@ async def test_oversubscribed_sessions_wait_for_memory_and_all_complete(
     small: InProcessSwarm, target: TinyModel, prompt: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Clients of 0.4.0 and earlier reserve their whole limit, and retry."""
-    for module in (lane_link, lane_search, lane_source):
+    for module in (lane_failures, lane_link, lane_source):
         monkeypatch.setattr(module, "have_queues", lambda stages: False)
     waited = 0
     say = session.ServedSession._send_keepalive

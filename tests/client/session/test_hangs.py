@@ -8,7 +8,6 @@ from contextlib import AsyncExitStack, suppress
 import pytest
 
 from dsd_client import Client
-from dsd_client.session.lane_search import LaneFailures
 from dsd_core.errors import DsdError
 from dsd_core.pipelines.absence import MAX_ABSENCE_SECONDS
 from dsd_core.tasks import in_background
@@ -33,7 +32,7 @@ async def test_stages_that_give_no_peer_list_do_not_count_as_missed(new_swarm, t
     async with Client(new_swarm.addresses, str(target), "none", audit=None) as client:
         await client.generate(SHORT, max_new_tokens=2)
         assert client._swarm.roster.informants.is_unanswered
-        assert client._swarm.absences.missed_at(new_swarm.nodes[0].peer) == -math.inf
+        assert client._swarm.stages.health.missed_at(new_swarm.nodes[0].peer) == -math.inf
 
 
 @pytest.mark.parametrize("computer", [TIGHT, COMPUTER], ids=["full", "free"])
@@ -97,8 +96,7 @@ async def test_without_a_spare_an_answer_waits_ten_minutes_for_a_hung_stage(worl
 
 @simulated
 async def test_a_long_queue_behind_an_idle_conversation_is_not_taken_for_hung(world, monkeypatch):
-    blamed, positions = [], []
-    monkeypatch.setattr(LaneFailures, "blame", lambda failures, *_, **__: blamed.append(failures))
+    positions = []
     monkeypatch.setattr("dsd_node.stage.kv_waits.FAR_POSITION", 1)
     for name, layers in {"a": "0:2", "b": "2:4"}.items():
         world.add(name, TIGHT).start(MODEL, layers=layers, sizing=Sizing(context_length=3000, sessions=1))
@@ -111,5 +109,5 @@ async def test_a_long_queue_behind_an_idle_conversation_is_not_taken_for_hung(wo
             request = client.generate([index, *LONG], max_new_tokens=2, on_queue=positions.append)
             await stack.enter_async_context(in_background(request))
         await asyncio.sleep(2 * QUIET_SECONDS)
+        assert not any(strike.is_blocked for strike in client._swarm.stages.health._strikes)
     assert 6 in positions
-    assert not any(failures.hung for failures in blamed)

@@ -10,7 +10,7 @@ import pytest
 
 from dsd_client import Client
 from dsd_client.gateway.engine import generation
-from dsd_client.session import lane_link, lane_search, lane_source, queueing
+from dsd_client.session import lane_failures, lane_link, lane_source, queueing
 from dsd_core.errors import OutOfCapacity
 from dsd_core.tasks import cancel_all
 from dsd_node.limits.admission import SessionAdmission
@@ -237,7 +237,7 @@ async def test_a_stream_shows_its_position_at_a_node(target, path, fields, shown
 @pytest.mark.faults("load")
 async def test_a_stream_that_older_nodes_refuse_has_its_status(target, monkeypatch):
     monkeypatch.setattr(generation, "KEEP_ALIVE_SECONDS", 1.0)  # after the first refusal, and before the timeout
-    for module in (lane_link, lane_search, lane_source):
+    for module in (lane_failures, lane_link, lane_source):
         monkeypatch.setattr(module, "have_queues", lambda stages: False)
     async with (
         tight(target, 1) as swarm,

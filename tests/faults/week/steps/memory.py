@@ -20,8 +20,6 @@ def idle_unload(household, random, pc):
     if not pc.unloads:
         household.run(pc, "up", "--idle-unload", IDLE_MINUTES)
         pc.unloads = True
-    elif any(other is not pc and set(other.layers) & set(pc.layers) for other in household.running):
-        return  # A request may have woken it and then used the replica. It stays loaded for ten minutes after that.
     household.wait_until(lambda: pc.is_unloaded, f"{pc} to unload")
 
 

@@ -1,0 +1,43 @@
+"""Narrows a lane's failure down to a stage or a hop. What a stage says of its neighbour counts against their hop alone."""
+
+from collections.abc import Sequence
+
+from dsd_client.peers.pipeline_choice import LATENCY_NOISE_SECONDS, is_loading
+from dsd_client.peers.stage import Stage, have_queues, names_of
+from dsd_client.session.lane_link import LaneLink
+from dsd_client.session.waiting import RequestWait
+from dsd_core.errors import DsdError, ErrorText, NoPeers, OutOfCapacity, PeerLost, TimedOut
+from dsd_core.network.status import unreached_address
+from dsd_core.pipelines.failover.health import Failure, LaneFailed
+
+
+def failure_of(wait: RequestWait, stages: Sequence[Stage], error: DsdError, link: LaneLink | None) -> LaneFailed:
+    """Describe a lane that is lost, or has failed to open. It has no `link` if it failed in a queue."""
+    refusals, suspects, address = link.refusals if link else {}, stages, unreached_address(error)
+    addresses = [{str(stage.address), *map(str, stage.other_addresses)} for stage in stages]
+    unreached = next((index for index, each in enumerate(addresses) if address in each), 0)
+    if loading := [at for at, refusal in refusals.items() if is_loading(refusal)]:
+        suspects, error = stages[loading[0] : loading[0] + 1], refusals[loading[0]]
+    elif unreached and unreached not in refusals:
+        suspects = stages[unreached - 1 : unreached + 1]
+        error = type(error)(ErrorText.of(error).after(f"on the link from {' to '.join(map(wait.describe, suspects))}"))
+    elif refusals:  # A stage also refuses if it cannot reach the next one.
+        suspects = stages[min(refusals) : min(refusals) + (1 if isinstance(error, OutOfCapacity) else 2)]
+    is_blocked = isinstance(error, TimedOut) or address or not ((link and link.is_open) or is_loading(error))
+    failure = Failure.WRONG if not is_silence(error) else Failure.BLOCKED if is_blocked else Failure.BROKEN
+    lane, chosen_at = link.lane if link else 0, max(stage.described_at for stage in stages)
+    return LaneFailed(wait.witness, lane, names_of(stages), names_of(suspects), failure, error, chosen_at, have_queues(stages))
+
+
+async def stall_of(wait: RequestWait, link: LaneLink) -> LaneFailed:
+    """Describe a lane that is overdue, after asking its stages. A silent one must not delay the failover."""
+    stuck = await link.stuck_stage(2 * max(stage.round_trip for stage in link.stages) + LATENCY_NOISE_SECONDS)
+    cause = f"no frame gets through {' and '.join(map(wait.describe, link.stages))}"
+    error = TimedOut(f"{wait.describe(stuck)} answers calls but does not compute" if stuck else cause, "a stage may be frozen")
+    failed = failure_of(wait, link.stages, error, link)
+    return failed._replace(suspects=(stuck.name,), is_admitted=True) if stuck else failed
+
+
+def is_silence(error: DsdError) -> bool:
+    """Return whether `error` may only mean that a stage is away for a while."""
+    return isinstance(error, PeerLost | NoPeers | TimedOut) or is_loading(error)

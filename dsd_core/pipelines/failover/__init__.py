@@ -1,0 +1,1 @@
+"""How a client judges stages (health.py), and how a request finds a pipeline (search.py) within its wait (budget.py)."""

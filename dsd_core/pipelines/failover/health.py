@@ -1,0 +1,359 @@
+"""What a client believes about stages, and about the hops between them. All its requests share it.
+
+    SERVING --(a probe fails)--> SILENT, DRAINING, LOADING, WAKING, WITHDRAWN --(a probe succeeds)--> SERVING
+
+Probes do not show whether frames get through, so a failed lane leaves a strike on the stages that it suspects. If one of them
+misses a probe, that absence explains the strike. If the lane was blocked although all answer, they hang.
+"""
+
+import math
+from collections import Counter
+from collections.abc import Collection, Hashable, Mapping, Sequence
+from dataclasses import dataclass, field
+from enum import Enum, auto
+from typing import NamedTuple
+
+from dsd_core.errors import DsdError, Refused
+from dsd_core.membership.record import PeerRecord, State
+from dsd_core.pipelines.absence import MAX_REPAIR_SECONDS, LoadDeadline, is_worth_waiting, patience_seconds
+from dsd_core.pipelines.partition.flow import Connections
+from dsd_core.pipelines.routes.routing import contains
+
+Name = Hashable
+Route = tuple[Name, ...]
+"""Consecutive stages: one, the two ends of a hop, or a whole pipeline."""
+
+BLIP_SECONDS = 5.0
+"""How long a connection or a queue may be out of order before that counts. TCP takes that long to recover from a short drop."""
+SETTLE_SECONDS = 60.0
+"""How long a fault affects what comes after it. Peers may advertise its round trips for that long, or refuse after a repair."""
+MAX_REMEMBERED = 1024
+"""The most stages, and the most strikes, that are remembered."""
+
+
+class Status(Enum):
+    """The values continue a machine's name in messages."""
+
+    SERVING = "serves"
+    SILENT = "does not answer"
+    DRAINING = "is stopping"
+    LOADING = "is loading"
+    WAKING = "is loading after an idle time"
+    WITHDRAWN = "does not serve"
+
+
+class Sighting(NamedTuple):
+    status: Status
+    span: range
+    machine: str
+    """Words such as "laptop (layers 14:30)"."""
+    at: float
+    """When the stage was asked, or when it left."""
+    is_unanswered: bool = False
+    how: str = ""
+    """For a departure, words such as "stopped answering at 21:07"."""
+
+
+class Probed(NamedTuple):
+    """The results of probes that were sent together. `cut_off` is when queries began to reach no peer, and last did."""
+
+    sightings: Mapping[Name, Sighting]
+    forgotten: Collection[Name] = ()
+    excluded: Collection[Name] = ()
+    cut_off: tuple[float, float] = math.inf, -math.inf
+    is_complete: bool = True
+
+
+class Listed(NamedTuple):
+    """A peer list. `records` are all that it has, also of suspected, departed and paused machines."""
+
+    alive: Sequence[PeerRecord]
+    departed: Mapping[Name, Sighting]
+    records: Sequence[PeerRecord]
+
+
+@dataclass(frozen=True, eq=False)
+class Witness:
+    """A conversation of `caller`."""
+
+    caller: str = ""
+
+
+class Failure(Enum):
+    WRONG = auto()
+    """A stage refused the session, or broke the protocol."""
+    BROKEN = auto()
+    """The session ended, as it does when a machine stops, or when the prompt crashes its backend."""
+    BLOCKED = auto()
+    """Frames do not get through."""
+
+
+class LaneFailed(NamedTuple):
+    """A lane on `route`, whose stages were probed at `chosen_at`, has failed to open, has stalled, or is lost."""
+
+    witness: Witness
+    lane: int
+    route: Route
+    suspects: Route
+    failure: Failure
+    error: DsdError
+    chosen_at: float
+    has_queue: bool = True
+    has_advanced: bool = False
+    """The lane had delivered tokens, and has ended."""
+    is_admitted: bool = False
+    """The only suspect says itself that it computes nothing."""
+
+
+class Answered(NamedTuple):
+    route: Route
+
+
+class RequestEnded(NamedTuple):
+    witness: Witness
+
+
+@dataclass(frozen=True)
+class WakeRequests:
+    """A stage has left, returned, moved or been given up, so waiting requests should look again."""
+
+
+@dataclass(slots=True)
+class StageHealth:
+    status: Status
+    span: range
+    machine: str
+    since: float
+    """When it left, or when it returned."""
+    served_at: float = -math.inf
+    """When it last answered a probe as a serving stage, if ever."""
+    missed_at: float = -math.inf
+    blip_ends_at: float = -math.inf
+    record: PeerRecord | None = None
+    has_new_record: bool = False
+    """Whether its record has changed since it last missed a probe."""
+    departure: Sighting | None = None
+    is_excluded: bool = False
+
+    @property
+    def may_return(self) -> bool:
+        return not (self.status is Status.WITHDRAWN or self.is_excluded or (self.record and self.record.is_paused))
+
+    @property
+    def text(self) -> str:
+        return f"{self.departure.machine} {self.departure.how}" if self.departure else f"{self.machine} {self.status.value}"
+
+
+@dataclass(slots=True)
+class Strike:
+    latest: LaneFailed
+    since: float
+    at: float
+    lanes: set[int] = field(default_factory=set)
+    is_open: bool = True
+    """Whether its request still runs."""
+    is_blocked: bool = False
+    """Whether no token has come through the suspects since they blocked a lane."""
+    is_hang: bool = False
+
+
+class PeerHealth:
+    """Call `step` with each event. The other methods answer questions."""
+
+    def __init__(self) -> None:
+        self.stages: dict[Name, StageHealth] = {}
+        self.has_answered = False
+        """Whether any pipeline has ever delivered a token to this client."""
+        self._strikes: list[Strike] = []
+        self._alive: Sequence[PeerRecord] = ()
+        self._loads: dict[tuple[Name, State], tuple[range, LoadDeadline, float]] = {}
+        """The nodes that take over missing layers, and when a request last saw them. A restart so gains them no time."""
+        self._excluded: Collection[Name] = ()
+        self._is_cut_off, self._cut_off_at = False, -math.inf
+        self._announced: object = None
+
+    def step(self, event: Probed | Listed | LaneFailed | Answered | RequestEnded, now: float) -> list[WakeRequests]:
+        match event:
+            case Probed():
+                self._take_probes(event, now)
+            case Listed():
+                self._take_list(event, now)
+            case LaneFailed():
+                self._strike(event, now)
+            case Answered():
+                self._acquit(event.route)
+            case RequestEnded():
+                for strike in self._own(event.witness):
+                    strike.is_open = False
+        self._strikes = [each for each in self._strikes[-MAX_REMEMBERED:] if is_worth_waiting(now - each.at)]
+        for strike in self._strikes:
+            strike.is_hang = strike.is_blocked and (strike.is_hang or self._hangs(strike))
+        if not isinstance(event, Probed):
+            return []
+        before, self._announced = self._announced, (self._serving_spans(), set(self.awaited(now)))
+        return [WakeRequests()] if before != self._announced else []
+
+    # -- stages --------------------------------------------------------------------------------------------------------
+
+    def _take_probes(self, probed: Probed, now: float) -> None:
+        (cut_off_since, self._cut_off_at), self._excluded = probed.cut_off, probed.excluded
+        for name in probed.forgotten:
+            self.stages.pop(name, None)
+        for name, seen in probed.sightings.items():
+            stage = self.stages.setdefault(name, StageHealth(Status.SERVING, seen.span, seen.machine, -math.inf))
+            if seen.status is Status.SERVING:
+                stage.since = stage.since if stage.status is Status.SERVING else now
+                stage.status, stage.span, stage.machine, stage.served_at = seen.status, seen.span, seen.machine, seen.at
+                self._loads = {key: load for key, load in self._loads.items() if (key[0], load[0]) != (name, seen.span)}
+            else:
+                self._miss(stage, seen, min(seen.at, cut_off_since), now)
+        is_served = any(seen.status is Status.SERVING for seen in probed.sightings.values())
+        for name, stage in self.stages.items():
+            stage.is_excluded = name in probed.excluded
+            if is_served and self._is_cut_off:  # The fault was this machine's link, and its connections recover one by one.
+                stage.blip_ends_at = now + BLIP_SECONDS
+        if is_served or probed.is_complete:
+            self._is_cut_off = not is_served
+
+    def _miss(self, stage: StageHealth, seen: Sighting, since: float, now: float) -> None:
+        # A stage whose record has changed while nobody probed it has been back meanwhile.
+        if stage.status is Status.SERVING or (stage.has_new_record and now - stage.missed_at > SETTLE_SECONDS):
+            stage.status, stage.blip_ends_at = seen.status, seen.at + BLIP_SECONDS if seen.is_unanswered else -math.inf
+            stage.since = max(stage.served_at, min(since, stage.departure.at if stage.departure else math.inf))
+        elif seen.status is not Status.SILENT or stage.status is not Status.WITHDRAWN:
+            stage.status = seen.status
+        if last := seen if seen.status is Status.DRAINING else stage.departure:  # It may have moved since it was last asked.
+            stage.span = last.span
+        stage.missed_at, stage.has_new_record = now, False
+
+    def _take_list(self, listed: Listed, now: float) -> None:
+        self._alive, alive = listed.alive, {record.peer for record in listed.alive}
+        for name, left in listed.departed.items():
+            stage = self.stages.setdefault(name, StageHealth(Status.SILENT, left.span, left.machine, left.at))
+            stage.since = left.at if stage.served_at == -math.inf else stage.since
+        for name, stage in list(self.stages.items()):
+            stage.departure = listed.departed.get(name)
+            if stage.departure and stage.status is not Status.SERVING:
+                stage.span = stage.departure.span
+            elif stage.served_at == -math.inf and name in alive and is_worth_waiting(now - stage.since):
+                stage.status = Status.LOADING  # A departure ends with a new record, but the absence only once it serves.
+            elif stage.served_at == -math.inf:
+                del self.stages[name]
+        for record in listed.records:
+            if known := self.stages.get(record.peer):
+                known.has_new_record |= known.record is None or record.sequence > known.record.sequence
+                known.record = record
+
+    def absent(self, names: Collection[Name] | None = None) -> dict[Name, StageHealth]:
+        """Return those of these stages, or of all, that do not serve. Some have left before this client could probe them."""
+        known = self.stages if names is None else {name: self.stages[name] for name in names if name in self.stages}
+        return {name: stage for name, stage in known.items() if stage.status is not Status.SERVING}
+
+    def awaited(self, now: float) -> dict[Name, StageHealth]:
+        """Return the absent stages that are worth waiting for if nothing can replace them."""
+        return {name: each for name, each in self.absent().items() if each.may_return and is_worth_waiting(now - each.since)}
+
+    def missed_at(self, name: Name) -> float:
+        """Return when a stage last failed a probe, or no peer at all answered."""
+        return max(self.stages[name].missed_at if name in self.stages else -math.inf, self._cut_off_at)
+
+    def has_pipeline(self, num_layers: int, unsuited: Collection[Name] = ()) -> bool:
+        return Connections(num_layers, self._serving_spans(unsuited).values()).has_pipeline
+
+    def needed(self, num_layers: int, unsuited: Collection[Name], now: float) -> list[StageHealth]:
+        """Return the awaited stages whose return would give a pipeline without the `unsuited`, or none if there is one."""
+        if self.has_pipeline(num_layers, unsuited):
+            return []
+        present = list(self._serving_spans(unsuited).values())
+        suited = [each for name, each in self.awaited(now).items() if name not in unsuited]
+        pipelines = Connections(num_layers, [*present, *(each.span for each in suited)])
+        return [each for each in suited if each.span in pipelines and each.span not in present]
+
+    def repair_seconds_left(self, num_layers: int, now: float) -> float:
+        """Return how much longer to wait for nodes that fetch or load other layers, with which they will form a pipeline.
+
+        Each has its own deadline, which counts from the first question, and which only its progress extends.
+        """
+        absent, spans, loading = self.absent(), [], []
+        self._loads = {key: load for key, load in self._loads.items() if is_worth_waiting(now - load[2])}
+        for record in (each for each in self._alive if each.state is not State.DRAINING and each.peer not in self._excluded):
+            own, span = absent.get(record.peer), record.placement.next_span or record.holding.span
+            if record.placement.next_span or (absent and record.state is State.JOINING and (own is None or own.span != span)):
+                key, longest = (record.peer, record.state), patience_seconds()  # A download and its load are timed apart.
+                deadline = self._loads[key][1] if key in self._loads else LoadDeadline(now + longest)
+                deadline.note(record.machine.loaded_share, now, whole_seconds=MAX_REPAIR_SECONDS, stall_seconds=longest)
+                self._loads[key] = span, deadline, now
+                if deadline.at > now:
+                    loading.append((span, deadline.at - now))
+                    continue
+            if own is None and record.state is State.SERVING:
+                spans.append(record.holding.span)
+        pipelines = Connections(num_layers, [*spans, *(span for span, _ in loading)])
+        return max((seconds for span, seconds in loading if span in pipelines), default=0.0)
+
+    def _serving_spans(self, unsuited: Collection[Name] = ()) -> dict[Name, range]:
+        usable = ((name, each) for name, each in self.stages.items() if name not in unsuited and not each.is_excluded)
+        return {name: each.span for name, each in usable if each.status is Status.SERVING}
+
+    # -- strikes -------------------------------------------------------------------------------------------------------
+
+    def _strike(self, failed: LaneFailed, now: float) -> None:
+        if isinstance(failed.error, Refused) and failed.error.is_waking:  # That is no fault.
+            for stage in filter(None, map(self.stages.get, failed.suspects)):
+                self._miss(stage, Sighting(Status.WAKING, stage.span, stage.machine, now), now, now)
+            return
+        strike = next((each for each in self._own(failed.witness) if each.latest.suspects == failed.suspects), None)
+        if strike is None:
+            self._strikes.append(strike := Strike(failed, now, now))
+        blocked = [each for each in self._strikes if each.is_blocked and each.latest.suspects == failed.suspects]
+        strike.since = min([now, *(each.since for each in blocked if now - each.at < SETTLE_SECONDS)])
+        strike.latest, strike.at = failed, now
+        strike.is_blocked |= failed.failure is Failure.BLOCKED
+        strike.lanes.add(failed.lane)
+
+    def _acquit(self, route: Route) -> None:
+        """A strike still counts for its own request afterwards, or that would keep returning to a stage that flaps."""
+        self.has_answered = True
+        for strike in self._strikes:
+            strike.is_blocked &= not contains(route, strike.latest.suspects)
+
+    def _hangs(self, strike: Strike) -> bool:
+        """Conclude a hang: the suspects have blocked a lane, and answered every probe before and since."""
+        are_back = all(name in self.stages and self.stages[name].served_at >= strike.at for name in strike.latest.suspects)
+        return strike.latest.is_admitted or (are_back and not self._explanation(strike))
+
+    def _explanation(self, strike: Strike) -> list[Name]:
+        """Return the suspects that have been away. An outage of this machine's link may explain silence, but no refusal."""
+        failed = strike.latest
+        if failed.failure is not Failure.WRONG and self._cut_off_at > failed.chosen_at and not strike.is_hang:
+            return list(failed.suspects)
+        known = () if strike.is_hang else filter(self.stages.__contains__, failed.suspects)
+        return [name for name in known if self.stages[name].missed_at > failed.chosen_at]
+
+    def _own(self, witness: Witness) -> list[Strike]:
+        return [each for each in self._strikes if each.is_open and each.latest.witness is witness]
+
+    def strikes_on(self, route: Route, witness: Witness) -> list[Strike]:
+        """Return the strikes of a conversation's present request whose suspects are all part of `route`."""
+        return [each for each in self._own(witness) if contains(route, each.latest.suspects)]
+
+    def keeps_failing(self, route: Route, witness: Witness) -> bool:
+        strikes = self.strikes_on(route, witness)
+        return any(each.is_hang for each in strikes) or len({lane for each in strikes for lane in each.lanes}) > 1
+
+    def suspects(self, witness: Witness, now: float) -> Counter[Route]:
+        """Return the stages and hops that have failed a request, each with the number of its lanes.
+
+        A stage whose absence explains a strike is blamed alone, and only until it is back, unless it flaps.
+        """
+        suspects = Counter[Route]()
+        for strike in (each for each in self._own(witness) if is_worth_waiting(now - each.at)):
+            missed, flaps = self._explanation(strike), self.keeps_failing(strike.latest.route, witness)
+            blamed = [(name,) for name in missed if flaps or self.absent([name])] if missed else [strike.latest.suspects]
+            suspects.update(dict.fromkeys(blamed, len(strike.lanes)))
+        return suspects
+
+    def hung(self, caller: str, now: float) -> set[Route]:
+        """Return what has just hung for a caller. Other callers' lanes say nothing, since their prompts may be at fault."""
+        recent = (each.latest for each in self._strikes if each.is_hang and now - each.at < SETTLE_SECONDS)
+        return {failed.suspects for failed in recent if failed.witness.caller == caller}

@@ -1,0 +1,217 @@
+"""Broken links, quiet times, standby lanes and wakes: what a request makes of them, and what it costs the next one."""
+
+import asyncio
+import time
+from contextlib import suppress
+from dataclasses import replace
+
+import pytest
+
+from dsd_core.errors import DsdError, NoPeers, PeerLost
+from dsd_core.tasks import in_background
+from dsd_node import control
+from testbed.simulation.span import FakeSpan
+from testbed.simulation.world import simulated
+from tests.simulation.fault_pairs import PROMPT, count_lanes, start_replicas
+
+pytestmark = pytest.mark.faults("simulation")
+
+LONG = list(b"the quick brown fox " * 100)
+QUIET_SECONDS = 900.0
+
+
+async def start(world, *names):
+    """Start these of the machines a, a2, b and b2, and return them."""
+    await start_replicas(world, 2, names)
+    return [world.machines[name] for name in names]
+
+
+async def ask(world, client, prompt=PROMPT, tokens=4, **options):
+    """Check an answer, and return its seconds."""
+    began, [model] = time.monotonic(), world.models.values()
+    result = await client.generate(prompt, max_new_tokens=tokens, **options)
+    assert list(result.token_ids) == model.answer(prompt, tokens)
+    return time.monotonic() - began
+
+
+async def after(seconds, action):
+    await asyncio.sleep(seconds)
+    action()
+
+
+# -- after a quiet time ------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("meets", ["its silence", "its load"])
+@simulated
+async def test_a_request_waits_for_a_second_reboot_although_nobody_has_seen_the_end_of_the_first(world, meets):
+    _, b = await start(world, "a", "b")
+    async with world.client(audit=None) as client:
+        await ask(world, client)
+        b.kill()
+        with suppress(TimeoutError):
+            await asyncio.wait_for(ask(world, client), 10)
+        b.start()
+        await world.until_served()
+        world.skip(QUIET_SECONDS)
+        await asyncio.sleep(10)
+        b.kill()
+        if meets == "its load":
+            b.computer = replace(b.computer, load_seconds=100.0)
+            b.start()
+        await asyncio.sleep(5)
+        async with in_background(after(35, lambda: b.process or b.start())):
+            assert await ask(world, client) > 35
+
+
+@simulated
+async def test_after_a_power_cut_a_request_waits_for_the_machine_that_starts_last(world):
+    a, b = await start(world, "a", "b")
+    async with world.client(audit=None) as client:
+        await ask(world, client)
+        world.skip(QUIET_SECONDS)
+        a.kill(), b.kill()
+        a.start()
+        await asyncio.sleep(45)
+        async with in_background(after(15, b.start)):
+            assert await ask(world, client) < 25
+
+
+@simulated
+async def test_an_idle_clients_first_unanswered_refresh_does_not_make_it_forget_the_swarm(world):
+    """Its only seed is gone for good, and its own link is down as it asks again."""
+    a, *_ = await start(world, "a", "a2", "b")
+    async with world.client(audit=None) as client:
+        await ask(world, client)
+        a.kill()
+        world.skip(QUIET_SECONDS)
+        await asyncio.sleep(10)
+        world.network.partition([world.laptop])
+        async with in_background(after(20, world.network.heal)):
+            assert await ask(world, client) < 35
+
+
+@simulated
+async def test_a_request_waits_for_a_stage_that_has_moved_since_it_last_served_this_client(world):
+    a, b = await start(world, "a", "b")
+    async with world.client(audit=None) as client:
+        await ask(world, client)
+        for machine, layers in ((a, "0:1"), (b, "1:4")):
+            machine.kill()
+            machine.start(*world.models.values(), layers=layers)
+        await world.until_served()
+        await b.stop()
+        async with in_background(after(30, b.start)):
+            assert await ask(world, client) > 30
+
+
+# -- links -------------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("breaks_after", [2.0, 0.0], ids=["in an answer", "as a turn begins"])
+@simulated
+async def test_a_request_outlasts_the_loss_of_the_only_link_between_two_stages(world, breaks_after):
+    a, b = await start(world, "a", "b")
+    async with world.client(audit=None) as client:
+        await ask(world, client)
+        lanes, reasons, rows = count_lanes(world), [], b.computed_rows
+        breaking = after(breaks_after, lambda: world.network.break_links([(a, b)]))
+        async with in_background(breaking), in_background(after(120, world.network.heal)):
+            assert await ask(world, client, tokens=40, on_wait=reasons.append) < 120 + 20
+    assert lanes.total() < 80
+    assert b.computed_rows - rows < len(PROMPT) + 40 + 5, "nothing is prefilled again"
+    assert (bool(reasons[0]), reasons[-1]) == (True, None)
+
+
+@pytest.mark.parametrize(
+    ("fault", "named"),
+    [("link", r"on the link from a \(layers 0:2\) to b \(layers 2:4\)"), ("hang", r"b \(layers 2:4\) answers calls but")],
+)
+@simulated
+async def test_the_final_error_names_the_link_or_the_machine(world, fault, named):
+    a, b = await start(world, "a", "b")
+    async with world.client(audit=None, timeout=60) as client:
+        breaking = after(2, b.hang if fault == "hang" else lambda: world.network.break_links([(a, b)]))
+        async with in_background(breaking):
+            with pytest.raises(NoPeers, match=named):
+                await ask(world, client, tokens=40)
+
+
+@simulated
+async def test_a_link_that_has_never_worked_fails_a_request_soon(world):
+    a, b = await start(world, "a", "b")
+    async with world.client(audit=None) as client:
+        world.network.break_links([(a, b)])
+        await asyncio.sleep(40)
+        with pytest.raises(DsdError, match=r"\(layers \d:\d\)"):
+            await asyncio.wait_for(ask(world, client), 90)
+
+
+# -- strikes -----------------------------------------------------------------------------------------------------------
+
+
+@simulated
+async def test_a_callers_next_request_avoids_a_hung_stage_until_the_strike_expires(world):
+    _, b, _ = await start(world, "a", "b", "b2")
+    async with world.client(audit=None, keep=False) as client:
+        lanes = count_lanes(world)
+        b.hang()
+        assert await ask(world, client) > 10
+        assert await ask(world, client) < 2
+        b.recover()
+        await ask(world, client, caller="another")
+        await asyncio.sleep(60)
+        await ask(world, client)
+    assert lanes == {"a-b": 3, "a-b2": 2}
+
+
+@simulated
+async def test_a_prompt_that_crashes_every_stage_ends_at_the_timeout_and_costs_other_callers_nothing(world, monkeypatch):
+    await start(world, "a", "b", "b2")
+    forward = FakeSpan._forward
+
+    def crash_on_x(span, rows):
+        if span.ends and ord("x") in rows.tokens[:1]:
+            raise PeerLost("llama.cpp ended (GGML_ASSERT)", "open the session again")
+        return forward(span, rows)
+
+    monkeypatch.setattr(FakeSpan, "_forward", crash_on_x)
+    monkeypatch.setattr("dsd_node.stage.scheduler.log.error", lambda *_: None)
+    async with world.client(audit=None, keep=False) as client:
+        lanes = count_lanes(world)
+        with pytest.raises(NoPeers, match=r"within 60 s: .*GGML_ASSERT"):
+            await asyncio.wait_for(ask(world, client, list(b"xyz")), 70)
+        assert lanes.total() < 80
+        lanes.clear()
+        await ask(world, client, caller="another")
+    assert lanes == {"a-b": 1}
+
+
+# -- standby lanes and wakes -------------------------------------------------------------------------------------------
+
+
+@simulated
+async def test_a_standby_lane_is_opened_once_on_a_warm_pipeline_that_returns(world):
+    _, b, _ = await start(world, "a", "b", "b2")
+    async with world.client(audit=None) as client:
+        await ask(world, client, LONG, 1)
+        b.kill()
+        await asyncio.sleep(60)
+        lanes = count_lanes(world)
+        async with in_background(after(65, b.start)):
+            await ask(world, client, LONG + PROMPT, 100, standby=1)
+    assert lanes == {"a-b2": 1, "a-b": 1}
+
+
+@pytest.mark.parametrize("load_seconds", [20.0, 1e4], ids=["it loads", "it never does"])
+@simulated
+async def test_a_request_stays_with_the_node_that_it_has_woken_unless_that_takes_too_long(world, load_seconds):
+    _, b, b2 = await start(world, "a", "b", "b2")
+    async with world.client(audit=None) as client:
+        control.ask(b.data_dir, control.Reload(None, idle_unload_seconds=10))
+        await world.until(lambda: b.state == "unloaded")
+        b.computer = replace(b.computer, load_seconds=load_seconds)
+        assert await ask(world, client) < min(load_seconds + 10, 110)
+        assert (b2.computed_rows == 0) == (load_seconds == 20.0)
+        if load_seconds == 20.0:
+            await world.until(lambda: b.state == "unloaded", 30)

@@ -1,0 +1,191 @@
+"""The two machines of failover, on events alone."""
+
+import math
+from itertools import combinations, product
+
+import pytest
+
+from dsd_core.errors import Code, NoPeers, NotCovered, OutOfCapacity, PeerLost, Refused, TimedOut
+from dsd_core.pipelines.absence import MAX_ABSENCE_SECONDS
+from dsd_core.pipelines.failover.budget import WaitBudget
+from dsd_core.pipelines.failover.health import (
+    SETTLE_SECONDS,
+    Answered,
+    Failure,
+    LaneFailed,
+    PeerHealth,
+    Probed,
+    RequestEnded,
+    Sighting,
+    Status,
+    Witness,
+)
+from dsd_core.pipelines.failover.search import (
+    Candidate,
+    Fail,
+    InQueue,
+    Leave,
+    NoRoute,
+    Open,
+    PipelineSearch,
+    Probe,
+    Routed,
+    Suspended,
+    Wait,
+    Wanted,
+)
+from dsd_core.pipelines.routes.routing import Links, Offer, contains, fastest_pipeline
+
+FULL = OutOfCapacity("it is full", retry_after=3.0)
+FURTHER = Wanted(is_first=False)
+
+
+class Request:
+    """A search among two stages for each layer: a and the slower a2, b and b2, and so on."""
+
+    def __init__(self, layers=2, timeout=60.0, limit=math.inf, health=None, caller=""):
+        self.layers, self.now, self.lanes = layers, 0.0, 0
+        spans = {"abc"[layer] + copy: range(layer, layer + 1) for layer in range(layers) for copy in ("", "2")}
+        self.offers = {name: Offer(span, seconds=len(name)) for name, span in spans.items()}
+        self.health, self.witness = health or PeerHealth(), Witness(caller)
+        self.search = PipelineSearch(self.health, WaitBudget(timeout, limit), self.witness, layers, long_tokens=1024)
+        self.probe()
+
+    def probe(self, *silent):
+        seen = {name: Sighting(Status.SERVING, offer.span, name, self.now) for name, offer in self.offers.items()}
+        self.health.step(Probed(seen | {name: seen[name]._replace(status=Status.SILENT) for name in silent}), self.now)
+
+    def step(self, event):
+        return self.search.step(event, self.now)
+
+    def best(self):
+        return fastest_pipeline(self.offers, self.layers, Links(), self.search.avoided(self.now))
+
+    def attempt(self, wanted=FURTHER, **candidate):
+        action = self.step(wanted)
+        while action == Probe():
+            self.probe()
+            action = self.step(Routed(Candidate(self.best(), **candidate)))
+        return action
+
+    def fail(self, route, suspects=(), error=None, failure=Failure.BLOCKED, **more):
+        self.lanes += 1
+        error = error or TimedOut(f"{suspects or route} is stuck")
+        self.step(LaneFailed(self.witness, self.lanes, route, suspects or route, failure, error, self.now, **more))
+
+
+@pytest.mark.parametrize("layers", [2, 3])
+@pytest.mark.parametrize("is_located", [True, False], ids=["stages say who hangs", "nobody says"])
+def test_every_pair_of_hangs_and_broken_links_is_passed_without_a_pause(layers, is_located):
+    routes = list(product(*[(name, name + "2") for name in "abc"[:layers]]))
+    faults = sorted({route[start : start + length] for route in routes for start in range(layers) for length in (1, 2)})
+    for pair in combinations(faults, 2):
+        request, tried = Request(layers), []
+        while isinstance(action := request.attempt(), Open):
+            if not (hit := [fault for fault in pair if contains(action.route, fault)]):
+                break
+            tried.append(action.route)
+            request.fail(action.route, hit[0] if is_located and len(hit[0]) == 1 else ())
+        has_healthy = any(not (contains(route, pair[0]) or contains(route, pair[1])) for route in routes)
+        assert (isinstance(action, Open), len(set(tried))) == (has_healthy, len(tried)), pair
+        assert len(tried) <= (2 if is_located and has_healthy else len(routes)), pair
+
+
+def test_a_struck_pipeline_is_tried_again_after_a_pause_that_doubles_up_to_a_limit():
+    request, pauses = Request(layers=1), []
+    while len(pauses) < 7:
+        action = request.attempt()
+        request.fail(action.route) if isinstance(action, Open) else pauses.append(action.seconds)
+    assert (pauses, request.lanes) == ([0.1, 0.2, 0.4, 0.8, 1.6, 2.0, 2.0], 14)
+
+
+@pytest.mark.parametrize(("failure", "seconds"), [(Failure.BLOCKED, MAX_ABSENCE_SECONDS), (Failure.BROKEN, 60.0)])
+def test_a_hang_is_waited_for_like_an_absence_but_a_crash_is_not(failure, seconds):
+    request = Request(layers=1)
+    while not isinstance(action := request.attempt(), Fail):
+        request.fail(action.route, failure=failure) if isinstance(action, Open) else None
+        request.now += action.seconds if isinstance(action, Wait) else 0.5
+    assert (request.now, "is stuck" in str(action.error)) == (pytest.approx(seconds, abs=5), True)
+
+
+def test_a_hang_counts_for_its_caller_for_a_minute_and_ends_with_a_token():
+    first = Request()
+    first.fail(("a", "b"), ("b",), is_admitted=True)
+    first.step(RequestEnded(first.witness))
+    same, other = (Request(health=first.health, caller=caller) for caller in ("", "other"))
+    assert (same.best(), other.best()) == (("a", "b2"), ("a", "b"))
+    assert same.search.may_use_cache(("a", "b"), 0.0), "it does not take a conversation from its cache"
+    assert not same.search.avoided(SETTLE_SECONDS)
+    other.step(Answered(("a", "b")))
+    assert same.best() == ("a", "b")
+
+
+def test_a_stage_that_blames_its_neighbour_strikes_only_their_hop():
+    request = Request()
+    del request.offers["b2"]
+    request.fail(("a", "b"), error=PeerLost("the stage at b cannot be reached"))
+    assert request.attempt() == Open(("a2", "b"))
+
+
+def test_an_absence_takes_the_blame_for_a_lane_until_it_is_over():
+    request = Request()
+    request.fail(("a", "b"), failure=Failure.BROKEN, has_advanced=True)
+    request.now += 1
+    request.probe("b")
+    assert request.search.avoided(request.now) == {("b",): 1}
+    request.probe()
+    assert not request.search.avoided(request.now)
+
+
+def test_a_suspended_answer_queues_on_its_own_stages_once():
+    request = Request()
+    request.step(Suspended(("a2", "b2")))
+    assert request.step(FURTHER) == Open(("a2", "b2"), queues=True)
+    request.step(InQueue(has_left=True))
+    assert request.step(FURTHER) == Probe()
+
+
+def test_full_pipelines_are_routed_again_without_blame_and_a_dead_one_does_not_hide_them():
+    request = Request()
+    request.fail(("a", "b"), ("a",))
+    for last in ("b", "b2"):
+        assert request.attempt(Wanted()) == Open(("a2", last))
+        request.fail(("a2", last), (last,), FULL, Failure.WRONG)
+    assert request.attempt(Wanted()) == Open(("a2", "b"), queues=True)
+
+
+def test_a_queue_that_stands_still_is_left_even_for_another_queue():
+    request = Request(layers=1)
+    assert request.attempt(looks_full=True) == Open(("a",), queues=True)
+    for still_seconds, action in ((0.0, None), (5.0, Leave())):
+        request.now += 10
+        assert request.step(InQueue(still_seconds)) == Probe()
+        assert request.step(Routed(Candidate(request.best(), looks_full=True))) == action
+
+
+def test_a_full_stage_without_a_queue_is_asked_first_after_its_hint():
+    request = Request(layers=1)
+    del request.offers["a2"]
+    request.fail(("a",), error=FULL, failure=Failure.WRONG, has_queue=False)
+    assert request.attempt(Wanted(), has_queue=False).seconds == 3.0
+    assert request.step(Wanted()) == Open(("a",))
+
+
+@pytest.mark.parametrize(
+    ("failure", "seconds"),
+    [
+        (NoRoute(Refused(code=Code.WAKING)), MAX_ABSENCE_SECONDS),
+        (NoRoute(Refused(code=Code.LOADING)), 30.0),
+        (NoRoute(NoPeers(), lacks_relay=True), 20.0),
+        (NoRoute(PeerLost()), 5.0),
+        (NoRoute(NotCovered(), is_new_client=True), 3.0),
+        (NoRoute(NotCovered()), 0.0),
+        (NoRoute(Refused()), 0.0),
+        (NoRoute(OutOfCapacity("")), 0.0),
+    ],
+)
+def test_a_first_lane_retries_only_what_may_pass(failure, seconds):
+    request = Request(timeout=30.0, limit=30.0)
+    while request.step(Wanted()) and isinstance(action := request.step(failure), Wait):
+        request.now += action.seconds + 0.001
+    assert (action, request.now) == (Fail(failure.error), pytest.approx(seconds, abs=0.2))

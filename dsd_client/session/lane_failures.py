@@ -21,8 +21,11 @@ def failure_of(wait: RequestWait, stages: Sequence[Stage], error: DsdError, link
     elif unreached and unreached not in refusals:
         suspects = stages[unreached - 1 : unreached + 1]
         error = type(error)(ErrorText.of(error).after(f"on the link from {' to '.join(map(wait.describe, suspects))}"))
-    elif refusals:  # A stage also refuses if it cannot reach the next one.
-        suspects = stages[min(refusals) : min(refusals) + (1 if isinstance(error, OutOfCapacity) else 2)]
+    elif refusals and isinstance(error, OutOfCapacity):
+        suspects = [stages[min(refusals)]]
+    elif refusals:  # A stage also refuses if it cannot reach the next one, or takes no frames from the one before it.
+        at = min(refusals)
+        suspects = stages[at if is_silence(refusals[at]) else max(at - 1, 0) : at + 2]
     is_blocked = isinstance(error, TimedOut) or address or not ((link and link.is_open) or is_loading(error))
     failure = Failure.WRONG if not is_silence(error) else Failure.BLOCKED if is_blocked else Failure.BROKEN
     lane, chosen_at = link.lane if link else 0, max(stage.described_at for stage in stages)

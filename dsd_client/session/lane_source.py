@@ -313,6 +313,8 @@ class LaneSource:
         most = min(len(text) - 1, self._cached_tokens.get(names_of(stages), 0) if is_shared else len(text))
 
         def begin(session_id: bytes = b"", tokens: int = most, is_expected: bool = False) -> LaneLink:
+            if error := self._swarm.exclusion_of(stages):  # A queue or a wake may have taken long since they were chosen.
+                raise error
             if session_id:
                 search.step(InQueue(has_left=True), now())
             begun.append(self._begin(stages, text, text[:tokens], is_expected=is_expected, session_id=session_id))

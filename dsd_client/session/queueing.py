@@ -183,8 +183,6 @@ class QueueWait:
                 waiting.callback(self._swarm.load.add(stages))
                 async with QueuedRequest(stages, tokens, patience, report, self.resumes) as request:
                     if (link := await _lane_before_admission(request, open_elsewhere)) is None:
-                        if error := self._swarm.exclusion_of(stages):  # The wait may have been long.
-                            raise error
                         link, request.is_taken = begin(request.session_id), True
                         self.resumes = request.session_id  # A backend that refuses after all keeps the place.
                     undo.push_async_callback(link.close)

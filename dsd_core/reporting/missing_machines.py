@@ -61,7 +61,8 @@ def missed_machines(model: ModelIdentity, records: Sequence[PeerRecord], departe
 
 def describe_outage(model: ModelIdentity, records: Sequence[PeerRecord], departed: Sequence[Departure]) -> str | None:
     """Name the `missed_machines`, or the relay that they were behind, and say what to do. Return None if there is none."""
-    missed = missed_machines(model, records, departed)[:MAX_NAMED_MACHINES]
+    # Peers list departures in different orders, and a reader is told of each new text.
+    missed = sorted(missed_machines(model, records, departed), key=_by_layers)[:MAX_NAMED_MACHINES]
     if not missed:
         return None
     if cut_off := [each for each in missed if lost_relays(each, records, departed)]:
@@ -79,6 +80,10 @@ def describe_outage(model: ModelIdentity, records: Sequence[PeerRecord], departe
     else:
         advice = f"check the power and the network, and run `dsd up` on {it}, or add a machine"
     return ErrorText(" and ".join(map(describe_departure, missed)), advice)
+
+
+def _by_layers(departure: Departure) -> tuple[int, str]:
+    return departure.record.holding.span.start, machine_name(departure.record)
 
 
 def describe_silence(records: Sequence[PeerRecord]) -> str | None:

@@ -45,6 +45,11 @@ def test_a_machine_is_not_blamed_if_others_hold_its_layers_or_it_had_another_mod
     assert describe_outage(replace(HOLDING, manifest_hash="cd" * 32), [], gone) is None
 
 
+def test_an_outage_reads_the_same_in_whichever_order_the_departures_are_listed():
+    gone = [Departure(LAPTOP, EVENING), Departure(machine("attic", range(2, 4)), EVENING)]
+    assert describe_outage(HOLDING, [DESK], gone) == describe_outage(HOLDING, [DESK], gone[::-1])
+
+
 def test_a_spare_that_left_later_is_not_blamed_for_an_outage():
     spare, stage = Departure(machine("attic", range(2)), EVENING + 1), Departure(LAPTOP, EVENING)
     assert missed_machines(HOLDING, [DESK], [spare, stage]) == [stage]

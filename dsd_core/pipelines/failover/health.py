@@ -253,6 +253,9 @@ class PeerHealth:
         """Return the absent stages that are worth waiting for if nothing can replace them."""
         return {name: each for name, each in self.absent().items() if each.may_return and is_worth_waiting(now - each.since)}
 
+    def is_excluded(self, route: Route) -> bool:
+        return any(name in self._excluded for name in route)
+
     def missed_at(self, name: Name) -> float:
         """Return when a stage last failed a probe, or no peer at all answered."""
         return max(self.stages[name].missed_at if name in self.stages else -math.inf, self._cut_off_at)

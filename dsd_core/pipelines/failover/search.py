@@ -43,6 +43,10 @@ DISCOVERY_WAIT_SECONDS = 3.0
 """How long a new client waits for uncovered layers. Nodes that were started together may not have found each other yet."""
 RELAY_WAIT_SECONDS = 20.0
 """How long to wait for a needed peer whose relays have all failed. It must notice, and register with another."""
+WAKE_WAIT_SECONDS = 5.0
+"""How long to wait for a woken stage if another pipeline can serve. It stays loaded in vain if the request does not wait."""
+MAX_CRASHES = 2
+"""After so many lanes have broken without a token, the prompt is the likely cause, and a hang only a backend's reload."""
 RESTORE_TIME_SHARE = 0.25
 """The time to restore a cached prefix, at worst from the disk, as a share of its prefill time."""
 MAX_NAMED_STAGES = 3
@@ -193,6 +197,10 @@ class PipelineSearch:
         """The pipeline to queue on, unless the next probes show a better one."""
         self._appointment: Route = ()
         """The pipeline that expects the request: it has suspended its answer, was woken for it, or has said when to retry."""
+        self._woken_at: dict[Route, float] = {}
+        """The pipelines that the request has woken. Each expects it only once, since a stage may claim to wake for ever."""
+        self._crashes = 0
+        """The lanes that have opened and broken since the last token, without delivering one."""
         self.is_suspended = self._has_left_race = False
         self._queued: Route = ()
         self._backoff, self._repair_until = 0.0, -math.inf
@@ -223,10 +231,12 @@ class PipelineSearch:
             case Answered():
                 self._health.step(event, now)
                 self._tried, self._full, self._backoff, self._appointment, self.is_suspended = {}, [], 0.0, (), False
+                self._crashes = 0
             case RequestEnded():
                 self._health.step(event, now)
                 self._budget.resume(now, is_new_request=True)
                 self._tried, self._full, self._has_left_race = {}, [], False
+                self._woken_at, self._crashes = {}, 0
         return None
 
     def avoided(self, now: float) -> Counter[Route]:
@@ -251,14 +261,18 @@ class PipelineSearch:
             self._budget.stall(now)
             if not wanted.is_first and now >= self._budget.deadline:
                 return Fail(self._budget.error())
-        route, is_suspended, self.is_suspended = self._appointment, self.is_suspended, False
+        route, is_suspended, self.is_suspended = self._valid_appointment(), self.is_suspended, False
         if not route or self._objection(route) or (self._health.absent(route) and not is_suspended):
             return Probe()
         self._appointment = ()
         return self._open(route, now, is_full=is_suspended)
 
+    def _valid_appointment(self) -> Route:
+        """Return the pipeline that expects the request, unless one of its stages has been banned or revoked since."""
+        return () if self._health.is_excluded(self._appointment) else self._appointment
+
     def _choose(self, routed: Routed, now: float) -> Action:
-        if waking := self._await_wake(now):
+        if waking := self._await_wake(routed.best, now):
             return waking
         best, race = self._weigh_warm(routed, now)
         if isinstance(best, StageAwaited):
@@ -277,15 +291,21 @@ class PipelineSearch:
         self._fallback = full[0]
         return Probe()
 
-    def _await_wake(self, now: float) -> Action | None:
-        """Stay with the pipeline that the request has woken, or it would be loaded in vain. Another may have to load too."""
-        route, absent = self._appointment, self._health.absent(self._appointment).values()
+    def _await_wake(self, other: Candidate, now: float) -> Action | None:
+        """Stay with the pipeline that the request has woken, but only briefly unless the `other` one has failed."""
+        route = self._valid_appointment()
+        absent = self._health.absent(route).values()
+        is_loading = all(each.status in (Status.WAKING, Status.LOADING) for each in absent)  # A wake ends as any load does.
+        if not (absent and is_loading and route in self._woken_at):
+            self._appointment = ()
+            return self._open(route, now) if route and not (absent or self._objection(route)) else None
         seconds = self._budget.seconds_left(now, price_seconds=2 * self._budget.timeout)
-        if absent and seconds > 0 and all(each.status is Status.WAKING for each in absent):
-            self._budget.restart_timeout(now)
-            return Wait(min(seconds, MAX_RETRY_SECONDS), watches=True)
-        self._appointment = ()
-        return self._open(route, now) if route and not (absent or self._objection(route)) else None
+        if not self._objection(other.route):
+            seconds = min(seconds, self._woken_at[route] + WAKE_WAIT_SECONDS - now)
+        if seconds <= 0:
+            return None
+        self._budget.restart_timeout(now)
+        return Wait(min(seconds, MAX_RETRY_SECONDS), watches=True, reason=describe_absences(absent))
 
     def _weigh_warm(self, routed: Routed, now: float) -> tuple[Candidate | StageAwaited, Race | None]:
         """Return a warm pipeline that is late or has just returned, or why to wait for one, or else the best and a race."""
@@ -377,13 +397,16 @@ class PipelineSearch:
             self._health.step(failed, now)
         elif failed.has_queue and failed.route not in self._full:
             self._full.append(failed.route)
-        if isinstance(error, Refused) and error.is_waking:
-            self._appointment = failed.route
+        if failed.failure is Failure.BROKEN and not (failed.has_advanced or isinstance(error, Refused)):
+            self._crashes += 1
+        if isinstance(error, Refused) and error.is_waking and failed.route not in self._woken_at:
+            self._appointment, self._woken_at[failed.route] = failed.route, now
         elif failed.has_advanced:  # Its pipeline may be tried again at once.
             self._tried, self._backoff = {}, 0.0
         else:
             self._tried[failed.suspects] = error
-        if isinstance(error, TimedOut) and self._budget.limit == math.inf and self._budget.seconds_left(now) > 0:
+        may_hang = isinstance(error, TimedOut) and self._crashes < MAX_CRASHES
+        if may_hang and self._budget.limit == math.inf and self._budget.seconds_left(now) > 0:
             self._budget.restart_timeout(now)  # Each further pipeline may take as long to try.
 
     def _end_sweep(self, failure: NoRoute, now: float, best: Candidate | None = None) -> Action:
@@ -406,7 +429,7 @@ class PipelineSearch:
         """Wait for an absent stage, a repair, a hang or a wake, if the budget allows."""
         error, budget, pause = failure.error, self._budget, RESELECT_SECONDS * self._jitter
         seconds, reason = (error.seconds, str(error)) if isinstance(error, StageAwaited) else self.gap(failure.shortfall, now)
-        if best and (blocked := self._blocked_since(best.route)) is not None:
+        if best and self._crashes < MAX_CRASHES and (blocked := self._blocked_since(best.route)) is not None:
             seconds, reason = budget.seconds_left(now, blocked), ErrorText(error.cause, "the request goes on when that is over")
         if best or not self._health.awaited(now):  # Probes do not show the end of this wait.
             pause = self._backoff

@@ -7,7 +7,8 @@ from dataclasses import replace
 
 import pytest
 
-from dsd_core.errors import DsdError, NoPeers, PeerLost
+from dsd_core.errors import Code, DsdError, NoPeers, OutOfCapacity, PeerLost, Refused
+from dsd_core.pipelines.failover.search import WAKE_WAIT_SECONDS
 from dsd_core.tasks import in_background
 from dsd_node import control
 from testbed.simulation.span import FakeSpan
@@ -37,6 +38,13 @@ async def ask(world, client, prompt=PROMPT, tokens=4, **options):
 async def after(seconds, action):
     await asyncio.sleep(seconds)
     action()
+
+
+def refuse_with(error):
+    def refuse(*_):
+        raise error
+
+    return refuse
 
 
 # -- after a quiet time ------------------------------------------------------------------------------------------------
@@ -187,6 +195,48 @@ async def test_a_prompt_that_crashes_every_stage_ends_at_the_timeout_and_costs_o
     assert lanes == {"a-b": 1}
 
 
+@simulated
+async def test_a_prompt_that_crashes_a_backend_is_given_up_although_each_reload_looks_like_a_hang(world, monkeypatch):
+    _, b = await start(world, "a", "b")
+    forward, crashes, loop = FakeSpan._forward, [], asyncio.get_running_loop()
+
+    def crash_on_x(span, rows):
+        if span.ends and ord("x") in rows.tokens[:1]:
+            b.hang()
+            crashes.append(loop.call_later(15, b.recover))
+            raise PeerLost("llama.cpp ended (GGML_ASSERT)", "open the session again")
+        return forward(span, rows)
+
+    monkeypatch.setattr(FakeSpan, "_forward", crash_on_x)
+    monkeypatch.setattr("dsd_node.stage.scheduler.log.error", lambda *_: None)
+    async with world.client(audit=None, keep=False) as client:
+        await ask(world, client)
+        with pytest.raises(NoPeers, match="within 60 s"):
+            await asyncio.wait_for(ask(world, client, list(b"xyz")), 100)
+    assert len(crashes) <= 7
+
+
+@simulated
+async def test_a_last_stage_that_refuses_one_upstream_is_tried_with_another(world):
+    *_, b = await start(world, "a", "a2", "b")
+    async with world.client(audit=None) as client:
+        lanes, reserve, refuse = count_lanes(world), b.span.reserve, refuse_with(Refused("it takes no frames from that peer"))
+        b.span.reserve = lambda *given: (reserve if lanes["a2-b"] else refuse)(*given)
+        await ask(world, client)
+    assert lanes == {"a-b": 1, "a2-b": 1}
+
+
+@simulated
+async def test_scoring_ends_at_the_timeout_if_a_backend_always_lacks_memory(world, monkeypatch):
+    await start(world, "a", "b")
+    forward, full = FakeSpan._forward, refuse_with(OutOfCapacity("no memory", retry_after=1.0))
+    monkeypatch.setattr(FakeSpan, "_forward", lambda span, rows: full() if span.ends else forward(span, rows))
+    monkeypatch.setattr("dsd_node.stage.scheduler.log.error", lambda *_: None)
+    async with world.client(audit=None, keep=False, timeout=10) as client:
+        with pytest.raises(NoPeers, match=r"within 10 s: .*no memory"):
+            await asyncio.wait_for(client.score(list(b"xyzxyz")), 12)
+
+
 # -- standby lanes and wakes -------------------------------------------------------------------------------------------
 
 
@@ -203,15 +253,63 @@ async def test_a_standby_lane_is_opened_once_on_a_warm_pipeline_that_returns(wor
     assert lanes == {"a-b2": 1, "a-b": 1}
 
 
-@pytest.mark.parametrize("load_seconds", [20.0, 1e4], ids=["it loads", "it never does"])
+async def unload(world, machine, load_seconds):
+    control.ask(machine.data_dir, control.Reload(None, idle_unload_seconds=10))
+    await world.until(lambda: machine.state == "unloaded")
+    machine.computer = replace(machine.computer, load_seconds=load_seconds)
+
+
 @simulated
-async def test_a_request_stays_with_the_node_that_it_has_woken_unless_that_takes_too_long(world, load_seconds):
+async def test_a_request_stays_with_a_node_that_wakes_quickly(world):
     _, b, b2 = await start(world, "a", "b", "b2")
     async with world.client(audit=None) as client:
-        control.ask(b.data_dir, control.Reload(None, idle_unload_seconds=10))
-        await world.until(lambda: b.state == "unloaded")
-        b.computer = replace(b.computer, load_seconds=load_seconds)
-        assert await ask(world, client) < min(load_seconds + 10, 110)
-        assert (b2.computed_rows == 0) == (load_seconds == 20.0)
-        if load_seconds == 20.0:
-            await world.until(lambda: b.state == "unloaded", 30)
+        await unload(world, b, load_seconds=3.0)
+        assert await ask(world, client) < 3 + 3
+        assert b2.computed_rows == 0
+        await world.until(lambda: b.state == "unloaded", 30)
+
+
+@simulated
+async def test_a_request_turns_from_a_slow_wake_to_a_replica_and_says_why_it_has_waited(world):
+    _, b, _ = await start(world, "a", "b", "b2")
+    async with world.client(audit=None) as client:
+        await unload(world, b, load_seconds=80.0)
+        lanes, reasons = count_lanes(world), []
+        assert await ask(world, client, on_wait=reasons.append) < WAKE_WAIT_SECONDS + 3
+    assert lanes == {"a-b": 1, "a-b2": 1}
+    assert ("b (layers 2:4) is loading after an idle time" in reasons[0], reasons[-1]) == (True, None)
+
+
+@simulated
+async def test_a_request_returns_to_a_slow_wake_if_the_replica_refuses(world):
+    _, b, b2 = await start(world, "a", "b", "b2")
+    async with world.client(audit=None) as client:
+        await unload(world, b, load_seconds=30.0)
+        b2.span.reserve = refuse_with(Refused("it does not want to"))
+        assert await ask(world, client) < 30 + 5
+
+
+@pytest.mark.parametrize(("replicas", "load_seconds"), [(("b2",), 3.0), ((), 30.0)], ids=["with a replica", "without"])
+@simulated
+async def test_a_stage_that_is_banned_during_a_wake_does_not_get_the_prompt(world, replicas, load_seconds):
+    a, _, b, *_ = await start(world, "a", "a2", "b", *replicas)
+    async with world.client(audit=None) as client:
+        await unload(world, b, load_seconds)
+        lanes, rows_at_ban = count_lanes(world), []
+
+        def ban():
+            client._swarm._excluded._banned.ban(a.peer_id, "an audit")
+            rows_at_ban.append(a.computed_rows)
+
+        async with in_background(after(1, ban)):
+            await ask(world, client)
+    assert (lanes["a-b"], [a.computed_rows]) == (1, rows_at_ban)
+
+
+@simulated
+async def test_a_stage_that_always_claims_to_wake_is_passed_over(world):
+    _, b, _ = await start(world, "a", "b", "b2")
+    async with world.client(audit=None) as client:
+        lanes, b.span.reserve = count_lanes(world), refuse_with(Refused("it wakes", code=Code.WAKING))
+        assert await asyncio.wait_for(ask(world, client), 3)
+    assert lanes == {"a-b": 2, "a-b2": 1}

@@ -37,6 +37,8 @@ from dsd_core.pipelines.routes.routing import contains
 
 RETRY_SECONDS, MAX_RETRY_SECONDS = 0.1, 2.0
 """The first and the longest pause between sweeps. It doubles after each."""
+LOADING_POLL_SECONDS = 0.5
+"""The longest pause while nodes start or wake. They are healthy, and nothing but a probe shows how far they are."""
 RESELECT_SECONDS = 10.0
 """The pause while an absent stage is awaited. Probes show its return, which ends the pause."""
 DISCOVERY_WAIT_SECONDS = 3.0
@@ -305,7 +307,7 @@ class PipelineSearch:
         if seconds <= 0:
             return None
         self._budget.restart_timeout(now)
-        return Wait(min(seconds, MAX_RETRY_SECONDS), watches=True, reason=describe_absences(absent))
+        return Wait(min(seconds, LOADING_POLL_SECONDS), watches=True, reason=describe_absences(absent))
 
     def _weigh_warm(self, routed: Routed, now: float) -> tuple[Candidate | StageAwaited, Race | None]:
         """Return a warm pipeline that is late or has just returned, or why to wait for one, or else the best and a race."""
@@ -434,6 +436,8 @@ class PipelineSearch:
         if best or not self._health.awaited(now):  # Probes do not show the end of this wait.
             pause = self._backoff
         is_waking = isinstance(error, Refused) and error.is_waking and budget.timeout > 0
+        if is_waking and best is None:
+            pause = min(pause, LOADING_POLL_SECONDS)
         if is_waking and seconds <= 0:  # A short timeout of the user is meant for faults.
             seconds, reason = patience_seconds() - budget.spent(now), None
         if seconds <= 0:
@@ -480,7 +484,8 @@ class PipelineSearch:
         left = min(left, self._failing_since.setdefault(grace, now) + grace - now)
         if left <= RETRY_SECONDS:
             return Fail(error)
-        return Wait(min(self._backoff, left - RETRY_SECONDS), watches=True, limit_seconds=0.0 if best else left)
+        pause = self._backoff if best else min(self._backoff, LOADING_POLL_SECONDS)
+        return Wait(min(pause, left - RETRY_SECONDS), watches=True, limit_seconds=0.0 if best else left)
 
 
 def describe_absences(absent: Collection[StageHealth]) -> str:

@@ -99,8 +99,6 @@ def summary(stats: Stats) -> str:
     if stats.acceptance_mode != "exact":
         drafts += f", {stats.relaxed} relaxed for {stats.drift_nats:.2f} nats"
         drafts += "" if stats.kl_bound_nats is None else f", KL bound {stats.kl_bound_nats:.1f} nats"
-    if stats.drafter_note:
-        drafts += f", drafter hardly asked: {stats.drafter_note}"
     if stats.acceptance_note:
         drafts += f", {stats.acceptance_mode} acceptance: {stats.acceptance_note}"
     cached = f", {stats.cached_tokens} of {stats.prompt_tokens} prompt tokens cached" if stats.cached_tokens else ""

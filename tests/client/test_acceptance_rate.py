@@ -24,7 +24,6 @@ def test_the_acceptance_rate_excludes_alternatives_and_discarded_drafts():
     assert on_page["drafted"] == 894
 
 
-def test_the_reason_for_an_idle_drafter_reaches_the_summary_and_the_gateway():
+def test_the_reason_for_an_idle_drafter_reaches_the_gateways_statistics():
     stats = answer(1.0, tuple(range(100)), drafter_note="only 5% of its drafts were right", acceptance_mode="exact").stats
-    assert "drafter hardly asked: only 5% of its drafts were right" in summary(stats)
     assert telemetry([Finished(0, Result((), "", FinishReason.LENGTH, stats), ())])["drafter_note"] == stats.drafter_note

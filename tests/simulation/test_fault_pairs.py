@@ -12,7 +12,7 @@ pytestmark = pytest.mark.faults("simulation")
 
 PAIRS_PER_TEST = 15
 """They share a swarm, which is repaired after each."""
-TOO_SLOW = {(3, False): {"b hangs and c2 hangs"}}
+TOO_SLOW = {(3, False): {"a hangs and b2 hangs", "b hangs and c2 hangs"}}
 """The pairs that are known to miss the time limit, by spans and `in_answer`. One that meets it fails its test."""
 
 

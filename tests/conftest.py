@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import logging
 import os
 import secrets
 import signal
@@ -115,6 +116,16 @@ def forget_leased_library() -> Iterator[None]:
     """A process keeps the llama.cpp build that it first finds, so one test's stand-in would reach the later tests."""
     yield
     installed_build.leased_library.cache_clear()
+
+
+@pytest.fixture(autouse=True)
+def restore_log_levels() -> Iterator[None]:
+    """A command that runs in this process sets the log levels, which would decide what the later tests capture."""
+    loggers = [logging.getLogger(name) for name in ("", "dsd_core", "dsd_node", "dsd_client", "huggingface_hub.utils._http")]
+    levels = [logger.level for logger in loggers]
+    yield
+    for logger, level in zip(loggers, levels, strict=True):
+        logger.setLevel(level)
 
 
 @pytest.fixture(autouse=True)

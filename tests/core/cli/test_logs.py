@@ -14,11 +14,10 @@ from dsd_core.network.identity import Identity
 @pytest.fixture(autouse=True)
 def restored() -> Iterator[None]:
     root = logging.getLogger()
-    handlers, level = root.handlers[:], root.level
+    handlers = root.handlers[:]
     root.handlers.clear()  # or pytest's own would be closed
     yield
     root.handlers[:] = handlers
-    root.setLevel(level)
 
 
 def logged(capsys: pytest.CaptureFixture[str], **how: object) -> list[str]:

@@ -107,7 +107,7 @@ MECHANISMS = {
     "due verdicts": Mechanism("in_flight.StageQueue.next_due", lambda *_: math.inf, ON_OWN),
     "abandon": Mechanism("in_flight.StageQueue.abandon", lambda *_: None, ON_OWN),
     "branch steps": Mechanism("streaming.MAX_STEP_BRANCHES", 1, ("GPU-like",)),
-    "prefill gate": Mechanism("one_at_a_time.PROBE_SHARE", 1e9, ("large drafter",)),
+    "prefill gate": Mechanism("planner.PROBE_SHARE", 1e9, ("large drafter",)),
 }
 
 

@@ -11,7 +11,6 @@ from collections.abc import Sequence
 
 from dsd_core.decoding.drafting.contexts import MAX_CONTEXTS
 from dsd_core.decoding.lookahead.draft_queue import DraftQueue, Prospect
-from dsd_core.decoding.lookahead.estimates import Estimates
 from dsd_core.decoding.lookahead.one_at_a_time import OneAtATime
 from dsd_core.decoding.lookahead.policy import Lookahead, Move, Propose, View
 
@@ -28,11 +27,11 @@ HOLD_FACTOR = 1.3
 
 
 class IdleDrafting(Lookahead):
-    """Decides when to draft. `rounds` keeps the estimates and plans, and chooses each frame's drafts."""
+    """Decides when to draft. `rounds` chooses each frame's drafts."""
 
-    def __init__(self, rounds: OneAtATime, estimates: Estimates, candidates: int, max_rows: int) -> None:
+    def __init__(self, rounds: OneAtATime, candidates: int, max_rows: int) -> None:
         self._rounds = rounds
-        self._estimates = estimates
+        self._planner, self._estimates = rounds.planner, rounds.planner.estimates
         self._candidates = candidates
         self._max_rows = max_rows
         self._branches = 1
@@ -40,9 +39,9 @@ class IdleDrafting(Lookahead):
     def applies(self, view: View) -> bool:
         """Whether a draft model shares a stage's GPU, and its drafts pay."""
         shares_gpu = self._estimates.shares_device and self._estimates.costs.drafts_on_gpu
-        pays = shares_gpu and view.asks and self._rounds.rounds.lookahead > 0
+        pays = shares_gpu and view.asks and self._planner.rounds.lookahead > 0
         if not pays or not view.is_prompt:
-            return pays and not self._rounds.grouped.groups  # Another group's pass fills the idle time.
+            return pays and not self._planner.grouped.groups  # Another group's pass fills the idle time.
         # The GPU of a later stage is idle when the prompt leaves, and so its drafter prefills at once.
         return self._estimates.costs.drafter_stage == 0 and len(view.lanes) == 1
 
@@ -51,7 +50,7 @@ class IdleDrafting(Lookahead):
         return view.is_prompt and self.applies(view) and (not view.tip_sent or view.now < self._prefilled_at(view))
 
     def _prefilled_at(self, view: View) -> float:
-        return self._rounds.in_flight.stages[view.lanes[0].id].free_at
+        return self._planner.in_flight.stages[view.lanes[0].id].free_at
 
     def take_branches(self) -> int:
         """Return the number of branches of the request that has just ended."""
@@ -59,21 +58,21 @@ class IdleDrafting(Lookahead):
         return branches
 
     def moves(self, view: View) -> Sequence[Move]:
-        self.wake_at, rounds = None, self._rounds
+        self.wake_at, planner = None, self._planner
         if view.is_prompt:
             return self._prefill_in_turn(view)
         if view.tip_sent:
             return self._draft_while_idle(view)
-        least = min(HOLD_FACTOR * rounds.rounds.min_probability, 1.0)  # A tip without drafts always gets one.
-        deepest = min(view.deepest, view.tree.tip.position + min(self._max_rows, len(rounds.measured.curve)) - 1)
+        least = min(HOLD_FACTOR * planner.rounds.min_probability, 1.0)  # A tip without drafts always gets one.
+        deepest = min(view.deepest, view.tree.tip.position + min(self._max_rows, len(planner.measured.curve)) - 1)
         if leaves := self._leaves(view, deepest, least, least / 2):
-            levels = min(2 * rounds.rounds.lookahead, deepest - max(leaf.token.position for leaf in leaves))
+            levels = min(2 * planner.rounds.lookahead, deepest - max(leaf.token.position for leaf in leaves))
             proposals = [] if view.drafting else [self._propose(view, leaves, levels, least)]
-            if view.now < rounds.drafts_overdue_at:
-                self.wake_at = rounds.drafts_overdue_at
+            if view.now < planner.drafts_overdue_at:
+                self.wake_at = planner.drafts_overdue_at
                 return proposals
-            return [rounds.verify(view), *proposals]
-        return [rounds.verify(view), *self._draft_while_idle(view)]
+            return [self._rounds.verify(view), *proposals]
+        return [self._rounds.verify(view), *self._draft_while_idle(view)]
 
     def _prefill_in_turn(self, view: View) -> list[Move]:
         """Send the prompt, and let the drafter prefill it while the later stages finish theirs."""
@@ -87,9 +86,9 @@ class IdleDrafting(Lookahead):
         return moves
 
     def _draft_while_idle(self, view: View) -> list[Propose]:
-        if view.drafting or self._rounds.measured.other_sessions > MAX_OTHER_SESSIONS:
+        if view.drafting or self._planner.measured.other_sessions > MAX_OTHER_SESSIONS:
             return []
-        begins, ends = self._rounds.in_flight.device_idle(view.lanes[0].id, view.now)
+        begins, ends = self._planner.in_flight.device_idle(view.lanes[0].id, view.now)
         if ends - begins < self._estimates.draft_seconds / 2 or not self._estimates.drafter.passes:
             return []
         if begins > view.now:
@@ -120,6 +119,6 @@ class IdleDrafting(Lookahead):
     def _propose(self, view: View, leaves: Sequence[Prospect], levels: int, least: float) -> Propose:
         levels = min(levels, view.deepest - max(leaf.token.position for leaf in leaves))
         self._branches = len(leaves)
-        self._rounds.expect_drafts(view, levels)
+        self._planner.expect_drafts(view, levels)
         least = min(least / sum(leaf.probability for leaf in leaves), 1.0)
         return Propose(tuple(leaf.token.id for leaf in leaves), levels, self._candidates, least)

@@ -218,27 +218,24 @@ class BestBlocking:
     """The part of a round for which its frame waits for drafts."""
 
 
-def best_blocking(measured: Measurements) -> BestBlocking:
-    """Find the draft length with the least time per token. All are tried, since a cost curve may have steps."""
-    p, best = measured.acceptance, BestBlocking(0, measured.plain_seconds, measured.plain_seconds, 1.0)
-    for k in range(1, min(len(measured.curve), MAX_DRAFT_LENGTH + 1)):
-        drafting = k * measured.draft_seconds
-        seconds = measured.round_seconds(measured.extra(k + 1), drafting)
-        if (token_seconds := seconds * (1 - p) / (1 - p ** (k + 1))) < best.token_seconds:
-            cost = seconds - measured.round_seconds(0.0, 0.0)
-            best = BestBlocking(k, seconds, token_seconds, min(cost / (k * p * token_seconds), 1.0), drafting)
-    return best
+def best_blocking(measured: Measurements, *, drafts_ahead: bool = False) -> BestBlocking:
+    """Find the draft length with the least time per token. All are tried, since a cost curve may have steps.
 
-
-def best_rounds(measured: Measurements) -> BestBlocking:
-    """Like `best_blocking`, for rounds whose drafts are mostly made during the round before (`idle_drafting.py`)."""
-    p, draft, trip = measured.acceptance, measured.draft_seconds, measured.round_trip_seconds
+    With `drafts_ahead`, most of a round's drafts are made during the round before (`idle_drafting.py`).
+    """
+    p, draft = measured.acceptance, measured.draft_seconds
     best = BestBlocking(0, measured.plain_seconds, measured.plain_seconds, 1.0)
     for k in range(1, min(len(measured.curve), MAX_DRAFT_LENGTH + 1)):
-        verifying = trip + measured.extra(k + 1)
-        idle = verifying - measured.device_share * measured.curve[k]
-        seconds = verifying + k * draft - FORESEEN_SHARE * min(k * draft, idle)
-        if (token_seconds := seconds * (1 - p) / (1 - p ** (k + 1))) < best.token_seconds:
-            row = max(measured.rows_seconds(min(k + 2, len(measured.curve))) - measured.rows_seconds(k), 0.0) / 2
-            best = BestBlocking(k, seconds, token_seconds, min((draft + row) / (p * token_seconds), 1.0), seconds - verifying)
+        drafting, extra = k * draft, measured.extra(k + 1)
+        if drafts_ahead:
+            idle = measured.round_trip_seconds + extra - measured.device_share * measured.curve[k]
+            drafting -= FORESEEN_SHARE * min(drafting, idle)
+        seconds = measured.round_seconds(extra, drafting)
+        if (token_seconds := seconds * (1 - p) / (1 - p ** (k + 1))) >= best.token_seconds:
+            continue
+        if drafts_ahead:  # One more draft is made while the frame waits.
+            cost = draft + max(measured.rows_seconds(min(k + 2, len(measured.curve))) - measured.rows_seconds(k), 0.0) / 2
+        else:
+            cost = (seconds - measured.round_seconds(0.0, 0.0)) / k
+        best = BestBlocking(k, seconds, token_seconds, min(cost / (p * token_seconds), 1.0), drafting)
     return best

@@ -57,10 +57,10 @@ class Streaming(Lookahead):
         state = state or WarmState()
         self._estimates, self._guard = state.estimates, state.guard
         self._fallback = OneAtATime(None, state.estimates, lookahead or MAX_ROWS, candidates)
-        """It also keeps the estimates and plans up to date, and tracks the drafter."""
-        self._in_flight = self._fallback.in_flight
-        self._idle = IdleDrafting(self._fallback, state.estimates, candidates, lookahead or MAX_ROWS)
-        self._turns = TakingTurns(self._fallback, state.estimates, candidates, lookahead or MAX_ROWS)
+        self._planner = self._fallback.planner
+        self._in_flight = self._planner.in_flight
+        self._idle = IdleDrafting(self._fallback, candidates, lookahead or MAX_ROWS)
+        self._turns = TakingTurns(self._planner, candidates, lookahead or MAX_ROWS)
         self._candidates = candidates
         self._lookahead = lookahead
         self._is_pipelined = self._has_committed = False
@@ -92,40 +92,40 @@ class Streaming(Lookahead):
         """Return the policy that acts now, or None if trees are pipelined."""
         if not self._is_pipelined or self._idle.awaits_prefill(view):
             return self._idle if self._idle.applies(view) else self._fallback
-        return self._turns if self._fallback.measured.takes_turns and len(view.lanes) == 1 else None
+        return self._turns if self._planner.measured.takes_turns and len(view.lanes) == 1 else None
 
     def _choose_mode(self, view: View) -> None:
         """Choose between pipelining and one frame at a time."""
-        if view.is_prompt or not self._is_pipelined or (view.drafting and self._fallback.is_prefilling):
+        if view.is_prompt or not self._is_pipelined or (view.drafting and self._planner.is_prefilling):
             self._guard.pause()
         elif self._has_committed:
-            self._guard.charge(view.now, self._fallback.blocking.round_seconds)
+            self._guard.charge(view.now, self._planner.blocking.round_seconds)
         self._has_committed = False
         self._is_pipelined = (self._pipelining_pays(view) or len(view.lanes) > 1) and not self._guard.engaged
 
     def _pipelining_pays(self, view: View) -> bool:
         """Lookups make many cheap branches, which no prediction credits. With them it need only beat plain decoding."""
-        fallback, measured, grouped = self._fallback, self._fallback.measured, self._fallback.grouped
+        planner, measured, grouped = self._planner, self._planner.measured, self._planner.grouped
         if grouped.groups * grouped.service(GROUP_FRAME_ROWS) > GROUP_LOAD * grouped.round_trip_seconds:
             return False
         if measured.takes_turns:
-            if grouped.groups or (view.is_prompt and not fallback.is_idle_during_prefill(view)):
+            if grouped.groups or (view.is_prompt and not planner.is_idle_during_prefill(view)):
                 return False
             # Turns follow each draft's own confidence, so a low rate is no reason to prefer plain decoding.
             hopeful = replace(measured, acceptance=max(measured.acceptance, PRIOR_ACCEPTANCE))
             most = 1 if self._estimates.costs.drafts_on_gpu else MAX_TURN_ROWS
-            return best_turn(measured if fallback.rounds.lookahead else hopeful, most=most)[0] < fallback.rounds.token_seconds
-        return fallback.plan.token_seconds < (fallback.blocking.token_seconds if view.asks else measured.plain_seconds)
+            return best_turn(measured if planner.rounds.lookahead else hopeful, most=most)[0] < planner.rounds.token_seconds
+        return planner.plan.token_seconds < (planner.blocking.token_seconds if view.asks else measured.plain_seconds)
 
     @property
     def _frame_rows(self) -> int:
-        return self._lookahead or self._fallback.plan.frame_rows
+        return self._lookahead or self._planner.plan.frame_rows
 
     def _propose(self, view: View, queue: DraftQueue) -> list[Propose]:
         """Draft after the likeliest leaf, and after others that gain more than the longer step loses."""
-        if view.drafting or not self._fallback.may_draft(view) or len(view.tree) - len(view.tree.tokens) > MAX_DRAFTS:
+        if view.drafting or not self._planner.may_draft(view) or len(view.tree) - len(view.tree.tokens) > MAX_DRAFTS:
             return []
-        plan, acceptance = self._fallback.plan, self._fallback.measured.acceptance
+        plan, acceptance = self._planner.plan, self._planner.measured.acceptance
         enough = max(plan.first_threshold, min(plan.threshold / acceptance, LIKELY_PARENT))
         enough = enough if view.tip_sent else min(enough, plan.hold)
         tip, deepest, cost, leaves = view.tree.tip.position, view.deepest, self._estimates.drafter.seconds, self._leaves
@@ -141,7 +141,7 @@ class Streaming(Lookahead):
         if not leaves:
             return []
         levels = min(self._levels_in_time(view), deepest - max(leaf.token.position for leaf in leaves))
-        self._fallback.expect_drafts(view, levels)
+        self._planner.expect_drafts(view, levels)
         least = min(enough / leaves[0].probability, 1.0) if levels > 1 else 0.0
         return [Propose(tuple(leaf.token.id for leaf in leaves), levels, self._candidates, least)]
 
@@ -156,7 +156,7 @@ class Streaming(Lookahead):
         if view.is_sent(view.tree.tip.id):
             seconds = min(min(stage.free_at, stage.next_due(view.now)) for stage in stages) - view.now
         else:  # The tip leaves now, unless it waits for this very request.
-            seconds = estimates.service(1) if self._fallback.plan.hold > 1 else 0.0
+            seconds = estimates.service(1) if self._planner.plan.hold > 1 else 0.0
         return min(max(round(seconds / estimates.drafter.seconds(len(self._leaves))), 1), MAX_LEVELS)
 
     def _verify(self, view: View, queue: DraftQueue) -> list[Verify]:
@@ -174,13 +174,13 @@ class Streaming(Lookahead):
 
     def _awaits_draft(self, view: View, first: Prospect) -> bool:
         """Whether the frame that begins with `first` should wait for the running draft step. If so, set `wake_at`."""
-        if not self._leaves or view.is_prompt or view.now >= self._fallback.drafts_overdue_at:
+        if not self._leaves or view.is_prompt or view.now >= self._planner.drafts_overdue_at:
             return False
         leaf = self._leaves[0] if self._leaves[0].token.id in view.tree else first  # A refuted step restarts from `first`.
-        is_full = leaf.token.position - first.token.position + 1 >= min(self._frame_rows, self._fallback.plan.hold_rows)
-        if is_full or min(leaf.probability / first.probability, 1.0) < self._fallback.plan.hold:
+        is_full = leaf.token.position - first.token.position + 1 >= min(self._frame_rows, self._planner.plan.hold_rows)
+        if is_full or min(leaf.probability / first.probability, 1.0) < self._planner.plan.hold:
             return False
-        self.wake_at = self._fallback.drafts_overdue_at
+        self.wake_at = self._planner.drafts_overdue_at
         return True
 
     def _soonest(self, view: View) -> Lane:
@@ -189,15 +189,15 @@ class Streaming(Lookahead):
     def _may_send(self, view: View, queue: DraftQueue) -> bool:
         """Whether a frame of drafts pays now. If it may pay later, set `wake_at`."""
         estimates = self._estimates
-        if not estimates.known or (view.is_prompt and self._fallback.raises_ttft(view, estimates.target.exponents[0])):
+        if not estimates.known or (view.is_prompt and self._planner.raises_ttft(view, estimates.target.exponents[0])):
             return False
         best = queue.best_unsent(self._is_done(view))
-        if best is None or best.probability < self._fallback.plan.first_threshold or not view.has_capacity(self._leaving + 1):
+        if best is None or best.probability < self._planner.plan.first_threshold or not view.has_capacity(self._leaving + 1):
             return False
         stage = self._in_flight.stages[self._soonest(view).id]
         leaves_at = stage.free_at
         # A frame that starts just before the verdict that refutes it blocks the new tip for a whole pass.
-        risk = (1 - self._fallback.measured.acceptance) * estimates.service(self._frame_rows)
+        risk = (1 - self._planner.measured.acceptance) * estimates.service(self._frame_rows)
         if leaves_at <= view.now and (due := stage.next_due(view.now)) <= view.now + risk:
             leaves_at = due
         if leaves_at > view.now:
@@ -212,7 +212,7 @@ class Streaming(Lookahead):
         self._leaving += carries_tip
         while len(drafts) + carries_tip < rows and view.has_capacity(self._leaving + 1):
             best = queue.best_unsent(is_done)
-            if best is None or ((drafts or carries_tip) and best.probability < self._fallback.plan.threshold):
+            if best is None or ((drafts or carries_tip) and best.probability < self._planner.plan.threshold):
                 break
             queue.take_unsent()
             drafts.append(best.token.id)
@@ -238,7 +238,7 @@ class Streaming(Lookahead):
         self._fallback.on_committed(candidates, choice)
         self._has_committed = True
         is_right = any(draft.rank == 0 and draft.token == choice for draft in candidates)
-        self._guard.credit(self._fallback.blocking.lookahead, is_right=is_right)
+        self._guard.credit(self._planner.blocking.lookahead, is_right=is_right)
 
     def drafter_note(self) -> str:
         return self._fallback.drafter_note()
@@ -257,9 +257,9 @@ class Streaming(Lookahead):
             "drafter_sharing": 0.0 if self._estimates.costs.drafts_on_gpu else measured.device_share,
             "gpu_share": measured.device_share if self._estimates.costs.drafts_on_gpu else 0.0,
             "pipelined": int(self._is_pipelined),
-            "groups": 0 if self._is_pipelined else self._fallback.grouped.groups,
+            "groups": 0 if self._is_pipelined else self._planner.grouped.groups,
             "new_graph_seconds": measured.new_graph_seconds,
-            "threshold": self._fallback.plan.threshold,
+            "threshold": self._planner.plan.threshold,
             "frame_nodes": self._frame_rows,
             "guard_engagements": self._guard.engagements,
         }

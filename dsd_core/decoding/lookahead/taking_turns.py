@@ -11,10 +11,9 @@ which the measured curve is cheap.
 from collections.abc import Sequence
 
 from dsd_core.decoding.lookahead.draft_queue import DraftQueue, Prospect
-from dsd_core.decoding.lookahead.estimates import Estimates
 from dsd_core.decoding.lookahead.in_flight import StageQueue
-from dsd_core.decoding.lookahead.one_at_a_time import OneAtATime
 from dsd_core.decoding.lookahead.plan import MAX_TURN_ROWS, best_turn
+from dsd_core.decoding.lookahead.planner import Planner
 from dsd_core.decoding.lookahead.policy import Lookahead, Move, Propose, Verify, View
 from dsd_core.decoding.tree import TreeToken
 
@@ -27,16 +26,16 @@ EARLY_SHARE = 0.25
 
 
 class TakingTurns(Lookahead):
-    """Sends runs of up to `max_rows` rows. `rounds` keeps the estimates, and tracks frames and the drafter."""
+    """Sends runs of up to `max_rows` rows."""
 
-    def __init__(self, rounds: OneAtATime, estimates: Estimates, candidates: int, max_rows: int) -> None:
-        self._rounds = rounds
-        self._estimates = estimates
+    def __init__(self, planner: Planner, candidates: int, max_rows: int) -> None:
+        self._planner = planner
+        self._estimates = planner.estimates
         self._candidates = candidates
         self._max_rows = min(max_rows, MAX_TURN_ROWS)
 
     def moves(self, view: View) -> Sequence[Move]:
-        self.wake_at, stage = None, self._rounds.in_flight.stages[view.lanes[0].id]
+        self.wake_at, stage = None, self._planner.in_flight.stages[view.lanes[0].id]
         queue = DraftQueue(view.tree, self._estimates.reliability, view.add_free_drafts)
         queue.refresh()
         sent, moves = set[int](), list[Move]()
@@ -51,12 +50,12 @@ class TakingTurns(Lookahead):
             if not is_tip and (first.probability < MIN_PROBABILITY or not view.has_capacity(len(sent) + 1)):
                 break
             run, rows = self._plan_frame(view, first, view.free_slots - len(sent) + (not view.tip_sent))
-            if rows > len(run) and (not view.drafting or view.now < self._rounds.drafts_overdue_at):
+            if rows > len(run) and (not view.drafting or view.now < self._planner.drafts_overdue_at):
                 proposals = self._draft(view, run[-1], rows - len(run), is_awaited=is_tip)
                 if not (proposals or view.drafting):
                     return moves
-                if view.now < self._rounds.drafts_overdue_at:
-                    self.wake_at = self._rounds.drafts_overdue_at
+                if view.now < self._planner.drafts_overdue_at:
+                    self.wake_at = self._planner.drafts_overdue_at
                     return [*moves, *proposals]
                 return [*moves, self._send(view, run), *proposals]
             if not is_tip and not self._may_send(view, stage):
@@ -65,7 +64,7 @@ class TakingTurns(Lookahead):
             sent.update(token.id for token in run[:rows])
 
         leaf = queue.best_end(lambda token: token.expanded or token.position >= view.deepest)
-        if leaf and leaf.probability >= MIN_PROBABILITY and self._rounds.may_draft(view):
+        if leaf and leaf.probability >= MIN_PROBABILITY and self._planner.may_draft(view):
             moves += self._draft(view, leaf.token, 1, is_awaited=view.is_prompt)
         return moves
 
@@ -85,7 +84,7 @@ class TakingTurns(Lookahead):
         The KV caches have capacity for `free_rows` rows, of which an unsent tip is one.
         A GPU's frame waits for no drafts, since it would lose the graph that passes of one row replay.
         """
-        measured, belief = self._rounds.measured, self._estimates.reliability.belief
+        measured, belief = self._planner.measured, self._estimates.reliability.belief
         most = min(self._max_rows, len(measured.curve), view.deepest - first.token.position + 1, free_rows)
         run, beliefs = [first.token], list[float]()
         while len(run) <= most:
@@ -94,14 +93,14 @@ class TakingTurns(Lookahead):
                 break
             run.append(child)
             beliefs.append(belief(child))
-        can_grow = self._rounds.stalls_target and not run[-1].expanded and self._rounds.may_draft(view)
+        can_grow = self._planner.stalls_target and not run[-1].expanded and self._planner.may_draft(view)
         return run, best_turn(measured, beliefs, first.probability, max(1, most if can_grow else min(most, len(run))))[1]
 
     def _draft(self, view: View, parent: TreeToken, levels: int, *, is_awaited: bool = False) -> list[Propose]:
         """Ask for drafts once the drafter's device is idle, or at once if the tip waits for them."""
         if view.drafting:
             return []
-        in_flight, lane = self._rounds.in_flight, view.lanes[0].id
+        in_flight, lane = self._planner.in_flight, view.lanes[0].id
         if not self._estimates.leads_on_cores:
             free_at = begins = in_flight.device_idle(lane, view.now)[0]
         else:
@@ -114,10 +113,10 @@ class TakingTurns(Lookahead):
         if begins > view.now and not is_awaited:
             self.wake_at = begins
             return []
-        self._rounds.expect_drafts(view, levels, delay=max(0.0, free_at - view.now), after=parent)
+        self._planner.expect_drafts(view, levels, delay=max(0.0, free_at - view.now), after=parent)
         return [Propose((parent.id,), levels, self._candidates, MIN_PROBABILITY if levels > 1 else 0.0)]
 
     def _send(self, view: View, run: Sequence[TreeToken]) -> Verify:
         drafts = tuple(token.id for token in run if token.id != view.tree.tip.id)
-        self._rounds.in_flight.send(view, view.lanes[0], drafts)
+        self._planner.in_flight.send(view, view.lanes[0], drafts)
         return Verify(view.lanes[0].id, drafts)

@@ -1,0 +1,126 @@
+"""What the speculation policies of one session share: the current plans, the frames in flight, and the drafter's state."""
+
+from collections.abc import Sequence
+from math import inf
+
+from dsd_core.decoding.ids import TokenId
+from dsd_core.decoding.lookahead.cost_model import MAX_ROWS
+from dsd_core.decoding.lookahead.drafter_note import DrafterUse
+from dsd_core.decoding.lookahead.drafter_prefill import MAX_CATCH_UP, DrafterPrefill
+from dsd_core.decoding.lookahead.estimates import Estimates
+from dsd_core.decoding.lookahead.in_flight import InFlight
+from dsd_core.decoding.lookahead.plan import Plan, best_blocking, best_turn, plan
+from dsd_core.decoding.lookahead.policy import View
+from dsd_core.decoding.tree import TreeToken
+
+PROBE_SHARE = 0.015
+"""The share of the time without drafts that a drafter's prefill may take, so that the drafter can be measured again."""
+TEXT_SPREAD = 0.07
+"""How much the acceptance rate varies between texts. An idle drafter is judged by a rate that is higher by this much."""
+MAX_TTFT_SHARE, MAX_TTFT_DELAY = 0.15, 0.1
+"""The share by which speculation may raise TTFT, or else the seconds, if they are fewer than the round trip that it saves."""
+REPLAN_SECONDS = 0.05
+"""The shortest time between two plans, which keeps planning below 1 % of a core."""
+
+
+class Planner:
+    """Keeps the estimates and plans up to date. With `always_drafts`, the drafter is asked and awaited whatever it costs."""
+
+    def __init__(self, estimates: Estimates, *, always_drafts: bool = False) -> None:
+        self.estimates = estimates
+        self._always_drafts = always_drafts
+        self.in_flight = InFlight(estimates)
+        self.drafts_overdue_at = 0.0
+        self._prefill, self._use = DrafterPrefill(), DrafterUse()
+        self._is_catching_up = False
+        """Whether the latest draft request includes tokens that lookups had drafted, and so takes longer than a step."""
+        self.is_prefilling = False
+        """Whether the latest draft request includes a prefill, so that its duration says nothing about draft steps."""
+        self._replan_at = 0.0
+        self._replan(has_drafter=True)
+        self.plan = Plan(threshold=1.0, first_threshold=0.0, frame_rows=1)  # Until costs are known, send the tip alone.
+
+    def observe(self, view: View) -> None:
+        """Advance the clock, and update the plans if they are old."""
+        self.in_flight.observe(view)
+        if not view.is_prompt:
+            self.estimates.unread = self._prefill.unread(view)
+        elif not view.tip_sent:
+            self.estimates.begin_request(has_drafter=view.asks)
+            self._use, self._replan_at = DrafterUse(), view.now
+            self._prefill.begin_request(view, self.estimates.unread)
+        if view.now >= self._replan_at and self.estimates.known:
+            self._replan_at = view.now if view.is_prompt else view.now + REPLAN_SECONDS
+            self._replan(has_drafter=view.asks)
+
+    def _replan(self, *, has_drafter: bool) -> None:
+        self.measured = self.estimates.measurements(has_drafter=has_drafter)
+        self.grouped = self.estimates.in_groups(self.measured)
+        """The measurements for rounds, which differ from `measured` if there are sessions to form groups with."""
+        self.plan, self.blocking = plan(self.measured), best_blocking(self.grouped)
+        foresees = self.measured.device_share and not self.stalls_target and not self.grouped.groups
+        self.rounds = best_blocking(self.measured, drafts_ahead=True) if foresees else self.blocking
+        """Like `blocking`, but with the drafts that an idle GPU makes ahead."""
+        self.optimistic, self._hopeful = self.blocking, self.estimates.measurements(optimism=TEXT_SPREAD)
+        if not self.blocking.lookahead or self.stalls_target:
+            self.optimistic = best_blocking(self.estimates.in_groups(self._hopeful))
+
+    def raises_ttft(self, view: View, sharing: float) -> bool:
+        """Whether work that competes so strongly with the prefill would delay the first token noticeably."""
+        rows, estimates = len(view.tree.tokens), self.estimates
+        allowed = max(MAX_TTFT_SHARE * estimates.round_trip(rows), min(estimates.round_trip(1), MAX_TTFT_DELAY))
+        return sharing * estimates.target.seconds(rows) > allowed
+
+    @property
+    def stalls_target(self) -> bool:
+        """Whether the drafter's prefill keeps a stage waiting. A GPU is done with it in a few passes' time."""
+        return self.estimates.shares_device and not self.estimates.costs.drafts_on_gpu
+
+    def is_idle_during_prefill(self, view: View) -> bool:
+        """Whether the drafter's cores are done with the prompt while a later stage is not, judging by its progress."""
+        if not (view.asks and self.estimates.leads_on_cores):
+            return False
+        return self._prefill.is_first_stage_done(view, self.measured.bottleneck_share / self.estimates.device_share)
+
+    def may_draft(self, view: View) -> bool:
+        """A prefill that stalls the target must not raise TTFT, and must be expected to pay."""
+        estimates, unseen = self.estimates, self._prefill.unread(view)
+        if not view.asks or not self.stalls_target:
+            return view.asks
+        if view.is_prompt:
+            is_harmless = self.is_idle_during_prefill(view) or not self.raises_ttft(view, estimates.device_share)
+            return not self._always_drafts and is_harmless
+        if unseen < MAX_CATCH_UP or self._always_drafts:
+            return True
+        plain = self.measured.plain_seconds
+        saved = plain - min(self.optimistic.token_seconds, best_turn(self._hopeful)[0])
+        gain = saved * view.remaining + PROBE_SHARE * plain * estimates.undrafted
+        prefill_seconds = unseen * estimates.draft_share * estimates.drafter_slowness * self.measured.pipeline_row_seconds
+        self._use.is_prefill_refused = gain <= prefill_seconds
+        return not self._use.is_prefill_refused
+
+    def expect_drafts(self, view: View, steps: int, delay: float = 0.0, after: TreeToken | None = None) -> None:
+        """Wait for the drafter twice the predicted time of `steps`, or one round trip if that is longer. Do not wait for its
+        prefill, for a drafter that is slower than the target, or for a probe on other cores. A fixed length always waits.
+
+        The drafter's device is busy for another `delay` seconds. The drafts follow `after`, or else the tip.
+        """
+        draft, trip, tip = self.estimates.draft_seconds, self.estimates.round_trip(1), (after or view.tree.tip).position
+        self._is_catching_up = after is not None and tip > self._prefill.drafted_to + 1
+        self.is_prefilling = not self.is_prefilling and not -MAX_ROWS <= tip - self._prefill.drafted_to < MAX_CATCH_UP
+        is_needless = not self.rounds.lookahead and not self.stalls_target
+        patience = 0.0 if self.is_prefilling or draft > trip or is_needless else max(2 * steps * draft, trip)
+        self.drafts_overdue_at = inf if self._always_drafts else view.now + patience + delay * bool(patience)
+        self._prefill.drafted_to, self.in_flight.is_drafting = tip + steps, True
+        self.in_flight.is_disturbed = self.is_prefilling and self.stalls_target
+
+    def on_drafted(self, levels: int, seconds: float, branches: int) -> None:
+        if not self.is_prefilling:
+            self.estimates.on_drafted(branches, seconds / max(1, levels), is_upper_bound=self._is_catching_up)
+
+    def on_committed(self, candidates: Sequence[TreeToken], choice: TokenId) -> None:
+        self.estimates.on_committed(candidates, choice)
+        self._use.on_committed(candidates)
+
+    def drafter_note(self) -> str:
+        return self._use.note(self.estimates)

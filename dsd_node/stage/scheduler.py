@@ -23,6 +23,7 @@ from dsd_core.errors import Code, DsdError, Refused
 from dsd_core.grammar.matcher import Matcher
 from dsd_core.model.compute_thread import ComputeThread
 from dsd_core.model.interface import Output, SessionKvCache, Span, Taps, max_pass_rows, samples_of, skippable_cells
+from dsd_core.model.replay import ReplayingSpan
 from dsd_core.model.swapping import SwappingSpan
 from dsd_core.network.status import LOADING
 from dsd_core.wire.hidden import HiddenStates
@@ -331,14 +332,19 @@ class Scheduler:
         return frames
 
     def _take_prompts(self, now: float, decode_rows: int) -> list[QueuedFrame]:
-        """Take chunks in order of priority until the pass's budget is spent, and cut the last one to fit."""
+        """Take chunks in order of priority until the pass's budget is spent, and cut the last one to fit.
+
+        A recurrent span computes chunks of unequal length in separate passes. A scrap of a further prompt would cost it a whole
+        one, and make rows look so expensive that the next budget shrinks.
+        """
         is_held = now < self._held_until(now)
         chunks = [(prompt, chunk) for prompt, chunk in self._prompts.in_order(now) if prompt.is_short or not is_held]
         free_rows = max(MIN_BUDGET_ROWS, max_pass_rows(self.span) - decode_rows)
         taken: dict[PrefillBacklog, int] = {}
         for prompt, chunk in chunks:
             budget = min(free_rows, prefill_budget(self.prefill_costs, self._load(chunk.tree, prompt))) - sum(taken.values())
-            if budget < MIN_BUDGET_ROWS:
+            is_scrap = bool(taken) and isinstance(self.span, ReplayingSpan) and len(chunk.frame.nodes) > budget
+            if budget < MIN_BUDGET_ROWS or is_scrap:
                 break
             if self.uses_cpu:
                 others = decode_rows + sum(taken.values())

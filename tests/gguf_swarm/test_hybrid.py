@@ -8,8 +8,9 @@ import pytest
 import pytest_asyncio
 
 from dsd_client import Client
-from tests.conftest import InProcessSwarm
+from tests.conftest import InProcessSwarm, eventually
 from tests.core.backends.llama_cpp.recurrent.tiny_hybrid import TinyHybrid, tiny_hybrid
+from tests.node.conftest import open_raw
 
 TEXT = np.random.default_rng(0).integers(32, 127, 600).tolist()
 MODES = ("off", "blocking", "streaming")
@@ -60,6 +61,21 @@ async def test_concurrent_requests_in_every_mode_match_the_unsplit_model(client:
         errors = hybrid.log_prob_errors(prompts[mode], result)
         assert np.quantile(errors, 0.8) < 0.02, errors
     assert sum(result.stats.drafted for result in results) > 0
+
+
+async def test_what_a_prompt_leaves_of_the_budget_is_not_spent_on_a_scrap_of_the_next(halves, monkeypatch) -> None:
+    engine, batches = halves.nodes[0].engine, []
+    compute = engine.span.compute
+    monkeypatch.setattr("dsd_node.stage.scheduler.prefill_budget", lambda *_: 32)
+    monkeypatch.setattr(engine.span, "compute", lambda rows: batches.append([len(each.ids) for each in rows]) or compute(rows))
+    async with open_raw(halves.nodes) as one, open_raw(halves.nodes) as other:
+        async with engine.held_up():
+            await one.send_run(TEXT[:27], 0)
+            await other.send_run(TEXT[100:130], 0)
+            await eventually(lambda: len(engine._prompts) == 2)
+        await one.verdict()
+        await other.verdict()
+    assert batches == [[27], [30]]
 
 
 @pytest.mark.usefixtures("passes_of_whole_blocks")

@@ -4,6 +4,7 @@ import asyncio
 import sys
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 
 import psutil
@@ -47,9 +48,9 @@ class Contender:
     agents: Sequence[Agent]
     runs: list[Run] = field(default_factory=list)
 
-    async def fill(self) -> None:
-        """Prefill the conversations without the GPUs' time, which would be minutes."""
-        with self.server.machines.free_prefill():
+    async def fill(self, *, is_free: bool = True) -> None:
+        """Prefill the conversations. If that `is_free`, it takes none of the GPUs' time, which may be minutes."""
+        with self.server.machines.free_prefill() if is_free else nullcontext():
             for agent in self.agents:
                 await asyncio.to_thread(agent.prefill, self.server.machine)
 

@@ -35,6 +35,8 @@ from benchmarks.serving.served_swarm import add_against_option
 from testbed.emulation.gpu_profiles import LINKS, PROFILES, Profile
 
 MAX_DECODE_ROWS = 32
+MAX_PAID_DEPTH = 4096
+"""Deeper conversations are prefilled for free. DSD's stages then miss a pass's fixed cost, and make chunks too small."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,7 +130,7 @@ async def _measure(
         contenders.append(Contender("DSD without tools", first, plain))
     for contender in contenders:
         print(f"{contender.name}: prefilling about {depth:,} tokens for each agent", file=sys.stderr)
-        await contender.fill()
+        await contender.fill(is_free=depth > MAX_PAID_DEPTH)
         await contender.run(replace(work, turns=1))  # DSD learns what passes cost at this depth.
     async with AsyncExitStack() as stack:
         if given.rpc:

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from benchmarks.devices import gpu_tags
+from benchmarks.devices import as_gpu
 from dsd_core.cli.child_process import SUPERVISED_VARIABLE, stop_child
 from dsd_core.errors import DsdError, UsageError
 from testbed.emulation.device_time import Gpus, PassLog
@@ -113,7 +113,7 @@ def emulated_machines(
         environment, log = gpus.install(Path(temporary))
         startup = Path(temporary, "startup")
         startup.mkdir()
-        shutil.copy(gpu_tags.__file__, startup / "sitecustomize.py")
+        shutil.copy(as_gpu.__file__, startup / "sitecustomize.py")
         environment |= ISOLATED | {"PYTHONPATH": f"{checkout}{os.pathsep}{startup}", "PYTHONSAFEPATH": "1"}
         machines = []
         for index in range(count):

@@ -3,6 +3,7 @@
 import hashlib
 import os
 import runpy
+import sys
 
 from dsd_core.network import cpu_tag
 
@@ -13,5 +14,9 @@ def _gpu_tags(salt: bytes, devices: str) -> list[bytes]:
 
 if __name__ == "sitecustomize":
     cpu_tag.gpu_tags = _gpu_tags
+    if "dsd_node" in sys.orig_argv:  # A CPU's stage would round its prefill passes down to whole kernels.
+        from dsd_node.stage import scheduler
+
+        scheduler.Scheduler.uses_cpu = property(lambda _: False, lambda _, __: None)
     if probes := os.environ.get("DSD_PROBES"):  # set by benchmarks/timeline/
         runpy.run_path(probes, run_name="probes")["install"]()

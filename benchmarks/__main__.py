@@ -12,11 +12,8 @@ from dsd_core.cli.command import INTERRUPTED, TERMINATED, cancelled_by_sigterm
 
 GROUPS = {
     "embeddings": ("embeddings",),
-    "overhead": (
-        "row_coding", "torch_paths", "thin", "relay", "home_start", "hub_start", "installed_size", "windows",
-        "chat_start",
-    ),
-    "speculation": ("ablation", "planner", "replay"),
+    "overhead": ("row_coding", "torch_paths", "thin", "relay", "hub_start", "installed_size", "windows", "chat_start"),
+    "speculation": ("ablation", "planner", "simulated"),
     "placement": ("homes", "settling", "staying", "returning", "distant_homes", "clubs", "peer_lists", "what_fits", "absences"),
     "papers": ("law", "table1", "communication"),
     "acceptance": ("margins", "activations", "rotated_error"),
@@ -35,10 +32,9 @@ MODULES = {
     "storage": "benchmarks.weights.storage",
 }
 """The module whose `main` runs each benchmark."""
-NEED_INPUT_FILES = ("real_models", "two_machines", "replay", "record", "fit_ranking", "translation", "weights", "storage")
+NEED_INPUT_FILES = ("real_models", "two_machines", "record", "fit_ranking", "translation", "weights", "storage")
 NEED_TOOLS = (
-    "devices", "embeddings", "many_users", "installed_size", "windows", "home_start", "hub_start", "rotated_error", "what_fits",
-    "timeline",
+    "devices", "embeddings", "many_users", "installed_size", "windows", "hub_start", "rotated_error", "what_fits", "timeline",
 )  # fmt: skip
 
 

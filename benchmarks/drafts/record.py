@@ -3,7 +3,7 @@
     python -m benchmarks record --file QUESTIONS.jsonl --out ANSWERS.jsonl [--model smollm2] [--drafter MODEL]
 
 Decoding is greedy unless `--temperature` is given. A completion ends once 12 tokens repeat, because loops are trivial to
-draft. `fit_ranking` reads the recording, and `replay` does if it has a drafter's candidates.
+draft. `fit_ranking` reads the recording, and the tests' simulated CPUs replay one that has a drafter's candidates.
 """
 
 import argparse

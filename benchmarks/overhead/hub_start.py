@@ -20,7 +20,7 @@ from unittest.mock import patch
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks.overhead.home_start import ROUND_SECONDS, download, running_up, two_machines
+from benchmarks.overhead.two_hosts import ROUND_SECONDS, download, running_up, two_machines
 from benchmarks.real_models.model_files import model_file
 from testbed.machines.homes import printed
 

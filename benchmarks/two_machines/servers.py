@@ -14,7 +14,7 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
-from benchmarks.overhead.home_start import two_machines
+from benchmarks.overhead.two_hosts import two_machines
 from benchmarks.two_machines.requests import Server, fetch
 from dsd_client.gateway.monitoring.drafts import SOURCES
 from dsd_core.errors import DsdError, TimedOut, UsageError

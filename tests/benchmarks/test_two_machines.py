@@ -1,18 +1,14 @@
-"""The prompts and the report of `two_machines`, without servers, and `replay`, which simulates it."""
+"""The prompts and the report of `two_machines`, without servers."""
 
 import json
-from pathlib import Path
 
 import pytest
 
-from benchmarks.speculation import replay
 from benchmarks.two_machines.prompts import KINDS, prompt_of, prompt_of_length
 from benchmarks.two_machines.report import DSD, PLAIN, Result, Task, print_report
 from benchmarks.two_machines.requests import Timing
 from benchmarks.two_machines.servers import Rival, has_draft_model
 from dsd_core.errors import UsageError
-
-RECORDING = Path(__file__).parents[1] / "core/decoding/lookahead/recorded_requests.jsonl"
 
 
 @pytest.fixture
@@ -70,12 +66,3 @@ def test_the_report_compares_with_the_best_rpc_and_names_the_worst_request(capsy
 def test_timing_waits_until_the_draft_model_has_loaded():
     sources = None, "the draft cache", "SmolLM2-135M-Instruct-Q8_0.gguf"
     assert [has_draft_model({"drafts": {"source": source}}) for source in sources] == [False, False, True]
-
-
-async def test_replay_prints_each_requests_speed_over_plain_decoding(tmp_path, capsys):
-    (recording := tmp_path / "two.jsonl").write_text("".join(RECORDING.read_text().splitlines(keepends=True)[:2]))
-    await replay.main([str(recording), "--shares", "0.4,0.6", "--delay", "1"])
-    each, summary = capsys.readouterr().out.splitlines()
-    speeds = [float(text) for text in each.partition(": ")[2].split()]
-    assert len(speeds) == 2
-    assert float(summary.rpartition("worst ")[2]) == min(speeds) > 1

@@ -1,24 +1,16 @@
-"""The benchmarks of `dsd up`'s start run, on toy models."""
+"""The benchmark of `dsd up`'s start runs, on toy models."""
 
 import pytest
 
-from benchmarks.overhead import home_start, hub_start
+from benchmarks.overhead import hub_start
 from tests.benchmarks.test_benchmarks import table_rows
 from tests.core.gguf import tiny_models
-from tests.faults.home.machines import MEMORY_GIB, MODEL, lan  # noqa: F401
+from tests.faults.home.machines import MODEL, lan  # noqa: F401
 
 pytestmark = pytest.mark.faults("home")
 
 
 @pytest.mark.usefixtures("lan")  # skips without network namespaces
-async def test_the_benchmark_reports_every_milestone(capsys):
-    await home_start.main(["--model", MODEL, "--memory", MEMORY_GIB, "--repeats", "1"])
-    rows = table_rows(capsys.readouterr().out)
-    assert tuple(rows) == home_start.MILESTONES
-    assert 0 < rows["page open"][0] <= rows["gateway ready"][0] <= rows["first answer"][0]
-
-
-@pytest.mark.usefixtures("lan")
 async def test_a_stored_model_is_compared_with_a_local_file(capsys, tmp_path):
     file = tiny_models.write("llama", tmp_path / "tiny.gguf", chat=True)
     await hub_start.main(["--model", MODEL, "--file", str(file), "--repeats", "1"])

@@ -101,6 +101,8 @@ class State:
     """The port on which the gateway listens for paired devices."""
     is_sole_relay: bool = False
     """Whether other machines would be cut off without this one."""
+    environment: dict[str, str] = field(default_factory=dict)
+    """The launcher's variables for the settings that a second `dsd up` sends to the node, whose own shell may lack them."""
 
     def describe_page(self) -> str:
         return f"{self.url}, and from other devices {' or '.join(self.lan_urls)}" if self.lan_urls else self.url or ""

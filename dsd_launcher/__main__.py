@@ -116,18 +116,19 @@ def up(
     from dsd_launcher.home import Home
     from dsd_launcher.saved_setup import updated
     from dsd_launcher.service.environment import restore_environment
-    from dsd_launcher.up import Presentation, up
+    from dsd_launcher.up import Presentation, naming_unsaved_options, up
 
     home = Home(data_dir)
     if is_service:
         restore_environment(home)
     options = {name.replace("_", "-"): value.strip() for name, value in given.items() if value is not None}
     argument = model if named_model is None else named_model
-    if not (join or new):
-        refuse_second_swarm(home)
     update = partial(updated, argument=argument, join=join, options=options, new=new)
     update = partial(update, new_code=home.create_swarm, is_restored=home.is_restored, chat_template=chat_template, yarn=yarn)
-    up(home, update, Presentation(opens_browser=not (no_browser or is_service), is_service=is_service, verbose=verbose))
+    with naming_unsaved_options(home, options):
+        if not (join or new):
+            refuse_second_swarm(home)
+        up(home, update, Presentation(opens_browser=not (no_browser or is_service), is_service=is_service, verbose=verbose))
 
 
 @cli.command(params=[CHAT_TEMPLATE, YARN])

@@ -1,5 +1,6 @@
 """A second `dsd up` with other settings: the running node drains and reloads with them, or refuses and keeps serving."""
 
+import os
 import time
 from collections.abc import Mapping
 from dataclasses import replace
@@ -22,6 +23,15 @@ from dsd_node.sizing import DEFAULT_SIZING
 
 PUBLISH_SECONDS = 0.5
 """The launcher has published the node's new layers by then."""
+LIVE_VARIABLES = (
+    "DSD_MEMORY", "DSD_CONTEXT_LENGTH", "DSD_IDLE_UNLOAD", "DSD_DRAFTER", "DSD_SPECULATION", "DSD_HEAD_DRAFTS",
+    "XDG_CONFIG_HOME",
+)  # fmt: skip
+"""The variables on which `_reload_request` depends. None holds a secret."""
+
+
+def live_variables() -> dict[str, str]:
+    return {name: os.environ[name] for name in LIVE_VARIABLES if name in os.environ}
 
 
 def change_settings(home: Home, setup: Setup, previous: Setup | None) -> None:
@@ -44,6 +54,7 @@ def change_settings(home: Home, setup: Setup, previous: Setup | None) -> None:
         if not changed:
             return
     state = home.read_state()
+    os.environ.update(state.environment)  # A request has all settings, so it would otherwise lift a limit in $DSD_MEMORY.
     if state.phase == Phase.PAUSED:
         home.save_setup(setup)
         control.ask(home.node_dir, _reload_request(setup))

@@ -2,6 +2,7 @@
 
 import os
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 
 import click
@@ -16,7 +17,7 @@ from dsd_core.network.joining.join_code import JoinCode
 from dsd_core.network.joining.pasted_codes import unwrapped
 from dsd_core.network.seeds import Seeds
 from dsd_launcher.model_names import is_host, model_name
-from dsd_launcher.up_options import SAVED_OPTIONS
+from dsd_launcher.up_options import LIMIT_FLAGS, SAVED_OPTIONS
 from dsd_node.commands.model_options import name_with_options
 
 
@@ -100,9 +101,22 @@ def chosen(setup: Setup, program: click.Group, key: str) -> str | None:
 
 
 def rolled_back(refused: Setup, previous: Setup | None) -> Setup:
-    """Return `refused` without the model and options that could not start. Its swarm stays: the code may be in use by now."""
+    """Return `refused` with the earlier model and options. Its limits stay, and its swarm: the code may be in use by now."""
     model = previous.model if previous and previous.is_same_swarm(refused) else None
-    return replace(refused, model=model, options=previous.options if previous else {})
+    earlier = {flag: value for flag, value in (previous.options if previous else {}).items() if flag not in LIMIT_FLAGS}
+    limits = {flag: value for flag, value in refused.options.items() if flag in LIMIT_FLAGS}
+    return replace(refused, model=model, options=earlier | limits)
+
+
+def unsaved_flags(given: Mapping[str, str], before: Setup | None, after: Setup | None) -> list[str]:
+    """Return the options of a command line that should have changed the saved setup, but have not."""
+    old, new = (setup.options if setup else {} for setup in (before, after))
+    flags = []
+    for flag, value in given.items():
+        with suppress(UsageError):  # The command's error is about that value.
+            if new.get(flag, "") == old.get(flag, "") != checked_options({flag: value})[flag]:
+                flags.append(f"--{flag}")
+    return flags
 
 
 def _joined(saved: Setup | None, join: Sequence[str]) -> Setup:

@@ -3,8 +3,8 @@
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager, suppress
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, closing, contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 
@@ -13,6 +13,7 @@ import psutil
 from dsd_core.address import Address
 from dsd_core.cli import command
 from dsd_core.cli.child_process import ORPHAN_SECONDS
+from dsd_core.cli.unsaved_options import naming_unsaved
 from dsd_core.errors import ProcessFailed, StorageFull, UsageError
 from dsd_core.home_files import Setup, State
 from dsd_core.installed_release import installed_release
@@ -22,15 +23,16 @@ from dsd_launcher.browser import open_page
 from dsd_launcher.child import Program
 from dsd_launcher.home import Home, Wish
 from dsd_launcher.invitation import introduction, invitation
-from dsd_launcher.live_settings import change_settings
+from dsd_launcher.live_settings import change_settings, live_variables
 from dsd_launcher.members import owners_link
 from dsd_launcher.output import Output, printable, show
 from dsd_launcher.ports import Ports, choose_ports
 from dsd_launcher.programs import NODE, gateway_program, node_program
 from dsd_launcher.progress import Progress
-from dsd_launcher.saved_setup import rolled_back
+from dsd_launcher.saved_setup import rolled_back, unsaved_flags
 from dsd_launcher.supervisor import PERMANENT_ERRORS, Supervisor
 from dsd_launcher.switching import apply_auto_switch
+from dsd_launcher.up_options import SAVED_OPTIONS
 from dsd_node.directory_lock import DirectoryLock
 from dsd_node.reachability.announced_address import dns_advice, is_numeric_public
 
@@ -72,7 +74,7 @@ def up(home: Home, update: Callable[[Setup | None], Setup], presentation: Presen
         ports = choose_ports(setup)
         _save(home, setup, previous)
         apply_auto_switch(home, setup)
-        state = State(listen=str(ports.node))
+        state = State(listen=str(ports.node), environment=live_variables())
         home.publish(state)
         if not presentation.is_service:
             home.set_wish(Wish.PAUSE, False)
@@ -87,10 +89,28 @@ def up(home: Home, update: Callable[[Setup | None], Setup], presentation: Presen
             try:
                 command.run(Supervisor(home, programs, progress, has_node=setup.seeds.may_serve).run())
             except* ProcessFailed:
-                # The options did not cause an expulsion, and `--trust` must still hold under the next invitation.
-                if setup != previous and not progress.is_expelled:
-                    home.save_setup(rolled_back(setup, previous))
+                if setup != previous and not progress.is_expelled:  # The options did not cause an expulsion.
+                    _roll_back(home, previous, output)
                 raise
+
+
+def naming_unsaved_options(home: Home, given: Mapping[str, str]) -> AbstractContextManager[None]:
+    """Return a context whose error or interruption names those of the `given` options that are not saved then."""
+    before = home.read_setup()
+
+    def unsaved() -> list[str]:
+        with suppress(UsageError):  # A file that is damaged meanwhile is reported by the next command.
+            return unsaved_flags(given, before, home.read_setup())
+        return []
+
+    return naming_unsaved(unsaved)
+
+
+def _roll_back(home: Home, previous: Setup | None, output: Output) -> None:
+    refused = home.require_setup()  # A second `dsd up` may have added a limit.
+    home.save_setup(kept := rolled_back(refused, previous))
+    if refused.model and kept.model != refused.model:
+        output.say(f"note: the model {refused.model} is not saved for the next start")
 
 
 @contextmanager
@@ -201,6 +221,8 @@ def _say_notes(output: Output, home: Home, setup: Setup, previous: Setup | None,
         output.say(f"note: this machine has left its last swarm, whose code is kept in {home.previous_setup_file}")
     if setup.model and not setup.is_founder:
         output.say("note: this machine keeps the model that you named, whatever `dsd use` orders; `dsd up --model=` ends that")
+    if unknown := sorted(setup.options.keys() - SAVED_OPTIONS.keys()):
+        output.say(f"note: {home.setup_file} has options that this release ignores: {', '.join(unknown)}")
     if setup.seeds.anchor is None:
         output.say("note: this token is of a public swarm, which anyone may join")
     if ports.node.is_loopback and setup.seeds.may_serve:

@@ -2,6 +2,7 @@
 
 import logging
 from collections.abc import Callable
+from contextlib import nullcontext
 from copy import copy
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -187,16 +188,17 @@ def start(**given: Any) -> None:
     """Load a span of layers and serve it until Ctrl-C.
 
     When ready, the node prints a join token with the addresses and keys of itself and its known peers. Pass it to --join of
-    other nodes and of dsd-client. Peers and options are saved, so a restart needs no flags.
+    other nodes and of dsd-client. The swarm, the limits, and the options of the address and the model are saved for a restart.
     """
     from dsd_core.cli import command
     from dsd_node.commands.saved_options import with_saved_options
 
     node, options = with_saved_options(given, start)
-    from dsd_node.commands.start import serve, serve_for_volunteer  # importing torch, transformers and grpc takes seconds
+    with options.starting() if options else nullcontext():
+        from dsd_node.commands.start import serve, serve_for_volunteer  # importing torch, transformers and grpc takes seconds
 
-    log_format = click.get_current_context().params["log_format"]
-    command.run(serve(node) if node.pause_dir else serve_for_volunteer(node, options, log_format))
+        log_format = click.get_current_context().params["log_format"]
+        command.run(serve(node) if node.pause_dir else serve_for_volunteer(node, options, log_format))
 
 
 def _as_for_start(*flags: str, **changes: Any) -> Callable[[click.Command], click.Command]:

@@ -33,8 +33,8 @@ a program that imports the SDK may."""
 def main(command: click.Command, program: str, *, terminated: int = TERMINATED) -> NoReturn:
     """Run a click command and exit.
 
-    A DsdError prints one line to stderr and exits with its own code. Ctrl-C exits with 130, SIGTERM with `terminated`, and a
-    broken pipe on stdout silently with 1.
+    A DsdError prints one line to stderr, with its notes, and exits with its own code. Ctrl-C exits with 130, SIGTERM with
+    `terminated`, and a broken pipe on stdout silently with 1.
     """
     os.environ.update(_OWN_VARIABLES)  # This precedes gRPC's import.
     standard_streams.prepare_streams()
@@ -48,7 +48,8 @@ def main(command: click.Command, program: str, *, terminated: int = TERMINATED) 
         sys.exit(code if standard_streams.is_written() else StorageFull.exit_code)
     except (DsdError, ExceptionGroup) as failure:
         error = _first(failure)
-        click.echo(f"{program}: {' '.join(_without_secrets(str(error)).split())}", err=True)
+        message = str(error) + "".join(f" ({note})" for note in getattr(failure, "__notes__", ()))
+        click.echo(f"{program}: {' '.join(_without_secrets(message).split())}", err=True)
         sys.exit(error.exit_code)
     except click.ClickException as error:
         error.show(shown := io.StringIO())

@@ -27,7 +27,8 @@ def install(home: Home, platform: str = sys.platform) -> None:
     was_installed = manager.file.exists()
     # -P keeps the service's working directory out of the module path.
     command = [sys.executable, "-P", "-m", "dsd_launcher", "up", "--service", "--data-dir", str(home.directory)]
-    save_environment(home)
+    if removed := ", ".join(f"${name}" for name in save_environment(home)):
+        show(f"note: the service no longer has {removed}, which this shell lacks; to keep one, set it and install again")
     try:
         manager.file.parent.mkdir(parents=True, exist_ok=True)
         manager.file.write_bytes(manager.definition(command))

@@ -5,7 +5,8 @@ They are in `options.json` in the data directory: `version` 1, and `options` wit
 
 import json
 import logging
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -15,6 +16,7 @@ from click.core import ParameterSource
 
 from dsd_core.cli.settings import settable
 from dsd_core.cli.shell import command_line
+from dsd_core.cli.unsaved_options import naming_unsaved
 from dsd_core.errors import StorageFull, UsageError
 from dsd_core.hub.names import absolute_name
 from dsd_core.network import private_file
@@ -22,6 +24,7 @@ from dsd_core.network.private_json import MAX_FILE_BYTES, write_json
 from dsd_core.written_text import normalise_text
 from dsd_node.commands.model_options import name_with_options
 from dsd_node.commands.node_options import CONVERSIONS, node_config
+from dsd_node.directory_lock import DirectoryLock
 from dsd_node.node_config import NodeConfig
 
 log = logging.getLogger(__name__)
@@ -29,16 +32,25 @@ log = logging.getLogger(__name__)
 FILE, VERSION = "options.json", 1
 Options = dict[str, str | bool]
 
-OF_MACHINE = (
+LIMITS = (
     "memory", "hours", "name", "device", "idle-unload", "keep", "prefix-cache-disk", "peer-share", "relay", "relay-bandwidth",
-    "share-weights", "upload-limit", "no-port-mapping", "no-lan",
+    "share-weights", "upload-limit", "no-port-mapping", "no-lan", "activations",
 )  # fmt: skip
-"""What the volunteer gives. It holds in any swarm."""
+"""What the volunteer gives or allows. It holds in any swarm, and is saved even by a start that fails."""
 OF_NETWORK = ("listen", "announce", "relay-port")
 OF_MODEL = (
     "model", "layers", "role", "context-length", "sessions", "kv-cache-type", "cpu-moe", "swa-full", "dtype", "deterministic",
     "draft-head",
 )  # fmt: skip
+SAVED = (*LIMITS, *OF_NETWORK, *OF_MODEL)
+OF_SWARM = ("join", "private")
+"""A node that listens saves these as its swarm's token."""
+IN_MODEL_NAME = ("chat-template", "yarn")
+NOT_SAVED = (
+    "data-dir", "fresh", "wait", "json", "verbose", "quiet", "log-format", "metrics", "insecure-loopback", "recommend-drafter",
+    "reserve-for-drafter", "pause-dir",
+)  # fmt: skip
+"""Leaving one of these out lifts no restriction. Every option of `start` must be in one of the lists, which a test checks."""
 ENDED_BY = {
     "join": (*OF_NETWORK, *OF_MODEL),
     "listen": OF_NETWORK,
@@ -53,30 +65,65 @@ A start that names its model must not be open to other machines because an earli
 EXPLICIT = (ParameterSource.COMMANDLINE, ParameterSource.ENVIRONMENT)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class SavedOptions:
-    """What one start saves. `save` and `roll_back` block, and only warn if they fail."""
+    """What one start saves. All methods block."""
 
     data_dir: Path
     earlier: Options
     current: Options
     reused: Options
     """The part of `current` that comes from earlier starts."""
+    forgotten: Options
+    """The earlier options that belong to another swarm, address or model."""
+    given: list[str]
+    """The flags that this start has named, of those that can be saved."""
+    _has_joined: bool = False
+    _written: Options | None = None
+
+    @contextmanager
+    def starting(self) -> Iterator[None]:
+        """Save the limits before anything can fail, and if the block raises, name the options that are not saved."""
+        with naming_unsaved(self._unsaved_flags):
+            if self._earlier_with_limits() != self.earlier:
+                # The directory may be that of another node. A disk that refuses is reported by `save`, or with the error.
+                with suppress(StorageFull, UsageError), DirectoryLock(self.data_dir) as lock:
+                    lock.take()
+                    self._write(self._earlier_with_limits())
+            yield
 
     def save(self, *, is_private: bool) -> None:
-        """A private swarm's model is left out: its founder may switch it, and then the saved name would switch it back."""
-        follows_orders = is_private and self.current.get("layers", "auto") == "auto"
-        self._write({flag: value for flag, value in self.current.items() if not (follows_orders and flag == "model")})
+        """Save all options, once the node listens. A private swarm's model is left out, as it would undo a later switch."""
+        self._has_joined = True
+        if is_private and self.current.get("layers", "auto") == "auto":
+            self.current.pop("model", None)
+        self._write_or_warn(self.current)
 
     def roll_back(self) -> None:
-        """Forget options with which the node could not start, except for those that bound what it takes."""
-        self._write(self.earlier | {flag: self.current[flag] for flag in ("memory", "hours") if flag in self.current})
+        """Forget the options with which the node could not start, but no limit."""
+        self._write_or_warn(self._earlier_with_limits())
 
-    def _write(self, options: Options) -> None:
+    def _earlier_with_limits(self) -> Options:
+        others = {flag: value for flag, value in self.earlier.items() if flag not in LIMITS}
+        return others | {flag: value for flag, value in self.current.items() if flag in LIMITS}
+
+    def _unsaved_flags(self) -> list[str]:
+        stored = self.earlier if self._written is None else self._written
+        return [
+            f"--{flag}"
+            for flag in self.given
+            if (not self._has_joined if flag in OF_SWARM else self.current.get(flag) != stored.get(flag))
+        ]
+
+    def _write_or_warn(self, options: Options) -> None:
         try:
-            write_json(self.data_dir / FILE, {"version": VERSION, "options": options})
+            self._write(options)
         except (StorageFull, UsageError) as error:
             log.warning("the next start needs these options again: %s", error)
+
+    def _write(self, options: Options) -> None:
+        write_json(self.data_dir / FILE, {"version": VERSION, "options": options})
+        self._written = options
 
 
 def with_saved_options(given: Mapping[str, Any], start: click.Command) -> tuple[NodeConfig, SavedOptions | None]:
@@ -103,12 +150,13 @@ def with_saved_options(given: Mapping[str, Any], start: click.Command) -> tuple[
         given["model"] = explicit["model"] = name_with_options(given["model"], *settings)
     config = node_config(given | {"data_dir": config.data_dir})
 
-    kept = (*OF_MACHINE, *OF_NETWORK, *OF_MODEL)
-    current = reused | {flag: _as_saved(flag, value) for flag, value in explicit.items() if flag in kept and value != ""}
+    current = reused | {flag: _as_saved(flag, value) for flag, value in explicit.items() if flag in SAVED and value != ""}
     if "join" in explicit and not config.listen.is_loopback:  # Without --join, the default is loopback.
         current.setdefault("listen", str(config.listen))
+    forgotten = {flag: value for flag, value in earlier.items() if current.get(flag) != value and flag not in explicit}
+    named = [flag for flag, value in explicit.items() if flag in SAVED or (flag in OF_SWARM and value)]
     assert config.data_dir
-    return config, SavedOptions(config.data_dir, earlier, current, reused)
+    return config, SavedOptions(config.data_dir, earlier, current, reused, forgotten, named)
 
 
 def _as_saved(flag: str, value: object) -> str | bool:
@@ -139,7 +187,7 @@ def _parse(content: bytes, options: Mapping[str, click.Option]) -> Options:
     if stored["version"] != VERSION:
         raise ValueError("it has another format, perhaps from a later release")
     for flag, value in stored["options"].items():
-        if flag not in (*OF_MACHINE, *OF_NETWORK, *OF_MODEL):
+        if flag not in SAVED:
             raise ValueError(f"{flag[:40]!r} is no saved option")
         option = options[flag]
         try:

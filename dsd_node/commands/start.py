@@ -65,6 +65,8 @@ async def serve_for_volunteer(config: NodeConfig, options: SavedOptions | None, 
     status, say = NodeStatus(config), line_writer(config, log_format)
     if options and (flags := as_flags(options.reused)):  # It comes first, since one of them may make the start fail.
         say(f"options: {flags}, as at the last start; --fresh forgets them")
+    if options and (flags := as_flags(options.forgotten)):
+        say(f"options: no longer {flags}, since this start names a swarm, address or model")
 
     async def report() -> None:
         # Until it has its port and its lock, the directory may be that of another node. One without TLS joins no swarm.

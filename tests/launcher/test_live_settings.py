@@ -60,13 +60,31 @@ def test_a_running_node_gets_all_settings_and_they_are_saved(home, monkeypatch):
     assert home.read_setup().options == {"context-length": "8192", "memory": "8", "idle-unload": "2"}
 
 
+def test_a_limit_in_the_launchers_environment_outlasts_a_change_from_another_shell(home, monkeypatch):
+    monkeypatch.setattr(os, "environ", dict(os.environ, DSD_MEMORY="2", DSD_IDLE_UNLOAD="1", DSD_DRAFTER="none"))
+    home.publish(State("serving", environment=live_settings.live_variables()))
+    monkeypatch.setattr(os, "environ", {name: value for name, value in os.environ.items() if not name.startswith("DSD_")})
+    seen = script_node(home, monkeypatch, {"step": "done"})
+    dsd_up(home, "--context-length", "4096")
+    assert (seen[0].memory, seen[0].idle_unload_seconds, seen[0].sizing["drafter"]) == (2 << 30, 60, None)
+
+
+def test_a_limit_that_is_interrupted_before_the_node_has_accepted_it_is_named(home, monkeypatch):
+    def interrupt(seconds):
+        if seconds == live_settings.POLL_SECONDS:
+            raise KeyboardInterrupt
+
+    monkeypatch.setattr(live_settings.time, "sleep", interrupt)
+    assert "note: not saved for the next start: --memory" in dsd_up(home, "--memory", "2").stderr
+
+
 def test_settings_that_fail_to_load_are_not_kept(home, monkeypatch):
     failure = {"step": "failed", "detail": "too large; add a machine, or lower --sessions", "exit_code": 15}
     script_node(home, monkeypatch, {"step": "loading"}, failure)
     error = dsd_up(home, "--context-length", "99999", "--drafter", "none").exception
     where = "set --sessions in the settings file, which `dsd config show` names"
     assert (error.exit_code, str(error)) == (15, f"the settings stay as they were: {failure['detail']} ({where})")
-    assert home.read_setup() == SETUP
+    assert (home.read_setup(), error.__notes__) == (SETUP, ["not saved for the next start: --context-length, --drafter"])
 
 
 @pytest.mark.parametrize(("phase", "restarts"), [("paused", False), ("waiting", True), ("loading", True)])

@@ -5,6 +5,7 @@ import plistlib
 import shutil
 import subprocess
 import sys
+from contextlib import suppress
 from xml.etree import ElementTree
 
 import pytest
@@ -122,6 +123,20 @@ def test_environment_secrets_reach_the_service_but_not_its_unit_file(home, calls
     monkeypatch.delenv("HF_TOKEN")
     restore_environment(home)
     assert os.environ["HF_TOKEN"] == "hub-secret"
+
+
+@pytest.mark.parametrize("refusal", ["", "Access is denied."])
+def test_installing_again_from_another_shell_names_the_variables_that_the_service_loses(
+    home, calls, monkeypatch, capsys, refusal
+):
+    monkeypatch.setenv("DSD_TRUST", "west")
+    install(home, "linux")
+    assert "no longer" not in capsys.readouterr().out
+    monkeypatch.delenv("DSD_TRUST")
+    monkeypatch.setenv("REFUSAL", refusal)
+    with suppress(ServiceFailed):
+        install(home, "linux")
+    assert "the service no longer has $DSD_TRUST, " in capsys.readouterr().out
 
 
 @pytest.mark.skipif(ANALYZE is None, reason="systemd-analyze is not installed")

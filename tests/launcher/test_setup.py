@@ -97,8 +97,8 @@ def test_a_local_model_is_found_from_any_directory(tmp_path, monkeypatch, suffix
     assert after(None, f"weights{suffix}").model == f"{tmp_path / 'weights'}{suffix}"
 
 
-def test_a_refused_model_is_rolled_back_but_the_code_stays():
-    assert rolled_back(after(FOUNDER, "smolm2", device="gpu9"), FOUNDER) == FOUNDER
+def test_a_refused_model_is_rolled_back_but_the_code_and_the_limits_stay():
+    assert rolled_back(after(FOUNDER, "smolm2", device="cpu", port="80"), FOUNDER) == after(FOUNDER, device="cpu")
     first = after(None, "smolm2")
     assert after(rolled_back(first, None), "smollm2").join == first.join
     with pytest.raises(UsageError, match="no model is chosen"):

@@ -1,21 +1,26 @@
 """A restart of `dsd-node start` takes the options of the earlier ones."""
 
+import asyncio
+import copy
 import json
 import logging
 import random
+import shlex
 from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
 
 from dsd_core.address import Address
-from dsd_core.errors import AddressInUse, InvalidSpan, UsageError
+from dsd_core.cli.settings import key_of
+from dsd_core.errors import AddressInUse, DsdError, InvalidSpan, Refused, StorageFull, UsageError, flags_in
 from dsd_core.membership.ids import PeerId
 from dsd_core.network import private_file
 from dsd_core.sizes import GIB
 from dsd_node.__main__ import cli
 from dsd_node.commands import start as start_command
-from dsd_node.commands.saved_options import FILE, read_options
+from dsd_node.commands.saved_options import FILE, IN_MODEL_NAME, LIMITS, NOT_SAVED, OF_SWARM, SAVED, as_flags, read_options
+from dsd_node.directory_lock import DirectoryLock
 from dsd_node.limits.hours import Hours
 
 FROZEN = Path(__file__).parents[2] / "stored_formats" / "node_options" / FILE
@@ -129,12 +134,113 @@ def test_a_json_log_gets_the_volunteers_lines_as_records(start, caplog):
     assert "options: --name 100%s, as at the last start" in caplog.text
 
 
-def test_a_failed_start_keeps_its_limits_and_forgets_its_other_options(start):
-    start("--name", "attic")
-    with pytest.raises(InvalidSpan):
-        start("--layers", "0:99", "--memory", "1", error=InvalidSpan("no such layers"))
-    again = start()
-    assert (again.layers, again.memory, again.name) == (None, GIB, "attic")
+def test_every_option_declares_whether_it_is_saved():
+    flags = [key_of(option) for option in cli.commands["start"].params]
+    assert sorted(flags) == sorted((*SAVED, *OF_SWARM, *IN_MODEL_NAME, *NOT_SAVED))
+
+
+VALUES = {
+    "memory": "2", "hours": "22-7", "name": "attic", "device": "cpu", "idle-unload": "10", "keep": "0",
+    "prefix-cache-disk": "0", "peer-share": "0.1", "relay": "off", "relay-bandwidth": "5", "share-weights": False,
+    "upload-limit": "5", "no-port-mapping": True, "no-lan": True, "activations": "fp32", "listen": "127.0.0.1:4100",
+    "announce": "home.example.org:4100", "relay-port": "5100", "model": "smollm2", "layers": "0:3", "role": "target",
+    "context-length": "512", "sessions": "1", "kv-cache-type": "q8_0", "cpu-moe": True, "swa-full": True, "dtype": "fp32",
+    "deterministic": True, "draft-head": "off",
+}  # fmt: skip
+ENDINGS = {
+    "a stop": ("loaded", None),
+    "an error while it serves": ("loaded", Refused("it is revoked")),
+    "Ctrl-C while it loads": ("listening", KeyboardInterrupt()),
+    "SIGTERM while it loads": ("listening", asyncio.CancelledError()),
+    "a crash while it loads": ("listening", RuntimeError()),
+    "a failed load": ("listening", InvalidSpan("no such layers")),
+    "a busy port": ("starting", AddressInUse("the address is taken")),
+    "Ctrl-C before it listens": ("starting", KeyboardInterrupt()),
+    "SIGTERM before it listens": ("starting", asyncio.CancelledError()),
+    "a crash before it listens": ("starting", RuntimeError()),
+}
+"""How far a start gets, and what ends it."""
+
+
+def named_as_unsaved(ending, capsys):
+    said = " ".join([capsys.readouterr().err, *getattr(ending, "__notes__", ())])
+    return {flag.removeprefix("--") for flag in flags_in(said.partition("not saved for the next start:")[2])}
+
+
+@pytest.fixture
+def end_start(tmp_path, monkeypatch, capsys):
+    """Run a start with every saved option until it ends. Return the saved options at its last moment, and the named flags."""
+
+    def run(reaches, ending, *more):
+        at_last_moment = {}
+
+        async def serve(config, *, status):
+            if reaches != "starting":
+                status.listening, status.has_loaded = (config.listen, PeerId("id")), reaches == "loaded"
+                await has_saved.wait()
+            at_last_moment.update(read_options(tmp_path, cli.commands["start"]))
+            if ending:
+                raise ending
+
+        async def follow_node(config, status, say):
+            has_saved.set()
+
+        has_saved = asyncio.Event()
+        monkeypatch.setattr(start_command, "serve", serve)
+        monkeypatch.setattr(start_command, "follow_node", follow_node)
+        arguments = [*shlex.split(as_flags({flag: VALUES[flag] for flag in SAVED})), "--data-dir", str(tmp_path), *more]
+        try:
+            cli.main(["start", *arguments], standalone_mode=False)
+        except (DsdError, RuntimeError, asyncio.CancelledError) as error:  # click's Abort is a RuntimeError.
+            return at_last_moment, named_as_unsaved(error, capsys)
+        return at_last_moment, set()
+
+    return run
+
+
+@pytest.mark.parametrize("earlier", [(), ("--memory", "8", "--listen", "0.0.0.0:4100")], ids=["first", "later"])
+@pytest.mark.parametrize("ending", ENDINGS)
+def test_however_a_start_ends_its_limits_are_saved_and_any_other_option_is_saved_or_named(
+    start, end_start, tmp_path, ending, earlier
+):
+    if earlier:
+        start(*earlier)
+    reaches, error = ENDINGS[ending]
+    after_a_kill, named = end_start(reaches, copy.copy(error))
+    saved = read_options(tmp_path, cli.commands["start"])
+    for flag in LIMITS:
+        assert saved[flag] == after_a_kill[flag] == VALUES[flag]
+    assert named == {flag for flag in SAVED if saved.get(flag) != VALUES[flag]}
+    assert bool(named) == (reaches == "starting" or ending == "a failed load")
+
+
+def test_a_start_in_the_directory_of_a_running_node_saves_nothing_and_says_so(start, end_start, tmp_path):
+    start("--memory", "8")
+    with DirectoryLock(tmp_path) as lock:
+        lock.take()
+        saved, named = end_start("starting", UsageError("another node is running"), "--private")
+    assert (saved, named) == ({"memory": "8"}, {*SAVED, "private"})
+
+
+def test_a_start_on_a_full_disk_names_all_its_options(start, end_start, monkeypatch):
+    def write_json(path, content):
+        raise StorageFull("no space")
+
+    monkeypatch.setattr("dsd_node.commands.saved_options.write_json", write_json)
+    assert end_start("listening", InvalidSpan("no such layers")) == ({}, set(SAVED))
+
+
+def test_the_format_of_activations_outlasts_a_restart_and_another_swarm(start):
+    start("--activations", "fp32")
+    assert start().activations == start("--join", "127.0.0.1:4200").activations == "fp32"
+
+
+def test_options_that_end_with_their_swarm_are_named(start):
+    start("--listen", "192.0.2.1:4100", "--deterministic", "--memory", "2")
+    assert start("--join", "server.example.org").listen.is_unspecified
+    assert "options: no longer --listen 192.0.2.1:4100 --deterministic," in start.printed
+    start("--join", "server.example.org")
+    assert "no longer" not in start.printed
 
 
 def test_dsd_up_neither_reads_nor_changes_them(start, tmp_path):

@@ -10,6 +10,7 @@ import hashlib
 import json
 import re
 import socket
+from collections import Counter
 from collections.abc import Sequence
 from contextlib import AsyncExitStack, suppress
 from importlib.resources import files
@@ -22,6 +23,7 @@ from dsd_client.gateway.web.public_status import PublicStatus, public_status
 from dsd_client.peers.swarm_listing import SwarmListing
 from dsd_core.address import Address
 from dsd_core.errors import DsdError
+from dsd_core.network.relaying.origins import Origin
 
 STYLES = ("page.css", "machines.css", "swarm.css", "status.css")
 MODULES = ("dom.js", "format.js", "machines.js", "coverage.js", "status.js")
@@ -29,6 +31,10 @@ MODULES = ("dom.js", "format.js", "machines.js", "coverage.js", "status.js")
 REFRESH_SECONDS = 2.0
 MAX_VISITORS = 4096
 """The most open connections. The gateway's requests need the rest of its file descriptors."""
+MAX_VISITORS_PER_HOST = 128
+"""A visit takes a round trip or two, so this is enough for a whole office behind one address."""
+PROXY_HOSTS = ("127.0.0.1", "::1")
+"""A reverse proxy on this machine brings all visitors, so it has no limit of its own."""
 VISIT_SECONDS = 10.0
 MAX_REQUEST_BYTES = 16 << 10
 
@@ -40,7 +46,7 @@ class StatusPage:
         self._gateway = gateway
         self._join_address = join_address
         self._responses = {b"/": _page()}
-        self._visits: set[_Visit] = set()
+        self._visits = _Visits()
         self._publish(public_status(SwarmListing(), load_of(gateway), join_address))
 
     async def serve(self, listeners: Sequence[socket.socket]) -> None:
@@ -78,14 +84,37 @@ class StatusPage:
         self._responses[b"/status.json"] = _response("200 OK", "application/json", json.dumps(status).encode(), headers)
 
     def _end_visits(self) -> None:
-        for visit in list(self._visits):
+        for visit in list(self._visits.hosts):
             visit.abort()
+
+
+class _Visits:
+    """The admitted connections."""
+
+    def __init__(self) -> None:
+        self.hosts: dict[_Visit, str] = {}
+        self._counts = Counter[str]()
+
+    def admit(self, visit: "_Visit", address: str) -> bool:
+        address = address.removeprefix("::ffff:")
+        host = Origin(address).quota_key
+        if len(self.hosts) >= MAX_VISITORS or (self._counts[host] >= MAX_VISITORS_PER_HOST and address not in PROXY_HOSTS):
+            return False
+        self.hosts[visit] = host
+        self._counts[host] += 1
+        return True
+
+    def discard(self, visit: "_Visit") -> None:
+        if (host := self.hosts.pop(visit, None)) is not None:
+            self._counts[host] -= 1
+            if not self._counts[host]:
+                del self._counts[host]
 
 
 class _Visit(asyncio.Protocol):
     """One connection, which has `VISIT_SECONDS` to send its request and take the response."""
 
-    def __init__(self, page: StatusPage, visits: set["_Visit"]) -> None:
+    def __init__(self, page: StatusPage, visits: _Visits) -> None:
         self._page = page
         self._visits = visits
         self._request = b""
@@ -93,8 +122,8 @@ class _Visit(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
         self._deadline = asyncio.get_running_loop().call_later(VISIT_SECONDS, self.abort)
-        self._visits.add(self)
-        if len(self._visits) > MAX_VISITORS:
+        peer = transport.get_extra_info("peername")  # None if the visitor has left already
+        if not (peer and self._visits.admit(self, peer[0])):
             self._finish(BUSY)
 
     def data_received(self, data: bytes) -> None:

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import random
+import sys
 from contextlib import asynccontextmanager
 from dataclasses import replace
 
@@ -102,6 +103,29 @@ async def test_silent_endless_and_surplus_connections_are_ended(monkeypatch):
         monkeypatch.setattr(status_page, "VISIT_SECONDS", 0)
         connections.append(await asyncio.open_connection("127.0.0.1", httpx.URL(url).port))
         assert await connections[3][0].read() == b""
+    for _, writer in connections:
+        writer.close()
+
+
+@pytest.mark.skipif(sys.platform == "darwin", reason="not applicable: macOS has only one loopback address")
+async def test_one_host_cannot_hold_all_connections_but_a_local_proxy_can(monkeypatch):
+    monkeypatch.setattr(status_page, "MAX_VISITORS_PER_HOST", 2)
+
+    async def connect(host):
+        connections.append(await asyncio.open_connection("127.0.0.1", httpx.URL(url).port, local_addr=(host, 0)))
+        return connections[-1]
+
+    async def status(connection):
+        connection[1].write(b"GET /status.json HTTP/1.1\r\n\r\n")
+        return (await connection[0].read())[9:12]
+
+    connections = []
+    async with page_of(machine("", 0, 64)) as (_, url):
+        held = [await connect(host) for host in ("127.0.0.2", "127.0.0.2", "127.0.0.1", "127.0.0.1")]
+        assert (await (await connect("127.0.0.2"))[0].read()).startswith(b"HTTP/1.1 503 ")
+        assert [await status(await connect(host)) for host in ("127.0.0.3", "127.0.0.1")] == [b"200", b"200"]
+        assert await status(held[0]) == b"200"
+        assert await status(await connect("127.0.0.2")) == b"200"
     for _, writer in connections:
         writer.close()
 

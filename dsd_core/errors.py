@@ -293,7 +293,7 @@ class UnsoundLibrary(DsdError):
 
 
 class StorageFull(DsdError):
-    """There is not enough disk space to write a required file."""
+    """A required file cannot be written, since its disk is full, read-only or away."""
 
     exit_code = 18
     fault = Fault.OURS

@@ -11,7 +11,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from dsd_core import atomic_file, data_dirs
-from dsd_core.errors import ModelNotFound, StorageFull
+from dsd_core.errors import ModelNotFound
+from dsd_core.storage_errors import cannot_store
 
 OFF = "off"
 MAX_TEMPLATE_BYTES = 128 << 10
@@ -78,8 +79,7 @@ def store_template(content: bytes) -> str:
     try:
         atomic_file.replace(path, content)
     except OSError as error:
-        cause = f"the chat template cannot be stored in {path.parent} ({error.strerror})"
-        raise StorageFull(cause, "free disk space, or check its permissions") from None
+        raise cannot_store("the chat template", path.parent, error) from None
     return digest
 
 

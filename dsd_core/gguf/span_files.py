@@ -12,10 +12,12 @@
 
 SOURCE identifies the exact files that the span was cut from: a fine-tune can share its base model's manifest.
 
-The builder takes the shared lock before it releases the exclusive one, so the file cannot be evicted in between.
+The builder takes the shared lock before it releases the exclusive one, so the file cannot be evicted in between. Serving
+what is stored needs no write access.
 `retention/in_use.py` decides which files are unused.
 """
 
+import errno
 import hashlib
 import os
 import re
@@ -30,7 +32,7 @@ from typing import BinaryIO
 from huggingface_hub import constants
 
 from dsd_core import atomic_file
-from dsd_core.errors import DsdError, InvalidWeights, StorageFull
+from dsd_core.errors import DsdError, InvalidWeights
 from dsd_core.gguf.cuts import SHORT_ROPE, Cut
 from dsd_core.gguf.format import StoredFile, StoredTensor, lay_out, read_header
 from dsd_core.gguf.local_file import LocalFile
@@ -41,6 +43,7 @@ from dsd_core.retention.deletion import Kind, delete
 from dsd_core.retention.in_use import NAME_FILE
 from dsd_core.retention.lease import Lease
 from dsd_core.sizes import format_bytes
+from dsd_core.storage_errors import OTHER_HOME, cannot_store
 
 IDLE_SECONDS = 30 * 24 * 3600.0
 """Seconds for which an unused span file stays cached, so that a restart or a switch back need not download it again."""
@@ -56,14 +59,15 @@ def root() -> Path:
 
 
 def provide(
-    directory: Path, span: range, cut: Cut, weights: Weights, progress: Callable[[int, int], None]
+    directory: Path, span: range, cut: Cut, weights: Weights, progress: Callable[[int, int], None], what: str = ""
 ) -> tuple[Path, Lease]:
     """Build or verify a span file. Return its path, and a lease that prevents its eviction until closed.
 
-    The source hash is appended to the name of `directory`. Raises StorageFull, and propagates errors from reading the model.
+    The source hash is appended to the name of `directory`. Raises StorageFull, which speaks of `what` or else of the layers,
+    and propagates errors from reading the model.
     """
     path = path_of(directory, span, weights)
-    with storage_errors(path):
+    with storage_errors(path, what):
         lease = provide_at(path, cut, weights, progress)
         tidy()
     return path, lease
@@ -91,21 +95,27 @@ def provide_at(path: Path, cut: Cut, weights: Weights, progress: Callable[[int, 
     """Build or verify the span file `path`, and return its lease. Raises OSError too."""
     with building(path):
         _SpanBuilder(path, cut, weights, progress).finish()
-        return Lease.take(path.with_suffix(".served"), alone=False)
+        return serving(path)
 
 
 def building(path: Path) -> closing[Lease]:
     """Return a context in which no other process builds, verifies or deletes `path`."""
-    return closing(Lease.take(path.with_suffix(".lock"), alone=True))
+    return closing(Lease.take_to_read(path.with_suffix(".lock"), alone=True))
+
+
+def serving(path: Path) -> Lease:
+    """Return a lease that keeps `path` from being deleted."""
+    return Lease.take_to_read(path.with_suffix(".served"), alone=False)
 
 
 @contextmanager
-def storage_errors(path: Path) -> Iterator[None]:
+def storage_errors(path: Path, what: str = "") -> Iterator[None]:
     """Raise StorageFull for the span of `path` in place of an OSError."""
     try:
         yield
     except OSError as error:
-        raise _storage_full(path, error.strerror or str(error)) from error
+        layers = ":".join(path.stem.split("-")[:2])
+        raise cannot_store(what or f"layers {layers}", root(), error, OTHER_HOME) from error
 
 
 def is_begun(path: Path) -> bool:
@@ -186,14 +196,6 @@ def _start_writeback(file: BinaryIO, tensor: StoredTensor) -> None:
             os.posix_fadvise(file.fileno(), tensor.start, tensor.nbytes, os.POSIX_FADV_DONTNEED)
 
 
-def _storage_full(path: Path, why: str) -> DsdError:
-    layers = ":".join(path.stem.split("-")[:2])
-    return StorageFull(
-        f"layers {layers} cannot be stored in {root()} ({why})",
-        "free disk space there, as with `dsd rm`, or set HF_HOME to a directory with more",
-    )
-
-
 def _checksums_in(sums: Path) -> dict[str, str]:
     lines = map(_SUM.fullmatch, sums.read_text("utf-8", errors="replace").splitlines())
     return {line[2]: line[1] for line in lines if line}
@@ -221,7 +223,7 @@ class _SpanBuilder:
         if self._path.exists() and self._sums.exists() and self._sums.read_bytes().endswith(self._stamp_line()):
             return self._report_progress(self._total)
         self._build()
-        with self._sums.open("ab") as sums:
+        with suppress(OSError), self._sums.open("ab") as sums:  # On a read-only disk, each start verifies it again.
             sums.write(self._stamp_line())
 
     def _stamp_line(self) -> bytes:
@@ -234,6 +236,7 @@ class _SpanBuilder:
         exists = self._path.exists()
         if exists and len(verified) == len(self._sources):
             return
+        self._path.with_suffix(".lock").touch()  # A read-only disk fails here, and not for its lack of space.
         self._require_disk_space(self._total - self._loaded)
         self._weights.require_intact(source for name, source in self._sources.items() if name not in verified)
         if exists:  # corrupt, or built with a different layout
@@ -277,7 +280,7 @@ class _SpanBuilder:
                 _evict(unused, missing, "it was unused, and a download needs the space")
         free = shutil.disk_usage(self._path.parent).free
         if nbytes > free:
-            raise _storage_full(self._path, f"{nbytes} bytes are needed and {free} are free")
+            raise OSError(errno.ENOSPC, f"{nbytes} bytes are needed and {free} are free")
 
     def _write(self, verified: Mapping[str, str]) -> None:
         """Write the missing tensors. Each checksum is recorded at once, so that an interrupted build can resume."""

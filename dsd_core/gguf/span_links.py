@@ -3,11 +3,16 @@
 They may be in the model's own file or in other span files. Only the rest is downloaded, into a span file of just those.
 """
 
+import atexit
 import hashlib
+import os
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack, suppress
 from dataclasses import replace
+from functools import cache
+from itertools import starmap
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 from dsd_core import atomic_file
 from dsd_core.errors import DsdError
@@ -70,16 +75,29 @@ def is_stored(directory: Path, span: range, cut: Cut, weights: Weights) -> bool:
 def _borrow(path: Path, wanted: Mapping[str, int], leases: list[Lease]) -> dict[str, Place]:
     """Return those of the `wanted` tensors, given with their bytes, that an intact span file has, and lease it if any."""
     with suppress(OSError, ValueError, DsdError):  # evicted meanwhile, or damaged
-        found = {name: place for name, (place, _) in span_files.tensors_in(path) if wanted.get(name) == place.tensor.nbytes}
+        found = {name: stored for name, stored in span_files.tensors_in(path) if wanted.get(name) == stored[0].tensor.nbytes}
         if found:
             with ExitStack() as attempt:
-                lease = Lease.take(path.with_suffix(".served"), alone=False)
+                lease = span_files.serving(path)
                 attempt.callback(lease.close)
-                if all(span_files.is_vouched_for(file) for file in {place.file for place in found.values()}):
+                is_vouched_for = all(map(span_files.is_vouched_for, {place.file for place, _ in found.values()}))
+                # Elsewhere the builder checks the tensors of such a file, as it copies them.
+                if is_vouched_for or (_is_read_only(path) and all(starmap(_is_intact, found.values()))):
                     leases.append(lease)
                     attempt.pop_all()
-                    return found
+                    return {name: place for name, (place, _) in found.items()}
     return {}
+
+
+def _is_read_only(path: Path) -> bool:
+    return path.parent.is_dir() and not os.access(path.parent, os.W_OK)
+
+
+def _is_intact(place: Place, checksum: str) -> bool:
+    found = hashlib.sha256()
+    for piece in place.pieces():
+        found.update(piece)
+    return found.hexdigest() == checksum
 
 
 def _link(cut: Cut, places: Mapping[str, Place]) -> LinkedFile:
@@ -97,10 +115,20 @@ def _link(cut: Cut, places: Mapping[str, Place]) -> LinkedFile:
 def _write_link(whole: Path, content: bytes) -> tuple[Path, Lease]:
     """Store a linked file under a name that depends on its content, since another process may be serving the same span."""
     path = _variant(whole, content).with_suffix(SUFFIX)
+    if _is_read_only(path):
+        path = Path(_temporary_directory().name, path.name)
     with span_files.building(path):
         if not path.exists() or path.read_bytes() != content:
             atomic_file.replace(path, content)
-        return path, Lease.take(path.with_suffix(".served"), alone=False)
+        return path, span_files.serving(path)
+
+
+@cache
+def _temporary_directory() -> TemporaryDirectory[str]:
+    """Return the place for the links to a read-only disk's tensors. It lasts as long as this process."""
+    directory = TemporaryDirectory(prefix="dsd-links-")
+    atexit.register(directory.cleanup)
+    return directory
 
 
 def _variant(whole: Path, key: bytes) -> Path:

@@ -5,6 +5,7 @@ import logging
 import re
 import time
 from collections.abc import Iterator
+from pathlib import Path
 
 from huggingface_hub import constants, errors, get_token
 
@@ -13,6 +14,7 @@ from dsd_core.hub.http import NetworkError, Obstacle, causes, httpx
 from dsd_core.hub.repository import one_line
 from dsd_core.hub.suggestions import known_models, suggest_name
 from dsd_core.proxies import without_credentials
+from dsd_core.storage_errors import OTHER_HOME, broken_link, cannot_store
 
 log = logging.getLogger(__name__)
 
@@ -91,7 +93,17 @@ def not_cached(repository_id: str, error: Exception | None = None) -> ModelNotFo
         return ModelNotFound(f"{repository_id} cannot be downloaded: {refusal.cause}", *refusal.remedies)
     what_to_do = suggest_name(repository_id, known_models(repository_id), "check the name, or go online once to fetch it")
     kind = ModelNotFound if constants.HF_HUB_OFFLINE else ModelUnavailable
+    if link := broken_link(Path(constants.HF_HUB_CACHE)):
+        return kind(f"{repository_id} is not in the local cache ({link})", "connect its drive", OTHER_HOME)
     return kind(f"{repository_id} is not in the local cache and the hub cannot be reached", what_to_do)
+
+
+def _is_about_cache(error: OSError) -> bool:
+    """Return whether the disk has failed, and not the network: at a file of the hub's cache, or at a folder above it."""
+    if not isinstance(error.filename, str | Path):
+        return False
+    path, cache = Path(error.filename), Path(constants.HF_HUB_CACHE)
+    return path.is_relative_to(cache) or cache.is_relative_to(path)
 
 
 @contextlib.contextmanager
@@ -116,6 +128,8 @@ def hub_errors(repository_id: str, file: str) -> Iterator[None]:
                 "free disk space there "
                 "(*.incomplete are leftovers of downloads that were killed), or set HF_HOME to a directory with more",
             ) from error
+        if isinstance(error, OSError) and _is_about_cache(error):
+            raise cannot_store(f"{file} of {repository_id}", Path(constants.HF_HUB_CACHE), error, OTHER_HOME) from error
         if _obstacle(error) or _refusal(error):
             raise not_cached(repository_id, error) from error
         raise (ModelUnavailable if is_temporary(error) else ModelNotFound)(

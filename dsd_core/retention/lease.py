@@ -3,13 +3,16 @@
 On a disk without locks, `take` goes on unlocked. Every lock there counts as held, so that nothing in use is deleted.
 """
 
+import io
 import logging
 import os
 import sys
 from contextlib import suppress
 from pathlib import Path
+from typing import BinaryIO
 
 from dsd_core.file_lock import lock_file, try_lock
+from dsd_core.storage_errors import READ_ONLY
 
 log = logging.getLogger(__name__)
 
@@ -17,10 +20,10 @@ log = logging.getLogger(__name__)
 class Lease:
     """An exclusive or shared lock on a lock file, held from `take` until `close`."""
 
-    def __init__(self, path: Path) -> None:
-        """Open the lock file without locking it. Callers acquire a lease with `take`."""
+    def __init__(self, path: Path, file: BinaryIO | None = None) -> None:
+        """Open the lock file without locking it, unless it is open as `file`. Callers acquire a lease with `take`."""
         self.path = path
-        self._file = path.open("ab")
+        self._file = file or path.open("ab")
         self._held: list[Lease] = []
 
     @classmethod
@@ -34,6 +37,20 @@ class Lease:
                 if lease._is_current():
                     return lease
                 lease.close()
+
+    @classmethod
+    def take_to_read(cls, path: Path, *, alone: bool) -> "Lease":
+        """Like `take`, but also where this process may not write. Others may, so an existing file is still locked."""
+        try:
+            return cls.take(path, alone=alone)
+        except OSError as error:
+            if error.errno not in READ_ONLY or not os.path.isdir(path.parent):
+                raise
+        with suppress(FileNotFoundError, PermissionError):
+            lease = cls(path, path.open("rb"))
+            lease._wait(alone=alone)
+            return lease
+        return cls(path, io.BytesIO())  # There is nothing to lock.
 
     @classmethod
     def try_take(cls, path: Path) -> "Lease | None":
@@ -68,11 +85,9 @@ class Lease:
     def close(self) -> None:
         """Release the lock and record the time of release as the file's modification time. Idempotent."""
         if not self._file.closed:
-            if os.utime in os.supports_fd:  # the path may refer to a different file by now
-                os.utime(self._file.fileno())
-            else:  # Windows, where an open file cannot be replaced
-                with suppress(OSError):
-                    os.utime(self.path)
+            with suppress(OSError):  # a read-only disk
+                # The path may refer to a different file by now, except on Windows, where an open file cannot be replaced.
+                os.utime(self._file.fileno() if os.utime in os.supports_fd else self.path)
             self._file.close()
             close_all(self._held)
 

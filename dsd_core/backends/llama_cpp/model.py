@@ -12,7 +12,7 @@ from huggingface_hub import constants
 from dsd_core import atomic_file
 from dsd_core.backends.llama_cpp.runtime import GgufRuntime, require_dtype
 from dsd_core.chat.generation_settings import UNSUPPORTED_SETTINGS
-from dsd_core.errors import InvalidWeights, ModelNotFound, StorageFull, UnsupportedModel
+from dsd_core.errors import InvalidWeights, ModelNotFound, UnsupportedModel
 from dsd_core.gguf.conversion.file import ConvertedFile
 from dsd_core.gguf.cuts import Cutter
 from dsd_core.gguf.format import TYPES_SINCE_1_0, decode, lay_out
@@ -28,6 +28,7 @@ from dsd_core.hub.weights_id import weights_id
 from dsd_core.model.interface import Tokenizer
 from dsd_core.model.shape import ModelShape
 from dsd_core.model_settings import MAX_TEMPLATE_BYTES, ModelSettings
+from dsd_core.storage_errors import OTHER_HOME, cannot_store
 
 SAMPLE_BYTES = 1 << 14
 """Bytes of the last layer's query weights that the manifest hash covers."""
@@ -191,7 +192,5 @@ def write_vocabulary(weights: Weights, overrides: Mapping[str, bytes] | None = N
         if not path.exists() or path.read_bytes() != content:
             atomic_file.replace(path, content)
     except OSError as error:
-        raise StorageFull(
-            f"the vocabulary cannot be stored in {path.parent} ({error.strerror or error})", "free disk space, or set HF_HOME"
-        ) from error
+        raise cannot_store("the vocabulary", path.parent, error, OTHER_HOME) from error
     return path

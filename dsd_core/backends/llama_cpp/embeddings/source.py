@@ -14,7 +14,7 @@ from pathlib import Path
 
 from dsd_core.backends.llama_cpp.source import find_files
 from dsd_core.disk.stored_models import stored_models
-from dsd_core.errors import DsdError, ModelNotFound, StorageFull
+from dsd_core.errors import DsdError, ModelNotFound
 from dsd_core.gguf import span_files
 from dsd_core.gguf.choice import choose, matching, models_among, to_convert
 from dsd_core.gguf.conversion.encoders import convert_encoder
@@ -74,11 +74,7 @@ def provide(source: ModelSource, progress: Callable[[int, int], None]) -> Embedd
     directory = span_files.root() / FOLDER
     log.info("storing %s (%d MB)", source.name, cut.weight_bytes // 10**6)
     span_files.name_model(directory, weights, os.path.abspath(os.path.expanduser(source.name)) if is_local else source.name)
-    try:
-        path, lease = span_files.provide(directory, range(0), cut, weights, progress)
-    except StorageFull as error:  # Its message speaks of layers.
-        advice = "free disk space there, or set HF_HOME"
-        raise StorageFull(f"{source.name} cannot be stored in {directory.parent}", advice) from error
+    path, lease = span_files.provide(directory, range(0), cut, weights, progress, source.name)
     return EmbeddingFile(path, shape, lease)
 
 
@@ -111,7 +107,7 @@ def _stored(name: str) -> EmbeddingFile | None:
         with suppress(DsdError, OSError), span_files.building(path):  # It is incomplete, or has changed.
             if span_files.is_vouched_for(file := LocalFile.open(path)):
                 shape = EmbeddingShape.of(Weights.of([file]), name)
-                return EmbeddingFile(path, shape, Lease.take(path.with_suffix(".served"), alone=False))
+                return EmbeddingFile(path, shape, span_files.serving(path))
     return None
 
 

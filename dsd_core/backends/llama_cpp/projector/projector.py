@@ -15,7 +15,7 @@ from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess, preferred_lib
 from dsd_core.backends.llama_cpp.model import GgufModel, write_vocabulary
 from dsd_core.backends.llama_cpp.native import library
 from dsd_core.decoding.images import Image
-from dsd_core.errors import DsdError, PeerLost, StorageFull, TimedOut, UnsoundLibrary, UnsupportedModel, UsageError
+from dsd_core.errors import DsdError, PeerLost, TimedOut, UnsoundLibrary, UnsupportedModel, UsageError
 from dsd_core.gguf import span_files
 from dsd_core.gguf.cuts import Cut, Piece
 from dsd_core.gguf.format import encode
@@ -198,10 +198,6 @@ class GgufProjector:
                 self._require_open()
                 advance(loaded, total)
 
-            try:
-                path, lease = span_files.provide(directory, range(0), cut, weights, progress)
-            except StorageFull as error:  # Its message speaks of layers.
-                advice = "free disk space there, or set HF_HOME"
-                raise StorageFull(f"the projector cannot be stored in {directory.parent}", advice) from error
+            path, lease = span_files.provide(directory, range(0), cut, weights, progress, "the projector")
         self._leases.callback(lease.close)
         return path

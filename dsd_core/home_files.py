@@ -20,6 +20,7 @@ from dsd_core.network.access.founder import founders_invitation
 from dsd_core.network.joining.join_token import JoinToken
 from dsd_core.network.private_json import MAX_FILE_BYTES, read_json
 from dsd_core.network.seeds import Seeds
+from dsd_core.written_text import describe_fault
 
 SETUP_VERSION = 1
 """The format of setup.json. A file without a version has format 1."""
@@ -178,8 +179,7 @@ def _parse_setup(content: bytes) -> Setup:
     try:
         stored = json.loads(content)
     except (ValueError, RecursionError) as error:
-        place = f" in line {error.lineno}" if isinstance(error, json.JSONDecodeError) else ""
-        raise ValueError(f"it is not valid JSON{place}") from None
+        raise ValueError(describe_fault(error)) from None
     if not isinstance(stored, dict):
         raise ValueError("it must be a JSON object")
     version = stored.get("version", SETUP_VERSION)

@@ -1,5 +1,6 @@
 """Read text files in the encodings that editors and shells produce: UTF-8 or UTF-16, with or without a BOM."""
 
+import json
 from codecs import BOM_UTF8, BOM_UTF16_BE, BOM_UTF16_LE
 from pathlib import Path
 
@@ -25,3 +26,21 @@ def normalise_text(content: bytes) -> bytes:
     if encoding.startswith("utf-16"):
         content = content.decode(encoding, errors="replace").encode()
     return content.removeprefix(BOM_UTF8).replace(b"\r\n", b"\n").rstrip(b"\n")
+
+
+def describe_fault(error: Exception) -> str:
+    """Say where and why a text could not be decoded or parsed as JSON. Nothing is quoted, since it may hold a secret."""
+    match error:
+        case UnicodeDecodeError():
+            line = error.object[: error.start].decode(error.encoding, errors="replace").count("\n") + 1
+            return f"line {line} is not UTF-8"
+        case json.JSONDecodeError():
+            before = error.doc[: error.pos].rstrip()
+            if before.endswith(",") and error.doc[error.pos : error.pos + 1] in ("}", "]"):  # Python points behind the comma.
+                line = before.count("\n") + 1
+                return f"it is not valid JSON in line {line}, which has a comma too many"
+            return f"it is not valid JSON in line {error.lineno}, column {error.colno}"
+        case RecursionError():
+            return "it is nested too deeply"
+        case _:
+            return "it is not valid JSON"

@@ -11,7 +11,6 @@ from dsd_core.home_files import Phase, Setup
 from dsd_core.sizes import GIB, parse_gib
 from dsd_launcher.advice import for_up
 from dsd_launcher.home import Home, Wish
-from dsd_launcher.option_checks import parse_number
 from dsd_launcher.output import printable, show
 from dsd_launcher.programs import drafter_of
 from dsd_launcher.saved_setup import chosen
@@ -101,7 +100,7 @@ def _reload_request(setup: Setup) -> control.Reload:
     return control.Reload(
         memory=None if gib is None else int(gib * GIB),
         sizing=sizing,
-        idle_unload_seconds=60 * parse_number("idle-unload", minutes) if minutes else None,
+        idle_unload_seconds=60 * float(minutes) if minutes else None,
     )
 
 

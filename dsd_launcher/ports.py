@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from dsd_client.__main__ import cli as client_cli
 from dsd_core.address import DEFAULT_PORT, Address
-from dsd_core.errors import AddressInUse, UsageError
+from dsd_core.errors import AddressInUse
 from dsd_core.home_files import Setup
 from dsd_launcher.saved_setup import chosen
 from dsd_node.__main__ import cli as node_cli
@@ -21,7 +21,7 @@ class Ports:
     node: Address
     """The node's --listen."""
     gateway: str
-    """The gateway's --port, which the gateway validates."""
+    """The gateway's --port."""
     replaced: Mapping[int, int]
     """For each usual port that is taken, the one that is used instead."""
 
@@ -31,8 +31,6 @@ def choose_ports(setup: Setup) -> Ports:
     listen, port = chosen(setup, node_cli, "listen"), chosen(setup, client_cli, "port")
     free = {usual: free_port(usual) for usual, given in ((DEFAULT_PORT, listen), (GATEWAY_PORT, port)) if given is None}
     node = Address("0.0.0.0", free[DEFAULT_PORT]) if listen is None else Address.parse_host(listen)
-    if not node.port:
-        raise UsageError("the gateway must know the node's port", "name one in --listen", "leave the option out")
     replaced = {usual: found for usual, found in free.items() if found != usual}
     return Ports(node, str(free[GATEWAY_PORT]) if port is None else port, replaced)
 

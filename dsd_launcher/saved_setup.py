@@ -1,6 +1,5 @@
 """How the arguments of `dsd up` change a machine's saved setup."""
 
-import os
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -10,12 +9,11 @@ import click
 from dsd_client.__main__ import cli as client_cli
 from dsd_core.address import Address
 from dsd_core.cli import settings
-from dsd_core.errors import UsageError
+from dsd_core.errors import ErrorText, UsageError
 from dsd_core.home_files import HOW_TO_START, Setup
 from dsd_core.model_settings import split_name
 from dsd_core.network.joining.join_code import JoinCode
-from dsd_core.network.joining.pasted_codes import unwrapped
-from dsd_core.network.seeds import Seeds
+from dsd_core.network.seeds import Seeds, rejoin_tokens
 from dsd_launcher.model_names import is_host, model_name
 from dsd_launcher.up_options import LIMIT_FLAGS, SAVED_OPTIONS
 from dsd_node.commands.model_options import name_with_options
@@ -93,11 +91,19 @@ def _require_key_beyond_loopback(setup: Setup) -> None:
 
 
 def chosen(setup: Setup, program: click.Group, key: str) -> str | None:
-    """Return an option's value from the setup, the environment or config.toml, or None if the user has set none."""
+    """Return an option's value from the setup, the environment or config.toml, or None if the user has set none.
+
+    Raises UsageError, with the value's source. A child would get the value as a flag, and blame that.
+    """
     assert isinstance(program, settings.Program)
-    value = setup.options.get(key) or os.environ.get(settings.variable(program.options[key]))
-    value = value or settings.read(settings.config_file(), program).get(key)
-    return None if value is None else str(value).strip()
+    if saved := setup.options.get(key):
+        return saved.strip()
+    value, source = settings.configured(program, key) or ("", "")
+    try:
+        return (checked_options({key: value})[key] if key in SAVED_OPTIONS else value) or None
+    except UsageError as error:
+        text = ErrorText.of(error).after(f"{source} cannot be used")
+        raise UsageError(text.cause, *text.remedies, f"override it with `dsd up --{key}`") from None
 
 
 def rolled_back(refused: Setup, previous: Setup | None) -> Setup:
@@ -122,21 +128,17 @@ def unsaved_flags(given: Mapping[str, str], before: Setup | None, after: Setup |
 def _joined(saved: Setup | None, join: Sequence[str]) -> Setup:
     """Return the setup for `--join`. Hosts without a code or token are new addresses of the saved swarm."""
     seeds = Seeds.parse(join)
+    join = ["".join(text.split()) for text in rejoin_tokens(join)]  # $DSD_JOIN would be split at a pasted token's whitespace.
     if seeds.anchor is None and not any(peer for _, peer in seeds.peers):
         if saved is None:
             private = "write --join CODE@HOST with the code that the first machine shows"
             public = f"volunteer in a public swarm with `dsd-node start --join {seeds.peers[0][0]}`"
             raise UsageError("a host alone admits nobody", private, public)
         code = None if saved.seeds.invitation else saved.seeds.code
-        return replace(saved, join=tuple(dict.fromkeys([*([code.encode()] if code else saved.join), *map(_compact, join)])))
-    setup = Setup(tuple(map(_compact, join)))
+        return replace(saved, join=tuple(dict.fromkeys([*([code.encode()] if code else saved.join), *join])))
+    setup = Setup(tuple(join))
     if seeds.code and not seeds.invitation:
         setup = Setup((seeds.code.encode(), *(str(address) for address, _ in seeds.peers)))
     if saved and saved.is_same_swarm(setup) and seeds.secret:
         return replace(setup, model=saved.model, is_founder=saved.is_founder)
     return setup
-
-
-def _compact(text: str) -> str:
-    """Remove the whitespace of a pasted token, at which $DSD_JOIN would be split."""
-    return "".join(unwrapped(text).split())

@@ -1,6 +1,7 @@
 """The gateway's FastAPI application: the routes of all APIs, authentication and error handlers."""
 
 from functools import partial
+from json import JSONDecodeError
 from typing import Any
 from urllib.parse import quote
 
@@ -27,10 +28,11 @@ from dsd_client.gateway.monitoring.swarm_view import SwarmView, swarm_view
 from dsd_client.gateway.ollama.routes import ollama_routes
 from dsd_client.gateway.openai.routes import openai_routes
 from dsd_client.gateway.openai_responses.routes import responses_routes
-from dsd_client.gateway.protocol.errors import ErrorBody, Unauthorised, failure, failure_of, invalid_body
+from dsd_client.gateway.protocol.errors import ErrorBody, Failure, Unauthorised, failure, failure_of, invalid_body
 from dsd_client.gateway.web import controls, page
 from dsd_client.gateway.web.local_requests import NotLocal
 from dsd_core.errors import DsdError
+from dsd_core.written_text import describe_fault
 
 CLIENT_CLOSED_REQUEST = 499
 """nginx's status code for a client that disconnected. It appears only in the gateway's metrics."""
@@ -143,10 +145,12 @@ def _add_error_handlers(app: FastAPI) -> None:
 
     @app.exception_handler(RequestValidationError)
     async def on_invalid_body(_: Request, error: RequestValidationError) -> Response:
-        return respond(invalid_body(list(error.errors())))
+        return respond(_unreadable_body(error.__cause__) or invalid_body(list(error.errors())))
 
     @app.exception_handler(HTTPException)
     async def on_http_error(request: Request, error: HTTPException) -> Response:
+        if unreadable := _unreadable_body(error.__cause__):
+            return respond(unreadable)
         message = _not_offered(request) if error.status_code == 404 else str(error.detail)
         code = "invalid_api_key" if error.status_code == 401 else None
         return respond(failure(error.status_code, message, code=code, headers=error.headers))
@@ -162,6 +166,14 @@ def _add_error_handlers(app: FastAPI) -> None:
     @app.exception_handler(Exception)
     async def on_unexpected_error(_: Request, error: Exception) -> Response:
         return respond(failure(500, "the gateway failed; its log says why"))
+
+
+def _unreadable_body(cause: BaseException | None) -> Failure | None:
+    """Return the refusal of a body that FastAPI could not parse, whose own error has neither the reason nor the place."""
+    if not isinstance(cause, UnicodeDecodeError | JSONDecodeError | RecursionError):
+        return None
+    remedy = "send a JSON object in UTF-8, with Content-Type: application/json"
+    return failure(400, f"the body cannot be read: {describe_fault(cause)}; {remedy}", code="invalid_json")
 
 
 def _not_offered(request: Request) -> str:

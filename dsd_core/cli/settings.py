@@ -2,24 +2,28 @@
 
 import json
 import os
+import re
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from difflib import get_close_matches
+from functools import wraps
 from pathlib import Path
 from typing import Any
 
 import click
 
 from dsd_core.cli.option_types import STRIPPED_STRING
-from dsd_core.errors import UsageError, without_codes
-from dsd_core.written_text import read_text
+from dsd_core.errors import DsdError, ErrorText, UsageError, flags_in, without_codes
+from dsd_core.written_text import describe_fault, read_text
 
 TABLES = ("client", "node")
 """Tables of the settings file, one for each program."""
 _PER_CALL = {"json", "json-lines", "summary", "help", "version", "pause-dir", "fresh", "chat-template", "yarn"}
 """Options that config.toml and the environment may not set: they concern one call or one model, or belong to `dsd up`."""
 _SECRET = {"api-key"}
+_PASSED_BY_DSD = {"join", "trust", "api-key", "data-dir", "model", "drafter", "acceptance"}
+"""Options that `dsd` puts into the environment of its programs, so their variables need not be the user's."""
 
 
 def config_file() -> Path:
@@ -44,6 +48,7 @@ class Program(click.Group):
         for option in settable(cmd).values():
             option.envvar = option.envvar or variable(option)
             option.type = STRIPPED_STRING if option.type is click.STRING else option.type
+        cmd.callback = cmd.callback and _noting_sources(cmd.callback, self.table)
         super().add_command(cmd, name)
 
     def invoke(self, ctx: click.Context) -> Any:
@@ -56,7 +61,8 @@ class Program(click.Group):
         try:
             return super().invoke(ctx)
         except click.BadParameter as error:
-            _add_source_hint(error, self)
+            if error.ctx and isinstance(error.param, click.Option):
+                error.param_hint = _source_of(error.param, error.ctx, self.table) or error.param_hint
             raise
 
     @property
@@ -69,15 +75,54 @@ class NodeProgram(Program):
     table = "node"
 
 
-def _add_source_hint(error: click.BadParameter, program: Program) -> None:
-    """Make `error` name the environment variable or config.toml key that the invalid value came from."""
-    if error.ctx is None or not isinstance(error.param, click.Option) or error.param.name is None:
-        return
-    match error.ctx.get_parameter_source(error.param.name):
+def _source_of(option: click.Option, context: click.Context, table: str) -> str | None:
+    """Name the environment variable or config.toml key that an option's value came from, if any."""
+    match context.get_parameter_source(option.name or ""):
         case click.core.ParameterSource.ENVIRONMENT:
-            error.param_hint = f"${error.param.envvar}"
+            return f"${option.envvar}"
         case click.core.ParameterSource.DEFAULT_MAP:
-            error.param_hint = f"{key_of(error.param)} in [{program.table}] of {config_file()}"
+            return _place_in_file(key_of(option), table)
+    return None
+
+
+def _place_in_file(key: str, table: str) -> str:
+    return f"{key} in [{table}] of {config_file()}"
+
+
+def _noting_sources(callback: Callable[..., Any], table: str) -> Callable[..., Any]:
+    """Make a command's error that speaks of a flag or a value which nobody typed say where that came from."""
+
+    @wraps(callback)
+    def run(*args: Any, **kwargs: Any) -> Any:
+        context = click.get_current_context()
+        is_under_dsd = context.find_root().info_name == "dsd" or bool(ErrorText.absent_flags)
+        options = {key: each for key, each in settable(context.command).items() if not (is_under_dsd and key in _PASSED_BY_DSD)}
+        sources = {key: source for key, option in options.items() if (source := _source_of(option, context, table))}
+        try:
+            return callback(*args, **kwargs)
+        except DsdError as error:
+            for key, source in sources.items():
+                if _speaks_of(error.cause, source, key, context.params[str(options[key].name)]):
+                    error.add_note(f"--{key} is set by {source}")
+            raise
+
+    return run
+
+
+def _speaks_of(cause: str, source: str, key: str, value: Any) -> bool:
+    """Return whether an error has an option's flag or value, but not its source. A short value counts only in quotes."""
+    texts = [str(each) for each in (value if isinstance(value, tuple) else (value,)) if not isinstance(each, bool)]
+    patterns = [rf"(?<!\w){re.escape(text if len(text) > 3 else repr(text))}(?!\w)" for text in texts]
+    is_meant = f"--{key}" in flags_in(cause) or (key == "join" and "join " in cause)
+    return source not in cause and (is_meant or any(re.search(pattern, cause) for pattern in patterns))
+
+
+def configured(program: Program, key: str) -> tuple[str, str] | None:
+    """Return an option's value in the environment or else in config.toml, and the name of that place. Raises UsageError."""
+    if value := os.environ.get(name := variable(program.options[key])):
+        return value.strip(), f"${name}"
+    value = read(config_file(), program).get(key)
+    return None if value is None else (str(value).strip(), _place_in_file(key, program.table))
 
 
 def settable(command: click.Command) -> dict[str, click.Option]:
@@ -114,7 +159,9 @@ def read_table(path: Path, wanted: str) -> dict[str, Any]:
         content = tomllib.loads(read_text(path))
     except FileNotFoundError:
         return {}
-    except (OSError, UnicodeDecodeError, tomllib.TOMLDecodeError) as error:
+    except UnicodeDecodeError as error:
+        raise UsageError(f"{path} cannot be read: {describe_fault(error)}", "save it as UTF-8") from None
+    except (OSError, tomllib.TOMLDecodeError) as error:
         raise UsageError(f"{path} cannot be read: {error}", "repair it, or move it away") from None
     for name in content:
         _require_known(name, TABLES, f"{path} has an unknown table {name!r}")

@@ -18,6 +18,7 @@ NOT_ON_LAN = ErrorText(
     "no machine with this join code answers on the LAN",
     "check that one is running, and if it is in another network or multicast is blocked, add its address: --join CODE@HOST",
 )
+_TOKEN_START = "dsd1A"
 _OVERLONG_LABEL = re.compile(r"[\w-]{64}")
 _SPLIT_CODE = re.compile(r"\w{5} \w{5} \w{5} \w{6}(@.*)?")
 
@@ -53,7 +54,7 @@ class Seeds:
         invitations: set[Invitation] = set()
         addresses: list[Address] = []
         known: list[tuple[Address, PeerId]] = []
-        for text in _rejoin_tokens(_rejoin_codes([unwrapped(text) for text in join])):
+        for text in rejoin_tokens(_rejoin_codes(join)):
             if JoinCode.looks_like_one(text):
                 code, hosts = _code_and_hosts(text)
                 swarms.add((swarm_id(code.secret), code.secret))
@@ -146,27 +147,28 @@ def _rejoin_codes(join: Sequence[str]) -> list[str]:
     texts: list[str] = []
     for text in join:
         texts.append(text)
-        if len(texts) >= 4 and _SPLIT_CODE.fullmatch(code := " ".join(texts[-4:])):
+        if len(texts) >= 4 and _SPLIT_CODE.fullmatch(code := " ".join(map(unwrapped, texts[-4:]))):
             texts[-4:] = [code]
     return texts
 
 
-def _rejoin_tokens(join: Sequence[str]) -> list[str]:
-    """Rejoin tokens that were split at whitespace, as happens when one is pasted into an environment variable.
+def rejoin_tokens(join: Sequence[str]) -> list[str]:
+    """Unwrap each value, and rejoin tokens that were split at whitespace, as in an environment variable.
 
-    Text after an incomplete token continues it, unless it is an address or the start of another token.
+    Text after an incomplete token continues it, unless it is an address or the start of another token. It is not unwrapped
+    by itself, since a hyphen at its start would be taken for punctuation.
     """
     texts: list[str] = []
     for text in join:
-        if texts and ":" not in text and not JoinToken.looks_like_one(text) and _is_cut(texts[-1]):
+        if texts and ":" not in text and not unwrapped(text).startswith(_TOKEN_START) and _is_cut(texts[-1]):
             texts[-1] = unwrapped(texts[-1] + text)
         else:
-            texts.append(text)
+            texts.append(unwrapped(text))
     return texts
 
 
 def _is_cut(text: str) -> bool:
-    if not JoinToken.looks_like_one(text) or JoinCode.looks_like_one(text):
+    if not JoinToken.looks_like_one(text) or (JoinCode.looks_like_one(text) and not text.startswith(_TOKEN_START)):
         return False
     try:
         JoinToken.decode(text)

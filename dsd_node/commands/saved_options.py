@@ -17,11 +17,11 @@ from click.core import ParameterSource
 from dsd_core.cli.settings import settable
 from dsd_core.cli.shell import command_line
 from dsd_core.cli.unsaved_options import naming_unsaved
-from dsd_core.errors import StorageFull, UsageError
+from dsd_core.errors import StorageFull, UsageError, cause_of
 from dsd_core.hub.names import absolute_name
 from dsd_core.network import private_file
 from dsd_core.network.private_json import MAX_FILE_BYTES, write_json
-from dsd_core.written_text import normalise_text
+from dsd_core.written_text import describe_fault, normalise_text
 from dsd_node.commands.model_options import name_with_options
 from dsd_node.commands.node_options import CONVERSIONS, node_config
 from dsd_node.directory_lock import DirectoryLock
@@ -180,23 +180,29 @@ def read_options(data_dir: Path, start: click.Command) -> Options:
 def _parse(content: bytes, options: Mapping[str, click.Option]) -> Options:
     try:
         stored = json.loads(content)
-    except (ValueError, RecursionError):
-        raise ValueError("it is not valid JSON") from None
+    except (ValueError, RecursionError) as error:
+        raise ValueError(describe_fault(error)) from None
     if not isinstance(stored, dict) or stored.keys() != {"version", "options"} or not isinstance(stored["options"], dict):
         raise ValueError("it must have a version and options")
     if stored["version"] != VERSION:
         raise ValueError("it has another format, perhaps from a later release")
-    for flag, value in stored["options"].items():
-        if flag not in SAVED:
-            raise ValueError(f"{flag[:40]!r} is no saved option")
-        option = options[flag]
-        try:
-            if value == "" or not isinstance(value, bool if option.is_flag else str):
-                raise TypeError
-            CONVERSIONS.get(str(option.name), str)(option.type.convert(value, option, None))
-        except (click.BadParameter, UsageError, TypeError, ValueError):
-            raise ValueError(f"the value of {flag!r} is invalid") from None
-    return dict(stored["options"])
+    return {flag: _checked(flag, value, options) for flag, value in stored["options"].items()}
+
+
+def _checked(flag: str, value: object, options: Mapping[str, click.Option]) -> str | bool:
+    """Return a stored value, with a number as its text. Raises ValueError, which names the flag and the reason."""
+    if flag not in SAVED:
+        raise ValueError(f"{flag[:40]!r} is no saved option")
+    option = options[flag]
+    if type(value) in (int, float):
+        value = _as_saved(flag, value)
+    if not isinstance(value, str | bool) or value == "" or isinstance(value, bool) != option.is_flag:
+        raise ValueError(f"{flag!r} must be {'true or false, without quotes' if option.is_flag else 'a text or a number'}")
+    try:
+        CONVERSIONS.get(str(option.name), str)(option.type.convert(value, option, None))
+    except (click.BadParameter, UsageError, ValueError) as error:
+        raise ValueError(f"the value of {flag!r} is invalid: {cause_of(error).rstrip('.')}") from None
+    return value
 
 
 def as_flags(options: Options) -> str:

@@ -16,7 +16,7 @@ from dsd_core.network.joining.join_token import JoinToken
 from dsd_launcher.__main__ import cli
 from dsd_launcher.home import Home
 from dsd_launcher.invitation import invitation
-from dsd_launcher.ports import Ports
+from dsd_launcher.ports import Ports, choose_ports
 from dsd_launcher.programs import node_program
 from dsd_launcher.saved_setup import rolled_back, updated
 from dsd_launcher.up_options import SAVED_OPTIONS
@@ -88,6 +88,8 @@ def test_another_swarm_does_not_inherit_the_model():
 
 def test_a_wrapped_token_is_saved_in_one_piece():
     assert after(None, None, f"{TOKEN[:30]}\n {TOKEN[30:]}").join == (TOKEN,)
+    token = JoinToken(JoinToken.decode(TOKEN).seeds, b"..\xfb\xef\xbe" * 12, bytes(32)).encode()
+    assert after(None, None, token[: token.index("-")], token[token.index("-") :]).join == (token,)
 
 
 @pytest.mark.parametrize("suffix", ["", ":Q8_0"])
@@ -284,6 +286,24 @@ def test_the_invitation_names_the_announced_address_before_the_local_one(tmp_pat
 def test_the_invitation_names_an_address_that_the_environment_announces(tmp_path, monkeypatch, value):
     monkeypatch.setenv("DSD_ANNOUNCE", value)
     assert invitation(Home(tmp_path), FOUNDER, None)["command_with_host"] == f"dsd up --join {CODE}@192.0.2.5:4200"
+
+
+@pytest.mark.parametrize(
+    ("table", "key"), [("client", "port"), ("node", "listen"), ("node", "prefix-cache-disk"), ("node", "announce")]
+)
+def test_an_invalid_setting_is_blamed_on_its_variable_or_its_file(tmp_path, monkeypatch, table, key):
+    def start():
+        invitation(Home(tmp_path), FOUNDER, None)
+        node_program(Home(tmp_path), FOUNDER, choose_ports(FOUNDER))
+
+    monkeypatch.setattr("dsd_launcher.ports.is_taken", lambda _: False)
+    monkeypatch.setattr("dsd_core.cli.settings.config_file", lambda: tmp_path / "config.toml")
+    (tmp_path / "config.toml").write_text(f'[{table}]\n{key} = "tcp://10.0.0.1:80"')
+    with pytest.raises(UsageError, match=rf"^{key} in \[{table}\] of .*config.toml cannot be used: .*'tcp://10.0.0.1:80'"):
+        start()
+    monkeypatch.setenv(variable := f"DSD_{key.upper().replace('-', '_')}", "tcp://10.0.0.2:80")
+    with pytest.raises(UsageError, match=rf"^\${variable} cannot be used: .*'tcp://10.0.0.2:80'.*`dsd up --{key}`$"):
+        start()
 
 
 def test_config_show_hides_a_join_code():

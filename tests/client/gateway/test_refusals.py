@@ -109,6 +109,24 @@ async def test_a_body_that_is_not_a_json_object_returns_400(http: httpx.AsyncCli
     error_of(await http.post(path, content=content, headers={"Content-Type": "application/json"}), 400)
 
 
+@pytest.mark.parametrize(
+    ("content", "reason"),
+    [
+        ('{\n"prompt": "K\u00f6ln"}'.encode("cp1252"), "line 2 is not UTF-8; send a JSON object in UTF-8"),
+        (b'{\n"prompt": "a",\n}', "line 2, which has a comma too many"),
+        (b"{\n'prompt': 'a'}", "line 2, column 1"),
+        (b"[" * 100_000, "nested too deeply"),
+    ],
+    ids=["Windows-1252", "comma", "quotes", "depth"],
+)
+@pytest.mark.parametrize("path", ["/v1/completions", "/v1/messages", "/v1/embeddings", "/api/generate"])
+async def test_an_unreadable_body_is_refused_with_the_reason_and_the_line(
+    http: httpx.AsyncClient, content: bytes, reason: str, path: str
+) -> None:
+    response = await http.post(path, content=content, headers={"Content-Type": "application/json"})
+    assert (response.status_code, reason in response.text) == (400, True), response.text
+
+
 async def test_an_unknown_field_is_ignored(http: httpx.AsyncClient, model: str) -> None:
     body = {"model": model, "prompt": "the", "max_tokens": 1, "user": "me", "flavour": {"of": "the month"}}
     assert (await http.post("/v1/completions", json=body)).status_code == 200

@@ -236,3 +236,26 @@ def test_options_reach_their_fields_in_bytes_and_seconds_and_a_relay_has_its_own
     node, relay = config_of("start", "--memory=2", "--keep=1", "--idle-unload=2", "--no-lan"), config_of("relay")
     assert (node.memory, node.keep_seconds, node.idle_unload_seconds, node.lan) == (2 << 30, 60, 120, False)
     assert (node.listen.host, node.relay.nodes, relay.listen.host, relay.relay.nodes) == ("127.0.0.1", None, "0.0.0.0", 256)
+
+
+@pytest.mark.parametrize(
+    ("key", "value"),
+    [("listen", "tcp://10.0.0.1:80"), ("announce", "home"), ("hours", "25"), ("relay", "many"), ("upload-limit", "0.01")],
+)
+def test_an_error_about_a_setting_says_where_it_is_set(file: Path, key: str, value: str) -> None:
+    def notes(*arguments: str, **environment: str) -> list[str]:
+        error = CliRunner().invoke(node_cli, ["start", *arguments], env=environment | {"DSD_NAME": "attic"}).exception
+        assert isinstance(error, UsageError)
+        return getattr(error, "__notes__", [])
+
+    variable = f"DSD_{key.upper().replace('-', '_')}"
+    file.write_text(f'[node]\n{key} = "{value}"')
+    assert notes() == [f"--{key} is set by {key} in [node] of {file}"]
+    assert notes(**{variable: value}) == [f"--{key} is set by ${variable}"]
+    assert notes(f"--{key}={value}") == []
+
+
+def test_a_file_in_another_encoding_is_refused_with_its_line(file: Path) -> None:
+    file.write_bytes('[node]\nname = "K\u00f6ln"'.encode("cp1252"))
+    with pytest.raises(UsageError, match="line 2 is not UTF-8; save it as UTF-8"):
+        run(node_cli, "config", "show")

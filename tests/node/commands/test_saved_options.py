@@ -215,7 +215,7 @@ def test_however_a_start_ends_its_limits_are_saved_and_any_other_option_is_saved
 
 
 def test_a_start_in_the_directory_of_a_running_node_saves_nothing_and_says_so(start, end_start, tmp_path):
-    start("--memory", "8")
+    private_file.replace(tmp_path / FILE, b'{"version": 1, "options": {"memory": "8"}}')
     with DirectoryLock(tmp_path) as lock:
         lock.take()
         saved, named = end_start("starting", UsageError("another node is running"), "--private")
@@ -256,7 +256,7 @@ def test_the_first_format_is_read(start, tmp_path):
     assert (config.sizing.min_sessions, config.idle_unload_seconds, str(config.listen)) == (2, 600, "0.0.0.0:4100")
 
 
-DAMAGED = [{"memory": value} for value in ("", "lots", "0", "nan", "inf", None, 2, True, ["2"])]
+DAMAGED = [{"memory": value} for value in ("", "lots", "0", "nan", "inf", None, 0, True, ["2"])]
 DAMAGED += [{"hours": "22-"}, {"memroy": "2"}, {"no-lan": "yes"}, {"listen": "nowhere"}, {"join": "host"}, None, []]
 
 
@@ -275,6 +275,30 @@ def test_a_damaged_file_stops_the_start_with_one_line_until_the_limits_are_given
     assert (tmp_path / FILE).read_bytes() == content
     start("--fresh", "--memory", "1")
     assert start().memory == GIB
+
+
+@pytest.mark.parametrize(
+    ("options", "reason"),
+    [
+        ('"memory": "8",', "not valid JSON in line 2, which has a comma too many"),
+        ('"memory": "8"\n"name": "attic"', "not valid JSON in line 3, column 1"),
+        ('"name": "K\u00f6ln"', "line 2 is not UTF-8"),
+        ('"memory": "lots"', "'memory' is invalid: 'lots' is not a size"),
+        ('"hours": "22"', "'hours' is invalid: .*'22'"),
+        ('"no-lan": "true"', "'no-lan' must be true or false, without quotes"),
+    ],
+)
+def test_a_fault_in_the_file_is_named_with_its_place(tmp_path, options, reason):
+    private_file.replace(tmp_path / FILE, f'{{"version": 1, "options": {{\n{options}\n}}}}'.encode("cp1252"))
+    with pytest.raises(UsageError, match=reason):
+        read_options(tmp_path, cli.commands["start"])
+
+
+def test_numbers_need_no_quotes(start, tmp_path):
+    private_file.replace(tmp_path / FILE, b'{"version": 1, "options": {"memory": 8, "keep": 0, "idle-unload": 0.5}}')
+    for _ in range(2):
+        config = start()
+        assert (config.memory, config.keep_seconds, config.idle_unload_seconds) == (8 * GIB, 0, 30)
 
 
 def test_no_cut_or_changed_byte_drops_an_option_silently(tmp_path):

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from dsd_core.address import Address
 from dsd_core.errors import UsageError
-from dsd_core.membership.ids import PeerId, public_bytes_of
+from dsd_core.membership.ids import PeerId, peer_id_of, public_bytes_of
 from dsd_core.network.identity import Identity
 from dsd_core.network.joining.join_token import MAX_CHARACTERS, MAX_SEEDS, JoinToken
 from dsd_core.network.seeds import Seeds
@@ -105,17 +105,26 @@ def test_a_stray_character_in_or_around_a_token_is_named() -> None:
 
 def test_a_token_split_by_whitespace_is_rejoined() -> None:
     text, other = TOKEN.encode(), JoinToken(((HERE, PEERS[2]),), TOKEN.swarm, TOKEN.secret).encode()
-    cut = next(index for index in range(76, len(text)) if text[index] != "-")  # The next test has a cut before a hyphen.
-    assert Seeds.parse(f"{text[:cut]}\n{text[cut:]}".split()) == Seeds.parse([text])
+    assert Seeds.parse(f"{text[:76]}\n{text[76:]}".split()) == Seeds.parse([text])
     assert dict(Seeds.parse([text, other, "127.0.0.2:1 "]).peers).keys() == {HERE, TOKEN.seeds[1][0], Address("127.0.0.2", 1)}
     assert Seeds.parse([text, "localhost"]).peers[0] == (Address("localhost", 4100), None)
 
 
-@pytest.mark.xfail(strict=True, raises=UsageError, reason="each part loses its leading punctuation before the parts are joined")
 def test_a_token_split_before_a_hyphen_is_rejoined() -> None:
-    text = JoinToken((), b"\xfb\xef\xbe" * 8, bytes(range(16))).encode()
+    text = JoinToken(((HERE, peer_id_of(bytes(range(32)))),), b"..\xfb\xef\xbe" * 12, bytes(range(16))).encode()
     cut = text.index("-", 12)
     assert Seeds.parse([text[:cut], text[cut:]]) == Seeds.parse([text])
+
+
+@pytest.mark.parametrize("filling", ["----", "____", "dsdx", "-a_b"])
+def test_a_token_is_rejoined_wherever_it_is_split_and_whatever_the_parts_begin_with(filling) -> None:
+    swarm = b".." + base64.urlsafe_b64decode(filling * 16)  # The dots align the rest with base64's groups.
+    text = JoinToken(((HERE, peer_id_of(bytes(range(32)))),), swarm, bytes(range(16))).encode()
+    assert filling * 8 in text
+    for cut in range(len("dsd1A"), len(text)):
+        assert Seeds.parse([text[:cut], text[cut:]]) == Seeds.parse([text]), cut
+    for width in (20, 26, 40, 64, 76):
+        assert Seeds.parse([text[start : start + width] for start in range(0, len(text), width)]) == Seeds.parse([text])
 
 
 def test_a_token_with_missing_characters_is_refused() -> None:

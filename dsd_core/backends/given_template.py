@@ -1,5 +1,6 @@
 """A chat template that replaces a model's own. It may come from a peer, so it is always rendered within limits."""
 
+import re
 import weakref
 from collections.abc import Mapping, Sequence
 from functools import partial
@@ -9,23 +10,37 @@ from typing import Any, TypeVar
 
 from dsd_core.backends.llama_cpp.tokenizer.template_process import TemplateProcess
 from dsd_core.chat.template import apply_template
+from dsd_core.chat.template_file import template_in
 from dsd_core.errors import DsdError, UsageError
 from dsd_core.model_settings import MAX_TEMPLATE_BYTES, read_template
+from dsd_core.written_text import describe_fault, detect_encoding
 
 AnyTokenizer = TypeVar("AnyTokenizer")
 QUESTION = "When is high tide?"
+MAX_FILE_BYTES = 8 << 20
+"""A tokenizer_config.json has the template beside thousands of added tokens."""
 
 
 def read_template_file(path: Path) -> bytes:
     """Return a user's template in UTF-8. Raises UsageError, with the line if there is one, unless it renders a chat."""
     try:
-        with path.expanduser().open(encoding="utf-8-sig") as file:
-            content = (text := file.read(MAX_TEMPLATE_BYTES + 1)).encode()
+        with path.expanduser().open("rb") as file:
+            stored = file.read(MAX_FILE_BYTES + 1)
     except (OSError, ValueError, RuntimeError) as error:
-        reason = error.strerror if isinstance(error, OSError) else "it is no file of UTF-8 text"
+        reason = error.strerror if isinstance(error, OSError) else "it is no valid path"
         raise UsageError(f"cannot read the chat template {path}: {reason}", "name a Jinja file") from None
+    too_long = UsageError(f"{path} has more than {MAX_TEMPLATE_BYTES} bytes, too many for a chat template", "name a Jinja file")
+    if len(stored) > MAX_FILE_BYTES:
+        raise too_long
+    try:
+        text = template_in(re.sub("\r\n?", "\n", stored.decode(detect_encoding(stored))))
+        content = text.encode()
+    except UnicodeDecodeError as error:
+        raise UsageError(f"{path} cannot be used: {describe_fault(error)}", "name a Jinja file in UTF-8") from None
+    except ValueError as error:
+        raise UsageError(f"{path} cannot be used: {error}", "save the template alone, and name that file") from None
     if len(content) > MAX_TEMPLATE_BYTES:
-        raise UsageError(f"{path} has more than {MAX_TEMPLATE_BYTES} bytes, too many for a chat template", "name a Jinja file")
+        raise too_long
     if problem := _problem_of(text):
         raise UsageError(f"{path} cannot be used: {problem}", "correct it, or name another Jinja file")
     return content
@@ -40,8 +55,9 @@ def _problem_of(template: str) -> str:
         for content in (QUESTION, [{"type": "text", "text": QUESTION}]) if template else ():
             chat = [{"role": role, "content": content} for role in ("user", "assistant", "user")]
             try:
-                if QUESTION in apply_template(tokenizer, chat, add_generation_prompt=True):
-                    return ""
+                if QUESTION in (prompt := apply_template(tokenizer, chat, add_generation_prompt=True)):
+                    is_escaped = f"\\n{QUESTION}" in prompt or f"{QUESTION}\\n" in prompt
+                    return "the prompt has \\n in place of line breaks, as in a string of JSON or Python" if is_escaped else ""
             except DsdError as error:
                 problems.append(error.cause)
     finally:

@@ -123,11 +123,12 @@ def test_dsd_up_keeps_the_settings_of_a_model_that_is_named_again():
         (b"{{ 'x' * (messages | length * 10 ** 10) }}", "it takes more than"),
         (b"chatml", "leaves the user's message out"),
         (b"", "leaves the user's message out"),
-        (b"\xff\xfe", "no file of UTF-8 text"),
+        (b"a\n\xf6", "line 2 is not UTF-8"),
+        (b"{{ 'user' }}\\n{{ messages[0].content }}\n{{ \"\" }}", r"has \\n in place of line breaks"),
         (b"x" * 200_000, "too many for a chat template"),
         (None, "No such file"),
     ],
-    ids=["syntax", "rendering", "sandbox", "include", "memory", "name", "empty", "binary", "long", "missing"],
+    ids=["syntax", "rendering", "sandbox", "include", "memory", "name", "empty", "binary", "escaped", "long", "missing"],
 )
 def test_a_template_file_that_does_not_render_is_refused_with_its_line(tmp_path, content, message):
     if content is not None:

@@ -15,5 +15,9 @@ class BuildFaulty(BuildUnusable):
     """A build has crashed or computed wrong results in its self-test. That of another release may work."""
 
 
+class GlibcTooOld(BuildUnusable):
+    """The CUDA archives cannot be loaded on this distribution. The error has its own remedy, since no driver helps."""
+
+
 class NotPublished(BuildUnusable):
     """A release, or one of its archives, does not exist. Another release may have it."""

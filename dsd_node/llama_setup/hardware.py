@@ -1,4 +1,4 @@
-"""The GPUs that the operating system knows, with or without a driver, and what NVIDIA's driver supports."""
+"""The GPUs that the operating system knows, with or without a driver, what NVIDIA's driver supports, and glibc's version."""
 
 import ctypes as C
 import platform
@@ -56,6 +56,13 @@ def _windows_vendor_ids() -> set[int]:
     if manager.CM_Get_Device_ID_ListW(WINDOWS_DISPLAY_CLASS, ids, len(ids), flags):
         return set()
     return {int(digits, 16) for digits in re.findall(r"PCI\\VEN_([0-9A-F]{4})", C.wstring_at(ids, len(ids)).upper())}
+
+
+def glibc_version() -> Version | None:
+    """Return the version of this system's glibc, or None if it has another C library."""
+    name, version = platform.libc_ver()
+    found = re.match(r"(\d+)\.(\d+)", version)
+    return (int(found[1]), int(found[2])) if name == "glibc" and found else None
 
 
 def cuda_driver() -> CudaDriver:

@@ -20,16 +20,21 @@ from dsd_core.backends.llama_cpp.native.backend_libraries import UNBLOCK, is_blo
 from dsd_core.backends.llama_cpp.native.installed_build import RELEASE_TAGS, SETUP, Record
 from dsd_core.errors import DsdError, StorageFull, UsageError
 from dsd_core.file_lock import try_lock
+from dsd_core.install_command import install_command
 from dsd_core.retention.deletion import Kind, delete_folder
 from dsd_node.llama_setup import archives, cpu_self_test, hardware, self_test
 from dsd_node.llama_setup.download import download, fetch_assets
-from dsd_node.llama_setup.errors import BuildFaulty, BuildUnusable, NotPublished
+from dsd_node.llama_setup.errors import BuildFaulty, BuildUnusable, GlibcTooOld, NotPublished
 from dsd_node.llama_setup.release import Asset, Target, choose_archives
 
 DISK_FACTOR = 3
 """The disk space that an archive and its content take together, relative to the archive."""
 BACKENDS = {"NVIDIA": ("cuda", "vulkan"), "AMD": ("vulkan",), "Intel": ("vulkan",), "Apple": ("metal",)}
 """The backends to try for each vendor, in order. Vulkan needs only the graphics driver, unlike ROCm and SYCL."""
+CUDA_ARCHIVE_GLIBC, CUDA_WHEEL_GLIBC = (2, 38), (2, 35)
+"""The oldest glibc for llama.cpp's CUDA archives, built on Ubuntu 24.04, and for the wheel's CUDA build, built on 22.04."""
+CUDA_WHEEL_INDEX = "https://xorbitsai.github.io/xllamacpp/whl/cu128"
+"""The index that xllamacpp's README names for CUDA 12.8, which supports more GPUs and drivers than CUDA 13."""
 
 
 class Setup:
@@ -96,16 +101,24 @@ class Setup:
     def _use_first_of(self, backends: Sequence[str]) -> None:
         target = Target.of_this_machine()
         with self._directory():
-            if self._choice == "auto" and not (self._record.gpu_library or self._no_wheel) and self._package_works():
+            has_first_choice = self._record.gpu_library and self._record.backend == backends[0]
+            if self._choice == "auto" and not (has_first_choice or self._no_wheel) and self._package_works():
                 return self._save(Record())
+            first_error = None
             for backend in backends[:-1]:
                 try:
                     return self._use(backend, target)
                 except BuildUnusable as error:
+                    first_error = first_error or error
                     click.echo(f"The {backend} build cannot be used: {error}.")
             try:
                 return self._use(backends[-1], target)
             except BuildUnusable as error:
+                if isinstance(first_error, GlibcTooOld):  # A server has no Vulkan driver, and a newer one would not help.
+                    click.echo(f"The {backends[-1]} build cannot be used: {error}.")
+                    raise first_error from None
+                if isinstance(error, GlibcTooOld):
+                    raise
                 advice = f"install or update the GPU's driver, then run {SETUP}"
                 if isinstance(error, NotPublished):
                     advice = "choose another --backend, or update DSD"
@@ -136,6 +149,8 @@ class Setup:
                 return self._update(backend, target, cuda)
             if outcome.is_faulty or backend == "cpu":  # Without a driver, nodes fall back to the CPU by themselves.
                 self._save(Record(self._record.choice))
+        if backend == "cuda":
+            _require_glibc_for_cuda()
         return self._fetch_first(backend, target, cuda)
 
     def _fetch_first(self, backend: str, target: Target, cuda: hardware.CudaDriver | None) -> None:
@@ -251,6 +266,19 @@ class Setup:
             if error.errno in StorageFull.NUMBERS:
                 raise StorageFull(f"cannot write to {root} ({error.strerror})", "free disk space") from None
             raise UsageError(f"cannot write to {root} ({error.strerror})", "check its owner and permissions") from None
+
+
+def _require_glibc_for_cuda() -> None:
+    """Raise GlibcTooOld, with another way to get a CUDA build, if the archives would not load."""
+    glibc = hardware.glibc_version()
+    if glibc is None or glibc >= CUDA_ARCHIVE_GLIBC:
+        return
+    needed, present = (".".join(map(str, version)) for version in (CUDA_ARCHIVE_GLIBC, glibc))
+    remedies = ['compile llama.cpp, as "Compiling llama.cpp" in docs/GPUS.md describes']
+    if glibc >= CUDA_WHEEL_GLIBC:
+        wheel = install_command("--force-reinstall", "--no-deps", "--index-url", CUDA_WHEEL_INDEX, library.REQUIREMENT)
+        remedies.insert(0, f"install the wheel's CUDA build with `{wheel}` and run `{SETUP} --backend auto`")
+    raise GlibcTooOld(f"llama.cpp's CUDA archives need glibc {needed}, and this system has {present}", *remedies)
 
 
 def _test(path: Path, backend: str) -> self_test.Outcome:

@@ -21,6 +21,8 @@ from tests.faults.software_gpu import driver_environment, vulkan_libraries
 from tests.node.llama_setup.release_server import CUDA, CUDART, VULKAN, release_server, tar_of
 
 MODEL = "dsd-embedded:Q8_0"
+RECENT_GLIBC = "import platform; platform.libc_ver = lambda *_, **__: ('glibc', '2.39')"
+"""The imitated CUDA archives are compiled here, so they load with any glibc."""
 NVIDIA_DRIVER = """
 int cuInit(int flags) { return STATUS; }
 int cuGetErrorString(int status, char **text) { *text = "no CUDA-capable device is detected"; return 0; }
@@ -59,11 +61,13 @@ class Machine:
         if has_gpu:
             (folder / "nvidia-smi").touch(0o755)
             self.install_nvidia_driver(status=100)
+        (folder / "sitecustomize.py").write_text(RECENT_GLIBC)
         inherited = {name: value for name, value in os.environ.items() if name not in ("DSD_LLAMA_LIBRARY", "CONDA_PREFIX")}
         self.environment = inherited | server.environment | (driver_environment() if has_gpu else {}) | {
             "XDG_DATA_HOME": str(folder / "däta dir"),
             "PATH": f"{folder}:{os.environ['PATH']}",
             "LD_LIBRARY_PATH": str(folder),
+            "PYTHONPATH": os.pathsep.join(filter(None, [str(folder), os.environ.get("PYTHONPATH")])),
         }  # fmt: skip
 
     def install_nvidia_driver(self, status=0):

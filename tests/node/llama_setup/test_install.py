@@ -7,6 +7,7 @@ import errno
 import logging
 import os
 import re
+import shlex
 import sys
 from contextlib import closing
 from dataclasses import replace
@@ -32,11 +33,12 @@ pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux trus
 @pytest.fixture
 def machine(tmp_path, monkeypatch):
     """An x86-64 machine with an NVIDIA GPU, on which every build passes unless `outcomes` names its backend."""
-    machine = SimpleNamespace(vendors=["NVIDIA"], outcomes={})
+    machine = SimpleNamespace(vendors=["NVIDIA"], outcomes={}, libc=("glibc", "2.39"))
     monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path / "data"))
     monkeypatch.delenv(library.VARIABLE, raising=False)
     monkeypatch.setattr("dsd_core.cli.logs.configure", lambda **options: None)
     monkeypatch.setattr(release.platform, "machine", lambda: "x86_64")
+    monkeypatch.setattr(hardware.platform, "libc_ver", lambda: machine.libc)
     monkeypatch.setattr(hardware, "gpu_vendors", lambda: machine.vendors)
     monkeypatch.setattr(build_status, "gpu_vendors", lambda: machine.vendors)
     monkeypatch.setattr(hardware, "cuda_driver", lambda: hardware.CudaDriver((12, 8), ((8, 9),)))
@@ -222,6 +224,39 @@ def test_an_old_card_under_an_old_driver_goes_straight_to_vulkan(server, monkeyp
     monkeypatch.setattr(hardware, "cuda_driver", lambda: hardware.CudaDriver((12, 2), ((6, 1),)))
     assert "needs 12.8, which came with driver 570." in setup("--yes")
     assert server.downloads == [VULKAN]
+
+
+@pytest.mark.parametrize(("libc", "downloads"), [(("glibc", "2.37"), [VULKAN]), (("glibc", "2.38"), [CUDA, CUDART])])
+def test_cuda_archives_are_downloaded_only_for_a_glibc_that_can_load_them(libc, downloads, server, machine):
+    machine.libc = libc
+    output = setup("--yes")
+    assert (server.downloads, "need glibc 2.38, and this system has 2.37" in output) == (downloads, downloads == [VULKAN])
+
+
+@pytest.mark.parametrize("has_vulkan", [False, True])
+def test_on_ubuntu_22_04_the_advice_leads_to_the_cuda_wheel(has_vulkan, server, machine, monkeypatch, tmp_path):
+    machine.libc, machine.outcomes["vulkan"] = ("glibc", "2.35"), Outcome(has_vulkan, "the driver lists no GPU")
+    try:
+        said = setup("--yes")
+    except BuildUnusable as error:
+        said = str(error)
+        assert not has_vulkan
+        assert "driver" not in said
+    installing, next_command = map(shlex.split, re.findall("`(.*?)`", said))
+    assert installing[-3:] == ["--index-url", install.CUDA_WHEEL_INDEX, library.REQUIREMENT]
+    (tmp_path / "wheel.so").write_text("cuda wheel")
+    monkeypatch.setattr(library, "packaged_libraries", lambda: [tmp_path / "wheel.so"])
+    monkeypatch.setattr(install, "gpus_of", lambda path: ["cuda"])
+    assert next_command[:2] == ["dsd", "setup"]
+    assert "wheel.so ...\nIt works" in setup(*next_command[2:])
+    assert (read_record(), CUDA in server.downloads) == (Record(), False)
+
+
+def test_a_glibc_too_old_for_the_cuda_wheel_is_not_sent_to_it(server, machine):
+    machine.libc = ("glibc", "2.31")
+    with pytest.raises(BuildUnusable, match=r"this system has 2\.31; compile llama\.cpp, [^;]*$"):
+        setup("--yes", "--backend", "cuda")
+    assert server.downloads == []
 
 
 @pytest.fixture

@@ -1,11 +1,12 @@
-# A node or a client on the CPU: `docker build --tag dsd . && docker run --rm dsd dsd-node --help`
+# A node or a client: `docker build --tag dsd . && docker run --rm dsd dsd-node --help`
 FROM python:3.11-slim
 
 ENV PIP_NO_CACHE_DIR=1 PIP_DISABLE_PIP_VERSION_CHECK=1 PYTHONDONTWRITEBYTECODE=1
 WORKDIR /src
 COPY constraints.txt .
-# The CPU-only build of PyTorch has its own index. Its dependencies are installed with the project below.
-RUN pip install --no-deps --constraint constraints.txt --index-url https://download.pytorch.org/whl/cpu torch
+# Each build of PyTorch has its own index: cpu, or one for CUDA such as cu130. Its dependencies come with the project below.
+ARG TORCH_BUILD=cpu
+RUN pip install --no-deps --constraint constraints.txt --index-url "https://download.pytorch.org/whl/$TORCH_BUILD" torch
 COPY pyproject.toml README.md LICENSE ./
 COPY dsd_core dsd_core
 COPY dsd_node dsd_node
@@ -19,7 +20,7 @@ RUN pip install --constraint constraints.txt '.[gguf,telemetry,upnp]'
 RUN useradd --create-home --uid 10001 dsd
 USER dsd
 WORKDIR /home/dsd
-# Volumes mounted here inherit dsd's ownership. They hold keys and known peers, and the model cache.
-RUN mkdir -p .local/share/dsd .cache/huggingface
+# Volumes mounted here inherit dsd's ownership. They hold keys and known peers, llama.cpp's GPU build, and the model cache.
+RUN mkdir -p .local/share/dsd/llama.cpp .cache/huggingface
 EXPOSE 4100 4180 9100
 CMD ["dsd-node", "start", "--listen", "0.0.0.0:4100"]

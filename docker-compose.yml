@@ -2,6 +2,8 @@
 #
 #   docker compose up --build
 #
+# docker-compose.nvidia.yml moves the nodes to NVIDIA GPUs.
+#
 # The gateway logs its API key, which it creates at its first start unless DSD_API_KEY is set.
 #
 # Nodes trust the key of `seed` on first use and store it in their own volume. The seed also serves the first layers,

@@ -1,9 +1,11 @@
 """docker-compose.yml, without Docker: its commands, health checks and order of starting, as processes on loopback."""
 
+import json
 import os
 import random
 import re
 import shlex
+import shutil
 import subprocess
 import sys
 import time
@@ -19,6 +21,7 @@ from tests.end_to_end.conftest import MARK, SECONDS, Commands, ended
 
 ROOT = Path(__file__).parents[2]
 SERVICES: dict[str, Any] = yaml.safe_load((ROOT / "docker-compose.yml").read_text())["services"]
+NVIDIA = "docker-compose.nvidia.yml"
 KEY = "a key that was chosen"
 
 
@@ -131,10 +134,32 @@ def test_the_dockerfile_copies_existing_unignored_files_and_runs_as_non_root() -
     assert [name for word, *names in steps if word == "USER" for name in names] == ["dsd"]
 
 
-def test_docker_compose_accepts_the_file() -> None:
-    command = ["docker", "compose", "--file", str(ROOT / "docker-compose.yml"), "config", "--quiet"]
+def test_the_nvidia_override_sets_a_build_argument_of_the_dockerfile_for_every_node_with_a_model() -> None:
+    override = yaml.safe_load((ROOT / NVIDIA).read_text())["services"]
+    nodes = {name for name, service in SERVICES.items() if service["command"].startswith("dsd-node start")}
+    assert set(override) == {"setup", *nodes}
+    [argument] = {name for service in override.values() for name in service["build"]["args"]}
+    assert re.search(rf"(?m)^ARG {argument}=cpu\nRUN pip install .*/\${argument}\b", (ROOT / "Dockerfile").read_text())
+
+
+def merged_services(*files: str) -> dict[str, Any]:
+    """Return the services as Compose itself reads them."""
+    program = ["docker-compose"] if shutil.which("docker-compose") else ["docker", "compose"]
     try:
-        subprocess.run(["docker", "compose", "version"], check=True, capture_output=True)
+        subprocess.run([*program, "version"], check=True, capture_output=True)
     except (OSError, subprocess.CalledProcessError):
         pytest.skip("there is no docker compose here")
-    subprocess.run(command, check=True, env=os.environ | {"DSD_API_KEY": KEY})
+    command = [*program, *(f"--file={ROOT / file}" for file in files), "config", "--format=json"]
+    return json.loads(subprocess.check_output(command, env=os.environ | {"TORCH_BUILD": ""}))["services"]
+
+
+def test_docker_compose_gives_the_nodes_gpus_only_with_the_override() -> None:
+    plain, merged = merged_services("docker-compose.yml"), merged_services("docker-compose.yml", NVIDIA)
+    assert [name for name, service in plain.items() if "deploy" in service or "args" in service["build"]] == []
+    assert merged.pop("gateway") == plain["gateway"]
+    assert merged["seed"]["depends_on"]["setup"]["condition"] == "service_completed_successfully"
+    for name, service in merged.items():
+        [device] = service["deploy"]["resources"]["reservations"]["devices"]
+        assert (device["driver"], service["build"]["args"]) == ("nvidia", {"TORCH_BUILD": "cu130"})
+        own = {"models", name} if name in plain else set()
+        assert {volume["source"] for volume in service["volumes"]} == {"llama-cpp", *own}

@@ -15,11 +15,13 @@ from dsd_client.peers.peer_view import Survey, survey
 from dsd_client.peers.swarm import Swarm
 from dsd_client.peers.trust_list import trusted_nodes
 from dsd_client.terminal import status_summary, status_table
+from dsd_core.backends.shared_models import served_as
+from dsd_core.backends.torch_support import TorchMissing
 from dsd_core.errors import Code, DsdError, ErrorText, NotCovered
-from dsd_core.membership.record import PeerRecord, Role
+from dsd_core.membership.record import PeerRecord, Role, is_same_model
 from dsd_core.membership.relays import sole_relay
 from dsd_core.membership.releases import release_of
-from dsd_core.model.interface import Model
+from dsd_core.model.shape import ModelShape
 from dsd_core.network.banned_peers import BannedPeers
 from dsd_core.network.joining.last_swarm import LastSwarm
 from dsd_core.network.seeds import Seeds
@@ -46,10 +48,10 @@ async def status(
     connections = transport(data_dir, insecure_loopback=insecure_loopback, secret=seeds.secret, invitation=seeds.invitation)
     swarm = Swarm(seeds, connections, last, BannedPeers(data_dir), trusted_nodes(trust, seeds))
     try:
-        source = await find_target(model, swarm)
-        found, drafters = await asyncio.gather(survey(swarm, source.shape), swarm.roster.informants.drafters())
+        name, shape = await _model_to_show(model, swarm)
+        found, drafters = await asyncio.gather(survey(swarm, shape), swarm.roster.informants.drafters())
         if found.problem is not None:
-            await swarm.explain(found.problem, source.shape)
+            await swarm.explain(found.problem, shape)
     except DsdError as error:
         if summary and not as_json:
             Console().print(status_summary.failed_verdict(error), soft_wrap=True)
@@ -59,21 +61,40 @@ async def status(
     drafter_ids = {each.peer for each in drafters}  # A drafter that was named with --join is probed like a stage.
     found = replace(found, peers=[peer for peer in found.peers if peer.peer_id not in drafter_ids])
     lost_relays = [each for each in found.departed if each.record.role is Role.RELAY]
-    found = replace(found, departed=gone_from(source.shape, found.departed))
+    found = replace(found, departed=gone_from(shape, found.departed))
     records = [*swarm.roster.listed.alive, *swarm.roster.listed.relays]
     if isinstance(found.problem, NotCovered) and found.problem.code != Code.UNTRUSTED and not insecure_loopback:
         _advise_joining(found.problem, seeds, records)
     if as_json:
-        print(json.dumps(_as_json(source, found, drafters, records)), flush=True)
+        print(json.dumps(_as_json(name, shape, found, drafters, records)), flush=True)
     elif summary:
         found = replace(found, departed=[*found.departed, *lost_relays])  # A machine's last entry is the one shown.
-        Console().print(*status_summary.render(source.name, found, records), sep="\n", soft_wrap=True)
+        Console().print(*status_summary.render(name, found, records), sep="\n", soft_wrap=True)
     else:
-        lines = status_table.render_shortfall(source.name, source.shape.num_layers, found, MAX_TABLE_WIDTH)
-        lines += status_table.render(source.name, source.shape.num_layers, found, drafters, MAX_TABLE_WIDTH)
+        lines = status_table.render_shortfall(name, shape.num_layers, found, MAX_TABLE_WIDTH)
+        lines += status_table.render(name, shape.num_layers, found, drafters, MAX_TABLE_WIDTH)
         Console().print(*lines, sep="\n", soft_wrap=True)
     if found.problem is not None:
         raise found.problem
+
+
+async def _model_to_show(model: str | None, swarm: Swarm) -> tuple[str, ModelShape]:
+    """Return a model's name and shape: from its files, or from its nodes' records if the files need the missing PyTorch.
+
+    No prompt is sent, so a false record can mislead only this display.
+    """
+    try:
+        source = await find_target(model, swarm)
+        return source.name, source.shape
+    except TorchMissing:
+        served = await swarm.roster.served_models()
+        wanted = served_as(model, served) if model else swarm.roster.ordered(served) or next(iter(served), None)
+        records = (await swarm.roster.list_nodes()).alive
+        held = next((each.holding for each in records if wanted and is_same_model(each.holding, wanted)), None)
+        if wanted is None or held is None:
+            raise
+    sizes = held.num_layers, held.hidden_size, held.vocab_size, held.max_positions
+    return wanted.names[0], ModelShape(wanted.manifest_hash, *sizes, fingerprint=wanted.fingerprint)
 
 
 def _advise_joining(problem: NotCovered, seeds: Seeds, records: Sequence[PeerRecord]) -> None:
@@ -84,13 +105,15 @@ def _advise_joining(problem: NotCovered, seeds: Seeds, records: Sequence[PeerRec
         problem.args = (ErrorText(problem.cause, f"add a machine with `{command}`"),)
 
 
-def _as_json(source: Model, found: Survey, drafters: Sequence[PeerRecord], records: Sequence[PeerRecord]) -> dict[str, Any]:
+def _as_json(
+    name: str, shape: ModelShape, found: Survey, drafters: Sequence[PeerRecord], records: Sequence[PeerRecord]
+) -> dict[str, Any]:
     relay = sole_relay(records)
     return {
-        "model": source.name,
-        "num_layers": source.shape.num_layers,
+        "model": name,
+        "num_layers": shape.num_layers,
         "covered": found.problem is None,
-        "missing_layers": [[gap.start, gap.stop] for gap in status_table.missing_layers(found, source.shape.num_layers)],
+        "missing_layers": [[gap.start, gap.stop] for gap in status_table.missing_layers(found, shape.num_layers)],
         "problem": str(found.problem) if found.problem else None,
         "missing_memory_bytes": found.missing_memory_bytes,
         "context_length": found.context_length,

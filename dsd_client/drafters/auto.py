@@ -7,7 +7,7 @@ from dsd_client.drafters.local import DrafterSource, load_drafter
 from dsd_client.target_model import TargetModel
 from dsd_core.backends.drafter_cache import cached_drafter
 from dsd_core.backends.shared_models import PeerModels
-from dsd_core.backends.siblings import find_drafter
+from dsd_core.backends.siblings import find_drafters
 from dsd_core.backends.torch_support import has_torch
 from dsd_core.errors import DsdError, cause_of
 from dsd_core.fetched_drafter import FetchedDrafter
@@ -24,7 +24,7 @@ CACHED = "cached:"
 
 def drafter_candidates(model: Model, tokenizer: Tokenizer, recommended: str) -> list[HubName]:
     """Return the drafters to try, best first. `recommended` comes from peers, and counts only if it names a hub repository."""
-    names = [recommended, find_drafter(model, tokenizer.get_vocab())]
+    names = [recommended, *find_drafters(model, tokenizer.get_vocab())]
     parsed = map(HubName.parse, dict.fromkeys(names))
     return [name for name in parsed if name is not None and "/" in name.repository_id]
 

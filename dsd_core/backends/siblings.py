@@ -6,12 +6,15 @@ A family is recognised by its vocabulary, so fine-tunes, renamed files and Ollam
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import cache
 from pathlib import PurePath
 
 from dsd_core import toy_model
 from dsd_core.backends.draft_vocabulary import can_draft
 from dsd_core.backends.find import find_model
+from dsd_core.backends.llama_cpp.ipc.process import gpus_of, preferred_library
 from dsd_core.backends.llama_cpp.model import GgufModel
+from dsd_core.backends.llama_cpp.native import library
 from dsd_core.backends.llama_cpp.tokenizer.token_table import PADDING
 from dsd_core.errors import DsdError, OutOfCapacity
 from dsd_core.gguf.format import decode
@@ -96,12 +99,28 @@ SIBLINGS = (
 """The known draft models. The first match wins, because Qwen3 also has the marker token of Qwen2.5."""
 
 
-def find_drafter(target: Model, vocabulary: Mapping[str, int]) -> str:
-    """Return the target's sibling or else the general drafter, in the target's own format; "" if it is too small to gain."""
+def find_drafters(target: Model, vocabulary: Mapping[str, int]) -> list[str]:
+    """Return the target's sibling or else the general drafter in the formats that suit, best first; none for a small target."""
     drafter = choose_among_known(_name_of(target), target.shape.num_layers, target.shape.hidden_size, vocabulary)
     if drafter is None:
-        return ""
-    return drafter.gguf if isinstance(target, GgufModel) else drafter.safetensors
+        return []
+    if isinstance(target, GgufModel):
+        return [drafter.gguf]
+    return [drafter.gguf, drafter.safetensors] if llama_cpp_has_gpu() else [drafter.safetensors]
+
+
+def find_drafter(target: Model, vocabulary: Mapping[str, int]) -> str:
+    """Return the best of `find_drafters`, or ""."""
+    return next(iter(find_drafters(target, vocabulary)), "")
+
+
+@cache
+def llama_cpp_has_gpu() -> bool:
+    """Return whether llama.cpp can draft on a GPU. There PyTorch launches nearly as many kernels for a draft as for a pass."""
+    try:
+        return bool(gpus_of(preferred_library(library.candidates())))
+    except DsdError:
+        return False
 
 
 def drafter_for(target: Model) -> str:
@@ -168,7 +187,8 @@ def drafter_size(target: Model, choice: str) -> DrafterSize:
     drafter = choose_among_known(name, target.shape.num_layers, target.shape.hidden_size, vocabulary)
     if drafter is None:
         return NO_DRAFTER
-    weights = int(1e9 * drafter.gguf_gigabytes) * (1 if isinstance(target, GgufModel) else CHECKPOINT_FACTOR)
+    is_gguf = find_drafter(target, vocabulary) == drafter.gguf
+    weights = int(1e9 * drafter.gguf_gigabytes) * (1 if is_gguf else CHECKPOINT_FACTOR)
     memory = weights + RESERVED_TOKENS * drafter.token_bytes + BUFFER_BYTES
     return DrafterSize(weights, memory, is_general=drafter is not _sibling_in_family(name, vocabulary))
 

@@ -20,7 +20,7 @@ from dsd_core.backends.find import find_model, pinnable
 from dsd_core.backends.shared_models import PeerModels, root_of
 from dsd_core.backends.siblings import AUTO, can_give_way, drafter_cache_bytes, drafter_for, vocabulary_of
 from dsd_core.cli.events import Events
-from dsd_core.errors import DsdError, OutOfCapacity, PeerLost, VocabularyMismatch, cause_of
+from dsd_core.errors import DsdError, OutOfCapacity, PeerLost, UsageError, VocabularyMismatch, cause_of
 from dsd_core.fetched_drafter import FetchedDrafter
 from dsd_core.hub.names import HubName, is_hub_name
 from dsd_core.membership.ids import PeerId
@@ -249,8 +249,9 @@ class GatewayDrafter:
             raise OutOfCapacity(f"it is larger than {MAX_DRAFTER_BYTES / 1e9:g} GB")
         if request.loan and not can_give_way(model):
             raise OutOfCapacity("only a GGUF drafter can give its memory to a long context", "name it with --drafter")
+        device = _device_for(model, request)
         if request.memory:  # The gateway would refuse it, and be left with none.
-            drafter_cache_bytes(model, model.runtime(request.device), request.memory)
+            drafter_cache_bytes(model, model.runtime(device), request.memory)
         if not (may_download or runtime.is_stored(layers)):
             raise _NotStored("it is not on the disk, and a switch on request downloads nothing until the next `dsd use`")
         reported_at = -math.inf
@@ -266,7 +267,7 @@ class GatewayDrafter:
 
         claim = runtime.download(layers, on_progress)
         target = request.target.shape.manifest_hash
-        return model, FetchedDrafter(name, candidate.title, root, request.device, target, request.memory, request.loan), claim
+        return model, FetchedDrafter(name, candidate.title, root, device, target, request.memory, request.loan), claim
 
     def _open(self, candidate: Candidate) -> tuple[Model, str]:
         """Return a drafter, and the name under which the gateway finds the same files."""
@@ -295,6 +296,16 @@ def _own_pick(target: Model, recommended: str) -> str:
     """Return the swarm's recommendation if it names a hub repository, or else the target's automatic drafter, or ""."""
     hub = HubName.parse(recommended)
     return str(hub) if hub and "/" in hub.repository_id else drafter_for(target)
+
+
+def _device_for(drafter: Model, request: Request) -> str:
+    """Return the target's device, or "auto" if the drafter's backend calls it otherwise, as with mps and metal."""
+    if type(drafter) is not type(request.target):
+        try:
+            drafter.runtime(request.device)
+        except UsageError:
+            return AUTO
+    return request.device
 
 
 def _key(request: Request | None) -> object:

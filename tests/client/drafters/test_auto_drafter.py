@@ -68,6 +68,34 @@ async def test_the_default_drafter_prints_a_hint_until_auto_has_cached_the_sibli
     assert hub.lookups + hub.requests == requests
 
 
+@pytest.mark.faults("sessions")
+async def test_a_safetensors_target_gets_the_gguf_sibling_if_llama_cpp_has_a_gpu(one_stage, hub, sibling, ask, monkeypatch):
+    monkeypatch.setattr(siblings, "llama_cpp_has_gpu", lambda: True)
+    assert await ask(one_stage.addresses, "auto") == (f"{CHECKPOINT}:Q8_0 and ngram", [])
+
+
+def test_the_checkpoint_of_the_sibling_is_the_second_choice_and_the_plan_follows_the_first(target, monkeypatch):
+    monkeypatch.setattr(siblings, "SIBLINGS", [Sibling((END, 0), 1, 8, CHECKPOINT, f"{REPOSITORY}:Q8_0", 1.0)])
+    model, found = find_model(str(target)), []
+    for has_gpu in (False, True):
+        monkeypatch.setattr(siblings, "llama_cpp_has_gpu", lambda has_gpu=has_gpu: has_gpu)
+        names = list(map(str, drafter_candidates(model, model.tokenizer(), "")))
+        found.append((names, siblings.drafter_size(model, "auto").weights))
+    assert found == [([CHECKPOINT], 4e9), ([f"{REPOSITORY}:Q8_0", CHECKPOINT], 1e9)]
+
+
+@pytest.mark.parametrize(("gpus", "expected"), [(["cuda"], True), ([], False), (None, False)])
+def test_llama_cpp_has_the_gpu_only_if_its_library_loads_and_lists_one(monkeypatch, gpus, expected):
+    def gpus_of(path):
+        if gpus is None:
+            raise UsageError("it does not load", "install it")
+        return gpus
+
+    monkeypatch.setattr(siblings, "preferred_library", lambda candidates: candidates[0])
+    monkeypatch.setattr(siblings, "gpus_of", gpus_of)
+    assert siblings.llama_cpp_has_gpu.__wrapped__() is expected
+
+
 async def test_a_target_too_small_for_a_drafter_is_mentioned_only_if_auto_was_asked_for(one_stage, hub, ask):
     assert await ask(one_stage.addresses, None) == ("recall", [])
     name, [line] = await ask(one_stage.addresses, "auto")

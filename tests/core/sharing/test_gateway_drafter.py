@@ -137,6 +137,13 @@ async def test_after_a_switch_on_request_only_a_stored_drafter_is_used(hub, swar
     assert (await outcome(capsys, founder, name))[-1]["state"] == "ready"
 
 
+@pytest.mark.faults("gguf")
+@pytest.mark.parametrize(("of_target", "of_drafter"), [("cpu", "cpu"), ("xpu", "auto")])
+def test_a_gguf_drafter_chooses_its_own_device_if_only_pytorch_knows_the_targets(target, tmp_path, of_target, of_drafter):
+    request = Request(siblings.find_model(str(target)), "auto", of_target, 0)
+    assert gateway_drafter._device_for(siblings.find_model(str(write_model(tmp_path / "small.gguf"))), request) == of_drafter
+
+
 OTHER_IDS = {"tokenizer.ggml.tokens": [f"token {number}" for number in reversed(range(VOCABULARY))]}
 """The target's tokens under other ids."""
 

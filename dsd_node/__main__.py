@@ -25,7 +25,10 @@ if TYPE_CHECKING:
 PROGRAM = "dsd-node"
 MEMORY_HELP = "Memory budget for weights and KV cache. [default: the free memory]"
 BANDWIDTH_HELP = "Cap on the traffic relayed for other nodes, in Mbit/s."
-DEVICE_HELP = "Device to compute on: cpu, cuda, cuda:1, ...; for GGUF also cuda:1,cpu. auto fills all GPUs, then RAM."
+DEVICE_HELP = (
+    "Device to compute on: cpu, cuda, cuda:1, ... For GGUF also a list such as cuda:1,cpu, and auto fills all GPUs, then RAM. "
+    "A safetensors model runs on one device, by default the first GPU."
+)
 JOIN_HELP = "The swarm to join: HOST[:PORT] of a node, a join code as CODE[@HOST], or a join token. [default: the last swarm]"
 LISTEN_DEFAULT = "[default: 0.0.0.0:4100 if --join has a code or names another machine, or else 127.0.0.1:4100]"
 SIZING = ("--memory", "--context-length", "--sessions", "--kv-cache-type", "--cpu-moe", "--swa-full", "--reserve-for-drafter")

@@ -6,18 +6,24 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from itertools import islice
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from dsd_core import toy_model
 from dsd_core.backends.embedded_gguf import find_embedded_gguf, installed_variant
 from dsd_core.backends.llama_cpp.source import GgufModel, find
+from dsd_core.backends.model_advice import advise_for_conversion, advise_for_pytorch
 from dsd_core.backends.torch_support import TorchMissing, has_torch
 from dsd_core.errors import InvalidWeights, ModelNotFound, ModelUnavailable, UnsupportedModel
+from dsd_core.gguf.choice import NoSuchConversion
 from dsd_core.hub.local_models import LM_STUDIO, OLLAMA
 from dsd_core.hub.names import HubName, expand_short_name, is_commit, is_hub_name, strip_hub_url
 from dsd_core.membership.record import is_same_model
 from dsd_core.model.interface import Model
 from dsd_core.model_settings import ModelSettings, split_name, toggle_settings
 from dsd_core.pipelines.needs import SwarmModel
+
+if TYPE_CHECKING:
+    from dsd_core.backends.pytorch.model import ModelSource
 
 log = logging.getLogger(__name__)
 
@@ -56,18 +62,36 @@ def _find_files(name: str, commit: str) -> Model:
     name = installed_variant(strip_hub_url(name))
     hub = pinnable(name) if commit else None
     exact = str(replace(hub, revision=commit)) if hub else name
-    if (found := find_embedded_gguf(name) or find(exact)) is not None:
-        return replace(found, name=name)
-    from dsd_core.backends.pytorch.model import resolve  # Only safetensors models need this backend.
-
     try:
-        return replace(resolve(exact), name=name) if hub else resolve(name)
-    except UnsupportedModel:
+        if (found := find_embedded_gguf(name) or find(exact)) is not None:
+            return replace(found, name=name)
+    except (UnsupportedModel, NoSuchConversion) as refusal:
+        if checkpoint := _without_quantisation(exact):
+            advise_for_conversion(refusal, checkpoint, _open_on_pytorch)
+        raise
+    try:
+        return replace(_open_on_pytorch(exact), name=name) if hub else _open_on_pytorch(name)
+    except UnsupportedModel as refusal:
         from dsd_core.backends.llama_cpp.projector.source import find_vision_checkpoint
 
         if (found := find_vision_checkpoint(exact)) is None:  # SmolVLM runs only on llama.cpp, so it needs no :Q8_0.
+            advise_for_pytorch(refusal, exact)
             raise
         return replace(found, name=name)
+
+
+def _open_on_pytorch(name: str) -> "ModelSource":
+    from dsd_core.backends.pytorch.model import resolve  # Only safetensors models need this backend.
+
+    return resolve(name)
+
+
+def _without_quantisation(name: str) -> str:
+    """Return the directory or hub repository of PLACE:QUANTISATION, or "" for any other name."""
+    if os.path.isdir(os.path.expanduser(place := name.rpartition(":")[0])):
+        return place
+    hub = _hub_name(name)
+    return str(replace(hub, quantisation="")) if hub and hub.quantisation and "/" in hub.repository_id else ""
 
 
 def left_out(model: Model) -> list[str]:

@@ -11,8 +11,7 @@ class TorchMissing(UnsupportedModel):
 
     @classmethod
     def for_model(cls, name: str) -> "TorchMissing":
-        advice = f"name a GGUF model, add :Q8_0 to the name, or run: {torch_install_command()}"
-        return cls(f"{name} is a safetensors model, which needs PyTorch", advice)
+        return cls(f"{name} is a safetensors model, which needs PyTorch", f"run: {torch_install_command()}")
 
     @classmethod
     def for_swarm(cls, name: str) -> "TorchMissing":

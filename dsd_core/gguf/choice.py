@@ -25,6 +25,12 @@ _RAW_PART = re.compile(r"(?<=\.gguf)(\.part(\d{1,3})(of\d{1,3})?|-split-[a-z]{1,
 """The ending of a file's byte ranges, as uploaded before GGUF had split files of its own."""
 
 
+class NoSuchConversion(ModelNotFound):
+    """A safetensors checkpoint was named with a quantisation that the converter does not make."""
+
+    code = ModelNotFound.code
+
+
 def choose(files: Iterable[str], wanted: str, place: str) -> list[str]:
     """Return all parts of the GGUF file with the `wanted` quantisation; "" selects the default, or the only model.
 
@@ -94,7 +100,7 @@ def to_convert(files: Iterable[str], wanted: str, place: str) -> str:
     if not models:
         *others, last = QUANTISATIONS
         made = f"its safetensors can be quantised to {', '.join(others)} or {last}"
-        raise ModelNotFound(f"{place} has no {wanted[:100]}", suggest_name(wanted, QUANTISATIONS, made))
+        raise NoSuchConversion(f"{place} has no {wanted[:100]}", suggest_name(wanted, QUANTISATIONS, made))
     return ""
 
 

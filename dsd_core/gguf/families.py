@@ -147,6 +147,7 @@ RECURRENT = ("ssm.", "shortconv.", "wkv.", "kda.")
 """Metadata key prefixes of recurrent architectures."""
 DRAFT_HEADS = ("eagle3", "dflash", "gemma4-assistant")
 """Architectures that read another model's hidden states."""
+ANOTHER_HYBRID = "choose another hybrid, as with `dsd-node start --model qwen3.5-9b`"
 
 
 def family_of(model: Hyperparameters) -> Family:
@@ -157,9 +158,7 @@ def family_of(model: Hyperparameters) -> Family:
     if name in FAMILIES:
         return FAMILIES[name]
     if any(key.startswith(RECURRENT) for key in model.values):
-        raise UnsupportedModel(
-            f"{name} keeps a recurrent state whose rollback is untested", "choose another hybrid, such as qwen35 or lfm2"
-        )
+        raise UnsupportedModel(f"{name} keeps a recurrent state whose rollback is untested", ANOTHER_HYBRID)
     if name in DRAFT_HEADS or model.values.get("attention.causal") is False:
         raise UnsupportedModel(f"{name} does not generate text token by token on its own", "choose a causal language model")
     return UNLISTED

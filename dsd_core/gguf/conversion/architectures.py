@@ -226,7 +226,7 @@ class Config:
     def _unsupported(self, what: str) -> DsdError:
         return UnsupportedModel(
             f"{self._place} cannot be quantised here: {what} is not converted, only plain {', '.join(ARCHITECTURES)}",
-            "name it without a quantisation, or take a GGUF file of it",
+            "name a GGUF file of it",
         )
 
     def _damaged(self, why: str) -> DsdError:

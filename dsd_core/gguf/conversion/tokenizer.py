@@ -147,10 +147,7 @@ class TokenizerFiles:
         return values
 
     def _unsupported(self, what: str) -> DsdError:
-        return UnsupportedModel(
-            f"{self._place} cannot be quantised here: {what} is not converted",
-            "name it without a quantisation, or take a GGUF file of it",
-        )
+        return UnsupportedModel(f"{self._place} cannot be quantised here: {what} is not converted", "name a GGUF file of it")
 
 
 def _kind(added: Mapping[str, Any] | None) -> int:

@@ -13,6 +13,7 @@ from dsd_core.backends.llama_cpp.planning.blank_weights import write_hollow
 from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.errors import InvalidWeights, PeerLost, StorageFull, UnsupportedModel
 from dsd_core.gguf.cuts import Cut, Cutter
+from dsd_core.gguf.families import ANOTHER_HYBRID
 from dsd_core.model.interface import Model, Runtime
 
 log = logging.getLogger(__name__)
@@ -35,7 +36,7 @@ def require_loadable(model: Model, *, even_if_small: bool = False) -> None:
             has_state = run.load(cutter.cut(layers), f"layers {layers.start}:{layers.stop} of {model.name}")
             if has_state and not cutter.is_recurrent:
                 why = "keeps a recurrent state whose rollback is untested"
-                raise UnsupportedModel(f"{model.architecture} {why}", "choose another hybrid, such as qwen35 or lfm2")
+                raise UnsupportedModel(f"{model.architecture} {why}", ANOTHER_HYBRID)
         # A node needs no tokenizer, but every client fails on a kind that llama.cpp lacks.
         if model.weights.header.value("tokenizer.ggml.pre") is not None:
             with suppress(InvalidWeights):

@@ -1,0 +1,83 @@
+"""What to run instead of a safetensors checkpoint that is refused. A format is advised only after it has been opened."""
+
+import re
+from collections.abc import Callable
+from contextlib import suppress
+
+from dsd_core.backends.llama_cpp.source import find
+from dsd_core.backends.torch_support import TorchMissing
+from dsd_core.cli.shell import command_line
+from dsd_core.errors import DsdError, ErrorText, ModelNotFound, UnsupportedModel
+from dsd_core.gguf.choice import NoSuchConversion
+from dsd_core.hub.catalogue import CATALOGUE
+from dsd_core.hub.checkpoint_files import MERGE_ADAPTER
+from dsd_core.install_command import torch_install_command
+
+CONVERSION = "Q8_0"
+LISTED = "choose a model that `dsd models` lists"
+_NOT_IN_CHECKPOINT_NAMES = re.compile(r"^meta-|(-instruct|-it|-mtp|-\d{4})?(-gguf)?$")
+"""The parts of a catalogue repository's name that the names of the same model's checkpoints may lack."""
+
+
+def advise_for_pytorch(refusal: UnsupportedModel, checkpoint: str) -> None:
+    """Give a refusal by the PyTorch backend the commands that serve the checkpoint's model."""
+    ways = gguf_remedies(checkpoint)
+    _set_remedies(refusal, [*ways, *ErrorText.of(refusal).remedies] if isinstance(refusal, TorchMissing) else ways)
+
+
+def advise_for_conversion(refusal: DsdError, checkpoint: str, open_on_pytorch: Callable[[str], object]) -> None:
+    """Do the same for a refusal of CHECKPOINT:QUANTISATION. One that is about a GGUF file stays as it is."""
+    if isinstance(refusal, NoSuchConversion) and _converts(checkpoint):
+        return  # It names the quantisations that there are.
+    ways, unquantised = _catalogue_remedies(checkpoint), _start_command(checkpoint)
+    try:
+        open_on_pytorch(checkpoint)
+        ways.append(f"serve it unquantised with {unquantised}")
+    except TorchMissing:
+        ways.append(f"install PyTorch with `{torch_install_command()}` and serve it unquantised with {unquantised}")
+    except ModelNotFound:
+        return
+    except DsdError:
+        pass  # PyTorch refuses it too.
+    if isinstance(refusal, NoSuchConversion):
+        refusal.args = (ErrorText(f"{refusal.cause}, and cannot be quantised here", "name a GGUF file of it"),)
+    _set_remedies(refusal, ways)
+
+
+def gguf_remedies(checkpoint: str) -> list[str]:
+    """Return the ways to serve a checkpoint's model on llama.cpp, if there are any. This may ask the hub for headers."""
+    quantised = f"quantise it on loading with {_start_command(f'{checkpoint}:{CONVERSION}')}"
+    return [*_catalogue_remedies(checkpoint), *[quantised] * _converts(checkpoint)]
+
+
+def catalogue_name(checkpoint: str) -> str:
+    """Return the short name of the catalogue's model that a checkpoint's id or path names, or "".
+
+    Publishers add words to the model's name, as in Qwen3-8B-AWQ, so it only has to occur in there.
+    """
+    for name, entry in CATALOGUE.items():
+        title = _NOT_IN_CHECKPOINT_NAMES.sub("", entry.hub_name.partition(":")[0].rpartition("/")[2].lower())
+        if re.search(rf"(?<![a-z0-9.]){re.escape(title)}(?![a-z0-9]|\.\d)", checkpoint.lower()):
+            return name
+    return ""
+
+
+def _catalogue_remedies(checkpoint: str) -> list[str]:
+    name = catalogue_name(checkpoint)
+    return [f"serve the catalogue's GGUF model with {_start_command(name)}"] if name else []
+
+
+def _converts(checkpoint: str) -> bool:
+    with suppress(DsdError):
+        return find(f"{checkpoint}:{CONVERSION}") is not None
+    return False
+
+
+def _start_command(model: str) -> str:
+    return f"`{command_line(['dsd-node', 'start', '--model', model])}`"
+
+
+def _set_remedies(refusal: DsdError, ways: list[str]) -> None:
+    text = ErrorText.of(refusal)
+    if MERGE_ADAPTER not in text.remedies:  # Any other model would lack what the adapter has learned.
+        refusal.args = (ErrorText(text.cause, *(ways or [*text.remedies, LISTED])),)

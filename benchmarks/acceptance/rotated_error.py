@@ -1,10 +1,11 @@
-"""Measure the error that rotated hidden states add, relative to the error of Q4_K_M weights.
+"""Measure the error that rotated hidden states add, relative to the error of the weights' own format.
 
-    python -m benchmarks rotated_error [--model ID ...] [--variant BITS:STAGES ...] [--tokens N] [--directory DIR]
+    python -m benchmarks rotated_error [--model ID ...] [--weights TYPE] [--variant BITS:STAGES ...] [--tokens N]
 
-The reference is the checkpoint in fp32 on PyTorch. Each variant is the same with hidden states coded at evenly spaced cuts. The
-Q4_K_M file, which needs `llama-quantize` on PATH, runs on llama.cpp. The error is the mean KL divergence from the reference, in
-nats, over prose and code in equal parts. The defaults take about half an hour on one core.
+The reference is the checkpoint in fp32 on PyTorch. Each variant is the same with hidden states coded at evenly spaced cuts. A
+quantised file, which needs `llama-quantize` on PATH, runs on llama.cpp. `--weights BF16` is the checkpoint itself, computed in
+bf16 on PyTorch. The error is the mean KL divergence from the reference, in nats, over prose and code in equal parts. The
+defaults take about half an hour on one core.
 """
 
 import argparse
@@ -23,13 +24,14 @@ from dsd_core.activations import rotated
 from dsd_core.activations.choice import coarsest_format, weight_bits
 from dsd_core.backends.find import find_model
 from dsd_core.decoding.choice.audit import CHECKED_CANDIDATES
+from dsd_core.model.interface import Model
 from dsd_core.wire.activations import Activations
 
 MODELS = ("allenai/OLMo-2-0425-1B-Instruct", "ibm-granite/granite-3.1-1b-a400m-instruct", "HuggingFaceTB/SmolLM2-1.7B-Instruct")
 ROOT = Path(__file__).parents[2]
 TEXTS = (ROOT / "docs" / "TRUST.md", ROOT / "dsd_core" / "decoding" / "session.py")
 CONTEXT_TOKENS = 500
-WEIGHTS, STAGES = "Q4_K_M", 4
+STAGES = 4
 
 
 class Variant(NamedTuple):
@@ -91,43 +93,45 @@ def coded_pass(model: Any, tokens: torch.Tensor, inputs: Sequence[torch.Tensor],
 
 
 @torch.no_grad()
-def measure(name: str, quantised: Path, variants: Sequence[Variant], tokens: int) -> dict[str, Errors]:
-    """Return the errors of the quantised weights and of each variant, and print them after every context."""
+def measure(name: str, weights: str, source: Model, variants: Sequence[Variant], tokens: int) -> dict[str, Errors]:
+    """Return the errors of `source`, whose type is `weights`, and of each variant. They are printed after every context."""
     tokenizer = AutoTokenizer.from_pretrained(name)
     model = AutoModelForCausalLM.from_pretrained(name, dtype=torch.float32).eval()
     texts = [torch.tensor(tokenizer.encode(text.read_text("utf-8"))[: tokens // len(TEXTS)]) for text in TEXTS]
     pieces = [torch.split(text, CONTEXT_TOKENS) for text in texts]
     contexts = [context for both in zip(*pieces, strict=True) for context in both]
-    errors = {label: Errors() for label in (WEIGHTS, *map(str, variants))}
-    source = find_model(str(quantised))
-    with closing(source.runtime("cpu").load(range(source.shape.num_layers))) as span:
+    errors = {label: Errors() for label in (weights, *map(str, variants))}
+    runtime = source.runtime("cpu", "bf16" if weights == "BF16" else "auto")
+    with closing(runtime.load(range(source.shape.num_layers))) as span:
         for context in contexts:
             reference, inputs = reference_pass(model, context)
             logits = pipeline_logits([span], context.numpy(), Activations.FP32, FRAME_ROWS)
-            errors[WEIGHTS].add(torch.from_numpy(logits), reference)
+            errors[weights].add(torch.from_numpy(logits), reference)
             for variant in variants:
                 errors[str(variant)].add(coded_pass(model, context, inputs, variant), reference)
-            print(report(name, errors), flush=True)
+            print(report(name, errors, errors[weights]), flush=True)
     return errors
 
 
-def report(name: str, errors: Mapping[str, Errors]) -> str:
-    lines, of_weights = [f"{name}, {len(errors[WEIGHTS].divergences)} tokens"], np.mean(errors[WEIGHTS].divergences)
+def report(name: str, errors: Mapping[str, Errors], weights: Errors) -> str:
+    lines, of_weights = [f"{name}, {len(weights.divergences)} tokens"], np.mean(weights.divergences)
     for label, found in errors.items():
         divergence, shift = np.mean(found.divergences), max(found.shifts)
-        lines.append(f"  {label:18} KL {divergence:.5f}  ratio {divergence / of_weights:.3f}  max shift {shift:.2f}")
+        lines.append(f"  {label:18} KL {divergence:.6f}  ratio {divergence / of_weights:.3f}  max shift {shift:.2f}")
     return "\n".join(lines)
 
 
 async def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--model", action="append", help="A checkpoint on the hub [default: three small ones].")
+    parser.add_argument("--weights", default="Q4_K_M", help="A quantisation, or BF16.")
     parser.add_argument("--variant", action="append", type=Variant.parse, help="Bits and stages [default: the floor on 4].")
     parser.add_argument("--tokens", type=int, default=4000, help="Positions to compare.")
     parser.add_argument("--directory", type=Path, default=Path("gguf"), help="Where the GGUF files are, or are made.")
     given = parser.parse_args(arguments)
-    chosen = Variant(coarsest_format(weight_bits(WEIGHTS), hops=STAGES - 1).rotated_bits, STAGES)
     for name in given.model or MODELS:
         publisher, _, model = name.partition("/")
-        quantised = model_file(given.directory, f"{model}-{WEIGHTS}", publisher)
-        measure(name, quantised, given.variant or [chosen], given.tokens)
+        is_checkpoint = given.weights == "BF16"
+        source = find_model(name if is_checkpoint else str(model_file(given.directory, f"{model}-{given.weights}", publisher)))
+        floor = coarsest_format(weight_bits(given.weights, source.shape.hidden_size), hops=STAGES - 1)
+        measure(name, given.weights, source, given.variant or [Variant(floor.rotated_bits, STAGES)], given.tokens)

@@ -28,7 +28,7 @@ from dsd_core.wire.bandwidth import bandwidths_from_wire
 
 
 def follows_links(stages: Sequence[Stage]) -> bool:
-    """Return whether each hop's format is chosen for its link: the weights are quantised, and no stage has a fixed format."""
+    """Return whether each hop's format is chosen for its link: the weights allow it, and no stage has a fixed format."""
     said = (stage.description for stage in stages)
     return all(each.protocol_version >= ROTATED_PROTOCOL and each.follows_link and each.weight_bits for each in said)
 

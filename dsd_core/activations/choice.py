@@ -26,21 +26,26 @@ MIN_ROW_SECONDS = 1e-4
 """The transfer time of a row below which a link counts as free."""
 BASE_HOPS, HOPS_PER_BIT = 2, 4
 """The slow hops that may have as few bits as the weights. Their errors add up, and each further bit divides them by about 4."""
+SIXTEEN_BIT_TYPES = ("BF16", "F16", "")
+"""The names of unquantised weights that are made to be computed in 16 bits. A safetensors checkpoint has no name."""
+MIN_SIXTEEN_BIT_WIDTH = 512
+"""The least hidden size for which their floor is measured. Narrower rows are cheap to send, so the toy model stays exact."""
 
 _QUANTISED = re.compile(r"(?:I?Q|TQ|MXFP|NVFP|F(?=8))([1-8])(?:_\w+)?")
 
 
-def weight_bits(quantisation: str) -> int:
-    """Return the nominal bits per weight of a quantisation such as "Q4_K_M", or 0 for unquantised and unknown weights."""
-    match = _QUANTISED.fullmatch(quantisation)
-    return int(match[1]) if match else 0
+def weight_bits(quantisation: str, hidden_size: int) -> int:
+    """Return the nominal bits per weight of a quantisation such as "Q4_K_M", or 0 if it allows no compression, as F32."""
+    if match := _QUANTISED.fullmatch(quantisation):
+        return int(match[1])
+    return 16 if quantisation in SIXTEEN_BIT_TYPES and hidden_size >= MIN_SIXTEEN_BIT_WIDTH else 0
 
 
 def coarsest_format(bits_per_weight: int, hops: int) -> Activations:
     """Return the floor for a pipeline with `hops` slow links, whose error stays well below that of the weights' rounding.
 
-    `python -m benchmarks rotated_error` measures both. 8-bit weights count as 7, since their error is still many times that of
-    `rot8`. Weights that are not quantised have no error to hide behind.
+    `python -m benchmarks rotated_error` measures both. Weights of 8 and 16 bits count as 7, since even computing in bf16
+    errs several times as much as `rot8`. Clients of earlier releases apply the same rule to the bits that a stage states.
     """
     if not bits_per_weight:
         return Activations.FP32
@@ -83,6 +88,6 @@ def link_row_bytes(
     setting: str = AUTO,
 ) -> int:
     """Predict the bytes of a row of fp32 hidden states on a link, for planning. `setting` is the sender's, as in its record."""
-    dtype, floor = np.dtype(np.float32), coarsest_format(weight_bits(quantisation), hops)
+    dtype, floor = np.dtype(np.float32), coarsest_format(weight_bits(quantisation, width), hops)
     chosen = link_format(likely_bandwidth(bandwidth, round_trip), width, dtype, floor, compute_row_seconds)
     return (fixed_format(setting) or chosen).row_bytes(width, dtype)

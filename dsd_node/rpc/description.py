@@ -61,6 +61,6 @@ def describe_formats(
     return stage_pb2.DescribeResponse(
         activations=activations_to_wire(fixed or Activations.FP32),
         follows_link=fixed is None and not is_deterministic,
-        weight_bits=0 if is_deterministic else weight_bits(source.shape.quantisation),
+        weight_bits=0 if is_deterministic else weight_bits(source.shape.quantisation, source.shape.hidden_size),
         prefill_row_micros=scheduler.prefill_costs.row_seconds * 1e6,
     )

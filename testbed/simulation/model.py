@@ -75,7 +75,8 @@ class FakeModel:
     @cached_property
     def shape(self) -> ModelShape:
         sizes = self.num_layers, self.hidden_size, VOCAB_SIZE, self.max_positions
-        return ModelShape(self.weights_id, *sizes, fingerprint=self.weights_id)
+        # F32 is never compressed, so a scenario sets the bytes of a row by `hidden_size`.
+        return ModelShape(self.weights_id, *sizes, fingerprint=self.weights_id, quantisation="F32")
 
     @cached_property
     def parts(self) -> ModelParts:

@@ -215,7 +215,7 @@ class DescribeResponse(google.protobuf.message.Message):
     follows_link: builtins.bool
     """The stage has no fixed format, so the client may choose one for each hop, down to the floor that `weight_bits` sets."""
     weight_bits: builtins.int
-    """The nominal bits per weight. Absent if the weights are not quantised or the stage is deterministic."""
+    """The nominal bits per weight. Absent if they allow no compression, or the stage is deterministic."""
     prefill_row_micros: builtins.float
     """The time that one more row adds to a prefill pass. Absent until it is measured."""
     state_width: builtins.int

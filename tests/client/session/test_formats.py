@@ -14,7 +14,7 @@ from dsd_core.errors import DsdError
 from dsd_core.wire.activations import Activations
 from dsd_node.stage import compression
 from dsd_node.stage.bandwidth import BandwidthMeter
-from tests.conftest import InProcessSwarm
+from tests.conftest import InProcessSwarm, build_model, save
 
 MODEL = "dsd-embedded:Q8_0"
 SPANS = (range(3), range(3, 6), range(6, 8))
@@ -25,13 +25,14 @@ SLOW, FAST = 10e3, 100e6
 @dataclass
 class Named:
     name: str
+    dtype: str = "auto"
 
     @property
     def source(self):
         return find_model(self.name)
 
     def runtime(self):
-        return self.source.runtime("cpu")
+        return self.source.runtime("cpu", self.dtype)
 
 
 @pytest.fixture
@@ -116,7 +117,32 @@ async def test_a_damaged_row_on_a_compressed_hop_gives_a_typed_error_and_no_toke
 
 
 @pytest.mark.faults("sessions")
-async def test_unquantised_weights_are_never_compressed(new_swarm, bandwidths, sent):
+@pytest.mark.usefixtures("quiet")
+@pytest.mark.parametrize("dtype", ["fp32", "bf16"])
+async def test_pytorch_stages_compress_on_a_slow_link(new_swarm, bandwidths, tokenizer, tmp_path, monkeypatch, dtype):
+    name = str(save(build_model("qwen3", len(tokenizer), hidden_size=512), tokenizer, tmp_path))
+    model = Named(name, dtype)
+    started = [await new_swarm.start(model, span) for span in (range(2), range(2, model.source.shape.num_layers))]
+
+    async def format_at(bandwidth):
+        bandwidths[started[1].peer] = bandwidth
+        result = await ask(started, name)
+        assert len(result.tokens) == 8
+        return result.stats.activations[0]
+
+    assert [await format_at(SLOW), await format_at(FAST)] == ["rot8", "fp32"]
+    service = started[0].service
+    with monkeypatch.context() as patched:
+        patched.setattr(service, "_activations", lambda: Activations.FP32)
+        assert await format_at(SLOW) == "fp32"
+    of_earlier_release = service.describe(started[1].peer)
+    of_earlier_release.weight_bits = 0
+    monkeypatch.setattr(service, "describe", lambda *_: of_earlier_release)
+    assert await format_at(SLOW) == "fp32"
+
+
+@pytest.mark.faults("sessions")
+async def test_the_unquantised_toy_model_is_never_compressed(new_swarm, bandwidths, sent):
     started = [await new_swarm.start(Named("dsd-embedded:F16"), span) for span in (range(4), range(4, 8))]
     bandwidths[started[1].peer] = SLOW
     assert (await ask(started, "dsd-embedded:F16")).stats.activations == ("fp32",)

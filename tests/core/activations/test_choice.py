@@ -43,15 +43,17 @@ def test_no_format_is_chosen_that_padding_makes_larger_than_a_precise_one():
     [
         ("Q4_K_M", 2, "rot4"), ("Q4_K_M", 3, "rot5"), ("Q4_K_M", 8, "rot5"), ("Q4_K_M", 9, "rot6"), ("MXFP4", 1, "rot4"),
         ("IQ2_XS", 9, "rot4"), ("Q5_K_M", 1, "rot5"), ("Q6_K", 1, "rot6"), ("Q6_K", 3, "rot8"), ("Q8_0", 3, "rot8"),
-        ("Q8_0", 9, "bf16"), ("F32", 1, "fp32"), ("F16", 1, "fp32"), ("BF16", 1, "fp32"), ("", 1, "fp32"), ("new", 1, "fp32"),
+        ("Q8_0", 9, "bf16"), ("F16", 1, "rot8"), ("BF16", 1, "rot8"), ("", 8, "rot8"), ("", 9, "bf16"), ("F32", 1, "fp32"),
+        ("new", 1, "fp32"),
     ],
 )  # fmt: skip
 def test_the_floor_follows_the_weights_and_the_number_of_slow_hops(quantisation, hops, expected):
-    assert chosen(1, floor=coarsest_format(weight_bits(quantisation), hops)) == expected
+    assert chosen(1, floor=coarsest_format(weight_bits(quantisation, 8192), hops)) == expected
 
 
-def test_every_quantised_file_type_has_its_bits():
-    assert {name for name in FILE_TYPES.values() if not weight_bits(name)} == {"F32", "F16", "BF16"}
+@pytest.mark.parametrize(("hidden_size", "uncompressed"), [(576, {"F32"}), (256, {"F32", "F16", "BF16", ""})])
+def test_only_fp32_weights_and_narrow_unquantised_ones_allow_no_compression(hidden_size, uncompressed):
+    assert {name for name in ("", *FILE_TYPES.values()) if not weight_bits(name, hidden_size)} == uncompressed
 
 
 @pytest.mark.parametrize(("setting", "nbytes"), [("auto", 4352), ("", 4352), ("exact", 32768), ("fp32", 32768), ("int8", 8704)])

@@ -51,7 +51,7 @@ UP_OPTIONS = (
         checks.memory, is_limit=True, is_live=True, is_reported=True,
     ),
     SavedOption(
-        "device", "DEVICE", "Device to compute on: cpu, cuda:1, all, ... [default: auto]",
+        "device", "DEVICE", "Device to compute on: cpu, cuda:1, ...; for GGUF also all, or a list. [default: auto]",
         checks.devices, is_limit=True, is_reported=True,
     ),
     SavedOption(

@@ -45,7 +45,7 @@ class SleepingSpan(Span):
         self.dtype = torch.float32
         self.device = torch.device("cpu")
         self.weight_bytes = 0
-        self._kv_layout = KvLayout(layers=1, heads=1, head_dim=1, dtype=torch.float32)
+        self._kv_layout = KvLayout(((1, 1, 1),), torch.float32)
         self._model = model
         self._stage_time = stage_time
 

@@ -1,4 +1,4 @@
-"""The PyTorch backend's cached prefixes as blocks on disk. A block is [layers, 2 (keys, values), heads, tokens, head_dim]."""
+"""The PyTorch backend's cached prefixes as blocks on disk. A block has each layer's keys and values [heads, tokens, width]."""
 
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
@@ -15,7 +15,7 @@ class TorchArchive:
     """Implements `PrefixArchive`. `reserve` allocates a KV cache on the span's device."""
 
     def __init__(self, kv_layout: KvLayout, reserve: Callable[[int], KvStore]) -> None:
-        self.layout = f"PyTorch {torch.__version__} {kv_layout}"
+        self.layout = f"PyTorch {torch.__version__} {_name(kv_layout)}"
         self._kv_layout = kv_layout
         self._reserve = reserve
 
@@ -43,9 +43,16 @@ class TorchArchive:
                 return None
             store, layout = self._reserve(saved.length), self._kv_layout
             for block, data in zip(saved.blocks, blocks, strict=True):
-                values = torch.from_numpy(data).view(layout.dtype)
-                store.write_slots(block.start, values.reshape(layout.layers, 2, layout.heads, -1, layout.head_dim))
+                store.write_slots(block.start, block.stop - block.start, torch.from_numpy(data).view(layout.dtype).flatten())
             store.tree.begin(saved.length)
             return store
 
         return poll
+
+
+def _name(layout: KvLayout) -> str:
+    """Name a layout. Stored prefixes are found by this text, so that of equal layers must not change."""
+    heads, keys, _ = layout.shapes[0]
+    if set(layout.shapes) != {(heads, keys, keys)}:
+        return repr(layout)
+    return f"KvLayout(layers={len(layout.shapes)}, heads={heads}, head_dim={keys}, dtype={layout.dtype})"

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import torch
 from numpy.typing import NDArray
+from torch.nn.functional import pad, scaled_dot_product_attention
 
 if TYPE_CHECKING:
     from torch import nn
@@ -19,6 +20,8 @@ MAX_FOLDED_ROWS = 512
 """Maximum rows (tokens times heads per KV head) for folding a GQA group into one query matrix. Up to this size, repeating the
 mask for each head costs less than reading the keys once per head.
 """
+SINK_DIMS = 8
+"""The dimensions that a sink adds to each head. It needs one, but a GPU's fused kernels take only multiples of eight."""
 
 
 class TreeMask:
@@ -72,28 +75,49 @@ def tree_attention(
     tree_mask: TreeMask,
     scaling: float | None = None,
     sliding_window: int | None = None,
+    s_aux: torch.Tensor | None = None,
     **_: Any,
 ) -> tuple[torch.Tensor, None]:
     """Attend from queries [1, heads, rows, dim] to keys and values [1, KV heads, used slots, dim].
 
-    The output is [1, rows, heads, dim]. Unlike in transformers, grouped-query attention never copies the shared KV heads.
+    The output is [1, rows, heads, dim]. `s_aux` [heads] holds the logits of attention sinks. Unlike in transformers,
+    grouped-query attention never repeats the shared KV heads.
     """
     heads, rows = query.shape[1:3]
-    key_heads = key.shape[1]
+    key_heads, value_dim = key.shape[1], value.shape[3]
     group = heads // key_heads
-    if group * rows <= MAX_FOLDED_ROWS:
-        mask = tree_mask.within(sliding_window, group)
+    is_folded = group * rows <= MAX_FOLDED_ROWS
+    mask = tree_mask.within(sliding_window, group if is_folded else 1)
+    if s_aux is not None:
+        scaling = scaling or query.shape[3] ** -0.5
+        query, key, value = _with_sinks(query, key, value, s_aux / scaling)
+        mask = None if mask is None else pad(mask, (0, 1))
+    if is_folded:
         query = query.reshape(1, key_heads, group * rows, -1)
     else:
-        mask = tree_mask.within(sliding_window)
         query = query.reshape(key_heads, group, rows, -1)
         key, value = (shared[0].unsqueeze(1).expand(-1, group, -1, -1) for shared in (key, value))
-    output = torch.nn.functional.scaled_dot_product_attention(query, key, value, attn_mask=mask, scale=scaling)
+    output = scaled_dot_product_attention(query, key, value, attn_mask=mask, scale=scaling)
+    if s_aux is not None:
+        output = output[..., :value_dim]
     return output.reshape(1, heads, rows, -1).transpose(1, 2), None
 
 
-def register() -> None:
-    """Register `tree_attention` as an attention implementation of transformers. Idempotent."""
+def _with_sinks(query: torch.Tensor, key: torch.Tensor, value: torch.Tensor, sinks: torch.Tensor) -> tuple[torch.Tensor, ...]:
+    """Add a slot whose value is zero, and whose product with a query is that head's entry of `sinks`.
+
+    Fused kernels know no sinks, and unfused attention would hold the scores of all heads, rows and slots.
+    """
+    query = pad(query, (0, SINK_DIMS))
+    key, value = (pad(each, (0, SINK_DIMS, 0, 1)) for each in (key, value))
+    query[..., -1].copy_(sinks[:, None])
+    key[:, :, -1, -1].fill_(1)
+    return query, key, value
+
+
+def register() -> str:
+    """Register `tree_attention` as an attention implementation of transformers, and return its name. Idempotent."""
     from transformers import AttentionInterface
 
     AttentionInterface.register(NAME, tree_attention)
+    return NAME

@@ -1,18 +1,21 @@
-"""Map the parameters of a span to the tensors of a safetensors checkpoint, and load them.
+"""Select the tensors of a span from a safetensors checkpoint, and read each one when transformers asks for it.
 
-The lookup starts from the parameters, so a missing tensor is reported by name and no unneeded tensor is read. Checkpoints store
-MoE experts separately, under either of two naming schemes, while the module expects one fused tensor.
+Given files, `from_pretrained` wants all shards on the disk, maps them beside the copies that it makes, and needs another library
+to reach a GPU. So it gets a state dict of `LazyWeight`s instead.
 """
 
+import math
+import re
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass
-from pathlib import Path
 
 import torch
 
+from dsd_core.backends.pytorch.families import family_of
 from dsd_core.backends.pytorch.stored_model import StoredModel
-from dsd_core.backends.pytorch.weight_file import WeightFile
+from dsd_core.backends.pytorch.weight_file import DTYPES, WeightFile
 from dsd_core.errors import InvalidWeights
 from dsd_core.hub.checksums import require_intact
 from dsd_core.hub.file_stamp import require_unchanged
@@ -22,127 +25,121 @@ Progress = Callable[[int, int], None]
 
 PREFIXES = ("model.", "", "gpt_neox.", "language_model.model.", "model.language_model.")
 """Prefixes of the base model's tensor names in checkpoints. The long ones belong to multimodal models."""
+HEAD_NAMES = ("lm_head.weight", "embed_out.weight")
 
-EXPERTS = {
-    "mlp.experts.gate_up_proj": (
-        ("mlp.experts.{}.gate_proj.weight", "mlp.experts.{}.up_proj.weight"),
-        ("block_sparse_moe.experts.{}.w1.weight", "block_sparse_moe.experts.{}.w3.weight"),
-    ),
-    "mlp.experts.down_proj": (
-        ("mlp.experts.{}.down_proj.weight",),
-        ("block_sparse_moe.experts.{}.w2.weight",),
-    ),
-}
-"""For each fused MoE parameter, the alternative names of the per-expert tensors that are stacked into it by rows."""
-
-OTHER_SPELLINGS = {"mlp.gate.weight": "block_sparse_moe.gate.weight"}
-
-
-@dataclass(frozen=True, slots=True)
-class Piece:
-    """A checkpoint's tensor and the contiguous part of a parameter that it fills."""
-
-    name: str
-    into: torch.Tensor
+_EXPERT = re.compile(r"(.+\.experts)\.(\d+)\.(?:(w[123])|(?:gate|up|down)_proj)\.weight")
+"""Matches the matrix of a single expert: its module, its number, and whether it has Mixtral's name."""
 
 
 class Checkpoint:
-    """Resolves parameter names to the tensors of a safetensors checkpoint, and reads those tensors."""
+    """The names of a checkpoint's tensors, by the part of the model that they belong to. Only headers are read."""
 
-    def __init__(self, source: StoredModel, embedding: str) -> None:
-        self._source = source
-        self._prefix = _find_prefix(source.tensors, embedding)
+    def __init__(self, source: StoredModel) -> None:
+        """Raises InvalidWeights if there is no token embedding."""
+        self._source, self._family = source, family_of(source.config)
+        embedding = f"{self._family.embedding}.weight"
+        prefix = next((prefix for prefix in PREFIXES if prefix + embedding in source.tensors), None)
+        if prefix is None:
+            raise InvalidWeights(f"the checkpoint has no tensor {PREFIXES[0]}{embedding}", "download the model again")
+        self.prefix, self.embedding = prefix, prefix + embedding
+        heads = (start + name for name in HEAD_NAMES for start in ("", prefix.removesuffix("model."), prefix))
+        self.head = next((name for name in heads if name in source.tensors), self.embedding)
+        """The LM head's tensor. A stored head wins even if the config says that it is tied: it may differ."""
 
-    def __contains__(self, name: str) -> bool:
-        return name in self._source.tensors
+    def of_layers(self, layers: Iterable[int]) -> list[str]:
+        return self._starting_with(f"layers.{layer}." for layer in layers)
 
-    def base_name(self, name: str) -> str:
-        """Return the checkpoint's name for a parameter of the base model."""
-        return self._prefix + name
+    def of_input(self) -> list[str]:
+        """Return the tensors before the first layer. The small Gemma 4 models also have an embedding for each layer."""
+        return self._starting_with((self._family.embedding, "per_layer_"))
 
-    def head_name(self, spellings: Iterable[str]) -> str | None:
-        """Return the name of the LM head's tensor, or None if the checkpoint has no separate one."""
-        outer = self._prefix.removesuffix("model.")
-        names = (prefix + name for name in spellings for prefix in ("", outer, self._prefix))
-        return next((name for name in names if name in self), None)
+    def of_base(self, layers: range) -> list[str]:
+        """Return all tensors of a span except the LM head."""
+        norm = self._starting_with([f"{self._family.norm}."]) if layers.stop == self._source.num_layers else []
+        return [*(self.of_input() if layers.start == 0 else ()), *self.of_layers(layers), *norm]
 
-    def pieces(self, name: str, parameter: torch.Tensor) -> list[Piece]:
-        """Return the checkpoint tensors that fill a parameter. `name` numbers layers as the full model does."""
-        whole = self.base_name(name)
-        owner, fused = _split_fused(whole)
-        if whole not in self and fused is not None:
-            return list(self._expert_pieces(owner, fused, parameter))
-        for ending, other in OTHER_SPELLINGS.items():
-            if whole not in self and whole.endswith(ending):
-                whole = whole.removesuffix(ending) + other
-        return [Piece(whole, parameter)]
+    def of_span(self, layers: range) -> set[str]:
+        return {*self.of_base(layers), *([self.head] if layers.stop == self._source.num_layers else ())}
 
-    def _expert_pieces(self, owner: str, fused: str, parameter: torch.Tensor) -> Iterator[Piece]:
-        first, *others = EXPERTS[fused]
-        names = next((names for names in others if owner + names[0].format(0) in self), first)
-        for number, expert in enumerate(parameter):
-            for name, rows in zip(names, expert.chunk(len(names)), strict=True):
-                yield Piece(owner + name.format(number), rows)
+    def elements(self, names: Iterable[str]) -> int:
+        """Count the weights in some tensors. Older checkpoints hold masks too, as booleans."""
+        tensors = (self._source.tensors[name] for name in names)
+        return sum(math.prod(tensor.shape) for tensor in tensors if tensor.dtype in DTYPES)
 
-    def read(self, pieces: list[Piece], progress: Progress | None = None) -> None:
-        """Validate the names and shapes of `pieces`, then load them file by file. Raises InvalidWeights."""
-        for piece in pieces:
-            self._check(piece)
-        total = sum(piece.into.nbytes for piece in pieces)
-        loaded = 0
-        for file, held in self._by_file(pieces).items():
-            for piece in _read_file(self._path(file), held):
-                loaded += piece.into.nbytes
-                if progress is not None:
-                    progress(loaded, total)
-            if file in self._source.stamps:
-                require_unchanged(self._source.repository.directory / file, self._source.stamps[file])
+    def lacks(self, name: str) -> InvalidWeights:
+        return InvalidWeights(f"{self._source.repository} lacks the tensor {name}", "download it again")
 
-    def _check(self, piece: Piece) -> None:
-        stored = self._source.tensors.get(piece.name)
-        if stored is None:
-            raise InvalidWeights(f"{self._source.repository} lacks the tensor {piece.name}", "download it again")
-        if stored.shape != tuple(piece.into.shape):
-            raise InvalidWeights(
-                f"the tensor {piece.name} of {self._source.repository} has the shape {list(stored.shape)}, but its "
-                f"config asks for {list(piece.into.shape)}",
-                "download it again",
-            )
+    def state_dict(self, layers: range, reader: "WeightReader") -> dict[str, "LazyWeight"]:
+        """Return the base model's weights of a span. Raises InvalidWeights if an expert lacks a matrix.
 
-    def _by_file(self, pieces: list[Piece]) -> Mapping[str, list[Piece]]:
-        by_file: dict[str, list[Piece]] = defaultdict(list)
-        for piece in pieces:
-            by_file[self._source.files[piece.name]].append(piece)
-        return by_file
+        Separate experts are read straight into one tensor. transformers would stack them, and hold them thrice meanwhile.
+        """
+        weights, experts = {}, defaultdict[tuple[str, bool], set[str]](set)
+        for name in self.of_base(layers):
+            if match := _EXPERT.fullmatch(name):
+                experts[match[1], bool(match[3])].add(match[2])
+            else:
+                weights[name] = LazyWeight(reader, [name], self._source.tensors[name].shape)
+        for (module, is_mixtral), numbers in experts.items():
+            gate, up, down = ("w1", "w3", "w2") if is_mixtral else ("gate_proj", "up_proj", "down_proj")
+            for fused, matrices in (("gate_up_proj", (gate, up)), ("down_proj", (down,))):
+                parts = [f"{module}.{number}.{matrix}.weight" for number in range(len(numbers)) for matrix in matrices]
+                if missing := [part for part in parts if part not in self._source.tensors]:
+                    raise self.lacks(missing[0])
+                rows, *columns = self._source.tensors[parts[0]].shape or (1,)
+                weights[f"{module}.{fused}"] = LazyWeight(reader, parts, (len(numbers), len(matrices) * rows, *columns))
+        return {name.removeprefix(self.prefix): weight for name, weight in weights.items()}
 
-    def _path(self, file: str) -> Path:
-        path = self._source.repository.fetch(file)
-        if path is None:
-            raise InvalidWeights(f"{self._source.repository} lacks {file}, which its index names", "download it again")
-        if (checksum := self._source.repository.checksum(file)) is not None:
-            require_intact(path, checksum)
-        return path
+    def _starting_with(self, beginnings: Iterable[str]) -> list[str]:
+        whole = tuple(self.prefix + beginning for beginning in beginnings)
+        return [name for name in self._source.tensors if name.startswith(whole)]
 
 
-def _read_file(path: Path, pieces: list[Piece]) -> Iterator[Piece]:
-    """Load tensors from one safetensors file, yielding each piece once it has been read."""
-    with WeightFile(path) as weights:
-        for piece in pieces:
-            weights.read(piece.name, piece.into)
-            yield piece
+class WeightReader(ExitStack):
+    """Reads stored tensors onto a device. It downloads and verifies a file when the first of its tensors is wanted."""
+
+    def __init__(self, source: StoredModel, device: torch.device, on_read: Callable[[int], None], *, blank: bool) -> None:
+        """`on_read` receives the bytes of each tensor. With `blank`, no file is touched and all weights are zero."""
+        super().__init__()
+        self._source, self._device, self._on_read, self._blank = source, device, on_read, blank
+        self._files: dict[str, WeightFile] = {}
+
+    def read(self, names: Sequence[str], shape: tuple[int, ...], dtype: torch.dtype) -> torch.Tensor:
+        """Return a tensor of `shape` that holds the stored tensors `names`, one after the other. Raises InvalidWeights."""
+        weight = torch.empty(shape, dtype=dtype, device=self._device)
+        if self._blank:
+            return weight.zero_()
+        for name, part in zip(names, weight.view(len(names), *self._source.tensors[names[0]].shape), strict=True):
+            self._open(self._source.files[name]).read(name, part)
+            self._on_read(part.nbytes)
+        return weight
+
+    def _open(self, file: str) -> WeightFile:
+        if file not in self._files:
+            repository = self._source.repository
+            if (path := repository.fetch(file)) is None:
+                raise InvalidWeights(f"{repository} lacks {file}, which its index names", "download it again")
+            if (checksum := repository.checksum(file)) is not None:
+                require_intact(path, checksum)
+            self._files[file] = self.enter_context(WeightFile(path))
+        return self._files[file]
+
+    def require_unchanged(self) -> None:
+        """Raise InvalidWeights if a file that was read is no longer the one that was fingerprinted."""
+        for file in self._files.keys() & self._source.stamps.keys():
+            require_unchanged(self._source.repository.directory / file, self._source.stamps[file])
 
 
-def _find_prefix(names: Mapping[str, object], embedding: str) -> str:
-    """Detect the prefix of the base model's tensor names from the embedding, which every checkpoint has."""
-    for prefix in PREFIXES:
-        if f"{prefix}{embedding}.weight" in names:
-            return prefix
-    raise InvalidWeights(f"the checkpoint has no tensor {PREFIXES[0]}{embedding}.weight", "download the model again")
+@dataclass(frozen=True, slots=True)
+class LazyWeight:
+    """A weight on the disk. transformers loads an entry of a state dict as `entry[...].to(device=..., dtype=...)`."""
 
+    reader: WeightReader
+    names: Sequence[str]
+    shape: tuple[int, ...]
 
-def _split_fused(name: str) -> tuple[str, str | None]:
-    """Split a fused expert tensor's name into its layer prefix and its key in EXPERTS. Other names give (name, None)."""
-    for fused in EXPERTS:
-        if name.endswith(fused):
-            return name.removesuffix(fused), fused
-    return name, None
+    def __getitem__(self, _: object) -> "LazyWeight":
+        return self
+
+    def to(self, *, dtype: torch.dtype, **_: object) -> torch.Tensor:
+        return self.reader.read(self.names, self.shape, dtype)

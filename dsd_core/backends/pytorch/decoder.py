@@ -1,21 +1,24 @@
-"""Load a Hugging Face decoder with only a range of its layers.
+"""Load a range of a model's layers with transformers' own class and `from_pretrained`.
 
-The model is built on PyTorch's meta device and stripped of the modules that the span does not need. Each remaining parameter is
-then allocated and loaded once.
+The config stays whole, so every layer keeps its index, its type and its window. The modules of other spans are replaced while the
+model is still on PyTorch's meta device, so that their weights are neither allocated nor read.
 """
 
-import re
-from collections.abc import Callable
+import os
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
+from functools import cache
 from inspect import signature
 from typing import Any
 
 import torch
 from torch import nn
 
-from dsd_core.backends.pytorch import attention, fast_paths
-from dsd_core.backends.pytorch.checkpoint import Checkpoint, Piece, Progress
-from dsd_core.backends.pytorch.families import Family, family_of, span_config
+from dsd_core.backends.pytorch import attention, experts, fast_paths
+from dsd_core.backends.pytorch.checkpoint import HEAD_NAMES, Checkpoint, Progress, WeightReader
+from dsd_core.backends.pytorch.families import family_of
 from dsd_core.backends.pytorch.fast_paths import SelectedRowsMlp
 from dsd_core.backends.pytorch.linear import PLAIN, Layouts, WeightLayout
 from dsd_core.backends.pytorch.stored_model import StoredModel
@@ -23,11 +26,15 @@ from dsd_core.errors import InvalidWeights, OutOfCapacity, UnsupportedModel
 from dsd_core.hub.repository import one_line
 from dsd_core.model.host_memory import available_bytes, trim_heap
 
+SERIAL_LOADING = "HF_DEACTIVATE_ASYNC_LOAD"
+_loading = threading.Lock()
+"""`from_pretrained` patches PyTorch and its own classes while it runs, so two calls must not overlap."""
+
 
 @dataclass(frozen=True, slots=True)
 class Decoder:
     base: Any
-    """The transformers base model, reduced to the span's layers."""
+    """The transformers base model, with an `OtherLayer` for each layer outside the span."""
     forward: Callable[..., Any]
     """The base model's forward pass, from token ids or hidden states to hidden states."""
     cache_name: str
@@ -39,6 +46,17 @@ class Decoder:
     weight_bytes: int
 
 
+class OtherLayer(nn.Module):
+    """A layer of another span. One before this span returns the span's input, which undoes any scaling of embeddings."""
+
+    def __init__(self, *, is_before: bool) -> None:
+        super().__init__()
+        self._is_before = is_before
+
+    def forward(self, hidden: torch.Tensor, *_: object, span_input: torch.Tensor, **__: object) -> torch.Tensor:
+        return span_input if self._is_before else hidden
+
+
 def load_decoder(
     source: StoredModel, layers: range, dtype: torch.dtype, device: torch.device, progress: Progress | None, blank: bool = False
 ) -> Decoder:
@@ -46,30 +64,38 @@ def load_decoder(
 
     With `blank`, nothing is read and all weights are zero.
     """
-    family = family_of(source.config)
-    base = _build(source.config, family, layers, dtype)
-    _materialize_buffers(base, device)
-    checkpoint = Checkpoint(source, family.embedding)
-    head_name = _head_name(source, family, checkpoint) if layers.stop == source.num_layers else None
-    is_embedding = layers.start == 0 and head_name == checkpoint.base_name(f"{family.embedding}.weight")
-    head_elements = 0 if head_name is None or is_embedding else source.vocab_size * source.hidden_size
-    _require_memory(base, head_elements, dtype, device)
-    pieces = _materialize_parameters(base, checkpoint, layers, dtype, device)
-    head = None if head_name is None else _materialize_head(source, pieces, head_name, dtype, device)
-    if blank:
-        for piece in pieces:
-            piece.into.zero_()
-    else:
-        checkpoint.read(pieces, progress)
-    pieces.clear()  # drop the references, so that a weight is freed when its layout changes
-    weight_bytes = _weight_bytes(base, head)
-    layouts = Layouts()
+    checkpoint = Checkpoint(source)
+    total, loaded = checkpoint.elements(checkpoint.of_span(layers)) * dtype.itemsize, 0
+
+    def on_read(nbytes: int) -> None:
+        nonlocal loaded
+        loaded = min(total, loaded + nbytes)
+        if progress is not None:
+            progress(loaded, total)
+
+    with WeightReader(source, device, on_read, blank=blank) as reader:
+        has_head = layers.stop == source.num_layers
+        is_tied = has_head and layers.start == 0 and checkpoint.head == checkpoint.embedding
+        head_shape = source.vocab_size, source.hidden_size
+        if has_head:
+            _require_head(source, checkpoint, head_shape)
+        head_bytes = head_shape[0] * head_shape[1] * dtype.itemsize * (has_head and not is_tied)
+        base = _load_base(source, checkpoint, reader, layers, dtype, device, head_bytes)
+        head = None
+        if has_head:
+            head = base.get_input_embeddings().weight if is_tied else reader.read([checkpoint.head], head_shape, dtype)
+        reader.require_unchanged()
+    on_read(total)  # A checkpoint may hold tensors that the model does not use.
+
+    weight_bytes, layouts = _state_bytes(base) + head_bytes, Layouts()
     layouts.replace_in(base)
-    laid_out_head = None if head is None else _lay_out_head(base, head, layouts)
-    last_mlp = None if head is None else _replace_last_mlp(base)
+    laid_out = None if head is None else layouts.of(head, kinds=PLAIN if is_tied else None)
+    if laid_out is not None and is_tied:  # Embedding lookup works in row-major or column-major order, but not when packed.
+        base.get_input_embeddings().weight = nn.Parameter(laid_out.weight, requires_grad=False)
+    last_mlp = _replace_last_mlp(base) if has_head and not family_of(source.config).mlp_returns_scores else None
     trim_heap()
     forward = fast_paths.apply_fast_paths(base)
-    return Decoder(base, forward, cache_name(forward), laid_out_head, last_mlp, weight_bytes)
+    return Decoder(base, forward, cache_name(forward), laid_out, last_mlp, weight_bytes)
 
 
 def cache_name(forward: Callable[..., Any]) -> str:
@@ -80,112 +106,107 @@ def cache_name(forward: Callable[..., Any]) -> str:
     return "cache" if "cache" in signature(forward).parameters else "past_key_values"
 
 
-def _weight_bytes(base: Any, head: torch.Tensor | None) -> int:
-    weights = [*base.parameters()] + ([] if head is None else [head])
-    return sum({weight.data_ptr(): weight.nbytes for weight in weights}.values())
+def _load_base(
+    source: StoredModel,
+    checkpoint: Checkpoint,
+    reader: WeightReader,
+    layers: range,
+    dtype: torch.dtype,
+    device: torch.device,
+    head_bytes: int,
+) -> Any:
+    """Load the span's part of the base model, if it fits on the device beside `head_bytes`."""
+    from transformers import MODEL_MAPPING
+
+    def prune(base: Any) -> None:
+        family = family_of(source.config)
+        for index in set(range(source.num_layers)).difference(layers):
+            base.layers[index] = OtherLayer(is_before=index < layers.start)
+        if layers.start > 0:
+            setattr(base, family.embedding, nn.Identity())
+        if layers.stop < source.num_layers:
+            setattr(base, family.norm, nn.Identity())
+        needed, available = _state_bytes(base) + head_bytes, available_bytes(device)
+        if available is not None and needed > available:
+            raise OutOfCapacity(
+                f"the layers need {needed} bytes of memory and {available} are left", "choose fewer layers or a smaller dtype"
+            )
+
+    with _loading, _serial_and_silent():
+        base, report = _prunable(MODEL_MAPPING[type(source.config)]).from_pretrained(
+            None,
+            prune,
+            config=source.config,
+            state_dict=checkpoint.state_dict(layers, reader),
+            dtype=dtype,
+            # Naming both overrides config.json, which could name a repository with kernels to download and run.
+            attn_implementation=attention.register(),
+            experts_implementation=None if device.type == "cpu" else experts.register(),
+            ignore_mismatched_sizes=True,
+            output_loading_info=True,
+        )
+    # transformers has filled these tensors with random values.
+    if report["missing_keys"]:
+        raise checkpoint.lacks(checkpoint.prefix + min(report["missing_keys"]))
+    if report["mismatched_keys"]:
+        name, stored, wanted = min(report["mismatched_keys"])
+        raise _wrong_shape(source, checkpoint.prefix + name, stored, wanted)
+    for module in base.modules():  # Buffers that follow from the config, such as RoPE frequencies, are made on the CPU.
+        for name, buffer in module.named_buffers(recurse=False):
+            setattr(module, name, buffer.to(device))
+    return base.requires_grad_(False)
 
 
-def _lay_out_head(base: Any, head: torch.Tensor, layouts: Layouts) -> WeightLayout:
-    embedding = base.get_input_embeddings()
-    if isinstance(embedding, nn.Identity) or embedding.weight.data_ptr() != head.data_ptr():
-        return layouts.of(head)
-    # Keep tied weights in one tensor. Embedding lookup works in row-major or column-major order, but not when packed.
-    laid_out = layouts.of(head, kinds=PLAIN)
-    embedding.weight = nn.Parameter(laid_out.weight, requires_grad=False)
-    return laid_out
+@cache
+def _prunable(whole: Any) -> Any:
+    """Return a subclass of a transformers model whose constructor ends by calling `prune` with the model."""
+
+    def construct(base: Any, config: Any, prune: Callable[[Any], None]) -> None:
+        try:
+            whole.__init__(base, config)
+        except (ValueError, TypeError, KeyError, RuntimeError, ArithmeticError) as error:
+            cause = f"transformers cannot build this {config.model_type} model ({one_line(error)})"
+            raise UnsupportedModel(cause, "check its config.json") from error
+        prune(base)
+
+    # transformers looks up conversions and capabilities by a class's name and module.
+    return type(whole.__name__, (whole,), {"__init__": construct, "__module__": whole.__module__})
+
+
+@contextmanager
+def _serial_and_silent() -> Iterator[None]:
+    """Make transformers read weights in the calling thread, which a progress callback can then stop, and print nothing."""
+    from transformers.utils import logging
+
+    with ExitStack() as restore:
+        if (before := os.environ.get(SERIAL_LOADING)) is None:
+            restore.callback(os.environ.pop, SERIAL_LOADING)
+        else:
+            restore.callback(os.environ.update, {SERIAL_LOADING: before})
+        os.environ[SERIAL_LOADING] = "1"
+        restore.callback(logging.set_verbosity, logging.get_verbosity())
+        logging.set_verbosity(logging.ERROR)
+        hook = logging.set_tqdm_hook(lambda bar, arguments, options: bar(*arguments, **options | {"disable": True}))
+        restore.callback(logging.set_tqdm_hook, hook)
+        yield
+
+
+def _require_head(source: StoredModel, checkpoint: Checkpoint, shape: tuple[int, int]) -> None:
+    if checkpoint.head == checkpoint.embedding and not source.config.tie_word_embeddings:
+        raise checkpoint.lacks(HEAD_NAMES[0])
+    if (stored := source.tensors[checkpoint.head].shape) != shape:
+        raise _wrong_shape(source, checkpoint.head, stored, shape)
+
+
+def _wrong_shape(source: StoredModel, name: str, stored: tuple[int, ...], wanted: tuple[int, ...]) -> InvalidWeights:
+    cause = f"the tensor {name} of {source.repository} has the shape {list(stored)}, but its config asks for {list(wanted)}"
+    return InvalidWeights(cause, "download it again")
+
+
+def _state_bytes(base: Any) -> int:
+    return sum(tensor.nbytes for tensor in base.state_dict().values())
 
 
 def _replace_last_mlp(base: Any) -> SelectedRowsMlp:
     base.layers[-1].mlp = SelectedRowsMlp(base.layers[-1].mlp)
     return base.layers[-1].mlp  # type: ignore[no-any-return]
-
-
-def _build(config: Any, family: Family, layers: range, dtype: torch.dtype) -> Any:
-    """Build the base model on the meta device, replacing the modules that belong to other spans with the identity."""
-    from transformers import AutoModel
-
-    attention.register()
-    try:
-        with torch.device("meta"):
-            base: Any = AutoModel.from_config(span_config(config, layers), dtype=dtype, attn_implementation=attention.NAME)
-    except (ValueError, TypeError, KeyError, RuntimeError, ArithmeticError) as error:
-        raise UnsupportedModel(
-            f"transformers cannot build this {config.model_type} model ({one_line(error)})", "check its config.json"
-        ) from error
-    if layers.start > 0:
-        setattr(base, family.embedding, nn.Identity())
-    if layers.stop < config.num_hidden_layers:
-        setattr(base, family.norm, nn.Identity())
-    return base.eval().requires_grad_(False)
-
-
-def _materialize_buffers(base: Any, device: torch.device) -> None:
-    """Compute the buffers that derive from the config and are not in checkpoints, such as RoPE frequencies.
-
-    transformers does the same after loading: a module's own initialisation fills its buffers. The parameters are still
-    on the meta device here, where initialising them costs nothing.
-    """
-    for module in base.modules():
-        buffers = dict(module.named_buffers(recurse=False))
-        for name, buffer in buffers.items():
-            module.register_buffer(name, torch.full_like(buffer, torch.nan, device="cpu"), persistent=False)
-        if buffers:
-            base._init_weights(module)
-            _require_filled(module)
-            module._apply(lambda tensor: tensor if tensor.is_meta else tensor.to(device), recurse=False)
-
-
-def _require_filled(module: nn.Module) -> None:
-    """Reject uninitialised buffers. A transformers version that fills them elsewhere would otherwise give wrong output."""
-    for name, buffer in module.named_buffers(recurse=False):
-        if buffer.isnan().any():
-            raise UnsupportedModel(
-                f"transformers left {type(module).__name__}.{name} empty", "install the version in constraints.txt"
-            )
-
-
-def _require_memory(base: Any, head_elements: int, dtype: torch.dtype, device: torch.device) -> None:
-    elements = sum(parameter.numel() for parameter in base.parameters()) + head_elements
-    needed, available = elements * dtype.itemsize, available_bytes(device)
-    if available is not None and needed > available:
-        raise OutOfCapacity(
-            f"the layers need {needed} bytes of memory and {available} are left", "choose fewer layers or a smaller dtype"
-        )
-
-
-def _materialize_parameters(
-    base: Any, checkpoint: Checkpoint, layers: range, dtype: torch.dtype, device: torch.device
-) -> list[Piece]:
-    """Allocate every parameter, and return the checkpoint tensors to load into them."""
-    pieces: list[Piece] = []
-    for name, parameter in list(base.named_parameters()):
-        weight = torch.empty(parameter.shape, dtype=dtype, device=device)
-        owner, _, attribute = name.rpartition(".")
-        setattr(base.get_submodule(owner), attribute, nn.Parameter(weight, requires_grad=False))
-        pieces += checkpoint.pieces(_name_in_model(name, layers.start), weight)
-    return pieces
-
-
-def _name_in_model(name: str, first_layer: int) -> str:
-    """Translate the layer index in a parameter name from the span's numbering to the full model's."""
-    return re.sub(r"^layers\.(\d+)\.", lambda match: f"layers.{int(match[1]) + first_layer}.", name)
-
-
-def _head_name(source: StoredModel, family: Family, checkpoint: Checkpoint) -> str:
-    """Return the name of the tensor to use as the LM head. A stored head wins even if the config says tied: it may differ."""
-    own = checkpoint.head_name(family.head)
-    if own is None and not source.config.tie_word_embeddings:
-        raise InvalidWeights(f"{source.repository} lacks the tensor {family.head[0]}", "download it again")
-    return own or checkpoint.base_name(f"{family.embedding}.weight")
-
-
-def _materialize_head(
-    source: StoredModel, pieces: list[Piece], name: str, dtype: torch.dtype, device: torch.device
-) -> torch.Tensor:
-    """Return the LM head's weight: the span's embedding if tied, otherwise a new tensor that is appended to `pieces`."""
-    for piece in pieces:
-        if piece.name == name:
-            return piece.into
-    head = torch.empty(source.vocab_size, source.hidden_size, dtype=dtype, device=device)
-    pieces.append(Piece(name, head))
-    return head

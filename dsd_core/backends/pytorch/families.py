@@ -1,4 +1,4 @@
-"""The model families of the PyTorch backend, and how to reduce a config to a span of layers.
+"""The model families of the PyTorch backend, and what their configs say about context length and KV cache.
 
 This is deliberately an allowlist. Model code does not expect to be split, and tree attention must be fully controlled by an
 explicit mask, so every family is tested by comparing spans and trees with the full model. Recurrent and hybrid families have
@@ -6,7 +6,7 @@ state that a mask cannot control, and are rejected by name.
 """
 
 import copy
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any
 
 from dsd_core.errors import UnsupportedModel
@@ -14,33 +14,42 @@ from dsd_core.errors import UnsupportedModel
 
 @dataclass(frozen=True, slots=True)
 class Family:
-    """The names that one architecture gives to the parts which a span keeps or drops."""
+    """What a span must know about one architecture, beyond transformers' class for it."""
 
     embedding: str = "embed_tokens"
     norm: str = "norm"
-    head: tuple[str, ...] = ("lm_head.weight",)
-    """Possible names of the LM head's tensor in a checkpoint, without prefix."""
     key_heads: str = "num_key_value_heads"
     """Name of the config setting that holds the number of KV heads."""
     states_scaled_length: bool = False
     """Whether `max_position_embeddings` already includes the RoPE scaling factor, for every RoPE type."""
-    neutral: dict[str, float] = field(default_factory=dict)
-    """Config overrides that disable input scaling in spans whose input is already a hidden state."""
+    has_latent_attention: bool = False
+    """Whether the KV cache holds MLA's compressed vector and rotary key instead of keys and values."""
+    mlp_returns_scores: bool = False
+    """Whether an MLP returns its router's scores beside its output."""
+    overflows_fp16: bool = False
+    """Whether the published models have activations beyond the range of float16."""
 
 
+_GEMMA = Family(states_scaled_length=True, overflows_fp16=True)
 FAMILIES: dict[str, Family] = {
-    "gemma3_text": Family(states_scaled_length=True),
-    "gpt_neox": Family(
-        embedding="embed_in",
-        norm="final_layer_norm",
-        head=("lm_head.weight", "embed_out.weight"),
-        key_heads="num_attention_heads",
-    ),
-    "granite": Family(neutral={"embedding_multiplier": 1.0}),
+    "deepseek_v3": Family(has_latent_attention=True),
+    "gemma3_text": _GEMMA,
+    "gemma4_text": _GEMMA,
+    "gemma4_unified_text": _GEMMA,
+    "glm": Family(),
+    "glm4": Family(overflows_fp16=True),
+    "glm4_moe": Family(),
+    "glm4_moe_lite": Family(has_latent_attention=True),
+    "gpt_neox": Family(embedding="embed_in", norm="final_layer_norm", key_heads="num_attention_heads"),
+    "gpt_oss": Family(mlp_returns_scores=True, overflows_fp16=True),
+    "granite": Family(),
     "llama": Family(),
+    "minimax_m2": Family(),
+    "ministral3": Family(),
     "mistral": Family(),
     "mixtral": Family(),
     "olmo": Family(),
+    "olmo3": Family(),
     "phi3": Family(),
     "qwen2": Family(),
     "qwen3": Family(),
@@ -49,11 +58,13 @@ FAMILIES: dict[str, Family] = {
     "starcoder2": Family(),
 }
 
-BY_LAYER = ("layer_types", "no_rope_layers")
-"""Config settings that are lists with one entry per layer."""
-
-TEXT_DECODERS = {"gemma3": "gemma3_text"}
-"""Maps multimodal model types to the supported family of their text decoder."""
+TEXT_DECODERS = {
+    "gemma3": "gemma3_text",
+    "gemma4": "gemma4_text",
+    "gemma4_unified": "gemma4_unified_text",
+    "mistral3": "mistral",
+}
+"""Maps multimodal model types to the family of their text decoder, unless its config names another."""
 
 YARN_FAMILIES = ("granite", "llama", "mistral", "qwen2", "qwen3", "qwen3_moe", "smollm3")
 """The families to which YaRN may be added. transformers cannot build a Mixtral with it."""
@@ -77,7 +88,8 @@ def require_supported(model_type: object) -> str:
 
 def require_servable(config: Any) -> None:
     """Raise UnsupportedModel, naming the setting, if a config uses a feature that would be computed incorrectly."""
-    if getattr(config, "use_bidirectional_attention", False) or not getattr(config, "is_causal", True):
+    is_bidirectional = getattr(config, "use_bidirectional_attention", None) not in (None, False, "vision")
+    if is_bidirectional or not getattr(config, "is_causal", True):
         raise UnsupportedModel("the model attends to later tokens, so it cannot decode", "choose a causal model")
     if getattr(config, "attn_logit_softcapping", None) is not None:
         raise UnsupportedModel("attn_logit_softcapping is not supported", "choose a model without it")
@@ -97,25 +109,21 @@ def with_yarn(config: Any, factor: float, original_length: int) -> Any:
     return scaled
 
 
-def span_config(config: Any, layers: range) -> Any:
-    """Return a copy of `config` that describes a model made of only the given `layers`."""
-    shrunk = copy.deepcopy(config)
-    shrunk.num_hidden_layers = len(layers)
-    for name in BY_LAYER:
-        if entries := getattr(config, name, None):
-            setattr(shrunk, name, [entries[layer] for layer in layers])
-    if hasattr(config, "mlp_only_layers"):
-        shrunk.mlp_only_layers = [layer - layers.start for layer in layers if _is_dense(config, layer)]
-        shrunk.decoder_sparse_step = 1
-    if layers.start > 0:
-        for name, value in family_of(config).neutral.items():
-            setattr(shrunk, name, value)
-    return shrunk
+def is_splittable(config: Any) -> bool:
+    """Return False for the small Gemma 4 models, whose layers need the tokens, or the KV cache of earlier layers."""
+    return not (getattr(config, "hidden_size_per_layer_input", 0) or getattr(config, "num_kv_shared_layers", 0))
 
 
-def _is_dense(config: Any, layer: int) -> bool:
-    """Return whether a layer of an MoE model has a dense MLP, by the same rule as transformers."""
-    return layer in config.mlp_only_layers or (layer + 1) % config.decoder_sparse_step != 0
+def kv_shape(config: Any, layer: int) -> tuple[int, int, int]:
+    """Return what a layer caches for one token: the number of heads, and the width of a head's key and of its value."""
+    family = family_of(config)
+    if family.has_latent_attention:
+        return 1, int(config.kv_lora_rank), int(config.qk_rope_head_dim)
+    if layer >= config.num_hidden_layers - getattr(config, "num_kv_shared_layers", 0):
+        return 0, 0, 0
+    own = config.per_layer_config[layer]
+    head_dim = int(getattr(own, "head_dim", None) or own.hidden_size // own.num_attention_heads)
+    return int(getattr(own, family.key_heads) or own.num_attention_heads), head_dim, head_dim
 
 
 def fixed_positions(config: Any) -> int | None:

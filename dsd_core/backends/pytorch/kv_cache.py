@@ -1,12 +1,13 @@
 """The PyTorch backend's KV cache for one session on one span, reserved up front and freed on close.
 
-The layout is [layers, 2 (keys, values), heads, slots, head_dim]. Attention reads the used slots as views, and rollback never
-copies. The cache grows layer by layer and frees old memory as it goes, so two full copies never coexist.
+Each layer has keys and values [heads, slots, width]. Attention reads the used slots as views, and rollback never copies. The
+cache grows layer by layer and frees old memory as it goes, so two full copies never coexist.
 """
 
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import cached_property
 from itertools import chain
 from typing import Any
 
@@ -19,21 +20,34 @@ from dsd_core.errors import ErrorText, OutOfCapacity
 from dsd_core.model.host_memory import available_bytes, private_block, release_pages
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class KvLayout:
     """The dimensions and dtype of one KV cache slot, which holds one token's keys and values."""
 
-    layers: int
-    heads: int
-    head_dim: int
+    shapes: tuple[tuple[int, int, int], ...]
+    """For each layer, the number of heads, and the width of a head's key and of its value."""
     dtype: torch.dtype
 
+    def elements(self, slots: int) -> list[int]:
+        """Return the number of values that each layer holds in `slots` slots."""
+        return [heads * (keys + values) * slots for heads, keys, values in self.shapes]
+
     def nbytes(self, slots: int) -> int:
-        return 2 * self.layers * self.heads * self.head_dim * self.dtype.itemsize * slots
+        return self._slot_bytes * slots
+
+    @cached_property
+    def _slot_bytes(self) -> int:
+        return sum(self.elements(1)) * self.dtype.itemsize
+
+    def halves(self, layer: int, block: torch.Tensor, slots: int) -> "Layer":
+        """View the flat `block` of a layer as its keys and its values."""
+        heads, keys, values = self.shapes[layer]
+        cut = heads * slots * keys
+        return block[:cut].view(1, heads, slots, keys), block[cut:].view(1, heads, slots, values)
 
 
 Layer = tuple[torch.Tensor, torch.Tensor]
-"""One layer's cached keys and values, each of shape [1, heads, slots, head_dim]."""
+"""One layer's cached keys and values, each of shape [1, heads, slots, width]."""
 
 
 class KvStore:
@@ -45,7 +59,7 @@ class KvStore:
         self._layout = layout
         self._device = device
         _require(layout.nbytes(slots), slots, device)
-        self._layers = [_halves(block.zero_()) for block in _allocate(layout, slots, device)]
+        self._layers = [(keys.zero_(), values.zero_()) for keys, values in _allocate(layout, slots, device)]
         self.tree = TreeSlots(slots)
 
     @property
@@ -64,7 +78,8 @@ class KvStore:
         """Grow the KV cache to a total of `slots` tokens. On OutOfCapacity, its contents and capacity are unchanged."""
         self._require_open()
         more = self._layout.nbytes(slots) - self.nbytes
-        _require(more + self.nbytes // len(self._layers), slots, self._device)  # one layer exists twice during the move
+        twice = max(keys.nbytes + values.nbytes for keys, values in self._layers)  # one layer exists twice during the move
+        _require(more + twice, slots, self._device)
         try:
             self._move(slots)
         except OutOfCapacity:
@@ -105,9 +120,9 @@ class KvStore:
         self.tree.begin(len(line))
 
     def read_tokens(self, rows: Sequence[int]) -> torch.Tensor:
-        """Return a copy in host memory of these tree tokens: [layers, 2 (keys, values), heads, rows, head_dim]."""
+        """Return a copy in host memory of these tree tokens: each layer's keys and values [heads, rows, width], flattened."""
         slots = torch.tensor(self.tree.slots_of(rows), device=self._device)
-        return torch.stack([torch.cat([half.index_select(2, slots) for half in layer]) for layer in self._layers]).cpu()
+        return torch.cat([half.index_select(2, slots).flatten() for half in chain.from_iterable(self._layers)]).cpu()
 
     def move_to_host(self) -> bool:
         """Move the cache to host memory, where it can only be read. Return False if it does not fit there."""
@@ -117,11 +132,11 @@ class KvStore:
             self._layers, self._device = [(keys.cpu(), values.cpu()) for keys, values in self._layers], torch.device("cpu")
         return True
 
-    def write_slots(self, start: int, values: torch.Tensor) -> None:
-        """Fill consecutive slots with values in the shape that `read_tokens` returns."""
-        for layer, halves in zip(self._layers, values, strict=True):
-            for half, new in zip(layer, halves, strict=True):
-                half.narrow(2, start, new.shape[1]).copy_(new)
+    def write_slots(self, start: int, count: int, values: torch.Tensor) -> None:
+        """Fill `count` consecutive slots with values in the order that `read_tokens` returns."""
+        for number, block in enumerate(values.split(self._layout.elements(count))):
+            for half, new in zip(self._layers[number], self._layout.halves(number, block, count), strict=True):
+                half.narrow(2, start, count).copy_(new)
 
     def _move(self, slots: int) -> None:
         """Reallocate each layer with `slots` slots, stopping at the first layer that already has that size."""
@@ -130,13 +145,13 @@ class KvStore:
                 return
             self._replace(number, block)
 
-    def _replace(self, number: int, block: torch.Tensor) -> None:
+    def _replace(self, number: int, block: Layer) -> None:
         """Copy a layer's used slots into `block`, and free its old memory before the next layer is moved."""
         old, used = self._layers[number], self.tree.used
         for new, source in zip(block, old, strict=True):
             new[:, :, :used].copy_(source[:, :, :used])
             new[:, :, used:].zero_()
-        self._layers[number] = _halves(block)
+        self._layers[number] = block
         if self._device.type == "cpu":
             release_pages(old[0].data_ptr(), old[0].nbytes + old[1].nbytes)
 
@@ -144,13 +159,13 @@ class KvStore:
         if not self._layers:
             raise ValueError("the session's KV cache is closed; open a new session")
 
-    def writer(self, slots: NDArray[np.int64], used: int) -> "SlotWriter":
+    def writer(self, slots: NDArray[np.int64], used: int, first_layer: int = 0) -> "SlotWriter":
         """Return the cache object for one forward pass, which writes to `slots` and reads the first `used` slots.
 
         Raises ValueError if the KV cache is closed.
         """
         self._require_open()
-        return SlotWriter(self._layers, slots, used)
+        return SlotWriter(self._layers, slots, used, first_layer)
 
     def erase(self, slots: NDArray[np.int64]) -> None:
         """Zero the given KV slots. A NaN or infinity would corrupt other rows even with an attention weight of 0."""
@@ -170,25 +185,22 @@ def _refusal(nbytes: int, slots: int) -> str:
     return ErrorText(f"{slots} slots need {nbytes} bytes, more than is left", "close sessions or ask for fewer slots")
 
 
-def _allocate(layout: KvLayout, slots: int, device: torch.device) -> Iterator[torch.Tensor]:
-    """Yield an uninitialised block [2, 1, heads, slots, head_dim] for each layer. Raises OutOfCapacity on failure.
+def _allocate(layout: KvLayout, slots: int, device: torch.device) -> Iterator[Layer]:
+    """Yield the uninitialised keys and values of each layer, which lie side by side. Raises OutOfCapacity on failure.
 
     The caller must zero whatever it does not write. That commits the pages, which the operating system allocates lazily, and
     removes stale bytes that could read as NaN.
     """
-    shape = (2, 1, layout.heads, slots, layout.head_dim)
+    sizes = layout.elements(slots)
     try:
         if device.type == "cpu":  # one mapping, since single layers may be too small for huge pages
-            yield from torch.frombuffer(private_block(layout.nbytes(slots)), dtype=layout.dtype).view(layout.layers, *shape)
-            return
-        for _ in range(layout.layers):
-            yield torch.empty(shape, dtype=layout.dtype, device=device)
+            blocks = iter(torch.frombuffer(private_block(layout.nbytes(slots)), dtype=layout.dtype).split(sizes))
+        else:
+            blocks = (torch.empty(size, dtype=layout.dtype, device=device) for size in sizes)
+        for layer, block in enumerate(blocks):
+            yield layout.halves(layer, block, slots)
     except (RuntimeError, MemoryError, OSError, OverflowError) as error:  # torch.OutOfMemoryError is a RuntimeError
         raise OutOfCapacity(_refusal(layout.nbytes(slots), slots)) from error
-
-
-def _halves(block: torch.Tensor) -> Layer:
-    return block[0], block[1]
 
 
 class SlotWriter:
@@ -197,8 +209,9 @@ class SlotWriter:
     It has the one method of transformers' Cache that an attention layer calls.
     """
 
-    def __init__(self, layers: list[Layer], slots: NDArray[np.int64], used: int) -> None:
+    def __init__(self, layers: list[Layer], slots: NDArray[np.int64], used: int, first_layer: int) -> None:
         self._layers = layers
+        self._first_layer = first_layer
         self._used = used
         self._first = int(slots[0])
         self._count = len(slots)
@@ -206,11 +219,11 @@ class SlotWriter:
         self._index = None if is_run else torch.tensor(slots, device=layers[0][0].device)
 
     def update(self, keys: torch.Tensor, values: torch.Tensor, layer: int, **_: Any) -> tuple[torch.Tensor, torch.Tensor]:
-        """Store a layer's new keys and values [1, heads, rows, head_dim], and return views [1, heads, used, head_dim].
+        """Store a layer's new keys and values [1, heads, rows, width], and return views [1, heads, used, width].
 
-        transformers 5.24 and later also pass attention arguments meant for other cache types, which are ignored.
+        `layer` counts from the model's first. transformers 5.24 and later also pass arguments for other cache types.
         """
-        stored_keys, stored_values = self._layers[layer]
+        stored_keys, stored_values = self._layers[layer - self._first_layer]
         self._store(stored_keys, keys)
         self._store(stored_values, values)
         return stored_keys.narrow(2, 0, self._used), stored_values.narrow(2, 0, self._used)

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 VOLATILE_SETTINGS = frozenset({"transformers_version", "_name_or_path", "dtype", "torch_dtype", "use_cache"})
 """Settings that differ between copies of the same model, or that do not change what it computes."""
 
-_QUERIES = re.compile(r"[\w.]*layers\.(\d{1,4})\.\w+\.(q_proj|qkv_proj|query_key_value)\.weight")
+_QUERIES = re.compile(r"[\w.]*layers\.(\d{1,4})\.\w+\.(q_proj|q_b_proj|qkv_proj|query_key_value)\.weight")
 """Matches the name of a layer's query weights. It is strict because the name becomes part of a cache path."""
 
 
@@ -125,8 +125,11 @@ def _is_pinned(repository: Repository, file: str) -> bool:
 
 def _text_config(settings: dict[str, Any], repository: Repository) -> "PretrainedConfig":
     """Build the text decoder's config. The architecture is checked first, so that unsupported ones never reach transformers."""
-    text_settings = settings.get("text_config", settings)
-    family = families.require_supported(settings.get("model_type"))
+    model_type, text_settings = settings.get("model_type"), settings
+    if str(model_type) in families.TEXT_DECODERS and isinstance(inner := settings.get("text_config"), dict):
+        tied = {"tie_word_embeddings": True} if settings.get("tie_word_embeddings") else {}
+        model_type, text_settings = inner.get("model_type", model_type), inner | tied
+    family = families.require_supported(model_type)
     if not has_torch():  # Checked this late so that nobody installs it for a misspelt or unsupported model.
         raise TorchMissing.for_model(str(repository))
     config = _build_config(text_settings, family, repository)

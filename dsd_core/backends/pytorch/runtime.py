@@ -1,18 +1,16 @@
 """The PyTorch runtime of a safetensors model: device and dtype selection, memory estimates and span loading."""
 
-import math
-from collections.abc import Callable
 from dataclasses import dataclass
+from itertools import combinations
 
 import torch
 
 from dsd_core.backends.pytorch import tensors
 from dsd_core.backends.pytorch.checkpoint import Checkpoint
 from dsd_core.backends.pytorch.decoder import load_decoder
-from dsd_core.backends.pytorch.families import family_of
+from dsd_core.backends.pytorch.families import is_splittable
 from dsd_core.backends.pytorch.span import Span, choose_device, choose_dtype, kv_layout
 from dsd_core.backends.pytorch.stored_model import StoredModel
-from dsd_core.backends.pytorch.weight_file import DTYPES
 from dsd_core.errors import UsageError
 from dsd_core.model.host_memory import usable_bytes
 from dsd_core.model.interface import Progress
@@ -84,11 +82,7 @@ class TorchRuntime:
         return FileClaim()  # DSD never deletes from the Hugging Face cache.
 
     def _files(self, layers: range) -> set[str]:
-        files = self.source.files
-        at_an_end = layers.start == 0 or layers.stop == self.source.num_layers
-        inside = [f"layers.{layer}." for layer in layers]
-        needed = [name for name in files if (at_an_end and "layers." not in name) or any(mark in name for mark in inside)]
-        return {files[name] for name in needed}
+        return {self.source.files[name] for name in Checkpoint(self.source).of_span(layers)}
 
     def load_blank(self, layers: range) -> Span:
         decoder = load_decoder(self.source, layers, self.torch_dtype, self.torch_device, None, blank=True)
@@ -107,19 +101,14 @@ def model_parts(source: StoredModel, dtype: torch.dtype) -> ModelParts:
 
     Raises InvalidWeights if the checkpoint has no token embedding.
     """
-    family = family_of(source.config)
-    checkpoint = Checkpoint(source, family.embedding)
-    own_head = checkpoint.head_name(family.head)
-    embedding = checkpoint.base_name(f"{family.embedding}.weight")
+    checkpoint, whole = Checkpoint(source), range(source.num_layers)
 
-    def nbytes(belongs: Callable[[str], bool]) -> int:
-        weights = (tensor for name, tensor in source.tensors.items() if belongs(name) and tensor.dtype in DTYPES)
-        elements = (math.prod(tensor.shape) for tensor in weights)  # older checkpoints hold masks too, as booleans
-        return sum(elements) * dtype.itemsize
+    def nbytes(names: list[str]) -> int:
+        return checkpoint.elements(names) * dtype.itemsize
 
-    def layer_parts(layer: int) -> LayerParts:
-        prefix, token_bytes = checkpoint.base_name(f"layers.{layer}."), kv_layout(source, range(1), dtype).nbytes(1)
-        return LayerParts(nbytes(lambda name: name.startswith(prefix)), token_bytes=token_bytes)
-
-    first, last = nbytes(lambda name: name == embedding), nbytes(lambda name: name == (own_head or embedding))
-    return ModelParts(tuple(map(layer_parts, range(source.num_layers))), Ends(first, last, shared=0 if own_head else last))
+    token_bytes = (elements * dtype.itemsize for elements in kv_layout(source, whole, dtype).elements(1))
+    layers = (LayerParts(nbytes(checkpoint.of_layers([layer])), token_bytes=each) for layer, each in enumerate(token_bytes))
+    head = nbytes([checkpoint.head])
+    ends = Ends(nbytes(checkpoint.of_input()), head, shared=head if checkpoint.head == checkpoint.embedding else 0)
+    cuts = () if is_splittable(source.config) else combinations(range(whole.stop + 1), 2)
+    return ModelParts(tuple(layers), ends, refused=frozenset(range(*cut) for cut in cuts) - {whole})

@@ -1,6 +1,6 @@
 """A contiguous span of model layers on PyTorch, loaded once and shared by many sessions.
 
-A span is the Hugging Face model with fewer layers (see decoder.py), so its inputs and outputs equal the full model's hidden
+A span is transformers' model without its other layers (see decoder.py), so its inputs and outputs equal the full model's hidden
 states at the same layers. A token's row depends only on its ancestors. A tree can therefore be split into frames in any way,
 and any pipeline of spans gives the full model's logits.
 """
@@ -19,7 +19,7 @@ from dsd_core.backends.pytorch.archive import TorchArchive
 from dsd_core.backends.pytorch.attention import TreeMask
 from dsd_core.backends.pytorch.checkpoint import Checkpoint, Progress
 from dsd_core.backends.pytorch.decoder import Decoder, load_decoder
-from dsd_core.backends.pytorch.families import family_of, fixed_positions
+from dsd_core.backends.pytorch.families import fixed_positions, is_splittable, kv_shape
 from dsd_core.backends.pytorch.kv_cache import KvLayout, KvStore
 from dsd_core.backends.pytorch.stored_model import StoredModel
 from dsd_core.backends.pytorch.weight_file import DTYPES
@@ -226,7 +226,7 @@ class Span:
         output = self._decoder.forward(
             **self._embedding_input(rows),
             position_ids=torch.tensor(rows.positions, device=self.device)[None],
-            **{self._decoder.cache_name: rows.kv.writer(rows.slots, len(rows.slot_positions))},
+            **{self._decoder.cache_name: rows.kv.writer(rows.slots, len(rows.slot_positions), self.layers.start)},
             use_cache=False,  # stops transformers from creating its own cache
             tree_mask=TreeMask(rows.visible, rows.positions, rows.slot_positions, self.dtype, self.device),
         )
@@ -236,11 +236,12 @@ class Span:
             raise UnsupportedModel(f"values left the range of {self.dtype}", "serve this model with --dtype bf16 or fp32")
         return hidden
 
-    def _embedding_input(self, rows: SpanInput) -> dict[str, torch.Tensor]:
+    def _embedding_input(self, rows: SpanInput) -> dict[str, torch.Tensor | None]:
         if rows.tokens is not None:
-            return {"input_ids": torch.tensor(rows.tokens, device=self.device)[None]}
+            return {"input_ids": torch.tensor(rows.tokens, device=self.device)[None], "span_input": None}
         assert rows.hidden is not None
-        return {"inputs_embeds": rows.hidden[None].to(self.device, self.dtype)}
+        hidden = rows.hidden[None].to(self.device, self.dtype)
+        return {"inputs_embeds": hidden, "span_input": hidden}
 
     def _check(self, rows: SpanInput) -> None:
         """Reject input that could harm other sessions. For example, an out-of-range token id aborts the CUDA context."""
@@ -285,9 +286,7 @@ def choose_dtype(dtype: str, device: torch.device, source: StoredModel) -> torch
         raise UsageError(f"there is no dtype {dtype!r}", "use auto, fp32, bf16 or fp16")
     if device.type == "cpu":
         return torch.float32
-    embedding = family_of(source.config).embedding
-    stored = source.tensors[Checkpoint(source, embedding).base_name(f"{embedding}.weight")]
-    return DTYPES.get(stored.dtype, torch.float32)
+    return DTYPES.get(source.tensors[Checkpoint(source).embedding].dtype, torch.float32)
 
 
 def _require_layers(source: StoredModel, layers: range) -> None:
@@ -295,14 +294,13 @@ def _require_layers(source: StoredModel, layers: range) -> None:
         raise InvalidSpan(
             f"{source.name} has the layers 0:{source.num_layers}, not {layers.start}:{layers.stop}", "choose among them"
         )
+    if len(layers) < source.num_layers and not is_splittable(source.config):
+        raise InvalidSpan(f"PyTorch cannot split {source.name}, whose layers share inputs or a KV cache", "serve all layers")
 
 
 def kv_layout(source: StoredModel, layers: range, dtype: torch.dtype) -> KvLayout:
     """Return the dimensions and dtype of a KV cache slot for `layers`."""
-    config = source.config
-    heads = getattr(config, family_of(config).key_heads) or config.num_attention_heads
-    head_dim = getattr(config, "head_dim", None) or config.hidden_size // config.num_attention_heads
-    return KvLayout(len(layers), int(heads), int(head_dim), dtype)
+    return KvLayout(tuple(kv_shape(source.config, layer) for layer in layers), dtype)
 
 
 def _scaled(logits: torch.Tensor, config: object) -> torch.Tensor:

@@ -1,5 +1,6 @@
 """Tiny random models of every supported family, and a session that feeds token trees to a chain of spans."""
 
+import copy
 import itertools
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
@@ -44,7 +45,21 @@ LLAMA3_ROPE = {
 }
 YARN_ROPE = {"rope_type": "yarn", "rope_theta": 10000.0, "factor": 4.0, "original_max_position_embeddings": 64}
 
+WINDOWS = {"sliding_window": WINDOW, "layer_types": ["sliding_attention", "full_attention"] * 2}
+EXPERTS = {"num_local_experts": 4, "num_experts_per_tok": 2}
+ROUTED = {"n_routed_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 16, "n_group": 1, "topk_group": 1}
+LATENT = {"num_key_value_heads": 4, "kv_lora_rank": 16, "q_lora_rank": 16, "qk_rope_head_dim": 8, "qk_nope_head_dim": 8}
+GEMMA_4 = WINDOWS | {
+    "head_dim": 8,
+    "global_head_dim": 16,
+    "attention_k_eq_v": True,
+    "num_global_key_value_heads": 1,
+    "final_logit_softcapping": 3.0,
+    "use_bidirectional_attention": "vision",
+}
+
 FAMILIES: dict[str, dict[str, Any]] = {
+    "deepseek_v3": ROUTED | LATENT | {"v_head_dim": 12, "first_k_dense_replace": 2, "rope_parameters": YARN_ROPE},
     "gemma3_text": {
         "head_dim": 8,
         "sliding_window": WINDOW,
@@ -52,7 +67,16 @@ FAMILIES: dict[str, dict[str, Any]] = {
         "final_logit_softcapping": 3.0,
         "query_pre_attn_scalar": 13,
     },
+    "gemma4_text": GEMMA_4
+    | {"hidden_size_per_layer_input": 0, "enable_moe_block": True, "num_experts": 4, "top_k_experts": 2}
+    | {"moe_intermediate_size": 16},
+    "gemma4_unified_text": GEMMA_4,
+    "glm": {"head_dim": 8},
+    "glm4": {"head_dim": 8},
+    "glm4_moe": ROUTED | {"head_dim": 8, "first_k_dense_replace": 1, "use_qk_norm": True},
+    "glm4_moe_lite": ROUTED | LATENT | {"v_head_dim": 16},
     "gpt_neox": {"rope_parameters": {"rope_type": "default", "rope_theta": 1e4, "partial_rotary_factor": 0.5}},
+    "gpt_oss": WINDOWS | EXPERTS | {"head_dim": 8, "rope_parameters": YARN_ROPE},
     "granite": {
         "embedding_multiplier": 7.0,
         "logits_scaling": 5.0,
@@ -60,9 +84,16 @@ FAMILIES: dict[str, dict[str, Any]] = {
         "attention_multiplier": 0.3,
     },
     "llama": {"rope_parameters": LLAMA3_ROPE},
+    "minimax_m2": EXPERTS | {"head_dim": 8},
+    "ministral3": {
+        "head_dim": 8,
+        "sliding_window": WINDOW,
+        "rope_parameters": YARN_ROPE | {"factor": 32.0, "original_max_position_embeddings": 8, "llama_4_scaling_beta": 0.5},
+    },
     "mistral": {"sliding_window": WINDOW},
     "mixtral": {"sliding_window": WINDOW, "num_local_experts": 4, "num_experts_per_tok": 2},
     "olmo": {"clip_qkv": 0.4},
+    "olmo3": WINDOWS,
     "phi3": {"sliding_window": WINDOW},
     "qwen2": {
         "use_sliding_window": True,
@@ -120,11 +151,12 @@ def assert_same_scores(scores: torch.Tensor, expected: torch.Tensor, tolerance: 
 def build(family: str, **settings: Any) -> PreTrainedModel:
     """A model in evaluation mode, the same at every call."""
     torch.manual_seed(7)
-    config = AutoConfig.for_model(family, **SHAPE | FAMILIES.get(family, {}) | settings)
+    config = AutoConfig.for_model(family, **copy.deepcopy(SHAPE | FAMILIES.get(family, {}) | settings))
     model: PreTrainedModel = AutoModelForCausalLM.from_config(config).eval()
     with torch.no_grad():
-        for parameter in model.parameters():
-            if parameter.dim() == 1:  # norms start as ones and biases as zeros, which would hide that one is lost
+        for parameter in model.state_dict().values():
+            # Norms start as ones, and biases and some routers as zeros, which would hide that one is lost.
+            if parameter.dim() == 1 or not parameter.any():
                 parameter.add_(torch.randn_like(parameter) * 0.2)
     return model
 

@@ -1,6 +1,8 @@
 """Loading parameters from checkpoints with other prefixes, tensor names and expert layouts."""
 
+import re
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -72,6 +74,30 @@ def test_a_missing_expert_is_named(family: str, saved_families: dict[str, Tiny],
     model = resaved(tiny, tmp_path, lambda tensors: {name: tensors[name] for name in tensors if name != gone})
     with pytest.raises(InvalidWeights, match=f"lacks the tensor {gone}"):
         Span.load(resolve(model), range(1, 2))
+
+
+@pytest.mark.faults("core")
+def test_any_missing_tensor_of_the_last_span_is_refused(tiny: Tiny) -> None:
+    source = tiny.source
+    kinds = {re.sub(r"experts\.\d", "", name): name for name in source.tensors if re.search(r"layers\.3\.|norm\.\w+$", name)}
+    for gone in (name for name in kinds.values() if "layers.3." in name or "layers." not in name):
+        lacking = replace(source, tensors={name: tensor for name, tensor in source.tensors.items() if name != gone})
+        with pytest.raises(InvalidWeights, match="lacks the tensor"):
+            Span.load(lacking, range(3, 4))
+
+
+def test_a_checkpoint_without_its_last_expert_is_refused(saved_families: dict[str, Tiny]) -> None:
+    source = saved_families["qwen3_moe"].source
+    lacking = replace(source, tensors={name: tensor for name, tensor in source.tensors.items() if "experts.3." not in name})
+    with pytest.raises(InvalidWeights, match=r"experts\.down_proj .* has the shape \[3, 32, 24\], but"):
+        Span.load(lacking, range(1, 2))
+
+
+def test_a_span_needs_only_the_files_of_its_own_tensors(make_tiny) -> None:
+    source = make_tiny("llama", save={"max_shard_size": "1KB"}).source
+    (source.repository.directory / source.files["lm_head.weight"]).unlink()
+    assert source.runtime("cpu").is_at_hand(range(0, 3))
+    assert not source.runtime("cpu").is_at_hand(range(3, 4))
 
 
 def test_a_checkpoint_with_unrelated_tensors_is_refused(llama: Tiny, tmp_path: Path) -> None:

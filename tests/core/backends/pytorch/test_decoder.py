@@ -1,6 +1,7 @@
 """A decoder for a span of layers: its modules, and the memory needed to load it."""
 
 import json
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -8,9 +9,9 @@ from pathlib import Path
 import pytest
 import torch
 from torch import nn
+from transformers.utils import logging
 
-from dsd_core.backends.pytorch.decoder import load_decoder
-from dsd_core.errors import UnsupportedModel
+from dsd_core.backends.pytorch.decoder import OtherLayer, load_decoder
 from tests.core.backends.pytorch.conftest import LAYERS, MakeTiny, Tiny
 
 CPU = torch.device("cpu")
@@ -35,7 +36,7 @@ def test_a_middle_span_has_neither_embedding_nor_norm_nor_head(llama: Tiny) -> N
     decoder = load_decoder(llama.source, range(1, 3), torch.float32, CPU, None)
     assert isinstance(decoder.base.embed_tokens, nn.Identity)
     assert isinstance(decoder.base.norm, nn.Identity)
-    assert len(decoder.base.layers) == 2
+    assert [isinstance(layer, OtherLayer) for layer in decoder.base.layers] == [True, False, False, True]
     assert decoder.head is None
 
 
@@ -43,15 +44,32 @@ def test_buffers_are_those_of_the_whole_model(tiny: Tiny) -> None:
     """Buffers are not in the checkpoint: rotary frequencies, and the embedding scale of some families."""
     decoder = load_decoder(tiny.source, range(LAYERS), torch.float32, CPU, None)
     expected = dict(tiny.model.base_model.named_buffers())
-    buffers = {name.replace(".original.", "."): buffer for name, buffer in decoder.base.named_buffers()}
+    buffers = {name.replace("mlp.mlp.", "mlp."): buffer for name, buffer in decoder.base.named_buffers()}
     assert buffers.keys() == expected.keys()
     assert all(torch.equal(buffers[name], expected[name]) for name in expected)
 
 
-def test_a_buffer_that_transformers_does_not_fill_is_refused(llama: Tiny, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(type(llama.model.base_model), "_init_weights", lambda model, module: None)
-    with pytest.raises(UnsupportedModel, match=r"left LlamaRotaryEmbedding\.inv_freq empty"):
-        load_decoder(llama.source, range(1), torch.float32, CPU, None)
+def test_loading_prints_nothing_and_restores_the_settings_of_transformers(llama: Tiny, capfd, monkeypatch) -> None:
+    monkeypatch.setattr(logging, "_tqdm_active", True)
+    verbosity, environment = logging.get_verbosity(), dict(os.environ)
+    logging.set_verbosity_info()
+    load_decoder(llama.source, range(1), torch.float32, CPU, None)
+    after = logging.get_verbosity()
+    logging.set_verbosity(verbosity)
+    assert (after, dict(os.environ), logging.set_tqdm_hook(None)) == (logging.INFO, environment, None)
+    assert capfd.readouterr() == ("", "")
+
+
+def test_an_error_of_the_progress_callback_ends_the_load(llama: Tiny) -> None:
+    calls = []
+
+    def give_up(loaded: int, total: int) -> None:
+        calls.append(loaded)
+        raise TimeoutError
+
+    with pytest.raises(TimeoutError):
+        load_decoder(llama.source, range(LAYERS), torch.float32, CPU, give_up)
+    assert len(calls) == 1
 
 
 def test_parameters_are_those_of_the_whole_model(tiny: Tiny) -> None:

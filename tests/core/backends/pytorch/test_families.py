@@ -8,6 +8,7 @@ import torch
 
 from dsd_core.backends.pytorch import families
 from dsd_core.backends.pytorch.span import Span
+from dsd_core.errors import InvalidSpan
 from dsd_core.model_settings import ModelSettings
 from tests.core.backends.pytorch.conftest import (
     FAMILIES,
@@ -155,6 +156,28 @@ def test_a_frame_too_large_for_folded_attention_gives_correct_logits(
     session = TreeSession([Span.load(tiny.source, range(LAYERS))], capacity=512)
     _, scores = session.feed_run(tokens, None)
     assert_same_scores(scores, tiny.logits(tokens), tolerance=5e-5)
+
+
+@pytest.mark.parametrize("rows", [1, 300])
+def test_attention_sinks_count_without_a_mask_and_without_folding(saved_families: dict[str, Tiny], rows: int) -> None:
+    tiny, tokens = saved_families["gpt_oss"], list(np.random.default_rng(0).integers(3, VOCABULARY, rows))
+    _, scores = TreeSession([Span.load(tiny.source, range(LAYERS))], capacity=512).feed_run(tokens, None)
+    assert_same_scores(scores, tiny.logits(tokens), tolerance=1e-4)
+
+
+def test_a_gemma_4_with_shared_kv_caches_is_served_only_whole(make_tiny: MakeTiny, tokens: list[int]) -> None:
+    small = {"hidden_size_per_layer_input": 8, "vocab_size_per_layer_input": VOCABULARY, "num_kv_shared_layers": 2}
+    tiny = make_tiny("gemma4_text", **small, enable_moe_block=False)
+    runtime = tiny.source.runtime("cpu")
+    session = TreeSession([span := runtime.load(range(LAYERS))], capacity=16)
+    root, prompt = session.feed_run(tokens[:9], None)
+    session.feed(tokens[20:22], [root, root])
+    _, rest = session.feed_run(tokens[9:14], root)
+    assert_same_scores(torch.cat([prompt, rest]), tiny.logits(tokens[:14]))
+    assert runtime.size(64).span_bytes(span.layers) == pytest.approx(span.weight_bytes + span.kv_bytes(64), abs=256)
+    assert range(2) in runtime.size(64).refused
+    with pytest.raises(InvalidSpan, match="cannot split"):
+        runtime.load(range(2))
 
 
 def test_all_listed_families_are_tested() -> None:

@@ -14,7 +14,7 @@ from dsd_core.errors import OutOfCapacity
 from tests.core.backends.pytorch.conftest import Tiny
 
 CPU = torch.device("cpu")
-LAYOUT = KvLayout(layers=2, heads=3, head_dim=4, dtype=torch.float32)
+LAYOUT = KvLayout(((3, 4, 4),) * 2, torch.float32)
 
 
 def new_rows(count: int, first: float) -> torch.Tensor:
@@ -80,7 +80,7 @@ def test_a_failed_grow_leaves_the_kv_store_unchanged(monkeypatch: pytest.MonkeyP
         store.writer(np.array([0, 1]), used=2).update(new_rows(2, 1.0), new_rows(2, 11.0), layer)
     before, allocate = [keys.clone() for keys, _ in store._layers], kv_cache._allocate
 
-    def allocate_one(layout: KvLayout, slots: int, device: torch.device) -> Iterator[torch.Tensor]:
+    def allocate_one(layout: KvLayout, slots: int, device: torch.device) -> Iterator[kv_cache.Layer]:
         yield next(allocate(layout, slots, device))
         raise OutOfCapacity("there is no more")
 

@@ -1,5 +1,6 @@
 """Resolving a model directory, and refusing invalid or unsupported models."""
 
+import copy
 import json
 import re
 import shutil
@@ -9,7 +10,7 @@ from typing import Any
 import pytest
 import torch
 from safetensors.torch import load_file, save_file
-from transformers import AutoConfig, Gemma3Config, Gemma3ForConditionalGeneration
+from transformers import AutoConfig, AutoModelForImageTextToText
 
 from dsd_core.backends.pytorch.families import max_positions
 from dsd_core.backends.pytorch.model import resolve
@@ -98,7 +99,7 @@ def test_the_manifest_tells_fine_tunes_of_a_model_apart(saved_families: dict[str
     for family, tiny in saved_families.items():
         directory = shutil.copytree(tiny.directory, tmp_path / family)
         tensors = load_file(directory / "model.safetensors")
-        [queries] = [name for name in tensors if "layers.3." in name and re.search(r"q\w*_(proj|value)\.weight", name)]
+        [queries] = [name for name in tensors if "layers.3." in name and re.search(r"\.q(_b|kv|uery_key)?_(proj|value)\.weight", name)]
         tensors[queries] += 1e-3
         save_file(tensors, directory / "model.safetensors")
         assert resolve(str(directory)).manifest_hash != tiny.source.manifest_hash
@@ -195,16 +196,37 @@ def test_code_that_comes_with_a_model_is_not_run(directory: Path) -> None:
     Span.load(resolve(str(directory)), range(0, 1))
 
 
-def test_the_text_decoder_of_a_multimodal_model_gives_its_logits(tmp_path: Path, tokens: list[int]) -> None:
+@pytest.mark.parametrize("setting", ["attn_implementation", "experts_implementation", "_attn_implementation"])
+def test_kernels_that_a_config_names_are_not_loaded(make_tiny: MakeTiny, setting: str, tokens: list[int]) -> None:
+    tiny = make_tiny("qwen3_moe")
+    change_config(tiny.directory, **{setting: "stranger/kernels"})
+    _, scores = TreeSession([Span.load(tiny.source, range(4))]).feed_run(tokens, None)
+    assert_same_scores(scores, tiny.logits(tokens))
+
+
+VISION = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2}
+VISION |= {"image_size": 28, "patch_size": 14}
+
+
+@pytest.mark.sampled("core")
+@pytest.mark.parametrize(
+    ("outer", "family", "settings"),
+    [
+        ("gemma3", "gemma3_text", {"vision_config": VISION, "mm_tokens_per_image": 4}),
+        ("gemma4", "gemma4_text", {}),
+        ("gemma4_unified", "gemma4_unified_text", {}),
+        ("mistral3", "mistral", {"vision_config": VISION, "tie_word_embeddings": False}),
+        ("mistral3", "ministral3", {"vision_config": VISION, "tie_word_embeddings": True}),
+    ],
+)
+def test_the_text_decoder_of_a_multimodal_model_gives_its_logits(outer, family, settings, tmp_path, tokens) -> None:
     torch.manual_seed(0)
-    text = SHAPE | FAMILIES["gemma3_text"] | {"final_logit_softcapping": None}  # which the whole of it ignores
-    vision = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2}
-    images = {"image_size": 28, "patch_size": 14}
-    config = Gemma3Config(text_config=text, vision_config=vision | images, mm_tokens_per_image=4)
-    model = Gemma3ForConditionalGeneration(config).eval()
-    model.save_pretrained(tmp_path)
+    ignored = {"final_logit_softcapping": None} if outer == "gemma3" else {}
+    text = AutoConfig.for_model(family, **copy.deepcopy(SHAPE | FAMILIES[family] | ignored))
+    model = AutoModelForImageTextToText.from_config(AutoConfig.for_model(outer, text_config=text, **copy.deepcopy(settings)))
+    model.eval().save_pretrained(tmp_path)
     source = resolve(str(tmp_path))
-    assert source.config.model_type == "gemma3_text"
+    assert source.config.model_type == family
     _, scores = TreeSession([Span.load(source, range(0, 2)), Span.load(source, range(2, 4))]).feed_run(tokens, None)
     with torch.no_grad():
         expected = model(torch.tensor(tokens)[None]).logits[0]

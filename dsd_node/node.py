@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 import grpc.aio
 
 from dsd_core import toy_model
-from dsd_core.backends.capabilities import gguf_architecture
+from dsd_core.backends.capabilities import compute_dtype, gguf_architecture
 from dsd_core.backends.llama_cpp.ipc.process import SPIN_ALONE, SPIN_SHARED, SPIN_VARIABLE
 from dsd_core.backends.llama_cpp.planning.dry_run import require_loadable
 from dsd_core.cli.stop_signals import DRAIN_SECONDS, stop_signal
@@ -29,6 +29,7 @@ from dsd_core.network.transport import Secure, Transport
 from dsd_core.pipelines.needs import SwarmModel
 from dsd_core.tasks import first_of, in_background
 from dsd_core.wake_lock import stay_awake_while
+from dsd_core.wire.hidden import DType
 from dsd_node.control import Leave
 from dsd_node.directory_lock import DirectoryLock
 from dsd_node.draft_head import AUTO, OFF, planned_for_head
@@ -58,6 +59,7 @@ from dsd_node.span_loader import Load, SpanLoader
 from dsd_node.span_services import Loaded, SpanServices
 from dsd_node.stage.calibration import recalibrate_when_idle
 from dsd_node.stage.pass_costs import PassCosts
+from dsd_node.stage.scheduler import Scheduler
 from dsd_node.swarm_presence import SwarmPresence
 from dsd_node.unloaded_stage import UnloadedStage
 
@@ -243,7 +245,8 @@ class Node:
     def _replan(self, config: NodeConfig) -> ServingPlan:
         """Plan the current model with other settings. Runs in a thread."""
         old = self._current.plan
-        plan = _plan(replace(config, dtype=old.runtime.dtype.value), old.source.name, (), _SameModel(old.source))
+        config = replace(config, dtype=compute_dtype(old.runtime).value)
+        plan = _plan(config, old.source.name, (), _SameModel(old.source), old.runtime.dtype)
         return replace(plan.with_memory_of(self._current.first), speed=old.speed, banned=old.banned)
 
     # -- serve ---------------------------------------------------------------------------------------------------------
@@ -325,7 +328,7 @@ class Node:
         log.info("memory: %s", summary["layout"])
 
     async def _serve(self, loaded: Loaded) -> None:
-        """Serve until a move, a long idle spell or a stop, and then drain."""
+        """Serve until a move, a long idle spell or a stop, and then drain. Raises DsdError if the device fails for good."""
         self._service, scheduler = loaded.service, loaded.scheduler
         async with asyncio.TaskGroup() as tasks:
             jobs = [
@@ -339,8 +342,12 @@ class Node:
             watching = [tasks.create_task(job) for job in jobs]
             stop = stop_signal()
             idle = self._until_idle(loaded, was_woken=self._status.phase is NodePhase.WAKING)
-            change = await first_of(self._stay(NodePhase.SERVING, scheduler.costs, stop), idle)
-            if isinstance(change, Move):
+            change = await first_of(self._stay(NodePhase.SERVING, scheduler.costs, stop), idle, self._until_failed(scheduler))
+            if isinstance(change, DsdError):  # Peers take over afterwards: meanwhile this node could only refuse requests.
+                self._status.phase = NodePhase.LEAVING
+                await self._presence.leave()
+                await drain(loaded.service, loaded.health, 0.0)
+            elif isinstance(change, Move):
                 self._status.phase = NodePhase.DRAINING
                 if change.cause is Cause.IDLE:
                     stage = UnloadedStage(loaded, self._transport, self._quotas, self._current.config)
@@ -355,7 +362,17 @@ class Node:
             for task in watching:
                 task.cancel()
         self._service = None
+        if isinstance(change, DsdError):
+            raise change
         self._go_on(NodePhase.MOVING, stop)
+
+    async def _until_failed(self, scheduler: Scheduler) -> DsdError:
+        """Wait until PyTorch's GPU has failed for good. Only a new process can use it again; llama.cpp's worker is one."""
+        if scheduler.device == "cpu" or not hasattr(scheduler.span, "failure"):
+            await asyncio.Event().wait()
+        while not (failure := getattr(scheduler.span, "failure", None)):  # noqa: ASYNC110 - the compute thread sets it
+            await asyncio.sleep(self._config.round_seconds)
+        return DsdError(f"{failure.cause}, so this node has left the swarm", f"{failure.remedy}, then start it again")
 
     def _go_on(self, phase: NodePhase, stop: asyncio.Event) -> None:
         """Enter `phase`, unless the node has been stopped or paused."""
@@ -470,7 +487,11 @@ def _drain_seconds(cause: Cause) -> float:
 
 
 def _plan(
-    config: NodeConfig, model: str | OrderedModel | None, records: Sequence[PeerRecord], peers: PeerSource | None
+    config: NodeConfig,
+    model: str | OrderedModel | None,
+    records: Sequence[PeerRecord],
+    peers: PeerSource | None,
+    states: DType | None = None,
 ) -> ServingPlan:
     """Find the model at the ordered, the swarm's or the pinned revision, and plan it. Runs in a thread."""
     pin, sizing = "", config.sizing
@@ -481,7 +502,7 @@ def _plan(
         sizing = replace(sizing, options=replace(sizing.options, swa_full=True))
     if config.data_dir and config.json and config.wait:  # Only then does a gateway learn of its drafter from this node.
         sizing = replace(sizing, options=replace(sizing.options, drafter_loan=config.data_dir.absolute() / "drafter"))
-    plan = plan_serving(model, config.device, config.dtype, config.memory, records, pin, sizing, peers)
+    plan = plan_serving(model, config.device, config.dtype, config.memory, records, pin, sizing, peers, states)
     require_loadable(plan.source)
     if config.role is Role.TARGET:
         warn_about_model(plan.source, config)

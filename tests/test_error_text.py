@@ -17,6 +17,7 @@ READERS = {
     "dsd_client/gateway/http/large_bodies.py": "cuts a Content-Type, which is no error",
     "dsd_core/backends/llama_cpp/native/backend_libraries.py": "shortens ctypes' error",
     "dsd_core/backends/llama_cpp/runtime.py": "a crashed llama.cpp leaves only its last words",
+    "dsd_core/backends/pytorch/device_errors.py": "most of PyTorch's devices report a lack of memory as a plain RuntimeError",
     "dsd_core/chat/template.py": "Jinja raises a plain TypeError",
     "dsd_launcher/backup.py": "puts the user's path in place of a temporary copy's",
     "dsd_launcher/service/launchd.py": "launchctl sends only text",

@@ -163,6 +163,12 @@ def is_pipeline(stages: Sequence[Stage]) -> bool:
     return [0, *stops] == [*starts, stages[-1].description.num_layers] and len({stage.dtype for stage in stages}) == 1
 
 
+def coarsest_dtype(stages: Sequence[Stage]) -> DType:
+    """Return the least precise type in which any of the stages computes or sends hidden states."""
+    stated = (number for stage in stages for number in (stage.description.dtype, stage.description.compute_dtype) if number)
+    return max(map(dtype_from_wire, stated), key=(DType.FLOAT32, DType.FLOAT16, DType.BFLOAT16).index)
+
+
 def names_of(stages: Iterable[Stage]) -> Names:
     """Return the peer names of a pipeline's stages, in order."""
     return tuple(stage.name for stage in stages)
@@ -189,6 +195,7 @@ def require_valid_description(said: stage_pb2.DescribeResponse, address: Address
     theirs = versions_from_wire(said.protocol_version, said.oldest_protocol_version)
     VERSIONS.agree(theirs, peer=f"the peer at {address}")
     dtype_from_wire(said.dtype)
+    dtype_from_wire(said.compute_dtype or said.dtype)
     has_layers = said.first_layer < said.end_layer <= said.num_layers
     if not (has_layers and said.hidden_size and said.vocab_size and said.max_positions):
         raise ProtocolError(f"the peer at {address} describes an invalid stage", "join another")

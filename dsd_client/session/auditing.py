@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 import numpy as np
 
 from dsd_client.peers.pipeline_choice import RouteConstraints
-from dsd_client.peers.stage import Stage, names_of
+from dsd_client.peers.stage import Stage, coarsest_dtype, names_of
 from dsd_client.peers.swarm import Swarm
 from dsd_client.peers.transfer import coarsest_possible
 from dsd_client.session.audit_lane import AuditLane
@@ -347,7 +347,7 @@ class Auditor:
         return PrefixCaching(lambda peer: hashlib.sha256(b"dsd-audit:" + tags[peer]).digest(), prefix, allows_disk=False)
 
     def _tolerance(self, claim: Claim, *checkers: Pipeline) -> float:
-        rounding = [self._arithmetic or pipeline[0].dtype.value for pipeline in (claim.pipeline, *checkers)]
+        rounding = [self._arithmetic or coarsest_dtype(pipeline).value for pipeline in (claim.pipeline, *checkers)]
         return tolerance_nats(rounding, claim.rule.params, map(coarsest_possible, (claim.pipeline, *checkers)))
 
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 from dsd_client.conversation_options import ConversationOptions
 from dsd_client.drafters.local import DrafterSource, DraftModelSource, SessionDrafter
 from dsd_client.drafters.recall import RecallDrafter, RecallSource
-from dsd_client.peers.stage import Stage, names_of
+from dsd_client.peers.stage import Stage, coarsest_dtype, names_of
 from dsd_client.session.relaxation import AcceptanceOptions
 from dsd_client.session.speculation import fixed_length, new_policy
 from dsd_client.session.warm_start import PipelineKey
@@ -118,7 +118,7 @@ def new_session(
         round_seconds=round_seconds,
         lanes=_lanes(given),
         standby=given["standby"],
-        near_tie_nats=NEAR_TIE_NATS[target.arithmetic or stages[0].dtype.value],
+        near_tie_nats=NEAR_TIE_NATS[target.arithmetic or coarsest_dtype(stages).value],
         asks_drafter=asks_drafter,
     )
     policy = new_policy(given, learnt, has_drafts=drafter is not None, uses_head=uses_head)

@@ -9,6 +9,7 @@ from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.backends.torch_support import has_torch
 from dsd_core.errors import UsageError
 from dsd_core.model.interface import Model, Runtime
+from dsd_core.wire.hidden import DType
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,6 +54,20 @@ def require_reachable_head(runtime: Runtime) -> None:
         require_reachable(runtime.head)
 
 
+def runtime_sending(model: Model, device: str, states: DType, dtype: str = "auto") -> Runtime:
+    """Return a runtime whose hidden states are `states`. With PyTorch, a GPU may compute in a dtype that suits it better."""
+    from dsd_core.backends.pytorch.model import ModelSource  # It loads neither PyTorch nor transformers.
+
+    if isinstance(model, ModelSource):
+        return model.runtime(device, dtype, states)
+    return model.runtime(device, states.value)
+
+
+def compute_dtype(runtime: Runtime) -> DType:
+    """Return the dtype in which a runtime computes. That of llama.cpp is not the user's choice, and counts as its states'."""
+    return getattr(runtime, "compute_dtype", runtime.dtype)
+
+
 def require_device(device: str) -> None:
     """Raise UsageError unless one of the backends has the device. Which of them serves depends on the swarm's model."""
     try:
@@ -60,6 +75,6 @@ def require_device(device: str) -> None:
     except UsageError:
         if not has_torch():
             raise
-        from dsd_core.backends.pytorch.span import choose_device
+        from dsd_core.backends.pytorch.devices import choose_device
 
         choose_device(device)

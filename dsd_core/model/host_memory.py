@@ -44,7 +44,8 @@ def available_bytes(device: "torch.device | None" = None) -> int | None:
     if device is not None and device.type == "cuda":
         return _available_on_cuda(device)
     limits = _available_in_machine(), bytes_left(CGROUP, OWN_GROUPS)  # a container's limit is not in MemAvailable
-    return min((limit for limit in limits if limit is not None), default=None)
+    on_host = min((limit for limit in limits if limit is not None), default=None)
+    return _available_on_mps(on_host) if device is not None and device.type == "mps" else on_host
 
 
 def total_bytes() -> int | None:
@@ -56,12 +57,24 @@ def total_bytes() -> int | None:
     return None
 
 
-def _available_on_cuda(device: "torch.device") -> int:
+def _available_on_cuda(device: "torch.device") -> int | None:
     import torch
 
-    free, _ = torch.cuda.mem_get_info(device)
+    try:
+        free, _ = torch.cuda.mem_get_info(device)
+    except RuntimeError:  # The next allocation reports what is wrong with the device.
+        return None
     reusable = torch.cuda.memory_reserved(device) - torch.cuda.memory_allocated(device)
     return int(free + reusable)
+
+
+def _available_on_mps(on_host: int | None) -> int:
+    """Return what is left of Metal's recommended working set, as far as the host's memory, which it is part of, is free."""
+    import torch
+
+    allocated = torch.mps.current_allocated_memory()
+    left = max(0, torch.mps.recommended_max_memory() - allocated)
+    return left if on_host is None else min(left, on_host + torch.mps.driver_allocated_memory() - allocated)
 
 
 def _available_in_machine() -> int | None:

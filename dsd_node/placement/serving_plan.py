@@ -7,15 +7,17 @@ from functools import cached_property
 from statistics import fmean
 from typing import Any, Protocol
 
-from dsd_core.backends.capabilities import head_spares_context, with_head_of
+from dsd_core.backends.capabilities import head_spares_context, runtime_sending, with_head_of
 from dsd_core.backends.find import find_pinned, find_wanted
 from dsd_core.backends.memory_planning import filling_machine, planner_of, with_memory_of
 from dsd_core.backends.siblings import NO_DRAFTER, can_give_way, drafter_size
+from dsd_core.installed_release import installed_release
 from dsd_core.membership.ids import Handle, PeerId, handle_of
 from dsd_core.membership.names import clean_name
 from dsd_core.membership.orders import OrderedModel
 from dsd_core.membership.profile import Profile
 from dsd_core.membership.record import PeerRecord, PlacementInfo, Role, State, is_same_model
+from dsd_core.membership.releases import release_of, release_order
 from dsd_core.membership.traffic import Traffic
 from dsd_core.model.interface import Model, Runtime, Span
 from dsd_core.network.banned_peers import BannedPeers
@@ -27,6 +29,7 @@ from dsd_core.pipelines.memory.tiers import SpanEstimate, profile_of
 from dsd_core.pipelines.needs import SwarmModel, held_models, ordered_model
 from dsd_core.pipelines.partition.members import SpanHolder, Speed, median_speed, members_of
 from dsd_core.pipelines.partition.rebalancing import Rebalancer
+from dsd_core.wire.hidden import DType
 from dsd_core.wire.orders import MAX_REACH_LAYERS
 from dsd_node.membership.machine_report import describe_gpus
 from dsd_node.placement.blank_timing import time_blank_layers
@@ -203,11 +206,13 @@ def plan_serving(
     last_commit: str = "",
     sizing: Sizing = DEFAULT_SIZING,
     peers: PeerSource | None = None,
+    states: DType | None = None,
 ) -> ServingPlan:
     """Resolve the model, runtime and memory budget of a node. This downloads headers but no weights.
 
     `model=None` selects the swarm's model, or else the embedded one. `memory=None` uses the free memory, less some headroom.
-    `last_commit` is the hub commit at which this node last served `model`.
+    `last_commit` is the hub commit at which this node last served `model`. `states` is the dtype of the hidden states to
+    send; by default it is `dtype`, and for "auto" the swarm's.
 
     Raises ModelNotFound, UnsupportedModel, InvalidWeights or UsageError.
     """
@@ -219,8 +224,12 @@ def plan_serving(
         source = peers.find(model, records, last_commit)
     else:
         source = find_pinned(model, held, last_commit) if model else find_wanted(wanted)
-    joins = wanted is not None and is_same_model(wanted, source.shape)
-    runtime = source.runtime(device, wanted.dtype if wanted and joins and dtype == "auto" else dtype)
+    if wanted and dtype == "auto" and is_same_model(wanted, source.shape):
+        # An older client would audit a GPU's 16 bits as strictly as the swarm's dtype allows.
+        has_older = any(release_order(release_of(record)) < release_order(installed_release()) for record in records)
+        states = next((each for each in DType if each.value == wanted.dtype), None)
+        dtype = "auto" if states and not has_older else wanted.dtype
+    runtime = runtime_sending(source, device, states, dtype) if states else source.runtime(device, dtype)
     sizing = replace(sizing, options=replace(sizing.options, budget=memory))
     return plan_runtime(source, runtime.with_memory(sizing.options), sizing)
 

@@ -21,6 +21,7 @@ from dsd_node.stage.scheduler import Scheduler
 def describe_span(source: Model, scheduler: Scheduler, cpu_salt: bytes) -> stage_pb2.DescribeResponse:
     """Describe the model, the span with its measured costs, and the features that this stage offers."""
     span, shape = scheduler.span, source.shape
+    computes_in = getattr(span, "compute_dtype", span.states)
     pass_rows, pass_micros = costs_to_wire(scheduler.costs.curve())
     return stage_pb2.DescribeResponse(
         protocol_version=VERSIONS.newest,
@@ -35,6 +36,7 @@ def describe_span(source: Model, scheduler: Scheduler, cpu_salt: bytes) -> stage
         hidden_size=shape.hidden_size,
         vocab_size=shape.vocab_size,
         dtype=dtype_to_wire(span.states),
+        compute_dtype=stage_pb2.DATA_TYPE_UNSPECIFIED if computes_in is span.states else dtype_to_wire(computes_in),
         max_positions=shape.stated_positions,
         llguidance=RELEASE,
         sessions_grow=True,

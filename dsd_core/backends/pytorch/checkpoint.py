@@ -1,7 +1,7 @@
 """Select the tensors of a span from a safetensors checkpoint, and read each one when transformers asks for it.
 
-Given files, `from_pretrained` wants all shards on the disk, maps them beside the copies that it makes, and needs another library
-to reach a GPU. So it gets a state dict of `LazyWeight`s instead.
+Given files, `from_pretrained` wants all shards on the disk, maps them beside the copies that it makes, and needs another
+library to reach a GPU. So it gets a state dict of `LazyWeight`s instead.
 """
 
 import math

@@ -1,7 +1,7 @@
 """Load a range of a model's layers with transformers' own class and `from_pretrained`.
 
-The config stays whole, so every layer keeps its index, its type and its window. The modules of other spans are replaced while the
-model is still on PyTorch's meta device, so that their weights are neither allocated nor read.
+The config stays whole, so every layer keeps its index, its type and its window. The modules of other spans are replaced while
+the model is still on PyTorch's meta device, so that their weights are neither allocated nor read.
 """
 
 import os

@@ -1,7 +1,7 @@
 """The choice between transformers' two kernels for a mixture's experts on a GPU, by the rows of a pass.
 
-On most GPUs, `grouped_mm` waits for the device and then loops over all experts on the host. `batched_mm` does neither, but copies
-the chosen experts of every row. `generate` makes the same choice between prefill and decoding.
+On most GPUs, `grouped_mm` waits for the device and then loops over all experts on the host. `batched_mm` does neither, but
+copies the chosen experts of every row. `generate` makes the same choice between prefill and decoding.
 """
 
 from typing import Any
@@ -11,8 +11,7 @@ import torch
 NAME = "dsd_by_rows"
 
 MAX_COPIED_BYTES = 512 << 20
-"""The most weights that a pass of several rows may copy at once. It is a quarter of the headroom, and ten rows of Qwen3-30B-A3B.
-"""
+"""The most weights that a pass of several rows may copy at once: a quarter of the headroom, or ten rows of Qwen3-30B-A3B."""
 
 
 def experts_by_rows(module: Any, hidden: torch.Tensor, chosen: torch.Tensor, weights: torch.Tensor) -> torch.Tensor:

@@ -18,7 +18,8 @@ from torch import nn
 
 def apply_fast_paths(base: Any) -> Callable[..., Any]:
     """Apply the fast paths to a loaded base model in place, and return its forward function."""
-    for module in list(base.modules()):
+    is_fp32 = all(parameter.dtype == torch.float32 for parameter in base.parameters())  # A 16-bit model may have fp32 norms.
+    for module in list(base.modules()) if is_fp32 else ():
         for name, part in list(module.named_children()):
             if type(part).__name__.endswith("RMSNorm"):
                 setattr(module, name, fast_norm(part))

@@ -15,6 +15,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from dsd_core.backends.pytorch.device_errors import is_out_of_memory
 from dsd_core.backends.pytorch.slots import TreeSlots
 from dsd_core.errors import ErrorText, OutOfCapacity
 from dsd_core.model.host_memory import available_bytes, private_block, release_pages
@@ -134,7 +135,7 @@ class KvStore:
 
     def write_slots(self, start: int, count: int, values: torch.Tensor) -> None:
         """Fill `count` consecutive slots with values in the order that `read_tokens` returns."""
-        for number, block in enumerate(values.split(self._layout.elements(count))):
+        for number, block in enumerate(torch.split(values, self._layout.elements(count))):
             for half, new in zip(self._layers[number], self._layout.halves(number, block, count), strict=True):
                 half.narrow(2, start, count).copy_(new)
 
@@ -194,12 +195,14 @@ def _allocate(layout: KvLayout, slots: int, device: torch.device) -> Iterator[La
     sizes = layout.elements(slots)
     try:
         if device.type == "cpu":  # one mapping, since single layers may be too small for huge pages
-            blocks = iter(torch.frombuffer(private_block(layout.nbytes(slots)), dtype=layout.dtype).split(sizes))
+            blocks = iter(torch.split(torch.frombuffer(private_block(layout.nbytes(slots)), dtype=layout.dtype), sizes))
         else:
             blocks = (torch.empty(size, dtype=layout.dtype, device=device) for size in sizes)
         for layer, block in enumerate(blocks):
             yield layout.halves(layer, block, slots)
-    except (RuntimeError, MemoryError, OSError, OverflowError) as error:  # torch.OutOfMemoryError is a RuntimeError
+    except (RuntimeError, MemoryError, OSError, OverflowError) as error:
+        if device.type != "cpu" and not is_out_of_memory(error):
+            raise
         raise OutOfCapacity(_refusal(layout.nbytes(slots), slots)) from error
 
 

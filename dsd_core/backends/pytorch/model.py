@@ -28,6 +28,7 @@ from dsd_core.hub.repository import CONFIG, Directory, Repository, one_line, wei
 from dsd_core.hub.safetensors_header import TensorShape
 from dsd_core.hub.suggestions import known_models, sibling_model_directories, suggest_name
 from dsd_core.model_settings import ModelSettings
+from dsd_core.wire.hidden import DType
 
 if TYPE_CHECKING:
     from transformers import PretrainedConfig, PreTrainedTokenizerBase
@@ -52,11 +53,11 @@ class ModelSource(StoredModel):
         yarn = settings.yarn_for(self.architecture, self.config.max_position_embeddings)
         return replace(self, config=families.with_yarn(self.config, *yarn) if yarn else self.config, settings=settings)
 
-    def runtime(self, device: str = "auto", dtype: str = "auto") -> "TorchRuntime":
+    def runtime(self, device: str = "auto", dtype: str = "auto", states: DType | None = None) -> "TorchRuntime":
         """Bind the model to a PyTorch device and dtype. Raises UsageError if either is unavailable."""
         from dsd_core.backends.pytorch.runtime import TorchRuntime
 
-        return TorchRuntime.choose(self, device, dtype)
+        return TorchRuntime.choose(self, device, dtype, states)
 
     def tokenizer(self) -> "PreTrainedTokenizerBase":
         """Load the model's tokenizer with transformers. Raises ModelNotFound if it has no usable one."""

@@ -5,11 +5,12 @@ from itertools import combinations
 
 import torch
 
-from dsd_core.backends.pytorch import tensors
+from dsd_core.backends.pytorch import devices, tensors
 from dsd_core.backends.pytorch.checkpoint import Checkpoint
 from dsd_core.backends.pytorch.decoder import load_decoder
+from dsd_core.backends.pytorch.device_errors import device_errors
 from dsd_core.backends.pytorch.families import is_splittable
-from dsd_core.backends.pytorch.span import Span, choose_device, choose_dtype, kv_layout
+from dsd_core.backends.pytorch.span import Span, kv_layout
 from dsd_core.backends.pytorch.stored_model import StoredModel
 from dsd_core.errors import UsageError
 from dsd_core.model.host_memory import usable_bytes
@@ -25,14 +26,15 @@ class TorchRuntime:
     source: StoredModel
     torch_device: torch.device
     torch_dtype: torch.dtype
+    states: DType | None = None
+    """The dtype of the pipeline's hidden states, if the swarm sets it. The spans may compute in another."""
 
     other_devices = ()
 
     @classmethod
-    def choose(cls, source: StoredModel, device: str, dtype: str) -> "TorchRuntime":
+    def choose(cls, source: StoredModel, device: str, dtype: str, states: DType | None = None) -> "TorchRuntime":
         """Create a runtime with the named device and dtype. Raises UsageError if either is unavailable."""
-        chosen = choose_device(device)
-        return cls(source, chosen, choose_dtype(dtype, chosen, source))
+        return cls(source, *devices.choose(source, device, dtype, states.value if states else ""), states)
 
     @property
     def device(self) -> str:
@@ -50,6 +52,10 @@ class TorchRuntime:
 
     @property
     def dtype(self) -> DType:
+        return self.states or self.compute_dtype
+
+    @property
+    def compute_dtype(self) -> DType:
         return tensors.wire_dtype(self.torch_dtype)
 
     def deterministic(self) -> "TorchRuntime":
@@ -85,7 +91,8 @@ class TorchRuntime:
         return {self.source.files[name] for name in Checkpoint(self.source).of_span(layers)}
 
     def load_blank(self, layers: range) -> Span:
-        decoder = load_decoder(self.source, layers, self.torch_dtype, self.torch_device, None, blank=True)
+        with device_errors(self.torch_device):
+            decoder = load_decoder(self.source, layers, self.torch_dtype, self.torch_device, None, blank=True)
         return Span(self.source, layers, decoder, self.torch_dtype, self.torch_device)
 
     def head_layers(self) -> float:
@@ -93,7 +100,9 @@ class TorchRuntime:
         return size.ends.last * len(size.layers) / sum(size.layers)
 
     def load(self, layers: range, progress: Progress | None = None) -> Span:
-        return Span.load(self.source, layers, device=self.device, dtype=self.dtype.value, progress=progress)
+        span = Span.load(self.source, layers, device=self.device, dtype=self.compute_dtype.value, progress=progress)
+        span.wire_dtype = devices.DTYPE_NAMES[self.dtype.value]
+        return span
 
 
 def model_parts(source: StoredModel, dtype: torch.dtype) -> ModelParts:

@@ -5,9 +5,11 @@ states at the same layers. A token's row depends only on its ancestors. A tree c
 and any pipeline of spans gives the full model's logits.
 """
 
+import logging
 import time
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
 from functools import cache
 
 import numpy as np
@@ -17,29 +19,23 @@ from numpy.typing import NDArray
 from dsd_core.backends.pytorch import tensors
 from dsd_core.backends.pytorch.archive import TorchArchive
 from dsd_core.backends.pytorch.attention import TreeMask
-from dsd_core.backends.pytorch.checkpoint import Checkpoint, Progress
+from dsd_core.backends.pytorch.checkpoint import Progress
 from dsd_core.backends.pytorch.decoder import Decoder, load_decoder
+from dsd_core.backends.pytorch.device_errors import device_errors, is_out_of_memory
+from dsd_core.backends.pytorch.devices import DTYPE_NAMES, choose, choose_device, choose_dtype
 from dsd_core.backends.pytorch.families import fixed_positions, is_splittable, kv_shape
 from dsd_core.backends.pytorch.kv_cache import KvLayout, KvStore
 from dsd_core.backends.pytorch.stored_model import StoredModel
-from dsd_core.backends.pytorch.weight_file import DTYPES
-from dsd_core.errors import InvalidSpan, OutOfCapacity, PromptTooLong, ProtocolError, UnsupportedModel, UsageError
+from dsd_core.errors import InvalidSpan, OutOfCapacity, PeerLost, PromptTooLong, ProtocolError, UnsupportedModel
 from dsd_core.model.cpu_cores import default_threads, fixed_threads
 from dsd_core.model.host_memory import available_bytes
 from dsd_core.model.interface import Output, SessionKvCache, TreeRows
 from dsd_core.model.thread_tuner import PassThreads, pass_shape
 from dsd_core.wire.hidden import DType
 
-__all__ = ["KvStore", "Progress", "Span", "SpanInput"]
+__all__ = ["DTYPE_NAMES", "KvStore", "Progress", "Span", "SpanInput", "choose_device", "choose_dtype"]
 
-DTYPE_NAMES = {
-    "fp32": torch.float32,
-    "float32": torch.float32,
-    "bf16": torch.bfloat16,
-    "bfloat16": torch.bfloat16,
-    "fp16": torch.float16,
-    "float16": torch.float16,
-}
+log = logging.getLogger(__name__)
 
 MIN_BYTES_PER_CORE = 8 << 20
 """Minimum bytes of weights per CPU thread. With less, synchronisation costs more than it saves: on some kernels, waking a
@@ -76,10 +72,27 @@ class SpanInput:
         tokens, hidden = (rows.tokens, None) if rows.hidden is None else (None, tensors.unpack(rows.hidden))
         return cls(kv, taken.slots, rows.positions, taken.visible, taken.slot_positions, tokens, hidden, rows.asked)
 
+    def part(self, start: int, stop: int) -> "SpanInput":
+        """Return some consecutive rows. Parents come first, so consecutive parts give the same output as the whole."""
+        rows = slice(start, stop)
+        return replace(
+            self,
+            slots=self.slots[rows],
+            positions=self.positions[rows],
+            visible=self.visible[rows],
+            tokens=None if self.tokens is None else self.tokens[rows],
+            hidden=None if self.hidden is None else self.hidden[rows],
+            asked=None if self.asked is None else [row - start for row in self.asked if start <= row < stop],
+        )
+
 
 class Span:
     """A range of model layers loaded in PyTorch. Not thread-safe: one thread calls `forward` and `logits`."""
 
+    failure: PeerLost | None = None
+    """The error with which the device has failed for good. CUDA works again only in a new process."""
+    wire_dtype: torch.dtype | None = None
+    """The dtype of the hidden states that the span sends, if its pipeline's is not the one that it computes in."""
     _pass_threads: PassThreads | None = None
 
     def __init__(self, source: StoredModel, layers: range, decoder: Decoder, dtype: torch.dtype, device: torch.device) -> None:
@@ -115,9 +128,9 @@ class Span:
         device or dtype.
         """
         _require_layers(source, layers)
-        chosen_device = choose_device(device)
-        chosen_dtype = choose_dtype(dtype, chosen_device, source)
-        decoder = load_decoder(source, layers, chosen_dtype, chosen_device, progress)
+        chosen_device, chosen_dtype = choose(source, device, dtype)
+        with device_errors(chosen_device):
+            decoder = load_decoder(source, layers, chosen_dtype, chosen_device, progress)
         return cls(source, layers, decoder, chosen_dtype, chosen_device)
 
     def use_few_cores(self) -> None:
@@ -129,6 +142,10 @@ class Span:
     @property
     def states(self) -> DType:
         """The wire dtype of the span's hidden states."""
+        return tensors.wire_dtype(self.wire_dtype or self.dtype)
+
+    @property
+    def compute_dtype(self) -> DType:
         return tensors.wire_dtype(self.dtype)
 
     def kv_bytes(self, slots: int) -> int:
@@ -141,11 +158,13 @@ class Span:
 
     def reserve(self, slots: int) -> KvStore:
         """Allocate one session's KV cache for `slots` tree tokens. Raises OutOfCapacity if it does not fit."""
-        return KvStore(self._kv_layout, slots, self.device)
+        with self._guard():
+            return KvStore(self._kv_layout, slots, self.device)
 
     def grow(self, kv_cache: SessionKvCache, tokens: int) -> None:
         """Grow a KV cache to a total of `tokens` tree tokens. Raises OutOfCapacity if it does not fit."""
-        _store(kv_cache).grow(tokens)
+        with self._guard():
+            _store(kv_cache).grow(tokens)
 
     def keep(self, kv_cache: SessionKvCache, line: Sequence[int]) -> None:
         """Reduce a KV cache to the prefix `line`. It stays in place at full capacity, as it slows no other session."""
@@ -154,27 +173,57 @@ class Span:
     def resume(self, kv_cache: SessionKvCache, kept: int, tokens: int) -> None:
         """Reuse the first `kept` tokens of a cached prefix. Nothing is copied unless its capacity differs from `tokens`."""
         store = _store(kv_cache)
-        if tokens > store.capacity:
-            store.grow(tokens)
-        store.tree.keep(range(1, kept + 1))
-        if tokens < store.capacity:
-            store.shrink(kept, max(kept, tokens))
+        with self._guard():
+            if tokens > store.capacity:
+                store.grow(tokens)
+            store.tree.keep(range(1, kept + 1))
+            if tokens < store.capacity:
+                store.shrink(kept, max(kept, tokens))
 
     def copy(self, kv_cache: SessionKvCache, line: Sequence[int], tokens: int) -> KvStore:
         store = self.reserve(tokens)
-        store.copy_from(_store(kv_cache), line)
+        with self._guard():
+            store.copy_from(_store(kv_cache), line)
         return store
 
     def open_archive(self) -> TorchArchive:
-        return TorchArchive(self._kv_layout, self.reserve)
+        return TorchArchive(self._kv_layout, self.reserve, self._guard)
 
     def compute(self, batch: Sequence[TreeRows]) -> Iterator[Sequence[Output | Exception]]:
         """Compute the sessions of a batch sequentially, yielding each result as soon as it is ready."""
         for rows in batch:
             try:
-                yield [self._compute_tuned(rows)]
+                with self._guard():
+                    output = self._compute_tuned(rows)
+                yield [output]
             except Exception as error:  # any error fails only this session
                 yield [error]
+
+    @contextmanager
+    def _guard(self) -> Iterator[None]:
+        """Translate the device's errors, and record one as the span's `failure` if it outlasts the request."""
+        if self.failure is not None:
+            raise PeerLost(*self.failure.args)
+        try:
+            with device_errors(self.device):
+                yield
+        except PeerLost as error:
+            if not self._still_works():
+                self.failure = error
+            raise
+
+    def _still_works(self) -> bool:
+        """Return whether a pass of one harmless row succeeds, so that no single request can take a node out of service."""
+        zero = np.zeros(1, np.int64)
+        tokens, hidden = (zero, None) if self.starts else (None, torch.zeros(1, self.hidden_size))
+        try:
+            kv = KvStore(self._kv_layout, 1, self.device)
+            self._host_output(SpanInput(kv, zero, zero, np.ones((1, 1), np.bool_), zero, tokens, hidden, [0]))
+        except OutOfCapacity:
+            return True
+        except RuntimeError as error:
+            return is_out_of_memory(error)
+        return True
 
     def _compute_tuned(self, rows: TreeRows) -> Output:
         if self._pass_threads is None:
@@ -189,14 +238,33 @@ class Span:
         return output
 
     def _compute_one(self, rows: TreeRows) -> Output:
-        [hidden] = self.forward([SpanInput.of(rows)])
+        output = self._within_memory(SpanInput.of(rows))
+        return Output(None, output.numpy()) if self.ends else Output(tensors.pack(output), None)
+
+    def _within_memory(self, rows: SpanInput) -> torch.Tensor:
+        """Return `_host_output`, computing each half of the rows by itself if the device runs out of memory."""
+        count = len(rows.slots)
+        try:
+            return self._host_output(rows)
+        except (RuntimeError, MemoryError) as error:
+            if count == 1 or not is_out_of_memory(error):
+                raise
+        # Only now has the traceback let go of the failed pass's activations.
+        log.debug("a pass of %d rows ran out of memory, and is halved", count)
+        half = count // 2
+        joined = torch.cat([self._within_memory(rows.part(0, half)), self._within_memory(rows.part(half, count))])
+        return joined[np.argsort(np.argsort(np.array(rows.asked) >= half, kind="stable"))] if self.ends else joined
+
+    def _host_output(self, rows: SpanInput) -> torch.Tensor:
+        """Return the hidden states [rows, hidden_size] to send, or the last span's logits [asked, vocab_size], on the CPU."""
+        [hidden] = self.forward([rows])
         if not self.ends:
-            return Output(tensors.pack(hidden), None)
+            return hidden.cpu().to(self.wire_dtype or self.dtype)
         if not rows.asked:
-            return Output(None, np.empty((0, self.vocab_size), dtype=np.float32))
+            return torch.empty((0, self.vocab_size), dtype=torch.float32)
         asked = list(rows.asked)
         # For a single row, a view is cheaper than a gather.
-        return Output(None, self.logits(hidden[asked] if len(asked) > 1 else hidden[asked[0], None]).numpy())
+        return self.logits(hidden[asked] if len(asked) > 1 else hidden[asked[0], None])
 
     def close(self) -> None:
         """Do nothing, since the weights are freed when the span is garbage-collected."""
@@ -264,29 +332,6 @@ def _max_threads() -> int:
 def _store(kv_cache: SessionKvCache) -> KvStore:
     assert isinstance(kv_cache, KvStore), "the KV cache must belong to this backend"
     return kv_cache
-
-
-def choose_device(device: str) -> torch.device:
-    """Resolve a device name; "auto" is CUDA if available, otherwise the CPU. Raises UsageError if it is unavailable."""
-    if device == "auto":
-        return torch.device("cuda" if torch.cuda.is_available() else "cpu")
-    try:
-        chosen = torch.device(device)
-        torch.empty(0, device=chosen)
-    except (RuntimeError, AssertionError) as error:
-        raise UsageError(f"there is no device {device!r} here", "use cpu, cuda or auto") from error
-    return chosen
-
-
-def choose_dtype(dtype: str, device: torch.device, source: StoredModel) -> torch.dtype:
-    """Resolve a dtype name; "auto" is fp32 on a CPU, otherwise the stored embedding's dtype. Raises UsageError if unknown."""
-    if dtype in DTYPE_NAMES:
-        return DTYPE_NAMES[dtype]
-    if dtype != "auto":
-        raise UsageError(f"there is no dtype {dtype!r}", "use auto, fp32, bf16 or fp16")
-    if device.type == "cpu":
-        return torch.float32
-    return DTYPES.get(source.tensors[Checkpoint(source).embedding].dtype, torch.float32)
 
 
 def _require_layers(source: StoredModel, layers: range) -> None:

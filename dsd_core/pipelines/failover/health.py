@@ -103,6 +103,8 @@ class LaneFailed(NamedTuple):
     """The lane had delivered tokens, and has ended."""
     is_admitted: bool = False
     """The only suspect says itself that it computes nothing."""
+    was_open: bool = False
+    """All stages had admitted the session."""
 
 
 class Answered(NamedTuple):

@@ -203,6 +203,8 @@ class PipelineSearch:
         """The pipelines that the request has woken. Each expects it only once, since a stage may claim to wake for ever."""
         self._crashes = 0
         """The lanes that have opened and broken since the last token, without delivering one."""
+        self._too_large: list[DsdError] = []
+        """This sweep's errors of open lanes that had no memory to compute the request. Another prefill would end alike."""
         self.is_suspended = self._has_left_race = False
         self._queued: Route = ()
         self._backoff, self._repair_until = 0.0, -math.inf
@@ -401,6 +403,8 @@ class PipelineSearch:
             self._full.append(failed.route)
         if failed.failure is Failure.BROKEN and not (failed.has_advanced or isinstance(error, Refused)):
             self._crashes += 1
+        if failed.was_open and isinstance(error, OutOfCapacity) and not (is_full(error) or failed.has_advanced):
+            self._too_large.append(error)
         if isinstance(error, Refused) and error.is_waking and failed.route not in self._woken_at:
             self._appointment, self._woken_at[failed.route] = failed.route, now
         elif failed.has_advanced:  # Its pipeline may be tried again at once.
@@ -414,13 +418,16 @@ class PipelineSearch:
     def _end_sweep(self, failure: NoRoute, now: float, best: Candidate | None = None) -> Action:
         """Decide whether to wait or to give up. `best` is the best pipeline if they all answer probes."""
         error, budget = failure.error, self._budget
-        self._tried, self._full, budget.last_failure = {}, [], error
+        is_too_large = best is not None and error in self._too_large and not self._wanted.taken
+        self._tried, self._full, self._too_large, budget.last_failure = {}, [], [], error
         self._backoff = min(2 * self._backoff or RETRY_SECONDS, MAX_RETRY_SECONDS)
         if not (self._wanted.is_stalled or isinstance(error, StageAwaited)):
             return Wait(self._backoff)
         if wait := self._wait_for_cause(failure, best, now):
             self._failing_since = {}
             return wait
+        if is_too_large:
+            return Fail(error)
         has_returned = any(each.status is Status.SERVING and each.since >= self._began for each in self._health.stages.values())
         if has_returned and best is None and self._health.has_pipeline(self._num_layers, failure.shortfall.unsuited):
             return Wait(0.0)  # Another request's probes have seen it.

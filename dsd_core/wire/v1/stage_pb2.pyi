@@ -130,6 +130,7 @@ class DescribeResponse(google.protobuf.message.Message):
     HIDDEN_SIZE_FIELD_NUMBER: builtins.int
     VOCAB_SIZE_FIELD_NUMBER: builtins.int
     DTYPE_FIELD_NUMBER: builtins.int
+    COMPUTE_DTYPE_FIELD_NUMBER: builtins.int
     MAX_POSITIONS_FIELD_NUMBER: builtins.int
     OLDEST_PROTOCOL_VERSION_FIELD_NUMBER: builtins.int
     DRAINING_FIELD_NUMBER: builtins.int
@@ -178,6 +179,8 @@ class DescribeResponse(google.protobuf.message.Message):
     vocab_size: builtins.int
     dtype: global___DataType.ValueType
     """The type of the hidden states, which must be the same for all stages of a lane."""
+    compute_dtype: global___DataType.ValueType
+    """The type in which the stage computes, if that is not `dtype`. Audits allow for its rounding."""
     max_positions: builtins.int
     """The model's maximum context length in tokens."""
     oldest_protocol_version: builtins.int
@@ -275,6 +278,7 @@ class DescribeResponse(google.protobuf.message.Message):
         hidden_size: builtins.int = ...,
         vocab_size: builtins.int = ...,
         dtype: global___DataType.ValueType = ...,
+        compute_dtype: global___DataType.ValueType = ...,
         max_positions: builtins.int = ...,
         oldest_protocol_version: builtins.int = ...,
         draining: builtins.bool = ...,
@@ -309,7 +313,7 @@ class DescribeResponse(google.protobuf.message.Message):
         cached_tokens: builtins.int | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_cached_tokens", b"_cached_tokens", "cached_tokens", b"cached_tokens", "head", b"head", "images", b"images", "load", b"load", "platform", b"platform"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_cached_tokens", b"_cached_tokens", "accepts_prunes", b"accepts_prunes", "activations", b"activations", "cached_tokens", b"cached_tokens", "cpu_tag", b"cpu_tag", "dials_relays", b"dials_relays", "downstream_bandwidths", b"downstream_bandwidths", "downstream_peers", b"downstream_peers", "draining", b"draining", "dtype", b"dtype", "end_layer", b"end_layer", "fingerprint", b"fingerprint", "first_layer", b"first_layer", "follows_link", b"follows_link", "gpu_tags", b"gpu_tags", "has_disk_cache", b"has_disk_cache", "has_queue", b"has_queue", "head", b"head", "hidden_size", b"hidden_size", "images", b"images", "llguidance", b"llguidance", "load", b"load", "manifest_hash", b"manifest_hash", "max_positions", b"max_positions", "max_taps", b"max_taps", "model", b"model", "most_capacity", b"most_capacity", "num_layers", b"num_layers", "oldest_protocol_version", b"oldest_protocol_version", "pass_micros", b"pass_micros", "pass_rows", b"pass_rows", "passes_taps", b"passes_taps", "platform", b"platform", "prefers_chains", b"prefers_chains", "prefill_row_micros", b"prefill_row_micros", "protocol_version", b"protocol_version", "rollback_rows", b"rollback_rows", "sessions_grow", b"sessions_grow", "shares_prefixes", b"shares_prefixes", "state_width", b"state_width", "vocab_size", b"vocab_size", "weight_bits", b"weight_bits", "weights_id", b"weights_id"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_cached_tokens", b"_cached_tokens", "accepts_prunes", b"accepts_prunes", "activations", b"activations", "cached_tokens", b"cached_tokens", "compute_dtype", b"compute_dtype", "cpu_tag", b"cpu_tag", "dials_relays", b"dials_relays", "downstream_bandwidths", b"downstream_bandwidths", "downstream_peers", b"downstream_peers", "draining", b"draining", "dtype", b"dtype", "end_layer", b"end_layer", "fingerprint", b"fingerprint", "first_layer", b"first_layer", "follows_link", b"follows_link", "gpu_tags", b"gpu_tags", "has_disk_cache", b"has_disk_cache", "has_queue", b"has_queue", "head", b"head", "hidden_size", b"hidden_size", "images", b"images", "llguidance", b"llguidance", "load", b"load", "manifest_hash", b"manifest_hash", "max_positions", b"max_positions", "max_taps", b"max_taps", "model", b"model", "most_capacity", b"most_capacity", "num_layers", b"num_layers", "oldest_protocol_version", b"oldest_protocol_version", "pass_micros", b"pass_micros", "pass_rows", b"pass_rows", "passes_taps", b"passes_taps", "platform", b"platform", "prefers_chains", b"prefers_chains", "prefill_row_micros", b"prefill_row_micros", "protocol_version", b"protocol_version", "rollback_rows", b"rollback_rows", "sessions_grow", b"sessions_grow", "shares_prefixes", b"shares_prefixes", "state_width", b"state_width", "vocab_size", b"vocab_size", "weight_bits", b"weight_bits", "weights_id", b"weights_id"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_cached_tokens", b"_cached_tokens"]) -> typing.Literal["cached_tokens"] | None: ...
 
 global___DescribeResponse = DescribeResponse

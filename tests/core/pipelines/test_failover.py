@@ -108,6 +108,14 @@ def test_a_hang_is_waited_for_like_an_absence_but_a_crash_is_not(failure, second
     assert (request.now, "is stuck" in str(action.error)) == (pytest.approx(seconds, abs=5), True)
 
 
+@pytest.mark.parametrize(("was_open", "outcome"), [(True, Fail), (False, Wait)])
+def test_a_request_that_every_pipeline_admits_but_has_no_memory_to_compute_fails_at_once(was_open, outcome):
+    request = Request(layers=1)
+    while isinstance(action := request.attempt(), Open):
+        request.fail(action.route, error=OutOfCapacity("out of memory"), failure=Failure.WRONG, was_open=was_open)
+    assert (type(action), request.lanes) == (outcome, 2)
+
+
 def test_a_hang_counts_for_its_caller_for_a_minute_and_ends_with_a_token():
     first = Request()
     first.fail(("a", "b"), ("b",), is_admitted=True)

@@ -40,6 +40,7 @@ def test_a_middle_span_has_neither_embedding_nor_norm_nor_head(llama: Tiny) -> N
     assert decoder.head is None
 
 
+@pytest.mark.sampled("core")
 def test_buffers_are_those_of_the_whole_model(tiny: Tiny) -> None:
     """Buffers are not in the checkpoint: rotary frequencies, and the embedding scale of some families."""
     decoder = load_decoder(tiny.source, range(LAYERS), torch.float32, CPU, None)

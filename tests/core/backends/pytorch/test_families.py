@@ -66,6 +66,7 @@ def test_each_branch_of_a_tree_gives_the_logits_of_a_separate_sequence(
         assert_same_scores(torch.stack(scores[branch]), alone)
 
 
+@pytest.mark.sampled("core")
 def test_garbage_in_freed_kv_slots_does_not_change_the_logits(tiny: Tiny, open_session: OpenSession, tokens: list[int]) -> None:
     session = open_session(tiny.source)
     root, _ = session.feed_run(tokens[:9], None)
@@ -80,6 +81,7 @@ def test_garbage_in_freed_kv_slots_does_not_change_the_logits(tiny: Tiny, open_s
     assert_same_scores(torch.cat([one, rest]), tiny.logits(tokens[:14])[9:])
 
 
+@pytest.mark.sampled("core")
 @pytest.mark.parametrize("dtype", ["bf16", "fp16"])
 def test_half_precision_logits_are_close_to_float32(
     tiny: Tiny, dtype: str, open_session: OpenSession, tokens: list[int]
@@ -92,6 +94,7 @@ def test_half_precision_logits_are_close_to_float32(
     assert similarity.median() > 0.99  # a token near the border between two experts may go to the other
 
 
+@pytest.mark.sampled("core")
 @pytest.mark.parametrize("family", WINDOWED)
 def test_the_fixtures_sliding_windows_affect_the_logits(
     family: str, tiny: Tiny, make_tiny: MakeTiny, tokens: list[int]
@@ -119,6 +122,7 @@ def test_the_fixtures_config_settings_affect_the_logits(
     assert difference.abs().max() > 0.01
 
 
+@pytest.mark.sampled("core")
 def test_each_layer_can_be_a_span(tiny: Tiny, open_session: OpenSession, tokens: list[int]) -> None:
     session = open_session(tiny.source, tuple(range(LAYERS + 1)))
     _, scores = session.feed_run(tokens, None)

@@ -99,7 +99,7 @@ def test_the_manifest_tells_fine_tunes_of_a_model_apart(saved_families: dict[str
     for family, tiny in saved_families.items():
         directory = shutil.copytree(tiny.directory, tmp_path / family)
         tensors = load_file(directory / "model.safetensors")
-        [queries] = [name for name in tensors if "layers.3." in name and re.search(r"\.q(_b|kv|uery_key)?_(proj|value)\.weight", name)]
+        [queries] = [name for name in tensors if re.search(r"layers\.3\..*\.q(_b|kv|uery_key)?_(proj|value)\.weight", name)]
         tensors[queries] += 1e-3
         save_file(tensors, directory / "model.safetensors")
         assert resolve(str(directory)).manifest_hash != tiny.source.manifest_hash

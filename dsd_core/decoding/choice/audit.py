@@ -69,7 +69,7 @@ ACTIVATION_TOLERANCE_NATS = {"fp32": 0.0, "bf16": 0.25, "rot8": 0.5, "int8": 2.0
 """The minimum audit tolerance by the format of hidden states between stages (`python -m benchmarks activations`).
 
 Each exceeds the largest change in the gap between two likely tokens of SmolLM2-1.7B on four stages, though for bf16 barely.
-For rot5 and rot4 that is of `python -m benchmarks rotated_error`; those of rot6 and rot8 are extrapolated from them.
+For rot8, rot5 and rot4 that is of `python -m benchmarks rotated_error`; that of rot6 is extrapolated from them.
 """
 
 

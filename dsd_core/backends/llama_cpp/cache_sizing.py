@@ -6,7 +6,7 @@ as the sessions' reservations grow. A Mac gets only what other programs have lef
 
 from abc import abstractmethod
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 
@@ -83,10 +83,14 @@ class ResizingSpan(SharedCacheSpan):
         self._require_fit(allocation, self._occupancy(allocation, [*prefixes, *source]))
         if self._needs(wanted).cells <= self._cells:  # Any prefix frees a sequence, however short it is.
             prefixes.sort(key=self._eviction_cost)
-        choices = [(prefixes[:count], self._occupancy(allocation, prefixes[:count])) for count in range(len(prefixes) + 1)]
-        in_place = next((evicted for evicted, left in choices if self._holds(left)), None)
+
+        def fewest_to_evict(suits: Callable[[Occupancy], bool], least: int = 0) -> list[LlamaSessionCache] | None:
+            choices = (prefixes[:count] for count in range(max(0, least), len(prefixes) + 1))
+            return next((evicted for evicted in choices if suits(self._occupancy(allocation, evicted))), None)
+
+        in_place = fewest_to_evict(self._holds, 1) if self._holds(self._occupancy(allocation, prefixes)) else None
         if in_place is None:
-            fewest = next((evicted for evicted, left in choices if self._may_grow_for(left)), None)
+            fewest = fewest_to_evict(self._may_grow_for, len(wanted.capacities) - self._max_resident)
             evicted = [*prefixes, *source] if fewest is None else fewest
             # A resize stops running sessions for as long as it copies. Prefixes can leave before it, between their passes.
             if self._planned_cells and len(self._prefixes) < len(self._kv_caches):
@@ -115,8 +119,9 @@ class ResizingSpan(SharedCacheSpan):
         """Evict the prefixes that no longer fit, because they have stopped sharing cells."""
         for prefix in sorted(self._prefixes, key=self._eviction_cost):
             occupancy = self._occupancy()
-            if self._needs(occupancy if keeps_sharing else replace(occupancy, shared=0)).cells > size.cells:
-                self._evict(prefix)
+            if self._needs(occupancy if keeps_sharing else replace(occupancy, shared=0)).cells <= size.cells:
+                return
+            self._evict(prefix)
 
     def _holds(self, occupancy: Occupancy) -> bool:
         return len(occupancy.capacities) <= self._max_sessions and self._size.holds(self._needs(occupancy))

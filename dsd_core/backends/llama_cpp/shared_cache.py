@@ -2,7 +2,7 @@
 
 session --keep--> resident prefix --resume, copy--> session        nothing is copied: cells are kept or shared
                         |                              ^
-                     swap out --> stored prefix --> swap in        only if its place is needed, a piece at a time
+                     swap out --> stored prefix --> swap in        if its place is needed, a piece at a time
 """
 
 from abc import abstractmethod
@@ -29,6 +29,9 @@ from dsd_core.model.block_files import Bytes, fits_in_host_memory
 from dsd_core.model.interface import SessionKvCache
 from dsd_core.model.prefix_archive import SavedPrefix, block_ranges
 from dsd_core.model.swapping import LONG_PREFIX_TOKENS, PREFILL_COST, Allocation, SwappingSpan
+
+MAX_SHORT_PREFIXES = 16
+"""The most resident prefixes that are cheap to evict. A burst leaves room for far more, but every pass pays for them."""
 
 
 @dataclass(slots=True)
@@ -102,6 +105,9 @@ class SharedCacheSpan(SwappingSpan):
         self._kv_caches.remove(own)
         self._kv_caches.append(own)
         self._unshare(own, len(line))
+        short = [prefix for prefix in self._prefixes if self._eviction_cost(prefix) <= LONG_PREFIX_TOKENS]
+        if len(short) > MAX_SHORT_PREFIXES:
+            self._evict(short[0])
         self._shrink()
 
     def resume(self, kv_cache: SessionKvCache, kept: int, tokens: int) -> None:
@@ -183,7 +189,8 @@ class SharedCacheSpan(SwappingSpan):
 
     def _occupancy(self, allocation: Allocation | None = None, without: Collection[SessionKvCache] = ()) -> Occupancy:
         """Return what the KV cache would hold after an allocation, if the prefixes in `without` had left."""
-        resident = [each for each in self._kv_caches if each not in without]
+        gone = set(without)
+        resident = [each for each in self._kv_caches if each not in gone]
         others = [each for each in resident if not (allocation and allocation.replaces_source and each is allocation.source)]
         held: dict[SessionKvCache, int] = {each: each.capacity for each in others if not each.is_kept}
         capacities = [max(each.capacity, swap.cells if (swap := self._swapping_in.get(each)) else 0) for each in others]
@@ -195,7 +202,7 @@ class SharedCacheSpan(SwappingSpan):
                 held.setdefault(source, allocation.kept)
             capacities.append(max(allocation.tokens, restored))
         shared = sum(self._shared.covered([each for each in others if each.is_kept], held))
-        truncated = sum(max(0, each.capacity - capacities[-1]) for each in resident if each not in others)
+        truncated = sum(max(0, each.capacity - capacities[-1]) for each in set(resident).difference(others))
         return Occupancy(capacities, shared, sum(each.nbytes for each in resident), truncated)
 
     def _unshare(self, kv_cache: LlamaSessionCache, length: int) -> None:

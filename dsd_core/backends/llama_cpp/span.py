@@ -30,7 +30,7 @@ from dsd_core.backends.llama_cpp.kv_cache.archive import LlamaArchive
 from dsd_core.backends.llama_cpp.kv_cache.branches import SessionTree
 from dsd_core.backends.llama_cpp.kv_cache.occupancy import CELL_STEP, CacheSize, Occupancy, round_cells
 from dsd_core.backends.llama_cpp.kv_cache.sequences import Pass, Planner, SequenceAllocator
-from dsd_core.backends.llama_cpp.kv_cache.session_kv import MAX_SAVED_INPUTS, LlamaSessionCache
+from dsd_core.backends.llama_cpp.kv_cache.session_kv import MAX_SAVED_INPUTS, LlamaSessionCache, require_open
 from dsd_core.backends.llama_cpp.passes.batch_frames import BatchFrames, with_retries
 from dsd_core.backends.llama_cpp.passes.forward_pass import run_pass
 from dsd_core.backends.llama_cpp.passes.image_passes import MAX_NON_CAUSAL_ROWS, image_support, plan_passes
@@ -148,7 +148,8 @@ class LlamaSpan(ResizingSpan):
         """Implement the interface's function of this name. A prefix that two sessions share is read by both anyway."""
         if not self._has_kv_rows:
             return 0
-        return max(0, int(rows.positions[0]) - self._shared.longest(rows.kv_cache, besides=self._prefixes))
+        shared = self._shared.longest(rows.kv_cache, lambda other: not require_open(other).is_kept)
+        return max(0, int(rows.positions[0]) - shared)
 
     def would_copy_for(self, tokens: int) -> bool:
         is_disturbed = bool(self._prefixes) or not self._holds(self._occupancy(Allocation(tokens)))
@@ -260,7 +261,8 @@ class LlamaSpan(ResizingSpan):
 
     def _admit(self, kv_cache: LlamaSessionCache, rows: TreeRows) -> None:
         kv_cache.branches.check(rows.ids.tolist(), rows.parents.tolist())
-        if (shared := self._shared.longest(kv_cache)) and (first := first_position(kv_cache.branches, rows)) < shared:
+        reach = self._shared.reach(kv_cache)
+        if reach and (first := first_position(kv_cache.branches, rows)) < reach and first < self._shared.longest(kv_cache):
             self._unshare(kv_cache, first)
             self._evict_until_held(self._size)
         if rows.images and not rows.images.is_causal and len(rows.ids) > self._max_rows:  # it needs a single pass

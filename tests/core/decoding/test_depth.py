@@ -1,6 +1,5 @@
 """A turn and a round cost the same at any depth: a session, a stage's tree and each backend's bookkeeping, without a model."""
 
-import sys
 import tracemalloc
 from functools import partial
 
@@ -24,6 +23,7 @@ from dsd_core.decoding.prefix_hashes import BLOCK, HashedTokens, PrefixHashes
 from dsd_core.decoding.session import Session, SessionConfig
 from dsd_core.decoding.stage_tree import StageTree
 from dsd_core.model.prefix_archive import BLOCK_TOKENS
+from tests.counting import python_lines
 
 SHALLOW, DEEP = 8 * BLOCK_TOKENS, 782 * BLOCK_TOKENS
 CAPACITY, VOCABULARY = DEEP + 1000, 32
@@ -118,22 +118,6 @@ class Agent:
             logits[(row.token + (2 if row.token % 4 == 2 else 1)) % VOCABULARY] = 10
             verdicts.append(verdict(row.id, logits, self.rule, position=len(history), history=history))
         self.actions += self.session.step(VerdictsArrived(1, tuple(verdicts)), 0.0)
-
-
-def python_lines(work):
-    lines, previous = 0, sys.gettrace()
-
-    def trace(frame, event, argument):
-        nonlocal lines
-        lines += event == "line"
-        return trace
-
-    sys.settrace(trace)
-    try:
-        work()
-    finally:
-        sys.settrace(previous)
-    return lines
 
 
 def peak_bytes(work):

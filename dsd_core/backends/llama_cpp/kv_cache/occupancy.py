@@ -4,7 +4,7 @@ session      system prompt | question A | answer A | free     counts in full, si
 prefix                     | question B | answer B            counts only the cells that no session or newer prefix holds
 """
 
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
 from dsd_core.model.interface import SessionKvCache
@@ -47,33 +47,67 @@ class Occupancy:
         return sum(self.capacities) - self.shared
 
 
+@dataclass(eq=False, slots=True)
+class _Run:
+    """Consecutive cells that a copy has shared, from the position `start` on."""
+
+    start: int
+    stops: dict[SessionKvCache, int]
+    """The position up to which each KV cache holds them."""
+
+
 class SharedCells:
-    """For each pair of resident KV caches, how many of their leading tokens lie in the same cells."""
+    """Which leading tokens of the resident KV caches lie in the same cells. Each is a chain of runs, as in a radix tree."""
 
     def __init__(self) -> None:
-        self._tokens: dict[SessionKvCache, dict[SessionKvCache, int]] = {}
+        self._runs: dict[SessionKvCache, list[_Run]] = {}
 
-    def longest(self, kv_cache: SessionKvCache, besides: Container[SessionKvCache] = ()) -> int:
-        """Return how many of its tokens are shared with any other."""
-        return max((tokens for other, tokens in self._tokens.get(kv_cache, {}).items() if other not in besides), default=0)
+    def longest(self, kv_cache: SessionKvCache, counts: Callable[[SessionKvCache], bool] = lambda other: True) -> int:
+        """Return how many of its tokens are shared with any other that `counts`."""
+        for run in reversed(self._runs.get(kv_cache, ())):
+            if stop := max((stop for other, stop in run.stops.items() if other is not kv_cache and counts(other)), default=0):
+                return min(stop, run.stops[kv_cache])
+        return 0
+
+    def reach(self, kv_cache: SessionKvCache) -> int:
+        """Return an upper bound on `longest`, in constant time."""
+        return runs[-1].stops[kv_cache] if (runs := self._runs.get(kv_cache)) else 0
 
     def add(self, copy: SessionKvCache, source: SessionKvCache, length: int) -> None:
-        for other, tokens in [(source, length), *self._tokens.get(source, {}).items()]:
-            self._tokens.setdefault(copy, {})[other] = self._tokens.setdefault(other, {})[copy] = min(tokens, length)
+        runs, reach = self._runs.setdefault(source, []), self.reach(source)
+        if reach < length:
+            # The last run is extended if possible, or a conversation would get a further one with each turn.
+            if not runs or max(runs[-1].stops.values()) > reach:
+                runs.append(_Run(reach, {}))
+            runs[-1].stops[source] = length
+        self._runs[copy] = [run for run in runs if run.start < length]
+        for run in self._runs[copy]:
+            run.stops[copy] = min(run.stops[source], length)
 
     def truncate(self, kv_cache: SessionKvCache, length: int) -> None:
-        for other, tokens in self._tokens.get(kv_cache, {}).items():
-            self._tokens[kv_cache][other] = self._tokens[other][kv_cache] = min(tokens, length)
+        runs = self._runs.get(kv_cache, [])
+        while runs and runs[-1].start >= length:
+            del runs.pop().stops[kv_cache]
+        if runs:
+            runs[-1].stops[kv_cache] = min(runs[-1].stops[kv_cache], length)
 
     def remove(self, kv_cache: SessionKvCache) -> None:
-        for other in self._tokens.pop(kv_cache, {}):
-            del self._tokens[other][kv_cache]
+        for run in self._runs.pop(kv_cache, ()):
+            del run.stops[kv_cache]
 
     def covered(self, prefixes: Sequence[SessionKvCache], held: Mapping[SessionKvCache, int]) -> list[int]:
         """Return the tokens of each prefix that a later one has too, or that are among the `held` leading tokens of another."""
-        counted, covered = dict(held), []
-        for prefix in reversed(prefixes):
-            shared = (min(tokens, counted.get(other, 0)) for other, tokens in self._tokens.get(prefix, {}).items())
-            covered.append(max([counted.get(prefix, 0), *shared]))
-            counted[prefix] = prefix.capacity
-        return covered[::-1]
+        counted: dict[_Run, int] = {}
+
+        def count(kv_cache: SessionKvCache, length: int) -> int:
+            """Count the first `length` tokens of a KV cache, and return how many of its tokens were counted before."""
+            before = 0
+            for run in self._runs.get(kv_cache, ()):
+                stop, counted_to = run.stops[kv_cache], counted.get(run, run.start)
+                before = min(stop, counted_to) if counted_to > run.start else before
+                counted[run] = max(counted_to, min(stop, length))
+            return before
+
+        for kv_cache, length in held.items():
+            count(kv_cache, length)
+        return [max(held.get(prefix, 0), count(prefix, prefix.capacity)) for prefix in reversed(prefixes)][::-1]

@@ -1,14 +1,17 @@
 """Sessions and prefixes that share cells in a full KV cache never overfill it, and give the logits of a fresh prefill."""
 
 from contextlib import closing, suppress
+from dataclasses import dataclass
 
 import numpy as np
 import pytest
 
 from dsd_core.backends.llama_cpp import shared_cache
+from dsd_core.backends.llama_cpp.kv_cache.occupancy import SharedCells
 from dsd_core.errors import OutOfCapacity
 from dsd_core.model.memory_options import MemoryOptions
 from tests.core.backends.llama_cpp.tiny_models import VOCABULARY, Chain, Frame, write_model
+from tests.counting import python_lines
 from tests.scale import count
 
 CELLS, CELL_BYTES = 768, 512
@@ -35,6 +38,62 @@ def test_shared_cells_count_once(chains):
             assert span.is_resident(prefix)
             assert prefix.nbytes == 20 * CELL_BYTES
         assert prefix.nbytes == 700 * CELL_BYTES
+
+
+@dataclass(eq=False)
+class Cells:
+    ids: list
+
+    @property
+    def capacity(self):
+        return len(self.ids)
+
+
+@pytest.mark.parametrize("seed", range(count(2, 10, 100)))
+def test_the_shared_lengths_are_those_of_the_cells(seed):
+    random, shared, caches = np.random.default_rng(seed), SharedCells(), [Cells([object()])]
+    for _ in range(150):
+        source, action = caches[random.integers(len(caches))], random.integers(3)
+        length, new = int(random.integers(1, source.capacity + 1)), [object() for _ in range(random.integers(6))]
+        if action == 0:
+            caches.append(Cells(source.ids[:length] + new))
+            shared.add(caches[-1], source, length)
+        elif action == 1:
+            source.ids[length:] = new
+            shared.truncate(source, length)
+        elif len(caches) > 5:
+            caches.remove(source)
+            shared.remove(source)
+        session, *prefixes = caches
+        later = [{*session.ids, *(cell for each in prefixes[at + 1 :] for cell in each.ids)} for at in range(len(prefixes))]
+        covered = [len(cells.intersection(prefix.ids)) for prefix, cells in zip(prefixes, later, strict=True)]
+        assert shared.covered(prefixes, {session: session.capacity}) == covered
+        assert shared.longest(session) == len({cell for each in prefixes for cell in each.ids}.intersection(session.ids))
+
+
+@pytest.mark.faults("gguf")
+def test_a_row_of_a_batch_costs_the_same_work_after_a_burst(chains):
+    chain, system = chains[1], 40
+    [span] = chain.spans
+    span.keep(first := span.reserve(system), append(chain, first, [1] * system, 0, 0)[0])
+    prefixes = [first]
+
+    def rows(together):
+        for session in [span.copy(prefixes[-1], range(1, system + 1), system + 8) for _ in range(together)]:
+            span.keep(session, [*range(1, system + 1), *append(chain, session, [2] * 8, system, system)[0]])
+            prefixes.append(session)
+
+    def lines_after(count):
+        for _ in range(count):
+            rows(1)
+        return python_lines(lambda: rows(1))
+
+    before = lines_after(20)
+    rows(32)
+    assert lines_after(150) <= 1.2 * before
+    assert not any(prefix.closed for prefix in prefixes), "the earlier rows are in host memory"
+    for prefix in prefixes:
+        prefix.close()
 
 
 @pytest.mark.faults("gguf")

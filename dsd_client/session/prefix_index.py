@@ -8,9 +8,8 @@ import asyncio
 import hashlib
 import hmac
 import secrets
-from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 import numpy as np
@@ -18,7 +17,9 @@ from numpy.typing import NDArray
 
 from dsd_client.peers.contact import PeerName
 from dsd_core.decoding.ids import TokenId
+from dsd_core.decoding.prefix import common_prefix
 from dsd_core.decoding.prefix_hashes import GENERATION_PROMPT_TOKENS
+from dsd_core.decoding.prefix_tree import PrefixTree
 from dsd_core.membership.ids import PeerId, public_bytes_of
 from dsd_core.model.swapping import LONG_PREFIX_TOKENS
 from dsd_core.network import private_file
@@ -42,26 +43,27 @@ PipelinePeers = tuple[PeerName, ...]
 
 @dataclass(frozen=True, slots=True, eq=False)
 class _CachedPrefix:
-    caller: str
     pipeline: PipelinePeers
     tokens: NDArray[np.uint32]
     until: float
-    prompt_tokens: int
-    """The length of the entry that it has replaced, which is its prompt once it has an answer."""
 
-    def has_prompt_within(self, length: int) -> bool:
-        return length >= self.prompt_tokens - GENERATION_PROMPT_TOKENS
+
+@dataclass(slots=True)
+class _CallersPrefixes:
+    entries: dict[_CachedPrefix, None] = field(default_factory=dict)
+    """Oldest first."""
+    trees: dict[PipelinePeers, PrefixTree[_CachedPrefix]] = field(default_factory=dict)
+    """The stem of an entry is its prompt, without what a chat template may drop with the answer."""
 
 
 class PrefixIndex:
     """One caller's view of the client's index of cached prefixes."""
 
-    def __init__(self, secret: bytes, caller: str = "", texts: list[_CachedPrefix] | None = None) -> None:
-        """Create a view of `texts` for `caller`. Use `load` to create a new index."""
+    def __init__(self, secret: bytes, caller: str = "", callers: dict[str, _CallersPrefixes] | None = None) -> None:
+        """Create a view of `callers` for `caller`. Use `load` to create a new index."""
         self._secret = secret
         self._caller = caller
-        self._texts: list[_CachedPrefix] = [] if texts is None else texts
-        """The indexed prefixes of all callers, oldest first."""
+        self._callers = {} if callers is None else callers
 
     @classmethod
     def load(cls, data_dir: Path | None) -> "PrefixIndex":
@@ -76,7 +78,7 @@ class PrefixIndex:
         return cls(private_file.read(data_dir / SECRET_FILE) or fresh)
 
     def of(self, caller: str) -> "PrefixIndex":
-        return PrefixIndex(self._secret, caller, self._texts)
+        return PrefixIndex(self._secret, caller, self._callers)
 
     def tag(self, peer: PeerId) -> bytes:
         """Return the tag under which `peer` caches this caller's prefixes."""
@@ -85,53 +87,53 @@ class PrefixIndex:
     def remember(self, pipeline: PipelinePeers, tokens: Sequence[TokenId], *, on_disk: bool = False) -> None:
         """Record that a pipeline has cached `tokens`, replacing the entries that they extend."""
         new = np.array(tokens, dtype=np.uint32)
-        common = {text: _common_length(text.tokens, new) for text in self._own(pipeline)}
-        extended = [text for text, length in common.items() if length == len(text.tokens)]
-        prompt_tokens = max((len(text.tokens) for text in extended), default=len(new))
+        common = {text: common_prefix(text.tokens, new) for text in self._tree(pipeline).continued_by(new)}
+        # The entry that a new one extends is its prompt.
+        prompt_tokens = max((length for text, length in common.items() if length == len(text.tokens)), default=len(new))
         # Stages discard the last answer of a long prefix for a turn that leaves it out.
-        rewritten = [text for text, length in common.items() if length >= LONG_PREFIX_TOKENS and text.has_prompt_within(length)]
-        self._drop([*{*extended, *rewritten}])
-        until = _now() + (DISK_TTL_SECONDS if on_disk else PREFIX_TTL_SECONDS)
-        self._texts.append(_CachedPrefix(self._caller, pipeline, new, until, prompt_tokens))
-        if len(self._texts) > MAX_INDEXED_PREFIXES:
-            most = Counter(text.caller for text in self._texts)
-            self._drop([max(self._texts, key=lambda text: most[text.caller])])
+        replaced = [text for text, length in common.items() if length == len(text.tokens) or length >= LONG_PREFIX_TOKENS]
+        self._drop(self._caller, replaced)
+        entry = _CachedPrefix(pipeline, new, _now() + (DISK_TTL_SECONDS if on_disk else PREFIX_TTL_SECONDS))
+        own = self._callers.setdefault(self._caller, _CallersPrefixes())
+        own.entries[entry] = None
+        own.trees.setdefault(pipeline, PrefixTree()).add(entry, new, prompt_tokens - GENERATION_PROMPT_TOKENS)
+        held = {caller: len(each.entries) for caller, each in self._callers.items()}
+        if sum(held.values()) > MAX_INDEXED_PREFIXES:
+            largest = max(held, key=held.__getitem__)
+            self._drop(largest, [next(iter(self._callers[largest].entries))])
 
     def known(self, prompt: Sequence[TokenId]) -> dict[PipelinePeers, int]:
         """Return the expected number of cached prompt tokens per pipeline.
 
         The last token is never counted, because it must be computed to get its verdict.
         """
-        self._drop([text for text in self._texts if text.until < _now()])
-        tokens, found = np.array(prompt[:-1], dtype=np.uint32), dict[PipelinePeers, int]()
-        for text in self._own():
-            if length := _common_length(text.tokens, tokens):
-                found[text.pipeline] = max(length, found.get(text.pipeline, 0))
+        tokens, now, found = np.array(prompt[:-1], dtype=np.uint32), _now(), dict[PipelinePeers, int]()
+        for pipeline, tree in self._callers.get(self._caller, _CallersPrefixes()).trees.items():
+            alive = (length for length, texts in tree.matches(tokens) if any(text.until >= now for text in reversed(texts)))
+            if length := next(alive, 0):
+                found[pipeline] = length
         return found
 
     def follows_prompt(self, pipeline: PipelinePeers, prompt: Sequence[TokenId]) -> bool:
         """Return whether `prompt` starts with all of an earlier one, as a conversation's next turn does."""
-        tokens = np.array(prompt, dtype=np.uint32)
-        return any(text.has_prompt_within(_common_length(text.tokens, tokens)) for text in reversed(self._own(pipeline)))
+        return any(text.until >= _now() for text in self._tree(pipeline).continued_by(np.array(prompt, dtype=np.uint32)))
 
     def forget(self, pipeline: PipelinePeers, tokens: Sequence[TokenId]) -> None:
         """Remove a pipeline's entries that start with `tokens`, after one of its stages evicted them or restarted."""
-        gone = np.array(tokens, dtype=np.uint32)
-        self._drop([text for text in self._own(pipeline) if _common_length(text.tokens, gone) == len(gone)])
+        self._drop(self._caller, list(self._tree(pipeline).starting_with(np.array(tokens, dtype=np.uint32))))
 
-    def _own(self, pipeline: PipelinePeers | None = None) -> list[_CachedPrefix]:
-        return [text for text in self._texts if text.caller == self._caller and pipeline in (None, text.pipeline)]
+    def _tree(self, pipeline: PipelinePeers) -> PrefixTree[_CachedPrefix]:
+        return self._callers.get(self._caller, _CallersPrefixes()).trees.get(pipeline) or PrefixTree()
 
-    def _drop(self, texts: Sequence[_CachedPrefix]) -> None:
+    def _drop(self, caller: str, texts: Sequence[_CachedPrefix]) -> None:
         for text in texts:
-            self._texts.remove(text)
-
-
-def _common_length(one: NDArray[np.uint32], other: NDArray[np.uint32]) -> int:
-    """Return the length of the common prefix of two token arrays."""
-    length = min(len(one), len(other))
-    differing = np.flatnonzero(one[:length] != other[:length])
-    return int(differing[0]) if differing.size else length
+            own = self._callers[caller]
+            del own.entries[text]
+            own.trees[text.pipeline].remove(text)
+            if not own.trees[text.pipeline]:
+                del own.trees[text.pipeline]
+            if not own.entries:
+                del self._callers[caller]
 
 
 def _now() -> float:

@@ -64,6 +64,8 @@ class SessionAdmission:
         self._may_resume = False
         """Whether a session has ended beside another. A stage is not told if one of its neighbours has suspended it."""
         self._busy_at = -math.inf
+        self._swept = -math.inf, -1
+        """Until when no place lapses, and the version of the quotas within which all were found to be."""
 
     # -- events --------------------------------------------------------------------------------------------------------
 
@@ -148,10 +150,16 @@ class SessionAdmission:
 
     def schedule(self, now: float) -> None:
         """Remove the places that have lapsed or can no longer be served, and admit those whose turn it is."""
-        for place in [*self.queue.waiting.values(), *self.queue.admitted.values()]:
-            has_quota = place.nbytes <= self._quotas.max_reservation(place.peer)
-            if now >= place.lapses_at or not has_quota or not self.admits(has_begun=place.has_begun):
-                self.queue.remove(place.session_id, place.peer)
+        until, version = self._swept
+        if now >= until or version != self._quotas.version or self.phase is not AdmissionPhase.SERVING:
+            until = now + RETURN_SECONDS  # No place is given or renewed for a shorter time.
+            for place in [*self.queue.waiting.values(), *self.queue.admitted.values()]:
+                has_quota = place.nbytes <= self._quotas.max_reservation(place.peer)
+                if now >= place.lapses_at or not has_quota or not self.admits(has_begun=place.has_begun):
+                    self.queue.remove(place.session_id, place.peer)
+                else:
+                    until = min(until, place.lapses_at)
+            self._swept = until, self._quotas.version
         if not self._refused_by_backend:
             self.queue.advance(now)
 

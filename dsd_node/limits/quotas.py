@@ -126,10 +126,13 @@ class Quotas:
         self._sessions: dict[bytes, QuotaShare] = {}
         self._known: OrderedDict[PeerId, None] = OrderedDict()
         self.is_private = limits.is_private
+        self.version = 0
+        """Changes whenever a peer's `max_reservation` may have shrunk."""
 
     def grant(self, kv_bytes: int) -> None:
         """Set the KV cache budget in bytes, which is known only after the weights have been loaded."""
         self.budget.total = kv_bytes
+        self.version += 1
 
     def __contains__(self, session_id: bytes) -> bool:
         """Return whether a session with this id is open or being opened."""
@@ -219,6 +222,7 @@ class Quotas:
         self._known.move_to_end(peer)
         if len(self._known) > MAX_KNOWN_PEERS:
             self._known.popitem(last=False)
+            self.version += 1
 
     def is_stranger(self, peer: PeerId) -> bool:
         return not self.is_private and peer not in self._known

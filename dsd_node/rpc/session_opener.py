@@ -113,8 +113,11 @@ class SessionOpener:
 
     async def _await_cached_prefix(self, wanted: KvRequest) -> None:
         """Wait for a closing session that is about to cache a longer prefix: a retry often arrives during its last pass."""
-        if not self._table.closing or not (longest := self._match(wanted)[1]):
+        context, longest = self._match(wanted) if self._table.closing else (None, 0)
+        if context is None:
             return
+        if longest == len(wanted.prefix) and context in self._kv_allocator.kept and not context.replay_rows(longest):
+            return  # Nothing can be better. In a batch, some session with the same system prompt is always closing.
         closing = [(each.prompt(), task) for each, task in self._table.closing.values() if each.caller == wanted.caller]
         if tasks := [task for prompt, task in closing if prompt and _may_extend(prompt, wanted.prefix, longest)]:
             await asyncio.wait(tasks)  # The promise has the deadline.

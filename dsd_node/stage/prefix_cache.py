@@ -6,11 +6,12 @@ among those the oldest of the caller that holds the most, so one caller's many c
 """
 
 import asyncio
-from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from operator import attrgetter
 
 from dsd_core.decoding.prefix_hashes import HashedTokens, PrefixHashes
+from dsd_core.decoding.prefix_tree import HashedPrefixTree
 from dsd_core.membership.ids import PeerId
 from dsd_core.model.interface import SessionKvCache
 from dsd_core.model.replay import to_replay
@@ -61,8 +62,9 @@ class PrefixCache:
     def __init__(self, seconds: float) -> None:
         """Create a cache whose entries expire after `seconds`; 0 disables prefix caching."""
         self.seconds = seconds
-        self._contexts: list[CachedPrefix] = []
+        self._contexts: dict[CachedPrefix, None] = {}
         """The cached prefixes, oldest first."""
+        self._trees: dict[Caller, HashedPrefixTree[CachedPrefix]] = {}
         self._taken: list[CachedPrefix] = []
         """Prefixes that open sessions have taken over. Others may still copy them, since prompts are often repeated."""
 
@@ -77,16 +79,15 @@ class PrefixCache:
 
     @property
     def nbytes(self) -> int:
-        return sum(context.kv_cache.nbytes for context in self._contexts)
+        return _nbytes(self._contexts)
 
     def insert(self, context: CachedPrefix) -> list[CachedPrefix]:
         """Insert a prefix. Evict and return the caller's entries that it extends, and one entry if the cache is full."""
-        replaced = [old for old in self._owned_by(context.caller, self._contexts) if context.text.starts_with(old.text)]
-        dropped = self._drop(replaced)
-        self._contexts.append(context)
+        own = self._trees.get(context.caller)
+        dropped = self._drop(own.continued_by(context.text.tokens) if own else [])
+        self.put_back(context)
         if len(self._contexts) > MAX_CACHED_PREFIXES:
-            most = Counter(each.caller for each in self._contexts)
-            dropped += self._drop([max(self._contexts, key=lambda each: most[each.caller])])
+            dropped += self._drop([next(iter(max(self._trees.values(), key=len)))])
         return dropped
 
     def match(
@@ -96,8 +97,10 @@ class PrefixCache:
 
         An entry that a session has taken over, or one of `open_prompts`, can only be copied.
         """
-        contexts = self._owned_by(caller, (*self._contexts, *self._taken, *open_prompts))
-        found = [(context.text.match_length(beginning), context) for context in contexts]
+        found = self._best_entries(caller, beginning)
+        if not any(length == len(beginning) and not context.replay_rows(length) for length, context in found):
+            copyable = (each for each in (*self._taken, *open_prompts) if each.caller == caller and not each.kv_cache.closed)
+            found += [(context.text.match_length(beginning), context) for context in copyable]
         found = [(length, context) for length, context in found if can_start_from(context.kv_cache, length)]
         longest = max((length for length, _ in found), default=0)
         if not longest:
@@ -107,7 +110,7 @@ class PrefixCache:
 
     def take(self, context: CachedPrefix, read: int) -> None:
         """Hand an entry over to a session. Its first `read` tokens remain available for copying until `end` is called."""
-        self._contexts.remove(context)
+        self._drop([context])
         self._taken.append(replace(context, text=context.text.head(read)))
 
     def end(self, kv_cache: SessionKvCache) -> None:
@@ -116,7 +119,8 @@ class PrefixCache:
 
     def put_back(self, context: CachedPrefix) -> None:
         """Reinsert an entry whose session failed to open."""
-        self._contexts.append(context)
+        self._contexts[context] = None
+        self._trees.setdefault(context.caller, HashedPrefixTree()).add_text(context, context.text)
 
     def pop_expired(self, now: float) -> list[CachedPrefix]:
         """Remove and return the entries that have expired or whose KV cache the backend has freed."""
@@ -132,26 +136,44 @@ class PrefixCache:
         if nbytes <= 0:
             return []
         found: list[CachedPrefix] = []
-        left = [context for context in self._contexts if context is not spared]
-        held = Counter[Caller]()
-        for context in left:
-            held[context.caller] += context.kv_cache.nbytes
-        while left and nbytes > 0:
-            found.append(context := max(left, key=lambda each: (each.caller.peer == peer, held[each.caller])))
-            left.remove(context)
-            held[context.caller] -= context.kv_cache.nbytes
-            nbytes -= context.kv_cache.nbytes
-        return self._drop(found)
+        held = {caller: _nbytes(own) for caller, own in self._trees.items()}
+        if spared is not None and spared in self:
+            held[spared.caller] -= spared.kv_cache.nbytes
+        while held and nbytes > 0:
+            caller = max(held, key=lambda each: (each.peer == peer, held[each]))
+            if (oldest := next((each for each in self._trees.get(caller, ()) if each is not spared), None)) is None:
+                del held[caller]
+                continue
+            found += self._drop([oldest])
+            held[caller] -= oldest.kv_cache.nbytes
+            nbytes -= oldest.kv_cache.nbytes
+        return found
 
     def clear(self) -> list[CachedPrefix]:
         return self._drop(list(self._contexts))
 
-    @staticmethod
-    def _owned_by(caller: Caller, contexts: Sequence[CachedPrefix]) -> Iterator[CachedPrefix]:
-        """Yield the caller's entries, skipping those whose KV cache the backend has freed."""
-        return (context for context in contexts if context.caller == caller and not context.kv_cache.closed)
+    def _best_entries(self, caller: Caller, beginning: PrefixHashes) -> list[tuple[int, CachedPrefix]]:
+        """Return the usable entries with the longest match, each with its length, up to the newest that needs no replay."""
+        found = []
+        for length, contexts in self._trees[caller].matches_hashes(beginning) if caller in self._trees else ():
+            for context in reversed(contexts):
+                if not context.kv_cache.closed and can_start_from(context.kv_cache, length):
+                    found.append((length, context))
+                    if not context.replay_rows(length):
+                        break
+            if found:
+                break
+        return found
 
-    def _drop(self, contexts: Sequence[CachedPrefix]) -> list[CachedPrefix]:
-        dropped = [context for context in self._contexts if context in contexts]
-        self._contexts = [context for context in self._contexts if context not in contexts]
-        return dropped
+    def _drop(self, contexts: list[CachedPrefix]) -> list[CachedPrefix]:
+        for context in contexts:
+            del self._contexts[context]
+            self._trees[context.caller].remove(context)
+            if not self._trees[context.caller]:
+                del self._trees[context.caller]
+        return contexts
+
+
+def _nbytes(contexts: Iterable[CachedPrefix]) -> int:
+    """The backend changes these sizes as prefixes share cells or are swapped, so no running total can be kept."""
+    return sum(map(attrgetter("kv_cache.nbytes"), contexts))

@@ -5,6 +5,7 @@ import time
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
+from operator import attrgetter
 from typing import Any
 
 from dsd_client.gateway.openai_responses.items import Item, Reference, images_of, without_images
@@ -40,18 +41,26 @@ class ResponseStore:
     def __init__(self, now: Callable[[], float] = time.monotonic) -> None:
         self._now = now
         self._stored: OrderedDict[tuple[str, str], StoredResponse] = OrderedDict()
+        self._of_caller: dict[str, dict[str, StoredResponse]] = {}
+        self._characters = 0
 
     def put(self, caller: str, body: dict[str, Any], items: Sequence[Item]) -> None:
         items = _with_latest_images(items)
         characters = len(json.dumps(body)) + sum(len(json.dumps(item.model_dump())) for item in items)
         images = [url for item in items for url in images_of(item)]
-        self._stored[caller, body["id"]] = StoredResponse(body, items, self._now() + RESPONSE_TTL_SECONDS, characters, images)
-        own = dict(self._entries(caller))
-        while len(own) > MAX_RESPONSES or _exceeds(own.values(), MAX_CHARACTERS_PER_CALLER, MAX_IMAGE_BYTES_PER_CALLER):
-            oldest = next(iter(own))
-            del own[oldest], self._stored[oldest]
-        while _exceeds(self._stored.values(), MAX_TOTAL_CHARACTERS, MAX_TOTAL_IMAGE_BYTES):
-            self._stored.popitem(last=False)
+        response = StoredResponse(body, items, self._now() + RESPONSE_TTL_SECONDS, characters, images)
+        self._remove(caller, body["id"])
+        own = self._of_caller.setdefault(caller, {})
+        self._stored[caller, body["id"]] = own[body["id"]] = response
+        self._characters += characters
+        while len(own) > MAX_RESPONSES or sum(map(attrgetter("characters"), own.values())) > MAX_CHARACTERS_PER_CALLER:
+            self._remove(caller, next(iter(own)))
+        while images and _image_bytes(own.values()) > MAX_IMAGE_BYTES_PER_CALLER:
+            self._remove(caller, next(iter(own)))
+        while self._characters > MAX_TOTAL_CHARACTERS:
+            self._remove(*next(iter(self._stored)))
+        while images and _image_bytes(self._stored.values()) > MAX_TOTAL_IMAGE_BYTES:
+            self._remove(*next(iter(self._stored)))
 
     def find(self, caller: str, response: str, param: str | None = None) -> StoredResponse:
         """Return the caller's stored response with this id, or raise NotRemembered for the request field `param`."""
@@ -63,7 +72,7 @@ class ResponseStore:
     def drop(self, caller: str, response: str) -> None:
         """Delete one of the caller's stored responses. Raises NotRemembered if it does not exist."""
         self.find(caller, response)
-        del self._stored[caller, response]
+        self._remove(caller, response)
 
     def resolved(self, caller: str, items: Sequence[Item | Reference]) -> list[Item]:
         """Return `items` with each reference replaced by the stored item. Raises NotRemembered for an unknown id."""
@@ -81,12 +90,17 @@ class ResponseStore:
         return found
 
     def _entries(self, caller: str) -> Iterator[tuple[tuple[str, str], StoredResponse]]:
-        return ((key, one) for key, one in self._stored.items() if key[0] == caller)
+        return (((caller, name), one) for name, one in self._of_caller.get(caller, {}).items())
+
+    def _remove(self, caller: str, response: str) -> None:
+        if removed := self._stored.pop((caller, response), None):
+            self._characters -= removed.characters
+            del self._of_caller[caller][response]
 
     def _drop_expired(self) -> None:
         """Delete expired responses. All have the same lifetime, so they expire in insertion order."""
         while self._stored and next(iter(self._stored.values())).until <= self._now():
-            self._stored.popitem(last=False)
+            self._remove(*next(iter(self._stored)))
 
 
 def _with_latest_images(items: Sequence[Item]) -> list[Item]:
@@ -101,6 +115,5 @@ def _with_latest_images(items: Sequence[Item]) -> list[Item]:
     return kept[::-1]
 
 
-def _exceeds(responses: Collection[StoredResponse], max_characters: int, max_image_bytes: int) -> bool:
-    image_bytes = {id(url): len(url) for response in responses for url in response.images}
-    return sum(response.characters for response in responses) > max_characters or sum(image_bytes.values()) > max_image_bytes
+def _image_bytes(responses: Collection[StoredResponse]) -> int:
+    return sum({id(url): len(url) for response in responses for url in response.images}.values())

@@ -53,8 +53,12 @@ class Entry:
 
     def is_superseded_by(self, text: HashedTokens) -> bool:
         """Return whether `text` continues this entry, or is a longer turn that has dropped only its last answer."""
-        has_answer = self.prompt_tokens >= LONG_PREFIX_TOKENS and len(text) > len(self.text)
-        return text.starts_with(self.text.head(self.prompt_tokens - GENERATION_PROMPT_TOKENS) if has_answer else self.text)
+        return text.starts_with(self.text.head(self.stem) if len(text) > len(self.text) else self.text)
+
+    @property
+    def stem(self) -> int:
+        """The leading tokens that a next turn repeats, even if it drops the last answer of a long conversation."""
+        return self.prompt_tokens - GENERATION_PROMPT_TOKENS if self.prompt_tokens >= LONG_PREFIX_TOKENS else len(self.text)
 
     @property
     def name(self) -> str:

@@ -22,6 +22,7 @@ from weakref import WeakValueDictionary
 
 from dsd_core import atomic_file
 from dsd_core.decoding.prefix_hashes import HashedTokens, PrefixHashes
+from dsd_core.decoding.prefix_tree import HashedPrefixTree
 from dsd_core.errors import StorageFull
 from dsd_core.model.block_files import BlockFile, write_error
 from dsd_core.model.prefix_archive import Block, SavedPrefix
@@ -44,6 +45,9 @@ SPARE_DISK_BYTES, SPARE_DISK_SHARE = 2 << 30, 0.05
 FILE_SYSTEM_BLOCK = 4096
 ENTRY_BYTES_PER_BLOCK = 200
 """An upper bound on the JSON of one block in an entry."""
+
+Owner = tuple[str, str]
+"""The hashes of a span and a caller."""
 
 _open_stores: "WeakValueDictionary[Path, PrefixStore]" = WeakValueDictionary()
 """The latest store of each data directory, while a span uses it. Only that store knows which files are being written."""
@@ -68,8 +72,12 @@ class PrefixStore:
         self._budget_bytes = budget_bytes
         self._span = span
         self._lock = threading.Lock()
-        self._entries: list[Entry] = []
-        """Replaced, never changed, so that `match` needs no lock."""
+        self._index_lock = threading.Lock()
+        """Guards `_trees`. The event loop takes it, so it is never held during I/O."""
+        self._trees: dict[Owner, HashedPrefixTree[Entry]] = {}
+        """The entries of each span and caller, the least recently used first."""
+        self._held = Counter[Owner]()
+        """The disk space of their entries and blocks."""
         self._blocks: dict[str, StoredBlock] = {}
         self._users = Counter[str]()
         """How many entries, including a pending one, name each block."""
@@ -86,17 +94,26 @@ class PrefixStore:
     @property
     def nbytes(self) -> int:
         """The disk space of all entries and blocks."""
-        return sum(_on_disk(block.nbytes) for block in self._blocks.values()) + sum(map(_entry_bytes, self._entries))
+        return self._held.total()
+
+    @property
+    def _count(self) -> int:
+        return sum(map(len, self._trees.values()))
+
+    @property
+    def _entries(self) -> list[Entry]:
+        with self._index_lock:
+            return [entry for own in self._trees.values() for entry in own]
 
     def match(self, caller: str, prefix: PrefixHashes) -> tuple[Entry | None, int]:
         """Return the caller's entry from which a session can take the most of `prefix`, and that number of tokens."""
-        found = [(entry.text.match_length(prefix), entry) for entry in self._owned_by(caller)]
-        usable = [(length, entry) for length, entry in found if length >= max(1, entry.saved.min_length)]
-        length, entry = max(usable, key=lambda each: each[0], default=(0, None))
-        return entry, length
+        with self._index_lock:
+            found = ((entry, length) for length, each in self._own(caller).matches_hashes(prefix) for entry in reversed(each))
+            return next(((entry, length) for entry, length in found if length >= entry.saved.min_length), (None, 0))
 
     def holds(self, caller: str, text: HashedTokens) -> bool:
-        return any(entry.text.starts_with(text) for entry in self._owned_by(caller))
+        with self._index_lock:
+            return bool(self._own(caller).starting_with(text.tokens))
 
     def used_within(self, seconds: float) -> list[HashedTokens]:
         """Return the text of each of the span's entries that was used lately."""
@@ -119,10 +136,12 @@ class PrefixStore:
             if (fitting := self._within_budget(saved)) is None:
                 return None
             text = text.head(fitting.length)
-            for older in self._owned_by(caller):
-                if older.text.starts_with(text) and _serves_as(older.saved, fitting):
-                    self._touch(older)
-                    return None
+            with self._index_lock:
+                longer = reversed(self._own(caller).starting_with(text.tokens))
+                older = next((each for each in longer if _serves_as(each.saved, fitting)), None)
+            if older is not None:
+                self._touch(older)
+                return None
             names = list(block_names(self._span, caller, text.tokens, fitting.blocks))
             new = {name: index for index, name in enumerate(names) if name not in self._blocks}
             unwritten = (StoredBlock(name, block.nbytes, "") for name, block in zip(names, fitting.blocks, strict=True))
@@ -155,9 +174,9 @@ class PrefixStore:
                 raise write_error(path, error) from None
             _sync_directory(self._directory)
             superseded = self._superseded_by(entry)
-            self._blocks.update((file.name, file) for file in files)
-            self._entries = [*(other for other in self._entries if other not in superseded), entry]
+            self._add(entry)
             for older in superseded:
+                self._forget(older)
                 own = [self._path(older.name, ENTRY)] * (older.name != entry.name)
                 _delete([*own, *self._release_blocks(older)], "a longer prefix has replaced it")
 
@@ -180,27 +199,31 @@ class PrefixStore:
                     self._remove(entry, "the prefix has expired")
 
     def _scan(self) -> None:
+        found = []
         for path in self._directory.glob(f"*{ENTRY}"):
             with suppress(OSError):
                 status = path.stat()
                 entry = decode(path.read_bytes()) if path.is_file() and status.st_size <= MAX_ENTRY_BYTES else None
                 if entry is not None and entry.name == path.stem and all(map(self._is_present, entry.files)):
                     entry.used_at = status.st_mtime
-                    self._entries.append(entry)
-                    self._blocks.update((file.name, file) for file in entry.files)
-                    self._users.update({file.name for file in entry.files})
+                    found.append(entry)
+        for entry in sorted(found, key=lambda entry: entry.used_at):
+            self._users.update({file.name for file in entry.files})
+            self._add(entry)
         known = {entry.name + ENTRY for entry in self._entries} | {name + BLOCK for name in self._blocks}
         _delete([path for path in self._directory.iterdir() if path.name not in known], "no intact prefix uses it")
 
     def _is_present(self, file: StoredBlock) -> bool:
         return self._path(file.name, BLOCK).stat().st_size == file.nbytes
 
-    def _owned_by(self, caller: str) -> list[Entry]:
-        return [entry for entry in self._entries if (entry.span, entry.caller) == (self._span, caller)]
+    def _own(self, caller: str) -> HashedPrefixTree[Entry]:
+        return self._trees.get((self._span, caller)) or HashedPrefixTree()
 
     def _superseded_by(self, entry: Entry) -> list[Entry]:
         """Return the caller's entries whose text `entry` continues. A conversation does not return to them."""
-        return [older for older in self._owned_by(entry.caller) if older.is_superseded_by(entry.text)]
+        with self._index_lock:
+            continued = self._own(entry.caller).continued_by(entry.text.tokens)
+        return [older for older in continued if older.is_superseded_by(entry.text)]
 
     def _within_budget(self, saved: SavedPrefix) -> SavedPrefix | None:
         """Return the longest usable part of a prefix that the whole budget can hold."""
@@ -217,37 +240,62 @@ class PrefixStore:
         The entry that `new` continues goes last, since it is all that its conversation has if the write is interrupted.
         """
         shared = {file.name for file in new.files if file.name in self._blocks} if new else set()
-        overlaps = {entry: count for entry in self._entries if (count := sum(file.name in shared for file in entry.files))}
-        continued = max(overlaps, key=lambda entry: (overlaps[entry], entry.used_at), default=None)
+        continued = self._closest(new) if new and shared else None
         disk = shutil.disk_usage(self._directory)
         limit = min(self._budget_bytes, self.nbytes + disk.free - min(SPARE_DISK_BYTES, int(SPARE_DISK_SHARE * disk.total)))
         if nbytes + sum(_on_disk(self._blocks[name].nbytes) for name in shared) > max(0, limit):
             return False
-        while self._entries and (self.nbytes + nbytes > limit or len(self._entries) + bool(nbytes) > MAX_ENTRIES):
-            held = Counter[str]()
-            for entry in self._entries:
-                held[entry.caller] += sum(file.nbytes // self._users[file.name] for file in entry.files)
-            evicted = max(self._entries, key=lambda entry: (entry is not continued, held[entry.caller], -entry.used_at))
+        while self._trees and (self.nbytes + nbytes > limit or self._count + bool(nbytes) > MAX_ENTRIES):
+            with self._index_lock:
+                by_size = sorted(self._trees, key=self._held.__getitem__, reverse=True)
+                evicted = next((each for owner in by_size for each in self._trees[owner] if each is not continued), continued)
+            assert evicted is not None, "a tree has an entry"
             self._remove(evicted, "the prefix cache is full")
         return self.nbytes + nbytes <= limit
 
+    def _closest(self, new: Entry) -> Entry | None:
+        """Return the newest of the entries that have the most tokens in common with `new`."""
+        with self._index_lock:
+            return next((next(reversed(entries)) for _, entries in self._own(new.caller).matches(new.text.tokens)), None)
+
+    def _add(self, entry: Entry) -> None:
+        new = {file.name: file for file in entry.files if file.name not in self._blocks}
+        self._blocks.update(new)
+        self._held[entry.span, entry.caller] += _entry_bytes(entry) + sum(_on_disk(file.nbytes) for file in new.values())
+        with self._index_lock:
+            self._trees.setdefault((entry.span, entry.caller), HashedPrefixTree()).add_text(entry, entry.text, entry.stem)
+
+    def _forget(self, entry: Entry) -> None:
+        self._held[owner := (entry.span, entry.caller)] -= _entry_bytes(entry)
+        with self._index_lock:
+            self._trees[owner].remove(entry)
+            if not self._trees[owner]:
+                del self._trees[owner]
+
     def _remove(self, entry: Entry, reason: str) -> None:
-        self._entries = [other for other in self._entries if other is not entry]
+        self._forget(entry)
         _delete([self._path(entry.name, ENTRY), *self._release_blocks(entry)], reason)
 
     def _release_blocks(self, entry: Entry) -> list[Path]:
         """Return the files of an entry's blocks that no other entry uses."""
-        unused = []
+        unused, owner = [], (entry.span, entry.caller)
         for name in {file.name for file in entry.files}:
             self._users[name] -= 1
             if not self._users[name]:
                 del self._users[name]
-                self._blocks.pop(name, None)
+                if block := self._blocks.pop(name, None):
+                    self._held[owner] -= _on_disk(block.nbytes)
                 unused.append(self._path(name, BLOCK))
+        if not self._held[owner]:
+            del self._held[owner]
         return unused
 
     def _touch(self, entry: Entry) -> None:
         entry.used_at = time.time()
+        with self._index_lock:
+            if entry in (own := self._own(entry.caller)):  # A write may have evicted it since its match.
+                own.remove(entry)
+                own.add_text(entry, entry.text, entry.stem)
         with suppress(OSError):
             os.utime(self._path(entry.name, ENTRY))
 

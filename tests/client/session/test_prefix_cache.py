@@ -273,7 +273,7 @@ async def test_the_number_of_cached_prefixes_is_bounded(
                     break  # and leaves
         assert kept(keeping) == [3, 3]
         assert client._shared.prefixes is not None
-        assert len(client._shared.prefixes._texts) <= 3
+        assert len(client._shared.prefixes._callers[""].entries) <= 3
         assert (await ask(client, [8, *prompt])).stats.cached_tokens == len(prompt)
         assert (await ask(client, [1, *prompt])).stats.cached_tokens == 0
 
@@ -427,7 +427,8 @@ async def test_cancellation_during_a_cache_handover_keeps_the_prefix_and_leaks_n
         memories, engine = swarm.nodes[0].service._kv_allocator, swarm.nodes[0].engine
         for token in range(1, 4):
             await ask(client, [token, *prompt])
-        caller, text = memories.kept._contexts[0].caller, memories.kept._contexts[0].text
+        oldest = next(iter(memories.kept))
+        caller, text = oldest.caller, oldest.text
         claim = memories.claim(bytes(16), KvRequest(caller.peer, 64, 64, caller, PrefixHashes.of(text.tokens.tolist())))
         assert claim.takes_context
         async with engine.held_up():

@@ -34,6 +34,8 @@ from dsd_core.tasks import TaskSet, cancel_all
 
 WATCH_SECONDS = 0.5
 """The pause between two rounds of probes while requests wait for an absent stage."""
+MAX_SELECTIONS = 8
+"""The selections that probe at once before further ones wait for a result. Stages refuse a peer that makes too many calls."""
 
 
 class Swarm:
@@ -61,6 +63,7 @@ class Swarm:
         self.weights = PeerWeights(transport, seeds, self.roster.weight_sources, banned=banned)
         self._chosen: dict[tuple[ModelShape, RouteConstraints], tuple[float, Selection]] = {}
         """The cached (time, selection) for each model and set of requirements."""
+        self._selections, self._selection_ended = 0, asyncio.Event()
         self._limits = ContextLimits()
         self.load = SwarmLoad()
         self._has_found = False
@@ -201,21 +204,35 @@ class Swarm:
             advise_joining(error, self._seeds, self.roster.listed)
 
     async def _chain(self, model: ModelShape, wishes: RouteConstraints) -> Selection:
-        # The fastest pipeline under fewer requirements is also the fastest under these, if it meets them.
-        any_size = replace(wishes, tokens=ANY.tokens)
-        for fewer in (any_size, ANY) if any_size.are_cacheable else ():
-            if (cached := self._cached(model, fewer)) and all(map(wishes.allow, cached.pipeline)):
-                return cached
-        chosen = await self._choose(model, wishes)
+        began = asyncio.get_running_loop().time()
+        cached = self._cached(model, wishes)
+        if cached is None and self._selections >= MAX_SELECTIONS:
+            await self._selection_ended.wait()
+            cached = self._cached(model, wishes, or_since=began)
+        if cached is not None:
+            return cached
+        self._selections += 1
+        try:
+            chosen = await self._choose(model, wishes)
+        finally:
+            self._selections -= 1
+            self._selection_ended.set()
+            self._selection_ended = asyncio.Event()
         if wishes.are_cacheable:
             self._chosen[model, wishes] = asyncio.get_running_loop().time(), chosen
         return chosen
 
-    def _cached(self, model: ModelShape, wishes: RouteConstraints) -> Selection | None:
-        chosen_at, chosen = self._chosen.get((model, wishes), (-math.inf, None))
-        if chosen is None or not is_recent(chosen_at):
-            return None
-        return None if any(stage.peer in self._excluded or stage.channel.is_closed for stage in chosen.pipeline) else chosen
+    def _cached(self, model: ModelShape, wishes: RouteConstraints, or_since: float = math.inf) -> Selection | None:
+        """Return a selection that meets `wishes`, and is recent or was made since that time."""
+        # The fastest pipeline under fewer requirements is also the fastest under these, if it meets them.
+        any_size = replace(wishes, tokens=ANY.tokens)
+        for fewer in (any_size, ANY) if any_size.are_cacheable else ():
+            chosen_at, chosen = self._chosen.get((model, fewer), (-math.inf, None))
+            if chosen is not None and (is_recent(chosen_at) or chosen_at >= or_since):
+                is_usable = not any(stage.peer in self._excluded or stage.channel.is_closed for stage in chosen.pipeline)
+                if is_usable and all(map(wishes.allow, chosen.pipeline)):
+                    return chosen
+        return None
 
     def invalidate_pipelines(self) -> None:
         """Discard the cached pipelines after a failure, so that the next selection probes the stages again."""

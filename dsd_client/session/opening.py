@@ -43,6 +43,10 @@ from dsd_core.errors import DsdError, PromptTooLong, UsageError
 from dsd_core.grammar.grammars import Grammars
 from dsd_core.grammar.schema import schema_grammar
 
+MIN_CROWD = 8
+"""With so many sessions on a pipeline, as in a batch job, a new one starts as part of a group. Otherwise it would send drafts
+all through its wait for the first token. Fewer may well be idle conversations."""
+
 
 @dataclass
 class SessionOpener:
@@ -121,6 +125,8 @@ class SessionOpener:
         pipeline = warm_start_key(given, link.stages, guide)
         cold = partial(cold_state, given, link.stages, draft_share(drafts, self.target))
         learnt = self.warm_starts.take(pipeline, given["caller"], cold)
+        sessions = max(self.swarm.load.of(stage, 1).running for stage in link.stages)
+        learnt.estimates.expected_sessions = sessions if sessions >= MIN_CROWD else 0
         session = new_session(
             given, self.target, link.stages, drafter, learnt,
             positions=positions, capacity=source.capacity, round_seconds=self.timeout, acceptance=relaxation.rule, guide=guide,

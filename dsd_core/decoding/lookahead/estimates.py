@@ -76,6 +76,8 @@ class Estimates:
     _network: LowQuantile = field(default_factory=LowQuantile)
     sharing: Sharing = UNSHARED
     """Describes how the latest frame's passes were shared with other sessions."""
+    expected_sessions: int = 0
+    """The sessions that crowded the pipeline when this one opened. It halves with each verdict, as those report the truth."""
     frame_size: FrameSize = field(default_factory=FrameSize)
     _latest_rows: tuple[int, int] = (0, 0)
     """The rows of the latest two frames' passes."""
@@ -222,7 +224,7 @@ class Estimates:
 
     def _division(self) -> tuple[int, int]:
         """Return the pipeline's sessions and their groups. Each device keeps one busy, and each pass's worth of latency."""
-        sessions = min(max(self.sharing.decoding, 1), MAX_OTHER_SESSIONS)
+        sessions = min(max(self.sharing.decoding, self.expected_sessions, 1), MAX_OTHER_SESSIONS)
         devices = 1 if self.costs.stages_share_cores else max(1, len(self.costs.stages))
         latency = min(self._network.seconds, self.costs.network_seconds or 0.0)  # The measured one includes host work.
         on_links = int(latency / (self._bottleneck_share * self.target.seconds(FIRST_ROWS)))
@@ -253,6 +255,7 @@ class Estimates:
         share = max(time.slowest, MIN_SECONDS) / total
         self._other_sessions += SMOOTHING * (min(time.other_sessions, MAX_OTHER_SESSIONS) - self._other_sessions)
         self.sharing, rows = time.sharing, rows + time.sharing.other_rows
+        self.expected_sessions //= 2
         is_replayed, self._latest_rows = self._latest_rows == (rows, rows), (self._latest_rows[1], rows)
         sessions, groups = self._division()
         is_replayed &= sessions == 1 or rows * groups == sessions * time.sharing.usual_rows

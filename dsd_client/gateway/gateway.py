@@ -158,7 +158,7 @@ class Gateway:
     @asynccontextmanager
     async def _answers(self, question: GenerationRequest) -> AsyncIterator[CompletionGroup]:
         model, concurrency = question.model, self.admission.concurrency_for(question.answers)
-        with model.in_use(), self.picker.answering(model), self.admission.admitted(concurrency):
+        with model.in_use(), self.picker.answering(model), self.admission.admitted(concurrency, question.sender):
             answers = CompletionGroup(model.client, self.admission, question, concurrency, model.score_cache)
             self._open[answers] = model
             try:

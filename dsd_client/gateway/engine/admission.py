@@ -1,9 +1,14 @@
-"""Admission control: bounds the running and queued completions, and rejects the excess at once with a retry delay."""
+"""Admission control: bounds the running and queued completions, and rejects the excess at once with a retry delay.
+
+Senders take turns for the slots that become free, so that a chat does not wait for the end of another program's batch.
+"""
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections import Counter, OrderedDict
+from collections.abc import AsyncIterator, Callable, Hashable, Iterator
 from contextlib import asynccontextmanager, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from itertools import chain, zip_longest
 
 from dsd_core.errors import OutOfCapacity, UsageError
 
@@ -14,7 +19,12 @@ INITIAL_ESTIMATE_SECONDS = 2.0
 EMA_WEIGHT = 0.2
 """Weight of the latest completion in the exponential moving average of their durations."""
 POSITION_SECONDS = 1.0
-"""The interval at which a queued completion learns its position."""
+"""The interval at which queued completions learn their positions."""
+POSITION_CHANGE = 0.1
+"""The least change of a position, as a share, that is reported. Otherwise a long queue would wake as a whole every time."""
+MAX_LENT_SLOTS = 16
+"""The most slots that completions lend to others while they wait for a machine. All of them go on when it is back, and a node
+refuses a peer more than 48 sessions and places in its queue. Without a limit, a short stall would release a whole batch."""
 MAX_REQUEST_CONCURRENCY = 16
 """Maximum number of one request's completions that run at a time. The rest of a batch follow as these finish."""
 
@@ -40,16 +50,28 @@ class Turn:
     """While it waits for an absent machine, it counts as queued, and others may have its slot."""
 
 
+@dataclass(eq=False, slots=True)
+class _Ticket:
+    on_position: Callable[[int | None], None]
+    has_slot: asyncio.Event = field(default_factory=asyncio.Event)
+    reported: int = 0
+    """Its latest reported position."""
+
+
 class Admission:
     """Admits the concurrent completions of a request together, then queues each for a concurrency slot."""
 
     def __init__(self, config: AdmissionConfig) -> None:
         self._config = config
         self._admitted = 0
-        self._with_slot: set[object] = set()
-        self._queue: dict[object, asyncio.Event] = {}
-        """The completions that wait for a slot, in order."""
-        self._at_nodes: dict[object, int] = {}
+        self._admitted_of = Counter[Hashable]()
+        self._with_slot: set[_Ticket] = set()
+        self._stalled: set[_Ticket] = set()
+        """The completions that had a slot, and wait for a machine."""
+        self._queues: OrderedDict[Hashable, OrderedDict[_Ticket, None]] = OrderedDict()
+        """The completions that wait for a slot, of each sender in the order of their turns."""
+        self._position_timer: asyncio.TimerHandle | None = None
+        self._at_nodes: dict[_Ticket, int] = {}
         """The position of each completion that has a slot, and waits in a node's queue."""
         self._seconds = INITIAL_ESTIMATE_SECONDS
 
@@ -66,33 +88,44 @@ class Admission:
         free = self._config.running + self._config.waiting - self._admitted
         return max(1, min(completions, free, self._config.running, MAX_REQUEST_CONCURRENCY))
 
+    def require_room(self, answers: int, sender: Hashable) -> None:
+        """Raise OutOfCapacity unless the completions fit. A sender's only one also fits a queue that others have filled."""
+        is_only = answers == 1 and sender not in self._admitted_of and self._config.waiting > 0
+        if self._admitted + answers > (1 + is_only) * self._config.running + self._config.waiting:
+            raise OutOfCapacity(
+                f"{self.running} completions are running and {self.waiting} are waiting, which is this gateway's limit",
+                "try again later",
+                retry_after=self.retry_seconds,
+            )
+
     @contextmanager
-    def admitted(self, answers: int) -> Iterator[None]:
+    def admitted(self, answers: int, sender: Hashable = None) -> Iterator[None]:
         """Reserve queue capacity for `answers` completions for the duration of the context.
 
         Raises OutOfCapacity if they do not fit now, and UsageError if they exceed the total capacity.
         """
         if answers > self._config.running + self._config.waiting:
             raise UsageError(f"{answers} completions in one request exceed this gateway's capacity", "ask for fewer")
-        if self._admitted + answers > self._config.running + self._config.waiting:
-            raise OutOfCapacity(
-                f"{self.running} completions are running and {self.waiting} are waiting, which is this gateway's limit",
-                "try again later",
-                retry_after=self.retry_seconds,
-            )
+        self.require_room(answers, sender)
         self._admitted += answers
+        self._admitted_of[sender] += answers
         try:
             yield
         finally:
             self._admitted -= answers
+            self._admitted_of[sender] -= answers
+            if not self._admitted_of[sender]:
+                del self._admitted_of[sender]
 
     @asynccontextmanager
-    async def turn(self, on_position: Callable[[int | None], None] = lambda position: None) -> AsyncIterator[Turn]:
+    async def turn(
+        self, on_position: Callable[[int | None], None] = lambda position: None, sender: Hashable = None
+    ) -> AsyncIterator[Turn]:
         """Wait for a concurrency slot, and hold it while an admitted completion runs.
 
         `on_position` gets the position in this queue and then in the nodes', which is reported to the yielded turn.
         """
-        now, ticket = asyncio.get_running_loop().time, object()
+        now, ticket = asyncio.get_running_loop().time, _Ticket(on_position)
 
         def on_queue(position: int | None) -> None:
             if position is None:
@@ -104,12 +137,14 @@ class Admission:
         def on_wait(reason: str | None) -> None:
             if reason is None:
                 self._with_slot.add(ticket)  # This may exceed the limit, and then the next completions wait for longer.
+                self._stalled.discard(ticket)
             else:
                 self._with_slot.discard(ticket)
+                self._stalled.add(ticket)
                 self._fill_slots()
 
         try:
-            await self._acquire(ticket, on_position)
+            await self._acquire(ticket, sender)
             started = now()
             try:
                 on_position(None)
@@ -118,33 +153,44 @@ class Admission:
                 self._seconds += EMA_WEIGHT * (now() - started - self._seconds)
         finally:
             self._with_slot.discard(ticket)
+            self._stalled.discard(ticket)
             self._at_nodes.pop(ticket, None)
             self._fill_slots()
 
     def _fill_slots(self) -> None:
-        while self._queue and len(self._with_slot) < self._config.running:
-            ticket = next(iter(self._queue))
+        slots = self._config.running - max(0, len(self._stalled) - MAX_LENT_SLOTS)
+        while self._queues and len(self._with_slot) < slots:
+            sender, queue = self._queues.popitem(last=False)
+            ticket, _ = queue.popitem(last=False)
+            if queue:
+                self._queues[sender] = queue
             self._with_slot.add(ticket)
-            self._queue.pop(ticket).set()
+            ticket.has_slot.set()
 
-    async def _acquire(self, ticket: object, on_position: Callable[[int | None], None]) -> None:
-        loop = asyncio.get_running_loop()
-        timer: asyncio.TimerHandle
-
-        def report() -> None:
-            nonlocal timer
-            timer = loop.call_later(POSITION_SECONDS, report)
-            if ticket in self._queue:
-                on_position(max(self._at_nodes.values(), default=0) + list(self._queue).index(ticket) + 1)
-
-        self._queue[ticket] = has_slot = asyncio.Event()
+    async def _acquire(self, ticket: _Ticket, sender: Hashable) -> None:
+        queue = self._queues.setdefault(sender, OrderedDict())
+        queue[ticket] = None
         self._fill_slots()
-        timer = loop.call_later(POSITION_SECONDS, report)
+        if self._queues and self._position_timer is None:
+            self._position_timer = asyncio.get_running_loop().call_later(POSITION_SECONDS, self._report_positions)
         try:
-            await has_slot.wait()
+            await ticket.has_slot.wait()
         finally:
-            timer.cancel()
-            self._queue.pop(ticket, None)
+            if ticket in queue:
+                del queue[ticket]
+                if not queue:
+                    del self._queues[sender]
+            if not self._queues and self._position_timer is not None:
+                self._position_timer.cancel()
+                self._position_timer = None
+
+    def _report_positions(self) -> None:
+        self._position_timer = asyncio.get_running_loop().call_later(POSITION_SECONDS, self._report_positions)
+        in_order = filter(None, chain.from_iterable(zip_longest(*self._queues.values())))
+        for position, ticket in enumerate(in_order, max(self._at_nodes.values(), default=0) + 1):
+            if abs(position - ticket.reported) >= POSITION_CHANGE * ticket.reported:
+                ticket.reported = position
+                ticket.on_position(position)
 
     @property
     def retry_seconds(self) -> float:

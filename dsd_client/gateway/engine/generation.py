@@ -1,7 +1,7 @@
 """Runs the completions of one request, one swarm session per choice, and merges their events in order of arrival."""
 
 import asyncio
-from collections.abc import AsyncGenerator, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Hashable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -71,6 +71,8 @@ class GenerationRequest:
     prepared_for: ServedModel | None = None
     truncated: Mapping[str, int] = field(default_factory=dict)
     """The numbers of `messages`, `images`, `files` and `tokens` that were cut from the input, where any were."""
+    sender: Hashable = None
+    """Who sent it. Senders take turns in the gateway's queue."""
 
     @property
     def model(self) -> ServedModel:
@@ -230,7 +232,7 @@ class CompletionGroup:
         """Run a completion. If the stages are full while others of this request run, retry once one of those has finished."""
         while True:
             one_finished = self._one_finished
-            async with self._admission.turn(partial(self._report_position, index)) as self._turns[index]:
+            async with self._admission.turn(partial(self._report_position, index), self._request.sender) as self._turns[index]:
                 self._running.add(index)
                 try:
                     finished = await self._complete(index)

@@ -1,9 +1,9 @@
 """Shared handling for the generation routes of all APIs: the caller's identity, and the JSON or streamed response."""
 
 import asyncio
-from collections.abc import AsyncGenerator, Callable, Coroutine
+from collections.abc import AsyncGenerator, Callable, Coroutine, Hashable
 from contextlib import aclosing, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import count
 from typing import Any
 
@@ -45,6 +45,11 @@ def caller_of(request: Request) -> str:
     return getattr(request.state, "caller", "")
 
 
+def sender_of(request: Request) -> Hashable:
+    """Return the request's API key or, without keys, what tells a script from the chat page."""
+    return caller_of(request) or (request.client and request.client.host, request.headers.get("user-agent"))
+
+
 @dataclass(frozen=True, slots=True)
 class StreamForm:
     """What an API's stream needs beyond a `ResponseWriter`, which exists only once the request has its model."""
@@ -66,9 +71,16 @@ async def generate(
 
     A request that fails because the swarm has switched models before it was accepted starts again.
     """
+    sender = sender_of(request)
+    gateway.admission.require_room(1, sender)  # Refused clients retry, and tokenizing for them would slow the others.
+
+    async def translate_for_sender() -> tuple[GenerationRequest, ResponseWriter]:
+        prepared, writer = await translate()
+        return replace(prepared, sender=sender), writer
+
     if not is_stream:
-        return JSONResponse(await while_connected(request.receive, _whole(gateway, translate)))
-    events = _stream(gateway, translate, form)
+        return JSONResponse(await while_connected(request.receive, _whole(gateway, translate_for_sender)))
+    events = _stream(gateway, translate_for_sender, form)
     try:  # The first event is awaited here, so that an early error gets its own HTTP status.
         first = await while_connected(request.receive, anext(events))
     except BaseException:

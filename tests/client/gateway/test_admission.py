@@ -1,4 +1,4 @@
-"""A completion that waits for an absent machine gives up its slot, but not its place within the gateway's bound."""
+"""The gateway's queue: its bound, the turns of its senders, and the positions that it reports."""
 
 import asyncio
 
@@ -27,4 +27,51 @@ async def test_a_waiting_completion_holds_up_no_other_and_counts_as_queued():
             await asyncio.wait_for(second, 1)
             turn.on_wait(None)
             assert admission.running == 1
+    assert (admission.running, admission.waiting) == (0, 0)
+
+
+async def complete(admission, sender, on_position=lambda position: None):
+    """Take a slot for a second, and return the time at which that began."""
+    with admission.admitted(1, sender):
+        async with admission.turn(on_position, sender):
+            began = asyncio.get_running_loop().time()
+            await asyncio.sleep(1)
+    return began
+
+
+@simulated
+async def test_a_chat_starts_within_two_turns_although_a_batch_has_filled_the_queue():
+    admission, now = Admission(AdmissionConfig(running=1, waiting=100)), asyncio.get_running_loop().time
+    batch = [asyncio.create_task(complete(admission, "script")) for _ in range(101)]
+    await asyncio.sleep(0.5)
+    with pytest.raises(OutOfCapacity):
+        admission.require_room(1, "script")
+    asked_at, chat = now(), asyncio.create_task(complete(admission, "page"))
+    await asyncio.sleep(0)
+    with pytest.raises(OutOfCapacity):  # Further senders cannot stretch the bound without end.
+        admission.require_room(1, "third")
+    assert await chat - asked_at < 2
+    assert (starts := await asyncio.gather(*batch)) == sorted(starts)
+
+
+@simulated
+async def test_a_queue_ten_times_as_long_wakes_each_request_only_a_little_more_often():
+    reports = {}
+    for length in (50, 500):
+        admission, positions = Admission(AdmissionConfig(running=1)), []
+        ahead = [complete(admission, "script") for _ in range(length)]
+        await asyncio.gather(*ahead, complete(admission, "script", positions.append))
+        assert positions[0] >= length - 1
+        assert positions[-4:] == [3, 2, 1, None]
+        reports[length] = len(positions)
+    assert reports[500] <= 2 * reports[50]
+
+
+@simulated
+async def test_a_cancelled_request_leaves_the_queue():
+    admission = Admission(AdmissionConfig(running=1))
+    first, cancelled, last = (asyncio.create_task(complete(admission, sender)) for sender in "abc")
+    await asyncio.sleep(0.5)
+    cancelled.cancel()
+    assert await last - await first == pytest.approx(1, abs=0.01)
     assert (admission.running, admission.waiting) == (0, 0)

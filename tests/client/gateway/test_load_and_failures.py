@@ -136,6 +136,32 @@ async def test_a_full_admission_queue_returns_429_with_retry_after(client: Clien
 
 
 @pytest.mark.faults("sessions")
+@pytest.mark.parametrize("keys", [(), ("script", "page")], ids=["programs", "keys"])
+async def test_a_batch_is_refused_untokenized_beyond_the_bound_and_another_caller_overtakes_it(client, keys, monkeypatch):
+    async with served(client, admission=AdmissionConfig(running=1, waiting=8), api_keys=keys) as gateway:
+        admission, answered = gateway.gateway.admission, []
+
+        async def ask(sender):
+            headers = {"x-api-key": sender} if keys else {"user-agent": sender}
+            response = await http.post("/v1/completions", json=LONG | {"max_tokens": 1}, headers=headers)
+            answered.append((sender, response.status_code))
+            return response
+
+        async with httpx.AsyncClient(base_url=gateway.url, timeout=60) as http:
+            async with admission.turn():
+                asking = [asyncio.create_task(ask("script")) for _ in range(9)]
+                await eventually(lambda: admission.running + admission.waiting == 9)
+                with monkeypatch.context() as patch:
+                    patch.delattr(type(gateway.gateway), "prepare")
+                    assert 1 <= int((await ask("script")).headers["Retry-After"]) <= 60
+                asking.append(asyncio.create_task(ask("page")))
+                await eventually(lambda: len(admission._queues) == 2)
+            await asyncio.gather(*asking)
+    assert sorted(answered) == [("page", 200), *[("script", 200)] * 9, ("script", 429)]
+    assert answered.index(("page", 200)) == 2
+
+
+@pytest.mark.faults("sessions")
 async def test_a_node_with_a_full_queue_returns_429_with_retry_after(target: TinyModel, new_swarm: InProcessSwarm) -> None:
     node = await new_swarm.start(target, range(LAYERS), limits=Limits(kv_bytes=1 << 30, sessions=2, peer_share=1.0, waiting=2))
     async with (

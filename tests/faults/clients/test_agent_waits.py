@@ -33,10 +33,10 @@ async def test_agents_and_a_subagent_are_answered_after_twelve_minutes_in_the_qu
             await stack.enter_async_context(launched(agent, programs[agent.name], gateway, tmp_path / f"home{index}"))
             for index, agent in enumerate([CLAUDE, *AGENTS])
         ]
-        admission = gateway.gateway.admission
+        admission, sender = gateway.gateway.admission, gateway.gateway.config.keys.caller(gateway.gateway.config.api_key)
 
         async def occupy_the_slot():
-            async with admission.turn():
+            async with admission.turn(sender=sender):
                 for terminal in askers:
                     await terminal.submit(QUESTION)
                 # Each asker has a question and a title queued, and the parent its next request and its subagent's.
@@ -47,7 +47,7 @@ async def test_agents_and_a_subagent_are_answered_after_twelve_minutes_in_the_qu
                 assert unanswered(gateway) == queued
                 assert gateway.requests_in_flight() == queued - ABANDONED
 
-        async with admission.turn():  # This queues the occupant behind the parent's first request and its title.
+        async with admission.turn(sender=sender):  # This queues the occupant behind the parent's first request and its title.
             await parent.submit(DELEGATE)
             await parent.until(lambda: gateway.requests_in_flight() == 2)
             occupant = asyncio.create_task(occupy_the_slot())

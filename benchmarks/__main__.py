@@ -26,6 +26,7 @@ MODULES = {
     "timeline": "benchmarks.timeline.command",
     "real_models": "benchmarks.real_models",
     "two_machines": "benchmarks.two_machines.command",
+    "batch": "benchmarks.two_machines.batch",
     **{name: f"benchmarks.{group}.{name}" for group, names in GROUPS.items() for name in names},
     "many_users": "benchmarks.serving.many_users",
     "weights": "benchmarks.weights.transfer",
@@ -35,6 +36,7 @@ MODULES = {
 NEED_INPUT_FILES = ("real_models", "two_machines", "record", "fit_ranking", "translation", "weights", "storage")
 NEED_TOOLS = (
     "devices", "embeddings", "many_users", "installed_size", "windows", "hub_start", "rotated_error", "what_fits", "timeline",
+    "batch",
 )  # fmt: skip
 
 

@@ -10,6 +10,7 @@ import sys
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -77,7 +78,7 @@ def machines(folder: Path, internet: Internet | None) -> Iterator[list[Machine]]
 
 @asynccontextmanager
 async def dsd_up(
-    pair: Sequence[Machine], target: Path, spans: Sequence[str], options: Sequence[str], *, has_drafter: bool
+    pair: Sequence[Machine], target: Path | str, spans: Sequence[str], options: Sequence[str], *, has_drafter: bool
 ) -> AsyncIterator[Server]:
     """Run `dsd up` on both machines, and yield the first one's gateway. Without `spans`, the nodes choose their layers."""
     command = sys.executable, "-m", "dsd_launcher", "up", "--no-browser", *options
@@ -90,15 +91,16 @@ async def dsd_up(
         join = f"--join={code}@{pair[0].ip}:{NODE_PORT}"
         await stack.enter_async_context(pair[1].run("up", *command, join, variables=second, stop=signal.SIGTERM))
         gateway = Server(pair[0].namespace, GATEWAY_PORT)
-        await _wait_for("split of the model", gateway, SWARM_PATH, _is_split)
+        copies = 2 if len(set(spans)) == 1 else 1
+        await _wait_for("split of the model", gateway, SWARM_PATH, partial(_is_split, copies=copies))
         if has_drafter:
             await _wait_for("draft model", gateway, SWARM_PATH, has_draft_model)
         yield gateway
 
 
-def _is_split(swarm: Any) -> bool:
-    """Return whether two nodes serve the model, and neither has a layer of the other."""
-    return bool(swarm["is_covered"]) and set(swarm["coverage"]) == {1} and len(spans_of(swarm)) == 2
+def _is_split(swarm: Any, copies: int) -> bool:
+    """Return whether two nodes serve the model, with so many copies of each layer."""
+    return bool(swarm["is_covered"]) and set(swarm["coverage"]) == {copies} and len(spans_of(swarm)) == 2
 
 
 def has_draft_model(swarm: Any) -> bool:

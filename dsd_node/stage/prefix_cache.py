@@ -87,7 +87,8 @@ class PrefixCache:
         dropped = self._drop(own.continued_by(context.text.tokens) if own else [])
         self.put_back(context)
         if len(self._contexts) > MAX_CACHED_PREFIXES:
-            dropped += self._drop([next(iter(max(self._trees.values(), key=len)))])
+            largest = max(self._trees.values(), key=len)
+            dropped += self._drop([next(iter(largest))])
         return dropped
 
     def match(

@@ -134,13 +134,13 @@ def with_saved_options(given: Mapping[str, Any], start: click.Command) -> tuple[
     given = dict(given)
     settings = given.get("chat_template"), given.get("yarn")
     config = node_config(given)
-    if config.data_dir is None or config.pause_dir:
+    if (data_dir := config.data_dir) is None or config.pause_dir:
         return replace(config, model=name_with_options(config.model, *settings)), None
     context = click.get_current_context()
     options = {flag: option for flag, option in settable(start).items() if option.name in given}
     names = {flag: str(option.name) for flag, option in options.items()}
     explicit = {flag: given[name] for flag, name in names.items() if context.get_parameter_source(name) in EXPLICIT}
-    earlier = {} if given.get("fresh") else read_options(config.data_dir, start)
+    earlier = {} if given.get("fresh") else read_options(data_dir, start)
     ended = {*explicit, *(each for flag in explicit for each in ENDED_BY.get(flag, ()))}
     reused = {flag: value for flag, value in earlier.items() if flag in options and flag not in ended}
     for flag, value in reused.items():
@@ -148,15 +148,18 @@ def with_saved_options(given: Mapping[str, Any], start: click.Command) -> tuple[
         context.set_parameter_source(names[flag], ParameterSource.DEFAULT_MAP)
     if settings != (None, None):  # They are saved as a part of the model's name.
         given["model"] = explicit["model"] = name_with_options(given["model"], *settings)
-    config = node_config(given | {"data_dir": config.data_dir})
+    try:
+        config = node_config(given | {"data_dir": data_dir})
+    except UsageError as error:  # The command line alone has passed.
+        error.add_note(f"{data_dir / FILE} adds {as_flags(reused)}")
+        raise
 
     current = reused | {flag: _as_saved(flag, value) for flag, value in explicit.items() if flag in SAVED and value != ""}
     if "join" in explicit and not config.listen.is_loopback:  # Without --join, the default is loopback.
         current.setdefault("listen", str(config.listen))
     forgotten = {flag: value for flag, value in earlier.items() if current.get(flag) != value and flag not in explicit}
     named = [flag for flag, value in explicit.items() if flag in SAVED or (flag in OF_SWARM and value)]
-    assert config.data_dir
-    return config, SavedOptions(config.data_dir, earlier, current, reused, forgotten, named)
+    return config, SavedOptions(data_dir, earlier, current, reused, forgotten, named)
 
 
 def _as_saved(flag: str, value: object) -> str | bool:
@@ -185,7 +188,7 @@ def _parse(content: bytes, options: Mapping[str, click.Option]) -> Options:
     if not isinstance(stored, dict) or stored.keys() != {"version", "options"} or not isinstance(stored["options"], dict):
         raise ValueError("it must have a version and options")
     if stored["version"] != VERSION:
-        raise ValueError("it has another format, perhaps from a later release")
+        raise ValueError(f"its version is not the number {VERSION}, so it may be from a later release")
     return {flag: _checked(flag, value, options) for flag, value in stored["options"].items()}
 
 

@@ -294,6 +294,13 @@ def test_a_fault_in_the_file_is_named_with_its_place(tmp_path, options, reason):
         read_options(tmp_path, cli.commands["start"])
 
 
+def test_an_error_about_a_saved_option_names_its_file(start, tmp_path):
+    start("--idle-unload", "10")
+    with pytest.raises(UsageError, match="--idle-unload") as refusal:
+        start("--role", "drafter")
+    assert refusal.value.__notes__[0].startswith(f"{tmp_path / FILE} adds --idle-unload 10")
+
+
 def test_numbers_need_no_quotes(start, tmp_path):
     private_file.replace(tmp_path / FILE, b'{"version": 1, "options": {"memory": 8, "keep": 0, "idle-unload": 0.5}}')
     for _ in range(2):

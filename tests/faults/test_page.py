@@ -59,6 +59,22 @@ async def test_conversations_can_be_created_reopened_and_deleted(page):
     assert await page.texts("#conversations a") == ["second"]
 
 
+@pytest.mark.parametrize("is_safari", [False, True], ids=["Chrome's events", "Safari's events"])
+async def test_the_enter_that_confirms_an_input_methods_word_does_not_send(page, is_safari):
+    await script_answers(page)
+    await page.click("#message")
+    await page.call("Input.imeSetComposition", text="しお", selectionStart=2, selectionEnd=2)
+    if is_safari:  # It ends the composition before the key's event.
+        await page.type("塩")
+    await page.call("Input.dispatchKeyEvent", type="rawKeyDown", key="Enter", code="Enter", windowsVirtualKeyCode=229)
+    await page.type("です" if is_safari else "塩です")
+    await next_frames(page)
+    assert await page.texts(".turn") == []
+    await page.press_enter()
+    await stream(page, "salt")
+    assert await last_messages(page) == [("user", "塩です")]
+
+
 async def test_the_system_prompt_belongs_to_its_conversation(page):
     await page.click("#system summary")
     await page.click("#system-prompt")
@@ -182,6 +198,18 @@ async def test_a_full_conversation_names_the_setting_that_would_fit(page):
     [notice] = await page.texts(".error")
     assert notice.startswith("This conversation is full")
     assert "dsd up --context-length 12288" in notice
+
+
+@pytest.mark.parametrize("fills_context", [True, False])
+async def test_a_first_answer_that_the_context_cuts_says_so(page, client, fills_context):
+    stats = {"prompt_tokens": await client.context_length() - 10, "new_tokens": 10 if fills_context else 9}
+    await script_answers(page)
+    await send(page, "first")
+    await stream(page, "half of", {"choices": [{"delta": {}, "finish_reason": "length"}], "dsd": stats}, end=False)
+    await page.evaluate("answer.enqueue('data: [DONE]\\n\\n')")
+    await page.until(IS_IDLE)
+    [status] = await page.texts(".turn")
+    assert ("the context is full" in status, "Reached the token limit" in status) == (fills_context, not fills_context)
 
 
 async def test_a_full_conversation_continues_after_truncation(browser, client):

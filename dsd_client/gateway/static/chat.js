@@ -14,6 +14,7 @@ import { TurnView } from "./turn_view.js";
 
 const NOT_SAVED = "This conversation is not saved: the browser's storage is full or blocked. Delete old conversations.";
 const IMAGE_NOT_SAVED = "An image is not saved, and will be gone after a reload: the browser's storage is full or blocked.";
+const IME_KEY_CODE = 229; // of every key that an input method has handled, such as the Enter that confirms a word
 
 const message = byId("message");
 let contextLength = Infinity; // in tokens
@@ -83,7 +84,7 @@ function drawLastTurn(progress) {
   const isFull = error?.code === "context_length_exceeded" || stats.prompt_tokens + stats.new_tokens >= contextLength;
   const canTruncate = isFull && conversation.firstTurn < conversation.turns.length - 1;
   if (running) views.at(-1).drawRunning(progress);
-  else views.at(-1).drawEnded({ regenerate, truncate: canTruncate && truncate });
+  else views.at(-1).drawEnded({ regenerate, isFull, truncate: canTruncate && truncate });
   follow();
 }
 
@@ -169,7 +170,8 @@ byId("composer").addEventListener("submit", async (event) => {
 
 message.addEventListener("input", fitMessageField);
 message.addEventListener("keydown", (event) => {
-  if (event.key !== "Enter" || event.shiftKey || event.isComposing) return;
+  if (event.key !== "Enter" || event.shiftKey) return;
+  if (event.isComposing || event.keyCode === IME_KEY_CODE) return; // Safari ends the composition before this event
   event.preventDefault();
   if (!running) byId("composer").requestSubmit();
 });

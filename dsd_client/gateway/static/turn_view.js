@@ -6,6 +6,7 @@ import { loadImage } from "./image_store.js";
 import { renderMarkdown } from "./markdown.js";
 
 const ORIGINS = new Set(["accepted", "relaxed", "recovered", "bonus"]);
+const CUT_BY_CONTEXT = "The answer was cut, because the context is full. Shorten the message, or ask for a shorter answer.";
 const ENDINGS = { stopped: "Stopped", length: "Reached the token limit" };
 
 export class TurnView {
@@ -44,12 +45,12 @@ export class TurnView {
     }
   }
 
-  /** Draw a turn that has ended. Only the last turn has `regenerate`, and `truncate` if the context window is full. */
-  drawEnded({ regenerate, truncate } = {}) {
+  /** Draw a turn that has ended. Only the last turn has `regenerate` and `isFull`, and `truncate` if it can drop turns. */
+  drawEnded({ regenerate, isFull, truncate } = {}) {
     const { content, error, finish, stats } = this.turn;
     this.drawOutputs();
     this.content.ariaBusy = "false";
-    const problem = truncate ? fullNotice(error) : error?.message;
+    const problem = truncate ? fullNotice(error) : (error?.message ?? (isFull && finish === "length" && CUT_BY_CONTEXT));
     const actions = create(
       "div",
       "actions",

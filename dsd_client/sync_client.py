@@ -42,6 +42,8 @@ INTERRUPT_POLL_SECONDS = 0.1
 class SyncClient:
     """A blocking wrapper of `Client` that runs an event loop in its own thread. Use it in a `with` statement.
 
+    Any thread may call it. Leaving the `with` block cancels the calls of other threads, which raise UsageError.
+
     Do not use it in a process with a running `Client`: gRPC's asyncio API supports one event loop per process.
     """
 
@@ -81,10 +83,15 @@ class SyncClient:
         self._unfinished: set[AsyncGenerator[Any, None]] = set()
         self._closing = TaskSet()
         """The requests of dropped iterators, while they are being cancelled."""
+        self._jobs: set[_Job[Any]] = set()
+        """The calls that threads are waiting for."""
+        self._exiting_thread: threading.Thread | None = None
+        self._submitting = threading.Lock()
+        """Ensures that each call is either refused or among the `_jobs` that `__exit__` cancels."""
 
     def __enter__(self) -> "SyncClient":
         self._loop = new_event_loop()
-        self._process = os.getpid()
+        self._process, self._exiting_thread = os.getpid(), None
         self._thread = threading.Thread(target=self._loop.run_forever, name="dsd-client", daemon=True)
         self._thread.start()
         try:
@@ -99,6 +106,7 @@ class SyncClient:
         if self._process != os.getpid():
             return  # The open resources belong to the parent process.
         try:
+            self._cancel_other_threads_calls()
             for chunks in list(self._unfinished):
                 self._run(chunks.aclose())
             self._run(self._client.__aexit__())
@@ -310,15 +318,34 @@ class SyncClient:
             raise UsageError("a callback cannot call its own SyncClient, which waits for it", "call it from another thread")
         job = _Job(self._after_cancellations(coroutine))
         try:
-            self._loop.call_soon_threadsafe(job.start)
+            with self._submitting:
+                if self._exiting_thread in (None, threading.current_thread()):
+                    self._jobs.add(job)
+                    self._loop.call_soon_threadsafe(job.start)
+                else:
+                    job.cancel()
             return job.result()
+        except CancelledError:
+            if self._exiting_thread is None:
+                raise
+            raise UsageError("the client was closed during this call", "end the `with` block after its threads") from None
         except KeyboardInterrupt:
             self._loop.call_soon_threadsafe(job.cancel)
             job.wait(CLEANUP_SECONDS)
             raise
         finally:
+            self._jobs.discard(job)
             if job.is_done:
                 coroutine.close()  # It may have been cancelled before its start.
+
+    def _cancel_other_threads_calls(self) -> None:
+        """Cancel running calls and refuse new ones. Once the loop has stopped, their threads would wait for ever."""
+        with self._submitting:
+            self._exiting_thread, jobs = threading.current_thread(), list(self._jobs)
+        for job in jobs:
+            self._loop.call_soon_threadsafe(job.cancel)
+        for job in jobs:
+            job.wait(CLEANUP_SECONDS)
 
     def _pause(self) -> None:
         """Close all connections before a fork. A running request reconnects as it would after a network failure."""
@@ -336,6 +363,8 @@ class SyncClient:
             self._thread.join()
         self._thread = None
         self._loop.close()
+        for job in list(self._jobs):  # A second Ctrl-C may have cut their cleanup short.
+            job.abandon()
 
 
 class SyncAnswers:
@@ -380,16 +409,21 @@ class _Job(Generic[Value]):
         self._task.add_done_callback(self._finish)
 
     def cancel(self) -> None:
-        """Cancel the job, whether or not it has started. This must be called on the loop's thread, after any `start`."""
+        """Cancel the job, whether or not it has started. Once `start` is scheduled, call this on the loop's thread."""
         if self._task is not None:
             self._task.cancel()
         else:
             self._coroutine.close()
             self._outcome.cancel()
 
+    def abandon(self) -> None:
+        """Release the thread that waits for the job, after the loop has stopped."""
+        self._outcome.cancel()
+
     @property
     def is_done(self) -> bool:
-        return self._outcome.done()
+        """Whether the coroutine has ended, or will never start."""
+        return self._outcome.done() and (self._task is None or self._task.done())
 
     def result(self) -> Value:
         while sys.platform == "win32" and not self._outcome.done():  # Ctrl-C cannot interrupt a wait there.

@@ -109,6 +109,42 @@ def test_a_client_that_cannot_be_opened_leaves_no_loop_behind(target: TinyModel)
     assert "dsd-client" not in said["threads"]  # type: ignore[operator]
 
 
+@pytest.mark.faults("commands")
+def test_closing_a_client_ends_the_calls_of_other_threads(nodes: LocalSwarm, target: TinyModel) -> None:
+    """Ctrl-C reaches only the main thread, whose `with` block then ends under a pool of workers."""
+    script = """
+        import json, sys, threading
+        from dsd_client import SyncClient, UsageError
+
+        model, *join = sys.argv[1:]
+        running, errors = threading.Event(), []
+
+        def ask_for_ever(streams):
+            try:
+                while True:
+                    if streams:
+                        for chunk in client.stream([5, 6, 7], max_tokens=400):
+                            running.set()
+                    else:
+                        client.generate([5, 6, 7], max_tokens=400)
+            except UsageError as error:
+                errors.append(error.cause)
+
+        threads = [threading.Thread(target=ask_for_ever, args=[number % 2], daemon=True) for number in range(6)]
+        with SyncClient(join, model, "none") as client:
+            for thread in threads:
+                thread.start()
+            running.wait()
+        for thread in threads:
+            thread.join(10)
+        with client:
+            print(json.dumps({"errors": errors, "reopened": len(client.generate([5, 6, 7], max_tokens=3).tokens)}))
+    """
+    said = run(script, str(target), *nodes.joins)
+    assert (len(said["errors"]), said["reopened"]) == (6, 3)
+    assert "the client was closed during this call" in said["errors"]
+
+
 def test_an_unopened_client_raises_a_usage_error(target: TinyModel) -> None:
     client = SyncClient(["127.0.0.1:1"], str(target), "none")
     with pytest.raises(UsageError, match="not open"):

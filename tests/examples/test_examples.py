@@ -19,8 +19,9 @@ from testbed.processes import spawn
 from tests.zygote import ONLINE_PYTHON
 
 ROOT = Path(__file__).parents[2]
-EXAMPLES = {path.name for path in (ROOT / "examples").glob("*.py")} - {"chain.py", "search.py", "extract.py", "rounds.py"}
+TESTED_APART = {"chain.py", "classify.py", "search.py", "extract.py", "rounds.py"}
 """chain.py needs LangChain, so tests/faults/clients installs that and runs it. The others have their own tests."""
+EXAMPLES = {path.name for path in (ROOT / "examples").glob("*.py")} - TESTED_APART
 RESULTS = {"ask.py": [42], "blocking.py": [42, 30], "openai_client.py": [42], "stream.py": [11], "web_app.py": [42]}
 """The correct results of each example's word problems."""
 

@@ -1,5 +1,6 @@
 """The `dsd-client` command line. Heavy modules are imported only when a command runs."""
 
+import sys
 import time
 from contextlib import suppress
 from pathlib import Path
@@ -99,7 +100,10 @@ def generate(prompt: str | None, logprobs: int, schema: Path | None, form: str |
 def chat(words: tuple[str, ...], system: str | None, resume: bool, no_history: bool, **given: Any) -> None:
     """Chat with the model in the terminal. /help lists the chat commands.
 
-    With a QUESTION, print the answer and exit. Text piped to stdin is prepended to it.
+    With a QUESTION, print the answer and exit. Text piped to stdin is prepended to it; - sends only that text.
+
+    Without a QUESTION, each line of a file or pipe on stdin is a turn or a chat command. The exit code is that of the first
+    line that fails.
     """
     SPINNER.start()
     click.get_current_context().call_on_close(SPINNER.stop)
@@ -110,7 +114,8 @@ def chat(words: tuple[str, ...], system: str | None, resume: bool, no_history: b
     from dsd_client.commands.chat import chat
 
     is_model_named = click.get_current_context().get_parameter_source("model") is ParameterSource.COMMANDLINE
-    chat(options, system, resume=resume, keeps=not no_history, any_model=not is_model_named, question=question)
+    if code := chat(options, system, resume=resume, keeps=not no_history, any_model=not is_model_named, question=question):
+        sys.exit(code)  # `dsd chat` would ignore click's own exit.
 
 
 @cli.command()

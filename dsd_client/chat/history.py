@@ -58,6 +58,8 @@ class ChatHistory:
     _images: Sequence[PromptImage] = ()
     """The images that the marks in `_text` stand for."""
     token_cache: TokenCache = field(default_factory=TokenCache, compare=False, repr=False)
+    dropped: int = 0
+    """The number of oldest messages that prompts leave out. They are still saved and exported."""
 
     @property
     def stop(self) -> tuple[str, ...]:
@@ -80,9 +82,16 @@ class ChatHistory:
             self._tokens = self._encode(self._text)
         return self._as_prompt(self._tokens)
 
+    def prompt_without_oldest(self, count: int) -> list[int]:
+        """Leave the oldest `count` messages out of this and later prompts, and return the prompt's token ids."""
+        self.dropped = count
+        self._render()
+        self._tokens = self._encode(self._text)
+        return self._as_prompt(self._tokens)
+
     async def read_images(self) -> None:
         """Load the projector and read the images without occupying a shared thread, as rendering otherwise would."""
-        await self._image_marks.read(self._all_messages)
+        await self._image_marks.read(self._prompt_messages)
 
     def whole_prompt(self, context: int | None = None) -> list[int]:
         """Return the token ids of all messages, for callers that manage the message list themselves.
@@ -91,7 +100,7 @@ class ChatHistory:
         """
         if context is not None:
             # Templates keep all of these texts, and rendering megabytes of them costs more than counting their start.
-            kept = "".join(message["content"].strip() for message in self._all_messages if message["role"] != "assistant")
+            kept = "".join(message["content"].strip() for message in self._prompt_messages if message["role"] != "assistant")
             if len(kept) > SUSPECT_CHARACTERS_PER_TOKEN * context:
                 PromptEncoder(self.target, self.token_cache, context).refuse_oversized(kept)
         self._render()
@@ -131,16 +140,17 @@ class ChatHistory:
         shape = self.target.shape
         is_same = saved.manifest == shape.manifest_hash and max(saved.tokens, default=0) < shape.vocab_size
         self._tokens, self._text = (list(saved.tokens), saved.text) if is_same else ([], "")
-        self._images = ()
+        self._images, self.dropped = (), 0
 
     def forget(self) -> None:
         self.messages.clear()
+        self.dropped = 0
         self.token_cache = TokenCache()
         self._tokens.clear()
         self._text, self._images, self._marks = "", (), None
 
     def forget_last_turn(self) -> None:
-        """Drop the last user message, after its request produced no completion."""
+        """Drop the last message: a user's that got no completion, or a completion that is to be replaced."""
         self.messages.pop()
         self._tokens.clear()
         self._text, self._images, self._marks = "", (), None
@@ -157,8 +167,15 @@ class ChatHistory:
 
     @property
     def _all_messages(self) -> list[dict[str, Any]]:
-        system: list[dict[str, Any]] = [{"role": "system", "content": self.system}] if self.system else []
-        return system + self.messages
+        return self._system_messages + self.messages
+
+    @property
+    def _prompt_messages(self) -> list[dict[str, Any]]:
+        return self._system_messages + self.messages[self.dropped :]
+
+    @property
+    def _system_messages(self) -> list[dict[str, Any]]:
+        return [{"role": "system", "content": self.system}] if self.system else []
 
     def _split_reasoning(self, text: str, token_ids: list[int]) -> dict[str, str]:
         """Split a completion into the `content` and `reasoning_content` fields of a message."""
@@ -207,7 +224,7 @@ class ChatHistory:
 
     def _render(self) -> None:
         """Render all messages into `_text` and `_images`."""
-        messages, images = self._image_marks.mark(self._all_messages, self._control.quote)
+        messages, images = self._image_marks.mark(self._prompt_messages, self._control.quote)
         tools = self._control.quote(self.tools)
         if (thought := self._begun_thought) is not None and (tags := detect_reasoning_format(self.target.tokenizer).thoughts):
             prompt = render_chat(self.target.tokenizer, messages[:-1], tools, self._known_variables, Ending.NEW_TURN)

@@ -15,14 +15,17 @@ from dsd_client.chat.history import ChatHistory
 from dsd_client.chat.output_parser import OutputParser
 from dsd_client.chat.output_structure import OutputStructure
 from dsd_client.chat.saved_chats import SavedChat, SavedChats
+from dsd_client.commands.chat_commands import HELP, NAMES, split_command
+from dsd_client.commands.chat_context import cut_answer_notice, offer_truncation
 from dsd_client.commands.chat_images import Attachments, starts_with_dragged_image
 from dsd_client.commands.chat_models import absolute_name, open_client, with_model
 from dsd_client.commands.generate import summary
 from dsd_client.commands.options import GenerationOptions
+from dsd_client.commands.prompt_text import is_typed, piped_lines
 from dsd_client.images.prompt import Tile, tiles_of
-from dsd_client.results import Chunk, Stats
+from dsd_client.results import Chunk, Result, Stats
 from dsd_client.sync_client import SyncAnswers, SyncClient
-from dsd_client.terminal.keyboard import NEW_LINE_KEY, QUOTES, EditorKeyboard, Keyboard, LineKeyboard, unquoted
+from dsd_client.terminal.keyboard import NEW_LINE_KEY, QUOTES, EditorKeyboard, Keyboard, LineKeyboard, ScriptKeyboard, unquoted
 from dsd_client.terminal.prefill_line import PrefillLine
 from dsd_client.terminal.screen import PlainScreen, Screen, TerminalScreen
 from dsd_client.terminal.spinner import SPINNER
@@ -43,21 +46,6 @@ MIN_FREE_TOKENS = 2048
 """Free tokens that a session needs to be reused for a completion without a limit. Few completions are longer."""
 MAX_TITLE_CHARACTERS = 60
 """Maximum length of a conversation's title in the `/history` list, in characters."""
-COMMANDS = {
-    "/help": "show this list (or /?)",
-    "/clear": "start a new conversation",
-    "/system TEXT": "start a new conversation with this system prompt",
-    "/image PATH": "attach an image to the next message, or to the text after PATH",
-    "/history [N]": "list the saved conversations, or resume number N",
-    "/talks [N]": "same as /history",
-    "/model [NAME]": "show the current model, or switch to NAME",
-    "/accept [RULE]": "show the acceptance rule for drafts, or switch to exact, adaptive or late",
-    "/stats": "show statistics of the last completion",
-    "/colors": "switch between colouring tokens by origin and rendering Markdown",
-    "/save FILE": "export the conversation as Markdown, or as JSON if FILE ends in .json",
-    "/exit": "quit (or /bye, exit or Ctrl-D)",
-}
-HELP = "\n".join(f"{name:<16}{what}" for name, what in COMMANDS.items())
 KEYS = f"{NEW_LINE_KEY} inserts a line break, and so does Enter between {QUOTES} and {QUOTES}; Ctrl-C stops generation."
 PRIVACY_NOTICE = "The operators of the nodes can read what you write."
 
@@ -70,8 +58,8 @@ def chat(
     keeps: bool = True,
     any_model: bool = False,
     question: str | None = None,
-) -> None:
-    """Run an interactive chat until stdin ends, or answer only `question`.
+) -> int:
+    """Run a chat until stdin ends, or answer only `question`. Return the exit code of a script's first failed line, or 0.
 
     A terminal gets rendered Markdown; otherwise output is plain text and notices go to stderr. `keeps` saves the conversation
     in the data directory. `resume` continues the latest saved one, and also switches to its model if `any_model` is set.
@@ -88,7 +76,7 @@ def chat(
         options = with_model(options, resumed.model)
         before = before if is_unnamed else options  # The swarm may have switched since that conversation.
     messages: list[dict[str, Any]] = []
-    attachments, unsent = Attachments(screen.note), ""
+    attachments, unsent = Attachments(screen.note, keyboard.report_failure), ""
     may_ask = question is None and sys.stdin.isatty() and sys.stdout.isatty()
     while True:
         try:
@@ -98,24 +86,29 @@ def chat(
                 if resumed:
                     history.restore(resumed)
                     resumed = None
-                repl = _Chat(client, options, history, screen, chats, attachments)
+                repl = _Chat(client, options, history, screen, keyboard, chats, attachments)
                 if question is not None:
                     before = options  # Another model is tried only if this one cannot be opened.
-                    return repl.answer_once(question)
+                    repl.answer_once(question)
+                    return 0
+                repl.may_ask = may_ask
                 repl.follows_swarm = is_unnamed and not (isinstance(options.client["model"], str) and client.successor())
                 if sys.stdin.isatty():
                     screen.note(client.target.name)
                     screen.note(f"{PRIVACY_NOTICE} /help for help.")
-                repl.run(keyboard, unsent)
+                repl.run(unsent)
         except (DsdError, KeyboardInterrupt) as error:
-            if options is before:
+            if options is before or (keyboard.is_script and isinstance(error, KeyboardInterrupt)):
                 raise
-            screen.note(f"{error}." if isinstance(error, DsdError) else "[stopped]")
+            if isinstance(error, DsdError):
+                keyboard.report_failure(f"{error}.", error.exit_code)
+            else:
+                screen.note("[stopped]")
             screen.note(f"Continuing with {before.client['model'] or 'the model of the swarm'}.")
             options = before
         else:
             if repl.wanted_model is None:
-                return
+                return keyboard.exit_code
             system, resumed, unsent = repl.history.system, repl.wanted_chat, repl.unsent
             before = replace(repl.options, client={**options.client, "model": repl.model})
             options = with_model(before, repl.wanted_model)
@@ -149,10 +142,12 @@ def _terminal(options: GenerationOptions, keeps: bool) -> tuple[Screen, Keyboard
     console = Console()
     if not (sys.stdin.isatty() and console.is_terminal) or console.is_dumb_terminal:
         plain = PlainScreen()
+        if not is_typed():
+            return plain, ScriptKeyboard(piped_lines(), plain.note)
         return plain, LineKeyboard("> " if sys.stdin.isatty() else "", plain.note)
     screen = TerminalScreen(console)
     data_dir = options.client["data_dir"] if keeps else None
-    return screen, EditorKeyboard([name.split()[0] for name in COMMANDS], data_dir, screen.note)
+    return screen, EditorKeyboard(NAMES, data_dir, screen.note)
 
 
 class _Chat:
@@ -164,6 +159,7 @@ class _Chat:
         options: GenerationOptions,
         history: ChatHistory,
         screen: Screen,
+        keyboard: Keyboard,
         chats: SavedChats,
         attachments: Attachments,
     ) -> None:
@@ -171,6 +167,7 @@ class _Chat:
         self.options = options
         self.history = history
         self._screen = screen
+        self._keyboard = keyboard
         self._saved_chats = chats
         self._attachments = attachments
         self._progress = PrefillLine()
@@ -182,6 +179,8 @@ class _Chat:
         """Context length of the open session, in tokens."""
         self._tiles: tuple[Tile, ...] = ()
         """The images of the open session."""
+        self.may_ask = False
+        """Whether a person is there to answer the offer to drop old turns."""
         self.follows_swarm = False
         """Whether the chat moves on when the swarm switches to another model."""
         self.unsent = ""
@@ -191,12 +190,12 @@ class _Chat:
         self.wanted_chat: SavedChat | None = None
         """The saved conversation to resume after the model switch, or None to continue the current one."""
 
-    def run(self, keyboard: Keyboard, unsent: str) -> None:
+    def run(self, unsent: str) -> None:
         """Answer `unsent`, if any, and handle input lines until the user exits or the model changes."""
         try:
             if unsent:
                 self._turn(unsent)
-            while (line := keyboard.read()) is not None and self._handle_line(line.strip()):
+            while (line := self._keyboard.read()) is not None and self._handle_line(line.strip()):
                 pass
         finally:
             self._close()
@@ -204,58 +203,55 @@ class _Chat:
     def answer_once(self, question: str) -> None:
         """Answer one message, which is never taken for a command. Errors are raised, so that a script sees them."""
         try:
-            prompt = self.history.prompt(question, [])
-            if not self._answer(self._open(prompt), prompt):
-                raise KeyboardInterrupt
+            self._answer(self.history.prompt(question, []))
         finally:
             self._close()
 
     def _handle_line(self, line: str) -> bool:
         """Handle one user message or slash command. Return False if this chat should end."""
-        name, _, rest = line.partition(" ")
-        match name:
-            case "":
-                pass
-            case _ if (text := unquoted(line)) is not None:
+        match split_command(line):
+            case "", _ if starts_with_dragged_image(line) and self._client.takes_images():
+                return self._attach(line)
+            case "", _:
+                text = line if (quoted := unquoted(line)) is None else quoted
                 return self._send(text) if text.strip() else True
-            case "/exit" | "/bye":
+            case "/exit" | "/bye", "":
                 return False
-            case "exit" | "quit" if not rest:
+            case "exit" | "quit", "":
+                if self._keyboard.is_script:  # It may be a line of a document.
+                    self._note(f"The line `{line}` ends the chat; no later line is read.")
                 return False
-            case "/help" | "/?":
+            case "/help" | "/?", "":
                 self._note(f"{HELP}\n{KEYS}")
-            case "/clear":
+            case "/clear", "":
                 self._new_conversation()
-            case "/system":
+            case "/system", system:
                 self._new_conversation()
-                self.history.system = rest.strip() or None
+                self.history.system = system or None
                 self._note("Started a new conversation.")
-            case "/accept":
-                self._set_acceptance(rest.strip())
-            case "/stats":
+            case "/accept", rule:
+                self._set_acceptance(rule)
+            case "/stats", "":
                 self._note(summary(self._last_stats) if self._last_stats else "There is no completion yet.")
-            case "/colors":
+            case "/colors", "":
                 self._screen.colors = not self._screen.colors
                 self._note(f"Colours that show where tokens came from are {'on' if self._screen.colors else 'off'}.")
-            case "/save":
-                self._save(rest.strip())
-            case "/history" | "/talks" if rest.strip():
-                return self._resume(rest.strip())
-            case "/history" | "/talks":
+            case "/save", file:
+                self._save(file)
+            case "/history" | "/talks", "":
                 self._list_saved()
-            case "/model" if rest.strip():
-                self.wanted_model = rest.strip()
-                return False
-            case "/model":
+            case "/history" | "/talks", number:
+                return self._resume(number)
+            case "/model", "":
                 self._note(self._client.target.name)
-            case "/image":
-                return self._attach(rest.strip())
-            case _ if starts_with_dragged_image(line) and self._client.takes_images():
-                return self._attach(line)
-            case _ if name.startswith("/"):
-                self._note(f"There is no {name}; /help lists the commands.")
-            case _:
-                return self._send(line)
+            case "/model", model:
+                self.wanted_model = model
+                return False
+            case "/image", rest:
+                return self._attach(rest)
+            case name, _:
+                cause = f"{name} takes no argument" if name in (*NAMES, "/bye") else f"There is no {name}"
+                self._fail(f"{cause}; /help lists the commands. To send such a message, put it between {QUOTES} and {QUOTES}.")
         return True
 
     def _set_acceptance(self, rule: str) -> None:
@@ -263,13 +259,13 @@ class _Chat:
             self.options = replace(self.options, conversation={**self.options.conversation, "acceptance": rule})
             self._close()  # A session's rule is fixed when it opens.
         elif rule:
-            return self._note(f"There is no such rule; write {', '.join(SAFE_MODES[:-1])} or {SAFE_MODES[-1]}.")
+            return self._fail(f"There is no such rule; write {', '.join(SAFE_MODES[:-1])} or {SAFE_MODES[-1]}.")
         self._note(f"Acceptance is {self.options.conversation['acceptance']}.")
 
     def _attach(self, line: str) -> bool:
         """Attach the images that `line` starts with, and send any text after them. Return False if this chat should end."""
         if not self._client.takes_images() and not (self.follows_swarm and self._client.successor()):
-            self._note(f"{self._client.target.name} reads only text; if it has a projector, name that with --mmproj.")
+            self._fail(f"{self._client.target.name} reads only text; if it has a projector, name that with --mmproj.")
             return True
         message = self._attachments.add(line)
         return self._send(message) if message else True
@@ -289,41 +285,71 @@ class _Chat:
         self._session.close()
 
     def _turn(self, text: str) -> None:
+        """Answer a message, or report why that has failed."""
+        images, self._attachments.urls = self._attachments.urls, []
         try:
-            prompt = self.history.prompt(text, self._attachments.urls)
-            answers = self._open(prompt)
-        except (DsdError, KeyboardInterrupt) as error:
-            self._progress.clear()
-            self.history.forget_last_turn()
-            if isinstance(error, KeyboardInterrupt) or error.fault is Fault.USER:  # Otherwise a resent message needs them.
-                self._attachments.urls = []
-            if isinstance(error, KeyboardInterrupt):
-                return self._note("[stopped]")
-            if isinstance(error, PromptTooLong):
-                return self._note_too_long(error)
-            return self._note(str(error) if isinstance(error, UsageError) else f"{error}. Resend the message to try again.")
-        self._attachments.urls = []
-        try:
-            self._answer(answers, prompt)
-        except UsageError as error:
-            self.history.forget_last_turn()
-            self._note(str(error))
+            self._answer(self.history.prompt(text, images))
+        except KeyboardInterrupt:
+            self._forget_unanswered()
+            if self._keyboard.is_script:
+                raise
+            self._note("[stopped]")
         except PromptTooLong as error:
-            self.history.forget_last_turn()
-            self._note_too_long(error)
+            self._forget_unanswered()
+            advice = with_longer_context("use /clear, or send a shorter message", error)
+            self._fail(f"The conversation is full: {advice}." if self.history.messages else str(error), error.exit_code)
+        except UsageError as error:
+            self._forget_unanswered()
+            self._fail(str(error))
         except DsdError as error:
-            self.history.add_completion(error.text, list(error.token_ids))
-            self._autosave()
             self._close()
-            self._note(f"\n{error}. Send a message to try again; the conversation is kept.")
+            if error.token_ids:
+                self.history.add_completion(error.text, list(error.token_ids))
+                self._autosave()
+                return self._fail(f"{error}. Send a message to try again; the conversation is kept.", error.exit_code)
+            self._forget_unanswered()
+            if error.fault is not Fault.USER:
+                self._attachments.urls = images  # The resent message needs them.
+            self._fail(f"{error}. Resend the message to try again.", error.exit_code)
 
-    def _note_too_long(self, error: PromptTooLong) -> None:
-        advice = with_longer_context("use /clear, or send a shorter message", error)
-        self._note(f"The conversation is full: {advice}." if self.history.messages else str(error))
+    def _forget_unanswered(self) -> None:
+        self._progress.clear()
+        if self.history.messages and self.history.messages[-1]["role"] == "user":
+            self.history.forget_last_turn()
 
-    def _answer(self, answers: SyncAnswers, prompt: Sequence[int]) -> bool:
-        """Show and save a completion. Return False if the user has stopped it."""
-        is_whole = True
+    def _answer(self, prompt: Sequence[int]) -> None:
+        """Answer the last message. If the context is too short for that, offer to answer without the oldest turns."""
+        while True:
+            try:
+                result = self._complete(prompt)
+            except PromptTooLong as error:
+                shorter = offer_truncation(self.history, error.limit) if self.may_ask and error.limit else None
+                if shorter is None:
+                    raise
+            else:
+                limit = self._max_tokens(prompt)
+                is_full = result.finish_reason is FinishReason.LENGTH and self._explain_cut(limit)
+                shorter = offer_truncation(self.history, self._positions, limit) if is_full and self.may_ask else None
+                if shorter is None:
+                    return
+            prompt = shorter
+
+    def _explain_cut(self, limit: int) -> bool:
+        """Say why the last answer ended at `limit` tokens, unless the user expects it. Return whether the context is full."""
+        reply = self.history.messages[-1]
+        if limit == self.options.limit:
+            if "reasoning_content" in reply and not reply["content"]:
+                self._note("[The token limit was reached during reasoning; raise --max-new-tokens to get an answer.]")
+            return False
+        if self._positions < self._client.context_length():  # The next turn opens a larger session.
+            self._note(f"[The answer was cut after {limit} tokens, because its KV cache is full; ask the model to go on.]")
+            return False
+        self._note(cut_answer_notice(self.history, self._positions))
+        return True
+
+    def _complete(self, prompt: Sequence[int]) -> Result:
+        """Show, save and return a completion. One that Ctrl-C interrupts is saved too."""
+        answers = self._open(prompt)
         stop = (*self.options.stop, *self.history.stop)
         form = self.history.output_format
         reader, marks = OutputParser(form), form.marks(self._client.target.tokenizer)
@@ -336,19 +362,18 @@ class _Chat:
                     peers = chunk.route
                 show(Chunk((), peers), reader.flush())
         except KeyboardInterrupt:
-            is_whole = False
-            self._note("[stopped]")
-        self._last_stats = answers.result.stats
-        self._screen.answered(self._last_stats, len(peers))
-        self.history.add_completion(answers.result.text, answers.result.token_ids)
-        reply = self.history.messages[-1]
-        if answers.result.finish_reason is FinishReason.LENGTH and "reasoning_content" in reply and not reply["content"]:
-            self._note("[The token limit was reached during reasoning; raise --max-new-tokens to get an answer.]")
+            self._record(answers.result, len(peers))
+            raise
+        self._record(result := answers.result, len(peers))
+        return result
+
+    def _record(self, result: Result, num_peers: int) -> None:
+        self._last_stats = result.stats
+        self._screen.answered(result.stats, num_peers)
+        self.history.add_completion(result.text, result.token_ids)
         self._autosave()
         if self._needs_session_per_turn:
-            self._session.close()
-            self._answers = None
-        return is_whole
+            self._close()
 
     def _autosave(self) -> None:
         try:
@@ -377,13 +402,13 @@ class _Chat:
         """Resume the saved conversation with this list number. Return False if that requires switching to another model."""
         files = self._saved_chats.files()
         if not (number.isdecimal() and 0 < int(number) <= len(files)):
-            self._note("There is no such conversation; /history lists them.")
+            self._fail("There is no such conversation; /history lists them.")
             return True
         path = files[int(number) - 1]
         try:
             saved = self._saved_chats.read(path)
         except UsageError as error:
-            self._note(f"{error}.")
+            self._fail(f"{error}.")
             return True
         self._saved_chats.begin(path)
         _show_last_turn(saved, self._screen)
@@ -397,18 +422,21 @@ class _Chat:
     def _save(self, name: str) -> None:
         """Export the conversation to a new file. An existing file is never overwritten."""
         if not name:
-            return self._note("Name a file: /save FILE")
+            return self._fail("Name a file: /save FILE")
         try:
             path = Path(name).expanduser()
             with path.open("x", encoding="utf-8") as file:
                 file.write(self.history.as_json() if path.suffix == ".json" else self.history.as_markdown())
         except (OSError, RuntimeError) as error:  # expanduser() raises RuntimeError for an unknown user.
             why = error.strerror if isinstance(error, OSError) else error
-            return self._note(f"cannot write {name}: {why}; write /save FILE, with another name")
+            return self._fail(f"cannot write {name}: {why}; write /save FILE, with another name")
         self._note(f"Saved the conversation to {path}.")
 
     def _note(self, text: str) -> None:
         self._screen.note(text)
+
+    def _fail(self, reason: str, exit_code: int = UsageError.exit_code) -> None:
+        self._keyboard.report_failure(reason, exit_code)
 
     def _open(self, prompt: Sequence[int]) -> SyncAnswers:
         """Return the open session if the next completion fits in it, or else open a larger one.

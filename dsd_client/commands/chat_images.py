@@ -10,23 +10,24 @@ from dsd_client.terminal.typed_paths import is_image_name, split_paths
 class Attachments:
     """The `data:` URLs of the images for the next message."""
 
-    def __init__(self, note: Callable[[str], None]) -> None:
+    def __init__(self, note: Callable[[str], None], refuse: Callable[[str], None]) -> None:
         self._note = note
+        self._refuse = refuse
         self.urls: list[str] = []
 
     def add(self, line: str) -> str:
         """Attach the files that `line` starts with, and return the message after them, or "" if there is nothing to send."""
         paths, message = split_paths(line)
         if not paths:
-            self._note(f"There is no file {line}; write /image PATH." if line else "Name a file: /image PATH")
+            self._refuse(f"There is no file {line}; write /image PATH." if line else "Name a file: /image PATH")
             return ""
         if len(self.urls) + len(paths) > MAX_IMAGES:
-            self._note(f"A message can have at most {MAX_IMAGES} images.")
+            self._refuse(f"A message can have at most {MAX_IMAGES} images.")
             return ""
         try:
             self.urls += [image_part(path)["image_url"]["url"] for path in paths]
         except InvalidImage as error:
-            self._note(f"{error}.")
+            self._refuse(f"{error}.")
             return ""
         if not message:
             self._note(f"Attached {', '.join(map(os.path.basename, paths))} to your next message.")

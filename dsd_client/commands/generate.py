@@ -13,6 +13,7 @@ from dsd_client.results import Chunk, Stats
 from dsd_client.session.output_stream import AnswerStream
 from dsd_client.terminal import colors
 from dsd_client.terminal.prefill_line import PrefillLine
+from dsd_core.decoding.events import FinishReason
 from dsd_core.errors import DsdError, UsageError
 
 
@@ -44,7 +45,7 @@ async def generate(
             raise
         finally:
             progress.clear()
-        _show_result(answers, form)
+        _show_result(answers, form, options.limit)
 
 
 def read_schema(file: Path) -> Mapping[str, Any]:
@@ -75,9 +76,11 @@ def _show_chunk(chunk: Chunk, form: str | None) -> None:
         print(json.dumps(chunk.as_json()), flush=True)
 
 
-def _show_result(answers: AnswerStream, form: str | None) -> None:
+def _show_result(answers: AnswerStream, form: str | None, given_limit: int | None) -> None:
     if form is None:
         print(flush=True)
+        if answers.result.finish_reason is FinishReason.LENGTH and given_limit is None:
+            print("[The default token limit has cut the completion; raise --max-new-tokens.]", file=sys.stderr)
         print(summary(answers.result.stats), file=sys.stderr)
     else:
         print(json.dumps(answers.result.as_json()), flush=True)

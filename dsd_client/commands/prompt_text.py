@@ -1,4 +1,4 @@
-"""Assembles the prompt of `generate` from its argument, stdin, or both."""
+"""Assembles the prompts of `generate` and `chat` from their argument, stdin, or both."""
 
 import os
 import re
@@ -6,10 +6,13 @@ import select
 import stat
 import sys
 import time
+from collections.abc import Iterator
+from itertools import chain
 from typing import Any
 
 import click
 
+from dsd_core.cli.standard_streams import STDIN
 from dsd_core.errors import UsageError
 from dsd_core.written_text import detect_encoding
 
@@ -48,10 +51,35 @@ def prompt_text(argument: str | None) -> str:
     return "\n".join(part for part in parts if part).replace("\r\n", "\n")
 
 
+def is_typed() -> bool:
+    """Return whether a person types stdin. Git Bash's terminal is a pipe."""
+    if sys.platform == "win32" and not sys.stdin.isatty():
+        from dsd_core.windows import kernel
+
+        return kernel.is_msys_terminal(STDIN)
+    return sys.stdin.isatty()
+
+
+def piped_lines() -> Iterator[str]:
+    """Yield the lines of stdin, decoded as by `prompt_text`. Except in UTF-16, each is yielded as soon as it has arrived."""
+    stream = sys.stdin.buffer
+    first = stream.read(2)
+    encoding = detect_encoding(first)
+    if encoding != "utf-8-sig":
+        first += stream.read()  # In UTF-16 the byte of a line feed is also part of other characters.
+    elif not first.endswith(b"\n"):
+        first += stream.readline()
+    for content in chain([first], stream):
+        yield from re.split(r"\r\n?|\n", _decoded(content, encoding))
+
+
 def _piped_text() -> str:
-    """Read stdin and strip the final line break, which the shell adds. Raises UsageError if it cannot be decoded."""
     content = sys.stdin.buffer.read()
-    encoding = detect_encoding(content)
+    return _decoded(content, detect_encoding(content))
+
+
+def _decoded(content: bytes, encoding: str) -> str:
+    """Decode stdin's bytes and strip the final line break, which the shell adds. Raises UsageError if they are no text."""
     try:
         text = content.decode(_byte_encoding(content) if encoding == "utf-8-sig" else encoding, "surrogateescape")
     except UnicodeDecodeError:

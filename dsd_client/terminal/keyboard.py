@@ -1,10 +1,10 @@
-"""User input for the chat command: line by line, or with a multi-line editor in a terminal."""
+"""User input for the chat command: line by line from a script or a simple terminal, or with a multi-line editor."""
 
 import sys
-from collections.abc import Callable, Sequence
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Protocol
 
 from prompt_toolkit import PromptSession
 from prompt_toolkit.completion import WordCompleter
@@ -12,6 +12,7 @@ from prompt_toolkit.history import FileHistory, InMemoryHistory
 from prompt_toolkit.key_binding import KeyBindings, KeyPressEvent
 from prompt_toolkit.shortcuts import CompleteStyle
 
+from dsd_core.errors import UsageError
 from dsd_core.network import private_file
 
 HISTORY_FILE = "chat_history"
@@ -20,6 +21,7 @@ NEW_LINE_KEY = "Ctrl-Enter" if sys.platform == "win32" else "Alt-Enter"
 """The key that inserts a line break. Windows consoles take Alt-Enter for full screen."""
 QUOTES = '"""'
 """As in Ollama, a message that starts with them goes on until they are closed."""
+LINES_NOTICE = "Each line of stdin is a turn or a command. To send it as one message, pass a question or - as the argument."
 
 
 def is_unfinished(message: str) -> bool:
@@ -32,20 +34,60 @@ def unquoted(message: str) -> str | None:
     return message[len(QUOTES) : -len(QUOTES)].strip("\n") if is_quoted else None
 
 
-class Keyboard(Protocol):
+class Keyboard(ABC):
     """A source of user messages for the chat command."""
 
+    is_script = False
+    """Whether nobody is there to read an error and try again. Ctrl-C then ends the program."""
+    exit_code = 0
+
+    def __init__(self, note: Callable[[str], None]) -> None:
+        self._note = note
+
+    @abstractmethod
     def read(self) -> str | None:
-        """Return the next user message, or None at the end of input. Ctrl-C clears the line."""
-        ...
+        """Return the next user message, or None at the end of input. In a terminal, Ctrl-C clears the line."""
+
+    def report_failure(self, reason: str, exit_code: int = UsageError.exit_code) -> None:
+        """Say why the last message or command has failed."""
+        self._note(reason)
 
 
-class LineKeyboard:
-    """Reads one user message per line or between `QUOTES`, from a pipe or a simple terminal."""
+class ScriptKeyboard(Keyboard):
+    """Reads one user message per line or between `QUOTES` from a file or pipe. The first failure sets `exit_code`."""
+
+    is_script = True
+
+    def __init__(self, lines: Iterable[str], note: Callable[[str], None]) -> None:
+        super().__init__(note)
+        self._lines = enumerate(lines, start=1)
+        self._line_number = 0
+        """The line at which the last message begins."""
+        self._num_messages = 0
+
+    def read(self) -> str | None:
+        self._line_number, message = next(((number, line) for number, line in self._lines if line.strip()), (0, None))
+        if message is None:
+            return None
+        while is_unfinished(message) and (following := next(self._lines, None)):
+            message += "\n" + following[1]
+        self._num_messages += 1
+        if self._num_messages == 2:
+            self._note(LINES_NOTICE)
+        return message
+
+    def report_failure(self, reason: str, exit_code: int = UsageError.exit_code) -> None:
+        if self._line_number:
+            reason, self.exit_code = f"line {self._line_number}: {reason}", self.exit_code or exit_code
+        self._note(reason)
+
+
+class LineKeyboard(Keyboard):
+    """Reads one user message per line or between `QUOTES` from a simple terminal."""
 
     def __init__(self, prompt: str, note: Callable[[str], None]) -> None:
+        super().__init__(note)
         self._prompt = prompt
-        self._note = note
         with suppress(ImportError):  # arrow keys at the prompt, where Python has them
             import readline  # noqa: F401
 
@@ -63,14 +105,14 @@ class LineKeyboard:
                 self._note(f"\n{LEAVE}")
 
 
-class EditorKeyboard:
+class EditorKeyboard(Keyboard):
     """Reads multi-line messages, which are pasted or typed with `NEW_LINE_KEY`.
 
     The input history is stored in an owner-only file in `data_dir`, or only in memory if that is None.
     """
 
     def __init__(self, commands: Sequence[str], data_dir: Path | None, note: Callable[[str], None]) -> None:
-        self._note = note
+        super().__init__(note)
         self._session: PromptSession[str] = PromptSession(
             "> ",
             multiline=True,

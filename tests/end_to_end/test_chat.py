@@ -274,11 +274,14 @@ def test_reaching_the_token_limit_during_reasoning_prints_advice(
     tokenizer.chat_template = "{{ messages[-1].content }}<think>"
     tokenizer.save_pretrained(thinking)
     endless = [*join[:-1], str(thinking), "--logit-bias", "0:-100"]
-    for options, least, most in (([], MAX_NEW_TOKENS + 1, POSITIONS), (["--max-new-tokens", "12"], 12, 12)):
+    for options, least, most, advice in (
+        ([], MAX_NEW_TOKENS + 1, POSITIONS, f"[The answer was cut, because the context of {POSITIONS} tokens is full"),
+        (["--max-new-tokens", "12"], 12, 12, "[The token limit was reached during reasoning; raise --max-new-tokens"),
+    ):
         chat = commands.start("dsd-client", "chat", *endless, *options, stdin=subprocess.PIPE)
         out, err = chat.communicate("hello\n/stats\n", timeout=SECONDS)
         assert out == "\n"
-        assert "[The token limit was reached during reasoning; raise --max-new-tokens" in err
+        assert (advice in err, err.count("[The ")) == (True, 1), err
         said = re.search(r"(\d+) tokens in", err)
         assert said
         assert least <= int(said[1]) <= most
@@ -318,29 +321,29 @@ def test_a_chat_outgrows_its_session_and_continues_until_the_context_is_full(joi
     def chat(*program: str) -> tuple[str, str]:
         command = [sys.executable, *program, *arguments]
         done = subprocess.run(command, input=said, capture_output=True, text=True, timeout=SECONDS)
-        assert done.returncode == 0, done.stderr
+        assert done.returncode == 10, done.stderr
         return done.stdout, done.stderr
 
     grown, about = chat("-c", IN_SMALL_SESSIONS)
     assert grown == chat("-m", "dsd_client")[0]
-    assert "The conversation is full" in about
+    assert "line 5: The conversation is full" in about
 
 
 @pytest.mark.faults("commands")
 def test_adaptive_acceptance_is_exact_on_loopback_and_says_so(
     commands: Commands, join: list[str], drafter: TinyModel
 ) -> None:
-    def said(*acceptance: str, between: str = "") -> tuple[str, str]:
+    def said(*acceptance: str, between: str = "", code: int = 0) -> tuple[str, str]:
         given = [*join, "--drafter", str(drafter), "--max-new-tokens", "25", "--temperature", "0", *acceptance]
         chat = commands.start("dsd-client", "chat", *given, stdin=subprocess.PIPE)
         out, err = chat.communicate(f"hello\n{between}and then\n/stats\n", timeout=SECONDS)
-        assert chat.returncode == 0, err
+        assert chat.returncode == code, err
         return out, err
 
     adaptive, about = said("--acceptance", "adaptive", "--tolerance", "20")
     assert adaptive == said()[0]
     assert "exact acceptance: there is no latency to hide" in about
-    _, switched = said(between="/accept lax\n/accept late\n")
+    _, switched = said(between="/accept lax\n/accept late\n", code=2)
     assert all(note in switched for note in ("no such rule", "Acceptance is late", "there is no latency to hide"))
 
 

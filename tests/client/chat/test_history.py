@@ -163,3 +163,16 @@ def test_the_bos_token_is_added_only_at_the_start(target: TargetModel) -> None:
     history.add_completion(" hi", tokens(target, " hi"))
     second = history.prompt("bye")
     assert (first[0], first.count(7), second.count(7)) == (7, first[1:].count(7) + 1, first.count(7))
+
+
+def test_dropped_messages_leave_the_prompt_but_are_saved_and_restored(target: TargetModel) -> None:
+    history = ChatHistory(target, "be kind")
+    history.prompt("hello")
+    history.add_completion(" hi", tokens(target, " hi"))
+    history.prompt("and now?")
+    shorter = history.prompt_without_oldest(2)
+    assert shorter == ChatHistory(target, "be kind").prompt("and now?")
+    history.add_completion(" good", tokens(target, " good"))
+    history.restore(saved := history.as_saved_chat("tiny"))
+    assert [message["content"] for message in saved.messages] == ["hello", " hi", "and now?", " good"]
+    assert "hello" in text_of(target, history.prompt("bye"))

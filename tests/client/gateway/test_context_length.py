@@ -222,7 +222,7 @@ async def test_the_chat_command_answers_what_fits_and_never_advises_resending(ne
     node = await start(new_swarm, coder, SMALL)
     arguments = ["chat", "--join", node.address, "--model", str(coder), "--drafter", "none", "--data-dir", str(tmp_path)]
     done = await asyncio.to_thread(CliRunner().invoke, cli, arguments, input=f"{LONG}\nhello\n/stats\n{LONG}\n")
-    assert done.exit_code == 0
+    assert done.exit_code == PromptTooLong.exit_code
     assert re.search(rf"context length is {SMALL} tokens.*\[\d+ tokens in.*conversation is full", done.stderr, re.DOTALL)
     assert "Resend" not in done.stderr
     assert "`dsd up --context-length 2048`" in " ".join(done.stderr.partition("conversation is full")[2].split())

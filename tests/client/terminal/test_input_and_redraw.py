@@ -12,7 +12,7 @@ from rich.console import Console
 
 from dsd_client.results import Chunk
 from dsd_client.terminal import spinner
-from dsd_client.terminal.keyboard import EditorKeyboard, LineKeyboard, unquoted
+from dsd_client.terminal.keyboard import EditorKeyboard, LineKeyboard, ScriptKeyboard, unquoted
 from dsd_client.terminal.screen import TerminalScreen
 from dsd_core.model.loading_bar import loading_bar
 
@@ -36,9 +36,11 @@ def test_the_spinner_leaves_no_lines_above_a_progress_bar(monkeypatch):
     assert re.findall(r"starting\r?\n", terminal.getvalue()) == []
 
 
-def test_a_pipe_continues_a_message_until_its_quotes_close(monkeypatch):
-    monkeypatch.setattr("sys.stdin", io.StringIO("\n".join([*TYPED, '"""never closed'])))
-    keyboard = LineKeyboard("", print)
+@pytest.mark.parametrize("is_script", [True, False], ids=["script", "simple terminal"])
+def test_lines_continue_a_message_until_its_quotes_close(monkeypatch, is_script):
+    lines = [*TYPED, '"""never closed']
+    monkeypatch.setattr("sys.stdin", io.StringIO("\n".join(lines)))
+    keyboard = ScriptKeyboard(lines, print) if is_script else LineKeyboard("", print)
     assert [unquoted(keyboard.read()), *(keyboard.read() for _ in range(3))] == [MESSAGE, "next", '"""never closed', None]
 
 

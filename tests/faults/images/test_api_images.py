@@ -203,12 +203,12 @@ async def test_the_model_list_reports_image_support(swarm, mmproj, takes_images)
         assert (await http.get("/v1/dsd/swarm")).json()["takes_images"] is takes_images
 
 
-def run_chat(commands, swarm, lines, *options):
+def run_chat(commands, swarm, lines, *options, code=0):
     joins, model = swarm
     arguments = [*(f"--join={join}" for join in joins), f"--model={model}", "--drafter=none", "--max-new-tokens=16", *options]
     process = commands.start("dsd-client", "chat", *arguments, "--temperature=0", stdin=subprocess.PIPE)
     out, err = process.communicate("\n".join(lines), timeout=SECONDS)
-    assert process.returncode == 0, err
+    assert process.returncode == code, err
     return out, err
 
 
@@ -217,7 +217,7 @@ def test_chat_attaches_images_and_resumes_with_them(commands, swarm, tmp_path):
     good.write_bytes(ONE)
     bad.write_bytes(BAD_FILES["half PNG"][0])
     lines = ["/image missing.png", f"/image {bad} What?", "Hi", f'/image "{good}"', "What?", f"'{good}' And this?"]
-    _, err = run_chat(commands, swarm, lines, "--image-max-tokens=64")
+    _, err = run_chat(commands, swarm, lines, "--image-max-tokens=64", code=2)
     assert all(note in err for note in ("There is no file missing.png", "truncated or damaged", "Attached my picture.png"))
     _, err = run_chat(commands, swarm, ["More.", f"/save {exported}"], "--resume")
     assert "> [image] And this?" in err
@@ -228,7 +228,7 @@ def test_chat_attaches_images_and_resumes_with_them(commands, swarm, tmp_path):
 
 def test_chat_says_that_a_model_reads_only_text(commands, swarm, tmp_path):
     (tmp_path / "a.png").write_bytes(ONE)
-    out, err = run_chat(commands, swarm, [f"/image {tmp_path / 'a.png'} What?"], "--mmproj=none")
+    out, err = run_chat(commands, swarm, [f"/image {tmp_path / 'a.png'} What?"], "--mmproj=none", code=2)
     assert (out, "reads only text" in err) == ("", True)
 
 

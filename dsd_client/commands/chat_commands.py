@@ -1,0 +1,36 @@
+"""The slash commands of `dsd-client chat`, and how they are told from messages that begin with a path or a comment."""
+
+import re
+from difflib import get_close_matches
+
+COMMANDS = {
+    "/help": "show this list (or /?)",
+    "/clear": "start a new conversation",
+    "/system TEXT": "start a new conversation with this system prompt",
+    "/image PATH": "attach an image to the next message, or to the text after PATH",
+    "/history [N]": "list the saved conversations, or resume number N",
+    "/talks [N]": "same as /history",
+    "/model [NAME]": "show the current model, or switch to NAME",
+    "/accept [RULE]": "show the acceptance rule for drafts, or switch to exact, adaptive or late",
+    "/stats": "show statistics of the last completion",
+    "/colors": "switch between colouring tokens by origin and rendering Markdown",
+    "/save FILE": "export the conversation as Markdown, or as JSON if FILE ends in .json",
+    "/exit": "quit (or /bye, exit or Ctrl-D)",
+}
+HELP = "\n".join(f"{name:<16}{what}" for name, what in COMMANDS.items())
+NAMES = [usage.split()[0] for usage in COMMANDS]
+MULTILINE_COMMANDS = ("/system", "/image")
+OLLAMA_COMMANDS = ("/bye", "/set", "/show", "/load")
+MIN_SIMILARITY = 0.75
+"""The `difflib` ratio from which a word is a mistyped command. /hlep has 0.8 with /help, and /sys 0.73 with /system."""
+
+
+def split_command(line: str) -> tuple[str, str]:
+    """Return the name and the argument of the command that `line` is meant as, even a mistyped one, or ("", "") for text."""
+    name, argument = [*line.split(maxsplit=1), "", ""][:2]
+    if line in ("exit", "quit") or name in MULTILINE_COMMANDS:
+        return name, argument
+    if "\n" in line or not re.fullmatch(r"/([A-Za-z]+|\?)", name):
+        return "", ""
+    is_command = not argument or name in OLLAMA_COMMANDS or get_close_matches(name.lower(), NAMES, cutoff=MIN_SIMILARITY)
+    return (name, argument) if is_command else ("", "")

@@ -1,0 +1,42 @@
+"""What `dsd-client chat` says and offers when a conversation fills the context."""
+
+from dataclasses import replace
+
+import click
+
+from dsd_client.capacity import prompt_too_long, with_longer_context
+from dsd_client.chat.history import ChatHistory
+from dsd_client.chat.truncation import COMPLETION_DIVISOR, truncate
+
+
+def cut_answer_notice(history: ChatHistory, context: int) -> str:
+    """Return the notice for the last answer of `history`, which has reached the context length of `context` tokens."""
+    has_earlier_turns = len(history.messages) - history.dropped > 2
+    advice = "start a new conversation" if has_earlier_turns else "shorten the message, or ask for a shorter answer"
+    advice = with_longer_context(advice, prompt_too_long(context, context, history.target.shape.max_positions))
+    return f"[The answer was cut, because the context of {context} tokens is full; {advice}.]"
+
+
+def offer_truncation(history: ChatHistory, context: int, cut_tokens: int = 0) -> list[int] | None:
+    """Offer to drop the oldest turns. Return the shorter prompt, or None if the user declines or it would not help.
+
+    If the context has cut the last answer after `cut_tokens`, that answer is dropped too, and the next may be twice as long.
+    """
+    asked = history.messages[:-1] if cut_tokens else history.messages
+    max_tokens = max(1, context - max(context // COMPLETION_DIVISOR, 2 * cut_tokens))
+    kept = truncate(replace(history, messages=asked, dropped=0), max_tokens, context)
+    dropped = len(asked) - len(kept.messages)
+    turns = sum(message["role"] == "user" for message in asked[history.dropped : dropped])
+    if not turns or len(kept.whole_prompt()) >= context:
+        return None
+    oldest = "turn" if turns == 1 else f"{turns} turns"
+    question = f"The conversation is full. Drop its oldest {oldest} from the context, and answer{' again' * bool(cut_tokens)}?"
+    try:
+        if not click.confirm(question, default=True):
+            return None
+    except click.Abort:
+        click.echo()
+        return None
+    if cut_tokens:
+        history.forget_last_turn()
+    return history.prompt_without_oldest(dropped)

@@ -17,6 +17,6 @@ if __name__ == "sitecustomize":
     if "dsd_node" in sys.orig_argv:  # A CPU's stage would round its prefill passes down to whole kernels.
         from dsd_node.stage import scheduler
 
-        scheduler.Scheduler.uses_cpu = property(lambda _: False, lambda _, __: None)
+        scheduler.Scheduler.uses_cpu = property(lambda _: False, lambda _, __: None)  # type: ignore[assignment]
     if probes := os.environ.get("DSD_PROBES"):  # set by benchmarks/timeline/
         runpy.run_path(probes, run_name="probes")["install"]()

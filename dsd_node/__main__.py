@@ -27,7 +27,7 @@ MEMORY_HELP = "Memory budget for weights and KV cache. [default: the free memory
 BANDWIDTH_HELP = "Cap on the traffic relayed for other nodes, in Mbit/s."
 DEVICE_HELP = (
     "Device to compute on: cpu, cuda, cuda:1, ... For GGUF also a list such as cuda:1,cpu, and auto fills all GPUs, then RAM. "
-    "A safetensors model runs on one device, by default the first GPU."
+    "A safetensors model runs on one device, by default the first CUDA GPU or a Mac's mps."
 )
 JOIN_HELP = "The swarm to join: HOST[:PORT] of a node, a join code as CODE[@HOST], or a join token. [default: the last swarm]"
 LISTEN_DEFAULT = "[default: 0.0.0.0:4100 if --join has a code or names another machine, or else 127.0.0.1:4100]"

@@ -4,10 +4,11 @@ import re
 from collections.abc import Callable
 from contextlib import suppress
 
+from dsd_core import toy_model
 from dsd_core.backends.llama_cpp.source import find
 from dsd_core.backends.torch_support import TorchMissing
 from dsd_core.cli.shell import command_line
-from dsd_core.errors import DsdError, ErrorText, ModelNotFound, UnsupportedModel
+from dsd_core.errors import DsdError, ErrorText, ModelNotFound, UnsupportedModel, UsageError
 from dsd_core.gguf.choice import NoSuchConversion
 from dsd_core.hub.catalogue import CATALOGUE
 from dsd_core.hub.checkpoint_files import MERGE_ADAPTER
@@ -21,7 +22,7 @@ _NOT_IN_CHECKPOINT_NAMES = re.compile(r"^meta-|(-instruct|-it|-mtp|-\d{4})?(-ggu
 
 def advise_for_pytorch(refusal: UnsupportedModel, checkpoint: str) -> None:
     """Give a refusal by the PyTorch backend the commands that serve the checkpoint's model."""
-    ways = gguf_remedies(checkpoint)
+    ways = _gguf_remedies(checkpoint)
     _set_remedies(refusal, [*ways, *ErrorText.of(refusal).remedies] if isinstance(refusal, TorchMissing) else ways)
 
 
@@ -44,7 +45,12 @@ def advise_for_conversion(refusal: DsdError, checkpoint: str, open_on_pytorch: C
     _set_remedies(refusal, ways)
 
 
-def gguf_remedies(checkpoint: str) -> list[str]:
+def needs_llama_cpp(flag: str, checkpoint: str) -> UsageError:
+    """Return the error for an option that the PyTorch backend lacks."""
+    return UsageError(f"{flag} needs llama.cpp", "leave it out", *(_gguf_remedies(checkpoint) or [LISTED]))
+
+
+def _gguf_remedies(checkpoint: str) -> list[str]:
     """Return the ways to serve a checkpoint's model on llama.cpp, if there are any. This may ask the hub for headers."""
     quantised = f"quantise it on loading with {_start_command(f'{checkpoint}:{CONVERSION}')}"
     return [*_catalogue_remedies(checkpoint), *[quantised] * _converts(checkpoint)]
@@ -69,7 +75,7 @@ def _catalogue_remedies(checkpoint: str) -> list[str]:
 
 def _converts(checkpoint: str) -> bool:
     with suppress(DsdError):
-        return find(f"{checkpoint}:{CONVERSION}") is not None
+        return checkpoint in toy_model.DIRECTORIES or find(f"{checkpoint}:{CONVERSION}") is not None
     return False
 
 

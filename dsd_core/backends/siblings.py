@@ -11,6 +11,7 @@ from pathlib import PurePath
 
 from dsd_core import toy_model
 from dsd_core.backends.draft_vocabulary import can_draft
+from dsd_core.backends.drafter_cache import MAX_DRAFTER_BYTES
 from dsd_core.backends.find import find_model
 from dsd_core.backends.llama_cpp.ipc.process import gpus_of, preferred_library
 from dsd_core.backends.llama_cpp.model import GgufModel
@@ -104,7 +105,7 @@ def find_drafters(target: Model, vocabulary: Mapping[str, int]) -> list[str]:
     drafter = choose_among_known(_name_of(target), target.shape.num_layers, target.shape.hidden_size, vocabulary)
     if drafter is None:
         return []
-    if isinstance(target, GgufModel):
+    if isinstance(target, GgufModel) or (download_bytes(drafter.safetensors) or 0) > MAX_DRAFTER_BYTES:
         return [drafter.gguf]
     return [drafter.gguf, drafter.safetensors] if llama_cpp_has_gpu() else [drafter.safetensors]
 

@@ -82,7 +82,7 @@ def require_supported(model_type: object) -> str:
     """Return the model type of a model's text decoder. Raises UnsupportedModel if it is not supported."""
     name = TEXT_DECODERS.get(str(model_type), str(model_type))
     if name not in FAMILIES:
-        raise UnsupportedModel(f"the architecture {name!r} is not supported", f"choose one of {', '.join(FAMILIES)}")
+        raise UnsupportedModel(f"the architecture {name!r} is not supported", "name a GGUF file of the model")
     return name
 
 

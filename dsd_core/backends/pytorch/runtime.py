@@ -5,6 +5,7 @@ from itertools import combinations
 
 import torch
 
+from dsd_core.backends.model_advice import needs_llama_cpp
 from dsd_core.backends.pytorch import devices, tensors
 from dsd_core.backends.pytorch.checkpoint import Checkpoint
 from dsd_core.backends.pytorch.decoder import load_decoder
@@ -12,7 +13,6 @@ from dsd_core.backends.pytorch.device_errors import device_errors
 from dsd_core.backends.pytorch.families import is_splittable
 from dsd_core.backends.pytorch.span import Span, kv_layout
 from dsd_core.backends.pytorch.stored_model import StoredModel
-from dsd_core.errors import UsageError
 from dsd_core.model.host_memory import usable_bytes
 from dsd_core.model.interface import Progress
 from dsd_core.model.memory_options import MemoryOptions
@@ -59,12 +59,11 @@ class TorchRuntime:
         return tensors.wire_dtype(self.torch_dtype)
 
     def deterministic(self) -> "TorchRuntime":
-        raise UsageError("--deterministic needs llama.cpp", "serve a GGUF model or add :Q8_0 to the name, or leave it out")
+        raise needs_llama_cpp("--deterministic", self.source.name)
 
     def with_memory(self, options: MemoryOptions) -> "TorchRuntime":
         if options.cpu_moe or options.kv_cache_type != "f16":
-            flag = "--cpu-moe" if options.cpu_moe else "--kv-cache-type"
-            raise UsageError(f"{flag} needs llama.cpp", "serve a GGUF model or add :Q8_0 to the name, or leave it out")
+            raise needs_llama_cpp("--cpu-moe" if options.cpu_moe else "--kv-cache-type", self.source.name)
         return self
 
     def size(self, positions: int, sessions: int = 1) -> ModelSize:

@@ -84,6 +84,12 @@ def test_the_checkpoint_of_the_sibling_is_the_second_choice_and_the_plan_follows
     assert found == [([CHECKPOINT], 4e9), ([f"{REPOSITORY}:Q8_0", CHECKPOINT], 1e9)]
 
 
+def test_a_sibling_whose_checkpoint_is_too_large_to_download_comes_as_gguf(target):
+    model = find_model(str(target))
+    gemma = SimpleNamespace(name="gemma", shape=replace(model.shape, num_layers=60, hidden_size=5376))
+    assert siblings.find_drafters(gemma, {"<|turn>": 105}) == ["unsloth/gemma-4-E2B-it-GGUF:Q4_K_M"]
+
+
 @pytest.mark.parametrize(("gpus", "expected"), [(["cuda"], True), ([], False), (None, False)])
 def test_llama_cpp_has_the_gpu_only_if_its_library_loads_and_lists_one(monkeypatch, gpus, expected):
     def gpus_of(path):

@@ -13,7 +13,7 @@ import pytest
 from dsd_core.backends import torch_support
 from dsd_core.backends.find import find_model
 from dsd_core.backends.model_advice import catalogue_name
-from dsd_core.errors import DsdError, ModelNotFound
+from dsd_core.errors import DsdError, ModelNotFound, UsageError
 from dsd_core.gguf.families import ANOTHER_HYBRID
 from dsd_core.hub.catalogue import CATALOGUE
 from dsd_core.install_command import torch_install_command
@@ -134,6 +134,18 @@ def test_without_pytorch_only_a_conversion_that_works_is_advised(publish, monkey
         light.setattr(torch_support, "find_spec", lambda name: None)
         assert follow(refusal_of(name).remedy, install_torch=light.undo) == expected
     assert find_model(name.partition(":")[0]).architecture == family
+
+
+@slow
+@pytest.mark.parametrize(
+    ("family", "expected"), [("llama", "acme/Kelp:Q8_0"), ("mistral", "dsd models"), ("", "dsd-embedded:Q8_0")]
+)
+def test_an_option_of_llama_cpp_names_a_conversion_only_if_there_is_one(publish, family, expected):
+    if family:
+        publish("acme/Kelp", family)
+    with pytest.raises(UsageError, match=r"--deterministic needs llama\.cpp; leave it out") as raised:
+        find_model("acme/Kelp" if family else "dsd-embedded").runtime("cpu").deterministic()
+    assert follow(raised.value.remedy) == [expected]
 
 
 @slow

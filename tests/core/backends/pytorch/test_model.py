@@ -140,7 +140,7 @@ def test_an_unsupported_architecture_is_refused_by_name(directory: Path, model_t
     change_config(directory, model_type=model_type)
     message = refusal(directory, UnsupportedModel)
     assert f"{model_type!s}" in message
-    assert "llama" in message
+    assert message.endswith("name a GGUF file of the model")
 
 
 @pytest.mark.parametrize(

@@ -111,7 +111,9 @@ class Scheduler:
         """The forward passes that the running batch has taken so far."""
         self._window_timer: asyncio.TimerHandle | None = None
         self._computed_at = -math.inf
-        self._started_at = self._stalls_at = math.inf
+        self._started_at = math.inf
+        self._advanced_at, self._job_seconds = math.inf, 0.0
+        """When the compute thread last ended a job or had none, and the predicted duration of its latest job."""
         self._decoding = DecodingSessions()
         self._turn = -math.inf, -math.inf
         """When the latest large pass began, and until when the sessions that it has stalled go before long prompts."""
@@ -253,7 +255,8 @@ class Scheduler:
     def has_stalled(self) -> bool:
         """Whether the compute thread has been on one job for far longer than predicted."""
         has_job = self._is_busy or self._decoding.allocating > 0
-        return has_job and asyncio.get_running_loop().time() > self._stalls_at + self._copy_seconds
+        seconds = STALL_SECONDS + 4 * self._job_seconds + self._copy_seconds
+        return has_job and asyncio.get_running_loop().time() > self._advanced_at + seconds
 
     @property
     def has_long_job(self) -> bool:
@@ -400,8 +403,9 @@ class Scheduler:
             self._schedule()
 
     def _occupy(self, seconds: float) -> None:
-        self._is_busy, self._started_at = True, asyncio.get_running_loop().time()
-        self._stalls_at = self._started_at + STALL_SECONDS + 4 * seconds
+        self._is_busy, self._started_at, self._job_seconds = True, asyncio.get_running_loop().time(), seconds
+        if not self._decoding.allocating:  # A job behind a hung allocation must not make the stage seem alive again.
+            self._advanced_at = self._started_at
         self._watch_wait()
 
     def _start_work(self, work: _Work) -> None:
@@ -413,7 +417,7 @@ class Scheduler:
 
     def _on_work_done(self, result: "asyncio.Future[Any]", done: "asyncio.Future[Any]") -> None:
         _copy_outcome(done, result)
-        self._is_busy = False
+        self._is_busy, self._advanced_at = False, asyncio.get_running_loop().time()
         self._schedule()
 
     def _start_batch(self, frames: Sequence[QueuedFrame]) -> None:
@@ -438,6 +442,7 @@ class Scheduler:
         if all(item.waiting.prompt is None for item in items):
             self._groups.on_batch(len(items), self._batch_passes)
         self._is_busy, self.prefill_seconds, self._batch_passes = False, 0.0, 0
+        self._advanced_at = asyncio.get_running_loop().time()
         self._schedule()
 
     def _record_pass(self, items: Sequence[BatchItem], seconds: float) -> None:
@@ -453,7 +458,7 @@ class Scheduler:
 
     async def _allocated(self, allocation: "asyncio.Future[SessionKvCache]", *, is_new: bool = True) -> SessionKvCache:
         if not (self._is_busy or self._decoding.allocating):  # A backend that has hung while idle shows it here first.
-            self._stalls_at = asyncio.get_running_loop().time() + STALL_SECONDS
+            self._advanced_at, self._job_seconds = asyncio.get_running_loop().time(), 0.0
         self._decoding.allocating += 1
         try:
             return await (asyncio.shield(allocation) if is_new else allocation)
@@ -463,6 +468,8 @@ class Scheduler:
             raise
         finally:
             self._decoding.allocating -= 1
+            if allocation.done() and not allocation.cancelled():
+                self._advanced_at = asyncio.get_running_loop().time()
 
     def _free_abandoned(self, reserved: "asyncio.Future[SessionKvCache]") -> None:
         if not reserved.cancelled() and reserved.exception() is None:

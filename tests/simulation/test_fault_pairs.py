@@ -12,8 +12,6 @@ pytestmark = pytest.mark.faults("simulation")
 
 PAIRS_PER_TEST = 15
 """They share a swarm, which is repaired after each."""
-TOO_SLOW = {(3, False): {"a hangs and b2 hangs", "b hangs and c2 hangs"}}
-"""The pairs that are known to miss the time limit, by spans and `in_answer`. One that meets it fails its test."""
 
 
 def batches(spans, in_answer, stride=1):
@@ -28,9 +26,4 @@ def batches(spans, in_answer, stride=1):
     [*batches(2, False), *batches(3, False), *batches(2, True, count(3, 3, 1)), *batches(3, True, count(9, 9, 1))],
 )
 def test_a_request_finds_the_healthy_pipeline(spans, in_answer, pairs):
-    wrong = simulate(partial(ask_under, spans=spans, pairs=pairs, in_answer=in_answer))
-    expected = TOO_SLOW.get((spans, in_answer), set()) & {f"{one} and {other}" for one, other in pairs}
-    assert wrong.keys() == expected, wrong
-    assert all(outcome.startswith("TimeoutError") for outcome in wrong.values()), wrong
-    if wrong:
-        pytest.xfail(f"on three spans, each of two hung prefills takes over 20 s to notice: {wrong}")
+    assert simulate(partial(ask_under, spans=spans, pairs=pairs, in_answer=in_answer)) == {}

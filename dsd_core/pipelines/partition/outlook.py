@@ -21,6 +21,8 @@ SLOWDOWN_ROUNDS = 300.0
 """How long a peer or a link must be slow before that counts."""
 ROUND_TRIP_STEP = 0.00025
 """The precision of round-trip times, in seconds. Any change starts a search, which takes up to a second."""
+LONG_CACHE_SECONDS = 8.0
+"""The prefill time from which a stage's cached conversations may need the full context. That is 10,000 tokens on a GPU."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,6 +67,7 @@ class FastestPipeline:
         """Whether the swarm has further pipelines, and so is built for throughput too. Earlier releases would not follow."""
         self._planned: tuple[object, Outlook] = None, Outlook()
         """The inputs and results of the last `_plan`. Most rounds change nothing."""
+        self._has_served = False
 
     def choose(self, members: Sequence[SpanHolder]) -> Split | None:
         """Return the split of some `candidates`, or None if they cannot hold the model."""
@@ -87,9 +90,14 @@ class FastestPipeline:
         return replace(self._plan(planned, avoided, now), members=planned)
 
     def _can_do_without(self, peers: Set[str], members: Sequence[SpanHolder]) -> bool:
-        """Return whether the other members can serve about every request that all could."""
-        whole, rest = self.choose(members), self.choose([each for each in members if each.peer not in peers])
-        return bool(whole and rest and MIN_CONTEXT_GAIN * rest.context > min(whole.context, target_context(members)))
+        """Return whether the other members can serve about every request that all could, or those that an outage holds up."""
+        others = [each for each in members if each.peer not in peers]
+        if not (rest := self.choose(others)) or not (whole := self.choose(members)):
+            return False
+        is_outage = self._has_served and not self._planned[1].serving
+        if is_outage and all(each.cache_seconds < LONG_CACHE_SECONDS for each in others):
+            return True
+        return MIN_CONTEXT_GAIN * rest.context > min(whole.context, target_context(members))
 
     def restored(self, spans: Mapping[str, range], outlook: Outlook) -> Split | None:
         """Return the split from before a repair, if the stages that it lost are back in place, and would lengthen the context.
@@ -137,6 +145,7 @@ class FastestPipeline:
                 # Even a repair would need a doubtful peer, such as one that loads slowly, so it would only change the cuts.
                 is_claimed, is_hand_over = self._form_pipeline(members), is_hand_over and not self._form_pipeline(choices[1])
             self._planned = inputs, Outlook(self._serving(members), split, is_claimed, is_hand_over)
+            self._has_served |= bool(self._planned[1].serving)
         return self._planned[1]
 
     def _serving(self, members: Sequence[SpanHolder]) -> frozenset[str]:

@@ -195,9 +195,13 @@ def test_survivors_keep_their_layers_only_while_a_spares_download_advances(share
 
 
 @pytest.mark.faults("core")
-@pytest.mark.parametrize(("kv_bytes", "is_kept"), [(0.0, False), (0.004, True)], ids=["the same context", "a shorter one"])
-def test_a_claimed_download_is_awaited_beyond_ten_minutes_only_if_the_survivors_would_serve_less(kv_bytes, is_kept):
-    home = club(has_spare=True, kv_bytes=kv_bytes)
+@pytest.mark.parametrize(
+    ("kv_bytes", "cache_seconds", "is_kept"),
+    [(0.0, 128.0, False), (0.004, 2.0, False), (0.004, 128.0, True)],
+    ids=["the same context", "a shorter one for a chat", "a shorter one for an agent"],
+)
+def test_a_claimed_download_is_awaited_beyond_ten_minutes_only_for_a_long_conversation(kv_bytes, cache_seconds, is_kept):
+    home = club(has_spare=True, kv_bytes=kv_bytes, cache_seconds=cache_seconds)
     home.leave("b")
     home.nodes["spare"].is_obedient = False
     lie(home, "spare", span=SPANS["b"], next_span=SPANS["b"], is_serving=False, is_ready=False)

@@ -4,6 +4,7 @@ import asyncio
 import gc
 import logging
 import os
+import time
 from collections.abc import Sequence
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, replace
@@ -124,6 +125,8 @@ class Node:
         self._loader: SpanLoader
         self._requests: OwnerRequests
         """These three exist once the first model has been chosen."""
+        self._load_seconds = 0.0
+        """The duration of the last load without its download, which is what a wake will take."""
         self._earlier: Move | None = None
         """The move back to the span that was served last, in case the current one does not load."""
         self._unloaded: _Unloaded | None = None
@@ -303,6 +306,7 @@ class Node:
 
     async def _load(self, cleanup: AsyncExitStack) -> Loaded:
         presence, current = self._presence, self._current
+        began = time.monotonic()
         span = await self._loader.load(presence.mover)  # A move may change the current model meanwhile.
         self._late.remove_awaited()  # those of an `UnloadedStage`
         presence.offer_weights(current.plan)  # Peers can now get these layers here too.
@@ -315,7 +319,9 @@ class Node:
             activations=presence.activations,
             is_reachable=presence.is_reachable,
         )
-        return await services.start(current.plan, span, cleanup)
+        loaded = await services.start(current.plan, span, cleanup)
+        self._load_seconds = time.monotonic() - max(began, self._status.downloaded_at)
+        return loaded
 
     async def _announce(self, loaded: Loaded) -> None:
         presence, current = self._presence, self._current
@@ -350,7 +356,7 @@ class Node:
             elif isinstance(change, Move):
                 self._status.phase = NodePhase.DRAINING
                 if change.cause is Cause.IDLE:
-                    stage = UnloadedStage(loaded, self._transport, self._quotas, self._current.config)
+                    stage = UnloadedStage(loaded, self._transport, self._quotas, self._current.config, self._load_seconds)
                     self._unloaded = _Unloaded(stage, scheduler.costs, change)
                 self._begin(change)
                 seconds = _drain_seconds(change.cause)

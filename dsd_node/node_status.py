@@ -39,6 +39,8 @@ class NodeStatus:
         self._events = Events(as_json=config.json and config.wait)
         self.phase = NodePhase.STARTING
         """Only `Node` changes it."""
+        self.downloaded_at = -math.inf
+        """When a load last reported progress. A wake has nothing to download, so its reports do not count."""
         self.progress = (0, 0)
         """The loaded and total bytes of the span that is being loaded, or (0, 0)."""
         self.fell_back_to_toy = False
@@ -95,6 +97,8 @@ class NodeStatus:
         if self._lacks_hub and loaded <= self.progress[0]:
             return  # A retry first counts what it already has, even while the hub is away.
         self._lacks_hub, self.progress = False, (loaded, total)
+        if self.phase is not NodePhase.WAKING:
+            self.downloaded_at = time.monotonic()
         if (now := time.monotonic()) >= self._reported_at + PROGRESS_SECONDS:
             self._reported_at = now
             self._events.emit("loading", layers=[layers.start, layers.stop], loaded_bytes=loaded, total_bytes=total)

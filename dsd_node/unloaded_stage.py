@@ -35,7 +35,7 @@ class UnloadedStage:
     A session gets the refusal of a loading node, after which clients of every release wait and try again.
     """
 
-    def __init__(self, loaded: Loaded, transport: Transport, quotas: Quotas, config: NodeConfig) -> None:
+    def __init__(self, loaded: Loaded, transport: Transport, quotas: Quotas, config: NodeConfig, load_seconds: float) -> None:
         """Keep nothing of `loaded` that refers to its span."""
         span, budget = loaded.scheduler.span, quotas.total_bytes
         self.is_wanted = asyncio.Event()
@@ -44,6 +44,7 @@ class UnloadedStage:
         self._quotas = quotas
         self._description = loaded.service.describe(transport.peer_id)
         self._description.load.CopyFrom(stage_pb2.Load(free_tokens=tokens_within(span, budget)))  # Its sessions end with it.
+        self._description.wake_millis = round(1000 * load_seconds)
         self._context_tokens = {stranger: context_length(span, budget, config, stranger=stranger) for stranger in (False, True)}
         self._device = loaded.scheduler.device
         self._uses_cpu = loaded.scheduler.uses_cpu

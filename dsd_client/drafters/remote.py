@@ -12,12 +12,13 @@ from typing import Self
 
 from dsd_client.drafters.local import NgramSource, SessionDrafter
 from dsd_client.peers.contact import PeerName
-from dsd_client.peers.drafter_peer import OPEN_SECONDS, DrafterPeer
+from dsd_client.peers.drafter_peer import DrafterPeer
 from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.decoding.drafting.contexts import Contexts, Proposal
 from dsd_core.errors import DsdError, NoPeers, PeerLost, Refused, TimedOut
 from dsd_core.network.rpc.stubs import draft_stub
 from dsd_core.network.status import errors_of
+from dsd_core.pipelines.failover.timers import SIDE_CALL_SECONDS
 from dsd_core.wire.codec import rule_to_wire
 from dsd_core.wire.drafts import TrunkSender, proposals_from_wire
 from dsd_core.wire.v1 import drafter_pb2
@@ -66,7 +67,7 @@ class RemoteDrafter:
             capacity=min(capacity, INITIAL_KV_TOKENS), sampling=rule_to_wire(rule), caller_tag=caller_tag
         )
         try:
-            await self._exchange(drafter_pb2.StreamDraftsRequest(open=self._opening), OPEN_SECONDS)
+            await self._exchange(drafter_pb2.StreamDraftsRequest(open=self._opening), SIDE_CALL_SECONDS)
         except BaseException:
             self.close()
             raise
@@ -105,14 +106,14 @@ class RemoteDrafter:
         The old one is closed first, or both would count against the quota.
         """
         with suppress(TimeoutError), errors_of(str(self.peer)):
-            async with asyncio.timeout(OPEN_SECONDS):
+            async with asyncio.timeout(SIDE_CALL_SECONDS):
                 await self._call.done_writing()
                 await self._call.read()
         self._call.cancel()
         with errors_of(str(self.peer)):
             self._call, self._trunk = self._stub.StreamDrafts(), TrunkSender()
         self._opening.capacity = capacity
-        await self._exchange(drafter_pb2.StreamDraftsRequest(open=self._opening), OPEN_SECONDS)
+        await self._exchange(drafter_pb2.StreamDraftsRequest(open=self._opening), SIDE_CALL_SECONDS)
 
     async def _exchange(
         self, request: drafter_pb2.StreamDraftsRequest, seconds: float

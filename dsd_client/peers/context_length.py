@@ -13,11 +13,9 @@ from dsd_core.membership.departures import REMEMBER_SECONDS
 from dsd_core.membership.record import PeerRecord
 from dsd_core.network.status import tokens_within_quota
 from dsd_core.pipelines.absence import is_worth_waiting
+from dsd_core.pipelines.failover.timers import MEASUREMENT_TTL_SECONDS
 from dsd_core.pipelines.memory.memory_plan import REQUEST_SHARE
 from dsd_core.pipelines.memory.tiers import span_tables
-
-REFUSAL_SECONDS = 300.0
-"""Seconds for which a limit that was inferred from a refusal applies. A node raises the quota of a peer that it has served."""
 
 
 class ContextLimits:
@@ -25,7 +23,7 @@ class ContextLimits:
 
     def __init__(self) -> None:
         self._inferred: dict[PeerName, tuple[int, float]] = {}
-        """The limit in tokens of each such stage, and the time at which it expires."""
+        """The limit in tokens of each such stage, and when it expires. A node raises the quota of a peer that it has served."""
 
     def note_refusal(self, stages: Sequence[Stage], tokens: int, error: DsdError, now: float) -> None:
         """Infer a limit if `error` says that a session of `tokens` tokens exceeds the quota on the pipeline `stages`."""
@@ -33,7 +31,7 @@ class ContextLimits:
         if limit > 0:  # A stage without any KV cache is at fault itself; no prompt is too long for it.
             self._inferred = {name: entry for name, entry in self._inferred.items() if entry[1] > now}
             silent = (stage.name for stage in stages if stage.max_session_tokens is None)
-            self._inferred |= dict.fromkeys(silent, (limit, now + REFUSAL_SECONDS))
+            self._inferred |= dict.fromkeys(silent, (limit, now + MEASUREMENT_TTL_SECONDS))
 
     def context_length(self, stages: Sequence[Stage], wishes: RouteConstraints, max_positions: int, now: float) -> int:
         """Return the largest session, up to `max_positions` tokens, that a pipeline of `stages` admits. One must exist."""

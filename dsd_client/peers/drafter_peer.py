@@ -8,12 +8,10 @@ from dsd_core.membership.ids import PeerId
 from dsd_core.network.rpc.shared_channels import SharedChannel
 from dsd_core.network.rpc.stubs import draft_stub
 from dsd_core.network.status import errors_of
+from dsd_core.pipelines.failover.timers import SIDE_CALL_SECONDS
 from dsd_core.wire import VERSIONS
 from dsd_core.wire.v1 import drafter_pb2
 from dsd_core.wire.versions import versions_from_wire
-
-OPEN_SECONDS = 2.0
-"""The time limit, in seconds, for a drafter peer to describe itself or to open a session."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,7 +33,7 @@ class DrafterPeer:
             protocol_version=VERSIONS.newest, oldest_protocol_version=VERSIONS.oldest
         )
         with channel as used, errors_of(f"the drafter at {address}"):
-            said = await draft_stub(used).DescribeDrafter(request, timeout=OPEN_SECONDS)
+            said = await draft_stub(used).DescribeDrafter(request, timeout=SIDE_CALL_SECONDS)
         theirs = versions_from_wire(said.protocol_version, said.oldest_protocol_version)
         VERSIONS.agree(theirs, peer=f"the drafter at {address}")
         return cls(address, channel, said.vocabulary_hash.hex(), peer, said.vocab_size)

@@ -23,6 +23,7 @@ from dsd_core.membership.departures import Departure
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord
 from dsd_core.network.seeds import NOT_ON_LAN, Seeds
+from dsd_core.pipelines.failover.timers import PROBE_WAIT_SECONDS
 from dsd_core.pipelines.partition.sample import WHOLE_LIST
 from dsd_core.reporting.missing_machines import describe_silence
 from dsd_core.tasks import TaskSet, cancel_all, first_of
@@ -35,12 +36,8 @@ Query = Callable[[], Coroutine[object, object, Found]]
 QUERY_FANOUT = 3
 """The number of peers queried concurrently, since some may be gone or frozen."""
 HEDGE_SECONDS = 0.5
-"""How long each of them waits for the one before it in a large swarm, whose lists are worth fetching only once."""
-DRAFTERS_SECONDS = 1.0
-"""The timeout for listing drafters, in seconds. It is short because remote drafters are optional."""
+"""The head start of a query over a further one that is costly: for the list of a large swarm, or a search of the LAN."""
 LAN_IS_OFF = ErrorText("$DSD_NO_LAN forbids searching the LAN for this join code", "add an address: --join CODE@HOST")
-LAN_DELAY_SECONDS = 0.5
-"""The head start of the known peers over a search of the LAN, in seconds."""
 LAN_SECONDS = 4.0
 """The duration of a search of the LAN, in seconds. mDNS repeats its query after one second."""
 MAX_LAN_QUERIES = 32
@@ -84,7 +81,7 @@ class PeerDiscovery:
         queries: list[Query[PeerList]] = [partial(ask, contact) for contact in self._sample_contacts(to_watch=to_watch)]
         is_lan_off = os.environ.get("DSD_NO_LAN", "").strip().lower() in ("1", "true", "t", "yes", "y", "on")  # as for a flag
         if self._seeds.may_be_on_lan and not is_lan_off:
-            queries.append(partial(self._stages_on_lan, ask, delay=LAN_DELAY_SECONDS if queries else 0.0))
+            queries.append(partial(self._stages_on_lan, ask, delay=HEDGE_SECONDS if queries else 0.0))
         clock = asyncio.get_running_loop().time
         answers, refusals, began, self.all_paused = self._answers, self._refusals, clock(), None
         # Saved seeds may be stale, so the first list does not wait for them one by one.
@@ -163,7 +160,7 @@ class PeerDiscovery:
 
     async def _drafters_at(self, contact: Contact) -> list[PeerRecord]:
         try:
-            async with asyncio.timeout(DRAFTERS_SECONDS):
+            async with asyncio.timeout(PROBE_WAIT_SECONDS):
                 _, channel = await self._dialler.dial(contact)
                 with channel as used:
                     return await list_drafters(used, self._swarm)

@@ -9,13 +9,9 @@ from dsd_client.peers.peer_list import CALL_SECONDS, PeerList
 from dsd_core.errors import DsdError
 from dsd_core.network.rpc.stubs import peer_stub
 from dsd_core.network.status import errors_of
+from dsd_core.pipelines.failover.timers import IDLE_CALL_SECONDS, POLL_SECONDS
 from dsd_core.tasks import TaskSet, cancel_all
 from dsd_core.wire.v1 import peer_pb2
-
-WAIT_SECONDS = 60
-"""The duration of one call. The channel's pings reveal a dead node sooner."""
-PAUSE_SECONDS = 0.2
-"""The pause between two calls, so that a node which answers at once cannot keep the client busy."""
 
 
 class ListWatch:
@@ -41,12 +37,12 @@ class ListWatch:
         await cancel_all(list(self._waiting))
 
     async def _wait_for_change(self, informant: Contact, version: int) -> None:
-        request = peer_pb2.AwaitChangeRequest(version=version, seconds=WAIT_SECONDS)
+        request = peer_pb2.AwaitChangeRequest(version=version, seconds=round(IDLE_CALL_SECONDS))  # Pings reveal a dead node.
         with suppress(DsdError):
             while True:
                 _, channel = await self._dialler.dial(informant)
                 with channel as used, errors_of(f"the peer at {informant.address}"):
-                    answer = await peer_stub(used).AwaitChange(request, timeout=WAIT_SECONDS + CALL_SECONDS)
+                    answer = await peer_stub(used).AwaitChange(request, timeout=IDLE_CALL_SECONDS + CALL_SECONDS)
                 if answer.version != version:
                     return
-                await asyncio.sleep(PAUSE_SECONDS)
+                await asyncio.sleep(POLL_SECONDS)  # A node that answers at once must not keep the client busy.

@@ -12,6 +12,7 @@ from dsd_core.errors import DsdError, ModelNotFound, UsageError
 from dsd_core.membership.record import is_same_model
 from dsd_core.model.interface import Model
 from dsd_core.model_settings import split_name
+from dsd_core.pipelines.failover.timers import MODEL_LIST_SECONDS
 from dsd_core.pipelines.needs import SwarmModel
 from dsd_core.tasks import cancel_all
 
@@ -19,8 +20,6 @@ log = logging.getLogger(__name__)
 
 MAX_LISTED_MODELS = 5
 """The maximum number of models listed in an error message. Unknown peers may advertise very many."""
-SETTINGS_WAIT_SECONDS = 3.0
-"""How long a client with its own copy of a model waits for the peer list that has the model's settings."""
 HASHING_WAIT_SECONDS = 120.0
 """How long a client waits for a founder that is still hashing the only copy of its model."""
 
@@ -66,7 +65,7 @@ async def _find_named(name: str, swarm: Swarm) -> Model:
     try:
         files = await _find_files(name, listing, swarm)
         with suppress(DsdError, TimeoutError):  # Routing reports a swarm that does not answer.
-            served = await asyncio.wait_for(listing, SETTINGS_WAIT_SECONDS)
+            served = await asyncio.wait_for(listing, MODEL_LIST_SECONDS)
     finally:
         await cancel_all([listing])
     model = with_settings(files, asked, by_precedence(swarm.roster.ordered(served), served))

@@ -30,14 +30,13 @@ from dsd_core.model.shape import ModelShape
 from dsd_core.network.channels import wait_for_disconnect
 from dsd_core.network.links.paths import advertised_paths
 from dsd_core.network.rpc.shared_channels import SharedChannel
+from dsd_core.pipelines.failover.timers import PROBE_WAIT_SECONDS
 from dsd_core.pipelines.routes.routing import contains, traversal_seconds
 from dsd_core.pipelines.routes.ways import may_be_moving
 from dsd_core.tasks import cancel_all
 
 log = logging.getLogger(__name__)
 
-PROBE_WAIT_SECONDS = 1.0
-"""The time to wait for a peer that the pipeline may not need, in seconds."""
 
 
 @dataclass(frozen=True, slots=True)

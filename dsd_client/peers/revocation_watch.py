@@ -12,15 +12,11 @@ from dsd_client.peers.directory import Directory
 from dsd_core.errors import DsdError, Refused
 from dsd_core.network.access.control import AccessControl, Right
 from dsd_core.network.access.exchange import exchange_revocations
+from dsd_core.pipelines.failover.timers import IDLE_CALL_SECONDS, RECHECK_SECONDS, SIDE_CALL_SECONDS
 from dsd_core.tasks import TaskSet, cancel_all
 
-INTERVAL_SECONDS = 15.0
 ASKED_PEERS = 6
 """Every answer counts, unlike for a peer list, so that a revoked node cannot hide its revocation by answering first."""
-IDLE_INTERVAL_SECONDS = 60.0
-"""How often an idle client asks a second peer, since the one whose list it watches may be hiding its own revocation."""
-ANSWER_SECONDS = 2.0
-"""How long a client that no peer gives a list waits to learn whether it has been revoked."""
 
 
 class RevocationWatch:
@@ -34,7 +30,7 @@ class RevocationWatch:
     def refresh(self) -> None:
         """Ask some peers in the background, unless that was done recently."""
         now = asyncio.get_running_loop().time()
-        if not self._access.is_private or now < self._asked_at + INTERVAL_SECONDS:
+        if not self._access.is_private or now < self._asked_at + RECHECK_SECONDS:
             return
         self._asked_at = now
         known = self._dialler.known([*self._directory.candidates, *self._directory.recent_relays])
@@ -48,11 +44,11 @@ class RevocationWatch:
     def cross_check(self, informant: Contact | None) -> None:
         """Ask one more peer in the background, unless that was done recently or `informant` is the irrevocable founder.
 
-        A node on this machine is asked first, even if it is the informant: it hides nothing from its owner, and hears of
-        revocations by gossip. Any other peer costs a new connection each time, which is more than all other idle traffic.
+        The informant may hide its own revocation. A node on this machine is asked first, even if it is the informant: it hides
+        nothing from its owner. Any other peer costs a new connection each time, which is more than all other idle traffic.
         """
         now = asyncio.get_running_loop().time()
-        if not self._access.is_private or self._cross_check or now < self._cross_checked_at + IDLE_INTERVAL_SECONDS:
+        if not self._access.is_private or self._cross_check or now < self._cross_checked_at + IDLE_CALL_SECONDS:
             return
         self._cross_checked_at = now
         if self._is_founder(informant):
@@ -95,7 +91,7 @@ class RevocationWatch:
             self._asked_at = -math.inf
             self.refresh()
         if self._calls:
-            await asyncio.wait(self._calls, timeout=ANSWER_SECONDS)
+            await asyncio.wait(self._calls, timeout=SIDE_CALL_SECONDS)
         self.require_admitted()
 
     async def close(self) -> None:

@@ -31,6 +31,7 @@ from dsd_core.network.access.founder import latest_order
 from dsd_core.network.joining.last_swarm import LastSwarm
 from dsd_core.network.seeds import Seeds
 from dsd_core.network.transport import Secure, Transport
+from dsd_core.pipelines.failover.timers import POLL_SECONDS, RESELECT_SECONDS
 from dsd_core.pipelines.needs import SwarmModel, held_models
 from dsd_core.pipelines.partition.sample import sample_pipelines
 
@@ -38,10 +39,6 @@ log = logging.getLogger(__name__)
 
 PEER_CACHE_SECONDS = 2.0
 """The time for which a peer list and a selected pipeline stay cached unless something fails, in seconds."""
-WHOLE_LIST_SECONDS = 10.0
-"""The least time between two fetches of a large swarm's whole list, for requests that its sample cannot serve."""
-PAUSE_SECONDS = 0.3
-"""The polling interval while waiting for peers to load or join, in seconds."""
 MAX_USED = FOR_ROUTING // 2
 """How many of its recent stages a client keeps in its sample of a large swarm."""
 CHOOSING_SECONDS = 35.0
@@ -170,7 +167,7 @@ class Roster:
     async def widen(self, model: ModelShape) -> bool:
         """Replace a sample that has no usable pipeline by another, drawn from the whole list. Return whether that happened."""
         now = asyncio.get_running_loop().time()
-        if not self.listed.omitted or now - self._widened_at < WHOLE_LIST_SECONDS:
+        if not self.listed.omitted or now - self._widened_at < RESELECT_SECONDS:
             return False
         self._widened_at = now
         if found := await self.informants.stages(model.manifest_hash):
@@ -222,14 +219,14 @@ class Roster:
         while self.gossips:
             if found := await self._list_models():
                 return self._listing(found).served
-            if not wait or not self._dialler.answered or clock() + PAUSE_SECONDS > until:
+            if not wait or not self._dialler.answered or clock() + POLL_SECONDS > until:
                 break
             if not is_logged:
                 if not self._seeds.code and isinstance(error := await self._why_unlisted(), Refused):
                     raise error
                 log.info("the swarm does not say yet which model it serves; waiting for that, %.0f s at most", CHOOSING_SECONDS)
                 is_logged = True
-            await asyncio.sleep(PAUSE_SECONDS)
+            await asyncio.sleep(POLL_SECONDS)
         return []
 
     async def _list_models(self) -> PeerList | None:

@@ -22,7 +22,9 @@ from dsd_core.network.cpu_tag import TAG_BYTES
 from dsd_core.network.rpc.shared_channels import SharedChannel
 from dsd_core.network.rpc.stubs import stage_stub
 from dsd_core.network.status import errors_of, unreachable
+from dsd_core.pipelines.failover.search import WAKE_WAIT_SECONDS
 from dsd_core.pipelines.model_mismatch import has_same_dimensions
+from dsd_core.pipelines.routes.load import ROUNDS
 from dsd_core.pipelines.routes.routing import Offer
 from dsd_core.pipelines.routes.ways import has_kv_capacity, stage_seconds
 from dsd_core.wire import VERSIONS
@@ -137,10 +139,17 @@ class Stage:
 
     @property
     def offer(self) -> Offer:
+        # A short wake is free, or the slightest advantage of being loaded would keep all requests on a slower replica.
+        waking = max(0.0, self.wake_seconds - WAKE_WAIT_SECONDS) / ROUNDS
         if self.record is None:
-            return Offer(self.span)
+            return Offer(self.span, seconds=waking)
         is_full = not (self.description.has_queue or has_kv_capacity(self.record))  # A queue is priced by its length.
-        return Offer(self.span, seconds=stage_seconds(self.record), is_full=is_full)
+        return Offer(self.span, seconds=stage_seconds(self.record) + waking, is_full=is_full)
+
+    @property
+    def wake_seconds(self) -> float:
+        """The time that the stage needs to load again after an idle time; 0 if it is loaded, or does not say."""
+        return self.description.wake_millis / 1000
 
     @property
     def node_seconds(self) -> float:

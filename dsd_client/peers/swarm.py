@@ -16,7 +16,7 @@ from dsd_client.peers.known_stages import KnownStages
 from dsd_client.peers.load import SwarmLoad
 from dsd_client.peers.peer_list import FOR_STATUS
 from dsd_client.peers.pipeline_choice import ANY, RouteConstraints, select_pipeline
-from dsd_client.peers.pipeline_finder import PROBE_WAIT_SECONDS, PipelineFinder, Selection
+from dsd_client.peers.pipeline_finder import PipelineFinder, Selection
 from dsd_client.peers.roster import Roster, is_recent
 from dsd_client.peers.stage import Stage
 from dsd_core.address import Address
@@ -29,11 +29,10 @@ from dsd_core.network.joining.last_swarm import LastSwarm
 from dsd_core.network.rpc.shared_channels import SharedChannels
 from dsd_core.network.seeds import Seeds
 from dsd_core.network.transport import Transport
+from dsd_core.pipelines.failover.timers import POLL_SECONDS, PROBE_WAIT_SECONDS
 from dsd_core.sharing.peer_weights import PeerWeights
 from dsd_core.tasks import TaskSet, cancel_all
 
-WATCH_SECONDS = 0.5
-"""The pause between two rounds of probes while requests wait for an absent stage."""
 MAX_SELECTIONS = 8
 """The selections that probe at once before further ones wait for a result. Stages refuse a peer that makes too many calls."""
 
@@ -148,7 +147,7 @@ class Swarm:
                 self._chosen[model, ANY] = asyncio.get_running_loop().time(), await self._choose(model, ANY)
             except DsdError:
                 self.invalidate_pipelines()
-            await asyncio.sleep(WATCH_SECONDS)
+            await asyncio.sleep(POLL_SECONDS)
 
     async def is_too_old_for(self, model: ModelShape, protocol: int) -> bool:
         """Return whether only last stages from before `protocol` can serve now. It shares the probes of `pipeline`."""

@@ -16,14 +16,13 @@ from dsd_core.membership.orders import OrderedModel
 from dsd_core.membership.record import PeerRecord, State
 from dsd_core.network.rpc.stubs import switch_stub
 from dsd_core.network.status import errors_of
+from dsd_core.pipelines.failover.timers import MODEL_LIST_SECONDS
 from dsd_core.pipelines.switch.stored import StoredModel, stored_models
 from dsd_core.pipelines.switch.switch_leader import machine_name
 from dsd_core.wire.orders import model_to_wire, one_line
 from dsd_core.wire.stored_spans import stored_from_wire
 from dsd_core.wire.v1 import switch_pb2
 
-CALL_SECONDS = 3.0
-"""The deadline of a call, with its connection. Open WebUI waits 10 s for a list of models."""
 MAX_REFUSAL_BYTES = 1000
 FOUNDER_IS_AWAY = ErrorText("the machine that created the swarm is off or paused, and only it can switch", "start it")
 
@@ -87,7 +86,7 @@ def _founder_in(listing: SwarmListing) -> PeerRecord | None:
 async def _calling(swarm: Swarm, node: PeerRecord) -> AsyncIterator[grpc.aio.Channel]:
     """Yield a channel to a listed node. Raises DsdError, and TimedOut if connecting and the block take too long."""
     try:
-        async with asyncio.timeout(CALL_SECONDS):
+        async with asyncio.timeout(MODEL_LIST_SECONDS):
             _, channel = await swarm.dialler.dial(Contact.of(node))
             with swarm.dialler.asking(Contact.of(node), channel) as used:
                 yield used

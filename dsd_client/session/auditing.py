@@ -44,6 +44,7 @@ from dsd_core.model.shape import ModelShape
 from dsd_core.network.banned_peers import BannedPeers, StruckPeers
 from dsd_core.network.rpc.stubs import peer_stub
 from dsd_core.network.status import errors_of
+from dsd_core.pipelines.failover.timers import CAPACITY_RETRY_SECONDS, SIDE_CALL_SECONDS
 from dsd_core.tasks import first_of
 from dsd_core.wire.codec import MAX_TOP_COUNT_V1
 from dsd_core.wire.v1 import peer_pb2
@@ -59,13 +60,10 @@ LONG_CONTEXT_TOKENS = 2048
 """The length from which a conversation is protected from audits of that length. A shorter one is soon prefilled again."""
 GROWTH_FACTOR = 1.25
 """The growth of conversations during an audit for which it leaves KV capacity."""
-RETRY_SECONDS = 30.0
-"""The interval at which postponed audits look for KV capacity."""
 MAX_POSTPONED_SECONDS = 6 * 3600.0
 """The time after which an audit runs like any other request. Otherwise a client that is never idle would never audit."""
 GRACE_SECONDS = 2.0
 """Seconds that a closing client waits for pending audits. It is short so that commands exit promptly."""
-REPORT_SECONDS = 2.0
 
 _RANDOM = random.SystemRandom()
 """The random source that selects what to audit. Peers must not be able to predict it."""
@@ -212,7 +210,7 @@ class Auditor:
 
     async def _retry_postponed(self) -> None:
         while True:
-            await asyncio.sleep(RETRY_SECONDS)
+            await asyncio.sleep(CAPACITY_RETRY_SECONDS)
             self._backlogs.expire(time.monotonic())
             while self._postponed and not self._claims.full():
                 self._claims.put_nowait(self._postponed.popleft())
@@ -238,7 +236,7 @@ class Auditor:
         checker = await self._other_pipeline(latest.pipeline, latest)
         while checker and claims and not self._exclusion_of([*latest.pipeline, *checker]):
             if time.monotonic() < audit.due_at and any(self._is_crowded(stage, latest) for stage in checker):
-                raise OutOfCapacity("it would evict a running conversation", retry_after=RETRY_SECONDS)
+                raise OutOfCapacity("it would evict a running conversation", retry_after=CAPACITY_RETRY_SECONDS)
             # Only the first answer should miss the prefix cache. Without one, each would cost its whole context.
             is_cheap = _caches(checker, latest) and self._cache_misses <= 1
             if len(claims) == 1 or (is_cheap and all(map(claims[0].constraints.allow, checker))):
@@ -363,7 +361,7 @@ async def _report(contradicted: Pipeline, others: Pipeline, *, is_outvoted: bool
 
     async def tell(stage: Stage) -> None:
         with suppress(DsdError), stage.channel as channel, errors_of(f"the peer at {stage.address}"):
-            await peer_stub(channel).ReportAudit(request, timeout=REPORT_SECONDS)
+            await peer_stub(channel).ReportAudit(request, timeout=SIDE_CALL_SECONDS)
 
     await asyncio.gather(*map(tell, suspects))
 

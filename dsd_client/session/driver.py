@@ -23,7 +23,6 @@ from dsd_client.session.auditing import Auditor
 from dsd_client.session.lane_link import LaneLink
 from dsd_client.session.lane_source import LaneRequest, LaneSource
 from dsd_client.session.tracing import RequestTrace
-from dsd_client.session.waiting import WAIT_REPORT_SECONDS
 from dsd_core.decoding.choice.zones import Zones
 from dsd_core.decoding.drafting.contexts import Contexts, compute_seconds
 from dsd_core.decoding.events import (
@@ -52,14 +51,13 @@ from dsd_core.decoding.ids import LaneId, TokenId, TreeTokenId
 from dsd_core.decoding.prefix import packed
 from dsd_core.decoding.session import Session
 from dsd_core.errors import DsdError, Fault, ProtocolError
+from dsd_core.pipelines.failover.timers import POLL_SECONDS, RECHECK_SECONDS
 from dsd_core.tasks import TaskSet, first_of, run_shielded
 
 log = logging.getLogger(__name__)
 
 Given = TypeVarTuple("Given")
 
-REPLAN_SECONDS = 15.0
-"""Seconds between checks for a significantly faster pipeline."""
 EXCLUSION_SECONDS = 5.0
 """Seconds between checks that no stage of a lane has been revoked or banned. A conversation may stay open for hours."""
 
@@ -242,7 +240,7 @@ class Conversation:
         due = self.session.deadline
         if not self.session.has_serving_lane:
             self._note_stall()
-            due = time.perf_counter() + min(self._budget.deadline - self._now(), WAIT_REPORT_SECONDS)  # It may move any time.
+            due = time.perf_counter() + min(self._budget.deadline - self._now(), POLL_SECONDS)  # It may move any time.
         if due is None:
             self._alarm.stop()
         else:
@@ -354,11 +352,11 @@ class Conversation:
 
     async def _replan(self, link: LaneLink) -> None:
         """Check periodically for a significantly faster pipeline, and migrate the session's only lane once it responds."""
-        await asyncio.sleep(REPLAN_SECONDS)
+        await asyncio.sleep(RECHECK_SECONDS)
         while link.lane in self._links:
             if await self._source.has_faster_pipeline(link, len(self.session.tree.tokens)):
                 return self._on_event(LaneDraining(link.lane))
-            await asyncio.sleep(REPLAN_SECONDS)
+            await asyncio.sleep(RECHECK_SECONDS)
 
     async def _open_lane(self, replica: bool) -> None:
         async with self._looking[replica]:
@@ -434,7 +432,7 @@ class Conversation:
         """Say what the swarm lacks while no lane serves. The search for a lane learns that later: it probes a lost machine."""
         is_waiting = True
         while is_waiting:
-            await asyncio.sleep(WAIT_REPORT_SECONDS)
+            await asyncio.sleep(POLL_SECONDS)
             reason = await self._source.wait.what_is_missing() if not self.session.has_serving_lane else None
             is_waiting = self.session.answering and not self.session.has_serving_lane
             if not is_waiting or (reason := reason or self._source.wait.reason):

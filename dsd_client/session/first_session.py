@@ -4,6 +4,7 @@ import asyncio
 from contextlib import suppress
 
 from dsd_client.peers.pipeline_choice import RouteConstraints, select_pipeline
+from dsd_client.peers.stage import CALL_SECONDS
 from dsd_client.peers.swarm import Swarm
 from dsd_client.session.audit_lane import AuditLane
 from dsd_client.session.lane_link import LaneLink
@@ -12,9 +13,6 @@ from dsd_core.decoding.ids import LaneId, TokenId
 from dsd_core.errors import DsdError
 from dsd_core.pipelines.memory.memory_plan import REQUEST_SHARE
 
-SESSION_SECONDS = 10.0
-"""The time limit for a session of one token. If that is not enough, the waiting request tries again later."""
-
 
 async def run_first_session(swarm: Swarm, rule: ChoiceRule, wishes: RouteConstraints, wanted: int, least: int) -> bool:
     """Compute one token on a pipeline whose full quota holds `wanted` tokens, or else `least`. Return whether one did."""
@@ -22,7 +20,7 @@ async def run_first_session(swarm: Swarm, rule: ChoiceRule, wishes: RouteConstra
     for tokens in (wanted, least):
         with suppress(DsdError, TimeoutError):
             stages = select_pipeline([stage for stage, quota in quotas.items() if quota >= tokens], wishes=wishes)
-            async with asyncio.timeout(SESSION_SECONDS):
+            async with asyncio.timeout(CALL_SECONDS):  # If that is not enough, the waiting request tries again later.
                 link = await LaneLink(LaneId(0), stages, ChoiceRule(rule.params), 1).opened()
                 await AuditLane(link, [TokenId(0)], wanted=[0]).run()
             swarm.invalidate_pipelines()

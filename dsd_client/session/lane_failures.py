@@ -29,8 +29,10 @@ def failure_of(wait: RequestWait, stages: Sequence[Stage], error: DsdError, link
     is_blocked = isinstance(error, TimedOut) or address or not ((link and link.is_open) or is_loading(error))
     failure = Failure.WRONG if not is_silence(error) else Failure.BLOCKED if is_blocked else Failure.BROKEN
     lane, chosen_at = link.lane if link else 0, max(stage.described_at for stage in stages)
-    routes, was_open = (names_of(stages), names_of(suspects)), bool(link and link.is_open)
-    return LaneFailed(wait.witness, lane, *routes, failure, error, chosen_at, have_queues(stages), was_open=was_open)
+    return LaneFailed(
+        wait.witness, lane, names_of(stages), names_of(suspects), failure, error, chosen_at, have_queues(stages),
+        was_open=bool(link and link.is_open), wake_seconds=max(stage.wake_seconds for stage in stages),
+    )  # fmt: skip
 
 
 async def stall_of(wait: RequestWait, link: LaneLink) -> LaneFailed:

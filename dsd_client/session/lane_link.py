@@ -45,8 +45,6 @@ from dsd_core.wire.hidden import HiddenStates
 from dsd_core.wire.images import images_to_wire
 from dsd_core.wire.v1 import stage_pb2
 
-IDLE_SECONDS = 1800
-"""The session idle timeout, in seconds. It is the maximum that nodes allow, so that the KV cache survives pauses in a chat."""
 INITIAL_KV_TOKENS = 320
 """The initial KV capacity of a growable session, in tokens.
 
@@ -389,7 +387,6 @@ def _request(
         downstream_relays=map(str, downstream.relays if downstream else ()),
         downstream_peer=public_bytes_of(downstream.peer) if downstream else b"",
         sampling=None if downstream else rule_to_wire(rule),
-        idle_seconds=IDLE_SECONDS,
         activations=activations_to_wire(activations_of(stages)),
         reports_prefill=downstream is None,
         caller_tag=caller_tag(keeping, stages, index) if keeping else b"",

@@ -29,7 +29,7 @@ from dsd_core.errors import DsdError, ErrorText, Fault, NoPeers, OutOfCapacity, 
 from dsd_core.model.shape import ModelShape
 from dsd_core.model.swapping import LONG_PREFIX_TOKENS
 from dsd_core.network.status import unreachable, unreached_address
-from dsd_core.pipelines.failover.health import BLIP_SECONDS, Answered, LaneFailed, RequestEnded, Route
+from dsd_core.pipelines.failover.health import Answered, LaneFailed, RequestEnded, Route
 from dsd_core.pipelines.failover.search import (
     Candidate,
     Fail,
@@ -49,6 +49,7 @@ from dsd_core.pipelines.failover.search import (
     Wanted,
     is_full,
 )
+from dsd_core.pipelines.failover.timers import BLIP_SECONDS
 from dsd_core.pipelines.routes.load import ROUNDS
 from dsd_core.pipelines.routes.routing import is_worth_migrating
 from dsd_core.tasks import first_of
@@ -406,7 +407,7 @@ class LaneSource:
         if is_answering and link.is_open:
             self.queue.resumes = link.session_id
         if is_full(error) and link.is_open and have_queues(link.stages):
-            return self._tell(Suspended(failed.route))
+            return self._tell(Suspended(failed))
         if not isinstance(error, OutOfCapacity) and link.held[0] and not link.answered.is_set():
             self.prefixes.doubt(link)
             is_waking = isinstance(failed.error, Refused) and failed.error.is_waking

@@ -14,17 +14,16 @@ from dsd_core.decoding.prefix_hashes import BLOCK
 from dsd_core.errors import DsdError
 from dsd_core.network.rpc.stubs import stage_stub
 from dsd_core.network.status import errors_of
+from dsd_core.pipelines.failover.timers import SIDE_CALL_SECONDS
 from dsd_core.wire import VERSIONS
 from dsd_core.wire.activations import activations_to_wire
 from dsd_core.wire.codec import prefix_to_wire
 from dsd_core.wire.v1 import stage_pb2
 
-LOOKUP_SECONDS = 2.0
-"""How long a request waits for a replica that has just answered a probe."""
 CACHE_LOOKUP_MIN_TOKENS = 512
 """The prompt length from which the client waits for a prefix cache lookup. Such a prefill takes longer than a round trip."""
-CACHE_LOOKUP_MIN_ROUND_TRIPS, CACHE_LOOKUP_MIN_SECONDS = 25, 2.0
-"""Stages are also asked about a shorter prompt if its predicted prefill time exceeds both of these."""
+CACHE_LOOKUP_MIN_ROUND_TRIPS = 25
+"""Stages are also asked about a shorter prompt if its predicted prefill time exceeds this, and the lookup's deadline."""
 
 
 def is_worth_asking(stages: Sequence[Stage], tokens: int) -> bool:
@@ -35,9 +34,7 @@ def is_worth_asking(stages: Sequence[Stage], tokens: int) -> bool:
     sending = [tokens * row_seconds for row_seconds in slow_links(stages).values()]
     seconds = max([*computing, *sending], default=0.0)
     round_trip = max(stage.round_trip for stage in stages)
-    return tokens >= CACHE_LOOKUP_MIN_TOKENS or seconds > max(
-        CACHE_LOOKUP_MIN_SECONDS, CACHE_LOOKUP_MIN_ROUND_TRIPS * round_trip
-    )
+    return tokens >= CACHE_LOOKUP_MIN_TOKENS or seconds > max(SIDE_CALL_SECONDS, CACHE_LOOKUP_MIN_ROUND_TRIPS * round_trip)
 
 
 async def look_up(stages: Sequence[Stage], wishes: RouteConstraints, keeping: PrefixCaching) -> dict[Names, int]:
@@ -72,5 +69,5 @@ async def _cached_tokens(route: Sequence[Stage], index: int, keeping: PrefixCach
     request.lookup.activations = activations_to_wire(activations_of(route))
     request.lookup.keep, request.lookup.keep_on_disk = True, keeping.allows_disk
     with suppress(DsdError), route[index].channel as channel, errors_of(f"the peer at {route[index].address}"):
-        return (await stage_stub(channel).Describe(request, timeout=LOOKUP_SECONDS)).cached_tokens
+        return (await stage_stub(channel).Describe(request, timeout=SIDE_CALL_SECONDS)).cached_tokens
     return 0

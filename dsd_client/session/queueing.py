@@ -18,8 +18,9 @@ from dsd_client.session.lane_link import LaneLink, close_session, new_session_id
 from dsd_core.errors import DsdError, ErrorText, OutOfCapacity
 from dsd_core.network.rpc.stubs import stage_stub
 from dsd_core.network.status import errors_of
-from dsd_core.pipelines.failover.health import BLIP_SECONDS
+from dsd_core.pipelines.absence import MAX_PROGRESS_SECONDS
 from dsd_core.pipelines.failover.search import is_full
+from dsd_core.pipelines.failover.timers import BLIP_SECONDS, CAPACITY_RETRY_SECONDS
 from dsd_core.tasks import TaskSet, cancel_all, run_shielded
 from dsd_core.wire.v1 import stage_pb2
 
@@ -27,10 +28,6 @@ RENEW_SECONDS = 2.0
 """The interval at which an admission is renewed during the wait at a later stage. It lapses after ten seconds."""
 MIN_POLL_SECONDS = 0.05
 """The shortest interval between two calls to a queue, in case a stage answers without waiting."""
-MAX_POSITION_SECONDS = 3600.0
-"""The longest wait without moving up. A long answer may take that long, but a stage's word does not count for ever."""
-STALLED_RETRY_SECONDS = 30.0
-"""The retry time of a request whose queue has stood still."""
 MAX_FALSE_ADMISSIONS, BROKEN_PAUSE_SECONDS = 32, 0.25
 """How often a stage may refuse an admitted request, and the pause after that. A backend can lack memory that its budget has."""
 
@@ -112,19 +109,19 @@ class QueuedRequest:
             # One reply proves nothing: a healthy queue also stands still for the moment before an idle session is preempted.
             self._still_since = math.inf if said.is_advancing or was_advancing else time.perf_counter() - (now() - advanced_at)
             asked_at, was_advancing = now(), said.is_advancing
-            until = min(moved_at + MAX_POSITION_SECONDS, math.inf if said.is_advancing else advanced_at + self._patience)
+            until = min(moved_at + MAX_PROGRESS_SECONDS, math.inf if said.is_advancing else advanced_at + self._patience)
             try:
                 async with asyncio.timeout_at(until):
                     if (said := await self._join(index)).position:
                         await asyncio.sleep(asked_at + MIN_POLL_SECONDS - now())
             except TimeoutError:
                 message = ErrorText(f"the queue for KV cache at {self._stages[index].address} stands still", "try again later")
-                raise NotAdmitted(message, retry_after=STALLED_RETRY_SECONDS) from None
+                raise NotAdmitted(message, retry_after=CAPACITY_RETRY_SECONDS) from None
         self._still_since = math.inf
 
     async def _join(self, index: int) -> stage_pb2.QueueSessionResponse:
         """Join a stage's queue, or keep the place. An unfinished answer waits even for a place."""
-        until = time.monotonic() + (MAX_POSITION_SECONDS if self._request.resumed_session_id else 0.0)
+        until = time.monotonic() + (MAX_PROGRESS_SECONDS if self._request.resumed_session_id else 0.0)
         while True:
             try:
                 return await self._call(index)
@@ -169,7 +166,7 @@ class QueueWait:
         After a lane has gone silent, a queue that stands still may hang, and gets the `absence_seconds` of an absent stage.
         Otherwise an unfinished answer outwaits even idle sessions that cannot be preempted.
         """
-        patience = MAX_POSITION_SECONDS if self.resumes else self._patience
+        patience = MAX_PROGRESS_SECONDS if self.resumes else self._patience
         patience = patience if absence_seconds is None else max(self._patience, absence_seconds)
         sharing = [lane for lane in others if not set(names_of(stages)).isdisjoint(names_of(lane.stages))]
 

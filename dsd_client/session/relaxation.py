@@ -37,23 +37,20 @@ from dsd_core.decoding.drafting.contexts import Contexts
 from dsd_core.decoding.ids import TokenId
 from dsd_core.errors import UsageError
 from dsd_core.model import token_classes
+from dsd_core.pipelines.failover.timers import MEASUREMENT_TTL_SECONDS, PROBE_WAIT_SECONDS
 from dsd_core.pipelines.routes.routing import Links
 
 LOCAL_HOP_SECONDS = 0.002
 """The time of a local hop including processing, in seconds. Latency up to this does not justify inexact output."""
-DRAFTER_SECONDS = 1.0
-"""Seconds to wait for a drafter to be selected before falling back to exact acceptance."""
 MIN_STEP_SECONDS = 0.002
 """The assumed step time of a draft head and of lookups. Against a lookup's real microseconds, even Wi-Fi would count as far."""
-REMEASURE_SECONDS = 300.0
-"""How long a pipeline's measured latency is reused. Measuring adds PROBES round trips to the TTFT."""
 PROBE_TOKENS = 64
 """The KV capacity of the session in which a draft model is timed."""
 PROBES = 3
 """The number of latency probes per stage and drafter. The minimum is used, so that load is not mistaken for distance."""
 
 
-NO_DRAFTER = f"no drafter was ready within {DRAFTER_SECONDS:g} s, so the latency factor could not be measured"
+NO_DRAFTER = f"no drafter was ready within {PROBE_WAIT_SECONDS:g} s, so the latency factor could not be measured"
 NO_CLASSES = "the tokenizer's tokens cannot be told apart"
 NO_LATENCY, NO_TOLERANCE, NO_BUDGET = "there is no latency to hide", "the tolerance is 0", "the drift budget is 0"
 
@@ -178,7 +175,7 @@ class Relaxer:
             if drafter is not None and not await _opens_soon(drafter):
                 return Relaxation(Exact(), note=NO_DRAFTER)
             now = asyncio.get_running_loop().time()
-            if names_of(stages) != names_of(self._measured) or now - self._measured_at > REMEASURE_SECONDS:
+            if names_of(stages) != names_of(self._measured) or now - self._measured_at > MEASUREMENT_TTL_SECONDS:
                 self._measured, self._measured_at = await self._swarm.remeasure(stages, PROBES), now
             network = network_seconds(self._measured)
             factor = latency_factor(network, max(MIN_STEP_SECONDS, await _step_seconds(drafts, drafter))) if network else 0.0
@@ -215,7 +212,7 @@ def _round_trip(links: Links[Stage], one: Stage, other: Stage) -> float:
 
 async def _opens_soon(drafter: SessionDrafter) -> bool:
     try:
-        async with asyncio.timeout(DRAFTER_SECONDS):
+        async with asyncio.timeout(PROBE_WAIT_SECONDS):
             await drafter.opened()
     except TimeoutError:
         return False

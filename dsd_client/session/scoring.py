@@ -19,7 +19,7 @@ from dsd_core.decoding.ids import TokenId
 from dsd_core.decoding.lane import Lane
 from dsd_core.decoding.round_clock import RoundClock
 from dsd_core.decoding.tree import TokenTree
-from dsd_core.errors import DsdError, Fault, NoPeers, PromptTooLong, ProtocolError, TimedOut, UsageError
+from dsd_core.errors import DsdError, Fault, PromptTooLong, ProtocolError, TimedOut, UsageError
 from dsd_core.model.shape import ModelShape
 from dsd_core.tasks import first_of, run_shielded
 from dsd_core.wire.codec import MAX_SCORED_TOKENS
@@ -58,25 +58,20 @@ class PromptScorer:
         if self._scored < len(prompt):
             await source.fit()
         link: LaneLink | None = None
-        cached, reroutes, give_up_at = self._scored - 1, 0, None
-        while (scored := self._scored) < len(prompt):
+        cached, reroutes = self._scored - 1, 0
+        while self._scored < len(prompt):
             # The KV cache holds no logits, so the token before the first one to score must be computed again.
-            source.max_cached_tokens = scored - 1
+            source.max_cached_tokens = self._scored - 1
             reroutes += link is not None and link.is_open
             link = await (source.begin(prompt) if link is None else source.open_first(prompt))
             cached = min(cached, len(link.held[0]))
-            error = await self._score_on(link, source)
-            # The search's own timeout begins anew after each queue. It alone decides how long to wait for a hang.
-            if give_up_at is None or self._scored > scored:
-                give_up_at = self._now() + self._timeout
-            elif self._now() >= give_up_at and not isinstance(error, TimedOut):
-                raise NoPeers(f"no replacement stages were found within {self._timeout:g} s: {error}")
+            await self._score_on(link, source)
         tokens = tuple(self._scores[position] for position in range(len(prompt)))
         route = link.route if link else ()
         return PromptScores(tokens, cached if link else 0, reroutes, route, self._now() - began, source.seen_by())
 
-    async def _score_on(self, link: LaneLink, source: LaneSource) -> DsdError | None:
-        """Score the remaining tokens on one lane, and return its failure, if any. Closing it caches what it computed."""
+    async def _score_on(self, link: LaneLink, source: LaneSource) -> None:
+        """Score the remaining tokens on one lane, unless it fails. Closing it caches what it computed."""
         costs = pipeline_costs(link.stages, drafts_locally=False)
         lane = Lane(link.lane, RoundClock(self._timeout, row_seconds=costs.transfer_seconds(1)), *link.held)
         complete = asyncio.Event()
@@ -103,10 +98,8 @@ class PromptScorer:
             if error.fault < Fault.PEER:
                 raise
             source.lost(link, error)
-            return error
         finally:
             await run_shielded(self._close(link, lane, source))
-        return None
 
     def _take(self, lane: Lane, event: LaneEvent) -> None:
         """Record an event's scores. Only progress renews the deadline."""

@@ -8,7 +8,6 @@ from contextlib import contextmanager
 from typing import TypeVar
 
 from dsd_client.peers.pipeline_choice import ANY, RouteConstraints
-from dsd_client.peers.pipeline_finder import PROBE_WAIT_SECONDS
 from dsd_client.peers.swarm import Swarm
 from dsd_core.errors import DsdError, Fault, PromptTooLong, Refused
 from dsd_core.model.shape import ModelShape
@@ -16,6 +15,7 @@ from dsd_core.model.swapping import LONG_PREFIX_TOKENS
 from dsd_core.pipelines.failover.budget import WaitBudget
 from dsd_core.pipelines.failover.health import Witness
 from dsd_core.pipelines.failover.search import Found, NoRoute, PipelineSearch, Shortfall, Wait, Wanted
+from dsd_core.pipelines.failover.timers import POLL_SECONDS, PROBE_WAIT_SECONDS
 from dsd_core.reporting.missing_machines import describe_outage
 from dsd_core.reporting.swarm_wait import wait_for
 
@@ -23,8 +23,6 @@ log = logging.getLogger(__name__)
 
 Result = TypeVar("Result")
 
-WAIT_REPORT_SECONDS = 0.5
-"""Seconds between looks at why a request has no lane. A failover that takes less is not reported."""
 
 
 def now() -> float:
@@ -97,7 +95,7 @@ class RequestWait:
             if seconds > 0 and reports:
                 self.report(reason)
 
-        timer = asyncio.get_running_loop().call_later(PROBE_WAIT_SECONDS + WAIT_REPORT_SECONDS, report)
+        timer = asyncio.get_running_loop().call_later(PROBE_WAIT_SECONDS + POLL_SECONDS, report)
         try:
             yield
         finally:

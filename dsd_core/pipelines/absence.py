@@ -9,8 +9,11 @@ from dataclasses import dataclass
 
 MAX_ABSENCE_SECONDS = 600.0
 """The longest wait at any price. A reboot of a machine or of its router takes less."""
-MAX_REPAIR_SECONDS = 3600.0
-"""The longest wait for a repair that keeps advancing. A third of a 70B takes 20 minutes at 100 Mbit/s."""
+MAX_PROGRESS_SECONDS = 3600.0
+"""The longest wait for work that a peer says advances: a download, or an answer ahead in a queue. Nobody can check its word.
+
+A third of a 70B takes 20 minutes at 100 Mbit/s.
+"""
 WAITED_SHARE = 0.8
 """The share of the price that is waited. The rest is a margin for the price's error, and for noticing the absence."""
 

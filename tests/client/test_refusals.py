@@ -14,7 +14,6 @@ from tokenizers import Tokenizer, models
 
 from dsd_client import Client, SamplingParams
 from dsd_client.session import setup
-from dsd_client.session.queueing import STALLED_RETRY_SECONDS
 from dsd_core.address import Address
 from dsd_core.errors import (
     DsdError,
@@ -34,6 +33,7 @@ from dsd_core.network.joining.join_token import JoinToken
 from dsd_core.network.rpc.stubs import stage_stub
 from dsd_core.network.tls.known_peers import KnownPeers
 from dsd_core.network.transport import Secure
+from dsd_core.pipelines.failover.timers import CAPACITY_RETRY_SECONDS
 from dsd_core.wire.v1 import stage_pb2, stage_pb2_grpc
 from dsd_node.limits import retry_hints
 from dsd_node.limits.quotas import Limits
@@ -166,7 +166,7 @@ async def test_a_queue_that_stands_still_raises_out_of_capacity_with_retry_after
         async with client.conversation(positions=8):
             with pytest.raises(OutOfCapacity, match="try again later") as refusal:
                 await client.generate([5, 6, 7], max_new_tokens=3)
-            assert refusal.value.retry_after == STALLED_RETRY_SECONDS
+            assert refusal.value.retry_after == CAPACITY_RETRY_SECONDS
         assert len((await client.generate([5, 6, 7], max_new_tokens=3)).token_ids) == 3
 
 

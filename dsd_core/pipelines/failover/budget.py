@@ -5,6 +5,9 @@ import math
 from dsd_core.errors import DsdError, NoPeers
 from dsd_core.pipelines.absence import MAX_ABSENCE_SECONDS, patience_seconds
 
+MAX_CRASHES = 2
+"""After so many lanes have ended without progress, the prompt is the likely cause, and a hang only a backend's reload."""
+
 
 class WaitBudget:
     """A request without a lane fails after `timeout` seconds, unless it waits for a known cause, such as an absent machine.
@@ -22,7 +25,10 @@ class WaitBudget:
         """Whether the stalls add up to the longest wait, and there is no cause to go on."""
         self.queued_at: float | None = None
         """While it is in a queue, which has its own deadline: when that last moved."""
+        self._entered_at = 0.0
         self.last_failure: DsdError | None = None
+        self.crashed, self.suspended = set[int](), set[int]()
+        """The lanes that have broken, and those that have run out of KV cache, since the request last advanced."""
 
     def stall(self, now: float, since: float = math.inf) -> None:
         """Note that no lane serves, and that the request has made no progress `since` then."""
@@ -32,10 +38,22 @@ class WaitBudget:
     def resume(self, now: float, *, is_new_request: bool = False) -> None:
         self._earlier_seconds = 0.0 if is_new_request else self.spent(now)
         self._stalled_at, self.timeout_from, self.is_spent = None, None, False
+        self.crashed.clear()
+        self.suspended.clear()
 
     def restart_timeout(self, now: float) -> None:
         if self.timeout_from is not None:
             self.timeout_from = now
+
+    def enter_queue(self, now: float) -> None:
+        self.queued_at = self._entered_at = now
+
+    def leave_queue(self, now: float) -> None:
+        """Begin a new timeout. If lanes keep failing, the old one goes on, or queues between them would renew it for ever."""
+        if self.timeout_from is not None:
+            is_futile = len(self.crashed | self.suspended) > MAX_CRASHES
+            self.timeout_from = min(now, self.timeout_from + now - self._entered_at) if is_futile else now
+        self.queued_at = None
 
     def advance_in_queue(self, moved_at: float) -> None:
         """Leave out the time until the queue has last moved, which no fault has caused."""

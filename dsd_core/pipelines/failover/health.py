@@ -15,7 +15,8 @@ from typing import NamedTuple
 
 from dsd_core.errors import DsdError, Refused
 from dsd_core.membership.record import PeerRecord, State
-from dsd_core.pipelines.absence import MAX_REPAIR_SECONDS, LoadDeadline, is_worth_waiting, patience_seconds
+from dsd_core.pipelines.absence import MAX_PROGRESS_SECONDS, LoadDeadline, is_worth_waiting, patience_seconds
+from dsd_core.pipelines.failover.timers import BLIP_SECONDS, SETTLE_SECONDS
 from dsd_core.pipelines.partition.flow import Connections
 from dsd_core.pipelines.routes.routing import contains
 
@@ -23,10 +24,6 @@ Name = Hashable
 Route = tuple[Name, ...]
 """Consecutive stages: one, the two ends of a hop, or a whole pipeline."""
 
-BLIP_SECONDS = 5.0
-"""How long a connection or a queue may be out of order before that counts. TCP takes that long to recover from a short drop."""
-SETTLE_SECONDS = 60.0
-"""How long a fault affects what comes after it. Peers may advertise its round trips for that long, or refuse after a repair."""
 MAX_REMEMBERED = 1024
 """The most stages, and the most strikes, that are remembered."""
 
@@ -105,6 +102,8 @@ class LaneFailed(NamedTuple):
     """The only suspect says itself that it computes nothing."""
     was_open: bool = False
     """All stages had admitted the session."""
+    wake_seconds: float = 0.0
+    """How long the stages have said that they need to load again after an idle time."""
 
 
 class Answered(NamedTuple):
@@ -286,7 +285,7 @@ class PeerHealth:
             if record.placement.next_span or (absent and record.state is State.JOINING and (own is None or own.span != span)):
                 key, longest = (record.peer, record.state), patience_seconds()  # A download and its load are timed apart.
                 deadline = self._loads[key][1] if key in self._loads else LoadDeadline(now + longest)
-                deadline.note(record.machine.loaded_share, now, whole_seconds=MAX_REPAIR_SECONDS, stall_seconds=longest)
+                deadline.note(record.machine.loaded_share, now, whole_seconds=MAX_PROGRESS_SECONDS, stall_seconds=longest)
                 self._loads[key] = span, deadline, now
                 if deadline.at > now:
                     loading.append((span, deadline.at - now))

@@ -17,11 +17,9 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from dsd_core.errors import DsdError, ErrorText, NoPeers, NotCovered, OutOfCapacity, PeerLost, Refused, TimedOut
-from dsd_core.pipelines.absence import MAX_REPAIR_SECONDS, patience_seconds
-from dsd_core.pipelines.failover.budget import WaitBudget
+from dsd_core.pipelines.absence import MAX_PROGRESS_SECONDS, patience_seconds
+from dsd_core.pipelines.failover.budget import MAX_CRASHES, WaitBudget
 from dsd_core.pipelines.failover.health import (
-    BLIP_SECONDS,
-    SETTLE_SECONDS,
     Answered,
     Failure,
     LaneFailed,
@@ -33,22 +31,17 @@ from dsd_core.pipelines.failover.health import (
     Status,
     Witness,
 )
+from dsd_core.pipelines.failover.timers import BLIP_SECONDS, POLL_SECONDS, RESELECT_SECONDS, SETTLE_SECONDS
 from dsd_core.pipelines.routes.routing import contains
 
 RETRY_SECONDS, MAX_RETRY_SECONDS = 0.1, 2.0
 """The first and the longest pause between sweeps. It doubles after each."""
-LOADING_POLL_SECONDS = 0.5
-"""The longest pause while nodes start or wake. They are healthy, and nothing but a probe shows how far they are."""
-RESELECT_SECONDS = 10.0
-"""The pause while an absent stage is awaited. Probes show its return, which ends the pause."""
 DISCOVERY_WAIT_SECONDS = 3.0
 """How long a new client waits for uncovered layers. Nodes that were started together may not have found each other yet."""
 RELAY_WAIT_SECONDS = 20.0
 """How long to wait for a needed peer whose relays have all failed. It must notice, and register with another."""
-WAKE_WAIT_SECONDS = 5.0
-"""How long to wait for a woken stage if another pipeline can serve. It stays loaded in vain if the request does not wait."""
-MAX_CRASHES = 2
-"""After so many lanes have broken without a token, the prompt is the likely cause, and a hang only a backend's reload."""
+WAKE_WAIT_SECONDS, WAKE_MARGIN = 5.0, 2.0
+"""Beside another pipeline, a woken stage gets this long, or this multiple of its last load. Otherwise it has woken in vain."""
 RESTORE_TIME_SHARE = 0.25
 """The time to restore a cached prefix, at worst from the disk, as a share of its prefill time."""
 MAX_NAMED_STAGES = 3
@@ -119,7 +112,7 @@ class InQueue(NamedTuple):
 class Suspended(NamedTuple):
     """A pipeline with a queue has suspended the answer for lack of KV cache. It keeps its place, even while it drains."""
 
-    route: Route
+    failed: LaneFailed
 
 
 @dataclass(frozen=True)
@@ -199,10 +192,8 @@ class PipelineSearch:
         """The pipeline to queue on, unless the next probes show a better one."""
         self._appointment: Route = ()
         """The pipeline that expects the request: it has suspended its answer, was woken for it, or has said when to retry."""
-        self._woken_at: dict[Route, float] = {}
-        """The pipelines that the request has woken. Each expects it only once, since a stage may claim to wake for ever."""
-        self._crashes = 0
-        """The lanes that have opened and broken since the last token, without delivering one."""
+        self._woken: dict[Route, float] = {}
+        """When each pipeline that the request has woken is due. It is awaited only once: a stage may claim to wake for ever."""
         self._too_large: list[DsdError] = []
         """This sweep's errors of open lanes that had no memory to compute the request. Another prefill would end alike."""
         self.is_suspended = self._has_left_race = False
@@ -227,7 +218,7 @@ class PipelineSearch:
             case LaneFailed():
                 self._note_failure(event, now)
             case Suspended():
-                self._appointment, self.is_suspended = event.route, True
+                self._suspend(event.failed, now)
             case Found():
                 self._failing_since = {}
                 if self._wanted.is_first:
@@ -235,12 +226,10 @@ class PipelineSearch:
             case Answered():
                 self._health.step(event, now)
                 self._tried, self._full, self._backoff, self._appointment, self.is_suspended = {}, [], 0.0, (), False
-                self._crashes = 0
             case RequestEnded():
                 self._health.step(event, now)
                 self._budget.resume(now, is_new_request=True)
-                self._tried, self._full, self._has_left_race = {}, [], False
-                self._woken_at, self._crashes = {}, 0
+                self._tried, self._full, self._woken, self._has_left_race = {}, [], {}, False
         return None
 
     def avoided(self, now: float) -> Counter[Route]:
@@ -296,20 +285,20 @@ class PipelineSearch:
         return Probe()
 
     def _await_wake(self, other: Candidate, now: float) -> Action | None:
-        """Stay with the pipeline that the request has woken, but only briefly unless the `other` one has failed."""
+        """Stay with the pipeline that the request has woken, but only until it is due unless the `other` one has failed."""
         route = self._valid_appointment()
         absent = self._health.absent(route).values()
         is_loading = all(each.status in (Status.WAKING, Status.LOADING) for each in absent)  # A wake ends as any load does.
-        if not (absent and is_loading and route in self._woken_at):
+        if not (absent and is_loading and route in self._woken):
             self._appointment = ()
             return self._open(route, now) if route and not (absent or self._objection(route)) else None
         seconds = self._budget.seconds_left(now, price_seconds=2 * self._budget.timeout)
         if not self._objection(other.route):
-            seconds = min(seconds, self._woken_at[route] + WAKE_WAIT_SECONDS - now)
+            seconds = min(seconds, self._woken[route] - now)
         if seconds <= 0:
             return None
         self._budget.restart_timeout(now)
-        return Wait(min(seconds, LOADING_POLL_SECONDS), watches=True, reason=describe_absences(absent))
+        return Wait(min(seconds, POLL_SECONDS), watches=True, reason=describe_absences(absent))
 
     def _weigh_warm(self, routed: Routed, now: float) -> tuple[Candidate | StageAwaited, Race | None]:
         """Return a warm pipeline that is late or has just returned, or why to wait for one, or else the best and a race."""
@@ -343,7 +332,8 @@ class PipelineSearch:
 
     def _open(self, route: Route, now: float, race: Race | None = None, *, is_full: bool = False) -> Open:
         if queues := is_full and self._wanted.may_queue:
-            self._queued, self._budget.queued_at = route, now
+            self._queued = route
+            self._budget.enter_queue(now)
         return Open(route, queues, race if race and race.warm.route != route else None)
 
     def _race(self, prefilling: Prefilling) -> Action | None:
@@ -389,11 +379,18 @@ class PipelineSearch:
         return None if best.looks_full else self._open(best.route, now, race)
 
     def _leave_queue(self, now: float) -> Leave:
-        self._queued, self._budget.queued_at = (), None
-        self._budget.restart_timeout(now)
+        self._queued = ()
+        self._budget.leave_queue(now)
         return Leave()
 
     # -- failures ------------------------------------------------------------------------------------------------------
+
+    def _suspend(self, failed: LaneFailed, now: float) -> None:
+        self._budget.suspended.add(failed.lane)
+        if len(self._budget.suspended) <= MAX_CRASHES:
+            self._appointment, self.is_suspended = failed.route, True
+        else:  # Its backend lacks memory that its budget has, which no queue mends.
+            self._note_failure(failed._replace(error=NoPeers(ErrorText.of(failed.error))), now)
 
     def _note_failure(self, failed: LaneFailed, now: float) -> None:
         error = self._budget.last_failure = failed.error
@@ -402,16 +399,17 @@ class PipelineSearch:
         elif failed.has_queue and failed.route not in self._full:
             self._full.append(failed.route)
         if failed.failure is Failure.BROKEN and not (failed.has_advanced or isinstance(error, Refused)):
-            self._crashes += 1
+            self._budget.crashed.add(failed.lane)
         if failed.was_open and isinstance(error, OutOfCapacity) and not (is_full(error) or failed.has_advanced):
             self._too_large.append(error)
-        if isinstance(error, Refused) and error.is_waking and failed.route not in self._woken_at:
-            self._appointment, self._woken_at[failed.route] = failed.route, now
+        if isinstance(error, Refused) and error.is_waking and failed.route not in self._woken:
+            self._appointment = failed.route
+            self._woken[failed.route] = now + max(WAKE_WAIT_SECONDS, WAKE_MARGIN * failed.wake_seconds)
         elif failed.has_advanced:  # Its pipeline may be tried again at once.
             self._tried, self._backoff = {}, 0.0
         else:
             self._tried[failed.suspects] = error
-        may_hang = isinstance(error, TimedOut) and self._crashes < MAX_CRASHES
+        may_hang = isinstance(error, TimedOut) and len(self._budget.crashed) < MAX_CRASHES
         if may_hang and self._budget.limit == math.inf and self._budget.seconds_left(now) > 0:
             self._budget.restart_timeout(now)  # Each further pipeline may take as long to try.
 
@@ -438,13 +436,13 @@ class PipelineSearch:
         """Wait for an absent stage, a repair, a hang or a wake, if the budget allows."""
         error, budget, pause = failure.error, self._budget, RESELECT_SECONDS * self._jitter
         seconds, reason = (error.seconds, str(error)) if isinstance(error, StageAwaited) else self.gap(failure.shortfall, now)
-        if best and self._crashes < MAX_CRASHES and (blocked := self._blocked_since(best.route)) is not None:
+        if best and len(budget.crashed) < MAX_CRASHES and (blocked := self._blocked_since(best.route)) is not None:
             seconds, reason = budget.seconds_left(now, blocked), ErrorText(error.cause, "the request goes on when that is over")
         if best or not self._health.awaited(now):  # Probes do not show the end of this wait.
             pause = self._backoff
         is_waking = isinstance(error, Refused) and error.is_waking and budget.timeout > 0
         if is_waking and best is None:
-            pause = min(pause, LOADING_POLL_SECONDS)
+            pause = min(pause, POLL_SECONDS)  # Nothing but a probe shows how far a healthy node's load is.
         if is_waking and seconds <= 0:  # A short timeout of the user is meant for faults.
             seconds, reason = patience_seconds() - budget.spent(now), None
         if seconds <= 0:
@@ -471,7 +469,7 @@ class PipelineSearch:
             if health.has_pipeline(layers):  # Nodes load for other reasons too, and may add no context.
                 repair_seconds = min(repair_seconds, patience_seconds() - budget.spent(now))
             self._repair_until = now + min(repair_seconds, SETTLE_SECONDS)
-        seconds = min(self._repair_until - now, min(MAX_REPAIR_SECONDS, budget.limit) - budget.spent(now))
+        seconds = min(self._repair_until - now, min(MAX_PROGRESS_SECONDS, budget.limit) - budget.spent(now))
         return seconds, "other machines are taking over the missing layers" if seconds > 0 else None
 
     def _wait_briefly(self, failure: NoRoute, best: Candidate | None, now: float) -> Action:
@@ -491,7 +489,7 @@ class PipelineSearch:
         left = min(left, self._failing_since.setdefault(grace, now) + grace - now)
         if left <= RETRY_SECONDS:
             return Fail(error)
-        pause = self._backoff if best else min(self._backoff, LOADING_POLL_SECONDS)
+        pause = self._backoff if best else min(self._backoff, POLL_SECONDS)
         return Wait(min(pause, left - RETRY_SECONDS), watches=True, limit_seconds=0.0 if best else left)
 
 

@@ -163,6 +163,7 @@ class DescribeResponse(google.protobuf.message.Message):
     HAS_QUEUE_FIELD_NUMBER: builtins.int
     LOAD_FIELD_NUMBER: builtins.int
     CACHED_TOKENS_FIELD_NUMBER: builtins.int
+    WAKE_MILLIS_FIELD_NUMBER: builtins.int
     protocol_version: builtins.int
     """The stage's newest protocol version."""
     model: builtins.str
@@ -235,6 +236,8 @@ class DescribeResponse(google.protobuf.message.Message):
     """The stage implements QueueSession and `reserved_tokens`. A client uses them only if every stage of the pipeline does."""
     cached_tokens: builtins.int
     """The tokens that a session like `lookup` would find in memory or on the disk. Older stages do not say."""
+    wake_millis: builtins.int
+    """The stage has unloaded its span while idle, and its last load took this long. Absent while it is loaded."""
     @property
     def pass_rows(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
         """The cost of a decode pass with logits for every row: columns of equal length, at most 32, with rows increasing from 1."""
@@ -311,9 +314,10 @@ class DescribeResponse(google.protobuf.message.Message):
         has_queue: builtins.bool = ...,
         load: global___Load | None = ...,
         cached_tokens: builtins.int | None = ...,
+        wake_millis: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_cached_tokens", b"_cached_tokens", "cached_tokens", b"cached_tokens", "head", b"head", "images", b"images", "load", b"load", "platform", b"platform"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_cached_tokens", b"_cached_tokens", "accepts_prunes", b"accepts_prunes", "activations", b"activations", "cached_tokens", b"cached_tokens", "compute_dtype", b"compute_dtype", "cpu_tag", b"cpu_tag", "dials_relays", b"dials_relays", "downstream_bandwidths", b"downstream_bandwidths", "downstream_peers", b"downstream_peers", "draining", b"draining", "dtype", b"dtype", "end_layer", b"end_layer", "fingerprint", b"fingerprint", "first_layer", b"first_layer", "follows_link", b"follows_link", "gpu_tags", b"gpu_tags", "has_disk_cache", b"has_disk_cache", "has_queue", b"has_queue", "head", b"head", "hidden_size", b"hidden_size", "images", b"images", "llguidance", b"llguidance", "load", b"load", "manifest_hash", b"manifest_hash", "max_positions", b"max_positions", "max_taps", b"max_taps", "model", b"model", "most_capacity", b"most_capacity", "num_layers", b"num_layers", "oldest_protocol_version", b"oldest_protocol_version", "pass_micros", b"pass_micros", "pass_rows", b"pass_rows", "passes_taps", b"passes_taps", "platform", b"platform", "prefers_chains", b"prefers_chains", "prefill_row_micros", b"prefill_row_micros", "protocol_version", b"protocol_version", "rollback_rows", b"rollback_rows", "sessions_grow", b"sessions_grow", "shares_prefixes", b"shares_prefixes", "state_width", b"state_width", "vocab_size", b"vocab_size", "weight_bits", b"weight_bits", "weights_id", b"weights_id"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_cached_tokens", b"_cached_tokens", "accepts_prunes", b"accepts_prunes", "activations", b"activations", "cached_tokens", b"cached_tokens", "compute_dtype", b"compute_dtype", "cpu_tag", b"cpu_tag", "dials_relays", b"dials_relays", "downstream_bandwidths", b"downstream_bandwidths", "downstream_peers", b"downstream_peers", "draining", b"draining", "dtype", b"dtype", "end_layer", b"end_layer", "fingerprint", b"fingerprint", "first_layer", b"first_layer", "follows_link", b"follows_link", "gpu_tags", b"gpu_tags", "has_disk_cache", b"has_disk_cache", "has_queue", b"has_queue", "head", b"head", "hidden_size", b"hidden_size", "images", b"images", "llguidance", b"llguidance", "load", b"load", "manifest_hash", b"manifest_hash", "max_positions", b"max_positions", "max_taps", b"max_taps", "model", b"model", "most_capacity", b"most_capacity", "num_layers", b"num_layers", "oldest_protocol_version", b"oldest_protocol_version", "pass_micros", b"pass_micros", "pass_rows", b"pass_rows", "passes_taps", b"passes_taps", "platform", b"platform", "prefers_chains", b"prefers_chains", "prefill_row_micros", b"prefill_row_micros", "protocol_version", b"protocol_version", "rollback_rows", b"rollback_rows", "sessions_grow", b"sessions_grow", "shares_prefixes", b"shares_prefixes", "state_width", b"state_width", "vocab_size", b"vocab_size", "wake_millis", b"wake_millis", "weight_bits", b"weight_bits", "weights_id", b"weights_id"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_cached_tokens", b"_cached_tokens"]) -> typing.Literal["cached_tokens"] | None: ...
 
 global___DescribeResponse = DescribeResponse
@@ -518,7 +522,7 @@ class OpenSessionRequest(google.protobuf.message.Message):
     downstream: builtins.str
     """Address of the stage that gets the hidden states; empty at the last stage."""
     idle_seconds: builtins.int
-    """The session is closed after this long without a frame."""
+    """The session is closed after this long without a frame. If absent, the most that the stage allows."""
     upstream_peer: builtins.bytes
     """Public key of the peer that frames are taken from, 32 bytes; empty at the first stage, where that is the caller."""
     downstream_peer: builtins.bytes

@@ -289,7 +289,7 @@ async def test_streaming_does_not_wait_for_peer_discovery(
     monkeypatch: pytest.MonkeyPatch,
     where: str,
 ) -> None:
-    monkeypatch.setattr(module, "OPEN_SECONDS", 600.0)
+    monkeypatch.setattr(module, "SIDE_CALL_SECONDS", 600.0)
     monkeypatch.setattr(module, "SEARCH_SECONDS", 600.0)
     node = await script(lambda _: None)
     node.service.stalls_at = where
@@ -304,7 +304,7 @@ async def test_adaptive_acceptance_falls_back_to_exact_when_peer_discovery_stall
     script: Script, two_stages: InProcessSwarm, target: TinyModel, reference: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The tolerance depends on the drafter's speed, which is unknown until one is found."""
-    monkeypatch.setattr(module, "OPEN_SECONDS", 600.0)
+    monkeypatch.setattr(module, "SIDE_CALL_SECONDS", 600.0)
     monkeypatch.setattr(module, "SEARCH_SECONDS", 600.0)
     node = await script(lambda _: None)
     node.service.stalls_at = "describing"
@@ -349,7 +349,7 @@ async def test_a_stalled_peer_does_not_delay_a_responsive_one(
     script: Script, start_drafter: Start, two_stages: InProcessSwarm, target: TinyModel, drafter: TinyModel,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:  # fmt: skip
-    monkeypatch.setattr(module, "OPEN_SECONDS", 600.0)
+    monkeypatch.setattr(module, "SIDE_CALL_SECONDS", 600.0)
     frozen, honest = await script(lambda _: None), await start_drafter(drafter)
     frozen.service.stalls_at = "describing"
     async with asyncio.timeout(60):

@@ -101,7 +101,7 @@ async def test_new_conversations_follow_changes_in_link_latency(
 async def test_a_running_conversation_moves_to_a_clearly_faster_pipeline(
     target: TinyModel, new_swarm: InProcessSwarm, prompt: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(driver, "REPLAN_SECONDS", 0.05)
+    monkeypatch.setattr(driver, "RECHECK_SECONDS", 0.05)
     for _ in range(2):
         await new_swarm.start(target, range(LAYERS))
     async with AsyncExitStack() as stack:

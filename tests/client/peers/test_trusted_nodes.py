@@ -105,7 +105,7 @@ async def test_a_guest_trusts_people_by_the_names_that_the_founder_signed(member
 @simulated
 async def test_a_running_client_stops_using_a_revoked_node_that_serves_on(members, target, monkeypatch):
     monkeypatch.setattr("dsd_client.peers.roster.PEER_CACHE_SECONDS", 0.0)
-    monkeypatch.setattr("dsd_client.peers.revocation_watch.INTERVAL_SECONDS", 0.0)
+    monkeypatch.setattr("dsd_client.peers.revocation_watch.RECHECK_SECONDS", 0.0)
     north, south = await club(members, "north", "south")
     async with Client([token(GUEST, [south, north])], str(target), "none", trust=["south"], timeout=0.2) as client:
         assert readers(await client.generate(PROMPT, max_new_tokens=2)) == [south.peer]
@@ -122,7 +122,7 @@ async def test_a_running_client_stops_using_a_revoked_node_that_serves_on(member
 @pytest.mark.faults("simulation")
 @simulated
 async def test_an_open_conversation_leaves_a_revoked_node_that_serves_on(members, target, monkeypatch):
-    monkeypatch.setattr("dsd_client.peers.revocation_watch.INTERVAL_SECONDS", 0.0)
+    monkeypatch.setattr("dsd_client.peers.revocation_watch.RECHECK_SECONDS", 0.0)
     nodes = await club(members, "north", "south")
     async with (
         Client([token(GUEST, nodes)], str(target), "none") as client,

@@ -551,7 +551,7 @@ async def stranded(world, **options):
 async def test_a_prompt_that_needs_the_full_quota_of_a_public_node_is_answered(world, monkeypatch, times_out):
     async with stranded(world) as (client, prompt):
         if times_out:
-            monkeypatch.setattr("dsd_client.session.first_session.SESSION_SECONDS", 0.0)
+            monkeypatch.setattr("dsd_client.session.first_session.CALL_SECONDS", 0.0)
             asyncio.get_running_loop().call_later(20, monkeypatch.undo)
         answer = await asyncio.wait_for(client.generate(prompt, max_new_tokens=2), 60)
     assert list(answer.token_ids) == MODEL.answer(prompt, 2)

@@ -129,7 +129,7 @@ async def test_an_audit_evicts_no_running_conversation_and_is_not_skipped(new_sw
         assert (await turn(client, TEXT[:448])).stats.cached_tokens == 384
         assert client._shared.auditor.blocks_checked == (4 if limit == "explicit rate" else 0)
         clock.now = auditing.PREFIX_TTL_SECONDS if limit == "idle" else 60
-        await asyncio.sleep(auditing.RETRY_SECONDS)
+        await asyncio.sleep(auditing.CAPACITY_RETRY_SECONDS)
         await eventually(lambda: client._shared.auditor.blocks_passed == 4)
 
 

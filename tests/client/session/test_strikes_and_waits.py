@@ -11,6 +11,7 @@ from dsd_core.errors import Code, DsdError, NoPeers, OutOfCapacity, PeerLost, Re
 from dsd_core.pipelines.failover.search import WAKE_WAIT_SECONDS
 from dsd_core.tasks import in_background
 from dsd_node import control
+from dsd_node.stage.scheduler import STALL_SECONDS
 from testbed.simulation.span import FakeSpan
 from testbed.simulation.world import simulated
 from tests.simulation.fault_pairs import PROMPT, count_lanes, start_replicas
@@ -174,6 +175,19 @@ async def test_a_callers_next_request_avoids_a_hung_stage_until_the_strike_expir
 
 
 @simulated
+async def test_a_hang_in_a_prefill_is_noticed_as_soon_whenever_the_stage_checks_its_own_health(world):
+    _, b, _ = await start(world, "a", "b", "b2")
+    async with world.client(audit=None, keep=False) as client:
+        for idle_seconds in range(1, 40, 6):
+            await ask(world, client, caller="another")
+            await asyncio.sleep(idle_seconds)
+            b.hang()
+            assert await ask(world, client, caller=str(idle_seconds)) < STALL_SECONDS + 5
+            b.recover()
+            await asyncio.sleep(3)
+
+
+@simulated
 async def test_a_prompt_that_crashes_every_stage_ends_at_the_timeout_and_costs_other_callers_nothing(world, monkeypatch):
     await start(world, "a", "b", "b2")
     forward = FakeSpan._forward
@@ -226,15 +240,18 @@ async def test_a_last_stage_that_refuses_one_upstream_is_tried_with_another(worl
     assert lanes == {"a-b": 1, "a2-b": 1}
 
 
+@pytest.mark.parametrize("call", ["score", "generate"])
 @simulated
-async def test_scoring_ends_at_the_timeout_if_a_backend_always_lacks_memory(world, monkeypatch):
+async def test_a_request_ends_at_the_timeout_if_a_backend_always_lacks_memory(world, monkeypatch, call):
     await start(world, "a", "b")
     forward, full = FakeSpan._forward, refuse_with(OutOfCapacity("no memory", retry_after=1.0))
     monkeypatch.setattr(FakeSpan, "_forward", lambda span, rows: full() if span.ends else forward(span, rows))
     monkeypatch.setattr("dsd_node.stage.scheduler.log.error", lambda *_: None)
     async with world.client(audit=None, keep=False, timeout=10) as client:
+        lanes = count_lanes(world)
         with pytest.raises(NoPeers, match=r"within 10 s: .*no memory"):
-            await asyncio.wait_for(client.score(list(b"xyzxyz")), 12)
+            await asyncio.wait_for(getattr(client, call)(list(b"xyzxyz")), 12)
+    assert lanes.total() < 15
 
 
 # -- standby lanes and wakes -------------------------------------------------------------------------------------------
@@ -270,7 +287,7 @@ async def test_a_request_stays_with_a_node_that_wakes_quickly(world):
 
 
 @simulated
-async def test_a_request_turns_from_a_slow_wake_to_a_replica_and_says_why_it_has_waited(world):
+async def test_a_request_turns_from_an_overdue_wake_to_a_replica_and_says_why_it_has_waited(world):
     _, b, _ = await start(world, "a", "b", "b2")
     async with world.client(audit=None) as client:
         await unload(world, b, load_seconds=80.0)
@@ -278,6 +295,37 @@ async def test_a_request_turns_from_a_slow_wake_to_a_replica_and_says_why_it_has
         assert await ask(world, client, on_wait=reasons.append) < WAKE_WAIT_SECONDS + 3
     assert lanes == {"a-b": 1, "a-b2": 1}
     assert ("b (layers 2:4) is loading after an idle time" in reasons[0], reasons[-1]) == (True, None)
+
+
+async def restart_and_unload(world, machine, load_seconds):
+    machine.kill()
+    machine.computer = replace(machine.computer, load_seconds=load_seconds)
+    machine.start()
+    await world.until(lambda: machine.served)
+    await world.until_served()
+    await unload(world, machine, load_seconds)
+
+
+@simulated
+async def test_a_node_that_loads_slowly_is_not_woken_beside_a_loaded_replica(world):
+    _, b, _ = await start(world, "a", "b", "b2")
+    await restart_and_unload(world, b, load_seconds=20.0)
+    async with world.client(audit=None) as client:
+        lanes = count_lanes(world)
+        assert await ask(world, client) < 2
+    assert (lanes, b.state) == ({"a-b2": 1}, "unloaded")
+
+
+@simulated
+async def test_a_request_wakes_only_one_of_two_slow_replicas_and_waits_for_it(world):
+    _, b, b2 = await start(world, "a", "b", "b2")
+    await restart_and_unload(world, b, load_seconds=20.0)
+    await restart_and_unload(world, b2, load_seconds=30.0)
+    async with world.client(audit=None) as client:
+        lanes = count_lanes(world)
+        assert await ask(world, client) < 20 + 5
+    assert (lanes, b2.state) == ({"a-b": 2}, "unloaded")
+    await world.until(lambda: b.state == "unloaded", 30)
 
 
 @simulated

@@ -9,7 +9,6 @@ from dsd_core.errors import Code, NoPeers, NotCovered, OutOfCapacity, PeerLost, 
 from dsd_core.pipelines.absence import MAX_ABSENCE_SECONDS
 from dsd_core.pipelines.failover.budget import WaitBudget
 from dsd_core.pipelines.failover.health import (
-    SETTLE_SECONDS,
     Answered,
     Failure,
     LaneFailed,
@@ -34,6 +33,7 @@ from dsd_core.pipelines.failover.search import (
     Wait,
     Wanted,
 )
+from dsd_core.pipelines.failover.timers import SETTLE_SECONDS
 from dsd_core.pipelines.routes.routing import Links, Offer, contains, fastest_pipeline
 
 FULL = OutOfCapacity("it is full", retry_after=3.0)
@@ -48,7 +48,8 @@ class Request:
         spans = {"abc"[layer] + copy: range(layer, layer + 1) for layer in range(layers) for copy in ("", "2")}
         self.offers = {name: Offer(span, seconds=len(name)) for name, span in spans.items()}
         self.health, self.witness = health or PeerHealth(), Witness(caller)
-        self.search = PipelineSearch(self.health, WaitBudget(timeout, limit), self.witness, layers, long_tokens=1024)
+        self.budget = WaitBudget(timeout, limit)
+        self.search = PipelineSearch(self.health, self.budget, self.witness, layers, long_tokens=1024)
         self.probe()
 
     def probe(self, *silent):
@@ -72,6 +73,10 @@ class Request:
         self.lanes += 1
         error = error or TimedOut(f"{suspects or route} is stuck")
         self.step(LaneFailed(self.witness, self.lanes, route, suspects or route, failure, error, self.now, **more))
+
+    def suspend(self, route):
+        self.lanes += 1
+        self.step(Suspended(LaneFailed(self.witness, self.lanes, route, route, Failure.WRONG, FULL, self.now)))
 
 
 @pytest.mark.parametrize("layers", [2, 3])
@@ -147,10 +152,33 @@ def test_an_absence_takes_the_blame_for_a_lane_until_it_is_over():
 
 def test_a_suspended_answer_queues_on_its_own_stages_once():
     request = Request()
-    request.step(Suspended(("a2", "b2")))
+    request.suspend(("a2", "b2"))
     assert request.step(FURTHER) == Open(("a2", "b2"), queues=True)
     request.step(InQueue(has_left=True))
     assert request.step(FURTHER) == Probe()
+
+
+@pytest.mark.parametrize("looks_full", [False, True], ids=["alone", "among others"])
+def test_a_request_that_is_always_suspended_ends_at_its_timeout(looks_full):
+    request = Request(layers=1, timeout=10.0, limit=10.0)
+    while not isinstance(action := request.attempt(looks_full=looks_full), Fail) and request.now < 100:
+        if isinstance(action, Open):
+            request.step(InQueue(has_left=True))
+            request.suspend(action.route)
+        request.now += action.seconds if isinstance(action, Wait) else 0.1
+    assert (request.now, "it is full" in str(action.error)) == (pytest.approx(10, abs=2.5), True)
+
+
+def test_lanes_that_broke_before_the_last_token_do_not_shorten_the_wait_for_a_hang():
+    """They may be standby lanes, whose loss the serving lane outlasts without a new search."""
+    request = Request(layers=1)
+    for _ in range(3):
+        request.fail(("a2",), error=PeerLost(), failure=Failure.BROKEN)
+        request.budget.resume(request.now)
+    while not isinstance(action := request.attempt(), Fail):
+        request.fail(action.route) if isinstance(action, Open) else None
+        request.now += action.seconds if isinstance(action, Wait) else 0.5
+    assert request.now == pytest.approx(MAX_ABSENCE_SECONDS, abs=5)
 
 
 def test_full_pipelines_are_routed_again_without_blame_and_a_dead_one_does_not_hide_them():

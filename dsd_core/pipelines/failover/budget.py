@@ -3,7 +3,7 @@
 import math
 
 from dsd_core.errors import DsdError, NoPeers
-from dsd_core.pipelines.absence import MAX_ABSENCE_SECONDS, patience_seconds
+from dsd_core.pipelines.absence import patience_seconds
 
 MAX_CRASHES = 2
 """After so many lanes have ended without progress, the prompt is the likely cause, and a hang only a backend's reload."""
@@ -70,6 +70,11 @@ class WaitBudget:
         return min(patience_seconds(price_seconds) - max(self.spent(now), now - away_since), limit - self.spent(now))
 
     @property
+    def longest(self) -> float:
+        """The most seconds that all stalls may add up to. Only the user's own timeout can exceed the wait for an absence."""
+        return patience_seconds() if self.limit == math.inf else max(patience_seconds(), self.timeout)
+
+    @property
     def deadline(self) -> float:
         """When the request fails, unless it advances or has a cause to wait."""
         if self.timeout_from is None or self.queued_at is not None:
@@ -78,5 +83,5 @@ class WaitBudget:
 
     def error(self) -> NoPeers:
         why = f": {self.last_failure}" if self.last_failure else "; a stage may be frozen"
-        seconds = max(MAX_ABSENCE_SECONDS, self.timeout) if self.is_spent else self.timeout
+        seconds = self.longest if self.is_spent else self.timeout
         return NoPeers(f"no replacement stages were found within {seconds:g} s{why}")

@@ -429,7 +429,7 @@ class PipelineSearch:
         has_returned = any(each.status is Status.SERVING and each.since >= self._began for each in self._health.stages.values())
         if has_returned and best is None and self._health.has_pipeline(self._num_layers, failure.shortfall.unsuited):
             return Wait(0.0)  # Another request's probes have seen it.
-        budget.is_spent = budget.spent(now) + RESELECT_SECONDS >= max(patience_seconds(), budget.timeout)
+        budget.is_spent = budget.spent(now) + RESELECT_SECONDS >= budget.longest
         return self._wait_briefly(failure, best, now) if self._wanted.is_first else Wait(self._backoff)
 
     def _wait_for_cause(self, failure: NoRoute, best: Candidate | None, now: float) -> Wait | None:

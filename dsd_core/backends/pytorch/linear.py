@@ -12,6 +12,8 @@ from typing import Any
 import torch
 from torch import nn
 
+from dsd_core.model.host_memory import trim_heap
+
 Rows = torch.Tensor
 """The input of a linear layer, shape [..., inputs], in the dtype of its weight."""
 MIN_TUNED_ELEMENTS = 100_000
@@ -75,6 +77,8 @@ class Layouts:
             linear: Any = base.get_submodule(name)
             owner, _, attribute = name.rpartition(".")
             setattr(base.get_submodule(owner), attribute, self.of(linear.weight, linear.bias))
+            del linear
+            trim_heap()  # Otherwise the old weights would add to the peak of the load.
 
     def of(self, weight: torch.Tensor, bias: torch.Tensor | None = None, kinds: Kinds | None = None) -> WeightLayout:
         """Return a linear layer with `weight` in the fastest layout for its shape, chosen from `kinds` if given."""

@@ -142,6 +142,7 @@ def _load_base(
             # Naming both overrides config.json, which could name a repository with kernels to download and run.
             attn_implementation=attention.register(),
             experts_implementation=None if device.type == "cpu" else experts.register(),
+            use_kernels=False,  # Newer releases would download kernels from the hub by default.
             ignore_mismatched_sizes=True,
             output_loading_info=True,
         )

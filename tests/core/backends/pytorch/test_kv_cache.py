@@ -29,6 +29,16 @@ def test_a_kv_store_allocates_the_predicted_bytes(llama: Tiny) -> None:
     assert store.nbytes == span.kv_bytes(10) == 2 * 2 * 2 * 8 * 2 * 10  # layers, k and v, heads, head_dim, bytes
 
 
+def test_stored_prefixes_keep_their_layout_name_and_byte_order(llama: Tiny) -> None:
+    span = Span.load(llama.source, range(0, 2))
+    assert span.open_archive().layout.endswith(" KvLayout(layers=2, heads=2, head_dim=8, dtype=torch.float32)")
+    store, block = span.reserve(8), torch.randn(2, 2, 2, 3, 8)  # layers, keys and values, heads, tokens, head_dim
+    store.write_slots(0, 3, block.flatten())
+    store.tree.begin(3)
+    assert torch.equal(store._layers[1][0][0, :, :3], block[1, 0])
+    assert torch.equal(store.read_tokens([1, 2, 3]), block.flatten())
+
+
 def test_closing_a_kv_store_frees_its_memory() -> None:
     store = KvStore(LAYOUT, 8, CPU)
     block = weakref.ref(store._layers[0][0].untyped_storage())

@@ -75,14 +75,14 @@ def test_a_decode_pass_has_at_most_a_tenth_more_operations_than_generate(tiny, t
     chain.feed(tokens[9:10])
     ours = counts["operations"]
 
-    model = AutoModelForCausalLM.from_pretrained(tiny.directory, dtype=torch.bfloat16).requires_grad_(False).to(DEVICE)
+    model = AutoModelForCausalLM.from_pretrained(tiny.directory, dtype=torch.bfloat16, use_kernels=False)
+    model.requires_grad_(False).to(DEVICE)
     totals = []
     for length in (2, 3):
         counts.clear()
         with torch.inference_mode():
             model.generate(torch.tensor([tokens[:9]]).to(DEVICE), max_new_tokens=length, do_sample=False, eos_token_id=None)
         totals.append(counts["operations"])
-    print(f"{tiny.source.architecture}: {ours} operations, and {totals[1] - totals[0]} in generate")
     assert 0 < ours <= 1.1 * (totals[1] - totals[0])
 
 

@@ -29,13 +29,13 @@ async def require_healthy_pipeline(swarm: Swarm, model: ModelShape) -> None:
             raise
         if needed := next((stage for stage in stages if stage.name in failed), None):
             raise failed[needed.name]
-        errors = await asyncio.gather(*map(_failure_of, stages))
+        errors = await asyncio.gather(*map(health_error_of, stages))
         if not any(errors):
             return
         failed |= {stage.name: error for stage, error in zip(stages, errors, strict=True) if error}
 
 
-async def _failure_of(stage: Stage) -> DsdError | None:
+async def health_error_of(stage: Stage) -> DsdError | None:
     try:
         with stage.channel as channel, errors_of(f"the peer at {stage.address}"):
             answer = await health_pb2_grpc.HealthStub(channel).Check(health_pb2.HealthCheckRequest(), timeout=CALL_SECONDS)

@@ -1,8 +1,10 @@
 """Narrows a lane's failure down to a stage or a hop. What a stage says of its neighbour counts against their hop alone."""
 
+import asyncio
 from collections.abc import Sequence
 
 from dsd_client.peers.pipeline_choice import LATENCY_NOISE_SECONDS, is_loading
+from dsd_client.peers.pipeline_health import health_error_of
 from dsd_client.peers.stage import Stage, have_queues, names_of
 from dsd_client.session.lane_link import LaneLink
 from dsd_client.session.waiting import RequestWait
@@ -42,6 +44,15 @@ async def stall_of(wait: RequestWait, link: LaneLink) -> LaneFailed:
     error = TimedOut(f"{wait.describe(stuck)} answers calls but does not compute" if stuck else cause, "a stage may be frozen")
     failed = failure_of(wait, link.stages, error, link)
     return failed._replace(suspects=(stuck.name,), is_admitted=True) if stuck else failed
+
+
+async def hang_of(wait: RequestWait, stages: Sequence[Stage]) -> LaneFailed | None:
+    """Describe the stage that fails its health check, if any. A queue also stands still behind a healthy but idle session."""
+    for stage, error in zip(stages, await asyncio.gather(*map(health_error_of, stages)), strict=True):
+        if error:
+            error = TimedOut(f"{wait.describe(stage)} answers calls but does not compute", "a stage may be frozen")
+            return failure_of(wait, stages, error, None)._replace(suspects=(stage.name,), is_admitted=True)
+    return None
 
 
 def is_silence(error: DsdError) -> bool:

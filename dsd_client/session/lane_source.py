@@ -17,7 +17,7 @@ from dsd_client.peers.swarm import Swarm
 from dsd_client.peers.transfer import prefill_seconds
 from dsd_client.session.first_session import run_first_session
 from dsd_client.session.image_frames import NO_IMAGES, SessionImages
-from dsd_client.session.lane_failures import failure_of, is_silence, stall_of
+from dsd_client.session.lane_failures import failure_of, hang_of, is_silence, stall_of
 from dsd_client.session.lane_link import LaneLink
 from dsd_client.session.prefix_index import PrefixIndex
 from dsd_client.session.prefix_tracker import PrefixTracker
@@ -312,6 +312,7 @@ class LaneSource:
         # Stages that the lane shares with a pipeline that may return must keep the rest of their prefix.
         is_shared = race and not set(race.warm.route).isdisjoint(action.route)
         most = min(len(text) - 1, self._cached_tokens.get(names_of(stages), 0) if is_shared else len(text))
+        patience = search.queue_patience(action.route, now())
 
         def begin(session_id: bytes = b"", tokens: int = most, is_expected: bool = False) -> LaneLink:
             if error := self._swarm.exclusion_of(stages):  # A queue or a wake may have taken long since they were chosen.
@@ -333,7 +334,7 @@ class LaneSource:
 
         async def opened() -> LaneLink:
             if action.queues:
-                tokens, patience = self._reserved_tokens(text), search.queue_patience(action.route, now())
+                tokens = self._reserved_tokens(text)
                 return await self.queue.open(stages, tokens, begin, open_elsewhere, request.others, patience)
             length = self.prefixes.indexed_tokens(stages, text) if request.is_at_once else 0
             if request.is_at_once and not self.prefixes.must_look_up(stages, text, length):
@@ -345,6 +346,10 @@ class LaneSource:
         except _QueueLeft:
             return None
         except DsdError as error:
+            may_hang = isinstance(error, NotAdmitted) and patience is None and search.queue_patience(action.route, now())
+            if may_hang and self.wait.budget.seconds_left(now()) > 0 and (hang := await hang_of(self.wait, stages)):
+                self._blame(hang)
+                return None
             if error.fault < Fault.PEER or isinstance(error, NotAdmitted):
                 raise
             self._swarm.note_refusal(stages, self._capacity_on(stages, text), error)

@@ -76,6 +76,22 @@ async def test_a_turn_leaves_the_queue_of_a_stage_that_hangs_in_another_answer(w
     assert seconds - club.usual_seconds < NOTICE_SECONDS + 1.8 * PREFILL_SECONDS
 
 
+@simulated
+async def test_without_a_spare_a_queued_turn_outlasts_a_hang_in_another_answer(world):
+    async with club_of(world, usual=TIGHT) as club, world.client(audit=None) as other:
+
+        async def hang_for_a_while():
+            await world.until(lambda: club.positions)
+            club.b.hang()
+            await asyncio.sleep(150)
+            club.b.recover()
+
+        rows = club.b.computed_rows
+        async with in_background(other.generate(LONG[::-1], max_new_tokens=60)), in_background(hang_for_a_while()):
+            await world.until(lambda: club.b.computed_rows > rows + len(LONG) / 2)
+            assert await club.turn(4) > 150
+
+
 @pytest.mark.parametrize("is_preempted", [False, True], ids=["in its session", "in the queue"])
 @simulated
 async def test_without_a_spare_an_answer_waits_ten_minutes_for_a_hung_stage(world, is_preempted):

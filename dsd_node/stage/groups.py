@@ -96,7 +96,8 @@ class Groups:
                 member.groups = 0
         since = now - max(DECODING_SECONDS, ABSENT_PASSES * pass_seconds)
         self._members = {session: member for session, member in self._members.items() if member.left_at > since}
-        grouped = [session for session in waiting if session in self._members and self._members[session].groups]
+        sessions = dict.fromkeys(waiting)  # One may have two frames here. The second must not keep the first from its pass.
+        grouped = [session for session in sessions if session in self._members and self._members[session].groups]
         if not grouped or not self._is_first:
             return list(waiting)
         _, size = self._division()

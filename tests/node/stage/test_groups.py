@@ -39,6 +39,13 @@ def test_a_frame_waits_until_its_group_is_complete(stage):
     assert stage.ready_at("ab", 1.0) == AT_ONCE
 
 
+def test_a_session_with_two_queued_frames_gets_its_pass():
+    """The scheduler would otherwise ask again for ever, and block its event loop."""
+    stage = Groups(is_first=True)
+    arrive(stage, "ab", 0)
+    assert set(stage.take("aba", 0, 1.0)) == {"a"}
+
+
 def test_a_stalled_session_holds_up_its_group_once_for_one_pass(stage):
     assert stage.ready_at("a", 1.0) == 3
     run_pass(stage, "a", 3)

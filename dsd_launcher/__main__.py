@@ -204,6 +204,10 @@ def relay(join: tuple[str, ...], listen: str | None, relay_bandwidth: float, dat
     from dsd_launcher.home import Home
     from dsd_launcher.relay import run_relay
 
+    source_of = click.get_current_context().get_parameter_source
+    for name in ("listen", "relay_bandwidth"):
+        if source_of(name) is click.core.ParameterSource.COMMANDLINE:
+            click.echo(f"note: --{name.replace('_', '-')} is not saved, so give it at every start", err=True)
     run_relay(Home(data_dir), join, listen, relay_bandwidth)
 
 

@@ -2,12 +2,15 @@
 
 import asyncio
 import json
+import re
 
 import pytest
+from click.testing import CliRunner
 
 from dsd_core.address import Address
 from dsd_core.errors import UsageError
 from dsd_core.network.seeds import Seeds
+from dsd_launcher.__main__ import cli
 from dsd_launcher.home import Home
 from dsd_launcher.relay import run_relay
 from dsd_node.commands.invitations import Invitations
@@ -20,6 +23,13 @@ from testbed.simulation.world import simulated
 def test_a_relay_without_its_own_invitation_does_not_start(tmp_path, join):
     with pytest.raises(UsageError, match="dsd invite NAME --relay HOST"):
         run_relay(Home(tmp_path), join, None, 200.0)
+
+
+@pytest.mark.parametrize("options", [[], ["--relay-bandwidth"], ["--listen", "--relay-bandwidth"]])
+def test_a_relay_names_the_limits_that_its_next_start_would_lack(tmp_path, monkeypatch, options):
+    monkeypatch.setattr("dsd_launcher.relay.run_relay", lambda *_: None)
+    done = CliRunner().invoke(cli, ["relay", f"--data-dir={tmp_path}", *(f"{flag}=5" for flag in options)])
+    assert (done.exit_code, re.findall(r"(\S+) is not saved", done.stderr)) == (0, options)
 
 
 @simulated

@@ -17,6 +17,7 @@ from dsd_core.cli.unsaved_options import naming_unsaved
 from dsd_core.errors import ProcessFailed, StorageFull, UsageError
 from dsd_core.home_files import Setup, State
 from dsd_core.installed_release import installed_release
+from dsd_core.network import private_file
 from dsd_launcher.advice import for_up
 from dsd_launcher.backup import advise_backup
 from dsd_launcher.browser import open_page
@@ -53,6 +54,7 @@ class Presentation:
 
 def up(home: Home, update: Callable[[Setup | None], Setup], presentation: Presentation) -> None:
     """Run this machine with the setup that `update` makes of the saved one, until it is stopped. Raises DsdError."""
+    private_file.require_connected(home.directory)  # Otherwise this would seem to be the first start.
     previous = home.read_setup()
     setup = update(previous)
     with _only_launcher(home) as is_only:

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from dsd_core import atomic_file
 from dsd_core.errors import StorageFull, UsageError
+from dsd_core.storage_errors import broken_link
 from dsd_core.written_text import normalise_text
 
 if sys.platform == "win32":
@@ -78,6 +79,12 @@ def make_directory(path: Path) -> None:
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
 
 
+def require_connected(directory: Path) -> None:
+    """Raise UsageError if a link on the way to `directory` leads to a drive that is away."""
+    if link := broken_link(directory):
+        raise UsageError(link, "connect its drive", "name another --data-dir") from None
+
+
 def _write(path: Path, content: bytes, *, overwrites: bool) -> bool:
     try:
         make_directory(path.parent)
@@ -88,6 +95,7 @@ def _write(path: Path, content: bytes, *, overwrites: bool) -> bool:
             return True
         return False
     except OSError as error:
+        require_connected(path.parent)
         if error.errno in StorageFull.NUMBERS:
             raise StorageFull(f"no space for {path}: {_reason(error)}", "free some", "name another --data-dir") from None
         raise UsageError(f"cannot write {path}: {_reason(error)}", "name another directory with --data-dir") from None

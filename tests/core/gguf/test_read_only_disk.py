@@ -12,11 +12,13 @@ import pytest
 from huggingface_hub import constants
 
 from dsd_core.backends.llama_cpp.model import write_vocabulary
-from dsd_core.errors import ModelNotFound, StorageFull
+from dsd_core.errors import ModelNotFound, StorageFull, UsageError
 from dsd_core.gguf import span_files
 from dsd_core.hub.errors import hub_errors, not_cached
+from dsd_core.network.identity import Identity
 from dsd_core.retention.lease import Lease
 from dsd_core.storage_errors import cannot_store
+from dsd_launcher.__main__ import cli as launcher
 from tests.core.gguf.test_span_links import fetched, local, remote, span  # noqa: F401
 
 # ruff: noqa: F811
@@ -104,6 +106,16 @@ def test_a_link_to_a_drive_that_is_away_is_named_with_its_target(remote, tmp_pat
     for attempt in (lambda: remote.download(range(2)), lambda: write_vocabulary(remote.weights), download, start_offline):
         with pytest.raises((StorageFull, ModelNotFound), match=r"is a link to .*unplugged/models, .*; connect its drive"):
             attempt()
+
+
+@pytest.mark.parametrize("below", ["", "home"])
+def test_a_data_directory_on_a_drive_that_is_away_is_named_with_its_target(tmp_path, below):
+    (link := tmp_path / "data").symlink_to(tmp_path / "unplugged")
+    expected = r"data is a link to .*unplugged, which is missing; connect its drive"
+    with pytest.raises(UsageError, match=expected):
+        Identity.load_or_create(link / below)
+    with pytest.raises(UsageError, match=expected):
+        launcher.main(["up", f"--data-dir={link / below}"], standalone_mode=False)
 
 
 @pytest.mark.parametrize(

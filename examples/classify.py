@@ -1,8 +1,9 @@
 """Label each row of a JSON Lines file, such as {"text": "Great boat!"}. After Ctrl-C or a failure, run it again to continue.
 
-    python examples/classify.py reviews.jsonl 127.0.0.1:4100
+    python examples/classify.py reviews.jsonl
 
-In a notebook, write %run instead of python. reviews.labels.jsonl gets a label or an error for each line number.
+Where `dsd up` does not run, add the swarm's address or code. In a notebook, write %run instead of python.
+reviews.labels.jsonl gets a label or an error for each line number.
 """
 
 import json

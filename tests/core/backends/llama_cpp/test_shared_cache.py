@@ -98,10 +98,12 @@ def test_a_row_of_a_batch_costs_the_same_work_after_a_burst(chains):
 
 @pytest.mark.faults("gguf")
 @pytest.mark.parametrize("seed", range(count(1, 5, 50)))
-def test_random_turns_and_interrupted_swaps_keep_every_conversation_intact(chains, seed, monkeypatch):
+@pytest.mark.parametrize("max_short", [2, shared_cache.MAX_SHORT_PREFIXES])
+def test_random_turns_and_interrupted_swaps_keep_every_conversation_intact(chains, seed, max_short, monkeypatch):
     (small, fresh), random, texts, opened, compared = chains, np.random.default_rng(seed), {}, {}, 0
     [span] = small.spans
     monkeypatch.setattr(shared_cache, "MAX_PIECE_TOKENS", 64)
+    monkeypatch.setattr(shared_cache, "MAX_SHORT_PREFIXES", max_short)
     monkeypatch.setattr(span, "_block_tokens", 32)
     for _ in range(100):
         source = list(texts)[random.integers(len(texts))] if texts else None

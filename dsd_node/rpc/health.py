@@ -13,7 +13,10 @@ log = logging.getLogger(__name__)
 
 SERVICES = ("", "dsd.v1.StageService")
 CANARY_SECONDS = 30.0
-"""Seconds between canary passes, which run one token through the span. A canary is skipped if a frame ran in that interval."""
+"""Seconds between canary passes, which run one token through the span. One is skipped if a frame ran in half that time.
+
+A hang so shows within 55 s, before a client asks why its queue has stood still for a minute.
+"""
 CANARY_TIMEOUT_SECONDS = 10.0
 """Seconds that a canary pass may take, including queue time, before the node reports NOT_SERVING."""
 CANARY_RETRY_SECONDS = 1.0
@@ -33,7 +36,7 @@ class HealthService:
         await self._set_status(HealthCheckResponse.NOT_SERVING)  # gRPC's servicer defaults to SERVING
         while True:
             # A forward pass cannot be cancelled, so a late canary must finish before the next one starts.
-            canary = asyncio.create_task(self._scheduler.canary(unless_within=every))
+            canary = asyncio.create_task(self._scheduler.canary(unless_within=every / 2))
             try:
                 await asyncio.wait([canary], timeout=limit)
                 is_serving = _passed(canary) and self._is_reachable()

@@ -14,7 +14,8 @@ from dsd_core.backends.pytorch.families import family_of
 from dsd_core.backends.pytorch.kv_cache import KvLayout, KvStore
 from dsd_core.backends.pytorch.stored_model import StoredModel
 from dsd_core.backends.pytorch.weight_file import DTYPES
-from dsd_core.errors import PeerLost, UsageError
+from dsd_core.errors import OutOfCapacity, PeerLost, UsageError
+from dsd_core.hub.repository import one_line
 
 log = logging.getLogger(__name__)
 
@@ -36,7 +37,10 @@ MAX_ERROR = 0.1
 
 
 def choose(source: StoredModel, device: str, dtype: str, swarm_dtype: str = "") -> tuple[torch.device, torch.dtype]:
-    """Return a device that computes like the CPU, and its dtype. Raises UsageError, unless "auto" can fall back to the CPU."""
+    """Return a device that computes like the CPU, and its dtype.
+
+    Raises OutOfCapacity if the GPU is full, or UsageError unless "auto" can fall back to the CPU.
+    """
     with warnings.catch_warnings(action="ignore"):  # PyTorch describes an unsupported GPU in a dozen lines.
         chosen = choose_device(device)
         try:
@@ -47,6 +51,10 @@ def choose(source: StoredModel, device: str, dtype: str, swarm_dtype: str = "") 
             cause = f"the device {chosen} computes wrong results with PyTorch {torch.__version__} (relative error {error:.2g})"
         except PeerLost as failure:
             cause = failure.cause
+        except TypeError as unsupported:  # Metal has no bfloat16 before macOS 14.
+            cause = f"the device {chosen} cannot compute this model ({one_line(unsupported)})"
+        except OutOfCapacity as full:
+            raise OutOfCapacity(full.cause, "end the other programs that use it", "pass `--device cpu`") from full
     if device != "auto":
         raise UsageError(cause, "install a build of PyTorch for this GPU", "pass `--device cpu`")
     log.warning("%s, so the CPU computes; install a build of PyTorch for this GPU", cause)

@@ -185,7 +185,11 @@ def ignore_strides(name, args):
     return None
 
 
-BROKEN = {"no kernel image is available": fail(NO_KERNEL), "computes wrong results": ignore_strides}
+BROKEN = {
+    "no kernel image is available": fail(NO_KERNEL),
+    "computes wrong results": ignore_strides,
+    "MacOS 14 or newer": fail(TypeError("MPS BFloat16 is only supported on MacOS 14 or newer")),
+}
 
 
 @pytest.mark.parametrize("dtype", ["fp32", "bf16", "fp16"])
@@ -197,6 +201,12 @@ def test_rounding_stays_far_below_the_limit_of_the_comparison_with_the_cpu(dtype
 def test_a_named_device_that_fails_the_comparison_is_refused_in_one_line(llama, hooks, unchecked, cause):
     hooks.append(BROKEN[cause])
     with pytest.raises(UsageError, match=rf"^the device fake [^\n]*{cause}[^\n]*pass `--device cpu`$"):
+        llama.source.runtime("fake")
+
+
+def test_a_gpu_that_is_full_at_the_start_is_not_blamed_on_a_request(llama, hooks, unchecked):
+    hooks.append(fail(OUT_OF_MEMORY[0]))
+    with pytest.raises(OutOfCapacity, match=r"^the device fake ran out of memory; end the other programs"):
         llama.source.runtime("fake")
 
 

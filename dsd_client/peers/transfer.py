@@ -8,11 +8,12 @@ from collections.abc import Sequence
 from itertools import pairwise
 from statistics import median
 
-from dsd_client.peers.stage import Stage
+from dsd_client.peers.stage import Stage, coarsest_dtype
 from dsd_core.activations.choice import (
     AMPLE_BANDWIDTH,
     LAN_ROUND_TRIP,
     MIN_ROW_SECONDS,
+    UNQUANTISED_BITS,
     USUAL_LAN_ROUND_TRIP,
     coarsest_format,
     likely_bandwidth,
@@ -25,6 +26,7 @@ from dsd_core.membership.record import PeerRecord, Reachability
 from dsd_core.pipelines.routes.ways import advertised_round_trips
 from dsd_core.wire.activations import ROTATED_PROTOCOL, activations_from_wire
 from dsd_core.wire.bandwidth import bandwidths_from_wire
+from dsd_core.wire.hidden import DType
 
 
 def follows_links(stages: Sequence[Stage]) -> bool:
@@ -56,9 +58,15 @@ def hop_formats(stages: Sequence[Stage]) -> tuple[Activations, ...]:
 
 def coarsest_possible(stages: Sequence[Stage]) -> Activations:
     """Return the coarsest format that may have shaped a pipeline's output. A cached prefix may date from a slower link."""
-    if len(stages) > 1 and follows_links(stages):
-        return coarsest_format(_weight_bits(stages), hops=1)
-    return activations_of(stages)
+    if len(stages) == 1 or not follows_links(stages):
+        return activations_of(stages)
+    return Activations.FP32 if _rounds_nothing(stages) else coarsest_format(_weight_bits(stages), hops=1)
+
+
+def _rounds_nothing(stages: Sequence[Stage]) -> bool:
+    """Return whether unquantised weights are computed and sent in fp32 on every hop, which allows the strictest audits."""
+    is_precise = _weight_bits(stages) == UNQUANTISED_BITS and coarsest_dtype(stages) is DType.FLOAT32
+    return is_precise and set(hop_formats(stages)) == {Activations.FP32}
 
 
 def image_format(stages: Sequence[Stage]) -> Activations:
@@ -68,8 +76,10 @@ def image_format(stages: Sequence[Stage]) -> Activations:
 
 
 def needs_exact_prefixes(stage: Stage, stages: Sequence[Stage]) -> bool:
-    """Return whether a pipeline must stay uncompressed, while `stage` may have cached prefixes from one that did not."""
-    return bool(stage.description.weight_bits) and not follows_links(stages) and activations_of(stages) is Activations.FP32
+    """Return whether a pipeline counts as uncompressed, while `stage` may have cached prefixes from one that was not."""
+    if follows_links(stages):
+        return _rounds_nothing(stages)
+    return bool(stage.description.weight_bits) and activations_of(stages) is Activations.FP32
 
 
 def row_seconds(sender: Stage, receiver: Stage, activations: Activations, extra_bytes: int = 0) -> float:

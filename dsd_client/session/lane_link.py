@@ -400,14 +400,14 @@ def _request(
 def caller_tag(keeping: PrefixCaching, stages: Sequence[Stage], index: int) -> bytes:
     """Return the tag under which stage `index` caches the session. Its KV cache depends on the weights of all up to it.
 
-    A stage keys its cache by its own weights, so only other weights change the tag. Formats that follow the link share one
-    tag, which a session that must stay uncompressed does not use.
+    A stage keys its cache by its own weights, so only other weights change the tag, or a stage that computes less precisely
+    than it sends. Formats that follow the link share one tag, which a session that counts as uncompressed does not use.
     """
     tag, own = keeping.tag(stages[index].peer), stages[index].description.weights_id
     if needs_exact_prefixes(stages[index], stages):
         tag = hashlib.sha256(b"dsd-exact:" + tag).digest()
     for stage in stages[: index + 1]:
-        if stage.description.weights_id not in (own, b""):
+        if stage.description.weights_id not in (own, b"") or stage.description.compute_dtype:
             tag = hashlib.sha256(tag + f"{stage.span.start}:{stage.span.stop}".encode() + stage.description.weights_id).digest()
     return tag
 

@@ -28,6 +28,7 @@ BASE_HOPS, HOPS_PER_BIT = 2, 4
 """The slow hops that may have as few bits as the weights. Their errors add up, and each further bit divides them by about 4."""
 SIXTEEN_BIT_TYPES = ("BF16", "F16", "")
 """The names of unquantised weights that are made to be computed in 16 bits. A safetensors checkpoint has no name."""
+UNQUANTISED_BITS = 16
 MIN_SIXTEEN_BIT_WIDTH = 512
 """The least hidden size for which their floor is measured. Narrower rows are cheap to send, so the toy model stays exact."""
 
@@ -38,7 +39,7 @@ def weight_bits(quantisation: str, hidden_size: int) -> int:
     """Return the nominal bits per weight of a quantisation such as "Q4_K_M", or 0 if it allows no compression, as F32."""
     if match := _QUANTISED.fullmatch(quantisation):
         return int(match[1])
-    return 16 if quantisation in SIXTEEN_BIT_TYPES and hidden_size >= MIN_SIXTEEN_BIT_WIDTH else 0
+    return UNQUANTISED_BITS if quantisation in SIXTEEN_BIT_TYPES and hidden_size >= MIN_SIXTEEN_BIT_WIDTH else 0
 
 
 def coarsest_format(bits_per_weight: int, hops: int) -> Activations:

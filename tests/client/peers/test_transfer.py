@@ -8,6 +8,7 @@ import pytest
 from dsd_client.peers.pipeline_choice import links_of
 from dsd_client.peers.pipeline_costs import pipeline_costs
 from dsd_client.peers.transfer import activations_of, coarsest_possible, hop_formats, image_format
+from dsd_client.session.lane_link import PrefixCaching, caller_tag
 from dsd_client.session.prefix_lookup import is_worth_asking
 from dsd_core.address import Address
 from dsd_core.decoding.choice.audit import tolerance_nats
@@ -179,6 +180,26 @@ def test_a_stage_cannot_lower_the_floor_of_the_others():
 def test_audits_allow_for_a_prefix_that_was_cached_while_the_link_was_slow():
     stages = following(2, between=0.001)
     assert (hop_formats(stages), coarsest_possible(stages), coarsest_possible(stages[:1])) == (("fp32",), "rot4", "fp32")
+
+
+def last_tag(stages):
+    return caller_tag(PrefixCaching(lambda _: b"caller"), stages, len(stages) - 1)
+
+
+def test_unquantised_weights_in_fp32_keep_strict_audits_and_their_own_prefixes_until_a_hop_is_compressed():
+    lan, homes, mixed = following(2, between=0.001), following(2), following(2, between=0.001)
+    for each in (*lan, *homes, *mixed):
+        each.description.weight_bits = 16
+    mixed[0].description.compute_dtype = stage_pb2.DATA_TYPE_BFLOAT16
+    assert [coarsest_possible(stages) for stages in (lan, homes, mixed)] == ["fp32", "rot8", "rot8"]
+    assert last_tag(lan) not in (last_tag(homes), last_tag(mixed))
+
+
+def test_a_prefix_that_an_earlier_stage_computed_in_16_bits_is_not_continued_in_fp32():
+    stages = [wide_stage(range(2)), wide_stage(range(2, 4))]
+    in_fp32 = last_tag(stages)
+    stages[0].description.compute_dtype = stage_pb2.DATA_TYPE_BFLOAT16
+    assert last_tag(stages) != in_fp32
 
 
 def test_an_older_stage_gets_no_rotated_code_even_if_it_is_fixed():

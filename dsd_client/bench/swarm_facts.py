@@ -16,7 +16,7 @@ from dsd_client.client import Client
 from dsd_client.drafters.local import DraftModelSource
 from dsd_client.drafters.recall import RecallSource
 from dsd_client.peers.draft_head import usable_head
-from dsd_client.peers.stage import CPU_SALT, Stage
+from dsd_client.peers.stage import CPU_SALT, Stage, coarsest_dtype
 from dsd_client.peers.transfer import activations_of, hop_formats
 from dsd_client.target_model import TargetModel
 from dsd_core import toy_model
@@ -134,7 +134,7 @@ def facts_of(target: TargetModel, client: MachineFacts, stages: Sequence[Stage])
     is_on_hub = any(stage.record and stage.record.holding.revision for stage in stages)
     model = ModelFacts(
         name=public_model_name(target.name, is_on_hub=is_on_hub),
-        weights=shape.quantisation or stages[0].dtype.value,
+        weights=shape.quantisation or coarsest_dtype(stages).value,
         num_layers=shape.num_layers,
         hidden_size=shape.hidden_size,
         vocab_size=shape.vocab_size,

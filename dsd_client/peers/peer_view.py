@@ -143,7 +143,7 @@ class PeerView:
         if record is not None:
             stated["weights"] = quantisation or record.holding.dtype
         if isinstance(answer, Stage):
-            stated["weights"] = quantisation or answer.dtype.value
+            stated["weights"] = quantisation or answer.compute_dtype.value
             state = State.DRAINING if answer.description.draining else record.state if record else State.SERVING
             if in_route:  # Between equal pipelines, this client may choose another than the nodes do.
                 stated["is_spare"] = False

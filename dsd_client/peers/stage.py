@@ -112,6 +112,11 @@ class Stage:
         return Contact(self.address, self.peer)
 
     @property
+    def compute_dtype(self) -> DType:
+        """The type of a PyTorch stage's weights and arithmetic, which may be less precise than the `dtype` that it sends."""
+        return dtype_from_wire(self.description.compute_dtype or self.description.dtype)
+
+    @property
     def span(self) -> range:
         return range(self.description.first_layer, self.description.end_layer)
 
@@ -174,8 +179,8 @@ def is_pipeline(stages: Sequence[Stage]) -> bool:
 
 def coarsest_dtype(stages: Sequence[Stage]) -> DType:
     """Return the least precise type in which any of the stages computes or sends hidden states."""
-    stated = (number for stage in stages for number in (stage.description.dtype, stage.description.compute_dtype) if number)
-    return max(map(dtype_from_wire, stated), key=(DType.FLOAT32, DType.FLOAT16, DType.BFLOAT16).index)
+    stated = (dtype for stage in stages for dtype in (stage.dtype, stage.compute_dtype))
+    return max(stated, key=(DType.FLOAT32, DType.FLOAT16, DType.BFLOAT16).index)
 
 
 def names_of(stages: Iterable[Stage]) -> Names:

@@ -155,8 +155,9 @@ async def test_an_fp32_stage_passes_audits_by_bf16_stages(
 
 
 async def test_a_mismatch_within_the_bf16_judges_tolerance_gives_no_strikes(monkeypatch: pytest.MonkeyPatch) -> None:
+    said = stage_pb2.DescribeResponse()
     claimant, checker, judge = [
-        [cast(Stage, SimpleNamespace(address=name, peer=name, dtype=dtype, description=stage_pb2.DescribeResponse()))]
+        [cast(Stage, SimpleNamespace(address=name, peer=name, dtype=DType.FLOAT32, compute_dtype=dtype, description=said))]
         for name, dtype in (("liar", DType.FLOAT32), ("checker", DType.FLOAT32), ("judge", DType.BFLOAT16))
     ]
 

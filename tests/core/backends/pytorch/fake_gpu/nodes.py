@@ -101,6 +101,7 @@ async def test_a_gpu_that_joins_a_cpu_computes_in_16_bits_and_tells_its_clients(
     ):
         assert len((await client.generate(PROMPT, max_tokens=4, temperature=0)).token_ids) == 4
         stages = await client._swarm.pipeline(in_bf16.source.shape)
+        assert sorted(peer.weights for peer in await client.peers()) == ["bfloat16", "float32"]
     assert [stage.dtype for stage in stages] == [DType.FLOAT32] * 2
     assert (coarsest_dtype(stages), coarsest_dtype(stages[1:])) == (DType.BFLOAT16, DType.FLOAT32)
 

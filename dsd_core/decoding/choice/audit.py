@@ -57,13 +57,13 @@ honest choice in a thousand fell outside a top-k of 40 (SmolLM2-1.7B Q4_K_M)."""
 CHECKED_CANDIDATES = 8
 """The number of top tokens in an auditing pipeline's verdict, unless top-k, top-p or min-p leave fewer."""
 
-AUDIT_TOLERANCE_NATS = {"float32": 1e-2, "bfloat16": 0.5, "float16": 0.1, QUANTISED: 2.0}
+AUDIT_TOLERANCE_NATS = {"float32": 1e-2, "bfloat16": 2.0, "float16": 2.0, QUANTISED: 2.0}
 """The audit tolerance d by the stages' dtype: the maximum score gap between honest machines' choices, in nats.
 
-Of 120,320 honest choices of the embedded toy model, 236 differed from the checker's in bf16. Apart from top-k and top-p
-cutoffs, 99.99 % were within 0.08, and the largest gap was 0.33. None differed in fp32 (`python -m benchmarks margins`). Of
-2,048 choices of SmolLM2-1.7B (Q4_K_M), 202 differed; the largest gap was 0.86, and the gap between two likely tokens moved
-by up to 1.5. The rest is headroom for other machines and larger models.
+None of 120,320 honest choices of the embedded toy model differed from the checker's in fp32 (`python -m benchmarks margins`).
+Of 2,048 choices of SmolLM2-1.7B (Q4_K_M), 202 differed; the largest gap was 0.86, and the gap between two likely tokens moved
+by up to 1.5. In 16 bits, rounding can send a token to another expert: against fp32, that gap moved by up to 1.7 in bf16 and 1.8
+in fp16, on 384 tokens of Granite 3.1 1B-A400M. The rest is headroom for other machines and larger models.
 """
 ACTIVATION_TOLERANCE_NATS = {"fp32": 0.0, "bf16": 0.25, "rot8": 0.5, "int8": 2.0, "rot6": 2.0, "rot5": 2.5, "rot4": 4.0}
 """The minimum audit tolerance by the format of hidden states between stages (`python -m benchmarks activations`).

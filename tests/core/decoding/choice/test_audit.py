@@ -70,6 +70,12 @@ def test_at_a_truncation_boundary_a_token_is_compared_with_the_stricter_cutoff()
     assert severity_at_edge(TokenId(3), fewer, more, 0.2) is Severity.GROSS
 
 
+@pytest.mark.parametrize(("dtype", "measured_gap"), [("bfloat16", 1.26), ("float16", 1.54)])
+def test_a_real_mixtures_rounding_in_16_bits_is_a_tie_against_fp32(dtype, measured_gap):
+    tolerance = tolerance_nats([dtype, "float32"], SamplingParams())
+    assert severity(TokenId(1), check(2.0, 2.0 - measured_gap), tolerance) is Severity.TIE
+
+
 @pytest.mark.sampled("core")
 @pytest.mark.parametrize("temperature", [0.0, 0.02, 0.2, 1.0, 1.5])
 def test_rounding_differences_are_ties_at_any_temperature(temperature: float) -> None:
@@ -84,7 +90,7 @@ def test_rounding_differences_are_ties_at_any_temperature(temperature: float) ->
 
 def test_a_false_token_is_gross_even_at_a_tiny_temperature() -> None:
     params = SamplingParams(temperature=1e-12, seed=5)
-    told = verdict(TreeTokenId(1), np.array([9, 0], dtype=np.float32), ChoiceRule(params, top_count=2), position=1)
+    told = verdict(TreeTokenId(1), np.array([36, 0], dtype=np.float32), ChoiceRule(params, top_count=2), position=1)
     assert severity(TokenId(1), told, tolerance_nats(["bfloat16"], params)) is Severity.GROSS
 
 

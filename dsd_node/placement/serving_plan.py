@@ -11,7 +11,6 @@ from dsd_core.backends.capabilities import head_spares_context, runtime_sending,
 from dsd_core.backends.find import find_pinned, find_wanted
 from dsd_core.backends.memory_planning import filling_machine, planner_of, with_memory_of
 from dsd_core.backends.siblings import NO_DRAFTER, can_give_way, drafter_size
-from dsd_core.installed_release import installed_release
 from dsd_core.membership.ids import Handle, PeerId, handle_of
 from dsd_core.membership.names import clean_name
 from dsd_core.membership.orders import OrderedModel
@@ -225,8 +224,8 @@ def plan_serving(
     else:
         source = find_pinned(model, held, last_commit) if model else find_wanted(wanted)
     if wanted and dtype == "auto" and is_same_model(wanted, source.shape):
-        # An older client would audit a GPU's 16 bits as strictly as the swarm's dtype allows.
-        has_older = any(release_order(release_of(record)) < release_order(installed_release()) for record in records)
+        # A client before 0.8.0 would audit a GPU's 16 bits as strictly as the swarm's dtype allows.
+        has_older = any(release_order(release_of(record)) < release_order("0.8.0") for record in records)
         states = next((each for each in DType if each.value == wanted.dtype), None)
         dtype = "auto" if states and not has_older else wanted.dtype
     runtime = runtime_sending(source, device, states, dtype) if states else source.runtime(device, dtype)

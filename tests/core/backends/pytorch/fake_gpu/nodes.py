@@ -14,7 +14,6 @@ from dsd_client import Client
 from dsd_client.peers.stage import coarsest_dtype
 from dsd_core.address import Address
 from dsd_core.errors import DsdError, OutOfCapacity
-from dsd_core.installed_release import installed_release
 from dsd_core.tasks import cancel_all
 from dsd_core.wire.hidden import DType
 from dsd_node.commands.start import serve
@@ -107,7 +106,7 @@ async def test_a_gpu_that_joins_a_cpu_computes_in_16_bits_and_tells_its_clients(
 
 
 def test_a_gpu_needs_half_the_memory_of_its_cpu_founder_unless_a_peer_is_older(in_bf16):
-    founder = peer_with(in_bf16, range(2), release=installed_release())
-    plans = [plan_serving(None, "fake", "auto", None, [peer]) for peer in (founder, replace(founder, release="0.6.0"))]
+    founder = peer_with(in_bf16, range(2), release="0.8.0")
+    plans = [plan_serving(None, "fake", "auto", None, [peer]) for peer in (founder, replace(founder, release="0.7.0"))]
     assert [plan.runtime.dtype for plan in plans] == [DType.FLOAT32] * 2
     assert 2 * plans[0].weight_bytes == plans[1].weight_bytes

@@ -9,6 +9,7 @@ from collections.abc import Collection
 from dataclasses import dataclass, field
 from random import Random
 
+from dsd_core.pipelines.absence import MAX_ABSENCE_SECONDS
 from dsd_core.tasks import in_background
 from testbed.simulation.world import Violation, World, simulate
 from tests.simulation.absence_mix import take_absences
@@ -122,4 +123,9 @@ async def _recover(home: Household, invariants: Invariants) -> None:
     await invariants.check_books()
     answers = home.counts["whole answers"]
     await owner.tasks.start(owner.ask(1.0, 2))
+    if owner.has_lost_context:  # Its client advertises the earlier context for a while, in case the layers move back.
+        world.skip(MAX_ABSENCE_SECONDS)
+        home.skipped_at, home.changes = time.monotonic(), home.changes + 1
+        await asyncio.sleep(CALM_SECONDS)
+        await owner.tasks.start(owner.ask(1.0, 2))
     world.require(home.counts["whole answers"] > answers, "the repaired swarm does not answer")

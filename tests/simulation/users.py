@@ -58,6 +58,8 @@ class User:
         """While one is open, True asks for its next turn, and False closes it."""
         self.unserved_at = 0.0
         """The last moment at which faults left this user without a pipeline."""
+        self.has_lost_context = False
+        """Whether the latest request was refused because the swarm holds less than its usual context."""
         self._home = home
         self._options = options
         if trusted != home.machines:
@@ -184,10 +186,12 @@ class User:
         home = self._home
         home.requests += 1
         self.requests.append(request := Request(home.model, home.layout, time.monotonic()))
+        self.has_lost_context = False
         try:
             yield request
             home.counts["requests that had to outlast an outage"] += request.must_wait and request.outage_seconds > 0
         except DsdError as error:
+            self.has_lost_context = "until its machines have loaded their layers again" in str(error)
             if excuse := self._excuse(request, error):
                 log.info("%s's request of %.0f s has failed %s: %s", self, request.started_at, excuse, error)
                 home.counts[f"failures {excuse}"] += 1

@@ -479,9 +479,11 @@ class LaneSource:
         return min(self._needed_tokens, len(text) + headroom)
 
     def _capacity_on(self, stages: Sequence[Stage], text: Sequence[TokenId]) -> int:
+        """Return a lane's KV tokens. A stage that has restarted since it was chosen may lack the slack for draft branches."""
         grows = all(stage.description.sessions_grow for stage in stages)
-        limits = [stage.max_session_tokens for stage in stages if stage.max_session_tokens is not None]
-        capacity = max(self._needed_tokens, min([self.capacity, *limits]))
+        described = *stages, *self._swarm.stages.last_seen(names_of(stages))
+        limits = [stage.max_session_tokens for stage in described if stage.max_session_tokens is not None]
+        capacity = max(min(self._positions, self.capacity), min([self.capacity, *limits]))
         return capacity if grows else min(capacity, len(text) + KV_HEADROOM_TOKENS)
 
 

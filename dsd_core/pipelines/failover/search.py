@@ -482,6 +482,8 @@ class PipelineSearch:
         match error:
             case Refused(is_loading=True):
                 grace = math.inf
+            case NotCovered() if any(each.status is Status.LOADING for each in self._health.awaited(now).values()):
+                grace = SETTLE_SECONDS  # A machine that has restarted may yet choose the missing layers.
             case NotCovered() if failure.is_new_client:
                 grace = max(grace, DISCOVERY_WAIT_SECONDS)
             case PeerLost():

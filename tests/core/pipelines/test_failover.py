@@ -225,3 +225,12 @@ def test_a_first_lane_retries_only_what_may_pass(failure, seconds):
     while request.step(Wanted()) and isinstance(action := request.step(failure), Wait):
         request.now += action.seconds + 0.001
     assert (action, request.now) == (Fail(failure.error), pytest.approx(seconds, abs=0.2))
+
+
+def test_uncovered_layers_are_waited_for_while_a_known_machine_has_yet_to_load_its_own():
+    request = Request()
+    request.probe("a2", "b", "b2")
+    request.health.step(Probed({"a": Sighting(Status.LOADING, range(1), "a", 0.0)}, forgotten=["b", "b2"]), 0.0)
+    while request.step(Wanted()) and isinstance(action := request.step(NoRoute(NotCovered())), Wait):
+        request.now += action.seconds + 0.001
+    assert (type(action), request.now) == (Fail, pytest.approx(SETTLE_SECONDS, abs=0.2))

@@ -12,6 +12,7 @@ from tests.counting import python_lines
 from tests.scale import count
 
 
+@pytest.mark.scaled("core")
 @pytest.mark.parametrize("seed", range(count(2, 10, 100)))
 def test_lookups_agree_with_a_scan_while_items_come_and_go(seed):
     chance, tree, texts, stems = random.Random(seed), HashedPrefixTree(), {}, {}

@@ -479,10 +479,11 @@ class PipelineSearch:
             self._appointment = best.route
             return Wait(error.retry_after, reason=None if best.has_queue else NODES_ARE_FULL)
         grace = RELAY_WAIT_SECONDS if failure.lacks_relay else 0.0
+        is_loading = best is None and any(each.status is Status.LOADING for each in self._health.awaited(now).values())
         match error:
             case Refused(is_loading=True):
                 grace = math.inf
-            case NotCovered() if any(each.status is Status.LOADING for each in self._health.awaited(now).values()):
+            case NotCovered() | NoPeers() if is_loading:
                 grace = SETTLE_SECONDS  # A machine that has restarted may yet choose the missing layers.
             case NotCovered() if failure.is_new_client:
                 grace = max(grace, DISCOVERY_WAIT_SECONDS)

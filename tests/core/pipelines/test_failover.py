@@ -227,10 +227,11 @@ def test_a_first_lane_retries_only_what_may_pass(failure, seconds):
     assert (action, request.now) == (Fail(failure.error), pytest.approx(seconds, abs=0.2))
 
 
-def test_uncovered_layers_are_waited_for_while_a_known_machine_has_yet_to_load_its_own():
+@pytest.mark.parametrize("error", [NotCovered(), NoPeers()])
+def test_uncovered_layers_are_waited_for_while_a_known_machine_has_yet_to_load_its_own(error):
     request = Request()
     request.probe("a2", "b", "b2")
     request.health.step(Probed({"a": Sighting(Status.LOADING, range(1), "a", 0.0)}, forgotten=["b", "b2"]), 0.0)
-    while request.step(Wanted()) and isinstance(action := request.step(NoRoute(NotCovered())), Wait):
+    while request.step(Wanted()) and isinstance(action := request.step(NoRoute(error)), Wait):
         request.now += action.seconds + 0.001
     assert (type(action), request.now) == (Fail, pytest.approx(SETTLE_SECONDS, abs=0.2))

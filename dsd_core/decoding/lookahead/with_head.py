@@ -1,7 +1,8 @@
 """Speculation with a draft head at the last stage (MTP, EAGLE-3, DFlash), whose drafts arrive with the verdicts.
 
 They join the session's tree like those of any other source, and the policy sends the likeliest of all. Beside a draft model,
-the head either replaces it, or only drafts the token after each verdict (`head_depth.py`).
+the head either replaces it, or only drafts the token after each verdict (`head_depth.py`). It rests while other
+sessions decode: the model drafts for all of them at once, but the last stage runs the head for one after another.
 """
 
 from collections import deque
@@ -41,6 +42,7 @@ class WithHead(Lookahead):
         self._unjudged: deque[TokenId] = deque()
         """The first candidates of the latest drafts, from the position after the tip up to their first miss."""
         self._head_seconds, self._silent_tokens = 0.0, 0
+        self._rests = False
 
     def moves(self, view: View) -> Sequence[Move]:
         if view.is_prompt and not view.tip_sent:
@@ -49,10 +51,11 @@ class WithHead(Lookahead):
             self._add_drafts(view, *self._arrived)
         lane = view.lanes[0].id
         has_model = view.asks and not view.is_prompt and not self._fixed_depth and lane in self._tap_seconds
+        self._rests = has_model and self._estimates.sharing.decoding > 1
         if (self._depth.asked or has_model) and not view.tip_sent and self._estimates.known and lane in self._tap_seconds:
             measured, drafts_blocks = self._estimates.measurements(), lane in self._block_lanes
             self._depth.replan(measured, self._tap_seconds[lane], drafts_blocks=drafts_blocks, has_model=has_model)
-        if has_model and self._depth.replaces_model and view.builder is not None:
+        if has_model and self._depth.replaces_model and not self._rests and view.builder is not None:
             view = replace(view, asks=False, draft_after=view.builder.add_lookups)
         moves = self._policy.moves(view)
         self.wake_at = self._policy.wake_at
@@ -78,7 +81,9 @@ class WithHead(Lookahead):
     def head_depth(self, lane: LaneId, rows_to_tip: int) -> int | None:
         if lane not in self._tap_seconds:
             return None
-        return 0 if rows_to_tip * self._tap_seconds[lane] > MAX_PREFILL_TAP_SECONDS else self._fixed_depth or self._depth.asked
+        if self._rests or rows_to_tip * self._tap_seconds[lane] > MAX_PREFILL_TAP_SECONDS:
+            return 0
+        return self._fixed_depth or self._depth.asked
 
     def on_lane_opened(self, lane: LaneId, costs: PipelineCosts) -> None:
         if costs.has_head:
@@ -106,7 +111,7 @@ class WithHead(Lookahead):
         for draft in candidates:
             if draft.rank == 0 and draft.kind is DraftKind.MODEL:
                 self._depth.model_hits.judge(draft.token == choice)
-        self._silent_tokens += bool(self._depth.asked and self._tap_seconds)
+        self._silent_tokens += bool(self._depth.asked and self._tap_seconds and not self._rests)
         if self._unjudged or (self._depth.asked and self._silent_tokens > MAX_SILENT_TOKENS):
             is_right = bool(self._unjudged) and self._unjudged.popleft() == choice
             self._depth.hits.judge(is_right)

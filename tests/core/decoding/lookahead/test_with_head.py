@@ -9,7 +9,7 @@ import pytest
 
 from dsd_core.decoding.costs import PipelineCosts
 from dsd_core.decoding.events import Ask, DraftKind, LaneOpened, Send
-from dsd_core.decoding.frames import MAX_HEAD_DEPTH, HeadDrafts
+from dsd_core.decoding.frames import MAX_HEAD_DEPTH, HeadDrafts, Sharing
 from dsd_core.decoding.lookahead.one_at_a_time import OneAtATime
 from dsd_core.decoding.lookahead.streaming import Streaming, WarmState
 from dsd_core.decoding.lookahead.with_head import WithHead
@@ -124,6 +124,17 @@ def test_a_paused_head_is_used_again_once_it_is_right():
     world.run(400)
     assert any(frame.head_depth == 0 for frame in world.frames)
     assert 1000 * (world.committed_at[-1] - world.committed_at[-101]) / 100 < plain(FAR) / 2
+
+
+@pytest.mark.parametrize(("drafter", "is_asked"), [(0.7, False), (None, True)])
+def test_among_other_sessions_a_head_is_asked_only_if_there_is_no_draft_model(drafter, is_asked):
+    class Crowded(HeadWorld):
+        def _pass_on(self, lane, number, frame, time):
+            super()._pass_on(lane, number, frame, replace(time, sharing=Sharing(sessions=2, decoding=4)))
+
+    world = Crowded(NEAR, Head(0.9), drafter)
+    world.run(40)
+    assert {frame.head_depth != 0 for frame in world.frames[2:]} == {is_asked}
 
 
 def test_a_head_that_is_slower_than_the_target_is_paused():

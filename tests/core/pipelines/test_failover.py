@@ -235,3 +235,13 @@ def test_uncovered_layers_are_waited_for_while_a_known_machine_has_yet_to_load_i
     while request.step(Wanted()) and isinstance(action := request.step(NoRoute(error)), Wait):
         request.now += action.seconds + 0.001
     assert (type(action), request.now) == (Fail, pytest.approx(SETTLE_SECONDS, abs=0.2))
+
+
+@pytest.mark.parametrize(("claimed", "seconds"), [(0.0, 5.0), (20.0, 40.0), (2**32 / 1000, 96.0)])
+def test_a_wake_that_never_ends_delays_a_replicas_answer_by_96_seconds_at_most(claimed, seconds):
+    request, replica = Request(layers=1), Routed(Candidate(("a2",)))
+    request.step(Wanted())
+    request.fail(("a",), error=Refused(code=Code.WAKING), failure=Failure.BROKEN, wake_seconds=claimed)
+    while request.step(Wanted()) and isinstance(action := request.step(replica), Wait):
+        request.now += action.seconds + 0.001
+    assert (action, request.now) == (Open(("a2",)), pytest.approx(seconds, abs=0.2))

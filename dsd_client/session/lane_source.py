@@ -277,7 +277,8 @@ class LaneSource:
         try:
             best = await self._fastest(search, request)
         except DsdError as error:
-            return self.wait.no_route(error, self._wishes(search, request.others), began)
+            without_slack = replace(self._wishes(search, request.others), tokens=min(self._positions, self.capacity))
+            return self.wait.no_route(error, without_slack, began)
         wishes = self._wishes(search, request.others)
         known = self._cached_tokens = {} if request.is_extra else await self.prefixes.known(text, best, wishes)
         if usable := {names: length for names, length in known.items() if search.may_use_cache(names, now())}:

@@ -7,14 +7,16 @@ from dataclasses import replace
 
 import pytest
 
+from dsd_client.session.lane_source import LaneSource
 from dsd_core.errors import Code, DsdError, NoPeers, OutOfCapacity, PeerLost, Refused
 from dsd_core.pipelines.failover.search import WAKE_WAIT_SECONDS
 from dsd_core.tasks import in_background
 from dsd_node import control
 from dsd_node.stage.scheduler import STALL_SECONDS
+from testbed.simulation.model import FakeModel
 from testbed.simulation.span import FakeSpan
 from testbed.simulation.world import simulated
-from tests.simulation.fault_pairs import PROMPT, count_lanes, start_replicas
+from tests.simulation.fault_pairs import COMPUTER, MIB, PROMPT, count_lanes, start_replicas
 
 pytestmark = pytest.mark.faults("simulation")
 
@@ -361,3 +363,31 @@ async def test_a_stage_that_always_claims_to_wake_is_passed_over(world):
         lanes, b.span.reserve = count_lanes(world), refuse_with(Refused("it wakes", code=Code.WAKING))
         assert await asyncio.wait_for(ask(world, client), 3)
     assert lanes == {"a-b": 2, "a-b2": 1}
+
+
+# -- restarts ----------------------------------------------------------------------------------------------------------
+
+
+@simulated
+async def test_a_request_waits_for_one_machine_although_the_other_has_restarted_and_grants_no_slack_for_drafts(world):
+    model = FakeModel("sim/tight", num_layers=4, layer_bytes=100 * MIB, token_bytes=MIB // 2, end_bytes=MIB)
+    a, b = world.add("a", COMPUTER), world.add("b", COMPUTER)
+    for machine, layers in ((a, "0:2"), (b, "2:4")):
+        machine.start(model, layers=layers, memory=1024 * MIB, private=False)
+        await world.until(lambda machine=machine: machine.served)
+    await world.until_served()
+    async with world.client(audit=None, drafter="ngram") as client:
+        as_stranger = await client.context_length()
+        await ask(world, client)
+        await asyncio.sleep(30)
+        assert await client.context_length() > as_stranger
+        fit = LaneSource.fit
+
+        async def fit_and_lose_both(source, *slack):
+            await fit(source, *slack)
+            a.kill()
+            b.kill()
+
+        world.patches.function(LaneSource, "fit", fit_and_lose_both)
+        returns = after(5, b.start), after(60, a.start)
+        await asyncio.gather(ask(world, client, LONG[: as_stranger - 20]), *returns)

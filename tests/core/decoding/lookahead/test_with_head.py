@@ -133,8 +133,8 @@ def test_among_other_sessions_a_head_is_asked_only_if_there_is_no_draft_model(dr
             super()._pass_on(lane, number, frame, replace(time, sharing=Sharing(sessions=2, decoding=4)))
 
     world = Crowded(NEAR, Head(0.9), drafter)
-    world.run(40)
-    assert {frame.head_depth != 0 for frame in world.frames[2:]} == {is_asked}
+    world.run(80)
+    assert {frame.head_depth != 0 for frame in world.frames[10:]} == {is_asked}
 
 
 def test_a_head_that_is_slower_than_the_target_is_paused():

@@ -93,6 +93,7 @@ async def test_health_recovers_after_the_worker_is_killed(new_swarm: InProcessSw
 @pytest.mark.parametrize("fate", ["dies", "hangs"])
 async def test_all_sessions_go_on_after_the_worker_fails_in_mid_pass(new_swarm, target, monkeypatch, fate):
     node = await new_swarm.start(target, range(LAYERS))
+    await node.engine.probe(1)  # A pass's timeout derives from earlier ones, such as those of a real node's calibration.
     worker, shared_passes, read = node.engine.span._worker, [], process.read
     run = LlamaSpan._run
 

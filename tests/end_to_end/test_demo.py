@@ -38,7 +38,8 @@ def nothing_left(commands: Commands, seconds: float = 10.0) -> bool:
 
 
 def test_the_demo_answers_and_compares(commands: Commands) -> None:
-    found = commands.run("dsd-client", "demo", "--delay", "2", "--no-chat")
+    # Four processes import PyTorch, which takes a slow host a minute of CPU time while other tests start theirs.
+    found = ended(commands.start("dsd-client", "demo", "--delay", "2", "--no-chat"), 3 * SECONDS)
     assert found.code == 0, found
     assert "Traceback" not in found.err
     for column in ("speculation", "tokens/s", "acceptance", "frames", "sent", "received", "same text"):

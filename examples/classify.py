@@ -21,7 +21,7 @@ SYSTEM = {"role": "system", "content": "Classify the sentiment of the user's rev
 CONCURRENCY = 16
 """The most requests at a time. Nodes compute them in batches, and queue those that their KV cache cannot hold."""
 MAX_TOKENS = 1024
-"""The limit for one answer. It leaves room for models that always reason, such as gpt-oss."""
+"""The limit for one answer. It suffices for models that always reason, such as gpt-oss."""
 
 
 class Row(BaseModel):

@@ -75,7 +75,7 @@ class _KvCache:
     """[slots + 1, slots]: for each tree id, 0 at the slots that it attends to, and -inf elsewhere."""
 
     def add(self, rows: TreeRows) -> torch.Tensor:
-        """Make room for `rows`, and return their attention mask [rows, used slots]."""
+        """Allocate KV slots for `rows`, and return their attention mask [rows, used slots]."""
         first, last = int(rows.ids[0]), int(rows.ids[-1])
         if (missing := last - self.states.shape[3]) > 0:
             missing += -missing % SLOT_BLOCK

@@ -1,4 +1,4 @@
-"""Switch off each mechanism of the speculation controller, and report the TPOT relative to that with all of them.
+"""Switch off mechanisms of the speculation controller one by one, and report the TPOT relative to that with all of them.
 
     python -m benchmarks ablation [--parts simulated,live] [--mechanisms A,B] [--seeds N]
 
@@ -6,7 +6,7 @@ simulated   cold clients in virtual time: own, shared and GPU-like machines, wit
             geometric mean over acceptance rates and seeds
 live        the thin pair (emulation/thin_model.py) on three nodes of this machine, behind emulated links
 
-A mechanism stays in the controller only if some figure is above 1.03, or if it keeps a guarantee of docs/DESIGN.md.
+Each of these stays in the controller only if some figure is above 1.03, or if it keeps a guarantee of docs/DESIGN.md.
 """
 
 import argparse

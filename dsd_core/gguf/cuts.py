@@ -398,7 +398,7 @@ def _format_layers(borders: list[int]) -> str:
 
 
 ELEMENT_BYTES = 2
-"""Bytes per KV cache element: keys and values are stored in 16 bits."""
+"""Bytes per element of the KV cache, which is stored in 16 bits."""
 
 
 def position_bytes(model: Hyperparameters, slides: NDArray[np.bool_] | None) -> NDArray[np.int64]:

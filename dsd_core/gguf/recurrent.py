@@ -38,7 +38,7 @@ def attention_layers(model: Hyperparameters, tensors: Iterable[str]) -> NDArray[
 def state_bytes(model: Hyperparameters, recurrent: NDArray[np.bool_], kv_elements: int) -> list[int]:
     """Return the bytes of one sequence's state in each layer, [stored_layers]. llama.cpp stores it in float32.
 
-    `kv_elements` is the size of a token's keys and values in the widest layer.
+    `kv_elements` is the size of a token's KV cache in the widest layer.
     """
     history = model.number("ssm.conv_kernel", 4) - 1
     if taps := model.number("shortconv.l_cache", 0):

@@ -157,7 +157,7 @@ class ModelDrafter:
             self._tree.stage.capacity = ample
 
     def _restart(self, tokens: int, prefix: DraftPrefix | None) -> None:
-        """Replace the KV cache and the draft tree by new ones with room for `tokens` tokens.
+        """Replace the KV cache and the draft tree by new ones with a capacity of `tokens` tokens.
 
         `prefix` is what an earlier session has cached. Its leading tokens that match the window are reused, not prefilled.
         """

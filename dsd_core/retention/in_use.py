@@ -128,7 +128,7 @@ def files_of(span: Path) -> list[Path]:
 def unused_spans(root: Path, *, for_download: bool = False) -> list[tuple[Path, int]]:
     """Return the lock file and the bytes of each span that is not in use, the least recently used first.
 
-    Room `for_download` may also be made from what this process's node last served: it claims what it still needs.
+    Space `for_download` may also be freed from what this process's node last served: it claims what it still needs.
     """
     own = {record.path for record in _running} if for_download else set()
     kept = {root / name for record in _records(root) if record not in own for name in _names_in(record)}

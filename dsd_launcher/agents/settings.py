@@ -42,7 +42,7 @@ Settings = tuple[list[str], dict[str, str]]
 class Agent:
     npm_package: str
     min_context: int
-    """The tokens for its first prompt, the room that it keeps free, and a few files."""
+    """The tokens for its first prompt, the context that it keeps free, and a few files."""
     settings: Callable[[Endpoint, Path], Settings]
     """It may write into the given directory of DSD's."""
 

@@ -321,7 +321,7 @@ class KvAllocator:
         if claim.wanted.is_expected:
             raise _prefix_evicted()
         claim.context, claim.cached_tokens, self.admission.opening[claim.session_id] = None, 0, 0
-        await self._evict_to_fit(claim.wanted.owner)  # The prefix was spared for the copy, and may be what left no room for it.
+        await self._evict_to_fit(claim.wanted.owner)  # The prefix was spared for the copy, and may be why that did not fit.
         return await self._open_empty(claim)
 
     def _copy(self, claim: KvClaim) -> SessionKvCache:

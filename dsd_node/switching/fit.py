@@ -30,7 +30,7 @@ def local_fit(model: LocalModel, budgets: Sequence[int], context_length: int) ->
         planners = [model.planner(budget, context_length, counts_transients=counts_transients) for budget in largest_first]
         return all(planners) and _can_split(list(filter(None, planners)))
 
-    # A node without --memory also leaves room for transient buffers, and its record does not say which kind it is.
+    # A node without --memory also reserves memory for transient buffers, and its record does not say which kind it is.
     if not can_split(counts_transients=False):
         return False
     return True if can_split(counts_transients=True) else None

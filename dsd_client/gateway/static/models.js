@@ -29,7 +29,7 @@ export function drawModels(latest, mayControl) {
   if (!swarm) return;
   const served = [...new Set([swarm.default_model, ...swarm.other_models, ...swarm.stored_models].filter(Boolean))];
   const shown = modelField().model ?? swarm.model;
-  const [, owner, name] = shown.match(/^(.*\/(?=.)|)(.*)$/s); // a phone has room only for the name
+  const [, owner, name] = shown.match(/^(.*\/(?=.)|)(.*)$/s); // only the name fits on a phone
   update(byId("model"), shown ? [create("span", "owner", owner), create("span", "", name)] : []);
   byId("model").title = shown;
   byId("open-models").disabled = served.length < 2 && !hasControls;

@@ -31,7 +31,7 @@ from dsd_core.model.prefix_archive import SavedPrefix, block_ranges
 from dsd_core.model.swapping import LONG_PREFIX_TOKENS, PREFILL_COST, Allocation, SwappingSpan
 
 MAX_SHORT_PREFIXES = 16
-"""The most resident prefixes that are cheap to evict. A burst leaves room for far more, but every pass pays for them."""
+"""The most resident prefixes that are cheap to evict. A burst leaves capacity for far more, but every pass pays for them."""
 
 
 @dataclass(slots=True)

@@ -65,7 +65,7 @@ def find(name: str) -> GgufModel | None:
 
 
 def _further_end_tokens(model: GgufModel) -> dict[str, bytes]:
-    """Return the end tokens of a converted checkpoint as `overrides`, if its header lacks some. That has room for two."""
+    """Return the end tokens of a converted checkpoint as `overrides`, if its header lacks some. A header holds only two."""
     file, header = model.weights.file, model.weights.header
     stated = end_tokens(file.generation) if isinstance(file, ConvertedFile) else []
     held = [header.value(f"tokenizer.ggml.{kind}_token_id") for kind in ("eos", "eot")]

@@ -1,4 +1,4 @@
-"""The PyTorch backend's cached prefixes as blocks on disk. A block has each layer's keys and values [heads, tokens, width]."""
+"""The PyTorch backend's cached prefixes as blocks on disk. A block has each layer's KV cache [heads, tokens, width]."""
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager

@@ -1,6 +1,6 @@
 """The PyTorch backend's KV cache for one session on one span, reserved up front and freed on close.
 
-Each layer has keys and values [heads, slots, width]. Attention reads the used slots as views, and rollback never copies. The
+Each layer has a K and a V tensor [heads, slots, width]. Attention reads the used slots as views, and rollback never copies. The
 cache grows layer by layer and frees old memory as it goes, so two full copies never coexist.
 """
 
@@ -23,7 +23,7 @@ from dsd_core.model.host_memory import available_bytes, private_block, release_p
 
 @dataclass(frozen=True)
 class KvLayout:
-    """The dimensions and dtype of one KV cache slot, which holds one token's keys and values."""
+    """The dimensions and dtype of one KV cache slot, which holds one token."""
 
     shapes: tuple[tuple[int, int, int], ...]
     """For each layer, the number of heads, and the width of a head's key and of its value."""
@@ -48,7 +48,7 @@ class KvLayout:
 
 
 Layer = tuple[torch.Tensor, torch.Tensor]
-"""One layer's cached keys and values, each of shape [1, heads, slots, width]."""
+"""One layer's KV cache: a K and a V tensor, each of shape [1, heads, slots, width]."""
 
 
 class KvStore:
@@ -121,7 +121,7 @@ class KvStore:
         self.tree.begin(len(line))
 
     def read_tokens(self, rows: Sequence[int]) -> torch.Tensor:
-        """Return a copy in host memory of these tree tokens: each layer's keys and values [heads, rows, width], flattened."""
+        """Return a copy in host memory of these tree tokens: each layer's KV cache [heads, rows, width], flattened."""
         slots = torch.tensor(self.tree.slots_of(rows), device=self._device)
         return torch.cat([half.index_select(2, slots).flatten() for half in chain.from_iterable(self._layers)]).cpu()
 
@@ -187,7 +187,7 @@ def _refusal(nbytes: int, slots: int) -> str:
 
 
 def _allocate(layout: KvLayout, slots: int, device: torch.device) -> Iterator[Layer]:
-    """Yield the uninitialised keys and values of each layer, which lie side by side. Raises OutOfCapacity on failure.
+    """Yield each layer's uninitialised K and V tensors, which lie side by side. Raises OutOfCapacity on failure.
 
     The caller must zero whatever it does not write. That commits the pages, which the operating system allocates lazily, and
     removes stale bytes that could read as NaN.
@@ -207,7 +207,7 @@ def _allocate(layout: KvLayout, slots: int, device: torch.device) -> Iterator[La
 
 
 class SlotWriter:
-    """The cache object passed to the model for one forward pass. It stores new keys and values and returns all used slots.
+    """The cache object passed to the model for one forward pass. It extends the KV cache and returns all used slots.
 
     It has the one method of transformers' Cache that an attention layer calls.
     """

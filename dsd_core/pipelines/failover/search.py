@@ -187,7 +187,7 @@ class PipelineSearch:
         self._tried: dict[Route, DsdError] = {}
         """The suspects of this sweep's failures."""
         self._full: list[Route] = []
-        """The pipelines of this sweep that have a queue, and had no room."""
+        """The pipelines of this sweep that have a queue, and were full."""
         self._fallback: Route = ()
         """The pipeline to queue on, unless the next probes show a better one."""
         self._appointment: Route = ()
@@ -370,7 +370,7 @@ class PipelineSearch:
         return Probe()
 
     def _reroute(self, routed: Routed, now: float) -> Action | None:
-        """Open a lane elsewhere if there is room. Leave a queue that stands still even for another queue."""
+        """Open a lane elsewhere if a pipeline has free capacity. Leave a queue that stands still even for another queue."""
         best, race = self._weigh_warm(routed, now)
         if isinstance(best, StageAwaited) or best.route == self._queued or self._objection(best.route):
             return None

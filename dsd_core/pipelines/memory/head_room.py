@@ -1,7 +1,7 @@
-"""Whether a last span has room for a draft head, and how placement learns that.
+"""Whether a last span has the memory for a draft head, and how placement learns that.
 
-A split depends only on the nodes' records, and every release must compute the same one. So a node states the want of a head
-in a figure that all of them weigh: the context or the time of its last spans.
+A split depends only on the nodes' records, and every release must compute the same one. So a node states that a head does
+not fit in a figure that all of them weigh: the context or the time of its last spans.
 """
 
 from dataclasses import replace
@@ -14,10 +14,10 @@ MIN_CONTEXT_SHARE = 3 / 4
 SPARED_CONTEXT_SHARE = 0.9
 """The share that a head must leave in any case if it spares the context."""
 HEADLESS_SHARE = 1 - 4 * TOLERANCE
-"""The share of the target context that a span without room for its head states at most. It misses that target by more than a
+"""The share of the target context that a span states at most if its head does not fit. It misses that target by more than a
 profile's interpolation can err."""
 HEADLESS_LAYERS = 0.8
-"""The layers by which a span without room for a head that spares the context states to be slower. Placement then moves a
+"""The layers by which a span states to be slower if a head that spares the context does not fit. Placement then moves a
 layer to another machine if that is not much slower. A whole layer or more would count as spilling (`own_speed.py`)."""
 
 
@@ -35,7 +35,7 @@ def stated_estimate(
 ) -> SpanEstimate:
     """Return what a node advertises for a last span of a model that has a head, and a context of `max_context` tokens.
 
-    Without room for the head, the span just misses the context that placement aims at. A split with the head then wins if
+    If the head does not fit, the span just misses the context that placement aims at. A split with the head then wins if
     there is one, and otherwise the model still gets all its layers, and nearly that context. A head that `spares_context`
     is traded against speed instead.
     """

@@ -271,7 +271,7 @@ class MemoryPlanner:
 
         workload = self.workload
         most = max(_cache_for(workload.max_context), workload.context_length * workload.sessions)
-        if len(hardware.gpus) > 1:  # A loaded span cannot move layers to make room for more sessions.
+        if len(hardware.gpus) > 1:  # A loaded span cannot move layers to free memory for more sessions.
             most = max(most, MAX_SPREAD_TOKENS if hardware.spreads else workload.max_context * workload.sessions)
         sizes = range(layout.tokens + CACHE_STEP, most + CACHE_STEP, CACHE_STEP)
         count = bisect_left(sizes, True, key=lambda tokens: grown(tokens) is None)

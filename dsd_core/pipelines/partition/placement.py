@@ -65,7 +65,7 @@ def fixed_spans(claims: Iterable[LayerClaim], peer: str, elders: frozenset[str] 
 def choose_span(machine: Resources, held: Sequence[HeldSpan]) -> range:
     """Return the layers that a machine should load. Raises OutOfCapacity if no span fits.
 
-    A span that is part of a pipeline comes first, even if it leaves room for one session only. Spans are then ranked by the
+    A span that is part of a pipeline comes first, even if it leaves memory for one session only. Spans are then ranked by the
     layers that would still be missing for more throughput, by the throughput they add, by width (wide spans make short
     pipelines), and finally by a hash of the peer id.
     """

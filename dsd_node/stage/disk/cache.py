@@ -59,7 +59,7 @@ FIRST_POLL_SECONDS, MAX_POLL_SECONDS = 0.005, 0.1
 MIN_DISK_BYTES_PER_SECOND, DISK_PATIENCE_SECONDS = 5e6, 60.0
 """A write or a read is given up when it takes this much longer than on the slowest disk."""
 BACKLOG_SECONDS = 2.0
-"""How long an evicted prefix, and so the request that evicts it, waits for earlier writes if host memory has no room for it."""
+"""How long an evicted prefix, and so the request that evicts it, waits for earlier writes if it does not fit in host memory."""
 FLUSH_SECONDS = 60.0
 """How long a stage that closes waits for its prefixes to be written."""
 

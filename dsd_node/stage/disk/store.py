@@ -56,7 +56,7 @@ _opening = threading.RLock()
 
 @dataclass(frozen=True, slots=True)
 class PendingWrite:
-    """An entry for which there is room. Its `files` lack the sizes and digests of the blocks that are still to be written."""
+    """An entry that fits on the disk. Its `files` lack the sizes and digests of the blocks that are still to be written."""
 
     entry: Entry
     paths: Mapping[Block, str]
@@ -128,9 +128,9 @@ class PrefixStore:
         return saved, [BlockFile(str(self._path(file.name, BLOCK)), file.nbytes, file.sha256) for file in needed]
 
     def begin(self, caller: str, text: HashedTokens, saved: SavedPrefix, prompt_tokens: int = 0) -> PendingWrite | None:
-        """Make room for a prefix, or for as much of it as fits. Return None if nothing is to be written.
+        """Free disk space for a prefix, or for as much of it as fits. Return None if nothing is to be written.
 
-        `commit` or `abort` must follow. Raises StorageFull if the disk has no room.
+        `commit` or `abort` must follow. Raises StorageFull if the disk is too full.
         """
         with self._lock:
             if (fitting := self._within_budget(saved)) is None:

@@ -73,7 +73,7 @@ async def test_a_remote_drafter_gives_the_same_output_as_a_local_one(
 async def test_the_remote_kv_cache_grows_with_the_text(
     start_drafter: Start, two_stages: InProcessSwarm, target: TinyModel, drafter: TinyModel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The peer has room for the actual text, but not for the conversation's maximum length."""
+    """The peer has capacity for the actual text, but not for the conversation's maximum length."""
     monkeypatch.setattr(module, "INITIAL_KV_TOKENS", 8)
     share = Span.load(drafter.source, range(LAYERS)).kv_bytes(100)
     node = await start_drafter(drafter, Limits(4 * share))

@@ -33,7 +33,7 @@ HELLO: list[Any] = [{"role": "user", "content": "how many shells does mia have?"
 async def openai(
     quiet: None, request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> AsyncIterator[AsyncOpenAI]:
-    """Before a model with room for tools in its prompt, whose template knows of them or has to be helped."""
+    """Before a model with enough context for tools, whose template knows of them or has to be helped."""
     tokenizer = build_tokenizer()
     if request.param:
         tokenizer.add_tokens([AddedToken(tag, normalized=False) for tag in TAGS])

@@ -23,7 +23,7 @@ pytestmark = pytest.mark.scaled("core")
 BLOCK = 64
 """Positions that a session grows by, and the unit of memory here is what a position takes."""
 FIRST = 320
-"""Positions that a session is opened with: room for a question and a short answer, so that few have to wait soon."""
+"""Positions that a session is opened with: enough for a question and a short answer, so that few have to wait soon."""
 TOTAL = 16_000
 PATIENCE = 2_500.0
 """Virtual seconds without a block written anywhere, after which nobody will ever write one: no pause is as long."""
@@ -198,7 +198,7 @@ class Swarm:
             self._close(self._quiet.pop(session_id), session_id)
 
     def _close(self, caller: Caller, session_id: bytes) -> None:
-        """At all nodes that have it. Those that waited for its room go on."""
+        """At all nodes that have it. Those that waited for its KV cache go on."""
         for node in (self.nodes[number] for number in caller.chain):
             if node.taken.pop(session_id, None) is None:
                 continue

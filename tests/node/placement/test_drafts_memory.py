@@ -88,7 +88,7 @@ def split_of(plans, lead=2.0):
 
 
 def outcome(plans, head, lead=2.0):
-    """Return the context of that split, and whether its head has room."""
+    """Return the context of that split, and whether its head fits."""
     contexts, has_head = [], False
     for peer, span in split_of(plans, lead).items():
         plan = plans[int(peer)]

@@ -1,4 +1,4 @@
-"""The order in which the prefix cache evicts entries to make room for a session."""
+"""The order in which the prefix cache evicts entries to free memory for a session."""
 
 from dataclasses import dataclass
 

@@ -120,7 +120,7 @@ async def test_memory_of_early_streams_is_bounded(one_stage: InProcessSwarm, mon
 
 
 async def test_an_upstream_stage_may_send_early_frames_for_many_sessions() -> None:
-    """The next stage sees the frames of many clients as coming from one peer. Other peers get as much room."""
+    """The next stage sees the frames of many clients as coming from one peer. Other peers get as much capacity."""
     openings, a_mebibyte_and_its_nodes = EarlyStreams(), 33 << 15
     peers = [PeerId("the stage before"), PeerId("another")] * 30
     waiting = [

@@ -45,7 +45,7 @@ class Swarm:
         earlier = len(self.loads(name))
         self._tasks[name] = asyncio.create_task(serve(self._configs[name]))
         self.nodes.running.append(self._tasks[name])
-        await eventually(lambda: len(self.loads(name)) > earlier, seconds=60)  # Others may reload meanwhile, to make room.
+        await eventually(lambda: len(self.loads(name)) > earlier, seconds=60)  # Others may reload meanwhile, to free memory.
         ready = self.last_ready(name)
         self.token = self.token or ready["join"]
         await asyncio.sleep(3 * ROUND_SECONDS)  # for its record to spread

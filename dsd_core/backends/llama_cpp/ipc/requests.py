@@ -12,7 +12,7 @@ from dsd_core.gguf.span_file import SpanFile
 from dsd_core.pipelines.memory.layout import PASS_ROWS, TILE_ROWS
 
 CELLS, STATE, WHOLE = "cells", "state", "whole"
-"""The parts of a sequence that can be saved: the keys and values of some positions, its recurrent state, or all of both."""
+"""The parts of a sequence that can be saved: the KV cache of some positions, its recurrent state, or all of both."""
 
 
 @dataclass(frozen=True)
@@ -211,7 +211,7 @@ class SaveStates(Request):
     states: Sequence[tuple[int, int]]
     """The id and length of each sequence."""
     block_tokens: int = 0
-    """The tokens per block of the anchor's keys and values, or 0 to save them in one piece with its state."""
+    """The tokens per block of the anchor's KV cache, or 0 to save it in one piece with its state."""
     unused: int = 0
     """An empty sequence, which blocks need."""
 

@@ -125,7 +125,7 @@ class MachineMemory:
 
 
 def pages_out(gpus: Sequence[Device]) -> bool:
-    """Return whether the system makes room for the GPUs' working set. On macOS, free memory says little about what fits."""
+    """Return whether the system frees memory for the GPUs' working set. On macOS, free memory says little about what fits."""
     return any(gpu.backend == "metal" for gpu in gpus)
 
 

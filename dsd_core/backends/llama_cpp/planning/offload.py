@@ -56,7 +56,7 @@ class Offload:
         self._planned = {gpu.name: gpu.cache_limit for gpu in layout.gpus} if layout else {}
         self._cache_limit = options.cache_limit
         self.counts_host = not pages_out(gpus) or bool(self._cpu_layers or self._host_experts)
-        """Whether the host's available memory is a limit. macOS instead makes room for a span that is wholly on Metal."""
+        """Whether the host's available memory is a limit. macOS instead frees memory for a span that is wholly on Metal."""
 
         on_gpus = {gpu: sum(weights[layers.start : layers.stop]) for gpu, layers in self._layers.items()}
         on_host = file.host_weight_bytes if gpus else file.weight_bytes

@@ -1,9 +1,9 @@
 """A recurrent span's cached prefix as blocks on disk.
 
-    the worker's    the anchor's keys and values, block by block; the anchor's state; the state of each checkpoint
+    the worker's    the anchor's KV cache, block by block; the anchor's state; the state of each checkpoint
     the parent's    for each block, the saved inputs, from which any other position is replayed; then its image rows, if any
 
-An architecture whose keys and values cannot be divided has the anchor as one block.
+An architecture whose KV cache cannot be divided has the anchor as one block.
 """
 
 from collections.abc import Callable, Sequence

@@ -3,7 +3,7 @@
     system prompt | question | answer, tool's result | answer, tool's result | answer
                   ^ FORK    ^ PROMPT                ^ EARLIER               ^ STEP
 
-A checkpoint has no keys and values. Those are the anchor's, so it is valid only while the anchor continues it.
+A checkpoint has no KV cache. It uses the anchor's, so it is valid only while the anchor continues it.
 """
 
 import sys

@@ -43,7 +43,7 @@ class State:
 
     @property
     def is_checkpoint(self) -> bool:
-        """Whether it lies in host memory, and has no keys and values."""
+        """Whether it lies in host memory, and has no KV cache."""
         return self.sequence >= FIRST_HOST_SEQUENCE
 
     def sources(self) -> "Iterator[State]":
@@ -109,7 +109,7 @@ class SequencePool:
         self.on_restored(state)
 
     def restored(self, checkpoint: State, anchor: State) -> State:
-        """Return a new sequence with a checkpoint's state, and the keys and values that `anchor` has up to there."""
+        """Return a new sequence with a checkpoint's state, and the KV cache that `anchor` has up to there."""
         state = State(anchor.node, self.take(anchor))
         self.restore(state, checkpoint)
         return state

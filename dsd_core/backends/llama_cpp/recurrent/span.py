@@ -86,7 +86,7 @@ class RecurrentSpan(StateSizingSpan):
     _cache_class = RecurrentCache
     _sequences: StatePlanner
     _state_block_tokens = 0
-    """The tokens per block of a saved anchor's keys and values, or 0 if it is saved in one piece."""
+    """The tokens per block of a saved anchor's KV cache, or 0 if it is saved in one piece."""
 
     def kv_bytes(self, tokens: int) -> int:
         return super().kv_bytes(tokens) + self._input_bytes(tokens)

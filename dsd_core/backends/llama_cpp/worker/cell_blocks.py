@@ -1,4 +1,4 @@
-"""Copies a sequence's keys and values between the KV cache and blocks in host memory.
+"""Copies a sequence's KV cache to and from blocks in host memory.
 
 llama.cpp makes two copies per layer for each piece, and each waits for the GPU. So neighbouring blocks are copied as one piece,
 and split or joined in host memory.

@@ -14,7 +14,7 @@ FIRST_HOST_SEQUENCE = 256
 
 
 class RecurrentKvCache(KvCache):
-    """A KV cache with checkpoints: sequences in host memory that have a recurrent state, but no keys and values.
+    """A KV cache with checkpoints: sequences in host memory that have a recurrent state, but no KV cells.
 
     Copying one into a sequence of llama.cpp replaces only that sequence's state.
     """
@@ -65,7 +65,7 @@ class SeparateCaches(RecurrentKvCache):
 def save_states(cache: KvCache, request: SaveStates) -> list[State]:
     """Serialise the anchor, and add the checkpoints.
 
-    In blocks, the anchor is its keys and values block by block, followed by its recurrent state.
+    In blocks, the anchor is its KV cache block by block, followed by its recurrent state.
     """
     if not request.states:
         return []

@@ -94,7 +94,7 @@ def test_a_moe_header_over_a_megabyte_is_read(path: Path) -> None:
 
 def test_a_header_over_the_size_limit_is_refused(path: Path) -> None:
     path.write_bytes(struct.pack("<Q", weight_file.MAX_HEADER_BYTES + 1))
-    os.truncate(path, weight_file.MAX_HEADER_BYTES + 9)  # a hole, which takes no room
+    os.truncate(path, weight_file.MAX_HEADER_BYTES + 9)  # a hole, which takes no disk space
     with pytest.raises(InvalidWeights, match="over the limit of 100000000"):
         read_header(path)
 

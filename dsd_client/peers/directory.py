@@ -43,7 +43,7 @@ class Directory:
         self._heard_at, self._is_unlisted = -math.inf, False
 
     def add_seed(self, contact: Contact) -> None:
-        """Add a peer that was found on the LAN. Beyond MAX_FOUND, the one that was found first is dropped."""
+        """Add a peer that was found on the LAN, or was saved. Beyond MAX_FOUND, the one that was found first is dropped."""
         if contact not in self.named:
             self.named.append(contact)
         if len(self.named) > self._given + MAX_FOUND:

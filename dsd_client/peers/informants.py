@@ -32,14 +32,15 @@ log = logging.getLogger(__name__)
 
 Found = TypeVar("Found", list[PeerRecord], PeerList)
 Query = Callable[[], Coroutine[object, object, Found]]
+ListAt = Callable[[Contact], Coroutine[object, object, PeerList]]
 
 QUERY_FANOUT = 3
 """The number of peers queried concurrently, since some may be gone or frozen."""
 HEDGE_SECONDS = 0.5
-"""The head start of a query over a further one that is costly: for the list of a large swarm, or a search of the LAN."""
+"""The head start of a query over costly further ones: for a large swarm's list, or a search of the LAN or all seeds."""
 LAN_IS_OFF = ErrorText("$DSD_NO_LAN forbids searching the LAN for this join code", "add an address: --join CODE@HOST")
 LAN_SECONDS = 4.0
-"""The duration of a search of the LAN, in seconds. mDNS repeats its query after one second."""
+"""The duration of a search of the LAN or of all seeds, in seconds. mDNS repeats its query after one second."""
 MAX_LAN_QUERIES = 32
 """The maximum number of concurrent queries to addresses from mDNS."""
 
@@ -47,9 +48,12 @@ MAX_LAN_QUERIES = 32
 class PeerDiscovery:
     """Discovers stages and drafters by querying a new random sample of the known peers each time."""
 
-    def __init__(self, directory: Directory, dialler: Dialler, seeds: Seeds, revocations: RevocationWatch) -> None:
-        """Restrict discovery to the members of the swarm of `seeds`."""
+    def __init__(
+        self, directory: Directory, dialler: Dialler, seeds: Seeds, saved: Seeds, revocations: RevocationWatch
+    ) -> None:
+        """Restrict discovery to the members of the swarm of `seeds`. `saved` are further ones, from an earlier run."""
         self._seeds = seeds
+        self._all_seeds = [Contact(*seed) for seed in dict.fromkeys([*seeds.peers, *saved.peers])]
         self._revocations = revocations
         self._directory = directory
         self._dialler = dialler
@@ -78,7 +82,10 @@ class PeerDiscovery:
         peer whose connection is cheapest to keep, if that answers soon.
         """
         ask = partial(self._stages_at, manifest_hash=manifest_hash, limit=limit, wanted=wanted)
-        queries: list[Query[PeerList]] = [partial(ask, contact) for contact in self._sample_contacts(to_watch=to_watch)]
+        sample = self._sample_contacts(to_watch=to_watch)
+        queries: list[Query[PeerList]] = [partial(ask, contact) for contact in sample]
+        if not (self._answers or self._refusals):  # The whole sample may be stale, and no list has named other peers yet.
+            queries += [partial(self._stages_at_spare_seed, ask, seed) for seed in self._all_seeds if seed not in sample]
         is_lan_off = os.environ.get("DSD_NO_LAN", "").strip().lower() in ("1", "true", "t", "yes", "y", "on")  # as for a flag
         if self._seeds.may_be_on_lan and not is_lan_off:
             queries.append(partial(self._stages_on_lan, ask, delay=HEDGE_SECONDS if queries else 0.0))
@@ -105,7 +112,21 @@ class PeerDiscovery:
             raise NoPeers(LAN_IS_OFF if is_lan_off else NOT_ON_LAN)
         return None
 
-    async def _stages_on_lan(self, list_at: Callable[[Contact], Coroutine[object, object, PeerList]], delay: float) -> PeerList:
+    async def _stages_at_spare_seed(self, list_at: ListAt, seed: Contact) -> PeerList:
+        """Ask a seed if no other peer answers soon. It becomes a candidate only if it answers: silent ones delay probes."""
+        await asyncio.sleep(HEDGE_SECONDS)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(LAN_SECONDS):
+                return PeerList() if self._answers else await self._adopt_seed(list_at, seed)
+        return PeerList()
+
+    async def _adopt_seed(self, list_at: ListAt, contact: Contact) -> PeerList:
+        found = await list_at(contact)
+        if contact in self._dialler.answered:
+            self._directory.add_seed(contact)
+        return found
+
+    async def _stages_on_lan(self, list_at: ListAt, delay: float) -> PeerList:
         """Search the LAN after `delay` seconds, and return the first peer list of a node that is found there."""
         await asyncio.sleep(delay)
         from dsd_core.network.joining import mdns  # imported lazily: most clients do not need zeroconf
@@ -113,9 +134,7 @@ class PeerDiscovery:
         queries, answers = TaskSet(), asyncio.Queue[PeerList](1)
 
         async def ask(contact: Contact) -> None:
-            found = await list_at(contact)
-            if contact in self._dialler.answered:
-                self._directory.add_seed(contact)
+            found = await self._adopt_seed(list_at, contact)
             if found and answers.empty():
                 answers.put_nowait(found)
 
@@ -195,6 +214,8 @@ class PeerDiscovery:
     def _sample_contacts(self, *, to_watch: bool = False) -> list[Contact]:
         known = self._dialler.known([*self._directory.candidates, *self._directory.recent_relays])
         random.shuffle(known)
+        if not self._directory.serving:  # There are only seeds, of which most may be stale.
+            known.sort(key=lambda contact: contact not in self._dialler.answered)
         if to_watch:
             own = {seed.peer or self._dialler.holders.get(seed.address) for seed in self._directory.on_this_machine} - {None}
             known.sort(key=lambda contact: (contact.peer not in own, self._dialler.needs_relay(contact.peer)))

@@ -64,7 +64,7 @@ class Roster:
         self.gossips = isinstance(transport, Secure)
         self.directory = Directory(seeds.peers)
         self.revocations = RevocationWatch(self.directory, dialler, transport.access)
-        self.informants = PeerDiscovery(self.directory, dialler, seeds, self.revocations)
+        self.informants = PeerDiscovery(self.directory, dialler, seeds, last.of_private_swarm(seeds), self.revocations)
         self._watch = ListWatch(dialler)
         self._informant: Contact | None = None
         """The peer that gave the last list to watch, if its lists tell of new revocations."""

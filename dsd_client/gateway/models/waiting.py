@@ -159,7 +159,7 @@ async def _peer_lists(
     seeds, pauses = _seeds(options), backoff(MAX_REDIAL_SECONDS)
     while True:
         ends = transport(options["data_dir"], insecure_loopback=False, secret=seeds.secret, invitation=seeds.invitation)
-        swarm = Swarm(seeds, ends)
+        swarm = Swarm(seeds, ends, LastSwarm(options["data_dir"]))
         on_connect(swarm)
         try:
             while True:

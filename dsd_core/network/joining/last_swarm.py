@@ -40,6 +40,16 @@ class LastSwarm:
                 return seeds.merged_with(self.seeds(()))
         return seeds
 
+    def of_private_swarm(self, seeds: Seeds) -> Seeds:
+        """Return the saved seeds if they are of the private swarm of `seeds`, or else none.
+
+        A public swarm has no id. The named node may be in another one by now, and the saved peers would read the prompts.
+        """
+        with suppress(UsageError):
+            if seeds.anchor and (saved := self.seeds(())).swarm == seeds.swarm:
+                return saved
+        return Seeds()
+
     def keep(self, token: JoinToken, model: str | None = None) -> None:
         """Save the join token and the served model. Raises StorageFull or UsageError if the write fails."""
         if self._path is not None:

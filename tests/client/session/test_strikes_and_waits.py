@@ -8,7 +8,10 @@ from dataclasses import replace
 import pytest
 
 from dsd_client.session.lane_source import LaneSource
+from dsd_core.address import Address
 from dsd_core.errors import Code, DsdError, NoPeers, OutOfCapacity, PeerLost, Refused
+from dsd_core.network.identity import Identity
+from dsd_core.network.joining.join_token import MAX_SEEDS, JoinToken
 from dsd_core.pipelines.failover.search import WAKE_WAIT_SECONDS
 from dsd_core.tasks import in_background
 from dsd_node import control
@@ -391,3 +394,34 @@ async def test_a_request_waits_for_one_machine_although_the_other_has_restarted_
         world.patches.function(LaneSource, "fit", fit_and_lose_both)
         returns = after(5, b.start), after(60, a.start)
         await asyncio.gather(ask(world, client, LONG[: as_stranger - 20]), *returns)
+
+
+# -- seeds -------------------------------------------------------------------------------------------------------------
+
+
+def token_of(token, seeds):
+    return replace(JoinToken.decode(token), seeds=tuple(seeds)).encode()
+
+
+@pytest.mark.parametrize("fault", ["freeze", "kill"])
+@simulated
+async def test_a_client_turns_to_the_saved_peers_of_a_private_swarm_if_the_named_one_is_silent(world, fault):
+    a, *_ = await start(world, "a", "a2", "b")
+    options = {"join": [token_of(await world.join_token(), [(a.address, a.peer_id)])], "data_dir": world.directory / "client"}
+    async with world.client(audit=None, **options) as client:
+        await ask(world, client)
+    getattr(a, fault)()
+    began = time.monotonic()
+    async with world.client(audit=None, **options) as client:
+        await ask(world, client)
+    assert time.monotonic() - began < 10
+
+
+@simulated
+async def test_a_new_client_finds_the_one_seed_that_answers_among_many(world):
+    a, _ = await start(world, "a", "b")
+    stale = [(Address(a.address.host, port), Identity.ephemeral().peer_id) for port in range(1, MAX_SEEDS)]
+    join = [token_of(await world.join_token(), [*stale, (a.address, a.peer_id)])]
+    for _ in range(3):  # Each asks a random sample first.
+        async with world.client(audit=None, join=join) as client:
+            await ask(world, client)

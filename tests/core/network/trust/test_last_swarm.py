@@ -92,6 +92,15 @@ def test_text_that_is_neither_an_address_nor_a_token_is_refused(text: str) -> No
         Seeds.parse([text])
 
 
+def test_saved_peers_stand_in_for_the_named_ones_only_in_the_same_private_swarm(tmp_path: Path) -> None:
+    last, public = LastSwarm(tmp_path), JoinToken(((HERE, ALICE), (THERE, BOB)))
+    last.keep(PRIVATE)
+    assert last.of_private_swarm(replace(Seeds.of(PRIVATE), peers=((THERE, None),))).peers == PRIVATE.seeds
+    assert last.of_private_swarm(Seeds(((HERE, ALICE),), b"other", b"o" * 32)) == Seeds()
+    last.keep(public)
+    assert last.of_private_swarm(Seeds.parse([str(HERE)])) == Seeds()
+
+
 def test_a_new_token_lists_current_members_first() -> None:
     seeds = Seeds.of(PRIVATE)
     assert seeds.token([(THERE, BOB)]) == JoinToken(((THERE, BOB), (HERE, ALICE)), b"swarm", b"s" * 32)

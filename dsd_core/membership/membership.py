@@ -13,7 +13,8 @@ its own suspicion timer, so no message ever declares a peer dead.
 
 Without news a peer becomes calm, and skips its rounds. It keeps one connection, to its successor in the ring of sorted handles,
 whose pings prove liveness, and over which renewed records travel. News or a broken connection wakes it, and it then calls
-several peers at once, which wakes those in turn.
+several peers at once, which wakes those in turn. gRPC answers pings outside Python, so a hung event loop shows only at the next
+exchange.
 
 A record expires by the receiver's clock, so skew does not matter, and is never accepted again.
 """

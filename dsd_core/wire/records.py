@@ -1,4 +1,8 @@
-"""Converts peer records to and from protobuf. Sizes and counts are checked before any field is iterated."""
+"""Converts peer records to and from protobuf. Sizes and counts are checked before any field is iterated.
+
+Records grow only by new fields. Peers of 0.1.0 ignore unknown fields and roles, but reject a whole gossip reply if one record
+has over three addresses, an address that is not HOST:PORT, no layers, or over eight protocol versions.
+"""
 
 import math
 import re

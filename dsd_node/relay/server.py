@@ -1,4 +1,7 @@
-"""The relay: registers nodes, and connects or introduces each caller to the node that it names. It dials no other machine."""
+"""The relay: registers nodes, and connects or introduces each caller to the node that it names. It dials no other machine.
+
+A node that serves a model relays on a second port, because gRPC's Python server cannot take over an accepted socket.
+"""
 
 import asyncio
 import logging

@@ -11,6 +11,9 @@ Each frame also says how many rows its session would like to send. All are told 
 
 llama.cpp 1.0 lets each session attend to its own KV cells alone only if all frames of a pass are chains of one length.
 Otherwise every row pays for the cells of the whole group. So deep sessions are asked for chains of that size instead of trees.
+
+A shared prefix does not count towards that depth, since each chain would read it again. A graph's size follows its longest
+conversation, so groups that take turns rarely reuse a graph.
 """
 
 import math

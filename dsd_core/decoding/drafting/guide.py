@@ -2,6 +2,8 @@
 
 A forced token is a free draft that is always accepted. The target's last stage applies the same grammar, so it never chooses
 a forbidden token.
+
+Masks are costly, so the client tests a draft against the grammar without computing one.
 """
 
 from array import array

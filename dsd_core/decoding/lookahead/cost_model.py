@@ -6,6 +6,8 @@
 a and b are 0 for work on separate cores, and 1 for work that competes for the same ones. c and d say how much a pass and its
 rows cost more in a long context, and g is the price of a new graph. The logarithm of the model is linear in its unknowns, so
 one Kalman filter tracks false curves, missing curves, slowdowns and shared cores alike.
+
+All stages' curves are taken to have the same shape, and only the sizes that are tried get corrected.
 """
 
 from collections import Counter

@@ -1,4 +1,8 @@
-"""Tracks the tokens that the drafter has yet to prefill, and whether the stage on its cores has finished the prompt."""
+"""Tracks the tokens that the drafter has yet to prefill, and whether the stage on its cores has finished the prompt.
+
+A drafter must barely delay the first token. With a device of its own, it prefills alongside the stages. On the first stage's
+device it waits until that stage has finished the prompt, and where one CPU runs everything, for the first token.
+"""
 
 from dsd_core.decoding.lookahead.policy import View
 

@@ -2,6 +2,9 @@
 
 A GPU replays a pass as one graph only if the two passes before it had as many rows. So one size, the best on average, is the
 usual one, and a frame leaves it only to gain more than the new graphs cost.
+
+Sizes vary freely in streaming, in groups of unequal size and in the drafter. llama.cpp also rebuilds its own graph whenever a
+tree's number of leaves changes.
 """
 
 from collections.abc import Sequence

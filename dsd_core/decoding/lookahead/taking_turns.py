@@ -6,6 +6,8 @@
 On a CPU, and in a mixture of experts, a second row costs most of a pass. A frame of its own is then hardly dearer, and does
 not delay the verdict before it. That is DSI's own schedule. Only a run of likely drafts gets a larger frame, of a size at
 which the measured curve is cheap.
+
+A CPU's pass times vary too much for a timetable, so the next frame leaves when a verdict arrives.
 """
 
 from collections.abc import Sequence

@@ -8,6 +8,9 @@ A long prefill is written as it advances. It pauses for each copy, since its nex
 slide a window. Its copies are large: the scheduler runs one job between two passes, so small ones would fall behind.
 
 Nothing here fails a request. Whatever goes wrong with a file, the prompt is prefilled again.
+
+Sliding-window models write each block twice. A hybrid rewrites its recurrent states on every turn, and also its whole KV cache
+if it has a sparse-attention indexer or a sliding window.
 """
 
 import asyncio

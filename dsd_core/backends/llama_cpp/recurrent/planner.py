@@ -2,6 +2,9 @@
 
 All sequences of a pass need the same number of rows: llama.cpp splits any other batch into several, and reorders it. Where
 states have snapshots, shorter frames are padded to the longest, and the padding is rolled back like a rejected draft.
+
+Prompt chunks of unequal length need a pass each. llama.cpp rebuilds its graph whenever a pass has other sequences than the
+one before, so groups and frames in flight reuse none.
 """
 
 from collections.abc import Iterable, Iterator, Sequence

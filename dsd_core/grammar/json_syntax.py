@@ -1,7 +1,8 @@
 """Compiles a JSON schema to Lark rules.
 
 llguidance's own compiler fixes the order of properties and lets numbers go on for ever. So structure and numbers are compiled
-here, and it compiles only strings with a `pattern` or `format`, and numbers with a `multipleOf`.
+here, and it compiles only strings with a `pattern` or `format`, and numbers with a `multipleOf`. Such a string has no
+needless escapes.
 
 With a fixed order, a model that cannot write the argument that it wants next goes on with the last one: 50 becomes 5000000.
 """

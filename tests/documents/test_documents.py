@@ -15,6 +15,7 @@ from contextlib import ExitStack, contextmanager, redirect_stderr
 from importlib import import_module
 from itertools import dropwhile, takewhile
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import pytest
 from packaging.requirements import Requirement
@@ -143,10 +144,12 @@ def test_the_readme_links_to_every_page() -> None:
 
 
 @pytest.mark.parametrize("document", DOCUMENTS)
-def test_only_the_section_of_releases_names_commits(document: str) -> None:
+def test_only_releases_and_stored_formats_name_their_commits(document: str) -> None:
     text = (ROOT / document).read_text()
     if document == "docs/UPGRADING.md":
         text = text.partition("\n## Releases\n")[0]
+    elif document == "docs/FORMATS.md":
+        text = re.sub(r"\|[^|\n]*\|$", "", text, flags=re.MULTILINE)  # The column "since".
     assert re.findall(r"(?:`|commit )([0-9a-f]{7,12}|[0-9a-f]{40})\b", text) == []
 
 
@@ -222,6 +225,36 @@ def test_first_swarm_and_programs() -> None:
                 said, _ = program.communicate(timeout=120)
                 assert program.returncode == 0
                 assert said.strip()
+
+
+HTTP_CALL = re.compile(r"`([^`]+)`:\n\n```bash\n(curl .*?)^```", re.DOTALL | re.MULTILINE)
+"""A call of docs/HTTP.md, after the place of its answer in the response, such as `content[0].text`."""
+
+
+@pytest.mark.faults("commands")
+def test_the_first_call_of_each_http_api_gets_its_answer(smollm2: str, tmp_path: Path) -> None:
+    """A shell runs the calls as they are pasted. The gateway and its node stand in for `dsd up`, which would use mDNS."""
+    calls = HTTP_CALL.findall((ROOT / "docs/HTTP.md").read_text())
+    assert [call for _, call in calls] == blocks("docs/HTTP.md", "bash")
+    routes = [urlsplit(call.split()[1]).path for _, call in calls]
+    assert routes == ["/v1/chat/completions", "/v1/responses", "/v1/messages", "/api/chat"]
+    node, port = f"127.0.0.1:{free_port()}", str(free_port())
+    serve = [sys.executable, "-m", "dsd_client", "serve", "--join", node, "--port", port, "--max-new-tokens", "12"]
+    home = {"XDG_DATA_HOME": str(tmp_path), "XDG_CONFIG_HOME": str(tmp_path)}
+    environment = os.environ | SHORT | home | {"no_proxy": "127.0.0.1"}
+    with (
+        nodes([["dsd-node", "start", "--model", smollm2, "--listen", node, "--no-lan"]]),
+        spawn(serve, stderr=subprocess.PIPE, text=True, env=environment) as gateway,
+    ):
+        assert gateway.stderr is not None
+        assert any("ready" in line for line in gateway.stderr)
+        for place, call in calls:
+            shell = ["sh", "-c", call.replace("127.0.0.1:4180", f"127.0.0.1:{port}")]
+            response = subprocess.run(shell, env=environment, capture_output=True, text=True, timeout=120, check=True).stdout
+            answer = json.loads(response)
+            for name, index in re.findall(r"(\w+)|\[(-?\d+)\]", place):
+                answer = answer[name or int(index)]
+            assert "Paris" in answer, response
 
 
 def others() -> list[list[str]]:

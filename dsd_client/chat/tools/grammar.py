@@ -25,6 +25,7 @@ def completion_grammar(
 
     `tools` maps each callable tool to the schema of its arguments, and `vocabulary` maps the tags that are tokens to their ids.
     Unless a call is `required`, a completion without calls must match the JSON schema `answer`, if one is given.
+    A required call must be spelled as the template does; otherwise the format's `Variants` pass too.
     """
     if form.is_harmony:
         callable_tools = tools if tools and form.calls else {}

@@ -67,7 +67,7 @@ class InferenceRequest:
     prompt_logprobs: bool = False
     """Whether to report log-probabilities for the prompt's tokens too."""
     min_indent: int = 0
-    """A raw or infill completion ends at a new line that is indented by fewer characters."""
+    """A raw or infill completion ends at a new line that is indented by fewer characters. Blank lines do not count."""
     line_deadline_seconds: float | None = None
     """A raw or infill completion ends at the first line end that comes this long after its first token."""
     preceding_tokens: Sequence[int] = ()

@@ -1,4 +1,4 @@
-// The images of saved conversations, in IndexedDB: localStorage holds only about 5 MB. docs/WEB.md describes the format.
+// The images of saved conversations, in IndexedDB: localStorage holds only about 5 MB. docs/FORMATS.md describes the format.
 
 const DATABASE = "dsd";
 const STORE = "images";

@@ -1,4 +1,4 @@
-// Conversations and settings in localStorage. docs/WEB.md describes the format.
+// Conversations and settings in localStorage. docs/FORMATS.md describes the format.
 //
 // Each conversation has its own key, so that two tabs never overwrite each other's conversations.
 

@@ -1,4 +1,4 @@
-# Targets: demo, quick, test, check, bench, changed, faults, faults-GROUP, night, versions, proto, clean. Each installs what it needs.
+# Targets: demo, quick, test, check, bench, changed, faults, faults-GROUP, night, versions, proto, flags, clean. Each installs what it needs.
 
 PYTHON ?= python3
 BIN := .venv/bin
@@ -9,7 +9,7 @@ PROTOC := .venv-protoc/.installed
 # Always cache bytecode: the tests start about 150 processes.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: demo quick test check types style lint proto proto-check bench changed faults night versions clean
+.PHONY: demo quick test check types style lint proto proto-check flags bench changed faults night versions clean
 
 demo: $(INSTALLED)
 	@$(BIN)/dsd-client demo
@@ -38,6 +38,10 @@ lint:
 
 types: $(INSTALLED)
 	$(BIN)/mypy
+
+# Writes docs/FLAGS.md from the parsers.
+flags: $(INSTALLED)
+	$(BIN)/python -m tests.documents.flags_page
 
 bench: $(INSTALLED)
 	$(BIN)/python -m benchmarks

@@ -171,7 +171,7 @@ _ANSWER_OPTIONS = [
         default="auto",
         show_default=True,
         metavar="N|auto",
-        help="Maximum number of pipelines that serve one request concurrently.",
+        help="Maximum number of pipelines that serve one streaming request; auto is 1.",
     ),
     click.option(
         "--standby",

@@ -5,6 +5,7 @@ import click
 from dsd_core.cli.log_options import with_log_options
 
 RELEASES = "https://api.github.com/repos/ggml-org/llama.cpp/releases/tags"
+MIRROR_HELP = "A mirror that answers URL/TAG like GitHub's release API. [default: GitHub]"
 
 
 @click.command()
@@ -16,7 +17,7 @@ RELEASES = "https://api.github.com/repos/ggml-org/llama.cpp/releases/tags"
 @click.option("--no-wheel", is_flag=True, help="Use the build even if the wheel is as fast. The newest models need it.")
 @click.option("-y", "--yes", is_flag=True, help="Download without asking.")
 @click.option("--dry-run", is_flag=True, help="Show what would be downloaded, and change nothing.")
-@click.option("--releases", default=RELEASES, metavar="URL", help="A mirror of llama.cpp's release API. [default: GitHub]")
+@click.option("--releases", default=RELEASES, metavar="URL", help=MIRROR_HELP)
 @with_log_options
 def setup(backend: str | None, yes: bool, dry_run: bool, releases: str, no_wheel: bool = False) -> None:
     """Install the llama.cpp build for this machine's GPU or CPU.

@@ -22,11 +22,11 @@ from packaging.requirements import Requirement
 
 from benchmarks.__main__ import MODULES as BENCHMARKS
 from dsd_client.__main__ import cli as client_cli
-from dsd_core.cli.settings import settable
 from dsd_core.wire import PROTOCOL_VERSION
 from dsd_launcher.__main__ import cli as launcher_cli
 from dsd_node.__main__ import cli as node_cli
 from testbed.processes import spawn
+from tests.documents import flags_page
 from tests.ports import free_port
 from tests.zygote import ONLINE_PYTHON
 
@@ -108,12 +108,18 @@ def assert_benchmark(words: list[str]) -> None:
     assert "error: unrecognized arguments: --no-such-option\n" in said.getvalue()
 
 
-def test_every_option_is_on_the_page_of_commands() -> None:
-    """Of two that switch one thing, such as --chat and --no-chat, the second."""
-    commands = [command for cli in CLIS.values() for command in cli.commands.values()]
-    options = {(option.secondary_opts or option.opts)[0] for command in commands for option in settable(command).values()}
-    page = set(re.findall(r"(?<!\S)`?(--?[a-z-]+)", (ROOT / "docs/COMMANDS.md").read_text()))
-    assert options <= page
+def test_the_page_of_flags_is_what_the_parsers_say() -> None:
+    assert flags_page.PAGE.read_text("utf-8") == flags_page.render(), "docs/FLAGS.md is stale; run `make flags`"
+
+
+def test_every_option_is_on_the_page_of_flags() -> None:
+    """Only one that neither `--help` nor config.toml knows may be left out."""
+    page = flags_page.PAGE.read_text("utf-8")
+    listed = {word.rstrip(",") for flags in re.findall(r"^- `(.*?)`", page, re.MULTILINE) for word in flags.split()}
+    options = [option for cli in flags_page.PROGRAMS.values() for _, option in flags_page.options_of(cli)]
+    offered = [option for option in options if option.envvar or not option.hidden]
+    assert [option.opts for option in offered if not option.help] == []
+    assert {flag for option in offered for flag in (*option.opts, *option.secondary_opts)} <= listed
 
 
 @pytest.mark.parametrize("document", DOCUMENTS)

@@ -333,6 +333,7 @@ class _Span:
         for name, value in NO_MMAP.items():
             setattr(params, name, value)  # harmless if this release's struct lacks the field
         params.load_mtp = self._has_mtp
+        # Repack all weights for the CPU, even experts. Without that, llama.cpp 1.0 prefills faster but decodes more slowly.
         params.use_extra_bufts = not self._deterministic
         with collect_errors() as errors:
             model = load_model(self._calls, path, params)

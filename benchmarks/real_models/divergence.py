@@ -1,6 +1,6 @@
 """The KL divergence per token from a target's sampling distribution: of relaxed acceptance, and of a quantised copy."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 
 import numpy as np
 from numpy.typing import NDArray
@@ -18,7 +18,7 @@ UNRECORDED_LOG_PROB = -50.0
 
 def relaxed_divergence(
     target: Position,
-    drafter: Position,
+    drafter: Mapping[TokenId, float],
     temperature: float,
     tolerance: float,
     commit: Callable[[Verdict, Shortlist], TokenId],
@@ -26,10 +26,11 @@ def relaxed_divergence(
 ) -> float:
     """Return KL(committed token ‖ target) at one position, in nats, by deciding it again under fresh noise.
 
-    Only the probability that relaxed draws move is estimated; the target's own is known.
+    `drafter` has the log-probabilities of its likely tokens. Only the probability that relaxed draws move is estimated; the
+    target's own is known.
     """
-    tokens = np.array(list(target.log_probs | drafter.log_probs))
-    log_probs, draft_log_probs = (_sampled(each, tokens, temperature) for each in (target, drafter))
+    tokens = np.array(list({**target.log_probs, **drafter}))
+    log_probs, draft_log_probs = (_sampled(each, tokens, temperature) for each in (target.log_probs, drafter))
     exact = np.exp(log_probs)
     committed, entropy = exact.copy(), float(-exact @ log_probs)
     noise = chance.gumbel(size=(DRAWS, len(tokens)))
@@ -52,16 +53,16 @@ def quantised_divergence(target: Position, quantised: Position, temperature: flo
 
     def distribution(position: Position) -> NDArray[np.float64]:
         tokens = np.array([*shared, *position.log_probs.keys() - shared])
-        probabilities = np.exp(_sampled(position, tokens, temperature))
+        probabilities = np.exp(_sampled(position.log_probs, tokens, temperature))
         return np.append(probabilities[: len(shared)], probabilities[len(shared) :].sum())
 
     changed, exact = distribution(quantised), distribution(target)
     return _divergence(changed, exact)
 
 
-def _sampled(position: Position, tokens: NDArray[np.int64], temperature: float) -> NDArray[np.float64]:
+def _sampled(log_probs: Mapping[TokenId, float], tokens: NDArray[np.int64], temperature: float) -> NDArray[np.float64]:
     """Return the log-probabilities of `tokens` at `temperature`, normalised among them."""
-    heights = np.array([position.log_probs.get(token, UNRECORDED_LOG_PROB) for token in tokens.tolist()]) / temperature
+    heights = np.array([log_probs.get(token, UNRECORDED_LOG_PROB) for token in tokens.tolist()]) / temperature
     return np.asarray(heights - np.logaddexp.reduce(heights))
 
 

@@ -40,3 +40,13 @@ def ratio_of_means(above: Sequence[float], below: Sequence[float]) -> tuple[floa
     ratio, scale = fmean(above) / fmean(below), fmean(below)
     _, low, high = mean_interval([(one - ratio * other) / scale for one, other in zip(above, below, strict=True)])
     return ratio, ratio + low, ratio + high
+
+
+def ratio_of_rates(above: Sequence[tuple[float, float]], below: Sequence[tuple[float, float]]) -> tuple[float, float, float]:
+    """Return the ratio of two overall rates from paired (amount, time) values, and its interval by the delta method."""
+    columns = [*zip(*above, strict=True), *zip(*below, strict=True)]
+    means = list(map(fmean, columns))
+    shares = zip(*([value / mean for value in column] for column, mean in zip(columns, means, strict=True)), strict=True)
+    _, low, high = mean_interval([amount - time - (other - other_time) for amount, time, other, other_time in shares])
+    ratio = means[0] / means[1] / (means[2] / means[3])
+    return ratio, ratio * (1 + low), ratio * (1 + high)

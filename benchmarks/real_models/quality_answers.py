@@ -4,23 +4,19 @@ Each position is decided by the session's own rule and gain guard, from the targ
 the timing is assumed: which candidates are in flight when the verdict arrives. So no row is spent on a rejected draft.
 """
 
-from dataclasses import dataclass
-
-import numpy as np
+from collections.abc import Mapping, Sequence
 
 from benchmarks.real_models.humaneval import function_body
 from benchmarks.real_models.model_files import Pair
 from benchmarks.real_models.prompts import Prompt
 from benchmarks.real_models.quality_batch import Prefix
+from benchmarks.real_models.recorded_drafters import Drafter, MissingPosition, TranslatedDrafter
 from benchmarks.real_models.recording import Position
 from dsd_client.target_model import TargetModel
 from dsd_core.decoding.choice.acceptance import Acceptance, contenders
 from dsd_core.decoding.choice.gain import Gain
 from dsd_core.decoding.choice.zones import Zones
-from dsd_core.decoding.drafting.belief import Belief, Sharpness
-from dsd_core.decoding.drafting.contexts import CANDIDATES, Candidates, Contexts
-from dsd_core.decoding.drafting.guessers import WithNgrams
-from dsd_core.decoding.drafting.shortlist import Shortlist
+from dsd_core.decoding.drafting.contexts import Candidates
 from dsd_core.decoding.frames import Verdict
 from dsd_core.decoding.ids import ROOT, TokenId
 from dsd_core.decoding.tree import TokenTree
@@ -30,52 +26,22 @@ MIN_SENT_CONFIDENCE = 0.2
 SAMPLED_TEMPERATURE = 0.7
 
 
-@dataclass
-class _ComputedGuess:
-    """A `Guesser` whose forward pass has already run."""
-
-    belief: Belief | None = None
-
-    def guess(self, contexts: Contexts, count: int) -> tuple[Candidates, ...]:
-        assert self.belief is not None
-        return (self.belief.candidates(count),)
-
-    def close(self) -> None:
-        pass
-
-
-class Drafter:
-    """A new client's drafter, with lookups, whose model's positions are recorded."""
-
-    def __init__(self, temperature: float) -> None:
-        self.sharpness = Sharpness()
-        self._temperature = temperature
-        self._model = _ComputedGuess()
-        self._merged = WithNgrams(self._model)
-
-    def guess(self, tokens: Prefix, position: Position) -> Candidates:
-        top = position.verdict.top
-        shortlist = Shortlist(np.array([each.token for each in top]), np.array([each.score for each in top], np.float32))
-        self._model.belief = self.sharpness.believe(shortlist, self._temperature)
-        return self._merged.guess(Contexts(tokens, ((),)), CANDIDATES)[0]
-
-    def learn(self, committed: TokenId) -> None:
-        assert self._model.belief is not None
-        self.sharpness.learn(self._model.belief, committed)
-
-
 class Follower:
     """Collects one model's positions along a given completion."""
 
     def __init__(self, prompt: Prompt, completion: Prefix, temperature: float, model: str) -> None:
         self.prompt, self.tokens, self.temperature, self.max_tokens = prompt, prompt.tokens, temperature, len(completion)
-        self.models: tuple[str, ...] = (model,)
+        self.models: Mapping[str, int] = {model: 1}
         self.positions: list[Position] = []
         self._completion = completion
 
     @property
     def is_finished(self) -> bool:
         return len(self.positions) == self.max_tokens
+
+    @property
+    def contexts(self) -> Sequence[tuple[str, Prefix]]:
+        return [(model, self.tokens) for model in self.models]
 
     def advance(self, *positions: Position) -> None:
         self.tokens += (self._completion[len(self.positions)],)
@@ -94,11 +60,11 @@ class Answer:
         zones: Zones,
         target: TargetModel,
         max_tokens: int,
+        drafter: Drafter | TranslatedDrafter | None = None,
     ) -> None:
         self.tokens = prompt.tokens
         self.prompt = prompt
         self.temperature = temperature
-        self.models: tuple[str, ...] = (pair.target, pair.drafter)
         self.max_tokens = max_tokens
         self.log_probs: list[float] = []
         """The target's log-probability of each generated token at temperature 1, in nats."""
@@ -111,7 +77,8 @@ class Answer:
         self._zones = zones
         self._target = target
         self._gain = Gain()
-        self._drafter = Drafter(temperature)
+        self._pair, self._drafter = pair, drafter or Drafter(temperature)
+        self.models: Mapping[str, int] = {pair.target: 1, pair.drafter: self._drafter.rows_per_token}
 
     @property
     def completion(self) -> Prefix:
@@ -125,10 +92,19 @@ class Answer:
     def is_finished(self) -> bool:
         return self.has_ended or len(self.log_probs) == self.max_tokens
 
+    @property
+    def contexts(self) -> Sequence[tuple[str, Prefix]]:
+        return [(self._pair.target, self.tokens), *((self._pair.drafter, each) for each in self._drafter.contexts(self.tokens))]
+
     def advance(self, *positions: Position) -> None:
-        """Append a token, given the target's position and the drafter's."""
-        target, drafter = positions
-        candidates = self._drafter.guess(self.tokens, drafter)
+        """Append a token, given the target's position and the drafter's, unless the drafter needs a further one."""
+        try:
+            candidates = self._drafter.guess(self.tokens, *positions[1:])
+        except MissingPosition:
+            return
+        self._append(positions[0], candidates)
+
+    def _append(self, target: Position, candidates: Candidates) -> None:
         token = self._accepted(target.verdict, candidates)
         is_relaxed = token != target.verdict.choice
         self._zones.push(token)

@@ -7,7 +7,7 @@ import hashlib
 import json
 import sqlite3
 from array import array
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from pathlib import Path
@@ -20,6 +20,7 @@ from benchmarks.real_models.prompts import Prompt
 from benchmarks.real_models.quality_batch import Batcher, Prefix, PrefixTree
 from dsd_core.decoding.choice.filters import top_k_tokens
 from dsd_core.decoding.choice.target import ChoiceRule, verdict
+from dsd_core.decoding.drafting.shortlist import SHORTLIST_TOKENS
 from dsd_core.decoding.frames import Candidate, Verdict
 from dsd_core.decoding.ids import ROOT, TokenId
 from dsd_core.decoding.prefix import common_prefix
@@ -27,8 +28,8 @@ from dsd_core.errors import UsageError
 from dsd_core.model.interface import Span
 from dsd_core.wire.codec import MAX_TOP_COUNT_V1
 
-LIKELY_TOKENS = 32
-"""The tokens whose probabilities are kept. At temperature 0.7, the others hardly matter to a KL divergence."""
+LIKELY_TOKENS = SHORTLIST_TOKENS
+"""The tokens whose probabilities are kept: those that a translation reads. The others hardly matter to a KL divergence."""
 PARALLEL_PROMPTS = 32
 """Prompts in progress at once: enough rows to fill a pass, in about 6 GB of KV cache for a 1.7B target."""
 
@@ -50,19 +51,23 @@ class Position:
 
 
 class Reader(Protocol):
-    """A text that goes on once each of `models` has computed the position after `tokens`."""
+    """A text that goes on once the positions after its `contexts` have been computed."""
 
     prompt: Prompt
     temperature: float
-    models: tuple[str, ...]
-    tokens: Prefix
+    models: Mapping[str, int]
+    """Each model, with the most rows that it computes per token of the text."""
     max_tokens: int
 
     @property
     def is_finished(self) -> bool: ...
 
+    @property
+    def contexts(self) -> Sequence[tuple[str, Prefix]]:
+        """The models and their tokens, at least once for each model."""
+
     def advance(self, *positions: Position) -> None:
-        """Append a token, given each model's position."""
+        """Append a token, or add a context, given each context's position."""
 
 
 class Recording:
@@ -76,20 +81,21 @@ class Recording:
         except sqlite3.Error as error:
             raise UsageError(f"{path} cannot be used ({error}); delete it, or name another --out") from None
 
-    def get(self, model: str, reader: Reader) -> Position | None:
-        row = self._database.execute("SELECT outputs FROM positions_2 WHERE prefix = ?", [_key(model, reader)]).fetchone()
+    def get(self, model: str, tokens: Prefix, reader: Reader) -> Position | None:
+        key = _key(model, tokens, reader)
+        row = self._database.execute("SELECT outputs FROM positions_2 WHERE prefix = ?", [key]).fetchone()
         if row is None:
             return None
         choice, margin, top, entropy, log_probs = json.loads(row[0])
         return Position(Verdict(ROOT, choice, margin, tuple(Candidate(*each) for each in top), entropy), dict(log_probs))
 
-    def add(self, model: str, reader: Reader, logits: NDArray[np.float32]) -> None:
+    def add(self, model: str, tokens: Prefix, reader: Reader, logits: NDArray[np.float32]) -> None:
         rule = ChoiceRule(reader.prompt.sampling(reader.temperature), top_count=MAX_TOP_COUNT_V1)
-        position = Position.of(logits, rule, len(reader.tokens))
+        position = Position.of(logits, rule, len(tokens))
         said, log_probs = position.verdict, [(token, round(each, 4)) for token, each in position.log_probs.items()]
         top = [(each.token, each.log_prob, each.score) for each in said.top]
         outputs = json.dumps([said.choice, said.margin, top, said.entropy, log_probs])
-        self._database.execute("INSERT OR IGNORE INTO positions_2 VALUES (?, ?)", [_key(model, reader), outputs])
+        self._database.execute("INSERT OR IGNORE INTO positions_2 VALUES (?, ?)", [_key(model, tokens, reader), outputs])
 
     def save(self) -> None:
         self._database.commit()
@@ -98,10 +104,10 @@ class Recording:
         self._database.close()
 
 
-def _key(model: str, reader: Reader) -> bytes:
+def _key(model: str, tokens: Prefix, reader: Reader) -> bytes:
     # The index seeds the noise.
     settings = json.dumps([Path(model).name, reader.prompt.index, len(reader.prompt.tokens), reader.temperature])
-    return hashlib.sha256(settings.encode() + array("q", reader.tokens).tobytes()).digest()
+    return hashlib.sha256(settings.encode() + array("q", tokens).tobytes()).digest()
 
 
 def finish_all(load: Callable[[str], Span], groups: Sequence[Sequence[Reader]], recording: Recording) -> Iterator[int]:
@@ -113,16 +119,14 @@ def finish_all(load: Callable[[str], Span], groups: Sequence[Sequence[Reader]], 
     if not waiting:
         return
     with ExitStack() as stack:
-        prompts = [groups[number][0].prompt.tokens[:-1] for number in waiting]
-        shared = prompts[0][: min(common_prefix(prompts[0], prompt) for prompt in prompts)]
-        models = dict.fromkeys(model for reader in groups[0] for model in reader.models)
-        batchers = {model: Batcher(stack.enter_context(closing(load(model))), shared) for model in models}
+        models = {model: rows for reader in groups[0] for model, rows in reader.models.items()}
+        batchers = {model: Batcher(stack.enter_context(closing(load(model))), _shared(model, groups)) for model in models}
         running: dict[int, dict[str, PrefixTree]] = {}
         while waiting or running:
             while waiting and len(running) < PARALLEL_PROMPTS:
                 readers = groups[waiting[-1]]
                 capacity = len(readers[0].prompt.tokens) + sum(each.max_tokens for each in readers)
-                running[waiting.pop()] = {model: batcher.open(capacity) for model, batcher in batchers.items()}
+                running[waiting.pop()] = {model: batcher.open(models[model] * capacity) for model, batcher in batchers.items()}
             for model, batcher in batchers.items():
                 _compute(model, batcher, [(trees[model], groups[number]) for number, trees in running.items()], recording)
             for number in [number for number in running if not _advance(groups[number], recording)]:
@@ -132,15 +136,25 @@ def finish_all(load: Callable[[str], Span], groups: Sequence[Sequence[Reader]], 
             yield min([*running, *waiting, len(groups)])
 
 
+def _contexts(model: str, readers: Sequence[Reader]) -> list[tuple[Prefix, Reader]]:
+    return [(tokens, each) for each in readers if not each.is_finished for name, tokens in each.contexts if name == model]
+
+
+def _shared(model: str, groups: Sequence[Sequence[Reader]]) -> Prefix:
+    """Return the tokens with which all of a model's contexts begin, such as a system prompt."""
+    texts = [tokens[:-1] for readers in groups for tokens, _ in _contexts(model, readers)] or [()]
+    return texts[0][: min(common_prefix(texts[0], text) for text in texts)]
+
+
 def _compute(model: str, batcher: Batcher, work: Sequence[tuple[PrefixTree, Sequence[Reader]]], recording: Recording) -> None:
     """Run one pass of a model, and record the positions that it completes."""
-    wanted = [(tree, each) for tree, readers in work for each in readers if model in each.models and not each.is_finished]
-    for tree, reader in wanted:
-        tree.request(reader.tokens)
+    wanted = [(tree, tokens, reader) for tree, readers in work for tokens, reader in _contexts(model, readers)]
+    for tree, tokens, _ in wanted:
+        tree.request(tokens)
     batcher.step([tree for tree, _ in work])
-    for tree, reader in wanted:
-        if reader.tokens in tree.logits:
-            recording.add(model, reader, tree.logits[reader.tokens])
+    for tree, tokens, reader in wanted:
+        if tokens in tree.logits:
+            recording.add(model, tokens, reader, tree.logits[tokens])
     for tree, _ in work:
         tree.logits.clear()
 
@@ -149,8 +163,8 @@ def _advance(readers: Sequence[Reader], recording: Recording) -> bool:
     """Decode as far as the recording reaches, and return whether rows are missing."""
     for reader in readers:
         while not reader.is_finished:
-            positions = [position for model in reader.models if (position := recording.get(model, reader))]
-            if len(positions) < len(reader.models):
+            positions = [position for context in reader.contexts if (position := recording.get(*context, reader))]
+            if len(positions) < len(reader.contexts):
                 break
             reader.advance(*positions)
     return not all(reader.is_finished for reader in readers)

@@ -6,6 +6,7 @@ rejected one were not recorded; they are wrong, and get the confidences of the a
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 
 from dsd_core.decoding.drafting.contexts import Candidates
 from dsd_core.decoding.events import DraftedToken
@@ -17,7 +18,12 @@ from testbed.emulation.gpu_profiles import LINKS, PROFILES, PassTimes, Profile
 from testbed.emulation.gpu_world import FREE_HOST, Gpus, GpuWorld, HostWork
 from testbed.emulation.virtual_time import RIGHT, Acceptance
 
-POLICIES: Mapping[str, Callable[[], Lookahead]] = {"off": Plain, "blocking": OneAtATime, "default": Streaming}
+POLICIES: Mapping[str, Callable[[], Lookahead]] = {
+    "off": Plain,
+    "blocking": OneAtATime,
+    "chains": partial(Streaming, candidates=1),
+    "default": Streaming,
+}
 MACHINES, HOP_MS = 3, LINKS["unlimited"].delay_ms
 # The client is in the first home, so three of a round's four hops cross the internet.
 THREE_HOMES = Gpus(PROFILES["dense"], (1 / MACHINES,) * MACHINES, delay=HOP_MS * 3 / 4, host=FREE_HOST)
@@ -32,7 +38,7 @@ def cpu_homes(target: PassTimes, drafter: PassTimes) -> Gpus:
 class _Replay(GpuWorld):
     def __init__(self, policy: Lookahead, completion: Sequence[TokenId], drafts: Sequence[Candidates], homes: Gpus) -> None:
         self._drafts, self._completion = drafts, completion
-        beliefs = [candidates[0].confidence for candidates in drafts]
+        beliefs = [candidates[0].confidence if candidates else 0.0 for candidates in drafts]
         super().__init__(policy, Acceptance([0] * (len(completion) + 1), beliefs * 2, beliefs), homes)
         self._advertised_costs = replace(self._advertised_costs, on_gpus=homes.profile in PROFILES.values())
 

@@ -9,25 +9,31 @@ import numpy as np
 import pytest
 
 from benchmarks.real_models import main
+from benchmarks.real_models.answers import translator_of
 from benchmarks.real_models.divergence import quantised_divergence, relaxed_divergence
 from benchmarks.real_models.grading import final_number
-from benchmarks.real_models.intervals import accuracy_change, mean_interval, ratio_of_means
+from benchmarks.real_models.intervals import accuracy_change, mean_interval, ratio_of_means, ratio_of_rates
 from benchmarks.real_models.model_files import Pair
 from benchmarks.real_models.prompts import Prompt
 from benchmarks.real_models.quality import load_batched, load_whole
 from benchmarks.real_models.quality_answers import Answer
 from benchmarks.real_models.quality_batch import Batcher
+from benchmarks.real_models.recorded_drafters import TranslatedDrafter
 from benchmarks.real_models.recording import Position, Recording, finish_all
 from benchmarks.real_models.replay import replayed_seconds
 from dsd_client.bench.acceptance_report import PairedLoss
+from dsd_client.drafters.local import load_drafter
 from dsd_client.target_model import TargetModel
 from dsd_core import toy_model
 from dsd_core.decoding.choice.acceptance import Exact
 from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.decoding.choice.zones import Zones
+from dsd_core.decoding.drafting.contexts import Contexts
 from dsd_core.decoding.events import DraftedToken
+from dsd_core.model.compute_thread import ComputeThread
 from dsd_core.model.token_classes import token_texts
 from testbed.emulation.verdicts import generate
+from tests.client.drafters.test_translated_drafter import foreign  # noqa: F401
 
 QUESTIONS = ("Question: Tom has 3 apples. He buys 4 more. How many apples does Tom have?\nAnswer:", "Question: Ann")
 PAIR = Pair(str(toy_model.TARGET), str(toy_model.DRAFTER))
@@ -113,7 +119,7 @@ def test_a_replay_is_faster_than_plain_decoding_only_if_the_drafts_are_right():
 
     plain = tpot_ms(7, "off")
     assert plain == pytest.approx(54 + 3 * 25, rel=0.02), "a pass, and three hops between homes"
-    for mode in ("blocking", "default"):
+    for mode in ("blocking", "chains", "default"):
         assert 3 * tpot_ms(7, mode) < plain <= tpot_ms(8, mode)
 
 
@@ -131,7 +137,7 @@ def test_the_estimated_divergence_is_that_of_a_known_shift():
     pushed, even = math.e / (1 + math.e), position(0.5, 0.5)
     known = pushed * math.log(2 * pushed) + (1 - pushed) * math.log(2 - 2 * pushed)
     chance = np.random.default_rng(0)
-    estimates = [relaxed_divergence(even, position(1e-9, 1), 1.0, 1.0, commit, chance) for _ in range(8)]
+    estimates = [relaxed_divergence(even, position(1e-9, 1).log_probs, 1.0, 1.0, commit, chance) for _ in range(8)]
     assert np.mean(estimates) == pytest.approx(known, rel=0.15)
     assert quantised_divergence(even, position(1, math.exp(0.5)), 0.5) == pytest.approx(known)
 
@@ -139,6 +145,51 @@ def test_the_estimated_divergence_is_that_of_a_known_shift():
 def test_a_ratio_of_means_is_as_uncertain_as_the_pairs_differ():
     assert ratio_of_means([2, 4, 20], [1, 2, 10]) == pytest.approx((2, 2, 2))
     assert ratio_of_means([1, 3] * 2, [2] * 4) == pytest.approx([each / 2 for each in mean_interval([1, 3] * 2)])
+
+
+def test_a_ratio_of_rates_is_uncertain_only_if_the_rates_differ():
+    assert ratio_of_rates([(4, 1), (40, 10), (8, 2)], [(6, 3), (2, 1), (10, 5)]) == pytest.approx((2, 2, 2))
+    assert ratio_of_rates([(1, 1), (3, 1)] * 2, [(2, 1)] * 4) == pytest.approx(ratio_of_means([1, 3] * 2, [2] * 4))
+
+
+@pytest.mark.faults("benchmarks")
+def test_a_row_that_was_computed_without_logits_can_still_be_asked_for():
+    with closing(load_whole(PAIR.target)) as span:
+        batcher = Batcher(span, ())
+        late, fresh = batcher.open(8), batcher.open(8)
+        for tree, prefix in ((late, (5, 6, 7)), (late, (5, 6)), (fresh, (5, 6))):
+            tree.request(prefix)
+            batcher.step([tree])
+        assert late.logits[5, 6] == pytest.approx(fresh.logits[5, 6], abs=1e-3)
+
+
+@pytest.mark.faults("benchmarks")
+def test_a_recorded_translation_drafts_what_a_clients_drafter_does(target, foreign, tmp_path):  # noqa: F811
+    model, pair = TargetModel.load(str(target)), Pair(str(target), str(foreign))
+    prompt = Prompt("mt_bench", 0, tuple(model.tokens("One day, the cat")))
+    rule, zones = ChoiceRule(prompt.sampling(0.7)), Zones(token_texts(model.tokenizer, model.shape.vocab_size), prompt.tokens)
+    recorded = TranslatedDrafter(translator_of(pair.drafter, model), rule, 1)
+    answer = Answer(prompt, Exact(), 0.7, pair, zones, model, 40, recorded)
+    run([[answer]], tmp_path / "recording")
+
+    with closing(ComputeThread("drafter")) as thread:
+        source = load_drafter(pair.drafter, model.tokenizer, model.shape.vocab_size, thread)
+        with closing(source), closing(source.make(rule, 99)) as drafter:
+            trunks = [answer.tokens[:length] for length in range(len(prompt.tokens), len(answer.tokens))]
+            live = [drafter.propose(Contexts.after(*trunk), steps=1, candidates=1)[0][0][0] for trunk in trunks]
+    assert len(live) == 40
+    assert [each.token for [each] in answer.drafts] == [each.token for each in live]
+    assert [each.confidence for [each] in answer.drafts] == pytest.approx([each.confidence for each in live], abs=0.01)
+
+
+@pytest.mark.faults("benchmarks")
+async def test_chat_is_replayed_with_chains_of_a_translated_drafter(target, foreign, tmp_path, capsys):  # noqa: F811
+    (tmp_path / "mt_bench.jsonl").write_text("".join(json.dumps({"turns": [each]}) + "\n" for each in ("One day", "The cat")))
+    files = ["--target", str(target), "--drafters", str(foreign), "--data", str(tmp_path), "--out", str(tmp_path)]
+    sizes = "--first 1 --prompts 2 --tokens 20 --tolerances 2 --quantised-prompts 0"
+    await main(["answers", *files, "--dataset", "mt_bench", "--chains", *sizes.split()])
+    printed = capsys.readouterr().out
+    assert [printed.count(each) for each in ("blocking:", "chains:", "default:", "KL per token", "correct")] == [2, 2, 0, 1, 0]
 
 
 @pytest.mark.faults("benchmarks")

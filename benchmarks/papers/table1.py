@@ -1,6 +1,6 @@
 """Reproduce Table 1 of the DSI paper (arXiv 2405.14105) with node processes and sockets where the paper simulates.
 
-    python -m benchmarks table1 [--rows 1,3] [--lanes 7] [--out DIR]
+    python -m benchmarks table1 [--rows 1,3] [--controls useless,slow] [--lanes 7] [--out DIR]
 
 Targets and drafters sleep for the row's latencies, and every position has the row's acceptance rate. DSI is linear streaming
 over `--lanes` single-node replicas of the target, on loopback without delay.
@@ -8,14 +8,19 @@ over `--lanes` single-node replicas of the target, on loopback without delay.
 Speculative inference (SI) is accounted in two ways. "Clean" counts bonus and correction tokens, at the best k. "As charged"
 follows the authors' simulator code: each rejection costs another target forward pass, and only accepted drafts count as
 tokens, also for DSI.
+
+The controls check the paper's Theorem 1, that DSI is never slower than plain decoding. `useless` is a drafter that is confident
+and always wrong. `slow` is mostly right, but slower than the target, which the theorem does not even cover. With neither
+--rows nor --controls, all of both run.
 """
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 
 from rich.table import Table
 
+from benchmarks.option_types import names_from
 from dsd_client.bench.comparison import BLOCKING, OFF, STREAMING, Comparison, Mode, compare
 from dsd_client.bench.report import ComparisonReport
 from dsd_client.client import Client
@@ -66,6 +71,22 @@ ROWS = (
 
 
 @dataclass(frozen=True, slots=True)
+class Models:
+    """The latencies of a target and its drafter, and how often they agree."""
+
+    target_ms: float
+    drafter_ms: float
+    agreement: Agreement
+
+
+CONTROLS = {
+    "useless": Models(20.6, 6.8, Agreement(0.0, shares=(0.0, 0.0, 0.0), spread=False, claimed=0.93)),
+    "slow": Models(20.6, 1.5 * 20.6, Agreement(0.93, spread=False)),
+}
+"""Variants of the row with the highest published speedup. Its target is the fastest, so overhead shows most."""
+
+
+@dataclass(frozen=True, slots=True)
 class Speedup:
     """The measured speedups of DSI over the other modes."""
 
@@ -80,31 +101,35 @@ class Speedup:
 
 async def main(arguments: Sequence[str] | None = None) -> None:
     parser = Workload.parser(__doc__)
-    parser.add_argument("--rows", type=numbers, default=range(1, len(ROWS) + 1), metavar="N,...", help="table rows, from 1")
+    parser.add_argument("--rows", type=numbers, default=[], metavar="N,...", help="table rows, from 1")
+    parser.add_argument("--controls", type=names_from(CONTROLS), default=[], metavar=",".join(CONTROLS), help="bad drafters")
     parser.add_argument("--lanes", type=int, default=LANES, help="replicas of the target")
     given = parser.parse_args(arguments)
-    workload, rows = Workload.parsed(given), [ROWS[int(number) - 1] for number in given.rows]
+    workload, rows, controls = Workload.parsed(given), [ROWS[int(number) - 1] for number in given.rows], given.controls
+    if not rows and not controls:
+        rows, controls = list(ROWS), list(CONTROLS)
     report = ComparisonReport("table1", f"Table 1 of the DSI paper, {given.lanes} lanes")
     for row in rows:
-        workload.note(report, row.name, await _compared(row, given.lanes, workload))
+        models = Models(row.target_ms, row.drafter_ms, Agreement(row.rate, spread=False))
+        workload.note(report, row.name, await _compared(models, given.lanes, workload, (OFF, BLOCKING)))
+    for name in controls:
+        workload.note(report, name, await _compared(CONTROLS[name], given.lanes, workload, (OFF,)))
     speedups = {row.name: speedup(row, report.cells[row.name]) for row in rows}
     report.details["rows"] = {row.name: {**asdict(row), "measured": asdict(speedups[row.name])} for row in rows}
-    workload.publish(report, _table(rows, speedups))
+    tables = _table(rows, speedups), _control_table({name: report.cells[name] for name in controls})
+    workload.publish(report, *(table for table in tables if table.row_count))
 
 
-def modes(lanes: int) -> tuple[Mode, ...]:
-    """Return the modes to compare. DSI is linear streaming; tree streaming goes beyond the paper."""
+async def _compared(models: Models, lanes: int, workload: Workload, baselines: Sequence[Mode]) -> Comparison:
+    """Compare `baselines` with DSI, which is linear streaming, and with tree streaming, which goes beyond the paper."""
     dsi = Mode("DSI", {"speculation": "streaming", "candidates": 1, "lanes": lanes})
-    return OFF, BLOCKING, dsi, Mode(STREAMING.name, {**STREAMING.options, "lanes": lanes})
-
-
-async def _compared(row: Row, lanes: int, workload: Workload) -> Comparison:
-    drafts = sleeping_drafts(Agreement(row.rate, spread=False), row.drafter_ms / 1e3)
+    modes = *baselines, dsi, Mode(STREAMING.name, {**STREAMING.options, "lanes": lanes})
+    drafts = sleeping_drafts(models.agreement, models.drafter_ms / 1e3)
     async with (
-        sleeping_swarm(1, StageTime(row.target_ms / 1e3, 0.0), lanes=lanes) as linked,
+        sleeping_swarm(1, StageTime(models.target_ms / 1e3, 0.0), lanes=lanes) as linked,
         Client(linked.swarm.joins, drafter=drafts) as client,
     ):
-        return await compare(client, workload.plan(sleeping_prompts(workload.prompts), modes(lanes)))
+        return await compare(client, workload.plan(sleeping_prompts(workload.prompts), modes))
 
 
 def speedup(row: Row, compared: Comparison) -> Speedup:
@@ -127,6 +152,13 @@ def _table(rows: Sequence[Row], speedups: dict[str, Speedup]) -> Table:
         found = speedups[row.name]
         figures = (found.plain, found.clean, row.simulated, found.charged, row.published, found.over_bound)
         table.add_row(row.name, *(f"{figure:.2f}" for figure in figures))
+    return table
+
+
+def _control_table(controls: Mapping[str, Comparison]) -> Table:
+    table = Table("drafter", "off / DSI", "off / streaming", title="TPOT with a bad drafter")
+    for name, compared in controls.items():
+        table.add_row(name, *(f"{compared.speedup(mode, OFF.name) or 0:.3f}" for mode in ("DSI", STREAMING.name)))
     return table
 
 

@@ -63,6 +63,19 @@ async def test_table1_benchmark_gives_the_same_text_in_every_mode(tmp_path: Path
     assert "clean SI / DSI" in capsys.readouterr().out
 
 
+async def test_table1_controls_accept_no_useless_draft_and_keep_the_text(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    await table1.main([*TINY, "--controls", "useless,slow", "--lanes", "1", "--out", str(tmp_path)])
+    found = cells(tmp_path / "table1.json")
+    assert {name: list(figures) for name, figures in found.items()} == {
+        name: ["off", "DSI", "streaming"] for name in ("useless", "slow")
+    }
+    assert all(figure["same_text"] for figures in found.values() for figure in figures.values())
+    assert not any(figure["accepted_per_token"] for figure in found["useless"].values())
+    assert "TPOT with a bad drafter" in capsys.readouterr().out
+
+
 async def test_communication_benchmark_shows_fewer_traversals_with_blocks(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

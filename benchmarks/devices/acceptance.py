@@ -5,7 +5,7 @@
 The times of GPUs and links are multiplied by --slowdown, so that the real computation hides in the sleep, and the results are
 divided by it. That shrinks DSD's own overhead too. Each mode has one client for all prompts, which starts cold. Several modes
 run at once, each on machines of its own, since they mostly sleep; `CPU overrun` shows whether this machine kept up. Times are
-geometric means.
+geometric means. With the mode `off`, a further table gives each dataset's speed-up, as the DSD paper does.
 """
 
 import argparse
@@ -21,7 +21,7 @@ from rich.table import Table
 from benchmarks.baselines.llama_rpc import RpcDrafts
 from benchmarks.devices import settings
 from benchmarks.devices.machines import emulated_machines
-from benchmarks.devices.requests import Request, overrun, total
+from benchmarks.devices.requests import Request, first_choices_right, overrun, total
 from benchmarks.devices.rpc import rpc_machines
 from benchmarks.devices.settings import Setting
 from benchmarks.devices.swarm import swarm
@@ -58,6 +58,7 @@ class Mode:
 
 @dataclass(frozen=True, slots=True)
 class Answer:
+    dataset: str
     tpot_ms: float
     """On the devices, without the slowdown."""
     request: Request | None = None
@@ -110,7 +111,11 @@ async def main(arguments: Sequence[str]) -> None:
     decoding = [piece for each in answers.values() for answer in each if answer.request for piece in answer.request.decode]
     of_stages, of_drafters = ([piece for piece in decoding if piece.is_stage == is_stage] for is_stage in (True, False))
     caption = f"CPU overrun: {overrun(of_stages):.2f} of the stages' time, {overrun(of_drafters):.2f} of the drafters'"
-    tables = [_speed_table(title, answers)] + ([] if given.exact else [_adaptive_table(answers)])
+    tables = [_speed_table(title, answers)]
+    if "off" in given.modes:
+        tables.append(_dataset_table(answers))
+    if not given.exact:
+        tables.append(_adaptive_table(answers))
     Console(width=settings.TABLE_WIDTH).print(*tables, caption)
 
 
@@ -135,7 +140,7 @@ async def _ask_dsd(
                     logprobs=1,
                     caller="",  # A real model's draft cache may learn from answer to answer.
                 )
-                answers.append(Answer(request.tpot_ms / given.slowdown, request))
+                answers.append(Answer(prompt.dataset, request.tpot_ms / given.slowdown, request))
                 note = request.stats["acceptance_note"]
                 print(f"{prompt.dataset} {prompt.index}: {mode} {answers[-1].tpot_ms:.1f} ms {note}", file=sys.stderr)
     return answers
@@ -155,7 +160,7 @@ async def _ask_rpc(
         for prompt in prompts:
             text = target.tokenizer.decode(prompt.tokens, skip_special_tokens=False)
             answer = await rpc.ask(text, given.tokens, drafter=pair.drafter, drafts=mode.drafts)
-            answers.append(Answer(1000 * answer.tpot_seconds / given.slowdown))
+            answers.append(Answer(prompt.dataset, 1000 * answer.tpot_seconds / given.slowdown))
             print(f"{prompt.dataset} {prompt.index}: {mode} {answers[-1].tpot_ms:.1f} ms", file=sys.stderr)
     return answers
 
@@ -171,6 +176,19 @@ def _speed_table(title: str, answers: Mapping[Mode, Sequence[Answer]]) -> Table:
     table = Table("mode", "TPOT, ms", *known, title=title)
     for mode, tpot in tpots.items():
         table.add_row(str(mode), f"{tpot:.1f}", *(f"{baseline / tpot:.2f}" for baseline in known.values()))
+    return table
+
+
+def _dataset_table(answers: Mapping[Mode, Sequence[Answer]]) -> Table:
+    [plain] = answers[Mode("off")]
+    title = "Against plain decoding, with 95 % intervals"
+    table = Table("mode", "dataset", "speed-up", "first candidate right", title=title)
+    for mode in [mode for mode in answers if mode.name != "off"]:
+        for dataset in dict.fromkeys(answer.dataset for answer in answers[mode]):
+            own = [answer for answer in answers[mode] if answer.dataset == dataset]
+            speedup = "{:.2f} ({:.2f} to {:.2f})".format(*mean_ratio([plain.tpot_ms / answer.tpot_ms for answer in own]))
+            right = first_choices_right([answer.request for answer in own if answer.request])
+            table.add_row(str(mode), dataset, speedup, f"{right:.2f}" if right else "")
     return table
 
 

@@ -215,8 +215,10 @@ async def test_acceptance_reports_the_loss_beside_the_gain(tmp_path, capsys):
         "--datasets gsm8k --tokens 8 --machines 2 --slowdown 1 --parallel 1 --link lan --profile moe-cuda --modes default,off"
     )
     await main(["acceptance", *files, *sizes.split()])
-    *speeds, adaptive = rows_of(capsys.readouterr().out)
+    *speeds, exact, relaxed, adaptive = rows_of(capsys.readouterr().out)
     assert [row[0] for row in speeds] == ["default", "default, adaptive", "off"]
+    assert [row[:2] for row in (exact, relaxed)] == [["default", "gsm8k"], ["default, adaptive", "gsm8k"]]
+    assert float(exact[2].split()[0]) == pytest.approx(float(speeds[0][2]), abs=0.011), "there is only one dataset"
     assert float(adaptive[3]) < 0, "a log-probability"
     own = ["--modes", "recall", "--exact", "--temperature", "0.7", "--ask", QUESTIONS[0]]
     await main(["acceptance", *files, *sizes.split(), *own])

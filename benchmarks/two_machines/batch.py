@@ -49,6 +49,9 @@ PARTS = 10
 """The CPU time is reported for each of this many parts of a burst, in the order in which requests end."""
 SETTLE_SECONDS = 5.0
 """A node writes its prefixes to the disk and trims its heap a few seconds after a request."""
+IDLE_CORES = 0.2
+"""Idle processes use less than this in all, and nodes that write a burst's prefixes use several times as much."""
+MAX_SETTLE_SECONDS = 60
 
 
 @dataclass(slots=True)
@@ -114,21 +117,32 @@ async def _measure_dsd(gateway: Server, given: argparse.Namespace) -> float:
         for review in islice(reviews, given.singles):
             if (single := await _burst(gateway, [review])).failures:
                 raise DsdError(f"a single request failed: {next(iter(single.failures))}")
-        await asyncio.sleep(SETTLE_SECONDS)
+        await _settle(cpu_seconds)
         return float(1000 * (cpu_seconds() - before) / given.singles)
 
     first = await single_ms()
     for _ in range(given.bursts):
         burst = await _burst(gateway, list(islice(reviews, given.requests)), cpu_seconds)
-        await asyncio.sleep(SETTLE_SECONDS)
+        await _settle(cpu_seconds)
         rates.append(burst.rate)
         resident.append(sum(process.memory_info().rss for process in processes))
         parts = (1000 * (after - before) / _part(given.requests) for before, after in pairwise(burst.cpu_seconds))
         print(f"DSD: {burst}\n  CPU per request in each part, ms: {' '.join(f'{each:.0f}' for each in parts)}")
+        print(f"  CPU until the nodes are idle again: {cpu_seconds() - burst.cpu_seconds[-1]:.1f} s")
         print(f"  resident afterwards: {resident[-1] >> 20} MiB, {resident[-1] / resident[0]:.2f} times the first", flush=True)
     last = await single_ms()
     print(f"CPU per single request: {first:.0f} ms before, {last:.0f} ms afterwards, ratio {last / first:.2f}", flush=True)
     return rates[0]
+
+
+async def _settle(cpu_seconds: Callable[[], float]) -> None:
+    """Wait for the work that the nodes have put off, so that it does not count for the next requests."""
+    await asyncio.sleep(SETTLE_SECONDS)
+    for _ in range(MAX_SETTLE_SECONDS):
+        before = cpu_seconds()
+        await asyncio.sleep(1)
+        if cpu_seconds() - before < IDLE_CORES:
+            return
 
 
 async def _measure_rival(pair: Sequence[servers.Machine], model: str, rival: servers.Rival, given: argparse.Namespace) -> float:

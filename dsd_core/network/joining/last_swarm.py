@@ -46,7 +46,9 @@ class LastSwarm:
         A public swarm has no id. The named node may be in another one by now, and the saved peers would read the prompts.
         """
         with suppress(UsageError):
-            if seeds.anchor and (saved := self.seeds(())).swarm == seeds.swarm:
+            saved = self.seeds(())
+            # Any token can state any swarm's id, so the id alone proves nothing.
+            if seeds.anchor and (saved.swarm, saved.anchor) == (seeds.swarm, seeds.anchor):
                 return saved
         return Seeds()
 

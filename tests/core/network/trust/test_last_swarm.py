@@ -101,6 +101,12 @@ def test_saved_peers_stand_in_for_the_named_ones_only_in_the_same_private_swarm(
     assert last.of_private_swarm(Seeds.parse([str(HERE)])) == Seeds()
 
 
+def test_saved_peers_of_a_swarm_with_the_same_id_but_another_secret_are_not_asked(tmp_path: Path) -> None:
+    last = LastSwarm(tmp_path)
+    last.keep(replace(PRIVATE, secret=b"o" * 32))
+    assert last.of_private_swarm(Seeds.of(PRIVATE)) == Seeds()
+
+
 def test_a_new_token_lists_current_members_first() -> None:
     seeds = Seeds.of(PRIVATE)
     assert seeds.token([(THERE, BOB)]) == JoinToken(((THERE, BOB), (HERE, ALICE)), b"swarm", b"s" * 32)

@@ -217,8 +217,9 @@ class PeerHealth:
             self._is_cut_off = not is_served
 
     def _miss(self, stage: StageHealth, seen: Sighting, since: float, now: float) -> None:
-        # A stage whose record has changed while nobody probed it has been back meanwhile.
-        if stage.status is Status.SERVING or (stage.has_new_record and now - stage.missed_at > SETTLE_SECONDS):
+        # A stage whose record has changed while nobody probed it has been back meanwhile. One that refused may have resumed.
+        is_outdated = stage.has_new_record and (stage.status is Status.WITHDRAWN or now - stage.missed_at > SETTLE_SECONDS)
+        if stage.status is Status.SERVING or is_outdated:
             stage.status, stage.blip_ends_at = seen.status, seen.at + BLIP_SECONDS if seen.is_unanswered else -math.inf
             stage.since = max(stage.served_at, min(since, stage.departure.at if stage.departure else math.inf))
         elif seen.status is not Status.SILENT or stage.status is not Status.WITHDRAWN:

@@ -368,6 +368,24 @@ async def test_a_paused_machine_is_not_waited_for(world):
                 await club.turn()
 
 
+@pytest.mark.parametrize("quiet_seconds", [0, 20, 200])
+@pytest.mark.parametrize("asks_after", [1.5, 20])
+@simulated
+async def test_a_machine_that_was_paused_is_waited_for_once_it_has_resumed(world, quiet_seconds, asks_after):
+    async with club_of(world, prompt=SHORT) as club:
+        club.b.pause()
+        await world.until(lambda: club.b.state == "paused")
+        with pytest.raises(DsdError, match="paused"):
+            await club.turn()
+        club.b.resume()
+        await world.until(lambda: club.b.state == "ready")
+        await asyncio.sleep(3 + quiet_seconds)
+        world.network.partition([club.b])
+        asyncio.get_running_loop().call_later(100, world.network.partition, [])
+        await asyncio.sleep(asks_after)
+        assert await club.turn() > 100 - asks_after
+
+
 async def founder_and_guest(world):
     """Start the stages `a` and `b`, and return the founder's ledger and `b`, which has an invitation."""
     founder = world.add("a", COMPUTER)

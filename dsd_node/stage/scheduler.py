@@ -536,11 +536,12 @@ class Scheduler:
 
 def _copy_outcome(done: "asyncio.Future[Any]", result: "asyncio.Future[Any]") -> None:
     """Copy the value, exception or cancellation of `done` to `result`, unless that is already resolved."""
+    error = None if done.cancelled() else done.exception()  # asyncio logs an exception that nobody has retrieved.
     if result.done():
         return
     if done.cancelled():
         result.cancel()
-    elif error := done.exception():
+    elif error:
         result.set_exception(error)
     else:
         result.set_result(done.result())

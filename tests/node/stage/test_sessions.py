@@ -1,7 +1,9 @@
 """Opening, closing and losing sessions: memory is reserved exactly, and always released."""
 
 import asyncio
+import gc
 import secrets
+import threading
 from typing import Any
 
 import grpc.aio
@@ -153,6 +155,23 @@ async def test_closing_a_session_releases_memory_on_every_stage(new_swarm: InPro
         await new_swarm.is_free()
         assert isinstance(await session.failure(), DsdError)
         assert isinstance(await session.verdict_failure(), DsdError)
+
+
+async def test_the_error_of_an_abandoned_job_is_not_logged(one_stage: InProcessSwarm, caplog: pytest.LogCaptureFixture) -> None:
+    engine, may_fail = one_stage.nodes[0].engine, threading.Event()
+
+    def fail() -> None:
+        may_fail.wait(60)
+        raise MemoryError
+
+    job = asyncio.create_task(engine.run(fail))
+    await asyncio.sleep(0)
+    job.cancel()
+    may_fail.set()
+    await engine.run(lambda: None)
+    del job
+    gc.collect()
+    assert "never retrieved" not in caplog.text
 
 
 async def test_a_cancelled_close_still_releases_all_memory(one_stage: InProcessSwarm) -> None:

@@ -272,3 +272,18 @@ def test_repairs_are_never_put_off_while_a_needed_peer_keeps_changing_its_layers
         lie(home, "b", span=span)
         home.run(20)
     assert home.unserved_rounds <= 12 * RELOAD
+
+
+def test_an_idle_swarm_does_not_undo_a_move_for_speed_before_requests_have_timed_it(monkeypatch):
+    """Untimed, the faster machine may be as slow as the other, and then the split's longer context would win."""
+    home = Home(SIZE)
+    fast = home.place(Computer("fast", 38, CPU, kv_bytes=1e-5), range(20))
+    home.place(Computer("slow", 38, CPU.scaled(3), kv_bytes=1e-5), range(20, 36))
+
+    def time_only_the_first_spans(node):
+        node.record = replace(node.record, is_provisional=node is fast and node.record.span != range(20))
+
+    monkeypatch.setattr(home, "_time_requests", time_only_the_first_spans)
+    home.run(400)
+    assert fast.moves == 1
+    assert len(fast.record.span) > 30

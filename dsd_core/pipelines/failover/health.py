@@ -170,7 +170,7 @@ class PeerHealth:
         self._loads: dict[tuple[Name, State], tuple[range, LoadDeadline, float]] = {}
         """The nodes that take over missing layers, and when a request last saw them. A restart so gains them no time."""
         self._excluded: Collection[Name] = ()
-        self._is_cut_off, self._cut_off_at = False, -math.inf
+        self._is_cut_off, self._cut_off_at, self._listed_at = False, -math.inf, -math.inf
         self._announced: object = None
 
     def step(self, event: Probed | Listed | LaneFailed | Answered | RequestEnded, now: float) -> list[WakeRequests]:
@@ -200,6 +200,9 @@ class PeerHealth:
         (cut_off_since, self._cut_off_at), self._excluded = probed.cut_off, probed.excluded
         for name in probed.forgotten:
             self.stages.pop(name, None)
+        if self._listed_at + SETTLE_SECONDS < cut_off_since < math.inf:
+            for stage in self.absent().values():  # It may have returned or resumed since the last list, and no peer can say.
+                stage.status, stage.since, stage.record, stage.departure = Status.SILENT, cut_off_since, None, None
         for name, seen in probed.sightings.items():
             stage = self.stages.setdefault(name, StageHealth(Status.SERVING, seen.span, seen.machine, -math.inf))
             if seen.status is Status.SERVING:
@@ -229,14 +232,14 @@ class PeerHealth:
         stage.missed_at, stage.has_new_record = now, False
 
     def _take_list(self, listed: Listed, now: float) -> None:
-        self._alive, alive = listed.alive, {record.peer for record in listed.alive}
+        self._alive, self._listed_at, alive = listed.alive, now, {record.peer for record in listed.alive}
         for name, left in listed.departed.items():
             stage = self.stages.setdefault(name, StageHealth(Status.SILENT, left.span, left.machine, left.at))
             stage.since = left.at if stage.served_at == -math.inf else stage.since
         for name, stage in list(self.stages.items()):
             stage.departure = listed.departed.get(name)
             if stage.departure and stage.status is not Status.SERVING:
-                stage.span = stage.departure.span
+                stage.span, stage.since = stage.departure.span, max(stage.served_at, min(stage.since, stage.departure.at))
             elif stage.served_at == -math.inf and name in alive and is_worth_waiting(now - stage.since):
                 stage.status = Status.LOADING  # A departure ends with a new record, but the absence only once it serves.
             elif stage.served_at == -math.inf:

@@ -386,6 +386,37 @@ async def test_a_machine_that_was_paused_is_waited_for_once_it_has_resumed(world
         assert await club.turn() > 100 - asks_after
 
 
+@pytest.mark.parametrize("quiet_seconds", [90, 900])
+@simulated
+async def test_an_old_pause_fails_no_request_while_no_peer_can_confirm_it(world, quiet_seconds):
+    async with club_of(world, prompt=SHORT) as club:
+        club.b.pause()
+        await world.until(lambda: club.b.state == "paused")
+        with pytest.raises(DsdError, match="paused"):
+            await club.turn()
+        club.b.resume()
+        await asyncio.sleep(quiet_seconds)
+        for machine in (club.a, club.b):
+            machine.kill()
+            asyncio.get_running_loop().call_later(100, machine.start)
+        assert await club.turn() > 100
+
+
+@pytest.mark.parametrize("event", ["pause", "kill"])
+@simulated
+async def test_a_request_stops_waiting_once_a_peer_confirms_an_old_absence(world, event):
+    async with club_of(world, prompt=SHORT) as club:
+        getattr(club.b, event)()
+        await asyncio.sleep(MAX_ABSENCE_SECONDS + 60)
+        with pytest.raises(DsdError):
+            await club.turn()
+        await asyncio.sleep(90)
+        world.network.partition([club.a, club.b])
+        asyncio.get_running_loop().call_later(20, world.network.partition, [])
+        with pytest.raises(DsdError, match="layers 2:4"):
+            await asyncio.wait_for(club.turn(), 60)
+
+
 async def founder_and_guest(world):
     """Start the stages `a` and `b`, and return the founder's ledger and `b`, which has an invitation."""
     founder = world.add("a", COMPUTER)

@@ -79,8 +79,8 @@ class Rebalancer:
         self._absent = AbsentStages(self._num_layers)
         self._last_served: dict[str, range] = {}
         self._before_repair: dict[str, range] = {}
-        self._outdone: dict[str, range] = {}
-        """The split that this node has last proposed to leave on the evidence of timed requests."""
+        self._outdone: Set[str] = frozenset()
+        """The stages of the split that this node has last proposed to leave on the evidence of timed requests."""
         self._aim: Split | None = None
         """The split that this node was part of in the last round."""
         self._team: Split | None = None
@@ -233,7 +233,7 @@ class Rebalancer:
             return Decision(is_planned=True, awaits_peers=bool(awaited))
         staying = {each.peer for each in members if each.is_serving and not each.is_leaving}
         if self._last_served.keys() - move.split.spans.keys() - staying:
-            self._before_repair, self._outdone = self._last_served, {}
+            self._before_repair, self._outdone = self._last_served, frozenset()
         elif move.split.spans == self._before_repair:
             self._before_repair = {}
         if wanted == me.next_span:  # It is a joint move that this node has prepared.
@@ -252,7 +252,7 @@ class Rebalancer:
             # One move ends before another begins. A newcomer may also never finish loading.
             is_at_rest = bool(outlook.serving) and all(each.is_serving for each in stages) and not self._absent.are_expected
             # New layers are untimed at first, so a machine that was clearly faster may seem only equal again.
-            goes_back = me.is_provisional and split.spans == self._outdone
+            goes_back = me.is_provisional and split.spans.keys() == self._outdone
             may_move = wanted == me.next_span or (is_at_rest and not (goes_back or self._fastest.rests_on_estimates(outlook)))
         else:  # A node that is still downloading may drop layers, since that wastes nothing.
             may_move = not (me.is_ready or me.span == self._place) and set(wanted) < set(me.span)
@@ -267,7 +267,7 @@ class Rebalancer:
         if (wanted != me.next_span and now - self._faster_since < evidence) or not self._is_rested(now):
             return Decision(is_planned=True)
         if me.is_serving and not me.is_provisional:
-            self._outdone = self._last_served
+            self._outdone = outlook.serving
         return self._when_idle(me, Decision(wanted, switch=not me.is_serving, is_planned=True), now)
 
     def _when_idle(self, me: SpanHolder, decision: Decision, now: float) -> Decision:

@@ -284,6 +284,6 @@ def test_an_idle_swarm_does_not_undo_a_move_for_speed_before_requests_have_timed
         node.record = replace(node.record, is_provisional=node is fast and node.record.span != range(20))
 
     monkeypatch.setattr(home, "_time_requests", time_only_the_first_spans)
-    home.run(400)
+    home.run_quickly(4 * int(SLOWDOWN_ROUNDS))
     assert fast.moves == 1
     assert len(fast.record.span) > 30

@@ -27,6 +27,7 @@ MODULES = {
     "real_models": "benchmarks.real_models",
     "two_machines": "benchmarks.two_machines.command",
     "batch": "benchmarks.two_machines.batch",
+    "chart": "benchmarks.chart",
     **{name: f"benchmarks.{group}.{name}" for group, names in GROUPS.items() for name in names},
     "many_users": "benchmarks.serving.many_users",
     "weights": "benchmarks.weights.transfer",
@@ -36,7 +37,7 @@ MODULES = {
 NEED_INPUT_FILES = ("real_models", "two_machines", "record", "fit_ranking", "translation", "weights", "storage")
 NEED_TOOLS = (
     "devices", "embeddings", "many_users", "installed_size", "windows", "hub_start", "rotated_error", "what_fits", "timeline",
-    "batch",
+    "batch", "chart",
 )  # fmt: skip
 
 

@@ -1,6 +1,7 @@
 """What must hold after each step of a random run, and in each virtual second. `users.py` judges the answers."""
 
 import asyncio
+import math
 import time
 from collections import Counter, deque
 from contextlib import suppress
@@ -15,6 +16,7 @@ from dsd_node.switching.requests import read_report
 from testbed.simulation.loop import PROCESS
 from testbed.simulation.machine import Machine
 from tests.simulation.household import AWAITED_SECONDS, INTRUDER, Household
+from tests.simulation.users import NEWS_SECONDS
 
 DAY = 86_400.0
 PROMPT_SECONDS = 7 * DAY + 2 * 3600
@@ -42,6 +44,7 @@ class Invariants:
         self._observed_at = self._busy_at = time.monotonic()
         self._requests = 0
         self._unready_at = dict.fromkeys(home.machines, time.monotonic())
+        self._back_at: dict[Machine, float] = {}
         self._isolated_at = dict.fromkeys(home.machines, 0.0)
         """When each machine last could not hear from the founder."""
         self._listed_at = dict.fromkeys(home.machines, 0.0)
@@ -120,7 +123,12 @@ class Invariants:
             if home.has_withdrawn(machine):
                 home.awaited_until.pop(machine, None)
             elif machine.served and machine not in home.leaving and not home.world.network.has_broken_link(machine):
-                home.awaited_until[machine] = now + AWAITED_SECONDS
+                # After too long an absence, the others may not even know its address until they have heard of its return.
+                has_lapsed = now >= home.awaited_until.get(machine, math.inf)
+                if now - self._back_at.setdefault(machine, now) >= NEWS_SECONDS or not has_lapsed:
+                    home.awaited_until[machine] = now + AWAITED_SECONDS
+            else:
+                self._back_at.pop(machine, None)
         for user in self._users:
             user.follow_switch()
             self._busy_at = now if user.tasks else self._busy_at

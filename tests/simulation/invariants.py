@@ -120,15 +120,7 @@ class Invariants:
             self._busy_at, self._requests = now, home.requests
         self._unready_at |= {machine: now for machine in home.machines if not machine.served}
         for machine in home.machines:
-            if home.has_withdrawn(machine):
-                home.awaited_until.pop(machine, None)
-            elif machine.served and machine not in home.leaving and not home.world.network.has_broken_link(machine):
-                # After too long an absence, the others may not even know its address until they have heard of its return.
-                has_lapsed = now >= home.awaited_until.get(machine, math.inf)
-                if now - self._back_at.setdefault(machine, now) >= NEWS_SECONDS or not has_lapsed:
-                    home.awaited_until[machine] = now + AWAITED_SECONDS
-            else:
-                self._back_at.pop(machine, None)
+            self._observe_presence(machine, now)
         for user in self._users:
             user.follow_switch()
             self._busy_at = now if user.tasks else self._busy_at
@@ -142,6 +134,24 @@ class Invariants:
                     is_excusable = request.is_hit or not request.received
                     if is_excusable and not home.has_pipeline(request.model, user.trusted, request.tokens):
                         request.outage_seconds += elapsed
+
+    def _observe_presence(self, machine: Machine, now: float) -> None:
+        """Note until when requests must wait for a machine.
+
+        After too long an absence or a revocation, clients must first hear of its new address or invitation.
+        """
+        home = self._home
+        if machine in home.revoked_at:
+            home.awaited_until[machine] = 0.0
+            self._back_at.pop(machine, None)
+        elif home.has_withdrawn(machine):
+            home.awaited_until.pop(machine, None)
+        elif machine.served and machine not in home.leaving and not home.world.network.has_broken_link(machine):
+            has_lapsed = now >= home.awaited_until.get(machine, math.inf)
+            if now - self._back_at.setdefault(machine, now) >= NEWS_SECONDS or not has_lapsed:
+                home.awaited_until[machine] = now + AWAITED_SECONDS
+        else:
+            self._back_at.pop(machine, None)
 
     def _observe_switch(self, now: float) -> None:
         home, models = self._home, self._home.world.models.values()

@@ -4,6 +4,7 @@ import asyncio
 import gc
 import logging
 from collections import Counter
+from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
 
@@ -180,3 +181,11 @@ async def test_a_closed_client_fails_running_and_new_requests(
                 pass
         with pytest.raises(UsageError, match="the client is closed"):
             await client.generate(PROMPT, max_new_tokens=1)
+
+
+async def test_a_channel_that_is_closed_under_a_close_does_not_cancel_the_caller(monkeypatch):
+    async def cut_off(request, timeout):  # noqa: ASYNC109
+        raise asyncio.CancelledError
+
+    monkeypatch.setattr(lane_link, "stage_stub", lambda channel: SimpleNamespace(CloseSession=cut_off))
+    assert await lane_link.close_session([object()], b"session") == [0]

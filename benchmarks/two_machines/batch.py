@@ -19,6 +19,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import count, islice, pairwise
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -107,10 +108,13 @@ async def _measure_dsd(gateway: Server, given: argparse.Namespace) -> float:
     """Print DSD's figures, and return the requests per second of its first burst."""
     reviews, rates, resident = _reviews(), list[float](), list[int]()
     await _burst(gateway, [next(reviews)])
-    processes = psutil.Process().children(recursive=True)
+    children, used = partial(psutil.Process().children, recursive=True), dict[psutil.Process, float]()
 
     def cpu_seconds() -> float:
-        return sum(sum(process.cpu_times()[:2]) for process in processes)
+        for process in children():
+            with suppress(psutil.NoSuchProcess):  # A worker may end, and what it has used still counts.
+                used[process] = sum(process.cpu_times()[:2])
+        return sum(used.values())
 
     async def single_ms() -> float:
         before = cpu_seconds()
@@ -125,7 +129,7 @@ async def _measure_dsd(gateway: Server, given: argparse.Namespace) -> float:
         burst = await _burst(gateway, list(islice(reviews, given.requests)), cpu_seconds)
         await _settle(cpu_seconds)
         rates.append(burst.rate)
-        resident.append(sum(process.memory_info().rss for process in processes))
+        resident.append(sum(process.memory_info().rss for process in children()))
         parts = (1000 * (after - before) / _part(given.requests) for before, after in pairwise(burst.cpu_seconds))
         print(f"DSD: {burst}\n  CPU per request in each part, ms: {' '.join(f'{each:.0f}' for each in parts)}")
         print(f"  CPU until the nodes are idle again: {cpu_seconds() - burst.cpu_seconds[-1]:.1f} s")

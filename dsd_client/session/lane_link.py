@@ -28,7 +28,7 @@ from dsd_core.membership.ids import PeerId, public_bytes_of
 from dsd_core.network.channels import wait_for_disconnect
 from dsd_core.network.rpc.stubs import stage_stub
 from dsd_core.network.rpc.write_watchdog import WriteWatchdog
-from dsd_core.network.status import error_of, errors_of, is_cancelled
+from dsd_core.network.status import error_of, errors_of
 from dsd_core.tasks import cancel_all, first_of
 from dsd_core.wire.activations import activations_to_wire, compress
 from dsd_core.wire.codec import (
@@ -436,19 +436,14 @@ async def close_session(channels: Sequence[grpc.aio.Channel], session_id: bytes,
     request = stage_pb2.CloseSessionRequest(session_id=session_id, keep=keep)
 
     async def close(channel: grpc.aio.Channel) -> int:
-        for _ in range(2):
-            try:
-                return (await stage_stub(channel).CloseSession(request, timeout=CLOSE_SECONDS)).kept
-            except grpc.aio.AioRpcError as failure:
-                if failure.code() is not grpc.StatusCode.UNAVAILABLE:
-                    break
-                await wait_for_disconnect(channel)  # If the stage is down, its session is gone too.
-            except grpc.aio.UsageError:  # Our channel is closed: the stage will see that the stream ended.
-                break
-            except asyncio.CancelledError:  # gRPC also raises this if the channel is closed during the call.
-                if is_cancelled():
-                    raise
-                break
+        with suppress(PeerLost), errors_of("a stage"):  # If our channel is closed, the stage sees that the stream ended.
+            for _ in range(2):
+                try:
+                    return (await stage_stub(channel).CloseSession(request, timeout=CLOSE_SECONDS)).kept
+                except grpc.aio.AioRpcError as failure:
+                    if failure.code() is not grpc.StatusCode.UNAVAILABLE:
+                        break
+                    await wait_for_disconnect(channel)  # If the stage is down, its session is gone too.
         return 0
 
     return await asyncio.gather(*map(close, channels))

@@ -137,7 +137,7 @@ def errors_of(peer: str, convert: Callable[[grpc.aio.AioRpcError, str], DsdError
     except grpc.aio.UsageError:
         raise _given_up(peer) from None
     except asyncio.CancelledError:
-        if is_cancelled():
+        if _is_cancelled():
             raise
         raise _given_up(peer) from None
 
@@ -146,7 +146,7 @@ def _given_up(peer: str) -> PeerLost:
     return PeerLost(f"the connection to {peer} was given up")
 
 
-def is_cancelled() -> bool:
+def _is_cancelled() -> bool:
     task = asyncio.current_task()
     return task is not None and task.cancelling() > 0
 

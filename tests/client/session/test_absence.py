@@ -368,16 +368,20 @@ async def test_a_paused_machine_is_not_waited_for(world):
                 await club.turn()
 
 
+async def refuse_a_turn_and_resume(world, club):
+    club.b.pause()
+    await world.until(lambda: club.b.state == "paused")
+    with pytest.raises(DsdError, match="paused"):
+        await club.turn()
+    club.b.resume()
+
+
 @pytest.mark.parametrize("quiet_seconds", [0, 20, 200])
 @pytest.mark.parametrize("asks_after", [1.5, 20])
 @simulated
 async def test_a_machine_that_was_paused_is_waited_for_once_it_has_resumed(world, quiet_seconds, asks_after):
     async with club_of(world, prompt=SHORT) as club:
-        club.b.pause()
-        await world.until(lambda: club.b.state == "paused")
-        with pytest.raises(DsdError, match="paused"):
-            await club.turn()
-        club.b.resume()
+        await refuse_a_turn_and_resume(world, club)
         await world.until(lambda: club.b.state == "ready")
         await asyncio.sleep(3 + quiet_seconds)
         world.network.partition([club.b])
@@ -390,11 +394,7 @@ async def test_a_machine_that_was_paused_is_waited_for_once_it_has_resumed(world
 @simulated
 async def test_an_old_pause_fails_no_request_while_no_peer_can_confirm_it(world, quiet_seconds):
     async with club_of(world, prompt=SHORT) as club:
-        club.b.pause()
-        await world.until(lambda: club.b.state == "paused")
-        with pytest.raises(DsdError, match="paused"):
-            await club.turn()
-        club.b.resume()
+        await refuse_a_turn_and_resume(world, club)
         await asyncio.sleep(quiet_seconds)
         for machine in (club.a, club.b):
             machine.kill()

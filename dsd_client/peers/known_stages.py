@@ -3,14 +3,15 @@
 import asyncio
 import time
 from collections.abc import Collection
+from contextlib import suppress
 
 from dsd_client.peers.contact import Contact, PeerName
 from dsd_client.peers.exclusions import Exclusions
 from dsd_client.peers.peer_list import PeerList
-from dsd_client.peers.pipeline_choice import Answers, RouteConstraints
+from dsd_client.peers.pipeline_choice import Answers, RouteConstraints, select_pipeline
 from dsd_client.peers.roster import Roster
 from dsd_client.peers.stage import Stage
-from dsd_core.errors import Refused
+from dsd_core.errors import DsdError, Refused
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord, Role, State
 from dsd_core.pipelines.failover.health import MAX_REMEMBERED, Listed, Name, PeerHealth, Probed, Sighting, StageHealth, Status
@@ -77,6 +78,14 @@ class KnownStages:
         """Return these stages as they last described themselves, or none if one is unknown or excluded."""
         stages = tuple(self._seen[name] for name in names if name in self._seen and not self.is_excluded(name))
         return stages if len(stages) == len(names) else ()
+
+    def pipeline_once_awake(self, wishes: RouteConstraints) -> tuple[Stage, ...]:
+        """Return the best pipeline of the present and the waking stages, or none if no stage is waking."""
+        waking = self.last_seen([name for name, each in self.health.absent().items() if each.status is Status.WAKING])
+        with suppress(DsdError):
+            if waking:
+                return select_pipeline([*self.present(), *waking], wishes=wishes)
+        return ()
 
     def unprobed(self) -> list[PeerRecord]:
         """Return the records of the stages that have never served this client, because they have left or are loading."""

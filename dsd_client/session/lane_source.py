@@ -278,7 +278,9 @@ class LaneSource:
             best = await self._fastest(search, request)
         except DsdError as error:
             without_slack = replace(self._wishes(search, request.others), tokens=min(self._positions, self.capacity))
-            return self.wait.no_route(error, without_slack, began)
+            stages = self._swarm.stages.pipeline_once_awake(without_slack)
+            self._routed[names_of(stages)] = stages
+            return self.wait.no_route(error, without_slack, began)._replace(once_awake=names_of(stages))
         wishes = self._wishes(search, request.others)
         known = self._cached_tokens = {} if request.is_extra else await self.prefixes.known(text, best, wishes)
         if usable := {names: length for names, length in known.items() if search.may_use_cache(names, now())}:

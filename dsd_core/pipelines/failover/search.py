@@ -100,6 +100,8 @@ class NoRoute(NamedTuple):
     shortfall: Shortfall = Shortfall()
     lacks_relay: bool = False
     is_new_client: bool = False
+    once_awake: Route = ()
+    """The best pipeline if the stages that are waking did serve."""
 
 
 class InQueue(NamedTuple):
@@ -210,7 +212,7 @@ class PipelineSearch:
             case Routed():
                 return self._reroute(event, now) if self._queued else self._choose(event, now)
             case NoRoute():
-                return None if self._queued else self._end_sweep(event, now)
+                return None if self._queued else self._wake_another(event.once_awake, now) or self._end_sweep(event, now)
             case InQueue():
                 return self._stay_in_queue(event, now)
             case Prefilling():
@@ -288,8 +290,7 @@ class PipelineSearch:
         """Stay with the pipeline that the request has woken, but only until it is due unless the `other` one has failed."""
         route = self._valid_appointment()
         absent = self._health.absent(route).values()
-        is_loading = all(each.status in (Status.WAKING, Status.LOADING) for each in absent)  # A wake ends as any load does.
-        if not (absent and is_loading and route in self._woken):
+        if not (absent and route in self._woken) or self._has_lost_stage(route):
             self._appointment = ()
             return self._open(route, now) if route and not (absent or self._objection(route)) else None
         seconds = self._budget.seconds_left(now, price_seconds=2 * self._budget.timeout)
@@ -299,6 +300,15 @@ class PipelineSearch:
             return None
         self._budget.restart_timeout(now)
         return Wait(min(seconds, POLL_SECONDS), watches=True, reason=describe_absences(absent))
+
+    def _wake_another(self, route: Route, now: float) -> Open | None:
+        """Wake `route` if the woken pipelines have lost a stage. Otherwise its stages would load one after the other."""
+        is_needed = route and self._woken and all(map(self._has_lost_stage, self._woken))
+        return self._open(route, now) if is_needed and not self._objection(route) else None
+
+    def _has_lost_stage(self, route: Route) -> bool:
+        """Return whether a stage is absent for another reason than a wake, which ends as any load does."""
+        return any(each.status not in (Status.WAKING, Status.LOADING) for each in self._health.absent(route).values())
 
     def _weigh_warm(self, routed: Routed, now: float) -> tuple[Candidate | StageAwaited, Race | None]:
         """Return a warm pipeline that is late or has just returned, or why to wait for one, or else the best and a race."""

@@ -72,6 +72,11 @@ class PeerDiscovery:
         self._answers = self._refusals = 0
         self._hedge_seconds = 0.0
 
+    @property
+    def is_misled(self) -> bool:
+        """Whether the last list came from a revoked node, to which all members seem gone."""
+        return self._revocations.is_revoked(self._last.informant)
+
     async def stages(
         self, manifest_hash: str, limit: int = WHOLE, wanted: Sequence[PeerId] = (), *, to_watch: bool = False
     ) -> PeerList | None:
@@ -214,7 +219,9 @@ class PeerDiscovery:
     def _sample_contacts(self, *, to_watch: bool = False) -> list[Contact]:
         known = self._dialler.known([*self._directory.candidates, *self._directory.recent_relays])
         random.shuffle(known)
-        if not self._directory.serving:  # There are only seeds, of which most may be stale.
+        if self.is_misled:
+            known = self._revocations.members() or known
+        if self.is_misled or not self._directory.serving:  # Most seeds, or peers of earlier lists, may be stale.
             known.sort(key=lambda contact: contact not in self._dialler.answered)
         if to_watch:
             own = {seed.peer or self._dialler.holders.get(seed.address) for seed in self._directory.on_this_machine} - {None}

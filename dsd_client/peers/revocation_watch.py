@@ -33,8 +33,7 @@ class RevocationWatch:
         if not self._access.is_private or now < self._asked_at + RECHECK_SECONDS:
             return
         self._asked_at = now
-        known = self._dialler.known([*self._directory.candidates, *self._directory.recent_relays])
-        random.shuffle(known)
+        known = self.members()
         known.sort(key=lambda contact: contact not in self._dialler.answered)
         names = list(dict.fromkeys(contact.name for contact in known))[:ASKED_PEERS]
         for contact in known:
@@ -53,11 +52,18 @@ class RevocationWatch:
         self._cross_checked_at = now
         if self._is_founder(informant):
             return
-        # The peers of earlier lists count too, since a revoked informant soon lists only itself.
-        known = self._dialler.known([*self._directory.candidates, *map(Contact.of, self._dialler.records)])
-        others = [each for each in known if not (informant and each.peer == informant.peer) and not self.is_revoked(each)]
-        random.shuffle(others)
+        others = [each for each in self.members() if not (informant and each.peer == informant.peer)]
         self._cross_check.start(self._ask_until_answered([*self._directory.on_this_machine, *others[:ASKED_PEERS]]))
+
+    def members(self) -> list[Contact]:
+        """Return the peers that are not known to be revoked, in random order.
+
+        Those of earlier lists count too, since a revoked informant soon lists only itself.
+        """
+        known = self._dialler.known([*self._directory.candidates, *map(Contact.of, self._dialler.records)])
+        members = [each for each in known if not self.is_revoked(each)]
+        random.shuffle(members)
+        return members
 
     def _is_founder(self, contact: Contact | None) -> bool:
         if contact is None or (record := self._dialler.record_of(contact.peer)) is None:

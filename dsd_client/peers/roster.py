@@ -165,7 +165,13 @@ class Roster:
         return True
 
     async def widen(self, model: ModelShape) -> bool:
-        """Replace a sample that has no usable pipeline by another, drawn from the whole list. Return whether that happened."""
+        """Replace a list that has no usable pipeline, and return whether that happened.
+
+        A revoked node's list gives way to a member's, and a sample to another one, drawn from the whole list.
+        """
+        if self.informants.is_misled:
+            self.looked_at = -math.inf
+            return await self.refresh(model)
         now = asyncio.get_running_loop().time()
         if not self.listed.omitted or now - self._widened_at < RESELECT_SECONDS:
             return False

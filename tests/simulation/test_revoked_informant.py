@@ -1,4 +1,4 @@
-"""An idle guest learns of a revocation although the node whose list it watches is the revoked one, and hides that."""
+"""A guest learns of a revocation, and finds the members, although its lists come from the revoked node."""
 
 import asyncio
 from dataclasses import replace
@@ -6,9 +6,12 @@ from dataclasses import replace
 import pytest
 
 from dsd_client.peers.contact import Contact
+from dsd_client.peers.directory import MAX_UNLISTED_SECONDS
+from dsd_client.peers.informants import PeerDiscovery
 from dsd_core.address import Address
 from dsd_core.errors import DsdError
 from dsd_core.network.access.control import AccessControl
+from dsd_core.network.joining.join_token import JoinToken
 from dsd_core.tasks import in_background
 from dsd_node.membership.list_version import ListVersion
 from testbed.simulation.loop import PROCESS
@@ -67,3 +70,53 @@ async def test_a_revoked_node_that_reports_no_change_gets_no_prompt_of_an_idle_g
             with pytest.raises(DsdError):
                 await client.generate(list(b"Secret"), max_new_tokens=8)
             assert ord("S") not in revoked.prompted_at
+
+
+async def club_with_a_fast_informant(world):
+    """Return a club, its node that ignores revocations and is the first to give a list, and a token with only that seed."""
+    club = Club(world, 3, 4096 * MIB)
+    await club.start(layers=f"0:{MODEL.num_layers}")
+    revoked = club.machines[-1]
+    learn, stages_at = AccessControl.learn, PeerDiscovery._stages_at
+
+    async def answer_late_unless_revoked(discovery, contact, **query):
+        found = await stages_at(discovery, contact, **query)
+        if contact.address != revoked.address:
+            await asyncio.sleep(0.3)
+        elif club.ledger.access.revocations.sequence:  # To it, the members seem gone.
+            return found.of(lambda record: record.peer == revoked.peer_id)
+        return found
+
+    def learn_unless_revoked(access, signed):
+        return PROCESS.get().machine is not revoked and learn(access, signed)
+
+    world.patches.function(PeerDiscovery, "_stages_at", answer_late_unless_revoked)
+    world.patches.function(AccessControl, "learn", learn_unless_revoked)
+    token = JoinToken(((revoked.address, revoked.peer_id),), club.seeds.swarm)
+    return club, revoked, replace(token, invitation=club.ledger.invite("guest", may_serve=False)).encode()
+
+
+@simulated
+async def test_an_active_guest_learns_of_a_revocation_although_the_revoked_node_lists_only_itself(world):
+    club, revoked, join = await club_with_a_fast_informant(world)
+    async with world.client(join=[join]) as client:
+        await client.generate([1, 2], max_new_tokens=2)
+        club.ledger.revoke([revoked.name])
+        for _ in range(20):
+            await asyncio.sleep(2)
+            await client.generate([1, 2], max_new_tokens=2)
+        result = await client.generate(list(b"Secret"), max_new_tokens=8)
+    assert list(result.token_ids) == MODEL.answer(list(b"Secret"), 8)
+    assert ord("S") not in revoked.prompted_at
+
+
+@simulated
+async def test_a_request_finds_the_members_that_a_revoked_node_lists_as_gone(world):
+    club, revoked, join = await club_with_a_fast_informant(world)
+    async with world.client(join=[join]) as client:
+        await client.generate([1, 2], max_new_tokens=2)
+        club.ledger.revoke([revoked.name])
+        for _ in range(4):  # Until the peers of earlier lists are no longer probed.
+            await asyncio.sleep(MAX_UNLISTED_SECONDS / 2)
+            async with asyncio.timeout(10):
+                assert list((await client.generate([1, 2], max_new_tokens=2)).token_ids) == MODEL.answer([1, 2], 2)

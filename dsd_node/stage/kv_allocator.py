@@ -138,6 +138,8 @@ class KvAllocator:
             disk.in_use = self._in_use
         self._replaced: list[CachedPrefix] = []
         """Prefixes that a loaded one has displaced, and that are still to be freed."""
+        self._leaving: dict[asyncio.Event, int] = {}
+        """The bytes of evicted prefixes that are not freed yet, by the event that is set when they are."""
         self._interrupted: list[CachedPrefix] = []
         """Prefixes whose session was cancelled as it took them over. The backend may still take them for sessions."""
         self.caching: WeakKeyDictionary[ServedSession, int] = WeakKeyDictionary()
@@ -228,7 +230,7 @@ class KvAllocator:
 
     async def open(self, claim: KvClaim) -> SessionKvCache:
         """Allocate the claimed KV cache, starting from its cached prefix if any. After a DsdError, cancel the claim."""
-        await self._evict_to_fit(claim.wanted.owner, spared=claim.context)
+        await self._make_room(claim.wanted.owner, spared=claim.context)
         await self._take_rather_than_move(claim)
         if claim.context is None:
             return await self._open_empty(claim)
@@ -321,7 +323,7 @@ class KvAllocator:
         if claim.wanted.is_expected:
             raise _prefix_evicted()
         claim.context, claim.cached_tokens, self.admission.opening[claim.session_id] = None, 0, 0
-        await self._evict_to_fit(claim.wanted.owner)  # The prefix was spared for the copy, and may be why that did not fit.
+        await self._make_room(claim.wanted.owner)  # The prefix was spared for the copy, and may be why that did not fit.
         return await self._open_empty(claim)
 
     def _copy(self, claim: KvClaim) -> SessionKvCache:
@@ -360,7 +362,7 @@ class KvAllocator:
             nodes = min(nodes, claim.admitted_tokens)
         allocation = self.admission.grow(claim.session_id, nbytes := span.kv_bytes(nodes))
         await self.waits.until(lambda: allocation.held >= nbytes)
-        await self._evict_to_fit(claim.wanted.owner)
+        await self._make_room(claim.wanted.owner)
 
         def grow() -> SessionKvCache:
             span.grow(kv_cache, nodes)
@@ -482,6 +484,13 @@ class KvAllocator:
         asked = self._quotas.ask(wanted.owner, kv_bytes(tokens), kv_bytes(wanted.max_tokens) if wanted.max_tokens else None)
         return asked.elastic() if wanted.reserved_tokens else asked
 
+    async def _make_room(self, peer: PeerId, spared: CachedPrefix | None = None) -> None:
+        """Evict prefixes before an allocation, and wait for those that other tasks are freeing if it needs their memory."""
+        await self._evict_to_fit(peer, spared)
+        while self._leaving and self.kept.nbytes + sum(self._leaving.values()) > self.admission.spare_bytes:
+            await next(iter(self._leaving)).wait()
+            await self._evict_to_fit(peer, spared)
+
     async def _evict_to_fit(self, peer: PeerId | None = None, spared: CachedPrefix | None = None) -> None:
         # An evicted prefix frees less than its size if an older one shares its cells.
         while evicted := self.kept.evict(self.kept.nbytes - self.admission.spare_bytes, peer, spared):
@@ -489,10 +498,15 @@ class KvAllocator:
 
     async def _free(self, contexts: Sequence[CachedPrefix], unwritten_share: float = MAX_UNWRITTEN_SHARE) -> None:
         """Free evicted prefixes, by way of the disk if there is one."""
-        if self.disk is None:
-            await self._release(*contexts)
-        else:
-            await self.disk.save_evicted(contexts, unwritten_share * max(1, self._quotas.total_bytes))
+        self._leaving[have_left := asyncio.Event()] = sum(context.kv_cache.nbytes for context in contexts)
+        try:
+            if self.disk is None:
+                await self._release(*contexts)
+            else:
+                await self.disk.save_evicted(contexts, unwritten_share * max(1, self._quotas.total_bytes))
+        finally:
+            del self._leaving[have_left]
+            have_left.set()
 
     async def _release(self, *contexts: CachedPrefix) -> None:
         if contexts:  # one job for all: the entries are untracked now, so a cancellation in between would leak them

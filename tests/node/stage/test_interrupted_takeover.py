@@ -1,6 +1,8 @@
-"""A session that takes over a cached prefix may be cancelled, or lose the prefix, before it opens."""
+"""Before a session opens, it may be cancelled, or a cached prefix may be evicted."""
 
 import asyncio
+
+import pytest
 
 from dsd_client import Client
 from dsd_core.decoding.prefix_hashes import BLOCK, PrefixHashes
@@ -62,3 +64,20 @@ async def test_a_prefix_survives_a_cancellation_after_its_takeover(new_swarm, ta
     await allocator.drop_expired(0.0)
     assert not kv_cache.closed
     assert claim(2 * BLOCK, takes=False).cached_tokens == 2 * BLOCK
+
+
+@pytest.mark.parametrize("is_full", [True, False])
+async def test_an_allocation_waits_for_an_eviction_only_if_it_needs_that_memory(new_swarm, target, monkeypatch, is_full):
+    node, allocator, _ = await node_with_prefix(new_swarm, target)
+    [prefix], span, was_freed = allocator.kept, allocator._scheduler.span, []
+    reserve = span.reserve
+    monkeypatch.setattr(span, "reserve", lambda tokens: was_freed.append(prefix.kv_cache.closed) or reserve(tokens))
+    if is_full:
+        monkeypatch.setattr(type(allocator.admission), "spare_bytes", 0)
+    async with node.engine.held_up():
+        evicting = asyncio.create_task(allocator.drop_all())
+        opening = asyncio.create_task(allocator.open(allocator.claim(bytes(16), KvRequest(prefix.caller.peer, 256, 256))))
+        await asyncio.sleep(0)
+    _, kv_cache = await asyncio.gather(evicting, opening)
+    await allocator._scheduler.release(kv_cache)
+    assert was_freed == [is_full]

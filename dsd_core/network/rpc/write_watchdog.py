@@ -8,7 +8,9 @@ from contextlib import suppress
 
 import grpc.aio
 
+from dsd_core.errors import DsdError
 from dsd_core.network.rpc.stubs import stage_stub
+from dsd_core.network.status import errors_of
 from dsd_core.wire.v1 import stage_pb2
 
 CHECKS_PER_DEADLINE = 4
@@ -45,6 +47,6 @@ class WriteWatchdog:
                 self._blocked_since = self._now()
 
     async def check_progress(self) -> stage_pb2.CheckProgressResponse:
-        with suppress(grpc.aio.AioRpcError, grpc.aio.UsageError):  # An older stage lacks the call.
+        with suppress(DsdError), errors_of("a stage"):  # An older stage lacks the call.
             return await stage_stub(self._channel).CheckProgress(self._request, timeout=self._seconds)
         return stage_pb2.CheckProgressResponse()

@@ -14,6 +14,7 @@ from dsd_client import Client
 from dsd_client.peers.stage import Stage
 from dsd_client.session import lane_link
 from dsd_core.errors import OutOfCapacity, UsageError
+from dsd_core.network.rpc import write_watchdog
 from testbed.simulation.world import simulated
 from tests.conftest import LAYERS, InProcessNode, InProcessSwarm, TinyModel, eventually, time_limit
 
@@ -183,9 +184,11 @@ async def test_a_closed_client_fails_running_and_new_requests(
             await client.generate(PROMPT, max_new_tokens=1)
 
 
-async def test_a_channel_that_is_closed_under_a_close_does_not_cancel_the_caller(monkeypatch):
+async def test_a_channel_that_is_closed_under_a_side_call_does_not_cancel_the_caller(monkeypatch):
     async def cut_off(request, timeout):  # noqa: ASYNC109
         raise asyncio.CancelledError
 
     monkeypatch.setattr(lane_link, "stage_stub", lambda channel: SimpleNamespace(CloseSession=cut_off))
+    monkeypatch.setattr(write_watchdog, "stage_stub", lambda channel: SimpleNamespace(CheckProgress=cut_off))
     assert await lane_link.close_session([object()], b"session") == [0]
+    assert not (await write_watchdog.WriteWatchdog(object(), b"session", 1.0).check_progress()).advancing

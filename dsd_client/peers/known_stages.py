@@ -81,9 +81,9 @@ class KnownStages:
 
     def pipeline_once_awake(self, wishes: RouteConstraints) -> tuple[Stage, ...]:
         """Return the best pipeline of the present and the waking stages, or none if no stage is waking."""
-        waking = self.last_seen([name for name, each in self.health.absent().items() if each.status is Status.WAKING])
-        with suppress(DsdError):
-            if waking:
+        names = [name for name, each in self.health.absent(self._seen).items() if each.status is Status.WAKING]
+        if waking := [self._seen[name] for name in names if not self.is_excluded(name)]:
+            with suppress(DsdError):
                 return select_pipeline([*self.present(), *waking], wishes=wishes)
         return ()
 

@@ -120,3 +120,24 @@ async def test_a_request_finds_the_members_that_a_revoked_node_lists_as_gone(wor
             await asyncio.sleep(MAX_UNLISTED_SECONDS / 2)
             async with asyncio.timeout(10):
                 assert list((await client.generate([1, 2], max_new_tokens=2)).token_ids) == MODEL.answer([1, 2], 2)
+        for _ in range(4):
+            await asyncio.sleep(3)
+            assert {record.machine.name for record in (await client.listing()).records} == {"home0", "home1"}
+
+
+@simulated
+async def test_a_guest_finds_a_node_that_is_invited_again_although_the_others_are_off(world):
+    club, revoked, join = await club_with_a_fast_informant(world)
+    async with world.client(join=[join]) as client:
+        await client.generate([1, 2], max_new_tokens=2)
+        club.ledger.revoke([revoked.name])
+        await asyncio.sleep(20)
+        await client.generate([1, 2], max_new_tokens=2)
+        await revoked.stop()
+        invitation = club.ledger.invite(revoked.name, may_serve=True)
+        revoked.start(join=[replace(club.seeds.token([]), invitation=invitation).encode()])
+        await world.until(lambda: revoked.served)
+        for machine in club.machines[:-1]:
+            await machine.stop()
+        async with asyncio.timeout(20):
+            assert list((await client.generate([1, 2], max_new_tokens=2)).token_ids) == MODEL.answer([1, 2], 2)

@@ -138,8 +138,8 @@ class KvAllocator:
             disk.in_use = self._in_use
         self._replaced: list[CachedPrefix] = []
         """Prefixes that a loaded one has displaced, and that are still to be freed."""
-        self._leaving: dict[asyncio.Event, int] = {}
-        """The bytes of evicted prefixes that are not freed yet, by the event that is set when they are."""
+        self._leaving: dict[asyncio.Future[object], int] = {}
+        """The evictions that are under way, each with the bytes that it will free."""
         self._interrupted: list[CachedPrefix] = []
         """Prefixes whose session was cancelled as it took them over. The backend may still take them for sessions."""
         self.caching: WeakKeyDictionary[ServedSession, int] = WeakKeyDictionary()
@@ -180,6 +180,7 @@ class KvAllocator:
         assert wanted.caller is not None, "the session uses the prefix cache"
         needed = self._scheduler.span.kv_bytes(self.disk.match(wanted.caller, wanted.prefix))
         await self._free(self.kept.evict(self.kept.nbytes + needed - self.admission.spare_bytes, wanted.owner))
+        await self._wait_for_evictions(needed)
         await self.disk.load(wanted.caller, wanted.prefix, in_memory, lambda new: self._replaced.extend(self.kept.insert(new)))
 
     def claim(
@@ -485,11 +486,13 @@ class KvAllocator:
         return asked.elastic() if wanted.reserved_tokens else asked
 
     async def _make_room(self, peer: PeerId, spared: CachedPrefix | None = None) -> None:
-        """Evict prefixes before an allocation, and wait for those that other tasks are freeing if it needs their memory."""
         await self._evict_to_fit(peer, spared)
-        while self._leaving and self.kept.nbytes + sum(self._leaving.values()) > self.admission.spare_bytes:
-            await next(iter(self._leaving)).wait()
-            await self._evict_to_fit(peer, spared)
+        await self._wait_for_evictions()
+
+    async def _wait_for_evictions(self, needed: int = 0) -> None:
+        """Wait while prefixes that other tasks have evicted hold the memory of the sessions, or of `needed` more bytes."""
+        while self._leaving and self.kept.nbytes + sum(self._leaving.values()) + needed > self.admission.spare_bytes:
+            await asyncio.wait(self._leaving, return_when=asyncio.FIRST_COMPLETED)
 
     async def _evict_to_fit(self, peer: PeerId | None = None, spared: CachedPrefix | None = None) -> None:
         # An evicted prefix frees less than its size if an older one shares its cells.
@@ -498,15 +501,14 @@ class KvAllocator:
 
     async def _free(self, contexts: Sequence[CachedPrefix], unwritten_share: float = MAX_UNWRITTEN_SHARE) -> None:
         """Free evicted prefixes, by way of the disk if there is one."""
-        self._leaving[have_left := asyncio.Event()] = sum(context.kv_cache.nbytes for context in contexts)
-        try:
-            if self.disk is None:
-                await self._release(*contexts)
-            else:
-                await self.disk.save_evicted(contexts, unwritten_share * max(1, self._quotas.total_bytes))
-        finally:
-            del self._leaving[have_left]
-            have_left.set()
+        if not contexts:
+            return
+        max_unwritten = unwritten_share * max(1, self._quotas.total_bytes)
+        work = self._release(*contexts) if self.disk is None else self.disk.save_evicted(contexts, max_unwritten)
+        freeing = asyncio.ensure_future(work)
+        self._leaving[freeing] = sum(context.kv_cache.nbytes for context in contexts)
+        freeing.add_done_callback(self._leaving.pop)
+        await asyncio.shield(freeing)
 
     async def _release(self, *contexts: CachedPrefix) -> None:
         if contexts:  # one job for all: the entries are untracked now, so a cancellation in between would leak them

@@ -16,7 +16,7 @@ if it has a sparse-attention indexer or a sliding window.
 import asyncio
 import hashlib
 import logging
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -141,8 +141,8 @@ class DiskPrefixCache:
         """Write prefixes in use, and return when they are on the disk."""
         await asyncio.shield(self._tasks.start(self._save_all(prefixes)))
 
-    async def save_evicted(self, prefixes: Sequence[CachedPrefix], max_unwritten_bytes: float) -> None:
-        """Take over evicted prefixes, and return once they have left the device. All are freed, even after a cancellation.
+    def save_evicted(self, prefixes: Sequence[CachedPrefix], max_unwritten_bytes: float) -> Awaitable[object]:
+        """Take over evicted prefixes and free them. The result can be awaited until they have left the device.
 
         A prefix is dropped if `max_unwritten_bytes` already wait in host memory, and are not written within BACKLOG_SECONDS.
         """
@@ -156,8 +156,7 @@ class DiskPrefixCache:
             task = self._tasks.start(self._save_and_free(prefix, has_left, backlog, is_wanted=is_wanted))
             if is_wanted:
                 self._unwritten[prefix] = task, prefix.kv_cache.nbytes
-        for has_left in events:
-            await has_left.wait()
+        return asyncio.gather(*(has_left.wait() for has_left in events))
 
     async def load(
         self, caller: Caller, prefix: PrefixHashes, in_memory: Callable[[], int], on_loaded: Callable[[CachedPrefix], None]

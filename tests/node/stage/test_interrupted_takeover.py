@@ -66,8 +66,10 @@ async def test_a_prefix_survives_a_cancellation_after_its_takeover(new_swarm, ta
     assert claim(2 * BLOCK, takes=False).cached_tokens == 2 * BLOCK
 
 
-@pytest.mark.parametrize("is_full", [True, False])
-async def test_an_allocation_waits_for_an_eviction_only_if_it_needs_that_memory(new_swarm, target, monkeypatch, is_full):
+@pytest.mark.parametrize(("is_full", "is_cancelled"), [(True, False), (True, True), (False, False)])
+async def test_an_allocation_waits_for_an_eviction_only_if_it_needs_that_memory(
+    new_swarm, target, monkeypatch, is_full, is_cancelled
+):
     node, allocator, _ = await node_with_prefix(new_swarm, target)
     [prefix], span, was_freed = allocator.kept, allocator._scheduler.span, []
     reserve = span.reserve
@@ -78,6 +80,9 @@ async def test_an_allocation_waits_for_an_eviction_only_if_it_needs_that_memory(
         evicting = asyncio.create_task(allocator.drop_all())
         opening = asyncio.create_task(allocator.open(allocator.claim(bytes(16), KvRequest(prefix.caller.peer, 256, 256))))
         await asyncio.sleep(0)
-    _, kv_cache = await asyncio.gather(evicting, opening)
-    await allocator._scheduler.release(kv_cache)
+        if is_cancelled:
+            evicting.cancel()
+            await asyncio.wait([evicting])
+    await asyncio.wait([evicting])
+    await allocator._scheduler.release(await opening)
     assert was_freed == [is_full]

@@ -245,3 +245,14 @@ def test_a_wake_that_never_ends_delays_a_replicas_answer_by_96_seconds_at_most(c
     while request.step(Wanted()) and isinstance(action := request.step(replica), Wait):
         request.now += action.seconds + 0.001
     assert (action, request.now) == (Open(("a2",)), pytest.approx(seconds, abs=0.2))
+
+
+@pytest.mark.parametrize("partner", [Status.WAKING, Status.LOADING, Status.SILENT, Status.WITHDRAWN])
+def test_another_pipeline_is_woken_only_if_the_woken_one_has_lost_a_stage(partner):
+    request, waking = Request(), Refused(code=Code.WAKING)
+    request.step(Wanted())
+    request.fail(("a", "b"), ("a",), waking, Failure.BROKEN)
+    request.health.step(Probed({"b": Sighting(partner, range(1, 2), "b", request.now)}), request.now)
+    request.step(Wanted())
+    action = request.step(NoRoute(waking, once_awake=("a", "b2")))
+    assert isinstance(action, Wait) if partner in (Status.WAKING, Status.LOADING) else action == Open(("a", "b2"))

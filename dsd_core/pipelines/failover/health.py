@@ -236,7 +236,10 @@ class PeerHealth:
         for name, left in listed.departed.items():
             stage = self.stages.setdefault(name, StageHealth(Status.SILENT, left.span, left.machine, left.at))
             stage.since = left.at if stage.served_at == -math.inf else stage.since
+        named = {record.peer for record in listed.records}
         for name, stage in list(self.stages.items()):
+            if stage.record and stage.record.is_paused and name not in named:  # It may have resumed, and be restarting now.
+                stage.record, stage.status = None, Status.SILENT if stage.status is Status.WITHDRAWN else stage.status
             stage.departure = listed.departed.get(name)
             if stage.departure and stage.status is not Status.SERVING:
                 stage.span, stage.since = stage.departure.span, max(stage.served_at, min(stage.since, stage.departure.at))
@@ -282,6 +285,8 @@ class PeerHealth:
 
         Each has its own deadline, which counts from the first question, and which only its progress extends.
         """
+        if now - self._listed_at > SETTLE_SECONDS:  # No list follows the last one once the swarm has left this model.
+            return 0.0
         absent, spans, loading = self.absent(), [], []
         self._loads = {key: load for key, load in self._loads.items() if is_worth_waiting(now - load[2])}
         for record in (each for each in self._alive if each.state is not State.DRAINING and each.peer not in self._excluded):

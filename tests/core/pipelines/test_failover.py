@@ -6,12 +6,15 @@ from itertools import combinations, product
 import pytest
 
 from dsd_core.errors import Code, NoPeers, NotCovered, OutOfCapacity, PeerLost, Refused, TimedOut
+from dsd_core.membership.record import MachineInfo, PlacementInfo
+from dsd_core.network.identity import Identity
 from dsd_core.pipelines.absence import MAX_ABSENCE_SECONDS
 from dsd_core.pipelines.failover.budget import WaitBudget
 from dsd_core.pipelines.failover.health import (
     Answered,
     Failure,
     LaneFailed,
+    Listed,
     PeerHealth,
     Probed,
     RequestEnded,
@@ -35,6 +38,7 @@ from dsd_core.pipelines.failover.search import (
 )
 from dsd_core.pipelines.failover.timers import SETTLE_SECONDS
 from dsd_core.pipelines.routes.routing import Links, Offer, contains, fastest_pipeline
+from tests.core.membership.conftest import HOLDING, record_of
 
 FULL = OutOfCapacity("it is full", retry_after=3.0)
 FURTHER = Wanted(is_first=False)
@@ -256,3 +260,26 @@ def test_another_pipeline_is_woken_only_if_the_woken_one_has_lost_a_stage(partne
     request.step(Wanted())
     action = request.step(NoRoute(waking, once_awake=("a", "b2")))
     assert isinstance(action, Wait) if partner in (Status.WAKING, Status.LOADING) else action == Open(("a", "b2"))
+
+
+@pytest.mark.parametrize("status", [Status.SILENT, Status.WITHDRAWN])
+def test_a_machine_counts_as_paused_only_while_the_peer_list_says_so(status):
+    health, paused = PeerHealth(), record_of(Identity.ephemeral(), machine=MachineInfo(problem="paused"))
+    seen = Sighting(Status.SERVING, HOLDING.span, "desk", 0.0)
+    health.step(Probed({paused.peer: seen}), 0.0)
+    health.step(Listed((), {}, [paused]), 1.0)
+    health.step(Probed({paused.peer: seen._replace(status=status, at=1.0)}), 1.0)
+    assert not health.awaited(1.0)
+    health.step(Listed((), {}, ()), 100.0)
+    assert list(health.awaited(100.0)) == [paused.peer]
+    assert not health.awaited(MAX_ABSENCE_SECONDS + 2)
+
+
+def test_a_repair_is_awaited_only_while_peer_lists_confirm_it():
+    health, layers = PeerHealth(), HOLDING.num_layers
+    repairing = record_of(Identity.ephemeral(), placement=PlacementInfo(next_span=range(layers)))
+    health.step(listed := Listed([repairing], {}, [repairing]), 0.0)
+    assert health.repair_seconds_left(layers, 0.0) == MAX_ABSENCE_SECONDS
+    assert health.repair_seconds_left(layers, SETTLE_SECONDS + 1) == 0
+    health.step(listed, SETTLE_SECONDS + 1)
+    assert health.repair_seconds_left(layers, SETTLE_SECONDS + 1) > 0

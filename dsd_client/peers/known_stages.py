@@ -6,6 +6,7 @@ from collections.abc import Collection
 from contextlib import suppress
 
 from dsd_client.peers.contact import Contact, PeerName
+from dsd_client.peers.dialler import Dialler
 from dsd_client.peers.exclusions import Exclusions
 from dsd_client.peers.peer_list import PeerList
 from dsd_client.peers.pipeline_choice import Answers, RouteConstraints, select_pipeline
@@ -13,14 +14,14 @@ from dsd_client.peers.roster import Roster
 from dsd_client.peers.stage import Stage
 from dsd_core.errors import DsdError, Refused
 from dsd_core.membership.ids import PeerId
-from dsd_core.membership.record import PeerRecord, Role, State
+from dsd_core.membership.record import PeerRecord, Role, State, is_same_model
 from dsd_core.pipelines.failover.health import MAX_REMEMBERED, Listed, Name, PeerHealth, Probed, Sighting, StageHealth, Status
 from dsd_core.reporting.missing_machines import describe_leaving, describe_machine
 
 
 class KnownStages:
-    def __init__(self, roster: Roster, excluded: Exclusions) -> None:
-        self._roster, self._excluded, roster.on_list = roster, excluded, self._note_list
+    def __init__(self, roster: Roster, dialler: Dialler, excluded: Exclusions) -> None:
+        self._roster, self._dialler, self._excluded, roster.on_list = roster, dialler, excluded, self._note_list
         self.health = PeerHealth()
         self._seen: dict[Name, Stage] = {}
         """Each stage as it last described itself while serving, the latest last."""
@@ -48,7 +49,7 @@ class KnownStages:
                 forgotten.append(name)  # The sample of a large swarm has left it out.
             else:
                 span = answer.span if isinstance(answer, Stage) and answer.name == name else stage.span
-                status = _status(answer, records.get(stage.peer))
+                status = Status.WITHDRAWN if self._has_switched(stage) else _status(answer, records.get(stage.peer))
                 sightings[name] = Sighting(status, span, self.describe(stage), began, is_unanswered=is_pending)
         for gone in forgotten:
             del self._seen[gone]
@@ -58,6 +59,13 @@ class KnownStages:
         if self.health.step(probed, asyncio.get_running_loop().time()):
             self.changed.set()
             self.changed = asyncio.Event()
+
+    def _has_switched(self, stage: Stage) -> bool:
+        """Return whether a stage's latest record serves another model. If it also has a new address, no probe says so."""
+        record, listed = self._dialler.record_of(stage.peer), self.health.stages[stage.name].record
+        if record is None or (listed and listed.sequence >= record.sequence):
+            return False
+        return record.role is Role.TARGET and record.state is State.SERVING and not is_same_model(record.holding, stage.model)
 
     def _note_list(self, listed: PeerList) -> None:
         now, departed = asyncio.get_running_loop().time(), dict[Name, Sighting]()

@@ -55,7 +55,7 @@ class Swarm:
         self.dialler = Dialler(transport, self._channels, seeds.code)
         self._excluded = Exclusions(banned, transport.access, self.dialler.record_of, trusted)
         self.roster = Roster(seeds, transport, self.dialler, self._excluded, last or LastSwarm(None))
-        self.stages = KnownStages(self.roster, self._excluded)
+        self.stages = KnownStages(self.roster, self.dialler, self._excluded)
         self.usual_context = UsualContext(self.stages)
         self._finder = PipelineFinder(self.roster.directory, self.dialler, self._excluded, self.stages)
         self._waiting_requests, self._watching = 0, TaskSet()

@@ -123,6 +123,7 @@ class Invariants:
             self._observe_presence(machine, now)
         for user in self._users:
             user.follow_switch()
+            user.forget_revoked_stages()
             self._busy_at = now if user.tasks else self._busy_at
             for request in user.requests:
                 request.is_hit |= any(each not in home.healthy or each.moves > moves for each, moves in request.route.items())

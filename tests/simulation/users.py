@@ -87,6 +87,11 @@ class User:
         is_awaited = self._home.is_worth_waiting_for(self._route, request.model, request.tokens)
         return is_awaited and request.outage_seconds < AWAITED_SECONDS
 
+    def forget_revoked_stages(self) -> None:
+        """Expect no wait for a revoked stage until it answers again, since an idle client hears of no new invitation."""
+        if not self._home.revoked_at.keys().isdisjoint(self._route):
+            self._route = {}
+
     def follow_switch(self) -> None:
         """Give up the requests that wait to start on a model which has been replaced, as a gateway does."""
         for request in self.requests:

@@ -102,9 +102,10 @@ async def test_failover_to_a_stage_without_a_head_keeps_the_output(swarm):
         headed, pipeline = lasts.nodes[0], client._swarm.pipeline
 
         async def through_the_head_first(model, wishes, **options):
-            while not wishes.failed and str((stages := await pipeline(model, wishes, **options))[-1].address) != headed.address:
-                wishes = replace(wishes, failed=frozenset([stages[-1].name]))
-            return await pipeline(model, wishes, **options)
+            stages = await pipeline(model, wishes, **options)
+            if wishes.strikes or str(stages[-1].address) == headed.address:
+                return stages
+            return await pipeline(model, replace(wishes, failed=frozenset([stages[-1].name])), **options)
 
         client._swarm.pipeline = through_the_head_first
         async with client.question(PROMPT, max_new_tokens=48, **FIXED) as (chunks, answers):

@@ -30,9 +30,10 @@ def hide(monkeypatch, client, node):
     pipeline = client._swarm.pipeline
 
     async def without(model, wishes, **options):
-        while not wishes.failed and str((chosen := await pipeline(model, wishes, **options))[-1].address) == node.address:
-            wishes = type(wishes)(failed=frozenset([chosen[-1].name]))
-        return await pipeline(model, wishes, **options)
+        stages = await pipeline(model, wishes, **options)
+        if wishes.strikes or str(stages[-1].address) != node.address:
+            return stages
+        return await pipeline(model, type(wishes)(failed=frozenset([stages[-1].name])), **options)
 
     monkeypatch.setattr(client._swarm, "pipeline", without)
 

@@ -61,7 +61,7 @@ class ReleasedRebalancer:
     def first_span(self, members, elders, on_gpu):
         return self._call("first_span", members, elders)
 
-    def step(self, members, now):
+    def step(self, members, now, quiet):
         return Decision(*self._call("step", members, now))
 
     def _call(self, method, members, argument):

@@ -15,6 +15,7 @@ import pytest
 
 from dsd_core.backends.llama_cpp import source
 from dsd_core.backends.llama_cpp.native import library
+from dsd_core.backends.llama_cpp.recurrent.checkpoints import PROMPT_TAIL
 from dsd_core.gguf import span_files
 from dsd_core.gguf.format import TensorShape, encode, lay_out
 from dsd_core.model.interface import Taps, TreeRows, compute_alone
@@ -119,10 +120,10 @@ def test_a_span_stays_within_its_planned_memory_from_32_rows_on(runtime, layers,
 
 
 def test_blas_multiplies_in_the_layers_unless_the_span_is_deterministic(runtime):
-    """Only BLAS changes a row's rounding between 31 and 32 rows."""
-    states = {}
+    """Only BLAS changes a row's rounding from 32 rows on. A hybrid computes a prompt's tail in a pass of its own."""
+    states, many = {}, 32 + PROMPT_TAIL
     for bound in (runtime, runtime.deterministic()):
         with closing(bound.load(range(2))) as span:
-            states[bound.is_deterministic] = [compute(span, rows).hidden.only(range(31)).data for rows in (31, 32)]
+            states[bound.is_deterministic] = [compute(span, rows).hidden.only(range(31)).data for rows in (31, many)]
     assert states[False][0] != states[False][1]
     assert states[True][0] == states[True][1]

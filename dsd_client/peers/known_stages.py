@@ -61,9 +61,12 @@ class KnownStages:
             self.changed = asyncio.Event()
 
     def _has_switched(self, stage: Stage) -> bool:
-        """Return whether a stage's latest record serves another model. If it also has a new address, no probe says so."""
+        """Return whether a stage's latest record serves another model. If it also has a new address, no probe says so.
+
+        A client that reaches no peer cannot tell, since the swarm may have switched back.
+        """
         record, listed = self._dialler.record_of(stage.peer), self.health.stages[stage.name].record
-        if record is None or (listed and listed.sequence >= record.sequence):
+        if record is None or (listed and listed.sequence >= record.sequence) or self._roster.informants.is_unanswered:
             return False
         return record.role is Role.TARGET and record.state is State.SERVING and not is_same_model(record.holding, stage.model)
 

@@ -99,8 +99,7 @@ class PeerDiscovery:
         # Saved seeds may be stale, so the first list does not wait for them one by one.
         found = await _first_answer(queries, HEDGE_SECONDS if to_watch and self._dialler.answered else self._hedge_seconds)
         if found is None:  # A revoked node lists only itself. But it may have been invited again, which its record shows.
-            revoked = filter(self._revocations.is_revoked, self._listed_contacts())
-            found = await _first_answer([partial(ask, contact) for contact in revoked][:QUERY_FANOUT], 0.0)
+            found = await _first_answer([partial(ask, each) for each in self._revocations.revoked()[:QUERY_FANOUT]], 0.0)
         self.is_unanswered = self._answers == answers
         is_cut_off = self.is_unanswered and self._refusals == refusals  # A peer that gives no list has still been reached.
         self.unanswered_since = min(self.unanswered_since, began) if is_cut_off else math.inf
@@ -219,11 +218,9 @@ class PeerDiscovery:
         with self._dialler.asking(Contact(contact.address, peer), channel):
             return await DrafterPeer.at(contact.address, channel, peer)
 
-    def _listed_contacts(self) -> list[Contact]:
-        return self._dialler.known([*self._directory.candidates, *self._directory.recent_relays])
-
     def _sample_contacts(self, *, to_watch: bool = False) -> list[Contact]:
-        admitted = [contact for contact in self._listed_contacts() if not self._revocations.is_revoked(contact)]
+        listed = self._dialler.known([*self._directory.candidates, *self._directory.recent_relays])
+        admitted = [contact for contact in listed if not self._revocations.is_revoked(contact)]
         known = self._revocations.members() if self.is_misled else admitted
         random.shuffle(known)
         if self.is_misled or not self._directory.serving:  # Most seeds, or peers of earlier lists, may be stale.

@@ -56,14 +56,16 @@ class RevocationWatch:
         self._cross_check.start(self._ask_until_answered([*self._directory.on_this_machine, *others[:ASKED_PEERS]]))
 
     def members(self) -> list[Contact]:
-        """Return the peers that are not known to be revoked, in random order.
+        return [each for each in self._all_peers() if not self.is_revoked(each)]
 
-        Those of earlier lists count too, since a revoked informant soon lists only itself.
-        """
+    def revoked(self) -> list[Contact]:
+        return [each for each in self._all_peers() if self.is_revoked(each)]
+
+    def _all_peers(self) -> list[Contact]:
+        """Return the peers in random order. Those of earlier lists count too: a revoked informant soon lists only itself."""
         known = self._dialler.known([*self._directory.candidates, *map(Contact.of, self._dialler.records)])
-        members = [each for each in known if not self.is_revoked(each)]
-        random.shuffle(members)
-        return members
+        random.shuffle(known)
+        return known
 
     def _is_founder(self, contact: Contact | None) -> bool:
         if contact is None or (record := self._dialler.record_of(contact.peer)) is None:

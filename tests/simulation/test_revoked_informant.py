@@ -125,9 +125,12 @@ async def test_a_request_finds_the_members_that_a_revoked_node_lists_as_gone(wor
             assert {record.machine.name for record in (await client.listing()).records} == {"home0", "home1"}
 
 
+@pytest.mark.parametrize("is_seed", [True, False])
 @simulated
-async def test_a_guest_finds_a_node_that_is_invited_again_although_the_others_are_off(world):
+async def test_a_guest_finds_a_node_that_is_invited_again_although_the_others_are_off(world, is_seed):
     club, revoked, join = await club_with_a_fast_informant(world)
+    if not is_seed:
+        join = replace(club.seeds.token([]), invitation=club.ledger.invite("guest", may_serve=False)).encode()
     async with world.client(join=[join]) as client:
         await client.generate([1, 2], max_new_tokens=2)
         club.ledger.revoke([revoked.name])

@@ -488,6 +488,7 @@ class KvAllocator:
     async def _make_room(self, peer: PeerId, spared: CachedPrefix | None = None) -> None:
         await self._evict_to_fit(peer, spared)
         await self._wait_for_evictions()
+        await self._evict_to_fit(peer, spared)  # Those may have freed less than their size.
 
     async def _wait_for_evictions(self, needed: int = 0) -> None:
         """Wait while prefixes that other tasks have evicted hold the memory of the sessions, or of `needed` more bytes."""

@@ -4,7 +4,6 @@ import logging
 import re
 import shutil
 import tempfile
-import weakref
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, field, replace
@@ -256,7 +255,7 @@ class GgufRuntime:
             blank_weights.write_blank(path, cut)
             file = self._describe(layers, cut, path)
             span = _span_class(file)(file, self.chosen.name, options=self.options)
-            weakref.finalize(span, cleanup.pop_all().close)
+            span.on_close = cleanup.pop_all().close
         return span
 
     def head_layers(self) -> float:

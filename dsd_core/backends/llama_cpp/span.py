@@ -6,7 +6,7 @@ r"""A range of a GGUF model's layers, run by llama.cpp in a worker process.
 All sessions and cached prefixes share one KV cache (`shared_cache.py`), which is sized in `cache_sizing.py`.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -106,6 +106,7 @@ class LlamaSpan(ResizingSpan):
         self._device = device
         self._deterministic = deterministic
         self._options = options
+        self.on_close: Callable[[], None] = lambda: None
         self.layout = options.layout
         self._pass_limit, self._pass_timeout = PassLimit(options.pass_rows), PassTimeout()
         self._threads = fixed_threads() or default_threads()
@@ -180,6 +181,7 @@ class LlamaSpan(ResizingSpan):
         self._invalidate_all()
         self._worker.close()
         self._loan.lend_beside(0)
+        self.on_close()
 
     def _start(self) -> None:
         """Start a worker, load the weights and allocate an empty KV cache."""

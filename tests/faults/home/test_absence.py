@@ -19,7 +19,7 @@ import pytest
 
 from tests.faults.home.machines import MODEL, lan  # noqa: F401
 from tests.faults.home.networks import EVERYWHERE, internet_fixture, programs_fixture  # noqa: F401
-from tests.faults.home.test_up_running import STREAM, ask, swarm_of
+from tests.faults.home.test_up_running import STREAM, SWARM, ask, swarm_of
 from tests.faults.nat.programs import SECONDS, wait_until
 from tests.faults.week import model as tiny
 from tests.faults.week.sockets import socket_in
@@ -245,6 +245,7 @@ def test_a_turn_waits_for_dsd_down_and_up_even_if_its_own_machine_restarts_meanw
         if restarts:
             desk.dsd("down")
             desk.up().wait_for(r"^waiting: laptop \(layers 6:8\)")
+            wait_until(lambda: desk.start(sys.executable, "-c", SWARM, stderr=subprocess.DEVNULL).wait() == 0)  # It listens.
         with desk.start(sys.executable, "-c", STREAM, stdout=subprocess.PIPE) as stream:
             waiting = next(line for line in stream.stdout if line.startswith(": waiting: "))
             laptop.up()

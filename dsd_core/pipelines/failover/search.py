@@ -241,7 +241,10 @@ class PipelineSearch:
 
     def may_use_cache(self, route: Route, now: float) -> bool:
         """Return whether a pipeline's cached prefix counts in its favour. Only the request's own failures speak against it."""
-        return not (self._objection(route) or any(contains(route, each) for each in self._health.suspects(self._witness, now)))
+        return not (self._objection(route) or self._is_suspect(route, now))
+
+    def _is_suspect(self, route: Route, now: float) -> bool:
+        return any(contains(route, each) for each in self._health.suspects(self._witness, now))
 
     def _objection(self, route: Route) -> DsdError | None:
         """Return why this sweep cannot use a pipeline, from the failure that says most precisely where the fault is."""
@@ -320,8 +323,11 @@ class PipelineSearch:
                 continue
             # The round trips that peers advertise may include a recent absence, and make it look slow.
             is_back = not absent and now - max(map(self._health.missed_at, route)) < SETTLE_SECONDS
-            if is_back and warm.cached_tokens >= self._long_tokens and self.may_use_cache(route, now):
-                return warm, None
+            if is_back and warm.cached_tokens >= self._long_tokens and not self._is_suspect(route, now):
+                # The absence explains its failures in this sweep, which goes on if one round of probes has outlasted a blip.
+                self._tried = {each: why for each, why in self._tried.items() if is_full(why) or not contains(route, each)}
+                if not self._objection(route):
+                    return warm, None
             if not (absent or self._has_gone_silent(route)):
                 continue
             away_since = min((each.since for each in absent), default=math.inf)

@@ -283,3 +283,20 @@ def test_a_repair_is_awaited_only_while_peer_lists_confirm_it():
     assert health.repair_seconds_left(layers, SETTLE_SECONDS + 1) == 0
     health.step(listed, SETTLE_SECONDS + 1)
     assert health.repair_seconds_left(layers, SETTLE_SECONDS + 1) > 0
+
+
+@pytest.mark.parametrize(("error", "expected"), [(None, ("a", "b")), (FULL, ("a", "b2"))])
+def test_a_warm_pipeline_is_tried_again_once_if_a_blip_has_ended_within_the_sweep(error, expected):
+    request = Request()
+    routed = Routed(Candidate(("a", "b2")), [Candidate(("a", "b"), cached_tokens=2000)])
+    request.now += 1
+    request.step(FURTHER)
+    request.fail(("a", "b"), error=error)
+    for silent in (tuple(request.offers), ()):
+        request.now += 5
+        request.probe(*silent)
+    request.step(FURTHER)
+    assert request.step(routed).route == expected
+    request.fail(("a", "b"), error=error)
+    request.step(FURTHER)
+    assert request.step(routed).route == ("a", "b2")

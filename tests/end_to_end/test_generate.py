@@ -12,11 +12,12 @@ import time
 from pathlib import Path
 
 import pytest
+from tokenizers import Tokenizer, models
 
 from dsd_client.emulation.local_swarm import LocalSwarm
 from dsd_core.address import Address
 from dsd_core.network.joining.join_token import JoinToken
-from tests.conftest import TinyModel, build_tokenizer
+from tests.conftest import TinyModel
 from tests.end_to_end.conftest import SECONDS, Commands, Generate, ended
 
 PROMPT = "question: how many shells"
@@ -178,13 +179,12 @@ def test_a_request_beyond_the_context_length_exits_with_code_10(generate: Genera
 
 
 @pytest.mark.faults("commands")
-def test_a_drafter_with_another_vocabulary_exits_with_code_11(generate: Generate, drafter: TinyModel, tmp_path: Path) -> None:
+def test_a_drafter_that_shares_few_tokens_exits_with_code_11(generate: Generate, drafter: TinyModel, tmp_path: Path) -> None:
     other = tmp_path / "other"
     shutil.copytree(drafter.directory, other)
-    tokenizer = build_tokenizer()
-    tokenizer.add_tokens([f"<|more{n}|>" for n in range(len(tokenizer) // 10)])  # siblings may differ in 1 % of tokens
-    tokenizer.save_pretrained(other)
-    assert "drafter" in generate("--drafter", str(other), "x").assert_failed(11)
+    words = {f"word{number}": number for number in range(300)}
+    Tokenizer(models.WordLevel(words, unk_token="word0")).save(str(other / "tokenizer.json"))
+    assert "shares too few tokens" in generate("--drafter", str(other), "x").assert_failed(11)
 
 
 @pytest.mark.faults("commands")

@@ -23,6 +23,7 @@ LOOPBACK, LAN = Address("127.0.0.1", 4100), Address("192.168.1.2", 4100)
 async def test_the_node_on_this_machine_confirms_nothing_at_any_address(world, monkeypatch, named, answering, is_confirmed):
     monkeypatch.setattr(revocation_watch, "exchange_revocations", exchange := AsyncMock())
     dialler = SimpleNamespace(holders={LOOPBACK: "own"}, answered=(), known=lambda _: [Contact(LAN, answering)])
+    dialler.records, dialler.record_of = (), lambda _: None
     dialler.dial = AsyncMock(return_value=(answering, nullcontext()))
     access = SimpleNamespace(is_private=True, is_list_confirmed=False)
     RevocationWatch(Directory([(LOOPBACK, named)]), dialler, access).refresh()

@@ -115,7 +115,7 @@ class KnownStages:
 
     def describe(self, stage: Stage) -> str:
         """Name a stage's machine, even if the present peer list lacks it."""
-        record = stage.record or (known.record if (known := self.health.stages.get(stage.name)) else None)
+        record = stage.record or self._dialler.record_of(stage.peer)
         return describe_machine(record) if record else f"the peer at {stage.address}"
 
     def is_missed(self, name: Name) -> bool:

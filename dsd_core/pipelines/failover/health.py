@@ -229,7 +229,7 @@ class PeerHealth:
             stage.status = seen.status
         if last := seen if seen.status is Status.DRAINING else stage.departure:  # It may have moved since it was last asked.
             stage.span = last.span
-        stage.missed_at, stage.has_new_record = now, False
+        stage.machine, stage.missed_at, stage.has_new_record = seen.machine, now, False
 
     def _take_list(self, listed: Listed, now: float) -> None:
         self._alive, self._listed_at, alive = listed.alive, now, {record.peer for record in listed.alive}

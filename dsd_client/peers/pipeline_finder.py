@@ -38,7 +38,6 @@ from dsd_core.tasks import cancel_all
 log = logging.getLogger(__name__)
 
 
-
 @dataclass(frozen=True, slots=True)
 class Selection:
     """The selected pipeline, and all stages that it was selected from."""
@@ -66,24 +65,26 @@ class PipelineFinder:
         clock = asyncio.get_running_loop().time
         began, probes = clock(), self._probe_all(self._directory.candidates, model, awaits_stage)
 
-        async def wait(tasks: Iterable[asyncio.Task[Stage]], seconds: float | None) -> Answers:
-            _, late = await asyncio.wait(tasks, timeout=seconds)
+        async def wait(seconds: float | None, until: Callable[[], bool] = lambda: False) -> Answers:
+            """Wait for all probes, or `until` those that have returned suffice. Only a wait that expires shows silence."""
+            with suppress(TimeoutError):
+                async with asyncio.timeout(seconds) as limit:
+                    while (running := [task for task in probes.values() if not task.done()]) and not until():
+                        await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
             answers, pending = _answers(probes), [contact for contact, task in probes.items() if not task.done()]
-            self._stages.note_probes(answers, pending, began, pending_are_silent=bool(late))
+            self._stages.note_probes(answers, pending, began, pending_are_silent=limit.expired())
             return answers
 
-        # A peer in the lane being replaced may be frozen, so do not wait for it if the others form a pipeline.
+        # A peer in the lane being replaced may be frozen, so do not wait for it once the others form a pipeline.
         doubted = wishes.failed.union(wishes.serving, *(route for route, _ in wishes.strikes))
         fresh = [task for contact, task in probes.items() if contact.name not in doubted]
         try:
+            await wait(PROBE_WAIT_SECONDS, until=lambda: all(task.done() for task in fresh))
             with suppress(DsdError):
-                found = self._route(await wait(fresh or probes.values(), PROBE_WAIT_SECONDS), wishes)
-                if not any(contains(names_of(found.pipeline), route) for route, _ in wishes.strikes):
-                    return found
-            with suppress(DsdError):
-                return self._route(await wait(probes.values(), PROBE_WAIT_SECONDS), wishes)
+                answers = await wait(PROBE_WAIT_SECONDS, until=lambda: self._avoids_strikes(_answers(probes), wishes))
+                return self._route(answers, wishes)
             try:
-                return self._route(await wait(probes.values(), None), wishes)
+                return self._route(await wait(None), wishes)
             except DsdError as failure:
                 late = [contact for contact in self._directory.late_candidates if contact not in probes]
                 # A probe fails without a new connection attempt while its channel backs off, although the peer may be back.
@@ -91,11 +92,19 @@ class PipelineFinder:
                 await self._dialler.skip_backoff()
                 probes |= self._probe_all([*late, *unreached], model, awaits_stage)
                 with suppress(DsdError):
-                    return self._route(await wait(probes.values(), PROBE_WAIT_SECONDS), wishes)
+                    return self._route(await wait(PROBE_WAIT_SECONDS), wishes)
                 answers = _answers(probes, otherwise=failure)
                 raise no_pipeline_error(failure, answers, self._stated_spans(probes), model.num_layers) from None
         finally:
             await cancel_all(probes.values())
+
+    def _avoids_strikes(self, answers: Answers, wishes: RouteConstraints) -> bool:
+        """Return whether the peers that have responded so far form a pipeline on which no strike lies."""
+        try:
+            names = names_of(self._route(answers, wishes).pipeline)
+        except DsdError:
+            return False
+        return not any(contains(names, route) for route, _ in wishes.strikes)
 
     def _route(self, answers: Answers, wishes: RouteConstraints) -> Selection:
         """Select a pipeline from the peers that have responded so far, and log why others are excluded."""

@@ -13,6 +13,7 @@ from dsd_client.peers.directory import Directory
 from dsd_client.peers.exclusions import Exclusions
 from dsd_client.peers.known_stages import KnownStages
 from dsd_client.peers.pipeline_choice import (
+    LATENCY_NOISE_SECONDS,
     Answers,
     RouteConstraints,
     cache_aware_pipeline,
@@ -75,16 +76,22 @@ class PipelineFinder:
             self._stages.note_probes(answers, pending, began, pending_are_silent=limit.expired())
             return answers
 
-        # A peer in the lane being replaced may be frozen, so do not wait for it once the others form a pipeline.
-        doubted = wishes.failed.union(wishes.serving, *(route for route, _ in wishes.strikes))
-        fresh = [task for contact, task in probes.items() if contact.name not in doubted]
-        try:
-            await wait(PROBE_WAIT_SECONDS, until=lambda: all(task.done() for task in fresh))
+        def avoids_strikes() -> bool:
             with suppress(DsdError):
-                answers = await wait(PROBE_WAIT_SECONDS, until=lambda: self._avoids_strikes(_answers(probes), wishes))
-                return self._route(answers, wishes)
+                names = names_of(self._route(_answers(probes), wishes).pipeline)
+                return not any(contains(names, route) for route, _ in wishes.strikes)
+            return False
+
+        # A peer in the lane being replaced may be frozen. If the others form a pipeline, it gets only its usual time to answer.
+        doubted = wishes.failed.union(wishes.serving, *(route for route, _ in wishes.strikes))
+        in_doubt = {contact: task for contact, task in probes.items() if contact.name in doubted}
+        try:
+            if in_doubt:
+                await asyncio.wait(in_doubt.values(), timeout=self._usual_probe_seconds(in_doubt))
+            await wait(PROBE_WAIT_SECONDS, until=lambda: all(probes[each].done() for each in probes.keys() - in_doubt))
+            await wait(PROBE_WAIT_SECONDS, until=avoids_strikes)  # Waiting requests learn who is silent before a probe fails.
             try:
-                return self._route(await wait(None), wishes)
+                return self._route(await wait(None, until=avoids_strikes), wishes)
             except DsdError as failure:
                 late = [contact for contact in self._directory.late_candidates if contact not in probes]
                 # A probe fails without a new connection attempt while its channel backs off, although the peer may be back.
@@ -98,13 +105,11 @@ class PipelineFinder:
         finally:
             await cancel_all(probes.values())
 
-    def _avoids_strikes(self, answers: Answers, wishes: RouteConstraints) -> bool:
-        """Return whether the peers that have responded so far form a pipeline on which no strike lies."""
-        try:
-            names = names_of(self._route(answers, wishes).pipeline)
-        except DsdError:
-            return False
-        return not any(contains(names, route) for route, _ in wishes.strikes)
+    def _usual_probe_seconds(self, contacts: Iterable[Contact]) -> float:
+        """Return the time within which these peers answer if they are healthy. One that was missed is asked twice."""
+        round_trips = self._dialler.round_trips
+        longest = max(round_trips.get(contact, 0.0) for contact in contacts)
+        return min(2 * longest + LATENCY_NOISE_SECONDS, PROBE_WAIT_SECONDS)
 
     def _route(self, answers: Answers, wishes: RouteConstraints) -> Selection:
         """Select a pipeline from the peers that have responded so far, and log why others are excluded."""

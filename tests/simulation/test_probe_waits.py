@@ -1,13 +1,24 @@
-"""How long the choice of a pipeline waits for a stage that answers no probe."""
+"""How long the choice of a pipeline waits for stages that answer late, or never."""
 
 import time
+from dataclasses import replace
 
 import pytest
 
 from dsd_client.peers.pipeline_choice import RouteConstraints
 from dsd_core.pipelines.failover.timers import PROBE_WAIT_SECONDS
 from testbed.simulation.world import simulated
-from tests.simulation.fault_pairs import start_replicas
+from tests.simulation.fault_pairs import COMPUTER, start_replicas
+
+
+def with_strikes(world, *routes):
+    return RouteConstraints(strikes=tuple((tuple(world.machines[name].peer_id for name in each.split()), 1) for each in routes))
+
+
+async def chosen(world, client, wishes):
+    """Return the names of the chosen pipeline's machines, such as "a b2"."""
+    names = {machine.peer_id: name for name, machine in world.machines.items()}
+    return " ".join(names[stage.peer] for stage in await client._swarm.pipeline(client.target.shape, wishes))
 
 
 @pytest.mark.parametrize(
@@ -21,14 +32,28 @@ from tests.simulation.fault_pairs import start_replicas
 @simulated
 async def test_a_frozen_stage_is_not_awaited_once_a_pipeline_without_strikes_has_answered(world, strikes, expected):
     await start_replicas(world, spans=2)
-
-    def route(names):
-        return tuple(world.machines[name].peer_id for name in names.split())
-
     async with world.client() as client:
         world.machines["a"].freeze()
-        began, wishes = time.monotonic(), RouteConstraints(strikes=tuple((route(each), 1) for each in strikes))
-        pipeline = await client._swarm.pipeline(client.target.shape, wishes)
+        began = time.monotonic()
+        assert await chosen(world, client, with_strikes(world, *strikes)) == expected
         assert time.monotonic() - began < PROBE_WAIT_SECONDS / 2
-        assert tuple(stage.peer for stage in pipeline) == route(expected)
         world.machines["a"].thaw()
+
+
+@simulated
+async def test_a_fast_stage_in_doubt_is_chosen_although_a_slow_one_answers_first(world):
+    model = await start_replicas(world, spans=2, names=["a", "b"])
+    world.add("a2", replace(COMPUTER, link_seconds=0.04)).start(model, layers="0:2")
+    world.add("b2", replace(COMPUTER, layer_seconds=0.5)).start(model, layers="2:4")
+    await world.until(lambda: all(machine.served for machine in world.machines.values()))
+    await world.until_served()
+    async with world.client() as client:
+        assert await chosen(world, client, with_strikes(world, "a b", "a2 b2")) == "a2 b"
+
+
+@simulated
+async def test_a_stage_behind_a_congested_link_is_awaited_if_all_other_pipelines_have_failed(world):
+    await start_replicas(world, spans=2)
+    async with world.client() as client:
+        world.machines["a2"].computer = replace(COMPUTER, link_seconds=2.5 * PROBE_WAIT_SECONDS)
+        assert await chosen(world, client, with_strikes(world, "a b", "a b2", "a2 b2")) == "a2 b"

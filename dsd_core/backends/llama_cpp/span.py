@@ -133,7 +133,7 @@ class LlamaSpan(ResizingSpan):
         """Reserve KV cache for a session of `tokens` tokens, restarting a dead worker first. Raises OutOfCapacity."""
         if self._worker.ended:
             require_unchanged(self._file.path, self._stamp)
-            self.close()
+            self._stop()
             self._start()
         self._ensure_capacity(Allocation(tokens))
         return self._add(self._sequences.open(tokens))
@@ -178,10 +178,13 @@ class LlamaSpan(ResizingSpan):
         return ask_plain_times(self.send, starts=self.starts)
 
     def close(self) -> None:
+        self._stop()
+        self.on_close()
+
+    def _stop(self) -> None:
         self._invalidate_all()
         self._worker.close()
         self._loan.lend_beside(0)
-        self.on_close()
 
     def _start(self) -> None:
         """Start a worker, load the weights and allocate an empty KV cache."""

@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+from contextlib import closing
 
 import pytest
 
@@ -20,6 +21,13 @@ def test_the_speed_test_reads_no_weights_and_leaves_no_file(family, tmp_path, mo
     assert speed.layer_seconds > 0
     assert speed.head_seconds > 0
     assert [path.name for path in tmp_path.iterdir()] == ["model.gguf"]
+
+
+def test_a_blank_span_keeps_its_file_for_a_restarted_worker(tmp_path):
+    plan = plan_serving(str(write("qwen3", tmp_path / "model.gguf")), "cpu", "auto", None, ())
+    with closing(plan.runtime.load_blank(range(1))) as span:
+        span._worker.close()
+        assert not span.reserve(16).closed
 
 
 def test_the_speed_test_does_not_import_torch(tmp_path):

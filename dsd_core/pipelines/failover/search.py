@@ -7,7 +7,7 @@
       +------- Wait, or Fail <-- Routed, if the sweep has tried that pipeline
 
 A sweep ends once every pipeline has something that failed in it. So a healthy one is always reached, and no pipeline is tried
-twice without a pause.
+twice without a pause, unless an absence explains its failure.
 """
 
 import math

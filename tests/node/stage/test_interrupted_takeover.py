@@ -86,3 +86,21 @@ async def test_an_allocation_waits_for_an_eviction_only_if_it_needs_that_memory(
     await asyncio.wait([evicting])
     await allocator._scheduler.release(await opening)
     assert was_freed == [is_full]
+
+
+async def test_an_allocation_evicts_again_if_the_eviction_that_it_awaited_freed_too_little(new_swarm, target, monkeypatch):
+    node, allocator, _ = await node_with_prefix(new_swarm, target)
+    async with Client(new_swarm.addresses, str(target), "none") as client:
+        await client.generate([7, 6, 5] * BLOCK, max_new_tokens=1)
+    leaving = allocator.kept.evict(1)
+    [staying] = allocator.kept
+    monkeypatch.setattr(type(allocator.admission), "spare_bytes", allocator.kept.nbytes)
+    async with node.engine.held_up():
+        evicting = asyncio.create_task(allocator._free(leaving))
+        opening = asyncio.create_task(allocator.open(allocator.claim(bytes(16), KvRequest(staying.caller.peer, 256, 256))))
+        await asyncio.sleep(0)
+        assert list(allocator.kept) == [staying]
+        monkeypatch.setattr(type(allocator.admission), "spare_bytes", 0)
+    await evicting
+    await allocator._scheduler.release(await opening)
+    assert staying.kv_cache.closed

@@ -39,6 +39,8 @@ class RouteConstraints:
     serving: frozenset[PeerName] = frozenset()
     strikes: tuple[tuple[Route, int], ...] = ()
     """Stages, hops and whole pipelines, each with its weight."""
+    tried: frozenset[Route] = frozenset()
+    """The strikes that rule a pipeline out for now. A silent stage is awaited to avoid these, but no others."""
     protocol: int = 1
     """The minimum protocol version of the last stage. Only that stage samples, so the others may be older."""
     llguidance: str = ""

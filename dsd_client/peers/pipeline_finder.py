@@ -76,10 +76,10 @@ class PipelineFinder:
             self._stages.note_probes(answers, pending, began, pending_are_silent=limit.expired())
             return answers
 
-        def avoids_strikes() -> bool:
+        def has_untried() -> bool:
             with suppress(DsdError):
                 names = names_of(self._route(_answers(probes), wishes).pipeline)
-                return not any(contains(names, route) for route, _ in wishes.strikes)
+                return not any(contains(names, route) for route in wishes.tried)
             return False
 
         # A peer in the lane being replaced may be frozen. If the others form a pipeline, it gets only its usual time to answer.
@@ -89,9 +89,9 @@ class PipelineFinder:
             if in_doubt:
                 await asyncio.wait(in_doubt.values(), timeout=self._usual_probe_seconds(in_doubt))
             await wait(PROBE_WAIT_SECONDS, until=lambda: all(probes[each].done() for each in probes.keys() - in_doubt))
-            await wait(PROBE_WAIT_SECONDS, until=avoids_strikes)  # Waiting requests learn who is silent before a probe fails.
+            await wait(PROBE_WAIT_SECONDS, until=has_untried)  # Waiting requests learn who is silent before a probe fails.
             try:
-                return self._route(await wait(None, until=avoids_strikes), wishes)
+                return self._route(await wait(None, until=has_untried), wishes)
             except DsdError as failure:
                 late = [contact for contact in self._directory.late_candidates if contact not in probes]
                 # A probe fails without a new connection attempt while its channel backs off, although the peer may be back.

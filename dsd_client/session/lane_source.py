@@ -444,8 +444,8 @@ class LaneSource:
 
     def _wishes(self, search: PipelineSearch, others: Collection[LaneLink]) -> RouteConstraints:
         serving = frozenset(name for link in others for name in names_of(link.stages))
-        strikes = tuple(search.avoided(now()).items())
-        return replace(self._required, tokens=self._needed_tokens, dtype=self._dtype(others), strikes=strikes, serving=serving)
+        required = replace(self._required, tokens=self._needed_tokens, dtype=self._dtype(others))
+        return replace(required, strikes=tuple(search.avoided(now()).items()), tried=search.tried, serving=serving)
 
     def _dtype(self, others: Collection[LaneLink]) -> DType | None:
         alike = [*others, *([self._first] if self._first is not None and self._first.is_open else [])]

@@ -1,5 +1,6 @@
 """How long the choice of a pipeline waits for stages that answer late, or never."""
 
+import asyncio
 import time
 from dataclasses import replace
 
@@ -8,7 +9,7 @@ import pytest
 from dsd_client.peers.pipeline_choice import RouteConstraints
 from dsd_core.pipelines.failover.timers import PROBE_WAIT_SECONDS
 from testbed.simulation.world import simulated
-from tests.simulation.fault_pairs import COMPUTER, start_replicas
+from tests.simulation.fault_pairs import COMPUTER, MAX_SECONDS, PROMPT, TOKENS, Fault, inflict, start_replicas
 
 
 def with_strikes(world, *routes):
@@ -27,10 +28,11 @@ async def chosen(world, client, wishes):
         pytest.param(["a b"], "a2 b", id="the lane that failed, which the silence explains"),
         pytest.param(["a b", "a2 b2"], "a2 b", id="both lanes, so that every stage is in doubt"),
         pytest.param(["a b", "a2 b"], "a2 b2", id="only the last stage is beyond doubt"),
+        pytest.param(["a b", "a2"], "a2 b", id="earlier hangs, which leave no pipeline without a strike"),
     ],
 )
 @simulated
-async def test_a_frozen_stage_is_not_awaited_once_a_pipeline_without_strikes_has_answered(world, strikes, expected):
+async def test_a_frozen_stage_is_not_awaited_once_another_pipeline_has_answered(world, strikes, expected):
     await start_replicas(world, spans=2)
     async with world.client() as client:
         world.machines["a"].freeze()
@@ -53,7 +55,10 @@ async def test_a_fast_stage_in_doubt_is_chosen_although_a_slow_one_answers_first
 
 @simulated
 async def test_a_stage_behind_a_congested_link_is_awaited_if_all_other_pipelines_have_failed(world):
-    await start_replicas(world, spans=2)
+    model = await start_replicas(world, spans=2, names=["a", "a2", "b"])
     async with world.client() as client:
         world.machines["a2"].computer = replace(COMPUTER, link_seconds=2.5 * PROBE_WAIT_SECONDS)
-        assert await chosen(world, client, with_strikes(world, "a b", "a b2", "a2 b2")) == "a2 b"
+        inflict(world, Fault("cannot reach", "a", "b"))
+        async with asyncio.timeout(MAX_SECONDS):
+            result = await client.generate(PROMPT, max_new_tokens=TOKENS)
+    assert list(result.token_ids) == model.answer(PROMPT, TOKENS)

@@ -234,6 +234,11 @@ class PipelineSearch:
                 self._tried, self._full, self._woken, self._has_left_race = {}, [], {}, False
         return None
 
+    @property
+    def tried(self) -> frozenset[Route]:
+        """The stages, hops and pipelines that have failed in this sweep."""
+        return frozenset(self._tried)
+
     def avoided(self, now: float) -> Counter[Route]:
         """Return the weight of each stage, hop or pipeline to avoid. What is in use, or tried in this sweep, outweighs all."""
         avoided = self._health.suspects(self._witness, now) | Counter(self._health.hung(self._witness.caller, now))

@@ -241,7 +241,10 @@ class PipelineSearch:
 
     def avoided(self, now: float) -> Counter[Route]:
         """Return the weight of each stage, hop or pipeline to avoid. What is in use, or tried in this sweep, outweighs all."""
-        avoided = self._health.suspects(self._witness, now) | Counter(self._health.hung(self._witness.caller, now))
+        avoided = self._health.suspects(self._witness, now)
+        # A further lane loses little by trying what hung for an earlier request, but it is no spare if it shares a stage.
+        if self._wanted.is_stalled or not self._wanted.taken:
+            avoided |= Counter(self._health.hung(self._witness.caller, now))
         return avoided + Counter(dict.fromkeys([*self._tried, *self._wanted.taken], avoided.total() + 1))
 
     def may_use_cache(self, route: Route, now: float) -> bool:

@@ -180,6 +180,18 @@ async def test_a_callers_next_request_avoids_a_hung_stage_until_the_strike_expir
 
 
 @simulated
+async def test_a_standby_lane_shares_no_stage_to_avoid_an_earlier_requests_hang(world):
+    _, _, b, _ = await start(world, "a", "a2", "b", "b2")
+    async with world.client(audit=None, keep=False) as client:
+        b.hang()
+        await ask(world, client)
+        b.recover()
+        lanes = count_lanes(world)
+        await ask(world, client, tokens=20, standby=1)
+    assert sorted(name for route in lanes for name in route.split("-")) == ["a", "a2", "b", "b2"]
+
+
+@simulated
 async def test_a_hang_in_a_prefill_is_noticed_as_soon_whenever_the_stage_checks_its_own_health(world):
     _, b, _ = await start(world, "a", "b", "b2")
     async with world.client(audit=None, keep=False) as client:

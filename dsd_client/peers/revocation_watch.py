@@ -9,7 +9,9 @@ from contextlib import suppress
 from dsd_client.peers.contact import Contact
 from dsd_client.peers.dialler import Dialler
 from dsd_client.peers.directory import Directory
+from dsd_client.peers.peer_list import PeerList
 from dsd_core.errors import DsdError, Refused
+from dsd_core.membership.ids import PeerId
 from dsd_core.network.access.control import AccessControl, Right
 from dsd_core.network.access.exchange import exchange_revocations
 from dsd_core.pipelines.failover.timers import IDLE_CALL_SECONDS, RECHECK_SECONDS, SIDE_CALL_SECONDS
@@ -88,6 +90,17 @@ class RevocationWatch:
             self.refresh()
         return sequence <= own
 
+    async def reconsider(self, found: PeerList) -> None:
+        """Fetch the informant's revocations if they are later, and it lists a node that this client takes for revoked.
+
+        A revoked name may have been invited again, which only the later revocations say.
+        """
+        is_later = found.revocations_sequence > self._access.revocations.sequence
+        if found.informant and is_later and not all(map(self._access.admits_node, found.alive)):
+            with suppress(DsdError, TimeoutError):
+                async with asyncio.timeout(SIDE_CALL_SECONDS):
+                    await self._exchange_with(found.informant)
+
     def require_admitted(self) -> None:
         """Raise Refused if the revocations that are known so far exclude this client."""
         if objection := self._access.own_objection(Right.USE):
@@ -108,10 +121,14 @@ class RevocationWatch:
     async def _ask_until_answered(self, contacts: Sequence[Contact]) -> None:
         for contact in contacts:
             with suppress(DsdError):
-                # Any node can advertise a loopback address, so only an answer at that address shows that it runs here.
-                peer, channel = await self._dialler.dial(contact, is_exact=contact in self._directory.on_this_machine)
-                with channel as used:
-                    await exchange_revocations(used, self._access, offers=False)
+                peer = await self._exchange_with(contact)
                 local = {seed.peer or self._dialler.holders.get(seed.address) for seed in self._directory.on_this_machine}
                 self._access.is_list_confirmed |= peer not in local  # A node on this machine has missed the same news.
                 return
+
+    async def _exchange_with(self, contact: Contact) -> PeerId:
+        # Any node can advertise a loopback address, so only an answer at that address shows that it runs here.
+        peer, channel = await self._dialler.dial(contact, is_exact=contact in self._directory.on_this_machine)
+        with channel as used:
+            await exchange_revocations(used, self._access, offers=False)
+        return peer

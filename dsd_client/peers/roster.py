@@ -160,6 +160,7 @@ class Roster:
                 self._silence = self.informants.silence or NO_ANSWER
             self.directory.note_unlisted(now)
             return False
+        await self.revocations.reconsider(found)
         self.looked_at = now
         await self._adopt(found.of(lambda record: is_same_model(record.holding, model)), limit, self._key)
         return True

@@ -144,3 +144,27 @@ async def test_a_guest_finds_a_node_that_is_invited_again_although_the_others_ar
             await machine.stop()
         async with asyncio.timeout(20):
             assert list((await client.generate([1, 2], max_new_tokens=2)).token_ids) == MODEL.answer([1, 2], 2)
+
+
+@simulated
+async def test_a_guest_that_was_idle_while_a_node_was_invited_again_uses_it_at_once(world):
+    club = Club(world, 2, 4096 * MIB)
+    await club.start(layers=f"0:{MODEL.num_layers}")
+    founder, revoked = club.machines
+    club.ledger.is_restored = True  # Such a founder revokes the name, and not only its invitations.
+    token = club.seeds.token([(revoked.address, revoked.peer_id)])
+    async with world.client(join=[replace(token, invitation=club.ledger.invite("guest", may_serve=False)).encode()]) as client:
+        club.ledger.revoke([revoked.name])
+        await asyncio.sleep(20)
+        await client.generate([1, 2], max_new_tokens=2)
+        await world.until(lambda: not revoked.process)
+        club.ledger.invite(revoked.name, may_serve=True)  # The guest's revocations exempt this one, but no later one.
+        club.ledger.revoke([revoked.name])
+        await asyncio.sleep(20)
+        invitation = club.ledger.invite(revoked.name, may_serve=True)
+        revoked.start(join=[replace(club.seeds.token([]), invitation=invitation).encode()])
+        await world.until(lambda: revoked.served)
+        await asyncio.sleep(20)
+        founder.freeze()
+        assert list((await client.generate([1, 2], max_new_tokens=2)).token_ids) == MODEL.answer([1, 2], 2)
+        founder.thaw()

@@ -73,7 +73,9 @@ def predict(rig: Rig, model: Path, count: int, spec: MachineSpec) -> Placement |
         runtime = source.runtime("auto")
     assert isinstance(runtime, GgufRuntime)
     assert runtime.machine is not None
-    workload = Workload(SESSION_POSITIONS, SESSIONS, 1, source.shape.max_positions, drafter_size(source, AUTO).memory, True)
+    drafter = drafter_size(source, AUTO)
+    workload = Workload(SESSION_POSITIONS, SESSIONS, 1, source.shape.max_positions, drafter.memory)
+    workload = replace(workload, drafter_gives_way=True, drafter_spares_context=drafter.is_general)
     runtime = runtime.planned(replace(runtime.machine, speeds={runtime.device: bandwidth}), workload)
     plan, parts = ServingPlan(source, runtime, runtime.size(SESSION_POSITIONS), memory=0), runtime.parts()
 

@@ -67,7 +67,7 @@ class PipelineFinder:
         began, probes = clock(), self._probe_all(self._directory.candidates, model, awaits_stage)
 
         async def wait(seconds: float | None, until: Callable[[], bool] = lambda: False) -> Answers:
-            """Wait for all probes, or `until` those that have returned suffice. Only a wait that expires shows silence."""
+            """Wait until all probes have returned, or `until()` is true. Only a wait that expires shows silence."""
             with suppress(TimeoutError):
                 async with asyncio.timeout(seconds) as limit:
                     while (running := [task for task in probes.values() if not task.done()]) and not until():

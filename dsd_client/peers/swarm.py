@@ -94,8 +94,8 @@ class Swarm:
     ) -> tuple[Stage, ...]:
         """Return the stages, in order, that are fastest under the present load for a request of `reserved_tokens`.
 
-        An unresponsive peer is awaited only if no pipeline exists without it. Unless `wishes` are specific to a session, a
-        recently selected pipeline may be reused. Raises NoPeers, Refused, NotCovered, OutOfCapacity or TimedOut.
+        An unresponsive peer is awaited only if no untried pipeline exists without it. Unless `wishes` are specific to a
+        session, a recently selected pipeline may be reused. Raises NoPeers, Refused, NotCovered, OutOfCapacity or TimedOut.
         """
         found = await self._select(model, wishes)
         usable = [stage for stage in found.candidates if stage.peer not in self._excluded and not stage.channel.is_closed]

@@ -257,7 +257,8 @@ class LaneSource:
         taken: dict[Route, DsdError] = {names_of(link.stages): _taken(link) for link in others}
         taken |= {(stage.name,): _taken(link) for link in request.others if request.is_disjoint for stage in link.stages}
         is_first = request.retries_while is None and not self.has_opened
-        action = search.step(Wanted(is_first, request.is_stalled, request.is_stalled and not request.is_disjoint, taken), now())
+        may_queue = request.is_stalled and not request.is_disjoint
+        action = search.step(Wanted(is_first, request.is_stalled, may_queue, taken, request.is_extra), now())
         while isinstance(action, Probe):
             routed = await self._route(search, request)
             if is_outdated():

@@ -86,6 +86,8 @@ class Wanted(NamedTuple):
     is_stalled: bool = True
     may_queue: bool = True
     taken: Mapping[Route, DsdError] = {}
+    is_extra: bool = False
+    """The lane replaces none, as a standby does."""
 
 
 class Routed(NamedTuple):
@@ -236,15 +238,16 @@ class PipelineSearch:
 
     @property
     def tried(self) -> frozenset[Route]:
-        """The stages, hops and pipelines that have failed in this sweep."""
-        return frozenset(self._tried)
+        """The stages, hops and pipelines that have failed in this sweep. A full one has not, since it may have a queue."""
+        return frozenset(route for route, error in self._tried.items() if not is_full(error))
 
     def avoided(self, now: float) -> Counter[Route]:
         """Return the weight of each stage, hop or pipeline to avoid. What is in use, or tried in this sweep, outweighs all."""
-        avoided = self._health.suspects(self._witness, now)
-        # A further lane loses little by trying what hung for an earlier request, but it is no spare if it shares a stage.
-        if self._wanted.is_stalled or not self._wanted.taken:
-            avoided |= Counter(self._health.hung(self._witness.caller, now))
+        suspects, hung = self._health.suspects(self._witness, now), self._health.hung(self._witness.caller, now)
+        avoided = suspects | Counter(hung)
+        # A lane that shares a stage is a worse spare than one that hung for an earlier request, which may have recovered.
+        if self._wanted.is_extra and hung and not suspects:
+            avoided.update({(name,): len(hung) + 1 for route in self._wanted.taken for name in route})
         return avoided + Counter(dict.fromkeys([*self._tried, *self._wanted.taken], avoided.total() + 1))
 
     def may_use_cache(self, route: Route, now: float) -> bool:

@@ -192,6 +192,22 @@ async def test_a_standby_lane_shares_no_stage_to_avoid_an_earlier_requests_hang(
 
 
 @simulated
+async def test_a_standby_lane_avoids_an_earlier_requests_hang_if_it_need_share_no_stage(world):
+    _, _, b, _ = await start(world, "a", "a2", "b", "b2")
+    [model], far = world.models.values(), world.add("b3", replace(COMPUTER, link_seconds=0.02))
+    far.start(model, layers="2:4")
+    await world.until(lambda: far.served)
+    await world.until_served()
+    async with world.client(audit=None, keep=False) as client:
+        b.hang()
+        await ask(world, client)
+        lanes = count_lanes(world)
+        await ask(world, client, tokens=20, standby=1)
+        b.recover()
+    assert sorted(name for route in lanes for name in route.split("-")) == ["a", "a2", "b2", "b3"]
+
+
+@simulated
 async def test_a_hang_in_a_prefill_is_noticed_as_soon_whenever_the_stage_checks_its_own_health(world):
     _, b, _ = await start(world, "a", "b", "b2")
     async with world.client(audit=None, keep=False) as client:

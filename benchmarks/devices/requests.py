@@ -16,7 +16,7 @@ PREFIX_TOKENS = 4
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """A finished request, with the pieces of passes that started before its first token and after it."""
+    """A finished request, with the pieces of passes before its first token and after it."""
 
     stats: Mapping[str, Any]
     """The fields of `Stats`, which differ between checkouts."""
@@ -30,8 +30,11 @@ class Request:
     def of(cls, reply: Mapping[str, Any], pieces: Sequence[Piece], traffic: Sequence[Traffic]) -> "Request":
         """Read a reply of user_process.py."""
         first_token_at = reply["started"] + reply["stats"]["seconds_to_first_token"]
-        prefill = [piece for piece in pieces if piece.started < first_token_at]
-        decode = [piece for piece in pieces if piece.started >= first_token_at]
+        prefill, decode = list[Piece](), list[Piece]()
+        for piece in pieces:
+            # A stage on the client's machine may begin the next pass before the client has read its clock.
+            middle = piece.started + piece.device_seconds / 2
+            (prefill if middle < first_token_at else decode).append(piece)
         return cls(reply["stats"], [entry["log_prob"] for entry in reply.get("logprobs", ())], prefill, decode, traffic)
 
     @property

@@ -156,7 +156,12 @@ class DiskPrefixCache:
             task = self._tasks.start(self._save_and_free(prefix, has_left, backlog, is_wanted=is_wanted))
             if is_wanted:
                 self._unwritten[prefix] = task, prefix.kv_cache.nbytes
-        return asyncio.gather(*(has_left.wait() for has_left in events))
+
+        async def until_all_have_left() -> None:  # A gather that nobody awaits any more would log its cancellation.
+            for event in events:
+                await event.wait()
+
+        return until_all_have_left()
 
     async def load(
         self, caller: Caller, prefix: PrefixHashes, in_memory: Callable[[], int], on_loaded: Callable[[CachedPrefix], None]

@@ -59,11 +59,14 @@ def listen(host: str, port: int) -> socket.socket:
     """Return a TCP socket listening on `host` and `port`. Raises AddressInUse if it cannot be bound."""
     try:
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
-        return socket.create_server((host, port), family=family, backlog=2048)
+        listener = socket.create_server((host, port), family=family, backlog=2048)
     except (OSError, OverflowError):
         raise AddressInUse(
             f"cannot listen on {host} port {port}", "another program does, or it is not this machine's: try another"
         ) from None
+    # Connections inherit this. uvloop would set it on them, but asyncio's loops would not, and a body would wait for an ACK.
+    listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    return listener
 
 
 def _on_localhost(port: int) -> list[socket.socket]:

@@ -42,7 +42,8 @@ class PunchedPath:
         self._peer = peer
         self._last_relay: Address | None = None
         self._forwarder = Forwarder(Bandwidth())
-        self._listener = socket.socket(socket.AF_INET, socket.SOCK_STREAM, socket.IPPROTO_TCP)
+        self._listener = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
+        self._listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # Connections inherit it, on Windows too.
         self._listener.bind(("127.0.0.1", 0))
         self._listener.listen()
         self.address = PunchedAddress(*self._listener.getsockname())

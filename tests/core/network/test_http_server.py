@@ -3,7 +3,7 @@
 import asyncio
 import socket
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from typing import Any
 
 import httpx
@@ -38,6 +38,17 @@ async def serving(host: str) -> AsyncIterator[int]:
 def test_the_keep_alive_timeout_exceeds_that_of_common_clients_and_proxies() -> None:
     kept = HttpServer(echo, grace_seconds=1).config.timeout_keep_alive
     assert kept > max(NGINX, GO, LARGEST_CLOUD, httpx.Limits().keepalive_expiry or 0)
+
+
+@pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])
+async def test_accepted_connections_send_small_writes_at_once(host: str) -> None:
+    """Otherwise a body waits for the delayed acknowledgement of its header, which takes 40 ms on a reused connection."""
+    accepted: asyncio.Queue[asyncio.StreamWriter] = asyncio.Queue()
+    with listening(host, 0) as listeners:
+        for listener in listeners:
+            async with await asyncio.start_server(lambda _, writer: accepted.put_nowait(writer), sock=listener):
+                with socket.create_connection(listener.getsockname()[:2]), closing(await accepted.get()) as writer:
+                    assert writer.get_extra_info("socket").getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)
 
 
 async def test_localhost_listens_on_ipv4_and_ipv6() -> None:

@@ -229,7 +229,7 @@ class Client:
     async def _first_context_length(self, swarm: Swarm, target: TargetModel) -> int:
         """Return the context length, once any machine that has just left, and that the model needs, is back."""
         wait = RequestWait(swarm, target.shape, self._timeout, self._absence_seconds, _log_wait)
-        return await wait.outlast(partial(swarm.context_length, target.shape))
+        return await wait.outlast(partial(swarm.advertised_context_length, target.shape))
 
     def _start_auditor(self, swarm: Swarm, target: TargetModel, cleanup: AsyncExitStack) -> Auditor:
         auditor = Auditor(
@@ -345,8 +345,8 @@ class Client:
         shape, swarm = self.target.shape, self._opener.swarm
         with suppress(DsdError, TimeoutError):
             async with asyncio.timeout(CONTEXT_PROBE_SECONDS):
-                self._context_length = await swarm.context_length(shape)
-        return max(self._context_length, swarm.usual_context.awaited_tokens)
+                self._context_length = await swarm.advertised_context_length(shape)
+        return self._context_length
 
     def outage_behind(self, error: PromptTooLong) -> DsdError | None:
         """Return the error to report instead, if the prompt would have fitted before a machine's absence."""

@@ -119,6 +119,11 @@ class Swarm:
             self.usual_context.note(tokens, usable, now)
         return tokens
 
+    async def advertised_context_length(self, model: ModelShape) -> int:
+        """Return the context length, or the usual one while requests wait for a machine. It raises like `pipeline`."""
+        present = await self.context_length(model)
+        return max(present, self.usual_context.awaited_tokens)
+
     def reselect(self, stages: tuple[Stage, ...], wishes: RouteConstraints, reserved_tokens: int) -> tuple[Stage, ...]:
         """Return the best pipeline for changed `wishes` without probing again, or `stages` if there is none."""
         usable = [stage for stage in self.stages.present() if not stage.channel.is_closed]

@@ -81,7 +81,10 @@ class UsualContext:
         limits = {stage.name: (stage.span, stage.max_session_tokens or model.max_positions) for stage in stages}
         totals = {stage.name: stage.record.capacity.total_positions for stage in stages if stage.record}
         share = min((limits[name][1] / total for name, total in totals.items() if total), default=REQUEST_SHARE)
-        limits |= {each.peer: (each.holding.span, _stated_limit(each, share)) for each in records}
+        for record in records:
+            span, seen = record.holding.span, self.known.last_seen([record.peer])
+            stated = seen[0].max_session_tokens if seen and seen[0].span == span else None
+            limits[record.peer] = span, stated or _estimated_limit(record, share)
         up_to_layer: dict[int, float] = {0: model.max_positions}
         for span, limit in sorted(limits.values(), key=lambda each: each[0].start):
             up_to_layer[span.stop] = max(up_to_layer.get(span.stop, 0), min(up_to_layer.get(span.start, 0), limit))
@@ -102,7 +105,7 @@ class UsualContext:
         return NoPeers(f"{cause}, since {absent[0]}", "bring it back", "start a shorter conversation")
 
 
-def _stated_limit(record: PeerRecord, share: float) -> float:
+def _estimated_limit(record: PeerRecord, share: float) -> float:
     """Estimate a stage's session limit in tokens. The other stages grant this client that `share` of their KV cache."""
     if record.capacity.total_positions:
         return round(share * record.capacity.total_positions)

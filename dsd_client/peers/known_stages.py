@@ -27,6 +27,8 @@ class KnownStages:
         """Each stage as it last described itself while serving, the latest last."""
         self._left: dict[Name, PeerRecord] = {}
         """The records with which machines have left. A restarted one has no span at first."""
+        self._loading: set[Contact] = set()
+        """The peers that were loading at their latest probe. The record of one that wakes says that it serves."""
         self.changed = asyncio.Event()
         """Set when a stage next leaves, returns, moves or is given up."""
 
@@ -37,6 +39,8 @@ class KnownStages:
             self._seen.pop(stage.name, None)
             self._seen[stage.name] = stage
             sightings[stage.name] = Sighting(Status.SERVING, stage.span, self.describe(stage), stage.described_at)
+        loading = {contact for contact, answer in answers.items() if isinstance(answer, Refused) and answer.is_loading}
+        self._loading = loading | self._loading.intersection(pending)
         results = {key: answer for contact, answer in answers.items() for key in (contact.address, contact.name)}
         unanswered = {key for contact in pending for key in (contact.address, contact.name)}
         forgotten = list(self._seen)[:-MAX_REMEMBERED]
@@ -99,10 +103,12 @@ class KnownStages:
         return ()
 
     def unprobed(self) -> list[PeerRecord]:
-        """Return the records of the stages that have never served this client, because they have left or are loading."""
-        loading = [each for each in self._roster.listed.alive if each.state is State.JOINING and each.holding.span]
-        records = *loading, *self._left.values()
-        return [each for each in records if each.peer not in self._seen and each.peer not in self._excluded]
+        """Return the records of the stages that are waking, and of those that joined or left without serving this client."""
+        alive, loading = self._roster.listed.alive, {contact.peer for contact in self._loading}
+        waking = [each for each in alive if each.state is State.SERVING and each.peer in loading]
+        joining = [each for each in alive if each.state is State.JOINING and each.holding.span]
+        unseen = [each for each in (*joining, *self._left.values()) if each.peer not in self._seen]
+        return [each for each in (*waking, *unseen) if each.peer not in self._excluded]
 
     def awaited(self, names: Collection[Name]) -> list[StageHealth]:
         return [each for name, each in self.health.awaited(asyncio.get_running_loop().time()).items() if name in names]

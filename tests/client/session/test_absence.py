@@ -16,6 +16,7 @@ from dsd_client.peers.peer_list import list_stages
 from dsd_client.peers.pipeline_choice import RouteConstraints
 from dsd_client.session.waiting import RequestWait
 from dsd_core.errors import DsdError, NoPeers, PromptTooLong, Refused
+from dsd_core.membership.departures import REMEMBER_SECONDS
 from dsd_core.network.access.founder import founders_key
 from dsd_core.network.access.ledger import Ledger
 from dsd_core.network.joining.join_token import JoinToken
@@ -576,6 +577,52 @@ async def test_a_prompt_that_fitted_waits_for_the_larger_machine_and_is_never_ca
         assert limit < len(LONG)
         assert isinstance(client.outage_behind(PromptTooLong.of(len(LONG), limit)), NoPeers)
         assert client.outage_behind(PromptTooLong.of(context, limit)) is None
+
+
+async def unload(world, machine):
+    """Let a machine unload its layers, which will take 30 s to load again."""
+    control.ask(machine.data_dir, control.Reload(None, idle_unload_seconds=10))
+    await world.until(lambda: machine.state == "unloaded")
+    machine.computer = replace(machine.computer, load_seconds=30.0)
+
+
+@pytest.mark.parametrize("is_known", [True, False], ids=["a client that was idle for days", "a new client"])
+@simulated
+async def test_a_prompt_is_not_called_too_long_while_the_larger_machine_wakes(world, is_known):
+    large, _ = await large_and_small(world)
+    async with world.client() as idle, world.client() as waking:
+        world.skip(2 * REMEMBER_SECONDS)
+        await world.until_served()
+        await asyncio.sleep(30)
+        await unload(world, large)
+        first = asyncio.create_task(waking.generate(LONG, max_new_tokens=2))
+        await asyncio.sleep(5)
+        if is_known:
+            assert list((await idle.generate(LONG, max_new_tokens=2)).token_ids) == MODEL.answer(LONG, 2)
+        else:
+            async with world.client() as new:
+                with pytest.raises(NoPeers, match="until its machines have loaded"):
+                    await new.generate(LONG, max_new_tokens=2)
+        assert list((await first).token_ids) == MODEL.answer(LONG, 2)
+
+
+@simulated
+async def test_a_wake_does_not_change_the_context_length_that_a_stage_has_stated(world):
+    large, small = world.add("large", Computer(700 * MIB)), world.add("small", Computer(500 * MIB, 0.02))
+    for machine, options in ((large, {}), (small, {"peer_share": 1.0})):
+        machine.start(MODEL, layers="0:4", sizing=Sizing(context_length=200, sessions=1), **options)
+        await world.until(lambda machine=machine: machine.served)
+    await world.until_served()
+    await asyncio.sleep(30)
+    async with world.client(audit=None) as client:
+        context = await client.context_length()
+        await unload(world, large)
+        waking = asyncio.create_task(client.generate(LONG[: context - 10], max_new_tokens=2))
+        await asyncio.sleep(5)
+        assert await client.context_length() == context
+        with pytest.raises(PromptTooLong):
+            await asyncio.wait_for(client.generate(LONG[: context + 10], max_new_tokens=2), 5)
+        assert len((await waking).token_ids) == 2
 
 
 @asynccontextmanager

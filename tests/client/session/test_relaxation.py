@@ -307,7 +307,11 @@ def test_an_advertised_round_trip_is_capped_by_the_route_through_the_client(stat
 
 
 @pytest_asyncio.fixture(loop_scope="session")
-async def two_chains(target: TinyModel, drafter: TinyModel, new_swarm: InProcessSwarm) -> AsyncIterator[Client]:
+async def two_chains(
+    target: TinyModel, drafter: TinyModel, new_swarm: InProcessSwarm, monkeypatch: pytest.MonkeyPatch
+) -> AsyncIterator[Client]:
+    """Like `client`, it keeps drafting on a busy machine, where that does not pay."""
+    monkeypatch.setattr(guard, "MAX_DEFICIT", 1e9)
     for _ in range(2):
         await new_swarm.start(target, range(2))
         await new_swarm.start(target, range(2, LAYERS))

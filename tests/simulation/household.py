@@ -158,7 +158,8 @@ class Household:
     def is_worth_waiting_for(self, route: dict[Machine, Load], model: FakeModel, tokens: int) -> bool:
         """Return whether each stage of an earlier answer serves as it did then, or is away and must be waited for."""
         return bool(route) and all(
-            (machine.loads[-1].model, machine.loads[-1].layers) == (model, load.layers)
+            (machine.loads[-1].model, machine.loads[-1].layers) == (load.model, load.layers)
+            and load.model == model
             and not self.has_withdrawn(machine)
             and time.monotonic() < self.awaited_until.get(machine, 0.0)
             and _holds(machine, load, tokens)

@@ -163,7 +163,9 @@ class User:
                 self._clients[model] = await Client([join], model.name, data_dir=data_dir, **self._options).__aenter__()
         context, key = await self._clients[model].context_length(), (model, request.layout)
         if request.started_at - max(home.faulty_at, home.moved_at, self.unserved_at) > NEWS_SECONDS:
-            context = self._advertised[key] = max(context, self._advertised.get(key, 0))
+            context = max(context, self._advertised.get(key, 0))
+            if all(each.state != "loading" for each in home.machines):  # Meanwhile a client expects its earlier KV cache.
+                self._advertised[key] = context
         return self._clients[model], context
 
     async def _read(

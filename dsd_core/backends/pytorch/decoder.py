@@ -187,7 +187,8 @@ def _serial_and_silent() -> Iterator[None]:
         os.environ[SERIAL_LOADING] = "1"
         restore.callback(logging.set_verbosity, logging.get_verbosity())
         logging.set_verbosity(logging.ERROR)
-        hook = logging.set_tqdm_hook(lambda bar, arguments, options: bar(*arguments, **options | {"disable": True}))
+        # Even a disabled bar takes tqdm's global lock, which stays held after Ctrl-C in a bar of a notebook's own.
+        hook = logging.set_tqdm_hook(lambda _, arguments, options: logging.EmptyTqdm(*arguments, **options))
         restore.callback(logging.set_tqdm_hook, hook)
         yield
 

@@ -4,11 +4,13 @@ import json
 import os
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 import torch
 from torch import nn
+from tqdm.auto import tqdm
 from transformers.utils import logging
 
 from dsd_core.backends.pytorch.decoder import OtherLayer, load_decoder
@@ -59,6 +61,13 @@ def test_loading_prints_nothing_and_restores_the_settings_of_transformers(llama:
     logging.set_verbosity(verbosity)
     assert (after, dict(os.environ), logging.set_tqdm_hook(None)) == (logging.INFO, environment, None)
     assert capfd.readouterr() == ("", "")
+
+
+def test_loading_does_not_wait_for_the_lock_of_another_progress_bar(llama: Tiny, monkeypatch) -> None:
+    monkeypatch.setattr(logging, "_tqdm_active", True)
+    with ThreadPoolExecutor(1) as pool, tqdm.get_lock():
+        loading = pool.submit(load_decoder, llama.source, range(1), torch.float32, CPU, None)
+        assert loading.result(timeout=60).head is None
 
 
 def test_an_error_of_the_progress_callback_ends_the_load(llama: Tiny) -> None:

@@ -164,7 +164,8 @@ class User:
         context, key = await self._clients[model].context_length(), (model, request.layout)
         if request.started_at - max(home.faulty_at, home.moved_at, self.unserved_at) > NEWS_SECONDS:
             context = max(context, self._advertised.get(key, 0))
-            if all(each.state != "loading" for each in home.machines):  # Meanwhile a client expects its earlier KV cache.
+            # While a machine wakes, a client repeats its last value, which may be older than this layout.
+            if all(each.state != "unloaded" for each in home.machines):
                 self._advertised[key] = context
         return self._clients[model], context
 

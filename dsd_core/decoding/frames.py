@@ -42,6 +42,8 @@ class Frame:
     """The groups in which the pipeline's sessions should share passes; 0 if this frame is not to wait for any."""
     wanted_rows: int = field(default=0, repr=False)
     """The size that its session would like every frame of those groups to have; 0 for no opinion."""
+    defers_drafts: bool = field(default=False, repr=False)
+    """Whether the verdicts should leave before the head drafts. Its drafts then follow in a message of their own."""
 
 
 def split_into_frames(nodes: Sequence[Node], asked: int, chunk: int) -> list[Sequence[Node]]:
@@ -92,7 +94,7 @@ class HeadDrafts:
     steps: tuple[tuple[tuple[TokenId, float], ...], ...]
     """Each position's (token, confidence) pairs, best first. A step continues the best of the one before. May be empty."""
     seconds: float
-    """How long draft heads delayed the frame's verdicts. It is not part of their `ComputeTime`."""
+    """How long draft heads worked after the frame's verdicts were sampled. It is not part of their `ComputeTime`."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -81,6 +81,7 @@ def frame_to_wire(
         wants_verdict=[node.wants_verdict for node in frame.nodes],
         keep=frame.keep,
         head_depth=frame.head_depth,
+        defers_drafts=frame.defers_drafts,
         groups=frame.groups,
         wanted_rows=frame.wanted_rows,
         hidden=hidden,
@@ -120,7 +121,8 @@ def frame_from_wire(message: stage_pb2.Frame, *, vocab_size: int, has_images: bo
         FrameRow(TreeTokenId(node), TreeTokenId(parent), TokenId(token), wants) for node, parent, token, wants in columns
     )
     head_depth = message.head_depth if message.HasField("head_depth") else None
-    return Frame(nodes, TreeTokenId(message.keep), head_depth, min(message.groups, MAX_GROUPS), message.wanted_rows)
+    groups = min(message.groups, MAX_GROUPS)
+    return Frame(nodes, TreeTokenId(message.keep), head_depth, groups, message.wanted_rows, message.defers_drafts)
 
 
 def time_from_wire(message: stage_pb2.Frame | stage_pb2.StreamVerdictsResponse) -> ComputeTime:

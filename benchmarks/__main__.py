@@ -8,6 +8,7 @@ import asyncio
 import sys
 from importlib import import_module
 
+from benchmarks.interpreter import describe_python
 from dsd_core.cli.command import INTERRUPTED, TERMINATED, cancelled_by_sigterm
 
 GROUPS = {
@@ -46,6 +47,7 @@ async def main() -> None:
     if names and names[0] not in MODULES:
         print(f"{__doc__}\nNAME is one of {', '.join(MODULES)}.")
         sys.exit(names[0] not in ("-h", "--help"))
+    print(describe_python(), file=sys.stderr)
     for name in names or [name for name in MODULES if name not in NEED_INPUT_FILES + NEED_TOOLS]:
         await import_module(MODULES[name]).main(sys.argv[2:])
 

@@ -5,11 +5,13 @@
     python -m benchmarks devices agent_turns --tokenizer VOCABULARY --template TEMPLATE --targets llama,hybrid,hybrid-head
 
 The published files are llama.cpp's models/ggml-vocab-qwen2.gguf and models/templates/Qwen3-Coder.jinja. The machines are
-emulated, and the weights random. TPOT and the whole turn are means over the turns; TTFT and the longest stall are medians.
+emulated, and the weights random. TPOT and the whole turn are means over the turns; the other times are medians.
+The host's time per round is that in which no GPU computes, so it includes the links.
 """
 
 import argparse
 import asyncio
+import math
 import shlex
 import sys
 from collections.abc import Mapping, Sequence
@@ -28,6 +30,7 @@ from benchmarks.devices.agent_models import BLOCK_VALUES, cached_models
 from benchmarks.devices.agent_runs import MAX_ATTEMPTS, Contender, Work, alternate
 from benchmarks.devices.agent_servers import Bed, Server, gateway
 from benchmarks.devices.coding_agent import Agent
+from benchmarks.devices.host_time import host_ms_per_round
 from benchmarks.devices.llama_server import LlamaServer
 from benchmarks.devices.requests import passes
 from benchmarks.option_types import list_of, positive
@@ -47,9 +50,16 @@ class Target:
     has_drafter: bool = True
     has_head: bool = False
 
+    @property
+    def flags(self) -> list[str]:
+        """The gateway's flags. Without a source of drafts, it decodes plainly."""
+        return [] if self.has_drafter or self.has_head else ["--speculation", "off"]
+
 
 TARGETS = {
     "llama": Target(is_hybrid=False),
+    "llama-plain": Target(is_hybrid=False, has_drafter=False),
+    "hybrid-plain": Target(is_hybrid=True, has_drafter=False),
     "hybrid": Target(is_hybrid=True),
     "hybrid-head": Target(is_hybrid=True, has_drafter=False, has_head=True),
     "hybrid-both": Target(is_hybrid=True, has_head=True),
@@ -100,7 +110,8 @@ async def main(arguments: Sequence[str]) -> None:
             models = cached_models(given.models, given.tokenizer, given.template, profile.width, is_hybrid=target.is_hybrid)
             bed = Bed(models, profile, given.machines, LINKS[given.link])
             machines = stack.enter_context(bed.machines(checkout))
-            server = gateway(machines, models, given.flags, has_drafter=target.has_drafter, has_head=target.has_head)
+            flags = [*given.flags, *target.flags]
+            server = gateway(machines, models, flags, has_drafter=target.has_drafter, has_head=target.has_head)
             gateways[f"DSD{suffix}" + f", {name}" * (given.targets != ["llama"])] = await stack.enter_async_context(server)
         for depth, agents in product(given.depths, given.agents):
             contenders = await _measure(bed, gateways, agents, depth, given)
@@ -112,7 +123,7 @@ def _host_only(profile: Profile) -> Profile:
     """Return hardware that decodes like the profile's, but attends for free and prefills 20,000 tokens per second."""
     decode = {rows: ms for rows, ms in profile.target.items() if rows <= MAX_DECODE_ROWS}
     fixed_ms = 1.5 * decode[MAX_DECODE_ROWS]
-    return Profile(BLOCK_VALUES, decode | {64: fixed_ms, 4096: fixed_ms + 200}, profile.drafter)
+    return Profile(BLOCK_VALUES, decode | {64: fixed_ms, 4096: fixed_ms + 200}, profile.drafter, head_ms=profile.head_ms)
 
 
 async def _measure(
@@ -141,23 +152,25 @@ async def _measure(
 
 
 def _times(contenders: Sequence[Contender], title: str) -> Table:
-    columns = "depth", "uncached", "TTFT", "TPOT", "longest stall", "whole turn", "most steal, %"
+    columns = "depth", "uncached", "TTFT", "TPOT", "longest stall", "whole turn", "host per round", "most steal, %"
     table = Table("", *columns, title=title, caption="Times are in ms; in brackets, over the first line's")
     dsd_times: Sequence[float] = ()
     for contender in contenders:
         turns = [turn for run in contender.runs for turn in run.turns]
+        stages = len(contender.server.machines.all)
         times = (
             median(turn.ttft_ms for turn in turns),
             fmean(turn.tpot_ms for turn in turns),
             median(max(turn.gaps_ms) for turn in turns),
             fmean(turn.ttft_ms + sum(turn.gaps_ms) for turn in turns),
+            median(host_ms_per_round(turn, run.pieces, stages) for run in contender.runs for turn in run.turns),
         )
         dsd_times = dsd_times or times
         table.add_row(
             contender.name,
             f"{median(turn.prompt_tokens for turn in turns):.0f}",
             f"{median(turn.uncached_tokens for turn in turns):.0f}",
-            *(f"{ms:.1f} ({ms / dsd_ms:.2f})" for ms, dsd_ms in zip(times, dsd_times, strict=True)),
+            *(f"{ms:.1f} ({ms / (dsd_ms or math.nan):.2f})" for ms, dsd_ms in zip(times, dsd_times, strict=True)),
             f"{100 * max(run.steal_share for run in contender.runs):.1f}",
         )
     return table

@@ -42,6 +42,8 @@ class Turn:
     ttft_ms: float
     gaps_ms: Sequence[float]
     """The waits between the pieces of the answer."""
+    first_token_at: float
+    """A reading of `time.monotonic`."""
 
     @property
     def tpot_ms(self) -> float:
@@ -94,6 +96,7 @@ class Agent:
             accepted_drafts=last.get("timings", {}).get("draft_n_accepted", 0),
             ttft_ms=1000 * (times[0] - started),
             gaps_ms=[1000 * (later - earlier) for earlier, later in pairwise(times)],
+            first_token_at=times[0],
         )
 
     def read_code(self, tokens: int) -> None:

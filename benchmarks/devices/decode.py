@@ -30,7 +30,7 @@ from benchmarks.serving.served_swarm import add_against_option
 from dsd_client.conversation_options import ConversationOptions
 from testbed.emulation.gpu_profiles import PROFILES
 
-PUBLISHED = tuple(Setting(profile, 2) for profile in PROFILES)
+PUBLISHED = tuple(Setting(profile, 2) for profile in PROFILES if not profile.endswith("-x3"))
 MODES: dict[str, ConversationOptions] = {
     "off": {"speculation": "off"},
     "blocking": {"speculation": "blocking"},

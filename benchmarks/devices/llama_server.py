@@ -64,9 +64,10 @@ class LlamaServer:
             yield contender
 
     def _predicted_tpot_ms(self, drafts: int) -> float:
-        target, drafter = self.bed.profile.target, self.bed.profile.drafter
+        profile, target = self.bed.profile, self.bed.profile.target
+        step_ms = profile.head_step_ms if self.bed.models.is_hybrid else profile.drafter[1]
         pass_ms = float(np.interp(self.agents * (drafts + 1), list(target), list(target.values())))
-        return (pass_ms + drafts * drafter[1]) / _tokens_per_round(drafts)
+        return (pass_ms + drafts * step_ms) / _tokens_per_round(drafts)
 
     async def _probed_tpot_ms(self, drafts: int) -> float:
         """Time the rounds, and expect the mean acceptance. A short answer's own TPOT would be mostly luck."""
@@ -102,7 +103,7 @@ class LlamaServer:
             split = "--rpc", ",".join(addresses), "-ngl", "99", "--tensor-split", tensor_split(TARGET_LAYERS, len(addresses))
             server = await stack.enter_async_context(self._started(drafts, *split))
             source = "head" if self.uses_head else "drafter"
-            contender = Contender(f"RPC, {source}, k = {drafts}", server, agents)
+            contender = Contender(f"RPC, {source}, k = {drafts}" if drafts else "RPC, plain", server, agents)
             if self.bed.models.is_hybrid:
                 await contender.fill()
             else:

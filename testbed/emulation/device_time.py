@@ -31,8 +31,8 @@ class Gpus:
         log.touch()
         attention_layers = self.target_layers - self.recurrent_layers
         state_bytes = self.slowdown * STATE_BYTES / self.recurrent_layers if self.recurrent_layers else 0
-        # A step of an MTP head is mostly its LM head, and takes about as long as a step of a small draft model.
-        head_ms = max(0.0, self.profile.drafter[1] - self.profile.target[1] / self.target_layers)
+        # A step of an MTP head is one of the target's layers, and its LM head.
+        head_ms = max(0.0, self.profile.head_step_ms - self.profile.target[1] / self.target_layers)
         environment = {
             "LD_PRELOAD": str(library),
             "PASS_LOG": str(log),

@@ -27,6 +27,27 @@ class Profile:
     """What a pass that cannot reuse its graph takes in addition, as a share of a one-row pass."""
     bytes_per_second: float = 750e9
     """The speed of its memory, at which it reads and writes recurrent states."""
+    head_ms: float | None = None
+    """A step of the target's MTP head, if it differs from the drafter's."""
+
+    @property
+    def head_step_ms(self) -> float:
+        return self.drafter[1] if self.head_ms is None else self.head_ms
+
+    def slowed(self, factor: float) -> "Profile":
+        """Return hardware that takes `factor` times as long. Divided by that, its results stand in for a faster host."""
+
+        def scaled(times: PassTimes) -> PassTimes:
+            return {rows: factor * ms for rows, ms in times.items()}
+
+        return replace(
+            self,
+            target=scaled(self.target),
+            drafter=scaled(self.drafter),
+            attention=scaled(self.attention),
+            bytes_per_second=self.bytes_per_second / factor,
+            head_ms=factor * self.head_step_ms,
+        )
 
 
 BESIDE_DENSE, BESIDE_MOE = {1: 4.2, 2: 4.3}, {1: 3.0, 2: 3.1}
@@ -58,7 +79,24 @@ PROFILES = {
         {1: 2, 4: 2, 512: 117},
         CUDA_GRAPH_GAIN,
     ),
+    "fast-moe": Profile(
+        2048,
+        {1: 8.1, 2: 11, 4: 17, 8: 32, 16: 42, 32: 55, 512: 170},
+        BESIDE_MOE,
+        {1: 1.3, 4: 1.3, 512: 40},
+        CUDA_GRAPH_GAIN,
+        head_ms=1.5,
+    ),
+    "fast-dense": Profile(
+        5120,
+        {1: 24, 2: 25, 4: 28, 8: 34, 16: 42, 32: 56, 512: 420},
+        BESIDE_MOE,
+        {1: 3, 4: 3, 512: 110},
+        CUDA_GRAPH_GAIN,
+        head_ms=2.0,
+    ),
 }
+PROFILES |= {f"{name}-x3": PROFILES[name].slowed(3) for name in ("fast-moe", "fast-dense")}
 LINKS = {
     "lan": Uplink(delay_ms=0.1, mbit=1000),
     "unlimited": Uplink(delay_ms=HOME_UPLINK.delay_ms),

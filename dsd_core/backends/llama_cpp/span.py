@@ -17,7 +17,7 @@ from dsd_core.backends.llama_cpp.cache_sizing import ResizingSpan
 from dsd_core.backends.llama_cpp.drafter.loan import DrafterLoan
 from dsd_core.backends.llama_cpp.heads.head import LlamaHead
 from dsd_core.backends.llama_cpp.heads.taps import BatchTaps
-from dsd_core.backends.llama_cpp.ipc.messages import Message
+from dsd_core.backends.llama_cpp.ipc.messages import Message, RollbackRefused
 from dsd_core.backends.llama_cpp.ipc.process import WORKER_TIMEOUT_SECONDS, PassTimeout, WorkerProcess
 from dsd_core.backends.llama_cpp.ipc.requests import (
     CheckInvariance,
@@ -234,6 +234,8 @@ class LlamaSpan(ResizingSpan):
             for planned in plan_passes(self._sequences, running, rows=self._max_rows, asked=self._max_logit_rows):
                 try:
                     self._run(planned, frames.running)
+                except RollbackRefused as error:  # The second attempt replays, so it needs no smaller passes to succeed.
+                    frames.on_failed_pass(planned, error, can_shrink=True)
                 except (OutOfCapacity, PeerLost) as error:  # CUDA aborts the process if a kernel's scratch memory runs out
                     frames.on_failed_pass(planned, error, can_shrink=self._pass_limit.shrink(len(planned.rows)))
                     raise

@@ -7,6 +7,8 @@ from textwrap import dedent
 import numpy as np
 import pytest
 
+from dsd_core.backends.llama_cpp.ipc.messages import RollbackRefused
+from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess
 from dsd_core.backends.llama_cpp.native import library
 from dsd_core.backends.llama_cpp.recurrent.pool import SequencePool
 from dsd_core.backends.llama_cpp.recurrent.span import RecurrentSpan
@@ -38,8 +40,21 @@ def on_1_0(request, monkeypatch):
 @pytest.fixture
 def rollbacks(monkeypatch):
     """The results of all rollbacks that spans ask llama.cpp for."""
-    results, roll_back = [], RecurrentSpan._roll_back
-    monkeypatch.setattr(RecurrentSpan, "_roll_back", lambda *given: results.append(roll_back(*given)) or results[-1])
+    results, trim, on_pass, run = [], SequencePool.trim, SequencePool.on_pass, RecurrentSpan._run
+
+    def note(*states):
+        results.extend(True for state in states if state.excess)
+
+    def watched_run(*given):
+        try:
+            return run(*given)
+        except RollbackRefused:
+            results[-1] = False
+            raise
+
+    monkeypatch.setattr(SequencePool, "trim", lambda pool, state: note(state) or trim(pool, state))
+    monkeypatch.setattr(SequencePool, "on_pass", lambda pool, states: note(*states) or on_pass(pool, states))
+    monkeypatch.setattr(RecurrentSpan, "_run", watched_run)
     return results
 
 
@@ -112,10 +127,24 @@ def test_a_state_whose_rollback_is_pending_continues_from_the_disk(family, tmp_p
     assert rollbacks == [True]
 
 
-def test_every_refused_rollback_is_replayed(tmp_path, on_1_0, monkeypatch):
-    random, roll_back = np.random.default_rng(0), RecurrentSpan._roll_back
-    monkeypatch.setattr(RecurrentSpan, "_roll_back", lambda *given: random.random() < 0.5 and roll_back(*given))
+def test_every_refused_rollback_is_replayed(tmp_path, on_1_0, monkeypatch, rollbacks):
+    code = """
+        import ctypes as C, random
+        from dsd_core.backends.llama_cpp.worker.kv_cache import KvCache
+        remove, dice = KvCache.remove, random.Random(0)
+
+        def refusing(cache, sequence, start):
+            cache._calls.declare(dict(llama_memory_seq_pos_max=(C.c_int32, C.c_void_p, C.c_int32)))
+            last = cache._calls.llama_memory_seq_pos_max(cache._memory, sequence)
+            is_refused = 0 < start <= last and last > 8 and dice.random() < 0.5
+            remove(cache, sequence, 1 if is_refused else start)  # No snapshot lies that far back.
+
+        KvCache.remove = refusing
+    """
+    (tmp_path / "sitecustomize.py").write_text(dedent(code))
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
     assert worst_error("qwen35", tmp_path) < ROUNDING
+    assert set(rollbacks) == {False, True}
 
 
 def test_copying_a_sequence_before_its_rollback_has_taken_effect_is_caught(tmp_path, on_1_0, monkeypatch):
@@ -130,16 +159,17 @@ def test_rolling_back_a_state_that_a_pass_has_displaced_is_caught(tmp_path, on_1
 
 @pytest.mark.parametrize("is_broken", [False, True])
 def test_a_device_whose_snapshots_are_wrong_falls_back_to_replays(is_broken, tmp_path, on_1_0, rollbacks, monkeypatch):
-    def trim_wrongly(pool, state, trim=SequencePool.trim):
+    def roll_back_wrongly(pool, states, on_pass=SequencePool.on_pass):
         """Leave the state of the frame's last row in place, as a kernel without snapshots would."""
-        if state.excess and trim(pool, state):
+        [state] = states
+        if state.excess and pool.trim(state):
             stale = pool.take(state)
             pool.release(state)
             state.sequence = stale
-        return True
+        on_pass(pool, states)
 
     if is_broken:
-        monkeypatch.setattr(SequencePool, "trim", trim_wrongly)
+        monkeypatch.setattr(SequencePool, "on_pass", roll_back_wrongly)
     with tiny_hybrid("qwen35", tmp_path) as model, model.chain() as chain:
         for span in chain:
             span.check_snapshots()
@@ -184,17 +214,20 @@ def test_all_sessions_go_on_after_a_shared_pass_has_failed(has_snapshots, tmp_pa
         np.testing.assert_allclose(found, [prefill(span, text[:26], 3) for text in texts], atol=ROUNDING)
 
 
-def test_rounds_with_rejections_reuse_their_graph(tmp_path, on_1_0):
+def test_rounds_with_rejections_are_one_request_each_and_reuse_their_graph(tmp_path, on_1_0, monkeypatch):
+    requests, ask = [], WorkerProcess.ask
     with tiny_hybrid("qwen35", tmp_path) as model:
         (span := model.whole).preallocate(1 << 30)
         with closing(span.reserve(200)) as kv_cache:
             prefill(span, [1] * 20, memory=kv_cache)
             before, parent, depth, freed, steps = span.graph_counts(), 20, 20, (), np.arange(4)
+            monkeypatch.setattr(WorkerProcess, "ask", lambda *given, **fields: requests.append(given) or ask(*given, **fields))
             for number, first in enumerate(range(21, 101, 4)):
                 parents = np.array([parent, *range(first, first + 3)])
                 compute_alone(
                     span, TreeRows(kv_cache, first + steps, parents, depth + steps, freed, steps, None, range(4), keep=first)
                 )
                 parent, depth, freed = first + number % 4, depth + 1 + number % 4, range(first + number % 4 + 1, first + 4)
+            assert len(requests) == 20
             after = span.graph_counts()
     assert (after.passes - before.passes, after.reused - before.reused) == (20, 19)

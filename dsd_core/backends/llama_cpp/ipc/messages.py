@@ -34,6 +34,10 @@ class Message:
     arrays: Sequence[NDArray[Any]] = ()
 
 
+class RollbackRefused(DsdError):
+    """llama.cpp has no snapshot for one of a pass's operations. Neither the later ones nor the rows have been computed."""
+
+
 RequestHandler = Callable[[Message], Message]
 """A request handler in the worker. A DsdError is re-raised in the parent; any other exception ends the worker."""
 
@@ -76,7 +80,7 @@ def error_fields(error: DsdError) -> dict[str, Any]:
 
 
 def error_of(fields: Mapping[str, Any]) -> DsdError:
-    kind: type[DsdError] = getattr(errors, fields["error"])
+    kind: type[DsdError] = RollbackRefused if fields["error"] == RollbackRefused.__name__ else getattr(errors, fields["error"])
     return kind(ErrorText(fields["message"], *fields.get("remedies", ())))
 
 

@@ -99,15 +99,6 @@ class Resize(Request):
 
 
 @dataclass(frozen=True, kw_only=True)
-class RollBack(Request):
-    """Truncate a sequence of a recurrent span to `length` tokens. The reply's `ok` is False if llama.cpp refuses."""
-
-    KIND = "roll back"
-    sequence: int
-    length: int
-
-
-@dataclass(frozen=True, kw_only=True)
 class AskFree(Request):
     """The reply has `free`."""
 

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from dsd_core.backends.llama_cpp.kv_cache.branches import BranchToken, NewTokens, Row, SessionTree
 from dsd_core.backends.llama_cpp.kv_cache.sequences import Operation, Pass, Planner
-from dsd_core.backends.llama_cpp.recurrent.pool import RollBack, SequencePool
+from dsd_core.backends.llama_cpp.recurrent.pool import ApplyDue, SequencePool
 from dsd_core.backends.llama_cpp.recurrent.states import Run, StateTree
 
 
@@ -19,9 +19,9 @@ class StatePlanner(Planner):
     """Needs a sequence for each open session, and one more. The sessions' draft states share those beyond their anchors."""
 
     def __init__(
-        self, count: int, snapshots: int = 0, roll_back: RollBack = lambda *_: False, *, batches_sessions: bool = True
+        self, count: int, snapshots: int = 0, apply_due: ApplyDue = lambda: False, *, batches_sessions: bool = True
     ) -> None:
-        self.pool = SequencePool(roll_back)
+        self.pool = SequencePool(apply_due)
         self._trees: list[StateTree] = []
         self._batches_sessions = batches_sessions
         self.reset(count, snapshots)

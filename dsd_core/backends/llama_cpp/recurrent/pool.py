@@ -16,8 +16,8 @@ from dsd_core.backends.llama_cpp.kv_cache.sequences import Copy, Operation, Remo
 from dsd_core.backends.llama_cpp.recurrent.state_cells import StateCells
 from dsd_core.backends.llama_cpp.worker.recurrent_cache import FIRST_HOST_SEQUENCE
 
-RollBack = Callable[[int, int], bool]
-"""Applies the pool's due operations, then truncates a sequence to a length. Returns False if llama.cpp refuses."""
+ApplyDue = Callable[[], bool]
+"""Applies the pool's due operations, which end with a rollback. Returns False if llama.cpp refuses that."""
 
 
 @dataclass(slots=True, eq=False)
@@ -68,8 +68,8 @@ class State:
 class SequencePool:
     """The unused sequences of a context, and the operations to apply before its next pass."""
 
-    def __init__(self, roll_back: RollBack = lambda *_: False) -> None:
-        self._roll_back = roll_back
+    def __init__(self, apply_due: ApplyDue = lambda: False) -> None:
+        self._apply_due = apply_due
         self._host_sequences = count(FIRST_HOST_SEQUENCE)
         self.reset(0, 0)
 
@@ -121,9 +121,10 @@ class SequencePool:
         self._cells.place([state.sequence])
 
     def trim(self, state: State) -> bool:
-        """Roll a state's excess back. Return False if llama.cpp refuses, which leaves the state useless."""
+        """Roll a state's excess back now, for a copy. Return False if llama.cpp refuses, which leaves the state useless."""
         if state.excess:
-            if not self._roll_back(state.sequence, state.length):
+            self.due.append(Remove(state.sequence, state.length))
+            if not self._apply_due():
                 return False
             state.reach, state.excess, state.is_rolled_back = 0, 0, True
         return True
@@ -141,5 +142,9 @@ class SequencePool:
         return self._cells.displaced_by([state.sequence for state in states]) if self.snapshots else set()
 
     def on_pass(self, states: Sequence[State]) -> None:
-        """Note a pass that extends `states`, in the order of its rows."""
+        """Note a pass that extends `states`, in the order of its rows.
+
+        Their rollbacks are its last operations, so that a refusal harms only the states of this pass.
+        """
+        self.due += [Remove(state.sequence, state.length) for state in states if state.excess]
         self._cells.place([state.sequence for state in states])

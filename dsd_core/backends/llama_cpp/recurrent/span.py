@@ -7,7 +7,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from dsd_core.backends.llama_cpp.ipc.requests import Free, RestoreStates, RollBack, SaveStates
+from dsd_core.backends.llama_cpp.ipc.messages import RollbackRefused
+from dsd_core.backends.llama_cpp.ipc.requests import Free, RestoreStates, SaveStates
 from dsd_core.backends.llama_cpp.kv_cache.archive import Archived, LlamaArchive
 from dsd_core.backends.llama_cpp.kv_cache.branches import SessionTree
 from dsd_core.backends.llama_cpp.kv_cache.occupancy import CacheSize
@@ -115,10 +116,12 @@ class RecurrentSpan(StateSizingSpan):
                 )
                 self._can_roll_back = False
 
-    def _roll_back(self, sequence: int, length: int) -> bool:
-        if (due := self._sequences.settle()).operations:
-            self._run(due, {})
-        return bool(self.send(RollBack(sequence=sequence, length=length)).fields["ok"])
+    def _apply_due(self) -> bool:
+        try:
+            self._run(self._sequences.settle(), {})
+        except RollbackRefused:
+            return False
+        return True
 
     def _run_replay(self, own: LlamaSessionCache) -> None:
         tree = state_tree(own.branches)
@@ -237,7 +240,7 @@ class RecurrentSpan(StateSizingSpan):
 
     def _allocate_empty(self, cells: int) -> StatePlanner:
         self._is_serving = False
-        self._sequences = StatePlanner(0, roll_back=self._roll_back, batches_sessions=self._file.family.shares_cells)
+        self._sequences = StatePlanner(0, apply_due=self._apply_due, batches_sessions=self._file.family.shares_cells)
         self._resize(CacheSize(cells, self._session_sequences), empty=True)
         return self._sequences
 

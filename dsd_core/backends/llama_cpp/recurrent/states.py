@@ -116,6 +116,7 @@ class StateTree(SessionTree):
         self._catch_up(self.tokens.ancestor_at(node, self.anchor.length + rows))
         if is_fork:
             self.checkpoints.plan_fork(node.position + 1, self.anchor.length)
+        self.trim(self.anchor)  # Unlike a frame, a replay is not tried again if its pass is refused.
 
     def commit(self, tip: BranchToken) -> None:
         """Make the state that gets closest to `tip` the anchor, and release the states that cannot continue from it."""
@@ -186,7 +187,7 @@ class StateTree(SessionTree):
         while self.waiting and self.waiting[-1].computed:
             self.waiting.pop()
         is_behind = self.anchor.length <= self._goal.position and self.tokens.holds(self._goal)
-        if is_behind or self.checkpoints.planned:
+        if self.checkpoints.planned:
             if not self.trim(self.anchor):
                 return self.next_run(rows, borrow)
             self.checkpoints.take_due(self.anchor)
@@ -203,11 +204,11 @@ class StateTree(SessionTree):
         if base is None or (base is self.anchor and base.excess and base.length > self._committed):
             self.settle_anchor()
             return self.next_run(rows, borrow)
-        is_rolled_back = base.is_rolled_back or base.excess > 0
-        if not self.trim(base):
-            return self.next_run(rows, borrow)
         if self._fits_anchor(leaf) and leaf.position - base.node.position <= rows:
             return self._run(base, leaf, rows)
+        if base is self.anchor and not self.trim(base):
+            return self.next_run(rows, borrow)
+        is_rolled_back = base.is_rolled_back or base.excess > 0
         state = self._draft_state(base, leaf, borrow, may_copy=base is self.anchor or not is_rolled_back)
         return None if state is None else self._run(state, leaf, rows)
 
@@ -284,7 +285,7 @@ class StateTree(SessionTree):
             return None
         else:
             self.drafts.remove(base)
-            state = State(base.node, base.sequence)
+            state = State(base.node, base.sequence, excess=base.excess)
         state.source, state.leaf = base, leaf
         self.drafts.append(state)
         return state

@@ -7,6 +7,7 @@ Its requests are those of `../requests.py`, and these:
                 with taps, a list of graph tensor names: also these tensors, each float32 [rows, width]
                 with images, the fields and further arrays of `image_passes.py`
                 OutOfCapacity if the pass's buffers do not fit: its operations are applied, and a `resize` must follow
+                RollbackRefused if a recurrent state cannot be truncated
     head ...    see head_context.py
 """
 
@@ -29,7 +30,6 @@ from dsd_core.backends.llama_cpp.ipc.requests import (
     CountGraphs,
     LoadWeights,
     Resize,
-    RollBack,
     Slide,
     TimePlainPasses,
     UseThreads,
@@ -103,7 +103,6 @@ def answers(library: Library, during_pass: Callable[[], None] = lambda: None) ->
         CheckInvariance.KIND: span.check_invariance,
         CountGraphs.KIND: span.count_graphs,
         TimePlainPasses.KIND: span.time_plain_passes,
-        RollBack.KIND: span.roll_back,
         Slide.KIND: span.slide,
         UseThreads.KIND: span.use_threads,
         **SavedPrefixes(span.cache_and_spare, lambda: span.window).answers(),
@@ -263,10 +262,6 @@ class _Span:
             points, new_graph = time_plain_passes(self._calls, self._model, self._threads, inputs)
             self._library.release_threads()
         return Message("timed", {"points": points, "new_graph": new_graph})
-
-    def roll_back(self, message: Message) -> Message:
-        request = RollBack.of(message)
-        return Message("rolled back", {"ok": self._cache.try_remove(request.sequence, request.length)})
 
     def slide(self, message: Message) -> Message:
         request = Slide.of(message)

@@ -7,6 +7,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from dsd_core.backends.llama_cpp.ipc.messages import RollbackRefused
 from dsd_core.model.host_memory import private_block
 
 State = NDArray[np.uint8]
@@ -29,13 +30,12 @@ class KvCache:
         self._memory = calls.llama_get_memory(context)
 
     def remove(self, sequence: int, start: int) -> None:
-        """Truncate a sequence to `start` positions."""
-        if not self.try_remove(sequence, start):
-            raise RuntimeError("llama.cpp cannot roll back this model's KV cache")
-
-    def try_remove(self, sequence: int, start: int) -> bool:
-        """Truncate a sequence, or return False if its recurrent state has no snapshot there."""
-        return bool(self._calls.llama_memory_seq_rm(self._memory, sequence, start, -1))
+        """Truncate a sequence to `start` positions. Raises RollbackRefused if its recurrent state has no snapshot there."""
+        if self._calls.llama_memory_seq_rm(self._memory, sequence, start, -1):
+            return
+        if self.is_recurrent:
+            raise RollbackRefused("llama.cpp has no snapshot of the recurrent state", "replay its tokens")
+        raise RuntimeError("llama.cpp cannot roll back this model's KV cache")
 
     def copy(self, source: int, target: int, start: int, stop: int) -> None:
         """Share the cells at positions [start, stop) with another sequence. A `stop` of -1 means all the rest."""

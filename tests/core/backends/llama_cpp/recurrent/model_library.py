@@ -28,17 +28,18 @@ class Held:
 class Library:
     """A token's saved input is its vocabulary id, which is its id in the tree unless `compute` is given `tokens`.
 
-    `refuses` is asked before each rollback.
+    `refuses` is asked before each rollback that has a request of its own.
     """
 
     def __init__(self, sequences: int = 6, snapshots: int = 0, refuses=lambda: False) -> None:
-        self.planner = StatePlanner(sequences, snapshots, self._roll_back)
+        self.planner = StatePlanner(sequences, snapshots, self._apply_due)
         self.sequences: dict[int, Held] = {}
         self.checkpoints: dict[int, tuple[int, ...]] = {}
         self.passes: list[int] = []
         self.used: list[tuple[int, ...]] = []
         """The sequences of each pass."""
         self.host_copies = 0
+        self.rollback_requests = 0
         self._inputs: dict[Row, int] = {}
         self._snapshots, self._refuses, self._places = snapshots, refuses, StateCells(sequences)
 
@@ -85,6 +86,8 @@ class Library:
             if isinstance(operation, Copy):
                 assert (operation.start, operation.stop) == (0, -1)
                 self._copy(operation.source, operation.target)
+            elif 0 < operation.start < len(self.sequences[operation.sequence].state):
+                assert self._roll_back(operation.sequence, operation.start)
             elif operation.start:
                 held = self.sequences[operation.sequence]
                 assert operation.start == len(held.state)
@@ -108,11 +111,16 @@ class Library:
             self.sequences[target] = Held(held.cells, held.stale_state or held.state)
             self._places.share(source, target)
 
+    def _apply_due(self) -> bool:
+        *operations, rollback = self.planner.take_due()
+        self._apply(operations)
+        self.rollback_requests += 1
+        return not self._refuses() and self._roll_back(rollback.sequence, rollback.start)
+
     def _roll_back(self, sequence: int, length: int) -> bool:
-        self._apply(self.planner.take_due())
         held, cells = self.sequences[sequence], self._places.of_sequence
         assert 0 < len(held.state) - length <= held.snapshots
-        if self._refuses() or list(cells.values()).count(cells[sequence]) > 1:
+        if list(cells.values()).count(cells[sequence]) > 1:
             return False
         self.sequences[sequence] = Held(held.cells[:length], held.state[:length], 0, stale_state=held.state)
         return True

@@ -98,21 +98,28 @@ def test_with_snapshots_rounds_replay_nothing_and_keep_their_sequence() -> None:
     assert (library.passes, len(set(library.used)), library.host_copies) == ([5] * 6, 1, 0)
 
 
+def test_a_round_of_any_length_carries_its_rollback_in_its_pass() -> None:
+    session = Rounds(library := Library(snapshots=4))
+    for rows in (sizes := [5, 1, 3, 2, 1, 1, 4]):
+        library.compute(session.next(0, rows))
+    assert (library.passes, library.rollback_requests) == (sizes, 0)
+
+
 @pytest.mark.parametrize("parent", range(101, 110))
 def test_a_rejection_in_any_frame_in_flight_replays_nothing(parent: int) -> None:
     library, tree = prefilled(100, library=Library(snapshots=4))
     for first in (101, 104, 107):
         library.compute({tree: chain(range(first, first + 3), first - 1, 101)})
     library.compute({tree: chain([110, 111], parent, 110, range(parent + 1, 110))})
-    assert (library.passes, library.host_copies) == ([3, 3, 3, 2], 0)
+    assert (library.passes, library.host_copies, library.rollback_requests) == ([3, 3, 3, 2], 0, 0)
 
 
-def test_a_refused_rollback_replays_from_the_latest_checkpoint() -> None:
+def test_a_refused_rollback_before_a_copy_replays_from_the_latest_checkpoint() -> None:
     session = Rounds(library := Library(snapshots=4, refuses=lambda: True))
     library.compute(session.next(0, 3))
-    paths = library.compute(session.next(1, 2))
+    paths = library.compute(session.next(1, 8))
     assert paths[session.tree, 1] == (*range(1, 103), 104, 105)
-    assert library.passes == [3, PROMPT_TAIL + 2, 2]
+    assert library.passes == [3, PROMPT_TAIL + 2, 8]
 
 
 def test_frames_of_unequal_length_share_one_pass_in_each_group() -> None:

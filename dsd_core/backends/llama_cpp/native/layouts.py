@@ -6,7 +6,6 @@ time. Builds that predate `llama_version()` are identified individually, by `ggm
 """
 
 import ctypes as C
-import math
 from dataclasses import dataclass
 from typing import Any
 
@@ -54,11 +53,10 @@ class Tensor(C.Structure):
         ("op_params", C.c_int32 * 16),
         ("flags", C.c_int32),
         ("src", C.c_void_p * 10),
+        ("view_src", C.c_void_p),
+        ("view_offs", C.c_size_t),
+        ("data", C.c_void_p),
     )
-
-    def rows(self, width: int) -> int:
-        """Return how many rows of `width` values it holds."""
-        return int(math.prod(self.ne[:])) // width
 
 
 def _model_params(*, before_gpu: tuple[Field, ...], after_vocabulary: tuple[Field, ...], last: tuple[Field, ...]) -> Struct:

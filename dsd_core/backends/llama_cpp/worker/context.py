@@ -13,7 +13,7 @@ Its requests are those of `../requests.py`, and these:
 
 import ctypes as C
 import time
-from collections.abc import Callable, Hashable, Mapping
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from contextlib import nullcontext
 from functools import partial
 from itertools import pairwise
@@ -46,17 +46,19 @@ from dsd_core.backends.llama_cpp.worker.blas import restrict_blas
 from dsd_core.backends.llama_cpp.worker.cpu_turns import CpuTurns, queue_directory
 from dsd_core.backends.llama_cpp.worker.error_log import collect_errors, load_failure, log_error, reason_of, watch_log
 from dsd_core.backends.llama_cpp.worker.fused_ops import KV_ROWS_ENABLED, create_context
+from dsd_core.backends.llama_cpp.worker.graph_outputs import GraphOutputs
 from dsd_core.backends.llama_cpp.worker.graph_runner import GraphRunner
 from dsd_core.backends.llama_cpp.worker.head_context import HeadContext, require_head_support
 from dsd_core.backends.llama_cpp.worker.idle_head import IdleHead
 from dsd_core.backends.llama_cpp.worker.kv_cache import KvCache, State
-from dsd_core.backends.llama_cpp.worker.pass_tensors import PassTensors
+from dsd_core.backends.llama_cpp.worker.pass_tensors import PassTensors, streams_of
 from dsd_core.backends.llama_cpp.worker.plain_passes import reused_graphs, time_plain_passes
 from dsd_core.backends.llama_cpp.worker.recurrent_cache import AppendOnlyRecurrentCache, RecurrentKvCache, SeparateCaches
 from dsd_core.backends.llama_cpp.worker.saved_prefixes import SavedPrefixes
 from dsd_core.backends.llama_cpp.worker.tensor_placement import TensorPlacement
 from dsd_core.errors import OutOfCapacity, UnsupportedModel, UsageError
 from dsd_core.model.cpu_cores import fixed_threads, usable_cores
+from dsd_core.model.host_memory import MAX_HEADROOM_BYTES
 from dsd_core.model.thread_tuner import PassThreads, pass_shape
 from dsd_core.pipelines.memory.layout import PASS_ROWS, TILE_ROWS
 
@@ -79,6 +81,9 @@ MIN_LOGIT_ROWS = 64
 
 NO_FREE_CELLS, NO_MEMORY = 1, -2
 """The results of llama_decode for rows that do not fit the KV cache, and for buffers that cannot be allocated."""
+
+MIN_FREE_BYTES = MAX_HEADROOM_BYTES // 2
+"""What stays free on each GPU beside the buffers that only add speed, which the memory plan leaves to its headroom."""
 
 SWAP_BLOCK_TOKENS = 1024
 """Tokens per block of a swapped-out prefix, so that a short prefix can be restored without the rest."""
@@ -133,8 +138,6 @@ class _Span:
 
     def load(self, message: Message) -> Message:
         request, fields = LoadWeights.of(message), message.fields
-        self._entry, self._exit = request.entry.encode(), request.exit.encode()
-        self._merged_entry, self._merged_exit = (name.encode() for name in request.merged_streams or ("", ""))
         self._ends, self._yarn = request.ends, request.yarn
         self._threads: int = request.threads
         self._device: str = fields["device"]
@@ -162,7 +165,8 @@ class _Span:
         if has_state and not self._is_recurrent:
             raise UnsupportedModel("this architecture keeps a recurrent state whose rollback is untested", "choose another")
         self._width: int = request.width or self._calls.llama_model_n_embd(self._model)
-        self._merged_width: int = self._calls.llama_model_n_embd(self._model) if request.merged_streams else 0
+        self._streams = streams_of(request, self._width, self._calls.llama_model_n_embd(self._model))
+        self._has_entry = bool(request.entry)
         self._vocabulary: int = self._calls.llama_vocab_n_tokens(self._calls.llama_model_get_vocab(self._model))
         self.window: int = self._calls.llama_model_n_swa(self._model)
         return Message("loaded", {"window": self.window, "has_indexer": self._has_indexer(), "free": self.free_bytes()})
@@ -207,10 +211,10 @@ class _Span:
             return Message("computed", {}, [np.empty((0, self._width), np.float32)])
         self._passes += 1
         taps = request.fields.get("taps", ())
-        tensors = self._tensors(rows)
-        self._add_images(tensors, request.fields, images)
-        tapped = [] if self._has_mtp else [tensors.read(name.encode(), is_required=False) for name in taps]
-        output = self._forward_pass(pass_shape(plan.rows, plan.marked_rows), partial(self._decode, plan, rows, tensors))
+        tensors = self._tensors(() if self._has_mtp else taps, request.fields, images)
+        output, *tapped = self._forward_pass(
+            pass_shape(plan.rows, plan.marked_rows), partial(self._decode, plan, rows, tensors)
+        )
         if self._head and self._has_mtp and taps:
             tapped = [self._head.final_states(len(rows))]
         return Message("computed", {}, [output, *tapped])
@@ -235,7 +239,7 @@ class _Span:
         def output_of(start: int, stop: int) -> bytes:
             part = rows[start:stop]
             plan = PassPlan(pack_plan([], range(start, stop), [[self._spare]] * len(part), [True] * len(part)))
-            return self._decode(plan, part, self._tensors(part)).tobytes()
+            return self._decode(plan, part, self._tensors((), {}, []))[0].tobytes()
 
         outputs = set()
         for cuts in ((0, 9), (0, 2, 5, 6, 9)):
@@ -256,7 +260,7 @@ class _Span:
             if starts:
                 return random.integers(self._vocabulary, size=rows, dtype=np.int32)
             # Only DSD's hook can pass hidden states to a span with an entry, so its rows are equal, and share their experts.
-            return None if self._entry else random.standard_normal((rows, self._width), np.float32)
+            return None if self._has_entry else random.standard_normal((rows, self._width), np.float32)
 
         with self._turns.turn(self._threads, self._pass_threads.max_threads):
             points, new_graph = time_plain_passes(self._calls, self._model, self._threads, inputs)
@@ -300,6 +304,12 @@ class _Span:
 
     def free_bytes(self) -> list[int]:
         return [gpu.free_bytes for gpu in self._query_gpus()]
+
+    def _can_spare(self, nbytes: int) -> bool:
+        """Return whether the span runs on GPUs, and each has so many bytes for a buffer that only adds speed."""
+        if not self._gpus:
+            return False
+        return all(gpu.has_plausible_memory and gpu.free_bytes - nbytes >= MIN_FREE_BYTES for gpu in self._query_gpus())
 
     def _query_gpus(self) -> list[Device]:
         return [device for device in choose_all(devices_of(self._library, self._device), self._device) if device.kind != CPU]
@@ -378,6 +388,9 @@ class _Span:
         self._is_causal = True
         if self._context is None:
             return False
+        self._outputs = GraphOutputs(self._calls, self._context, self._runner.backends)
+        self._usual_tensors: tuple[Sequence[str], PassTensors] | None = None
+        """The taps and the tensor accesses of the latest pass without images."""
         if self._deterministic:
             use_reference_kernels(self._calls, self._context)
         if not self._shares_cells:
@@ -396,7 +409,7 @@ class _Span:
     def _create_context(self, params: Any, outputs: int) -> int | None:
         """Return a new context whose passes have at most `outputs` marked rows, or None if there is no memory for it."""
         output_bytes = 4 * outputs * (self._vocabulary + self._width)
-        last = self._merged_exit or self._exit
+        last = self._streams[-1].exit
         try:
             idle_head = self._idle_head = None if self._ends else IdleHead(self._calls, self._gpus, last, output_bytes)
         except OSError:
@@ -425,34 +438,36 @@ class _Span:
         if state is not None:
             self._cache.restore(state)
 
-    def _tensors(self, rows: Array) -> PassTensors:
-        """Return the tensor accesses for a pass with these token ids or hidden states."""
-        tensors = PassTensors(self._calls, len(rows), self._width, self._merged_width)
-        if rows.ndim == 2 and self._entry:
-            tensors.overwrite(self._entry, rows, self._merged_entry)
-        return tensors
-
-    def _add_images(self, tensors: PassTensors, fields: Mapping[str, Any], arrays: list[Array]) -> None:
-        """Apply the fields and further arrays of a `compute` request that has rows of sessions with images."""
-        name = fields.get("input", "").encode()
-        if fields.get("rope"):
-            tensors.rotate_by(name, arrays.pop())
-        if arrays:
-            tensors.embed_images(name, *arrays)
+    def _tensors(self, taps: Sequence[str], fields: Mapping[str, Any], images: list[Array]) -> PassTensors:
+        """Return the tensor accesses for a `compute` request with these fields and further arrays, and set its masking."""
         if self._is_causal != fields.get("causal", True):
             self._is_causal = not self._is_causal
             self._calls.llama_set_causal_attn(self._context, self._is_causal)
+        if not images:
+            if self._usual_tensors is None or self._usual_tensors[0] != taps:
+                self._usual_tensors = taps, self._new_tensors(taps)
+            return self._usual_tensors[1]
+        tensors, name = self._new_tensors(taps), fields["input"].encode()
+        if fields.get("rope"):
+            tensors.rotate_by(name, images.pop())
+        if images:
+            tensors.embed_images(name, *images)
+        return tensors
 
-    def _decode(self, plan: PassPlan, rows: Array, tensors: PassTensors) -> Array:
-        """Run one pass, and return its logits or hidden states. Any failure but OutOfCapacity ends the process."""
-        batch = plan.batch(None if rows.ndim == 2 and self._entry else rows)
-        hidden = None
-        if self._exit:
-            hidden = tensors.read(self._exit, self._merged_exit)
-            tensors.stop_after(self._merged_exit or self._exit)
+    def _new_tensors(self, taps: Sequence[str]) -> PassTensors:
+        names = [name.encode() for name in taps]
+        inner = set(names) - {self._streams[-1].exit}
+        # Only a context's first taps become outputs. Otherwise clients could make it reallocate for every pass.
+        if inner and not self._outputs.names and self._can_spare(4 * len(inner) * self._rows * self._width):
+            self._outputs.choose(inner)
+        return PassTensors(self._calls, self._streams, names, self._outputs.names, self._during_pass)
+
+    def _decode(self, plan: PassPlan, rows: Array, tensors: PassTensors) -> list[Array]:
+        """Run one pass. Return its logits or hidden states, and its taps. Any failure but OutOfCapacity ends the process."""
+        batch, handler = plan.batch(None if self._has_entry else rows), tensors.begin(rows)
 
         def attempt() -> bool:
-            code = self._runner.decode(self._context, batch, tensors.run if tensors else None)
+            code = self._runner.decode(self._context, batch, handler)
             if code == NO_MEMORY:
                 raise OutOfCapacity(f"there is no memory for a pass of {plan.rows} rows", "close other programs")
             if code not in (0, NO_FREE_CELLS):
@@ -461,11 +476,8 @@ class _Span:
 
         if not self._cache.write(plan.rows, attempt):
             raise MemoryError("the KV cache has no free cells")
-        self._during_pass()
-        # llama_decode only launches a GPU's pass. Without logits to read, its time would be charged to the next one.
-        self._calls.llama_synchronize(self._context)
-        tensors.require_complete()
-        return self._logits(plan.marked_rows) if hidden is None else hidden
+        states = tensors.finish(self._context)
+        return [self._logits(plan.marked_rows), *states] if self._ends else states
 
     def _logits(self, rows: int) -> Array:
         """Return a [rows, vocab_size] view of llama.cpp's logits buffer, valid until the next forward pass."""

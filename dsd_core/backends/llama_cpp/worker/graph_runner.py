@@ -2,14 +2,17 @@
 
 llama.cpp's own eval callback would enter Python for every graph node, which takes longer than a GPU needs for the pass.
 Instead, each backend's `graph_compute` is wrapped. Python then runs once per split, the part of the graph that one device
-computes, and ggml finds the tensors by name.
+computes, and ggml finds the tensors by name, once for each graph that llama.cpp builds.
 """
 
 import ctypes as C
+import math
 import sys
 from collections.abc import Callable, Collection, Iterator
 from contextlib import ExitStack, contextmanager
-from typing import Any
+from functools import partial
+from itertools import count
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -21,15 +24,18 @@ from dsd_core.errors import UnsupportedModel
 
 INIT_BACKEND, DEVICE_REGISTRY = 5, 15
 """Pointer indices in the struct ggml_backend_device: of `init_backend`, and of `reg`, which follows the functions."""
-GRAPH_COMPUTE, BACKEND_DEVICE = 13, 17
-"""Pointer indices in the struct ggml_backend: of `graph_compute`, and of `device`, which follows the functions."""
+GRAPH_COMPUTE, GRAPH_OPTIMIZE, BACKEND_DEVICE = 13, 16, 17
+"""Pointer indices in the struct ggml_backend: of two functions, and of `device`, which follows the functions."""
 SUCCESS, FAILED = 0, -1
 """Values of ggml_status."""
+_piece_ids = count(1 << 63)
+"""Ids for graphs, apart from ggml's own. CUDA replays a graph whose id it knows without comparing its nodes."""
 
 P = C.c_void_p
 POINTER_BYTES = C.sizeof(P)
 _InitBackend = C.CFUNCTYPE(P, P, P)
 _GraphCompute = C.CFUNCTYPE(C.c_int, P, P)
+Optimize = C.CFUNCTYPE(None, P, P, P)
 _SIGNATURES: dict[str, tuple[Any, ...]] = {
     "ggml_backend_dev_backend_reg": (P, P),
     "ggml_backend_synchronize": (None, P),
@@ -37,8 +43,16 @@ _SIGNATURES: dict[str, tuple[Any, ...]] = {
 }
 
 
+class FoundTensor(NamedTuple):
+    place: int
+    """Its index among the nodes of its split. An input is no node, and counts as the first."""
+    name: bytes
+    address: int
+    elements: int
+
+
 class GraphSplit:
-    """The nodes that one device computes in a row, and how far it has got. Valid only while its handler runs."""
+    """The nodes that one device computes in a row, and how far the current pass has got. It lasts as long as its graph."""
 
     def __init__(self, calls: Any, backend: int, graph: int, compute: Callable[[int, int], int]) -> None:
         self._calls = calls
@@ -46,25 +60,37 @@ class GraphSplit:
         self._address = graph
         self._graph = Graph.from_address(graph)
         self._compute = compute
+        self._id: int = self._graph.uid
+        self._length: int = self._graph.n_nodes
+        self._names: tuple[bytes, ...] = ()
+        self._found: list[FoundTensor] = []
+        """Those of `_names` that it has."""
+        self._pieces = {(0, self._length): self._graph}
+        """The graph of each range of nodes that has been launched."""
         self._done = 0
-        self.status = SUCCESS
+        self._status = SUCCESS
+
+    def is_current(self) -> bool:
+        """Return whether the split at its address is still this one. llama.cpp gives those of a new graph new ids."""
+        return bool(self._graph.uid == self._id != 0)
+
+    def run(self, handler: Callable[["GraphSplit"], None]) -> int:
+        """Let `handler` compute it, and return a ggml_status."""
+        self._done, self._status = 0, SUCCESS
+        if self._length:  # `IdleHead` empties those after the exit.
+            handler(self)
+        return self._status
 
     @property
     def nodes(self) -> NDArray[np.intp]:
         """The addresses of its tensors in the order of computation, shape [nodes]."""
         return _array_at(self._graph.nodes, self._graph.n_nodes, np.intp)
 
-    def find(self, names: Collection[bytes]) -> list[tuple[int, bytes, int]]:
-        """Return the index, name and address of each of these tensors that it has, in the order of computation."""
-        nodes = memory_at(self._graph.nodes, self._graph.n_nodes * POINTER_BYTES).tobytes()
-        found = []
-        for name in names:
-            if tensor := self._calls.ggml_graph_get_tensor(self._address, name):
-                offset = nodes.find(pointer := tensor.to_bytes(POINTER_BYTES, sys.byteorder))
-                while offset > 0 and offset % POINTER_BYTES:
-                    offset = nodes.find(pointer, offset + 1)
-                found.append((max(0, offset) // POINTER_BYTES, name, tensor))  # an input is no node, and counts as the first
-        return sorted(found)
+    def find(self, names: tuple[bytes, ...]) -> list[FoundTensor]:
+        """Return those of the named tensors that it has, in the order of computation."""
+        if names != self._names:
+            self._names, self._found = names, sorted(filter(None, map(self._search, names)))
+        return self._found
 
     def second_sources(self, operation: int) -> set[int]:
         """Return the addresses of the second operands of all its nodes with this ggml_op."""
@@ -75,10 +101,11 @@ class GraphSplit:
         matching = nodes[words[(nodes - first + Tensor.op.offset) // 4] == operation]
         return set(words.view(np.intp)[(matching - first + Tensor.src.offset) // C.sizeof(P) + 1].tolist())
 
-    def run_through(self, index: int) -> None:
-        """Compute up to and including node `index`, and wait until its tensor can be read and written."""
-        self._launch(index + 1)
-        self.wait()
+    def launch(self, stop: int) -> None:
+        """Start the nodes before the index `stop` that have not run yet, without waiting for them."""
+        if stop > self._done and self._status == SUCCESS:
+            piece = self._pieces.get((self._done, stop)) or self._cut(self._done, stop)
+            self._status, self._done = self._compute(self._backend, C.addressof(piece)), stop
 
     def wait(self) -> None:
         """Wait for the device, which also copies the split's inputs asynchronously."""
@@ -86,16 +113,21 @@ class GraphSplit:
 
     def finish(self) -> None:
         """Start the remaining nodes without waiting for them. If this is not called, they are skipped."""
-        if self._done:
-            self._launch(self._graph.n_nodes)
-        else:  # the original has an id by which a GPU backend recognises it
-            self.status = self._compute(self._backend, self._address)
+        self.launch(self._length)
 
-    def _launch(self, stop: int) -> None:
-        if stop > self._done and self.status == SUCCESS:
-            view = Graph.from_buffer_copy(self._graph)
-            view.nodes, view.n_nodes, view.uid = view.nodes + self._done * POINTER_BYTES, stop - self._done, 0
-            self.status, self._done = self._compute(self._backend, C.addressof(view)), stop
+    def _cut(self, start: int, stop: int) -> Graph:
+        piece = self._pieces[start, stop] = Graph.from_buffer_copy(self._graph)
+        piece.nodes, piece.n_nodes, piece.uid = piece.nodes + start * POINTER_BYTES, stop - start, next(_piece_ids)
+        return piece
+
+    def _search(self, name: bytes) -> FoundTensor | None:
+        if not (tensor := self._calls.ggml_graph_get_tensor(self._address, name)):
+            return None
+        nodes = C.string_at(self._graph.nodes, self._length * POINTER_BYTES)
+        offset = nodes.find(pointer := tensor.to_bytes(POINTER_BYTES, sys.byteorder))
+        while offset > 0 and offset % POINTER_BYTES:
+            offset = nodes.find(pointer, offset + 1)
+        return FoundTensor(max(0, offset) // POINTER_BYTES, name, tensor, math.prod(Tensor.from_address(tensor).ne[:]))
 
 
 class GraphRunner:
@@ -112,6 +144,12 @@ class GraphRunner:
         """Each backend's pointer to `graph_compute`, and its original value."""
         self._handler: Callable[[GraphSplit], None] = GraphSplit.finish
         self._error: Exception | None = None
+        self._splits: dict[int, GraphSplit] = {}
+        """The splits of the latest graph, by their address."""
+
+    @property
+    def backends(self) -> Collection[int]:
+        return self._computes.keys()
 
     @contextmanager
     def attaching(self, on_backend: Callable[[int], None] | None = None) -> Iterator[None]:
@@ -119,7 +157,7 @@ class GraphRunner:
 
         `on_backend` is given the address of each one before llama.cpp uses it.
         """
-        self._computes, self._slots = {}, []
+        self._computes, self._slots, self._splits = {}, [], {}
         with ExitStack() as undo:
             for device in known_devices(self._calls):
                 original = _InitBackend(P.from_address(device + INIT_BACKEND * POINTER_BYTES).value or 0)
@@ -158,15 +196,16 @@ class GraphRunner:
         return _InitBackend(record)
 
     def _on_split(self, backend: int, graph: int) -> int:
-        if not Graph.from_address(graph).n_nodes:  # `IdleHead` has emptied it
-            return SUCCESS
         try:
-            split = GraphSplit(self._calls, backend, graph, self._computes[backend])
-            self._handler(split)
+            split = self._splits.get(graph)
+            if split is not None and not split.is_current():
+                split, self._splits = None, {}
+            if split is None:
+                split = self._splits[graph] = GraphSplit(self._calls, backend, graph, self._computes[backend])
+            return split.run(self._handler)
         except Exception as error:  # ctypes would only print it
             self._error = error
             return FAILED
-        return split.status
 
 
 def known_devices(calls: Any) -> list[int]:
@@ -190,8 +229,19 @@ def replaced(struct: int, index: int, function: Any) -> Iterator[None]:
         pointer.value = original
 
 
-def _array_at(address: int, count: int, dtype: type[np.generic]) -> NDArray[Any]:
-    return np.frombuffer(memory_at(address, count * np.dtype(dtype).itemsize), dtype)
+def wrap(struct: int, index: int, prototype: Any, function: Callable[..., Any]) -> Any:
+    """Replace a struct's function for good, and return the hook, which the caller must keep alive.
+
+    `function` gets the original or None, and then the arguments.
+    """
+    slot = P.from_address(struct + index * POINTER_BYTES)
+    hook = prototype(partial(function, prototype(slot.value) if slot.value else None))
+    slot.value = P.from_buffer(hook).value
+    return hook
+
+
+def _array_at(address: int, length: int, dtype: type[np.generic]) -> NDArray[Any]:
+    return np.frombuffer(memory_at(address, length * np.dtype(dtype).itemsize), dtype)
 
 
 def _unknown_layout() -> UnsupportedModel:

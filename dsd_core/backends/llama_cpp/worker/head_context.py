@@ -1,14 +1,14 @@
 """The worker side of a draft head: a second llama.cpp context, with one sequence for each session (`head_cells.py`).
 
-    head support    fails if the library cannot run heads
-    head decode     session, start, drafts; tokens int32 [rows], tapped states float32 [rows, taps * width].
-                    Replaces the session's cells from `start` on. Without states, it continues from the head's own last one.
-                    count, masked: how many logits to return, and whether a last array is a grammar's mask for the first draft
-                    block: for a head that drafts blocks, the fields of `Block`
-                    -> ok: False if the session's cells are lost. If `drafts`, the best ids int64 [n] and their logits after
-                    the last row, or such a pair for each position of the block
-    head copy       source, session, length: starts a session with the first cells of another
-    head release    closed: sessions to free; idle: sessions to swap out to host memory
+head support    fails if the library cannot run heads
+head decode     session, start, drafts; tokens int32 [rows], tapped states float32 [rows, taps * width].
+                Replaces the session's cells from `start` on. Without states, it continues from the head's own last one.
+                count, masked: how many logits to return, and whether a last array is a grammar's mask for the first draft
+                block: for a head that drafts blocks, the fields of `Block`
+                -> ok: False if the session's cells are lost. If `drafts`, the best ids int64 [n] and their logits after
+                the last row, or such a pair for each position of the block
+head copy       source, session, length: starts a session with the first cells of another
+head release    closed: sessions to free; idle: sessions to swap out to host memory
 """
 
 import ctypes as C

@@ -17,11 +17,12 @@ from typing import Any
 
 from dsd_core.backends.llama_cpp.native.layouts import Graph, Tensor
 from dsd_core.backends.llama_cpp.worker.batch import address_of
-from dsd_core.backends.llama_cpp.worker.graph_runner import POINTER_BYTES, P, replaced
+from dsd_core.backends.llama_cpp.worker.graph_outputs import mark_as_output
+from dsd_core.backends.llama_cpp.worker.graph_runner import GRAPH_OPTIMIZE, POINTER_BYTES, Optimize, P, replaced, wrap
 from dsd_core.model.host_memory import private_block, release_pages
 
-GET_TENSOR_ASYNC, GRAPH_OPTIMIZE = 4, 16
-"""Pointer indices in the struct ggml_backend."""
+GET_TENSOR_ASYNC = 4
+"""A pointer index in the struct ggml_backend."""
 ALLOC_BUFFER = 1
 """A pointer index in the struct ggml_backend_buffer_type."""
 BUFFER_WORDS = 32
@@ -35,18 +36,11 @@ LOGITS = b"result_output"
 
 _Allocate = C.CFUNCTYPE(P, P, C.c_size_t)
 _GetTensor = C.CFUNCTYPE(None, P, P, P, C.c_size_t, C.c_size_t)
-_Optimize = C.CFUNCTYPE(None, P, P, P)
 _SIGNATURES: dict[str, tuple[Any, ...]] = {
     "ggml_backend_cpu_buffer_type": (P,),
     "ggml_backend_dev_host_buffer_type": (P, P),
     "ggml_backend_cpu_buffer_from_ptr": (P, P, C.c_size_t),
 }
-
-
-class _Node(Tensor):
-    """The ggml_tensor struct as far as its data pointer."""
-
-    _fields_ = (("view_src", P), ("view_offs", C.c_size_t), ("data", P))  # type: ignore[assignment]
 
 
 class IdleHead:
@@ -55,7 +49,8 @@ class IdleHead:
     def __init__(self, calls: Any, devices: list[int], exit: bytes, output_bytes: int) -> None:
         """`devices` are the handles of the model's GPUs, and `output_bytes` bounds what the largest pass outputs.
 
-        `exit` names the last tensor that is needed. Raises OSError if the system refuses that much address space.
+        `exit` names the last tensor that is needed, which can be read after the pass. Raises OSError if the system refuses
+        that much address space.
         """
         calls.declare(_SIGNATURES)
         self._calls = calls
@@ -84,13 +79,8 @@ class IdleHead:
 
     def on_backend(self, backend: int) -> None:
         """Install the hooks in a backend that llama.cpp has just created."""
-        for index, prototype, function in (
-            (GRAPH_OPTIMIZE, _Optimize, self._prune),
-            (GET_TENSOR_ASYNC, _GetTensor, self._get_tensor),
-        ):
-            slot = P.from_address(backend + index * POINTER_BYTES)
-            self._hooks.append(prototype(partial(function, prototype(slot.value) if slot.value else None)))
-            slot.value = P.from_buffer(self._hooks[-1]).value
+        self._hooks.append(wrap(backend, GRAPH_OPTIMIZE, Optimize, self._prune))
+        self._hooks.append(wrap(backend, GET_TENSOR_ASYNC, _GetTensor, self._get_tensor))
 
     def widen_output(self) -> None:
         """Let the new context's output buffer cover the whole block. llama.cpp has cleared it, and will never replace it."""
@@ -112,13 +102,14 @@ class IdleHead:
 
     def _prune(self, original: Any, backend: int, graph: int, params: int | None) -> None:
         """Take the unused work out of a split. llama.cpp passes those of each new graph in order, before it allocates them."""
+        split = Graph.from_address(graph)
+        is_unused = split.nodes == self._unused_nodes
+        if exit := self._calls.ggml_graph_get_tensor(graph, self._exit):
+            mark_as_output(exit)
         if original is not None:
             original(backend, graph, params)
         self._drop_logits(graph)
-        split = Graph.from_address(graph)
-        is_unused = split.nodes == self._unused_nodes
-        has_exited = is_unused or self._calls.ggml_graph_get_tensor(graph, self._exit)
-        self._unused_nodes = split.nodes + split.n_nodes * POINTER_BYTES if has_exited else 0
+        self._unused_nodes = split.nodes + split.n_nodes * POINTER_BYTES if is_unused or exit else 0
         if is_unused:
             inputs = C.c_uint32.from_address(graph + SPLIT_INPUTS)
             if inputs.value <= MAX_SOURCES * split.n_nodes:  # A fork may have a pointer there, and then keeps its copies.
@@ -132,14 +123,14 @@ class IdleHead:
         """
         if not (address := self._calls.ggml_graph_get_tensor(graph, LOGITS)):
             return
-        node = _Node.from_address(address)
+        node = Tensor.from_address(address)
         vocab_size = node.ne[0]
         while node.ne[0] == vocab_size and not node.data and node.src[0]:  # A weight has data.
             node.op, node.data = OP_NONE, self._address
-            node = _Node.from_address(node.src[0])
+            node = Tensor.from_address(node.src[0])
 
     def _get_tensor(self, original: Any, backend: int, tensor: int, target: int, offset: int, nbytes: int) -> None:
-        if 0 <= target - self._address < len(self._block) or _Node.from_address(tensor).data == self._address:
+        if 0 <= target - self._address < len(self._block) or Tensor.from_address(tensor).data == self._address:
             return
         if original is not None:
             original(backend, tensor, target, offset, nbytes)

@@ -1,4 +1,4 @@
-"""The worker's reads and writes of graph tensors during one forward pass.
+"""The worker's reads and writes of graph tensors during forward passes.
 
     input tensor    overwritten: all rows with a later span's hidden states, or the image rows with their embeddings
     l_out-i         deepstack: part i + 1 of an image row is added
@@ -6,9 +6,11 @@
     taps, exit      read. Nothing after the exit is computed
 
 llama.cpp may run a pass as several micro-batches of consecutive rows, each with a graph of its own.
+The device pauses at each of these tensors, except where the last micro-batch only reads an output of its graph.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass, field
 from functools import cache, partial
 from itertools import count
 from typing import Any
@@ -16,6 +18,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from dsd_core.backends.llama_cpp.ipc.requests import LoadWeights
 from dsd_core.backends.llama_cpp.native.layouts import Tensor
 from dsd_core.backends.llama_cpp.native.library import INSTALL
 from dsd_core.backends.llama_cpp.worker.batch import address_of
@@ -30,103 +33,159 @@ POSITIONS = b"inp_pos"
 """The graph's input of RoPE positions. It is found as an operand, since early releases do not name it."""
 
 
-class PassTensors:
-    """The tensor accesses of a pass of `rows` rows. Those of one tensor run in the order in which they were added."""
+@dataclass(frozen=True, slots=True)
+class Stream:
+    """A part of the hidden states with graph tensors of its own. Only `Family.merged_streams` makes a second one."""
 
-    def __init__(self, calls: Any, rows: int, width: int, merged_width: int = 0) -> None:
-        """The last `merged_width` of a hidden state's `width` values are a tensor of their own (`Family.merged_streams`)."""
+    columns: slice
+    entry: bytes
+    """The tensor that incoming hidden states overwrite, if any."""
+    exit: bytes
+    """The tensor that holds outgoing hidden states, if any."""
+
+
+def streams_of(request: LoadWeights, width: int, embedding_length: int) -> list[Stream]:
+    """Divide a span's hidden states of `width` values. A merged stream is as wide as an embedding, and comes last."""
+    entry, exit = request.entry.encode(), request.exit.encode()
+    if not request.merged_streams:
+        return [Stream(slice(0, width), entry, exit)]
+    merged_entry, merged_exit = (name.encode() for name in request.merged_streams)
+    border = width - embedding_length
+    return [Stream(slice(0, border), entry, exit), Stream(slice(border, width), entry and merged_entry, exit and merged_exit)]
+
+
+@dataclass(slots=True)
+class _Access:
+    """What a pass does with one tensor, whose rows are `columns` of the hidden states."""
+
+    columns: slice
+    writes: list[Step] = field(default_factory=list)
+    result: int | None = None
+    """The index of the array into which it is read, after the writes."""
+
+
+class PassTensors:
+    """The tensor accesses of all passes with the same `taps`. A pass with images adds to an object of its own."""
+
+    def __init__(
+        self,
+        calls: Any,
+        streams: Sequence[Stream],
+        taps: Sequence[bytes],
+        outputs: Collection[bytes],
+        on_launch: Callable[[], None],
+    ) -> None:
+        """`outputs` are the taps that outlast a pass. `on_launch` is called once in each pass, when the device has all work."""
         self._calls = calls
-        self._rows = rows
-        self._width = width - merged_width
-        self._merged_width = merged_width
-        self._merged: set[bytes] = set()
-        self._steps: dict[bytes, list[Step]] = {}
-        self._held: dict[bytes, range] = {}
-        """The rows that each tensor held when it was last computed."""
-        self._required: set[bytes] = set()
-        self._read: dict[bytes, States] = {}
-        self._last = b""
-        """The tensor after which its split is abandoned."""
+        self._on_launch = on_launch
+        self._main, self._width = streams[0].columns, streams[-1].columns.stop
+        self._last = streams[-1].exit
+        """The tensor after which its split is abandoned. `IdleHead` empties the later splits."""
+        self._outputs = {self._last, *outputs}
+        self._accesses: dict[bytes, _Access] = {}
         self._rope: NDArray[np.int32] | None = None
         self._marker = b""
+        for stream in streams:
+            if stream.entry:
+                self._accesses[stream.entry] = _Access(stream.columns, [partial(self._upload, stream.columns)])
+            if stream.exit:
+                self._accesses[stream.exit] = _Access(stream.columns, result=0)
+        self._required = set(self._accesses)
 
-    def __bool__(self) -> bool:
-        return bool(self._steps)
-
-    def overwrite(self, name: bytes, states: States, merged: bytes = b"") -> None:
-        """Replace a tensor, and that of the merged stream, with `states`, shape [rows, width]."""
-        self._add(name, partial(self._upload, states[:, : self._width]))
-        if merged:
-            self._merged.add(merged)
-            self._add(merged, partial(self._upload, states[:, self._width :]))
-
-    def read(self, name: bytes, merged: bytes = b"", *, is_required: bool = True) -> States:
-        """Return an array [rows, width] that the pass fills with a tensor. It stays zero if the graph has no such tensor."""
-        if name not in self._read:  # The exit may be a tap too.
-            states = self._read[name] = np.zeros((self._rows, self._width + self._merged_width), np.float32)
-            self._steps.setdefault(name, []).append(partial(self._download, states[:, : self._width]))
-        if merged:
-            self._merged.add(merged)
-            self._add(merged, partial(self._download, self._read[name][:, self._width :]))
-        if is_required:
-            self._required.add(name)
-        return self._read[name]
-
-    def stop_after(self, name: bytes) -> None:
-        """Skip the rest of the split that computes this tensor, which must be read. `IdleHead` empties the later splits."""
-        self._last = name
+        returned = [streams[0].exit, *taps] if self._last else taps
+        self._read = list(dict.fromkeys(returned))  # The exit may be a tap too.
+        self._returned = list(map(self._read.index, returned))
+        for index, name in enumerate(self._read):
+            self._accesses.setdefault(name, _Access(self._main)).result = index
 
     def embed_images(self, name: bytes, rows: NDArray[np.int32], embeddings: States) -> None:
         """Give the increasing `rows` of the input tensor `name` their embeddings, [len(rows), parts * width]."""
-        first, *deepstack = embeddings.reshape(len(rows), -1, self._width).swapaxes(0, 1)
-        self._add(name, partial(self._change_rows, rows, first, is_added=False))
+        first, *deepstack = embeddings.reshape(len(rows), -1, self._main.stop).swapaxes(0, 1)
+        self._require(name).writes.append(partial(self._change_rows, rows, first, is_added=False))
         for layer, part in enumerate(deepstack):
-            self._add(f"l_out-{layer}".encode(), partial(self._change_rows, rows, part, is_added=True))
+            self._require(f"l_out-{layer}".encode()).writes.append(partial(self._change_rows, rows, part, is_added=True))
 
     def rotate_by(self, name: bytes, positions: NDArray[np.int32]) -> None:
         """Replace the RoPE positions with `positions`, [rows, 4]. The input tensor `name` marks each micro-batch."""
         self._marker, self._rope = name, positions
-        self._steps.setdefault(name, [])
-        self._required |= {name, POSITIONS}
+        self._require(name)
+        self._required.add(POSITIONS)
 
-    def run(self, split: GraphSplit) -> None:
-        """Compute a split, with a pause at each of its tensors that is accessed."""
-        found = split.find(self._steps)
-        if self._rope is not None and all(name != self._marker for _, name, _ in found):
-            self._write_positions(split, self._rope)
-        for index, name, tensor in found:
-            split.run_through(index)
-            start = self._held[name].stop % self._rows if name in self._held else 0
-            width = self._merged_width if name in self._merged else self._width
-            rows = self._held[name] = range(start, min(start + Tensor.from_address(tensor).rows(width), self._rows))
-            for step in self._steps[name]:
-                step(tensor, rows)
-            if self._rope is not None and name == self._marker:
-                self._write_positions(split, self._rope)
-            if name == self._last:
-                return
-        split.finish()
+    def begin(self, inputs: NDArray[Any]) -> Callable[[GraphSplit], None] | None:
+        """Begin a pass of token ids [rows] or hidden states [rows, width]. Return its handler of splits, if it needs one."""
+        self._inputs, self._rows = inputs, len(inputs)
+        self._results: list[States] = []
+        self._held: dict[bytes, range] = {}
+        """The rows that each tensor held when it was last computed."""
+        self._unread: list[tuple[_Access, int, range]] = []
+        self._is_launched = False
+        return self._run if self._accesses else None
 
-    def require_complete(self) -> None:
-        """Raise UnsupportedModel if the graph lacked a tensor. A release may rename one, and the result is then garbage."""
-        if unseen := self._required - self._held.keys():
+    def finish(self, context: int | None) -> list[States]:
+        """Wait for the pass. Return the exit if there is one, and the taps, each [rows, width]. An unknown tap is zero.
+
+        Raises UnsupportedModel if the graph lacked another tensor. A release may rename one, and the result is then garbage.
+        """
+        if not self._is_launched:
+            self._on_launch()
+        unseen = self._required - self._held.keys()
+        returned = [self._result(index) for index in self._returned]
+        self._calls.llama_synchronize(context)
+        if unseen:
             name = min(unseen).decode()
             raise UnsupportedModel(
                 f"this llama.cpp has no graph tensor {name} to cut at", f"serve all layers, or run {INSTALL}"
             )
+        for access, tensor, rows in self._unread:
+            self._download(access, tensor, rows)
+        del self._inputs, self._results  # Those of a prefill are large.
+        return returned
 
-    def _add(self, name: bytes, step: Step) -> None:
-        self._steps.setdefault(name, []).append(step)
+    def _run(self, split: GraphSplit) -> None:
+        found = split.find(tuple(self._accesses))
+        if self._rope is not None and all(tensor.name != self._marker for tensor in found):
+            self._write_positions(split, self._rope)
+        for place, name, tensor, elements in found:
+            access = self._accesses[name]
+            start = self._held[name].stop % self._rows if name in self._held else 0
+            stop = min(start + elements // (access.columns.stop - access.columns.start), self._rows)
+            rows = self._held[name] = range(start, stop)
+            if stop == self._rows and name in self._outputs and not access.writes:
+                self._unread.append((access, tensor, rows))
+            else:
+                split.launch(place + 1)
+                split.wait()
+                for write in access.writes:
+                    write(tensor, rows)
+                self._download(access, tensor, rows)
+            if self._rope is not None and name == self._marker:
+                self._write_positions(split, self._rope)
+            if name == self._last:
+                split.launch(place + 1)
+                self._is_launched = stop == self._rows
+                if self._is_launched:  # llama_decode itself waits for the pass if the LM head lies on another device.
+                    self._on_launch()
+                return
+        split.finish()
+
+    def _require(self, name: bytes) -> _Access:
         self._required.add(name)
+        return self._accesses.setdefault(name, _Access(self._main))
 
-    def _upload(self, states: States, tensor: int, rows: range) -> None:
+    def _result(self, index: int) -> States:
+        """Return an array of this pass. They are allocated on demand, which is usually while the device computes."""
+        if not self._results:
+            self._results = [np.zeros((self._rows, self._width), np.float32) for _ in self._read]
+        return self._results[index]
+
+    def _upload(self, columns: slice, tensor: int, rows: range) -> None:
         if rows:
-            packed = np.ascontiguousarray(states[rows.start : rows.stop])
+            packed = np.ascontiguousarray(self._inputs[rows.start : rows.stop, columns])
             self._calls.ggml_backend_tensor_set(tensor, address_of(packed), 0, packed.nbytes)
 
-    def _download(self, states: States, tensor: int, rows: range) -> None:
-        if rows:
-            packed = np.ascontiguousarray(target := states[rows.start : rows.stop])
+    def _download(self, access: _Access, tensor: int, rows: range) -> None:
+        if rows and access.result is not None:
+            packed = np.ascontiguousarray(target := self._result(access.result)[rows.start : rows.stop, access.columns])
             self._calls.ggml_backend_tensor_get(tensor, address_of(packed), 0, packed.nbytes)
             if packed is not target:
                 target[:] = packed
@@ -139,7 +198,7 @@ class PassTensors:
         states = np.empty((len(rows), Tensor.from_address(tensor).nb[1] // values.itemsize), np.float32)
         transfer = tensor, states.ctypes.data, 0, min(states.nbytes, self._calls.ggml_nbytes(tensor))
         self._calls.ggml_backend_tensor_get(*transfer)
-        places = changed[inside] - rows.start, slice(self._width)
+        places = changed[inside] - rows.start, self._main
         states[places] = states[places] + values[inside] if is_added else values[inside]
         self._calls.ggml_backend_tensor_set(*transfer)
 

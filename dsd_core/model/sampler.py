@@ -13,7 +13,7 @@ from dsd_core.decoding.choice.history import HistoryLike
 from dsd_core.decoding.choice.target import ChoiceRule, verdict
 from dsd_core.decoding.choice.token_mask import MaskedLogits, TokenMask
 from dsd_core.decoding.drafting.shortlist import Shortlist, shortlist
-from dsd_core.decoding.frames import Verdict
+from dsd_core.decoding.frames import HeadDrafts, Verdict
 from dsd_core.decoding.ids import TreeTokenId
 
 
@@ -41,7 +41,7 @@ class Sampler:
             return verdict(TreeTokenId(row), masked, rule, position=position, history=history, allowed=allowed)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class SampleRequest:
     """A request to reduce the logits of a frame's asked rows."""
 
@@ -50,6 +50,10 @@ class SampleRequest:
     """For each asked row, the token ids up to and including it. They may be empty unless the rule needs them."""
     grammar_mask: Callable[[NDArray[np.int64]], TokenMask | None] | None = None
     """Returns the mask after a completion's tokens, or None on a branch that cannot be committed. May raise UsageError."""
+    head_depth: int = 0
+    """The most steps that the span's head drafts after a tapped frame."""
+    on_drafts: Callable[[HeadDrafts], object] = lambda _: None
+    """Receives those drafts before `Span.compute` ends, and usually after it has yielded the frame's samples."""
 
     def mask_after(self, history: HistoryLike) -> TokenMask | None:
         """Return the tokens allowed after `history`, or None if all are, as within the prompt."""

@@ -11,8 +11,10 @@ from dsd_core.grammar.matcher import Matcher
 from dsd_core.model.interface import SessionKvCache, Taps, TreeRows
 from dsd_core.model.sampler import Sampler, SampleRequest
 from dsd_core.wire.hidden import HiddenStates
-from dsd_node.stage.head_drafter import HeadDrafter
 from dsd_node.stage.prefill_queue import PrefillBacklog
+
+PendingDrafts = asyncio.Future[HeadDrafts | BaseException]
+"""The drafts of a head that is still at work, or the backend's failure. That is a value, since its session may have gone."""
 
 
 @dataclass(slots=True)
@@ -26,7 +28,7 @@ class Computed:
     seconds: float
     """The duration of the batched forward pass, in seconds."""
     taps: HiddenStates | None = None
-    drafts: HeadDrafts | None = None
+    drafts: PendingDrafts | None = None
     other_sessions: int = 0
     """The other sessions that shared the pass, or were waiting when it ended."""
     sharing: Sharing = UNSHARED
@@ -44,7 +46,6 @@ class QueuedFrame:
     matcher: Matcher | None
     result: "asyncio.Future[Computed | None]"
     taps: Taps | None = None
-    drafter: HeadDrafter | None = None
     prompt: PrefillBacklog | None = None
     """The session's backlog if the frame is part of a prompt."""
 
@@ -57,6 +58,7 @@ class BatchItem:
     frame: Frame
     """The queued frame without its pruned tokens."""
     rows: TreeRows
+    drafts: PendingDrafts | None = None
     skippable_cells: int = 0
     """The span's `skippable_cells` for these rows. The compute thread sets it."""
 
@@ -80,19 +82,19 @@ def prepare_item(waiting: QueuedFrame) -> BatchItem | None:
         return None
     alive = waiting.frame
     if len(live) < len(alive.nodes) or placement.keep != alive.keep:
-        alive = Frame(tuple(alive.nodes[row] for row in live), placement.keep, alive.head_depth, alive.groups)
+        alive = replace(alive, nodes=tuple(alive.nodes[row] for row in live), keep=placement.keep)
     hidden = waiting.hidden.only(live) if waiting.hidden else None
     taps = waiting.taps.only(live) if waiting.taps else None
-    rows = TreeRows.placed(waiting.kv_cache, alive, placement, hidden, taps, _sampling(waiting, alive))
-    return BatchItem(waiting, alive, rows)
+    sampling = _sampling(waiting, alive)
+    item = BatchItem(waiting, alive, TreeRows.placed(waiting.kv_cache, alive, placement, hidden, taps, sampling))
+    if sampling is not None and taps is not None:
+        item.drafts, sampling.head_depth = waiting.result.get_loop().create_future(), alive.head_depth or 0
+    return item
 
 
-def with_drafts(item: BatchItem, result: Computed | Exception) -> Computed | Exception:
-    """Run the session's draft head, if it has one, on a computed frame."""
-    if item.waiting.drafter is None or item.rows.sampling is None or isinstance(result, Exception):
-        return result
-    drafts = item.waiting.drafter.advance(item.frame, item.rows, result.taps, result.verdicts, item.rows.sampling.histories)
-    return replace(result, drafts=drafts)
+def settle_drafts(pending: PendingDrafts, drafts: HeadDrafts) -> None:
+    if not pending.done():
+        pending.set_result(drafts)
 
 
 def _sampling(waiting: QueuedFrame, frame: Frame) -> SampleRequest | None:

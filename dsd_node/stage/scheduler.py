@@ -17,7 +17,7 @@ from functools import partial
 from typing import Any, Protocol, TypeVar
 
 from dsd_core.decoding.choice.target import ChoiceRule
-from dsd_core.decoding.frames import Frame, Verdict
+from dsd_core.decoding.frames import Frame, HeadDrafts
 from dsd_core.decoding.stage_tree import StageTree
 from dsd_core.errors import Code, DsdError, Refused
 from dsd_core.grammar.matcher import Matcher
@@ -27,7 +27,7 @@ from dsd_core.model.replay import ReplayingSpan
 from dsd_core.model.swapping import SwappingSpan
 from dsd_core.network.status import LOADING
 from dsd_core.wire.hidden import HiddenStates
-from dsd_node.stage.batch import BatchItem, Computed, QueuedFrame, prepare_item, with_drafts
+from dsd_node.stage.batch import BatchItem, Computed, PendingDrafts, QueuedFrame, kv_cache_lost, prepare_item, settle_drafts
 from dsd_node.stage.batch_window import BatchWindow
 from dsd_node.stage.chunk_sizes import (
     MIN_BUDGET_ROWS,
@@ -40,7 +40,6 @@ from dsd_node.stage.chunk_sizes import (
 )
 from dsd_node.stage.decoding_sessions import DecodingSessions
 from dsd_node.stage.groups import Groups
-from dsd_node.stage.head_drafter import HeadDrafter
 from dsd_node.stage.inbox import MAX_QUEUED_BYTES, SharedBytes
 from dsd_node.stage.pass_costs import PassCosts
 from dsd_node.stage.prefill_costs import PrefillCosts
@@ -144,7 +143,6 @@ class Scheduler:
         matcher: Matcher | None = None,
         *,
         taps: Taps | None = None,
-        drafter: HeadDrafter | None = None,
         prompt: PrefillBacklog | None = None,
         upstream_sessions: int = 0,
     ) -> Computed | None:
@@ -154,7 +152,7 @@ class Scheduler:
         run, as the pass's budget allows. Raises PeerLost if the session's KV cache has been lost.
         """
         loop = asyncio.get_running_loop()
-        waiting = QueuedFrame(tree, kv_cache, frame, hidden, rule, matcher, loop.create_future(), taps, drafter, prompt)
+        waiting = QueuedFrame(tree, kv_cache, frame, hidden, rule, matcher, loop.create_future(), taps, prompt)
         self.frames_submitted += 1
         if prompt is None or prompt.is_short:
             self.note_decoding(tree)
@@ -435,10 +433,13 @@ class Scheduler:
         done.add_done_callback(partial(self._on_batch_done, items))
 
     def _on_batch_done(self, items: Sequence[BatchItem], done: "asyncio.Future[None]") -> None:
-        if not done.cancelled() and (error := done.exception()):
+        error = None if done.cancelled() else done.exception()
+        if error:
             log.error("the backend failed, ending every session in the batch: %s", error)
         for item in items:
             _copy_outcome(done, item.waiting.result)  # still pending only if the whole batch failed
+            if item.drafts is not None and not item.drafts.done():
+                item.drafts.set_result(error or kv_cache_lost())
         if all(item.waiting.prompt is None for item in items):
             self._groups.on_batch(len(items), self._batch_passes)
         self._is_busy, self.prefill_seconds, self._batch_passes = False, 0.0, 0
@@ -480,15 +481,21 @@ class Scheduler:
     def _compute(self, items: Sequence[BatchItem], loop: asyncio.AbstractEventLoop) -> None:
         """Run a batch, and post the results of each forward pass to the event loop as soon as it finishes."""
         began, following = time.perf_counter(), iter(items)
+
+        def on_drafts(pending: PendingDrafts, drafts: HeadDrafts) -> None:
+            nonlocal began
+            began = time.perf_counter()  # The head's time is no part of the next pass.
+            loop.call_soon_threadsafe(settle_drafts, pending, drafts)
+
         for item in items:
             item.skippable_cells = skippable_cells(self.span, item.rows)
+            if item.drafts is not None and item.rows.sampling is not None:
+                item.rows.sampling.on_drafts = partial(on_drafts, item.drafts)
         for outputs in self.span.compute([item.rows for item in items]):
             together = [next(following) for _ in outputs]
             found = [self._postprocess(item, output) for item, output in zip(together, outputs, strict=True)]
-            ended = time.perf_counter()
-            found = [with_drafts(item, result) for item, result in zip(together, found, strict=True)]
-            seconds, began = ended - began, time.perf_counter()
-            loop.call_soon_threadsafe(self._deliver, together, found, seconds, began - ended)
+            seconds, began = time.perf_counter() - began, time.perf_counter()
+            loop.call_soon_threadsafe(self._deliver, together, found, seconds)
 
     def _postprocess(self, item: BatchItem, output: Output | Exception) -> Computed | Exception:
         """Turn the last stage's logits into verdicts. Hidden states and errors pass through. `_deliver` adds the times."""
@@ -497,16 +504,11 @@ class Scheduler:
         if item.rows.sampling is None:
             return Computed(item.frame, output.hidden, (), 0.0, output.taps)
         try:
-            return Computed(item.frame, None, self._verdicts(item, output), 0.0, output.taps)
+            return Computed(item.frame, None, tuple(samples_of(item.rows, output)), 0.0, drafts=item.drafts)
         except DsdError as error:  # a grammar that has become too complex fails only its own session
             return error
 
-    def _verdicts(self, item: BatchItem, output: Output) -> tuple[Verdict, ...]:
-        return tuple(samples_of(item.rows, output))
-
-    def _deliver(
-        self, items: Sequence[BatchItem], found: Sequence[Computed | Exception], seconds: float, head_seconds: float
-    ) -> None:
+    def _deliver(self, items: Sequence[BatchItem], found: Sequence[Computed | Exception], seconds: float) -> None:
         now = self._computed_at = asyncio.get_running_loop().time()
         if not any(isinstance(result, Exception) for result in found):
             self._record_pass(items, seconds)
@@ -529,8 +531,6 @@ class Scheduler:
             else:
                 outcome.seconds, outcome.other_sessions = seconds, others
                 outcome.sharing = self._groups.sharing(item.waiting.tree, sessions, rows - len(item.frame.nodes))
-                if outcome.drafts:
-                    outcome.drafts = replace(outcome.drafts, seconds=head_seconds)
                 result.set_result(outcome)
 
 

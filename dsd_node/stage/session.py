@@ -22,7 +22,6 @@ from dsd_core.decoding.prefix_hashes import HashedTokens
 from dsd_core.decoding.stage_tree import StageTree
 from dsd_core.errors import DsdError, PeerLost, ProtocolError, Refused, TimedOut
 from dsd_core.grammar.matcher import Matcher
-from dsd_core.model.draft_head import head_of
 from dsd_core.model.interface import SessionKvCache
 from dsd_core.model.replay import ReplayingSpan
 from dsd_core.tasks import cancel_all, first_of
@@ -36,7 +35,6 @@ from dsd_node.stage.chunk_sizes import MIN_BUDGET_ROWS
 from dsd_node.stage.compression import decode_hidden
 from dsd_node.stage.downstream import Downstream
 from dsd_node.stage.frame_images import read_embeddings
-from dsd_node.stage.head_drafter import HeadDrafter
 from dsd_node.stage.inbox import InboundFrame, Inbox
 from dsd_node.stage.outbox import Outbox, Outgoing
 from dsd_node.stage.prefill_queue import PrefillBacklog
@@ -107,8 +105,6 @@ class ServedSession:
         self._downstream = downstream
         self._matcher = matcher
         """The matcher for constrained decoding. Only the compute thread uses it."""
-        head, rule = head_of(scheduler.span), options.rule
-        self._drafter = HeadDrafter(head, kv_cache, rule, matcher) if head and rule else None
         self._metrics = metrics
         self._tree = StageTree(options.max_tokens or kv_cache.capacity, cached_tokens, options.images)
         self._backlog = PrefillBacklog(options.owner, route=options.route, is_owners=options.is_owners)
@@ -129,7 +125,7 @@ class ServedSession:
         self._served = asyncio.Event()
         """Set whenever no stream of frames is being served for this session."""
         self._served.set()
-        self._ahead = RunAhead(scheduler, kv_cache, rule, matcher)
+        self._ahead = RunAhead(scheduler, kv_cache, options.rule, matcher)
         self._replay = Replay(scheduler, kv_cache, KEEPALIVE_SECONDS, is_tool_step=options.is_tool_step)
         self._is_recurrent = isinstance(scheduler.span, ReplayingSpan)
         self._inbox = Inbox(scheduler.queued_bytes)
@@ -246,7 +242,7 @@ class ServedSession:
 
     def forget(self) -> None:
         """Drop the token tree to free its memory. gRPC keeps this session alive in a traceback until another stream ends."""
-        self._tree, self._prompt, self._hashed, self._drafter = StageTree(0), None, None, None
+        self._tree, self._prompt, self._hashed = StageTree(0), None, None
 
     async def close(self, reason: DsdError) -> None:
         """Stop all of the session's work, without freeing its KV cache. Repeated calls have no effect."""
@@ -401,7 +397,6 @@ class ServedSession:
                 rule=self.options.rule,
                 matcher=self._matcher,
                 taps=part.taps,
-                drafter=self._drafter,
                 prompt=prompt,
                 upstream_sessions=part.time.sharing.sessions,
             )
@@ -460,13 +455,23 @@ class ServedSession:
             outgoing = Outgoing(computed, spent, draining, later_rows=self._backlog.rows + self._backlog.announced_rows)
             await self._outbox.send_pass(outgoing, self._tree, is_indivisible=arrived.is_indivisible)
         elif computed.verdicts:
-            verdicts = verdicts_to_wire(computed.verdicts, spent, draining=draining)
-            if computed.drafts is not None:
-                verdicts.drafts.CopyFrom(head_drafts_to_wire(computed.drafts))
-            self._replay.report(verdicts)
-            await self._verdicts.put(verdicts)
+            await self._send_verdicts(verdicts_to_wire(computed.verdicts, spent, draining=draining), computed)
         elif self.options.reports_prefill:
             await self._verdicts.put(stage_pb2.StreamVerdictsResponse(prefilled=self._prefilled_to, draining=draining))
+
+    async def _send_verdicts(self, message: stage_pb2.StreamVerdictsResponse, computed: Computed) -> None:
+        """Send verdicts with the head's drafts, or ahead of them if the frame has asked for that."""
+        self._replay.report(message)
+        if computed.drafts is not None:
+            if computed.frame.defers_drafts and not computed.drafts.done():
+                message.drafts_follow = True
+                await self._verdicts.put(message)
+                message = stage_pb2.StreamVerdictsResponse()
+            drafts = await computed.drafts
+            if isinstance(drafts, BaseException):
+                raise drafts
+            message.drafts.CopyFrom(head_drafts_to_wire(drafts))
+        await self._verdicts.put(message)
 
 
 async def _expect_end(requests: AsyncIterator[stage_pb2.StreamFramesRequest]) -> None:

@@ -8,7 +8,7 @@ import pytest_asyncio
 
 from dsd_client import Client
 from dsd_core.decoding.choice.sampling import SamplingParams
-from dsd_node.stage.head_drafter import SHORTLIST
+from dsd_core.decoding.drafting.shortlist import SHORTLIST_TOKENS
 from dsd_node.stage.session import ServedSession
 from tests.conftest import InProcessSwarm, eventually
 from tests.core.backends.llama_cpp.heads.tiny_heads import SPANS, TEXT, headed_model
@@ -60,10 +60,11 @@ def drafted(monkeypatch):
     seen, forward = [], ServedSession._forward
 
     async def recording(self, computed, *others):
-        if computed.drafts and computed.drafts.steps and computed.drafts.node in self._tree:
-            [verdict] = (each for each in computed.verdicts if each.node == computed.drafts.node)
-            seen.append(([*self._tree.path(verdict.node).tolist(), verdict.choice], computed.drafts.steps))
+        alive = (verdict for verdict in computed.verdicts if verdict.node in self._tree)
+        texts = {verdict.node: [*self._tree.path(verdict.node).tolist(), verdict.choice] for verdict in alive}
         await forward(self, computed, *others)
+        if computed.drafts and texts and (drafts := computed.drafts.result()).steps and drafts.node in texts:
+            seen.append((texts[drafts.node], drafts.steps))
 
     monkeypatch.setattr(ServedSession, "_forward", recording)
     return seen
@@ -75,7 +76,7 @@ def assert_as_unsplit(headed, drafted):
     errors = []
     for text, steps in drafted:
         for step, logits in zip(steps, headed.head_logits(text, [step[0][0] for step in steps[:-1]]), strict=True):
-            log_probs = logits - np.logaddexp.reduce(np.sort(logits)[-SHORTLIST:])
+            log_probs = logits - np.logaddexp.reduce(np.sort(logits)[-SHORTLIST_TOKENS:])
             errors.append(max(abs(np.log(confidence) - log_probs[token]) for token, confidence in step))
     has_router = headed.source.cutter.model.number("expert_count", 0) > 0  # rounding may pick another expert now and then
     assert np.quantile(errors, 0.9 if has_router else 1.0) < 0.05

@@ -158,8 +158,7 @@ class SharedCacheSpan(SwappingSpan):
 
     def _release(self, kv_cache: LlamaSessionCache) -> None:
         self._sampling.release(kv_cache)
-        if self.draft_head:
-            self.draft_head.release_unused()
+        self._release_head()
         if kv_cache.stored is not None:
             self._stored.remove(kv_cache)
             return self._free_stored(kv_cache.stored)
@@ -167,6 +166,10 @@ class SharedCacheSpan(SwappingSpan):
         self._cancel_swap_out(kv_cache)
         self._end_swap_in(kv_cache)
         self._shrink()
+
+    def _release_head(self) -> None:
+        if self.draft_head:
+            self.draft_head.release_unused()
 
     def _leave_cache(self, kv_cache: LlamaSessionCache) -> None:
         self._kv_caches.remove(kv_cache)
@@ -236,6 +239,7 @@ class SharedCacheSpan(SwappingSpan):
         prefix.lose()
         self._leave_cache(prefix)
         self._cancel_swap_out(prefix)
+        self._release_head()
 
     def swap_out(self, kv_cache: LlamaSessionCache) -> bool:
         """Swap a cached prefix out. Return False if host memory is short, or others hold nearly all of its cells."""
@@ -257,10 +261,12 @@ class SharedCacheSpan(SwappingSpan):
             self._cancel_swap_out(own)
             return True
         if nbytes := next(steps):
+            head_bytes = self.draft_head.nbytes(own) if self.draft_head else 0
             del self._swapping_out[own]
             self._leave_cache(own)
             self._stored.append(own)
-            own.swap_out(number, nbytes + (self.draft_head.nbytes(own) if self.draft_head else 0))
+            own.swap_out(number, nbytes + head_bytes)
+            self._release_head()
         return nbytes > 0
 
     def _save_prefix(self, kv_cache: LlamaSessionCache, number: int) -> Iterator[int]:

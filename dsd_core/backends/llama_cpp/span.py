@@ -7,6 +7,7 @@ All sessions and cached prefixes share one KV cache (`shared_cache.py`), which i
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -15,6 +16,7 @@ from numpy.typing import NDArray
 
 from dsd_core.backends.llama_cpp.cache_sizing import ResizingSpan
 from dsd_core.backends.llama_cpp.drafter.loan import DrafterLoan
+from dsd_core.backends.llama_cpp.heads.drafting import BatchDrafting
 from dsd_core.backends.llama_cpp.heads.head import LlamaHead
 from dsd_core.backends.llama_cpp.heads.taps import BatchTaps
 from dsd_core.backends.llama_cpp.ipc.messages import Message, RollbackRefused
@@ -141,6 +143,7 @@ class LlamaSpan(ResizingSpan):
     def compute(self, batch: Sequence[TreeRows]) -> Iterator[Sequence[Output | DsdError]]:
         """Run a batch of frames and yield their outputs or errors in order, as they finish.
 
+        The head may still be drafting after a yield, so the caller must not use the span before it resumes the iterator.
         Raises PeerLost or TimedOut if llama.cpp exits or hangs, which closes all sessions.
         """
         return with_retries(batch, self._compute_together, self._clean)
@@ -189,7 +192,7 @@ class LlamaSpan(ResizingSpan):
     def _start(self) -> None:
         """Start a worker, load the weights and allocate an empty KV cache."""
         self._worker = WorkerProcess.start()
-        self._sampling = BatchSampling()
+        self._sampling = BatchSampling(BatchDrafting(self.draft_head, self._taps) if self.draft_head else None)
         try:
             self._load()
             self._size, self._allocated_bytes = CacheSize(0, 0), 0
@@ -201,7 +204,7 @@ class LlamaSpan(ResizingSpan):
             if self._deterministic:
                 self.send(CheckInvariance(starts=self.starts))
             if self.draft_head:
-                self.draft_head.check()
+                self.draft_head.start()
         except PeerLost as error:  # llama.cpp aborted: the file is not what it expects
             self._worker.close()
             what, layers = error.cause, f"{self.layers.start}:{self.layers.stop}"
@@ -230,7 +233,7 @@ class LlamaSpan(ResizingSpan):
         begun = [self._begin(rows, samples=samples) for rows in batch]
         frames = BatchFrames(begun, self._sequences, self._taps, self._sampling)
         running = frames.running.values()
-        try:
+        with closing(frames):
             for planned in plan_passes(self._sequences, running, rows=self._max_rows, asked=self._max_logit_rows):
                 try:
                     self._run(planned, frames.running)
@@ -239,12 +242,23 @@ class LlamaSpan(ResizingSpan):
                 except (OutOfCapacity, PeerLost) as error:  # CUDA aborts the process if a kernel's scratch memory runs out
                     frames.on_failed_pass(planned, error, can_shrink=self._pass_limit.shrink(len(planned.rows)))
                     raise
-                if results := frames.pop_results():
-                    yield results
+                try:
+                    if results := frames.pop_results():
+                        yield results
+                finally:
+                    self._await_drafts()
             if results := frames.pop_results():  # frames that failed validation or planning
                 yield results
-        finally:
-            frames.close()
+
+    def _await_drafts(self) -> None:
+        """Deliver the drafts of the latest pass, on which the head has worked while its verdicts were on their way."""
+        try:
+            if self._sampling.is_drafting:
+                self._sampling.finish(self._worker.follow)
+        except BaseException:
+            self._worker.abandon()
+            self._invalidate_all()
+            raise
 
     def _begin(self, rows: TreeRows, *, samples: bool) -> SessionFrame | DsdError:
         """Free pruned tokens and validate the new rows. Return the frame to compute, or the error."""

@@ -39,6 +39,11 @@ class MaskedLogits:
             self._logits[self._tokens] = self._saved
 
 
+def allows_most(mask: TokenMask, vocab_size: int) -> bool:
+    """Return whether a mask is that of free text or a string, rather than that of the syntax between them."""
+    return _exceptions(mask.tobytes(), vocab_size)[1]
+
+
 def are_allowed(mask: TokenMask, tokens: NDArray[np.int64]) -> NDArray[np.bool_]:
     """Return for each of the vocabulary's `tokens` whether the mask allows it."""
     return np.asarray(mask[tokens >> 3] >> (tokens & 7) & 1, np.bool_)
@@ -48,5 +53,5 @@ def are_allowed(mask: TokenMask, tokens: NDArray[np.int64]) -> NDArray[np.bool_]
 def _exceptions(mask: bytes, vocab_size: int) -> tuple[NDArray[np.int64], bool]:
     """Return the ascending ids of the banned or of the allowed tokens, whichever are fewer, and whether they are banned."""
     allows = np.unpackbits(np.frombuffer(mask, np.uint8), count=vocab_size, bitorder="little").view(np.bool_)
-    allows_most = int(np.count_nonzero(allows)) > max(MAX_GATHERED_TOKENS, vocab_size // 2)
-    return (~allows if allows_most else allows).nonzero()[0], allows_most
+    bans_few = int(np.count_nonzero(allows)) > max(MAX_GATHERED_TOKENS, vocab_size // 2)
+    return (~allows if bans_few else allows).nonzero()[0], bans_few

@@ -5,8 +5,8 @@ from contextlib import closing
 import numpy as np
 import pytest
 
+from dsd_core.backends.llama_cpp.heads.bfloat16 import from_bfloat16
 from dsd_core.backends.llama_cpp.heads.source import find_head
-from dsd_core.backends.llama_cpp.heads.taps import from_bfloat16
 from tests.core.backends.llama_cpp.heads.tiny_heads import (
     BLOCK,
     BLOCK_TAPS,
@@ -14,8 +14,10 @@ from tests.core.backends.llama_cpp.heads.tiny_heads import (
     TEXT,
     Gguf,
     all_logits,
+    feed,
     headed_model,
     inputs_of,
+    next_logits,
 )
 
 PROMPT = TEXT[:20]
@@ -30,8 +32,8 @@ def headed(request, tmp_path):
         model.weights = {**Gguf.read(model.path).tensors, **Gguf.read(model.head_path).tensors}
 
         def first_logits(mask=None):
-            model.whole.draft_head.extend(memory, model.inputs)
-            return model.whole.draft_head.best_logits(memory, None, 1 << 20, mask)
+            feed(model.whole.draft_head, memory, model.inputs)
+            return next_logits(model.whole.draft_head, memory, None, mask)
 
         model.first_logits, model.memory = first_logits, memory
         yield model
@@ -68,26 +70,24 @@ def reference_logits(headed):
 
 
 @pytest.mark.parametrize("headed", ["dflash"], indirect=True)
-def test_dflash_drafts_the_masked_rows_of_its_block_in_one_pass(headed, monkeypatch):
-    head, found = headed.whole.draft_head, [headed.first_logits().logits]
-    monkeypatch.setattr(head, "_ask", None)
+def test_dflash_drafts_the_masked_rows_of_its_block(headed):
+    head, found = headed.whole.draft_head, [headed.first_logits().values]
     found += [all_logits(head, headed.memory, 51) for _ in range(BLOCK - 2)]
     assert np.array(found) == pytest.approx(reference_logits(headed)[1:], abs=TOLERANCE)
     assert all_logits(head, headed.memory, 51) is None
-    monkeypatch.undo()
     assert find_head(None, headed.source, headed.source.cutter).file == headed.head.file
 
 
 @pytest.mark.parametrize("headed", ["dspark"], indirect=True)
 def test_dspark_follows_its_likeliest_tokens_and_stops_after_another(headed):
-    head, previous, found = headed.whole.draft_head, PROMPT[-1], headed.first_logits().logits
+    head, previous, found = headed.whole.draft_head, PROMPT[-1], headed.first_logits().values
     for logits in reference_logits(headed):
         bias = headed.weights["markov_w2.weight"] @ headed.weights["markov_w1.weight"][previous]
         assert found == pytest.approx(logits + bias, abs=TOLERANCE)
         previous = int(found.argmax())
         found = all_logits(head, headed.memory, previous)
     assert found is None
-    assert all_logits(head, headed.memory, int(headed.first_logits().logits.argmin())) is None
+    assert all_logits(head, headed.memory, int(headed.first_logits().values.argmin())) is None
 
 
 @pytest.mark.parametrize("headed", ["dflash2"], indirect=True)
@@ -96,13 +96,13 @@ def test_dflash_2_scores_the_same_candidates_by_the_draft_before(headed):
     following = []
     for draft in before:
         headed.first_logits()
-        following.append(head.best_logits(headed.memory, int(draft), 128, None))
+        following.append(next_logits(head, headed.memory, int(draft), None))
     assert [each.tokens.tolist() for each in following] == [following[0].tokens.tolist()] * 4
     # Each score is a logit plus successor · (predecessor * gate), with one gate for the position.
     successors = headed.weights["selector_successor.weight"][following[0].tokens]
     predecessors = headed.weights["selector_predecessor.weight"][before]
     pairs = ((predecessors[1:] - predecessors[0])[:, None] * successors).reshape(12, 8)
-    differences = np.concatenate([each.logits - following[0].logits for each in following[1:]])
+    differences = np.concatenate([each.values - following[0].values for each in following[1:]])
     assert differences.std() > 0.1
     assert pairs @ np.linalg.lstsq(pairs, differences, rcond=None)[0] == pytest.approx(differences, abs=1e-3)
 
@@ -111,6 +111,6 @@ def test_dflash_2_scores_the_same_candidates_by_the_draft_before(headed):
 def test_a_grammar_masks_every_position_of_a_block(headed):
     even = np.packbits(np.arange(260) % 2 == 0, bitorder="little")
     first = headed.first_logits(even)
-    second = headed.whole.draft_head.best_logits(headed.memory, int(first.tokens[0]), 128, even)
+    second = next_logits(headed.whole.draft_head, headed.memory, int(first.tokens[0]), even)
     assert second.tokens.size
     assert not (np.concatenate((first.tokens, second.tokens)) % 2).any()

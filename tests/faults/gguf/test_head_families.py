@@ -6,7 +6,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from dsd_core.backends.llama_cpp.heads.taps import from_bfloat16
+from dsd_core.backends.llama_cpp.heads.bfloat16 import from_bfloat16
 from dsd_core.gguf.draft_heads import FINAL_TAP_ARCHITECTURES, MTP_ARCHITECTURES
 from dsd_core.model.interface import Taps, compute_alone
 from tests.core.backends.llama_cpp.heads.test_head import *  # noqa: F403
@@ -19,6 +19,7 @@ from tests.core.backends.llama_cpp.heads.tiny_heads import (
     all_logits,
     chain_rows,
     eagle3_for,
+    feed,
     headed_model,
     inputs_of,
     tiny_target,
@@ -47,7 +48,7 @@ def test_an_eagle3_head_may_own_or_borrow_the_embedding_and_the_lm_head(tmp_path
         model = HeadedModel(path, eagle3_for(target).changed(tensors=tensors).write(tmp_path / f"{len(owned)}.gguf"))
         with closing(model.whole), closing(model.runtime(head=True).load(SPANS[-1])) as last:
             memory = last.reserve(20)
-            last.draft_head.extend(memory, inputs_of(model.whole, model.whole.reserve(20), TEXT[:20]))
+            feed(last.draft_head, memory, inputs_of(model.whole, model.whole.reserve(20), TEXT[:20]))
             found.append(all_logits(last.draft_head, memory).tolist())
     assert found[0] == pytest.approx(found[1], abs=1e-4)
 

@@ -1,23 +1,28 @@
-"""Taps: the inputs of some layers, which each span adds to a frame for the draft head at the last stage.
-
-Every tap is rounded to bfloat16, even if it never crosses the network, so drafts do not depend on where the model is split.
-"""
+"""Taps: the inputs of some layers, which each span adds to a frame for the draft head at the last stage."""
 
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
+from dsd_core.backends.llama_cpp.heads.bfloat16 import to_bfloat16
 from dsd_core.backends.llama_cpp.kv_cache.branches import Row, SessionTree
 from dsd_core.gguf.span_file import SpanFile
 from dsd_core.model.interface import Output, Taps
 from dsd_core.wire.heads import TAP_DTYPE
 from dsd_core.wire.hidden import HiddenStates
 
-MAX_TAP_MAGNITUDE = 65504.0
-"""Tapped values are clamped to the range of float16, to which llama.cpp converts the input of float16 weights."""
+
+@dataclass(slots=True)
+class _Frame:
+    inputs: NDArray[Any]
+    earlier: HiddenStates | None
+    layers: list[int]
+    """The tapped layers so far, counted from the span's first."""
+    own: dict[int, NDArray[np.uint16]] = field(default_factory=dict)
+    """The states [rows, hidden_size] that the worker has returned, by layer."""
 
 
 class BatchTaps:
@@ -25,8 +30,7 @@ class BatchTaps:
 
     def __init__(self, file: SpanFile) -> None:
         self._file = file
-        self._frames: dict[SessionTree, dict[int, NDArray[np.uint16]]] = {}
-        """For each tapped frame, the states [rows, hidden_size] by layer, counted from the span's first."""
+        self._frames: dict[SessionTree, _Frame] = {}
         self._layers: list[int] = []
         """The layers that the worker must tap, counted from the span's first."""
 
@@ -45,43 +49,35 @@ class BatchTaps:
         """Add a frame. In a later span, its `inputs` are the tap of the first layer."""
         if taps is None:
             return
-        span, head = self._file.layers, self._file.head
-        shape = len(inputs), head.tap_width if head else self._file.hidden_size
+        span = self._file.layers
         layers = [layer - span.start for layer in taps.layers if layer < span.stop or span.stop == self._file.num_layers]
-        states = self._frames[owner] = {layer: np.zeros(shape, np.uint16) for layer in layers}
-        if taps.earlier is not None:
-            earlier = np.frombuffer(taps.earlier.data, np.uint16).reshape(shape[0], -1, shape[1])
-            states.update(zip(layers, earlier.swapaxes(0, 1), strict=False))
-        if 0 in states:
-            states[0] = to_bfloat16(inputs)
-        self._layers = sorted({*self._layers, *(layer for layer in layers if layer > 0)})
+        if layers:
+            self._frames[owner] = _Frame(inputs, taps.earlier, layers)
+            self._layers = sorted({*self._layers, *[layer for layer in layers if layer > 0]})
+
+    def received(self, owner: SessionTree, rows: list[int] | slice) -> NDArray[np.uint16]:
+        """Return the taps of some of a frame's rows that need no pass: those of earlier spans, and this one's input."""
+        frame = self._frames[owner]
+        states = np.empty((len(frame.inputs), 0), np.uint16)
+        if frame.earlier is not None:
+            states = np.frombuffer(frame.earlier.data, np.uint16).reshape(len(frame.inputs), -1)
+        return np.hstack((states[rows], to_bfloat16(frame.inputs[rows]))) if 0 in frame.layers else states[rows]
 
     def take(self, rows: Sequence[Row], tapped: Sequence[NDArray[np.float32]]) -> None:
         """Distribute the states [rows, hidden_size] of each wanted layer to the frames. Recomputed rows are discarded."""
-        for owner, states in self._frames.items():
+        for owner, frame in self._frames.items():
             places = {row.index: place for place, row in enumerate(rows) if row.branches is owner and row.index is not None}
-            for layer, values in zip(self._layers, tapped, strict=False):  # a pass without rows has none
-                if layer in states:
-                    states[layer][list(places)] = to_bfloat16(values[list(places.values())])
+            for layer, values in zip(self._layers, tapped, strict=True):
+                if layer in frame.layers:
+                    states = frame.own.setdefault(layer, np.empty((len(frame.inputs), values.shape[1]), np.uint16))
+                    states[list(places)] = to_bfloat16(values[list(places.values())])
 
     def add_to(self, owner: SessionTree, output: Output) -> Output:
         """Return a finished frame's output with its taps."""
-        if not (states := self._frames.pop(owner, None)):
+        if (frame := self._frames.get(owner)) is None:
             return output
-        joined = np.hstack(list(states.values()))
+        joined = np.hstack([self.received(owner, slice(None)), *frame.own.values()])
         return replace(output, taps=HiddenStates(TAP_DTYPE, len(joined), joined.shape[1], joined.tobytes()))
 
     def clear(self) -> None:
         self._frames, self._layers = {}, []
-
-
-def to_bfloat16(values: NDArray[np.float32]) -> NDArray[np.uint16]:
-    """Round to the nearest bfloat16, and return its bits."""
-    return ((values.view(np.uint32) + np.uint32(0x8000)) >> 16).astype(np.uint16)
-
-
-def from_bfloat16(data: bytes) -> NDArray[np.float32]:
-    """Decode taps. They may come from a peer, so NaN and values out of range are clamped."""
-    values = (np.frombuffer(data, np.uint16).astype(np.uint32) << 16).view(np.float32)
-    clamped: NDArray[np.float32] = np.where(np.isnan(values), 0, values).clip(-MAX_TAP_MAGNITUDE, MAX_TAP_MAGNITUDE)
-    return clamped

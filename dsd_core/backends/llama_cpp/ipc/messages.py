@@ -21,6 +21,10 @@ from dsd_core.errors import DsdError, ErrorText
 
 _LENGTHS = struct.Struct("=II")
 CACHED_LAYOUTS = 256
+PARTIAL = "partial"
+"""The kind of a reply after which the worker goes on with the same request, and replies again."""
+_encode_fields = json.JSONEncoder(default=np.generic.item, check_circular=False).encode
+_decode_fields = json.JSONDecoder().raw_decode
 
 _Layout = tuple[tuple[np.dtype[Any], tuple[int, ...]], ...]
 
@@ -44,7 +48,7 @@ RequestHandler = Callable[[Message], Message]
 
 def write(stream: BinaryIO, message: Message) -> None:
     layout = _encode_layout(message.kind, tuple([(array.dtype, array.shape) for array in message.arrays]))
-    fields = json.dumps(message.fields, default=np.generic.item).encode() if message.fields else b""
+    fields = _encode_fields(message.fields).encode() if message.fields else b""
     stream.write(_LENGTHS.pack(len(layout), len(fields)) + layout + fields)
     for array in message.arrays:
         stream.write(np.ascontiguousarray(array))  # type: ignore[call-overload]
@@ -56,7 +60,7 @@ def read(stream: BinaryIO) -> Message | None:
     try:
         layout_bytes, field_bytes = _LENGTHS.unpack(stream.read(_LENGTHS.size))
         kind, layout = _decode_layout(stream.read(layout_bytes))
-        fields = json.loads(stream.read(field_bytes)) if field_bytes else {}
+        fields = _decode_fields(stream.read(field_bytes).decode())[0] if field_bytes else {}
     except (ValueError, struct.error):  # truncated: the other process has exited
         return None
     arrays = []
@@ -70,7 +74,7 @@ def read(stream: BinaryIO) -> Message | None:
 
 def copy_of(message: Message) -> Message:
     """Return a message as the other end of a pipe would read it."""
-    fields = json.loads(json.dumps(message.fields, default=np.generic.item)) if message.fields else {}
+    fields = json.loads(_encode_fields(message.fields)) if message.fields else {}
     return Message(message.kind, fields, [array.copy() for array in message.arrays])
 
 

@@ -16,7 +16,7 @@ from typing import Any, ClassVar
 from numpy.typing import NDArray
 
 from dsd_core.backends.llama_cpp.ipc import piped_process
-from dsd_core.backends.llama_cpp.ipc.messages import Message, RequestHandler, copy_of, error_of, read, write
+from dsd_core.backends.llama_cpp.ipc.messages import PARTIAL, Message, RequestHandler, copy_of, error_of, read, write
 from dsd_core.backends.llama_cpp.ipc.watchdog import Watchdog
 from dsd_core.backends.llama_cpp.ipc.worker_warnings import WARNING_MARK, log_warning
 from dsd_core.backends.llama_cpp.native import library
@@ -83,8 +83,8 @@ class PassTimeout:
 class WorkerProcess:
     """A thread-safe handle to a llama.cpp worker process. Requests run one at a time."""
 
-    own_handler: ClassVar[Callable[[], RequestHandler] | None] = None
-    """Set in a worker that hosts a span itself (`drafter/server.py`). `start` then spawns nothing, and calls a new handler."""
+    own_handler: ClassVar[Callable[[Iterator[Message]], RequestHandler] | None] = None
+    """Set in a worker that hosts a span itself (`drafter/server.py`). It makes a handler, given the sequels to come."""
 
     def __init__(self, path: Path, environment: Mapping[str, str] = {}) -> None:
         """Spawn the worker without waiting for it to be ready. Callers should use `start`."""
@@ -96,6 +96,8 @@ class WorkerProcess:
         self._process = piped_process.spawn(WORKER_MODULE, str(path), stderr=subprocess.PIPE, defaults=defaults)
         self._watchdog = Watchdog(self._process.kill)
         self._lock = threading.Lock()
+        self._is_followed = False
+        """Whether the latest reply was PARTIAL, so that the lock is still held."""
         self._end_code: Code | None = None
         self._stderr_tail: deque[str] = deque(maxlen=8)
         self._listener = threading.Thread(target=self._read_stderr, name="llama.cpp stderr", daemon=True)
@@ -105,7 +107,7 @@ class WorkerProcess:
     def start(cls, path: Path | None = None, environment: Mapping[str, str] = {}) -> "WorkerProcess":
         """Start a worker and wait until it is ready. Raises UsageError if llama.cpp is missing or unsupported."""
         if cls.own_handler is not None:
-            return _OwnProcess(cls.own_handler())
+            return _OwnProcess(cls.own_handler)
         process = cls(path or preferred_library(library.candidates()), environment)
         try:
             process._take_ready(process._exchange(None, WORKER_TIMEOUT_SECONDS))
@@ -127,19 +129,23 @@ class WorkerProcess:
     ) -> Message:
         """Send a request and return the reply, waiting up to `patience` seconds (default: `WORKER_TIMEOUT_SECONDS`).
 
-        Re-raises the worker's DsdError. Raises PeerLost if the worker exits, and TimedOut if it does not reply.
+        Re-raises the worker's DsdError. Raises PeerLost if the worker exits, and TimedOut if it does not reply. After a PARTIAL
+        reply, the caller must `follow` the request to its end, and all other requests wait.
         """
         request, patience = Message(kind, fields, arrays), WORKER_TIMEOUT_SECONDS if patience is None else patience
-        with self._lock:
-            if sequel is None:
-                return self._exchange(request, patience)
-            self._send(request, patience)
-            try:
-                rest = sequel()
-            except BaseException:  # The worker would take the next request for the rest of this one.
-                self.end("its request could not be completed")
-                raise
-            return self._exchange(rest, patience)
+        self._lock.acquire()
+        return self._continue(request, patience, sequel)
+
+    def follow(self, answer: Message | None) -> Message:
+        """Send what a PARTIAL reply has asked for, if anything, and return the next reply. It raises like `ask`."""
+        return self._continue(answer, WORKER_TIMEOUT_SECONDS)
+
+    def abandon(self) -> None:
+        """End a worker whose request cannot be followed to its end."""
+        if self._is_followed:
+            self.end("its request could not be completed")
+            self._is_followed = False
+            self._lock.release()
 
     def send(self, request: Message) -> None:
         """Send a request without waiting. The only caller of this worker must `receive` the reply before it sends another."""
@@ -169,9 +175,27 @@ class WorkerProcess:
         piped_process.kill(self._process)
         self._listener.join(timeout=1)  # A helper process of a GPU driver may have inherited stderr, and keep it open.
 
-    def _exchange(self, request: Message | None, patience: float) -> Message:
+    def _continue(self, message: Message | None, patience: float, sequel: Sequel | None = None) -> Message:
+        """Exchange messages while holding the lock, and release it unless the request goes on."""
+        reply = None
+        try:
+            reply = self._exchange(message, patience, sequel)
+            return reply
+        finally:
+            self._is_followed = reply is not None and reply.kind == PARTIAL
+            if not self._is_followed:
+                self._lock.release()
+
+    def _exchange(self, request: Message | None, patience: float, sequel: Sequel | None = None) -> Message:
         """Send the request, if any, and return the next reply. After `patience` seconds, kill the worker and raise TimedOut."""
         self._send(request, patience)
+        if sequel is not None:
+            try:
+                rest = sequel()
+            except BaseException:  # The worker would take the next request for the rest of this one.
+                self.end("its request could not be completed")
+                raise
+            self._send(rest, patience)
         return self._receive(patience)
 
     def _send(self, request: Message | None, patience: float) -> None:
@@ -220,10 +244,11 @@ class WorkerProcess:
 class _OwnProcess(WorkerProcess):
     """A worker's handle to itself. Messages are encoded as for a pipe, so that both ends get the usual types and copies."""
 
-    def __init__(self, handler: RequestHandler) -> None:
-        self._handler = handler
+    def __init__(self, make_handler: Callable[[Iterator[Message]], RequestHandler]) -> None:
+        self._sequels: list[Message] = []
+        self._handler = make_handler(iter(self._sequels.pop, None))
         self._lock = threading.Lock()
-        self._take_ready(handler(Message("ready")))
+        self._take_ready(self._handler(Message("ready")))
 
     @property
     def ended(self) -> bool:
@@ -232,8 +257,10 @@ class _OwnProcess(WorkerProcess):
     def close(self) -> None:
         """Do nothing: a model is freed when its process ends."""
 
-    def _exchange(self, request: Message | None, patience: float) -> Message:
+    def _exchange(self, request: Message | None, patience: float, sequel: Sequel | None = None) -> Message:
         assert request is not None, "no reply comes unasked"
+        if sequel is not None:
+            self._sequels.append(copy_of(sequel()))
         return _checked(copy_of(self._handler(copy_of(request))))
 
 

@@ -68,7 +68,9 @@ class BatchFrames:
             self._discard(frame)
             return OutOfCapacity(f"cannot recompute a branch older than {MAX_SAVED_INPUTS} tokens", "use fewer branches")
         try:
-            return self._sampling.add_to(frame.branches, self._taps.add_to(frame.branches, frame.result()))
+            if self._sampling.is_wanted:
+                return self._sampling.output(frame.branches)
+            return self._taps.add_to(frame.branches, frame.result())
         except (ProtocolError, UsageError) as error:
             self._discard(frame)
             return error

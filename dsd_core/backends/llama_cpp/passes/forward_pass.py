@@ -1,6 +1,7 @@
 """One forward pass as the parent sees it: the request to the worker, and the distribution of its reply to the frames."""
 
 from collections.abc import Callable, Mapping
+from functools import partial
 
 import numpy as np
 
@@ -34,15 +35,12 @@ def run_pass(
         fields["taps"] = taps.wanted
 
     if rows and sampling.is_wanted:
-        sampling_arrays, sampling_fields = sampling.request(rows)
-        reply = ask("sample", *arrays, *sampling_arrays, **fields, **sampling_fields)
-        sampling.take(reply)
-        output = np.empty((sum(marks), 0), np.float32)  # The logits have stayed in the worker.
+        sampling.take(ask("sample", *arrays, sequel=partial(sampling.readout, rows), **fields))
+        output = np.empty((sum(marks), 0), np.float32)  # The logits and the taps stay in the worker.
     else:
-        reply = ask("compute", *arrays, **fields)
-        output = reply.arrays[0]
-    if taps.is_wanted:
-        taps.take(rows, reply.arrays[1:])
+        output, *tapped = ask("compute", *arrays, **fields).arrays
+        if tapped:
+            taps.take(rows, tapped)
     scatter_output(output, runs, marks)
 
 

@@ -1,15 +1,15 @@
 """The parent's side of sampling in the worker (`worker/sampler.py`, which describes the messages)."""
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, field
 from itertools import count
 from typing import Any
 
 import numpy as np
-from numpy.typing import NDArray
 
-from dsd_core.backends.llama_cpp.ipc.messages import Message, error_of
+from dsd_core.backends.llama_cpp.heads.drafting import BatchDrafting
+from dsd_core.backends.llama_cpp.ipc.messages import PARTIAL, Message, error_of
 from dsd_core.backends.llama_cpp.kv_cache.branches import Row, SessionTree
 from dsd_core.decoding.choice.history import History, HistoryLike
 from dsd_core.decoding.drafting.shortlist import Shortlist
@@ -17,7 +17,7 @@ from dsd_core.decoding.frames import Candidate, Verdict
 from dsd_core.decoding.ids import TokenId, TreeTokenId
 from dsd_core.errors import DsdError, UsageError
 from dsd_core.model.interface import Output, SessionKvCache, TreeRows
-from dsd_core.model.sampler import Sampler
+from dsd_core.model.sampler import Sampler, SampleRequest
 
 
 @dataclass(slots=True)
@@ -34,8 +34,7 @@ class _Session:
 class _Frame:
     session: _Session
     rows: TreeRows
-    histories: Mapping[int, HistoryLike]
-    """The history of each asked row, by its index in the frame."""
+    request: SampleRequest
     samples: dict[int, Any] = field(default_factory=dict)
     error: DsdError | None = None
 
@@ -43,7 +42,10 @@ class _Frame:
 class BatchSampling:
     """Has one worker reduce the logits of a batch's frames, across the forward passes that compute them."""
 
-    def __init__(self) -> None:
+    def __init__(self, drafting: BatchDrafting | None) -> None:
+        self._drafting = drafting
+        self.is_drafting = False
+        """Whether the worker still runs the head for the latest pass. `finish` must then precede any other request."""
         self._sessions: dict[SessionKvCache, _Session] = {}
         self._ids = count()
         self._closed: list[int] = []
@@ -64,42 +66,29 @@ class BatchSampling:
         if session is None or session.sampler.rule is not request.sampler.rule:
             self.release(rows.kv_cache)
             session = self._sessions[rows.kv_cache] = _Session(next(self._ids), request.sampler, History())
-        self._frames[owner] = _Frame(session, rows, dict(zip(rows.asked, request.histories, strict=True)))
+        self._frames[owner] = _Frame(session, rows, request)
+        if self._drafting is not None:
+            self._drafting.begin(owner, session.id, rows, request)
 
-    def request(self, rows: Sequence[Row]) -> tuple[tuple[NDArray[Any]], dict[str, Any]]:
-        """Return the arrays and keywords that turn the `compute` request of a pass into a `sample` request."""
+    def readout(self, rows: Sequence[Row]) -> Message:
+        """Return what the worker needs at the end of a pass of `rows`. Call this while it computes them."""
+        fields = self._session_changes()
         plan: list[int] = []
-        fields: dict[str, Any] = {}
-        if self._closed:
-            fields["closed"], self._closed = self._closed, []
+        masks: dict[bytes, int] = {}
         self._asked = [(self._frames[row.branches], row.index) for row in rows if row.is_asked and row.index is not None]
         for frame, index in self._asked:
-            session, history = frame.session, frame.histories[index]
-            if not session.is_announced:
-                fields.setdefault("opened", []).append([session.id, sampler_fields(session.sampler)])
-                session.is_announced = True
+            session, history = frame.session, frame.request.histories[frame.rows.asked.index(index)]
             kept, added = _advance(session, History.of(history)) if session.sampler.rule.params.counts_tokens else (0, [])
-            has_grammar = frame.rows.sampling is not None and frame.rows.sampling.grammar_mask is not None
-            plan += [session.id, frame.rows.positions.item(index) + 1, has_grammar, kept, len(added), *added]
-            if has_grammar:
-                fields["sequel"] = self._masks
-        return (np.array(plan, np.int64),), fields
-
-    def _masks(self) -> Message:
-        """Return the masks of the latest request's rows. A grammar that has become too complex fails only its own frame."""
-        numbers: dict[bytes, int] = {}
-        chosen = []
-        for frame, index in self._asked:
-            assert frame.rows.sampling is not None, "the frame asks for sampling"
-            try:
-                mask = None if frame.error else frame.rows.sampling.mask_after(frame.histories[index])
-            except UsageError as error:
-                mask, frame.error = None, error
-            chosen.append(-1 if mask is None else numbers.setdefault(mask.tobytes(), len(numbers)))
-        return Message("masks", {}, [np.array(chosen, np.int64), *(np.frombuffer(mask, np.uint8) for mask in numbers)])
+            row_id, position = frame.rows.ids.item(index), frame.rows.positions.item(index) + 1
+            plan += [session.id, row_id, position, _mask_number(frame, history, masks), kept, len(added), *added]
+        parts, taps = self._drafting.parts(rows) if self._drafting is not None else ([], [])
+        if parts:
+            fields["tapped"] = parts
+        return Message("readout", fields, [np.array(plan, np.int64), *taps, *[np.frombuffer(mask, np.uint8) for mask in masks]])
 
     def take(self, reply: Message) -> None:
         """Distribute the reply to the latest request to the frames."""
+        self.is_drafting = reply.kind == PARTIAL
         values, errors, at = reply.arrays[0], reply.fields.get("errors", {}), 0
         for number, (frame, index) in enumerate(self._asked):
             if errors and str(number) in errors:
@@ -113,22 +102,40 @@ class BatchSampling:
                 tokens, scores = encoded.reshape(2, -1)
                 frame.samples[index] = Shortlist(tokens.astype(np.int64), scores.astype(np.float32))
 
-    def add_to(self, owner: SessionTree, output: Output) -> Output:
-        """Return a finished frame's output with its samples in place of logits, or raise the error of one of its rows."""
-        if (frame := self._frames.get(owner)) is None:
-            return output
+    def finish(self, follow: Callable[[Message | None], Message]) -> None:
+        """Wait for the head's drafts of the latest pass, and deliver them."""
+        assert self._drafting is not None, "only a head goes on after the samples"
+        self.is_drafting = False
+        self._drafting.finish(follow)
+
+    def output(self, owner: SessionTree) -> Output:
+        """Return a finished frame's samples, or raise the error of one of its rows."""
+        frame = self._frames[owner]
         if frame.error is not None:
             raise frame.error
-        return Output(None, None, output.taps, [frame.samples[index] for index in frame.rows.asked])
+        return Output(None, None, None, [frame.samples[index] for index in frame.rows.asked])
 
     def clear(self) -> None:
         self._frames, self._asked = {}, []
+        if self._drafting is not None:
+            self._drafting.clear()
 
     def release(self, kv_cache: SessionKvCache) -> None:
         """Forget a session. The worker learns of it with the next request."""
         session = self._sessions.pop(kv_cache, None)
         if session is not None and session.is_announced:
             self._closed.append(session.id)
+
+    def _session_changes(self) -> dict[str, Any]:
+        """Return the fields that tell the worker of closed and new sessions."""
+        fields: dict[str, Any] = {}
+        if self._closed:
+            fields["closed"], self._closed = self._closed, []
+        for frame in self._frames.values():
+            if not frame.session.is_announced:
+                fields.setdefault("opened", []).append([frame.session.id, sampler_fields(frame.session.sampler)])
+                frame.session.is_announced = True
+        return fields
 
 
 def sampler_fields(sampler: Sampler) -> dict[str, Any]:
@@ -137,6 +144,15 @@ def sampler_fields(sampler: Sampler) -> dict[str, Any]:
     own = {name: getattr(rule, name) for name in ("choice_index", "top_count", "answer_at", "scored_tokens")}
     drafting = {"draft_vocab_size": sampler.draft_vocab_size, "skipped": sampler.skipped}
     return {"params": asdict(rule.params), "rule": own, **drafting}
+
+
+def _mask_number(frame: _Frame, history: HistoryLike, masks: dict[bytes, int]) -> int:
+    """Add a row's mask to the distinct `masks`, and return its number, or -1. A grammar fails only its own frame."""
+    try:
+        mask = None if frame.error else frame.request.mask_after(history)
+    except UsageError as error:
+        mask, frame.error = None, error
+    return -1 if mask is None else masks.setdefault(mask.tobytes(), len(masks))
 
 
 def _advance(session: _Session, history: History) -> tuple[int, list[int]]:

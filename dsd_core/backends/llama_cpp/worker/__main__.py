@@ -24,6 +24,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import asdict
+from functools import partial
 from pathlib import Path
 from typing import BinaryIO
 
@@ -31,6 +32,7 @@ from dsd_core.backends.llama_cpp.ipc.messages import Message, RequestHandler, er
 from dsd_core.backends.llama_cpp.native.library import Library, open_library
 from dsd_core.backends.llama_cpp.planning import devices
 from dsd_core.backends.llama_cpp.worker import context, dry_run, error_log, loaded_vocabulary, mtmd
+from dsd_core.backends.llama_cpp.worker.head_sessions import HeadSessions
 from dsd_core.backends.llama_cpp.worker.sampler import WorkerSampler
 from dsd_core.errors import DsdError
 
@@ -50,7 +52,7 @@ def serve(path: Path, requests: Iterator[Message], replies: BinaryIO) -> None:
         library = open_library(path, error_log.on_log)
     except DsdError as error:
         return write(replies, _refusal(error))
-    handlers = _Handlers(library, requests)
+    handlers = _Handlers(library, requests, partial(write, replies))
     gc.freeze()  # A full collection of the imported modules takes as long as a pass.
     write(replies, handlers.handle(Message("ready")))
     for request in requests:
@@ -61,11 +63,14 @@ def serve(path: Path, requests: Iterator[Message], replies: BinaryIO) -> None:
 class _Handlers:
     """One set of request handlers, with their state."""
 
-    def __init__(self, library: Library, requests: Iterator[Message]) -> None:
+    def __init__(self, library: Library, requests: Iterator[Message], reply: Callable[[Message], None]) -> None:
+        """`requests` and `reply` carry the further messages of a request that has several."""
         self._library = library
+        self._reply = reply
         self._answers = {kind: answer for offer in HANDLER_FACTORIES for kind, answer in offer(library).items()}
-        self.sampler = WorkerSampler(lambda request: self._answers["compute"](request), requests)
-        self._answers |= context.answers(library, self.sampler.prepare)
+        heads = HeadSessions()
+        self.sampler = WorkerSampler(lambda request: self._answers["compute"](request), heads, requests, reply)
+        self._answers |= context.answers(library, self.sampler.prepare, heads.attach) | heads.answers()
         self._answers |= {"sample": self.sampler.sample, "ready": self._describe_build, "drafter load": self._load_drafter}
         self._answers["encoder load"] = self._load_encoder
 
@@ -83,7 +88,7 @@ class _Handlers:
         from dsd_core.backends.llama_cpp.drafter.server import DraftServer
         from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess
 
-        WorkerProcess.own_handler = lambda: _Handlers(self._library, iter(())).handle
+        WorkerProcess.own_handler = lambda sequels: _Handlers(self._library, sequels, self._reply).handle
         self._answers |= DraftServer(**request.fields, vocabularies=request.arrays).answers()
         gc.freeze()
         return Message("done")

@@ -8,7 +8,7 @@ Its requests are those of `../requests.py`, and these:
                 with images, the fields and further arrays of `image_passes.py`
                 OutOfCapacity if the pass's buffers do not fit: its operations are applied, and a `resize` must follow
                 RollbackRefused if a recurrent state cannot be truncated
-    head ...    see head_context.py
+    head support    fails if the library cannot run draft heads
 """
 
 import ctypes as C
@@ -97,9 +97,12 @@ def swap_block_tokens(window: int, wanted: int = SWAP_BLOCK_TOKENS) -> int:
     return window if window % wanted else wanted
 
 
-def answers(library: Library, during_pass: Callable[[], None] = lambda: None) -> dict[str, RequestHandler]:
-    """Return the handlers of a span. `during_pass` is called once a pass is launched, while a GPU computes it."""
+def answers(
+    library: Library, during_pass: Callable[[], None] = lambda: None, on_head: Callable[[HeadContext], None] = lambda _: None
+) -> dict[str, RequestHandler]:
+    """Return a span's handlers. `during_pass` is called while a GPU computes a pass, and `on_head` once a head is loaded."""
     span = _Span(library, during_pass)
+    span.on_head = on_head
     return {
         LoadWeights.KIND: span.load,
         Resize.KIND: span.resize,
@@ -112,7 +115,6 @@ def answers(library: Library, during_pass: Callable[[], None] = lambda: None) ->
         UseThreads.KIND: span.use_threads,
         **SavedPrefixes(span.cache_and_spare, lambda: span.window).answers(),
         "head support": span.check_head_support,
-        **dict.fromkeys(("head decode", "head copy", "head release"), span.run_head),
     }
 
 
@@ -135,6 +137,7 @@ class _Span:
         """The forward passes so far, and the graphs that earlier contexts have reused."""
         self._idle_head: IdleHead | None = None
         self._head: HeadContext | None = None
+        self.on_head: Callable[[HeadContext], None] = lambda _: None
 
     def load(self, message: Message) -> Message:
         request, fields = LoadWeights.of(message), message.fields
@@ -158,7 +161,8 @@ class _Span:
         if request.head:
             self._head_placement = TensorPlacement(self._calls, devices[-1:], {})
             model = self._model if self._has_mtp else self._load_model(Path(request.head), self._head_placement)
-            self._head = HeadContext(self._library, model, request)
+            self._head = HeadContext(self._library, model, request, self._forward_pass)
+            self.on_head(self._head)
         self._is_recurrent = request.recurrent
         self._shares_cells = request.shares_cells
         has_state = self._calls.llama_model_is_recurrent(self._model) or self._calls.llama_model_is_hybrid(self._model)
@@ -222,13 +226,6 @@ class _Span:
     def check_head_support(self, request: Message) -> Message:
         require_head_support(self._library)
         return Message("done")
-
-    def run_head(self, request: Message) -> Message:
-        assert self._head is not None, "the span was loaded with a head"
-        if request.kind != "head decode":
-            return self._head.copy(request) if request.kind == "head copy" else self._head.release(request)
-        shape = "head", pass_shape(len(request.arrays[0]), request.fields["drafts"])
-        return self._forward_pass(shape, partial(self._head.decode, request))
 
     def check_invariance(self, message: Message) -> Message:
         """Test batch invariance on this machine, since kernels differ by CPU and build. Raises UsageError if it fails."""

@@ -1,37 +1,29 @@
-"""The worker side of a draft head: a second llama.cpp context, with one sequence for each session (`head_cells.py`).
-
-head support    fails if the library cannot run heads
-head decode     session, start, drafts; tokens int32 [rows], tapped states float32 [rows, taps * width].
-                Replaces the session's cells from `start` on. Without states, it continues from the head's own last one.
-                count, masked: how many logits to return, and whether a last array is a grammar's mask for the first draft
-                block: for a head that drafts blocks, the fields of `Block`
-                -> ok: False if the session's cells are lost. If `drafts`, the best ids int64 [n] and their logits after
-                the last row, or such a pair for each position of the block
-head copy       source, session, length: starts a session with the first cells of another
-head release    closed: sessions to free; idle: sessions to swap out to host memory
-"""
+"""The worker side of a draft head: a second llama.cpp context, with one sequence for each session (`head_cells.py`)."""
 
 import ctypes as C
-from contextlib import nullcontext
-from typing import Any
+import math
+from collections.abc import Callable, Hashable, Sequence
+from functools import partial
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
-from dsd_core.backends.llama_cpp.ipc.messages import Message
 from dsd_core.backends.llama_cpp.ipc.requests import LoadWeights
 from dsd_core.backends.llama_cpp.native.layouts import Batch, set_yarn
 from dsd_core.backends.llama_cpp.native.library import INSTALL, Library
-from dsd_core.backends.llama_cpp.worker.batch import memory_at
+from dsd_core.backends.llama_cpp.worker.batch import address_of, memory_at
 from dsd_core.backends.llama_cpp.worker.fused_ops import create_context
 from dsd_core.backends.llama_cpp.worker.head_cells import SCRATCH, HeadCells
 from dsd_core.backends.llama_cpp.worker.kv_cache import KvCache
-from dsd_core.decoding.choice.coupling import indices_of_best
-from dsd_core.decoding.choice.token_mask import MaskedLogits, TokenMask
+from dsd_core.decoding.choice.token_mask import MaskedLogits, TokenMask, are_allowed
 from dsd_core.errors import UnsupportedModel
 from dsd_core.gguf.head_block import Block
+from dsd_core.model.thread_tuner import pass_shape
 
 Array = NDArray[Any]
+ForwardPass = Callable[[Hashable, Callable[[], Any]], Any]
+"""Runs a pass of some shape on the worker's cores, and returns its result."""
 
 SET_STATES, GET_STATES = "llama_set_embeddings_nextn", "llama_get_embeddings_nextn"
 MTP_CONTEXT = 1
@@ -40,6 +32,43 @@ MAX_HEAD_ROWS = 64
 """Maximum rows per pass. A head's graph may reserve logits for every row."""
 DRAFT_CELLS = 256
 """Cells beyond the size of the target's KV cache, for draft steps."""
+
+
+class HeadLogits(NamedTuple):
+    """A head's logits [n] for one position, valid until its next pass, and their ids [n] unless those are 0, 1, ..."""
+
+    values: NDArray[np.float32]
+    tokens: NDArray[np.int64] | None = None
+
+    def within(self, mask: TokenMask) -> "HeadLogits":
+        """Return those that a grammar allows. The others are left out, or are -inf."""
+        if self.tokens is not None:
+            is_allowed = are_allowed(mask, self.tokens)
+            return HeadLogits(self.values[is_allowed], self.tokens[is_allowed])
+        with MaskedLogits(self.values, mask) as (masked, allowed):
+            return HeadLogits(masked.copy() if allowed is None else masked[allowed], allowed)
+
+
+class _HeadBatch:
+    """The columns of a llama_batch of consecutive positions in one sequence, allocated once."""
+
+    def __init__(self) -> None:
+        self._sequence = C.c_int32()
+        self._tokens = (C.c_int32 * MAX_HEAD_ROWS)()
+        self._positions = (C.c_int32 * (4 * MAX_HEAD_ROWS))()
+        self._counts = (C.c_int32 * MAX_HEAD_ROWS)(*[1] * MAX_HEAD_ROWS)
+        self._sequences = (C.c_void_p * MAX_HEAD_ROWS)(*[C.addressof(self._sequence)] * MAX_HEAD_ROWS)
+        self._marks = {outputs: (C.c_int8 * MAX_HEAD_ROWS)(*[outputs] * MAX_HEAD_ROWS) for outputs in (False, True)}
+
+    def filled(self, sequence: int, start: int, tokens: Sequence[int], states: Array | None, *, outputs: bool) -> Batch:
+        """Return a batch of tokens, of states [rows, width], or of both. It is valid until the next call."""
+        rows = len(tokens) if states is None else len(states)
+        self._sequence.value = sequence
+        self._tokens[: len(tokens)] = list(tokens)
+        self._positions[: 4 * rows] = [*range(start, start + rows)] * 3 + [0] * rows  # M-RoPE reads all four
+        inputs = C.addressof(self._tokens) if tokens else None, None if states is None else address_of(states)
+        places = C.addressof(self._positions), C.addressof(self._counts), C.addressof(self._sequences)
+        return Batch(rows, *inputs, *places, C.addressof(self._marks[outputs]))
 
 
 def require_head_support(library: Library) -> None:
@@ -60,8 +89,10 @@ def require_head_support(library: Library) -> None:
 class HeadContext:
     """A head's context and its sessions. The context refers to the target's, so it is closed and opened with that."""
 
-    def __init__(self, library: Library, model: int, request: LoadWeights) -> None:
+    def __init__(self, library: Library, model: int, request: LoadWeights, forward_pass: ForwardPass) -> None:
         require_head_support(library)
+        self._forward_pass = forward_pass
+        self._batch = _HeadBatch()
         self._calls = library.calls
         self._model = model
         self._is_mtp = request.head == request.path
@@ -69,7 +100,7 @@ class HeadContext:
         self._yarn = request.yarn
         self._width: int = self._calls.llama_model_n_embd_out(model)
         self._vocabulary: int = self._calls.llama_vocab_n_tokens(self._calls.llama_model_get_vocab(model))
-        self._sessions = HeadCells(_window(self._calls, model))
+        self.cells = HeadCells(_window(self._calls, model))
         self._context: int | None = None
 
     @property
@@ -78,9 +109,9 @@ class HeadContext:
 
     def open(self, target: int, cells: int, threads: int) -> None:
         """Create the context beside the target's, which has `cells` cells. Without memory for it, nothing is drafted."""
-        self._target, self._cells, self._threads = target, cells, threads
+        self._target, self._target_cells, self._threads = target, cells, threads
         params = self._calls.llama_context_default_params()
-        params.n_ctx, params.n_seq_max, params.kv_unified = cells + DRAFT_CELLS, self._sessions.num_sequences, True
+        params.n_ctx, params.n_seq_max, params.kv_unified = cells + DRAFT_CELLS, self.cells.num_sequences, True
         params.n_batch = params.n_ubatch = max(MAX_HEAD_ROWS, params.n_seq_max)
         params.n_threads = params.n_threads_batch = threads
         params.ctx_other = target
@@ -93,7 +124,7 @@ class HeadContext:
         self._is_causal = True
         if self._context is not None:
             getattr(self._calls, SET_STATES)(self._context, True, True)
-            self._sessions.attach(KvCache(self._calls, self._context), params.n_ctx)
+            self.cells.attach(KvCache(self._calls, self._context), params.n_ctx)
 
     def use_threads(self, threads: int) -> None:
         self._threads = threads
@@ -102,7 +133,7 @@ class HeadContext:
 
     def close(self) -> None:
         """Swap all sessions out and free the context."""
-        self._sessions.swap_all_out()
+        self.cells.swap_all_out()
         if self._context is not None:
             self._calls.llama_free(self._context)
             self._context = None
@@ -111,47 +142,35 @@ class HeadContext:
         """Return the target's final hidden states [rows, width] of its latest pass, which an MTP head reads."""
         return self._states(self._target, rows)
 
-    def decode(self, request: Message) -> Message:
-        fields = request.fields
-        session, start, drafts = fields["session"], fields["start"], fields["drafts"]
-        block = Block(**fields["block"]) if fields.get("block") else None
-        tokens, *tapped = request.arrays
-        mask = tapped.pop() if fields["masked"] else None
+    def decode(
+        self, session: int, start: int, tokens: list[int], tapped: Array | None, block: Block | None, *, drafts: bool
+    ) -> list[HeadLogits] | None:
+        """Replace a session's cells from `start` on. Without `tapped` states [rows, taps * width], continue the head's own.
+
+        If it `drafts`, return the logits after the last row, or for each position of the `block`. None means that the
+        session's cells are lost.
+        """
         rows = len(tokens) + (block.rows if block and drafts else 0)
-        if self._context is None or (sequence := self._sessions.swap_in(session, start, rows)) is None:
-            self._sessions.free(session)
-            return Message("decoded", {"ok": False})
-        if block is None:
-            logits = self._step(sequence, start, tokens, self._fuse(tapped[0]) if tapped else self._own_state, drafts=drafts)
-        else:
-            logits = self._block(sequence, start, int(tokens[-1]), tapped[0], block, drafts=drafts)
+        if self._context is None or (sequence := self.cells.swap_in(session, start, rows)) is None:
+            self.cells.free(session)
+            return None
+        run = self._step if block is None else partial(self._block, block)
+        shape = "head", pass_shape(len(tokens), drafts)
+        logits = self._forward_pass(shape, partial(run, sequence, start, tokens, tapped, drafts=drafts))
         if logits is None:
             self._calls.llama_synchronize(self._context)  # or the target's next pass would be charged this one's time
-            return Message("decoded", {"ok": True})
-        if np.isfinite(logits.max()):
-            if block and block.candidates:
-                return Message("decoded", {"ok": True}, self._lattice(block))
-            best = (_best(row, fields["count"], None if number else mask) for number, row in enumerate(logits))
-            return Message("decoded", {"ok": True}, [array for pair in best for array in pair])
+            return []
+        if math.isfinite(logits.item(logits.argmax())):  # argmax finds a NaN too
+            return self._lattice(block) if block and block.candidates else list(map(HeadLogits, logits))
         # Non-finite cells corrupt other sessions' rows even when masked or freed, so rebuild the KV cache without them.
-        self._sessions.free(session)
+        self.cells.free(session)
         self.close()
-        self.open(self._target, self._cells, self._threads)
-        return Message("decoded", {"ok": False})
+        self.open(self._target, self._target_cells, self._threads)
+        return None
 
-    def copy(self, request: Message) -> Message:
-        self._sessions.copy(request.fields["source"], request.fields["session"], request.fields["length"])
-        return Message("done")
-
-    def release(self, request: Message) -> Message:
-        for session in request.fields["closed"]:
-            self._sessions.free(session)
-        for session in request.fields["idle"]:
-            self._sessions.swap_out(session)
-        return Message("done")
-
-    def _step(self, sequence: int, start: int, tokens: Array, states: Array, *, drafts: bool) -> Array | None:
+    def _step(self, sequence: int, start: int, tokens: list[int], tapped: Array | None, *, drafts: bool) -> Array | None:
         """Decode rows of an MTP or EAGLE-3 head. If it `drafts`, return the last one's logits [1, vocabulary]."""
+        states = self._own_state if tapped is None else self._fuse(tapped)
         # The row that drafts gets a pass of its own: asked for the last row of several, some graphs answer for the first.
         if silent := len(tokens) - drafts:
             self._run(sequence, start, tokens[:silent], states[:silent], outputs=False)
@@ -161,55 +180,49 @@ class HeadContext:
         self._own_state: Array = self._states(self._context, 1)
         return self._logits(1)
 
-    def _block(self, sequence: int, start: int, anchor: int, tapped: Array, block: Block, *, drafts: bool) -> Array | None:
-        """Write tapped states into the KV cache. If it `drafts`, return the logits [drafts, vocabulary] after `anchor`."""
+    def _block(
+        self, block: Block, sequence: int, start: int, tokens: list[int], tapped: Array | None, *, drafts: bool
+    ) -> Array | None:
+        """Write tapped states into the KV cache. If it `drafts`, return the logits [drafts, vocabulary] after `tokens`."""
         if self._is_causal != block.is_causal:
             self._is_causal = block.is_causal
             self._calls.llama_set_causal_attn(self._context, block.is_causal)
-        self._run(sequence, start, None, tapped, outputs=False)
+        self._run(sequence, start, (), tapped, outputs=False)
         if not drafts:
             return None
-        tokens = np.array([anchor, *[block.mask_token] * (block.rows - 1)], np.int32)
-        self._run(sequence, start + len(tapped), tokens, None, outputs=True)
+        masked = [tokens[-1], *[block.mask_token] * (block.rows - 1)]
+        self._run(sequence, start + len(tokens), masked, None, outputs=True)
         return self._logits(block.rows)[block.first_draft :]
 
-    def _lattice(self, block: Block) -> list[Array]:
+    def _lattice(self, block: Block) -> list[HeadLogits]:
         """Return each position's candidates [n] and their logits [n, n] after each candidate of the position before."""
-        count, arrays = block.candidates, list[Array]()
-        for row in self._states(self._context, block.rows)[block.first_draft :]:
-            arrays += [row[:count].astype(np.int64), row[count : count + count * count].reshape(count, count)]
-        return arrays
+        count = block.candidates
+        return [
+            HeadLogits(row[count : count + count * count].reshape(count, count), row[:count].astype(np.int64))
+            for row in self._states(self._context, block.rows)[block.first_draft :]
+        ]
 
     def _fuse(self, tapped: Array) -> Array:
         """Return the head's input states [rows, width]. EAGLE-3's encoder projects three tapped states to one."""
         if self._is_mtp:
             return tapped
-        self._run(SCRATCH, 0, None, tapped, outputs=True)
+        self._run(SCRATCH, 0, (), tapped, outputs=True)
         return self._states(self._context, len(tapped))
 
-    def _run(self, sequence: int, start: int, tokens: Array | None, states: Array | None, *, outputs: bool) -> None:
+    def _run(self, sequence: int, start: int, tokens: Sequence[int], states: Array | None, *, outputs: bool) -> None:
         """Run the decoder, or for SCRATCH the encoder, on consecutive positions. A failure ends the process."""
-        rows, owner = max(len(each) for each in (tokens, states) if each is not None), C.c_int32(sequence)
-        columns = (
-            tokens,
-            states,
-            np.outer(np.array([1, 1, 1, 0], np.int32), np.arange(start, start + rows, dtype=np.int32)),  # M-RoPE reads all four
-            np.ones(rows, np.int32),
-            np.full(rows, C.addressof(owner), np.uintp),
-            np.full(rows, outputs, np.int8),
-        )
-        batch = Batch(rows, *(None if column is None else column.ctypes.data for column in columns))
+        batch = self._batch.filled(sequence, start, tokens, states, outputs=outputs)
         run = self._calls.llama_encode if sequence == SCRATCH else self._calls.llama_decode
         if code := run(self._context, batch):
             raise RuntimeError(f"the draft head's pass returned {code}")
         if sequence != SCRATCH:
-            self._sessions.pin(sequence, start)
+            self.cells.pin(sequence, start)
 
     def _logits(self, rows: int) -> Array:
-        return _floats(self._calls.llama_get_logits(self._context), rows * self._vocabulary).reshape(rows, -1)
+        return _floats(self._calls.llama_get_logits(self._context), rows, self._vocabulary)
 
     def _states(self, context: int | None, rows: int) -> Array:
-        return _floats(getattr(self._calls, GET_STATES)(context), rows * self._width).reshape(rows, -1).copy()
+        return _floats(getattr(self._calls, GET_STATES)(context), rows, self._width).copy()
 
 
 def _window(calls: Any, model: int) -> int:
@@ -219,14 +232,6 @@ def _window(calls: Any, model: int) -> int:
     return int(stored.value or calls.llama_model_n_swa(model))
 
 
-def _best(logits: Array, count: int, mask: TokenMask | None) -> list[Array]:
-    """Return the ascending ids of the best finite logits that `mask` allows, and those logits."""
-    with nullcontext((logits, None)) if mask is None else MaskedLogits(logits, mask) as (masked, allowed):
-        best = indices_of_best(masked, count) if allowed is None else allowed[indices_of_best(masked[allowed], count)]
-        tokens = np.sort(best[masked[best] > -np.inf])
-    return [tokens, logits[tokens]]
-
-
-def _floats(address: int, count: int) -> Array:
+def _floats(address: int, rows: int, width: int) -> Array:
     """Return a view of a buffer of llama.cpp, valid until the next pass."""
-    return np.frombuffer(memory_at(address, 4 * count), np.float32)
+    return np.ndarray((rows, width), np.float32, memory_at(address, 4 * rows * width))

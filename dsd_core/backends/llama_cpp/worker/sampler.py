@@ -1,34 +1,46 @@
-"""Sampling in the worker, so that logits never cross the pipe. The parent's side is `../passes/sampling.py`.
+"""The last stage's one request per pass: it verifies, samples and drafts with the head, so no logits cross the pipe.
 
-    sample  the arrays of `compute`, then plan int64 [n]
-            opened: the id and sampler of each new session; closed: the ids of finished ones
-            -> samples float64 [n], then the taps; errors: by the number of the marked row
-    masks   follows at once if a row has a grammar, and has no reply of its own. The parent computes it during the pass
-            the number of each marked row's mask or -1, int64 [marked rows], then the distinct masks, uint8 [vocabulary / 8]
+    -> sample   the fields and arrays of `compute`, which launch the pass
+    -> readout  what is needed only afterwards. The parent writes it during the pass, and the worker reads it then too
+                opened: the id and sampler of each new session; closed: the ids of finished ones; tapped: `TappedPart`s
+                the plan, int64 [n]; the taps that each part has brought, bfloat16 [rows, n]; masks, uint8 [vocabulary / 8]
+    <- samples  float64 [n]; errors: by the number of the marked row. It is PARTIAL if the head goes on to draft
+    <- PARTIAL  session, after, tokens: asks for a draft's mask, only within a grammar's syntax, and during the head's pass
+    -> mask
+    <- drafted  drafts: the session, the tree token that they follow, and the steps; seconds
 
-For each marked row, the plan holds its session, the position to sample, whether it has a grammar, and its history: how many
-tokens of the session's previous history it keeps, how many it adds, and those. Each sample is its length, and then:
+The parent's side is in `../passes/sampling.py` and `../heads/drafting.py`.
+
+For each marked row, the plan holds its session, its tree token, the position to sample, the number of its mask or -1, and its
+history: how many tokens of the session's previous history it keeps, how many it adds, and those.
+Each sample is its length, and then:
 
     a verdict       choice, margin, entropy, scored log-probability (NaN for None), and (token, log-probability, score) triples
     a shortlist     its tokens, then their scores
 """
 
 import math
-from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
-from typing import Any
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
-from dsd_core.backends.llama_cpp.ipc.messages import Message, RequestHandler, error_fields
+from dsd_core.backends.llama_cpp.heads.bfloat16 import to_bfloat16
+from dsd_core.backends.llama_cpp.ipc.messages import PARTIAL, Message, RequestHandler, error_fields
+from dsd_core.backends.llama_cpp.worker.head_drafter import HeadDrafter, Step, TappedRow
+from dsd_core.backends.llama_cpp.worker.head_sessions import HeadSessions
 from dsd_core.decoding.choice.coupling import rare_noise
 from dsd_core.decoding.choice.history import History
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.decoding.choice.target import MIN_PRUNED_TOKENS, ChoiceRule
-from dsd_core.decoding.choice.token_mask import TokenMask
+from dsd_core.decoding.choice.token_mask import TokenMask, allows_most
 from dsd_core.decoding.drafting.shortlist import Shortlist
 from dsd_core.decoding.frames import Verdict
+from dsd_core.decoding.ids import ROOT
 from dsd_core.errors import DsdError, UnsupportedModel
 from dsd_core.model.sampler import Sampler
 
@@ -38,10 +50,31 @@ MAX_PREFETCHED_SESSIONS = 2
 """The sessions whose next noise is computed after a reply. Each takes about 0.4 ms, during which a request would wait."""
 
 
+class TappedPart(NamedTuple):
+    """The rows that a pass has of a frame for the head. Usually that is all of them."""
+
+    session: int
+    head_session: int
+    skipped_from: int | None
+    """The lowest position that was computed without taps since the previous part, if any."""
+    rows: Sequence[Sequence[int]]
+    """Each row's place in the pass, id, parent, token and position."""
+    is_last: bool
+    freed: Sequence[int]
+    keep: int
+    depth: int
+    has_grammar: bool
+
+
 @dataclass(slots=True)
 class _Session:
     sampler: Sampler
     history: History
+    drafter: HeadDrafter | None = None
+    tapped: dict[int, TappedRow] = field(default_factory=dict)
+    """The rows of a frame for the head, by id, until its last part has been computed."""
+    sampled: "dict[int, _Row]" = field(default_factory=dict)
+    """Those of them that were sampled."""
 
 
 @dataclass(slots=True)
@@ -49,64 +82,66 @@ class _Row:
     sampler: Sampler
     position: int
     history: History
-    mask: TokenMask | None = None
+    mask: TokenMask | None
+    choice: int | None = None
 
 
 class WorkerSampler:
-    """Handles `sample`: runs `compute`, and reduces each row of logits where llama.cpp has left it."""
+    """Handles `sample`: runs `compute`, reduces each row of logits where llama.cpp has left it, and runs the head."""
 
-    def __init__(self, compute: RequestHandler, requests: Iterator[Message]) -> None:
+    def __init__(
+        self, compute: RequestHandler, heads: HeadSessions, requests: Iterator[Message], reply: Callable[[Message], None]
+    ) -> None:
         self._compute = compute
+        self._heads = heads
         self._requests = requests
-        self._plan: NDArray[np.int64] | None = None
-        """The plan of the running request, until `prepare` has turned it into `_rows`."""
-        self._rows: list[_Row] = []
+        self._reply = reply
+        self._awaits_readout = False
+        self._rows: dict[tuple[int, int], _Row] = {}
+        """The marked rows of the running pass in their order, by session and tree token."""
+        self._parts: list[tuple[TappedPart, NDArray[np.uint16]]] = []
         self._sessions: dict[int, _Session] = {}
         self._upcoming: dict[int, int] = {}
         """The next position of each session of the latest pass that samples from the whole vocabulary."""
         self._vocab_size = 0
 
     def sample(self, request: Message) -> Message:
-        *arrays, self._plan = request.arrays
-        for session_id in request.fields.get("closed", ()):
-            del self._sessions[session_id]
-        for session_id, fields in request.fields.get("opened", ()):
-            self._sessions[session_id] = _Session(sampler_of(fields), History())
+        self._awaits_readout = True
         try:
-            logits, *taps = self._compute(Message("compute", request.fields, arrays)).arrays
+            logits, *tapped = self._compute(request).arrays
         finally:
-            self.prepare()  # The masks of a failed pass must be read too.
+            self.prepare()  # The readout of a failed pass must be read too.
         self._vocab_size = logits.shape[1]
+        samples = self._sample_rows(logits)
+        if not self._parts:
+            return samples
+        self._reply(Message(PARTIAL, samples.fields, samples.arrays))
 
-        samples: list[float] = []
-        errors = {}
-        for number, row in enumerate(self._rows):
-            try:
-                samples += _encode(row.sampler.sample(0, _in_range(logits[number]), row.position, row.history, row.mask))
-            except DsdError as error:
-                errors[number] = error_fields(error)
-        return Message("sampled", {"errors": errors} if errors else {}, [np.array(samples, np.float64), *taps])
+        began, drafts = time.perf_counter(), []
+        own_taps = list(map(to_bfloat16, tapped))
+        for part, received in self._parts:
+            self._collect(part, received, own_taps)
+            if part.is_last:
+                drafts.append((part.session, *self._draft(part)))
+        self._parts = []
+        return Message("drafted", {"drafts": drafts, "seconds": time.perf_counter() - began})
 
     def prepare(self) -> None:
-        """Do all that the running request needs before its logits: histories, noise and masks. Later calls do nothing."""
-        if self._plan is None:
+        """Read the running request's readout, and do all that needs no logits. Later calls do nothing."""
+        if not self._awaits_readout:
             return
-        packed, self._plan, self._rows = self._plan, None, []
-        plan, at, masks_follow = packed.tolist(), 0, False
-        while at < len(plan):
-            session_id, position, has_grammar, kept, added = plan[at : at + 5]
-            at, masks_follow = at + 5 + added, masks_follow or has_grammar
-            session = self._sessions[session_id]
-            if kept or added:
-                session.history = session.history.continued(kept, packed[at - added : at])
-            self._rows.append(_Row(session.sampler, position, session.history))
-            if session.sampler.draft_vocab_size is None and session.sampler.rule.params.samples_all_tokens:
-                self._cache_noise(session.sampler.rule, position)
-                self._upcoming[session_id] = max(position + 1, self._upcoming.get(session_id, 0))
-        if masks_follow:
-            numbers, *masks = next(self._requests).arrays
-            for row, number in zip(self._rows, numbers.tolist(), strict=True):
-                row.mask = masks[number] if number >= 0 else None
+        self._awaits_readout = False
+        readout = next(self._requests)
+        for session_id in readout.fields.get("closed", ()):
+            del self._sessions[session_id]
+        for session_id, fields in readout.fields.get("opened", ()):
+            self._sessions[session_id] = _Session(sampler_of(fields), History())
+        plan, *arrays = readout.arrays
+        self._parts = list(zip(map(TappedPart._make, readout.fields.get("tapped", ())), arrays, strict=False))
+        self._read_plan(plan, masks=arrays[len(self._parts) :])
+        for part, _ in self._parts:
+            if part.skipped_from is not None:
+                self._drafter(part).skip_from(part.skipped_from)
 
     def prefetch(self) -> None:
         """Compute the noise that the next pass will need, while the reply travels. A CPU's pass leaves no time for it."""
@@ -115,6 +150,68 @@ class WorkerSampler:
         for session_id, position in list(self._upcoming.items())[:MAX_PREFETCHED_SESSIONS]:
             self._cache_noise(self._sessions[session_id].sampler.rule, position)
         self._upcoming.clear()
+
+    def _read_plan(self, packed: NDArray[np.int64], masks: Sequence[TokenMask]) -> None:
+        plan, at, self._rows = packed.tolist(), 0, {}
+        while at < len(plan):
+            session_id, row_id, position, mask, kept, added = plan[at : at + 6]
+            at += 6 + added
+            session = self._sessions[session_id]
+            if kept or added:
+                session.history = session.history.continued(kept, packed[at - added : at])
+            row = _Row(session.sampler, position, session.history, masks[mask] if mask >= 0 else None)
+            self._rows[session_id, row_id] = row
+            if session.sampler.draft_vocab_size is None and session.sampler.rule.params.samples_all_tokens:
+                self._cache_noise(session.sampler.rule, position)
+                self._upcoming[session_id] = max(position + 1, self._upcoming.get(session_id, 0))
+
+    def _sample_rows(self, logits: NDArray[np.float32]) -> Message:
+        samples: list[float] = []
+        errors = {}
+        for number, row in enumerate(self._rows.values()):
+            try:
+                sample = row.sampler.sample(0, _in_range(logits[number]), row.position, row.history, row.mask)
+            except DsdError as error:
+                errors[number] = error_fields(error)
+            else:
+                row.choice = sample.choice if isinstance(sample, Verdict) else None
+                samples += _encode(sample)
+        return Message("samples", {"errors": errors} if errors else {}, [np.array(samples, np.float64)])
+
+    def _drafter(self, part: TappedPart) -> HeadDrafter:
+        session = self._sessions[part.session]
+        if session.drafter is None:
+            session.drafter = HeadDrafter(self._heads.session(part.head_session), session.sampler.rule)
+        return session.drafter
+
+    def _collect(self, part: TappedPart, received: NDArray[np.uint16], own_taps: Sequence[NDArray[np.uint16]]) -> None:
+        """Keep a part's rows with their choices and taps: those `received`, followed by those of this pass."""
+        session = self._sessions[part.session]
+        for index, (place, row_id, parent, token, position) in enumerate(part.rows):
+            taps = received[index].tobytes()
+            for layer in own_taps:
+                taps += layer[place].tobytes()
+            if sampled := self._rows.get((part.session, row_id)):
+                session.sampled[row_id] = sampled
+            session.tapped[row_id] = TappedRow(row_id, parent, token, position, taps, sampled.choice if sampled else None)
+
+    def _draft(self, part: TappedPart) -> tuple[int, list[Step]]:
+        """Give a complete frame to the head. Return the tree token whose choice its drafts follow, and their steps."""
+        session, drafter = self._sessions[part.session], self._drafter(part)
+        rows, sampled = list(session.tapped.values()), session.sampled
+        session.tapped, session.sampled = {}, {}
+        after = drafter.advance(rows, part.freed, part.keep)
+        if after is None or after.choice is None or after.id not in sampled:
+            return ROOT, []
+        row = sampled[after.id]
+        # In free text a mask would hardly change a draft, and the client drops those that the grammar forbids.
+        is_free_text = row.mask is not None and allows_most(row.mask, self._vocab_size)
+        ask_mask = partial(self._ask_mask, part.session, after.id) if part.has_grammar and not is_free_text else None
+        return after.id, drafter.draft(after, part.depth, row.history, ask_mask)
+
+    def _ask_mask(self, session: int, after: int, tokens: Sequence[int]) -> Callable[[], TokenMask | None]:
+        self._reply(Message(PARTIAL, {"session": session, "after": after, "tokens": tokens}))
+        return lambda: next(iter(next(self._requests).arrays), None)
 
     def _cache_noise(self, rule: ChoiceRule, position: int) -> None:
         if self._vocab_size >= MIN_PRUNED_TOKENS and not rule.scored_tokens:

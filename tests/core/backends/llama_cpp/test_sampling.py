@@ -99,7 +99,7 @@ def test_masks_are_computed_after_the_pass_has_left_and_sent_once(span, monkeypa
     with closing(span.reserve(20)) as free, closing(span.reserve(20)) as bound, monkeypatch.context() as patch:
         patch.setattr(process, "write", logged)
         [outputs] = span.compute([frame(free, 0, 4, GREEDY), frame(bound, 0, 4, GREEDY, mask)])
-    assert order == [("sample", 3), "mask", "mask", "mask", ("masks", 2)]
+    assert order == [("sample", 2), "mask", "mask", "mask", ("readout", 2)]
     assert [{verdict.choice for verdict in output.samples} == {17} for output in outputs] == [False, True]
 
 

@@ -5,7 +5,7 @@ from contextlib import ExitStack, closing
 import numpy as np
 import pytest
 
-from dsd_core.backends.llama_cpp.heads.taps import MAX_TAP_MAGNITUDE, from_bfloat16, to_bfloat16
+from dsd_core.backends.llama_cpp.heads.bfloat16 import MAX_TAP_MAGNITUDE, from_bfloat16, to_bfloat16
 from dsd_core.backends.llama_cpp.span import INITIAL_CELLS
 from dsd_core.backends.llama_cpp.worker.head_cells import SEQUENCES
 from dsd_core.backends.llama_cpp.worker.head_context import MAX_HEAD_ROWS
@@ -18,6 +18,7 @@ from tests.core.backends.llama_cpp.heads.tiny_heads import (
     HeadedModel,
     all_logits,
     chain_rows,
+    feed,
     headed_model,
     inputs_of,
 )
@@ -40,7 +41,7 @@ def session(headed):
         def open_session(text):
             memory = stack.enter_context(closing(headed.whole.reserve(len(text))))
             inputs = inputs_of(headed.whole, memory, text)
-            headed.whole.draft_head.extend(memory, inputs)
+            feed(headed.whole.draft_head, memory, inputs)
             return memory, inputs
 
         yield open_session
@@ -69,7 +70,7 @@ def test_split_spans_give_the_unsplit_models_taps_and_taps_do_not_change_logits(
         split, untapped = through([*earlier, last], layers), through([*earlier, last], ())
         plain = through([*earlier, headless], ())
         with closing(last.reserve(40)) as memory, closing(headed.whole.reserve(40)) as other:
-            last.draft_head.extend(memory, inputs_of(headed.whole, other, TEXT[:40]))
+            feed(last.draft_head, memory, inputs_of(headed.whole, other, TEXT[:40]))
             assert distance(all_logits(last.draft_head, memory), headed.head_logits(TEXT[:40])[0]) == 0
     assert split.taps == through([headed.whole], layers).taps
     assert from_bfloat16(split.taps.data).reshape(40, len(layers), -1).any(axis=2).all()
@@ -87,9 +88,9 @@ def test_the_logits_depend_on_the_earlier_inputs(headed):
 def test_head_inputs_can_be_added_in_any_chunks_and_overwritten(headed, session):
     head, length = headed.whole.draft_head, 2 * MAX_HEAD_ROWS + 10
     (memory, inputs), (_, others) = session(TEXT[:length]), session(TEXT[300 : 300 + length])
-    head.extend(memory, others[5:])
+    feed(head, memory, others[5:])
     for start, stop in ((5, 6), (6, 9), (9, MAX_HEAD_ROWS + 9), (MAX_HEAD_ROWS + 9, length - 1)):
-        head.extend(memory, inputs[start:stop])
+        feed(head, memory, inputs[start:stop])
         drafts = headed.best_drafts(TEXT[: stop + 1], 2) if headed.head.file.block else (51, 53)
         drafted = [all_logits(head, memory, draft) for draft in (None, *drafts)]  # the next inputs overwrite these steps
         assert distance(np.array(drafted), headed.head_logits(TEXT[: stop + 1], drafts)) < TOLERANCE
@@ -103,7 +104,7 @@ def test_another_session_leaves_the_cells_behind_a_sliding_window_alone(headed, 
     early.close()  # llama.cpp now searches for cells from the start.
     head.release_unused()
     all_logits(head, late)
-    head.extend(memory, inputs[10:11])
+    feed(head, memory, inputs[10:11])
     assert distance(all_logits(head, memory), headed.head_logits(TEXT[9:21])[0]) < TOLERANCE
 
 
@@ -112,7 +113,7 @@ def test_logits_survive_swapping_when_sessions_outnumber_sequences(headed, sessi
     sessions = [session(text) for text in texts]
     expected = [all_logits(head, memory) for memory, _ in sessions]
     for (memory, inputs), logits in zip(sessions, expected, strict=True):
-        head.extend(memory, inputs[-1:])
+        feed(head, memory, inputs[-1:])
         assert distance(all_logits(head, memory), logits) < TOLERANCE
 
 
@@ -123,7 +124,7 @@ def test_the_state_survives_a_resize_of_the_kv_cache_and_can_be_copied(headed, s
         with closing(headed.whole.reserve(2 * INITIAL_CELLS if is_resized else 20)) as copied:
             head.copy(memory, copied, 17)
             for each in (copied, memory):
-                head.extend(each, inputs[17:])
+                feed(head, each, inputs[17:])
                 assert distance(all_logits(head, each), expected) < TOLERANCE
             assert head.nbytes(copied) == head.nbytes(memory) == 19 * headed.head.file.position_bytes
         assert head.nbytes(copied) == 0
@@ -135,9 +136,9 @@ def test_sessions_that_share_cells_continue_independently(headed, session):
     expected = all_logits(head, memory)
     with closing(headed.whole.reserve(40)) as copied:
         head.copy(memory, copied, 17)
-        head.extend(copied, other_inputs[17:])
+        feed(head, copied, other_inputs[17:])
         assert distance(all_logits(head, copied), headed.head_logits(other_text)[0]) < TOLERANCE
-        head.extend(memory, inputs[-1:])
+        feed(head, memory, inputs[-1:])
         assert distance(all_logits(head, memory), expected) < TOLERANCE
 
 
@@ -146,10 +147,10 @@ def test_arbitrary_tap_bits_do_not_affect_other_sessions(headed, session):
     (memory, inputs), (victim, its_inputs) = session(TEXT[:20]), session(TEXT[20:40])
     expected, nbytes = all_logits(head, victim), len(inputs[0].taps)
     for bits in (b"\xff\xff", b"\x80\x7f", b"\x7f\x7f", b"\0\0", None):  # NaN, infinity, the largest number, zero
-        head.extend(memory, [row._replace(taps=bits * (nbytes // 2) if bits else random.bytes(nbytes)) for row in inputs])
+        feed(head, memory, [row._replace(taps=bits * (nbytes // 2) if bits else random.bytes(nbytes)) for row in inputs])
         logits = all_logits(head, memory)
         assert logits is None or np.isfinite(logits.max())
-        head.extend(victim, its_inputs[-1:])
+        feed(head, victim, its_inputs[-1:])
         assert distance(all_logits(head, victim), expected) < TOLERANCE
 
 

@@ -19,12 +19,12 @@ from dsd_core.backends.llama_cpp.native import library
 from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.backends.llama_cpp.source import find
 from dsd_core.backends.llama_cpp.span import LlamaSpan
+from dsd_core.backends.llama_cpp.worker.head_session import HeadInput
 from dsd_core.gguf import span_files
 from dsd_core.gguf.draft_heads import FINAL_TAP_ARCHITECTURES, MASK_TOKEN, plan_head
 from dsd_core.gguf.format import TensorShape, Value, decode, encode, lay_out, read_header
 from dsd_core.gguf.local_file import LocalFile
 from dsd_core.gguf.weights import Weights
-from dsd_core.model.draft_head import HeadInput
 from dsd_core.model.interface import Taps, TreeRows, compute_alone
 from testbed.emulation.random_gguf import byte_tokenizer
 from tests.core.backends.llama_cpp.tiny_models import PROCESSOR
@@ -237,7 +237,7 @@ class HeadedModel:
         """Return the head's logits [1 + drafts, vocabulary] after a text, from one prefill of the unsplit model."""
         head = self.whole.draft_head
         with closing(self.whole.reserve(len(text))) as memory:
-            head.extend(memory, inputs_of(self.whole, memory, text)[skipped:])
+            feed(head, memory, inputs_of(self.whole, memory, text)[skipped:])
             return np.array([all_logits(head, memory, draft) for draft in (None, *drafts)])
 
     def best_drafts(self, text: Sequence[int], count: int) -> list[int]:
@@ -247,12 +247,25 @@ class HeadedModel:
         return drafts
 
 
+def feed(head, kv_cache, inputs):
+    head.extend(head.id_of(kv_cache), inputs)
+
+
+def next_logits(head, kv_cache, draft, mask):
+    """Return a head's next finite logits with their ids, or None if it cannot draft."""
+    if (logits := head.next_logits(head.id_of(kv_cache), draft)) is None:
+        return None
+    values, tokens = logits if mask is None else logits.within(mask)
+    tokens = np.arange(len(values)) if tokens is None else tokens
+    return logits._make((values[values > -np.inf], tokens[values > -np.inf]))
+
+
 def all_logits(head, kv_cache, draft=None):
     """Return a head's next logits [vocabulary], with -inf for the tokens that it lacks, or None if it cannot draft."""
-    if (best := head.best_logits(kv_cache, draft, 1 << 20, None)) is None:
+    if (best := next_logits(head, kv_cache, draft, None)) is None:
         return None
-    logits = np.full(max(tiny_models.CHAT_VOCABULARY, best.tokens[-1] + 1), -np.inf, np.float32)
-    logits[best.tokens] = best.logits
+    logits = np.full(max(tiny_models.CHAT_VOCABULARY, best.tokens.max() + 1), -np.inf, np.float32)
+    logits[best.tokens] = best.values
     return logits
 
 

@@ -1,20 +1,21 @@
 """The last stage's input to its draft head, and its ranking of the head's logits."""
 
 import random
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
 
+from dsd_core.backends.llama_cpp.worker.head_context import HeadLogits
+from dsd_core.backends.llama_cpp.worker.head_drafter import MAX_TAPPED_ROWS, HeadDrafter, TappedRow
+from dsd_core.backends.llama_cpp.worker.head_session import HeadInput, HeadSession, TapLayout
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.decoding.choice.target import ChoiceRule, verdict
-from dsd_core.decoding.frames import MAX_HEAD_DEPTH, Frame, FrameRow, Verdict
+from dsd_core.decoding.frames import MAX_HEAD_DEPTH, Frame, FrameRow, HeadDrafts
 from dsd_core.decoding.stage_tree import StageTree
-from dsd_core.model.draft_head import BestLogits
-from dsd_core.model.interface import TreeRows
+from dsd_core.gguf.head_block import Block
 from dsd_core.wire.heads import head_drafts_from_wire, head_drafts_to_wire
-from dsd_core.wire.hidden import DType, HiddenStates
 from dsd_core.wire.v1 import stage_pb2
-from dsd_node.stage.head_drafter import MAX_TAPPED_ROWS, HeadDrafter
 from tests.scale import count
 
 pytestmark = pytest.mark.scaled("core")
@@ -28,18 +29,15 @@ class RecordingHead:
     def __init__(self, logits):
         self.inputs, self._logits = [], logits
 
-    def truncate(self, memory, position):
+    def truncate(self, position):
         self.inputs = [row for row in self.inputs if row.position < position]
 
-    def extend(self, memory, inputs):
-        self.truncate(memory, inputs[0].position)
+    def extend(self, inputs):
+        self.truncate(inputs[0].position)
         self.inputs += inputs
 
-    def best_logits(self, kv_cache, draft, count, mask):
-        if self._logits is None:
-            return None
-        tokens = np.flatnonzero(self._logits > -np.inf)
-        return BestLogits(tokens, self._logits[tokens])
+    def next_logits(self, draft):
+        return None if self._logits is None else HeadLogits(self._logits)
 
 
 class LastStage:
@@ -47,7 +45,7 @@ class LastStage:
 
     def __init__(self, logits=CONFIDENT, rule=GREEDY):
         self.head, self.tree = RecordingHead(logits), StageTree(10_000)
-        self.drafter = HeadDrafter(self.head, None, rule, None)
+        self.drafter = HeadDrafter(self.head, rule)
 
     def choice(self, node):
         return int(self.tree.path(node).sum()) % 2
@@ -56,10 +54,16 @@ class LastStage:
         frame = Frame(tuple(FrameRow(*row) for row in rows), keep, depth)
         self.tree.register(frame)
         placement = self.tree.place(frame)
-        taps = HiddenStates(DType.BFLOAT16, len(rows), 1, placement.nodes.astype("<u2").tobytes()) if depth else None
-        asked = [row.id for row in frame.nodes if row.wants_verdict]
-        verdicts = [Verdict(node, self.choice(node), 1.0) for node in asked]
-        return self.drafter.advance(frame, TreeRows.placed(None, frame, placement), taps, verdicts, self.tree.paths(asked))
+        if not depth:
+            return self.drafter.skip_from(placement.positions.min())
+        tapped = []
+        for row, position in zip(frame.nodes, placement.positions.tolist(), strict=True):
+            choice = self.choice(row.id) if row.wants_verdict else None
+            tapped.append(TappedRow(row.id, row.parent, row.token, position, row.id.to_bytes(2, "little"), choice))
+        after = self.drafter.advance(tapped, placement.freed, keep)
+        if after not in tapped or after.choice is None:
+            return HeadDrafts(0, (), 0.0)
+        return HeadDrafts(after.id, self.drafter.draft(after, depth, *self.tree.paths([after.id])), 0.0)
 
     @property
     def fed(self):
@@ -96,7 +100,7 @@ def test_the_head_is_fed_exactly_the_path_that_it_drafts_from(seed):
 def test_a_paused_head_skips_positions_and_forgets_replaced_ones():
     stage = LastStage()
     stage.compute([(1, 0, 1, False), (2, 1, 1, False), (3, 2, 1, True)], keep=3)
-    assert stage.compute([(4, 2, 0, True)], keep=4, depth=0) is None
+    stage.compute([(4, 2, 0, True)], keep=4, depth=0)
     assert stage.compute([(5, 4, 0, True)], keep=5).node == 5
     assert [node for node, _ in stage.fed] == [1, 2, 5]
 
@@ -124,6 +128,14 @@ def test_a_perfect_head_drafts_the_targets_samples_and_the_codec_accepts_them(se
         assert step[0][0] == history[-1]
     message = stage_pb2.StreamVerdictsResponse(nodes=[2], drafts=head_drafts_to_wire(drafts))
     assert len(head_drafts_from_wire(message, VOCABULARY).steps) == len(drafts.steps) > 0
+
+
+def test_all_steps_of_a_block_take_one_pass():
+    context = Mock(decode=Mock(return_value=[HeadLogits(CONFIDENT)] * 3))
+    head = HeadSession(context, 0, TapLayout([0], 1, 1), Block(rows=4, mask_token=0, first_draft=1))
+    head.extend([HeadInput(0, bytes(2), 7)])
+    assert [head.next_logits(draft) is not None for draft in (None, 5, 5, 5)] == [True, True, True, False]
+    assert context.decode.call_count == 1
 
 
 def test_an_unsure_or_failed_head_stops_early():

@@ -1,0 +1,138 @@
+"""Drafting with the last stage's head for one session, in the worker, right after a frame's verdicts.
+
+The stage follows its own choices down from `keep`. The head reads the new part of that path, and drafts after the last choice.
+The path is only a prediction of what the client commits: if `keep` takes another, the head is rewound.
+"""
+
+import math
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+
+from dsd_core.backends.llama_cpp.worker.head_context import HeadLogits
+from dsd_core.backends.llama_cpp.worker.head_session import HeadInput, HeadSession
+from dsd_core.decoding.choice.history import History
+from dsd_core.decoding.choice.sampling import MIN_TEMPERATURE
+from dsd_core.decoding.choice.target import ChoiceRule
+from dsd_core.decoding.choice.token_mask import TokenMask
+from dsd_core.decoding.drafting.belief import MIN_CANDIDATE_PROBABILITY
+from dsd_core.decoding.drafting.shortlist import shortlist
+from dsd_core.decoding.frames import MAX_HEAD_CANDIDATES
+
+MIN_JOINT_CONFIDENCE = 0.05
+"""Drafting stops once the probability that all steps so far are accepted falls below this."""
+MAX_TAPPED_ROWS = 1024
+"""The maximum number of tree tokens whose taps are kept. A well-behaved client has far fewer uncommitted ones."""
+
+Step = list[tuple[int, float]]
+"""The candidates for one position with their confidences, best first."""
+AskMask = Callable[[Sequence[int]], Callable[[], TokenMask | None]]
+"""Asks for the grammar's mask after some further tokens, and returns a function that waits for it. None stops drafting."""
+
+
+@dataclass(slots=True)
+class TappedRow:
+    """A computed tree token with its taps, and the target's choice after it if that was sampled."""
+
+    id: int
+    parent: int
+    token: int
+    position: int
+    taps: bytes
+    choice: int | None
+
+
+class HeadDrafter:
+    """Feeds one request's tokens to the head, and ranks its drafts by the request's rule."""
+
+    def __init__(self, head: HeadSession, rule: ChoiceRule) -> None:
+        self._head = head
+        self._rule = rule
+        self._scale = max(rule.params.temperature, MIN_TEMPERATURE) if rule.params.temperature else 1.0
+        """The factor that turns perturbed scores into the logits of acceptance (`drafting/belief.py`)."""
+        self._rows: dict[int, TappedRow] = {}
+        """The latest `keep` and its descendants, by id."""
+        self._fed: set[tuple[int, int]] = set()
+        """The latest path that the head was given, as pairs of tree token and next token."""
+
+    def skip_from(self, position: int) -> None:
+        """Note that tokens from `position` on were computed without taps."""
+        self._rows.clear()
+        self._head.truncate(position)
+
+    def advance(self, rows: Sequence[TappedRow], freed: Iterable[int], keep: int) -> TappedRow | None:
+        """Add a frame's rows, parents first. Return the row after whose choice the head can draft, if that is new."""
+        if len(self._rows) > MAX_TAPPED_ROWS:
+            self.skip_from(min(row.position for row in rows))
+            return None
+        for row_id in freed:
+            self._rows.pop(row_id, None)
+        for row in rows:
+            self._rows[row.id] = row
+        return self._feed(self._take_path(keep))
+
+    def draft(self, after: TappedRow, depth: int, history: History, ask_mask: AskMask | None = None) -> list[Step]:
+        """Return up to `depth` steps after the result of `advance`. `history` ends with that row, if the rule needs it."""
+        assert after.choice is not None, "the row has a verdict"
+        steps, tokens, joint = list[Step](), [after.choice], 1.0
+        while len(steps) < depth and joint >= MIN_JOINT_CONFIDENCE:
+            await_mask = ask_mask(tokens) if ask_mask else None  # The parent computes it during the head's pass.
+            logits = self._head.next_logits(tokens[-1] if steps else None)
+            if await_mask is not None:
+                mask = await_mask()
+                logits = None if logits is None or mask is None else logits.within(mask)
+            if logits is None or not (step := self._rank(logits, history, tokens, after.position + 1 + len(tokens))):
+                break
+            steps.append(step)
+            best, confidence = step[0]
+            tokens.append(best)
+            joint *= confidence
+        return steps
+
+    def _take_path(self, keep: int) -> list[TappedRow]:
+        """Return the stored path to `keep`, continued along the target's choices. The rows above `keep` are dropped."""
+        if keep not in self._rows:
+            return []
+        path = [self._rows[keep]]
+        while parent := self._rows.pop(path[-1].parent, None):
+            path.append(parent)
+        path.reverse()
+        for row in self._rows.values():  # parents precede their children
+            if row.parent == path[-1].id and row.token == path[-1].choice:
+                path.append(row)
+        return path
+
+    def _feed(self, path: Sequence[TappedRow]) -> TappedRow | None:
+        """Give the head the part of `path` that it lacks, and return the last row of that part, if any."""
+        fed_before, self._fed = self._fed, set()
+        inputs, last = [], None
+        for following, row in enumerate(path, start=1):
+            token = path[following].token if following < len(path) else row.choice
+            if token is None:
+                break
+            self._fed.add((row.id, token))
+            if (row.id, token) not in fed_before:
+                inputs.append(HeadInput(row.position, row.taps, token))
+                last = row
+        if inputs:
+            self._head.extend(inputs)
+        return last
+
+    def _rank(self, logits: HeadLogits, history: History, drafts: Sequence[int], position: int) -> Step:
+        """Return the best candidates under the target's own penalties and noise. There may be none."""
+        rule = self._rule
+        if not logits.values.size:
+            return []
+        best = shortlist(
+            logits.values,
+            rule.params,
+            position=position,
+            history=history.with_drafts(drafts) if rule.params.counts_tokens else history,
+            choice_index=rule.choice_index,
+            answer_at=rule.answer_at,
+            ids=logits.tokens,
+        )
+        scores = best.scores.tolist()
+        weights = [math.exp(self._scale * (score - scores[0])) for score in scores]
+        total = sum(weights)
+        candidates = zip(best.tokens.tolist(), weights[:MAX_HEAD_CANDIDATES], strict=False)
+        return [(token, weight / total) for token, weight in candidates if weight >= MIN_CANDIDATE_PROBABILITY * total]

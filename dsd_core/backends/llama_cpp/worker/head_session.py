@@ -1,0 +1,122 @@
+"""One conversation as a draft head sees it: the inputs that it has read, and the steps that it drafts after them."""
+
+from bisect import bisect_left
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from dsd_core.backends.llama_cpp.heads.bfloat16 import from_bfloat16
+from dsd_core.backends.llama_cpp.worker.head_context import MAX_HEAD_ROWS, HeadContext, HeadLogits
+from dsd_core.decoding.images import is_image_token
+from dsd_core.gguf.head_block import Block
+
+
+class HeadInput(NamedTuple):
+    """One row of a head's input: the target's tapped hidden states at `position` in bfloat16, and the token that follows."""
+
+    position: int
+    taps: bytes
+    next_token: int
+
+
+class TapLayout(NamedTuple):
+    """How a row of taps, [layers, parts, width], becomes the head's input."""
+
+    order: list[int]
+    """The index among the tapped layers of each one that the head reads."""
+    streams: int
+    """The leading parts of a tap, whose mean it reads."""
+    width: int
+
+    def states(self, inputs: Sequence[HeadInput]) -> NDArray[np.float32]:
+        """Return the head's input states, [rows, len(order) * width]."""
+        tapped = from_bfloat16(b"".join([row.taps for row in inputs])).reshape(len(inputs), -1)
+        if tapped.shape[1] == self.width and len(self.order) == 1:
+            return tapped
+        parts = tapped.reshape(len(inputs), max(self.order) + 1, -1, self.width)
+        means: NDArray[np.float32] = parts[:, self.order, : self.streams].mean(axis=2)
+        return means.reshape(len(inputs), -1)
+
+
+class HeadSession:
+    """A single sequence in the head's KV cache, from which positions may be left out."""
+
+    def __init__(self, context: HeadContext, session_id: int, layout: TapLayout, block: Block | None) -> None:
+        self._context = context
+        self._id = session_id
+        self._layout = layout
+        self._block = block
+        self.positions: list[int] = []
+        """The target's position for each of the head's cells. The head numbers them without gaps, as llama.cpp requires."""
+        self.pending: list[HeadInput] = []
+        """The inputs after those cells. They wait for a full pass, or for the next draft."""
+        self._drafted = 0
+        """The number of draft steps whose cells follow. The next inputs overwrite them."""
+        self._block_logits: list[HeadLogits] = []
+        """What a head that drafts blocks has computed for the latest step and those after it."""
+
+    def truncate(self, position: int) -> None:
+        """Discard the inputs from `position` on."""
+        del self.positions[bisect_left(self.positions, position) :]
+        del self.pending[bisect_left(self.pending, (position,)) :]
+
+    def extend(self, inputs: Sequence[HeadInput]) -> None:
+        """Add inputs with increasing positions, replacing any from the first of them on."""
+        self.truncate(inputs[0].position)
+        self.pending += inputs
+        while len(self.pending) > MAX_HEAD_ROWS:
+            self._decode_pending(drafts=False)
+
+    def copy_from(self, source: "HeadSession", length: int) -> None:
+        """Start with another session's inputs for the first `length` positions."""
+        self.positions, self.pending = list(source.positions), list(source.pending)
+        self.truncate(length)
+        if self.positions:
+            self._context.cells.copy(source._id, self._id, len(self.positions))
+
+    def next_logits(self, draft: int | None) -> HeadLogits | None:
+        """Return the logits after the input just added, or after a `draft` chosen from the previous logits.
+
+        No other session may run between the steps. Returns None if the head has no memory, its values overflow, or its block
+        has ended.
+        """
+        if self._block is not None:
+            return self._next_in_block(self._block, draft)
+        if draft is None:
+            found = self._decode_pending(drafts=True)
+        else:
+            found = self._decode(len(self.positions) + self._drafted, [draft], None, drafts=True)
+            self._drafted += 1
+        return found[0] if found else None
+
+    def _next_in_block(self, block: Block, draft: int | None) -> HeadLogits | None:
+        """Compute a block for the first step, and answer the later ones from it."""
+        predecessor = 0
+        if draft is None:
+            self._block_logits = self._decode_pending(drafts=True)
+        elif self._block_logits:
+            before = self._block_logits.pop(0)
+            if before.tokens is not None:
+                predecessor = int(np.argmax(before.tokens == draft))
+            elif block.follows_best and draft != before.values.argmax():
+                self._block_logits = []
+        if not self._block_logits:
+            return None
+        values, tokens = self._block_logits[0]
+        return HeadLogits(values[predecessor] if block.candidates else values, tokens)
+
+    def _decode_pending(self, *, drafts: bool) -> list[HeadLogits]:
+        """Decode as many pending inputs as fit in a pass."""
+        rows, self.pending = self.pending[:MAX_HEAD_ROWS], self.pending[MAX_HEAD_ROWS:]
+        start, self._drafted = len(self.positions), 0
+        self.positions += [row.position for row in rows]
+        tokens = [0 if is_image_token(row.next_token) else row.next_token for row in rows]
+        return self._decode(start, tokens, self._layout.states(rows), drafts=drafts)
+
+    def _decode(self, start: int, tokens: list[int], tapped: NDArray[np.float32] | None, *, drafts: bool) -> list[HeadLogits]:
+        found = self._context.decode(self._id, start, tokens, tapped, self._block, drafts=drafts)
+        if found is None:
+            self.positions.clear()
+        return found or []

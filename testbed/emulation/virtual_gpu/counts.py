@@ -62,6 +62,8 @@ class Pass:
     """Its separate runs on the card. Work on the CPU, or a pause to read a tensor, lies between them."""
     is_replayed: bool = True
     """Whether CUDA would replay its graphs, which it does from the third equal one in a row."""
+    has_known_ids: bool = True
+    """Whether its graphs have the ids of their previous run, which spares CUDA a comparison of all nodes."""
     seconds: float = 0.0
     """The modelled time without copies, which does not depend on the host."""
 
@@ -103,11 +105,12 @@ class Counts:
                 running[pid] = Pass(pid, values[0])
                 self.all_passes.append(running[pid])
             elif current := running.get(pid):
-                role, rows, logits, cells, repeats, nanoseconds = values
+                role, rows, logits, cells, repeats, has_known_id, nanoseconds = values
                 if rows:
                     current.role, current.rows = Role(role), rows
                 current.logits += logits
                 current.cells = max(current.cells, cells)
                 current.graphs += 1
                 current.is_replayed &= repeats >= 2
+                current.has_known_ids &= bool(has_known_id)
                 current.seconds += nanoseconds / 1e9

@@ -115,7 +115,7 @@ class SequencePool:
         return state
 
     def on_restored(self, state: State) -> None:
-        """Note that a state comes from host memory."""
+        """Note that a state has been loaded from a saved copy."""
         state.reach, state.excess, state.is_rolled_back = 0, 0, False
         self._cells.clear(state.sequence)
         self._cells.place([state.sequence])
@@ -130,11 +130,10 @@ class SequencePool:
         return True
 
     def copyable(self, state: State) -> State:
-        """Let the rollback of a trimmed state take effect without a pass, by way of host memory. Return the state."""
+        """Let the rollback of a trimmed state take effect without a pass, by copying it onto itself. Return the state."""
         if state.is_rolled_back:
-            checkpoint = self.new_checkpoint(state.node, state)
-            self.restore(state, checkpoint)
-            self.release(checkpoint)
+            self.due.append(Copy(state.sequence, state.sequence, 0, -1))
+            self.on_restored(state)
         return state
 
     def displaced_by(self, states: Sequence[State]) -> set[int]:

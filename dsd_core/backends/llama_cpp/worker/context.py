@@ -395,10 +395,11 @@ class _Span:
         elif self._deterministic:
             append_only = AppendOnlyRecurrentCache if self._is_recurrent else AppendOnlyCache
             self._cache = append_only(self._calls, self._context, garbage=sequences - 1)
+        elif self._is_recurrent:
+            self._cache = RecurrentKvCache(self._calls, self._context, self._copies.batching)
+            self._cache.can_spare = self._can_spare
         else:
-            self._cache = (RecurrentKvCache if self._is_recurrent else KvCache)(
-                self._calls, self._context, self._copies.batching
-            )
+            self._cache = KvCache(self._calls, self._context, self._copies.batching)
         if self._head:
             self._head.open(self._context, cells, self._threads)
         return True

@@ -1,6 +1,6 @@
 """The worker's operations on recurrent states."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import cached_property, partial
 
 from dsd_core.backends.llama_cpp.ipc.requests import RestoreStates, SaveStates
@@ -11,19 +11,28 @@ from dsd_core.model.prefix_archive import block_ranges
 
 FIRST_HOST_SEQUENCE = 256
 """The first id that llama.cpp cannot give a sequence. Ids from it on name checkpoints."""
+ON_DEVICE = 2
+"""The flag that saves a sequence into a buffer on its devices, which llama.cpp keeps for that sequence until the context ends."""
 
 
 class RecurrentKvCache(KvCache):
     """A KV cache with checkpoints: sequences in host memory that have a recurrent state, but no KV cells.
 
-    Copying one into a sequence of llama.cpp replaces only that sequence's state.
+    Copying one into a sequence of llama.cpp replaces only that sequence's state. Copying a sequence onto itself lets its
+    rollback take effect.
     """
 
     is_recurrent = True
+    can_spare: Callable[[int], bool] | None = None
+    """Returns whether the GPUs have room for a further buffer of so many bytes. llama.cpp aborts if they have not."""
 
     @cached_property
     def _checkpoints(self) -> dict[int, State]:
         return {}
+
+    @cached_property
+    def _with_device_buffer(self) -> set[int]:
+        return set()
 
     def remove(self, sequence: int, start: int) -> None:
         if sequence < FIRST_HOST_SEQUENCE:
@@ -31,10 +40,11 @@ class RecurrentKvCache(KvCache):
         self._checkpoints.pop(sequence, None)
 
     def copy(self, source: int, target: int, start: int, stop: int) -> None:
-        if max(source, target) < FIRST_HOST_SEQUENCE:
+        if source != target and max(source, target) < FIRST_HOST_SEQUENCE:
             return self._copy_cells(source, target, start, stop)
-        if not self.restore_sequence(target, self.save_sequence(source, PARTIAL_ONLY), PARTIAL_ONLY):
-            raise MemoryError("a checkpoint could not be restored")
+        flags = PARTIAL_ONLY | ON_DEVICE if source == target and self._claim_device_buffer(source) else PARTIAL_ONLY
+        if not self.restore_sequence(target, self.save_sequence(source, flags), flags):
+            raise MemoryError("a recurrent state could not be restored")
 
     def save_sequence(self, sequence: int, flags: int = 0) -> State:
         return super().save_sequence(sequence, flags) if sequence < FIRST_HOST_SEQUENCE else self._checkpoints[sequence]
@@ -47,6 +57,14 @@ class RecurrentKvCache(KvCache):
 
     def _copy_cells(self, source: int, target: int, start: int, stop: int) -> None:
         super().copy(source, target, start, stop)
+
+    def _claim_device_buffer(self, sequence: int) -> bool:
+        """Return whether a sequence's state may be saved on its GPUs."""
+        if sequence not in self._with_device_buffer and self.can_spare is not None:
+            nbytes = self._calls.llama_state_seq_get_size_ext(self._context, sequence, PARTIAL_ONLY)
+            if self.can_spare(nbytes):
+                self._with_device_buffer.add(sequence)
+        return sequence in self._with_device_buffer
 
 
 class AppendOnlyRecurrentCache(RecurrentKvCache, AppendOnlyCache):

@@ -44,6 +44,14 @@ static void get(Buffer *buffer, const Tensor *tensor, void *data, size_t offset,
     }
 }
 
+/* Copies within a card's memory. For any other source, ggml goes through the host. */
+static bool copy(Buffer *buffer, const Tensor *source, Tensor *target) {
+    Mapping *mapping = mapping_of(buffer);
+    if (mapping->is_pinned || ggml_backend_buffer_get_type(source->buffer) != &mapping->card->device_type) return false;
+    if (mapping->holds_data) memcpy(target->data, source->data, ggml_nbytes(source));
+    return true;
+}
+
 /* A hollow model's matrices are zeros, so those in pinned memory all lie on the same few pages. They still count as resident. */
 static int share_zero_pages(Buffer *buffer, Tensor *tensor) {
     static int zeros = -1;
@@ -76,7 +84,8 @@ static Buffer *allocate(BufferType *type, size_t size) {
     char *base = mmap(NULL, size, holds_data ? PROT_READ | PROT_WRITE : PROT_NONE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
     assert(base != MAP_FAILED);
     BufferCalls calls = {
-        .free = release, .base = base_of, .init_tensor = share_zero_pages, .fill = fill, .set = set, .get = get, .clear = clear};
+        .free = release, .base = base_of, .init_tensor = share_zero_pages, .fill = fill, .set = set, .get = get,
+        .copy = copy, .clear = clear};
     Buffer *buffer = ggml_backend_buffer_init(type, calls, base, size);
     *mapping_of(NULL) = (Mapping){buffer, card, base, size, is_pinned(type), holds_data};
     return buffer;

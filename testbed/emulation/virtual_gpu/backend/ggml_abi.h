@@ -11,7 +11,7 @@ enum { API_VERSION = 3, SUCCESS = 0, OP_NONE = 0, TYPE_F32 = 0, TYPE_I32 = 26 };
 typedef struct Buffer Buffer;
 typedef struct BufferType BufferType;
 typedef struct Device Device;
-typedef struct Graph Graph;
+typedef struct { char sizes_and_arrays[88]; uint64_t id; } Graph;
 typedef struct Registry Registry;
 typedef struct Stream Stream; /* ggml_backend */
 typedef struct Tensor Tensor;
@@ -36,7 +36,8 @@ typedef struct {
     void (*fill)(Buffer *, Tensor *, uint8_t value, size_t offset, size_t size);
     void (*set)(Buffer *, Tensor *, const void *data, size_t offset, size_t size);
     void (*get)(Buffer *, const Tensor *, void *data, size_t offset, size_t size);
-    void *set_2d, *get_2d, *copy;
+    void *set_2d, *get_2d;
+    bool (*copy)(Buffer *, const Tensor *source, Tensor *target);
     void (*clear)(Buffer *, uint8_t value);
     void *reset, *batched_copies[3];
 } BufferCalls;
@@ -111,6 +112,7 @@ void ggml_backend_register(Registry *);
 Buffer *ggml_backend_buffer_init(BufferType *, BufferCalls, void *context, size_t size);
 Stream *ggml_backend_cpu_init(void);
 void ggml_backend_cpu_set_n_threads(Stream *, int threads);
+BufferType *ggml_backend_buffer_get_type(Buffer *);
 int ggml_backend_graph_compute(Stream *, Graph *);
 void ggml_backend_free(Stream *);
 Tensor **ggml_graph_nodes(Graph *);

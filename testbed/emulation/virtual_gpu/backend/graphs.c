@@ -22,15 +22,14 @@ static double seconds_of(const Tensor *node, const CardState *card) {
     return fmax(bytes / card->bandwidth, operations / card->flops);
 }
 
-/* Returns how many runs directly before this one had the same shape. Like CUDA, it knows a graph by its first node. */
-static int count_repeats(StreamState *stream, const Tensor *first, uint64_t shape) {
+/* Returns the record of a graph's previous run. Like CUDA, it knows a graph by its first node. */
+static SeenGraph *previous_run(StreamState *stream, const Tensor *first) {
     SeenGraph *seen;
     for (int probe = 0; probe < MAX_PROBES; probe++) {
         seen = &stream->seen[(hash((uintptr_t)first) + probe) % MAX_GRAPHS];
         if (!seen->first || seen->first == first) break;
     }
-    *seen = (SeenGraph){first, shape, seen->shape == shape ? seen->repeats + 1 : 0};
-    return seen->repeats;
+    return seen;
 }
 
 int compute_graph(Stream *stream, Graph *graph) {
@@ -53,8 +52,12 @@ int compute_graph(Stream *stream, Graph *graph) {
         if (node->op != OP_NONE && !strcmp(node->name, "result_output")) logits = node->ne[1];
     }
     if (role != DRAFTER) role = state->is_head ? HEAD : STAGE;
-    int repeats = count_repeats(state, nodes[0], shape);
-    dprintf(card->log, "graph %d %d %ld %ld %ld %d %.0f\n", getpid(), role, rows, logits, cells, repeats, seconds * 1e9);
+    SeenGraph *seen = previous_run(state, nodes[0]);
+    bool has_known_id = graph->id && graph->id == seen->id;
+    assert(!has_known_id || seen->shape == shape); /* CUDA would replay the previous graph. */
+    *seen = (SeenGraph){nodes[0], graph->id, shape, seen->shape == shape ? seen->repeats + 1 : 0};
+    dprintf(card->log, "graph %d %d %ld %ld %ld %d %d %.0f\n",
+            getpid(), role, rows, logits, cells, seen->repeats, has_known_id, seconds * 1e9);
     occupy(card, seconds);
     return card->state->computes ? ggml_backend_graph_compute(state->cpu, graph) : SUCCESS;
 }

@@ -35,7 +35,7 @@ typedef struct {
     Event event;
 } Card;
 
-typedef struct { const Tensor *first; uint64_t shape; int repeats; } SeenGraph;
+typedef struct { const Tensor *first; uint64_t id, shape; int repeats; } SeenGraph;
 typedef struct { SeenGraph seen[MAX_GRAPHS]; Stream *cpu; bool is_head; } StreamState;
 
 static inline Card *card_of(Device *device) { return device->context; }

@@ -1,5 +1,6 @@
 """A model of llama.cpp's recurrent memory for the planner's tests. It fails wherever llama.cpp would compute wrong logits."""
 
+import sys
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
@@ -98,6 +99,11 @@ class Library:
                 self._places.clear(operation.sequence)
 
     def _copy(self, source: int, target: int) -> None:
+        if source == target:  # Without spare memory on the GPU, it goes through the host.
+            self._copy(source, sys.maxsize)
+            self._copy(sys.maxsize, target)
+            del self.checkpoints[sys.maxsize]
+            return
         self.host_copies += (source < FIRST_HOST_SEQUENCE) != (target < FIRST_HOST_SEQUENCE)
         if target >= FIRST_HOST_SEQUENCE:
             self.checkpoints[target] = self.checkpoints.get(source) or self.sequences[source].state

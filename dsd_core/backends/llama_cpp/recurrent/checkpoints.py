@@ -90,8 +90,9 @@ class Checkpoints:
     def truncate(self, length: int) -> None:
         """Release the checkpoints of more than `length` tokens, and forget the planned ones."""
         self.planned = []
-        for kind in [kind for kind, state in self.saved.items() if state.length > length]:
-            self._pool.release(self.saved.pop(kind))
+        for kind, state in list(self.saved.items()):
+            if state.node.position >= length:
+                self._pool.release(self.saved.pop(kind))
 
     def _keep_if_later(self, kind: Checkpoint, state: State | None) -> State | None:
         """Let `state` replace an earlier checkpoint of this kind. Return whichever of the two is left over."""

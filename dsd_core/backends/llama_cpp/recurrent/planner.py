@@ -8,6 +8,7 @@ one before, so groups and frames in flight reuse none.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
+from operator import attrgetter
 
 from dsd_core.backends.llama_cpp.kv_cache.branches import BranchToken, NewTokens, Row, SessionTree
 from dsd_core.backends.llama_cpp.kv_cache.sequences import Operation, Pass, Planner
@@ -101,22 +102,20 @@ class StatePlanner(Planner):
         return Pass(self.take_due(), [])
 
     def plan(self, arrivals: Sequence[NewTokens], *, rows: int, asked: int) -> Iterator[Pass]:
-        for arrival in arrivals:
-            state_tree(arrival.branches).add(arrival, shares_passes=len(arrivals) > 1)
-        return self.passes([state_tree(arrival.branches) for arrival in arrivals], rows=rows, asked=asked)
+        trees = [state_tree(arrival.branches) for arrival in arrivals]
+        for tree, arrival in zip(trees, arrivals, strict=True):
+            tree.add(arrival, shares_passes=len(arrivals) > 1)
+        return self.passes(trees, rows=rows, asked=asked)
 
     def passes(self, trees: Sequence[StateTree], *, rows: int, asked: int) -> Iterator[Pass]:
         """Yield passes until the sessions have nothing left to compute."""
-        most = min(rows, asked)
         while runs := [run for tree in trees if (run := tree.next_run(rows, self._borrow))]:
-            runs = self._together(runs, most) if self._batches_sessions else runs[:1]
-            if len(runs) == 1:
+            if len(runs) > 1:
+                runs = self._sharing(runs, min(rows, asked))
+            if len(runs[0].nodes) > asked:
                 del runs[0].nodes[_rows_within(runs[0].nodes, asked) :]
-            runs.sort(key=lambda run: run.state.sequence)
-            if not self._spare_snapshots(runs):
-                runs = runs[:1]
             self.pool.on_pass([run.state for run in runs])
-            width = max(len(run.nodes) for run in runs)
+            width = max([len(run.nodes) for run in runs])
             yield Pass(self.take_due(), [row for run in runs for row in self._extend(run, width)])
 
     def on_failed_pass(self, planned: Pass) -> set[SessionTree]:
@@ -132,22 +131,30 @@ class StatePlanner(Planner):
                     tree.give_up(state)
         return set()
 
+    def _sharing(self, runs: list[Run], most: int) -> list[Run]:
+        """Return the runs of the next pass in the order of its rows. If they are several, they have up to `most` rows."""
+        if not self._batches_sessions:
+            return runs[:1]
+        runs = sorted(self._together(runs, most), key=attrgetter("state.sequence"))
+        return runs if self._spare_snapshots(runs) else runs[:1]
+
     def _together(self, runs: Sequence[Run], most: int) -> list[Run]:
         """Return runs that can share a pass of up to `most` rows, or else one run.
 
         Sessions that need further passes go first, so that those with a single one can share their last.
         """
         first = min(runs, key=lambda run: (run.tree.waiting[-1:] == run.nodes[-1:], len(run.nodes)))
+        ordered = [first, *[run for run in runs if run is not first]]
         longest = self.pool.snapshots + 1
 
         def filling(width: int) -> list[Run]:
-            fitting = (
-                run for run in runs if len(run.nodes) == width or (len(run.nodes) < width <= longest and run.can_be_padded)
-            )
-            return sorted(fitting, key=lambda run: run is not first)[: max(1, most // width)]
+            fitting = [
+                run for run in ordered if len(run.nodes) == width or (len(run.nodes) < width <= longest and run.can_be_padded)
+            ]
+            return fitting[: max(1, most // width)]
 
         widths = sorted({len(run.nodes) for run in runs})
-        return max((chosen for width in widths if (chosen := filling(width))[0] is first), key=len)
+        return max([chosen for width in widths if (chosen := filling(width))[0] is first], key=len)
 
     def _spare_snapshots(self, runs: Sequence[Run]) -> bool:
         """Roll back the anchors that a pass would displace. Return False if it would displace frames in flight instead."""
@@ -167,17 +174,18 @@ class StatePlanner(Planner):
     def _extend(self, run: Run, width: int) -> list[Row]:
         """Advance a run's state, and return its rows, padded to `width` with the last one's input."""
         state, last, sequences = run.state, run.nodes[-1], [run.state.sequence]
-        # A frame whose pass fails is removed whole, and must then not be taken for one that can be rolled back.
-        new = sum(not node.computed for node in run.nodes)
-        state.reach = max(0, new - 1) if width <= self.pool.snapshots + 1 else 0
-        state.node, state.excess, state.is_rolled_back = last, width - len(run.nodes), False
-        rows = []
+        rows, new = [], 0
         for node in run.nodes:
             index, is_asked = (None, False) if node.computed else (node.index, node.is_asked)
             rows.append(Row(run.tree, node.number, index, node.position, is_asked, sequences))
+            new += not node.computed
             node.computed = node.cached = True
-        padding = range(state.length, state.length + state.excess)
-        return rows + [Row(run.tree, last.number, None, position, False, sequences) for position in padding]
+        # A frame whose pass fails is removed whole, and must then not be taken for one that can be rolled back.
+        state.reach = max(0, new - 1) if width <= self.pool.snapshots + 1 else 0
+        state.node, state.excess, state.is_rolled_back = last, width - len(run.nodes), False
+        while len(rows) < width:
+            rows.append(Row(run.tree, last.number, None, rows[-1].position + 1, False, sequences))
+        return rows
 
     def _borrow(self, borrower: StateTree | None) -> bool:
         """Make sure of a free sequence, unless the `borrower` has its share of draft states. Return whether there is one."""

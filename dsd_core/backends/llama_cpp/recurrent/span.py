@@ -58,11 +58,11 @@ class RecurrentCache(LlamaSessionCache, ReplayingCache):
         self.image_inputs.add(placed, self.branches.number)
 
     def save_inputs(self, inputs: NDArray[Any]) -> None:
-        checkpoints = state_tree(self.branches).checkpoints
-        checkpoints.prompt_kind = Checkpoint.STEP if self.is_tool_step else Checkpoint.PROMPT
-        checkpoints.prompt_tokens = self.prompt_tokens
-        # A view would keep the whole frame alive, with its rejected drafts.
-        state_tree(self.branches).inputs.rows.update(enumerate((row.copy() for row in inputs), self.branches.number))
+        tree = state_tree(self.branches)
+        tree.checkpoints.prompt_kind = Checkpoint.STEP if self.is_tool_step else Checkpoint.PROMPT
+        tree.checkpoints.prompt_tokens = self.prompt_tokens
+        for index in range(len(inputs)):  # A view would keep the whole frame alive, with its rejected drafts.
+            tree.inputs.rows[tree.number + index] = inputs[index].copy()
 
     def saved_input(self, number: int) -> NDArray[Any]:
         return state_tree(self.branches).inputs[number]

@@ -29,7 +29,7 @@ class StateCells:
 
     def displaced_by(self, sequences: Sequence[int]) -> set[int]:
         """Return the other sequences whose states a pass of `sequences` would move."""
-        if len(sequences) == 1:
+        if self._are_in_place(sequences):
             return set()
         after = StateCells(self.size, dict(self.of_sequence), self.head)
         after.place(sequences)
@@ -37,6 +37,9 @@ class StateCells:
 
     def place(self, sequences: Sequence[int]) -> None:
         """Give the sequences of a pass, in the order of its rows, neighbouring cells of their own."""
+        if self._are_in_place(sequences):
+            self.head = self.of_sequence[sequences[0]]
+            return
         cells, used = self.of_sequence, set(self.of_sequence.values())
         start = 0 if self.head > len(used) + 2 * len(sequences) else self.head
         free = (cell % self.size for cell in range(start, start + self.size) if cell % self.size not in used)
@@ -48,3 +51,9 @@ class StateCells:
             if (source := cells[sequence]) != target:
                 swapped = {source: target, target: source}
                 cells.update({other: swapped[cell] for other, cell in cells.items() if cell in swapped})
+
+    def _are_in_place(self, sequences: Sequence[int]) -> bool:
+        """Return whether the sequences have neighbouring cells in this order, and no cell is shared."""
+        cells, first = self.of_sequence, self.of_sequence.get(sequences[0], 0)
+        are_neighbours = list(map(cells.get, sequences)) == list(range(first, first + len(sequences)))
+        return are_neighbours and len(set(cells.values())) == len(cells)

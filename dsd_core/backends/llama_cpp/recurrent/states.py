@@ -27,7 +27,7 @@ MAX_DRAFT_STATES = 12
 """More than the frames that a session has in flight between homes."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Run:
     """The tokens that a state computes in one pass."""
 
@@ -56,8 +56,8 @@ class StateTree(SessionTree):
         self.saved_sequences = 0
         """The number of sequences of the context from which the states were last saved."""
         self._pool = pool
-        self._goal = self.tokens.at(-1)
-        """The committed token that the anchor must reach before any draft is computed."""
+        self._goal: BranchToken | None = None
+        """The committed token that the anchor must reach before any draft is computed, if there is one."""
         self._committed = 0
         """The length of the path to the tip."""
         self._rounds = 0
@@ -83,24 +83,23 @@ class StateTree(SessionTree):
 
     def resumable_length(self, node: BranchToken) -> int:
         """Return how many tokens of the path to `node` need no replay."""
-        return max(state.length_towards(node) or 0 for state in self.states)
+        return self._closest_to(node)[1]
 
     def add(self, arrival: NewTokens, *, shares_passes: bool = False) -> None:
         """Add a frame's tokens, and decide whether the anchor advances before the drafts are computed."""
         super().add(arrival)
         first, last = self.waiting[0], self.waiting[-1]
         tip = last if arrival.keep is None else self.tokens.get(arrival.keep) or last
-        parents = {node.parent for node in self.waiting}
-        leaves = [node for node in self.waiting if node not in parents]
+        leaves = [node for node in self.waiting if not node.children]
         for leaf in leaves:
             tip = common_ancestor(tip, leaf)
         self.commit(tip)
         self._rounds = self._rounds + 1 if len(leaves) == 1 and not tip.computed else 0
+        length = self.anchor.length
         if not tip.computed:
-            start, length = first.position, self.anchor.length
-            self.checkpoints.plan_prefill(start, self._committed, length, wants_verdicts=arrival.wants_verdicts)
+            self.checkpoints.plan_prefill(first.position, self._committed, length, wants_verdicts=arrival.wants_verdicts)
 
-        lag = self._committed - self.anchor.length
+        lag = self._committed - length
         if tip is last or self.checkpoints.planned:
             self._catch_up(tip)
         elif self._rounds and last.position - tip.position <= self._pool.snapshots:
@@ -120,8 +119,7 @@ class StateTree(SessionTree):
 
     def commit(self, tip: BranchToken) -> None:
         """Make the state that gets closest to `tip` the anchor, and release the states that cannot continue from it."""
-        reached = {state: length for state in self.states if (length := state.length_towards(tip)) is not None}
-        self._anchor_at(max(reached, key=reached.__getitem__, default=None), tip)
+        self._anchor_at(self._closest_to(tip)[0], tip)
 
     def remove(self, node: BranchToken) -> tuple[BranchToken, list[BranchToken]]:
         """Remove a token and its descendants. A state that contains one of them is rolled back, or else lost."""
@@ -133,12 +131,15 @@ class StateTree(SessionTree):
             for gone in removed:
                 del self.inputs.rows[gone.number]
                 self.image_inputs.embeddings.pop(gone.number, None)
-        for state in (self.anchor, *self.drafts):
-            if not self.tokens.holds(state.node) and state.node.position - parent.position <= state.reach:
+        for state in (*self.drafts, self.anchor):
+            if self.tokens.holds(state.node):
+                continue
+            if state.node.position - parent.position <= state.reach:
                 state.retreat(parent)
-        self.drop_drafts(state for state in self.drafts if not self.tokens.holds(state.node))
-        if not self.tokens.holds(self.anchor.node):
-            self._anchor_at(_deepest_above(self.checkpoints.saved.values(), parent), parent)
+            elif state is self.anchor:
+                self._anchor_at(_deepest_above(self.checkpoints.saved.values(), parent), parent)
+            else:
+                self.drop_drafts([state])
         return parent, removed
 
     def drop_states(self) -> None:
@@ -174,7 +175,8 @@ class StateTree(SessionTree):
             committed = self._committed
             self._anchor_at(_deepest_above(self.checkpoints.saved.values(), lost), lost)
             self._committed, self.checkpoints.planned = committed, planned
-            self._goal = max(goal, self.tokens.ancestor_at(lost, committed), key=lambda token: token.position)
+            reached = self.tokens.ancestor_at(lost, committed)
+            self._goal = goal if goal and goal.position >= reached.position else reached
         else:
             self.drop_drafts([state])
 
@@ -186,14 +188,14 @@ class StateTree(SessionTree):
         # Backwards, the first waiting token is always a leaf, and the likeliest branch gets the newest state.
         while self.waiting and self.waiting[-1].computed:
             self.waiting.pop()
-        is_behind = self.anchor.length <= self._goal.position and self.tokens.holds(self._goal)
         if self.checkpoints.planned:
             if not self.trim(self.anchor):
                 return self.next_run(rows, borrow)
             self.checkpoints.take_due(self.anchor)
-        if is_behind:
+        goal = self._goal
+        if goal and self.anchor.node.position < goal.position and self.tokens.holds(goal):
             planned = self.checkpoints.planned
-            return self._run(self.anchor, self.tokens.ancestor_at(self._goal, planned[0][0]) if planned else self._goal, rows)
+            return self._run(self.anchor, self.tokens.ancestor_at(goal, planned[0][0]) if planned else goal, rows)
         if not self.waiting:
             return None
 
@@ -212,6 +214,17 @@ class StateTree(SessionTree):
         state = self._draft_state(base, leaf, borrow, may_copy=base is self.anchor or not is_rolled_back)
         return None if state is None else self._run(state, leaf, rows)
 
+    def _closest_to(self, token: BranchToken) -> tuple[State | None, int]:
+        """Return the state that can return to the most tokens of the path to `token`, if any can, and their number."""
+        length = self.anchor.length_towards(token)
+        best, longest = (None, 0) if length is None else (self.anchor, length)
+        # The anchor continues its checkpoints, so they get closer only if it cannot return.
+        for state in self.drafts if best else self.states:
+            length = state.length_towards(token)
+            if length is not None and (best is None or length > longest):
+                best, longest = state, length
+        return best, longest
+
     def _fits_anchor(self, leaf: BranchToken) -> bool:
         """Return whether the anchor can compute all waiting tokens, and keep a snapshot at a committed one."""
         is_short = leaf.position - self.anchor.node.position <= self._pool.snapshots + 1
@@ -219,20 +232,19 @@ class StateTree(SessionTree):
 
     def _run(self, state: State, end: BranchToken, rows: int) -> Run:
         """Return the first `rows` tokens that a state lacks on the path to `end`."""
-        below_trunk = []
-        while end.position >= state.length and end.parent is not None:
+        below_trunk, length = [], state.length
+        while end.position >= length and end.parent is not None:
             below_trunk.append(end)
             end = end.parent
-        in_trunk = map(self.tokens.at, range(state.length, end.position + 1)[:rows])
+        in_trunk = map(self.tokens.at, range(length, end.position + 1)[:rows])
         return Run(self, state, [*in_trunk, *reversed(below_trunk)][:rows])
 
     def _anchor_at(self, best: State | None, tip: BranchToken) -> None:
         """Make `best` the anchor. It can return to the path to `tip`, and None stands for the root."""
-        self.drop_drafts(
-            state
-            for state in self.drafts
-            if state is not best and (best is None or best not in state.sources() or not is_on_path(tip, state.node))
-        )
+        for state in self.drafts.copy():
+            continues_best = best in state.sources() and is_on_path(tip, state.node)
+            if state is not best and not continues_best:
+                self.drop_drafts([state])
         if best is None:
             self._pool.release(self.anchor)
             self.anchor = State(self.tokens.at(-1), self._pool.take())
@@ -245,7 +257,7 @@ class StateTree(SessionTree):
         if self.anchor.reach and not is_on_path(tip, self.anchor.node):
             self.anchor.retreat(common_ancestor(self.anchor.node, tip))
         self.checkpoints.truncate(self.anchor.length)
-        self._committed, self._goal = tip.position + 1, self.tokens.at(-1)
+        self._committed, self._goal = tip.position + 1, None
 
     def _fold(self, last: int) -> None:
         super()._fold(last)
@@ -256,7 +268,7 @@ class StateTree(SessionTree):
         super()._unfold(length)
 
     def _relink(self, current: Callable[[BranchToken], BranchToken]) -> None:
-        self._goal = current(self._goal)
+        self._goal = self._goal and current(self._goal)
         for state in self.states:
             state.node = current(state.node)
 
@@ -297,4 +309,8 @@ class StateTree(SessionTree):
 
 
 def _deepest_above(states: Iterable[State], node: BranchToken) -> State | None:
-    return next((state for state in sorted(states, key=lambda state: -state.length) if is_on_path(state.node, node)), None)
+    deepest = None
+    for state in states:
+        if (deepest is None or state.length > deepest.length) and is_on_path(state.node, node):
+            deepest = state
+    return deepest

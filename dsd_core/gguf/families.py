@@ -143,6 +143,12 @@ VISION: Mapping[str, Vision] = {
 }
 """The architectures whose stages take images, each tested with a tiny model."""
 
+WITHOUT_KV_ROWS = frozenset((
+    "deepseek2", "deepseek32", "deepseek4", "deepseek41", "glm-dsa", "glm5-next", "minimax-m3", "mistral4", "mistral-large4",
+    "hy_v4", "kimi-linear", "bailingmoe3", "qwen4exp", "inkling2", "mamba", "mamba2",
+))  # fmt: skip
+"""The architectures whose graphs cannot limit attention to the KV cells of a pass's own sequences."""
+
 RECURRENT = ("ssm.", "shortconv.", "wkv.", "kda.")
 """Metadata key prefixes of recurrent architectures."""
 DRAFT_HEADS = ("eagle3", "dflash", "gemma4-assistant")

@@ -60,6 +60,7 @@ _SIGNATURES: dict[str, tuple[Any, ...]] = {
     "llama_log_set": (None, OnLog, P),
     "llama_model_free": (None, P),
     "llama_model_n_embd": (I32, P),
+    "llama_model_meta_val_str": (I32, P, C.c_char_p, P, SIZE),
     "llama_model_size": (C.c_uint64, P),
     "llama_model_n_swa": (I32, P),
     "llama_model_is_recurrent": (C.c_bool, P),
@@ -118,6 +119,13 @@ class Library:
         """End OpenMP's idle threads, which spin after a pass. The next pass starts new ones. Other builds keep none."""
         if hasattr(self.calls, "omp_pause_resource_all"):
             self.calls.omp_pause_resource_all(OMP_PAUSE_SOFT)
+
+
+def metadata_of(calls: Any, model: int | None, key: str) -> str | None:
+    """Return a short value of a loaded model's metadata as text, or None if it lacks the key."""
+    text = C.create_string_buffer(256)
+    length = calls.llama_model_meta_val_str(model, key.encode(), text, len(text))
+    return text.value.decode(errors="replace") if length >= 0 else None
 
 
 def find() -> Path:

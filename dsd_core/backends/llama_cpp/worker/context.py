@@ -35,7 +35,7 @@ from dsd_core.backends.llama_cpp.ipc.requests import (
     UseThreads,
 )
 from dsd_core.backends.llama_cpp.native.layouts import set_yarn
-from dsd_core.backends.llama_cpp.native.library import Library
+from dsd_core.backends.llama_cpp.native.library import Library, metadata_of
 from dsd_core.backends.llama_cpp.native.linked_stream import load_model
 from dsd_core.backends.llama_cpp.passes.pass_limit import halved_rows
 from dsd_core.backends.llama_cpp.planning.devices import CPU, Device, choose_all, devices_of
@@ -324,10 +324,8 @@ class _Span:
 
     def _has_indexer(self) -> bool:
         """Return whether the model has a sparse-attention indexer, by its metadata."""
-        self._calls.declare({"llama_model_meta_val_str": (C.c_int32, C.c_void_p, C.c_char_p, C.c_void_p, C.c_size_t)})
-        read, text = self._calls.llama_model_meta_val_str, C.create_string_buffer(256)
-        read(self._model, b"general.architecture", text, len(text))
-        return bool(read(self._model, text.value + b".attention.indexer.key_length", text, len(text)) >= 0)
+        architecture = metadata_of(self._calls, self._model, "general.architecture")
+        return metadata_of(self._calls, self._model, f"{architecture}.attention.indexer.key_length") is not None
 
     def _load_model(self, path: Path, placement: TensorPlacement) -> int:
         params = self._calls.llama_model_default_params()

@@ -5,14 +5,20 @@ of them computes it on another device than its own. But from 32 rows on, a GPU t
 mistakes for missing support. Without flash attention, the compute buffer is ten times as large.
 
 So GPUs take nothing over during the probes. An operation that a device really lacks is still turned off.
+
+The probe for kv_rows also succeeds in a graph that never uses them. llama.cpp 1.0 then misses them in every pass's graph, and
+builds a new one. So they are turned off for such architectures.
 """
 
+import os
 import re
 from contextlib import ExitStack
 from typing import Any
 
+from dsd_core.backends.llama_cpp.native.library import metadata_of
 from dsd_core.backends.llama_cpp.worker.error_log import watch_log
 from dsd_core.backends.llama_cpp.worker.graph_runner import P, known_devices, replaced
+from dsd_core.gguf.families import WITHOUT_KV_ROWS
 
 OFFLOAD_OP = 11
 """The pointer index of the optional `offload_op` in the struct ggml_backend_device."""
@@ -24,6 +30,8 @@ PROBE_ROWS = (1, 16)
 """The rows per sequence of llama.cpp's probes."""
 KV_ROWS_ENABLED = b"Flash Attention over K/V rows enabled"
 """llama.cpp 1.0 logs this if passes read only the KV cells of their own sequences: on NVIDIA GPUs, Metal and CPUs."""
+NO_KV_ROWS = "LLAMA_KV_ROWS_DISABLE"
+"""llama.cpp reads this variable for each new context."""
 
 
 def create_context(calls: Any, model: int | None, params: Any) -> int | None:
@@ -42,6 +50,9 @@ def create_context(calls: Any, model: int | None, params: Any) -> int | None:
         elif (found := _GRAPH_BEGINS.search(line)) and found[1] == largest_rows:
             probing.close()
 
-    with probing, watch_log(on_line):
+    with probing, watch_log(on_line), ExitStack() as undo:
+        if metadata_of(calls, model, "general.architecture") in WITHOUT_KV_ROWS and NO_KV_ROWS not in os.environ:
+            os.environ[NO_KV_ROWS] = "1"
+            undo.callback(os.environ.pop, NO_KV_ROWS)
         context: int | None = calls.llama_init_from_model(model, params)
     return context

@@ -177,11 +177,13 @@ class Cutter:
 
     @property
     def can_use_original_file(self) -> bool:
-        """Whether the original file can serve the full model. LongRoPE files cannot: their factors vary with the context size."""
+        """Whether the original file can serve the full model. LongRoPE files cannot: their factors vary with the context size.
+        """
         return LONG_ROPE not in self.tensors
 
     def cut(self, span: range) -> Cut:
-        """Plan the span file for a range of layers. Raises InvalidSpan, listing the valid split points, if it is not allowed."""
+        """Plan the span file for a range of layers. Raises InvalidSpan, listing the valid split points, if it is not allowed.
+        """
         self.require(span)
         starts, ends = span.start == 0, span.stop == self.num_layers
         stored = range(span.start, span.stop + self.draft_layers * ends)
@@ -336,7 +338,9 @@ class Cutter:
         tensors.
         """
         return (
-            self.model.architecture == "gemma4" and self.slides is not None and bool(self.slides[span.start : span.stop].all())
+            self.model.architecture == "gemma4"
+            and self.slides is not None
+            and bool(self.slides[span.start : span.stop].all())
         )
 
 

@@ -20,7 +20,8 @@ class HubFiles(Listing):
         return HubRepository.of(self)
 
     def open(self, name: str) -> StoredFile:
-        """Open a file from the download cache if it is there, otherwise on the hub. Raises InvalidWeights if it is not listed."""
+        """Open a file from the download cache if it is there, otherwise on the hub. Raises InvalidWeights if it is not listed.
+        """
         if name not in self.sizes:
             what_to_do = "go online to fetch it" if constants.HF_HUB_OFFLINE else "choose another quantisation or revision"
             raise InvalidWeights(f"{self.repository_id} lacks {name}, a part of the model", what_to_do)

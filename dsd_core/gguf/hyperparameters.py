@@ -59,7 +59,8 @@ class Hyperparameters:
         return self.number("block_count")
 
     def number(self, name: str, default: int | None = None) -> int:
-        """Return a non-negative integer hyperparameter. Raises InvalidWeights if it is invalid, or missing without a default."""
+        """Return a non-negative integer hyperparameter. Raises InvalidWeights if it is invalid, or missing without a default.
+        """
         value = self.values.get(name, default)
         if type(value) is not int or value < 0:
             raise damaged(self.file, f"its {self.key(name)} is {'missing' if value is None else 'not a natural number'}")

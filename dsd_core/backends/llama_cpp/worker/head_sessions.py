@@ -1,11 +1,11 @@
 """The sessions of the worker's draft head, and the requests that manage them. Drafts come with a pass (`sampler.py`).
 
-head open       layout, block: the fields of `TapLayout`, and those of `Block` for a head that drafts blocks
-head extend     session, positions, tokens; their taps, uint8 [rows, bytes]
-head step       session, draft -> the logits float32 [n], and their ids unless they are 0, 1, ...; or no array
-head copy       source, session, length: starts a session with the first inputs of another
-head size       session -> cells, pending_bytes
-head release    closed: sessions to free; idle: sessions to swap out to host memory
+    head open       layout, block: the fields of `TapLayout`, and those of `Block` for a head that drafts blocks
+    head extend     session, positions, tokens; their taps, uint8 [rows, bytes]
+    head step       session, draft -> the logits float32 [n], and their ids unless they are 0, 1, ...; or no array
+    head copy       source, session, length: starts a session with the first inputs of another
+    head size       session -> cells, pending_bytes
+    head release    closed: sessions to free; idle: sessions to swap out to host memory
 """
 
 from dsd_core.backends.llama_cpp.ipc.messages import Message, RequestHandler

@@ -12,7 +12,7 @@ from dsd_core.model.prefix_archive import block_ranges
 FIRST_HOST_SEQUENCE = 256
 """The first id that llama.cpp cannot give a sequence. Ids from it on name checkpoints."""
 ON_DEVICE = 2
-"""The flag that saves a sequence into a buffer on its devices, which llama.cpp keeps for that sequence until the context ends."""
+"""The flag that saves a sequence into a buffer on its devices. Each sequence keeps its own until the context ends."""
 
 
 class RecurrentKvCache(KvCache):

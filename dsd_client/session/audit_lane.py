@@ -4,8 +4,8 @@ import asyncio
 from collections.abc import Collection, Sequence
 
 from dsd_client.peers.stage import have_queues
-from dsd_client.session.lane_link import LaneEvent, LaneLink
-from dsd_core.decoding.events import LanePrefilled, LaneWaiting, VerdictsArrived
+from dsd_client.session.lane_link import LaneLink
+from dsd_core.decoding.events import LaneEvent, LanePrefilled, LaneWaiting, VerdictsArrived
 from dsd_core.decoding.frames import MAX_VERDICT_ROWS, Frame, FrameRow, Verdict
 from dsd_core.decoding.ids import TokenId, TreeTokenId
 from dsd_core.decoding.round_clock import RoundClock

@@ -2,6 +2,7 @@
 
     verdicts, drafts, lanes found and lost, deadlines --> session.step --> send, draft, emit, open and close lanes
 
+A step's frames reach gRPC first. Deadlines, the output and the session's own upkeep follow, while the stages compute.
 Events are handled as they arrive, however slowly the output is consumed. The session can be replayed from this module's
 DEBUG log. `lane_source.py` performs the actions of the search for lanes.
 """
@@ -35,6 +36,7 @@ from dsd_core.decoding.events import (
     Event,
     Finish,
     FinishReason,
+    HeadDrafted,
     LaneDraining,
     LaneLost,
     LaneOpened,
@@ -93,7 +95,8 @@ class Conversation:
         self._source = source
         self._drafter = drafter
         self._budget = source.wait.budget
-        self._now = asyncio.get_running_loop().time
+        self._loop = asyncio.get_running_loop()
+        self._now = self._loop.time
         self._auditor = auditor
         self._on_prefill = on_prefill
         self._is_reporting_wait = False
@@ -107,6 +110,8 @@ class Conversation:
         self._output_ready = asyncio.Event()
         """Set when new tokens, the end of the completion or a failure is ready for the consumer."""
         self._alarm = Alarm(self._on_timer)
+        self._upkeep: asyncio.Handle | None = None
+        """The pending call of `_keep_up`."""
         self._links: dict[LaneId, LaneLink] = {link.lane: link}
         self._may_draft = link.answered if are_near(link.stages) and not leads_on_own_cores(link.stages) else link.begun
         """Set once drafting may start. Near stages may be on this machine, so that is after the first verdict, unless the
@@ -146,6 +151,8 @@ class Conversation:
             task.cancel()
         while self._tasks:
             await asyncio.wait(self._tasks)
+        if self._upkeep is not None:
+            self._upkeep.cancel()
         self._alarm.stop()
         for lane in list(self._links):
             self._close(lane)
@@ -227,6 +234,18 @@ class Conversation:
     def _perform_all(self, actions: Sequence[Action]) -> None:
         for action in actions:
             self._perform(action)
+        if self._upkeep is None:  # It runs after the tasks that the actions have woken to send and to draft.
+            self._upkeep = self._loop.call_soon(self._keep_up)
+
+    def _keep_up(self) -> None:
+        """Do what the latest steps' frames did not need."""
+        self._upkeep = None
+        if self._committed:
+            self._output_ready.set()
+        try:
+            self.session.settle()
+        except Exception as error:  # as in `_on_event`
+            self._fail(error)
         if self.session.lacks_lane:
             self._lacks_lane.set()
         else:
@@ -273,18 +292,12 @@ class Conversation:
                 self._unshared_prompt = ()
                 self._note_progress()
                 self._committed += action.tokens
-                asyncio.get_running_loop().call_soon(self._after_sending)
-
-    def _after_sending(self) -> None:
-        """Queue a commit's detokenizing and bookkeeping behind the tasks that its step has woken to send and to draft."""
-        self._output_ready.set()
-        asyncio.get_running_loop().call_soon(self.session.settle)
 
     def _step(self, event: Event) -> list[Action]:
         try:
             actions = self.session.step(event, time.perf_counter())  # The loop's clock may have only millisecond resolution.
         except ProtocolError as error:
-            if not isinstance(event, VerdictsArrived):
+            if not isinstance(event, VerdictsArrived | HeadDrafted):
                 raise
             self._lose(event.lane, error)
             return self._step(LaneLost(event.lane))

@@ -19,8 +19,8 @@ from dsd_client.session.prune_stream import PruneStream
 from dsd_client.session.speed_check import SpeedCheck
 from dsd_core.address import Address
 from dsd_core.decoding.choice.target import ChoiceRule
-from dsd_core.decoding.events import LaneDraining, LanePrefilled, LaneWaiting, VerdictsArrived
-from dsd_core.decoding.frames import ComputeTime, Frame, HeadInfo, Verdict
+from dsd_core.decoding.events import HeadDrafted, LaneDraining, LaneEvent, LanePrefilled, LaneWaiting, VerdictsArrived
+from dsd_core.decoding.frames import NO_TIME, Frame, HeadInfo, Verdict
 from dsd_core.decoding.ids import ROOT, LaneId, TokenId, TreeTokenId
 from dsd_core.decoding.lookahead.head_depth import FIRST_DEPTH
 from dsd_core.errors import DsdError, OutOfCapacity, PeerLost, ProtocolError, TimedOut
@@ -60,7 +60,6 @@ OUTBOX_FRAMES = 4096
 
 Frames = grpc.aio.StreamUnaryCall[stage_pb2.StreamFramesRequest, stage_pb2.StreamFramesResponse]
 Verdicts = grpc.aio.UnaryStreamCall[stage_pb2.StreamVerdictsRequest, stage_pb2.StreamVerdictsResponse]
-LaneEvent = VerdictsArrived | LaneDraining | LaneWaiting | LanePrefilled
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,6 +143,8 @@ class LaneLink:
         self._frames: Frames | None = None
         """The frame stream. It is opened by the first frame or by `expect_frames`, to spare stages that refuse the session."""
         self._verdicts: Verdicts | None = None
+        self._announcing: stage_pb2.StreamVerdictsResponse | None = None
+        """The verdicts whose drafts come next."""
         self._outbox: asyncio.Queue[Frame] = asyncio.Queue(capacity + OUTBOX_FRAMES)
         self._queued_rows = 0
         self._watchdog = WriteWatchdog(self._channels[0], self._session_id, CALL_SECONDS)
@@ -260,7 +261,7 @@ class LaneLink:
     async def _write(self, frame: Frame, image_rows: HiddenStates | None) -> None:
         first = not self.begun.is_set()
         request = stage_pb2.StreamFramesRequest(
-            session_id=self._session_id if first else b"", frame=frame_to_wire(frame, ComputeTime())
+            session_id=self._session_id if first else b"", frame=frame_to_wire(frame, NO_TIME)
         )
         self._queued_rows -= len(frame.nodes)
         if frame.nodes and not frame.nodes[-1].wants_verdict:
@@ -297,13 +298,7 @@ class LaneLink:
                 if message.prefilled:
                     deliver(LanePrefilled(self.lane, TreeTokenId(message.prefilled)))
                     continue
-                verdicts = self._parse_verdicts(message)
-                drafts = head_drafts_from_wire(message, self._vocab_size) if self.head is not None else None
-                self.answered.set()
-                self._answered_to = max([self._answered_to, *(verdict.node for verdict in verdicts)])
-                self._speed_check.on_answered(self._answered_to, time.monotonic())
-                replayed_from = message.replayed_from if message.HasField("replayed_from") else None
-                deliver(VerdictsArrived(self.lane, verdicts, time_from_wire(message), drafts, replayed_from=replayed_from))
+                deliver(self._result(message))
                 await asyncio.sleep(0)  # The next frame leaves before gRPC is asked for another message.
         except grpc.aio.AioRpcError as failure:
             raise await self._reason(error_of(failure, f"the stage at {self.route[-1]}")) from None
@@ -315,6 +310,19 @@ class LaneLink:
         if self._frames is not None:
             await self._frames.code()
         raise await self._reason()
+
+    def _result(self, message: stage_pb2.StreamVerdictsResponse) -> VerdictsArrived | HeadDrafted:
+        """Decode a frame's verdicts, or the drafts that they announced. Raises ProtocolError."""
+        announced_by, self._announcing = self._announcing, message if message.drafts_follow else None
+        verdicts = self._parse_verdicts(message)
+        drafts = head_drafts_from_wire(message, self._vocab_size, announced_by) if self.head is not None else None
+        if announced_by is not None and drafts is not None:
+            return HeadDrafted(self.lane, drafts)
+        self.answered.set()
+        self._answered_to = TreeTokenId(max([self._answered_to, *message.nodes]))
+        self._speed_check.on_answered(self._answered_to, time.monotonic())
+        replayed_from = message.replayed_from if message.HasField("replayed_from") else None
+        return VerdictsArrived(self.lane, verdicts, time_from_wire(message), drafts, replayed_from)
 
     def _parse_verdicts(self, message: stage_pb2.StreamVerdictsResponse) -> tuple[Verdict, ...]:
         try:

@@ -103,7 +103,7 @@ class LaneSource:
         wait: RequestWait | None = None,
         kept: PrefixIndex | None = None,
         *,
-        uses_head: bool = False,
+        head_rule: ChoiceRule | None = None,
         prompt_tokens: int | None = None,
         images: SessionImages = NO_IMAGES,
         on_queue: Callable[[int | None], None] | None = None,
@@ -111,8 +111,8 @@ class LaneSource:
     ) -> None:
         """Create a source of lanes with a context length of `positions` tokens.
 
-        `kept` indexes the caller's cached prefixes; None disables prefix caching. With `uses_head`, lanes ask for the drafts of
-        any head they have. `prompt_tokens` is the length of the first prompt, for error messages.
+        `kept` indexes the caller's cached prefixes; None disables prefix caching. With a `head_rule`, lanes that have a head
+        ask for its drafts, and sample by that rule. `prompt_tokens` is the length of the first prompt, for error messages.
         """
         self._swarm = swarm
         self._model = model
@@ -145,7 +145,7 @@ class LaneSource:
         self._used: dict[PeerName, Stage] = {}
         """The stages of every lane that was begun."""
         self._next = LaneId(1)
-        self._uses_head = uses_head
+        self._head_rule = head_rule
         self._may_be_stranger = not swarm.is_private
         """Whether the stages that remain after an absence may grant more KV cache once they have served this client."""
         self.prefixes = PrefixTracker(kept, swarm.stages, is_tool_step=is_tool_step)
@@ -466,10 +466,11 @@ class LaneSource:
         beginning = beginning[: self.max_cached_tokens]
         self._used |= {stage.name: stage for stage in stages}
         keeping = self.prefixes.begin(stages, beginning, is_expected=is_expected)
-        head = usable_head(stages) if self._uses_head else None
+        head = usable_head(stages) if self._head_rule else None
+        rule = self._head_rule if head and self._head_rule else self._rule
         capacity = self._capacity_on(stages, text)
         link = LaneLink(
-            lane, stages, self._rule, capacity, keeping=keeping, head=head, images=self.images,
+            lane, stages, rule, capacity, keeping=keeping, head=head, images=self.images,
             reserved_tokens=self._reserved_tokens(text), session_id=session_id,
         )  # fmt: skip
         link.on_close(self._swarm.load.add(stages))

@@ -29,6 +29,7 @@ from dsd_client.session.setup import (
     draft_share,
     may_use_head,
     new_session,
+    rule_beside_head,
     warm_start_key,
 )
 from dsd_client.session.speculation import cold_state
@@ -99,8 +100,9 @@ class SessionOpener:
         tiles = tiles_of(beginning)
         images = SessionImages(tiles, self.images.width) if tiles else NO_IMAGES
         wait = RequestWait(self.swarm, self.target.shape, self.timeout, self.absence_seconds, given["on_wait"], given["caller"])
+        head_rule = rule_beside_head(rule, given, asked) if uses_head else None
         source = LaneSource(
-            self.swarm, self.target.shape, rule, positions, wait, kept, uses_head=uses_head, prompt_tokens=answer_at,
+            self.swarm, self.target.shape, rule, positions, wait, kept, head_rule=head_rule, prompt_tokens=answer_at,
             images=images, on_queue=given["on_queue"], is_tool_step=given["is_tool_step"],
         )  # fmt: skip
         await source.fit(branch_slack(given, drafts))

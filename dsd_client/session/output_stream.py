@@ -249,7 +249,7 @@ class _RequestMeter:
         self._started = self._now() if started is None else started
         self._first: float | None = None
         self._last = self._started
-        self._counts_before = replace(conversation.session.counts)
+        self._counts_before = conversation.session.counts.snapshot()
         self._sent_before = conversation.bytes_sent
         self._received_before = conversation.bytes_received
 

@@ -6,14 +6,14 @@ from collections.abc import Callable, Sequence
 from dsd_client.peers.pipeline_costs import pipeline_costs
 from dsd_client.peers.swarm import Swarm
 from dsd_client.results import PromptScores, PromptToken
-from dsd_client.session.lane_link import LaneEvent, LaneLink
+from dsd_client.session.lane_link import LaneLink
 from dsd_client.session.lane_source import LaneSource
 from dsd_client.session.prefix_index import PrefixIndex
 from dsd_client.session.setup import prefill_chunk_size
 from dsd_client.session.waiting import RequestWait
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.decoding.choice.target import ChoiceRule
-from dsd_core.decoding.events import LanePrefilled, LaneWaiting, VerdictsArrived
+from dsd_core.decoding.events import LaneEvent, LanePrefilled, LaneWaiting, VerdictsArrived
 from dsd_core.decoding.frames import MAX_TOP_COUNT
 from dsd_core.decoding.ids import TokenId
 from dsd_core.decoding.lane import Lane

@@ -52,13 +52,22 @@ def choice_rule(
     sampling = target.sampling_for(given["sampling"])
     seed = secrets.randbits(64) if sampling.seed is None else sampling.seed
     learns = drafts.top_count if isinstance(drafts, RecallSource) else 0
-    top_count = max(given["logprobs"], MAX_TOP_COUNT_V1 if asked.is_lossy else learns)
+    top_count = max(_needed_top_count(given, asked), learns)
     rule = ChoiceRule(replace(sampling, seed=seed), given["choice_index"], top_count, grammar=grammar)
     if not rule.needs_prompt_length:
         return rule
     if answer_at is None:
         raise UsageError("schemas, grammars, and frequency and presence penalties need answer_at, the prompt's length")
     return replace(rule, answer_at=answer_at)
+
+
+def rule_beside_head(rule: ChoiceRule, given: ConversationOptions, asked: AcceptanceOptions) -> ChoiceRule:
+    """Return `rule` without the top tokens for the draft cache. They cost host time for each row, and a head drafts better."""
+    return replace(rule, top_count=_needed_top_count(given, asked))
+
+
+def _needed_top_count(given: ConversationOptions, asked: AcceptanceOptions) -> int:
+    return max(given["logprobs"], MAX_TOP_COUNT_V1 if asked.is_lossy else 0)
 
 
 def may_use_head(given: ConversationOptions, drafts: DrafterSource | None) -> bool:

@@ -2,6 +2,7 @@
 
 from collections import Counter
 from collections.abc import Sequence
+from copy import copy
 from dataclasses import dataclass, field
 
 from dsd_core.decoding.events import DraftKind
@@ -27,11 +28,14 @@ class Counts:
     """The number of failovers caused by a lost, overdue or draining leading lane."""
 
     judged: Counter[DraftKind] = field(default_factory=Counter)
-    """Verified first candidates by draft source. The three counters are replaced, never mutated, so copies stay valid."""
+    """Verified first candidates by draft source."""
     right: Counter[DraftKind] = field(default_factory=Counter)
     """Committed first candidates by draft source."""
     brought: Counter[DraftKind] = field(default_factory=Counter)
     """Committed drafts of any rank by draft source."""
+
+    def snapshot(self) -> "Counts":
+        return Counts(**{name: copy(getattr(self, name)) for name in self.__slots__})
 
     def since(self, before: "Counts") -> "Counts":
         """Return the counts since the snapshot `before`. Prompt and cached tokens are those of the latest request."""
@@ -41,8 +45,8 @@ class Counts:
     def decide(self, drafts: Sequence[TreeToken], committed: TreeToken) -> None:
         """Record which of the drafts for one position, if any, was committed."""
         first = min(drafts, key=lambda draft: draft.rank)
-        self.judged = self.judged + Counter((first.kind,))
+        self.judged[first.kind] += 1
         if first is committed:
-            self.right = self.right + Counter((first.kind,))
+            self.right[first.kind] += 1
         if committed in drafts:
-            self.brought = self.brought + Counter((committed.kind,))
+            self.brought[committed.kind] += 1

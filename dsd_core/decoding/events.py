@@ -38,6 +38,8 @@ class DraftKind(Enum):
     HEAD = "head"
     """A draft head at the last stage: MTP or EAGLE-3."""
 
+    __hash__ = object.__hash__  # Every draft looks up its source's hit rate, and Enum's hash is a Python call.
+
 
 class FinishReason(Enum):
     """The reason why a completion ended."""
@@ -157,6 +159,14 @@ class VerdictsArrived:
 
 
 @dataclass(frozen=True, slots=True)
+class HeadDrafted:
+    """A head's drafts have followed the verdicts of a frame with `defers_drafts`. Nothing ever waits for them."""
+
+    lane: LaneId
+    drafts: HeadDrafts
+
+
+@dataclass(frozen=True, slots=True)
 class Stop:
     """End the current completion now."""
 
@@ -168,7 +178,9 @@ class Tick:
     """A timer event, on which the session checks its deadlines."""
 
 
-Event = Ask | Drafted | LaneOpened | LaneLost | LaneDraining | LaneWaiting | LanePrefilled | VerdictsArrived | Stop | Tick
+LaneEvent = VerdictsArrived | HeadDrafted | LaneDraining | LaneWaiting | LanePrefilled
+"""What an open lane reports."""
+Event = Ask | Drafted | LaneOpened | LaneEvent | LaneLost | Stop | Tick
 
 # -- actions -----------------------------------------------------------------------------------------------------------
 

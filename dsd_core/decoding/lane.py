@@ -53,6 +53,8 @@ class Lane:
         """The highest lane-local id with a verdict. Frames are computed in order, so no earlier token is still queued."""
         self._cached: Sequence[TreeTokenId] = ()
         """The tree's ids of the cached prefix, whose lane-local ids are 1, 2, ... The mappings have the tokens sent since."""
+        self._cached_to = ROOT
+        """The last of those ids."""
         self._numbers: dict[TreeTokenId, TreeTokenId] = {ROOT: ROOT}
         self._rows: dict[TreeTokenId, TreeTokenId] = {ROOT: ROOT}
         self._next = TreeTokenId(max(highest, len(held)) + 1)
@@ -62,18 +64,12 @@ class Lane:
         """Whether the lane has returned a verdict for a committed token."""
         return self._latest > ROOT
 
-    def record_progress(self, committed: Iterable[TreeTokenId]) -> bool:
-        """Record verdicts for committed tokens, by lane-local id, and return whether the lane has made progress.
-
-        Repeated verdicts, empty responses and verdicts for drafts alone do not keep a lane alive.
-        """
-        before = self._latest
-        self._latest = max([before, *committed])
-        return self._latest > before
-
-    def note_computed(self, number: TreeTokenId) -> None:
-        """Record a verdict for any token, by lane-local id."""
+    def note_verdict(self, number: TreeTokenId, now: float, *, is_committed: bool) -> None:
+        """Record a verdict, by lane-local id. Repeated verdicts and those for drafts do not keep a lane alive."""
         self._computed = max(self._computed, number)
+        if is_committed and number > self._latest:
+            self._latest, self.overdue = number, False
+            self.clock.restart_timeout(now)
 
     def note_prefill(self, tree: TokenTree, number: TreeTokenId, now: float) -> None:
         """Renew the deadline if the prefill has advanced along the committed path. Any other report is ignored."""
@@ -106,18 +102,19 @@ class Lane:
         return self.capacity is None or len(tree.path) + ahead <= self.capacity
 
     def has_seen(self, row: TreeTokenId) -> bool:
-        return self.number(row) is not None
+        return row in self._numbers or (row <= self._cached_to and self.number(row) is not None)
 
     def match_cached_prefix(self, tree: TokenTree) -> None:
         """Match the stages' cached prefix against the committed path, excluding the tip, whose verdict is needed."""
         if tree.path and self._held:
             self._cached = tree.path[: min(common_prefix(tree.tokens, self._held), tree.tip.position)]
+            self._cached_to = self._cached[-1] if self._cached else ROOT
             self._held = ()
         self.read_before = self._received_tokens(tree)
 
     def number(self, row: TreeTokenId) -> TreeTokenId | None:
         """Return the lane-local id of a tree token, or None if it was not sent to this lane."""
-        if not self._cached or not ROOT < row <= self._cached[-1]:
+        if not ROOT < row <= self._cached_to:
             return self._numbers.get(row)
         index = index_in(self._cached, row)
         return None if index is None else TreeTokenId(index + 1)
@@ -152,11 +149,12 @@ class Lane:
         missing: dict[TreeTokenId, TreeToken] = {}
         for draft in drafts:
             branch: list[TreeToken] = []
-            row = tree[draft]
-            while row.position > tree.tip.position and row.id not in missing and not self.has_seen(row.id):
+            row = tree.objects.get(draft)
+            while row is not None and row.id not in missing and row.id not in self._numbers:
                 branch.append(row)
-                row = tree[row.parent]
-            missing |= {row.id: row for row in reversed(branch)}
+                row = tree.objects.get(row.parent)
+            for row in reversed(branch):
+                missing[row.id] = row
         return list(missing.values())
 
     def is_warm(self, tree: TokenTree) -> bool:
@@ -172,14 +170,25 @@ class Lane:
         """Return whether a verdict is pending from this lane, for the tip or for a catch-up frame."""
         return self.fed is not None or self.has_seen(tree.tip.id)
 
-    def frame(self, rows: Iterable[tuple[TreeToken, bool]], keep: TreeToken) -> Frame:
+    def frame(
+        self,
+        rows: Iterable[tuple[TreeToken, bool]],
+        keep: TreeToken,
+        head_depth: int | None = None,
+        groups: int = 0,
+        wanted_rows: int = 0,
+        *,
+        defers_drafts: bool = False,
+    ) -> Frame:
         """Build a frame from (tree token, wants verdict) pairs, parents first, and assign their lane-local ids."""
-        numbered = tuple(
-            FrameRow(self._number(row.id), self._known_number(row.parent), row.token, wants_verdict)
-            for row, wants_verdict in rows
-        )
+        numbered = []
+        for row, wants_verdict in rows:
+            number, self._next = self._next, TreeTokenId(self._next + 1)
+            self._numbers[row.id], self._rows[number] = number, row.id
+            numbered.append(FrameRow(number, self._known_number(row.parent), row.token, wants_verdict))
         self.clock.allow_transfer(self._next - 1 - max(self._latest, self._prefilled, self.read_before))
-        return Frame(numbered, keep=self._known_number(keep.id))
+        kept = self._known_number(keep.id)
+        return Frame(tuple(numbered), kept, head_depth, defers_drafts=defers_drafts, groups=groups, wanted_rows=wanted_rows)
 
     def forget_dropped(self, tree: TokenTree) -> None:
         """Discard the ids of tokens that the tree has dropped, once they make up most of the mapping."""
@@ -198,13 +207,6 @@ class Lane:
         return self._cached[number - 1] if ROOT < number <= len(self._cached) else self._rows.get(number)
 
     def _known_number(self, row: TreeTokenId) -> TreeTokenId:
-        number = self.number(row)
+        number = self._numbers.get(row) or self.number(row)
         assert number is not None, "the lane has cached or received the token"
-        return number
-
-    def _number(self, row: TreeTokenId) -> TreeTokenId:
-        number = self._next
-        self._next = TreeTokenId(number + 1)
-        self._numbers[row] = number
-        self._rows[number] = row
         return number

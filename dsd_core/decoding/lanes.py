@@ -81,7 +81,8 @@ class Lanes:
 
     def refute(self, drafts: Iterable[TreeToken]) -> int:
         """Note drafts that will never be committed, for `prunes`. Returns how many of them had been sent."""
-        drafts, sent = list(drafts), set[TreeTokenId]()
+        drafts = list(drafts)
+        sent: set[TreeTokenId] = set()
         for lane in self._lanes.values():
             for draft in drafts:
                 if number := lane.number(draft.id):
@@ -148,9 +149,11 @@ class Lanes:
 
         A nearly full lane starts draining while it has enough KV capacity to serve until its replacement is ready.
         """
+        is_complete = len(self._lanes) == self._wanted
         for lane in self._lanes.values():
             lane.draining |= not lane.has_capacity(self._tree, min(MIN_FREE_KV_TOKENS, remaining))
-        if len(self._lanes) == self._wanted and not any(lane.is_leaving for lane in self._lanes.values()):
+            is_complete &= not lane.is_leaving
+        if is_complete:
             return []  # The usual case. This runs on every event, and ranking many lanes is slow.
         staying = [lane for lane in self.ranked() if not lane.is_leaving]
         closing = staying[self._wanted :]

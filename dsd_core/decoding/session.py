@@ -7,6 +7,9 @@
                         v     |
                      without a lane
 
+The stages are idle until `step` returns, so it only commits tokens and fills the next frame by the standing plan. `settle` then
+learns from the step and plans anew, while that frame is being computed.
+
 Invariants:
 1. A draft token commits if and only if it equals the target's own choice at its position, or relaxed acceptance,
    which is opt-in, tolerates the difference. The late rule makes the tip
@@ -18,7 +21,6 @@ Invariants:
 """
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
 
 from dsd_core.decoding.choice.acceptance import Acceptance, Exact, RelaxedDraft
 from dsd_core.decoding.choice.evidence import After, LateRule
@@ -37,6 +39,7 @@ from dsd_core.decoding.events import (
     Event,
     Finish,
     FinishReason,
+    HeadDrafted,
     LaneDraining,
     LaneLost,
     LaneOpened,
@@ -48,39 +51,16 @@ from dsd_core.decoding.events import (
     Tick,
     VerdictsArrived,
 )
-from dsd_core.decoding.frames import Frame, Verdict, split_into_frames
+from dsd_core.decoding.frames import HeadDrafts, Verdict, split_into_frames
 from dsd_core.decoding.ids import ROOT, DraftId, LaneId, TokenId, TreeTokenId
 from dsd_core.decoding.lane import CATCH_UP_LAG, Lane
 from dsd_core.decoding.lanes import Lanes
 from dsd_core.decoding.lookahead.policy import Lookahead, Propose, Verify, View
 from dsd_core.decoding.prefix import common_prefix
 from dsd_core.decoding.session_state import Completion, DraftRequest
+from dsd_core.decoding.session_state import SessionConfig as SessionConfig
 from dsd_core.decoding.tree import TokenTree, TreeToken
 from dsd_core.errors import PromptTooLong, UsageError
-
-
-@dataclass(frozen=True, slots=True)
-class SessionConfig:
-    """The settings that are fixed when a session opens."""
-
-    capacity: int
-    """The KV capacity reserved at every stage, in tokens, including `draft_slack`."""
-    draft_slack: int = 0
-    """The part of the KV capacity that is reserved for drafts, in tokens."""
-    chunk: int = 512
-    """The maximum number of rows per frame, which is the chunk size of chunked prefill."""
-    round_seconds: float = 60.0
-    """The maximum time to wait for a verdict, in seconds."""
-    lanes: int = 1
-    """The maximum number of lanes that serve at once."""
-    standby: int = 0
-    """The number of additional lanes that are kept warm for failover."""
-    feed: int = 64
-    """The maximum number of rows per catch-up frame. It is small because other sessions may queue behind such a frame."""
-    asks_drafter: bool = True
-    """Whether the session has a drafter. Without one, drafts come from the draft cache, prompt lookup and the grammar."""
-    near_tie_nats: float = 1e-4
-    """The margin below which a choice counts as a near tie, which another summation order might decide differently."""
 
 
 class Session:
@@ -115,11 +95,18 @@ class Session:
         """The lanes whose stages prefer chains of drafts to trees."""
         self._lanes = Lanes(self.tree, serving=config.lanes, standby=config.standby, round_seconds=config.round_seconds)
         self._leading: Lane | None = None
+        self._serving: tuple[Lane, ...] = ()
+        self._capacity = config.capacity
+        """The KV capacity of the smallest serving lane."""
         self._drafting: DraftRequest | None = None
         self._next_draft = DraftId(1)
         self._completion: Completion | None = None
         self._wake_at: float | None = None
         """The latest time at which the policy must be called again."""
+        self._decided: list[tuple[Sequence[TreeToken], TreeToken]] = []
+        """The drafts and the committed token of each position that is not settled yet."""
+        self._unsettled: View | None = None
+        """What the policy saw in the last step, until that is settled."""
 
     @property
     def answering(self) -> bool:
@@ -188,21 +175,36 @@ class Session:
         return self._policy.drafter_note() if self.config.asks_drafter else ""
 
     def settle(self) -> None:
-        """Do the bookkeeping that the last step's actions did not need. Otherwise the next step begins with it."""
+        """Learn from the last step, and plan the next. If nobody calls this, the next step does, with the same result."""
+        view, self._unsettled = self._unsettled, None
+        for drafts, committed in self._decided:
+            self._policy.on_committed(drafts, committed.token)
+            if drafts:
+                self.counts.decide(drafts, committed)
+        if self._decided:
+            self._decided.clear()
+            for lane in self._lanes.all:
+                lane.forget_dropped(self.tree)
         if self._recall is not None:
             self._recall.settle()
+        if view is not None:
+            self._policy.settle(view)
 
     def step(self, event: Event, now: float) -> list[Action]:
         """Apply an event and return the actions to perform. Raises PromptTooLong, UsageError or ProtocolError."""
-        self.settle()
+        if self._unsettled is not None or self._decided:
+            self.settle()
         actions: list[Action] = []
         match event:
-            case Ask():
-                self._ask(event)
-            case Drafted():
-                self._add_drafts(event, now)
             case VerdictsArrived():
                 self._take_verdicts(event, now)
+            case Drafted():
+                self._add_drafts(event, now)
+            case HeadDrafted():
+                if (lane := self._lanes.get(event.lane)) is not None:
+                    self._take_head_drafts(lane, event.drafts)
+            case Ask():
+                self._ask(event)
             case LaneOpened():
                 self._lanes.opened(event)
                 if event.costs.prefers_chains:
@@ -281,23 +283,19 @@ class Session:
                 self.tree[parent].expanded = True
         if not request.is_prompt:
             levels = max((len(branch.tokens) for branch in drafted.branches), default=0)
-            seconds = now - request.asked_at if drafted.seconds is None else drafted.seconds
-            self._policy.on_drafted(min(levels, request.steps), seconds)
+            waited = now - request.asked_at
+            seconds = waited if drafted.seconds is None else drafted.seconds
+            self._policy.on_drafted(min(levels, request.steps), seconds, waited - seconds)
 
     def _take_verdicts(self, arrived: VerdictsArrived, now: float) -> None:
         lane = self._lanes.get(arrived.lane)
         if lane is None:
             return
         rows = [lane.node(verdict.node) for verdict in arrived.verdicts]
-        told = zip(arrived.verdicts, rows, strict=True)
-        if lane.record_progress(verdict.node for verdict, row in told if self.tree.has_committed(row)):
-            lane.overdue = False
-            lane.clock.restart_timeout(now)
         if arrived.replayed_from is not None:
             lane.read_before = min(lane.read_before, arrived.replayed_from)
         if arrived.drafts is not None:
-            after = lane.node(arrived.drafts.node) if arrived.drafts.steps else None
-            self._policy.on_head_drafts(self.tree[after] if after is not None and after in self.tree else None, arrived.drafts)
+            self._take_head_drafts(lane, arrived.drafts)
         self._policy.on_verdicts(lane.id, rows, arrived.time, now)
         for verdict, token_id in zip(arrived.verdicts, rows, strict=True):
             if token_id is None:
@@ -307,18 +305,24 @@ class Session:
             round_trip = lane.clock.measure(token_id, now)
             if round_trip is not None:
                 self.counts.network_seconds += max(0.0, round_trip - arrived.time.total)
-            lane.note_computed(verdict.node)
-            row = self.tree.tip if token_id == self.tree.tip.id else self.tree.objects.get(token_id)
+            draft = self.tree.objects.get(token_id)
+            lane.note_verdict(verdict.node, now, is_committed=draft is None and self.tree.has_committed(token_id))
+            row = self.tree.tip if token_id == self.tree.tip.id else draft
             if row is not None and row.verdict is None:
                 row.verdict, row.judge = verdict, lane.id
                 if self._recall is not None:
                     self._recall.learn(self.tree, row, verdict)
+
+    def _take_head_drafts(self, lane: Lane, drafts: HeadDrafts) -> None:
+        after = lane.node(drafts.node) if drafts.steps else None
+        self._policy.on_head_drafts(None if after is None else self.tree.get(after), drafts)
 
     def _finish(self, reason: FinishReason) -> list[Action]:
         if self._completion is None:
             return []
         self._completion = None
         self._drafting = None
+        self.settle()
         if self._recall is not None:
             self._recall.end(self.tree.tokens)
         self.counts.wasted += self._lanes.refute(self.tree.drafts())
@@ -348,46 +352,37 @@ class Session:
         relaxed = completion.relaxed
         while (verdict := self.tree.tip.verdict) is not None and completion.remaining > 0:
             correction = relaxed.correction if relaxed is not None else None
-            drafts = [self.tree[child] for child in self.tree.tip.children if child != correction]
-            hit = next((draft for draft in drafts if draft.token == verdict.choice), None)
+            drafts = [self.tree.objects[child] for child in self.tree.tip.children if child != correction]
             tolerated = relaxed.forgive(verdict, drafts) if relaxed is not None and self._gain.pays else None
             if tolerated is After.AWAITED:
                 return None
-            self._commit(completion, verdict, drafts, hit, tolerated)
+            self._commit(completion, verdict, drafts, tolerated)
             if self.tree.tip.token in completion.end_tokens:
                 return FinishReason.STOP
         return FinishReason.LENGTH if completion.remaining == 0 else None
 
     def _commit(
-        self,
-        completion: Completion,
-        verdict: Verdict,
-        drafts: Sequence[TreeToken],
-        hit: TreeToken | None,
-        tolerated: RelaxedDraft | None,
+        self, completion: Completion, verdict: Verdict, drafts: Sequence[TreeToken], tolerated: RelaxedDraft | None
     ) -> None:
         tip = self.tree.tip
+        own = self.tree.child(tip.id, verdict.choice)
         if tolerated is not None:
             origin = Origin.RELAXED
-        elif hit is not None and hit.rank == 0:
+        elif own is not None and own.rank == 0 and own in drafts:
             origin = Origin.ACCEPTED
         else:
             origin = Origin.RECOVERED if drafts else Origin.BONUS
-        own = self.tree.child(tip.id, verdict.choice)
         committed = tolerated.node if tolerated else own or self.tree.add(tip.id, verdict.choice)
         drift, kl_bound = tolerated.drift if tolerated else 0.0, 0.0
         if completion.relaxed is not None:
             kl_bound = completion.relaxed.committed(committed.token, verdict)
             self._gain.committed(forgiven=tolerated is not None, missed=not self._lanes.is_verifying(committed.id))
-        self._policy.on_committed(drafts, committed.token)
-        if drafts:
-            self.counts.decide(drafts, committed)
+        self._decided.append((drafts, committed))
         if self._recall is not None:
             self._recall.decide(tip, committed.token)
-        self.counts.wasted += self._lanes.refute(self.tree.drafts(beside=committed.id))
+        if len(tip.children) > 1:
+            self.counts.wasted += self._lanes.refute(self.tree.drafts(beside=committed.id))
         self.tree.commit(committed)
-        for lane in self._lanes.all:
-            lane.forget_dropped(self.tree)
         self.counts.near_ties += verdict.margin < self.config.near_tie_nats
         completion.remaining -= 1
         completion.begun = True
@@ -398,23 +393,22 @@ class Session:
             self.counts.cached_tokens = completion.cached = min(completion.cached, self._leading.read_before)
 
     def _move(self, completion: Completion, now: float) -> list[Action]:
-        lanes, actions = self._lanes.serving(), list[Action]()
+        lanes = self._lanes.serving()
+        actions: list[Action] = []
         self._wake_at = None
         if not lanes:
             return actions
-        left, self._leading = self._leading, lanes[0]
-        if left is not None and left is not lanes[0] and (left.is_leaving or self._lanes.get(left.id) is not left):
-            self.counts.reroutes += 1
-        self._builder.chains_only = any(lane.id in self._chain_lanes for lane in lanes)
+        if lanes != self._serving:
+            self._serve_with(lanes)
         guided = self._builder.add_guided if self._guide else None
-        view = View(
+        view = self._unsettled = View(
             tree=self.tree,
             lanes=lanes,
             is_prompt=not completion.begun,
             drafting=self._drafting is not None,
             remaining=completion.remaining,
             now=now,
-            capacity=min([self.config.capacity, *(lane.capacity for lane in lanes if lane.capacity is not None)]),
+            capacity=self._capacity,
             chunk=self.config.chunk,
             draft_after=guided if self.config.asks_drafter else self._builder.add_lookups,
             asks=self.config.asks_drafter,
@@ -428,6 +422,14 @@ class Session:
                     actions += self._send(move, now, is_prompt=view.is_prompt)
         self._wake_at = self._policy.wake_at
         return actions
+
+    def _serve_with(self, lanes: tuple[Lane, ...]) -> None:
+        """Work out what stays the same while these lanes serve."""
+        left, self._leading, self._serving = self._leading, lanes[0], lanes
+        if left is not None and left is not lanes[0] and (left.is_leaving or self._lanes.get(left.id) is not left):
+            self.counts.reroutes += 1
+        self._builder.chains_only = any(lane.id in self._chain_lanes for lane in lanes)
+        self._capacity = min([self.config.capacity, *(lane.capacity for lane in lanes if lane.capacity is not None)])
 
     def _draft(self, move: Propose, now: float, *, is_prompt: bool) -> Draft:
         candidates = 1 if self._builder.chains_only else move.candidates
@@ -444,26 +446,23 @@ class Session:
         rows = [(row, row.id == tip.id) for row in path] + [(row, True) for row in drafts]
         if not rows:
             return []
-        frames: list[Frame] = []
-        for part in split_into_frames(rows, 1 + len(drafts), self.config.chunk):
-            committed = [row for row, _ in part if row.position <= tip.position]
-            # `keep` is the deepest committed token that the lane has after this chunk.
-            frames.append(self._frame(lane, part, keep=committed[-1] if committed else tip))
-        if path:
-            lane.clock.wait(now, frames_to_catch_up=len(frames) if is_prompt or len(path) >= CATCH_UP_LAG else 0)
         # Prefill and catch-up times say nothing about a decode round.
         is_round = not is_prompt and len(path) <= 1
+        sends: list[Action] = []
+        for part in split_into_frames(rows, 1 + len(drafts), self.config.chunk):
+            last, _ = part[-1]
+            keep = last if last.position < tip.position else tip  # the deepest committed token that the lane then has
+            depth = self._policy.head_depth(lane.id, tip.position - keep.position)
+            grouping = (move.groups, move.wanted_rows) if is_round and not sends else (0, 0)
+            defers_drafts = move.is_pipelined and bool(depth) and not is_prompt
+            sends.append(Send(lane.id, lane.frame(part, keep, depth, *grouping, defers_drafts=defers_drafts)))
+        if path:
+            lane.clock.wait(now, frames_to_catch_up=len(sends) if is_prompt or len(path) >= CATCH_UP_LAG else 0)
         if is_round:
             lane.clock.sent(rows[-1][0].id, now)
-            if move.groups:
-                frames[0] = replace(frames[0], groups=move.groups, wanted_rows=move.wanted_rows)
         # Drafts sent during the prefill count as frames, but are not timed as rounds.
         self.counts.frames += is_round or not path
-        return [Send(lane.id, frame) for frame in frames]
-
-    def _frame(self, lane: Lane, rows: Sequence[tuple[TreeToken, bool]], keep: TreeToken) -> Frame:
-        frame, depth = lane.frame(rows, keep), self._policy.head_depth(lane.id, self.tree.tip.position - keep.position)
-        return frame if depth is None else replace(frame, head_depth=depth)
+        return sends
 
     def _catch_up(self, now: float) -> list[Action]:
         """Send committed tokens to standby and lagging lanes. The last row's verdict provides flow control and a liveness
@@ -476,5 +475,6 @@ class Session:
             lane.clock.wait(now, frames_to_catch_up=0 if lane.answered else 1)
             if lane.answered:
                 lane.clock.sent(last.id, now, is_round=False)
-            actions.append(Send(lane.id, self._frame(lane, [(row, row is last) for row in part], keep=last)))
+            depth = self._policy.head_depth(lane.id, self.tree.tip.position - last.position)
+            actions.append(Send(lane.id, lane.frame([(row, row is last) for row in part], last, depth)))
         return actions

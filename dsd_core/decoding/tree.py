@@ -5,7 +5,6 @@
 Only the path is final. Tokens below the tip are speculative, and all other branches are discarded.
 """
 
-import itertools
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 
@@ -60,6 +59,9 @@ class TokenTree(CompactTree[TreeToken]):
         """The ids of the committed tree tokens, in order. Not a copy."""
         return self.trunk_ids
 
+    def __getitem__(self, token_id: int) -> TreeToken:
+        return self.tip if token_id == self.tip.id else self.objects.get(token_id) or super().__getitem__(token_id)
+
     def at(self, position: int) -> TreeToken:
         if position == self.tip.position:
             return self.tip
@@ -103,7 +105,8 @@ class TokenTree(CompactTree[TreeToken]):
         """Move the tip to one of its children, and discard the subtrees of the others."""
         assert tree_token.parent == self.tip.id, "tokens commit in order"
         above = self.tip
-        self._forget([child for child in above.children if child != tree_token.id])
+        if len(above.children) > 1:
+            self._forget([child for child in above.children if child != tree_token.id])
         above.children = [tree_token.id]
         self.move_to_trunk(tree_token.id, tree_token.token)
         self.tip, self._previous_tip = tree_token, above
@@ -124,8 +127,12 @@ class TokenTree(CompactTree[TreeToken]):
 
     def since(self, latest: TreeTokenId) -> Iterable[TreeToken]:
         """Return the drafts added after `latest`, oldest first."""
-        younger = itertools.takewhile(lambda tree_token: tree_token.id > latest, reversed(self.objects.values()))
-        return reversed(list(younger))
+        younger = []
+        for token_id in reversed(self.objects):
+            if token_id <= latest:
+                break
+            younger.append(self.objects[token_id])
+        return reversed(younger)
 
     def above_tip(self, tokens: int) -> TreeTokenId:
         """Return the id of the committed token `tokens` positions before the tip, or the root if the path is too short."""

@@ -59,8 +59,15 @@ def head_drafts_to_wire(drafts: HeadDrafts) -> stage_pb2.HeadDrafts:
     )
 
 
-def head_drafts_from_wire(message: stage_pb2.StreamVerdictsResponse, vocab_size: int) -> HeadDrafts | None:
-    """Decode the drafts that came with verdicts, if any. Raises ProtocolError if they are malformed or too many."""
+def head_drafts_from_wire(
+    message: stage_pb2.StreamVerdictsResponse, vocab_size: int, announced_by: stage_pb2.StreamVerdictsResponse | None = None
+) -> HeadDrafts | None:
+    """Decode the drafts after a message's verdicts, or after those of the message that they were `announced_by`, if any.
+
+    Raises ProtocolError if they are malformed or too many.
+    """
+    if announced_by is not None and (message.nodes or message.drafts_follow or not message.HasField("drafts")):
+        raise ProtocolError("verdicts announced a head's drafts, but another message followed")
     if not message.HasField("drafts"):
         return None
     drafts = message.drafts
@@ -68,7 +75,7 @@ def head_drafts_from_wire(message: stage_pb2.StreamVerdictsResponse, vocab_size:
         raise ProtocolError(f"a head drafts at most {MAX_HEAD_DEPTH} steps of 1 to {MAX_HEAD_CANDIDATES} candidates")
     if not sum(drafts.widths) == len(drafts.tokens) == len(drafts.confidences):
         raise ProtocolError("the columns of a head's drafts differ in length")
-    if drafts.widths and drafts.node not in message.nodes:
+    if drafts.widths and drafts.node not in (announced_by or message).nodes:
         raise ProtocolError(f"a head's drafts follow tree token {drafts.node}, whose verdict did not come with them")
     if not all(0 < confidence <= 1 for confidence in drafts.confidences):
         raise ProtocolError("a head's confidences are not above 0 and at most 1")

@@ -37,10 +37,15 @@ class HostWork:
     draft_request: float = 1.0
     draft_level: float = 0.7
     draft_branch: float = 0.2
+    head_step: float = 0.7
+    new_graph: float = 0.0
+    """What a stage spends on building a graph for a pass that differs from the one before."""
 
 
-FREE_HOST = HostWork(0.05, 0.0, 0.01, 0.0, 0.0, 0.0)
+FREE_HOST = HostWork(0.05, 0.0, 0.01, 0.0, 0.0, 0.0, 0.0)
 """Only the wire's time is left."""
+SLOW_HOST = HostWork(hop=2.0, around_pass=2.0, draft_request=2.0, new_graph=3.0)
+"""The test bed's cores with a model of 48 layers and an agent's grammar: 10 ms per round of two stages."""
 
 
 @dataclass(frozen=True)
@@ -120,7 +125,8 @@ class Rig:
 class _Model:
     """A share of a model on a GPU, which replays its graph from the third pass of equal rows."""
 
-    def __init__(self, times: PassTimes, share: float, new_graph_share: float) -> None:
+    def __init__(self, times: PassTimes, share: float, new_graph_share: float, build_ms: float = 0.0) -> None:
+        self._build_ms = build_ms
         self.curve, self.new_graph_ms = curve_of(times, share), new_graph_share * share * times[1]
         self.passes = self.replays = self.rows = 0
         self._latest: deque[object] = deque(maxlen=2)
@@ -128,9 +134,10 @@ class _Model:
     def next_pass_ms(self, rows: int, shape: object = None) -> float:
         """`shape` is whatever else the graph depends on."""
         is_replayed = list(self._latest) == [(rows, shape)] * 2
+        build_ms = 0.0 if self._latest and self._latest[-1] == (rows, shape) else self._build_ms
         self._latest.append((rows, shape))
         self.passes, self.replays, self.rows = self.passes + 1, self.replays + is_replayed, self.rows + rows
-        return 1000 * self.curve.seconds(rows) + (0.0 if is_replayed else self.new_graph_ms)
+        return 1000 * self.curve.seconds(rows) + (0.0 if is_replayed else self.new_graph_ms) + build_ms
 
 
 class SimulatedStage:
@@ -139,7 +146,8 @@ class SimulatedStage:
     def __init__(self, rig: Rig, number: int) -> None:
         gpus, self._share = rig.gpus, rig.gpus.shares[number]
         self._rig, self._number = rig, number
-        self.gpu, self.model = Cores(1, rig), _Model(gpus.profile.target, self._share, gpus.profile.rebuild_share)
+        self.gpu = Cores(1, rig)
+        self.model = _Model(gpus.profile.target, self._share, gpus.profile.rebuild_share, gpus.host.new_graph)
         self.advertised = curve_of(gpus.profile.target, self._share, gpus.host.around_pass + self.model.new_graph_ms)
         self.batches: list[list[int]] = []
         """The rows of each session in each pass."""
@@ -192,15 +200,23 @@ class SimulatedStage:
             self._run_ahead.answered_at, self.delay = rig.now, self.delay + max(0.0, seconds - undisturbed)
         for each, _, _ in batch:
             self._groups.on_result(each, rig.now, rig.gpus.depth if rig.gpus.has_kv_rows else 0)
+        head_seconds = sum(each.run_head(frame) for each, frame, _ in alive) if self is rig.stages[-1] else 0.0
         for index, (each, frame, time) in enumerate(alive):
             sharing = self._groups.sharing(each, len(alive), rows - len(frame.nodes))
             spent = time.plus(seconds, len(alive) - 1 + len(self._waiting), sharing if rig.gpus.forms_groups else UNSHARED)
             transfer = 0.0 if self is rig.stages[-1] else len(frame.nodes) * rig.gpus.link_row / 1000
             self._link_free_at = max(self._link_free_at, rig.now + index * rig.gpus.host.further_frame / 1000) + transfer
-            rig.call_at(self._link_free_at, partial(each.leave, self._number, frame, spent))
+            rig.call_at(self._link_free_at, partial(each.leave, self._number, frame, spent, head_seconds))
+        sessions = [each for each, _, _ in batch]
+        if head_seconds:
+            rig.call_in(head_seconds, partial(self._take_next, sessions))
+        else:
+            self._take_next(sessions)
+
+    def _take_next(self, sessions: Sequence["GpuWorld"]) -> None:
         self._is_busy = False
         self._schedule()
-        for each, _, _ in batch:
+        for each in sessions:
             each.submit_next(self._number)
 
 
@@ -301,7 +317,12 @@ class GpuWorld(World):
         self.freed[number] += placement.freed
         return replace(frame, nodes=tuple(frame.nodes[row] for row in placement.rows), keep=placement.keep)
 
-    def leave(self, number: int, frame: Frame, time: ComputeTime) -> None:
+    def run_head(self, frame: Frame) -> float:
+        """Let the last stage's head draft after a computed frame, if there is one, and return the seconds that it takes."""
+        return 0.0
+
+    def leave(self, number: int, frame: Frame, time: ComputeTime, head_seconds: float) -> None:
+        """Pass a computed frame on. The head works for another `head_seconds` on the sessions of its pass."""
         self._leave(LaneId(0), number, frame, time)
 
     def _advance(self) -> None:

@@ -299,7 +299,7 @@ class World:
             frame, time = stage.queue.popleft()
             placement = stage.tree.place(frame)
             if placement.rows.size:
-                alive = Frame(tuple(frame.nodes[row] for row in placement.rows), placement.keep, frame.head_depth)
+                alive = replace(frame, nodes=tuple(frame.nodes[row] for row in placement.rows), keep=placement.keep)
                 return self._occupy(lane, number, alive, time)
 
     def _occupy(self, lane: LaneId, number: int, frame: Frame, time: ComputeTime) -> None:

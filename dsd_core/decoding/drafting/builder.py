@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from dsd_core.decoding.counts import Counts
 from dsd_core.decoding.drafting.guide import Guide
 from dsd_core.decoding.drafting.recall import Recall
-from dsd_core.decoding.events import Branch, DraftedToken
+from dsd_core.decoding.events import Branch, DraftedToken, DraftKind
 from dsd_core.decoding.ids import TokenId
 from dsd_core.decoding.images import is_image_token
 from dsd_core.decoding.tree import TokenTree, TreeToken
@@ -53,24 +53,39 @@ class DraftBuilder:
                         self._add(parent, sibling, rank)
             parent = row
 
-    def add_head_drafts(self, steps: Sequence[Sequence[DraftedToken]]) -> None:
-        """Add a head's candidates for the positions after the tip. Each step follows the first candidate of the one before."""
+    def add_head_drafts(self, steps: Sequence[Sequence[tuple[TokenId, float]]], candidates: int, *, looks_up: bool) -> None:
+        """Add up to `candidates` of each of a head's steps after the tip. A step follows the first candidate of the one before.
+
+        If it `looks_up`, the drafts of lookups and the grammar compete with them. The stage has applied the grammar to its own.
+        """
         parent: TreeToken | None = self._tree.tip
         for step in steps:
-            if parent is None:
+            if parent is None or parent.position + 1 >= self.last_position:
                 return
-            self.add_lookups(parent, step)
-            parent = self._tree.child(parent.id, step[0].token)
+            if looks_up:
+                self.add_lookups(parent, [DraftedToken(*each, DraftKind.HEAD) for each in step[:candidates]])
+            else:
+                for token, confidence in step[: 1 if self.chains_only else candidates]:
+                    self._add(parent, DraftedToken(token, confidence, DraftKind.HEAD), len(parent.children))
+            parent = self._tree.child(parent.id, step[0][0])
+
+    def is_copying(self) -> bool:
+        """Return whether a lookup is nearly certain of the token after the tip."""
+        if self._recall is None or not self._recall.may_be_copying(self._tree):
+            return False
+        return any(each.confidence >= SURE_LOOKUP for each in self._recall.after(self._tree, self._tree.tip))
 
     def add_lookups(self, parent: TreeToken, others: Sequence[DraftedToken] = ()) -> None:
         """Add the grammar's drafts after `parent`, or else those of the draft cache and `others`, ranked by confidence."""
-        if self.add_guided(parent):
+        if (self.chains_only and parent.children) or self.add_guided(parent):
             return
         candidates: Sequence[DraftedToken] = self._recall.after(self._tree, parent) if self._recall is not None else ()
         if others:
             candidates = sorted((*others, *candidates), key=lambda each: -each.confidence)
         for rank, drafted in enumerate(each for each in candidates if self._allows(parent, each.token)):
             self._add(parent, drafted, len(parent.children) if others else rank)
+            if self.chains_only:
+                return
 
     def add_sure_lookup(self, parent: TreeToken) -> TreeToken | None:
         """Add and return the best lookup after a leaf if it is nearly certain. The leaf then needs no drafter."""
@@ -101,7 +116,7 @@ class DraftBuilder:
 
     def _add(self, parent: TreeToken, drafted: DraftedToken, rank: int = 0) -> TreeToken | None:
         """Return the new or existing child that holds a draft, or None if it would be an unwanted branch."""
-        known = self._tree.child(parent.id, drafted.token)
+        known = self._tree.child(parent.id, drafted.token) if parent.children else None
         if known is not None or (self.chains_only and parent.children):
             return known
         self._counts.drafted += 1

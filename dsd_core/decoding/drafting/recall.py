@@ -39,6 +39,8 @@ MAX_PENDING_LOOKUPS = 256
 """The maximum number of lookups per position that are kept until it is committed. The likeliest are made first."""
 MAX_TEMPERATURE = 2.0
 """The highest temperature that the features distinguish. Beyond it one update could upset the weights."""
+MIN_COPIED_TOKENS = 3
+"""The shortest match from which the answer may be copying a text."""
 MATCH_BINS = (1, 2, 3, 5, 9, MAX_MATCH_TOKENS)
 """The upper bounds of the match lengths that share a feature."""
 _MATCH_FEATURES = [f"match_{min(top for top in MATCH_BINS if top >= length)}" for length in range(MAX_MATCH_TOKENS + 1)]
@@ -75,6 +77,9 @@ class Recall:
         """The lookups after the tip, its parent and its descendants, by their position and id."""
         self._unsettled: list[tuple[TokenId, TokenId, Verdict]] = []
         """The verdicts that are not in the cache yet, each after its two preceding tokens."""
+        self._unindexed: list[TokenId] = []
+        self._unjudged: list[tuple[Evidence, TokenId]] = []
+        """The lookups that the ranker has yet to learn from, each with the token that was committed."""
 
     # -- what happened -------------------------------------------------------------------------------------------------
 
@@ -91,17 +96,27 @@ class Recall:
             self._unsettled.append((tree[row.parent].token, row.token, verdict))
 
     def settle(self) -> None:
-        """Cache the noted verdicts. A lookup does so first, so the next frame waits for it only if it has to."""
+        """Learn all that has been noted."""
+        self._update_tables()
+        for evidence, token in self._unjudged:
+            self._cache.ranker.learn(evidence, token)
+        self._unjudged.clear()
+
+    def _update_tables(self) -> None:
+        """Enter the noted tokens and verdicts. A lookup does so first, so the next frame waits for it only if it has to."""
+        if self._unindexed:
+            self._index.extend(self._unindexed)
+            self._unindexed.clear()
         for before, last, verdict in self._unsettled:
             self._cache.successors.learn(before, last, self._as_at_temperature_one(verdict))
         self._unsettled.clear()
 
     def decide(self, tip: TreeToken, token: TokenId) -> None:
-        """Record that `token` was committed after `tip`, and learn from the lookup for that position."""
+        """Note that `token` was committed after `tip`."""
         self._pending.pop(tip.position - 1, None)
         if lookup := self._pending[tip.position].get(tip.id):
-            self._cache.ranker.learn(lookup.evidence, token)
-        self._index.extend((token,))
+            self._unjudged.append((lookup.evidence, token))
+        self._unindexed.append(token)
 
     def end(self, tokens: Sequence[TokenId]) -> None:
         """Add the finished prompt and completion to the caller's history, for later prompt lookups."""
@@ -124,7 +139,7 @@ class Recall:
 
     def after(self, tree: TokenTree, row: TreeToken) -> Candidates:
         """Return the candidates after `row`, which is the tip or one of its descendants, best first."""
-        self.settle()
+        self._update_tables()
         evidence = _cached_evidence(self._cache.successors, tree[row.parent].token, row.token)
         matches = self._matches(tree, row)
         for token, match in matches.items():
@@ -140,6 +155,13 @@ class Recall:
         if len(self._pending[row.position]) < MAX_PENDING_LOOKUPS:
             self._pending[row.position][row.id] = _Lookup(evidence, matches)
         return _candidates(self._cache.ranker, evidence, copied=matches)
+
+    def may_be_copying(self, tree: TokenTree) -> bool:
+        """Return whether the last committed tokens have occurred before. This costs a fraction of a lookup."""
+        self._update_tables()
+        suffix = tree.tokens[-MIN_COPIED_TOKENS:]
+        matches = self._index.find(suffix), self._cache.earlier.find(suffix)
+        return any(match and match.matched == MIN_COPIED_TOKENS for match in matches)
 
     def _matches(self, tree: TokenTree, row: TreeToken) -> dict[TokenId, NgramMatch]:
         """Return the tokens to copy after `row`, with their longest matches. The one that `row` was copied from wins ties."""

@@ -12,7 +12,7 @@ All stages' curves are taken to have the same shape, and only the sizes that are
 
 from collections import Counter
 from collections.abc import Callable
-from math import log, log1p
+from math import exp, log, log1p
 
 import numpy as np
 
@@ -34,6 +34,8 @@ DEPTH_TOKENS, DEPTH_EXPONENT = 32768, 0.3
 """The unit of depth, and the assumed c. In llama.cpp's published benchmarks, so many tokens make a pass a quarter longer."""
 NEW_GRAPH_SHARE = 0.11
 """The assumed g of a GPU, which is what CUDA graphs gain. A CPU's is 0."""
+MAX_BUILD_SHARE = 0.3
+"""The most that the host is assumed to add to g."""
 REVERSION = 0.01
 """How far a GPU's curve returns to its advertised shape per pass. Frames of a steady size would never correct the others."""
 REPLAY_SMOOTHING = 1 / 4
@@ -75,11 +77,18 @@ class CostModel:
         advertised: bool = False,
         shared: tuple[bool, bool] = (False, False),
         on_gpus: bool = False,
+        build_seconds: float = 0.0,
     ) -> None:
-        """`prior` gives seconds by rows. `shared` says whether frames, and draft steps, are expected to compete with a pass."""
+        """`prior` gives seconds by rows. `shared` says whether frames, and draft steps, are expected to compete with a pass.
+
+        `build_seconds` is a guess at the host's part in the price of a new graph, which may be off by as much.
+        """
         self._prior = np.array([prior(rows) for rows in range(1, MAX_ROWS + 1)])
-        self._first_state = np.append(np.zeros(len(SIZES)), (DEPTH_EXPONENT, 0.0, NEW_GRAPH_SHARE * on_gpus, *shared))
+        build_share = min(build_seconds / prior(1), MAX_BUILD_SHARE) * on_gpus
+        graph_share = NEW_GRAPH_SHARE * on_gpus + build_share
+        self._first_state = np.append(np.zeros(len(SIZES)), (DEPTH_EXPONENT, 0.0, graph_share, *shared))
         self._first_covariance = (_ADVERTISED if advertised else _GUESSED) + _CONTEXT
+        self._first_covariance[-3, -3] += build_share**2
         self._graph_weights = -self._prior[0] / self._prior * on_gpus
         self._reversion = REVERSION * on_gpus
         self.start_over()
@@ -90,7 +99,7 @@ class CostModel:
         """Forget all passes."""
         self._state, self._covariance = self._first_state.copy(), self._first_covariance
         """The state is the log corrections, and then c, d, g, a and b."""
-        self._confirmed, self._log_depth, self._replayed_share = None, 0.0, 0.0
+        self._confirmed, self._log_depth, self.replayed_share = None, 0.0, 0.0
         self.new_graph_seconds = float(self._state[-3] * self._prior[0])
         """The extra time of a pass if it cannot replay the graph of those before."""
         self._was_outlier = True  # A prior that fails its first test gets no second one.
@@ -140,7 +149,7 @@ class CostModel:
         In a pipeline that `is_crowded`, other sessions' drafts may have run beside it too.
         """
         self.passes[min(rows, MAX_ROWS + 1)] += 1
-        self._replayed_share += REPLAY_SMOOTHING * (is_replayed - self._replayed_share)
+        self.replayed_share += REPLAY_SMOOTHING * (is_replayed - self.replayed_share)
         if rows > MAX_ROWS or (seconds < FAST_SECONDS and self.passes[rows] > STRIDE and self.passes[rows] % STRIDE):
             return
         context = self._log_depth, self._log_depth * log(rows), is_replayed * self._graph_weights[rows - 1]
@@ -165,7 +174,8 @@ class CostModel:
 
     def _predict(self) -> None:
         c, d, g = self._state[len(SIZES) : -2].tolist()
-        context = self._log_depth * (c + d * _LOG_ROWS) + g * self._replayed_share * self._graph_weights
+        context = self._log_depth * (c + d * _LOG_ROWS) + g * self.replayed_share * self._graph_weights
         correction = np.exp(np.clip(_WEIGHTS @ self._state[: len(SIZES)] + context, -MAX_LOG_CORRECTION, MAX_LOG_CORRECTION))
         self.curve = tuple((self._prior * correction).tolist())
-        self.new_graph_seconds = min(max(g, 0.0), 1.0) * self.curve[0]
+        g = min(max(g, 0.0), 1.0)
+        self.new_graph_seconds = self.curve[0] * exp(g * self.replayed_share) * (1 - exp(-g))

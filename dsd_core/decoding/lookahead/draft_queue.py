@@ -13,7 +13,7 @@ MAX_STALE_ENTRIES = 64
 """The entries beyond twice the tree's size at which the queues are rebuilt, in amortised constant time."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Prospect:
     """A tree token and the probability that it will be committed, given the tip."""
 
@@ -77,9 +77,10 @@ class DraftQueue:
 
     def _best(self, queue: list[tuple[float, TreeTokenId]], is_done: Callable[[TreeToken], bool]) -> Prospect | None:
         while queue:
-            priority, token = queue[0]
-            if token in self._tree and not is_done(self._tree[token]):
-                return Prospect(self._tree[token], exp(-priority - self._log_probabilities[self._tree.tip.id]))
+            priority, token_id = queue[0]
+            token = self._tree.get(token_id)
+            if token is not None and not is_done(token):
+                return Prospect(token, exp(-priority - self._log_probabilities[self._tree.tip.id]))
             heapq.heappop(queue)
         return None
 

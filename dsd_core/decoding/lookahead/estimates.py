@@ -31,6 +31,8 @@ MIN_SHARING = 0.3
 """The contention exponent from which processes count as sharing cores."""
 HOP_SECONDS = 0.001
 """The CPU time in which a stage receives and forwards a frame. It looks like latency, but on shared cores cannot be hidden."""
+GRAPH_BUILD_SECONDS = 0.0015
+"""The host time in which a hybrid's stage is assumed to build a graph, until that is measured."""
 MAX_OTHER_SESSIONS = 32
 """The most waiting sessions that count, so that a false report is soon forgotten."""
 SMOOTHING = 1 / 8
@@ -67,6 +69,8 @@ class Estimates:
     """A frame's compute time, summed over all stages."""
     drafter: CostModel = field(default_factory=lambda: CostModel(lambda rows: 1 + BRANCH_SHARE * (rows - 1)))
     """A draft step's time, by its number of branches."""
+    draft_request: LowQuantile = field(default_factory=LowQuantile)
+    """The host's time for a request to the drafter, besides its steps."""
     _slowest_share: float = 1.0
     """The slowest stage's share of a frame's compute time."""
     _shares: tuple[float, ...] = (1.0,)
@@ -93,6 +97,7 @@ class Estimates:
         if has_drafter and self._retry.begin_request(cost=self.drafter_slowness):
             self.reliability.doubt()
             self.drafter.doubt()
+            self.draft_request = LowQuantile(min(self.draft_request.seconds, self._assumed_draft_seconds))
             if self.drafter_slowness > 1:
                 self.drafter.start_over()
 
@@ -109,6 +114,7 @@ class Estimates:
                 advertised=True,
                 shared=self._shared,
                 on_gpus=costs.on_gpus,
+                build_seconds=GRAPH_BUILD_SECONDS * len(costs.stages) * costs.prefers_chains,
             )
             slowest = max([*(curve.seconds(1) for curve in curves), *costs.link_row_seconds])
             self._slowest_share = self._advertised_slowest = slowest / self.target.seconds(1)
@@ -181,6 +187,12 @@ class Estimates:
     def _hop_seconds(self) -> float:
         return self.target.exponents[0] * min(self._network.seconds, HOP_SECONDS * len(self.costs.stages))
 
+    @property
+    def _frame_host_seconds(self) -> float:
+        """Host time is what a round trip takes beyond its passes and the links' latency. All processes get equal parts."""
+        latency = self._network.seconds if self.costs.network_seconds is None else self.costs.network_seconds
+        return max(0.0, self._network.seconds - latency) / (len(self.costs.stages) + 1)
+
     def service(self, rows: int) -> float:
         """Predict the seconds for which a frame of so many rows occupies the bottleneck, with the turns of other sessions."""
         seconds = self._bottleneck_share * (self._hop_seconds + self.target.seconds(rows))
@@ -206,6 +218,9 @@ class Estimates:
             first_share=self._share_of(0),
             new_graph_seconds=self.target.new_graph_seconds,
             rollback_rows=self.costs.rollback_rows if self.costs.prefers_chains else None,
+            request_seconds=self.draft_request.seconds if has_drafter else 0.0,
+            frame_host_seconds=self._frame_host_seconds,
+            replayed_share=self.target.replayed_share,
         )
 
     def in_groups(self, measured: Measurements) -> Measurements:
@@ -221,6 +236,12 @@ class Estimates:
         replays = not sessions % groups and not (self.costs.prefers_chains and groups > 1)
         graph = replays * size * measured.new_graph_seconds  # Neither unequal groups nor a hybrid's replay a graph.
         return replace(measured, curve=curve, other_sessions=0.0, runs_ahead=False, new_graph_seconds=graph, groups=groups)
+
+    @property
+    def group_size(self) -> float:
+        """The sessions that share a pass."""
+        sessions, groups = self._division()
+        return sessions / groups
 
     def _division(self) -> tuple[int, int]:
         """Return the pipeline's sessions and their groups. Each device keeps one busy, and each pass's worth of latency."""

@@ -3,22 +3,18 @@
 from dataclasses import replace
 
 from dsd_core.decoding.drafting.belief import HitRate
-from dsd_core.decoding.frames import MAX_HEAD_DEPTH
 from dsd_core.decoding.lookahead.estimates import LowQuantile
-from dsd_core.decoding.lookahead.plan import Measurements, best_blocking, plan
-from dsd_core.decoding.lookahead.reliability import MAX_CONFIDENCE, PRIOR_ACCEPTANCE, PRIOR_WEIGHT, STALE_WEIGHT
+from dsd_core.decoding.lookahead.head_plan import HeadCosts, HeadPlan, plan_head
+from dsd_core.decoding.lookahead.plan import Measurements
+from dsd_core.decoding.lookahead.reliability import MAX_CONFIDENCE, PRIOR_ACCEPTANCE, PRIOR_WEIGHT
 from dsd_core.decoding.lookahead.retry import Retry
 
 FIRST_DEPTH = 3
 """The depth while no costs are known, and for good if an older stage drops the depth of each frame."""
-MIN_SPEEDUP = 1.05
-"""The predicted speedup over plain decoding that a head needs. Some of its costs are not measured."""
 MIN_PAUSE_TOKENS, MAX_PAUSE_TOKENS, PROBE_TOKENS = 16, 1024, 4
 """The shortest and the longest pause of a useless head, which doubles each time, and the length of the probe after it."""
-MIN_LEAD = 1.25
-"""The predicted speedup over the draft model from which a head replaces it. The prediction undervalues a full pipeline."""
-HITS_MARGIN = 0.05
-"""Beside a faster draft model, a head drafts one step unless its hit rate is lower than the model's by more than this."""
+KEPT_DRAFTS = 16.0
+"""The drafts that a useful head's hit rate counts as in the next request. With fewer, an early miss would change the depth."""
 
 
 class HeadDepth:
@@ -27,23 +23,19 @@ class HeadDepth:
     def __init__(self) -> None:
         self.best = FIRST_DEPTH
         """The depth with the most tokens per second; 0 if the head does not pay."""
-        self.hits = HitRate(PRIOR_ACCEPTANCE, PRIOR_WEIGHT, memory=64)
-        self.model_hits = HitRate(PRIOR_ACCEPTANCE, PRIOR_WEIGHT, memory=64)
-        """The same rate of the session's draft model."""
-        self.replaces_model = False
-        """Whether the head alone is faster than with the draft model."""
+        self.hits = HitRate(PRIOR_ACCEPTANCE, PRIOR_WEIGHT, memory=128)
         self.step = LowQuantile()
-        """The seconds of one pass of the head."""
+        """The seconds of one pass of the head for one session."""
         self._pause, self._tokens = MIN_PAUSE_TOKENS, 0
         self._retry = Retry()
 
     def begin_request(self) -> None:
         """Let the next few drafts decide the depth, unless the head has lately been tried in vain."""
-        self.replaces_model = False
-        if self._retry.begin_request():
-            for rate in (self.hits, self.model_hits):
-                rate.forget(STALE_WEIGHT if rate.value > rate.prior else 0.0)
-            self.best, self.step = self.best or FIRST_DEPTH, LowQuantile()
+        if self.best:
+            self.hits.forget(KEPT_DRAFTS)
+        if self._retry.begin_request() and not self.best:
+            self.hits.forget(0.0)
+            self.best, self.step = FIRST_DEPTH, LowQuantile()
 
     @property
     def asked(self) -> int:
@@ -57,28 +49,7 @@ class HeadDepth:
             pause = self._pause // 2 if self.best else self._pause * 2
             self._pause, self._tokens = min(max(pause, MIN_PAUSE_TOKENS), MAX_PAUSE_TOKENS), 0
 
-    def replan(
-        self, measured: Measurements, tap_seconds: float, *, drafts_blocks: bool = False, has_model: bool = False
-    ) -> None:
-        """Choose `best` for rounds of one frame. A round without the head is `tap_seconds` shorter than `measured`.
-
-        A head that `drafts_blocks` is asked for all steps if any pays. The policy sends the later ones in further frames, while
-        the first are verified, as far as the stages have time for them.
-        """
-        self.best, best_seconds, tokens = 0, (measured.plain_seconds - tap_seconds) / MIN_SPEEDUP, 1.0
-        for depth in range(1, min(MAX_HEAD_DEPTH + 1, len(measured.curve))):
-            tokens += self.hits.value**depth
-            drafting = self.step.seconds * (1 if drafts_blocks else depth)
-            seconds = (measured.round_trip_seconds + measured.extra(1 + depth) + drafting) / tokens
-            if seconds < best_seconds:
-                self.best, best_seconds = MAX_HEAD_DEPTH if drafts_blocks else depth, seconds
-        if has_model:
-            self._choose_source(measured, best_seconds)
-
-    def _choose_source(self, measured: Measurements, head_seconds: float) -> None:
-        """Let the faster source draft. Otherwise its drafts would wait behind the other's, which also cost time to make."""
-        with_model = replace(measured, acceptance=min(self.model_hits.value, MAX_CONFIDENCE))
-        model_seconds = min(plan(with_model).token_seconds, best_blocking(with_model).token_seconds)
-        self.replaces_model = self.best > 0 and MIN_LEAD * head_seconds < model_seconds
-        if not self.replaces_model:
-            self.best = min(self.best, int(self.hits.value >= self.model_hits.value - HITS_MARGIN))
+    def replan(self, measured: Measurements, costs: HeadCosts) -> HeadPlan:
+        plan = plan_head(replace(measured, acceptance=min(self.hits.value, MAX_CONFIDENCE)), costs, self.best)
+        self.best = plan.depth
+        return plan

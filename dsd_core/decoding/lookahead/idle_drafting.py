@@ -65,6 +65,8 @@ class IdleDrafting(Lookahead):
             return self._draft_while_idle(view)
         least = min(HOLD_FACTOR * planner.rounds.min_probability, 1.0)  # A tip without drafts always gets one.
         deepest = min(view.deepest, view.tree.tip.position + min(self._max_rows, len(planner.measured.curve)) - 1)
+        if rows := self._rounds.steady_rows(view):
+            least, deepest = 0.0, min(deepest, view.tree.tip.position + rows - 1)
         if leaves := self._leaves(view, deepest, least, least / 2):
             levels = min(2 * planner.rounds.lookahead, deepest - max(leaf.token.position for leaf in leaves))
             proposals = [] if view.drafting else [self._propose(view, leaves, levels, least)]

@@ -1,8 +1,9 @@
 """The frames in flight: when the bottleneck will be free, and what their verdicts reveal about stages and links."""
 
 from collections import defaultdict, deque
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
+from functools import partial
 from math import inf
 
 from dsd_core.decoding.costs import UNKNOWN_COSTS, PipelineCosts
@@ -70,6 +71,10 @@ class StageQueue:
             passage.load = 0.0
 
     @property
+    def load(self) -> float:
+        return sum([passage.load for passage in self.passages])
+
+    @property
     def awaited(self) -> int:
         """The frames in flight that are not refuted."""
         return sum(passage.load > 0 for passage in self.passages)
@@ -99,6 +104,9 @@ class InFlight:
         self.device_free_at = 0.0
         """When the first stage will be done with the frames sent so far, if it shares cores with the drafter."""
         self._leading: LaneId | None = None
+        self._lanes: tuple[Lane, ...] = ()
+        self._timings: list[Callable[[], None]] = []
+        """The calls that report answered frames to `estimates`."""
         self._plain_frames = 0
         self._now = self._frame_seconds = self._draft_seconds = 0.0
 
@@ -106,10 +114,18 @@ class InFlight:
         """Advance the clock, and adopt the advertised costs on a cold start or after a failover."""
         self._advance(view.now)
         self.is_drafting = view.drafting
-        if self._leading not in [lane.id for lane in view.lanes]:
+        if view.lanes != self._lanes and self._leading not in [lane.id for lane in view.lanes]:
+            self.settle(view)
             if self._leading is not None or not self.estimates.target.passes:
                 self.estimates.assume(self.advertised.get(view.lanes[0].id, UNKNOWN_COSTS))
             self._leading = view.lanes[0].id
+        self._lanes = view.lanes
+
+    def settle(self, view: View) -> None:
+        """Let the estimates learn from the frames that have been answered."""
+        for report in self._timings:
+            report()
+        self._timings.clear()
         self.estimates.target.set_depth(view.tree.tip.position)
 
     def send(self, view: View, lane: Lane, drafts: Sequence[TreeTokenId]) -> None:
@@ -123,23 +139,28 @@ class InFlight:
         last = frozenset(split_into_frames(rows, 1 + len(missing), view.chunk)[-1])
         load, work = estimates.target.seconds(len(rows)) / trip, (self._frame_seconds, self._draft_seconds)
         self.stages[lane.id].send(passage := Passage(last, view.now, service, trip - service, is_usual, load, work))
-        if estimates.shares_device:
+        if view.asks and estimates.shares_device:
             start = max(view.now, self.device_free_at) if estimates.leads_on_cores else passage.start
             self.device_free_at = start + estimates.device_turn(len(rows))[1]
-        self.load = sum(passage.load for passage in self.stages[lane.id].passages)
+        self.load = self.stages[lane.id].load
 
     def answer(self, lane: LaneId, rows: Sequence[TreeTokenId | None], time: ComputeTime, now: float) -> None:
         """Record the verdicts for these rows. A frame that lost rows on its way has no single size, and is not timed."""
         self._advance(now)
         passage = self.stages[lane].answer(rows, now)
-        self.load = sum(passage.load for passage in self.stages[lane].passages)
-        behind = sum(self.estimates.device_turn(len(each.rows))[1] for each in self.stages[lane].passages)
-        self.device_free_at = min(self.device_free_at, now + behind)
+        self.load = self.stages[lane].load
+        if self.device_free_at > now:
+            behind = sum(self.estimates.device_turn(len(each.rows))[1] for each in self.stages[lane].passages)
+            self.device_free_at = min(self.device_free_at, now + behind)
         if passage is None or (passage.is_usual and len(rows) < len(passage.rows)):
             return
-        seconds = max(now - passage.sent_at, MIN_SECONDS)
-        frames = max(0.0, round((self._frame_seconds - passage.work_before[0]) / seconds - passage.load, ndigits=3))
-        drafts = (self._draft_seconds - passage.work_before[1]) / seconds
+        work = self._frame_seconds, self._draft_seconds
+        self._timings.append(partial(self._report, lane, passage, time, now, work))
+
+    def _report(self, lane: LaneId, passage: Passage, time: ComputeTime, answered_at: float, work: tuple[float, float]) -> None:
+        seconds = max(answered_at - passage.sent_at, MIN_SECONDS)
+        frames = max(0.0, round((work[0] - passage.work_before[0]) / seconds - passage.load, ndigits=3))
+        drafts = (work[1] - passage.work_before[1]) / seconds
         costs = self.advertised.get(lane, UNKNOWN_COSTS)
         time = costs.with_transfer(time, len(passage.rows) + time.sharing.other_rows, seconds)
         self.estimates.on_answered(len(passage.rows), seconds, time, is_usual=passage.is_usual, frames=frames, drafts=drafts)

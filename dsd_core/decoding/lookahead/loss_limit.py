@@ -4,10 +4,10 @@ On a CPU, a round of wrong drafts takes as long as several tokens of plain decod
 answer. With this limit, no answer falls further behind plain decoding than the allowance. All amounts are in tokens' time.
 """
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection
 
-from dsd_core.decoding.ids import TokenId, TreeTokenId
-from dsd_core.decoding.tree import TreeToken
+from dsd_core.decoding.ids import TreeTokenId
+from dsd_core.decoding.tree import TokenTree
 
 FIRST_ALLOWANCE, TOKEN_ALLOWANCE = 2.0, 0.01
 """A request's initial allowance, which covers one or two rounds of three drafts, and its growth per committed token."""
@@ -25,6 +25,10 @@ class LossLimit:
         self.balance -= tokens
         self._staked = drafts
 
-    def on_committed(self, candidates: Sequence[TreeToken], choice: TokenId) -> None:
-        """Credit a round if the committed token was verified in the frame of the one before."""
-        self.balance += TOKEN_ALLOWANCE + any(draft.token == choice and draft.id in self._staked for draft in candidates)
+    def collect(self, tree: TokenTree) -> None:
+        """Credit a round for each of the last frame's drafts that has been committed."""
+        self.balance += sum(map(tree.has_committed, self._staked))
+        self._staked = ()
+
+    def on_committed(self) -> None:
+        self.balance += TOKEN_ALLOWANCE

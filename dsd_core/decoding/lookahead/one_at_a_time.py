@@ -15,6 +15,7 @@ from dsd_core.decoding.lookahead.cost_model import MAX_ROWS
 from dsd_core.decoding.lookahead.draft_queue import DraftQueue
 from dsd_core.decoding.lookahead.estimates import Estimates
 from dsd_core.decoding.lookahead.loss_limit import LossLimit
+from dsd_core.decoding.lookahead.plan import Measurements
 from dsd_core.decoding.lookahead.planner import Planner
 from dsd_core.decoding.lookahead.policy import Lookahead, Move, Propose, Verify, View
 from dsd_core.decoding.tree import TreeToken
@@ -46,18 +47,32 @@ class OneAtATime(Lookahead):
         self._loss_limit, self._is_staking = LossLimit(), False
         """The request's account, and whether the running draft request is charged to it."""
         self._asked_at_tip = ROOT
+        self._priced: tuple[Measurements, float] | None = None
+        self._prices: list[float] = []
+        """The seconds of rounds of 1, 2, ... rows, for the measurements and the drafting time in `_priced`."""
 
     def observe(self, view: View) -> None:
         """Advance the planner, and open a new account for a new request."""
         self.planner.observe(view)
         if view.is_prompt and not view.tip_sent:
             self._loss_limit = LossLimit()
+        elif not view.tip_sent:
+            self._loss_limit.collect(view.tree)
+
+    def settle(self, view: View) -> None:
+        self.planner.settle(view)
 
     def moves(self, view: View) -> Sequence[Move]:
-        self.wake_at = None
         self.observe(view)
+        return self.round_moves(view)
+
+    def round_moves(self, view: View) -> Sequence[Move]:
+        """Return the moves for a view that has been observed."""
+        self.wake_at = None
         if view.tip_sent:
             return ()
+        if not view.asks:
+            return (self.verify(view),)
         proposals = self._propose(view)
         if (proposals or view.drafting) and not view.is_prompt and view.now < self.planner.drafts_overdue_at:
             self.wake_at = self.planner.drafts_overdue_at if self._length is None else None
@@ -70,11 +85,17 @@ class OneAtATime(Lookahead):
         self.planner.in_flight.send(view, view.lanes[0], drafts)
         if self._limits_loss:
             self._loss_limit.spend(self._stake(1 + len(drafts)), drafts)
-        wanted_rows = self._estimates.frame_size.usual if drafts and self._length is None else 1 + len(drafts)
-        if self._chain_rows and drafts:  # Chains of one size show nothing about longer ones.
-            wanted_rows = 1 + self.planner.blocking.lookahead
         groups = self.planner.grouped.groups
-        return Verify(view.lanes[0].id, drafts, groups, wanted_rows if groups else 0)
+        return Verify(view.lanes[0].id, drafts, groups, self._wanted_rows(view, len(drafts)) if groups else 0)
+
+    def _wanted_rows(self, view: View, drafts: int) -> int:
+        """Return the size that this session would like the frames of its group to have."""
+        if not drafts or self._length is not None:
+            return 1 + drafts
+        if not self._chain_rows:
+            return self._estimates.frame_size.usual
+        # Chains of one size show nothing about longer ones.
+        return 1 + (view.head.rounds if view.head else self.planner.blocking).lookahead
 
     @property
     def _chain_rows(self) -> int:
@@ -82,6 +103,15 @@ class OneAtATime(Lookahead):
         sharing, grouped, is_free = self._estimates.sharing, self.planner.grouped, self._length is None
         is_wanted = (sharing.wants_chains or self._estimates.costs.prefers_chains) and grouped.groups and is_free
         return min(sharing.usual_rows, self._max_rows, len(grouped.curve)) if is_wanted else 0
+
+    def steady_rows(self, view: View) -> int:
+        """Return the rows that a hybrid's rounds should keep on GPUs, or 0. A chain has no siblings to fill a frame with."""
+        costs = self._estimates.costs
+        if not (costs.prefers_chains and costs.on_gpus) or self._length is not None:
+            return 0
+        if view.head is not None:
+            return 1 + view.head.rounds.lookahead
+        return min(self.planner.chain_rows, self._max_rows) if view.asks else 0
 
     def _propose(self, view: View) -> tuple[Propose, ...]:
         if view.drafting:
@@ -95,8 +125,8 @@ class OneAtATime(Lookahead):
             return ()
         steps, min_probability = (0, 0.0) if end.expanded or end.children else self._draft_limit()
         steps = max(0, self._affordable(steps, self.planner.measured.draft_seconds) - looked_up)
-        if steps and self._chain_rows > 1:
-            steps, min_probability = view.tree.tip.position + self._chain_rows - 1 - end.position, 0.0
+        if steps and (rows := self._chain_rows or self.steady_rows(view)) > 1:
+            steps, min_probability = view.tree.tip.position + rows - 1 - end.position, 0.0
         if (steps := min(steps, view.deepest - end.position)) <= 0:
             return ()
         self.planner.expect_drafts(view, steps)
@@ -156,7 +186,9 @@ class OneAtATime(Lookahead):
         limit = self._affordable(limit)
         least = 0.0 if self._length else measured.pipeline_row_seconds * max(size.rate, 1 / measured.plain_seconds) / 2
         agreed = min(self._estimates.sharing.usual_rows, limit + 1) if measured.groups else 0
-        drafts, tokens = list[TreeTokenId](), [1.0]
+        agreed = agreed or min(self.steady_rows(view), limit + 1)
+        drafts: list[TreeTokenId] = []
+        tokens = [1.0]
         is_chain = self._chain_rows > 0
 
         def is_excluded(token: TreeToken) -> bool:
@@ -170,28 +202,37 @@ class OneAtATime(Lookahead):
             tokens.append(tokens[-1] + best.probability)
         if self._length is not None:
             return tuple(drafts)
-        drafting, sizes = self.planner.rounds.drafting_seconds, range(2, min(limit + 1, max(len(tokens), 2 * size.usual)) + 1)
-        seconds = [measured.round_seconds(0.0, drafting) if drafting else measured.plain_seconds]
-        seconds += [measured.round_seconds(MIN_GAIN_RATIO * measured.extra(rows), drafting) for rows in sizes]
+        seconds = self._round_seconds(view, min(limit + 1, max(len(tokens), 2 * size.usual)))
         if is_chain:
             seconds = [each * (1 + UNEVEN_PASS_SHARE * (rows != agreed)) for rows, each in enumerate(seconds, start=1)]
         return tuple(drafts[: size.choose(tokens, seconds, measured.new_graph_seconds, agreed) - 1])
 
+    def _round_seconds(self, view: View, most: int) -> list[float]:
+        """Return the seconds of rounds of 1 to `most` rows. Each is computed once per plan."""
+        measured = self.planner.grouped
+        drafting = (view.head.rounds if view.head else self.planner.rounds).drafting_seconds
+        if self._priced != (measured, drafting):
+            self._priced = measured, drafting
+            self._prices = [measured.round_seconds(0.0, drafting) if drafting else measured.plain_seconds]
+        for rows in range(len(self._prices) + 1, most + 1):
+            self._prices.append(measured.round_seconds(MIN_GAIN_RATIO * measured.extra(rows), drafting))
+        return self._prices[:most]
+
     def on_lane_opened(self, lane: LaneId, costs: PipelineCosts) -> None:
         self.planner.in_flight.advertised[lane] = costs
 
-    def on_drafted(self, levels: int, seconds: float, *, branches: int = 1) -> None:
+    def on_drafted(self, levels: int, seconds: float, host_seconds: float, *, branches: int = 1) -> None:
         is_staking, self._is_staking = self._is_staking, False
         if not self.planner.is_prefilling:
             self._loss_limit.spend(self._stake(1, seconds) * is_staking)
-        self.planner.on_drafted(levels, seconds, branches)
+        self.planner.on_drafted(levels, seconds, host_seconds, branches)
 
     def on_verdicts(self, lane: LaneId, rows: Sequence[TreeTokenId | None], time: ComputeTime, now: float) -> None:
         self.planner.in_flight.answer(lane, rows, time, now)
 
     def on_committed(self, candidates: Sequence[TreeToken], choice: TokenId) -> None:
         self.planner.on_committed(candidates, choice)
-        self._loss_limit.on_committed(candidates, choice)
+        self._loss_limit.on_committed()
 
     def drafter_note(self) -> str:
         return self.planner.drafter_note()

@@ -73,6 +73,16 @@ class Measurements:
     """The groups that take turns at the stages, if the session travels in one. `curve` is then that of the whole group."""
     rollback_rows: int | None = None
     """For a hybrid: the most drafts of a frame that it takes back without a replay."""
+    request_seconds: float = 0.0
+    """The host's time for a request to the drafter, however many steps it has."""
+    frame_host_seconds: float = 0.0
+    """A process's time for receiving and forwarding a frame. It is part of `network_seconds`."""
+    replayed_share: float = 0.0
+    """The share of passes that replay their graph, which `curve` assumes."""
+
+    def graph_seconds(self, *, is_steady: bool) -> float:
+        """Return what frames cost beyond `curve` if all of them replay their graphs, which is negative, or if none does."""
+        return 0.0 if self.groups else self.new_graph_seconds * (self.replayed_share - is_steady)
 
     @property
     def round_trip_seconds(self) -> float:
@@ -92,7 +102,7 @@ class Measurements:
         busiest = max(self.bottleneck_share * compute, self.device_share * compute + UNSEEN_DRAFT_SHARE * drafting, drafting)
         return max(alone, self.groups * busiest)
 
-    @property
+    @cached_property
     def takes_turns(self) -> bool:
         """Whether a tree in flight would often delay passes: by its draft steps, or without a drafter by its dear rows."""
         has_dear_rows = len(self.curve) > 1 and self.curve[1] > DEAR_ROWS * self.curve[0]
@@ -226,7 +236,7 @@ def best_blocking(measured: Measurements, *, drafts_ahead: bool = False) -> Best
     p, draft = measured.acceptance, measured.draft_seconds
     best = BestBlocking(0, measured.plain_seconds, measured.plain_seconds, 1.0)
     for k in range(1, min(len(measured.curve), MAX_DRAFT_LENGTH + 1)):
-        drafting, extra = k * draft, measured.extra(k + 1)
+        drafting, extra = measured.request_seconds + k * draft, measured.extra(k + 1)
         if drafts_ahead:
             idle = measured.round_trip_seconds + extra - measured.device_share * measured.curve[k]
             drafting -= FORESEEN_SHARE * min(drafting, idle)
@@ -236,6 +246,6 @@ def best_blocking(measured: Measurements, *, drafts_ahead: bool = False) -> Best
         if drafts_ahead:  # One more draft is made while the frame waits.
             cost = draft + max(measured.rows_seconds(min(k + 2, len(measured.curve))) - measured.rows_seconds(k), 0.0) / 2
         else:
-            cost = (seconds - measured.round_seconds(0.0, 0.0)) / k
+            cost = (seconds - measured.round_seconds(0.0, measured.request_seconds)) / k
         best = BestBlocking(k, seconds, token_seconds, min(cost / (p * token_seconds), 1.0), drafting)
     return best

@@ -11,6 +11,7 @@ from dsd_core.decoding.lookahead.estimates import Estimates
 from dsd_core.decoding.lookahead.in_flight import InFlight
 from dsd_core.decoding.lookahead.plan import Plan, best_blocking, best_turn, plan
 from dsd_core.decoding.lookahead.policy import View
+from dsd_core.decoding.lookahead.replanning import Replanning
 from dsd_core.decoding.tree import TreeToken
 
 PROBE_SHARE = 0.015
@@ -19,8 +20,8 @@ TEXT_SPREAD = 0.07
 """How much the acceptance rate varies between texts. An idle drafter is judged by a rate that is higher by this much."""
 MAX_TTFT_SHARE, MAX_TTFT_DELAY = 0.15, 0.1
 """The share by which speculation may raise TTFT, or else the seconds, if they are fewer than the round trip that it saves."""
-REPLAN_SECONDS = 0.05
-"""The shortest time between two plans, which keeps planning below 1 % of a core."""
+ROWS_SMOOTHING, ROWS_HYSTERESIS = 1 / 3, 0.7
+"""The weight of the latest plan in the mean size of a hybrid's rounds, and the rows by which their size may differ from it."""
 
 
 class Planner:
@@ -36,24 +37,37 @@ class Planner:
         """Whether the latest draft request includes tokens that lookups had drafted, and so takes longer than a step."""
         self.is_prefilling = False
         """Whether the latest draft request includes a prefill, so that its duration says nothing about draft steps."""
-        self._replan_at = 0.0
+        self._replanning = Replanning()
+        self._was_prompt = True
+        self.chain_rows, self._mean_rows = 1, 1.0
+        """The steady size of a hybrid's rounds with the draft model, and the running mean of the best size."""
         self._replan(has_drafter=True)
         self.plan = Plan(threshold=1.0, first_threshold=0.0, frame_rows=1)  # Until costs are known, send the tip alone.
 
     def observe(self, view: View) -> None:
-        """Advance the clock, and update the plans if they are old."""
+        """Advance the clock. Plan at once up to the first token, and if the plans are for another source of drafts."""
         self.in_flight.observe(view)
-        if not view.is_prompt:
-            self.estimates.unread = self._prefill.unread(view)
-        elif not view.tip_sent:
+        if view.is_prompt and not view.tip_sent:
+            self.in_flight.settle(view)
             self.estimates.begin_request(has_drafter=view.asks)
-            self._use, self._replan_at = DrafterUse(), view.now
+            self._use = DrafterUse()
             self._prefill.begin_request(view, self.estimates.unread)
-        if view.now >= self._replan_at and self.estimates.known:
-            self._replan_at = view.now if view.is_prompt else view.now + REPLAN_SECONDS
+        if view.is_prompt or self._was_prompt or view.asks != self._has_drafter:
+            self._was_prompt = view.is_prompt
+            self._replanning.expire()
+            self.settle(view)
+
+    def settle(self, view: View) -> None:
+        """Update the estimates, and the plans if they are outdated."""
+        estimates = self.estimates
+        self.in_flight.settle(view)
+        if not view.is_prompt:
+            estimates.unread = self._prefill.unread(view)
+        if self._replanning.is_due(view.now, estimates, estimates.reliability.first_candidates.value, estimates.draft_seconds):
             self._replan(has_drafter=view.asks)
 
     def _replan(self, *, has_drafter: bool) -> None:
+        self._has_drafter = has_drafter
         self.measured = self.estimates.measurements(has_drafter=has_drafter)
         self.grouped = self.estimates.in_groups(self.measured)
         """The measurements for rounds, which differ from `measured` if there are sessions to form groups with."""
@@ -61,9 +75,18 @@ class Planner:
         foresees = self.measured.device_share and not self.stalls_target and not self.grouped.groups
         self.rounds = best_blocking(self.measured, drafts_ahead=True) if foresees else self.blocking
         """Like `blocking`, but with the drafts that an idle GPU makes ahead."""
-        self.optimistic, self._hopeful = self.blocking, self.estimates.measurements(optimism=TEXT_SPREAD)
-        if not self.blocking.lookahead or self.stalls_target:
+        self._keep_steady()
+        self.optimistic, self._hopeful = self.blocking, self.measured
+        if has_drafter and (not self.blocking.lookahead or self.stalls_target):
+            self._hopeful = self.estimates.measurements(optimism=TEXT_SPREAD)
             self.optimistic = best_blocking(self.estimates.in_groups(self._hopeful))
+
+    def _keep_steady(self) -> None:
+        """Let `chain_rows` follow the best draft length, but not each of its swings."""
+        best, mean = 1 + self.rounds.lookahead, self._mean_rows
+        self._mean_rows = mean + ROWS_SMOOTHING * (best - mean) if self.chain_rows > 1 and best > 1 else best
+        if abs(self._mean_rows - self.chain_rows) > ROWS_HYSTERESIS:
+            self.chain_rows = round(self._mean_rows)
 
     def raises_ttft(self, view: View, sharing: float) -> bool:
         """Whether work that competes so strongly with the prefill would delay the first token noticeably."""
@@ -84,9 +107,9 @@ class Planner:
 
     def may_draft(self, view: View) -> bool:
         """A prefill that stalls the target must not raise TTFT, and must be expected to pay."""
-        estimates, unseen = self.estimates, self._prefill.unread(view)
         if not view.asks or not self.stalls_target:
             return view.asks
+        estimates, unseen = self.estimates, self._prefill.unread(view)
         if view.is_prompt:
             is_harmless = self.is_idle_during_prefill(view) or not self.raises_ttft(view, estimates.device_share)
             return not self._always_drafts and is_harmless
@@ -114,9 +137,11 @@ class Planner:
         self._prefill.drafted_to, self.in_flight.is_drafting = tip + steps, True
         self.in_flight.is_disturbed = self.is_prefilling and self.stalls_target
 
-    def on_drafted(self, levels: int, seconds: float, branches: int) -> None:
+    def on_drafted(self, levels: int, seconds: float, host_seconds: float, branches: int) -> None:
         if not self.is_prefilling:
             self.estimates.on_drafted(branches, seconds / max(1, levels), is_upper_bound=self._is_catching_up)
+            if not self.stalls_target:  # On a stage's cores, a request mostly waits for its turn.
+                self.estimates.draft_request.add(host_seconds)
 
     def on_committed(self, candidates: Sequence[TreeToken], choice: TokenId) -> None:
         self.estimates.on_committed(candidates, choice)

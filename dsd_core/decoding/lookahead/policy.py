@@ -4,18 +4,18 @@ Under every policy, tokens commit in order, and drafts are sent behind the commi
 """
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
-from functools import cached_property
+from dataclasses import dataclass, field
 
 from dsd_core.decoding.costs import PipelineCosts
 from dsd_core.decoding.drafting.builder import DraftBuilder
 from dsd_core.decoding.frames import ComputeTime, HeadDrafts
 from dsd_core.decoding.ids import LaneId, TokenId, TreeTokenId
 from dsd_core.decoding.lane import Lane
+from dsd_core.decoding.lookahead.head_plan import HeadPlan
 from dsd_core.decoding.tree import TokenTree, TreeToken
 
 
-@dataclass
+@dataclass(slots=True)
 class View:
     """The session state that is visible to a speculation policy."""
 
@@ -38,15 +38,23 @@ class View:
     asks: bool = True
     """There is a drafter that answers `Propose`."""
     builder: DraftBuilder | None = None
+    head: HeadPlan | None = None
+    """The plan for a draft head, while that is the only source of drafts."""
+    tip_sent: bool = field(init=False)
+    """Whether the leading lane had been sent the tip before this step."""
+    deepest: int = field(init=False)
+    """The last position whose verdict can be of use."""
 
-    @property
-    def tip_sent(self) -> bool:
-        """Whether the tip has been sent to the leading lane."""
-        return self.lanes[0].has_seen(self.tree.tip.id)
+    def __post_init__(self) -> None:
+        self.tip_sent = self.lanes[0].has_seen(self.tree.tip.id)
+        self.deepest = self.tree.tip.position + self.remaining - 1
 
     def is_sent(self, token: TreeTokenId) -> bool:
         """Whether a tree token has been sent to any serving lane."""
-        return any(lane.has_seen(token) for lane in self.lanes)
+        for lane in self.lanes:  # noqa: SIM110 - A generator would triple the calls, for every draft at every event.
+            if lane.has_seen(token):
+                return True
+        return False
 
     def last_forced_token(self) -> TreeToken:
         """Return the last token that the grammar forces after the tip, or else the tip."""
@@ -66,11 +74,6 @@ class View:
             self.builder.add_sure_lookup(token)
 
     @property
-    def deepest(self) -> int:
-        """The last position whose verdict can be of use."""
-        return self.tree.tip.position + self.remaining - 1
-
-    @cached_property
     def free_slots(self) -> int:
         """How many more drafts fit into the stages' KV caches."""
         held = {draft for lane in self.lanes for draft in lane.drafts(self.tree)}
@@ -102,6 +105,8 @@ class Verify:
     groups: int = 0
     wanted_rows: int = 0
     """See `Frame` for both."""
+    is_pipelined: bool = False
+    """Whether drafts may follow the next tip in a frame of their own. The verdicts then need not wait for a head."""
 
 
 Move = Propose | Verify
@@ -116,24 +121,33 @@ class Lookahead:
     def moves(self, view: View) -> Sequence[Move]:
         raise NotImplementedError
 
+    def settle(self, view: View) -> None:
+        """Learn and plan, now that the moves for `view` have been made. No frame waits for this."""
+
     def head_depth(self, lane: LaneId, rows_to_tip: int) -> int | None:
         """Return `Frame.head_depth` for a frame that ends so many rows before the tip; None if the lane has no head."""
         return None
 
     def on_head_drafts(self, after: TreeToken | None, drafts: HeadDrafts) -> None:
-        """The verdicts that are reported next came with drafts after the choice at `after` (None for a forgotten one)."""
+        """A head drafted after the choice at `after` (None for a forgotten one). Any verdicts that waited are reported next."""
 
     def on_lane_opened(self, lane: LaneId, costs: PipelineCosts) -> None:
         """A lane has opened on a pipeline that advertises `costs`."""
 
-    def on_drafted(self, levels: int, seconds: float) -> None:
-        """The drafter computed `levels` tokens deep for `seconds`. Requests made during the prefill are not reported."""
+    def on_drafted(self, levels: int, seconds: float, host_seconds: float) -> None:
+        """The drafter computed `levels` tokens deep for `seconds`, and the request took `host_seconds` besides.
+
+        Requests made during the prefill are not reported.
+        """
 
     def on_verdicts(self, lane: LaneId, rows: Sequence[TreeTokenId | None], time: ComputeTime, now: float) -> None:
         """Verdicts arrived for these rows (None for a forgotten one), on which the stages spent `time`."""
 
     def on_committed(self, candidates: Sequence[TreeToken], choice: TokenId) -> None:
-        """The token `choice` was committed at a position with these drafted `candidates`, of which there may be none."""
+        """The token `choice` was committed at a position with these drafted `candidates`, of which there may be none.
+
+        This is reported between `moves` and `settle`.
+        """
 
     def report(self) -> Mapping[str, float]:
         """Return the policy's estimates and plan, for a request's statistics."""

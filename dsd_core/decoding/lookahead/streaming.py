@@ -21,11 +21,13 @@ from dsd_core.decoding.lookahead.draft_queue import DraftQueue, Prospect
 from dsd_core.decoding.lookahead.estimates import Estimates
 from dsd_core.decoding.lookahead.guard import SlowdownGuard
 from dsd_core.decoding.lookahead.head_depth import HeadDepth
+from dsd_core.decoding.lookahead.head_plan import HeadPlan
 from dsd_core.decoding.lookahead.idle_drafting import IdleDrafting
 from dsd_core.decoding.lookahead.one_at_a_time import OneAtATime
-from dsd_core.decoding.lookahead.plan import MAX_TURN_ROWS, best_turn
+from dsd_core.decoding.lookahead.plan import MAX_TURN_ROWS, Measurements, best_turn
 from dsd_core.decoding.lookahead.policy import Lookahead, Move, Propose, Verify, View
 from dsd_core.decoding.lookahead.reliability import PRIOR_ACCEPTANCE
+from dsd_core.decoding.lookahead.source_choice import SourceChoice
 from dsd_core.decoding.lookahead.taking_turns import TakingTurns
 from dsd_core.decoding.tree import TreeToken
 
@@ -47,6 +49,7 @@ class WarmState:
     estimates: Estimates = field(default_factory=Estimates)
     guard: SlowdownGuard = field(default_factory=SlowdownGuard)
     head: HeadDepth = field(default_factory=HeadDepth)
+    source: SourceChoice = field(default_factory=SourceChoice)
 
 
 class Streaming(Lookahead):
@@ -64,6 +67,12 @@ class Streaming(Lookahead):
         self._candidates = candidates
         self._lookahead = lookahead
         self._is_pipelined = self._has_committed = False
+        self._rival = self._planner.blocking
+        """The rounds that pipelining has to beat."""
+        self._head_rows: int | None = None
+        self._pays = False
+        self._judged: tuple[Measurements, HeadPlan | None, bool] | None = None
+        """What `_pays`, the prediction for pipelining, was made from."""
         self._queue: DraftQueue | None = None
         self._lanes: tuple[Lane, ...] = ()
         self._leaving = 0
@@ -79,7 +88,7 @@ class Streaming(Lookahead):
         self._fallback.observe(view)
         self._choose_mode(view)
         if policy := self._other_policy(view):
-            moves = policy.moves(view)
+            moves = self._fallback.round_moves(view) if policy is self._fallback else policy.moves(view)
             self._queue, self.wake_at = None, policy.wake_at
             return moves
         if self._queue is None or view.lanes != self._lanes:  # A lost lane takes the drafts that it was sent with it.
@@ -91,23 +100,38 @@ class Streaming(Lookahead):
     def _other_policy(self, view: View) -> Lookahead | None:
         """Return the policy that acts now, or None if trees are pipelined."""
         if not self._is_pipelined or self._idle.awaits_prefill(view):
-            return self._idle if self._idle.applies(view) else self._fallback
-        return self._turns if self._planner.measured.takes_turns and len(view.lanes) == 1 else None
+            return self._idle if view.asks and self._idle.applies(view) else self._fallback
+        takes_turns = self._planner.measured.takes_turns and len(view.lanes) == 1 and view.head is None
+        return self._turns if takes_turns else None
 
-    def _choose_mode(self, view: View) -> None:
-        """Choose between pipelining and one frame at a time."""
+    def settle(self, view: View) -> None:
+        self._fallback.settle(view)
         if view.is_prompt or not self._is_pipelined or (view.drafting and self._planner.is_prefilling):
             self._guard.pause()
         elif self._has_committed:
-            self._guard.charge(view.now, self._planner.blocking.round_seconds)
+            self._guard.charge(view.now, self._rival.round_seconds)
         self._has_committed = False
-        self._is_pipelined = (self._pipelining_pays(view) or len(view.lanes) > 1) and not self._guard.engaged
+        self._predict(view)
+
+    def _choose_mode(self, view: View) -> None:
+        """Choose between pipelining and one frame at a time."""
+        self._predict(view)
+        self._is_pipelined = (self._pays or len(view.lanes) > 1) and not self._guard.engaged
+
+    def _predict(self, view: View) -> None:
+        plans = self._planner.grouped, view.head, view.is_prompt
+        if view.is_prompt or plans != self._judged:
+            self._judged, self._pays = plans, self._pipelining_pays(view)
+            self._rival = view.head.rounds if view.head else self._planner.blocking
+            self._head_rows = view.head.frame_rows if view.head else None
 
     def _pipelining_pays(self, view: View) -> bool:
         """Lookups make many cheap branches, which no prediction credits. With them it need only beat plain decoding."""
         planner, measured, grouped = self._planner, self._planner.measured, self._planner.grouped
         if grouped.groups * grouped.service(GROUP_FRAME_ROWS) > GROUP_LOAD * grouped.round_trip_seconds:
             return False
+        if view.head is not None:
+            return view.head.frame_rows is not None
         if measured.takes_turns:
             if grouped.groups or (view.is_prompt and not planner.is_idle_during_prefill(view)):
                 return False
@@ -119,7 +143,7 @@ class Streaming(Lookahead):
 
     @property
     def _frame_rows(self) -> int:
-        return self._lookahead or self._planner.plan.frame_rows
+        return self._lookahead or self._head_rows or self._planner.plan.frame_rows
 
     def _propose(self, view: View, queue: DraftQueue) -> list[Propose]:
         """Draft after the likeliest leaf, and after others that gain more than the longer step loses."""
@@ -192,7 +216,8 @@ class Streaming(Lookahead):
         if not estimates.known or (view.is_prompt and self._planner.raises_ttft(view, estimates.target.exponents[0])):
             return False
         best = queue.best_unsent(self._is_done(view))
-        if best is None or best.probability < self._planner.plan.first_threshold or not view.has_capacity(self._leaving + 1):
+        least = max(self._planner.plan.first_threshold, view.head.first_threshold if view.head else 0.0)
+        if best is None or best.probability < least or not view.has_capacity(self._leaving + 1):
             return False
         stage = self._in_flight.stages[self._soonest(view).id]
         leaves_at = stage.free_at
@@ -218,7 +243,7 @@ class Streaming(Lookahead):
             drafts.append(best.token.id)
             self._leaving += 1
         self._in_flight.send(view, lane, drafts)
-        return Verify(lane.id, tuple(drafts))
+        return Verify(lane.id, tuple(drafts), is_pipelined=True)
 
     def _is_done(self, view: View) -> Callable[[TreeToken], bool]:
         """Return a test for drafts that need not be sent."""
@@ -228,8 +253,8 @@ class Streaming(Lookahead):
     def on_lane_opened(self, lane: LaneId, costs: PipelineCosts) -> None:
         self._fallback.on_lane_opened(lane, costs)
 
-    def on_drafted(self, levels: int, seconds: float) -> None:
-        self._fallback.on_drafted(levels, seconds, branches=len(self._leaves) or self._idle.take_branches())
+    def on_drafted(self, levels: int, seconds: float, host_seconds: float) -> None:
+        self._fallback.on_drafted(levels, seconds, host_seconds, branches=len(self._leaves) or self._idle.take_branches())
 
     def on_verdicts(self, lane: LaneId, rows: Sequence[TreeTokenId | None], time: ComputeTime, now: float) -> None:
         self._fallback.on_verdicts(lane, rows, time, now)
@@ -238,7 +263,7 @@ class Streaming(Lookahead):
         self._fallback.on_committed(candidates, choice)
         self._has_committed = True
         is_right = any(draft.rank == 0 and draft.token == choice for draft in candidates)
-        self._guard.credit(self._planner.blocking.lookahead, is_right=is_right)
+        self._guard.credit(self._rival.lookahead, is_right=is_right)
 
     def drafter_note(self) -> str:
         return self._fallback.drafter_note()

@@ -1,20 +1,25 @@
 """Speculation with a draft head at the last stage (MTP, EAGLE-3, DFlash), whose drafts arrive with the verdicts.
 
-They join the session's tree like those of any other source, and the policy sends the likeliest of all. Beside a draft model,
-the head either replaces it, or only drafts the token after each verdict (`head_depth.py`). It rests while other
-sessions decode: the model drafts for all of them at once, but the last stage runs the head for one after another.
+They join the session's tree like those of any other source. `head_plan.py` says how many to ask for, and `source_choice.py`
+whether a draft model drafts instead. Lookups would delay every frame, and seldom beat a head unless a text is being copied.
 """
 
 from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from itertools import takewhile
 
 from dsd_core.decoding.costs import PipelineCosts
-from dsd_core.decoding.events import DraftedToken, DraftKind
+from dsd_core.decoding.events import DraftKind
 from dsd_core.decoding.frames import MAX_HEAD_CANDIDATES, MAX_HEAD_DEPTH, ComputeTime, HeadDrafts
 from dsd_core.decoding.ids import LaneId, TokenId, TreeTokenId
+from dsd_core.decoding.lookahead.head_plan import HeadCosts, HeadPlan
+from dsd_core.decoding.lookahead.plan import Measurements, best_blocking, best_turn, plan
 from dsd_core.decoding.lookahead.policy import Lookahead, Move, View
+from dsd_core.decoding.lookahead.reliability import MAX_CONFIDENCE
+from dsd_core.decoding.lookahead.replanning import Replanning
+from dsd_core.decoding.lookahead.source_choice import Source
 from dsd_core.decoding.lookahead.streaming import WarmState
 from dsd_core.decoding.tree import TreeToken
 
@@ -22,6 +27,8 @@ MAX_PREFILL_TAP_SECONDS = 1.0
 """The transfer time of a prompt's taps beyond which its earlier chunks are not tapped."""
 MAX_SILENT_TOKENS = 2 * MAX_HEAD_DEPTH
 """The tokens in a row without the drafts that were asked for, after which each counts as a miss."""
+HEAD_STEP_SHARE = 0.5
+"""A head's step as a share of the draft model's, until both are measured. A head has one layer, but the whole output matrix."""
 
 
 class WithHead(Lookahead):
@@ -31,65 +38,133 @@ class WithHead(Lookahead):
         self, policy: Lookahead, state: WarmState, candidates: int = MAX_HEAD_CANDIDATES, fixed_depth: int | None = None
     ) -> None:
         self._policy = policy
-        self._estimates, self._depth = state.estimates, state.head
+        self._estimates, self._depth, self._choice = state.estimates, state.head, state.source
         self._candidates = candidates
         self._fixed_depth = fixed_depth and min(fixed_depth, MAX_HEAD_DEPTH)
-        self._tap_seconds: dict[LaneId, float] = {}
-        """The transfer time that taps add to a row, for each lane that has a head."""
-        self._block_lanes: set[LaneId] = set()
-        """The lanes whose head drafts all steps in one pass."""
+        self._costs: dict[LaneId, HeadCosts] = {}
+        """What the head of each lane that has one advertises."""
+        self._plan: HeadPlan | None = None
+        self._replanning = Replanning()
+        self._source = Source.HEAD
+        self._asked = 0
+        """The depth that the next frames ask for."""
+        self._has_model = self._is_copying = False
         self._arrived: tuple[TreeToken, HeadDrafts] | None = None
+        self._added: HeadDrafts | None = None
+        """The drafts that followed the tip in the last step."""
         self._unjudged: deque[TokenId] = deque()
         """The first candidates of the latest drafts, from the position after the tip up to their first miss."""
         self._head_seconds, self._silent_tokens = 0.0, 0
-        self._rests = False
+        self._new_tokens, self._committed_at = 0, 0.0
+        self._is_model_ready = False
+        """Whether the draft model has finished its prefill of this request."""
 
     def moves(self, view: View) -> Sequence[Move]:
         if view.is_prompt and not view.tip_sent:
-            self._depth.begin_request()
+            self._begin_request(view)
+        if view.lanes[0].id in self._costs and self._source is Source.HEAD and view.builder is not None:
+            view.asks, view.draft_after = False, view.builder.add_lookups
+            if self._depth.best and not self._is_copying:
+                view.head, view.draft_after = self._plan, None
         if self._arrived is not None:
             self._add_drafts(view, *self._arrived)
-        lane = view.lanes[0].id
-        has_model = view.asks and not view.is_prompt and not self._fixed_depth and lane in self._tap_seconds
-        self._rests = has_model and self._estimates.sharing.decoding > 1
-        if (self._depth.asked or has_model) and not view.tip_sent and self._estimates.known and lane in self._tap_seconds:
-            measured, drafts_blocks = self._estimates.measurements(), lane in self._block_lanes
-            self._depth.replan(measured, self._tap_seconds[lane], drafts_blocks=drafts_blocks, has_model=has_model)
-        if has_model and self._depth.replaces_model and not self._rests and view.builder is not None:
-            view = replace(view, asks=False, draft_after=view.builder.add_lookups)
         moves = self._policy.moves(view)
         self.wake_at = self._policy.wake_at
+        if view.is_prompt and self._plan is None and self._estimates.known and view.lanes[0].id in self._costs:
+            self.wake_at = view.now  # The first plan may call for the model's prefill.
         return moves
+
+    def _begin_request(self, view: View) -> None:
+        self._depth.begin_request()
+        self._replanning.expire()
+        self._has_model, self._is_model_ready = view.asks, False
+        self._added, self._new_tokens = None, 0
+        self._unjudged.clear()
+        self._follow_plan(view)
 
     def _add_drafts(self, view: View, after: TreeToken, drafts: HeadDrafts) -> None:
         """Add the head's new drafts if they follow the tip. Relaxed acceptance may have gone another way."""
         tip = view.tree.tip
         if view.builder is None or tip.parent != after.id or after.verdict is None or tip.token != after.verdict.choice:
             return
-        self._arrived, self._silent_tokens = None, 0
-        if self._estimates.target.passes:  # The drafts after a prefill include the head's own prefill.
-            self._depth.step.add(drafts.seconds / (1 if view.lanes[0].id in self._block_lanes else len(drafts.steps)))
-        steps = [[DraftedToken(*each, DraftKind.HEAD) for each in step[: self._candidates]] for step in drafts.steps]
-        self._unjudged = deque(step[0].token for step in steps)
-        if view.asks and view.builder.chains_only and not (self._depth.replaces_model or self._fixed_depth):
+        self._arrived, self._added, steps = None, drafts, drafts.steps
+        if view.asks and view.builder.chains_only and self._is_model_ready and not self._fixed_depth:
             # A position of a chain has one draft, so the model gets those for which it is likelier to be right.
-            least = self._depth.model_hits.value / self._estimates.reliability.trust(DraftKind.HEAD, 0)
-            steps = list(takewhile(lambda step: step[0].confidence > least, steps))
+            least = self._choice.model_hits.value / self._estimates.reliability.trust(DraftKind.HEAD, 0)
+            steps = tuple(takewhile(lambda step: step[0][1] > least, steps))
         if self._depth.best or self._fixed_depth:
-            view.builder.add_head_drafts(steps)
+            view.builder.add_head_drafts(steps, self._candidates, looks_up=self._is_copying)
+
+    def settle(self, view: View) -> None:
+        self._policy.settle(view)
+        self._head_seconds = 0.0
+        costs = self._costs.get(view.lanes[0].id)
+        if costs is None:
+            return
+        if self._added is not None:
+            self._learn_from(self._added, costs)
+        if self._new_tokens:
+            self._choice.on_committed(self._new_tokens, view.now - self._committed_at if self._is_model_ready else None)
+            self._new_tokens, self._committed_at = 0, view.now
+            self._is_copying = not view.asks and view.builder is not None and view.builder.is_copying()
+        if self._replanning.is_due(view.now, self._estimates, self._depth.hits.value, self._depth.step.seconds):
+            self._replan(view, costs)
+        self._follow_plan(view)
+
+    def _learn_from(self, drafts: HeadDrafts, costs: HeadCosts) -> None:
+        self._added, self._silent_tokens = None, 0
+        self._unjudged = deque([step[0][0] for step in drafts.steps])
+        if self._estimates.target.passes:  # The drafts after a prefill include the head's own prefill.
+            passes = 1 if costs.drafts_blocks else len(drafts.steps)
+            self._depth.step.add(drafts.seconds / passes / max(1, self._estimates.sharing.sessions))
+
+    def _replan(self, view: View, costs: HeadCosts) -> None:
+        estimates, step = self._estimates, self._depth.step.seconds
+        measured = estimates.in_groups(estimates.measurements())
+        if not estimates.drafter.passes and step:
+            measured = replace(measured, draft_seconds=step / HEAD_STEP_SHARE)
+        costs = replace(costs, step_seconds=step * estimates.group_size)
+        self._plan = self._depth.replan(measured, costs)
+        if self._has_model and self._plan.depth:
+            if view.is_prompt and not (measured.takes_turns or measured.groups):  # The model would delay no pass.
+                self._choice.try_once()
+            review = self._choice.review_in_group if measured.groups else self._choice.review
+            review(self._plan.token_seconds, self._depth.hits.value, partial(self._model_seconds, measured))
+
+    def _model_seconds(self, measured: Measurements, hits: float) -> float:
+        """Predict the time per token with the draft model alone."""
+        measured, costs = replace(measured, acceptance=min(hits, MAX_CONFIDENCE)), self._estimates.costs
+        if measured.groups:
+            return best_blocking(measured).token_seconds
+        foresees = measured.device_share > 0 and costs.drafts_on_gpu and not costs.prefers_chains
+        pipelined = best_turn(measured)[0] if measured.takes_turns else plan(measured).token_seconds
+        return min(pipelined, best_blocking(measured, drafts_ahead=foresees).token_seconds)
+
+    def _follow_plan(self, view: View) -> None:
+        """Set the source and the depth of the next frames."""
+        depth, sharing = self._depth.asked, self._estimates.sharing
+        if not self._has_model:
+            self._source = Source.HEAD
+        elif self._depth.best and not self._fixed_depth:
+            self._source = self._choice.source
+        else:
+            self._source = Source.BOTH
+        if self._source is Source.MODEL:
+            depth = int(view.is_prompt)  # The head reads the prompt, or it would lose the next trial.
+        elif self._source is Source.BOTH and (self._is_model_ready or view.is_prompt):
+            depth = min(depth, 1)
+        elif self._depth.best and sharing.decoding > 1 and (sharing.wants_chains or self._estimates.costs.prefers_chains):
+            depth = min(max(sharing.usual_rows - 1, 1), MAX_HEAD_DEPTH)
+        self._asked = self._fixed_depth or depth
 
     def head_depth(self, lane: LaneId, rows_to_tip: int) -> int | None:
-        if lane not in self._tap_seconds:
+        if lane not in self._costs:
             return None
-        if self._rests or rows_to_tip * self._tap_seconds[lane] > MAX_PREFILL_TAP_SECONDS:
-            return 0
-        return self._fixed_depth or self._depth.asked
+        return 0 if rows_to_tip * self._costs[lane].tap_seconds > MAX_PREFILL_TAP_SECONDS else self._asked
 
     def on_lane_opened(self, lane: LaneId, costs: PipelineCosts) -> None:
         if costs.has_head:
-            self._tap_seconds[lane] = costs.tap_seconds
-            if costs.head_drafts_blocks:
-                self._block_lanes.add(lane)
+            self._costs[lane] = HeadCosts(0.0, costs.tap_seconds, costs.head_drafts_blocks)
             costs = replace(costs, link_row_seconds=costs.tapped_link_row_seconds)
         self._policy.on_lane_opened(lane, costs)
 
@@ -103,16 +178,18 @@ class WithHead(Lookahead):
         head_seconds, self._head_seconds = min(self._head_seconds, self._estimates.round_trip(1)), 0.0
         self._policy.on_verdicts(lane, rows, time, now - head_seconds)
 
-    def on_drafted(self, levels: int, seconds: float) -> None:
-        self._policy.on_drafted(levels, seconds)
+    def on_drafted(self, levels: int, seconds: float, host_seconds: float) -> None:
+        self._is_model_ready = True
+        self._policy.on_drafted(levels, seconds, host_seconds)
 
     def on_committed(self, candidates: Sequence[TreeToken], choice: TokenId) -> None:
         self._policy.on_committed(candidates, choice)
         for draft in candidates:
             if draft.rank == 0 and draft.kind is DraftKind.MODEL:
-                self._depth.model_hits.judge(draft.token == choice)
-        self._silent_tokens += bool(self._depth.asked and self._tap_seconds and not self._rests)
-        if self._unjudged or (self._depth.asked and self._silent_tokens > MAX_SILENT_TOKENS):
+                self._choice.model_hits.judge(draft.token == choice)
+        self._new_tokens += 1
+        self._silent_tokens += bool(self._asked and self._costs)
+        if self._unjudged or (self._asked and self._silent_tokens > MAX_SILENT_TOKENS):
             is_right = bool(self._unjudged) and self._unjudged.popleft() == choice
             self._depth.hits.judge(is_right)
             if not is_right:
@@ -123,5 +200,5 @@ class WithHead(Lookahead):
         return self._policy.drafter_note()
 
     def report(self) -> Mapping[str, float]:
-        depth = {"head_depth": self._fixed_depth or self._depth.asked} if self._tap_seconds else {}
+        depth = {"head_depth": self._asked} if self._costs else {}
         return {**self._policy.report(), **depth}

@@ -29,6 +29,14 @@ def test_a_caller_gets_its_own_state_back() -> None:
     assert cache.take(PIPELINE, "alice", WarmState) is state
 
 
+def test_each_of_a_callers_concurrent_sessions_starts_warm() -> None:
+    cache = WarmStartCache()
+    states = [cache.take(PIPELINE, "alice", WarmState) for _ in range(3)]
+    for state in states:
+        cache.give_back(PIPELINE, "alice", state)
+    assert {id(cache.take(PIPELINE, "alice", WarmState)) for _ in states} == set(map(id, states))
+
+
 def test_other_callers_get_the_timings_but_not_the_acceptance_rates() -> None:
     cache = WarmStartCache()
     of_alice = lucky_session(cache, "alice").estimates
@@ -51,7 +59,7 @@ async def test_a_new_client_estimates_the_draft_cost_from_the_drafters_size(one_
     for name, share in ((str(drafter), 1.0), ("ngram", DRAFT_SHARE)):
         async with Client(one_stage.addresses, str(target), name) as client:
             await client.generate([5, 6, 7], max_new_tokens=2)
-            assert [each.estimates.draft_share for each in client._shared.warm_starts._of_callers.values()] == [share]
+            assert [each.estimates.draft_share for [each] in client._shared.warm_starts._of_callers.values()] == [share]
 
 
 def test_a_models_size_is_estimated_from_its_layers_and_width():

@@ -11,7 +11,7 @@ import itertools
 import random
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import Protocol
 
 from dsd_core.backends.pytorch.slots import SlotAllocation, TreeSlots
@@ -158,7 +158,7 @@ class Flood(Lookahead):
             moves.append(Propose((leaf.id,), self._chance.randint(1, room), candidates=3))
         return moves
 
-    def on_drafted(self, levels: int, seconds: float) -> None:
+    def on_drafted(self, levels: int, seconds: float, host_seconds: float) -> None:
         assert seconds >= 0
 
 
@@ -307,7 +307,7 @@ class World:
 
     def ask(self, tokens: Sequence[int], max_new_tokens: int, end_tokens: frozenset[int] = frozenset()) -> Answer:
         """Put a question, let time pass until it is answered, and check the answer against plain decoding."""
-        before, began = replace(self.session.counts), self.now
+        before, began = self.session.counts.snapshot(), self.now
         self._answer = answer = Answer(Ask(tuple(tokens), max_new_tokens, end_tokens))
         if self._happens(self._weather.stop):
             self._later(self._chance.uniform(0, 1), lambda: self._stop(answer))

@@ -10,7 +10,7 @@ from dsd_core.decoding.events import Branch, DraftedToken, DraftKind
 from dsd_core.decoding.tree import TokenTree
 
 HEAD, COPY, MEMORY = DraftKind.HEAD, DraftKind.COPY, DraftKind.MEMORY
-STEPS = [[DraftedToken(1, 0.6, HEAD), DraftedToken(2, 0.1, HEAD)], [DraftedToken(3, 0.5, HEAD)]]
+STEPS = [[(1, 0.6), (2, 0.1)], [(3, 0.5)]]
 
 
 def built(steps, lookups=(), guide=None, *, chains=False, last_position=9):
@@ -19,7 +19,7 @@ def built(steps, lookups=(), guide=None, *, chains=False, last_position=9):
     tree.commit(tree.add(tree.tip.id, 0))
     builder = DraftBuilder(tree, Counts(), Mock(after=lambda _, node: lookups if node is tree.tip else ()), guide)
     builder.chains_only, builder.last_position = chains, last_position
-    builder.add_head_drafts(steps)
+    builder.add_head_drafts(steps, 4, looks_up=True)
     builder.add_lookups(tree.tip)
     return [(draft.position, draft.token, draft.rank, draft.kind) for draft in tree.drafts()]
 

@@ -121,6 +121,7 @@ def test_accepted_copies_raise_the_confidence_of_later_ones() -> None:
         recall.read(tree.tokens)
         recall.after(tree, tree.tip)
         recall.decide(tree.tip, TokenId(4))
+        recall.settle()
     assert recalled(memory, 1, 2, 3, 4, 9, 3)[0].confidence > first + 0.2
 
 

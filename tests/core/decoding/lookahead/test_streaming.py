@@ -337,10 +337,10 @@ def test_a_draft_request_has_as_many_levels_as_fit_before_the_next_frame(cell: C
     levels: list[int] = []
 
     class Counting(Streaming):
-        def on_drafted(self, drafted_levels: int, seconds: float) -> None:
+        def on_drafted(self, drafted_levels: int, seconds: float, host_seconds: float) -> None:
             if self._is_pipelined:
                 levels.append(drafted_levels)
-            super().on_drafted(drafted_levels, seconds)
+            super().on_drafted(drafted_levels, seconds, host_seconds)
 
     World(Counting(), cell, acceptance(0.75)).run(100)
     assert fewest <= sum(levels) / len(levels) <= most

@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from dsd_core.decoding.costs import PipelineCosts
-from dsd_core.decoding.events import Ask, DraftKind, LaneOpened, Send
+from dsd_core.decoding.events import Ask, DraftKind, HeadDrafted, LaneOpened, Send
 from dsd_core.decoding.frames import MAX_HEAD_DEPTH, HeadDrafts, Sharing
 from dsd_core.decoding.lookahead.one_at_a_time import OneAtATime
 from dsd_core.decoding.lookahead.streaming import Streaming, WarmState
@@ -53,7 +53,10 @@ class UnrulyHeads(World):
         chain = self._drafter.propose((*self._contexts[verdict.node], verdict.choice), self._chance.randint(0, 8))[0]
         steps = tuple(((token, 0.7), ((token - 1) % 29, 0.2)) for token in chain)
         drafts = HeadDrafts(verdict.node, steps, self._chance.choice([0.0, 0.001, 0.001, 4000.0]))
-        super()._return(replace(arrived, drafts=drafts) if arrived.lane % 3 != 1 else arrived)
+        has_head, is_deferred = arrived.lane % 3 != 1, self._chance.random() < 0.5
+        super()._return(replace(arrived, drafts=drafts) if has_head and not is_deferred else arrived)
+        if has_head and is_deferred:
+            super()._return(HeadDrafted(arrived.lane, drafts))
 
 
 @pytest.mark.faults("core")
@@ -126,13 +129,13 @@ def test_a_paused_head_is_used_again_once_it_is_right():
     assert 1000 * (world.committed_at[-1] - world.committed_at[-101]) / 100 < plain(FAR) / 2
 
 
-@pytest.mark.parametrize(("drafter", "is_asked"), [(0.7, False), (None, True)])
-def test_among_other_sessions_a_head_is_asked_only_if_there_is_no_draft_model(drafter, is_asked):
+@pytest.mark.parametrize(("step", "drafter", "is_asked"), [(5, 0.9, False), (5, None, True), (0.2, 0.9, True)])
+def test_among_other_sessions_a_head_rests_only_beside_a_faster_draft_model(step, drafter, is_asked):
     class Crowded(HeadWorld):
         def _pass_on(self, lane, number, frame, time):
             super()._pass_on(lane, number, frame, replace(time, sharing=Sharing(sessions=2, decoding=4)))
 
-    world = Crowded(NEAR, Head(0.9), drafter)
+    world = Crowded(NEAR, Head(0.9, step), drafter)
     world.run(80)
     assert {frame.head_depth != 0 for frame in world.frames[10:]} == {is_asked}
 

@@ -1,0 +1,98 @@
+"""The plan for a draft head, as a pure function of costs and its hit rate.
+
+    rounds       | tip a b | head | tip c d | head |          the last stage
+    pipelined    | tip | head | a b | head | c | head |
+
+In rounds, the verdicts wait for the head, and its drafts return with the tip. Pipelined, the tip leaves while the head drafts,
+as in DSI, and a rejection is known sooner. But the head then runs after every frame, and the stages need new graphs.
+"""
+
+from dataclasses import dataclass, replace
+
+from dsd_core.decoding.frames import MAX_HEAD_DEPTH
+from dsd_core.decoding.lookahead.plan import BestBlocking, Measurements
+
+MIN_SPEEDUP = 1.05
+"""The predicted speedup that a head needs over plain decoding, and pipelining over rounds. Some costs are not measured."""
+SWITCH_GAIN = 1.03
+"""How many times as fast another depth must be to replace the present one, whose graphs the stages have."""
+PIPELINES = ((1, 1), (2, 2), (4, 2), (4, 4), (MAX_HEAD_DEPTH, 1), (MAX_HEAD_DEPTH, 2), (MAX_HEAD_DEPTH, 4))
+"""The depths and the rows per frame that are considered for pipelining. The optimum is flat."""
+MAX_FIRST_THRESHOLD = 0.3
+"""A draft that is so likely always gets a frame."""
+HORIZON = 16
+"""The tokens after a rejection whose way is worked out. Later ones are taken to follow at the same pace."""
+
+
+@dataclass(frozen=True, slots=True)
+class HeadCosts:
+    step_seconds: float
+    """A pass of the head for all sessions of a group, which it serves one after another."""
+    tap_seconds: float = 0.0
+    """What a round without the head saves on slow links."""
+    drafts_blocks: bool = False
+    """Whether one pass drafts all steps."""
+
+    def seconds(self, depth: int) -> float:
+        return self.step_seconds * (1 if self.drafts_blocks else depth)
+
+
+@dataclass(frozen=True, slots=True)
+class HeadPlan:
+    depth: int
+    """The steps to ask for; 0 if the head does not pay."""
+    token_seconds: float
+    rounds: BestBlocking
+    """The best rounds of one frame."""
+    frame_rows: int | None = None
+    """The rows of each frame, if pipelining is faster than those rounds."""
+    first_threshold: float = 0.0
+    """The probability that a frame's first draft then needs: the share of a round trip that is work for stages and hosts."""
+
+
+def plan_head(measured: Measurements, costs: HeadCosts, present_depth: int) -> HeadPlan:
+    """Plan for a head whose hit rate is `measured.acceptance`."""
+    rounds = _best_rounds(measured, costs, present_depth)
+    best = HeadPlan(rounds.lookahead, rounds.token_seconds, rounds)
+    if not measured.groups:
+        seconds, depth, rows = min((_pipelined_seconds(measured, costs, *each), *each) for each in PIPELINES)
+        if MIN_SPEEDUP * seconds < best.token_seconds:
+            work = (measured.curve[0] + measured.frame_host_seconds) / measured.round_trip_seconds
+            best = HeadPlan(depth, seconds, rounds, rows, min(work, MAX_FIRST_THRESHOLD))
+    plain_seconds = measured.plain_seconds + measured.graph_seconds(is_steady=True) - costs.tap_seconds
+    if MIN_SPEEDUP * best.token_seconds >= plain_seconds:
+        return HeadPlan(0, plain_seconds, rounds)
+    return replace(best, depth=MAX_HEAD_DEPTH) if costs.drafts_blocks else best
+
+
+def _best_rounds(measured: Measurements, costs: HeadCosts, present_depth: int) -> BestBlocking:
+    options, tokens = [], 1.0
+    for depth in range(1, min(MAX_HEAD_DEPTH + 1, len(measured.curve))):
+        tokens += measured.acceptance**depth
+        extra, drafting = measured.extra(1 + depth), costs.seconds(depth)
+        extra += measured.graph_seconds(is_steady=measured.rollback_rows is None or depth <= measured.rollback_rows)
+        last_stage = measured.bottleneck_share * (measured.curve[0] + extra) + drafting
+        seconds = max(measured.round_trip_seconds + extra + drafting, measured.groups * last_stage)
+        options.append(BestBlocking(depth, seconds, seconds / tokens, 0.0, drafting))
+    return min(options, key=lambda each: each.token_seconds * (1.0 if each.lookahead == present_depth else SWITCH_GAIN))
+
+
+def _pipelined_seconds(measured: Measurements, costs: HeadCosts, depth: int, frame_rows: int) -> float:
+    """Return the time per token, from when each token after a rejection gets its verdict if all before it are right."""
+    p, drafting = measured.acceptance, costs.seconds(depth)
+    graph = measured.graph_seconds(is_steady=frame_rows == 1 and measured.rollback_rows is None)
+    trip, share = measured.round_trip_seconds + graph, measured.bottleneck_share
+    fixed = drafting + measured.service(1) + share * graph + measured.frame_host_seconds
+    extras = [measured.extra(rows) for rows in range(1, frame_rows + 1)]
+    answered = [trip]
+    drafted = [0.0, *[drafting] * depth, trip + drafting]
+    while (first := len(answered)) < HORIZON:
+        rows = min(frame_rows, drafted[first:].count(drafted[first]))
+        extra = extras[rows - 1]
+        verdicts_at = max(drafted[first] + trip + extra, answered[-1] + fixed + share * extra)
+        answered += [verdicts_at] * rows
+        drafted += [verdicts_at + drafting] * rows
+    pace = (answered[-1] - trip) / (len(answered) - 1)
+    until_rejection = sum([(1 - p) * p**index * seconds for index, seconds in enumerate(answered)])
+    until_rejection += p ** len(answered) * (answered[-1] + pace / (1 - p))
+    return (1 - p) * until_rejection

@@ -5,7 +5,7 @@ device, a few at a time between passes. The next turn may take the prefix over m
 KV cache then holds those tokens.
 
 A long prefill is written as it advances. It pauses for each copy, since its next pass would overwrite a recurrent state or
-slide a window. Its copies are large: the scheduler runs one job between two passes, so small ones would fall behind.
+slide a window. Its copies are large: the scheduler runs one of them between two passes, so small ones would fall behind.
 
 Nothing here fails a request. Whatever goes wrong with a file, the prompt is prefilled again.
 
@@ -150,7 +150,7 @@ class DiskPrefixCache:
         for prefix in sorted(prefixes, key=lambda prefix: -prefix.since):  # The latest matter most, if time runs out.
             has_room = sum(nbytes for _, nbytes in self._unwritten.values()) < max_unwritten_bytes
             is_stored = prefix in self._settled and self._store.holds(_hash_of(prefix.caller), prefix.text)
-            is_wanted = _may_be_written(prefix) and not is_stored
+            is_wanted = _may_be_written(prefix) and not is_stored and not self._adds_little(prefix)
             backlog = [task for task, _ in self._unwritten.values()] if is_wanted and not has_room else []
             events.append(has_left := asyncio.Event())
             task = self._tasks.start(self._save_and_free(prefix, has_left, backlog, is_wanted=is_wanted))
@@ -182,8 +182,15 @@ class DiskPrefixCache:
     def _stored_tokens(self, prefix: CachedPrefix) -> int:
         return self._store.match(_hash_of(prefix.caller), PrefixHashes(prefix.text.blocks))[1]
 
+    def _adds_little(self, prefix: CachedPrefix) -> bool:
+        """Return whether a prefix is one of many that differ by less than a load is worth. They would evict conversations."""
+        return self._store.has_many_like(_hash_of(prefix.caller), prefix.text, len(prefix.text) - MIN_TOKENS + 1)
+
     async def _save_all(self, prefixes: Sequence[CachedPrefix]) -> None:
         for due in sorted(prefixes, key=lambda prefix: -prefix.since):
+            if self._adds_little(due):
+                self._settled.add(due)
+                continue
             async with self._writing:
                 with ExitStack() as pause:
                     prefix = await self._pause_prefill(due, pause) or due
@@ -220,7 +227,8 @@ class DiskPrefixCache:
                         if await self._scheduler.run(partial(self._archive.move_to_host, prefix.kv_cache)):
                             has_left.set()
                     async with self._writing:
-                        await self._write(prefix)
+                        if not self._adds_little(prefix):  # Its like may have been evicted with it, and written first.
+                            await self._write(prefix)
         finally:
             self._unwritten.pop(prefix, None)
             try:

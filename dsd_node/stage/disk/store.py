@@ -17,6 +17,7 @@ from collections import Counter
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from itertools import islice
 from pathlib import Path
 from weakref import WeakValueDictionary
 
@@ -38,6 +39,8 @@ MAX_AGE_SECONDS = 7 * 24 * 3600.0
 """How long an entry stays after its last use."""
 MAX_ENTRIES = 1024
 """The index holds every entry's tokens in memory."""
+MAX_SIMILAR_ENTRIES = 8
+"""Beyond so many entries that differ only in their last tokens, further ones are taken for the requests of a batch job."""
 MAX_ENTRY_BYTES = 64 << 20
 """The largest entry file that is read: several times that of a million tokens."""
 SPARE_DISK_BYTES, SPARE_DISK_SHARE = 2 << 30, 0.05
@@ -114,6 +117,14 @@ class PrefixStore:
     def holds(self, caller: str, text: HashedTokens) -> bool:
         with self._index_lock:
             return bool(self._own(caller).starting_with(text.tokens))
+
+    def has_many_like(self, caller: str, text: HashedTokens, shared: int) -> bool:
+        """Return whether MAX_SIMILAR_ENTRIES can provide the first `shared` tokens of a text that continues no entry."""
+        with self._index_lock:
+            own = self._own(caller)
+            newest = islice(reversed(own.starting_with(text.tokens[:shared])), MAX_SIMILAR_ENTRIES)
+            usable = sum(entry.saved.min_length <= shared for entry in newest)
+            return usable == MAX_SIMILAR_ENTRIES and not own.continued_by(text.tokens)
 
     def used_within(self, seconds: float) -> list[HashedTokens]:
         """Return the text of each of the span's entries that was used lately."""

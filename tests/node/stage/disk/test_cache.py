@@ -9,6 +9,7 @@ import pytest
 from dsd_client.session import lane_link, prefix_lookup
 from dsd_core import atomic_file
 from dsd_node.rpc import promised_sessions
+from dsd_node.stage.disk.store import MAX_SIMILAR_ENTRIES
 from tests.node.stage.disk.restarts import Machines
 
 PROMPT = [1 + 7 * index % 300 for index in range(300)]
@@ -119,3 +120,14 @@ async def test_a_node_without_a_budget_deletes_its_cache(machines):
     assert machines.files()
     assert_right(machines, await machines.ask(PROMPT, budget=0), 0)
     assert machines.files() == []
+
+
+@pytest.mark.faults("sessions")
+async def test_of_a_batch_that_differs_in_a_few_tokens_only_some_prefixes_are_written(machines):
+    conversation = [*PROMPT[:100], *[9] * 150]
+    async with machines.running() as client:
+        await client.generate(conversation, max_new_tokens=4)
+        for number in range(2 * MAX_SIMILAR_ENTRIES):
+            await client.generate([*PROMPT[:100], *[10 + number] * 20], max_new_tokens=4)
+    assert MAX_SIMILAR_ENTRIES <= len(machines.files("*.prefix", node=0)) <= MAX_SIMILAR_ENTRIES + 1
+    assert_right(machines, await machines.ask(conversation), len(conversation) - 1, conversation)

@@ -9,6 +9,7 @@ from dsd_core.errors import OutOfCapacity
 from dsd_core.grammar.grammars import Grammars
 from dsd_core.membership.ids import PeerId
 from dsd_core.model.interface import Model, SessionKvCache
+from dsd_core.model.swapping import LONG_PREFIX_TOKENS
 from dsd_core.network.links.paths import Paths
 from dsd_core.network.rpc.shared_channels import SharedChannels
 from dsd_core.wire.v1 import stage_pb2
@@ -113,14 +114,30 @@ class SessionOpener:
 
     async def _await_cached_prefix(self, wanted: KvRequest) -> None:
         """Wait for a closing session that is about to cache a longer prefix: a retry often arrives during its last pass."""
-        context, longest = self._match(wanted) if self._table.closing else (None, 0)
-        if context is None:
-            return
-        if longest == len(wanted.prefix) and context in self._kv_allocator.kept and not context.replay_rows(longest):
-            return  # Nothing can be better. In a batch, some session with the same system prompt is always closing.
-        closing = [(each.prompt(), task) for each, task in self._table.closing.values() if each.caller == wanted.caller]
-        if tasks := [task for prompt, task in closing if prompt and _may_extend(prompt, wanted.prefix, longest)]:
+        while tasks := self._closing_with_prefix(wanted):
             await asyncio.wait(tasks)  # The promise has the deadline.
+            if self._claimable(wanted)[1] >= self._match(wanted)[1]:  # Otherwise the best match has begun to close meanwhile.
+                return
+
+    def _closing_with_prefix(self, wanted: KvRequest) -> list[asyncio.Task[int]]:
+        """Return the tasks of the closing sessions that may leave a better prefix than a new session could claim now."""
+        if not self._table.closing:
+            return []
+        context, length = self._claimable(wanted)
+        if context is not None and length == len(wanted.prefix) and not context.replay_rows(length):
+            is_copy_costly = context not in self._kv_allocator.kept and length >= LONG_PREFIX_TOKENS
+            if not is_copy_costly:  # In a batch, some session with the same system prompt is always closing.
+                return []
+        if not (longest := self._match(wanted)[1]):
+            return []
+        closing = [(each.prompt(), task) for each, task in self._table.closing.values() if each.caller == wanted.caller]
+        return [task for prompt, task in closing if prompt and _may_extend(prompt, wanted.prefix, longest)]
+
+    def _claimable(self, wanted: KvRequest) -> tuple[CachedPrefix | None, int]:
+        """Return the longest prefix that is cached or in a running session, and its length in tokens."""
+        if wanted.caller is None or not wanted.prefix:
+            return None, 0
+        return self._kv_allocator.kept.match(wanted.caller, wanted.prefix, self._open_prompts(wanted))
 
     def _match(self, wanted: KvRequest) -> tuple[CachedPrefix | None, int]:
         """Return the longest prefix that is cached or about to be, and its length in tokens."""

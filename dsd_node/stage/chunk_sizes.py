@@ -103,6 +103,16 @@ def in_whole_kernels(costs: PrefillCosts, rows: int) -> int:
     return whole if whole * costs.mean_row_seconds <= MAX_SHARED_CHUNK_SECONDS else rows
 
 
+def is_worth_finishing(costs: PrefillCosts, load: PassDemands, rows: int, budget: int) -> bool:
+    """Return whether a CPU's pass should grow from `budget` to the `rows` that finish a prompt, beside other sessions.
+
+    A rest of less than a kernel would read all weights again. For a lone prompt it is worth that, since stages then overlap.
+    """
+    is_near = rows < max(budget, KERNEL_ROWS) + KERNEL_ROWS
+    has_others = load.is_shared or load.decode_seconds is not None
+    return has_others and is_near and rows * costs.mean_row_seconds <= MAX_SHARED_CHUNK_SECONDS
+
+
 def turn_rows(costs: PrefillCosts, load: PassDemands) -> int:
     """Return the rows of a pass that takes turns with the decoding sessions, or 0 if passes are short enough to alternate.
 

@@ -1,11 +1,12 @@
 """The order in which a stage prefills waiting prompts: its owner's first, then the shortest remaining, with ageing."""
 
 import math
-from collections.abc import Hashable, Iterator
+from collections.abc import Callable, Hashable, Iterator
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 
 from dsd_core.decoding.frames import Frame
+from dsd_core.decoding.round_clock import MIN_ROUND_TIMEOUT_SECONDS, PREFILL_TURN_SECONDS, SHORT_PROMPT_ROWS
 from dsd_node.stage.chunk_sizes import WHOLE_MODEL, Route
 
 Chunk = TypeVar("Chunk")
@@ -19,7 +20,7 @@ MAX_ANNOUNCED_ROWS = 1 << 24
 AGEING_PERIOD = 5
 """One prefill pass in this many goes to the prompt that has waited longest, so that short ones cannot starve it."""
 MAX_WAIT_SECONDS = 5.0
-"""A prompt that has waited this long goes next, because only a computed chunk renews its client's deadline."""
+"""A prompt that has waited this long goes next, because keepalives renew its client's deadline only for a limited time."""
 CHARGE_SECONDS = 60.0
 """The time constant with which a caller's charge decays. It exceeds most prefills, which could otherwise be split for free."""
 
@@ -45,6 +46,10 @@ class PrefillBacklog:
     """The rows that its sender says are still to come. They size its passes, but do not rank it: a peer may lie."""
     is_owners: bool = False
     """Whether the session's client is on the node's own machine or LAN."""
+    keep_alive: Callable[[], None] = lambda: None
+    """Tells the session's client that the stage is still working."""
+    silent_since: float = 0.0
+    """When its chunk was queued, or its latest keepalive was due."""
 
     def add(self, frame: Frame, now: float, announced_rows: int = 0) -> None:
         if not frame.nodes:
@@ -64,6 +69,11 @@ class PrefillBacklog:
     def is_short(self) -> bool:
         """Whether so little of the prompt is left that its session counts as decoding."""
         return self.is_complete and self.rows <= MAX_DECODE_ROWS
+
+    @property
+    def client_timeout(self) -> float:
+        """The seconds of silence after which a client may give up its lane, and send these rows again."""
+        return MIN_ROUND_TIMEOUT_SECONDS + (PREFILL_TURN_SECONDS if self.rows > SHORT_PROMPT_ROWS else 0.0)
 
     @property
     def prompt_rows(self) -> int:
@@ -100,8 +110,13 @@ class PrefillQueue(Generic[Chunk]):
     def __iter__(self) -> Iterator[Chunk]:
         return (chunk for chunk, _ in self._chunks.values())
 
+    @property
+    def are_all_short(self) -> bool:
+        return all(prompt.is_short for prompt in self._chunks)
+
     def put(self, prompt: PrefillBacklog, chunk: Chunk, now: float) -> None:
         self._chunks[prompt] = chunk, now
+        prompt.silent_since = now
         self.forget(prompt)
 
     def discard(self, prompt: PrefillBacklog) -> None:
@@ -155,6 +170,13 @@ class PrefillQueue(Generic[Chunk]):
             if waiting - {prompt.caller}:
                 self._charges[prompt.caller] = self._charges.get(prompt.caller, 0.0) + rows
                 prompt.charged_rows += rows
+
+    def due_keepalives(self, now: float) -> list[PrefillBacklog]:
+        """Return the waiting prompts that have been silent for half their timeout. The caller sends their keepalives."""
+        due = [prompt for prompt in self._chunks if now - prompt.silent_since >= prompt.client_timeout / 2]
+        for prompt in due:
+            prompt.silent_since = now
+        return due
 
     def _oldest_is_due(self, now: float) -> bool:
         _, queued_at = next(iter(self._chunks.values()))

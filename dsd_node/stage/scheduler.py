@@ -34,6 +34,7 @@ from dsd_node.stage.chunk_sizes import (
     MIN_CHUNK_TOKENS,
     PassDemands,
     in_whole_kernels,
+    is_worth_finishing,
     prefill_budget,
     turn_rows,
     turn_seconds,
@@ -75,6 +76,8 @@ class _Work:
 
     do: Callable[[], Any]
     result: "asyncio.Future[Any]" = field(default_factory=lambda: asyncio.get_running_loop().create_future())
+    batches_before: int = 0
+    """The batches that had ended when it was queued."""
 
 
 class Scheduler:
@@ -106,6 +109,7 @@ class Scheduler:
         self._is_busy = False
         self._batch_window = BatchWindow()
         self._groups = Groups(is_first=span.starts)
+        self._batches = 0
         self._batch_passes = 0
         """The forward passes that the running batch has taken so far."""
         self._window_timer: asyncio.TimerHandle | None = None
@@ -247,6 +251,8 @@ class Scheduler:
 
     def chunk_tokens_for(self, tree: StageTree, prompt: PrefillBacklog | None = None) -> int:
         """Return the most rows that this session should submit at once: of its `prompt`, or else of drafts or a replay."""
+        if prompt is not None and prompt.is_short:  # Its pass decides whether to cut it.
+            return prompt.rows
         return prefill_budget(self.prefill_costs, self._load(tree, prompt), MIN_CHUNK_TOKENS)
 
     @property
@@ -281,6 +287,8 @@ class Scheduler:
         self._queue.append(waiting)
         if isinstance(waiting, QueuedFrame):
             self._batch_window.on_frame(waiting.tree)
+        else:
+            waiting.batches_before = self._batches
         self._schedule()
 
     def _schedule(self) -> None:
@@ -292,7 +300,7 @@ class Scheduler:
         while not self._is_busy and (self._queue or self._prompts):
             now = loop.time()
             prefill_at, decode_at = self._prompts.ready_at(now, self._held_until(now)), self._queue_ready_at(now)
-            if prefill_at <= now and (self._is_prefill_due or not self._queue):
+            if prefill_at <= now and self._is_prefill_next():
                 self._is_prefill_due = False
                 frames = self._take_frames()
                 self._start_batch([*frames, *self._take_prompts(now, sum(len(each.frame.nodes) for each in frames))])
@@ -302,6 +310,14 @@ class Scheduler:
             else:
                 self._window_timer = loop.call_at(min(at for at in (prefill_at, decode_at) if at > now), self._schedule)
                 return
+
+    def _is_prefill_next(self) -> bool:
+        """Return whether the waiting prompts go before the head of the queue. Their pass takes the queued frames along."""
+        if not self._queue:
+            return True
+        if isinstance(head := self._queue[0], _Work):  # With one job per pass, an open or a close would wait for many passes.
+            return self._is_prefill_due and head.batches_before == self._batches
+        return self._is_prefill_due or self._prompts.are_all_short
 
     def _queue_ready_at(self, now: float) -> float:
         """Return when the head of the queue may run. A frame waits for its group, or until the batch window closes."""
@@ -343,18 +359,22 @@ class Scheduler:
         free_rows = max(MIN_BUDGET_ROWS, max_pass_rows(self.span) - decode_rows)
         taken: dict[PrefillBacklog, int] = {}
         for prompt, chunk in chunks:
-            budget = min(free_rows, prefill_budget(self.prefill_costs, self._load(chunk.tree, prompt))) - sum(taken.values())
+            load, spent = self._load(chunk.tree, prompt), sum(taken.values())
+            budget = min(free_rows, prefill_budget(self.prefill_costs, load)) - spent
             is_scrap = bool(taken) and isinstance(self.span, ReplayingSpan) and len(chunk.frame.nodes) > budget
             if budget < MIN_BUDGET_ROWS or is_scrap:
                 break
             if self.uses_cpu:
-                others = decode_rows + sum(taken.values())
-                whole = in_whole_kernels(self.prefill_costs, others + budget) - others
-                budget = whole if MIN_BUDGET_ROWS <= whole <= free_rows - sum(taken.values()) else budget
+                whole = in_whole_kernels(self.prefill_costs, decode_rows + spent + budget) - decode_rows - spent
+                if prompt.is_short and is_worth_finishing(self.prefill_costs, load, spent + prompt.rows, spent + budget):
+                    whole = prompt.rows
+                budget = whole if MIN_BUDGET_ROWS <= whole <= free_rows - spent else budget
             if not chunk.tree.is_indivisible(chunk.frame):
                 chunk.frame = replace(chunk.frame, nodes=chunk.frame.nodes[:budget])
             taken[prompt] = len(chunk.frame.nodes)
         self._prompts.take(taken, now)
+        for prompt in self._prompts.due_keepalives(now):
+            prompt.keep_alive()
         return [chunk for prompt, chunk in chunks if prompt in taken]
 
     def _load(self, tree: StageTree, prompt: PrefillBacklog | None) -> PassDemands:
@@ -443,6 +463,7 @@ class Scheduler:
         if all(item.waiting.prompt is None for item in items):
             self._groups.on_batch(len(items), self._batch_passes)
         self._is_busy, self.prefill_seconds, self._batch_passes = False, 0.0, 0
+        self._batches += 1
         self._advanced_at = asyncio.get_running_loop().time()
         self._schedule()
 

@@ -108,6 +108,7 @@ class ServedSession:
         self._metrics = metrics
         self._tree = StageTree(options.max_tokens or kv_cache.capacity, cached_tokens, options.images)
         self._backlog = PrefillBacklog(options.owner, route=options.route, is_owners=options.is_owners)
+        self._backlog.keep_alive = self.keep_alive
         scheduler.note_decoding(self._tree)
         self._grow = grow
         self._committed_to = TreeTokenId(len(cached_tokens))
@@ -250,6 +251,7 @@ class ServedSession:
             return
         self._closed.set_result(reason)
         self.pieces.close()
+        self._backlog.keep_alive = lambda: None  # The cycle would keep this session until a garbage collection.
         self._scheduler.note_closed(self._tree, self._backlog)
         if self._downstream is not None:
             self._downstream.close()

@@ -223,6 +223,8 @@ def cache_aware_pipeline(
         return ROUNDS * (seconds(pipeline) - is_warm * LATENCY_NOISE_SECONDS) - cached_tokens * row_seconds
 
     others = [tuple(stages[name] for name in names) for names in known if stages.keys() >= set(names)]
+    if all(names_of(other) == names_of(soonest) for other in others):
+        return soonest
     # The peers of a known pipeline may have moved to other layers since.
     return min([soonest, *filter(is_pipeline, others)], key=expected_seconds)
 

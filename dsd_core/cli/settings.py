@@ -7,7 +7,7 @@ import sys
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from difflib import get_close_matches
-from functools import wraps
+from functools import cached_property, wraps
 from pathlib import Path
 from typing import Any
 
@@ -65,9 +65,9 @@ class Program(click.Group):
                 error.param_hint = _source_of(error.param, error.ctx, self.table) or error.param_hint
             raise
 
-    @property
+    @cached_property
     def options(self) -> dict[str, click.Option]:
-        """The configurable options of all subcommands, by their key in config.toml."""
+        """The configurable options of all subcommands, by their key in config.toml. A gateway asks many times a second."""
         return {key: option for command in reversed(list(self.commands.values())) for key, option in settable(command).items()}
 
 

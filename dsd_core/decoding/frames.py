@@ -44,6 +44,8 @@ class Frame:
     """The size that its session would like every frame of those groups to have; 0 for no opinion."""
     defers_drafts: bool = field(default=False, repr=False)
     """Whether the verdicts should leave before the head drafts. Its drafts then follow in a message of their own."""
+    skips_refuted: bool = field(default=False, repr=False)
+    """Whether the last stage may leave out the verdicts of drafts that its own choices refute."""
 
 
 def split_into_frames(nodes: Sequence[Node], asked: int, chunk: int) -> list[Sequence[Node]]:
@@ -140,6 +142,8 @@ class ComputeTime:
         return ComputeTime(self.total + seconds, slowest, others, self.transfer, self.slowest_transfer, sharing)
 
     def plus_transfer(self, seconds: float) -> "ComputeTime":
+        if not seconds:
+            return self
         return replace(self, transfer=self.transfer + seconds, slowest_transfer=max(self.slowest_transfer, seconds))
 
 

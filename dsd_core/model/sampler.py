@@ -50,6 +50,8 @@ class SampleRequest:
     """For each asked row, the token ids up to and including it. They may be empty unless the rule needs them."""
     grammar_mask: Callable[[NDArray[np.int64]], TokenMask | None] | None = None
     """Returns the mask after a completion's tokens, or None on a branch that cannot be committed. May raise UsageError."""
+    skips_refuted: bool = False
+    """Whether a backend may leave out the verdicts of drafts that the choices for this frame's other rows refute."""
     head_depth: int = 0
     """The most steps that the span's head drafts after a tapped frame."""
     on_drafts: Callable[[HeadDrafts], object] = lambda _: None

@@ -4,9 +4,10 @@ Lengths of repeated fields are checked before iteration, because a small message
 """
 
 import math
+import operator
 from collections.abc import Sequence
 from dataclasses import replace
-from itertools import pairwise
+from typing import Any
 
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.decoding.choice.target import MAX_GRAMMAR_CHARS, ChoiceRule, Grammar
@@ -82,6 +83,7 @@ def frame_to_wire(
         keep=frame.keep,
         head_depth=frame.head_depth,
         defers_drafts=frame.defers_drafts,
+        skips_refuted=frame.skips_refuted,
         groups=frame.groups,
         wanted_rows=frame.wanted_rows,
         hidden=hidden,
@@ -109,20 +111,25 @@ def frame_from_wire(message: stage_pb2.Frame, *, vocab_size: int, has_images: bo
         raise ProtocolError(f"a frame holds at most {MAX_FRAME_ROWS} rows, not {rows}")
     if not rows == len(message.parents) == len(message.tokens) == len(message.wants_verdict):
         raise ProtocolError("the columns of a frame differ in length")
-    if sum(message.wants_verdict) > MAX_VERDICT_ROWS:
-        raise ProtocolError(f"at most {MAX_VERDICT_ROWS} rows of a frame may want a verdict, not {sum(message.wants_verdict)}")
-    text = [token for token in message.tokens if not is_image_token(token)] if has_images else message.tokens
+    # Slices are lists, which are several times as fast to read as protobuf's containers.
+    columns: list[Any] = [message.nodes[:], message.parents[:], message.tokens[:], message.wants_verdict[:]]
+    ids, _, tokens, wants_verdict = columns
+    if sum(wants_verdict) > MAX_VERDICT_ROWS:
+        raise ProtocolError(f"at most {MAX_VERDICT_ROWS} rows of a frame may want a verdict, not {sum(wants_verdict)}")
+    text = [token for token in tokens if not is_image_token(token)] if has_images else tokens
     if text and max(text) >= vocab_size:
         raise ProtocolError(f"token {max(text)} is not in the vocabulary of {vocab_size}")
-    if rows and not (message.nodes[0] > 0 and all(node < next_ for node, next_ in pairwise(message.nodes))):
+    if not all(map(operator.lt, [0, *ids], ids)):
         raise ProtocolError("the ids of a frame's rows do not grow from above 0")
-    columns = zip(message.nodes, message.parents, message.tokens, message.wants_verdict, strict=True)
-    nodes = tuple(
-        FrameRow(TreeTokenId(node), TreeTokenId(parent), TokenId(token), wants) for node, parent, token, wants in columns
+    return Frame(
+        tuple(map(FrameRow, *columns)),
+        TreeTokenId(message.keep),
+        message.head_depth if message.HasField("head_depth") else None,
+        min(message.groups, MAX_GROUPS),
+        message.wanted_rows,
+        message.defers_drafts,
+        message.skips_refuted,
     )
-    head_depth = message.head_depth if message.HasField("head_depth") else None
-    groups = min(message.groups, MAX_GROUPS)
-    return Frame(nodes, TreeTokenId(message.keep), head_depth, groups, message.wanted_rows, message.defers_drafts)
 
 
 def time_from_wire(message: stage_pb2.Frame | stage_pb2.StreamVerdictsResponse) -> ComputeTime:

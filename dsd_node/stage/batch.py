@@ -86,10 +86,9 @@ def prepare_item(waiting: QueuedFrame) -> BatchItem | None:
     hidden = waiting.hidden.only(live) if waiting.hidden else None
     taps = waiting.taps.only(live) if waiting.taps else None
     sampling = _sampling(waiting, alive)
-    item = BatchItem(waiting, alive, TreeRows.placed(waiting.kv_cache, alive, placement, hidden, taps, sampling))
-    if sampling is not None and taps is not None:
-        item.drafts, sampling.head_depth = waiting.result.get_loop().create_future(), alive.head_depth or 0
-    return item
+    rows = TreeRows.placed(waiting.kv_cache, alive, placement, hidden, taps, sampling)
+    runs_head = sampling is not None and taps is not None
+    return BatchItem(waiting, alive, rows, waiting.result.get_loop().create_future() if runs_head else None)
 
 
 def settle_drafts(pending: PendingDrafts, drafts: HeadDrafts) -> None:
@@ -103,4 +102,5 @@ def _sampling(waiting: QueuedFrame, frame: Frame) -> SampleRequest | None:
         return None
     wanted = [row.id for row in frame.nodes if row.wants_verdict]
     histories = waiting.tree.paths(wanted) if waiting.rule.needs_history else [NO_HISTORY] * len(wanted)
-    return SampleRequest(Sampler(waiting.rule), histories, waiting.matcher.mask if waiting.matcher else None)
+    grammar_mask = waiting.matcher.mask if waiting.matcher else None
+    return SampleRequest(Sampler(waiting.rule), histories, grammar_mask, frame.skips_refuted, frame.head_depth or 0)

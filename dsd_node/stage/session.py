@@ -464,6 +464,9 @@ class ServedSession:
     async def _send_verdicts(self, message: stage_pb2.StreamVerdictsResponse, computed: Computed) -> None:
         """Send verdicts with the head's drafts, or ahead of them if the frame has asked for that."""
         self._replay.report(message)
+        if computed.frame.skips_refuted and len(computed.verdicts) < len(computed.frame.nodes):
+            sampled = message.nodes[:]
+            message.refuted.extend([row.id for row in computed.frame.nodes if row.wants_verdict and row.id not in sampled])
         if computed.drafts is not None:
             if computed.frame.defers_drafts and not computed.drafts.done():
                 message.drafts_follow = True

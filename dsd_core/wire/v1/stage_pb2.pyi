@@ -1079,6 +1079,7 @@ class Frame(google.protobuf.message.Message):
     REPLAYED_FROM_FIELD_NUMBER: builtins.int
     HEAD_DEPTH_FIELD_NUMBER: builtins.int
     DEFERS_DRAFTS_FIELD_NUMBER: builtins.int
+    SKIPS_REFUTED_FIELD_NUMBER: builtins.int
     TAPS_FIELD_NUMBER: builtins.int
     IMAGE_ROWS_FIELD_NUMBER: builtins.int
     LATER_ROWS_FIELD_NUMBER: builtins.int
@@ -1124,6 +1125,8 @@ class Frame(google.protobuf.message.Message):
     """The most steps, up to 8, that the head drafts after this frame. With 0, the frame is not tapped and the head skips it."""
     defers_drafts: builtins.bool
     """The verdicts should not wait for the head, whose drafts then follow in a message of their own. A stage may ignore this."""
+    skips_refuted: builtins.bool
+    """The client commits only this lane's choices, so a draft that they refute needs no verdict. A stage may ignore this."""
     later_rows: builtins.int
     """Hints in a frame that ends inside a prompt, by which a stage sizes its passes: the prompt's rows after this frame, and
     those of them that the sender has ready and sends at once.
@@ -1184,13 +1187,14 @@ class Frame(google.protobuf.message.Message):
         replayed_from: builtins.int | None = ...,
         head_depth: builtins.int | None = ...,
         defers_drafts: builtins.bool = ...,
+        skips_refuted: builtins.bool = ...,
         taps: global___Tensor | None = ...,
         image_rows: global___Tensor | None = ...,
         later_rows: builtins.int = ...,
         ready_rows: builtins.int | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_head_depth", b"_head_depth", "_ready_rows", b"_ready_rows", "_replayed_from", b"_replayed_from", "head_depth", b"head_depth", "hidden", b"hidden", "image_rows", b"image_rows", "ready_rows", b"ready_rows", "replayed_from", b"replayed_from", "taps", b"taps"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_head_depth", b"_head_depth", "_ready_rows", b"_ready_rows", "_replayed_from", b"_replayed_from", "compute_micros", b"compute_micros", "decoding_sessions", b"decoding_sessions", "defers_drafts", b"defers_drafts", "draining", b"draining", "groups", b"groups", "head_depth", b"head_depth", "hidden", b"hidden", "image_rows", b"image_rows", "keep", b"keep", "later_rows", b"later_rows", "nodes", b"nodes", "other_rows", b"other_rows", "other_sessions", b"other_sessions", "parents", b"parents", "pass_sessions", b"pass_sessions", "ready_rows", b"ready_rows", "replay_to", b"replay_to", "replayed_from", b"replayed_from", "slowest_micros", b"slowest_micros", "slowest_transfer_micros", b"slowest_transfer_micros", "taps", b"taps", "tokens", b"tokens", "transfer_micros", b"transfer_micros", "usual_rows", b"usual_rows", "waiting", b"waiting", "wanted_rows", b"wanted_rows", "wants_chains", b"wants_chains", "wants_verdict", b"wants_verdict"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_head_depth", b"_head_depth", "_ready_rows", b"_ready_rows", "_replayed_from", b"_replayed_from", "compute_micros", b"compute_micros", "decoding_sessions", b"decoding_sessions", "defers_drafts", b"defers_drafts", "draining", b"draining", "groups", b"groups", "head_depth", b"head_depth", "hidden", b"hidden", "image_rows", b"image_rows", "keep", b"keep", "later_rows", b"later_rows", "nodes", b"nodes", "other_rows", b"other_rows", "other_sessions", b"other_sessions", "parents", b"parents", "pass_sessions", b"pass_sessions", "ready_rows", b"ready_rows", "replay_to", b"replay_to", "replayed_from", b"replayed_from", "skips_refuted", b"skips_refuted", "slowest_micros", b"slowest_micros", "slowest_transfer_micros", b"slowest_transfer_micros", "taps", b"taps", "tokens", b"tokens", "transfer_micros", b"transfer_micros", "usual_rows", b"usual_rows", "waiting", b"waiting", "wanted_rows", b"wanted_rows", "wants_chains", b"wants_chains", "wants_verdict", b"wants_verdict"]) -> None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_head_depth", b"_head_depth"]) -> typing.Literal["head_depth"] | None: ...
     @typing.overload
@@ -1270,6 +1274,7 @@ class StreamVerdictsResponse(google.protobuf.message.Message):
     REPLAYED_FROM_FIELD_NUMBER: builtins.int
     DRAFTS_FIELD_NUMBER: builtins.int
     DRAFTS_FOLLOW_FIELD_NUMBER: builtins.int
+    REFUTED_FIELD_NUMBER: builtins.int
     compute_micros: builtins.int
     slowest_micros: builtins.int
     other_sessions: builtins.int
@@ -1314,6 +1319,10 @@ class StreamVerdictsResponse(google.protobuf.message.Message):
     def drafts(self) -> global___HeadDrafts:
         """Set if the head worked on the frame."""
 
+    @property
+    def refuted(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+        """Only for a frame with `skips_refuted`: the rows that were computed, but not sampled, since these verdicts refute them."""
+
     def __init__(
         self,
         *,
@@ -1338,9 +1347,10 @@ class StreamVerdictsResponse(google.protobuf.message.Message):
         replayed_from: builtins.int | None = ...,
         drafts: global___HeadDrafts | None = ...,
         drafts_follow: builtins.bool = ...,
+        refuted: collections.abc.Iterable[builtins.int] | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_replayed_from", b"_replayed_from", "drafts", b"drafts", "replayed_from", b"replayed_from"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_replayed_from", b"_replayed_from", "choices", b"choices", "compute_micros", b"compute_micros", "decoding_sessions", b"decoding_sessions", "drafts", b"drafts", "drafts_follow", b"drafts_follow", "draining", b"draining", "margins", b"margins", "nodes", b"nodes", "other_rows", b"other_rows", "other_sessions", b"other_sessions", "pass_sessions", b"pass_sessions", "prefilled", b"prefilled", "replayed_from", b"replayed_from", "scored_log_probs", b"scored_log_probs", "slowest_micros", b"slowest_micros", "slowest_transfer_micros", b"slowest_transfer_micros", "statistics", b"statistics", "transfer_micros", b"transfer_micros", "usual_rows", b"usual_rows", "waiting", b"waiting", "wants_chains", b"wants_chains"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_replayed_from", b"_replayed_from", "choices", b"choices", "compute_micros", b"compute_micros", "decoding_sessions", b"decoding_sessions", "drafts", b"drafts", "drafts_follow", b"drafts_follow", "draining", b"draining", "margins", b"margins", "nodes", b"nodes", "other_rows", b"other_rows", "other_sessions", b"other_sessions", "pass_sessions", b"pass_sessions", "prefilled", b"prefilled", "refuted", b"refuted", "replayed_from", b"replayed_from", "scored_log_probs", b"scored_log_probs", "slowest_micros", b"slowest_micros", "slowest_transfer_micros", b"slowest_transfer_micros", "statistics", b"statistics", "transfer_micros", b"transfer_micros", "usual_rows", b"usual_rows", "waiting", b"waiting", "wants_chains", b"wants_chains"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_replayed_from", b"_replayed_from"]) -> typing.Literal["replayed_from"] | None: ...
 
 global___StreamVerdictsResponse = StreamVerdictsResponse

@@ -14,7 +14,7 @@ from dsd_core.backends.llama_cpp.kv_cache.branches import Row, SessionTree
 from dsd_core.decoding.choice.history import History, HistoryLike
 from dsd_core.decoding.drafting.shortlist import Shortlist
 from dsd_core.decoding.frames import Candidate, Verdict
-from dsd_core.decoding.ids import TokenId, TreeTokenId
+from dsd_core.decoding.ids import ROOT, TokenId, TreeTokenId
 from dsd_core.errors import DsdError, UsageError
 from dsd_core.model.interface import Output, SessionKvCache, TreeRows
 from dsd_core.model.sampler import Sampler, SampleRequest
@@ -80,7 +80,9 @@ class BatchSampling:
             session, history = frame.session, frame.request.histories[frame.rows.asked.index(index)]
             kept, added = _advance(session, History.of(history)) if session.sampler.rule.params.counts_tokens else (0, [])
             row_id, position = frame.rows.ids.item(index), frame.rows.positions.item(index) + 1
-            plan += [session.id, row_id, position, _mask_number(frame, history, masks), kept, len(added), *added]
+            may_skip = frame.request.skips_refuted and frame.rows.keep is not None and row_id > frame.rows.keep
+            plan += [session.id, row_id, frame.rows.parents.item(index) if may_skip else ROOT, frame.rows.tokens.item(index)]
+            plan += [position, _mask_number(frame, history, masks), kept, len(added), *added]
         parts, taps = self._drafting.parts(rows) if self._drafting is not None else ([], [])
         if parts:
             fields["tapped"] = parts
@@ -96,11 +98,11 @@ class BatchSampling:
                 continue
             length = int(values.item(at))
             encoded, at = values[at + 1 : at + 1 + length], at + 1 + length
-            if frame.session.sampler.draft_vocab_size is None:
-                frame.samples[index] = _verdict(frame.rows.ids.item(index), encoded.tolist())
-            else:
+            if frame.session.sampler.draft_vocab_size is not None:
                 tokens, scores = encoded.reshape(2, -1)
                 frame.samples[index] = Shortlist(tokens.astype(np.int64), scores.astype(np.float32))
+            elif length:
+                frame.samples[index] = _verdict(frame.rows.ids.item(index), encoded.tolist())
 
     def finish(self, follow: Callable[[Message | None], Message]) -> None:
         """Wait for the head's drafts of the latest pass, and deliver them."""
@@ -113,7 +115,7 @@ class BatchSampling:
         frame = self._frames[owner]
         if frame.error is not None:
             raise frame.error
-        return Output(None, None, None, [frame.samples[index] for index in frame.rows.asked])
+        return Output(None, None, None, [frame.samples[index] for index in frame.rows.asked if index in frame.samples])
 
     def clear(self) -> None:
         self._frames, self._asked = {}, []
@@ -161,8 +163,8 @@ def _advance(session: _Session, history: History) -> tuple[int, list[int]]:
     return kept, history[kept:].tolist()
 
 
-def _verdict(row: int, values: Sequence[float]) -> Verdict:
+def _verdict(row: int, values: Sequence[Any]) -> Verdict:
     choice, margin, entropy, scored, *top = values
-    candidates = [Candidate(TokenId(int(top[at])), top[at + 1], top[at + 2]) for at in range(0, len(top), 3)]
-    optional = [None if math.isnan(value) else value for value in (entropy, scored)]
-    return Verdict(TreeTokenId(row), TokenId(int(choice)), margin, tuple(candidates), *optional)
+    candidates = tuple(map(Candidate, map(TokenId, map(int, top[::3])), top[1::3], top[2::3]))
+    optional = None if math.isnan(entropy) else entropy, None if math.isnan(scored) else scored
+    return Verdict(TreeTokenId(row), TokenId(int(choice)), margin, candidates, *optional)

@@ -11,12 +11,13 @@
 
 The parent's side is in `../passes/sampling.py` and `../heads/drafting.py`.
 
-For each marked row, the plan holds its session, its tree token, the position to sample, the number of its mask or -1, and its
-history: how many tokens of the session's previous history it keeps, how many it adds, and those.
-Each sample is its length, and then:
+For each marked row, the plan holds its session, its id, the parent whose choice may refute it or else 0, its token, the
+position to sample, the number of its mask or -1, and its history: how many tokens of the session's previous history it keeps,
+how many it adds, and those. Each sample is its length, and then:
 
     a verdict       choice, margin, entropy, scored log-probability (NaN for None), and (token, log-probability, score) triples
     a shortlist     its tokens, then their scores
+    a refuted row   nothing
 """
 
 import math
@@ -83,6 +84,9 @@ class _Row:
     position: int
     history: History
     mask: TokenMask | None
+    parent: "_Row | None"
+    """The row whose choice must be `token` for this one to be sampled, if any."""
+    token: int
     choice: int | None = None
 
 
@@ -154,12 +158,13 @@ class WorkerSampler:
     def _read_plan(self, packed: NDArray[np.int64], masks: Sequence[TokenMask]) -> None:
         plan, at, self._rows = packed.tolist(), 0, {}
         while at < len(plan):
-            session_id, row_id, position, mask, kept, added = plan[at : at + 6]
-            at += 6 + added
+            session_id, row_id, parent_id, token, position, mask, kept, added = plan[at : at + 8]
+            at += 8 + added
             session = self._sessions[session_id]
             if kept or added:
                 session.history = session.history.continued(kept, packed[at - added : at])
-            row = _Row(session.sampler, position, session.history, masks[mask] if mask >= 0 else None)
+            parent = self._rows.get((session_id, parent_id))
+            row = _Row(session.sampler, position, session.history, masks[mask] if mask >= 0 else None, parent, token)
             self._rows[session_id, row_id] = row
             if session.sampler.draft_vocab_size is None and session.sampler.rule.params.samples_all_tokens:
                 self._cache_noise(session.sampler.rule, position)
@@ -169,6 +174,9 @@ class WorkerSampler:
         samples: list[float] = []
         errors = {}
         for number, row in enumerate(self._rows.values()):
+            if row.parent is not None and row.parent.choice != row.token:
+                samples.append(0)
+                continue
             try:
                 sample = row.sampler.sample(0, _in_range(logits[number]), row.position, row.history, row.mask)
             except DsdError as error:

@@ -159,7 +159,7 @@ class StageTree(CompactTree[_Row]):
 
     def place(self, frame: Frame) -> Placement:
         """Mark the live rows of a registered frame as occupying the KV cache, and return them. There may be none."""
-        rows, tree_rows = list[int](), list[_Row]()
+        tree_rows, columns = [], []
         for row, sent in enumerate(frame.nodes):
             if (tree_row := self.get(sent.id)) is None:
                 continue
@@ -170,20 +170,14 @@ class StageTree(CompactTree[_Row]):
                 self._placed = tree_row.position + 1
             if not tree_row.pruned:
                 tree_row.placed = True
-                rows.append(row)
                 tree_rows.append(tree_row)
+                columns += [row, tree_row.id, tree_row.parent, tree_row.position]
         self.held += len(tree_rows)
-        freed = tuple(self._freed) if rows else ()  # an empty placement never reaches the backend
+        freed = tuple(self._freed) if tree_rows else ()  # an empty placement never reaches the backend
         del self._freed[: len(freed)]
-        return Placement(
-            rows=np.array(rows, dtype=np.int64),
-            nodes=np.array([tree_row.id for tree_row in tree_rows], dtype=np.int64),
-            parents=np.array([tree_row.parent for tree_row in tree_rows], dtype=np.int64),
-            positions=np.array([tree_row.position for tree_row in tree_rows], dtype=np.int64),
-            freed=freed,
-            keep=self.keep_of(frame),
-            images=self._place_images(frame, tree_rows) if self.images else None,
-        )
+        table = np.array(columns, np.int64).reshape(-1, 4).T.copy()
+        images = self._place_images(frame, tree_rows) if self.images else None
+        return Placement(table[0], table[1], table[2], table[3], freed, self.keep_of(frame), images)
 
     def keep_of(self, frame: Frame) -> TreeTokenId:
         """Return the `keep` to forward with a frame or a part of one: the deepest committed token up to its last row."""
@@ -208,13 +202,21 @@ class StageTree(CompactTree[_Row]):
 
     def paths(self, rows: Sequence[TreeTokenId]) -> list[History]:
         """Return the token ids from the root to each of `rows` inclusive, without copying their common prefix."""
-        histories = []
-        for length, drafts in map(self.split_path, rows):
-            if length != len(self._history):
-                kept = min(length, len(self._history))
-                self._history = self._history.continued(kept, self.trunk_values[kept:length])
-            histories.append(self._history.with_drafts([draft.token for draft in drafts]))
-        return histories
+        histories: dict[TreeTokenId, History] = {}
+        for row in rows:
+            draft = self.objects.get(row)
+            if draft is not None and draft.parent in histories:
+                histories[row] = histories[draft.parent].with_drafts([draft.token])
+            else:
+                histories[row] = self._history_of(row)
+        return [histories[row] for row in rows]
+
+    def _history_of(self, row: TreeTokenId) -> History:
+        length, drafts = self.split_path(row)
+        if length != (known := len(self._history)):
+            kept = min(length, known)
+            self._history = self._history.continued(kept, self.trunk_values[kept:length])
+        return self._history.with_drafts([draft.token for draft in drafts]) if drafts else self._history
 
     def _parent_id(self, token: _Row) -> int:
         return token.parent

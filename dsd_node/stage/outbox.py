@@ -23,7 +23,7 @@ PROMPT_FRAME_BYTES = 1 << 20
 """The size of the frames into which a pass is split, with taps. A slow link then still delivers one every few seconds."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Outgoing:
     """The result of a pass, and what the next stage is told about it."""
 

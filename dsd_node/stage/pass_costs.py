@@ -31,6 +31,7 @@ class PassCosts:
         self._recent: deque[tuple[int, float]] = deque(maxlen=RECENT_PASSES)
         self._curve: CostCurve | None = None
         """The estimate, until the next sample. An idle node asks for it twice a second."""
+        self._typical_seconds: float | None = None
         self.request_passes = 0
         """The decode passes that sessions have run, without health checks."""
 
@@ -48,6 +49,7 @@ class PassCosts:
         look expensive, so the evidence might not come again."""
         self._recent.append((rows, seconds))
         self._curve = None
+        self._typical_seconds = _lower_quartile([seconds for _, seconds in self._recent])
         if rows > 1 and rows in self._probed:
             self.add_probe(rows, seconds)
 
@@ -59,7 +61,7 @@ class PassCosts:
     @property
     def typical_seconds(self) -> float:
         """The duration of recent decode passes of any size, or else of a probe of one row; 0 before either."""
-        return _lower_quartile([seconds for _, seconds in self._recent]) or self.one_row_seconds
+        return self._typical_seconds or self.one_row_seconds
 
     def curve(self) -> CostCurve | None:
         """Return the current estimate, or None before the first probe.

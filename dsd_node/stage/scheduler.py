@@ -62,6 +62,8 @@ BATCH_WINDOW_SHARE = 0.1
 Without the window, half of sixteen sessions on one machine always miss the others' batch, and batched rows are cheaper. A value
 of 0.2 gives no larger batches.
 """
+SENDING_TURNS = 2
+"""The turns of the event loop in which a result leaves: that of its session's task, and that of the stream of verdicts."""
 NEXT_CHUNK_SHARE = 0.25
 """The longest wait for the next chunk of the first prompt in line, as a fraction of the duration of its previous chunk."""
 
@@ -344,8 +346,12 @@ class Scheduler:
     def _take_frames(self) -> list[QueuedFrame]:
         """Take the queued frames, except those that belong to the next group."""
         taken = self._groups.take(self._waiting_sessions(), asyncio.get_running_loop().time(), self.costs.typical_seconds)
-        frames = [waiting for waiting in self._queue if isinstance(waiting, QueuedFrame) and waiting.tree in taken]
-        self._queue = deque(waiting for waiting in self._queue if isinstance(waiting, _Work) or waiting.tree not in taken)
+        frames, queued, self._queue = [], self._queue, deque()
+        for waiting in queued:
+            if isinstance(waiting, QueuedFrame) and waiting.tree in taken:
+                frames.append(waiting)
+            else:
+                self._queue.append(waiting)
         return frames
 
     def _take_prompts(self, now: float, decode_rows: int) -> list[QueuedFrame]:
@@ -471,7 +477,7 @@ class Scheduler:
         """Add a pass to the cost curve if it decoded, and otherwise to the prefill costs."""
         rows = sum(len(item.frame.nodes) for item in items)
         if all(item.waiting.prompt is None for item in items):
-            self.costs.add_pass(rows, seconds)
+            _after_sending(partial(self.costs.add_pass, rows, seconds))
             self.costs.request_passes += 1
         elif rows >= MIN_BUDGET_ROWS:
             has_logits = 8 * sum(len(item.rows.asked) for item in items) > rows
@@ -509,7 +515,8 @@ class Scheduler:
             loop.call_soon_threadsafe(settle_drafts, pending, drafts)
 
         for item in items:
-            item.skippable_cells = skippable_cells(self.span, item.rows)
+            if item.frame.groups:
+                item.skippable_cells = skippable_cells(self.span, item.rows)
             if item.drafts is not None and item.rows.sampling is not None:
                 item.rows.sampling.on_drafts = partial(on_drafts, item.drafts)
         for outputs in self.span.compute([item.rows for item in items]):
@@ -553,6 +560,11 @@ class Scheduler:
                 outcome.seconds, outcome.other_sessions = seconds, others
                 outcome.sharing = self._groups.sharing(item.waiting.tree, sessions, rows - len(item.frame.nodes))
                 result.set_result(outcome)
+
+
+def _after_sending(upkeep: Callable[[], None], turns: int = SENDING_TURNS) -> None:
+    """Run `upkeep` once the results that are being delivered have been written to their streams."""
+    asyncio.get_running_loop().call_soon(partial(_after_sending, upkeep, turns - 1) if turns else upkeep)
 
 
 def _copy_outcome(done: "asyncio.Future[Any]", result: "asyncio.Future[Any]") -> None:

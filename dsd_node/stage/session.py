@@ -477,6 +477,7 @@ class ServedSession:
                 raise drafts
             message.drafts.CopyFrom(head_drafts_to_wire(drafts))
         await self._verdicts.put(message)
+        await asyncio.sleep(0)  # The stream writes it before this task tidies up.
 
 
 async def _expect_end(requests: AsyncIterator[stage_pb2.StreamFramesRequest]) -> None:

@@ -1,5 +1,6 @@
 """A session's use of the draft head on any stage: which frames are tapped, and the taps that arrive with them."""
 
+from bisect import bisect_left
 from dataclasses import dataclass, replace
 
 from dsd_core.decoding.frames import MAX_HEAD_DEPTH, Frame
@@ -33,8 +34,9 @@ class SessionTaps:
         """Return the frame with its depth resolved, and its taps unless it is not tapped. Raises ProtocolError."""
         if not self.depth or not self.layers or frame.head_depth == 0:
             return frame, None
-        frame = replace(frame, head_depth=min(frame.head_depth or self.depth, MAX_HEAD_DEPTH))
-        width = span.hidden_size * sum(layer < span.layers.start for layer in self.layers)
+        if (depth := min(frame.head_depth or self.depth, MAX_HEAD_DEPTH)) != frame.head_depth:
+            frame = replace(frame, head_depth=depth)
+        width = span.hidden_size * bisect_left(self.layers, span.layers.start)
         if not width:
             return frame, Taps(self.layers)
         if not message.HasField("taps"):  # an older stage has dropped them

@@ -6,6 +6,7 @@ r"""A range of a GGUF model's layers, run by llama.cpp in a worker process.
 All sessions and cached prefixes share one KV cache (`shared_cache.py`), which is sized in `cache_sizing.py`.
 """
 
+import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import replace
@@ -292,8 +293,10 @@ class LlamaSpan(ResizingSpan):
 
     def _run(self, planned: Pass, frames: Mapping[SessionTree, SessionFrame]) -> None:
         """Run one forward pass and distribute its output to the sessions' frames."""
-        with self._pass_timeout.timing(len(planned.rows)) as seconds:
-            run_pass(partial(self._ask, patience=seconds), self._file, planned, frames, self._taps, self._sampling)
+        began, rows = time.monotonic(), len(planned.rows)
+        ask = partial(self._ask, patience=self._pass_timeout.seconds(rows))
+        run_pass(ask, self._file, planned, frames, self._taps, self._sampling)
+        self._pass_timeout.record(rows, time.monotonic() - began)
 
     def send(self, request: Request) -> Message:
         return self._ask(request.KIND, patience=WORKER_TIMEOUT_SECONDS + self.copy_seconds, **request.to_fields())

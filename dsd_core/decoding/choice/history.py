@@ -3,13 +3,14 @@
 Each row of a frame has a history of its own. They share all but their latest tokens, so no row copies or scans the context.
 """
 
-from dataclasses import dataclass, field
+from array import array
+from dataclasses import dataclass
 from functools import cached_property
 
 import numpy as np
 from numpy.typing import NDArray
 
-from dsd_core.decoding.prefix import Integers, as_array, common_prefix
+from dsd_core.decoding.prefix import Integers, as_array, common_prefix, packed
 
 MIN_RECENT_TOKENS = 256
 """The latest tokens that stay out of a new shared part, since they may be drafts."""
@@ -27,25 +28,31 @@ class _Shared:
 
 
 _NOTHING = _Shared(np.empty(0, np.int64))
+_NO_TOKENS = packed(())
 
 
-@dataclass(frozen=True, slots=True, eq=False)
 class History:
-    """An immutable sequence of token ids. Its slices are arrays."""
+    """An immutable sequence of token ids. Its slices are arrays.
 
-    _shared: _Shared = _NOTHING
-    _recent: NDArray[np.int64] = field(default_factory=lambda: _NOTHING.tokens)
+    Histories are made before a pass and read during it, so making one needs no numpy call.
+    """
+
+    __slots__ = ("_recent", "_shared")
+
+    def __init__(self, shared: _Shared = _NOTHING, recent: "array[int]" = _NO_TOKENS) -> None:
+        self._shared = shared
+        self._recent = recent
 
     @staticmethod
     def of(tokens: "HistoryLike") -> "History":
-        return tokens if isinstance(tokens, History) else History(_NOTHING, tokens)
+        return tokens if isinstance(tokens, History) else History(_NOTHING, packed(tokens))
 
     def __len__(self) -> int:
         return len(self._shared.tokens) + len(self._recent)
 
     def __getitem__(self, part: slice) -> NDArray[np.int64]:
         (start, stop, _), shared = part.indices(len(self)), self._shared.tokens
-        recent = self._recent[max(0, start - len(shared)) : max(0, stop - len(shared))]
+        recent = np.frombuffer(self._recent, np.int64)[max(0, start - len(shared)) : max(0, stop - len(shared))]
         return recent if start >= len(shared) else np.concatenate((shared[start:stop], recent))
 
     def seen(self) -> NDArray[np.int64]:
@@ -59,15 +66,15 @@ class History:
 
     def with_drafts(self, drafts: Integers) -> "History":
         """Return this history followed by a few tokens."""
-        return History(self._shared, np.concatenate((self._recent, as_array(drafts))))
+        return History(self._shared, self._recent + packed(drafts))
 
     def continued(self, kept: int, added: Integers) -> "History":
         """Return the first `kept` tokens followed by `added`, as the history from which later ones are derived."""
         recent = kept - len(self._shared.tokens)
         if 0 <= recent <= MAX_RECENT_TOKENS - len(added):
-            return History(self._shared, np.concatenate((self._recent[:recent], as_array(added))))
+            return History(self._shared, self._recent[:recent] + packed(added))
         tokens = np.concatenate((self[:kept], as_array(added)))
-        return History(_Shared(tokens[:-MIN_RECENT_TOKENS]), tokens[-MIN_RECENT_TOKENS:])
+        return History(_Shared(tokens[:-MIN_RECENT_TOKENS]), packed(tokens[-MIN_RECENT_TOKENS:]))
 
 
 HistoryLike = History | NDArray[np.int64]

@@ -5,10 +5,9 @@ import signal
 import subprocess
 import sys
 import threading
-import time
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, suppress
 from functools import cache
 from pathlib import Path
 from typing import Any, ClassVar
@@ -68,16 +67,13 @@ class PassTimeout:
         """Return the timeout. A row never takes longer in a large pass than in a small one."""
         if not (rows and self._latest):  # A pass without rows moves KV cells.
             return WORKER_TIMEOUT_SECONDS
-        measured_rows, seconds = self._latest[min(self._latest, key=lambda size: abs(size - rows.bit_length()))]
+        size = rows.bit_length()
+        measured_rows, seconds = self._latest.get(size) or self._latest[min(self._latest, key=lambda each: abs(each - size))]
         return min(PASS_GRACE_SECONDS + PASS_SLOWDOWN * seconds * max(1.0, rows / measured_rows), WORKER_TIMEOUT_SECONDS)
 
-    @contextmanager
-    def timing(self, rows: int) -> Iterator[float]:
-        """Enclose a pass, and yield its timeout."""
-        began = time.monotonic()
-        yield self.seconds(rows)
+    def record(self, rows: int, seconds: float) -> None:
         if rows:
-            self._latest[rows.bit_length()] = rows, time.monotonic() - began
+            self._latest[rows.bit_length()] = rows, seconds
 
 
 class WorkerProcess:

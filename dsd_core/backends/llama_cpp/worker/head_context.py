@@ -17,6 +17,7 @@ from dsd_core.backends.llama_cpp.worker.fused_ops import create_context
 from dsd_core.backends.llama_cpp.worker.head_cells import SCRATCH, HeadCells
 from dsd_core.backends.llama_cpp.worker.kv_cache import KvCache
 from dsd_core.decoding.choice.token_mask import MaskedLogits, TokenMask, are_allowed
+from dsd_core.decoding.frames import MAX_HEAD_DEPTH
 from dsd_core.errors import UnsupportedModel
 from dsd_core.gguf.head_block import Block
 from dsd_core.model.thread_tuner import pass_shape
@@ -102,6 +103,8 @@ class HeadContext:
         self._vocabulary: int = self._calls.llama_vocab_n_tokens(self._calls.llama_model_get_vocab(model))
         self.cells = HeadCells(_window(self._calls, model))
         self._context: int | None = None
+        self._sequence: int | None = None
+        """The sequence of the session that drafts now."""
 
     @property
     def is_open(self) -> bool:
@@ -134,6 +137,7 @@ class HeadContext:
     def close(self) -> None:
         """Swap all sessions out and free the context."""
         self.cells.swap_all_out()
+        self._sequence = None
         if self._context is not None:
             self._calls.llama_free(self._context)
             self._context = None
@@ -150,8 +154,10 @@ class HeadContext:
         If it `drafts`, return the logits after the last row, or for each position of the `block`. None means that the
         session's cells are lost.
         """
-        rows = len(tokens) + (block.rows if block and drafts else 0)
-        if self._context is None or (sequence := self.cells.swap_in(session, start, rows)) is None:
+        if tapped is not None:  # It also reserves the cells of the steps that follow.
+            rows = len(tokens) + drafts * (block.rows if block else MAX_HEAD_DEPTH - 1)
+            self._sequence = self.cells.swap_in(session, start, rows) if self.is_open else None
+        if (sequence := self._sequence) is None:
             self.cells.free(session)
             return None
         run = self._step if block is None else partial(self._block, block)

@@ -8,7 +8,6 @@ import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -82,12 +81,10 @@ def test_an_unresponsive_worker_times_out(worker: WorkerProcess, monkeypatch: py
     ("measured", "rows", "timeout"),
     [({}, 1, 600), ({1: 0.05}, 1, 121), ({1: 0.05}, 100, 220), ({1: 0.05, 64: 0.2}, 128, 128), ({512: 40}, 512, 600)],
 )
-def test_the_timeout_of_a_pass_follows_the_measured_ones(measured, rows, timeout, monkeypatch):
+def test_the_timeout_of_a_pass_follows_the_measured_ones(measured, rows, timeout):
     timeouts = process.PassTimeout()
     for measured_rows, seconds in measured.items():
-        monkeypatch.setattr(process, "time", SimpleNamespace(monotonic=iter([0.0, seconds]).__next__))
-        with timeouts.timing(measured_rows):
-            pass
+        timeouts.record(measured_rows, seconds)
     assert (timeouts.seconds(rows), timeouts.seconds(0)) == (pytest.approx(timeout), 600)
 
 

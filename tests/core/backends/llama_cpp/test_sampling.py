@@ -155,3 +155,13 @@ def test_nan_logits_do_not_affect_other_sessions_in_the_same_pass(span, length):
         kv_cache.close()
     assert isinstance(poisoned, UnsupportedModel)
     assert [first.samples[0].choice, last.samples[0].choice] == [expected] * 2
+
+
+@pytest.mark.parametrize(("keep", "sampled"), [(2, [2, 7]), (3, [2, 3, 7]), (None, [2, 3, 4, 5, 6, 7, 8, 9])])
+def test_drafts_that_the_frames_own_choices_refute_are_not_sampled(span, keep, sampled):
+    """The target always chooses 11, which only row 7 holds. A committed row is sampled whatever it holds."""
+    sampler = Sampler(ChoiceRule(SamplingParams(logit_bias=((11, 100.0),))))
+    with closing(span.reserve(20)) as kv_cache:
+        rows = frame(kv_cache, 0, len(TOKENS), sampler)
+        rows.keep, rows.sampling.skips_refuted = keep, True
+        assert [verdict.node for verdict in compute_alone(span, rows).samples] == sampled

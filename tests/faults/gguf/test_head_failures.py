@@ -1,0 +1,47 @@
+"""A worker that dies or hangs in a step of its head, when the frame's verdicts have left it already."""
+
+import os
+from textwrap import dedent
+
+import pytest
+
+from dsd_client import Client
+from dsd_core.backends.llama_cpp.ipc import process
+from tests.core.backends.llama_cpp.heads.tiny_heads import SPANS, TEXT, headed_model
+
+FAILING_WORKER = """
+    import os, pathlib, time
+    from dsd_core.backends.llama_cpp.worker.head_drafter import HeadDrafter
+    draft, fuse = HeadDrafter.draft, pathlib.Path({fuse!r})
+
+    def draft_or_fail(drafter, after, *others):
+        if after.position > 15 and fuse.exists():
+            fuse.unlink()
+            {failure}
+        return draft(drafter, after, *others)
+
+    HeadDrafter.draft = draft_or_fail
+"""
+FAILURES = {"dies": "os._exit(1)", "hangs": "time.sleep(3600)"}
+
+
+@pytest.mark.parametrize("speculation", ["blocking", "streaming"])
+@pytest.mark.parametrize("fate", FAILURES)
+async def test_the_answer_goes_on_unchanged(new_swarm, tmp_path, monkeypatch, fate, speculation):
+    (fuse := tmp_path / "fuse").touch()
+    (tmp_path / "sitecustomize.py").write_text(dedent(FAILING_WORKER.format(fuse=str(fuse), failure=FAILURES[fate])))
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+    monkeypatch.setattr("dsd_core.decoding.lookahead.head_depth.HeadDepth.asked", 3)
+    with headed_model("mtp-qwen35", tmp_path) as model:
+        await new_swarm.start(model, range(SPANS[-1].start))
+        workers = [(await new_swarm.start(model, SPANS[-1], head=True)).engine.span._worker for _ in range(2)]
+        try:
+            async with Client(new_swarm.addresses, str(model), audit=None) as client:
+                plain = await client.generate(TEXT[:10], max_new_tokens=30, speculation="off")
+                result = await client.generate(TEXT[:10], max_new_tokens=30, speculation=speculation, head_drafts="only")
+        finally:
+            for worker in workers:
+                worker.end("the test is over")
+    assert not fuse.exists()
+    assert result.token_ids == plain.token_ids
+    assert result.stats.reroutes >= 1

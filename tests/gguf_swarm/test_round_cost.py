@@ -1,0 +1,88 @@
+"""What a decode round costs the hosts of two stages of a hybrid, in counts. A fast GPU waits for most of this work."""
+
+import os
+import sys
+from collections import Counter
+from pathlib import Path
+from textwrap import dedent
+
+import pytest
+import pytest_asyncio
+
+import dsd_core
+from dsd_client import Client
+from dsd_core.backends.llama_cpp.ipc import process
+from dsd_core.decoding.choice.sampling import SamplingParams
+from tests.conftest import InProcessSwarm
+from tests.core.backends.llama_cpp.heads.tiny_heads import SPANS, TEXT, headed_model
+
+SOURCE = str(Path(dsd_core.__file__).parents[1] / "dsd_")
+WARM_UP_ROUNDS, ROUNDS = 8, 24
+COUNTING_WORKER = """
+    import os, sys
+    log = os.open({log!r}, os.O_WRONLY | os.O_APPEND)
+    sys.setprofile(lambda frame, event, _: event == "call" and {source!r} in frame.f_code.co_filename and os.write(log, b"."))
+"""
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="session")
+async def rig(tmp_path_factory):
+    """The model, its stages, and a file to which their workers append a byte for each call."""
+    folder, swarm = tmp_path_factory.mktemp("round"), InProcessSwarm()
+    (log := folder / "calls").touch()
+    (folder / "sitecustomize.py").write_text(dedent(COUNTING_WORKER.format(log=str(log), source=SOURCE)))
+    with headed_model("mtp-qwen35", folder, deterministic=False) as model:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv("PYTHONPATH", str(folder), prepend=os.pathsep)
+            await swarm.start(model, range(SPANS[-1].start))
+            await swarm.start(model, SPANS[-1], head=True)
+        yield model, swarm, log
+        await swarm.stop()
+
+
+async def per_round(rig, monkeypatch, **options):
+    """Return the mean calls of DSD's functions by where they run, and the messages to the workers by kind."""
+    (model, swarm, log), counts, at_frames, write = rig, Counter(), [], process.write
+
+    def counting(place):
+        def on_event(frame, event, _):
+            if event == "call" and frame.f_code.co_filename.startswith(SOURCE):
+                counts[place] += 1
+                if frame.f_code.co_name == "verdicts_to_wire":
+                    at_frames.append(counts + Counter(workers=log.stat().st_size))
+
+        return on_event
+
+    def counted_write(stream, message):
+        counts[message.kind] += 1
+        write(stream, message)
+
+    monkeypatch.setattr(process, "write", counted_write)
+    for node in swarm.nodes:
+        await node.engine.run(lambda: sys.setprofile(counting("compute threads")))
+    sampling = SamplingParams(temperature=1.0, top_p=0.95, seed=1)
+    async with Client(swarm.addresses, str(model), audit=None) as client:
+        sys.setprofile(counting("event loops"))
+        try:
+            await client.generate(TEXT[:8], max_new_tokens=48, sampling=sampling, **options)
+        finally:
+            sys.setprofile(None)
+    during = at_frames[WARM_UP_ROUNDS + ROUNDS] - at_frames[WARM_UP_ROUNDS]
+    print({name: count / ROUNDS for name, count in during.items()})
+    return {name: count / ROUNDS for name, count in during.items()}
+
+
+async def test_a_plain_round_takes_one_request_per_stage_and_few_calls(rig, monkeypatch):
+    counts = await per_round(rig, monkeypatch, speculation="off")
+    assert counts.pop("event loops") < 1
+    assert counts.pop("compute threads") < 1
+    assert 0 < counts.pop("workers") < 1
+    assert counts == {"compute": 1, "sample": 1, "readout": 1}
+
+
+async def test_the_heads_steps_take_no_further_request_and_few_calls(rig, monkeypatch):
+    counts = await per_round(rig, monkeypatch, speculation="blocking", lookahead=3, head_drafts="only")
+    assert counts.pop("event loops") < 1
+    assert counts.pop("compute threads") < 1
+    assert 0 < counts.pop("workers") < 1
+    assert counts == {"compute": 1, "sample": 1, "readout": 1}

@@ -36,6 +36,7 @@ from dsd_core.wire.codec import (
     SESSION_TIME_BYTES,
     frame_to_wire,
     prefix_to_wire,
+    refuted_from_wire,
     rule_to_wire,
     time_from_wire,
     verdicts_from_wire,
@@ -318,11 +319,12 @@ class LaneLink:
         drafts = head_drafts_from_wire(message, self._vocab_size, announced_by) if self.head is not None else None
         if announced_by is not None and drafts is not None:
             return HeadDrafted(self.lane, drafts)
+        refuted = refuted_from_wire(message)
         self.answered.set()
-        self._answered_to = TreeTokenId(max([self._answered_to, *message.nodes]))
+        self._answered_to = TreeTokenId(max([self._answered_to, *message.nodes, *refuted]))
         self._speed_check.on_answered(self._answered_to, time.monotonic())
         replayed_from = message.replayed_from if message.HasField("replayed_from") else None
-        return VerdictsArrived(self.lane, verdicts, time_from_wire(message), drafts, replayed_from)
+        return VerdictsArrived(self.lane, verdicts, time_from_wire(message), drafts, replayed_from, refuted)
 
     def _parse_verdicts(self, message: stage_pb2.StreamVerdictsResponse) -> tuple[Verdict, ...]:
         try:

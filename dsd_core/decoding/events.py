@@ -156,6 +156,8 @@ class VerdictsArrived:
     drafts: HeadDrafts | None = None
     replayed_from: int | None = None
     """The lowest position from which a recurrent stage recomputed committed tokens, if any did."""
+    refuted: tuple[TreeTokenId, ...] = field(default=(), repr=False)
+    """The frame's other rows, which were computed but not sampled (`Frame.skips_refuted`)."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -179,6 +179,7 @@ class Lane:
         wanted_rows: int = 0,
         *,
         defers_drafts: bool = False,
+        skips_refuted: bool = False,
     ) -> Frame:
         """Build a frame from (tree token, wants verdict) pairs, parents first, and assign their lane-local ids."""
         numbered = []
@@ -188,7 +189,7 @@ class Lane:
             numbered.append(FrameRow(number, self._known_number(row.parent), row.token, wants_verdict))
         self.clock.allow_transfer(self._next - 1 - max(self._latest, self._prefilled, self.read_before))
         kept = self._known_number(keep.id)
-        return Frame(tuple(numbered), kept, head_depth, defers_drafts=defers_drafts, groups=groups, wanted_rows=wanted_rows)
+        return Frame(tuple(numbered), kept, head_depth, groups, wanted_rows, defers_drafts, skips_refuted)
 
     def forget_dropped(self, tree: TokenTree) -> None:
         """Discard the ids of tokens that the tree has dropped, once they make up most of the mapping."""

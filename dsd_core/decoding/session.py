@@ -296,15 +296,18 @@ class Session:
             lane.read_before = min(lane.read_before, arrived.replayed_from)
         if arrived.drafts is not None:
             self._take_head_drafts(lane, arrived.drafts)
-        self._policy.on_verdicts(lane.id, rows, arrived.time, now)
+        refuted = list(map(lane.node, arrived.refuted))
+        self._policy.on_verdicts(lane.id, rows + refuted, arrived.time, now)
+        for token_id in filter(None, rows + refuted):
+            if (round_trip := lane.clock.measure(token_id, now)) is not None:
+                self.counts.network_seconds += max(0.0, round_trip - arrived.time.total)
+            if (draft := self.tree.objects.get(token_id)) is not None and draft.verdict is None:
+                draft.judge = lane.id  # A computed draft needs no Prune.
         for verdict, token_id in zip(arrived.verdicts, rows, strict=True):
             if token_id is None:
                 continue  # The draft was dropped while its verdict was in flight.
             if lane.fed == token_id:
                 lane.fed = None
-            round_trip = lane.clock.measure(token_id, now)
-            if round_trip is not None:
-                self.counts.network_seconds += max(0.0, round_trip - arrived.time.total)
             draft = self.tree.objects.get(token_id)
             lane.note_verdict(verdict.node, now, is_committed=draft is None and self.tree.has_committed(token_id))
             row = self.tree.tip if token_id == self.tree.tip.id else draft
@@ -455,7 +458,9 @@ class Session:
             depth = self._policy.head_depth(lane.id, tip.position - keep.position)
             grouping = (move.groups, move.wanted_rows) if is_round and not sends else (0, 0)
             defers_drafts = move.is_pipelined and bool(depth) and not is_prompt
-            sends.append(Send(lane.id, lane.frame(part, keep, depth, *grouping, defers_drafts=defers_drafts)))
+            skips_refuted = bool(drafts) and not self._uses_refuted_verdicts(has_head=bool(depth))
+            frame = lane.frame(part, keep, depth, *grouping, defers_drafts=defers_drafts, skips_refuted=skips_refuted)
+            sends.append(Send(lane.id, frame))
         if path:
             lane.clock.wait(now, frames_to_catch_up=len(sends) if is_prompt or len(path) >= CATCH_UP_LAG else 0)
         if is_round:
@@ -463,6 +468,12 @@ class Session:
         # Drafts sent during the prefill count as frames, but are not timed as rounds.
         self.counts.frames += is_round or not path
         return sends
+
+    def _uses_refuted_verdicts(self, *, has_head: bool) -> bool:
+        """Whether a draft that a lane refutes may still be committed, or its verdict teaches the only source of drafts."""
+        is_relaxed = self._completion is not None and self._completion.relaxed is not None
+        has_other_lanes = self.config.lanes + self.config.standby > 1
+        return is_relaxed or has_other_lanes or not (has_head or self.config.asks_drafter)
 
     def _catch_up(self, now: float) -> list[Action]:
         """Send committed tokens to standby and lagging lanes. The last row's verdict provides flow control and a liveness

@@ -181,6 +181,13 @@ def verdicts_from_wire(message: stage_pb2.StreamVerdictsResponse, *, vocab_size:
     return _scored(verdicts, message.scored_log_probs) if message.scored_log_probs else verdicts
 
 
+def refuted_from_wire(message: stage_pb2.StreamVerdictsResponse) -> tuple[TreeTokenId, ...]:
+    """Decode the rows that got no verdict. Raises ProtocolError if they are too many, or if no verdict refutes them."""
+    if len(message.refuted) > MAX_VERDICT_ROWS or (message.refuted and not message.nodes):
+        raise ProtocolError(f"refuted rows come with verdicts, and are at most {MAX_VERDICT_ROWS}")
+    return tuple(map(TreeTokenId, message.refuted[:]))
+
+
 def _scored(verdicts: Sequence[Verdict], log_probs: Sequence[float]) -> tuple[Verdict, ...]:
     if len(log_probs) != len(verdicts) or not all(-math.inf < log_prob <= 0 for log_prob in log_probs):
         raise ProtocolError("a prompt's log-probabilities are not one finite number of at most 0 for each verdict")

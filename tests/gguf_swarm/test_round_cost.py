@@ -17,7 +17,7 @@ from tests.conftest import InProcessSwarm
 from tests.core.backends.llama_cpp.heads.tiny_heads import SPANS, TEXT, headed_model
 
 SOURCE = str(Path(dsd_core.__file__).parents[1] / "dsd_")
-WARM_UP_ROUNDS, ROUNDS = 8, 24
+WARM_UP_ROUNDS, ROUNDS = 6, 16
 COUNTING_WORKER = """
     import os, sys
     log = os.open({log!r}, os.O_WRONLY | os.O_APPEND)
@@ -60,11 +60,12 @@ async def per_round(rig, monkeypatch, **options):
     monkeypatch.setattr(process, "write", counted_write)
     for node in swarm.nodes:
         await node.engine.run(lambda: sys.setprofile(counting("compute threads")))
+    tokens = (WARM_UP_ROUNDS + ROUNDS + 2) * (1 + options.get("lookahead", 0))
     sampling = SamplingParams(temperature=1.0, top_p=0.95, seed=1)
     async with Client(swarm.addresses, str(model), audit=None) as client:
         sys.setprofile(counting("event loops"))
         try:
-            await client.generate(TEXT[:8], max_new_tokens=48, sampling=sampling, **options)
+            await client.generate(TEXT[:8], max_new_tokens=tokens, sampling=sampling, **options)
         finally:
             sys.setprofile(None)
     during = at_frames[WARM_UP_ROUNDS + ROUNDS] - at_frames[WARM_UP_ROUNDS]

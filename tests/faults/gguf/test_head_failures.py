@@ -6,7 +6,6 @@ from textwrap import dedent
 import pytest
 
 from dsd_client import Client
-from dsd_core.backends.llama_cpp.ipc import process
 from tests.core.backends.llama_cpp.heads.tiny_heads import SPANS, TEXT, headed_model
 
 FAILING_WORKER = """

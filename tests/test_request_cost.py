@@ -5,10 +5,11 @@ from itertools import count
 import numpy as np
 import pytest
 
+from dsd_client.__main__ import cli
 from dsd_client.gateway.openai_responses.store import ResponseStore
 from dsd_client.session import prefix_index
 from dsd_core.decoding.prefix_hashes import HashedTokens, PrefixHashes
-from dsd_core.membership.ids import PeerId
+from dsd_core.membership.ids import PeerId, peer_id_of, public_bytes_of
 from dsd_core.model.block_files import BlockFile
 from dsd_core.model.prefix_archive import Block, SavedPrefix, block_ranges
 from dsd_node.limits.admission import SessionAdmission
@@ -105,3 +106,9 @@ def test_a_stages_queue_checks_its_places_once_in_a_while_and_not_after_each_eve
         admission.join(bytes([number]), PeerId("client"), 600, number / MANY)
         admission.schedule(number / MANY)
     assert (len(admission.queue.waiting), next(checks) < 5) == (MANY - 1, True)
+
+
+def test_a_peers_key_and_a_programs_options_are_derived_once():
+    peer = peer_id_of(key := bytes(range(32)))
+    assert (public_bytes_of(peer), "drafter" in cli.options) == (key, True)
+    assert python_lines(lambda: (public_bytes_of(peer), cli.options)) == python_lines(lambda: None)

@@ -2,6 +2,7 @@
 
 import base64
 import re
+from functools import lru_cache
 from typing import NewType
 
 from dsd_core.errors import UsageError
@@ -16,6 +17,8 @@ HANDLE_BYTES = 10
 """The length of a peer's handle on the wire, in bytes."""
 _HANDLE_CHARACTERS = 16
 """The length of a handle in base32 characters, at five bits each."""
+_CACHED_KEYS = 1024
+"""Routing and opening a request need its stages' keys many times, and base32 is decoded in Python."""
 
 _PEER_ID_PATTERN = re.compile(r"[a-z2-7]{52}")
 _FIELD = 2**255 - 19
@@ -49,6 +52,7 @@ def peer_id_of(public_key: bytes) -> PeerId:
     return parse_peer_id(_to_base32(public_key))
 
 
+@lru_cache(maxsize=_CACHED_KEYS)
 def public_bytes_of(peer: PeerId) -> bytes:
     """Return the peer's raw 32-byte public key. Raise UsageError for an invalid id."""
     return base64.b32decode(parse_peer_id(peer).upper() + "====")

@@ -72,7 +72,7 @@ class PrefillBacklog:
 
     @property
     def client_timeout(self) -> float:
-        """The seconds of silence after which a client may give up its lane, and send these rows again."""
+        """The seconds of silence after which a client blames its stages, and looks for another pipeline."""
         return MIN_ROUND_TIMEOUT_SECONDS + (PREFILL_TURN_SECONDS if self.rows > SHORT_PROMPT_ROWS else 0.0)
 
     @property

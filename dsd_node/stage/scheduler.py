@@ -1,9 +1,9 @@
 """The stage's scheduler: continuous batching and chunked prefill on one compute thread, off the event loop.
 
 When the span is free, all queued decode frames, one per session, run together as far as the backend can batch them. They go
-before prompts, which wait in a `PrefillQueue` and get a budget of rows in at least every second pass. A frame waits only for
-the rest of its group (`groups.py`), or else for a short batch window. Where only large prefill passes are efficient, they take
-turns with the decoding sessions instead (`chunk_sizes.py`).
+before prompts, which wait in a `PrefillQueue` and get a budget of rows in every second pass, or in each if all are short. A
+frame waits only for the rest of its group (`groups.py`), or else for a short batch window. Where only large prefill passes are
+efficient, they take turns with the decoding sessions instead (`chunk_sizes.py`).
 """
 
 import asyncio

@@ -97,29 +97,30 @@ async def test_a_group_shares_its_pass_and_goes_on_without_a_closed_or_stalled_s
     assert passes == [[1, 1, 1], [1, 1], [1], [1]]
 
 
-async def test_a_decode_frame_goes_before_an_earlier_prompt_which_is_cut_to_the_budget(one_stage, passes, monkeypatch) -> None:
+@pytest.mark.parametrize(("rows", "expected"), [(80, [[1], *[[16]] * 5]), (32, [[1, 15], [17]])])
+async def test_a_decode_frame_goes_before_a_long_prompt_and_with_a_short_one(one_stage, passes, monkeypatch, rows, expected):
     [node] = one_stage.nodes
     monkeypatch.setattr(scheduler, "prefill_budget", lambda _, load, rows=6: 64 if load.decode_seconds is None else rows)
     monkeypatch.setattr(decoding_sessions, "DECODING_SECONDS", 600.0)
     async with open_raw([node], capacity=500) as long, open_raw([node]) as short:
         async with node.engine.held_up():
-            await long.send_run([4] * 32, 0)
+            await long.send_run([4] * rows, 0)
             await eventually(lambda: len(node.engine._prompts) == 1)
             await short.send_run([9], 0)
             await eventually(lambda: len(node.engine._queue) == 1)
         await short.verdict()
         await long.verdict()
-    assert passes == [[1], [16], [16]], "on a CPU, a budget of six rows is filled up to a kernel's width"
+    assert passes == expected, "on a CPU, a budget of six rows is filled up to a kernel's width"
 
 
 async def test_prompts_finish_one_after_another_with_the_same_tokens_as_alone(one_stage, target, monkeypatch) -> None:
     [node] = one_stage.nodes
     monkeypatch.setattr(scheduler, "prefill_budget", lambda *_: 8)
     monkeypatch.setattr(scheduler, "NEXT_CHUNK_SHARE", 1e6)
-    prompts, order, record = [PROMPT * 8, PROMPT[:4] * 6], [], node.engine._record_pass
+    prompts, order, record = [PROMPT[1:] * 18, PROMPT[:4] * 12], [], node.engine._record_pass
     monkeypatch.setattr(node.engine, "_prompts", PrefillQueue())
     monkeypatch.setattr(node.engine, "_record_pass", lambda items, _: (order.append(items[0].waiting.tree), record(items, _)))
-    async with open_raw([node]) as long, open_raw([node]) as short:
+    async with open_raw([node], capacity=100) as long, open_raw([node]) as short:
         async with node.engine.held_up():
             await long.send_run(prompts[0], 0)
             await short.send_run(prompts[1], 0)

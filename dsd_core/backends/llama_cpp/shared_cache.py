@@ -148,8 +148,10 @@ class SharedCacheSpan(SwappingSpan):
         return isinstance(kv_cache, LlamaSessionCache) and kv_cache.stored is None and kv_cache not in self._swapping_in
 
     def would_lose(self, kv_cache: SessionKvCache) -> bool:
+        if not self.is_resident(kv_cache):
+            return False
         can_swap = self._file.family.can_restore and fits_in_host_memory(self.kv_bytes(kv_cache.capacity))
-        return self.is_resident(kv_cache) and (not can_swap or self._is_cheaper_to_drop(kv_cache))
+        return not can_swap or self._is_cheaper_to_drop(kv_cache)
 
     def _add(self, branches: SessionTree) -> LlamaSessionCache:
         kv_cache = self._cache_class(branches, self.kv_bytes(branches.capacity), self._release)
@@ -256,10 +258,10 @@ class SharedCacheSpan(SwappingSpan):
                 return True
             number = self.new_number()
             self._swapping_out[own] = number, self._save_prefix(own, number)
-        number, steps = self._swapping_out[own]
-        if not fits_in_host_memory(self.kv_bytes(min(own.capacity, MAX_PIECE_TOKENS))):  # Another program has taken it since.
+        elif not fits_in_host_memory(self.kv_bytes(min(own.capacity, MAX_PIECE_TOKENS))):  # Another program has taken it since.
             self._cancel_swap_out(own)
             return True
+        number, steps = self._swapping_out[own]
         if nbytes := next(steps):
             head_bytes = self.draft_head.nbytes(own) if self.draft_head else 0
             del self._swapping_out[own]

@@ -6,6 +6,7 @@ import time
 import pytest
 
 from dsd_client import Client
+from dsd_client.session.lane_source import LaneSource
 from testbed.simulation.world import simulated
 from tests.conftest import swarm_of
 
@@ -15,16 +16,18 @@ WEIGHT_READ_ROWS = 3
 
 
 class SlowStage:
-    """Makes a node's passes take virtual time, and records the rows of their frames."""
+    """Makes each of a node's batches one pass that takes virtual time, and records the rows of its frames."""
 
     def __init__(self, node, row_seconds):
         self.passes, self._row_seconds = [], row_seconds
         self._compute, node.engine.span.compute = node.engine.span.compute, self._timed
+        for rows in (1, 16):  # Without costs, a client would wait for its whole timeout.
+            node.engine.costs.add_probe(rows, (WEIGHT_READ_ROWS + rows) * row_seconds)
 
     def _timed(self, batch):
         self.passes.append(rows := [len(frame.ids) for frame in batch])
         time.sleep((WEIGHT_READ_ROWS + sum(rows)) * self._row_seconds)
-        return self._compute(batch)
+        yield [output for outputs in self._compute(batch) for output in outputs]
 
 
 async def burst(target, questions, *, concurrency, row_seconds):
@@ -59,7 +62,9 @@ async def test_a_short_prompt_takes_one_pass_which_the_decoding_sessions_share(t
 @pytest.mark.faults("sessions")
 @pytest.mark.parametrize("rows", [12, 60])
 @simulated
-async def test_no_prompt_is_sent_again_while_it_waits_for_many_short_passes(target, rows):
+async def test_no_lane_is_overdue_while_its_prompt_waits_for_many_short_passes(target, rows, monkeypatch):
+    searches, search = [], LaneSource.open
+    monkeypatch.setattr(LaneSource, "open", lambda *given, **named: searches.append(1) or search(*given, **named))
     questions = [[1 + number] * rows for number in range(30)]
-    sessions, _ = await burst(target, questions, concurrency=30, row_seconds=0.015)
-    assert sessions == len(questions)
+    sessions, _ = await burst(target, questions, concurrency=30, row_seconds=0.01)
+    assert (sessions, len(searches)) == (len(questions), 1 + len(questions))

@@ -40,6 +40,16 @@ def test_shared_cells_count_once(chains):
         assert prefix.nbytes == 700 * CELL_BYTES
 
 
+def test_swapping_a_short_prefix_out_reads_the_free_memory_once(chains, monkeypatch):
+    [span], reads = chains[0].spans, []
+    monkeypatch.setattr(shared_cache, "fits_in_host_memory", lambda nbytes: reads.append(nbytes) or True)
+    with closing(span.reserve(100)) as prefix:
+        span.keep(prefix, append(chains[0], prefix, [1] * 100, 0, 0)[0])
+        assert span.swap_out(prefix)
+        assert not span.would_lose(prefix)
+    assert reads == [100 * CELL_BYTES]
+
+
 @dataclass(eq=False)
 class Cells:
     ids: list

@@ -19,12 +19,13 @@ LLAMA = "dsd_core.backends.llama_cpp"
 STEPS = {
     f"{LLAMA}.worker.context": {"_Span._decode": PASS},
     f"{LLAMA}.worker.batch": {"PassPlan.__init__": "unpack the pass"},
+    f"{LLAMA}.worker.head_drafter": {"HeadDrafter.draft": "draft with the head"},
     f"{LLAMA}.ipc.messages": {"write": "write to the pipe"},
     f"{LLAMA}.span": {"LlamaSpan._begin": "begin the batch"},
     f"{LLAMA}.passes.batch_frames": {"BatchFrames.pop_results": "collect the results"},
     "dsd_core.model.sampler": {"Sampler.sample": "sample"},
     "dsd_core.grammar.matcher": {"Matcher.mask": "compute a mask"},
-    "dsd_core.decoding.session": {"Session.step": "step the session"},
+    "dsd_core.decoding.session": {"Session.step": "step the session", "Session.settle": "learn and plan"},
     "dsd_core.decoding.drafting.successors": {"Successors.learn": "update the draft cache"},
     "dsd_core.wire.codec": {
         "frame_to_wire": "encode the frame",

@@ -13,14 +13,16 @@ import pytest
 from benchmarks.baselines.llama_rpc import RpcDrafts, tensor_split
 from benchmarks.devices import main
 from benchmarks.devices.agent_models import DRAFTER_CONTEXT
+from benchmarks.devices.coding_agent import Turn
 from benchmarks.devices.decode import PUBLISHED
+from benchmarks.devices.host_time import host_ms_per_round
 from benchmarks.devices.machines import THIS_CHECKOUT, emulated_machines
 from benchmarks.devices.requests import passes, random_prompt
 from benchmarks.devices.settings import Setting, selected
 from benchmarks.devices.swarm import swarm
 from benchmarks.serving import big_moe
 from dsd_core import toy_model
-from testbed.emulation.device_time import Gpus
+from testbed.emulation.device_time import Gpus, Piece
 from testbed.emulation.gpu_profiles import Profile
 from testbed.emulation.internet import Internet, Nat, Uplink, unavailable
 from testbed.emulation.wide_model import cached_pair
@@ -175,6 +177,16 @@ async def test_deep_agent_turns_cost_the_stages_and_the_drafter_only_their_new_t
     assert int(deep[2]) < int(deep_work[4]) < 1000, "the drafter's rows per turn"
     assert min(map(float, deep_work[5:])) > 0, "each kind of process is counted"
     assert float(deep_work[2]) > float(shallow_work[2]) + 2, "attention to 16,000 cells adds 4 ms to a stage's pass"
+
+
+def test_the_hosts_time_is_that_in_which_no_gpu_computes():
+    def piece(started, seconds, is_stage=True):
+        return Piece(started, is_stage, True, True, 1, seconds, 0.0)
+
+    prefill, overlapping_draft = piece(9.0, 0.5), piece(10.2, 0.15, is_stage=False)
+    pieces = [prefill, overlapping_draft, *(piece(started, 0.1) for started in (10.0, 10.2, 10.5, 10.7))]
+    turn = Turn(0, 0, 3, 0, 0.0, gaps_ms=[500, 500], first_token_at=10.0)
+    assert host_ms_per_round(turn, pieces, stages=2) == pytest.approx((1000 - 450) / 2)
 
 
 async def test_a_hybrids_head_drafts_and_its_replays_are_counted(tmp_path, capsys):

@@ -9,6 +9,8 @@ import pytest_asyncio
 from dsd_client import Client
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.decoding.drafting.shortlist import SHORTLIST_TOKENS
+from dsd_core.decoding.events import Prune
+from dsd_core.decoding.session import Session
 from dsd_node.stage.session import ServedSession
 from tests.conftest import InProcessSwarm, eventually
 from tests.core.backends.llama_cpp.heads.tiny_heads import SPANS, TEXT, headed_model
@@ -146,6 +148,22 @@ async def test_the_head_is_rewound_after_relaxed_tokens_and_a_replaced_completio
                 pass
             assert answers.result.stats.relaxed > 0 or headed.head.file.kind != "mtp"
     assert_as_unsplit(headed, drafted)
+
+
+@pytest.mark.parametrize(("options", "are_skipped"), [({}, True), ({"acceptance": "fixed", "tolerance": 1.0}, False)])
+async def test_refuted_drafts_get_verdicts_only_if_they_may_still_be_committed(client, monkeypatch, options, are_skipped):
+    refuted, prunes, step = [], [], Session.step
+
+    def recording(session, event, now):
+        refuted.extend(getattr(event, "refuted", ()))
+        actions = step(session, event, now)
+        prunes.extend(action for action in actions if isinstance(action, Prune))
+        return actions
+
+    monkeypatch.setattr(Session, "step", recording)
+    await client.generate(TEXT[:10], max_new_tokens=16, **FIXED, **REQUESTS["sampled"], **options)
+    assert bool(refuted) == are_skipped
+    assert not (are_skipped and prunes)
 
 
 async def test_taps_cross_the_network_only_for_sessions_that_use_them(client, stages, headed, monkeypatch):

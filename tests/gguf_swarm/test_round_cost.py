@@ -69,7 +69,6 @@ async def per_round(rig, monkeypatch, **options):
         finally:
             sys.setprofile(None)
     during = at_frames[WARM_UP_ROUNDS + ROUNDS] - at_frames[WARM_UP_ROUNDS]
-    print({name: count / ROUNDS for name, count in during.items()})
     return {name: count / ROUNDS for name, count in during.items()}
 
 

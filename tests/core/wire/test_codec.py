@@ -23,6 +23,7 @@ from dsd_core.wire.codec import (
     frame_from_wire,
     frame_to_wire,
     protocol_of,
+    refuted_from_wire,
     rule_from_wire,
     rule_to_wire,
     session_id_from_wire,
@@ -404,3 +405,9 @@ def test_a_verdict_costs_at_most_64_bytes(nodes: int) -> None:
     first = LARGE - nodes
     rows = [Verdict(TreeTokenId(first + row), TokenId(200_000 + row), 0.123) for row in range(nodes)]
     assert verdicts_to_wire(rows, ComputeTime(4000, 4000)).ByteSize() <= 64 * nodes
+
+
+@pytest.mark.parametrize(("nodes", "refuted"), [([], [2]), ([1], range(2, 200))])
+def test_refuted_rows_need_a_verdict_and_are_bounded(nodes, refuted):
+    with pytest.raises(ProtocolError, match="refuted rows"):
+        refuted_from_wire(stage_pb2.StreamVerdictsResponse(nodes=nodes, refuted=refuted))

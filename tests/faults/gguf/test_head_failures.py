@@ -6,6 +6,7 @@ from textwrap import dedent
 import pytest
 
 from dsd_client import Client
+from dsd_core.decoding.lane import Lane
 from tests.core.backends.llama_cpp.heads.tiny_heads import SPANS, TEXT, headed_model
 
 FAILING_WORKER = """
@@ -21,23 +22,25 @@ FAILING_WORKER = """
 
     HeadDrafter.draft = draft_or_fail
 """
+ALWAYS_DRAFTS = {"speculation": "blocking", "lookahead": 3, "head_drafts": "only"}
 FAILURES = {"dies": "os._exit(1)", "hangs": "time.sleep(3600)"}
 
 
-@pytest.mark.parametrize("speculation", ["blocking", "streaming"])
+@pytest.mark.parametrize("defers_drafts", [False, True])
 @pytest.mark.parametrize("fate", FAILURES)
-async def test_the_answer_goes_on_unchanged(new_swarm, tmp_path, monkeypatch, fate, speculation):
+async def test_the_answer_goes_on_unchanged(new_swarm, tmp_path, monkeypatch, fate, defers_drafts):
     (fuse := tmp_path / "fuse").touch()
     (tmp_path / "sitecustomize.py").write_text(dedent(FAILING_WORKER.format(fuse=str(fuse), failure=FAILURES[fate])))
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
-    monkeypatch.setattr("dsd_core.decoding.lookahead.head_depth.HeadDepth.asked", 3)
+    frame = Lane.frame
+    monkeypatch.setattr(Lane, "frame", lambda *given, **named: frame(*given, **named | {"defers_drafts": defers_drafts}))
     with headed_model("mtp-qwen35", tmp_path) as model:
         await new_swarm.start(model, range(SPANS[-1].start))
         workers = [(await new_swarm.start(model, SPANS[-1], head=True)).engine.span._worker for _ in range(2)]
         try:
             async with Client(new_swarm.addresses, str(model), audit=None) as client:
                 plain = await client.generate(TEXT[:10], max_new_tokens=30, speculation="off")
-                result = await client.generate(TEXT[:10], max_new_tokens=30, speculation=speculation, head_drafts="only")
+                result = await client.generate(TEXT[:10], max_new_tokens=30, **ALWAYS_DRAFTS)
         finally:
             for worker in workers:
                 worker.end("the test is over")

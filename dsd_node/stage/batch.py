@@ -1,14 +1,17 @@
 """A frame on its way through the scheduler: queued, placed in a batch, and computed."""
 
 import asyncio
+import time
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 
 from dsd_core.decoding.choice.target import NO_HISTORY, ChoiceRule
 from dsd_core.decoding.frames import UNSHARED, Frame, HeadDrafts, Sharing, Verdict
 from dsd_core.decoding.stage_tree import StageTree
-from dsd_core.errors import PeerLost
+from dsd_core.errors import DsdError, PeerLost
 from dsd_core.grammar.matcher import Matcher
-from dsd_core.model.interface import SessionKvCache, Taps, TreeRows
+from dsd_core.model.interface import Output, SessionKvCache, Span, Taps, TreeRows, samples_of, skippable_cells
 from dsd_core.model.sampler import Sampler, SampleRequest
 from dsd_core.wire.hidden import HiddenStates
 from dsd_node.stage.prefill_queue import PrefillBacklog
@@ -63,6 +66,10 @@ class BatchItem:
     """The span's `skippable_cells` for these rows. The compute thread sets it."""
 
 
+Deliver = Callable[[Sequence[BatchItem], Sequence[Computed | Exception], float], None]
+"""Receives the frames of a pass, their results, and its seconds."""
+
+
 def kv_cache_lost() -> PeerLost:
     """Return the error for a session whose KV cache was lost because the backend exited."""
     return PeerLost("the session's KV cache is gone", "open it again")
@@ -91,7 +98,40 @@ def prepare_item(waiting: QueuedFrame) -> BatchItem | None:
     return BatchItem(waiting, alive, rows, waiting.result.get_loop().create_future() if runs_head else None)
 
 
-def settle_drafts(pending: PendingDrafts, drafts: HeadDrafts) -> None:
+def compute_batch(span: Span, items: Sequence[BatchItem], loop: asyncio.AbstractEventLoop, deliver: Deliver) -> None:
+    """Run a batch on the compute thread, and post the results of each pass to the event loop as soon as it finishes."""
+    began, following = time.perf_counter(), iter(items)
+
+    def on_drafts(pending: PendingDrafts, drafts: HeadDrafts) -> None:
+        nonlocal began
+        began = time.perf_counter()  # The head's time is no part of the next pass.
+        loop.call_soon_threadsafe(_settle_drafts, pending, drafts)
+
+    for item in items:
+        if item.frame.groups:
+            item.skippable_cells = skippable_cells(span, item.rows)
+        if item.drafts is not None and item.rows.sampling is not None:
+            item.rows.sampling.on_drafts = partial(on_drafts, item.drafts)
+    for outputs in span.compute([item.rows for item in items]):
+        together = [next(following) for _ in outputs]
+        found = [_postprocess(item, output) for item, output in zip(together, outputs, strict=True)]
+        seconds, began = time.perf_counter() - began, time.perf_counter()
+        loop.call_soon_threadsafe(deliver, together, found, seconds)
+
+
+def _postprocess(item: BatchItem, output: Output | Exception) -> Computed | Exception:
+    """Turn the last stage's logits into verdicts. Hidden states and errors pass through. The scheduler adds the times."""
+    if isinstance(output, Exception):
+        return output
+    if item.rows.sampling is None:
+        return Computed(item.frame, output.hidden, (), 0.0, output.taps)
+    try:
+        return Computed(item.frame, None, tuple(samples_of(item.rows, output)), 0.0, drafts=item.drafts)
+    except DsdError as error:  # a grammar that has become too complex fails only its own session
+        return error
+
+
+def _settle_drafts(pending: PendingDrafts, drafts: HeadDrafts) -> None:
     if not pending.done():
         pending.set_result(drafts)
 

@@ -9,7 +9,6 @@ efficient, they take turns with the decoding sessions instead (`chunk_sizes.py`)
 import asyncio
 import logging
 import math
-import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
@@ -17,17 +16,17 @@ from functools import partial
 from typing import Any, Protocol, TypeVar
 
 from dsd_core.decoding.choice.target import ChoiceRule
-from dsd_core.decoding.frames import Frame, HeadDrafts
+from dsd_core.decoding.frames import Frame
 from dsd_core.decoding.stage_tree import StageTree
-from dsd_core.errors import Code, DsdError, Refused
+from dsd_core.errors import Code, Refused
 from dsd_core.grammar.matcher import Matcher
 from dsd_core.model.compute_thread import ComputeThread
-from dsd_core.model.interface import Output, SessionKvCache, Span, Taps, max_pass_rows, samples_of, skippable_cells
+from dsd_core.model.interface import SessionKvCache, Span, Taps, max_pass_rows
 from dsd_core.model.replay import ReplayingSpan
 from dsd_core.model.swapping import SwappingSpan
 from dsd_core.network.status import LOADING
 from dsd_core.wire.hidden import HiddenStates
-from dsd_node.stage.batch import BatchItem, Computed, PendingDrafts, QueuedFrame, kv_cache_lost, prepare_item, settle_drafts
+from dsd_node.stage.batch import BatchItem, Computed, QueuedFrame, compute_batch, kv_cache_lost, prepare_item
 from dsd_node.stage.batch_window import BatchWindow
 from dsd_node.stage.chunk_sizes import (
     MIN_BUDGET_ROWS,
@@ -455,7 +454,8 @@ class Scheduler:
         self._occupy(seconds)
         if any(item.waiting.prompt is not None for item in items):
             self.prefill_seconds = seconds
-        done = self._thread.submit(partial(self._compute, items, asyncio.get_running_loop()))
+        loop = asyncio.get_running_loop()
+        done = self._thread.submit(lambda: compute_batch(self.span, items, loop, self._deliver))
         done.add_done_callback(partial(self._on_batch_done, items))
 
     def _on_batch_done(self, items: Sequence[BatchItem], done: "asyncio.Future[None]") -> None:
@@ -502,39 +502,6 @@ class Scheduler:
     def _free_abandoned(self, reserved: "asyncio.Future[SessionKvCache]") -> None:
         if not reserved.cancelled() and reserved.exception() is None:
             self._thread.submit(reserved.result().close)
-
-    # -- on the compute thread -----------------------------------------------------------------------------------------
-
-    def _compute(self, items: Sequence[BatchItem], loop: asyncio.AbstractEventLoop) -> None:
-        """Run a batch, and post the results of each forward pass to the event loop as soon as it finishes."""
-        began, following = time.perf_counter(), iter(items)
-
-        def on_drafts(pending: PendingDrafts, drafts: HeadDrafts) -> None:
-            nonlocal began
-            began = time.perf_counter()  # The head's time is no part of the next pass.
-            loop.call_soon_threadsafe(settle_drafts, pending, drafts)
-
-        for item in items:
-            if item.frame.groups:
-                item.skippable_cells = skippable_cells(self.span, item.rows)
-            if item.drafts is not None and item.rows.sampling is not None:
-                item.rows.sampling.on_drafts = partial(on_drafts, item.drafts)
-        for outputs in self.span.compute([item.rows for item in items]):
-            together = [next(following) for _ in outputs]
-            found = [self._postprocess(item, output) for item, output in zip(together, outputs, strict=True)]
-            seconds, began = time.perf_counter() - began, time.perf_counter()
-            loop.call_soon_threadsafe(self._deliver, together, found, seconds)
-
-    def _postprocess(self, item: BatchItem, output: Output | Exception) -> Computed | Exception:
-        """Turn the last stage's logits into verdicts. Hidden states and errors pass through. `_deliver` adds the times."""
-        if isinstance(output, Exception):
-            return output
-        if item.rows.sampling is None:
-            return Computed(item.frame, output.hidden, (), 0.0, output.taps)
-        try:
-            return Computed(item.frame, None, tuple(samples_of(item.rows, output)), 0.0, drafts=item.drafts)
-        except DsdError as error:  # a grammar that has become too complex fails only its own session
-            return error
 
     def _deliver(self, items: Sequence[BatchItem], found: Sequence[Computed | Exception], seconds: float) -> None:
         now = self._computed_at = asyncio.get_running_loop().time()

@@ -13,7 +13,8 @@ llama.cpp 1.0 lets each session attend to its own KV cells alone only if all fra
 Otherwise every row pays for the cells of the whole group. So deep sessions are asked for chains of that size instead of trees.
 
 A shared prefix does not count towards that depth, since each chain would read it again. A graph's size follows its longest
-conversation, so groups that take turns rarely reuse a graph.
+conversation, so groups that take turns rarely reuse a graph, and a hybrid's never do. A single group would, but on two
+emulated `fast-moe` stages it takes a third longer, since only one of them works at a time.
 """
 
 import math

@@ -48,7 +48,7 @@ def build_backend(folder: Path, llama_cpp: Path | None = None) -> Path:
     """Compile the virtual GPU against a library of llama.cpp, by default the pinned one, and return its library."""
     built, llama_cpp = folder / "virtual_gpu.so", llama_cpp or library.packaged_libraries()[0]
     options = "-O1", "-Wall", "-shared", "-fPIC", "-Wl,-Bsymbolic,--no-as-needed"
-    linked = llama_cpp, *llama_cpp.parent.glob("libggml*.so"), f"-Wl,-rpath,{llama_cpp.parent}", "-lm"
+    linked: list[str | Path] = [llama_cpp, *llama_cpp.parent.glob("libggml*.so"), f"-Wl,-rpath,{llama_cpp.parent}", "-lm"]
     subprocess.run(["cc", *options, *sorted(BACKEND.glob("*.c")), *linked, "-o", built], check=True)
     return built
 

@@ -83,6 +83,18 @@ def test_every_family_reuses_its_graph_and_has_kv_rows_if_it_can_use_them(tmp_pa
     assert not [family for family, work in found.items() if work["has_kv_rows"] != work["can_use_kv_rows"]]
 
 
+def test_a_hybrids_group_reuses_its_graph_once_its_states_are_neighbours(spans):
+    with spans("qwen35") as (_, gpu, cpu):
+        groups = {span: [Rounds(span) for _ in range(3)][::2] for span in (gpu, cpu)}
+        before = gpu.graph_counts()
+        for _ in range(10):
+            [together] = gpu.compute([session.frame(3) for session in groups[gpu]])
+            for output, session in zip(together, groups[cpu], strict=True):
+                assert_close(output.scores, session.compute(3).scores)
+        after = gpu.graph_counts()
+    assert (after.passes - before.passes, after.reused - before.reused) == (10, 8)
+
+
 def test_the_piece_before_an_exit_keeps_its_id_as_long_as_its_graph(spans):
     with spans("qwen35", range(4)) as (card, gpu, _):
         session = Rounds(gpu)
@@ -146,4 +158,4 @@ def test_a_stage_with_an_exit_searches_nothing_in_a_reused_graph_and_works_durin
         calls = log.read_text().split()
     steps = [call for call in calls if call in ("_search", "_cut", "launch", "wait", "during_pass", "_download")]
     assert steps == ["launch", "launch", "during_pass", "_download"], "the first launch is the CPU's embedding"
-    assert len(calls) <= 55
+    assert len(calls) <= 45

@@ -3,8 +3,11 @@
 All sequences of a pass need the same number of rows: llama.cpp splits any other batch into several, and reorders it. Where
 states have snapshots, shorter frames are padded to the longest, and the padding is rolled back like a rejected draft.
 
-Prompt chunks of unequal length need a pass each. llama.cpp rebuilds its graph whenever a pass has other sequences than the
-one before, so groups and frames in flight reuse none.
+Prompt chunks of unequal length need a pass each.
+
+llama.cpp keeps one graph, which holds the sequences' ids, the addresses of their states, and the numbers of rows and logits. So
+the rounds of one session or group reuse it while their frames keep their sizes. Groups that take turns, and frames in flight,
+reuse none.
 """
 
 from collections.abc import Iterable, Iterator, Sequence

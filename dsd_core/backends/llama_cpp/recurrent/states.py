@@ -242,7 +242,7 @@ class StateTree(SessionTree):
     def _anchor_at(self, best: State | None, tip: BranchToken) -> None:
         """Make `best` the anchor. It can return to the path to `tip`, and None stands for the root."""
         for state in self.drafts.copy():
-            continues_best = best in state.sources() and is_on_path(tip, state.node)
+            continues_best = best is not None and best in state.sources() and is_on_path(tip, state.node)
             if state is not best and not continues_best:
                 self.drop_drafts([state])
         if best is None:

@@ -152,7 +152,7 @@ class _Span:
         self._kv_cache_type = request.kv_cache_type
         self._cpu_moe: bool = fields["cpu_moe"]
         self._deterministic = request.deterministic
-        uses_cpu = devices[0].kind == CPU or self._cpu_moe
+        uses_cpu = self._uses_cpu = devices[0].kind == CPU or self._cpu_moe
         self._turns = CpuTurns(queue_directory() if uses_cpu else None, usable_cores())
         self._adapts_threads = uses_cpu and fixed_threads() is None
         self._pass_threads = PassThreads(self._threads, adapts=self._adapts_threads)
@@ -216,9 +216,8 @@ class _Span:
         self._passes += 1
         taps = request.fields.get("taps", ())
         tensors = self._tensors(() if self._has_mtp else taps, request.fields, images)
-        output, *tapped = self._forward_pass(
-            pass_shape(plan.rows, plan.marked_rows), partial(self._decode, plan, rows, tensors)
-        )
+        shape = pass_shape(plan.rows, plan.marked_rows)
+        output, *tapped = self._forward_pass(shape, partial(self._decode, plan, rows, tensors))
         if self._head and self._has_mtp and taps:
             tapped = [self._head.final_states(len(rows))]
         return Message("computed", {}, [output, *tapped])
@@ -271,6 +270,7 @@ class _Span:
 
     def use_threads(self, message: Message) -> Message:
         self._pass_threads = PassThreads(UseThreads.of(message).threads, adapts=self._adapts_threads)
+        self._set_threads(self._pass_threads.max_threads)
         return Message("done")
 
     def cache_and_spare(self) -> tuple[KvCache, int]:
@@ -284,13 +284,11 @@ class _Span:
 
     def _forward_pass(self, shape: Hashable, run: Callable[[], Result]) -> Result:
         """Set the thread count for a pass, wait for that many cores, and run it. Its time does not include the wait."""
+        if not self._uses_cpu:
+            return run()
         threads = self._pass_threads.choose(shape)
         if threads != self._threads:
-            self._threads = threads
-            self._library.release_threads()  # spare ones would spin on the cores that they should leave
-            self._calls.llama_set_n_threads(self._context, threads, threads)
-            if self._head:
-                self._head.use_threads(threads)
+            self._set_threads(threads)
         with self._turns.turn(threads, self._pass_threads.max_threads):
             started = time.perf_counter()
             result = run()
@@ -298,6 +296,13 @@ class _Span:
             if self._turns.is_shared:
                 self._library.release_threads()
         return result
+
+    def _set_threads(self, threads: int) -> None:
+        self._threads = threads
+        self._library.release_threads()  # spare ones would spin on the cores that they should leave
+        self._calls.llama_set_n_threads(self._context, threads, threads)
+        if self._head:
+            self._head.use_threads(threads)
 
     def free_bytes(self) -> list[int]:
         return [gpu.free_bytes for gpu in self._query_gpus()]

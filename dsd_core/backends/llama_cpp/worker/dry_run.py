@@ -1,8 +1,8 @@
 """Loads a GGUF file without its weights, to learn whether this llama.cpp would load it with them.
 
-dry run     path: llama.cpp checks the architecture, the hyperparameters and each tensor's shape, and builds the graph
-            name: the model's name for errors. only: "vocabulary", or "tensors" without a graph, MTP layers included
-            -> has_state: whether the model is recurrent or hybrid
+    dry run     path: llama.cpp checks the architecture, the hyperparameters and each tensor's shape, and builds the graph
+                name: the model's name for errors. only: "vocabulary", or "tensors" without a graph, MTP layers included
+                -> has_state: whether the model is recurrent or hybrid
 """
 
 import ctypes as C

@@ -1,10 +1,12 @@
 """The recurrent planner against a model of llama.cpp's memory: its correctness, and its passes, rows and copies."""
 
+import sys
 from collections.abc import Iterable, Sequence
 
 import numpy as np
 import pytest
 
+from dsd_core.backends.llama_cpp.kv_cache.branches import NewTokens
 from dsd_core.backends.llama_cpp.recurrent import saved_inputs
 from dsd_core.backends.llama_cpp.recurrent.checkpoints import PROMPT_TAIL, Checkpoint
 from dsd_core.backends.llama_cpp.recurrent.states import StateTree
@@ -96,6 +98,21 @@ def test_with_snapshots_rounds_replay_nothing_and_keep_their_sequence() -> None:
     for accepted in (0, 2, 0, 4, 1, 3):
         library.compute(session.next(accepted, 5))
     assert (library.passes, len(set(library.used)), library.host_copies) == ([5] * 6, 1, 0)
+
+
+@pytest.mark.parametrize(("rows", "most"), [(1, 65), (3, 95)])
+def test_planning_a_round_takes_few_python_calls(rows: int, most: int) -> None:
+    session, events = Rounds(library := Library(snapshots=4)), []
+    for _ in range(2):
+        library.compute(session.next(1, rows))
+    [(tree, step)] = session.next(1, rows).items()
+    sys.setprofile(lambda _, event, __: events.append(event))
+    try:
+        library.planner.free(tree, step.freed)
+        [_] = library.planner.plan([NewTokens(tree, step.nodes, step.parents, range(rows), step.keep, True)], rows=64, asked=8)
+    finally:
+        sys.setprofile(None)
+    assert events.count("call") <= most
 
 
 def test_a_round_of_any_length_carries_its_rollback_in_its_pass() -> None:

@@ -7,8 +7,8 @@ import pytest
 import pytest_asyncio
 
 from dsd_client import Client
+from dsd_core.backends.llama_cpp.worker.head_drafter import SHORTLIST
 from dsd_core.decoding.choice.sampling import SamplingParams
-from dsd_core.decoding.drafting.shortlist import SHORTLIST_TOKENS
 from dsd_core.decoding.events import Prune
 from dsd_core.decoding.session import Session
 from dsd_node.stage.session import ServedSession
@@ -78,7 +78,7 @@ def assert_as_unsplit(headed, drafted):
     errors = []
     for text, steps in drafted:
         for step, logits in zip(steps, headed.head_logits(text, [step[0][0] for step in steps[:-1]]), strict=True):
-            log_probs = logits - np.logaddexp.reduce(np.sort(logits)[-SHORTLIST_TOKENS:])
+            log_probs = logits - np.logaddexp.reduce(np.sort(logits)[-SHORTLIST:])
             errors.append(max(abs(np.log(confidence) - log_probs[token]) for token, confidence in step))
     has_router = headed.source.cutter.model.number("expert_count", 0) > 0  # rounding may pick another expert now and then
     assert np.quantile(errors, 0.9 if has_router else 1.0) < 0.05

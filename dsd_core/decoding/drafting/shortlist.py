@@ -16,7 +16,7 @@ from dsd_core.decoding.choice.history import HistoryLike
 from dsd_core.decoding.choice.sampling import MIN_TEMPERATURE, SamplingParams, adjusted
 
 SHORTLIST_TOKENS = 64
-"""The maximum length of a shortlist. Its first few tokens are drafted, and the others calibrate their confidences."""
+"""The usual length of a shortlist. Its first few tokens are drafted, and the others calibrate their confidences."""
 MAX_GAP_NATS = 12.0
 """How far below the best logit a token still gets noise. Beyond that it is sampled less than once in 160,000 times."""
 
@@ -42,6 +42,7 @@ def shortlist(
     choice_index: int = 0,
     answer_at: int = 0,
     ids: NDArray[np.int64] | None = None,
+    count: int = SHORTLIST_TOKENS,
 ) -> Shortlist:
     """Return the shortlist for the token at `position`, given its logits [vocab]. The arguments are those of `scores`.
 
@@ -60,7 +61,7 @@ def shortlist(
     if not math.isfinite(highest):
         return Shortlist(np.empty(0, np.int64), np.empty(0, np.float32))
     if params.temperature == 0:
-        places = indices_of_best(shaped, SHORTLIST_TOKENS)
+        places = indices_of_best(shaped, count)
         places = places[shaped[places] > -np.inf]
         return Shortlist(places if ids is None else ids[places], shaped[places])
 
@@ -75,5 +76,5 @@ def shortlist(
     assert params.seed is not None, "whoever opens a session draws its seed"
     perturbed = (shaped[places].astype(np.float64) - highest) / temperature
     perturbed += gumbel_noise(params.seed, choice_index, position, tokens)
-    best = indices_of_best(perturbed, SHORTLIST_TOKENS)
+    best = indices_of_best(perturbed, count)
     return Shortlist(tokens[best], perturbed[best].astype(np.float32))

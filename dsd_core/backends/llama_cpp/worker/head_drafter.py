@@ -20,6 +20,8 @@ from dsd_core.decoding.frames import MAX_HEAD_CANDIDATES
 
 MIN_JOINT_CONFIDENCE = 0.05
 """Drafting stops once the probability that all steps so far are accepted falls below this."""
+SHORTLIST = 128
+"""The head's best tokens, among which its confidence is divided. With fewer, an unsure head seems surer than it is."""
 MAX_TAPPED_ROWS = 1024
 """The maximum number of tree tokens whose taps are kept. A well-behaved client has far fewer uncommitted ones."""
 
@@ -130,6 +132,7 @@ class HeadDrafter:
             choice_index=rule.choice_index,
             answer_at=rule.answer_at,
             ids=logits.tokens,
+            count=SHORTLIST,
         )
         scores = best.scores.tolist()
         weights = [math.exp(self._scale * (score - scores[0])) for score in scores]

@@ -35,7 +35,7 @@ DEPTH_TOKENS, DEPTH_EXPONENT = 32768, 0.3
 NEW_GRAPH_SHARE = 0.11
 """The assumed g of a GPU, which is what CUDA graphs gain. A CPU's is 0."""
 MAX_BUILD_SHARE = 0.3
-"""The most that the host is assumed to add to g."""
+"""The most that the host is assumed to add to a pass of one row, as a share of it."""
 REVERSION = 0.01
 """How far a GPU's curve returns to its advertised shape per pass. Frames of a steady size would never correct the others."""
 REPLAY_SMOOTHING = 1 / 4
@@ -81,10 +81,11 @@ class CostModel:
     ) -> None:
         """`prior` gives seconds by rows. `shared` says whether frames, and draft steps, are expected to compete with a pass.
 
-        `build_seconds` is a guess at the host's part in the price of a new graph, which may be off by as much.
+        `build_seconds` is a guess at the host's part in the price of a new graph, which `prior` lacks.
         """
-        self._prior = np.array([prior(rows) for rows in range(1, MAX_ROWS + 1)])
-        build_share = min(build_seconds / prior(1), MAX_BUILD_SHARE) * on_gpus
+        build_seconds = min(build_seconds, MAX_BUILD_SHARE * prior(1)) * on_gpus
+        self._prior = np.array([prior(rows) + build_seconds for rows in range(1, MAX_ROWS + 1)])
+        build_share = log1p(build_seconds / prior(1))
         graph_share = NEW_GRAPH_SHARE * on_gpus + build_share
         self._first_state = np.append(np.zeros(len(SIZES)), (DEPTH_EXPONENT, 0.0, graph_share, *shared))
         self._first_covariance = (_ADVERTISED if advertised else _GUESSED) + _CONTEXT

@@ -117,7 +117,7 @@ class Estimates:
                 build_seconds=GRAPH_BUILD_SECONDS * len(costs.stages) * costs.prefers_chains,
             )
             slowest = max([*(curve.seconds(1) for curve in curves), *costs.link_row_seconds])
-            self._slowest_share = self._advertised_slowest = slowest / self.target.seconds(1)
+            self._slowest_share = self._advertised_slowest = slowest / (sum(seconds) + costs.transfer_seconds(1))
             self._network, self.known = LowQuantile(costs.network_seconds or 0.0), costs.network_seconds is not None
         elif not self.known:
             self.target = CostModel(self.target.seconds, shared=self._shared)

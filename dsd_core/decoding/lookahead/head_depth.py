@@ -23,6 +23,7 @@ class HeadDepth:
     def __init__(self) -> None:
         self.best = FIRST_DEPTH
         """The depth with the most tokens per second; 0 if the head does not pay."""
+        self.plan: HeadPlan | None = None
         self.hits = HitRate(PRIOR_ACCEPTANCE, PRIOR_WEIGHT, memory=128)
         self.step = LowQuantile()
         """The seconds of one pass of the head for one session."""
@@ -35,7 +36,7 @@ class HeadDepth:
             self.hits.forget(KEPT_DRAFTS)
         if self._retry.begin_request() and not self.best:
             self.hits.forget(0.0)
-            self.best, self.step = FIRST_DEPTH, LowQuantile()
+            self.best, self.plan, self.step = FIRST_DEPTH, None, LowQuantile()
 
     @property
     def asked(self) -> int:
@@ -51,5 +52,5 @@ class HeadDepth:
 
     def replan(self, measured: Measurements, costs: HeadCosts) -> HeadPlan:
         plan = plan_head(replace(measured, acceptance=min(self.hits.value, MAX_CONFIDENCE)), costs, self.best)
-        self.best = plan.depth
+        self.best, self.plan = plan.depth, plan
         return plan

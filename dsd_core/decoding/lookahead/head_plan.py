@@ -14,6 +14,8 @@ from dsd_core.decoding.lookahead.plan import BestBlocking, Measurements
 
 MIN_SPEEDUP = 1.05
 """The predicted speedup that a head needs over plain decoding, and pipelining over rounds. Some costs are not measured."""
+HOST_DOUBT = 0.5
+"""Pipelining needs a further lead of this times the host's share of a round trip: concurrent frames compete for the CPU."""
 SWITCH_GAIN = 1.03
 """How many times as fast another depth must be to replace the present one, whose graphs the stages have."""
 PIPELINES = ((1, 1), (2, 2), (4, 2), (4, 4), (MAX_HEAD_DEPTH, 1), (MAX_HEAD_DEPTH, 2), (MAX_HEAD_DEPTH, 4))
@@ -56,7 +58,8 @@ def plan_head(measured: Measurements, costs: HeadCosts, present_depth: int) -> H
     best = HeadPlan(rounds.lookahead, rounds.token_seconds, rounds)
     if not measured.groups:
         seconds, depth, rows = min((_pipelined_seconds(measured, costs, *each), *each) for each in PIPELINES)
-        if MIN_SPEEDUP * seconds < best.token_seconds:
+        host_share = (measured.frame_host_seconds + measured.new_graph_seconds) / measured.round_trip_seconds
+        if (MIN_SPEEDUP + HOST_DOUBT * host_share) * seconds < best.token_seconds:
             work = (measured.curve[0] + measured.frame_host_seconds) / measured.round_trip_seconds
             best = HeadPlan(depth, seconds, rounds, rows, min(work, MAX_FIRST_THRESHOLD))
     plain_seconds = measured.plain_seconds + measured.graph_seconds(is_steady=True) - costs.tap_seconds

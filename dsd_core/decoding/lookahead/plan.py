@@ -12,7 +12,7 @@ each of them, and a draft step is paid once. A round then ends when the busiest 
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 
 from dsd_core.decoding.lookahead.cost_model import MAX_ROWS
@@ -83,6 +83,13 @@ class Measurements:
     def graph_seconds(self, *, is_steady: bool) -> float:
         """Return what frames cost beyond `curve` if all of them replay their graphs, which is negative, or if none does."""
         return 0.0 if self.groups else self.new_graph_seconds * (self.replayed_share - is_steady)
+
+    def with_graphs(self, *, is_steady: bool) -> "Measurements":
+        """Return a hybrid's costs in rounds, which keep their graphs, or with frames in flight, which never do."""
+        if self.rollback_rows is None:
+            return self
+        change = self.graph_seconds(is_steady=is_steady)
+        return replace(self, curve=tuple([seconds + change for seconds in self.curve]), replayed_share=float(is_steady))
 
     @property
     def round_trip_seconds(self) -> float:

@@ -68,12 +68,13 @@ class Planner:
 
     def _replan(self, *, has_drafter: bool) -> None:
         self._has_drafter = has_drafter
-        self.measured = self.estimates.measurements(has_drafter=has_drafter)
-        self.grouped = self.estimates.in_groups(self.measured)
-        """The measurements for rounds, which differ from `measured` if there are sessions to form groups with."""
+        measured = self.estimates.measurements(has_drafter=has_drafter)
+        self.measured = measured.with_graphs(is_steady=False)
+        self.grouped = self.estimates.in_groups(measured).with_graphs(is_steady=True)
+        """The measurements for rounds, which differ from `measured` for a hybrid, and beside sessions to form groups with."""
         self.plan, self.blocking = plan(self.measured), best_blocking(self.grouped)
         foresees = self.measured.device_share and not self.stalls_target and not self.grouped.groups
-        self.rounds = best_blocking(self.measured, drafts_ahead=True) if foresees else self.blocking
+        self.rounds = best_blocking(self.grouped, drafts_ahead=True) if foresees else self.blocking
         """Like `blocking`, but with the drafts that an idle GPU makes ahead."""
         self._keep_steady()
         self.optimistic, self._hopeful = self.blocking, self.measured

@@ -18,6 +18,8 @@ from dsd_core.decoding.lookahead.reliability import PRIOR_ACCEPTANCE
 
 MIN_LEAD = 1.05
 """How many times as fast as the head the model must be. It also costs a prefill in every request."""
+GROUP_LEAD = 1.12
+"""The same in a group, all of which waits for each session's prefill."""
 TRIAL_TOKENS, TOKEN_NOISE = 128, 1.2
 """The longest trial. It ends after n tokens if the logarithm of the lead is off by more than `TOKEN_NOISE / sqrt(n)`."""
 FIRST_TOKEN_NOISE, FIRST_PAUSE_TOKENS = 0.5, 128
@@ -85,7 +87,7 @@ class SourceChoice:
         self.model_hits.prior = _assumed_hits(head_hits)
         self._tried_hits = min(self.model_hits.prior, self.model_hits.value + MAX_OPTIMISM)
         lead = head_seconds / model_seconds(self._tried_hits)
-        self.source = Source.MODEL if lead > (1.0 if self.source is Source.MODEL else MIN_LEAD) else Source.HEAD
+        self.source = Source.MODEL if lead > (1.0 if self.source is Source.MODEL else GROUP_LEAD) else Source.HEAD
 
     def _begin_trial(self) -> None:
         self.source = Source.BOTH

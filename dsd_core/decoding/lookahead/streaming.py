@@ -139,7 +139,8 @@ class Streaming(Lookahead):
             hopeful = replace(measured, acceptance=max(measured.acceptance, PRIOR_ACCEPTANCE))
             most = 1 if self._estimates.costs.drafts_on_gpu else MAX_TURN_ROWS
             return best_turn(measured if planner.rounds.lookahead else hopeful, most=most)[0] < planner.rounds.token_seconds
-        return planner.plan.token_seconds < (planner.blocking.token_seconds if view.asks else measured.plain_seconds)
+        plain_seconds = measured.with_graphs(is_steady=True).plain_seconds
+        return planner.plan.token_seconds < (planner.blocking.token_seconds if view.asks else plain_seconds)
 
     @property
     def _frame_rows(self) -> int:

@@ -14,10 +14,10 @@ from dsd_core.decoding.costs import PipelineCosts
 from dsd_core.decoding.events import DraftKind
 from dsd_core.decoding.frames import MAX_HEAD_CANDIDATES, MAX_HEAD_DEPTH, ComputeTime, HeadDrafts
 from dsd_core.decoding.ids import LaneId, TokenId, TreeTokenId
-from dsd_core.decoding.lookahead.head_plan import HeadCosts, HeadPlan
+from dsd_core.decoding.lookahead.head_plan import HeadCosts
 from dsd_core.decoding.lookahead.plan import Measurements, best_blocking, best_turn, plan
 from dsd_core.decoding.lookahead.policy import Lookahead, Move, View
-from dsd_core.decoding.lookahead.reliability import MAX_CONFIDENCE
+from dsd_core.decoding.lookahead.reliability import MAX_CONFIDENCE, PRIOR_ACCEPTANCE
 from dsd_core.decoding.lookahead.replanning import Replanning
 from dsd_core.decoding.lookahead.source_choice import Source
 from dsd_core.decoding.lookahead.streaming import WarmState
@@ -27,6 +27,8 @@ MAX_PREFILL_TAP_SECONDS = 1.0
 """The transfer time of a prompt's taps beyond which its earlier chunks are not tapped."""
 MAX_SILENT_TOKENS = 2 * MAX_HEAD_DEPTH
 """The tokens in a row without the drafts that were asked for, after which each counts as a miss."""
+SETTLING_TOKENS = 12
+"""A request keeps the last one's plan for so many tokens. Its estimates have just been doubted, and its graphs are new."""
 HEAD_STEP_SHARE = 0.5
 """A head's step as a share of the draft model's, until both are measured. A head has one layer, but the whole output matrix."""
 
@@ -43,7 +45,6 @@ class WithHead(Lookahead):
         self._fixed_depth = fixed_depth and min(fixed_depth, MAX_HEAD_DEPTH)
         self._costs: dict[LaneId, HeadCosts] = {}
         """What the head of each lane that has one advertises."""
-        self._plan: HeadPlan | None = None
         self._replanning = Replanning()
         self._source = Source.HEAD
         self._asked = 0
@@ -56,6 +57,8 @@ class WithHead(Lookahead):
         """The first candidates of the latest drafts, from the position after the tip up to their first miss."""
         self._head_seconds, self._silent_tokens = 0.0, 0
         self._new_tokens, self._committed_at = 0, 0.0
+        self._prompt_end = self._plans_from = 0
+        """The positions of the prompt's last token, and of the tip from which the plan may change."""
         self._is_model_ready = False
         """Whether the draft model has finished its prefill of this request."""
 
@@ -65,12 +68,12 @@ class WithHead(Lookahead):
         if view.lanes[0].id in self._costs and self._source is Source.HEAD and view.builder is not None:
             view.asks, view.draft_after = False, view.builder.add_lookups
             if self._depth.best and not self._is_copying:
-                view.head, view.draft_after = self._plan, None
+                view.head, view.draft_after = self._depth.plan, None
         if self._arrived is not None:
             self._add_drafts(view, *self._arrived)
         moves = self._policy.moves(view)
         self.wake_at = self._policy.wake_at
-        if view.is_prompt and self._plan is None and self._estimates.known and view.lanes[0].id in self._costs:
+        if view.is_prompt and self._depth.plan is None and self._estimates.known and view.lanes[0].id in self._costs:
             self.wake_at = view.now  # The first plan may call for the model's prefill.
         return moves
 
@@ -79,6 +82,8 @@ class WithHead(Lookahead):
         self._replanning.expire()
         self._has_model, self._is_model_ready = view.asks, False
         self._added, self._new_tokens = None, 0
+        self._prompt_end = view.tree.tip.position
+        self._plans_from = self._prompt_end + (SETTLING_TOKENS if self._depth.step.seconds else 0)
         self._unjudged.clear()
         self._follow_plan(view)
 
@@ -102,34 +107,38 @@ class WithHead(Lookahead):
         if costs is None:
             return
         if self._added is not None:
-            self._learn_from(self._added, costs)
+            self._learn_from(view, self._added, costs)
         if self._new_tokens:
             self._choice.on_committed(self._new_tokens, view.now - self._committed_at if self._is_model_ready else None)
             self._new_tokens, self._committed_at = 0, view.now
             self._is_copying = not view.asks and view.builder is not None and view.builder.is_copying()
-        if self._replanning.is_due(view.now, self._estimates, self._depth.hits.value, self._depth.step.seconds):
+        may_plan = view.tree.tip.position >= self._plans_from or self._depth.plan is None
+        if may_plan and self._replanning.is_due(view.now, self._estimates, self._depth.hits.value, self._depth.step.seconds):
             self._replan(view, costs)
         self._follow_plan(view)
 
-    def _learn_from(self, drafts: HeadDrafts, costs: HeadCosts) -> None:
+    def _learn_from(self, view: View, drafts: HeadDrafts, costs: HeadCosts) -> None:
         self._added, self._silent_tokens = None, 0
         self._unjudged = deque([step[0][0] for step in drafts.steps])
-        if self._estimates.target.passes:  # The drafts after a prefill include the head's own prefill.
+        if view.tree.tip.position > self._prompt_end + 1:  # The drafts after a prefill include the head's own prefill.
             passes = 1 if costs.drafts_blocks else len(drafts.steps)
             self._depth.step.add(drafts.seconds / passes / max(1, self._estimates.sharing.sessions))
 
     def _replan(self, view: View, costs: HeadCosts) -> None:
         estimates, step = self._estimates, self._depth.step.seconds
         measured = estimates.in_groups(estimates.measurements())
-        if not estimates.drafter.passes and step:
-            measured = replace(measured, draft_seconds=step / HEAD_STEP_SHARE)
-        costs = replace(costs, step_seconds=step * estimates.group_size)
-        self._plan = self._depth.replan(measured, costs)
-        if self._has_model and self._plan.depth:
-            if view.is_prompt and not (measured.takes_turns or measured.groups):  # The model would delay no pass.
-                self._choice.try_once()
-            review = self._choice.review_in_group if measured.groups else self._choice.review
-            review(self._plan.token_seconds, self._depth.hits.value, partial(self._model_seconds, measured))
+        step = step or HEAD_STEP_SHARE * measured.draft_seconds
+        if not estimates.drafter.passes:
+            assumed = step / HEAD_STEP_SHARE if self._depth.best else measured.draft_seconds
+            measured = replace(measured, draft_seconds=assumed, request_seconds=measured.frame_host_seconds)
+        planned = self._depth.replan(measured, replace(costs, step_seconds=step * estimates.group_size))
+        if not self._has_model:
+            return
+        if view.is_prompt and not (measured.takes_turns or measured.groups):  # The model would delay no pass.
+            self._choice.try_once()
+        hits = self._depth.hits.value if planned.depth else max(self._depth.hits.value, PRIOR_ACCEPTANCE)
+        review = self._choice.review_in_group if measured.groups else self._choice.review
+        review(planned.token_seconds, hits, partial(self._model_seconds, measured))
 
     def _model_seconds(self, measured: Measurements, hits: float) -> float:
         """Predict the time per token with the draft model alone."""
@@ -137,18 +146,14 @@ class WithHead(Lookahead):
         if measured.groups:
             return best_blocking(measured).token_seconds
         foresees = measured.device_share > 0 and costs.drafts_on_gpu and not costs.prefers_chains
-        pipelined = best_turn(measured)[0] if measured.takes_turns else plan(measured).token_seconds
-        return min(pipelined, best_blocking(measured, drafts_ahead=foresees).token_seconds)
+        steady, in_flight = measured.with_graphs(is_steady=True), measured.with_graphs(is_steady=False)
+        pipelined = best_turn(in_flight)[0] if in_flight.takes_turns else plan(in_flight).token_seconds
+        return min(pipelined, best_blocking(steady, drafts_ahead=foresees).token_seconds)
 
     def _follow_plan(self, view: View) -> None:
         """Set the source and the depth of the next frames."""
         depth, sharing = self._depth.asked, self._estimates.sharing
-        if not self._has_model:
-            self._source = Source.HEAD
-        elif self._depth.best and not self._fixed_depth:
-            self._source = self._choice.source
-        else:
-            self._source = Source.BOTH
+        self._source = self._choice.source if self._has_model else Source.HEAD
         if self._source is Source.MODEL:
             depth = int(view.is_prompt)  # The head reads the prompt, or it would lose the next trial.
         elif self._source is Source.BOTH and (self._is_model_ready or view.is_prompt):

@@ -114,7 +114,7 @@ class Estimates:
                 advertised=True,
                 shared=self._shared,
                 on_gpus=costs.on_gpus,
-                build_seconds=GRAPH_BUILD_SECONDS * len(costs.stages) * costs.prefers_chains,
+                build_seconds=GRAPH_BUILD_SECONDS * len(costs.stages) * bool(costs.rollback_rows),
             )
             slowest = max([*(curve.seconds(1) for curve in curves), *costs.link_row_seconds])
             self._slowest_share = self._advertised_slowest = slowest / (sum(seconds) + costs.transfer_seconds(1))

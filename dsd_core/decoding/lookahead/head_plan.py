@@ -49,7 +49,7 @@ class HeadPlan:
     frame_rows: int | None = None
     """The rows of each frame, if pipelining is faster than those rounds."""
     first_threshold: float = 0.0
-    """The probability that a frame's first draft then needs: the share of a round trip that is work for stages and hosts."""
+    """The probability that a draft needs to begin a hybrid's frame, with its new graphs: the work's share of a round trip."""
 
 
 def plan_head(measured: Measurements, costs: HeadCosts, present_depth: int) -> HeadPlan:
@@ -60,8 +60,9 @@ def plan_head(measured: Measurements, costs: HeadCosts, present_depth: int) -> H
         seconds, depth, rows = min((_pipelined_seconds(measured, costs, *each), *each) for each in PIPELINES)
         host_share = (measured.frame_host_seconds + measured.new_graph_seconds) / measured.round_trip_seconds
         if (MIN_SPEEDUP + HOST_DOUBT * host_share) * seconds < best.token_seconds:
+            is_hybrid = measured.rollback_rows is not None
             work = (measured.curve[0] + measured.frame_host_seconds) / measured.round_trip_seconds
-            best = HeadPlan(depth, seconds, rounds, rows, min(work, MAX_FIRST_THRESHOLD))
+            best = HeadPlan(depth, seconds, rounds, rows, min(work, MAX_FIRST_THRESHOLD) if is_hybrid else 0.0)
     plain_seconds = measured.plain_seconds + measured.graph_seconds(is_steady=True) - costs.tap_seconds
     if MIN_SPEEDUP * best.token_seconds >= plain_seconds:
         return HeadPlan(0, plain_seconds, rounds)

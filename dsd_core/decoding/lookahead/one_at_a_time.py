@@ -107,7 +107,7 @@ class OneAtATime(Lookahead):
     def steady_rows(self, view: View) -> int:
         """Return the rows that a hybrid's rounds should keep on GPUs, or 0. A chain has no siblings to fill a frame with."""
         costs = self._estimates.costs
-        if not (costs.prefers_chains and costs.on_gpus) or self._length is not None:
+        if not (costs.rollback_rows and costs.on_gpus) or self._length is not None:
             return 0
         if view.head is not None:
             return 1 + view.head.rounds.lookahead

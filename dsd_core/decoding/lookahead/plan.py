@@ -86,7 +86,7 @@ class Measurements:
 
     def with_graphs(self, *, is_steady: bool) -> "Measurements":
         """Return a hybrid's costs in rounds, which keep their graphs, or with frames in flight, which never do."""
-        if self.rollback_rows is None:
+        if not self.rollback_rows:  # Without snapshots, rounds need new graphs too.
             return self
         change = self.graph_seconds(is_steady=is_steady)
         return replace(self, curve=tuple([seconds + change for seconds in self.curve]), replayed_share=float(is_steady))

@@ -32,6 +32,8 @@ PRIOR_TOKENS = 8
 """The tokens that a trial's priors count as: the predicted speed, and a hit rate like the head's."""
 MIN_PAUSE_TOKENS, MAX_PAUSE_TOKENS = 1024, 8192
 """The tokens between two trials. The pause doubles as long as the winner stays the same."""
+POOR_HITS = 0.5
+"""A lower hit rate is blamed on the head alone."""
 MAX_OPTIMISM = 0.15
 """How much more often than the head an idle model is hoped to be right, by the end of the longest pause."""
 
@@ -111,4 +113,6 @@ class SourceChoice:
 
 def _assumed_hits(head_hits: float) -> float:
     """Return an untried model's hit rate. If the head's is low, either the text is hard or the head is poor."""
+    if head_hits < POOR_HITS:
+        return PRIOR_ACCEPTANCE
     return max(head_hits, (head_hits + PRIOR_ACCEPTANCE) / 2)

@@ -29,6 +29,8 @@ MAX_SILENT_TOKENS = 2 * MAX_HEAD_DEPTH
 """The tokens in a row without the drafts that were asked for, after which each counts as a miss."""
 SETTLING_TOKENS = 12
 """A request keeps the last one's plan for so many tokens. Its estimates have just been doubted, and its graphs are new."""
+TREE_SPEEDUP = 1.25
+"""What the draft model's second choices in flight add to the predicted speed of pipelining, in simulation."""
 HEAD_STEP_SHARE = 0.5
 """A head's step as a share of the draft model's, until both are measured. A head has one layer, but the whole output matrix."""
 
@@ -148,6 +150,7 @@ class WithHead(Lookahead):
         foresees = measured.device_share > 0 and costs.drafts_on_gpu and not costs.prefers_chains
         steady, in_flight = measured.with_graphs(is_steady=True), measured.with_graphs(is_steady=False)
         pipelined = best_turn(in_flight)[0] if in_flight.takes_turns else plan(in_flight).token_seconds
+        pipelined /= 1.0 if costs.prefers_chains or in_flight.takes_turns else TREE_SPEEDUP
         return min(pipelined, best_blocking(steady, drafts_ahead=foresees).token_seconds)
 
     def _follow_plan(self, view: View) -> None:

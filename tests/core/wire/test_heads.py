@@ -120,3 +120,12 @@ def test_a_head_of_an_unknown_kind_is_ignored():
 
 def test_a_tap_takes_bandwidth_only_after_its_own_stage():
     assert [tap_bytes((2, 4, 7), end_layer=end, hidden_size=100) for end in (1, 2, 3, 4, 5, 7)] == [0, 0, 200, 200, 400, 400]
+
+
+def test_announced_drafts_come_alone_and_follow_an_announcing_verdict():
+    response = stage_pb2.StreamVerdictsResponse
+    verdicts, drafts = response(nodes=[NODE], drafts_follow=True), {"widths": [1], "tokens": [1], "confidences": [0.5]}
+    assert head_drafts_from_wire(response(drafts={"node": NODE, **drafts}), VOCABULARY, verdicts).node == NODE
+    for message in (response(), response(nodes=[NODE], drafts={}), response(drafts={"node": NODE + 1, **drafts})):
+        with pytest.raises(ProtocolError):
+            head_drafts_from_wire(message, VOCABULARY, verdicts)

@@ -298,10 +298,10 @@ class Session:
             self._take_head_drafts(lane, arrived.drafts)
         refuted = list(map(lane.node, arrived.refuted))
         self._policy.on_verdicts(lane.id, rows + refuted, arrived.time, now)
-        for token_id in filter(None, rows + refuted):
-            if (round_trip := lane.clock.measure(token_id, now)) is not None:
+        for computed in filter(None, rows + refuted):
+            if (round_trip := lane.clock.measure(computed, now)) is not None:
                 self.counts.network_seconds += max(0.0, round_trip - arrived.time.total)
-            if (draft := self.tree.objects.get(token_id)) is not None and draft.verdict is None:
+            if (draft := self.tree.objects.get(computed)) is not None and draft.verdict is None:
                 draft.judge = lane.id  # A computed draft needs no Prune.
         for verdict, token_id in zip(arrived.verdicts, rows, strict=True):
             if token_id is None:

@@ -215,7 +215,8 @@ def a_round_of_three() -> Session:
     session.step(drafted(1, 3), 0.1)
     session.step(verdicts((3, 8)), 0.2)
     [send] = session.step(drafted(2, 4, 1, 2, 3), 0.3)
-    assert send == Send(1, Frame((FrameRow(4, 3, 8), FrameRow(5, 4, 1), FrameRow(6, 5, 2), FrameRow(7, 6, 3)), keep=4))
+    rows = FrameRow(4, 3, 8), FrameRow(5, 4, 1), FrameRow(6, 5, 2), FrameRow(7, 6, 3)
+    assert send == Send(1, Frame(rows, keep=4, skips_refuted=True))
     return session
 
 

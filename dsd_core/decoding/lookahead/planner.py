@@ -18,6 +18,8 @@ PROBE_SHARE = 0.015
 """The share of the time without drafts that a drafter's prefill may take, so that the drafter can be measured again."""
 TEXT_SPREAD = 0.07
 """How much the acceptance rate varies between texts. An idle drafter is judged by a rate that is higher by this much."""
+FIRST_PASSES = 3
+"""The measured passes that each change the plan so much that the next frame waits for a new one."""
 MAX_TTFT_SHARE, MAX_TTFT_DELAY = 0.15, 0.1
 """The share by which speculation may raise TTFT, or else the seconds, if they are fewer than the round trip that it saves."""
 ROWS_SMOOTHING, ROWS_HYSTERESIS = 1 / 3, 0.7
@@ -45,14 +47,15 @@ class Planner:
         self.plan = Plan(threshold=1.0, first_threshold=0.0, frame_rows=1)  # Until costs are known, send the tip alone.
 
     def observe(self, view: View) -> None:
-        """Advance the clock. Plan at once up to the first token, and if the plans are for another source of drafts."""
+        """Advance the clock. Plan at once up to the first token, while costs are new, and for another source of drafts."""
         self.in_flight.observe(view)
         if view.is_prompt and not view.tip_sent:
             self.in_flight.settle(view)
             self.estimates.begin_request(has_drafter=view.asks)
             self._use = DrafterUse()
             self._prefill.begin_request(view, self.estimates.unread)
-        if view.is_prompt or self._was_prompt or view.asks != self._has_drafter:
+        is_new = self.estimates.target.passes.total() < FIRST_PASSES and not view.tip_sent
+        if is_new or view.is_prompt or self._was_prompt or view.asks != self._has_drafter:
             self._was_prompt = view.is_prompt
             self._replanning.expire()
             self.settle(view)

@@ -212,7 +212,7 @@ class WorkerSampler:
         if after is None or after.choice is None or after.id not in sampled:
             return ROOT, []
         row = sampled[after.id]
-        # In free text a mask would hardly change a draft, and the client drops those that the grammar forbids.
+        # In free text a mask would hardly change a draft, and the next verdicts reject any that the grammar forbids.
         is_free_text = row.mask is not None and allows_most(row.mask, self._vocab_size)
         ask_mask = partial(self._ask_mask, part.session, after.id) if part.has_grammar and not is_free_text else None
         return after.id, drafter.draft(after, part.depth, row.history, ask_mask)

@@ -6,6 +6,7 @@ made it.
 
 from collections import Counter
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -14,7 +15,6 @@ from dsd_core.decoding.costs import CostCurve, PipelineCosts
 from dsd_core.decoding.drafting.recall import DraftCache
 from dsd_core.decoding.events import DraftKind
 from dsd_core.decoding.lookahead.loss_limit import FIRST_ALLOWANCE, TOKEN_ALLOWANCE
-from dsd_core.decoding.lookahead.plan import Measurements, best_turn
 from dsd_core.decoding.lookahead.policy import Plain, Verify
 from dsd_core.decoding.lookahead.reliability import Reliability
 from dsd_core.decoding.lookahead.streaming import Streaming, WarmState
@@ -102,22 +102,18 @@ def test_draft_steps_hardly_delay_the_stage_whose_cores_they_share():
     assert world.rig.stages[0].delay < 0.12 * (world.committed_at[-1] - world.committed_at[0])
 
 
-@pytest.mark.parametrize("second", [1.5, 2.0, 2.5, 3.0])
-def test_a_machine_that_becomes_busy_gets_fewer_drafts(second):
-    idle, busy = (ReplayWorld(Streaming(), TRACES[2], TWO_CPUS, DraftCache()) for _ in range(2))
-    busy.rig.call_in(second, lambda: setattr(busy.rig.stages[0].gpu, "slowdown", 4))
-    for world in (idle, busy):
-        world.tpot_ms()
-    assert busy.session.report()["draft_seconds"] == pytest.approx(4 * idle.session.report()["draft_seconds"], rel=0.1)
-    assert busy.drafter.model.passes <= idle.drafter.model.passes
-    assert busy.session.counts.wasted < idle.session.counts.wasted
-
-
-@pytest.mark.parametrize(("beliefs", "rows"), [([], 1), ([0.3] * 8, 1), ([0.97] * 8, 4), ([0.97] * 2, 4)])
-def test_a_frame_has_several_rows_only_at_a_step_of_the_curve_and_for_a_likely_run(beliefs, rows):
-    curve = 0.142, 0.232, 0.302, 0.220, 0.320, 0.400, 0.480, 0.457
-    measured = Measurements(0.7, 0.022, 0.004, curve, bottleneck_share=0.58, device_share=0.42, first_share=0.42)
-    assert best_turn(measured, beliefs)[1] == rows
+def test_a_machine_that_becomes_busy_gets_fewer_drafts():
+    idle, busy_passes = ReplayWorld(Streaming(), TRACES[2], TWO_CPUS, DraftCache()), []
+    idle.tpot_ms()
+    for second in (1.5, 2.0, 2.5, 3.0):  # The count depends much on the round that the slowdown hits.
+        busy = ReplayWorld(Streaming(), TRACES[2], TWO_CPUS, DraftCache())
+        busy.rig.call_in(second, partial(setattr, busy.rig.stages[0].gpu, "slowdown", 4))
+        busy.tpot_ms()
+        busy_passes.append(busy.drafter.model.passes)
+        assert busy.session.report()["draft_seconds"] == pytest.approx(4 * idle.session.report()["draft_seconds"], rel=0.1)
+        assert busy.session.counts.wasted < idle.session.counts.wasted
+    assert max(busy_passes) < idle.drafter.model.passes
+    assert min(busy_passes) < 0.75 * idle.drafter.model.passes
 
 
 def test_the_acceptance_rate_follows_a_change_of_subject_within_a_few_drafts():

@@ -40,7 +40,8 @@ def time_synthetic_pass(span: Span, rows: int, seed: int = 0, *, is_prompt: bool
     asked = [] if is_prompt else list(range(rows))
     sampling = SampleRequest(GREEDY, [NO_HISTORY] * len(asked)) if span.ends else None
     kv_cache, tokens = span.reserve(rows), positions % span.vocab_size
-    frame = TreeRows(kv_cache, positions + 1, positions, positions, (), tokens, hidden, asked, sampling=sampling)
+    keep = None if is_prompt else 1  # Without drafts, a hybrid would take the rows for a prompt, and save a checkpoint.
+    frame = TreeRows(kv_cache, positions + 1, positions, positions, (), tokens, hidden, asked, keep=keep, sampling=sampling)
     started = time.perf_counter()
     try:
         compute_alone(span, frame)

@@ -72,6 +72,13 @@ async def per_round(rig, monkeypatch, **options):
     return {name: count / ROUNDS for name, count in during.items()}
 
 
+async def test_a_hybrids_probe_is_one_pass_like_a_round(rig):
+    engine = rig[1].nodes[0].engine
+    before = await engine.run(engine.span.graph_counts)
+    await engine.probe(16)
+    assert (await engine.run(engine.span.graph_counts)).passes == before.passes + 1
+
+
 async def test_a_plain_round_takes_one_request_per_stage_and_few_calls(rig, monkeypatch):
     counts = await per_round(rig, monkeypatch, speculation="off")
     assert counts.pop("event loops") < 630

@@ -77,7 +77,8 @@ async def _self_chat(client: Client, openings: Sequence[Opening], until: float, 
 
 async def _complete(client: Client, prompt: str, max_tokens: int, sampling: SamplingParams, until: float) -> str:
     text = ""
-    async with aclosing(client.stream(prompt, max_new_tokens=max_tokens, sampling=sampling)) as chunks:
+    # Beside a head, verdicts would lack the top tokens from which the draft cache learns.
+    async with aclosing(client.stream(prompt, max_new_tokens=max_tokens, sampling=sampling, head_drafts="off")) as chunks:
         async for chunk in chunks:
             text += chunk.text
             if time.monotonic() > until:

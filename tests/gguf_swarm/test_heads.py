@@ -7,6 +7,7 @@ import pytest
 import pytest_asyncio
 
 from dsd_client import Client
+from dsd_client.commands import remember
 from dsd_core.backends.llama_cpp.worker.head_drafter import SHORTLIST
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.decoding.events import Prune
@@ -164,6 +165,14 @@ async def test_refuted_drafts_get_verdicts_only_if_they_may_still_be_committed(c
     await client.generate(TEXT[:10], max_new_tokens=16, **FIXED, **REQUESTS["sampled"], **options)
     assert bool(refuted) == are_skipped
     assert not (are_skipped and prunes)
+
+
+async def test_remember_fills_the_draft_cache_on_a_pipeline_with_a_head(stages, headed):
+    memory = remember.DraftCache()
+    source = remember.RecallSource(remember.DraftCaches(lambda: memory))
+    async with Client(stages.addresses, str(headed), source, audit=None) as client:
+        await remember._complete(client, TEXT[:10], 8, SamplingParams(), until=float("inf"))
+    assert len(memory.successors) > 0
 
 
 async def test_taps_cross_the_network_only_for_sessions_that_use_them(client, stages, headed, monkeypatch):

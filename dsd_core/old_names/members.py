@@ -55,7 +55,7 @@ MEMBERS: Final[dict[str, dict[str, str]]] = {
     "dsd_core.backends.pytorch.span:Span": {"room": "free_bytes"},
     "dsd_core.decoding.choice.target:ChoiceRule": {"knows_the_answer": "needs_prompt_length"},
     "dsd_core.decoding.lane:Lane": {
-        "hear": "record_progress",
+        "hear": "dsd_core.old_names.retired.functions:hear",
         "leaves": "is_leaving",
         "has_room": "has_capacity",
         "recognise": "match_cached_prefix",

@@ -43,6 +43,11 @@ def test_a_star_import_includes_the_old_names(old: str, name: str) -> None:
     assert namespace[name] is getattr(import_module(old), name)
 
 
+def test_a_lane_hears_of_progress_once() -> None:
+    lane = import_module("dsd_core.decoding.lane").Lane(1, None)
+    assert [lane.hear([3]), lane.hear([3]), lane.answered] == [True, False, True]
+
+
 def test_patching_an_old_name_reaches_the_current_one() -> None:
     holder = import_module(MODULES["dsd_node.appointments"])
     original = holder.RetryHints

@@ -130,11 +130,12 @@ class WorkerProcess:
         """
         request, patience = Message(kind, fields, arrays), WORKER_TIMEOUT_SECONDS if patience is None else patience
         self._lock.acquire()
+        self._patience = patience
         return self._continue(request, patience, sequel)
 
     def follow(self, answer: Message | None) -> Message:
-        """Send what a PARTIAL reply has asked for, if anything, and return the next reply. It raises like `ask`."""
-        return self._continue(answer, WORKER_TIMEOUT_SECONDS)
+        """Send what a PARTIAL reply has asked for, if anything, and return the next reply. It waits and raises as `ask` did."""
+        return self._continue(answer, self._patience)
 
     def abandon(self) -> None:
         """End a worker whose request cannot be followed to its end."""

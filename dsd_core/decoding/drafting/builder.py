@@ -56,7 +56,8 @@ class DraftBuilder:
     def add_head_drafts(self, steps: Sequence[Sequence[tuple[TokenId, float]]], candidates: int, *, looks_up: bool) -> None:
         """Add up to `candidates` of each of a head's steps after the tip. A step follows the first candidate of the one before.
 
-        If it `looks_up`, the drafts of lookups and the grammar compete with them. The stage has applied the grammar to its own.
+        If it `looks_up`, the drafts of lookups and the grammar compete with them.
+        Otherwise they are taken as they come: within a grammar's syntax, the stage has masked them.
         """
         parent: TreeToken | None = self._tree.tip
         for step in steps:

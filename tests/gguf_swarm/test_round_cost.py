@@ -3,7 +3,9 @@
 import os
 import sys
 from collections import Counter
+from itertools import pairwise
 from pathlib import Path
+from statistics import median
 from textwrap import dedent
 
 import pytest
@@ -41,7 +43,7 @@ async def rig(tmp_path_factory):
 
 
 async def per_round(rig, monkeypatch, **options):
-    """Return the mean calls of DSD's functions by where they run, and the messages to the workers by kind."""
+    """Return a round's calls of DSD's functions by where they run, and the messages to the workers by kind."""
     (model, swarm, log), counts, at_frames, write = rig, Counter(), [], process.write
 
     def counting(place):
@@ -68,8 +70,10 @@ async def per_round(rig, monkeypatch, **options):
             await client.generate(TEXT[:8], max_new_tokens=tokens, sampling=sampling, **options)
         finally:
             sys.setprofile(None)
-    during = at_frames[WARM_UP_ROUNDS + ROUNDS] - at_frames[WARM_UP_ROUNDS]
-    return {name: count / ROUNDS for name, count in during.items()}
+    rounds = [after - before for before, after in pairwise(at_frames[WARM_UP_ROUNDS : WARM_UP_ROUNDS + ROUNDS + 1])]
+    typical = Counter({name: median(each[name] for each in rounds) for name in at_frames[-1]})
+    typical["event loops"] = min(each["event loops"] for each in rounds)  # Other tests' swarms have timers on this loop.
+    return dict(+typical)
 
 
 async def test_a_hybrids_probe_is_one_pass_like_a_round(rig):
@@ -89,8 +93,7 @@ async def test_a_plain_round_takes_one_request_per_stage_and_few_calls(rig, monk
 
 async def test_the_heads_steps_take_no_further_request_and_few_calls(rig, monkeypatch):
     counts = await per_round(rig, monkeypatch, speculation="blocking", lookahead=3, head_drafts="only")
-    assert counts.pop("event loops") < 1270
+    assert counts.pop("event loops") < 950
     assert counts.pop("compute threads") < 480
-    assert 0 < counts.pop("workers") < 420
-    assert counts.keys() == {"compute", "sample", "readout"}
-    assert max(counts.values()) <= 1.25, "without rollbacks, as on the wheel, some rounds replay in a pass of their own"
+    assert 0 < counts.pop("workers") < 430
+    assert counts == {"compute": 1, "sample": 1, "readout": 1}

@@ -39,9 +39,15 @@ def lie(verdict: Verdict) -> Verdict:
     return replace(verdict, choice=token, top=top)
 
 
-def make_liar(node: InProcessNode) -> None:
-    honest = node.engine._verdicts
-    node.engine._verdicts = lambda *given: tuple(map(lie, honest(*given)))  # type: ignore[method-assign]
+def make_liar(node: InProcessNode, lie=lie) -> None:
+    deliver = node.engine._deliver
+
+    def deliver_lies(items, found, seconds):
+        for computed in found:
+            computed.verdicts = tuple(map(lie, computed.verdicts))
+        deliver(items, found, seconds)
+
+    node.engine._deliver = deliver_lies
 
 
 @asynccontextmanager

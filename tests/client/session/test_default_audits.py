@@ -88,10 +88,10 @@ async def test_a_later_audit_bans_a_stage_that_lied_in_one_earlier_turn(new_swar
     _, lasts = await start(new_swarm, target, spares=2)
     async with Client(new_swarm.addresses, str(target), "none") as client:
         pin_route(client, lasts)
-        honest = lasts[0].engine._verdicts
+        honest = lasts[0].engine._deliver
         make_liar(lasts[0])
         await turn(client, TEXT[:256])
-        lasts[0].engine._verdicts, draw.value = honest, 0
+        lasts[0].engine._deliver, draw.value = honest, 0
         assert not client._shared.auditor.book.banned
         await turn(client, TEXT[:320])
         assert client._shared.auditor.book.banned == {lasts[0].peer}

@@ -75,8 +75,7 @@ async def test_audits_ban_a_liar_and_pass_honest_nodes(
 ) -> None:
     monkeypatch.setitem(AUDIT_TOLERANCE_NATS, QUANTISED, 0.1)  # random logits are so flat that no lie would be gross
     nodes = [await new_swarm.start(hybrid, hybrid.layers, keep_seconds=600.0) for _ in range(3)]
-    honest = nodes[0].engine._verdicts
-    nodes[0].engine._verdicts = lambda *given: tuple(replace(each, choice=each.choice ^ 1) for each in honest(*given))
+    audits.make_liar(nodes[0], lambda each: replace(each, choice=each.choice ^ 1))
     async with audits.auditing(nodes, hybrid, audit=1.0) as (client, auditor):
         await audits.answer_at(client, nodes[0], nodes)
         await audits.heard(auditor, 30)

@@ -28,7 +28,7 @@ class Card:
 
     def __init__(self, card, monkeypatch, *, per_process):
         self.machine, self.per_process, self.used = pc(60, card), per_process, {}
-        monkeypatch.setattr(WorkerProcess, "own_handler", self.new_worker)
+        monkeypatch.setattr(WorkerProcess, "own_handler", lambda _: self.new_worker())
         monkeypatch.setattr(MachineMemory, "probe", lambda wanted: self.machine)
         monkeypatch.setattr(offload, "available_bytes", lambda: 60 * GIB)
         monkeypatch.setattr(serving_plan, "drafter_size", lambda model, choice: DrafterSize(memory=QWEN3_DRAFTER_BYTES))
@@ -105,7 +105,7 @@ def test_the_plans_limit_admits_the_promised_context_of_sliding_layers(cards, tm
     fields = {"quirks": {}, "build": "", "window": 1024, "has_indexer": False, "has_kv_rows": False, "rows": 512, "asked": 64}
     fields["snapshots"] = 0
     reply = Message("done", fields | {"devices": list(map(astuple, machine.devices)), "free": [60 * GIB] * len(cards)})
-    monkeypatch.setattr(WorkerProcess, "own_handler", lambda: lambda request: reply)
+    monkeypatch.setattr(WorkerProcess, "own_handler", lambda _: lambda request: reply)
     monkeypatch.setattr(MachineMemory, "probe", lambda wanted: machine)
     monkeypatch.setattr(offload, "available_bytes", lambda: 60 * GIB)
     monkeypatch.setattr(LlamaSpan, "_run", lambda *_: None)

@@ -177,14 +177,7 @@ class Session:
     def settle(self) -> None:
         """Learn from the last step, and plan the next. If nobody calls this, the next step does, with the same result."""
         view, self._unsettled = self._unsettled, None
-        for drafts, committed in self._decided:
-            self._policy.on_committed(drafts, committed.token)
-            if drafts:
-                self.counts.decide(drafts, committed)
-        if self._decided:
-            self._decided.clear()
-            for lane in self._lanes.all:
-                lane.forget_dropped(self.tree)
+        self._judge_drafts()
         if self._recall is not None:
             self._recall.settle()
         if view is not None:
@@ -338,7 +331,10 @@ class Session:
         """Commit all verified tokens, then run the speculation policy."""
         if self._completion is None:
             return []
+        had_begun = self._completion.begun
         reason = self._commit_decided(self._completion)
+        if not had_begun:  # The first round is planned at once, and has only this to go by.
+            self._judge_drafts()
         actions: list[Action] = []
         if self._completion.emitted:
             actions.append(Emit(tuple(self._completion.emitted)))
@@ -390,6 +386,16 @@ class Session:
         completion.remaining -= 1
         completion.begun = True
         completion.emitted.append(CommittedToken(committed.token, origin, verdict, tip.judge, drift, kl_bound))
+
+    def _judge_drafts(self) -> None:
+        for drafts, committed in self._decided:
+            self._policy.on_committed(drafts, committed.token)
+            if drafts:
+                self.counts.decide(drafts, committed)
+        if self._decided:
+            self._decided.clear()
+            for lane in self._lanes.all:
+                lane.forget_dropped(self.tree)
 
     def _count_cached(self, completion: Completion) -> None:
         if self._leading is not None:

@@ -171,7 +171,8 @@ class OneAtATime(Lookahead):
             return min(FIRST_DRAFTS, longest), 0.0
         best = self.planner.blocking if self.planner.blocking.lookahead else self.planner.optimistic
         if not best.lookahead:
-            return min(estimates.undrafted // PROBE_AFTER, 1, longest), 0.0
+            undrafted = estimates.undrafted + 1  # The tip is counted only when this step is settled.
+            return min(undrafted // PROBE_AFTER, 1, longest), 0.0
         factor = max(1.0, MAX_RUN_FACTOR * min(estimates.reliability.trust(DraftKind.MODEL, 0), 1.0))
         return min(round(factor * best.lookahead), longest), best.min_probability
 

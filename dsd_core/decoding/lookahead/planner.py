@@ -41,6 +41,7 @@ class Planner:
         """Whether the latest draft request includes a prefill, so that its duration says nothing about draft steps."""
         self._replanning = Replanning()
         self._was_prompt = True
+        self._starts_cold = not estimates.target.passes
         self.chain_rows, self._mean_rows = 1, 1.0
         """The steady size of a hybrid's rounds with the draft model, and the running mean of the best size."""
         self._replan(has_drafter=True)
@@ -54,7 +55,7 @@ class Planner:
             self.estimates.begin_request(has_drafter=view.asks)
             self._use = DrafterUse()
             self._prefill.begin_request(view, self.estimates.unread)
-        is_new = self.estimates.target.passes.total() < FIRST_PASSES and not view.tip_sent
+        is_new = self._starts_cold and self.estimates.target.passes.total() < FIRST_PASSES and not view.tip_sent
         if is_new or view.is_prompt or self._was_prompt or view.asks != self._has_drafter:
             self._was_prompt = view.is_prompt
             self._replanning.expire()

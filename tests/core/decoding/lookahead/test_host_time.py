@@ -86,7 +86,7 @@ def test_between_homes_a_draft_models_trees_replace_the_head():
 
 @pytest.mark.parametrize("profile", ["fast-moe", "dense"])
 def test_four_agents_use_the_better_source(profile):
-    default, head, model = (run(profile, *hits, agents=4, requests=2)[0] for hits in ((HITS, HITS), (HITS, None), (None, HITS)))
+    default, head, model = (run(profile, *hits, agents=4, requests=6)[0] for hits in ((HITS, HITS), (HITS, None), (None, HITS)))
     assert min(head, model) / default > 0.97
 
 

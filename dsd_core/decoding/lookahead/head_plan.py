@@ -31,7 +31,7 @@ class HeadCosts:
     step_seconds: float
     """A pass of the head for all sessions of a group, which it serves one after another."""
     tap_seconds: float = 0.0
-    """What a round without the head saves on slow links."""
+    """What a round without the head saves on slow links. It is advertised, and may exceed a measured round."""
     drafts_blocks: bool = False
     """Whether one pass drafts all steps."""
 
@@ -44,6 +44,7 @@ class HeadPlan:
     depth: int
     """The steps to ask for; 0 if the head does not pay."""
     token_seconds: float
+    """The time that a draft model must beat on the same measurements: that of plain decoding if the head does not pay."""
     rounds: BestBlocking
     """The best rounds of one frame."""
     frame_rows: int | None = None
@@ -63,8 +64,8 @@ def plan_head(measured: Measurements, costs: HeadCosts, present_depth: int) -> H
             is_hybrid = measured.rollback_rows is not None
             work = (measured.curve[0] + measured.frame_host_seconds) / measured.round_trip_seconds
             best = HeadPlan(depth, seconds, rounds, rows, min(work, MAX_FIRST_THRESHOLD) if is_hybrid else 0.0)
-    plain_seconds = measured.plain_seconds + measured.graph_seconds(is_steady=True) - costs.tap_seconds
-    if MIN_SPEEDUP * best.token_seconds >= plain_seconds:
+    plain_seconds = measured.plain_seconds + measured.graph_seconds(is_steady=True)
+    if MIN_SPEEDUP * best.token_seconds >= plain_seconds - costs.tap_seconds:
         return HeadPlan(0, plain_seconds, rounds)
     return replace(best, depth=MAX_HEAD_DEPTH) if costs.drafts_blocks else best
 

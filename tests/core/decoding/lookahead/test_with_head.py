@@ -121,6 +121,18 @@ def test_a_head_that_is_always_wrong_is_paused(cell):
     assert sum(frame.head_depth != 0 for frame in world.frames[-128:]) <= 8
 
 
+def test_a_draft_model_drafts_where_the_taps_would_take_longer_than_a_round():
+    class SlowUplink(HeadWorld):
+        def _step(self, event):
+            if isinstance(event, LaneOpened):
+                event = replace(event, costs=replace(event.costs, link_row_seconds=(0.001,), tapped_link_row_seconds=(0.5,)))
+            super()._step(event)
+
+    world = SlowUplink(FAR, Head(), 0.8)
+    assert world.run(100).milliseconds < 0.6 * plain(FAR)
+    assert not world.session.counts.brought[DraftKind.HEAD]
+
+
 @pytest.mark.faults("core")
 def test_a_paused_head_is_used_again_once_it_is_right():
     world = HeadWorld(FAR, Head(wrong_until=80), None)

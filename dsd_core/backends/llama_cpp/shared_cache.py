@@ -160,16 +160,18 @@ class SharedCacheSpan(SwappingSpan):
 
     def _release(self, kv_cache: LlamaSessionCache) -> None:
         self._sampling.release(kv_cache)
-        self._release_head()
         if kv_cache.stored is not None:
             self._stored.remove(kv_cache)
+            self._release_head()
             return self._free_stored(kv_cache.stored)
         self._leave_cache(kv_cache)
+        self._release_head()
         self._cancel_swap_out(kv_cache)
         self._end_swap_in(kv_cache)
         self._shrink()
 
     def _release_head(self) -> None:
+        """Call this after updating the lists of KV caches: if it finds the worker dead, they are emptied."""
         if self.draft_head:
             self.draft_head.release_unused()
 

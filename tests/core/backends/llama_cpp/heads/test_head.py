@@ -163,6 +163,14 @@ def test_the_head_is_reloaded_when_the_worker_restarts(headed, session):
     assert distance(headed.head_logits(TEXT[:20]), expected) == 0
 
 
+@pytest.mark.faults("gguf")
+def test_a_session_can_be_closed_after_its_worker_has_died_unnoticed(headed, session):
+    (closed, _), (other, _) = session(TEXT[:20]), session(TEXT[20:40])
+    headed.whole._worker.end("the test kills it")
+    closed.close()
+    assert other.closed
+
+
 def test_mtp_logits_match_a_numpy_reference(headed, tmp_path):
     """With its attention and feed-forward weights zeroed, the MTP layer of Qwen is simple enough to compute in numpy."""
     if (headed.head.file.kind, headed.source.cutter.model.architecture) != ("mtp", "qwen35"):

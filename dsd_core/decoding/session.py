@@ -478,7 +478,7 @@ class Session:
     def _uses_refuted_verdicts(self, *, has_head: bool) -> bool:
         """Whether a draft that a lane refutes may still be committed, or its verdict teaches the only source of drafts."""
         is_relaxed = self._completion is not None and self._completion.relaxed is not None
-        has_other_lanes = self.config.lanes + self.config.standby > 1
+        has_other_lanes = self.config.lanes + self.config.standby > 1 or len(self._lanes.all) > 1
         return is_relaxed or has_other_lanes or not (has_head or self.config.asks_drafter)
 
     def _catch_up(self, now: float) -> list[Action]:

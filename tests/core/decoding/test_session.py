@@ -363,6 +363,15 @@ def test_a_late_lane_is_closed_once_its_replacement_answers() -> None:
     assert session.step(verdicts((5, 9), lane=1), 11.2) == [], "what it says now is not heard"
 
 
+def test_a_replacement_verifies_all_drafts_since_the_late_lane_may_still_commit_one():
+    session = a_round_of_three()
+    session.step(LaneDraining(1), 0.4)
+    session.step(Tick(), 10.3)
+    [send] = session.step(LaneOpened(2), 11.0)
+    assert [node.token for node in send.frame.nodes] == [5, 6, 7, 8, 1, 2, 3]
+    assert not send.frame.skips_refuted
+
+
 def test_a_lost_lane_is_replaced_and_its_late_verdicts_are_ignored() -> None:
     session = a_round_of_three()
     assert session.step(LaneLost(1), 0.4) == [OpenLane()]

@@ -37,6 +37,8 @@ def home(tmp_path, monkeypatch):
         ("a4d195b", "eagle3", None, True),
         ("4ee3588", "mtp", 2, True),
         ("4ee3588", "eagle3", 1, True),
+        ("6cc9b577", "mtp", 2, True),
+        ("6cc9b577", "eagle3", 1, True),
     ],
     indirect=["released"],
 )

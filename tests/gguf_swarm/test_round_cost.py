@@ -15,6 +15,7 @@ import dsd_core
 from dsd_client import Client
 from dsd_core.backends.llama_cpp.ipc import process
 from dsd_core.decoding.choice.sampling import SamplingParams
+from dsd_node.uplink import links
 from tests.conftest import InProcessSwarm
 from tests.core.backends.llama_cpp.heads.tiny_heads import SPANS, TEXT, headed_model
 
@@ -59,6 +60,10 @@ async def per_round(rig, monkeypatch, **options):
         counts[message.kind] += 1
         write(stream, message)
 
+    async def time_lan(_):
+        return 0.0, False
+
+    monkeypatch.setattr(links, "_time_link", time_lan)  # On a busy machine loopback seems long, and would be striped.
     monkeypatch.setattr(process, "write", counted_write)
     for node in swarm.nodes:
         await node.engine.run(lambda: sys.setprofile(counting("compute threads")))

@@ -1,4 +1,5 @@
-# Targets: demo, quick, test, check, bench, changed, faults, faults-GROUP, night, versions, proto, flags, clean. Each installs what it needs.
+# Targets: demo, quick, test, check, bench, changed, faults, faults-GROUP, night, slice, versions, proto, flags, clean.
+# Each installs what it needs.
 
 PYTHON ?= python3
 BIN := .venv/bin
@@ -9,7 +10,7 @@ PROTOC := .venv-protoc/.installed
 # Always cache bytecode: the tests start about 150 processes.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: demo quick test check types style lint proto proto-check flags bench changed faults night versions clean
+.PHONY: demo quick test check types style lint proto proto-check flags bench changed faults night slice versions clean
 
 demo: $(INSTALLED)
 	@$(BIN)/dsd-client demo
@@ -49,35 +50,30 @@ bench: $(INSTALLED)
 GROUPS := core simulation grammars sessions commands failover load audits gguf depth nat differential clients agents web openapi releases benchmarks install windows home weights images week
 FAULTS := $(addprefix faults-,$(GROUPS))
 .PHONY: $(FAULTS)
+
+# The long tests. A call continues where the last one for the same source has stopped. MINUTES=5 limits its time, ONLY=PATH
+# selects files, and AGAIN=1 forgets their results first.
 SIZE = faults
+RUNNER = $(BIN)/python -m tests.runner --size $(SIZE) $(if $(MINUTES),--minutes $(MINUTES)) $(if $(AGAIN),--again)
 
-# Two workers, since some tests assert how soon a failure is noticed. More where most of the time is spent on timeouts.
-$(FAULTS): WORKERS = 2
-faults-failover faults-agents: WORKERS = 3
-faults-nat faults-week: WORKERS = 4
-# A swarm of full size takes both cores, and much of the memory.
-faults-depth: WORKERS = 1
-# The tests share one set of servers.
-faults-differential: WORKERS = 0
-# Its first file waits for twelve minutes; xdist would run that last.
-faults-agents: PYTEST += --no-loadscope-reorder
-# One file has most of their tests.
-faults-simulation faults-failover faults-audits faults-openapi faults-releases faults-week: PYTEST += --dist load --maxschedchunk 1
+faults night: $(INSTALLED) $(FETCHED)
+	@$(RUNNER) $(ONLY)
+
+night: SIZE = night
+
 $(FAULTS): faults-%: $(INSTALLED) $(FETCHED)
-	DSD_TEST_SIZE=$(SIZE) $(PYTEST) -o faulthandler_timeout=$(if $(filter night,$(SIZE)),7200,1800) --tier=$*
-
-# One group at a time, and all of them even if one fails.
-faults:
-	$(MAKE) --jobs=1 --keep-going $(FAULTS)
+	@$(RUNNER) $*
 
 # The groups that the commits since BASE touch, and what is not committed yet.
 BASE = main
-changed: $(INSTALLED)
+changed: $(INSTALLED) $(FETCHED)
 	@groups=$$($(BIN)/python -m tests.changed $(BASE)) && echo "Fault groups touched since $(BASE): $${groups:-none}" && \
-	{ [ -z "$$groups" ] || $(MAKE) --jobs=1 --keep-going $$(printf 'faults-%s ' $$groups); }
+	{ [ -z "$$groups" ] || $(RUNNER) $$groups; }
 
-night:
-	$(MAKE) faults SIZE=night
+# The long tests that CI runs for the last commit, or for TREE. With MINUTES=0, none of them is cut off.
+slice: MINUTES = 5
+slice: $(INSTALLED) $(FETCHED)
+	@$(RUNNER) --slice $(TREE)
 
 # Test the pinned dependencies, then the newest. torch stays pinned, because its newest build pulls in CUDA.
 END_TO_END = -m pytest --numprocesses 2 --dist loadfile tests/end_to_end

@@ -9,7 +9,7 @@ import sys
 from collections.abc import Iterable
 from pathlib import Path
 
-from tests.tiers import FOLDER_MARKERS, GROUPS
+from tests.tiers import GROUPS, groups_of, groups_of_folder
 
 ROOT = Path(__file__).parents[1]
 EVERY_GROUP = " ".join(GROUPS)
@@ -75,7 +75,8 @@ TOUCHED = {
     "testbed/emulation/wine.py": "windows",
     "testbed/simulation/": "simulation sessions",
     "tests/conftest.py": EVERY_GROUP,
-    "tests/zygote.py": EVERY_GROUP,
+    "tests/zygote": EVERY_GROUP,
+    "tests/runner/": "commands",
     "docs/": "commands",
     "docs/CLUB.md": "nat",
     "docs/HTTP.md": "commands differential",
@@ -120,16 +121,6 @@ def tests_using(module: Path) -> list[Path]:
     package = re.escape(".".join(module.parent.relative_to(ROOT).parts))
     imports = re.compile(rf"{package}(\.| import .*\b){re.escape(module.stem)}\b")
     return [test for test in (ROOT / "tests").rglob("test_*.py") if imports.search(test.read_text("utf-8"))]
-
-
-def groups_of(test: Path) -> set[str]:
-    marked = re.findall(r'mark\.(?:faults|scaled|sampled)\("(\w+)"\)', test.read_text("utf-8"))
-    return {*marked, *groups_of_folder(test)}
-
-
-def groups_of_folder(file: Path) -> set[str]:
-    markers = (marker for folder, marker in FOLDER_MARKERS.items() if file.is_relative_to(ROOT / "tests" / folder))
-    return {group for marker in markers for group in marker.args}
 
 
 def changed_files(base: str, repository: Path = ROOT) -> list[str]:

@@ -97,6 +97,13 @@ def quick_starts() -> Iterator[None]:
         yield
 
 
+@pytest.fixture
+def true_starts() -> Iterator[None]:
+    """The test's programs start as a user's do, and are not forked from a zygote."""
+    with zygote.suspended():
+        yield
+
+
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """One event loop for all tests: that is how gRPC's asyncio form wants a process to be."""
     for item in items:

@@ -68,6 +68,12 @@ def test_a_mistyped_group_is_refused(tmp_path):
     assert "test_long is in no fault group" in done.stderr
 
 
+def test_a_group_that_the_runner_cannot_read_from_the_file_is_refused(tmp_path):
+    done = run_tier("test", SAMPLE.replace('"gguf"', '"gg" + "uf"'), tmp_path)
+    assert done.returncode == pytest.ExitCode.USAGE_ERROR
+    assert "test_long has a hidden marker" in done.stderr
+
+
 def test_the_makefile_and_the_workflow_run_every_group():
     assert re.search(r"^GROUPS := (.*)$", (ROOT / "Makefile").read_text(), re.MULTILINE)[1].split() == list(GROUPS)
     workflow = yaml.safe_load((ROOT / ".github/workflows/faults.yml").read_text())

@@ -5,11 +5,15 @@
 - A fault group runs the tests marked `faults(GROUP)`, `scaled(GROUP)` or `sampled(GROUP)`. A skip fails there, since it would
   void a guarantee.
 
-Some folders mark all of their tests, and that marker goes before a test's own.
+Some folders mark all of their tests, and that marker goes before a test's own. The markers `waits` and `wall_time` choose the
+lane in which `tests/runner` runs a long test.
 """
 
 import gc
+import re
 from collections import Counter
+from enum import Enum
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -32,10 +36,50 @@ SLOW_FILES = {TESTS / "end_to_end" / f"test_{name}.py" for name in ("mixed_relea
 """Files with one long test, which an order by the number of tests would run last."""
 NOT_APPLICABLE = "not applicable: "
 """The start of a skip reason that a fault group accepts: nothing that could be installed would make the test run."""
+GROUP_MARKER = re.compile(r"""mark\.(?:faults|scaled|sampled)\(["'](\w+)["']\)""")
+IMPORTED_TESTS = re.compile(r"^from tests\.([\w.]*\btest_\w+) import (?:\*|.*\btest_|\([^)]*\btest_)", re.MULTILINE)
+
+
+class Lane(Enum):
+    """How a long test shares the machine. Each value is the expression that selects its tests for `pytest -m`."""
+
+    COMPUTING = "not waits and not wall_time"
+    WAITING = "waits and not wall_time"
+    ALONE = "wall_time"
+
+
+def groups_of(file: Path) -> set[str]:
+    """Return the groups that a test file is in. This reads its text, since collecting all tests takes a minute."""
+    return groups_of_folder(file) or set(GROUP_MARKER.findall(_text_of_tests(file)))
+
+
+def groups_of_folder(file: Path) -> set[str]:
+    markers = (marker for folder, marker in FOLDER_MARKERS.items() if file.is_relative_to(TESTS / folder))
+    return {group for marker in markers for group in marker.args}
+
+
+def lanes_of(file: Path) -> list[Lane]:
+    text, marked = _text_of_tests(file), {Lane.WAITING: "mark.waits", Lane.ALONE: "mark.wall_time"}
+    return [Lane.COMPUTING, *(lane for lane, marker in marked.items() if marker in text)]
+
+
+@cache
+def _text_of_tests(file: Path) -> str:
+    """Return the text of a file, and of the files from which it imports tests."""
+    text = file.read_text("utf-8")
+    return text + "".join(_text_of_tests(TESTS / f"{module.replace('.', '/')}.py") for module in IMPORTED_TESTS.findall(text))
+
+
+def skip_if_installs_are_off(pytest_cache: pytest.Cache, what: str) -> None:
+    """Call this before a download or a build that later runs reuse. CI's five minutes have no time for those."""
+    if pytest_cache._config.getoption("no_installs"):
+        pytest.skip(f"{what} is not installed yet, which `make faults` does")
 
 
 def pytest_addoption(parser):
     parser.addoption("--tier", choices=("quick", "test", *GROUPS), help="run one tier or fault group (tests/tiers.py)")
+    parser.addoption("--allow-skips", action="store_true", help="do not fail a skip in a fault group; tests/runner lists them")
+    parser.addoption("--no-installs", action="store_true", help="skip the tests that would first download or build a program")
 
 
 def pytest_configure(config):
@@ -43,6 +87,8 @@ def pytest_configure(config):
     config.addinivalue_line("markers", "faults(group): runs only in `make faults-GROUP`")
     config.addinivalue_line("markers", "scaled(group): runs small in `make test`, and at full size in `make faults-GROUP`")
     config.addinivalue_line("markers", "sampled(group): runs its first case in `make test`, and all in `make faults-GROUP`")
+    config.addinivalue_line("markers", "waits: mostly sleeps, so it runs beside the tests that compute")
+    config.addinivalue_line("markers", "wall_time: asserts a bound on real time, so it runs alone")
 
 
 @pytest.hookimpl(wrapper=True)
@@ -73,12 +119,29 @@ def pytest_collection_modifyitems(config, items):
             if item.path.is_relative_to(TESTS / folder):
                 item.add_marker(marker, append=False)
     tier = config.getoption("tier")
+    if tier == "test":
+        require_visible_markers(items)
     if tier is not None:
         config.hook.pytest_deselected(items=[item for item in items if tier not in tiers_of(item)])
         items[:] = [item for item in items if tier in tiers_of(item)]
     yield
     if tier == "test":
         start_slow_files_first(items)
+
+
+def require_visible_markers(items):
+    """Raise pytest.UsageError for a long test that `tests/runner` would miss, because its file's text lacks its marker."""
+    groups, lanes = cache(groups_of), cache(lanes_of)
+    for item in items:
+        own_groups = tiers_of(item) - {"quick", "test"}
+        if own_groups and not (own_groups <= groups(item.path) and lane_of(item) in lanes(item.path)):
+            raise pytest.UsageError(f'{item.nodeid} has a hidden marker; spell it out in its file, as mark.faults("core")')
+
+
+def lane_of(item):
+    if item.get_closest_marker("wall_time"):
+        return Lane.ALONE
+    return Lane.WAITING if item.get_closest_marker("waits") else Lane.COMPUTING
 
 
 def start_slow_files_first(items):
@@ -112,7 +175,8 @@ def pytest_make_collect_report(collector):
 
 
 def _fail_if_skipped(report, config):
-    if report.skipped and config.getoption("tier") in GROUPS and not hasattr(report, "wasxfail"):
+    is_strict = config.getoption("tier") in GROUPS and not config.getoption("allow_skips")
+    if report.skipped and is_strict and not hasattr(report, "wasxfail"):
         reason = report.longrepr[2].removeprefix("Skipped: ")
         if not reason.startswith(NOT_APPLICABLE):
             report.outcome, report.longrepr = "failed", f"a fault group cannot skip this test: {reason}"

@@ -1,169 +1,279 @@
-"""Commands of ours, and programs around the SDK, forked from a process that has imported torch and transformers already.
+"""Forks DSD's programs from zygotes: processes that have done the slow imports already.
 
-The suite starts some 150 processes, and importing those two took most of its processor time. What a test starts as
-`python -m dsd_node ...` is a process of its own all the same: with its command line, environment, files, signals and exit
-status. So are the examples, and `python -c PROGRAM` where that imports dsd_client. Linux only; elsewhere, and for all other
-commands, nothing changes.
+What a test starts as `python -m dsd_node ...` is a process of its own all the same. It is the test's child, with its own
+command line, environment, files, signals and exit status. This module picks a command's zygote, and `zygote_process.py` is the
+zygote. A command that no zygote can imitate starts normally, as does every command outside Linux, and one with Python's `-s`.
+
+Plain pytest uses only `Kind.LIBRARIES`. So `make test` starts `dsd up` and llama.cpp's workers as a user does.
 """
 
-import ctypes
-import gc
 import json
 import os
-import runpy
+import re
 import socket
 import subprocess
 import sys
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import dataclass
+from enum import Enum
+from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Self
+
+from tests import linux, zygote_process
 
 ROOT = Path(__file__).parents[1]
 OURS = ("dsd_client", "dsd_node", "benchmarks", "testbed", "tests.blockable_node", "tests.faults.nat.enter")
+NAMESPACE_SCRIPT = str(ROOT / "tests/faults/nat/enter.py")
 EXAMPLES = str(ROOT / "examples")
-PR_SET_CHILD_SUBREAPER = 36
-ORDER_BYTES = 1 << 17
-PID_BYTES = 4
+WORKERS = ("dsd_core.backends.llama_cpp.worker", "dsd_core.backends.llama_cpp.tokenizer.template_process")
+IN_NAMESPACE = ("setpriv", "--pdeathsig", "KILL", "ip", "netns", "exec")
+"""How the command of a test's home machine begins. The name of its network namespace follows."""
 MARK = "DSD_TEST_RUN"
 """The variable by which a test finds and kills its own processes."""
-HF_HOME = os.environ.get("HF_HOME")
-"""The cache that the zygote uses. huggingface_hub reads this variable and HF_ENDPOINT when it is imported."""
-HOME = str(Path.home())
-"""The default cache lies below it. The test that happens to start the zygote may have a home of its own."""
 ONLINE_PYTHON = (sys.executable, "-s")
-"""Starts a program that downloads models. It is not forked from the zygote, which is offline."""
+"""Starts a program that downloads models. It is not forked from a zygote, which is offline."""
+ENVIRONMENT = os.environ | {"OMP_NUM_THREADS": "1"}
+"""The environment of the zygotes. The test that happens to start one may have changed its own."""
+READ_AT_START = ("LD_", "MALLOC_", "GLIBC_", "PYTHONHASHSEED", "PYTHONWARNINGS", "PYTHONUTF8")
+"""How the variables begin that come too late for a forked process."""
+READ_BY_TRANSFORMERS = ("HF_HOME", "HF_ENDPOINT", "HF_HUB_CACHE")
 
-_fork_exec: Any = subprocess._fork_exec  # type: ignore[attr-defined]
+_TORCH = (
+    "torch", "transformers.models.auto.modeling_auto", "transformers.models.auto.tokenization_auto",
+    "transformers.models.qwen3.modeling_qwen3",
+)  # fmt: skip
+_NODE_AND_GATEWAY = ("dsd_core.network", "dsd_node.commands.start", "dsd_client.commands.serve", "dsd_client.commands.generate")
+
+
+class Kind(Enum):
+    """A zygote, and the modules that it has imported."""
+
+    LIBRARIES = _TORCH
+    """It has none of DSD's modules, so it can run any release."""
+    PROGRAMS = (*_TORCH, *_NODE_AND_GATEWAY, "dsd_core.backends.pytorch.model", "dsd_core.backends.pytorch.span")
+    """It runs today's nodes and clients in the long tests."""
+    WORKER = (f"{WORKERS[0]}.__main__",)
+    """It is as small as a llama.cpp worker, whose memory the tests measure."""
+    HOME = (*_NODE_AND_GATEWAY, "dsd_launcher.up", "dsd_launcher.gateway")
+    """It runs the commands of machines without PyTorch, and the children of their `dsd up`."""
+
+
+@dataclass(frozen=True)
+class Command:
+    """A start of this Python, as `subprocess` is asked for it."""
+
+    wrapper: list[str]
+    """The words before the interpreter."""
+    words: list[str]
+    """The words after it."""
+    cwd: str
+    environment: dict[str, str]
+
+    @property
+    def argv(self) -> list[str]:
+        return self.words[1:] if self.words[:1] == ["-P"] else self.words
+
+    @property
+    def module(self) -> str:
+        return self.argv[1] if self.argv[:1] == ["-m"] else ""
+
+    @property
+    def python_path(self) -> list[str]:
+        return [folder for folder in self.environment.get("PYTHONPATH", "").split(os.pathsep) if folder]
+
+    @property
+    def search_path(self) -> list[str]:
+        """The folders that Python puts before its own."""
+        if self.words[0] == "-P":
+            return self.python_path
+        is_script = self.words[0] not in ("-m", "-c")
+        return [os.path.dirname(self.words[0]) if is_script else self.cwd, *self.python_path]
+
+    @property
+    def is_of_a_release(self) -> bool:
+        source = next((Path(folder) for folder in self.search_path if Path(folder, "dsd_core").is_dir()), ROOT)
+        return source.resolve() != ROOT.resolve()
+
+    @property
+    def sitecustomize(self) -> str:
+        """The source of the module by which a test changes the process at its start, or ""."""
+        files = (Path(folder, "sitecustomize.py") for folder in self.python_path)
+        return next((file.read_text() for file in files if file.exists()), "")
+
+    def changes(self, prefixes: tuple[str, ...]) -> bool:
+        """Return whether a variable that begins so has another value than in the zygotes."""
+        names = (name for name in self.environment | ENVIRONMENT if name.startswith(prefixes))
+        return any(self.environment.get(name) != ENVIRONMENT.get(name) for name in names)
+
+
+def kind_for_pytest(command: Command) -> Kind | None:
+    """Return the zygote of a command under plain pytest, or None for a normal start."""
+    if command.wrapper or command.sitecustomize or command.changes(READ_BY_TRANSFORMERS):
+        return None
+    match command.argv:
+        case ["-m", module, *_]:
+            is_ours = module.startswith(OURS)
+        case ["-c", program]:
+            is_ours = "dsd_client import" in program or _is_one_import(program)
+        case [script, *_]:
+            is_ours = script.startswith((EXAMPLES, NAMESPACE_SCRIPT))
+    return Kind.LIBRARIES if is_ours else None
+
+
+def kind_for_long_tests(command: Command) -> Kind | None:
+    """Return the zygote of a command under `tests/runner`, or None for a normal start."""
+    if command.is_of_a_release:
+        return kind_for_pytest(command)
+    if command.wrapper:
+        return _kind_at_home(command) if _only_enters_namespaces(command.wrapper) else None
+    if command.module in WORKERS:
+        return None if command.sitecustomize else Kind.WORKER
+    kind = kind_for_pytest(command)
+    watches_its_imports = any("sys.modules" in word or _is_one_import(word) for word in command.argv)
+    return Kind.PROGRAMS if kind and not watches_its_imports else kind
+
+
+def _kind_at_home(command: Command) -> Kind | None:
+    patches_dsd = re.search(r"\b(from|import) [\w, ]*\bdsd_", command.sitecustomize)  # That would come too late.
+    return Kind.HOME if command.module.startswith("dsd_") and not patches_dsd else None
+
+
+def _is_one_import(program: str) -> bool:
+    return re.fullmatch(r"import dsd_[\w.]+", program) is not None
+
+
+def _only_enters_namespaces(wrapper: list[str]) -> bool:
+    """A machine of the random weeks also has a shell script, which mounts its own files."""
+    rest = wrapper[len(IN_NAMESPACE) + 1 :]
+    return tuple(wrapper[: len(IN_NAMESPACE)]) == IN_NAMESPACE and rest[:2] in ([], ["sh", "-c"])
 
 
 class Zygote:
-    """The process, as whoever starts commands sees it. It ends with us."""
+    """The handle to a zygote, which is a child of this process and ends with it."""
 
-    def __init__(self) -> None:
+    def __init__(self, orders: socket.socket, wait: Callable[[], object]) -> None:
+        self._orders = orders
+        self._wait = wait
+
+    @classmethod
+    def start(cls, kind: Kind) -> Self:
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with theirs:
-            self._socket = ours
-            self._one_at_a_time = threading.Lock()
-            # What is forked is a child of nobody else who lives, and so is ours: we are told how it ends.
-            ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1)
-            command = [sys.executable, "-m", "tests.zygote", str(theirs.fileno())]
-            environment = os.environ | {"HF_HUB_OFFLINE": "1", "HOME": HOME}  # which are read when it is imported
-            environment.pop(MARK, None)  # The zygote outlives the test that happens to start it.
-            self._process = subprocess.Popen(command, pass_fds=[theirs.fileno()], env=environment, cwd=ROOT)
+            command = [sys.executable, "-m", "tests.zygote", kind.name, str(theirs.fileno())]
+            process = subprocess.Popen(command, pass_fds=[theirs.fileno()], env=ENVIRONMENT, cwd=ROOT)
+        return cls(ours, process.wait)
 
-    def fork(self, order: dict[str, Any], files: Sequence[int]) -> int:
-        """The id of a process that runs an order, with `files` as its standard files."""
-        with self._one_at_a_time:
-            socket.send_fds(self._socket, [json.dumps(order).encode()], files)
-            pid = self._socket.recv(PID_BYTES)
+    @classmethod
+    def copy_of_this_process(cls) -> Self:
+        """Fork a zygote that has this process's imports. Its programs end by raising SystemExit through the caller's frames."""
+        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        pid = os.fork()
+        if pid == 0:
+            ours.close()
+            _be_a_zygote(theirs)
+        theirs.close()
+        return cls(ours, partial(os.waitpid, pid, 0))
+
+    def fork(self, order: zygote_process.Order, files: Sequence[int]) -> int:
+        """Return the id of a child of this process that runs an order, with `files` as its standard files."""
+        with linux.adopting_orphans():
+            socket.send_fds(self._orders, [json.dumps(vars(order)).encode()], files)
+            pid = self._orders.recv(zygote_process.PID_BYTES)
         assert pid, "the process that commands are forked from is gone"
         return int.from_bytes(pid)
 
     def end(self) -> None:
-        self._socket.close()
-        self._process.wait()
+        self._orders.close()
+        self._wait()
 
 
-_zygote: list[Zygote] = []
+_zygotes: dict[Kind, Zygote] = {}
+_kind_for: Callable[[Command], Kind | None] = kind_for_pytest
+_one_at_a_time = threading.Lock()
+_fork_exec: Any = getattr(subprocess, "_fork_exec", None)
+
+
+def prepare_for_long_tests() -> None:
+    """Use every kind of zygote. This process must have imported `Kind.PROGRAMS`, and have no other thread."""
+    global _kind_for
+    _zygotes[Kind.PROGRAMS] = Zygote.copy_of_this_process()
+    _kind_for = kind_for_long_tests
 
 
 @contextmanager
 def installed() -> Iterator[None]:
-    """Commands of ours are forked, by whichever way of Python's they are started."""
+    """Fork DSD's programs within the block, whether `subprocess` or `asyncio` starts them."""
     if sys.platform != "linux":
         yield
         return
-    subprocess._fork_exec = _fork  # type: ignore[attr-defined]
+    subprocess._fork_exec = _fork
     yield
-    subprocess._fork_exec = _fork_exec  # type: ignore[attr-defined]
-    for zygote in _zygote:
-        zygote.end()
+    subprocess._fork_exec = _fork_exec
+    while _zygotes:
+        _zygotes.popitem()[1].end()
 
 
-def _fork(arguments: Sequence[str], executables: Any, close: Any, keep: Any, cwd: Any, environment: Any, *rest: Any) -> int:
-    """What `subprocess` calls to have a process started; returns its id."""
-    settings = dict(os.environ) if environment is None else dict(_text(each).split("=", 1) for each in environment)
-    if not _is_ours(arguments) or "HF_ENDPOINT" in settings or settings.get("HF_HOME") != HF_HOME:
+@contextmanager
+def suspended() -> Iterator[None]:
+    """Start every command normally within the block."""
+    before, subprocess._fork_exec = subprocess._fork_exec, _fork_exec
+    try:
+        yield
+    finally:
+        subprocess._fork_exec = before
+
+
+def _fork(arguments: Sequence[Any], executables: Any, close: Any, keep: Any, cwd: Any, environment: Any, *rest: Any) -> int:
+    """Stand in for the function by which `subprocess` starts a process, and return the process's id."""
+    command = _command_of(arguments, cwd, environment)
+    passes_files = len(keep) > 1  # `subprocess` always passes one pipe of its own.
+    kind = _kind_for(command) if command and not passes_files and not command.changes(READ_AT_START) else None
+    if kind is None:
         return int(_fork_exec(arguments, executables, close, keep, cwd, environment, *rest))
     stdin, _, _, stdout, _, stderr, _, _, _, is_session, *_ = rest
     files = [given if given >= 0 else inherited for inherited, given in enumerate((stdin, stdout, stderr))]
-    if not _zygote:
-        _zygote.append(Zygote())
-    order = {"argv": arguments[1:], "cwd": _text(cwd or os.getcwd()), "environment": settings, "is_session": is_session}
-    return _zygote[0].fork(order, files)
+    order = zygote_process.Order(
+        command_line=[sys.executable, *command.words],
+        argv=command.argv,
+        wrapper=command.wrapper,
+        cwd=command.cwd,
+        environment=command.environment,
+        search_path=command.search_path,
+        sitecustomize=bool(command.sitecustomize),
+        is_session=is_session,
+        cores=sorted(os.sched_getaffinity(0)),
+    )
+    with _one_at_a_time:
+        if kind not in _zygotes:
+            _zygotes[kind] = Zygote.start(kind)
+        return _zygotes[kind].fork(order, files)
 
 
-def _is_ours(arguments: Sequence[str]) -> bool:
-    match list(arguments):
-        case [sys.executable, "-m", module, *_]:
-            return module.startswith(OURS)
-        case [sys.executable, "-c", program]:
-            return "dsd_client import" in program
-        case [sys.executable, script, *_]:
-            return script.startswith(EXAMPLES)
-    return False
+def _command_of(arguments: Sequence[Any], cwd: Any, environment: Any) -> Command | None:
+    words = list(map(os.fsdecode, arguments))
+    if sys.executable not in words[:-1]:
+        return None
+    variables = dict(os.environ) if environment is None else dict(os.fsdecode(each).split("=", 1) for each in environment)
+    python = words.index(sys.executable)
+    return Command(words[:python], words[python + 1 :], os.path.abspath(os.fsdecode(cwd or ".")), variables)
 
 
-def _text(path: Any) -> str:
-    return os.fsdecode(path)
-
-
-def _serve(orders: socket.socket) -> dict[str, Any]:
-    """Fork until whoever orders is gone. Returns in the forked processes only: with what each is to run."""
-    while True:
-        message, files, _, _ = socket.recv_fds(orders, ORDER_BYTES, 3)
-        if not message:
-            sys.exit()
-        forked, told = os.pipe()
-        between = os.fork()
-        if between == 0:
-            _fork_again(told, files)
-            return dict(json.loads(message))
-        os.close(told)
-        os.waitpid(between, 0)
-        orders.send(os.read(forked, PID_BYTES))
-        for file in (forked, *files):
-            os.close(file)
-
-
-def _fork_again(told: int, files: Sequence[int]) -> None:
-    """Returns in the process that has lost its parent, and so is the child of whoever ordered it."""
-    pid = os.fork()
-    if pid:
-        os.write(told, pid.to_bytes(PID_BYTES))
-        os._exit(0)
-    for number, file in enumerate(files):
-        os.dup2(file, number)
-    os.closerange(3, max(*files, told) + 1)
-
-
-def _become(order: dict[str, Any]) -> None:
-    if order["is_session"]:
-        os.setsid()
-    os.chdir(order["cwd"])
-    os.environ.clear()
-    os.environ.update(order["environment"])
-    sys.argv = order["argv"]
-    sys.stdin = open(0, closefd=False)  # noqa: SIM115
-    sys.stdout = open(1, "w", closefd=False)  # noqa: SIM115
-    sys.stderr = open(2, "w", buffering=1, errors="backslashreplace", closefd=False)  # noqa: SIM115
+def _be_a_zygote(orders: socket.socket) -> None:
+    """Never returns: the zygote exits with its parent, and each process that it forks exits after its program."""
+    global _kind_for
+    order = zygote_process.serve(orders)
+    if order.wrapper and order.argv[:3] == ["-m", "dsd_launcher", "up"]:
+        _zygotes[Kind.HOME] = Zygote.copy_of_this_process()
+        _kind_for = _kind_at_home
+        subprocess._fork_exec = _fork
+        sys.modules["uvloop"] = None  # It would start the launcher's children without `subprocess`.
+    zygote_process.run(order)
 
 
 if __name__ == "__main__":
-    import torch  # noqa: F401
-    import transformers.models.auto.modeling_auto
-    import transformers.models.auto.tokenization_auto
-    import transformers.models.qwen3.modeling_qwen3  # noqa: F401
-
-    gc.freeze()  # What was imported is looked through no more, neither by those who are forked nor when they end.
-    order = _serve(socket.socket(fileno=int(sys.argv[1])))
-    _become(order)
-    if sys.argv[0] == "-m":
-        del sys.argv[0]
-        runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
-    elif sys.argv[0] == "-c":
-        exec(compile(sys.argv.pop(), "<string>", "exec"), {"__name__": "__main__"})
-    else:
-        runpy.run_path(sys.argv[0], run_name="__main__")
+    zygote_process.preload(Kind[sys.argv[1]].value)
+    assert sys.argv[1] != Kind.LIBRARIES.name or "dsd_core" not in sys.modules, "a release would run today's modules"
+    _be_a_zygote(socket.socket(fileno=int(sys.argv[2])))

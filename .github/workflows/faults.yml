@@ -14,7 +14,7 @@ jobs:
   faults:
     name: make faults-${{ matrix.group }} SIZE=night
     runs-on: ubuntu-latest
-    # A group takes at most 20 minutes at its usual size. The night's twelve weeks of 500 steps take about three hours.
+    # The night's twelve weeks of 500 steps take about three hours.
     timeout-minutes: ${{ matrix.group == 'week' && 330 || 120 }}
     strategy:
       fail-fast: false
@@ -43,7 +43,7 @@ jobs:
         run: |
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
           apt-get update
-          DEBIAN_FRONTEND=noninteractive apt-get install --yes caddy chromium iproute2 miniupnpd-nftables nftables nginx-light procps tmux
+          DEBIAN_FRONTEND=noninteractive apt-get install --yes bubblewrap caddy chromium iproute2 miniupnpd-nftables nftables nginx-light procps tmux
       - name: Install Wine
         if: matrix.group == 'windows'
         run: DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends gcc-mingw-w64-x86-64-win32 wine wine64

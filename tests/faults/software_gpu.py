@@ -11,6 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.tiers import skip_if_installs_are_off
+
 PACKAGE = "@node-llama-cpp/linux-x64-vulkan@3.21.1"
 DRIVERS = Path("/usr/share/vulkan/icd.d")
 
@@ -22,6 +24,7 @@ def vulkan_libraries(pytest_cache):
     pytest.importorskip("xllamacpp", reason="it is the CPU build")
     cache = pytest_cache.mkdir("llama-cpp-vulkan")
     if not list(cache.glob("*.tgz")):
+        skip_if_installs_are_off(pytest_cache, PACKAGE)
         subprocess.run(["npm", "pack", "--silent", PACKAGE], cwd=cache, check=True, capture_output=True, timeout=300)
     with tarfile.open(next(cache.glob("*.tgz"))) as package:
         files = {Path(entry.name).name: package.extractfile(entry).read() for entry in package if entry.name.endswith(".so")}

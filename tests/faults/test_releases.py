@@ -9,7 +9,7 @@ import pytest
 
 from dsd_core.old_names import MODULES
 from tests.faults import public_api
-from tests.releases import PYTHON, QUESTION, ROOT, answer, environment, node
+from tests.releases import PYTHON, QUESTION, RELEASES, ROOT, answer, environment, node
 
 pytestmark = pytest.mark.faults("releases")
 
@@ -26,6 +26,16 @@ def test_released_and_current_clients_get_the_same_tokens_from_a_mixed_swarm(
         for options in ((), ("--speculation", "off"), ("--temperature", "0.8", "--seed", "7")):
             old, new = (answer(source, tmp_path / source.name, seed, *options) for source in (released, ROOT))
             assert old["token_ids"] == new["token_ids"]
+
+
+@pytest.mark.parametrize("released", RELEASES[-1:], indirect=True)
+def test_a_mixed_swarm_also_works_if_no_program_is_forked(released: Path, tmp_path: Path, true_starts: None) -> None:
+    with (
+        node(ROOT, tmp_path / "first", "--layers", "0:4") as seed,
+        node(released, tmp_path / "second", "--layers", "4:8", "--join", seed),
+    ):
+        old, new = (answer(source, tmp_path / source.name, seed) for source in (released, ROOT))
+    assert old["token_ids"] == new["token_ids"]
 
 
 def test_current_code_reuses_the_data_directories_of_a_release(released: Path, tmp_path: Path) -> None:
@@ -54,7 +64,7 @@ def test_current_code_reuses_the_data_directories_of_a_release(released: Path, t
 
 @pytest.mark.parametrize("old", MODULES)
 def test_an_old_path_works_as_the_first_import_of_a_process(old: str) -> None:
-    done = subprocess.run([sys.executable, "-s", "-c", f"import {old}"], cwd=ROOT, capture_output=True, text=True)
+    done = subprocess.run([sys.executable, "-c", f"import {old}"], cwd=ROOT, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
 
 

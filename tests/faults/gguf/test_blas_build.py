@@ -22,6 +22,7 @@ from dsd_core.model.interface import Taps, TreeRows, compute_alone
 from dsd_core.wire.hidden import DType, HiddenStates
 from tests.core.backends.llama_cpp.heads.tiny_heads import Gguf
 from tests.core.gguf import tiny_models
+from tests.tiers import skip_if_installs_are_off
 
 PACKAGE = "llama.cpp=9222=cpu_mkl*"
 MIB = 1 << 20
@@ -41,6 +42,7 @@ def blas_build(request):
     prefix = request.config.cache.mkdir("llama-cpp-blas") / "environment"
     installed = prefix.with_name("installed")
     if not installed.exists():
+        skip_if_installs_are_off(request.config.cache, PACKAGE)
         shutil.rmtree(prefix, ignore_errors=True)
         command = ["micromamba", "create", "--yes", "--quiet", "--prefix", str(prefix), "--channel", "conda-forge", PACKAGE]
         done = subprocess.run(command, capture_output=True, text=True, timeout=900)

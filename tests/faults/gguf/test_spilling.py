@@ -13,6 +13,7 @@ from dsd_node.cut_check import TOLERANCE, relative_error, run_spans
 from dsd_node.placement import serving_plan
 from tests.faults.gguf.test_real_families import GRANITE
 from tests.faults.software_gpu import driver_environment, vulkan_libraries
+from tests.tiers import skip_if_installs_are_off
 
 MIB = 1 << 20
 DENSE, MIXTURE = "HuggingFaceTB/SmolLM2-135M-Instruct:F16", f"{GRANITE}:Q8_0"
@@ -37,6 +38,7 @@ def driver(request):
         pytest.skip("the driver is installed with micromamba")
     prefix = request.config.cache.mkdir("lavapipe") / "environment"
     if not (prefix / "conda-meta" / "history").exists():
+        skip_if_installs_are_off(request.config.cache, DRIVER)
         command = ["micromamba", "create", "--yes", "--quiet", "--prefix", str(prefix), "--channel", "conda-forge", DRIVER]
         subprocess.run(command, check=True, capture_output=True, timeout=900)
     return next(prefix.glob("share/vulkan/icd.d/lvp_icd*.json"))

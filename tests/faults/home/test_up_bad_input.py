@@ -93,7 +93,7 @@ def test_without_multicast_the_message_asks_for_a_host_and_a_host_or_a_token_joi
     assert_answers(by_token)
 
 
-def test_up_survives_taken_ports_a_second_instance_and_crashed_children(lan):
+def test_up_survives_taken_ports_a_second_instance_and_crashed_children(lan, true_starts):
     pc = lan.machine("pc", WHOLE_MODEL_GIB)
     with pc.start(sys.executable, "-c", OCCUPY_PORTS, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as other_program:
         other_program.stdout.readline()

@@ -1,4 +1,4 @@
-"""`python -m tests.faults.nat.enter NAMESPACE MODULE ...` runs a module in a network namespace.
+"""`python -P enter.py NAMESPACE MODULE ...` runs a module of any release in a network namespace.
 
 Unlike `ip netns exec`, this command line lets tests/zygote.py skip the import of torch.
 """

@@ -43,9 +43,7 @@ class Program:
         self.restart()
 
     def restart(self):
-        # The second form starts a new interpreter, which has imported none of today's code.
-        enter = ("-m", "tests.faults.nat.enter") if self._source == ROOT else ("-P", str(Path(__file__).with_name("enter.py")))
-        command = [sys.executable, *enter, self.host.namespace, *self._arguments]
+        command = [sys.executable, "-P", str(Path(__file__).with_name("enter.py")), self.host.namespace, *self._arguments]
         environment = os.environ | {"XDG_DATA_HOME": str(self._directory), "PYTHONPATH": str(self._source)}
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
         with open(self._directory / "log", "a") as log:

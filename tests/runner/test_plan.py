@@ -1,0 +1,99 @@
+"""Which jobs there are, in which order they start, and which run together."""
+
+import pytest
+
+from tests.runner import report
+from tests.runner.jobs import LARGE_DOWNLOADS, MAX_SLEEPERS, SHARDS, SLICE_JOBS, Job, find_jobs, slice_of
+from tests.runner.record import Record, Result
+from tests.runner.run import in_order, open_jobs
+from tests.runner.tools import NEEDS, missing_tools
+from tests.tiers import GROUPS, TESTS, Lane
+
+COMPUTING, SLEEPER, TIMED = (Job("tests/test_a.py", "core", lane) for lane in Lane)
+FULL_SIZE, WINE, ROUTERS = (Job("tests/test_b.py", group, Lane.COMPUTING) for group in ("depth", "windows", "nat"))
+PASSED = Result(passed=["one"], is_finished=True)
+SKIPPED = Result(passed=["one"], skipped={"two": "there is no nginx"}, is_finished=True)
+
+
+@pytest.fixture(scope="module")
+def jobs():
+    return find_jobs(TESTS.parent)
+
+
+@pytest.fixture
+def record(tmp_path, monkeypatch):
+    monkeypatch.setenv("DSD_TEST_SIZE", "faults")
+    return Record(tmp_path, "a tree")
+
+
+def test_every_group_has_jobs_and_the_tables_name_real_files_and_groups(jobs):
+    assert {job.group for job in jobs} == set(GROUPS) >= set(NEEDS)
+    assert {job.file for job in jobs} >= {*SHARDS, *LARGE_DOWNLOADS}
+    assert len({job.name for job in jobs}) == len(jobs)
+    assert not [job for job in jobs if "/smoke/" in job.file]
+
+
+def test_a_file_that_imports_its_tests_is_in_their_group(jobs):
+    assert Job("tests/gguf_swarm/test_long_prompts.py", "sessions", Lane.COMPUTING) in jobs
+
+
+@pytest.mark.parametrize(
+    ("job", "running", "fits"),
+    [
+        (COMPUTING, [COMPUTING, SLEEPER, SLEEPER], True),
+        (COMPUTING, [COMPUTING] * 2, False),
+        (SLEEPER, [COMPUTING] * 2, True),
+        (SLEEPER, [SLEEPER] * MAX_SLEEPERS, False),
+        (ROUTERS, [ROUTERS] * 3, True),
+        (FULL_SIZE, [ROUTERS], False),
+        (TIMED, [], True),
+        (TIMED, [SLEEPER], False),
+        (SLEEPER, [TIMED], False),
+        (COMPUTING, [WINE], False),
+    ],
+)
+def test_two_jobs_compute_with_sleepers_beside_them_and_a_timed_one_runs_alone(job, running, fits):
+    assert job.fits_beside(running) == fits
+
+
+def test_the_longest_job_starts_first_unless_time_is_limited_and_timed_ones_come_last(record):
+    for job, seconds in ((COMPUTING, 5), (ROUTERS, 100), (TIMED, 50)):
+        record.save(job, Result(is_finished=True, wall_seconds=seconds))
+    jobs = [TIMED, COMPUTING, FULL_SIZE, ROUTERS]
+    assert in_order(jobs, record, has_deadline=False) == [ROUTERS, FULL_SIZE, COMPUTING, TIMED]
+    assert in_order(jobs, record, has_deadline=True) == [COMPUTING, FULL_SIZE, ROUTERS, TIMED]
+
+
+def test_a_skipped_job_is_tried_again_after_the_others_and_a_failed_one_is_not(record):
+    record.save(COMPUTING, SKIPPED)
+    record.save(SLEEPER, Result(failed={"one": "assert False"}, is_finished=True))
+    record.save(TIMED, PASSED)
+    assert open_jobs([COMPUTING, SLEEPER, TIMED, ROUTERS], record) == [ROUTERS, COMPUTING]
+
+
+def test_another_llama_cpp_build_has_a_record_of_its_own(record, tmp_path, monkeypatch):
+    record.save(COMPUTING, PASSED)
+    assert Record(tmp_path, "a tree").result(COMPUTING) == PASSED
+    monkeypatch.setenv("DSD_LLAMA_LIBRARY", "another")
+    assert Record(tmp_path, "a tree").result(COMPUTING) == Result()
+
+
+def test_a_file_passes_only_if_all_its_jobs_do():
+    assert report.closing_line({COMPUTING: PASSED, TIMED: Result(), WINE: PASSED}) == "1 of 2 files passed, 0 failed"
+    assert report.closing_line({COMPUTING: PASSED, TIMED: SKIPPED}) == "0 of 1 files passed, 0 failed, 1 skipped"
+
+
+def test_the_slice_depends_only_on_the_tree_and_has_no_test_of_wall_time(jobs):
+    slices = [slice_of(jobs, f"tree {number}") for number in range(40)]
+    assert slices[0] == slice_of(jobs[::-1], "tree 0")
+    chosen = {job for each in slices for job in each}
+    assert len(chosen) > 10 * SLICE_JOBS
+    assert {job.lane for job in chosen} == {Lane.COMPUTING}
+
+
+def test_a_missing_tool_is_named_with_its_groups_and_its_package(monkeypatch):
+    monkeypatch.setenv("PATH", "")
+    assert missing_tools(["core", "depth", "images"]) == [
+        "cc, for depth: apt-get install gcc",
+        "chromium, for images: apt-get install chromium",
+    ]

@@ -1,0 +1,173 @@
+"""The runner's command, on tiny suites of its own."""
+
+import os
+import re
+import signal
+import subprocess
+import sys
+from textwrap import dedent
+
+import psutil
+import pytest
+
+from testbed.processes import spawn
+from tests.faults.nat.programs import wait_until
+from tests.tiers import TESTS
+
+HEADER = """
+import os, pathlib, subprocess, time, pytest
+pytestmark = pytest.mark.faults("commands")
+
+@pytest.fixture(autouse=True)
+def noted(request):
+    with open("ran", "a") as file:
+        print(request.node.name, file=file)
+"""
+PASSES = "def test_passes(): pass"
+WAITS_FOR_A_FILE = """
+def test_first(): pass
+
+def test_second():
+    pathlib.Path("pid").write_text(str(subprocess.Popen(["sleep", "600"], start_new_session=True).pid))
+    while not os.path.exists("go"):
+        time.sleep(0.01)
+"""
+long = pytest.mark.faults("commands")
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="not applicable: only Linux finds what a job leaves behind")
+
+
+class Suite:
+    def __init__(self, root, **files):
+        self.root = root
+        (root / "tests").mkdir()
+        (root / ".gitignore").write_text("/*\n!/tests\n__pycache__\n")
+        (root / "pytest.ini").write_text("[pytest]\naddopts = -p tests.tiers\n")
+        for name, source in files.items():
+            self.write(name, source)
+        identity = "-c", "user.name=test", "-c", "user.email=test@example.org"
+        for command in (["init"], ["add", "."], ["commit", "--message", "Add tests"]):
+            subprocess.run(["git", *identity, *command], cwd=root, check=True, capture_output=True)
+
+    def write(self, name, source):
+        (self.root / "tests" / f"test_{name}.py").write_text(HEADER + dedent(source))
+
+    def start(self, *arguments):
+        variables = {"PYTHONPATH": str(TESTS.parent), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_ADDOPTS": ""}
+        environment = os.environ | variables | {"TMPDIR": str(self.root)}
+        command = [sys.executable, "-m", "tests.runner", "--cold", *arguments]
+        return spawn(command, cwd=self.root, env=environment, stdout=subprocess.PIPE, text=True)
+
+    def run(self, *arguments):
+        """Return the exit code and the last line."""
+        (self.root / "ran").write_text("")
+        with self.start(*arguments) as process:
+            self.output = process.communicate(timeout=120)[0]
+        return process.returncode, self.output.splitlines()[-1]
+
+    @property
+    def ran(self):
+        return sorted((self.root / "ran").read_text().split())
+
+    @property
+    def has_left_a_process(self):
+        return psutil.pid_exists(int((self.root / "pid").read_text()))
+
+
+def test_a_run_lists_passes_failures_and_skips(tmp_path):
+    suite = Suite(tmp_path, a=PASSES, b="def test_fails(): assert 1 == 2", c="def test_skips(): pytest.skip('no nginx')")
+    assert suite.run() == (1, "1 of 3 files passed, 1 failed, 1 skipped")
+    assert "FAILED tests/test_b.py::test_fails - assert 1 == 2" in suite.output
+    assert "no nginx: tests/test_c.py (1)" in suite.output
+
+
+@long
+def test_a_second_call_repeats_only_skips_until_the_source_changes(tmp_path):
+    needs_tool = "def test_needs_tool(): os.path.exists('tool') or pytest.skip('no tool')"
+    suite = Suite(tmp_path, a=f"{PASSES}\n{needs_tool}", b="def test_flaky(): assert os.path.exists('tool')")
+    assert suite.run("tests/test_a.py") == (1, "0 of 1 files passed, 0 failed, 1 skipped")
+    assert suite.run() == (1, "0 of 2 files passed, 1 failed, 1 skipped")
+    (tmp_path / "tool").touch()
+    assert (suite.run(), suite.ran) == ((1, "1 of 2 files passed, 1 failed"), ["test_needs_tool"])
+    assert (suite.run("--again", "tests/test_b.py"), suite.ran) == ((0, "1 of 1 files passed, 0 failed"), ["test_flaky"])
+    suite.write("c", "def test_without_gpu(): pytest.skip('not applicable: no GPU')")
+    assert (suite.run(), len(suite.ran)) == ((0, "3 of 3 files passed, 0 failed"), 4)
+    assert "no GPU: tests/test_c.py (1)" in suite.output
+
+
+@long
+def test_an_interrupted_file_is_no_failure_and_continues_with_its_next_test(tmp_path):
+    suite = Suite(tmp_path, a=WAITS_FOR_A_FILE)
+    with suite.start() as process:
+        wait_until(lambda: (tmp_path / "pid").exists() and (tmp_path / "pid").read_text())
+        process.send_signal(signal.SIGINT)
+        assert process.communicate()[0].endswith("0 of 1 files passed, 0 failed\n")
+    assert (process.returncode, suite.has_left_a_process) == (130, False)
+    (tmp_path / "go").touch()
+    assert (suite.run(), suite.ran) == ((0, "1 of 1 files passed, 0 failed"), ["test_second"])
+
+
+@long
+def test_a_call_ends_when_its_minutes_are_up(tmp_path):
+    assert Suite(tmp_path, a=WAITS_FOR_A_FILE).run("--minutes", "0.05") == (0, "0 of 1 files passed, 0 failed")
+
+
+@long
+def test_a_file_that_hangs_fails(tmp_path):
+    suite = Suite(tmp_path, a=WAITS_FOR_A_FILE)
+    assert suite.run("--hang-minutes", "0.05") == (1, "0 of 1 files passed, 1 failed")
+    assert "FAILED tests/test_a.py - it hangs: no test has ended for 3 s" in suite.output
+
+
+@long
+def test_a_crash_a_broken_import_and_a_failed_teardown_fail_and_a_missing_package_skips(tmp_path):
+    teardown = "@pytest.fixture\ndef bad():\n    yield\n    raise OSError\ndef test_it(bad): pass"
+    crash, missing = "def test_it(): os.kill(os.getpid(), 9)", "pytest.importorskip('no_such_package')"
+    suite = Suite(tmp_path, crash=crash, broken="import no_such_package", teardown=teardown, missing=missing)
+    assert suite.run() == (1, "0 of 4 files passed, 3 failed, 1 skipped")
+
+
+@long
+def test_a_test_of_wall_time_runs_alone_and_sleepers_run_together(tmp_path):
+    meets_the_others = """
+    @pytest.mark.waits
+    def test_sleeper():
+        while open("ran").read().count("test_sleeper") < 3:
+            time.sleep(0.01)
+
+    @pytest.mark.wall_time
+    def test_timed():
+        import psutil
+        assert len(psutil.Process().parent().parent().children()) == 1
+    """
+    suite = Suite(tmp_path, **dict.fromkeys("abc", meets_the_others))
+    assert (suite.run(), suite.ran) == ((0, "3 of 3 files passed, 0 failed"), ["test_sleeper"] * 3 + ["test_timed"] * 3)
+
+
+@long
+def test_the_cpu_time_of_a_file_includes_its_orphans(tmp_path):
+    source = """
+    def test_it():
+        import sys
+        busy = "import time\\nwhile time.process_time() < 2: pass"
+        subprocess.run(["sh", "-c", '"$0" -c "$1" &', sys.executable, busy], stdout=subprocess.PIPE)
+    """
+    suite = Suite(tmp_path, a=source)
+    suite.run()
+    assert float(re.search(r"passed .* ([\d.]+) s CPU  tests/test_a.py", suite.output)[1]) >= 2
+
+
+@long
+def test_the_slice_installs_nothing_tolerates_skips_and_ends_like_pytest(tmp_path):
+    installs = """
+    def test_installs(pytestconfig):
+        from tests.faults.clients.installation import cached
+        cached(lambda *_: pytest.fail("it installs"), ["a-client"], pytestconfig.cache)
+    """
+    suite = Suite(tmp_path, a=f"{PASSES}\n@pytest.mark.wall_time\ndef test_timed(): pass", b=installs)
+    code, last_line = suite.run("--slice")
+    assert (code, suite.ran) == (0, ["test_installs", "test_passes"])
+    assert re.fullmatch(r"1 passed, 1 skipped in [\d.]+s", last_line)
+    tree = re.search(r"make slice TREE=(\w+)", suite.output)[1]
+    suite.write("a", "def test_fails(): assert False")
+    code, last_line = suite.run("--slice", tree)
+    assert (code, last_line.startswith("1 failed, 0 passed, 1 skipped in ")) == (1, True)

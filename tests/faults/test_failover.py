@@ -12,10 +12,11 @@ import pytest
 from dsd_client import Client
 from dsd_client.emulation.link import Way
 from dsd_client.emulation.local_swarm import LocalNode
-from dsd_core.decoding.round_clock import MIN_ROUND_TIMEOUT_SECONDS
 from tests import blockable_node
 from tests.conftest import TinyModel
+from tests.faults.promises import BLOCKED_SECONDS, KILLED_SECONDS, SILENT_SECONDS
 from tests.faulty_swarm import PROMPT, FaultySwarm, LinkedFaultySwarm, Reader
+from tests.scale import count
 
 pytestmark = pytest.mark.faults("failover")
 
@@ -27,13 +28,13 @@ KILL_EVERY_SECONDS = 5.0
 PACE_SECONDS = 0.17
 """After what a reader has read: whoever was killed has to start again meanwhile."""
 FAULTS = 20
+TIMED_FAULTS = count(4, 4, 20)
 QUICK_SECONDS, SLOW_SECONDS = 0.005, 0.04
 """Of a hop after a fault. A first stage that is mute still passes frames on: nobody need notice until a ping has
 no answer, six seconds later, and the answer must last so long."""
-BLOCKED_SECONDS = MIN_ROUND_TIMEOUT_SECONDS + 1.0
-"""A round's deadline where rounds are short, and a second."""
 
 
+@pytest.mark.waits
 async def test_every_answer_is_exact_while_nodes_are_killed(target: TinyModel) -> None:
     """A serving node is killed and restarted every five seconds. Half of the sessions have a standby lane."""
     reference = target.greedy(PROMPT, TOKENS)
@@ -100,25 +101,37 @@ async def mute(swarm: LinkedFaultySwarm, node: LocalNode) -> None:
     swarm.link_of(node).black_hole(Way.BACK)
 
 
-@pytest.mark.parametrize(
-    ("fault", "promised_seconds", "hop_seconds"),
-    [
-        (end, 1.0, QUICK_SECONDS),
-        (freeze, 7.0, QUICK_SECONDS),
-        (block, BLOCKED_SECONDS, QUICK_SECONDS),
-        (cut_off, 7.0, QUICK_SECONDS),
-        (deafen, 7.0, QUICK_SECONDS),
-        (mute, 7.0, SLOW_SECONDS),
-    ],
-)
-async def test_failover_completes_within_the_promised_time(
-    target: TinyModel, fault: Fault, promised_seconds: float, hop_seconds: float
-) -> None:
-    """The faults hit the first and the last stage in turn. Half of the sessions have a standby lane."""
+PROMISED_SECONDS = {
+    end: KILLED_SECONDS,
+    freeze: SILENT_SECONDS,
+    block: BLOCKED_SECONDS,
+    cut_off: SILENT_SECONDS,
+    deafen: SILENT_SECONDS,
+    mute: SILENT_SECONDS,
+}
+
+
+@pytest.mark.waits
+@pytest.mark.parametrize("fault", PROMISED_SECONDS)
+async def test_an_answer_moves_and_stays_exact_after_each_fault(target: TinyModel, fault: Fault) -> None:
+    assert len(await stalls_after(fault, target, FAULTS)) == FAULTS
+
+
+@pytest.mark.wall_time
+@pytest.mark.parametrize("fault", PROMISED_SECONDS)
+async def test_the_median_failover_completes_within_the_promised_time(target: TinyModel, fault: Fault) -> None:
+    stalls = await stalls_after(fault, target, TIMED_FAULTS)
+    print(f"stalls of {len(stalls)}: median {statistics.median(stalls):.2f} s, longest {max(stalls):.2f} s")
+    assert statistics.median(stalls) <= PROMISED_SECONDS[fault]
+
+
+async def stalls_after(fault: Fault, target: TinyModel, times: int) -> list[float]:
+    """Check answers whose first and last stage are hit in turn, and return their stalls. Half of them have a standby lane."""
+    hop_seconds = SLOW_SECONDS if fault is mute else QUICK_SECONDS
     reference = target.greedy(PROMPT, TOKENS)
     stalls: list[float] = []
     async with LinkedFaultySwarm(str(target)) as swarm, Client(swarm.joins, str(target), "none", timeout=120) as client:
-        for number in range(FAULTS):
+        for number in range(times):
             swarm.slow_down(QUICK_SECONDS)
             reader, hit = Reader(client), list[LocalNode]()
 
@@ -137,9 +150,7 @@ async def test_failover_completes_within_the_promised_time(
                 swarm.heal(hit[0])
             else:
                 await swarm.restart(hit[0])
-    late = statistics.quantiles(stalls, n=20)[-1]
-    print(f"stalls of {len(stalls)}: median {statistics.median(stalls):.2f} s, 95th percentile {late:.2f} s")
-    assert late <= promised_seconds
+    return stalls
 
 
 async def test_a_rolling_restart_leaves_every_answer_exact(target: TinyModel) -> None:

@@ -15,6 +15,7 @@ CONNECTIONS = 10
 """For each."""
 
 
+@pytest.mark.waits
 async def test_idle_keep_alive_connections_are_reused() -> None:
     async def ask_twice(url: str, idle: float) -> bool:
         """Whether the second request went by the first one's connection."""

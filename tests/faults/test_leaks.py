@@ -93,6 +93,7 @@ async def _all_is_free(client: Client) -> None:
 
 
 @pytest.mark.parametrize(("end", "promised_seconds"), [(signal.SIGKILL, 1.0), (signal.SIGSTOP, 10.0)])
+@pytest.mark.wall_time
 async def test_sessions_of_a_killed_or_frozen_client_are_freed_in_time(
     target: TinyModel, tmp_path: Path, end: signal.Signals, promised_seconds: float
 ) -> None:

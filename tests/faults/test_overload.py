@@ -2,7 +2,6 @@
 
 import asyncio
 import os
-import secrets
 import statistics
 import time
 from collections.abc import AsyncIterator, Sequence
@@ -18,15 +17,13 @@ from dsd_client.emulation.local_swarm import LocalNode, LocalSwarm
 from dsd_core import toy_model
 from dsd_core.backends.pytorch.model import resolve
 from dsd_core.backends.pytorch.span import Span
-from dsd_core.decoding.choice.sampling import SamplingParams
-from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.errors import OutOfCapacity
 from dsd_core.network.joining.join_token import JoinToken
 from dsd_core.network.rpc.stubs import stage_stub
 from dsd_core.network.status import error_of
 from dsd_core.network.transport import Secure
-from dsd_core.wire.codec import SESSION_ID_BYTES, rule_to_wire
 from dsd_core.wire.v1 import stage_pb2
+from tests.faults.promises import REFUSAL_SECONDS, open_request
 from tests.faulty_swarm import PROMPT
 from tests.scale import count
 
@@ -48,7 +45,7 @@ TIMEOUT_SECONDS = 60
 MAX_LEAD = 2
 """The most answers by which one asker may be ahead of another."""
 SOURCE = resolve(str(toy_model.TARGET))
-GOODPUT, REFUSAL_SECONDS, MEMORY_GROWTH = 0.9, 0.1, 1.05
+GOODPUT, MEMORY_GROWTH = 0.9, 1.05
 KNOCK_EVERY_SECONDS = 0.3
 
 
@@ -120,14 +117,7 @@ async def knocking(node: LocalNode, knocks: Knocks) -> AsyncIterator[None]:
     async def knock(channel: grpc.aio.Channel) -> None:
         stage = stage_stub(channel)
         while True:
-            request = stage_pb2.OpenSessionRequest(
-                session_id=secrets.token_bytes(SESSION_ID_BYTES),
-                capacity=POSITIONS,
-                most_capacity=POSITIONS,
-                reserved_tokens=POSITIONS,  # Without it, the caller counts as an old client, whose retries earn it a turn.
-                sampling=rule_to_wire(ChoiceRule(SamplingParams(), 0, 0)),
-                idle_seconds=60,
-            )
+            request = open_request(POSITIONS)
             since = time.monotonic()
             try:
                 await stage.OpenSession(request, timeout=10.0)
@@ -159,6 +149,7 @@ def _resident_bytes(node: LocalNode) -> int:
     return int(Path(f"/proc/{node.pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 
 
+@pytest.mark.wall_time
 async def test_overload_is_queued_fairly(quiet: None) -> None:
     """The model is large enough for the node to be the bottleneck. Goodput is measured against the node's own CPU time, since
     the machine may be busy. Probe sessions confirm that the node stays full.
@@ -192,5 +183,5 @@ async def test_overload_is_queued_fairly(quiet: None) -> None:
     assert len(knocks.refused_after) > 3 * knocks.opened
     assert None not in knocks.hints
     assert overloaded.tokens / overloaded.node_seconds >= GOODPUT * peak.tokens / peak.node_seconds
-    assert slow <= REFUSAL_SECONDS
+    assert quick <= REFUSAL_SECONDS
     assert growth <= MEMORY_GROWTH

@@ -60,6 +60,7 @@ def late(seconds: list[float]) -> float:
     return sorted(seconds)[len(seconds) * 99 // 100]
 
 
+@pytest.mark.wall_time
 async def test_silent_connections_are_closed_while_real_requests_succeed(target: TinyModel, tmp_path: Path) -> None:
     """Thousands of connections never start TLS, and thousands more complete it but never send HTTP/2."""
     async with LocalSwarm(str(target), ["0:4"], threads=1) as swarm, Client(swarm.joins, str(target), "none") as client:

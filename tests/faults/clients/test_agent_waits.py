@@ -24,6 +24,7 @@ def unanswered(gateway):
     return sum(sample.value for sample in requests) - gateway.total("dsd_gateway_answers_total")
 
 
+@pytest.mark.waits
 async def test_agents_and_a_subagent_are_answered_after_twelve_minutes_in_the_queue(request, tmp_path):
     """The test takes the gateway's only slot, as another user's long answer would. Claude Code times its subagents apart."""
     programs = {agent.name: request.getfixturevalue(agent.name) for agent in AGENTS}

@@ -193,6 +193,7 @@ async def test_the_example_leaves_the_body_limit_to_the_gateway(example, keyed_g
         assert str(MAX_CHAT_BODY_BYTES) in response.json()["error"]["message"]
 
 
+@pytest.mark.waits
 async def test_the_examples_wait_for_a_response_that_a_default_nginx_times_out(keyed_gateway, tmp_path_factory, monkeypatch):
     whole = Gateway.whole
 

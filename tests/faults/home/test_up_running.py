@@ -42,6 +42,8 @@ def swarm_of(machine):
 def test_a_drafter_reaches_every_gateway_without_a_restart_and_can_be_turned_off(lan):
     desk, laptop = lan.machine("desk", WHOLE_MODEL_GIB), lan.machine("laptop", WHOLE_MODEL_GIB)
     laptop.environment["HF_HOME"] = str(laptop.directory / "cache")
+    # Left to itself, a gateway drafts only where it has measured a gain, which depends on the host's load.
+    laptop.environment |= {"DSD_SPECULATION": "blocking", "DSD_LOOKAHEAD": "3"}
     target = tiny_models.write("llama", desk.directory / "target.gguf", chat=True)
     drafter = tiny_models.write("llama", desk.directory / "small.gguf", chat=True)
     first = desk.up(str(target), "--drafter", str(drafter))

@@ -3,6 +3,8 @@
 import time
 from contextlib import closing
 
+import pytest
+
 from tests.faults.nat.idle_club import running_club
 from tests.faults.nat.network import internet_or_skip
 
@@ -12,6 +14,7 @@ MEASURED_SECONDS = 180
 """It includes a renewal of each record, and is six times as long as the routers remember an idle connection."""
 
 
+@pytest.mark.waits
 def test_an_idle_club_is_quiet_and_keeps_its_nat_mappings(tmp_path):
     with closing(internet_or_skip(tmp_path)) as internet, running_club(internet, tmp_path) as club:
         time.sleep(SETTLING_SECONDS)

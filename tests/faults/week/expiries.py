@@ -15,10 +15,20 @@ SHORT_SECONDS = 0.5
 sys.modules.update(torch=None, transformers=None)  # as in the install without PyTorch
 
 
+def _cpu_pressure():
+    """Return the share of the last ten seconds in which some process of the host waited for a core, or 0 if Linux hides it."""
+    try:
+        with open("/proc/pressure/cpu") as file:
+            return float(file.read().split()[1].removeprefix("avg10=")) / 100
+    except OSError:
+        return 0.0
+
+
 def _note(frame, began_at):
     while frame.f_back and "/dsd_" not in frame.f_code.co_filename:
         frame = frame.f_back
     line = {"wait": frame.f_code.co_qualname, "began_at": began_at, "ended_at": time.monotonic()}
+    line["cpu_pressure"] = _cpu_pressure()
     with open(os.environ["WEEK_EXPIRIES"], "a") as file:
         file.write(json.dumps(line) + "\n")
 

@@ -18,6 +18,14 @@ def test_a_random_week_loses_nothing_and_waits_for_nothing(seed, tmp_path):
     assert week.household.counts["turns cached"] > 0
 
 
+@pytest.mark.wall_time
+def test_a_week_on_a_calm_host_runs_into_no_short_deadline(tmp_path):
+    """The other weeks share the cores, so their check excuses most short waits."""
+    with closing(Week(tmp_path, seed=0)) as week:
+        for report in week.live(week.random_steps(count(40, 40, 200))):
+            pytest.fail(report, pytrace=False)
+
+
 def test_every_layer_affects_the_answers():
     prompt = prompt_of([{"role": "user", "content": "the quick brown fox jumps over the lazy dog " * 4}])
     model = Model("first")

@@ -6,6 +6,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from dsd_core.sharing.hash_list import MAX_LIST_BYTES
 from dsd_core.sharing.source import CALL_SECONDS
 from tests.core.gguf.real_sizes import mixture_of_300_gb
@@ -38,6 +40,7 @@ def test_plan_reads_only_the_headers(tmp_path):
     assert peak < MAX_PROCESS_BYTES
 
 
+@pytest.mark.wall_time
 def test_it_is_placed_and_hashed_with_progress_and_a_joiner_gets_its_first_bytes(tmp_path):
     seen, peak = report_and_peak("-m", "tests.faults.weights.large_model", tmp_path, home=tmp_path / "home")
     print(seen)

@@ -1,0 +1,32 @@
+"""Promised times. `simulation/test_promised_times.py` asserts them exactly, and the tests with real processes as medians."""
+
+import secrets
+
+from dsd_core.decoding.choice.sampling import SamplingParams
+from dsd_core.decoding.choice.target import ChoiceRule
+from dsd_core.decoding.round_clock import MIN_ROUND_TIMEOUT_SECONDS
+from dsd_core.wire.codec import SESSION_ID_BYTES, rule_to_wire
+from dsd_core.wire.v1 import stage_pb2
+
+KILLED_SECONDS = 1.0
+"""The longest stall of an answer whose stage is killed."""
+SILENT_SECONDS = 7.0
+"""The same for a stage that is frozen or cut off."""
+BLOCKED_SECONDS = MIN_ROUND_TIMEOUT_SECONDS + 1.0
+"""The same for a stage whose event loop is blocked: the deadline of a short round, and a second."""
+PARTITION_SECONDS, BACK_SECONDS = 30.0, 10.0
+"""After a partition of the first length, a node serves again within the second."""
+REFUSAL_SECONDS = 0.1
+"""The time in which a full node refuses an `open_request`."""
+
+
+def open_request(positions: int) -> stage_pb2.OpenSessionRequest:
+    """Return the request of a caller that skips the queue."""
+    return stage_pb2.OpenSessionRequest(
+        session_id=secrets.token_bytes(SESSION_ID_BYTES),
+        capacity=positions,
+        most_capacity=positions,
+        reserved_tokens=positions,  # Without it, the caller counts as an old client, whose retries earn it a turn.
+        sampling=rule_to_wire(ChoiceRule(SamplingParams(), 0, 0)),
+        idle_seconds=60,
+    )

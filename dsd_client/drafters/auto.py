@@ -1,9 +1,11 @@
 """Choose a draft model for the user: the swarm's recommendation, or else the target's sibling or the general drafter."""
 
 import logging
+from collections.abc import Callable
 from pathlib import Path
 
 from dsd_client.drafters.local import DrafterSource, load_drafter
+from dsd_client.drafters.stored import stored_drafter
 from dsd_client.target_model import TargetModel
 from dsd_core.backends.drafter_cache import cached_drafter
 from dsd_core.backends.shared_models import PeerModels
@@ -30,10 +32,10 @@ def drafter_candidates(model: Model, tokenizer: Tokenizer, recommended: str) -> 
 
 
 def missing_drafter(candidates: list[HubName]) -> str:
-    """Return the best candidate that this installation could run, unless it is in the cache. The hub is not contacted."""
+    """Return the best candidate that this installation could run, unless it is on the disk. The hub is not contacted."""
     for name in candidates:
         if name.quantisation or "gguf" in name.repository_id.lower() or has_torch():
-            return "" if cached_drafter(name) else str(name)
+            return "" if cached_drafter(name) or stored_drafter(name) else str(name)
     return ""
 
 
@@ -57,7 +59,7 @@ def load_fetched_drafter(
 def load_auto_drafter(
     candidates: list[HubName], target: TargetModel, thread: ComputeThread, *, download: bool, hints: bool = True
 ) -> DrafterSource | None:
-    """Load the first candidate that works, or return None. Without `download`, only the cache is searched.
+    """Load the first candidate that works, or return None. Without `download`, only the disk is searched.
 
     A drafter affects only speed, so failures are reported in one line and not raised.
     """
@@ -65,13 +67,16 @@ def load_auto_drafter(
         if download:
             log.info("no smaller draft model is known for %s; continuing with --drafter recall", target.name)
         return None
+    in_hub_cache: Callable[[HubName], str | None] = cached_drafter
     if download:
         from dsd_core.backends.drafter_download import download_drafter  # The hub's client takes 0.2 s to import.
+
+        in_hub_cache = download_drafter
 
     drafter, chosen, failures = None, "recall", []
     for name in candidates:
         try:
-            if local := (download_drafter(name) if download else cached_drafter(name)):
+            if local := stored_drafter(name) or in_hub_cache(name):
                 drafter = load_drafter(local, target.tokenizer, target.shape.vocab_size, thread, auto_name=str(name))
                 chosen = str(name)
                 break

@@ -7,6 +7,7 @@ from dsd_client.drafters.auto import CACHED, drafter_candidates, load_auto_draft
 from dsd_client.drafters.local import DrafterSource, DraftModelSource, NgramSource, load_drafter
 from dsd_client.drafters.recall import RecallSource
 from dsd_client.drafters.remote import SwarmSource
+from dsd_client.drafters.stored import launchers_drafter
 from dsd_client.peers.swarm import Swarm
 from dsd_client.target_model import TargetModel
 from dsd_core import toy_model
@@ -40,6 +41,8 @@ def choose_drafter(
         drafter = None if name == toy_model.TARGET_NAME else "recall"
     if not drafter or drafter in ("auto", CACHED):
         if name != toy_model.TARGET_NAME:
+            if fetched := launchers_drafter(target.shape.manifest_hash):
+                return with_recall(beside=load_fetched_drafter(fetched, target, swarm.weights, thread))
             names = drafter_candidates(model, target.tokenizer, swarm.roster.recommended_drafter(target.shape))
             found = load_auto_drafter(names, target, thread, download=drafter == "auto", hints=drafter != CACHED)
             return with_recall(beside=found)

@@ -52,7 +52,7 @@ class Listing:
 
         A commit that was listed before costs no request. Nor does a branch if the wanted model `is_stored`.
         """
-        remembered = cls._remembered(repository_id, revision)
+        remembered = cls.remembered(repository_id, revision)
         if remembered is not None and (is_stored or remembered.commit == revision):
             return remembered
         cached = remembered or cls._downloaded(repository_id, revision)
@@ -73,7 +73,7 @@ class Listing:
     @classmethod
     def find_optional(cls, repository_id: str) -> Self:
         """Like `find` for the main branch, but the cache answers first, and the hub gets a single, short attempt."""
-        if cached := cls._remembered(repository_id, "main"):
+        if cached := cls.remembered(repository_id, "main"):
             return cached
         with hub_errors(repository_id, "the list of files"):
             return cls._request(repository_id, "main", OPTIONAL_SECONDS)
@@ -113,7 +113,7 @@ class Listing:
         return cls(repository_id, commit, sizes, checksums)
 
     @classmethod
-    def _remembered(cls, repository_id: str, revision: str) -> Self | None:
+    def remembered(cls, repository_id: str, revision: str) -> Self | None:
         """Return the cached listing from the last lookup of a revision, or None."""
         match read_metadata(_key(repository_id, revision), "files"):
             case [str(commit), dict(sizes), dict(checksums)]:

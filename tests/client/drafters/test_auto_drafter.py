@@ -11,12 +11,15 @@ from tokenizers import Tokenizer, models
 
 from dsd_client import Client
 from dsd_client.drafters.auto import drafter_candidates
+from dsd_client.drafters.stored import stored_drafter
 from dsd_core.backends import drafter_download, siblings
 from dsd_core.backends.drafter_cache import cached_drafter
 from dsd_core.backends.drafter_download import download_drafter
 from dsd_core.backends.find import find_model
 from dsd_core.backends.siblings import Sibling, find_drafter
 from dsd_core.errors import OutOfCapacity, UnsupportedModel, UsageError
+from dsd_core.fetched_drafter import FetchedDrafter
+from dsd_core.home_files import HomeFiles, State
 from dsd_core.hub.names import HubName
 from dsd_core.membership.recommendation import recommended_drafter
 from dsd_core.membership.record import Holding, Role
@@ -66,6 +69,32 @@ async def test_the_default_drafter_prints_a_hint_until_auto_has_cached_the_sibli
     assert await ask(one_stage.addresses, None) == (f"{CHECKPOINT} and ngram", [])
     assert await ask(one_stage.addresses, "recall") == ("recall", [])
     assert hub.lookups + hub.requests == requests
+
+
+@pytest.mark.faults("sessions")
+@pytest.mark.parametrize("drafter_option", [None, "auto"])
+async def test_the_sibling_that_a_node_has_stored_is_used_without_a_download(
+    one_stage, hub, sibling, ask, monkeypatch, drafter_option
+):
+    monkeypatch.setattr(siblings, "llama_cpp_has_gpu", lambda: True)
+    model = find_model(f"{CHECKPOINT}:Q8_0")
+    runtime, layers = model.runtime("cpu"), model.shape.num_layers
+    runtime.download(range(layers - 1), lambda *_: None).close()
+    assert stored_drafter(HubName.parse(model.name)) is None
+    runtime.download(range(layers), lambda *_: None).close()
+    model.tokenizer().close()
+    requests = hub.lookups + hub.requests
+    assert await ask(one_stage.addresses, drafter_option) == (f"{CHECKPOINT}:Q8_0 and ngram", [])
+    assert hub.lookups + hub.requests == requests
+
+
+@pytest.mark.faults("sessions")
+async def test_the_drafter_of_a_running_launcher_is_used_only_for_its_target(one_stage, target, drafter, ask, monkeypatch):
+    monkeypatch.setattr(HomeFiles, "is_running", lambda _: True)
+    for manifest_hash, expected in ((target.source.shape.manifest_hash, "Kelp and ngram"), ("0" * 64, "recall")):
+        state = State(drafter=FetchedDrafter(str(drafter), "Kelp", "", "cpu", manifest_hash).encode())
+        monkeypatch.setattr(HomeFiles, "read_state", lambda _, state=state: state)
+        assert await ask(one_stage.addresses, None) == (expected, [])
 
 
 @pytest.mark.faults("sessions")

@@ -74,16 +74,11 @@ class TargetModel:
 
         Raises UsageError if a stage would not accept that many biases.
         """
-        params = asked or self.sampling
-        if not self.suppressed:
-            return params
-        banned = dict.fromkeys(self.suppressed, -MAX_LOGIT_BIAS)
-        own = [(token, bias) for token, bias in params.logit_bias if token not in banned]
-        if len(own) > (free := MAX_BIASES - len(banned)):
-            raise UsageError(
-                f"logit-bias names {len(own)} tokens, and the model's suppressed tokens leave {free}", "name fewer"
-            )
-        return replace(params, logit_bias=(*own, *banned.items()))
+        return _banning(asked or self.sampling, self.suppressed)
+
+    def without_end_tokens(self, params: SamplingParams) -> SamplingParams:
+        """Return parameters under which only a limit, a stop string or a grammar ends the text. Raises UsageError as above."""
+        return _banning(params, sorted({*self.end_tokens, *self.suppressed}))
 
     def tokens(self, prompt: str | Sequence[int], *, context: int | None = None) -> list[int]:
         """Return a raw prompt's token ids, adding special tokens to text. Raise UsageError if they are empty or invalid.
@@ -116,6 +111,16 @@ class TargetModel:
         """End the tokenizer's worker processes, if it has any. Tokenizing again starts a new one."""
         if hasattr(self.tokenizer, "close"):
             self.tokenizer.close()
+
+
+def _banning(params: SamplingParams, tokens: Sequence[int]) -> SamplingParams:
+    if not tokens:
+        return params
+    banned = dict.fromkeys(tokens, -MAX_LOGIT_BIAS)
+    own = [(token, bias) for token, bias in params.logit_bias if token not in banned]
+    if len(own) > (free := MAX_BIASES - len(banned)):
+        raise UsageError(f"logit-bias names {len(own)} tokens, and the model's suppressed tokens leave {free}", "name fewer")
+    return replace(params, logit_bias=(*own, *banned.items()))
 
 
 def require_text(text: str) -> None:

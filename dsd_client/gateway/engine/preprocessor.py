@@ -258,6 +258,9 @@ class Preprocessor:
         if overrides.get("top_p") == 0:
             overrides |= {"top_p": 1.0, "top_k": 1}  # greedy
         params = replace(self._client.target.sampling, **overrides)
+        if request.ignore_eos:
+            with _blaming("logit_bias"):
+                params = self._client.target.without_end_tokens(params)
         return replace(params, seed=secrets.randbits(64)) if params.seed is None else params
 
 

@@ -137,6 +137,7 @@ class GenerationFields(NumericBody):
     frequency_penalty: float | None = Field(None, ge=-2, le=2)
     presence_penalty: float | None = Field(None, ge=-2, le=2)
     logit_bias: BiasObject | BiasPairs | None = Field(None, description="By token id, or as pairs. false bans a token.")
+    ignore_eos: StrictBool | None = Field(None, description="Extension. Never samples an end token.")
     seed: int | None = Field(None, ge=-(2**63), le=2**64 - 1, description="-1 draws a random one.")
     stop: Text | Annotated[list[Text], Field(max_length=MAX_STOPS)] | None = None
     json_schema: dict[str, Any] | Text | None = Field(None, description="llama.cpp extension. JSON schema of the output.")
@@ -193,6 +194,7 @@ class GenerationFields(NumericBody):
             model=self.model or None,  # UIs send a blank form field
             max_tokens=self.token_limit,
             sampling=self._sampling(),
+            ignore_eos=bool(self.ignore_eos),
             stop=self.stops,
             schema=self.schema_wanted,
             acceptance=self.dsd.acceptance if self.dsd else None,

@@ -58,6 +58,8 @@ class InferenceRequest:
     """Maximum number of tokens to generate: 0 only prefills, -1 sets no limit, and None uses the gateway's default."""
     sampling: Mapping[str, Any] = field(default_factory=dict)
     """Fields of `SamplingParams` that override the defaults. A seed of None draws a random one."""
+    ignore_eos: bool = False
+    """Whether the end tokens are never sampled, as in llama.cpp, so that a benchmark gets `max_tokens` tokens."""
     stop: Sequence[str] = ()
     schema: Schema | None = None
     choices: int = 1

@@ -18,6 +18,7 @@ NeutralValues = Mapping[str, tuple[Any, ...]]
 NEUTRAL_VALUES: NeutralValues = {
     # Supported on some routes
     "echo": (False,),
+    "ignore_eos": (False,),
     "logprobs": (False,),
     "n": (1,),
     "response_format": ({}, {"type": "text"}),
@@ -35,7 +36,6 @@ NEUTRAL_VALUES: NeutralValues = {
     "guided_choice": ([],),
     "guided_grammar": ("",),
     "guided_regex": ("",),
-    "ignore_eos": (False,),
     "logits_processors": ([],),
     "min_tokens": (0,),
     "multi_modal_data": ({},),

@@ -88,7 +88,6 @@ async def test_an_unsupported_or_conflicting_field_is_refused_by_name(api, path)
     for param, fields in [
         ("grammar", {"grammar": 'root ::= "a"'}),
         ("guided_regex", {"guided_regex": "a+"}),
-        ("ignore_eos", {"ignore_eos": True}),
         ("min_tokens", {"min_tokens": 4}),
         ("structured_outputs.choice", {"structured_outputs": {"choice": ["a"]}}),
         ("repeat_penalty", {"repetition_penalty": 1.2, "repeat_penalty": 1.1}),
@@ -113,6 +112,20 @@ async def test_a_front_ends_default_settings_pass(api, path):
     body = {"model": "", "max_tokens": 2, "samplers": samplers, **on, **off, **blank, **prompt}
     response = await api.http.post(path, json=body)
     assert response.status_code == 200, response.text
+
+
+@pytest.mark.parametrize("path", [CHAT, COMPLETIONS])
+async def test_ignore_eos_gives_all_tokens_where_the_model_would_end(api, path):
+    eager_to_end = {"logit_bias": [[token, 100] for token in api.gateway.client.target.end_tokens], "max_tokens": 9}
+    found = []
+    for ignore_eos in (False, True):
+        answer = (await api.http.post(path, json={**BODIES[path], **eager_to_end, "ignore_eos": ignore_eos})).json()
+        found.append((answer["choices"][0]["finish_reason"], answer["usage"]["completion_tokens"]))
+    assert found == [("stop", 1), ("length", 9)]
+
+
+async def test_ignore_eos_lets_a_schema_end_the_text(api):
+    assert await api.text(COMPLETIONS, json_schema=SCHEMA, ignore_eos=True) == "47"
 
 
 async def test_logit_bias_pairs_force_and_ban_tokens(api):

@@ -46,7 +46,6 @@ LLAMA_SERVER = {
     "Other fields of llama.cpp": dict.fromkeys(
         (
             'grammar=root ::= "a"',
-            "ignore_eos=True",
             "n_probs=2",
             "return_tokens=True",
             "logit_bias=[['a', 50]]",

@@ -18,6 +18,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dsd_core.errors import DsdError, InvalidWeights, UnsupportedModel
+from dsd_core.hub.repair import how_to_repair
 
 MAGIC = b"GGUF"
 VERSIONS = (2, 3)
@@ -340,7 +341,7 @@ class _Cursor:
 
 
 def damaged(name: str, why: str) -> DsdError:
-    return InvalidWeights(f"{name} is not a valid GGUF file: {why}", "download it again")
+    return InvalidWeights(f"{name} is not a valid GGUF file: {why}", how_to_repair(name))
 
 
 # -- values ------------------------------------------------------------------------------------------------------------

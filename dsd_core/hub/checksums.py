@@ -12,6 +12,7 @@ from huggingface_hub import constants
 
 from dsd_core.errors import InvalidWeights
 from dsd_core.hub.file_stamp import STAMP_RESOLUTION_SECONDS, file_stamp
+from dsd_core.hub.repair import how_to_repair
 from dsd_core.written_text import detect_encoding
 
 CHECKSUMS = "SHA256SUMS"
@@ -94,7 +95,8 @@ def require_intact(path: Path, expected: str, on_read: Callable[[int], None] = l
     except OSError as error:
         raise InvalidWeights(f"cannot read {path}: {error.strerror or error}", "check the file") from error
     if found != expected:
-        raise InvalidWeights(f"{path} is damaged: its SHA-256 is {found}, and should be {expected}", "download it again")
+        cause = f"{path} is damaged: its SHA-256 is {found}, and should be {expected}"
+        raise InvalidWeights(cause, how_to_repair(path))
     if status.st_size >= MIN_REMEMBERED_BYTES and started - status.st_mtime > STAMP_RESOLUTION_SECONDS:
         with suppress(OSError):  # the cache may be read-only
             record.parent.mkdir(parents=True, exist_ok=True)

@@ -1,6 +1,7 @@
 """The `Repository` interface to a model's files, and its implementation for a local directory."""
 
 import json
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -8,11 +9,14 @@ from typing import Any, Protocol
 
 from dsd_core.errors import InvalidWeights
 from dsd_core.hub.checksums import listed_checksum
+from dsd_core.hub.repair import how_to_repair
 from dsd_core.hub.safetensors_header import StoredTensor, TensorShape, read_beginning, read_header, read_range
 
 CONFIG = "config.json"
 SINGLE_FILE = "model.safetensors"
 INDEX = "model.safetensors.index.json"
+PICKLE_SUFFIXES = (".bin", ".pt", ".pth", ".ckpt")
+_SHARD = re.compile(r"model-\d{1,6}-of-(?P<count>\d{1,6})\.safetensors")
 
 
 class Repository(Protocol):
@@ -101,27 +105,53 @@ def read_json(repository: Repository, file: str) -> dict[str, Any] | None:
         content = json.loads(path.read_bytes())
     except json.JSONDecodeError as error:
         cause = f"line {error.lineno}, column {error.colno}: {error.msg}"
-        advice = "correct that, or download it again"
+        advice = f"correct that, or {how_to_repair(repository)}"
         raise InvalidWeights(f"{file} of {repository} cannot be read as JSON ({cause})", advice) from error
     except (OSError, ValueError, RecursionError) as error:
-        raise InvalidWeights(f"{file} of {repository} cannot be read as JSON", "download it again") from error
+        raise InvalidWeights(f"{file} of {repository} cannot be read as JSON", how_to_repair(repository)) from error
     if not isinstance(content, dict):
-        raise InvalidWeights(f"{file} of {repository} is not a JSON object", "download it again")
+        raise InvalidWeights(f"{file} of {repository} is not a JSON object", how_to_repair(repository))
     return content
 
 
 def weight_files(repository: Repository) -> list[str]:
-    if SINGLE_FILE in repository.files:
+    """Return the names of a checkpoint's safetensors files. Raises InvalidWeights, which says what there is instead."""
+    present = repository.files
+    if SINGLE_FILE in present:
         return [SINGLE_FILE]
     index = read_json(repository, INDEX)
     if index is None:
-        raise InvalidWeights(
-            f"{repository} has no safetensors weights ({SINGLE_FILE})", "convert it, pickled weights are never opened"
-        )
+        return _shards_without_index(repository)
     files = index.get("weight_map")
     if not isinstance(files, dict) or not all(_is_plain_name(file) for file in files.values()):
-        raise InvalidWeights(f"{INDEX} of {repository} is malformed", "download it again")
-    return sorted(set(files.values()))
+        raise InvalidWeights(f"{INDEX} of {repository} is malformed", how_to_repair(repository))
+    shards = sorted(set(files.values()))
+    missing = [shard for shard in shards if shard not in present]
+    if missing and not repository.commit:
+        remedies = how_to_repair(repository), f"delete {INDEX} if it is left from another save"
+        raise InvalidWeights(f"{repository} lacks {missing[0][:100]}, which its index names", *remedies)
+    return shards
+
+
+def _shards_without_index(repository: Repository) -> list[str]:
+    """Return the one complete set of numbered shards."""
+    stored = sorted(file for file in repository.files if _is_plain_name(file))
+    numbered = [match for file in stored if (match := _SHARD.fullmatch(file))]
+    counts = {int(match["count"]) for match in numbered}
+    if len(counts) > 1:
+        raise InvalidWeights(f"{repository} has the shards of several saves, and no {INDEX}", "delete the older ones")
+    if counts and len(numbered) != min(counts):
+        cause = f"{repository} has {len(numbered)} of {min(counts)} shards, and no {INDEX}"
+        raise InvalidWeights(cause, how_to_repair(repository))
+    if numbered:
+        return [match[0] for match in numbered]
+    if stored:
+        cause = f"{repository} has {stored[0][:100]}, but neither {SINGLE_FILE} nor {INDEX}"
+        raise InvalidWeights(cause, f"if that one file is the model, rename it to {SINGLE_FILE}")
+    cause = f"{repository} has no safetensors weights ({SINGLE_FILE})"
+    if any(file.endswith(PICKLE_SUFFIXES) for file in repository.files):
+        raise InvalidWeights(cause, "convert it, pickled weights are never opened")
+    raise InvalidWeights(cause, "name the directory or repository that has them")
 
 
 def _is_plain_name(file: object) -> bool:

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, BinaryIO
 
 from dsd_core.errors import InvalidWeights
+from dsd_core.hub.repair import how_to_repair
 
 MAX_HEADER_BYTES = 100_000_000
 """Maximum header size in bytes, as in the safetensors library. An MoE model with 128 experts in 48 layers needs 2 MB."""
@@ -109,4 +110,4 @@ def _parse_entry(name: str, entry: Any, data_start: int, file_bytes: int, path: 
 
 
 def damaged(path: Path | str, why: str) -> InvalidWeights:
-    return InvalidWeights(f"{path} is not a valid safetensors file: {why}", "download it again")
+    return InvalidWeights(f"{path} is not a valid safetensors file: {why}", how_to_repair(path))

@@ -24,6 +24,7 @@ from dsd_core.gguf.weights import Weights
 from dsd_core.hub.checksums import blob_checksum
 from dsd_core.hub.file_stamp import file_stamp
 from dsd_core.hub.fingerprint import sample_range, sampled_tensors
+from dsd_core.hub.repair import how_to_repair
 from dsd_core.hub.weights_id import weights_id
 from dsd_core.model.interface import Tokenizer
 from dsd_core.model.shape import ModelShape
@@ -63,7 +64,8 @@ class GgufModel:
         cutter = Cutter(model, weights.tensors)
         width, _ = weights.tensors["token_embd.weight"].shape
         if width != model.number("embedding_length"):
-            raise InvalidWeights(f"{weights.file} has an embedding width that contradicts its metadata", "download it again")
+            cause = f"{weights.file} has an embedding width that contradicts its metadata"
+            raise InvalidWeights(cause, how_to_repair(weights.file))
         sizes = model.num_layers, cutter.hidden_size, cutter.vocab_size, max_positions(model)
         quantisation = quantisation_name(weights.header.value("general.file_type"), weights.tensors.values())
         stated = model.number("context_length")

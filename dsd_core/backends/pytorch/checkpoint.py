@@ -19,13 +19,11 @@ from dsd_core.backends.pytorch.weight_file import DTYPES, WeightFile
 from dsd_core.errors import InvalidWeights
 from dsd_core.hub.checksums import require_intact
 from dsd_core.hub.file_stamp import require_unchanged
+from dsd_core.hub.repair import how_to_repair
+from dsd_core.hub.tensor_names import BASE, HEAD, standard_names
 
 Progress = Callable[[int, int], None]
 """A progress callback, called with the bytes loaded so far and the total bytes to load."""
-
-PREFIXES = ("model.", "", "gpt_neox.", "language_model.model.", "model.language_model.")
-"""Prefixes of the base model's tensor names in checkpoints. The long ones belong to multimodal models."""
-HEAD_NAMES = ("lm_head.weight", "embed_out.weight")
 
 _EXPERT = re.compile(r"(.+\.experts)\.(\d+)\.(?:(w[123])|(?:gate|up|down)_proj)\.weight")
 """Matches the matrix of a single expert: its module, its number, and whether it has Mixtral's name."""
@@ -35,31 +33,20 @@ class Checkpoint:
     """The names of a checkpoint's tensors, by the part of the model that they belong to. Only headers are read."""
 
     def __init__(self, source: StoredModel) -> None:
-        """Raises InvalidWeights if there is no token embedding."""
+        """Raises InvalidWeights if there is no token embedding or no LM head."""
         self._source, self._family = source, family_of(source.config)
-        embedding = f"{self._family.embedding}.weight"
-        prefix = next((prefix for prefix in PREFIXES if prefix + embedding in source.tensors), None)
-        if prefix is None:
-            raise InvalidWeights(f"the checkpoint has no tensor {PREFIXES[0]}{embedding}", "download the model again")
-        self.prefix, self.embedding = prefix, prefix + embedding
-        heads = (start + name for name in HEAD_NAMES for start in ("", prefix.removesuffix("model."), prefix))
-        self.head = next((name for name in heads if name in source.tensors), self.embedding)
-        """The LM head's tensor. A stored head wins even if the config says that it is tied: it may differ."""
+        is_tied, embedding = bool(source.config.tie_word_embeddings), self._family.embedding
+        self._stored = standard_names(source.tensors, str(source.repository), is_tied=is_tied, embedding=embedding)
+        self.embedding, self.head = self._stored[f"{BASE}{embedding}.weight"], self._stored[HEAD]
 
     def of_layers(self, layers: Iterable[int]) -> list[str]:
-        return self._starting_with(f"layers.{layer}." for layer in layers)
+        return list(self._starting_with(f"layers.{layer}." for layer in layers).values())
 
     def of_input(self) -> list[str]:
-        """Return the tensors before the first layer. The small Gemma 4 models also have an embedding for each layer."""
-        return self._starting_with((self._family.embedding, "per_layer_"))
-
-    def of_base(self, layers: range) -> list[str]:
-        """Return all tensors of a span except the LM head."""
-        norm = self._starting_with([f"{self._family.norm}."]) if layers.stop == self._source.num_layers else []
-        return [*(self.of_input() if layers.start == 0 else ()), *self.of_layers(layers), *norm]
+        return list(self._starting_with(self._input_modules).values())
 
     def of_span(self, layers: range) -> set[str]:
-        return {*self.of_base(layers), *([self.head] if layers.stop == self._source.num_layers else ())}
+        return {*self._base_of(layers).values(), *([self.head] if layers.stop == self._source.num_layers else ())}
 
     def elements(self, names: Iterable[str]) -> int:
         """Count the weights in some tensors. Older checkpoints hold masks too, as booleans."""
@@ -67,32 +54,51 @@ class Checkpoint:
         return sum(math.prod(tensor.shape) for tensor in tensors if tensor.dtype in DTYPES)
 
     def lacks(self, name: str) -> InvalidWeights:
-        return InvalidWeights(f"{self._source.repository} lacks the tensor {name}", "download it again")
+        """Return the error for a missing tensor, given its name within the base model."""
+        repository = self._source.repository
+        return InvalidWeights(f"{repository} lacks the tensor {BASE}{name}", how_to_repair(repository))
 
     def state_dict(self, layers: range, reader: "WeightReader") -> dict[str, "LazyWeight"]:
         """Return the base model's weights of a span. Raises InvalidWeights if an expert lacks a matrix.
 
         Separate experts are read straight into one tensor. transformers would stack them, and hold them thrice meanwhile.
         """
+        stored = self._base_of(layers)
         weights, experts = {}, defaultdict[tuple[str, bool], set[str]](set)
-        for name in self.of_base(layers):
+        for name, stored_name in stored.items():
             if match := _EXPERT.fullmatch(name):
                 experts[match[1], bool(match[3])].add(match[2])
             else:
-                weights[name] = LazyWeight(reader, [name], self._source.tensors[name].shape)
+                weights[name] = LazyWeight(reader, [stored_name], self._source.tensors[stored_name].shape)
         for (module, is_mixtral), numbers in experts.items():
             gate, up, down = ("w1", "w3", "w2") if is_mixtral else ("gate_proj", "up_proj", "down_proj")
             for fused, matrices in (("gate_up_proj", (gate, up)), ("down_proj", (down,))):
-                parts = [f"{module}.{number}.{matrix}.weight" for number in range(len(numbers)) for matrix in matrices]
-                if missing := [part for part in parts if part not in self._source.tensors]:
+                names = [f"{module}.{number}.{matrix}.weight" for number in range(len(numbers)) for matrix in matrices]
+                if missing := [name for name in names if name not in stored]:
                     raise self.lacks(missing[0])
+                parts = [stored[name] for name in names]
                 rows, *columns = self._source.tensors[parts[0]].shape or (1,)
                 weights[f"{module}.{fused}"] = LazyWeight(reader, parts, (len(numbers), len(matrices) * rows, *columns))
-        return {name.removeprefix(self.prefix): weight for name, weight in weights.items()}
+        return weights
 
-    def _starting_with(self, beginnings: Iterable[str]) -> list[str]:
-        whole = tuple(self.prefix + beginning for beginning in beginnings)
-        return [name for name in self._source.tensors if name.startswith(whole)]
+    @property
+    def _input_modules(self) -> tuple[str, ...]:
+        """The modules before the first layer. The small Gemma 4 models also have an embedding for each layer."""
+        return self._family.embedding, "per_layer_"
+
+    def _base_of(self, layers: range) -> dict[str, str]:
+        """Return all tensors of a span except the LM head, as `_starting_with` does."""
+        modules = [f"layers.{layer}." for layer in layers]
+        if layers.start == 0:
+            modules += self._input_modules
+        if layers.stop == self._source.num_layers:
+            modules.append(f"{self._family.norm}.")
+        return self._starting_with(modules)
+
+    def _starting_with(self, beginnings: Iterable[str]) -> dict[str, str]:
+        """Return the stored names of some modules' tensors, by their names within the base model."""
+        whole = tuple(BASE + beginning for beginning in beginnings)
+        return {name.removeprefix(BASE): stored for name, stored in self._stored.items() if name.startswith(whole)}
 
 
 class WeightReader(ExitStack):
@@ -118,7 +124,7 @@ class WeightReader(ExitStack):
         if file not in self._files:
             repository = self._source.repository
             if (path := repository.fetch(file)) is None:
-                raise InvalidWeights(f"{repository} lacks {file}, which its index names", "download it again")
+                raise InvalidWeights(f"{repository} lacks {file}, which its index names", how_to_repair(repository))
             if (checksum := repository.checksum(file)) is not None:
                 require_intact(path, checksum)
             self._files[file] = self.enter_context(WeightFile(path))

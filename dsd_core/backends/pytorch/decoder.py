@@ -17,13 +17,15 @@ import torch
 from torch import nn
 
 from dsd_core.backends.pytorch import attention, experts, fast_paths
-from dsd_core.backends.pytorch.checkpoint import HEAD_NAMES, Checkpoint, Progress, WeightReader
+from dsd_core.backends.pytorch.checkpoint import Checkpoint, Progress, WeightReader
 from dsd_core.backends.pytorch.families import family_of
 from dsd_core.backends.pytorch.fast_paths import SelectedRowsMlp
 from dsd_core.backends.pytorch.linear import PLAIN, Layouts, WeightLayout
 from dsd_core.backends.pytorch.stored_model import StoredModel
 from dsd_core.errors import InvalidWeights, OutOfCapacity, UnsupportedModel
+from dsd_core.hub.repair import how_to_repair
 from dsd_core.hub.repository import one_line
+from dsd_core.hub.tensor_names import BASE
 from dsd_core.model.host_memory import available_bytes, trim_heap
 
 SERIAL_LOADING = "HF_DEACTIVATE_ASYNC_LOAD"
@@ -148,10 +150,10 @@ def _load_base(
         )
     # transformers has filled these tensors with random values.
     if report["missing_keys"]:
-        raise checkpoint.lacks(checkpoint.prefix + min(report["missing_keys"]))
+        raise checkpoint.lacks(min(report["missing_keys"]))
     if report["mismatched_keys"]:
         name, stored, wanted = min(report["mismatched_keys"])
-        raise _wrong_shape(source, checkpoint.prefix + name, stored, wanted)
+        raise _wrong_shape(source, BASE + name, stored, wanted)
     for module in base.modules():  # Buffers that follow from the config, such as RoPE frequencies, are made on the CPU.
         for name, buffer in module.named_buffers(recurse=False):
             setattr(module, name, buffer.to(device))
@@ -194,15 +196,13 @@ def _serial_and_silent() -> Iterator[None]:
 
 
 def _require_head(source: StoredModel, checkpoint: Checkpoint, shape: tuple[int, int]) -> None:
-    if checkpoint.head == checkpoint.embedding and not source.config.tie_word_embeddings:
-        raise checkpoint.lacks(HEAD_NAMES[0])
     if (stored := source.tensors[checkpoint.head].shape) != shape:
         raise _wrong_shape(source, checkpoint.head, stored, shape)
 
 
 def _wrong_shape(source: StoredModel, name: str, stored: tuple[int, ...], wanted: tuple[int, ...]) -> InvalidWeights:
     cause = f"the tensor {name} of {source.repository} has the shape {list(stored)}, but its config asks for {list(wanted)}"
-    return InvalidWeights(cause, "download it again")
+    return InvalidWeights(cause, how_to_repair(source.repository))
 
 
 def _state_bytes(base: Any) -> int:

@@ -12,11 +12,14 @@ from dsd_core.errors import DsdError, InvalidWeights, UnsupportedModel
 from dsd_core.gguf.format import Value
 from dsd_core.gguf.hyperparameters import MAX_NUMBER
 from dsd_core.gguf.rope_scaling import FACTOR, ORIGINAL_LENGTH, TYPE
+from dsd_core.hub.repair import how_to_repair
+from dsd_core.hub.tensor_names import HEAD
 
+EMBEDDING = "model.embed_tokens.weight"
 GLOBAL_TENSORS = {
-    "model.embed_tokens.weight": "token_embd.weight",
+    EMBEDDING: "token_embd.weight",
     "model.norm.weight": "output_norm.weight",
-    "lm_head.weight": "output.weight",
+    HEAD: "output.weight",
 }
 LAYER_TENSORS = {
     "input_layernorm.weight": "attn_norm.weight",
@@ -110,6 +113,8 @@ class Config:
             raise self._unsupported(f"the architecture {self.name[:100]!r}")
         self._architecture = ARCHITECTURES[self.name]
         self._require_convertible()
+        self.is_tied: bool | None = settings.get("tie_word_embeddings")
+        """Whether the embedding is also the LM head, or None if the config does not say."""
         self.vocab_size = self._number("vocab_size", maximum=MAX_VOCAB_SIZE)
         self.heads = self._number("num_attention_heads")
         self.key_heads = self._number("num_key_value_heads", self.heads)
@@ -137,8 +142,8 @@ class Config:
         return {f"{self.name}.{key}": value for key, value in values.items()}
 
     def name_of(self, tensor: str) -> str | None:
-        """Return the GGUF name of a checkpoint tensor, or None if it is omitted. Raises UnsupportedModel if it is unknown."""
-        if tensor.endswith(DERIVED) or (tensor == "lm_head.weight" and self._settings.get("tie_word_embeddings")):
+        """Return the GGUF name for a standard name, or None if it is omitted. Raises UnsupportedModel if it is unknown."""
+        if tensor.endswith(DERIVED):
             return None
         if tensor in GLOBAL_TENSORS:
             return GLOBAL_TENSORS[tensor]
@@ -230,4 +235,5 @@ class Config:
         )
 
     def _damaged(self, why: str) -> DsdError:
-        return InvalidWeights(f"the config.json of {self._place} does not describe the model: {why}", "download it again")
+        cause = f"the config.json of {self._place} does not describe the model: {why}"
+        return InvalidWeights(cause, how_to_repair(self._place))

@@ -14,6 +14,7 @@ from dsd_core.gguf.conversion.file import ConvertedFile, Source, require_convert
 from dsd_core.gguf.conversion.numbers import F32, type_for
 from dsd_core.gguf.embedding_file import MAX_SEQ_LENGTH, TOKEN_TYPES, TOKENIZER_JSON, EmbeddingShape, Pooling
 from dsd_core.gguf.format import StoredFile, TensorShape, Value, encode
+from dsd_core.hub.repair import how_to_repair
 from dsd_core.hub.repository import CONFIG, Repository, read_json
 
 MODEL_TYPES = ("bert", "roberta", "xlm-roberta")
@@ -121,7 +122,7 @@ def _hyperparameters(settings: Mapping[str, Any], place: str) -> tuple[dict[str,
         if not 0 < (epsilon := float(settings.get("layer_norm_eps", 1e-12))) < 1:
             raise ValueError("the epsilon is out of range")
     except (LookupError, TypeError, ValueError, OverflowError) as error:
-        raise InvalidWeights(f"the {CONFIG} of {place} does not describe the model", "download it again") from error
+        raise InvalidWeights(f"the {CONFIG} of {place} does not describe the model", how_to_repair(place)) from error
     fixed: dict[str, Value] = {"general.architecture": "bert", "bert.attention.causal": False}
     return {**fixed, "bert.attention.layer_norm_epsilon": epsilon, **sizes}, first_position
 
@@ -137,7 +138,7 @@ def _pooling(repository: Repository) -> Pooling:
             raise _unsupported(place, f"a model with the module {min(others)[:100]!r}")
         settings = read_json(repository, f"{folders['Pooling']}/{CONFIG}") if re.fullmatch(r"\w+", folders["Pooling"]) else None
     except (OSError, ValueError, RecursionError, LookupError, TypeError, AttributeError) as error:
-        raise InvalidWeights(f"{MODULE_LIST} of {place} cannot be read", "download it again") from error
+        raise InvalidWeights(f"{MODULE_LIST} of {place} cannot be read", how_to_repair(place)) from error
     if settings is None:
         raise InvalidWeights(f"{place} lacks the settings of its pooling", "download the whole model")
     flags = [key.removeprefix("pooling_mode_") for key, is_on in settings.items() if key.startswith("pooling_mode_") and is_on]

@@ -17,14 +17,16 @@ from numpy.typing import NDArray
 
 from dsd_core.errors import UnsupportedModel
 from dsd_core.gguf.conversion import vision
-from dsd_core.gguf.conversion.architectures import EXPERT_HALVES, FUSED_EXPERTS, ROUTER, Config
+from dsd_core.gguf.conversion.architectures import EMBEDDING, EXPERT_HALVES, FUSED_EXPERTS, ROUTER, Config
 from dsd_core.gguf.conversion.numbers import F32, FLOATS, to_floats, to_type, type_for
+from dsd_core.gguf.conversion.tied_head import Located, is_copy
 from dsd_core.gguf.conversion.tokenizer import TokenizerFiles
 from dsd_core.gguf.format import StoredFile, TensorShape, encode, lay_out
 from dsd_core.gguf.local_file import LocalFile
 from dsd_core.hub import safetensors_header
 from dsd_core.hub.checkpoint_files import TOKENIZER_CONFIG, has_optional, read_config, read_generation_config, read_templates
 from dsd_core.hub.repository import Repository, read_json, weight_files
+from dsd_core.hub.tensor_names import HEAD, standard_names, unwrapped
 
 SPECIAL_TOKENS = "special_tokens_map.json"
 ROPE_FACTORS = "rope_freqs.weight"
@@ -189,10 +191,10 @@ def convert(repository: Repository, open_file: Callable[[str], StoredFile], quan
     has_projector = vision.has_projector(settings)
     config = Config(vision.text_settings(settings) if has_projector else settings, place)
     sources: dict[str, Source] = {}
-    for file, stored_name, stored in stored_tensors(repository, open_file):
-        text_name = vision.text_tensor(stored_name) if has_projector else stored_name
-        if text_name is not None and (name := config.name_of(text_name)) is not None:
-            require_convertible(file, stored_name, stored, ranks=(3,) if name.endswith("_exps.weight") else (1, 2))
+    for standard_name, (file, stored) in _decoder_tensors(repository, open_file, config).items():
+        is_projectors = has_projector and standard_name.startswith(vision.VISION_PREFIXES)
+        if not is_projectors and (name := config.name_of(standard_name)) is not None:
+            require_convertible(file, standard_name, stored, ranks=(3,) if name.endswith("_exps.weight") else (1, 2))
             if name.endswith(FUSED_EXPERTS):
                 for half, ending in enumerate(EXPERT_HALVES):
                     sources[name.replace(FUSED_EXPERTS, ending)] = Source(file, stored, 1, half)
@@ -215,6 +217,17 @@ def convert(repository: Repository, open_file: Callable[[str], StoredFile], quan
     return converted
 
 
+def _decoder_tensors(repository: Repository, open_file: Callable[[str], StoredFile], config: Config) -> dict[str, Located]:
+    """Return the tensors by their standard names, in storage order. A head that is the embedding is left out."""
+    located = {name: (file, stored) for file, name, stored in stored_tensors(repository, open_file)}
+    names = standard_names(located, str(repository), is_tied=config.is_tied is not False)
+    head, embedding = names[HEAD], names[EMBEDDING]
+    is_on_hub = bool(repository.commit)
+    if head == embedding or (config.is_tied and is_copy(located[head], located[embedding], is_on_hub=is_on_hub)):
+        del names[HEAD]
+    return {name: located[stored_name] for name, stored_name in names.items()}
+
+
 def _convert_projector(
     repository: Repository, open_file: Callable[[str], StoredFile], quantisation: str, settings: Mapping[str, Any]
 ) -> ConvertedFile:
@@ -235,7 +248,7 @@ def stored_tensors(
     """Yield the checkpoint's tensors with their files and names, in storage order so that reads are sequential."""
     for file in [open_file(name) for name in weight_files(repository)]:
         for name, stored in sorted(_header(file).items(), key=lambda entry: entry[1].start):
-            yield file, name, stored
+            yield file, unwrapped(name), stored
 
 
 def require_convertible(file: StoredFile, name: str, stored: safetensors_header.StoredTensor, ranks: tuple[int, ...]) -> None:

@@ -14,6 +14,7 @@ import numpy as np
 from dsd_core.chat.generation_settings import end_tokens, stated_sampling, suppressed_tokens
 from dsd_core.errors import DsdError, InvalidWeights, UnsupportedModel
 from dsd_core.gguf.format import Value, encode
+from dsd_core.hub.repair import how_to_repair
 
 NORMAL, CONTROL, USER_DEFINED, UNUSED = 1, 3, 4, 5
 """llama.cpp's numbers for kinds of tokens (llama_token_type)."""
@@ -75,7 +76,7 @@ class TokenizerFiles:
             values = {**self._vocabulary(rows), **self._special_tokens(), **self._templates, **self._sampling_defaults(rows)}
             return {key: encode(value) for key, value in values.items()}
         except (LookupError, TypeError, AttributeError, ValueError, ArithmeticError, struct.error) as error:
-            raise InvalidWeights(f"the tokenizer of {self._place} cannot be read", "download it again") from error
+            raise InvalidWeights(f"the tokenizer of {self._place} cannot be read", how_to_repair(self._place)) from error
 
     def _vocabulary(self, rows: int) -> dict[str, Value]:
         model = self._tokenizer["model"]
@@ -85,7 +86,8 @@ class TokenizerFiles:
         added = self._added_tokens()
         names |= {number: token["content"] for number, token in added.items()}
         if max(names) >= rows:
-            raise InvalidWeights(f"{self._place} has a token {max(names)} and an embedding of {rows} rows", "download it again")
+            cause = f"{self._place} has a token {max(names)} and an embedding of {rows} rows"
+            raise InvalidWeights(cause, how_to_repair(self._place))
         kinds = [_kind(added.get(number)) if number in names else UNUSED for number in range(rows)]
         merges = [merge if isinstance(merge, str) else " ".join(merge) for merge in model["merges"]]
         return {

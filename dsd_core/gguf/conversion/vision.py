@@ -8,11 +8,11 @@ import numpy as np
 
 from dsd_core.errors import InvalidWeights, UnsupportedModel
 from dsd_core.gguf.format import Value
+from dsd_core.hub.repair import how_to_repair
 
 MODEL_TYPES = ("idefics3", "smolvlm")
 """The `model_type` of the checkpoints that have a text model and a projector."""
 PREPROCESSOR = "preprocessor_config.json"
-TEXT_PREFIX = "model.text_model."
 VISION_PREFIXES = ("model.vision_model.", "model.connector.")
 MODULES = {
     "model.connector.modality_projection.proj": "mm.model.fc",
@@ -51,11 +51,6 @@ def text_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
     return {**defaults, **shared, **settings["text_config"], "tie_word_embeddings": is_tied}
 
 
-def text_tensor(tensor: str) -> str | None:
-    """Return a tensor's name in a checkpoint of the text half alone, or None if it belongs to the projector."""
-    return None if tensor.startswith(VISION_PREFIXES) else tensor.replace(TEXT_PREFIX, "model.", 1)
-
-
 def projector_tensor(tensor: str, place: str) -> str | None:
     """Return a tensor's name in the projector, or None if it belongs to the text model. Raises UnsupportedModel."""
     if not tensor.startswith(VISION_PREFIXES):
@@ -81,7 +76,8 @@ def projector_metadata(settings: Mapping[str, Any], preprocessor: Mapping[str, A
         values = sizes | {key: np.array(preprocessor[key], np.float32).reshape(3) for key in ("image_mean", "image_std")}
         values["attention.layer_norm_epsilon"] = float(vision.get("layer_norm_eps", 1e-6))
     except (LookupError, TypeError, AttributeError, ValueError) as error:
-        raise InvalidWeights(f"the settings of the vision encoder of {place} cannot be read", "download it again") from error
+        cause = f"the settings of the vision encoder of {place} cannot be read"
+        raise InvalidWeights(cause, how_to_repair(place)) from error
     general: dict[str, Value] = {"general.architecture": "clip", "general.type": "mmproj", "clip.projector_type": "idefics3"}
     flags = {"clip.has_vision_encoder": True, "clip.use_gelu": True}
     return {**general, **flags, **{f"clip.vision.{key}": value for key, value in values.items()}}

@@ -186,6 +186,8 @@ def test_an_invalid_repository_name_is_refused(hub: Hub, model: str) -> None:
 
 def test_a_repository_without_safetensors_is_refused(hub: Hub) -> None:
     (hub.directory / "model.safetensors.index.json").rename(hub.directory / "pytorch_model.bin")
+    for shard in hub.directory.glob("*.safetensors"):
+        shard.unlink()
     assert "has no safetensors weights" in refusal(InvalidWeights)
 
 

@@ -58,3 +58,10 @@ def test_cheap_rows_on_shared_cores_do_not_wait_for_a_long_run():
     planned = plan(replace(pipeline(0.91, 0.003, 0.008, 0.0003, 1, 0.058), stage_sharing=0.93, device_share=0.93))
     assert planned.hold < 1
     assert planned.hold_rows == 5 < planned.frame_rows
+
+
+@pytest.mark.parametrize(("beliefs", "rows"), [([], 1), ([0.3] * 8, 1), ([0.97] * 8, 4), ([0.97] * 2, 4)])
+def test_a_frame_has_several_rows_only_at_a_step_of_the_curve_and_for_a_likely_run(beliefs, rows):
+    curve = 0.142, 0.232, 0.302, 0.220, 0.320, 0.400, 0.480, 0.457
+    measured = Measurements(0.7, 0.022, 0.004, curve, bottleneck_share=0.58, device_share=0.42, first_share=0.42)
+    assert best_turn(measured, beliefs)[1] == rows

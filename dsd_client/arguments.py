@@ -5,6 +5,7 @@ import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, fields, replace
 from difflib import get_close_matches
+from itertools import islice
 from numbers import Integral, Real
 from typing import TYPE_CHECKING, Any, TypedDict, cast
 
@@ -12,6 +13,7 @@ from dsd_client.conversation_options import OPTIONS, ConversationOptions, Option
 from dsd_client.surrogates import replace_surrogates
 from dsd_core.caller_errors import as_usage_error
 from dsd_core.decoding.choice.sampling import SamplingParams
+from dsd_core.decoding.prefix_hashes import MAX_BOUNDARIES
 from dsd_core.errors import UsageError
 
 if TYPE_CHECKING:
@@ -138,9 +140,20 @@ def conversation_options(options: Mapping[str, Any], defaults: SamplingParams) -
         given.get("caller", "").encode()
         if "is_tool_step" in given:
             given["is_tool_step"] = bool(operator.index(given["is_tool_step"]))
+    if "boundaries" in given:
+        given["boundaries"] = _boundaries(given["boundaries"])
     if single := {name: given.pop(name) for name in SAMPLING_NAMES if name in given}:
         given["sampling"] = replace(given.get("sampling", defaults), **single)
     return cast(ConversationOptions, given)
+
+
+def _boundaries(given: Any) -> tuple[int, ...]:
+    remedy = f"pass a list of at most {MAX_BOUNDARIES} token counts"
+    with as_usage_error("boundaries cannot be read", remedy):
+        boundaries = tuple(map(operator.index, islice(given, MAX_BOUNDARIES + 1)))
+    if len(boundaries) > MAX_BOUNDARIES or not all(0 <= boundary < 2**32 for boundary in boundaries):
+        raise UsageError("there are too many boundaries, or one is out of range", remedy)
+    return boundaries
 
 
 @dataclass(frozen=True, slots=True)

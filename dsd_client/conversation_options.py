@@ -1,6 +1,6 @@
 """The options of a conversation with their defaults and limits, shared by the SDK and the command line."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Annotated, Any, Final, Protocol, TypedDict, TypeVar, cast
 
@@ -91,6 +91,8 @@ class OptionsBesidesSchema(TypedDict, total=False):
     """A grammar that constrains the completion, in the format of llguidance's LLMatcher, with JSON schemas as subgrammars."""
     is_tool_step: Annotated[bool, Option(False)]
     """Whether the prompt ends with a tool's result, so that a hybrid model should keep its checkpoint at the question."""
+    boundaries: Annotated[Sequence[int], Option(())]
+    """Token counts at which later prompts are likely to branch off, the end of the system prompt first, for checkpoints."""
     on_prefill: Annotated[Callable[[int, int], None] | None, Option(None)]
     """Called on the client's event loop with the tokens prefilled so far and their total, also after a failover."""
     on_encode: Annotated[Callable[[int, int], None] | None, Option(None)]

@@ -6,6 +6,7 @@
     agent_turns  the headline: agents' turns over HTTP beside llama-server, at up to 94,000 cached tokens
     decode       the speculation modes on short greedy prompts: TPOT, graph reuse, and drafts and rows per token
     prefill      TTFT of a long prompt, and the rows per pass
+    second_chat  what a hybrid prefills again for a second chat or question, and the first one's TTFT
     homes        what limited, lossy links and routers cost a 70B model in three homes
     acceptance   TPOT with a real pair's acceptance, and what adaptive acceptance gains and loses
     head         TPOT with the toy EAGLE-3 head as the only source of drafts
@@ -20,7 +21,7 @@ from importlib import import_module
 
 from dsd_core.errors import DsdError
 
-STEPS = ("decode", "prefill", "agent_turns", "homes", "acceptance", "head", "up")
+STEPS = ("decode", "prefill", "agent_turns", "second_chat", "homes", "acceptance", "head", "up")
 DEFAULT_STEPS = ("decode", "prefill")
 
 

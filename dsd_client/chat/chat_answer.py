@@ -152,6 +152,7 @@ async def chat(
     budget = max(floor, await client.default_max_tokens(len(request.prompt))) if max_new_tokens is None else floor
     own: ConversationOptions = {**options, "schema": None, "grammar": options.get("grammar") or request.grammar}
     own["is_tool_step"] = request.is_tool_step
+    own["boundaries"] = options.get("boundaries") or request.boundaries
     result: Result | None = None
     while result is None:
         generation = client.question(

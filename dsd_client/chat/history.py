@@ -8,13 +8,14 @@ from functools import lru_cache
 from typing import Any
 
 from dsd_client.chat.begun_thought import begun_thought, with_open_reasoning
+from dsd_client.chat.boundaries import find_boundaries
 from dsd_client.chat.control_tokens import ControlTokens
 from dsd_client.chat.image_marks import ImageMarks, encode_marked, images_in
 from dsd_client.chat.output_format import OutputFormat, detect_reasoning_format, tag_ids
 from dsd_client.chat.output_parser import OutputParser, OutputPart, reasoning_in, text_in
 from dsd_client.chat.prompt_encoder import PromptEncoder
 from dsd_client.chat.reasoning_effort import EFFORT, SWITCH
-from dsd_client.chat.rendering import Ending, render_chat
+from dsd_client.chat.rendering import Ending, MessageOffsets, render_with_offsets
 from dsd_client.chat.saved_chats import SavedChat
 from dsd_client.detokenizer import Detokenizer
 from dsd_client.images.encoder import ImageEncoder
@@ -60,6 +61,7 @@ class ChatHistory:
     token_cache: TokenCache = field(default_factory=TokenCache, compare=False, repr=False)
     dropped: int = 0
     """The number of oldest messages that prompts leave out. They are still saved and exported."""
+    _offsets: MessageOffsets = field(default_factory=MessageOffsets, compare=False)
 
     @property
     def stop(self) -> tuple[str, ...]:
@@ -105,6 +107,10 @@ class ChatHistory:
                 PromptEncoder(self.target, self.token_cache, context).refuse_oversized(kept)
         self._render()
         return self._as_prompt(self._encode(self._text, context))
+
+    def boundaries(self, prompt: Sequence[int]) -> tuple[int, ...]:
+        """Return the token counts at which later prompts are likely to branch off from `prompt`, which is the last one."""
+        return find_boundaries(self._text, self._offsets, prompt, self._control, self._encode)
 
     @property
     def image_count(self) -> int:
@@ -225,12 +231,12 @@ class ChatHistory:
     def _render(self) -> None:
         """Render all messages into `_text` and `_images`."""
         messages, images = self._image_marks.mark(self._prompt_messages, self._control.quote)
-        tools = self._control.quote(self.tools)
-        if (thought := self._begun_thought) is not None and (tags := detect_reasoning_format(self.target.tokenizer).thoughts):
-            prompt = render_chat(self.target.tokenizer, messages[:-1], tools, self._known_variables, Ending.NEW_TURN)
+        tokenizer, tools, variables = self.target.tokenizer, self._control.quote(self.tools), self._known_variables
+        if (thought := self._begun_thought) is not None and (tags := detect_reasoning_format(tokenizer).thoughts):
+            prompt, self._offsets = render_with_offsets(tokenizer, messages[:-1], tools, variables, Ending.NEW_TURN)
             self._text = with_open_reasoning(prompt, tags) + self._control.quote(thought)
         else:
-            self._text = render_chat(self.target.tokenizer, messages, tools, self._known_variables, self.ending)
+            self._text, self._offsets = render_with_offsets(tokenizer, messages, tools, variables, self.ending)
         self._images = tuple(images)
 
     def _as_prompt(self, tokens: list[int]) -> list[int]:

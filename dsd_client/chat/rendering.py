@@ -30,6 +30,8 @@ MARKER = "qzmark{}qz"
 """The marker appended to messages in a trial rendering. It is alphanumeric, so it survives `trim` and `tojson`."""
 MARKERS = re.compile(MARKER.format("[0-9]+"))
 CONTINUE_HERE = MARKER.format("end")
+MAX_TRIMMED_CHARACTERS = 256
+"""The white space that a template may trim from messages, but that their markers protect in a trial."""
 
 
 class Ending(Enum):
@@ -80,26 +82,44 @@ AFTER_TOOLS = {
 """The repairs applied after tools are written as text, because that step adds system and user messages."""
 
 
+@dataclass(frozen=True, slots=True)
+class MessageOffsets:
+    """Where some messages' texts lie in a prompt, in characters. 0 stands for one that is missing or was not found."""
+
+    system: range = range(0)
+    first_question: int = 0
+    latest_question: int = 0
+    """The start of the user's last message, unless a tool's result follows it."""
+
+
 def render_chat(
     tokenizer: Any, messages: Sequence[Message], tools: Sequence[Tool], variables: Mapping[str, Any], ending: Ending
 ) -> str:
     """Return the prompt's text. Raises UsageError if the template refuses or drops something despite all repairs."""
+    return render_with_offsets(tokenizer, messages, tools, variables, ending)[0]
+
+
+def render_with_offsets(
+    tokenizer: Any, messages: Sequence[Message], tools: Sequence[Tool], variables: Mapping[str, Any], ending: Ending
+) -> tuple[str, MessageOffsets]:
+    """Like `render_chat`, but also locate the messages at which prompts tend to differ."""
     variables = with_accepted_effort(tokenizer, {**variables, "add_generation_prompt": ending is Ending.NEW_TURN})
     messages = place_reminders(tokenizer, messages)
     if ending is Ending.CONTINUED:
         messages = [*messages[:-1], {**messages[-1], "content": messages[-1]["content"] + CONTINUE_HERE}]
 
-    def render_after_trial_of(tried: Sequence[Message]) -> str:
-        repairs = _needed_repairs(_Trial(tokenizer, tried, tools, variables))
-        return apply_template(tokenizer, *_repaired(tokenizer, messages, tools, repairs), **variables)
+    def render_after_trial_of(tried: Sequence[Message]) -> tuple[str, MessageOffsets]:
+        repairs = _needed_repairs(trial := _Trial(tokenizer, tried, tools, variables))
+        text = apply_template(tokenizer, *_repaired(tokenizer, messages, tools, repairs), **variables)
+        return text, trial.offsets_in(text, repairs)
 
-    abridged, text = Abridgement(messages), None
+    abridged, text, offsets = Abridgement(messages), None, MessageOffsets()
     if 2 * len(abridged.messages) < len(messages):
         with suppress(UsageError):  # The whole trial names the right message, or finds further repairs.
-            text = render_after_trial_of(abridged.messages)
+            text, offsets = render_after_trial_of(abridged.messages)
     if text is None or not abridged.is_rest_in(text):
-        text = render_after_trial_of(messages)
-    return text.rpartition(CONTINUE_HERE)[0] if ending is Ending.CONTINUED else text
+        text, offsets = render_after_trial_of(messages)
+    return text.rpartition(CONTINUE_HERE)[0] if ending is Ending.CONTINUED else text, offsets
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,6 +130,7 @@ class _Outcome:
     """The part that the template refused or dropped, if any."""
     is_in_order: bool = False
     """Whether there is no fault, and the messages appear in their order."""
+    prompt: str = ""
 
 
 class _Trial:
@@ -123,6 +144,8 @@ class _Trial:
         self._places: dict[str, str] = {}
         self._in_order: list[str] = []
         """The markers of the system, user and assistant texts. Tool results may be moved to their calls."""
+        self._marked: dict[str, Message] = {}
+        """Each message with a text by its marker, in order."""
         self._messages = [self._mark_message(message, f"message {index}") for index, message in enumerate(messages)]
         self._tools = [self._mark_function(tool, f"tool {index}") for index, tool in enumerate(tools)]
         self._tried: list[tuple[object, _Outcome]] = []
@@ -140,11 +163,34 @@ class _Trial:
         self._tried.append((request, outcome))
         return outcome
 
+    def offsets_in(self, text: str, repairs: Collection[Repair]) -> MessageOffsets:
+        """Locate messages in the request's real prompt. Its beginning and its end are the trial's without the markers."""
+        tried = self.outcome(repairs).prompt
+
+        def place(marker: str, *, from_end: bool = False) -> range:
+            before, _, after = tried.partition(marker)
+            stop = len(text) - len(MARKERS.sub("", after)) if from_end else len(MARKERS.sub("", before))
+            content = self._marked[marker]["content"].strip()
+            start = text.rfind(content, max(0, stop - len(content) - MAX_TRIMMED_CHARACTERS), stop)
+            return range(0) if start < 0 else range(start, start + len(content))
+
+        roles = ((marker, message["role"]) for marker, message in self._marked.items())
+        system, first_role = next(roles, ("", ""))
+        first = system if first_role == "user" else next((marker for marker, role in roles if role == "user"), "")
+        if not first:
+            return MessageOffsets()
+        latest = next(marker for marker in reversed(self._marked) if self._marked[marker]["role"] in ("user", "tool"))
+        return MessageOffsets(
+            system=place(system) if first_role == "system" else range(0),
+            first_question=place(first).start,
+            latest_question=place(latest, from_end=True).start if self._marked[latest]["role"] == "user" else 0,
+        )
+
     def _judge(self, prompt: str) -> _Outcome:
         ranks = {marker: rank for rank, marker in enumerate(MARKERS.findall(prompt))}
         if lost := next((place for marker, place in self._places.items() if marker not in ranks), None):
             return _Outcome(ErrorText(f"the model's chat template drops {lost}", "leave it out, or use another model"))
-        return _Outcome(None, is_in_order=self._in_order == sorted(self._in_order, key=ranks.__getitem__))
+        return _Outcome(None, self._in_order == sorted(self._in_order, key=ranks.__getitem__), prompt)
 
     def _mark_message(self, message: Message, place: str) -> Message:
         # Reasoning, and an assistant's remark beside its calls, are left to the template: many omit them by design.
@@ -153,6 +199,7 @@ class _Trial:
         if not (message.get("content") or "").strip():  # A marker would hide that the template refuses a blank message.
             return message
         marker = self._new_marker(place)
+        self._marked[marker] = message
         if message["role"] != "tool":
             self._in_order.append(marker)
         return {**message, "content": message["content"] + marker}

@@ -49,6 +49,7 @@ class PreparedChat:
     dropped_messages: int = 0
     dropped_images: int = 0
     """The images that became notes, or went with their messages."""
+    boundaries: tuple[int, ...] = ()
 
     @property
     def structure(self) -> OutputStructure:
@@ -138,7 +139,7 @@ async def prepare_chat(
             await history.read_images()
         if truncate_to is not None:
             history = await asyncio.to_thread(truncate, history, truncate_to, context, fills_context=fills_context)
-        prompt = await asyncio.to_thread(history.whole_prompt, None if allow_oversized else context)
+        prompt, boundaries = await asyncio.to_thread(_tokenize, history, None if allow_oversized else context)
     except UsageError as error:
         raise InvalidRequest(ErrorText.of(error), "messages") from None
     form = history.output_format
@@ -162,7 +163,12 @@ async def prepare_chat(
         grammar = completion_grammar(form, tag_ids(target.tokenizer)) if form.budget else None
     sent_images = sum(has_image(part) for message in messages if isinstance(message.content, list) for part in message.content)
     marks, dropped = form.marks(target.tokenizer), (len(turns) - len(history.messages), sent_images - history.image_count)
-    return PreparedChat(prompt, history.stop, form, grammar, schemas, marks, answer, is_tool_step(turns), *dropped)
+    return PreparedChat(prompt, history.stop, form, grammar, schemas, marks, answer, is_tool_step(turns), *dropped, boundaries)
+
+
+def _tokenize(history: ChatHistory, context: int | None) -> tuple[list[int], tuple[int, ...]]:
+    prompt = history.whole_prompt(context)
+    return prompt, history.boundaries(prompt)
 
 
 def _require_continuable(last: Message, *, is_constrained: bool) -> None:

@@ -468,6 +468,7 @@ class _Chat:
                         positions=self._positions,
                         answer_at=len(prompt) if self._needs_session_per_turn else None,
                         beginning=prompt,
+                        boundaries=self.history.boundaries(prompt),
                         on_prefill=self._screen.prefilling,
                         on_queue=self._screen.queued,
                         on_wait=self._screen.waiting,

@@ -75,6 +75,7 @@ class PrefixCaching:
     """True if every stage is expected to have the whole prefix, so frames are sent without waiting for the lookup."""
     is_tool_step: bool = False
     allows_disk: bool = True
+    boundaries: Sequence[int] = ()
 
 
 class LaneLink:
@@ -92,6 +93,7 @@ class LaneLink:
         images: SessionImages = NO_IMAGES,
         reserved_tokens: int | None = None,
         session_id: bytes = b"",
+        prompt_tokens: int = 0,
     ) -> None:
         """Start opening a session of `capacity` tokens on every stage.
 
@@ -129,8 +131,11 @@ class LaneLink:
         if follows_links(stages):
             for (sender, receiver), activations in zip(pairwise(requests), self.activations, strict=True):
                 sender.sent_activations = receiver.received_activations = activations_to_wire(activations)
-        beginning = prefix_to_wire(keeping.text, is_expected=keeping.is_expected) if keeping and keeping.text else None
+        beginning = None
+        if keeping and keeping.text:
+            beginning = prefix_to_wire(keeping.text, is_expected=keeping.is_expected, boundaries=keeping.boundaries)
         for request in requests:
+            request.prompt_tokens = prompt_tokens
             if beginning is not None:
                 request.beginning.CopyFrom(beginning)
             request.reserved_tokens = (reserved_tokens or capacity) if have_queues(stages) else 0
@@ -404,6 +409,7 @@ def _request(
         keep=keeping is not None,
         keep_on_disk=keeping is not None and keeping.allows_disk,
         is_tool_step=keeping is not None and keeping.is_tool_step,
+        boundaries=keeping.boundaries if keeping else (),
     )
 
 

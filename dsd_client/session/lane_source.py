@@ -108,6 +108,7 @@ class LaneSource:
         images: SessionImages = NO_IMAGES,
         on_queue: Callable[[int | None], None] | None = None,
         is_tool_step: bool = False,
+        boundaries: Sequence[int] = (),
     ) -> None:
         """Create a source of lanes with a context length of `positions` tokens.
 
@@ -148,7 +149,7 @@ class LaneSource:
         self._head_rule = head_rule
         self._may_be_stranger = not swarm.is_private
         """Whether the stages that remain after an absence may grant more KV cache once they have served this client."""
-        self.prefixes = PrefixTracker(kept, swarm.stages, is_tool_step=is_tool_step)
+        self.prefixes = PrefixTracker(kept, swarm.stages, is_tool_step=is_tool_step, boundaries=boundaries)
         self.queue = QueueWait(swarm, self.wait.budget.timeout, on_queue)
 
     @property
@@ -471,7 +472,7 @@ class LaneSource:
         capacity = self._capacity_on(stages, text)
         link = LaneLink(
             lane, stages, rule, capacity, keeping=keeping, head=head, images=self.images,
-            reserved_tokens=self._reserved_tokens(text), session_id=session_id,
+            reserved_tokens=self._reserved_tokens(text), session_id=session_id, prompt_tokens=len(text),
         )  # fmt: skip
         link.on_close(self._swarm.load.add(stages))
         if not self.has_opened:

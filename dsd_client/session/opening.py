@@ -103,7 +103,7 @@ class SessionOpener:
         head_rule = rule_beside_head(rule, given, asked) if uses_head else None
         source = LaneSource(
             self.swarm, self.target.shape, rule, positions, wait, kept, head_rule=head_rule, prompt_tokens=answer_at,
-            images=images, on_queue=given["on_queue"], is_tool_step=given["is_tool_step"],
+            images=images, on_queue=given["on_queue"], is_tool_step=given["is_tool_step"], boundaries=given["boundaries"],
         )  # fmt: skip
         await source.fit(branch_slack(given, drafts))
         if images:  # Only now, since encoding may take minutes that a refusal would waste.

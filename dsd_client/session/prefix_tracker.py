@@ -15,10 +15,13 @@ from dsd_core.model.swapping import LONG_PREFIX_TOKENS
 class PrefixTracker:
     """Without an `index`, prefix caching is off, and no pipeline has anything cached."""
 
-    def __init__(self, index: PrefixIndex | None, stages: KnownStages, *, is_tool_step: bool) -> None:
+    def __init__(
+        self, index: PrefixIndex | None, stages: KnownStages, *, is_tool_step: bool, boundaries: Sequence[int] = ()
+    ) -> None:
         self._index = index
         self._stages = stages
         self._is_tool_step = is_tool_step
+        self._boundaries = boundaries
         self._left: set[Names] = set()
         """The pipelines whose latest lane was lost or replaced."""
         self._cached: dict[Names, int] = {}
@@ -68,7 +71,8 @@ class PrefixTracker:
         self._left.discard(names_of(stages))
         if self._index is None:
             return None
-        return PrefixCaching(self._index.tag, () if self._skips_cache else beginning, is_expected, self._is_tool_step)
+        text = () if self._skips_cache else beginning
+        return PrefixCaching(self._index.tag, text, is_expected, self._is_tool_step, boundaries=self._boundaries)
 
     def note_cached(self, link: LaneLink, tokens: int) -> None:
         """Note how many tokens of the request a lane has. Its stages keep them if it fails, which they may never confirm."""

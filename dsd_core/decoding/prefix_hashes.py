@@ -20,6 +20,8 @@ GENERATION_PROMPT_TOKENS = 3
 earlier, since the end of its message and the assistant's header follow it."""
 HASH_BYTES = 16
 """The size of a block hash in bytes, large enough to rule out accidental collisions."""
+MAX_BOUNDARIES = 4
+"""The most places of a prompt that a client can name as those at which its later prompts are likely to branch off."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,19 +30,28 @@ class PrefixHashes:
 
     blocks: tuple[bytes, ...] = ()
     rest: tuple[TokenId, ...] = ()
+    partial_blocks: tuple[tuple[int, tuple[TokenId, ...]], ...] = ()
+    """The index and the first tokens of some hashed blocks. A match must reach a checkpoint that lies within one."""
 
     @classmethod
-    def of(cls, tokens: Sequence[TokenId]) -> "PrefixHashes":
+    def of(cls, tokens: Sequence[TokenId], boundaries: Sequence[int] = ()) -> "PrefixHashes":
+        """Describe `tokens` so that a match can also end after as many of them as each of `boundaries` says."""
         blocks = block_hashes(as_array(tokens))
-        return cls(blocks, tuple(tokens[len(blocks) * BLOCK :]))
+        stops = {stop // BLOCK: stop for stop in sorted(boundaries) if stop % BLOCK and stop // BLOCK < len(blocks)}
+        partial_blocks = tuple((index, tuple(tokens[index * BLOCK : stop])) for index, stop in stops.items())
+        return cls(blocks, tuple(tokens[len(blocks) * BLOCK :]), partial_blocks)
 
     def __len__(self) -> int:
         return len(self.blocks) * BLOCK + len(self.rest)
 
     def truncated(self, length: int) -> "PrefixHashes":
-        """Return the first `length` tokens, rounded down to a block if they end inside a hashed one."""
+        """Return the first `length` tokens, without those at their end that are known only by a block's hash."""
         blocks = self.blocks[: length // BLOCK]
-        return PrefixHashes(blocks, self.rest[: length - len(blocks) * BLOCK] if len(blocks) == len(self.blocks) else ())
+        return PrefixHashes(blocks, self.tokens_after(len(blocks))[: length - len(blocks) * BLOCK])
+
+    def tokens_after(self, blocks: int) -> tuple[TokenId, ...]:
+        """Return the tokens that are known verbatim after so many blocks."""
+        return self.rest if blocks == len(self.blocks) else dict(self.partial_blocks).get(blocks, ())
 
 
 class HashedTokens:
@@ -66,12 +77,11 @@ class HashedTokens:
         return np.array_equal(self.tokens[: len(earlier)], earlier.tokens)
 
     def match_length(self, beginning: PrefixHashes) -> int:
-        """Return the number of leading tokens known to match. A hashed block matches entirely or not at all."""
+        """Return the number of leading tokens known to match. A block's hash matches entirely or not at all."""
         both = range(min(len(self.blocks), len(beginning.blocks)))
         blocks = bisect_left(both, True, key=lambda index: self.blocks[index] != beginning.blocks[index])  # Hashes are chained.
-        if blocks < len(beginning.blocks):
-            return blocks * BLOCK
-        return blocks * BLOCK + _common(self.tokens[blocks * BLOCK :][: len(beginning.rest)].tolist(), beginning.rest)
+        rest = beginning.tokens_after(blocks)
+        return blocks * BLOCK + _common(self.tokens[blocks * BLOCK :][: len(rest)].tolist(), rest)
 
 
 def _common(one: Sequence[object], other: Sequence[object]) -> int:

@@ -123,9 +123,8 @@ class HashedPrefixTree(PrefixTree[Item]):
     def matches_hashes(self, prefix: PrefixHashes) -> Iterator[tuple[int, Reversible[Item]]]:
         """Do what `matches` does, for the tokens before the first hashed block that no item has."""
         at = bisect_left(self._by_hashes, prefix.blocks, key=lambda each: each.blocks)
-        blocks, hashed = PrefixHashes(prefix.blocks), len(prefix.blocks) * BLOCK
+        blocks = PrefixHashes(prefix.blocks)
         neighbours = (text.tokens[: text.match_length(blocks)] for text in self._by_hashes[max(0, at - 1) : at + 1])
         tokens = max(neighbours, key=len, default=np.empty(0, np.int64))
-        if len(tokens) == hashed:
-            tokens = np.concatenate([tokens, np.array(prefix.rest, np.int64)])
-        return self.matches(tokens)
+        rest = np.array(prefix.tokens_after(len(tokens) // BLOCK), np.int64)
+        return self.matches(np.concatenate([tokens, rest]))

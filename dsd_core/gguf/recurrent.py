@@ -8,8 +8,14 @@ from numpy.typing import NDArray
 
 from dsd_core.gguf.hyperparameters import Hyperparameters
 
+SEQUENCES_PER_SESSION = 2
+"""The recurrent states that a session computes with: one for committed tokens, and one for drafts."""
+MAX_CHECKPOINTS = 6
+"""The states that a session keeps in host memory: three near the end of its conversation, one after its system prompt, and
+two for long messages and edits. With states of 150 MiB, that is 900 MiB across the pipeline."""
 STATES_PER_SESSION = 6
-"""The recurrent states that a session reserves: one for committed tokens, one for drafts, and four checkpoints."""
+"""The states that a session reserves on a GPU with its own memory. Those beyond its sequences are room for snapshots. They
+also stand in for its checkpoints, so that the KV cache budget bounds those of all cached prefixes."""
 MAX_SNAPSHOTS = 4
 """The drafts of one frame that a stage can take back without a replay, if it has the memory. Each costs a state per sequence,
 and a fifth would make rounds about 2 % faster."""
@@ -20,6 +26,11 @@ INDEXED_RATIO = 4
 
 _RECURRENT_TENSOR = re.compile(r"blk\.(\d+)\.(ssm_|shortconv|attn_post_conv)")
 _ATTENTION_TENSOR = re.compile(r"blk\.(\d+)\.attn_output")
+
+
+def reserved_states(*, is_in_host: bool) -> int:
+    """Return the states that a session reserves beside its KV cache, which may lie in the same memory as its checkpoints."""
+    return SEQUENCES_PER_SESSION + MAX_CHECKPOINTS if is_in_host else STATES_PER_SESSION
 
 
 def recurrent_layers(model: Hyperparameters, tensors: Iterable[str]) -> NDArray[np.bool_]:

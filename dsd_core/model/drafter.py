@@ -18,11 +18,14 @@ from dsd_core.decoding.drafting.window import FIRST_TOKENS, ContextWindow
 from dsd_core.decoding.frames import Frame
 from dsd_core.decoding.ids import TokenId, TreeTokenId
 from dsd_core.decoding.prefix import as_array, common_prefix, packed
+from dsd_core.decoding.prefix_hashes import BLOCK
 from dsd_core.decoding.stage_tree import Placement
 from dsd_core.errors import DsdError, OutOfCapacity, UnsupportedModel
 from dsd_core.model.drafter_memory import DrafterMemory, DraftPrefix
 from dsd_core.model.interface import Output, SessionKvCache, Span, TreeRows, compute_alone, samples_of
+from dsd_core.model.replay import CheckpointingCache, ReplayingCache
 from dsd_core.model.sampler import Sampler, SampleRequest
+from dsd_core.model.swapping import usable_length
 
 KV_GROWTH_TOKENS = 512
 """The least by which a drafter's KV cache exceeds its context when it is allocated or grows. Larger caches grow by a quarter,
@@ -163,15 +166,19 @@ class ModelDrafter:
         """
         self.evict()
         visible = self._window.visible
-        cached = 0
+        shared, cached, supersedes = 0, 0, False
         if prefix is not None:
             if prefix.window.skipped == self._window.skipped:
-                cached = min(common_prefix(prefix.tokens, visible), len(visible) - 1)
-            supersedes = prefix.is_superseded_by(self._window.text)
-            with suppress(OutOfCapacity):  # A sliding window may have left the prefix.
+                shared = min(common_prefix(prefix.tokens, visible), len(visible) - 1)
+            cached, supersedes = usable_length(prefix.kv_cache, shared), prefix.is_superseded_by(self._window.text)
+            with suppress(OutOfCapacity):
                 self._kv_cache = self._memory.open(self, tokens, prefix, cached, supersedes=supersedes)
         if self._kv_cache is None:
             self._kv_cache, cached = self._memory.open(self, tokens, None, 0), 0
+        if isinstance(self._kv_cache, CheckpointingCache) and not supersedes:  # A third chat will branch off there too.
+            self._kv_cache.boundaries = (shared // BLOCK * BLOCK,)
+        if isinstance(self._kv_cache, ReplayingCache):
+            self._kv_cache.prompt_tokens = len(visible)
         self._tree = DraftTree(tokens, self._positions, packed(visible)[:cached])
         self._sampler = replace(self._sampler, skipped=self._window.skipped)
         self._latest_path = self._latest_history = History()

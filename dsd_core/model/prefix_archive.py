@@ -18,6 +18,8 @@ Poll: TypeAlias = Callable[[], Result | None]
 
 BLOCK_TOKENS = 128
 """The tokens of a block. A conversation that grows writes its last, partial block again."""
+CHECKPOINT_LENGTHS = "checkpoint_lengths"
+"""The field of a saved prefix with the fewest and the most tokens below `min_length` that a session can start from too."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +47,14 @@ class SavedPrefix:
     fields: Mapping[str, Any] = field(default_factory=dict)
     """What else the backend needs to restore it, as JSON values."""
     version: int = 1
-    """2 if it has a checkpoint that releases before 0.8.0 do not know."""
+    """2 if it has a checkpoint that releases before 0.8.0 do not know, and 3 if 0.8.0 does not know one either."""
+
+    def usable_length(self, length: int) -> int:
+        """Return the most of its first `length` tokens that a session can start from."""
+        if length >= self.min_length:
+            return length
+        fewest, most = self.fields.get(CHECKPOINT_LENGTHS, (0, 0))
+        return min(length, int(most)) if length >= fewest else 0
 
     def covering(self, length: int) -> "SavedPrefix":
         """Return the least part of it that holds the first `length` tokens."""

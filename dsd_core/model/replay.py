@@ -5,6 +5,7 @@ itself. Callers use these methods to split a long replay into chunks, and to lea
 """
 
 from abc import ABC, abstractmethod
+from collections.abc import Sequence
 
 from dsd_core.model.interface import SessionKvCache
 
@@ -14,6 +15,9 @@ class CheckpointingCache:
 
     is_tool_step = False
     """Whether the session's prompt ends with a tool's result. It then leaves the checkpoint of the last question in place."""
+    boundaries: Sequence[int] = ()
+    """The token counts at which later prompts are likely to branch off. The first, which ends the tools and the system prompt,
+    keeps its checkpoint however long the conversation gets."""
 
 
 class ReplayingCache(CheckpointingCache, ABC):

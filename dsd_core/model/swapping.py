@@ -74,7 +74,7 @@ class SwappingSpan(ABC):
         """Return whether a cached prefix would be lost if a new session needed its place. Thread-safe."""
 
 
-def can_start_from(kv_cache: SessionKvCache, length: int) -> bool:
-    """Return whether a session can continue the first `length` tokens. Only a KV cache with a sliding window defines it."""
-    can_start = getattr(kv_cache, "can_start_from", None)
-    return can_start is None or bool(can_start(length))
+def usable_length(kv_cache: SessionKvCache, length: int) -> int:
+    """Return the most of the first `length` tokens that a session can continue. Only a sliding window makes it fewer."""
+    usable = getattr(kv_cache, "usable_length", None)
+    return length if usable is None else int(usable(length))

@@ -24,7 +24,7 @@ from dsd_core.decoding.frames import (
 )
 from dsd_core.decoding.ids import TokenId, TreeTokenId
 from dsd_core.decoding.images import is_image_token
-from dsd_core.decoding.prefix_hashes import BLOCK, HASH_BYTES, PrefixHashes
+from dsd_core.decoding.prefix_hashes import BLOCK, HASH_BYTES, MAX_BOUNDARIES, PrefixHashes
 from dsd_core.errors import ErrorText, ProtocolError, UsageError
 from dsd_core.wire import PENALTY_WINDOW_PROTOCOL
 from dsd_core.wire.v1 import stage_pb2
@@ -59,17 +59,21 @@ def caller_tag_from_wire(tag: bytes) -> bytes:
     return tag
 
 
-def prefix_to_wire(tokens: Sequence[TokenId], *, is_expected: bool) -> stage_pb2.Beginning:
-    beginning = PrefixHashes.of(tokens)
-    return stage_pb2.Beginning(blocks=b"".join(beginning.blocks), rest=beginning.rest, is_expected=is_expected)
+def prefix_to_wire(tokens: Sequence[TokenId], *, is_expected: bool, boundaries: Sequence[int] = ()) -> stage_pb2.Beginning:
+    beginning = PrefixHashes.of(tokens, () if is_expected else boundaries)
+    message = stage_pb2.Beginning(blocks=b"".join(beginning.blocks), rest=beginning.rest, is_expected=is_expected)
+    for index, partial in beginning.partial_blocks:
+        message.partial_blocks.add(index=index, tokens=partial)
+    return message
 
 
 def prefix_from_wire(message: stage_pb2.Beginning) -> PrefixHashes:
     """Decode prefix hashes. Raises ProtocolError for a truncated hash, or a remainder of a whole block or more."""
-    if len(message.blocks) % HASH_BYTES or len(message.rest) >= BLOCK:
+    partial_blocks = tuple((each.index, tuple(map(TokenId, each.tokens))) for each in message.partial_blocks[:MAX_BOUNDARIES])
+    if len(message.blocks) % HASH_BYTES or any(len(rest) >= BLOCK for rest in (message.rest, *dict(partial_blocks).values())):
         raise ProtocolError(f"a prefix has {HASH_BYTES} bytes for each block of {BLOCK} tokens, and the rest is shorter")
     blocks = tuple(message.blocks[start : start + HASH_BYTES] for start in range(0, len(message.blocks), HASH_BYTES))
-    return PrefixHashes(blocks, tuple(map(TokenId, message.rest)))
+    return PrefixHashes(blocks, tuple(map(TokenId, message.rest)), partial_blocks)
 
 
 def frame_to_wire(

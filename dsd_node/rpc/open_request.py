@@ -4,6 +4,7 @@ from collections.abc import Mapping
 
 from dsd_core.activations.choice import HOME_BANDWIDTH
 from dsd_core.address import Address
+from dsd_core.decoding.prefix_hashes import MAX_BOUNDARIES
 from dsd_core.errors import Code, ErrorText, ProtocolError, Refused, UsageError
 from dsd_core.membership.ids import PeerId, peer_id_of
 from dsd_core.model.images import image_support_of
@@ -50,6 +51,8 @@ def session_options(
             link_row_seconds=activations.row_bytes(span.hidden_size, span.states) / bandwidth if bandwidth else 0.0,
         ),
         is_tool_step=request.is_tool_step,
+        boundaries=tuple(request.boundaries[:MAX_BOUNDARIES]),
+        prompt_tokens=request.prompt_tokens,
     )
 
 

@@ -15,7 +15,7 @@ from dsd_core.decoding.prefix_tree import HashedPrefixTree
 from dsd_core.membership.ids import PeerId
 from dsd_core.model.interface import SessionKvCache
 from dsd_core.model.replay import to_replay
-from dsd_core.model.swapping import can_start_from
+from dsd_core.model.swapping import usable_length
 
 MAX_CACHED_PREFIXES = 256
 """The maximum number of cached prefixes on a node. Beyond it, the caller with the most entries loses its oldest."""
@@ -102,7 +102,7 @@ class PrefixCache:
         if not any(length == len(beginning) and not context.replay_rows(length) for length, context in found):
             copyable = (each for each in (*self._taken, *open_prompts) if each.caller == caller and not each.kv_cache.closed)
             found += [(context.text.match_length(beginning), context) for context in copyable]
-        found = [(length, context) for length, context in found if can_start_from(context.kv_cache, length)]
+        found = [(usable_length(context.kv_cache, length), context) for length, context in found]
         longest = max((length for length, _ in found), default=0)
         if not longest:
             return None, 0
@@ -158,11 +158,11 @@ class PrefixCache:
         found = []
         for length, contexts in self._trees[caller].matches_hashes(beginning) if caller in self._trees else ():
             for context in reversed(contexts):
-                if not context.kv_cache.closed and can_start_from(context.kv_cache, length):
-                    found.append((length, context))
-                    if not context.replay_rows(length):
+                if not context.kv_cache.closed and (usable := usable_length(context.kv_cache, length)):
+                    found.append((usable, context))
+                    if usable == length and not context.replay_rows(length):
                         break
-            if found:
+            if any(usable >= length for usable, _ in found):
                 break
         return found
 

@@ -15,6 +15,7 @@ from dsd_core.model.interface import SessionKvCache
 from dsd_core.model.replay import CheckpointingCache, ReplayingCache, ReplayingSpan, to_replay
 from dsd_core.wire.v1 import stage_pb2
 from dsd_node.stage.scheduler import Scheduler
+from dsd_node.stage.session_options import SessionOptions
 
 MAX_INLINE_ROWS = 48
 """The longest replay that is left to the frame's own passes. Rejected drafts need fewer rows."""
@@ -24,22 +25,31 @@ class Replay:
     """Runs one session's long replays, and tracks what this stage and earlier ones recomputed."""
 
     def __init__(
-        self, scheduler: Scheduler, kv_cache: SessionKvCache, keepalive_seconds: float, *, is_tool_step: bool = False
+        self, scheduler: Scheduler, kv_cache: SessionKvCache, keepalive_seconds: float, options: SessionOptions
     ) -> None:
         if isinstance(kv_cache, CheckpointingCache):
-            kv_cache.is_tool_step = is_tool_step
+            kv_cache.is_tool_step, kv_cache.boundaries = options.is_tool_step, options.boundaries
+        self._stated_tokens = options.prompt_tokens
+        """The length of the first prompt, until its end has arrived."""
         self._scheduler = scheduler
         self._kv_cache = kv_cache
         self._keepalive_seconds = keepalive_seconds
         self._unreported: int | None = None
 
     def on_arrival(self, tree: StageTree, frame: Frame, later_rows: int) -> None:
-        """Tell the KV cache where a prompt ends. Its checkpoint may lie in a chunk before the last."""
-        if isinstance(self._kv_cache, ReplayingCache):
-            prefilled = [row.id for row in frame.nodes if not row.wants_verdict]
-            if prefilled and prefilled[-1] in tree:
-                rest = 1 if frame.nodes[-1].wants_verdict else later_rows
-                self._kv_cache.prompt_tokens = tree[prefilled[-1]].position + 1 + rest
+        """Tell the KV cache where a prompt ends. Its checkpoints lie in chunks before the last.
+
+        `later_rows` may include drafts, and so differ between stages. It counts only if the client has stated no length.
+        """
+        if not isinstance(self._kv_cache, ReplayingCache) or not frame.nodes:
+            return
+        if is_last := frame.nodes[-1].wants_verdict:
+            self._stated_tokens = 0
+        prefilled = [row.id for row in frame.nodes if not row.wants_verdict]
+        if prefilled and prefilled[-1] in tree:
+            arrived = tree[prefilled[-1]].position + 1
+            announced = arrived + (1 if is_last else later_rows)
+            self._kv_cache.prompt_tokens = self._stated_tokens if self._stated_tokens > arrived else announced
 
     async def run(self, tree: StageTree, row: TreeTokenId, keep_alive: Callable[[], Awaitable[None]]) -> None:
         """Prepare to continue after the committed token `row`."""

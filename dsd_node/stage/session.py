@@ -127,7 +127,7 @@ class ServedSession:
         """Set whenever no stream of frames is being served for this session."""
         self._served.set()
         self._ahead = RunAhead(scheduler, kv_cache, options.rule, matcher)
-        self._replay = Replay(scheduler, kv_cache, KEEPALIVE_SECONDS, is_tool_step=options.is_tool_step)
+        self._replay = Replay(scheduler, kv_cache, KEEPALIVE_SECONDS, options)
         self._is_recurrent = isinstance(scheduler.span, ReplayingSpan)
         self._inbox = Inbox(scheduler.queued_bytes)
         self.pieces = Reassembly()

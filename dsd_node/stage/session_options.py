@@ -33,6 +33,10 @@ class SessionOptions:
     is_owners: bool = False
     """Whether the client is on the node's own machine or LAN."""
     is_tool_step: bool = False
+    boundaries: tuple[int, ...] = ()
+    """The token counts at which the caller's later prompts are likely to branch off."""
+    prompt_tokens: int = 0
+    """The length of the first prompt, or 0 if the client has not stated it."""
 
     @property
     def knows_keepalives(self) -> bool:

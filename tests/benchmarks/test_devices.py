@@ -179,6 +179,16 @@ async def test_deep_agent_turns_cost_the_stages_and_the_drafter_only_their_new_t
     assert float(deep_work[2]) > float(shallow_work[2]) + 2, "attention to 16,000 cells adds 4 ms to a stage's pass"
 
 
+async def test_second_chat_counts_what_a_hybrid_prefills_again(tmp_path, capsys):
+    vocabulary, template = build_family("bpe-gguf", tmp_path).file, tmp_path / "chat.jinja"
+    template.write_text(TEMPLATE)
+    sizes = f"--profile fast-moe --system-tokens 300 --document-tokens 500 --runs 1 --models {tmp_path}"
+    await main(["second_chat", f"--tokenizer={vocabulary}", f"--template={template}", *sizes.split()])
+    for _, _, prompt, prefilled, ttft in rows_of(capsys.readouterr().out):
+        assert 0 < int(prefilled.split()[0]) < int(prompt) / 4
+        assert float(ttft.split()[0]) > 50
+
+
 def test_the_hosts_time_is_that_in_which_no_gpu_computes():
     def piece(started, seconds, is_stage=True):
         return Piece(started, is_stage, True, True, 1, seconds, 0.0)

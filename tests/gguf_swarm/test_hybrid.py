@@ -108,6 +108,14 @@ async def test_an_edit_in_an_open_session_resumes_from_the_last_checkpoint_befor
             assert answers.result.stats.cached_tokens == min(computed) == cached
 
 
+async def test_a_second_chat_resumes_from_the_end_of_the_system_prompt(client: Client, computed: list[int]) -> None:
+    for question in ("High tide?", "When does the ferry leave?"):
+        computed.clear()
+        messages = [{"role": "system", "content": "You sail. " * 20}, {"role": "user", "content": question}]
+        answer = await client.chat(messages, max_tokens=1, speculation="off")
+    assert 200 < answer.result.stats.cached_tokens == min(computed)
+
+
 async def test_the_question_after_a_tool_loop_resumes_from_the_question_before_it(client: Client, hybrid: TinyHybrid) -> None:
     async def ask(prompt: list[int], is_tool_step: bool = False) -> int:
         result = await client.generate(prompt, max_new_tokens=1, speculation="off", is_tool_step=is_tool_step)

@@ -122,6 +122,7 @@ class Preprocessor:
         generation = await self._generation(request, [rendered.prompt], caller, context, dropped)
         generation.options["grammar"] = rendered.grammar
         generation.options["is_tool_step"] = rendered.is_tool_step
+        generation.options["boundaries"] = rendered.boundaries
         return replace(generation, stop=(*generation.stop, *rendered.stop), marks=rendered.marks, structure=rendered.structure)
 
     async def _render(

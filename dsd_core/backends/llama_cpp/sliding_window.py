@@ -7,7 +7,8 @@ Invariants:
 1. The sliding layers hold all of a session's tokens from its floor on, and at most `max_window_tokens` of them.
 2. The floor lies at least a window before the tree's first fork, so every branch can be continued or recomputed.
 3. A row or a cached prefix whose window reaches below the floor is refused. The client then prefills again.
-4. Except at the end of a prompt, where a next turn without the reasoning diverges: that window is saved before it is evicted.
+4. Except at the end of a prompt, where a next turn without the reasoning diverges, and at the end of the system prompt, where
+   another chat does: those windows are saved before they are evicted.
 
 llama.cpp sizes the sliding layers' cache as `n_seq_max` windows, and computes rows only in sequences below `n_seq_max`. So the
 number of branches follows the windows needed. Sequence 0 is the worker's scratch. Guards compute nothing, and take high ids.
@@ -16,8 +17,9 @@ number of branches follows the windows needed. Sequence 0 is the worker's scratc
 from collections.abc import Sequence
 from dataclasses import replace
 from heapq import heappop
+from itertools import pairwise
 
-from dsd_core.backends.llama_cpp.ipc.requests import Free, RestoreWindow, SaveWindow, Slide, SwapIn, SwapOut
+from dsd_core.backends.llama_cpp.ipc.requests import HELD, Free, RestoreWindow, SaveBlocks, SaveWindow, Slide, SwapIn, SwapOut
 from dsd_core.backends.llama_cpp.kv_cache.archive import Archived
 from dsd_core.backends.llama_cpp.kv_cache.branches import BranchToken, SessionTree, sequence_through, tail_of
 from dsd_core.backends.llama_cpp.kv_cache.occupancy import CacheSize, Occupancy
@@ -29,7 +31,8 @@ from dsd_core.decoding.prefix_hashes import BLOCK
 from dsd_core.errors import OutOfCapacity, PeerLost, UnsupportedModel
 from dsd_core.model.block_files import Bytes, fits_in_host_memory
 from dsd_core.model.interface import SessionKvCache, TreeRows
-from dsd_core.model.prefix_archive import SavedPrefix
+from dsd_core.model.prefix_archive import CHECKPOINT_LENGTHS, Block, SavedPrefix
+from dsd_core.pipelines.memory.layout import TILE_ROWS
 
 MAX_ROLLBACK_TOKENS = 4096
 """The fewest tokens kept besides the window: for drafts in flight, and for a next turn that edits or drops this one's end."""
@@ -43,6 +46,8 @@ MAX_WINDOWS = 256
 """llama.cpp's limit on `n_seq_max`. If more windows are needed, the sliding layers get as many cells as the global ones."""
 FIRST_GUARD = MAX_WINDOWS // 2
 """The lowest id of a guard sequence."""
+WINDOW_BLOCK = "window"
+"""The kind of a checkpoint's blocks."""
 
 
 def max_window_tokens(window: int) -> int:
@@ -113,11 +118,16 @@ class WindowedSpan(LlamaSpan):
         source = self._require_window(kv_cache, len(line))
         copied = windowed(super().copy(source, line, tokens))
         self._start_from(source, copied, len(line))
+        if (checkpoint := source.system_checkpoint) and checkpoint.stop <= len(line):
+            self._share_checkpoint(copied, source.boundaries[0], checkpoint.blocks, checkpoint.number)
         return copied
 
     def adopt(self, saved: SavedPrefix, number: int, parent_blocks: Sequence[Bytes]) -> LlamaSessionCache:
         kv_cache = windowed(super().adopt(saved, number, parent_blocks))
         kv_cache.window, kv_cache.floor = self._window, saved.fields["floor"]
+        if window := tuple(block for block in saved.blocks if block.kind == WINDOW_BLOCK):
+            kv_cache.block_sizes = kv_cache.block_sizes[: -len(window)]
+            self._share_checkpoint(kv_cache, saved.fields["boundary"], window, number, first=len(kv_cache.block_sizes))
         return kv_cache
 
     def archived(self, kv_cache: LlamaSessionCache, line: Sequence[int]) -> Archived | None:
@@ -128,7 +138,17 @@ class WindowedSpan(LlamaSpan):
         saved = archived.saved
         blocks = tuple(replace(each, kind=f"kv from {min(max(floor, each.start), each.stop)}") for each in saved.blocks)
         saved = replace(saved, blocks=blocks, min_length=floor + self._window if floor else 1, fields={"floor": floor})
-        return replace(archived, saved=saved)
+        return self._with_system_checkpoint(replace(archived, saved=saved), windowed(kv_cache))
+
+    def _with_system_checkpoint(self, archived: Archived, own: WindowedCache) -> Archived:
+        saved, checkpoint = archived.saved, own.system_checkpoint
+        if checkpoint is None or checkpoint.start >= own.floor or checkpoint.stop > saved.length:
+            return archived
+        parts = archived.parts if own.stored is None else _held_parts(own.stored, len(saved.blocks))
+        lengths = checkpoint.start + self._window if checkpoint.start else 1, checkpoint.stop
+        fields = {**saved.fields, "boundary": own.boundaries[0], CHECKPOINT_LENGTHS: lengths}
+        saved = replace(saved, blocks=saved.blocks + checkpoint.blocks, fields=fields, version=3)
+        return replace(archived, saved=saved, parts=[*parts, *_held_parts(checkpoint.number, len(checkpoint.blocks))])
 
     def _load(self) -> None:
         super()._load()
@@ -176,13 +196,27 @@ class WindowedSpan(LlamaSpan):
 
     def _save_checkpoints(self, own: WindowedCache, trunk: BranchToken, first: int, floor: int) -> None:
         """Save the windows that a new `floor` cuts into. Tokens after `trunk`, or from position `first` on, may yet change."""
-        for end in set(own.prompt_ends) - own.checkpoints.keys():
+        for end in own.checkpoint_ends - own.checkpoints.keys():
             start, stop = max(0, end - CHECKPOINT_BEFORE - self._window), min(end + CHECKPOINT_AFTER, trunk.position + 1, first)
             start = max(start, own.floor)
             if start < floor and own.has_window(stop) and fits_in_host_memory(self.kv_bytes(stop - start)):
-                number, sequence = self.new_number(), sequence_through(trunk)
-                self.send(SaveWindow(number=number, sequence=sequence, start=start, stop=stop))
-                own.checkpoints = own.checkpoints | {end: WindowCheckpoint(start, stop, number)}
+                own.checkpoints = own.checkpoints | {end: self._save_window(sequence_through(trunk), start, stop)}
+
+    def _save_window(self, sequence: int, start: int, stop: int) -> WindowCheckpoint:
+        """Use small blocks, since a restore may have only a tile of cells to spare. None straddles two of the KV cache's."""
+        borders = (at for at in range(start + 1, stop) if at % TILE_ROWS == 0 or at % self._block_tokens == 0)
+        number, ranges = self.new_number(), list(pairwise([start, *borders, stop]))
+        sizes = self.send(SaveWindow(number=number, sequence=sequence, ranges=ranges)).fields["sizes"]
+        blocks = tuple(Block(WINDOW_BLOCK, *ends, nbytes) for ends, nbytes in zip(ranges, sizes, strict=True))
+        return WindowCheckpoint(blocks, number)
+
+    def _share_checkpoint(
+        self, own: WindowedCache, boundary: int, blocks: tuple[Block, ...], number: int, first: int = 0
+    ) -> None:
+        """Give a KV cache the system prompt's window, which the worker holds under the id `number` from block `first` on."""
+        checkpoint = WindowCheckpoint(blocks, self.new_number())
+        self.send(SaveBlocks(number=checkpoint.number, parts=[(HELD, number, first, first + len(blocks))]))
+        own.boundaries, own.checkpoints = (boundary,), {boundary: checkpoint}
 
     def _start_from(self, source: WindowedCache, session: WindowedCache, length: int) -> None:
         """Give a session that has the first `length` tokens of `source` their window."""
@@ -201,8 +235,10 @@ class WindowedSpan(LlamaSpan):
 
     def _forget_checkpoints(self, own: WindowedCache, length: int) -> None:
         """Free the checkpoints of earlier prompts, and those that reach beyond the first `length` tokens."""
-        before = own.checkpoints
-        own.checkpoints = {end: each for end, each in before.items() if end in own.prompt_ends and each.stop <= length}
+        if not (before := own.checkpoints):
+            return
+        ends = own.checkpoint_ends
+        own.checkpoints = {end: each for end, each in before.items() if end in ends and each.stop <= length}
         for end in before.keys() - own.checkpoints.keys():
             self._free_stored(before[end].number)
 
@@ -279,6 +315,10 @@ class WindowedSpan(LlamaSpan):
             sequences = [sequence, tree.guard]
             self.send(SwapIn(number=number, sequences=sequences, length=last.position + 1, block_tokens=self._window))
             self.send(Free(number=number))
+
+
+def _held_parts(number: int, blocks: int) -> list[tuple[str, int, int, int]]:
+    return [(HELD, number, index, index + 1) for index in range(blocks)]
 
 
 def _trunk_end(tree: SessionTree) -> BranchToken:

@@ -45,7 +45,6 @@ from dsd_core.backends.llama_cpp.planning.devices import CPU, choose_all, device
 from dsd_core.backends.llama_cpp.planning.offload import Offload
 from dsd_core.backends.llama_cpp.worker.context import swap_block_tokens
 from dsd_core.errors import DsdError, OutOfCapacity, PeerLost, ProtocolError, TimedOut, UnsupportedModel, UsageError
-from dsd_core.gguf.recurrent import STATES_PER_SESSION
 from dsd_core.gguf.span_file import SpanFile
 from dsd_core.hub.file_stamp import file_stamp, require_unchanged
 from dsd_core.model.cpu_cores import default_threads, fixed_threads
@@ -125,7 +124,7 @@ class LlamaSpan(ResizingSpan):
         return self._max_rows
 
     def kv_bytes(self, tokens: int) -> int:
-        return tokens * self._file.position_bytes + STATES_PER_SESSION * self._file.state_bytes
+        return tokens * self._file.position_bytes
 
     def free_bytes(self) -> int | None:
         """Return the KV cache bytes that can still be reserved, or None if free memory is unknown."""

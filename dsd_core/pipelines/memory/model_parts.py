@@ -30,7 +30,9 @@ class LayerParts:
     window_token_bytes: int = 0
     """The same if it evicts the tokens that leave its sliding window."""
     session_bytes: int = 0
-    """The recurrent states of one session."""
+    """The recurrent states of one session that lie with the layer."""
+    host_session_bytes: int = 0
+    """The checkpoints of one session, if the layer lies in a GPU's own memory."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,7 +100,9 @@ class ModelParts:
     def host_bytes(self, tokens: int, sessions: int, *, experts_on_host: bool) -> int:
         """Return the host memory that the whole model needs beside its `size` on GPUs."""
         experts = sum(layer.experts for layer in self.layers) * experts_on_host
-        return experts + self.host_ends.nbytes(starts=True, ends=True) + self.saved_input_bytes(tokens * sessions, sessions)
+        checkpoints = sum(layer.host_session_bytes for layer in self.layers) * sessions * (tokens > 0)
+        saved = self.saved_input_bytes(tokens * sessions, sessions) + checkpoints
+        return experts + self.host_ends.nbytes(starts=True, ends=True) + saved
 
     def cache_bytes(self, layer: LayerParts, tokens: int, sessions: int, pass_rows: int = PASS_ROWS) -> int:
         """Return the KV cache and states in `layer` of `sessions` sessions that hold `tokens` tokens altogether."""

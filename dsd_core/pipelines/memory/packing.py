@@ -126,6 +126,7 @@ class Packer:
         """Return the host memory that a span needs besides weights, activations and KV cache."""
         parts = self.parts
         saved = parts.saved_input_bytes(demand.tokens, demand.sessions)
+        saved += self._sum(span.start, span.stop).host_session_bytes * demand.sessions
         if not hardware.counts_transients:  # A budget for weights and KV cache still pays for a pass beyond the usual.
             return saved + self.mask_bytes(demand) * (demand.pass_rows > PASS_ROWS or parts.bias_bytes > 0)
         copy = self.cache_bytes(span, demand) * (demand.tokens > INITIAL_CACHE_TOKENS)

@@ -502,6 +502,8 @@ class OpenSessionRequest(google.protobuf.message.Message):
     WEIGHTS_ID_FIELD_NUMBER: builtins.int
     BEGINNING_FIELD_NUMBER: builtins.int
     IS_TOOL_STEP_FIELD_NUMBER: builtins.int
+    BOUNDARIES_FIELD_NUMBER: builtins.int
+    PROMPT_TOKENS_FIELD_NUMBER: builtins.int
     REPORTS_PREFILL_FIELD_NUMBER: builtins.int
     DOWNSTREAM_ADDRESSES_FIELD_NUMBER: builtins.int
     DOWNSTREAM_RELAYS_FIELD_NUMBER: builtins.int
@@ -547,6 +549,8 @@ class OpenSessionRequest(google.protobuf.message.Message):
     """With `keep`: the stage's `weights_id` as the client knows it. A stage that has restarted with other weights refuses."""
     is_tool_step: builtins.bool
     """The prompt ends with a tool's result. A stage with recurrent layers keeps its checkpoint at the question before it."""
+    prompt_tokens: builtins.int
+    """The length of the first prompt, if it is known. All stages then space their checkpoints alike."""
     reports_prefill: builtins.bool
     """Asks the last stage to send `prefilled`."""
     activations: global___Activations.ValueType
@@ -568,6 +572,12 @@ class OpenSessionRequest(google.protobuf.message.Message):
     @property
     def beginning(self) -> global___Beginning:
         """The prompt's prefix hashes, for the prefix cache lookup."""
+
+    @property
+    def boundaries(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+        """Token counts at which the caller's later prompts are likely to branch off, the end of the system prompt first. A stage
+        with recurrent layers or a sliding window takes checkpoints there. It reads only the first four.
+        """
 
     @property
     def downstream_addresses(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
@@ -601,6 +611,8 @@ class OpenSessionRequest(google.protobuf.message.Message):
         weights_id: builtins.bytes = ...,
         beginning: global___Beginning | None = ...,
         is_tool_step: builtins.bool = ...,
+        boundaries: collections.abc.Iterable[builtins.int] | None = ...,
+        prompt_tokens: builtins.int = ...,
         reports_prefill: builtins.bool = ...,
         downstream_addresses: collections.abc.Iterable[builtins.str] | None = ...,
         downstream_relays: collections.abc.Iterable[builtins.str] | None = ...,
@@ -614,7 +626,7 @@ class OpenSessionRequest(google.protobuf.message.Message):
         images: collections.abc.Iterable[global___Image] | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["beginning", b"beginning", "sampling", b"sampling"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["activations", b"activations", "beginning", b"beginning", "caller_tag", b"caller_tag", "capacity", b"capacity", "downstream", b"downstream", "downstream_addresses", b"downstream_addresses", "downstream_peer", b"downstream_peer", "downstream_relays", b"downstream_relays", "end_layer", b"end_layer", "first_layer", b"first_layer", "head_depth", b"head_depth", "idle_seconds", b"idle_seconds", "images", b"images", "is_tool_step", b"is_tool_step", "keep", b"keep", "keep_on_disk", b"keep_on_disk", "most_capacity", b"most_capacity", "received_activations", b"received_activations", "reports_prefill", b"reports_prefill", "reserved_tokens", b"reserved_tokens", "sampling", b"sampling", "sent_activations", b"sent_activations", "session_id", b"session_id", "taps", b"taps", "upstream_peer", b"upstream_peer", "weights_id", b"weights_id"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["activations", b"activations", "beginning", b"beginning", "boundaries", b"boundaries", "caller_tag", b"caller_tag", "capacity", b"capacity", "downstream", b"downstream", "downstream_addresses", b"downstream_addresses", "downstream_peer", b"downstream_peer", "downstream_relays", b"downstream_relays", "end_layer", b"end_layer", "first_layer", b"first_layer", "head_depth", b"head_depth", "idle_seconds", b"idle_seconds", "images", b"images", "is_tool_step", b"is_tool_step", "keep", b"keep", "keep_on_disk", b"keep_on_disk", "most_capacity", b"most_capacity", "prompt_tokens", b"prompt_tokens", "received_activations", b"received_activations", "reports_prefill", b"reports_prefill", "reserved_tokens", b"reserved_tokens", "sampling", b"sampling", "sent_activations", b"sent_activations", "session_id", b"session_id", "taps", b"taps", "upstream_peer", b"upstream_peer", "weights_id", b"weights_id"]) -> None: ...
 
 global___OpenSessionRequest = OpenSessionRequest
 
@@ -656,6 +668,7 @@ class Beginning(google.protobuf.message.Message):
     BLOCKS_FIELD_NUMBER: builtins.int
     REST_FIELD_NUMBER: builtins.int
     IS_EXPECTED_FIELD_NUMBER: builtins.int
+    PARTIAL_BLOCKS_FIELD_NUMBER: builtins.int
     blocks: builtins.bytes
     """For each full block of 64 tokens, 16 bytes of a SHA-256 over the previous block's 16 bytes, if any, and
     the block's tokens as little-endian uint32.
@@ -668,16 +681,43 @@ class Beginning(google.protobuf.message.Message):
     def rest(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
         """The tokens after the last full block: fewer than 64."""
 
+    @property
+    def partial_blocks(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___PartialBlock]:
+        """The tokens before each of the prompt's `boundaries`, so that a match can end there. A stage reads only the first four."""
+
     def __init__(
         self,
         *,
         blocks: builtins.bytes = ...,
         rest: collections.abc.Iterable[builtins.int] | None = ...,
         is_expected: builtins.bool = ...,
+        partial_blocks: collections.abc.Iterable[global___PartialBlock] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["blocks", b"blocks", "is_expected", b"is_expected", "rest", b"rest"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["blocks", b"blocks", "is_expected", b"is_expected", "partial_blocks", b"partial_blocks", "rest", b"rest"]) -> None: ...
 
 global___Beginning = Beginning
+
+@typing.final
+class PartialBlock(google.protobuf.message.Message):
+    """The first tokens of a hashed block: fewer than 64."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    INDEX_FIELD_NUMBER: builtins.int
+    TOKENS_FIELD_NUMBER: builtins.int
+    index: builtins.int
+    """The number of blocks before it."""
+    @property
+    def tokens(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
+    def __init__(
+        self,
+        *,
+        index: builtins.int = ...,
+        tokens: collections.abc.Iterable[builtins.int] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["index", b"index", "tokens", b"tokens"]) -> None: ...
+
+global___PartialBlock = PartialBlock
 
 @typing.final
 class OpenSessionResponse(google.protobuf.message.Message):

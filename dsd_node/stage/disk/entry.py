@@ -1,10 +1,10 @@
-"""The file that describes one prefix on disk, format `dsd-prefix-1` or `dsd-prefix-2`.
+"""The file that describes one prefix on disk, formats `dsd-prefix-1` to `dsd-prefix-3`.
 
     b"dsd-prefix-1\\n" | SHA-256 of the rest, 32 bytes | one line of JSON | the tokens, little-endian uint32
 
 The JSON names the span and the caller by their hashes, and each block by its file's name, size and SHA-256. So a block is
 loaded only if the entry is intact, belongs to this span and this caller, and vouches for its every byte.
-The two versions differ only in what a backend's fields may hold (`SavedPrefix.version`).
+The versions differ only in what a backend's fields may hold (`SavedPrefix.version`).
 """
 
 import hashlib
@@ -20,7 +20,7 @@ from dsd_core.decoding.prefix_hashes import GENERATION_PROMPT_TOKENS, HashedToke
 from dsd_core.model.prefix_archive import Block, SavedPrefix
 from dsd_core.model.swapping import LONG_PREFIX_TOKENS
 
-MAGICS = {1: b"dsd-prefix-1\n", 2: b"dsd-prefix-2\n"}
+MAGICS = {1: b"dsd-prefix-1\n", 2: b"dsd-prefix-2\n", 3: b"dsd-prefix-3\n"}
 DIGEST_BYTES = 32
 NAME = re.compile(r"[0-9a-f]{32}")
 """The form of a block's name, which therefore cannot lead out of the directory."""

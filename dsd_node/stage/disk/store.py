@@ -110,9 +110,15 @@ class PrefixStore:
 
     def match(self, caller: str, prefix: PrefixHashes) -> tuple[Entry | None, int]:
         """Return the caller's entry from which a session can take the most of `prefix`, and that number of tokens."""
+        best, longest = None, 0
         with self._index_lock:
             found = ((entry, length) for length, each in self._own(caller).matches_hashes(prefix) for entry in reversed(each))
-            return next(((entry, length) for entry, length in found if length >= entry.saved.min_length), (None, 0))
+            for entry, length in found:
+                if (usable := entry.saved.usable_length(length)) > longest:
+                    best, longest = entry, usable
+                if longest >= length:
+                    break
+        return best, longest
 
     def holds(self, caller: str, text: HashedTokens) -> bool:
         with self._index_lock:

@@ -5,7 +5,10 @@ import random
 import numpy as np
 import pytest
 
-from dsd_core.decoding.prefix_hashes import BLOCK, HashedTokens, PrefixHashes
+from dsd_core.decoding.prefix_hashes import BLOCK, MAX_BOUNDARIES, HashedTokens, PrefixHashes
+from dsd_core.decoding.prefix_tree import HashedPrefixTree
+from dsd_core.errors import ProtocolError
+from dsd_core.wire.codec import prefix_from_wire, prefix_to_wire
 
 
 def read(tokens: list[int]) -> HashedTokens:
@@ -27,6 +30,24 @@ def test_a_fully_cached_prompt_matches_to_the_last_token(length: int) -> None:
     text = list(range(200))
     assert read(text).match_length(PrefixHashes.of(text[:length])) == length
     assert len(PrefixHashes.of(text[:length])) == length
+
+
+@pytest.mark.parametrize(("shared", "matched"), [(63, 0), (64, 64), (90, 90), (100, 100), (120, 100), (130, 128), (210, 210)])
+def test_a_match_can_end_anywhere_in_a_block_up_to_a_boundary(shared: int, matched: int) -> None:
+    text = list(range(250))
+    hashes = prefix_from_wire(prefix_to_wire([*text[:shared], *[999] * 300], is_expected=False, boundaries=[100, 0, 220, 9999]))
+    tree = HashedPrefixTree()
+    tree.add_text("cached", read(text))
+    assert read(text).match_length(hashes) == max([0, *(length for length, _ in tree.matches_hashes(hashes))]) == matched
+    assert read(text).match_length(hashes.truncated(matched)) == len(hashes.truncated(matched)) == matched
+
+
+def test_a_stage_reads_only_a_few_short_partial_blocks() -> None:
+    message = prefix_to_wire(range(2000), is_expected=False, boundaries=range(10, 2000, BLOCK))
+    assert len(prefix_from_wire(message).partial_blocks) == MAX_BOUNDARIES
+    message.partial_blocks[0].tokens.extend(range(BLOCK))
+    with pytest.raises(ProtocolError, match="the rest is shorter"):
+        prefix_from_wire(message)
 
 
 def test_equal_blocks_after_different_prefixes_do_not_match() -> None:

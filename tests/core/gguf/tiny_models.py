@@ -260,10 +260,11 @@ VARIANTS: Mapping[str, Tiny] = {
     "qwen3moe-fp8": Tiny(EXPERTS, architecture="qwen3moe", is_fp8=True),
     "qwen3moe-wide": Tiny({**EXPERTS, **WIDE}, architecture="qwen3moe"),
     "qwen35-wide": hybrid({**QWEN35, **WIDE}, architecture="qwen35"),
+    "qwen35-long": hybrid({**QWEN35, "full_attention_interval": 2, "context_length": 32_768}, 4, "qwen35"),
     "qwen3-1024": Tiny({"embedding_length": 1024}, 6, "qwen3"),
     "qwen35-1024": hybrid({**QWEN35, "embedding_length": 1024, "full_attention_interval": 2}, 6, "qwen35"),
 }
-"""A sliding window of real size, heads that are wide enough for a quantised KV cache, and hidden states of real size."""
+"""Sliding windows, a context and hidden states of real size, and heads that are wide enough for a quantised KV cache."""
 ALL = {**TINY, **SLOW, **SINCE_1_0, **UNLISTED, **VARIANTS}
 
 

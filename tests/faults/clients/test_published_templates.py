@@ -6,7 +6,7 @@ import pytest
 
 from dsd_client.chat.messages import Message, to_template_messages
 from dsd_client.chat.reasoning_effort import LEVELS
-from dsd_client.chat.rendering import Ending, render_chat
+from dsd_client.chat.rendering import Ending, render_chat, render_with_offsets
 from dsd_client.gateway.protocol.inference import reasoning_variables
 from dsd_core.backends.llama_cpp.tokenizer.chat_template import render
 from tests.client.chat.tool_loops import TOOLS, check_tool_loop
@@ -62,6 +62,18 @@ def test_every_reasoning_effort_is_accepted(templates):
         for effort in LEVELS:
             variables = reasoning_variables(effort != "none", effort)
             assert "Ahoy" in render_chat(template, [{"role": "user", "content": "Ahoy"}], TOOLS, variables, Ending.NEW_TURN)
+
+    check_all(templates, check)
+
+
+def test_the_first_and_the_latest_question_are_located(templates):
+    def check(template, name):
+        texts = {"system": "Say hi.\n", "user": "hi", "assistant": "hi there"}
+        messages = [*({"role": role, "content": text} for role, text in texts.items()), {"role": "user", "content": "a"}]
+        text, offsets = render_with_offsets(template, messages, TOOLS, {}, Ending.NEW_TURN)
+        for index, offset in ((1, offsets.first_question), (3, offsets.latest_question)):
+            edited = [*messages[:index], {"role": "user", "content": "Other"}, *messages[index + 1 :]]
+            assert offset == render_chat(template, edited, TOOLS, {}, Ending.NEW_TURN).index("Other"), text
 
     check_all(templates, check)
 

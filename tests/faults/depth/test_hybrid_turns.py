@@ -61,3 +61,20 @@ async def test_turns_of_a_hybrid_with_a_head_cost_their_new_tokens(rig, new_swar
         history[-NEW_TOKENS // 2 :] = text(NEW_TOKENS // 2, "edited")
         assert_costs_only(NEW_TOKENS, await turn(history))
         assert_costs_only(NEW_TOKENS, await turn(history + text(NEW_TOKENS, "last")))
+
+
+async def test_a_second_chat_costs_the_target_and_its_head_only_their_new_tokens(rig, new_swarm):
+    machine, model = rig.machine(pc(32)), Planned(rig.model("Qwen3.5-27B-MTP", LAYERS), context=2 * DEPTH)
+    machine.card.set_time_scale(0)
+    with machine.entered():
+        node = await new_swarm.start(model, range(LAYERS), keep_seconds=1800)
+    system, options = text(20_000, "system"), {"temperature": 0, "speculation": "blocking", "lookahead": 3}
+    async with Client(new_swarm.addresses, str(model), "recall", memory_of_answers=False) as client:
+        for chat in range(2):
+            machine.card.reset_counts()
+            await client.generate(system + text(NEW_TOKENS, chat), max_new_tokens=ANSWER, boundaries=[len(system)], **options)
+            await eventually(lambda: node.sessions == 0)
+    counts = machine.card.counts()
+    assert NEW_TOKENS <= counts.rows <= NEW_TOKENS + EXTRA_ROWS
+    assert sum(each.rows for each in counts.passes_of(Role.HEAD)) <= NEW_TOKENS + EXTRA_ROWS
+    assert counts.passes_of(Role.HEAD)[-1].position > len(system)  # The head reads the system prompt too.

@@ -8,7 +8,7 @@ import pytest
 from dsd_core.backends.llama_cpp import shared_cache, sliding_window
 from dsd_core.errors import OutOfCapacity
 from dsd_core.model.memory_options import MemoryOptions
-from dsd_core.model.swapping import can_start_from
+from dsd_core.model.swapping import usable_length
 from tests.core.backends.llama_cpp.tiny_models import Chain, Frame, write_model
 from tests.core.gguf.tiny_models import write
 from tests.scale import count
@@ -62,7 +62,7 @@ def test_interleaved_turns_give_the_logits_of_a_cold_prefill(chains, seed):
 
     def start_from(source):
         length = max(1, random.choice([len(source.text), source.prompt_tokens]) - int(random.choice([0, 3, 60, 300])))
-        if not source.text or not can_start_from(source.kv_cache, length):
+        if not source.text or usable_length(source.kv_cache, length) < length:
             return
         kv_cache, capacity = source.kv_cache, length + int(random.choice([1, 40, 300]))
         if kv_cache.is_kept and random.random() < 0.5:

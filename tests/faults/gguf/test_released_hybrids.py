@@ -1,4 +1,4 @@
-"""A hybrid's stages of 0.7.0, whose checkpoints lay in sequences: its stored prefixes, and a pipeline with one of today's."""
+"""A hybrid's stages of 0.7.0 and 0.8.0, which had fewer checkpoints: their stored prefixes, and a pipeline with today's."""
 
 from contextlib import ExitStack
 
@@ -11,7 +11,7 @@ from tests.faults.gguf.test_disk_prefixes import TEXT
 from tests.releases import ROOT, node, released  # noqa: F401  # a fixture
 
 
-@pytest.mark.parametrize("released", ["4234d094"], indirect=True)
+@pytest.mark.parametrize("released", ["4234d094", "6cc9b577"], indirect=True)
 @pytest.mark.parametrize(("family", "upgraded"), [("qwen35", 0), ("deepseek4", 1)])
 async def test_an_upgraded_stage_continues_from_its_disk_beside_an_old_one(family, upgraded, released, tmp_path):  # noqa: F811
     async def ask(sources, prompt):
@@ -28,3 +28,21 @@ async def test_an_upgraded_stage_continues_from_its_disk_beside_an_old_one(famil
         result = await ask([ROOT if number == upgraded else released for number in range(2)], TEXT)
         assert result.stats.cached_tokens == 576
         assert np.median(model.log_prob_errors(TEXT, result)) < 0.02
+
+
+@pytest.mark.parametrize("released", ["6cc9b577"], indirect=True)
+@pytest.mark.parametrize("upgraded", [0, 1])
+async def test_a_stage_that_ignores_boundaries_costs_the_second_chat_only_a_replay(upgraded, released, tmp_path):  # noqa: F811
+    with tiny_hybrid("qwen35", tmp_path) as model, ExitStack() as nodes:
+        addresses, cached = [], []
+        for number, layers in enumerate(model.halves):
+            options = "--model", str(model), "--layers", f"{layers.start}:{layers.stop}"
+            source = ROOT if number == upgraded else released
+            addresses.append(nodes.enter_context(node(source, tmp_path / str(number), *options)))
+        for chat in range(3):  # A new client finds the prefix by its hashes, and today's stage finds more than the old one.
+            async with Client(addresses, str(model), "none", data_dir=tmp_path / "client", audit=None) as client:
+                prompt = [*TEXT[:600], *[chat] * 200]
+                result = await client.generate(prompt, max_new_tokens=8, logprobs=1, boundaries=[600])
+            assert np.median(model.log_prob_errors(prompt, result)) < 0.02
+            cached.append(result.stats.cached_tokens)
+        assert cached[2] == 576

@@ -13,6 +13,8 @@ from dsd_core.pipelines.memory.layout import PASS_ROWS, TILE_ROWS
 
 CELLS, STATE, WHOLE = "cells", "state", "whole"
 """The parts of a sequence that can be saved: the KV cache of some positions, its recurrent state, or all of both."""
+HELD = "held"
+"""A block that is in host memory already. It is shared, not copied."""
 
 
 @dataclass(frozen=True)
@@ -174,13 +176,13 @@ class SwapIn(Request):
 
 @dataclass(frozen=True, kw_only=True)
 class SaveWindow(Request):
-    """Save positions [start, stop) of a sequence's sliding-window layers to host memory under the id `number`."""
+    """Save some positions of a sequence's sliding-window layers to host memory under the id `number`. The reply has `sizes`."""
 
     KIND = "save window"
     number: int
     sequence: int
-    start: int
-    stop: int
+    ranges: Sequence[tuple[int, int]]
+    """The start and stop of each block."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -221,7 +223,10 @@ class SaveBlocks(Request):
     KIND = "save blocks"
     number: int
     parts: Sequence[tuple[str, int, int, int]]
-    """What each block holds (CELLS, STATE or WHOLE), its sequence, and its first position and the one after its last."""
+    """What each block holds (CELLS, STATE or WHOLE), its sequence, and its first position and the one after its last.
+
+    For HELD, the numbers are the id under which the blocks lie, the index of the first, and the one after the last.
+    """
     unused: int | None = None
     """An empty sequence, on a recurrent span. Any other has one that the worker keeps for itself."""
 

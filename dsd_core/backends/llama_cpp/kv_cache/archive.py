@@ -16,6 +16,7 @@ from numpy.typing import NDArray
 from dsd_core.backends.llama_cpp.ipc.messages import Message
 from dsd_core.backends.llama_cpp.ipc.requests import (
     CELLS,
+    HELD,
     STATE,
     Free,
     PollBlocks,
@@ -47,7 +48,7 @@ class Archived:
     parent_blocks: Sequence[Callable[[], NDArray[Any]]] = ()
     """Functions that assemble the parent's blocks. They run on the thread that writes."""
     parts: Sequence[tuple[str, int, int, int]] = ()
-    """For a resident prefix, where the worker finds each of its blocks, as in `SaveBlocks`."""
+    """Where the worker finds each block, as in `SaveBlocks`. A swapped-out prefix needs them only if it has further blocks."""
 
 
 def estimated_bytes(file: SpanFile, part: str, tokens: int) -> int:
@@ -111,10 +112,12 @@ class LlamaArchive:
         job, worker = span.new_number(), self._worker()
         in_worker = [(index, path) for index, path in wanted if index < first]
         in_parent = [(path, archived.parent_blocks[index - first]) for index, path in wanted if index >= first]
-        if own.stored is None:
+        number = own.stored
+        if number is None or any(part == HELD for part, *_ in archived.parts):
+            number = job
             span.send(SaveBlocks(number=job, parts=[archived.parts[index] for index, _ in in_worker], unused=unused))
             in_worker = [(place, path) for place, (_, path) in enumerate(in_worker)]
-        span.send(WriteBlocks(number=job if own.stored is None else own.stored, job=job, paths=in_worker))
+        span.send(WriteBlocks(number=number, job=job, paths=in_worker))
         writing = Background(lambda: write_blocks((path, assemble()) for path, assemble in in_parent))
 
         def poll() -> list[BlockFile] | None:

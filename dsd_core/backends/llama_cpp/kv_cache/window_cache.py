@@ -5,16 +5,24 @@ from dataclasses import dataclass
 
 from dsd_core.backends.llama_cpp.kv_cache.branches import SessionTree
 from dsd_core.backends.llama_cpp.kv_cache.session_kv import LlamaSessionCache
+from dsd_core.model.prefix_archive import Block
 from dsd_core.model.replay import CheckpointingCache
 
 
 @dataclass(frozen=True, slots=True)
 class WindowCheckpoint:
-    """The sliding layers' cells at positions [start, stop), which the worker holds in host memory under the id `number`."""
+    """The sliding layers' cells at consecutive positions, which the worker holds in host memory under the id `number`."""
 
-    start: int
-    stop: int
+    blocks: tuple[Block, ...]
     number: int
+
+    @property
+    def start(self) -> int:
+        return self.blocks[0].start
+
+    @property
+    def stop(self) -> int:
+        return self.blocks[-1].stop
 
 
 class WindowedCache(LlamaSessionCache, CheckpointingCache):
@@ -28,7 +36,17 @@ class WindowedCache(LlamaSessionCache, CheckpointingCache):
         self.prompt_ends: list[int] = []
         """The length of the prompt with the latest question, and of a later one with a tool's result."""
         self.checkpoints: dict[int, WindowCheckpoint] = {}
-        """The window at each of those that `floor` has passed. It is replaced, never changed, since other threads read it."""
+        """The window at each of `checkpoint_ends` that `floor` has passed. It is never changed, since other threads read it."""
+
+    @property
+    def checkpoint_ends(self) -> set[int]:
+        """The lengths whose windows are saved. A window may have hundreds of MiB, so only the first boundary has one."""
+        return {*self.prompt_ends, *self.boundaries[:1]} - {0}
+
+    @property
+    def system_checkpoint(self) -> WindowCheckpoint | None:
+        """The window at the end of the system prompt, which copies of the prefix share, and which goes to the disk with it."""
+        return self.checkpoints.get(self.boundaries[0]) if self.boundaries else None
 
     def has_window(self, length: int) -> bool:
         return max(0, length - self.window) >= self.floor
@@ -40,6 +58,13 @@ class WindowedCache(LlamaSessionCache, CheckpointingCache):
     def can_start_from(self, length: int) -> bool:
         """Return whether a session can continue the first `length` tokens. Thread-safe."""
         return length == 0 or self.has_window(length) or self.checkpoint_for(length) is not None
+
+    def usable_length(self, length: int) -> int:
+        """Return the most of the first `length` tokens that a session can continue. Thread-safe."""
+        if self.can_start_from(length):
+            return length
+        stops = (each.stop for each in self.checkpoints.values() if each.stop < length)
+        return max(filter(self.can_start_from, stops), default=0)
 
 
 def windowed(kv_cache: object) -> WindowedCache:

@@ -17,7 +17,7 @@ from dsd_core.errors import UsageError
 from dsd_core.gguf.cuts import EMBEDDING, HEAD, PER_LAYER_EMBEDDING, WINDOW, Cut, Cutter
 from dsd_core.gguf.format import TENSOR_TYPES
 from dsd_core.gguf.hyperparameters import Hyperparameters
-from dsd_core.gguf.recurrent import STATES_PER_SESSION
+from dsd_core.gguf.recurrent import MAX_CHECKPOINTS, reserved_states
 from dsd_core.gguf.shared_kv import KV_SOURCES
 from dsd_core.gguf.span_file import SpanFile
 from dsd_core.model.memory_options import KV_CACHE_BITS, MemoryOptions
@@ -76,13 +76,15 @@ class Footprint:
         for name, tensor in cutter.tensors.items():
             (experts if _is_expert(name) else weights)[_part(name)] += tensor.nbytes
         weights[PER_LAYER_EMBEDDING] -= self._lazy_bytes
+        is_in_host = not self._on_gpu or self._device.shares_host_memory
         layers = tuple(
             LayerParts(
                 weights[f"blk.{layer}"],
                 experts[f"blk.{layer}"],
                 token_bytes=0 if self._windows[layer] else self._position_bytes[layer],
                 window_token_bytes=self._position_bytes[layer] if self._windows[layer] else 0,
-                session_bytes=STATES_PER_SESSION * cutter.state_bytes[layer],
+                session_bytes=reserved_states(is_in_host=is_in_host) * cutter.state_bytes[layer],
+                host_session_bytes=0 if is_in_host else MAX_CHECKPOINTS * cutter.state_bytes[layer],
             )
             for layer in range(cutter.num_layers)
         )

@@ -37,11 +37,11 @@ def archived_tree(
     anchor = tree.deepest_above(tree.tokens[line[-1]])
     if anchor is None or not anchor.length or not tree.trim(anchor):
         return None
-    checkpoints = {kind: state for kind, state in tree.checkpoints.saved.items() if state.length <= anchor.length}
+    checkpoints = {state: kind for state, kind in tree.checkpoints.saved.items() if state.length <= anchor.length}
     holder = tree.anchor if anchor.is_checkpoint else anchor
     parts = [(CELLS, holder.sequence, *ends) for ends in (block_ranges(anchor.length, block_tokens) if block_tokens else [])]
     parts.append((STATE if block_tokens else WHOLE, anchor.sequence, 0, anchor.length))
-    parts += [(STATE, state.sequence, 0, state.length) for state in checkpoints.values()]
+    parts += [(STATE, state.sequence, 0, state.length) for state in checkpoints]
     # An undivided anchor loads only into a context with as many sequences.
     kinds = {CELLS: "kv", STATE: "state", WHOLE: f"anchor of {sequences}"}
     sizes = sizes or [estimated_bytes(file, part, stop - start) for part, _, start, stop in parts]
@@ -63,13 +63,13 @@ def archived_tree(
     fields = {
         PARENT_BLOCKS: len(assemblers),
         "anchor": anchor.length,
-        "checkpoints": [[kind.name, state.length] for kind, state in checkpoints.items()],
+        "checkpoints": [[kind.name, state.length] for state, kind in checkpoints.items()],
         "sequences": sequences,
         "images": [astuple(image) for image in tree.image_inputs.images],
         "image_width": image_width,
     }
-    shortest = min(state.length for state in (anchor, *checkpoints.values()))
-    version = 2 if Checkpoint.EARLIER in checkpoints else 1
+    shortest = min(state.length for state in (anchor, *checkpoints))
+    version = _format_version(list(checkpoints.values()))
     saved = SavedPrefix(len(line), tuple(blocks), shortest, is_divisible=False, fields=fields, version=version)
     return Archived(saved, assemblers, parts)
 
@@ -82,7 +82,7 @@ def restored_tree(saved: SavedPrefix, parent_blocks: Sequence[Bytes], input_widt
     tree.begin(saved.length, saved.length)
     tree.anchor.node, tree.saved_sequences = tree.tokens[fields["anchor"]], fields["sequences"]
     for name, length in fields["checkpoints"]:
-        tree.checkpoints.saved[Checkpoint[name]] = pool.new_checkpoint(tree.tokens[length])
+        tree.checkpoints.saved[pool.new_checkpoint(tree.tokens[length])] = Checkpoint[name]
     tree.image_inputs = ImageInputs(tuple(Image(*image) for image in fields["images"]))
     for block, data in zip(saved.blocks[-len(parent_blocks) :], parent_blocks, strict=True):
         if block.kind == "inputs":
@@ -95,6 +95,13 @@ def restored_tree(saved: SavedPrefix, parent_blocks: Sequence[Bytes], input_widt
             rows = data.view(np.float32).reshape(-1, 1 + fields["image_width"])
             tree.image_inputs.embeddings.update((block.start + int(row[0]), row[1:]) for row in rows)
     return tree
+
+
+def _format_version(kinds: Sequence[Checkpoint]) -> int:
+    """Return the oldest version of the format whose readers can restore these checkpoints."""
+    if Checkpoint.BOUNDARY in kinds or Checkpoint.SPACED in kinds or kinds.count(Checkpoint.FORK) > 1:
+        return 3
+    return 2 if Checkpoint.EARLIER in kinds else 1
 
 
 def _with_offsets(rows: Sequence[tuple[int, Embedding]]) -> NDArray[np.float32]:

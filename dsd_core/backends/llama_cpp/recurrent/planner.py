@@ -65,10 +65,10 @@ class StatePlanner(Planner):
             return tree
 
         tree.anchor.node = tree.tokens[deepest.length]
-        for kind, state in original.checkpoints.saved.items():
+        for state, kind in original.checkpoints.saved.items():
             if state.length <= deepest.length:
                 node = tree.tokens[state.length]
-                tree.checkpoints.saved[kind] = self.pool.new_checkpoint(node, state if is_resident else None)
+                tree.checkpoints.saved[self.pool.new_checkpoint(node, state if is_resident else None)] = kind
         if is_resident:
             self.pool.release(tree.anchor)
             if deepest.is_checkpoint:

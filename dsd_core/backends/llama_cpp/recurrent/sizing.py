@@ -9,16 +9,13 @@ from dataclasses import replace
 from itertools import product
 
 from dsd_core.backends.llama_cpp.kv_cache.occupancy import CacheSize, Occupancy, round_cells
-from dsd_core.backends.llama_cpp.recurrent.checkpoints import Checkpoint
 from dsd_core.backends.llama_cpp.span import INITIAL_SEQUENCES, MAX_RESIDENT_WITH_STATE, MAX_SEQUENCES, LlamaSpan
 from dsd_core.errors import OutOfCapacity
-from dsd_core.gguf.recurrent import MAX_SNAPSHOTS, STATES_PER_SESSION
+from dsd_core.gguf.recurrent import MAX_CHECKPOINTS, MAX_SNAPSHOTS, SEQUENCES_PER_SESSION, STATES_PER_SESSION, reserved_states
 from dsd_core.model.replay import ReplayingSpan
 
 BUFFERED_LAYER_STATES = 2
 """The compute buffer per sequence, in states of an average layer. Qwen3.5-27B took about this on a virtual GPU."""
-SEQUENCES_PER_SESSION = STATES_PER_SESSION - len(Checkpoint)
-"""The sequences that a session needs without snapshots: its anchor, and a draft state."""
 SPARE_SEQUENCES = 3
 """The sequences for frames in flight and further conversations on a CPU, which can resize its KV cache quickly."""
 MIN_SNAPSHOTS = 2
@@ -39,6 +36,14 @@ class StateSizingSpan(LlamaSpan, ReplayingSpan):
     @property
     def rollback_rows(self) -> int:
         return self._size.snapshots if self._is_serving else MAX_SNAPSHOTS * self._can_roll_back
+
+    def kv_bytes(self, tokens: int) -> int:
+        return super().kv_bytes(tokens) + reserved_states(is_in_host=self._is_in_host) * self._file.state_bytes
+
+    @property
+    def _is_in_host(self) -> bool:
+        """Whether the KV cache lies in the same memory as the checkpoints."""
+        return not self._gpus or any(gpu.shares_host_memory for gpu in self._gpus)
 
     def preallocate(self, nbytes: int) -> None:
         self._is_serving = nbytes > 0
@@ -101,8 +106,7 @@ class StateSizingSpan(LlamaSpan, ReplayingSpan):
         unshared = size.sequences // self._session_sequences
         cells = size.cells if self._file.family.shares_cells else size.cells * max(1, unshared)
         sessions = size.sequences - 1 if size.snapshots else unshared  # the most that `_needs` admits
-        is_in_host = not self._gpus or any(gpu.shares_host_memory for gpu in self._gpus)
-        checkpoints = is_in_host * sessions * len(Checkpoint)
+        checkpoints = self._is_in_host * sessions * MAX_CHECKPOINTS
         return super()._cache_bytes(replace(size, cells=cells)) + checkpoints * self._file.state_bytes
 
     def _fits(self, size: CacheSize, copied_bytes: int) -> bool:

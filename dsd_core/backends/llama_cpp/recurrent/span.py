@@ -60,7 +60,7 @@ class RecurrentCache(LlamaSessionCache, ReplayingCache):
     def save_inputs(self, inputs: NDArray[Any]) -> None:
         tree = state_tree(self.branches)
         tree.checkpoints.prompt_kind = Checkpoint.STEP if self.is_tool_step else Checkpoint.PROMPT
-        tree.checkpoints.prompt_tokens = self.prompt_tokens
+        tree.checkpoints.prompt_tokens, tree.checkpoints.boundaries = self.prompt_tokens, self.boundaries
         for index in range(len(inputs)):  # A view would keep the whole frame alive, with its rejected drafts.
             tree.inputs.rows[tree.number + index] = inputs[index].copy()
 
@@ -96,6 +96,8 @@ class RecurrentSpan(StateSizingSpan):
         own = require_open(kv_cache)
         tree = state_tree(own.branches)
         if row in tree.tokens:
+            assert isinstance(own, RecurrentCache), "the session belongs to this span"
+            tree.checkpoints.boundaries = own.boundaries
             tree.replay(tree.tokens[row], rows)
             self._run_replay(own)
 

@@ -65,7 +65,7 @@ class StateTree(SessionTree):
 
     @property
     def states(self) -> list[State]:
-        return [self.anchor, *self.drafts, *self.checkpoints.saved.values()]
+        return [self.anchor, *self.drafts, *self.checkpoints.saved]
 
     @property
     def verifies_in_rounds(self) -> bool:
@@ -137,7 +137,7 @@ class StateTree(SessionTree):
             if state.node.position - parent.position <= state.reach:
                 state.retreat(parent)
             elif state is self.anchor:
-                self._anchor_at(_deepest_above(self.checkpoints.saved.values(), parent), parent)
+                self._anchor_at(_deepest_above(self.checkpoints.saved, parent), parent)
             else:
                 self.drop_drafts([state])
         return parent, removed
@@ -173,7 +173,7 @@ class StateTree(SessionTree):
         if state is self.anchor:
             lost, goal, planned = state.node, self._goal, self.checkpoints.planned
             committed = self._committed
-            self._anchor_at(_deepest_above(self.checkpoints.saved.values(), lost), lost)
+            self._anchor_at(_deepest_above(self.checkpoints.saved, lost), lost)
             self._committed, self.checkpoints.planned = committed, planned
             reached = self.tokens.ancestor_at(lost, committed)
             self._goal = goal if goal and goal.position >= reached.position else reached

@@ -8,6 +8,7 @@ from itertools import groupby
 from dsd_core.backends.llama_cpp.ipc.messages import Message, RequestHandler
 from dsd_core.backends.llama_cpp.ipc.requests import (
     CELLS,
+    HELD,
     STATE,
     Free,
     PollBlocks,
@@ -26,7 +27,6 @@ from dsd_core.backends.llama_cpp.worker.kv_cache import PARTIAL_ONLY, KvCache, S
 from dsd_core.backends.llama_cpp.worker.recurrent_cache import restore_states, save_states
 from dsd_core.model.block_files import Background, BlockFile, read_blocks, write_blocks
 from dsd_core.model.prefix_archive import block_ranges
-from dsd_core.pipelines.memory.layout import TILE_ROWS
 
 
 class SavedPrefixes:
@@ -70,10 +70,9 @@ class SavedPrefixes:
 
     def _save_window(self, message: Message) -> Message:
         request, (cache, spare), blocks = SaveWindow.of(message), self._cache(), []
-        step = min(self._window(), TILE_ROWS)  # A restore may have only the cells of the smallest pass to spare.
         with cache.batching():
-            for start in range(request.start, request.stop, step):
-                cache.copy(request.sequence, spare, start, min(start + step, request.stop))
+            for start, stop in request.ranges:
+                cache.copy(request.sequence, spare, start, stop)
                 blocks.append(cache.save_sequence(spare, PARTIAL_ONLY))
                 cache.remove(spare, 0)
         return self._store(request.number, blocks)
@@ -98,6 +97,8 @@ class SavedPrefixes:
                 blocks += save_cells(
                     cache, sequence, ranges, spare if request.unused is None else request.unused, self._window()
                 )
+            elif part == HELD:
+                blocks += [block for start, stop in ranges for block in self._blocks[sequence][start:stop]]
             else:
                 blocks += [cache.save_sequence(sequence, PARTIAL_ONLY if part == STATE else 0) for _ in ranges]
         return self._store(request.number, blocks)

@@ -57,6 +57,26 @@ def test_two_callers_in_turns_compute_their_new_tokens_and_draft_like_a_new_pref
     assert (len(visible) < 400) == (limit < 400)
 
 
+@pytest.mark.parametrize(("span", "second"), [("hybrid", 250), ("sliding", 1020)], indirect=["span"])
+@SLOW
+def test_further_chats_resume_near_the_end_of_their_system_prompt(span, second, monkeypatch):
+    """Each chat ends beyond the sliding window's reach. A drafter is told no boundaries, and learns one from the second."""
+    rows, run = [], span._run
+    monkeypatch.setattr(span, "_run", lambda planned, frames: (rows.append(len(planned.rows)), run(planned, frames)))
+    memory, random = DrafterMemory(span), np.random.default_rng(0)
+    system = random.integers(4, VOCABULARY, 1000).tolist()
+    for chat, most in enumerate((1020, second, 64 + 20), 1):
+        text = [*system, *[chat] * 20]
+        rows.clear()
+        with closing(ModelDrafter(span, GREEDY, 6000, memory=memory, caller="")) as model:
+            drafted = candidates_after(model, text)
+            assert sum(rows) <= most
+        with closing(ModelDrafter(span, GREEDY, 6000)) as new:
+            assert drafted[0] in candidates_after(new, text)[:2]
+        with closing(ModelDrafter(span, GREEDY, 6000, memory=memory, caller="")) as model:
+            candidates_after(model, text + random.integers(4, VOCABULARY, 4400).tolist())
+
+
 @pytest.mark.parametrize("span", ["plain"], indirect=True)
 def test_four_agents_that_drop_long_answers_keep_one_prefix_each(span, monkeypatch):
     for name in ("decoding.drafting.window.MIN_TAIL_TOKENS", "model.drafter_memory.MIN_SHARE_TOKENS"):

@@ -11,6 +11,7 @@ from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.backends.llama_cpp.source import find
 from dsd_core.errors import InvalidSpan, UsageError
 from dsd_core.gguf.cuts import Cutter
+from dsd_core.gguf.recurrent import MAX_CHECKPOINTS
 from dsd_core.gguf.span_file import SpanFile
 from dsd_core.model.memory_options import MemoryOptions
 from dsd_core.pipelines.memory.hardware import Gpu, Hardware
@@ -132,7 +133,17 @@ def test_a_hybrid_needs_recurrent_state_per_session_and_kv_cache_only_in_attenti
     bound = runtime(real_sizes.qwen35_27b(tmp_path))
     state = sum(bound.cutter.state_bytes)
     assert round(state / MIB, 1) == 149.6
-    assert cache_bytes(bound, 1000, sessions=3) == 3 * (6 * state + 1000 * 64 * 1024)
+    assert cache_bytes(bound, 1000, sessions=3) == 3 * (8 * state + 1000 * 64 * 1024)
+
+
+def test_a_gpus_plan_has_a_hybrids_checkpoints_in_host_memory(tmp_path: Path) -> None:
+    bound = runtime(real_sizes.qwen35_27b(tmp_path), CARD)
+    state, parts = sum(bound.cutter.state_bytes), bound.parts()
+    assert cache_bytes(bound, 1000) == 6 * state + 1000 * 64 * 1024
+    without = replace(parts, layers=tuple(replace(layer, host_session_bytes=0) for layer in parts.layers))
+    hardware, workload = Hardware(32 * GIB, (Gpu("cuda", 24 * GIB),)), Workload(4096, 2, 2, 4096)
+    planned, bare = (MemoryPlanner(each, hardware, workload).layout(range(64)) for each in (parts, without))
+    assert planned.host_bytes - bare.host_bytes == 2 * MAX_CHECKPOINTS * state
 
 
 def test_a_cut_without_an_attention_layer_is_refused(tmp_path: Path) -> None:

@@ -165,6 +165,14 @@ def test_an_entry_of_format_2_keeps_its_version_and_its_checkpoints():
     assert entries.encode(entry) == content
 
 
+def test_entries_of_format_3_keep_the_checkpoint_of_their_system_prompt():
+    contents = [FROZEN.with_name(f"format_3_{name}.prefix").read_bytes() for name in ("hybrid", "window")]
+    hybrid, window = (entries.decode(content) for content in contents)
+    assert [entries.encode(hybrid), entries.encode(window)] == contents
+    assert (hybrid.saved.version, hybrid.saved.fields["checkpoints"][0]) == (3, ["BOUNDARY", 1515])
+    assert [window.saved.usable_length(length) for length in (1400, 1515, 2000, 3000)] == [0, 1515, 1531, 3000]
+
+
 @pytest.mark.parametrize("free_bytes", [None, 0], ids=["read", "mapped"])
 def test_a_cache_of_format_1_is_read_and_verified(tmp_path, free_bytes, monkeypatch):
     monkeypatch.setattr("dsd_core.model.block_files.available_bytes", lambda: free_bytes)

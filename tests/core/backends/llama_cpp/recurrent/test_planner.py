@@ -154,7 +154,7 @@ def test_frames_of_unequal_length_share_one_pass_in_each_group() -> None:
 @pytest.mark.parametrize("length", [257, 264, 300, 320])
 def test_a_prompt_leaves_a_checkpoint_before_its_tail(length: int, chunk: int) -> None:
     _, tree = prefilled(length, chunk)
-    assert tree.checkpoints.saved[Checkpoint.PROMPT].length == length - PROMPT_TAIL
+    assert tree.checkpoints.of_kind(Checkpoint.PROMPT).length == length - PROMPT_TAIL
 
 
 @pytest.mark.parametrize("step", [20, 140, 700])
@@ -186,4 +186,4 @@ def test_a_long_replay_comes_in_chunks_and_leaves_a_checkpoint() -> None:
         tree.replay(tree.tokens[150], 50)
         library.run(library.planner.passes([tree], rows=512, asked=8))
     assert library.passes == [50, 50, 28, 22]
-    assert {kind: state.length for kind, state in tree.checkpoints.saved.items()} == {Checkpoint.FORK: 128}
+    assert {kind: state.length for state, kind in tree.checkpoints.saved.items()} == {Checkpoint.FORK: 128}

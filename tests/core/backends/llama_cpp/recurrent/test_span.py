@@ -9,12 +9,10 @@ import pytest
 
 from dsd_core.backends.llama_cpp.kv_cache.occupancy import CacheSize
 from dsd_core.backends.llama_cpp.planning import offload
-from dsd_core.backends.llama_cpp.recurrent.checkpoints import Checkpoint
-from dsd_core.backends.llama_cpp.recurrent.sizing import SEQUENCES_PER_SESSION
 from dsd_core.backends.llama_cpp.recurrent.span import RecurrentSpan
 from dsd_core.backends.llama_cpp.self_test import check_state_reset
 from dsd_core.errors import OutOfCapacity, UnsupportedModel
-from dsd_core.gguf.recurrent import STATES_PER_SESSION
+from dsd_core.gguf.recurrent import MAX_CHECKPOINTS, SEQUENCES_PER_SESSION
 from dsd_core.model.memory_options import MemoryOptions
 from tests.core.backends.llama_cpp.recurrent.random_trees import logit_errors, prefill
 from tests.core.backends.llama_cpp.recurrent.tiny_hybrid import TinyHybrid, tiny_hybrid
@@ -50,7 +48,7 @@ def test_states_are_allocated_as_sessions_open_and_freed_after_them(model: TinyH
     for count in range(1, 10):
         sessions.append(span.reserve(10))
         assert count <= span._size.sequences / SEQUENCES_PER_SESSION <= 1.25 * count
-    assert sessions[0].nbytes > STATES_PER_SESSION * span._file.state_bytes > 0
+    assert sessions[0].nbytes > (SEQUENCES_PER_SESSION + MAX_CHECKPOINTS) * span._file.state_bytes > 0
     for memory in sessions:
         memory.close()
     assert span._size.sequences == SEQUENCES_PER_SESSION
@@ -59,7 +57,7 @@ def test_states_are_allocated_as_sessions_open_and_freed_after_them(model: TinyH
 @pytest.mark.parametrize(("snapshots", "sessions"), [(0, 3), (4, 5)])
 def test_a_cpu_counts_the_checkpoints_of_all_sessions_that_fit(model: TinyHybrid, snapshots: int, sessions: int) -> None:
     states = model.whole._cache_bytes(CacheSize(0, 6, snapshots=snapshots)) / model.whole._file.state_bytes
-    assert states == 6 * (1 + snapshots) + sessions * len(Checkpoint)
+    assert states == 6 * (1 + snapshots) + sessions * MAX_CHECKPOINTS
 
 
 def test_a_session_whose_states_do_not_fit_is_refused(model: TinyHybrid, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -11,6 +11,7 @@ emulated, and the weights random. llama-server runs on one machine with its defa
 import argparse
 import asyncio
 import json
+import sys
 import time
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
@@ -98,6 +99,7 @@ async def main(arguments: Sequence[str]) -> None:
         for case in cases:
             answers = {name: await asyncio.to_thread(_second_request, server, case) for name, server in servers.items()}
             for name, answer in answers.items():
+                print(f"{name}, {case}: {answer.prefilled_tokens} of {answer.prompt_tokens} prefilled", file=sys.stderr)
                 prefilled = _beside(answer.prefilled_tokens, answers["DSD"].prefilled_tokens)
                 ttft = _beside(median(times[case, name]), median(times[case, "DSD"])) if (case, name) in times else ""
                 table.add_row(str(case), name, str(answer.prompt_tokens), prefilled, ttft)
@@ -116,6 +118,7 @@ def _time_first_requests(
         for case in cases:
             for name in reversed(list(servers)) if run % 2 else servers:
                 times.setdefault((case, name), []).append(_ask(servers[name], case.messages(run, "One")).ttft_ms)
+                print(f"{name}, {case}: TTFT {times[case, name][-1]:.0f} ms", file=sys.stderr)
     return times
 
 

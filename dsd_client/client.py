@@ -49,6 +49,7 @@ from dsd_client.conversation_options import (
     complete,
 )
 from dsd_client.deadline import Deadline
+from dsd_client.documents.extractor import Extractor
 from dsd_client.drafters.auto import drafter_candidates, missing_drafter
 from dsd_client.drafters.choice import choose_drafter, draft_model_in, name_of
 from dsd_client.drafters.local import DrafterSource
@@ -159,6 +160,7 @@ class Client:
             raise UsageError(f"the token limit of an image is {image_max_tokens}", f"it must be at least {MIN_IMAGE_TOKENS}")
         self._mmproj = None if mmproj is None else os.fspath(mmproj)
         self._image_max_tokens = image_max_tokens
+        self.documents = Extractor()
         join = join.split() if isinstance(join, str) else texts_of("join", join)
         with as_usage_error("data_dir or trust cannot be used"):
             self._choice = SwarmChoice(join, model, data_dir, insecure_loopback, trust)

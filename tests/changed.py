@@ -43,6 +43,7 @@ TOUCHED = {
     "dsd_core/wire/": "core sessions releases",
     "dsd_client/": "sessions commands releases",
     "dsd_client/chat/": "core sessions grammars clients agents differential",
+    "dsd_client/documents/": "sessions commands web",
     "dsd_client/drafters/": "sessions gguf",
     "dsd_client/embeddings/": "sessions differential",
     "dsd_client/gateway/": "sessions openapi clients agents differential",

@@ -14,6 +14,7 @@ READERS = {
     "dsd_core/network/status.py": "released peers and gRPC send only text",
     "dsd_client/chat/rendering.py": "removes its own markers from a chat template's error",
     "dsd_client/chat/tools/functions.py": "shortens pydantic's error",
+    "dsd_client/documents/files.py": "cuts a media type, which is no error",
     "dsd_client/gateway/http/large_bodies.py": "cuts a Content-Type, which is no error",
     "dsd_core/backends/llama_cpp/native/backend_libraries.py": "shortens ctypes' error",
     "dsd_core/backends/llama_cpp/runtime.py": "a crashed llama.cpp leaves only its last words",

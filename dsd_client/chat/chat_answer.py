@@ -12,6 +12,7 @@ from typing_extensions import TypeVar
 
 from dsd_client.capacity import reduced_capacity
 from dsd_client.chat.chat_arguments import ChatMessage, Tool, read_messages, read_tools
+from dsd_client.chat.document_parts import has_documents, with_document_texts
 from dsd_client.chat.generator import TextGenerator
 from dsd_client.chat.output_parser import OutputPart, ReasoningDelta
 from dsd_client.chat.request import prepare_chat
@@ -140,6 +141,8 @@ async def chat(
     definition = None if schema is None else definition_of(schema)
     choice, functions = read_tools(tools, tool_choice)
     turns, context = await asyncio.to_thread(read_messages, messages), client.target.shape.max_positions
+    if has_documents(turns):
+        turns = await with_document_texts(turns, client.documents, options.get("caller", ""))
     token_cache = client.token_cache(options.get("caller", ""))
     with as_usage_error("the tools, schema or template cannot be put into a prompt", "use only what JSON can hold"):
         request = await prepare_chat(client, turns, choice, definition, template, context=context, token_cache=token_cache)

@@ -6,6 +6,7 @@ from typing import Protocol, Unpack
 
 from dsd_client.chat.output_structure import OutputStructure
 from dsd_client.conversation_options import ConversationOptions
+from dsd_client.documents.extractor import Extractor
 from dsd_client.images.encoder import ImageEncoder
 from dsd_client.results import Chunk, Result
 from dsd_client.target_model import TargetModel
@@ -28,6 +29,9 @@ class TextGenerator(Protocol):
 
     @property
     def images(self) -> ImageEncoder: ...
+
+    @property
+    def documents(self) -> Extractor: ...
 
     def token_cache(self, caller: str) -> TokenCache: ...
 

@@ -18,6 +18,7 @@ from dsd_client.chat.reasoning_effort import EFFORT, SWITCH
 from dsd_client.chat.rendering import Ending, MessageOffsets, render_with_offsets
 from dsd_client.chat.saved_chats import SavedChat
 from dsd_client.detokenizer import Detokenizer
+from dsd_client.documents.files import Document
 from dsd_client.images.encoder import ImageEncoder
 from dsd_client.images.prompt import ImagePrompt, PromptImage, without_images
 from dsd_client.target_model import TargetModel
@@ -68,13 +69,13 @@ class ChatHistory:
         """The stop strings that keep a model without a chat template from writing the user's next turn."""
         return () if self._has_template else (f"\n{USER}:",)
 
-    def prompt(self, said: str, images: Sequence[str] = ()) -> list[int]:
-        """Append a user message, after the images with these `data:` URLs, and return the whole prompt's token ids.
+    def prompt(self, said: str, images: Sequence[str] = (), documents: Sequence[Document] = ()) -> list[int]:
+        """Append a user message, after the images with these `data:` URLs and the documents, and return the prompt's token ids.
 
         Raises UsageError if an image is invalid or the template rejects the message, and what loading the projector raises.
         """
         attached = {"images": [{"at": 0, "url": url} for url in images]} if images else {}
-        self.messages.append({"role": "user", "content": said, **attached})
+        self.messages.append({"role": "user", **_after_documents(said, documents), **attached})
         before, known = self._text, self._images
         self._render()
         if self._tokens and self._text.startswith(before) and self._images[: len(known)] == known:
@@ -163,7 +164,8 @@ class ChatHistory:
 
     def as_json(self) -> str:
         """Export the conversation as JSON, with messages in OpenAI's format."""
-        messages = [_with_image_parts(message) if "images" in message else message for message in self._all_messages]
+        messages = [{name: value for name, value in each.items() if name != "documents"} for each in self._all_messages]
+        messages = [_with_image_parts(message) if "images" in message else message for message in messages]
         return json.dumps({"model": self.target.name, "messages": messages}, ensure_ascii=False, indent=2) + "\n"
 
     def as_markdown(self) -> str:
@@ -266,6 +268,15 @@ class ChatHistory:
             return encoder.encode(part, continues=continues or follows_image)
 
         return encode_marked(text, self._images, encode)
+
+
+def _after_documents(said: str, documents: Sequence[Document]) -> dict[str, Any]:
+    """Return a message's `content` as the APIs' file parts give it, and its `documents` as `SavedChat` describes them."""
+    content, listed = "", []
+    for document in documents:
+        content += f"{document.shown}\n"
+        listed.append({"name": document.name, "end": len(content)})
+    return {"content": content + said, **({"documents": listed} if listed else {})}
 
 
 def _with_image_parts(message: Mapping[str, Any]) -> dict[str, Any]:

@@ -14,14 +14,18 @@ from pydantic import (
     ConfigDict,
     Discriminator,
     Field,
+    InstanceOf,
     StrictBool,
     Tag,
     ValidationInfo,
     field_validator,
     model_validator,
 )
+from pydantic.json_schema import SkipJsonSchema
 from pydantic_core import PydanticCustomError, from_json
 
+from dsd_client.documents.files import InlineFile
+from dsd_client.documents.parts import document_in
 from dsd_client.images.parts import image_in, with_image_parts
 from dsd_client.surrogates import replace_surrogates
 from dsd_core.errors import UsageError
@@ -50,7 +54,8 @@ MEDIA = {
 }
 """The kind of a content part, by a word in its type, such as `input_image` or `container_upload`."""
 MISPLACED = "only user messages and tool results can hold one"
-"""The reason in the note for an image anywhere else."""
+"""The reason in the note for an image or a file anywhere else."""
+NOT_INLINE = "it was not sent in base64, and no URL or file id is opened"
 CUSTOM_INPUT = "input"
 """The only argument of the function that stands for a custom tool."""
 _MISSING: Any = object()
@@ -99,11 +104,16 @@ class ForeignPart(Body):
     type: Text
     text: Any = None
     image_url: Any = Field(default=None, exclude=True, description="A `data:` URL. Other URLs are never fetched.")
+    document: SkipJsonSchema[InstanceOf[InlineFile] | None] = Field(default=None, exclude=True)
+    """The part's file, unless that is an image. `with_document_texts` replaces the part by the file's text."""
 
     @model_validator(mode="before")
     @classmethod
-    def _find_image(cls, part: Any) -> Any:
-        return {**part, "image_url": image_in(part)} if isinstance(part, dict) else part
+    def _find_media(cls, part: Any) -> Any:
+        if not isinstance(part, dict):
+            return part
+        image = image_in(part)
+        return {**part, "image_url": image, "document": document_in(part) if image is None else None}
 
     @property
     def image(self) -> str | None:
@@ -115,6 +125,8 @@ class ForeignPart(Body):
         if isinstance(self.text, str):
             return self.text
         medium = next((MEDIA[word] for word in self.type.split("_") if word in MEDIA), None)
+        if medium == MEDIA["file"]:
+            return media_note(medium, is_result=is_result, reason=MISPLACED if self.document else NOT_INLINE)
         return medium and media_note(medium, is_result=is_result)
 
 
@@ -139,6 +151,10 @@ def text_of(content: str | Iterable[Any] | None, *, is_result: bool = False, ima
 
 def has_image(part: Any) -> bool:
     return isinstance(part, ForeignPart) and part.image is not None
+
+
+def document_of(part: Any) -> InlineFile | None:
+    return part.document if isinstance(part, ForeignPart) else None
 
 
 class TextPart(Body):
@@ -175,6 +191,10 @@ class ImagePart(ForeignPart):
 
 class OtherPart(ForeignPart):
     type: Text = other_than("text", "refusal", "image_url")
+
+    @classmethod
+    def of(cls, file: InlineFile) -> "OtherPart":
+        return cls(type="file").model_copy(update={"document": file})
 
 
 _PARTS: dict[str, type[Body]] = {"": TextPart, "text": TextPart, "refusal": RefusalPart, "image_url": ImagePart}
@@ -264,6 +284,13 @@ class Message(MessageBody):
         """Whether the message is a user's or a tool's, and has images. Those of other messages become notes."""
         may_have = self.role == "user" or self.is_result
         return may_have and isinstance(self.content, list) and any(map(has_image, self.content))
+
+    @property
+    def documents(self) -> list[InlineFile]:
+        """The files of a user's or a tool's message. Those of other messages become notes."""
+        if not isinstance(self.content, list) or not (self.role == "user" or self.is_result):
+            return []
+        return list(filter(None, map(document_of, self.content)))
 
 
 def to_template_messages(messages: Sequence[Message], *, with_images: bool = False) -> list[dict[str, Any]]:

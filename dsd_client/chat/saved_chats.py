@@ -42,7 +42,10 @@ class SavedChat:
     """The manifest hash of the model that `tokens` belong to."""
     system: str | None
     messages: Sequence[Mapping[str, Any]]
-    """The messages, in OpenAI's format. One may also have `images`, each a data `url` and its offset `at` in the content."""
+    """The messages, in OpenAI's format. One may also have `images`, each a data `url` and its offset `at` in the content.
+
+    Its content starts with the text of any `documents`, each of which has a `name` and the offset `end` after its text.
+    """
     tokens: Sequence[int]
     """The token ids of all prompts and completions so far."""
     text: str
@@ -51,7 +54,14 @@ class SavedChat:
     @property
     def title(self) -> str:
         """The first user message, collapsed to one line."""
-        return next((" ".join(message["content"].split()) for message in self.messages if message["role"] == "user"), "")
+        return next((" ".join(as_typed(message).split()) for message in self.messages if message["role"] == "user"), "")
+
+
+def as_typed(message: Mapping[str, Any]) -> str:
+    """Return a message's text, with the names of its documents in place of their text."""
+    documents = message.get("documents", ())
+    said = message["content"][documents[-1]["end"] if documents else 0 :]
+    return "".join(f"[{document['name']}] " for document in documents) + str(said).strip()
 
 
 class SavedChats:
@@ -101,7 +111,7 @@ class SavedChats:
         own = self._own or self._folder / f"{time.strftime('%Y-%m-%d-%H%M%S')}-{secrets.token_hex(2)}.json"
         content = json.dumps({"version": VERSION, "checksum": _checksum(saved), **asdict(saved)}).encode()
         if len(content) > MAX_CHAT_BYTES:  # It would replace a file that can be read with one that cannot.
-            raise UsageError(f"the conversation and its images exceed {MAX_CHAT_BYTES >> 20} MiB", "/clear starts a new one")
+            raise UsageError(f"the conversation and its files exceed {MAX_CHAT_BYTES >> 20} MiB", "/clear starts a new one")
         private_file.replace(own, content)
         dropped = [self._came_from] if self._came_from else []
         self._own, self._came_from = own, None
@@ -129,6 +139,9 @@ def _parsed(content: bytes) -> SavedChat:
     images = (image for message in saved.messages for image in message.get("images", ()))
     if not all(type(image["at"]) is int and isinstance(image["url"], str) for image in images):
         raise ValueError("invalid image")
+    documents = (document for message in saved.messages for document in message.get("documents", ()))
+    if not all(type(document["end"]) is int and document["name"].isprintable() for document in documents):
+        raise ValueError("invalid document")
     if not saved.model.isprintable():  # Error messages print the name.
         raise ValueError("no model")
     if not all(type(token) is int and token >= 0 for token in saved.tokens):

@@ -14,10 +14,10 @@ from dsd_client.capacity import prompt_too_long, reduced_capacity, with_longer_c
 from dsd_client.chat.history import ChatHistory
 from dsd_client.chat.output_parser import OutputParser
 from dsd_client.chat.output_structure import OutputStructure
-from dsd_client.chat.saved_chats import SavedChat, SavedChats
+from dsd_client.chat.saved_chats import SavedChat, SavedChats, as_typed
+from dsd_client.commands.chat_attachments import Attachments, NextAttachments, dragged_file_command
 from dsd_client.commands.chat_commands import HELP, NAMES, split_command
 from dsd_client.commands.chat_context import cut_answer_notice, offer_truncation
-from dsd_client.commands.chat_images import Attachments, starts_with_dragged_image
 from dsd_client.commands.chat_models import absolute_name, open_client, with_model
 from dsd_client.commands.generate import summary
 from dsd_client.commands.options import GenerationOptions
@@ -76,7 +76,7 @@ def chat(
         options = with_model(options, resumed.model)
         before = before if is_unnamed else options  # The swarm may have switched since that conversation.
     messages: list[dict[str, Any]] = []
-    attachments, unsent = Attachments(screen.note, keyboard.report_failure), ""
+    attachments, unsent = NextAttachments(screen.note, keyboard), ""
     may_ask = question is None and sys.stdin.isatty() and sys.stdout.isatty()
     while True:
         try:
@@ -133,7 +133,7 @@ def _latest(chats: SavedChats, screen: Screen, *, is_shown: bool) -> SavedChat |
 def _show_last_turn(saved: SavedChat, screen: Screen) -> None:
     """Show the last two messages of a saved conversation."""
     for message in saved.messages[-2:]:
-        text = "[image] " * len(message.get("images", ())) + message["content"].strip()
+        text = "[image] " * len(message.get("images", ())) + as_typed(message)
         screen.note(f"> {text}" if message["role"] == "user" else f"{text}\n")
 
 
@@ -161,7 +161,7 @@ class _Chat:
         screen: Screen,
         keyboard: Keyboard,
         chats: SavedChats,
-        attachments: Attachments,
+        attachments: NextAttachments,
     ) -> None:
         self._client = client
         self.options = options
@@ -210,8 +210,8 @@ class _Chat:
     def _handle_line(self, line: str) -> bool:
         """Handle one user message or slash command. Return False if this chat should end."""
         match split_command(line):
-            case "", _ if starts_with_dragged_image(line) and self._client.takes_images():
-                return self._attach(line)
+            case "", _ if command := dragged_file_command(line, self._client.takes_images):
+                return self._attach(command, line)
             case "", _:
                 text = line if (quoted := unquoted(line)) is None else quoted
                 return self._send(text) if text.strip() else True
@@ -247,8 +247,8 @@ class _Chat:
             case "/model", model:
                 self.wanted_model = model
                 return False
-            case "/image", rest:
-                return self._attach(rest)
+            case ("/file" | "/image") as command, rest:
+                return self._attach(command, rest)
             case name, _:
                 cause = f"{name} takes no argument" if name in (*NAMES, "/bye") else f"There is no {name}"
                 self._fail(f"{cause}; /help lists the commands. To send such a message, put it between {QUOTES} and {QUOTES}.")
@@ -262,13 +262,14 @@ class _Chat:
             return self._fail(f"There is no such rule; write {', '.join(SAFE_MODES[:-1])} or {SAFE_MODES[-1]}.")
         self._note(f"Acceptance is {self.options.conversation['acceptance']}.")
 
-    def _attach(self, line: str) -> bool:
-        """Attach the images that `line` starts with, and send any text after them. Return False if this chat should end."""
-        if not self._client.takes_images() and not (self.follows_swarm and self._client.successor()):
-            self._fail(f"{self._client.target.name} reads only text; if it has a projector, name that with --mmproj.")
-            return True
-        message = self._attachments.add(line)
+    def _attach(self, command: str, line: str) -> bool:
+        """Attach the files that `line` starts with, and send any text after them. Return False if this chat should end."""
+        message = self._attachments.add(command, line, self._require_vision)
         return self._send(message) if message else True
+
+    def _require_vision(self) -> None:
+        if not self._client.takes_images() and not (self.follows_swarm and self._client.successor()):
+            raise UsageError(f"{self._client.target.name} reads only text", "if it has a projector, name that with --mmproj")
 
     def _send(self, text: str) -> bool:
         """Answer a message, or return False if the swarm has switched, so that its next model should."""
@@ -286,9 +287,9 @@ class _Chat:
 
     def _turn(self, text: str) -> None:
         """Answer a message, or report why that has failed."""
-        images, self._attachments.urls = self._attachments.urls, []
+        attached = self._attachments.take()
         try:
-            self._answer(self.history.prompt(text, images))
+            self._answer(self.history.prompt(text, attached.images, attached.documents))
         except KeyboardInterrupt:
             self._forget_unanswered()
             if self._keyboard.is_script:
@@ -309,7 +310,7 @@ class _Chat:
                 return self._fail(f"{error}. Send a message to try again; the conversation is kept.", error.exit_code)
             self._forget_unanswered()
             if error.fault is not Fault.USER:
-                self._attachments.urls = images  # The resent message needs them.
+                self._attachments.waiting = attached  # The resent message needs them.
             self._fail(f"{error}. Resend the message to try again.", error.exit_code)
 
     def _forget_unanswered(self) -> None:
@@ -383,7 +384,7 @@ class _Chat:
 
     def _new_conversation(self) -> None:
         self.history.forget()
-        self._attachments.urls = []
+        self._attachments.waiting = Attachments()
         self._saved_chats.begin()
 
     def _list_saved(self) -> None:

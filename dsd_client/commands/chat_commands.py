@@ -7,7 +7,8 @@ COMMANDS = {
     "/help": "show this list (or /?)",
     "/clear": "start a new conversation",
     "/system TEXT": "start a new conversation with this system prompt",
-    "/image PATH": "attach an image to the next message, or to the text after PATH",
+    "/file PATH": "attach a text file or a PDF to the next message, or to the text after PATH",
+    "/image PATH": "attach an image in the same way",
     "/history [N]": "list the saved conversations, or resume number N",
     "/talks [N]": "same as /history",
     "/model [NAME]": "show the current model, or switch to NAME",
@@ -19,7 +20,7 @@ COMMANDS = {
 }
 HELP = "\n".join(f"{name:<16}{what}" for name, what in COMMANDS.items())
 NAMES = [usage.split()[0] for usage in COMMANDS]
-MULTILINE_COMMANDS = ("/system", "/image")
+MULTILINE_COMMANDS = ("/system", "/file", "/image")
 OLLAMA_COMMANDS = ("/bye", "/set", "/show", "/load")
 MIN_SIMILARITY = 0.75
 """The `difflib` ratio from which a word is a mistyped command. /hlep has 0.8 with /help, and /sys 0.73 with /system."""

@@ -30,6 +30,7 @@ from dsd_client.gateway.openai.routes import openai_routes
 from dsd_client.gateway.openai_responses.routes import responses_routes
 from dsd_client.gateway.protocol.errors import ErrorBody, Failure, Unauthorised, failure, failure_of, invalid_body
 from dsd_client.gateway.web import controls, page
+from dsd_client.gateway.web.documents import document_routes
 from dsd_client.gateway.web.local_requests import NotLocal
 from dsd_core.errors import DsdError
 from dsd_core.written_text import describe_fault
@@ -57,7 +58,7 @@ def create_app(gateway: Gateway, paired_key: str | None = None) -> FastAPI:
     keys, large_bodies = Keys([paired_key]) if paired_key else gateway.config.keys, Depends(LargeBodies(gateway))
     backlog = Depends(RequestBacklog(gateway.admission, gateway.remembered))
     apis = (openai_routes, responses_routes, anthropic_routes, ollama_routes, llama_cpp_routes, tokenization_routes)
-    for routes in (*apis, embedding_routes, partial(_monitoring_routes, is_owner=not paired_key)):
+    for routes in (*apis, embedding_routes, document_routes, partial(_monitoring_routes, is_owner=not paired_key)):
         app.include_router(routes(gateway), dependencies=[*_key_required(keys), backlog, large_bodies])
     app.add_middleware(EmbeddingAdmission, budget=gateway.embedding_memory, keys=keys)
     if not paired_key:

@@ -4,9 +4,13 @@ import asyncio
 import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager
+from dataclasses import replace
 from typing import Any
 
+from dsd_client.chat.document_parts import has_documents, with_document_texts
+from dsd_client.chat.messages import InvalidRequest
 from dsd_client.client import Client
+from dsd_client.documents.extractor import Extractor
 from dsd_client.embeddings.embedder import Embedder
 from dsd_client.gateway.config import GatewayConfig as GatewayConfig
 from dsd_client.gateway.embeddings.admission import MemoryBudget
@@ -14,6 +18,7 @@ from dsd_client.gateway.engine.admission import Admission
 from dsd_client.gateway.engine.generation import CompletionGroup, GenerationRequest
 from dsd_client.gateway.engine.long_requests import Queues
 from dsd_client.gateway.engine.preprocessor import Preprocessor
+from dsd_client.gateway.engine.request_size import add_request_bytes
 from dsd_client.gateway.models.model_picker import ModelPicker
 from dsd_client.gateway.models.model_router import ModelRouter
 from dsd_client.gateway.models.served_model import ServedModel, served_name
@@ -21,7 +26,7 @@ from dsd_client.gateway.monitoring.metrics import Metrics
 from dsd_client.gateway.openai_responses.store import ResponseStore
 from dsd_client.gateway.protocol.errors import Failure, failure, failure_of
 from dsd_client.gateway.protocol.events import ChunkEvent, Finished, ResponseWriter
-from dsd_client.gateway.protocol.inference import InferenceRequest
+from dsd_client.gateway.protocol.inference import Chat, InferenceRequest
 from dsd_client.images.prompt import release_files
 from dsd_core.errors import DsdError, ErrorText, PeerLost
 from dsd_core.reporting.swarm_wait import SwarmWait
@@ -39,6 +44,7 @@ class Gateway:
         self.metrics = Metrics(self.admission)
         self.embedder = Embedder(config.embedding_models)
         self.embedding_memory = MemoryBudget()
+        self.documents = Extractor()
         self.remembered = ResponseStore()
         self.router = ModelRouter(config.aliases, client_options or {}, self._interrupt_unstarted)
         self.picker = ModelPicker(self.router)
@@ -102,6 +108,7 @@ class Gateway:
 
     async def prepare(self, request: InferenceRequest, caller: str = "") -> GenerationRequest:
         """Validate and tokenise a request. Raises DsdError if it is invalid, naming the field as the request's API does."""
+        request = await self.with_document_texts(request, caller)
         if unserved := await self.picker.unserved(request.model):  # An invalid request must not cost others their model.
             with unserved.in_use():
                 await self.preprocessor(unserved).prepare(request, caller)
@@ -110,8 +117,20 @@ class Gateway:
 
     async def tokenize(self, request: InferenceRequest, caller: str = "") -> Sequence[int]:
         """Return the token ids of a chat's prompt, even if it exceeds the context length. Raises like `prepare`."""
+        request = await self.with_document_texts(request, caller)
         async with self.reading(request.model) as model:
             return await self.preprocessor(model).tokenize(request, caller)
+
+    async def with_document_texts(self, request: InferenceRequest, caller: str) -> InferenceRequest:
+        """Extract a chat's files. This comes before the preprocessor, whose queues go by a request's length in text."""
+        chat = request.prompt
+        if not isinstance(chat, Chat) or not has_documents(chat.messages):
+            return request
+        try:
+            messages = await with_document_texts(chat.messages, self.documents, caller, add_request_bytes.get())
+        except InvalidRequest as error:
+            raise InvalidRequest(ErrorText.of(error), request.field_name(error.param)) from None
+        return replace(request, prompt=replace(chat, messages=messages))
 
     # -- completions -------------------------------------------------------------------------------------------------
 

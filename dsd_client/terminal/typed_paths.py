@@ -2,6 +2,7 @@
 
 import os
 import re
+from collections.abc import Callable
 from urllib.parse import unquote, urlsplit
 
 IMAGE_SUFFIXES = (".png", ".jpg", ".jpeg", ".jfif", ".webp", ".gif", ".heic", ".avif", ".bmp")
@@ -11,17 +12,17 @@ QUOTED = re.compile(r"""(?:& )?(?:"(?P<double>[^"]+)"|'(?P<single>(?:'\\''|''|[^
 """A path in quotes. PowerShell's terminals put `& ` before it and double an apostrophe, and POSIX ones write it as '\\''."""
 
 
-def split_paths(line: str) -> tuple[list[str], str]:
-    """Return the existing files that `line` starts with, and the text after them. Only the first may lack an image's suffix."""
+def is_image_name(path: str) -> bool:
+    return path.lower().endswith(IMAGE_SUFFIXES)
+
+
+def split_paths(line: str, may_follow: Callable[[str], bool] = is_image_name) -> tuple[list[str], str]:
+    """Return the existing files that `line` starts with, and the text after them. All but the first must pass `may_follow`."""
     paths: list[str] = []
-    while (found := _leading_file(line)) and (not paths or is_image_name(found[0])):
+    while (found := _leading_file(line)) and (not paths or may_follow(found[0])):
         paths.append(found[0])
         line = found[1].lstrip()
     return paths, line
-
-
-def is_image_name(path: str) -> bool:
-    return path.lower().endswith(IMAGE_SUFFIXES)
 
 
 def _leading_file(line: str) -> tuple[str, str] | None:

@@ -81,7 +81,7 @@ class ToolResultBlock(Body):
 
     @property
     def chat_content(self) -> Content:
-        """The result's text and images. Chat templates have no flag for a failure, so the text has to say it."""
+        """The result's text, images and files. Chat templates have no flag for a failure, so the text has to say it."""
         content = content_of(self.content, is_result=True)
         if not self.is_error or text_of(content).lower().startswith("error"):
             return content

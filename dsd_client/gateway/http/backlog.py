@@ -1,4 +1,4 @@
-"""Bounds the memory of the generation requests that wait or run, by the size of their bodies."""
+"""Bounds the memory of the generation requests that wait or run, by the size of their bodies and documents."""
 
 import re
 from collections.abc import AsyncIterator
@@ -7,6 +7,7 @@ from contextlib import suppress
 from fastapi import Request
 
 from dsd_client.gateway.engine.admission import Admission
+from dsd_client.gateway.engine.request_size import add_request_bytes
 from dsd_client.gateway.http.endpoint import caller_of
 from dsd_client.gateway.openai_responses.store import ResponseStore
 from dsd_client.gateway.protocol.errors import NotRemembered
@@ -35,14 +36,24 @@ class RequestBacklog:
             yield
             return
         size = len(await request.body()) + await self._continued_bytes(request)
-        if self._requests >= MIN_BACKLOG_REQUESTS and self._bytes + size > MAX_BACKLOG_BYTES:
-            message = f"{self._requests} requests of {self._bytes >> 20} MiB are open, which is this gateway's limit"
-            raise OutOfCapacity(message, "try again later", retry_after=self._admission.retry_seconds)
+        self._require_room(size, self._requests)
         self._requests, self._bytes = self._requests + 1, self._bytes + size
+
+        def grow(nbytes: int) -> None:
+            nonlocal size
+            self._require_room(nbytes, self._requests - 1)
+            size, self._bytes = size + nbytes, self._bytes + nbytes
+
+        add_request_bytes.set(grow)
         try:
             yield
         finally:
             self._requests, self._bytes = self._requests - 1, self._bytes - size
+
+    def _require_room(self, nbytes: int, other_requests: int) -> None:
+        if other_requests >= MIN_BACKLOG_REQUESTS and self._bytes + nbytes > MAX_BACKLOG_BYTES:
+            message = f"{other_requests} requests of {self._bytes >> 20} MiB are open, which is this gateway's limit"
+            raise OutOfCapacity(message, "try again later", retry_after=self._admission.retry_seconds)
 
     async def _continued_bytes(self, request: Request) -> int:
         """Return the size of the stored conversation that a request continues, which becomes part of its prompt."""

@@ -37,7 +37,7 @@ RETRY_SECONDS = 10
 """The retry delay for a request that exceeds MAX_HELD_MEDIA_BYTES."""
 MEDIA = "dsd.media"
 """The key of a large chat request's MediaExtractor in its ASGI scope."""
-CHAT_PATH = re.compile(r"/(v1/(chat/completions|responses|messages)|api/(chat|generate)|tokenize)(/|$)")
+CHAT_PATH = re.compile(r"/(v1/(chat/completions|responses|messages|dsd/documents)|api/(chat|generate)|tokenize)(/|$)")
 MAX_DRAIN_BYTES, MAX_DRAIN_SECONDS = 2 * MAX_CHAT_BODY_BYTES, 10.0
 """Limits on draining a rejected request's body, in bytes and seconds.
 
@@ -111,7 +111,7 @@ class Edge:
                     raise HTTPException(401, WRONG_KEY, {"WWW-Authenticate": "Bearer"})
                 if sum(each.media_bytes for each in self._extractors) > MAX_HELD_MEDIA_BYTES:
                     self._extractors.discard(media)  # at once, or the other uploads would be refused too
-                    full = "the gateway holds too many images of other requests; try again later"
+                    full = "the gateway holds too many images and files of other requests; try again later"
                     raise HTTPException(429, full, {"Retry-After": str(RETRY_SECONDS)})
                 if is_read:
                     return {**message, "body": bytes(media.text)}

@@ -25,6 +25,8 @@ MAX_MEDIUM_BYTES = MAX_IMAGE_BYTES * 3 // 2
 """The longest string that is kept: the largest image in base64, with line breaks and escaped slashes."""
 ALWAYS_KEPT_BYTES = 32 << 20
 """No image is dropped while a request's images are within this size, and likewise for its other media."""
+MIN_KEPT_FILES = 8
+"""The number of newest media other than images, such as PDFs, that are kept whatever their size."""
 HEAD_BYTES = 256
 """The part of a dropped string that stays, and tells its format. It counts as text, which bounds the number of media."""
 
@@ -37,7 +39,7 @@ class MediaExtractor:
         self._placeholder = secrets.token_hex(16)
         """The start of all placeholders. It is random, so that no text can contain one."""
         self._media: list[str] = []
-        self._images, self._others = _Newest(MAX_IMAGES), _Newest(1)
+        self._images, self._others = _Newest(MAX_IMAGES), _Newest(MIN_KEPT_FILES)
         self._unread = b""
         self._current: bytearray | None = None
         """The part of the medium that has arrived, up to just beyond MAX_MEDIUM_BYTES; None between media."""

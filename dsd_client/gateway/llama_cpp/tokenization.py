@@ -90,7 +90,8 @@ def tokenization_routes(gateway: Gateway) -> APIRouter:
         async with gateway.reading(body.model) as model:
             target, preprocessor = model.client.target, gateway.preprocessor(model)
             if body.messages:
-                ids = await preprocessor.tokenize(body.as_inference(), caller_of(request))
+                chat = await gateway.with_document_texts(body.as_inference(), caller_of(request))
+                ids = await preprocessor.tokenize(chat, caller_of(request))
             else:
                 ids = await preprocessor.tokenize_text(body.content or body.prompt or "", partial(body.encode, target))
             context_length = await model.client.context_length()

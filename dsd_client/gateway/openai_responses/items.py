@@ -2,11 +2,13 @@
 
 import json
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Annotated, Any, Literal
 
 from pydantic import AfterValidator, Field, Tag, TypeAdapter
 
 from dsd_client.chat.messages import CUSTOM_INPUT, MISPLACED, Body, ForeignPart, MessageBody, Text, by_type, other_than, text_of
+from dsd_client.documents.parts import document_in
 from dsd_client.gateway.openai_responses.tools import Tool, function_name
 from dsd_client.gateway.protocol.content import Content, content_of
 from dsd_client.gateway.protocol.inference import MAX_TOOLS
@@ -59,17 +61,20 @@ class CustomCallItem(Body):
 
 
 def _read_output(output: Any) -> str | list[TextItemPart]:
-    """Return a tool's output as text, or as parts if it has images. Other media become notes, and anything else JSON."""
+    """Return a tool's output as text, or as parts if it has images or files. Other media become notes, and the rest JSON."""
     parts = []
     given: list[Any] = output if isinstance(output, list) else ["" if output is None else output]
     for part in given:
         is_typed = isinstance(part, dict) and isinstance(part.get("type"), str)
         if is_typed and (url := image_in(part)) is not None:
             parts.append(TextItemPart(type="input_image", image_url=url))
+        elif is_typed and (file := document_in(part)):
+            parts.append(TextItemPart(type="input_file").model_copy(update={"document": file}))
         else:
             shown = ForeignPart.model_validate(part).shown(is_result=True) if is_typed else part
             parts.append(TextItemPart(text=shown if isinstance(shown, str) else json.dumps(part, ensure_ascii=False)))
-    return parts if any(part.image is not None for part in parts) else "\n".join(part.text or "" for part in parts)
+    has_media = any(part.image is not None or part.document for part in parts)
+    return parts if has_media else "\n".join(part.text or "" for part in parts)
 
 
 ToolOutput = Annotated[Any, AfterValidator(_read_output), Field(description="Text, content parts, or any other JSON.")]
@@ -162,17 +167,23 @@ def read_items(output: Sequence[dict[str, Any]]) -> Sequence[Item]:
     return _OUTPUT.validate_python(output)
 
 
-def images_of(item: Item) -> list[str]:
-    """Return the URLs of an item's images."""
+def media_of(item: Item) -> list[str]:
+    """Return the data of an item's images and files."""
     parts = getattr(item, _parts_field(item), None)
-    return [part.image for part in parts if part.image and part.image != DROPPED] if isinstance(parts, list) else []
+    media = [part.document.data if part.document else part.image for part in parts] if isinstance(parts, list) else []
+    return [data for data in media if data and data != DROPPED]
 
 
-def without_images(item: Item) -> Item:
-    """Return an item that has images without their data. The model then gets a note for each."""
+def without_media(item: Item) -> Item:
+    """Return an item that has images or files without their data. The model then gets a note for each."""
     field = _parts_field(item)
-    parts = [part.model_copy(update={"image_url": DROPPED}) if part.image else part for part in getattr(item, field)]
-    return item.model_copy(update={field: parts})
+    return item.model_copy(update={field: [_without_data(part) for part in getattr(item, field)]})
+
+
+def _without_data(part: TextItemPart) -> TextItemPart:
+    if part.document:
+        return part.model_copy(update={"document": replace(part.document, data=DROPPED)})
+    return part.model_copy(update={"image_url": DROPPED}) if part.image else part
 
 
 def _parts_field(item: Item) -> str:

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from operator import attrgetter
 from typing import Any
 
-from dsd_client.gateway.openai_responses.items import Item, Reference, images_of, without_images
+from dsd_client.gateway.openai_responses.items import Item, Reference, media_of, without_media
 from dsd_client.gateway.protocol.errors import NotRemembered
 
 RESPONSE_TTL_SECONDS = 3600.0
@@ -17,10 +17,10 @@ MAX_RESPONSES, MAX_CHARACTERS_PER_CALLER = 256, 8 << 20
 """Per-caller limits on the number of stored responses and on their total characters. The oldest are evicted first."""
 MAX_TOTAL_CHARACTERS = 64 << 20
 """Maximum total size of all callers' stored responses, in characters."""
-MAX_RESPONSE_IMAGE_BYTES = 128 << 20
-"""The most base64 image data that one response keeps: a prompt's 16 phone photos. Beyond it, the older half become notes."""
-MAX_IMAGE_BYTES_PER_CALLER, MAX_TOTAL_IMAGE_BYTES = 192 << 20, 256 << 20
-"""Limits on the images of all stored responses. Those that a chain of responses shares count once."""
+MAX_RESPONSE_MEDIA_BYTES = 128 << 20
+"""The most base64 data that one response keeps: a prompt's 16 phone photos. Beyond it, the older half become notes."""
+MAX_MEDIA_BYTES_PER_CALLER, MAX_TOTAL_MEDIA_BYTES = 192 << 20, 256 << 20
+"""Limits on the images and files of all stored responses. Those that a chain of responses shares count once."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,8 +31,8 @@ class StoredResponse:
     items: Sequence[Item]
     until: float
     characters: int
-    images: Sequence[str] = ()
-    """The URLs of the items' images, which `characters` does not count."""
+    media: Sequence[str] = ()
+    """The data of the items' images and files, which `characters` does not count."""
 
 
 class ResponseStore:
@@ -45,21 +45,21 @@ class ResponseStore:
         self._characters = 0
 
     def put(self, caller: str, body: dict[str, Any], items: Sequence[Item]) -> None:
-        items = _with_latest_images(items)
+        items = _with_latest_media(items)
         characters = len(json.dumps(body)) + sum(len(json.dumps(item.model_dump())) for item in items)
-        images = [url for item in items for url in images_of(item)]
-        response = StoredResponse(body, items, self._now() + RESPONSE_TTL_SECONDS, characters, images)
+        media = [url for item in items for url in media_of(item)]
+        response = StoredResponse(body, items, self._now() + RESPONSE_TTL_SECONDS, characters, media)
         self._remove(caller, body["id"])
         own = self._of_caller.setdefault(caller, {})
         self._stored[caller, body["id"]] = own[body["id"]] = response
         self._characters += characters
         while len(own) > MAX_RESPONSES or sum(map(attrgetter("characters"), own.values())) > MAX_CHARACTERS_PER_CALLER:
             self._remove(caller, next(iter(own)))
-        while images and _image_bytes(own.values()) > MAX_IMAGE_BYTES_PER_CALLER:
+        while media and _media_bytes(own.values()) > MAX_MEDIA_BYTES_PER_CALLER:
             self._remove(caller, next(iter(own)))
         while self._characters > MAX_TOTAL_CHARACTERS:
             self._remove(*next(iter(self._stored)))
-        while images and _image_bytes(self._stored.values()) > MAX_TOTAL_IMAGE_BYTES:
+        while media and _media_bytes(self._stored.values()) > MAX_TOTAL_MEDIA_BYTES:
             self._remove(*next(iter(self._stored)))
 
     def find(self, caller: str, response: str, param: str | None = None) -> StoredResponse:
@@ -103,17 +103,17 @@ class ResponseStore:
             self._remove(*next(iter(self._stored)))
 
 
-def _with_latest_images(items: Sequence[Item]) -> list[Item]:
-    """Return `items` within MAX_RESPONSE_IMAGE_BYTES. Dropping one image at a time would defeat the prefix cache."""
-    if sum(len(url) for item in items for url in images_of(item)) <= MAX_RESPONSE_IMAGE_BYTES:
+def _with_latest_media(items: Sequence[Item]) -> list[Item]:
+    """Return `items` within MAX_RESPONSE_MEDIA_BYTES. Dropping one medium at a time would defeat the prefix cache."""
+    if sum(len(url) for item in items for url in media_of(item)) <= MAX_RESPONSE_MEDIA_BYTES:
         return list(items)
     kept, nbytes = [], 0
     for item in reversed(items):
-        images = images_of(item)
-        nbytes += sum(map(len, images))
-        kept.append(without_images(item) if images and nbytes > MAX_RESPONSE_IMAGE_BYTES // 2 else item)
+        media = media_of(item)
+        nbytes += sum(map(len, media))
+        kept.append(without_media(item) if media and nbytes > MAX_RESPONSE_MEDIA_BYTES // 2 else item)
     return kept[::-1]
 
 
-def _image_bytes(responses: Collection[StoredResponse]) -> int:
-    return sum({id(url): len(url) for response in responses for url in response.images}.values())
+def _media_bytes(responses: Collection[StoredResponse]) -> int:
+    return sum({id(url): len(url) for response in responses for url in response.media}.values())

@@ -1,23 +1,29 @@
-"""Converts the content parts of Anthropic's and the Responses API to those of a chat message, keeping the images."""
+"""Converts the content parts of Anthropic's and the Responses API to those of a chat message, keeping images and files."""
 
 from collections.abc import Iterable
 
-from dsd_client.chat.messages import ForeignPart, ImagePart, TextPart, text_of
+from dsd_client.chat.messages import ForeignPart, ImagePart, OtherPart, TextPart, document_of, has_image, text_of
 
-Content = str | list[TextPart | ImagePart]
+Content = str | list[TextPart | ImagePart | OtherPart]
 
 
 def content_of(parts: str | Iterable[TextPart | ForeignPart] | None, *, is_result: bool = False) -> Content:
-    """Return a content as `text_of` does, or as a list of texts and images if it has any image."""
+    """Return a content as `text_of` does, or as a list of parts if it has any image or file."""
     if parts is None or isinstance(parts, str):
         return parts or ""
-    given = [(part, part.image if isinstance(part, ForeignPart) else None) for part in parts]
-    if all(url is None for _, url in given):
-        return text_of((part for part, _ in given), is_result=is_result)
-    converted: list[TextPart | ImagePart] = []
-    for part, url in given:
-        if url is not None:
-            converted.append(ImagePart.of(url))
-        elif (text := part.shown(is_result=is_result) if isinstance(part, ForeignPart) else part.text) is not None:
+    given = list(parts)
+    if not any(has_image(part) or document_of(part) for part in given):
+        return text_of(given, is_result=is_result)
+    converted: list[TextPart | ImagePart | OtherPart] = []
+    for part in given:
+        if isinstance(part, TextPart):
+            converted.append(TextPart(text=part.text))
+        elif part.image is not None:
+            converted.append(ImagePart.of(part.image))
+        elif part.document is not None:
+            if isinstance(context := getattr(part, "context", None), str):  # Anthropic's remark about a document
+                converted.append(TextPart(text=context))
+            converted.append(OtherPart.of(part.document))
+        elif (text := part.shown(is_result=is_result)) is not None:
             converted.append(TextPart(text=text))
     return converted

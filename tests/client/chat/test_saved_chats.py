@@ -63,7 +63,7 @@ def test_images_are_saved_until_the_file_would_be_too_large_to_read(tmp_path, mo
     small.messages[0]["images"] = [{"at": 0, "url": "data:image/png;base64,AAAA"}]
     large.messages[0]["images"] = small.messages[0]["images"] * 100
     chats.write(small)
-    with pytest.raises(UsageError, match="its images exceed"):
+    with pytest.raises(UsageError, match="its files exceed"):
         chats.write(large)
     assert [chats.read(path) for path in chats.files()] == [small]
 

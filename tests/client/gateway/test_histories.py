@@ -45,13 +45,14 @@ CALL_ITEM = {"type": "function_call", "call_id": "c", "name": "f", "arguments": 
 OUTPUT_ITEM = {"type": "function_call_output", "call_id": "c", "output": "7"}
 CALLED = f"[assistant]{call('f')}"
 HEARD = note("audio", "The tool returned")
+NO_FILE = "[This message had a file, which cannot be shown: it was not sent in base64, and no URL or file id is opened.]"
 ORPHAN = "[user][The result of an earlier tool call:]\n7"
 BROKEN = '[assistant]<tool_call>\n{"name": "f", "arguments": "{\\"of"}\n</tool_call>'
 
 HISTORIES = {
     CHAT: [
         ([user(text("See"), {"type": "image_url", "image_url": {"url": "x"}})], f"[user]See\n{note('an image')}"),
-        ([user({"type": "input_audio"}, {"type": "file"})], f"[user]{note('audio')}\n{note('a file')}"),
+        ([user({"type": "input_audio"}, {"type": "file"})], f"[user]{note('audio')}\n{NO_FILE}"),
         ([user({"type": "input_text", "text": "a"}, {"text": "b"}, {"type": "new"})], "[user]a\nb"),
         ([{"role": "user", "content": None}, assistant(), user()], "[user][assistant][user]"),
         ([{"role": "tool", "tool_call_id": "c", "content": "7"}], ORPHAN),
@@ -62,7 +63,7 @@ HISTORIES = {
     ],
     MESSAGES: [
         ([user(text("See"), image(), text("Hi"))], f"[user]See\n{note('an image')}\nHi"),
-        ([user({"type": "document", "source": {"type": "url", "url": "x"}})], f"[user]{note('a file')}"),
+        ([user({"type": "document", "source": {"type": "url", "url": "x"}})], f"[user]{NO_FILE}"),
         ([user({"type": "document", "source": {"type": "content", "content": [text("Sea.")]}})], "[user]Sea."),
         ([{"role": "system", "content": [{"type": "tool_addition"}, {"type": "tool_removal"}]}], ""),
         ([assistant({"type": "compaction", "content": "So far."}, {"type": "new"}), user()], "[assistant]So far.[user]"),
@@ -72,7 +73,7 @@ HISTORIES = {
         ([assistant({**USE, "input": '{"of'}), user({**RESULT, "content": [{"type": "new"}]})], f"{BROKEN}[tool]"),
     ],
     RESPONSES: [
-        ([user({"type": "input_image"}, {"type": "input_file"})], f"[user]{note('an image')}\n{note('a file')}"),
+        ([user({"type": "input_image"}, {"type": "input_file"})], f"[user]{note('an image')}\n{NO_FILE}"),
         ([{"type": "compaction", "encrypted_content": "x"}, {"type": "new"}, {"role": "user", "content": None}], "[user]"),
         ([OUTPUT_ITEM], ORPHAN),
         ([{**CALL_ITEM, "arguments": '{"of'}, HELLO], f"{BROKEN}[user]hello"),

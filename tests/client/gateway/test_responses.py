@@ -171,15 +171,15 @@ def test_the_response_store_evicts_by_count_size_and_age(monkeypatch: pytest.Mon
 
 def test_stored_images_have_limits_of_their_own_and_count_once_in_a_chain(monkeypatch):
     monkeypatch.setattr(response_store, "MAX_CHARACTERS_PER_CALLER", 5000)
-    monkeypatch.setattr(response_store, "MAX_RESPONSE_IMAGE_BYTES", 25_000)
-    monkeypatch.setattr(response_store, "MAX_IMAGE_BYTES_PER_CALLER", 35_000)
+    monkeypatch.setattr(response_store, "MAX_RESPONSE_MEDIA_BYTES", 25_000)
+    monkeypatch.setattr(response_store, "MAX_MEDIA_BYTES_PER_CALLER", 35_000)
     store, items = ResponseStore(), []
     for name in "abcd":
         image = [{"type": "input_image", "image_url": name * 10_000}]
         message, result = MessageItem(role="user", content=image), OutputItem(type="function_call_output", output=image)
         store.put("mia", {"id": name}, [*items, message if name in "ac" else result])
         items = store.find("mia", name).items
-    kept = {name: [url[0] for url in response.images] for (_, name), response in store._entries("mia")}
+    kept = {name: [url[0] for url in response.media] for (_, name), response in store._entries("mia")}
     assert kept == {"c": ["c"], "d": ["c", "d"]}
 
 

@@ -1,5 +1,6 @@
-// The images of the message that is being written: attached, pasted or dropped.
+// The images and documents of the message that is being written: attached, pasted or dropped.
 
+import { documentCard, extractDocument } from "./documents.js";
 import { button, byId, create, picture } from "./dom.js";
 
 export const MAX_IMAGES = 16; // the gateway's limit for a prompt
@@ -9,48 +10,86 @@ const MAX_BYTES = 2 ** 20;
 const MAX_PIXELS = 2 ** 22;
 const JPEG_QUALITY = 0.9;
 
-let attached = []; // Blobs
+// Each is {image} with a Blob, or {document} as `extractDocument` returns it. One that is being read also has a `controller`.
+let attached = [];
 let takesImages = false;
 let reading = Promise.resolve(); // files are read one at a time, in order
+let failures = 0; // the files that were refused, or removed while they were read
 
 export function setTakesImages(takes) {
   takesImages = takes;
-  byId("attach").hidden = !takes;
+  byId("attach").ariaLabel = byId("attach").title = takes ? "Attach images, PDFs or text files" : "Attach PDFs or text files";
 }
 
-/** Resolve once all files have been read, so that a message that is sent right after a paste has its image. */
-export const whenAttached = () => reading;
+/** Resolve once all files have been read, with false if one has failed meanwhile: the message would go without it. */
+export async function whenAttached() {
+  const failuresBefore = failures;
+  for (let awaited = null; awaited !== reading; ) {
+    awaited = reading; // more files may be added meanwhile
+    await awaited;
+  }
+  return failures === failuresBefore;
+}
 
-/** Return the attached images, and remove them from the message field. */
+/** Return the attached `images` and `documents`, and remove them from the message field. */
 export function takeAttachments() {
   const taken = attached;
   show([]);
-  return taken;
+  return { images: taken.flatMap((each) => each.image ?? []), documents: taken.flatMap((each) => each.document ?? []) };
 }
 
-function show(blobs) {
-  attached = blobs;
-  const items = blobs.map((blob) => {
-    const remove = button("remove", "close", "", () => show(attached.filter((other) => other !== blob)));
-    remove.ariaLabel = remove.title = "Remove this image";
-    return create("li", "", picture(blob), remove);
+function show(attachments) {
+  attached = attachments;
+  const items = attachments.map((attachment) => {
+    const { image, document, controller } = attachment;
+    const removal = button("remove", "close", "", () => remove(attachment));
+    removal.ariaLabel = removal.title = image ? "Remove this image" : `Remove ${document.name}`;
+    return create("li", "", image ? picture(image) : documentCard(document, controller && "Reading…"), removal);
   });
   byId("attachments").replaceChildren(...items);
 }
 
+function remove(attachment) {
+  attachment.controller?.abort();
+  show(attached.filter((other) => other !== attachment));
+}
+
 function attach(files) {
-  const complain = (text) => (byId("notice").textContent = text);
-  const hasImage = [...files].some((file) => file.type.startsWith("image/"));
-  const refusal = hasImage ? "This model reads only text." : "Only images can be attached.";
-  complain(takesImages ? "" : refusal);
-  for (const file of takesImages ? files : []) {
-    reading = reading.then(async () => {
-      if (attached.length >= MAX_IMAGES) return complain(`A message can have at most ${MAX_IMAGES} images.`);
-      const blob = await fitted(file).catch(() => null);
-      if (blob) show([...attached, blob]);
-      else complain(`${file.name} is not an image that this browser can read. Use PNG, JPEG, WebP or GIF.`);
+  const complaints = new Set();
+  byId("notice").textContent = "";
+  for (const file of files) {
+    const isImage = file.type.startsWith("image/") && file.type !== "image/svg+xml";
+    const read = isImage ? () => attachImage(file) : queueDocument(file);
+    reading = reading.then(read).catch((error) => {
+      failures++;
+      if (error.name !== "AbortError") byId("notice").textContent = [...complaints.add(error.message)].join("\n");
     });
   }
+}
+
+async function attachImage(file) {
+  if (!takesImages) throw new Error("This model reads only text.");
+  if (attached.filter((each) => each.image).length >= MAX_IMAGES) throw new Error(`A message can have at most ${MAX_IMAGES} images.`);
+  const image = await fitted(file).catch(() => null);
+  if (!image) throw new Error(`${file.name} is not an image that this browser can read. Use PNG, JPEG, WebP or GIF.`);
+  show([...attached, { image }]);
+}
+
+/** Show a document's card at once, and return the function that reads it. */
+function queueDocument(file) {
+  const pending = { document: { name: file.name }, controller: new AbortController() };
+  const { signal } = pending.controller;
+  show([...attached, pending]);
+  return async () => {
+    try {
+      const document = await extractDocument(file, signal);
+      show(attached.map((each) => (each === pending ? { document } : each)));
+    } catch (error) {
+      signal.throwIfAborted();
+      remove(pending);
+      throw new Error(`${error.message[0].toUpperCase()}${error.message.slice(1)}.`);
+    }
+  };
 }
 
 /** Return a copy of a small file, or else an upright JPEG of at most MAX_PIXELS. Rejects if it is no image. */
@@ -90,7 +129,7 @@ const hasFiles = (event) => event.dataTransfer?.types.includes("Files");
 document.addEventListener("dragover", (event) => {
   if (!hasFiles(event)) return;
   event.preventDefault();
-  byId("composer").classList.toggle("target", takesImages);
+  byId("composer").classList.add("target");
 });
 document.addEventListener("dragleave", () => byId("composer").classList.remove("target"));
 document.addEventListener("drop", (event) => {

@@ -1,10 +1,10 @@
 // The open conversation: sending, stopping, regenerating, and keeping it saved.
 
+import { saveAttachment } from "./attachment_store.js";
 import { takeAttachments, whenAttached } from "./attachments.js";
 import { complete, messagesOf, newTurn } from "./completion.js";
 import { byId } from "./dom.js";
 import { drawHistory } from "./history.js";
-import { saveImage } from "./image_store.js";
 import { modelField } from "./models.js";
 import { showRoute } from "./pipeline.js";
 import { follow, scrollToEnd } from "./scrolling.js";
@@ -13,7 +13,7 @@ import * as storage from "./storage.js";
 import { TurnView } from "./turn_view.js";
 
 const NOT_SAVED = "This conversation is not saved: the browser's storage is full or blocked. Delete old conversations.";
-const IMAGE_NOT_SAVED = "An image is not saved, and will be gone after a reload: the browser's storage is full or blocked.";
+const ATTACHMENT_NOT_SAVED = "An attachment is not saved, and will be gone after a reload: the browser's storage is full or blocked.";
 const IME_KEY_CODE = 229; // of every key that an input method has handled, such as the Enter that confirms a word
 
 const message = byId("message");
@@ -147,11 +147,11 @@ function fitMessageField() {
   message.style.height = `${message.scrollHeight}px`;
 }
 
-/** Put an attached image into the store, and return its key. */
+/** Put an attachment into the store, and return its key. */
 function keep(blob) {
   const key = `${conversation.id}.${storage.newId()}`;
-  saveImage(key, blob).then((isSaved) => {
-    if (!isSaved) byId("notice").textContent = IMAGE_NOT_SAVED;
+  saveAttachment(key, blob).then((isSaved) => {
+    if (!isSaved) byId("notice").textContent = ATTACHMENT_NOT_SAVED;
   });
   return key;
 }
@@ -159,13 +159,15 @@ function keep(blob) {
 byId("composer").addEventListener("submit", async (event) => {
   event.preventDefault();
   if (running) return stop();
-  await whenAttached();
-  if (running || isWaiting) return;
-  const [prompt, images] = [message.value.trim(), takeAttachments().map(keep)];
-  if (!prompt && !images.length) return;
+  const isComplete = await whenAttached();
+  if (!isComplete || running || isWaiting) return;
+  const [prompt, attached] = [message.value.trim(), takeAttachments()];
+  const images = attached.images.map(keep);
+  const documents = attached.documents.map(({ name, pages, blob }) => ({ key: keep(blob), name, pages }));
+  if (!prompt && !images.length && !documents.length) return;
   message.value = "";
   fitMessageField();
-  generate({ prompt, images: images.length ? images : undefined });
+  generate({ prompt, images: images.length ? images : undefined, documents: documents.length ? documents : undefined });
 });
 
 message.addEventListener("input", fitMessageField);

@@ -1,20 +1,22 @@
 // Runs one chat completion, and collects its chunks in a turn: a prompt with its answer.
 
+import { loadAttachment } from "./attachment_store.js";
 import { MAX_IMAGES } from "./attachments.js";
+import { dataUrl } from "./documents.js";
 import { streamChat } from "./gateway.js";
-import { loadImage } from "./image_store.js";
 
 const MAX_IMAGE_BYTES = 21 * 2 ** 20; // in base64, they leave 4 MiB of the gateway's 32 for text
 const NO_IMAGE = "[This message had an image, which is no longer shown.]";
+const NO_DOCUMENT = "[This message had a file, which is no longer shown.]";
 
 /**
- * Create a turn without an answer. `images` are keys of the image store, if it has any.
+ * Create a turn without an answer. `images` are keys of the attachment store, and `documents` each have a `key`, if it has any.
  * `origins` splits an output's text into runs of [token origin, length].
  * `finish` stays "stopped" unless the gateway ends the answer, so a turn that is saved in mid-stream is already correct.
  */
-export function newTurn({ prompt, images }) {
+export function newTurn({ prompt, images, documents }) {
   const output = () => ({ text: "", origins: [] });
-  return { prompt, images, reasoning: output(), content: output(), finish: "stopped", error: null, stats: {}, route: [] };
+  return { prompt, images, documents, reasoning: output(), content: output(), finish: "stopped", error: null, stats: {}, route: [] };
 }
 
 /** Return the chat messages that precede the last turn's answer. Turns without an answer are left out. */
@@ -22,11 +24,20 @@ export async function messagesOf({ system, firstTurn, turns }) {
   const sent = [...turns.slice(firstTurn, -1).filter((turn) => turn.content.text), turns.at(-1)];
   const urls = await imageUrls(sent.flatMap((turn) => turn.images ?? []));
   const imagePart = (key) => (urls.has(key) ? { type: "image_url", image_url: { url: urls.get(key) } } : { type: "text", text: NO_IMAGE });
-  const messages = sent.flatMap(({ prompt, images, content }) => [
-    { role: "user", content: images?.length ? [...images.map(imagePart), ...(prompt ? [{ type: "text", text: prompt }] : [])] : prompt },
-    { role: "assistant", content: content.text },
-  ]);
+  const texts = await Promise.all(sent.map(userText));
+  const messages = sent.flatMap(({ images, content }, index) => {
+    const text = texts[index];
+    const parts = images?.length && [...images.map(imagePart), ...(text ? [{ type: "text", text }] : [])];
+    return [{ role: "user", content: parts || text }, { role: "assistant", content: content.text }];
+  });
   return [...(system ? [{ role: "system", content: system }] : []), ...messages.slice(0, -1)];
+}
+
+/** Return a turn's documents and prompt, joined as the gateway joins the parts of a message. */
+async function userText({ documents, prompt }) {
+  const textOf = async ({ key }) => (await loadAttachment(key))?.text().catch(() => NO_DOCUMENT) ?? NO_DOCUMENT;
+  const texts = await Promise.all((documents ?? []).map(textOf));
+  return [...texts, prompt].filter(Boolean).join("\n");
 }
 
 /** Return the data URLs of the latest images that fit in a request, by key. */
@@ -34,20 +45,12 @@ async function imageUrls(keys) {
   const urls = new Map();
   let bytes = 0;
   for (const key of keys.slice(-MAX_IMAGES).reverse()) {
-    const blob = await loadImage(key);
+    const blob = await loadAttachment(key);
     bytes += blob?.size ?? 0;
     const url = blob && bytes <= MAX_IMAGE_BYTES && (await dataUrl(blob));
     if (url) urls.set(key, url);
   }
   return urls;
-}
-
-/** Return a Blob as a data URL, or null if it cannot be read. */
-function dataUrl(blob) {
-  return new Promise((resolve) => {
-    const reader = Object.assign(new FileReader(), { onloadend: () => resolve(reader.result) });
-    reader.readAsDataURL(blob);
-  });
 }
 
 /** Stream an answer into `turn`, and call `onProgress({prefill, stall})` after each event. A failure is recorded in the turn. */

@@ -12,8 +12,8 @@ export async function get(path, headers) {
 }
 
 /** Send a POST to `path`, with `body` as JSON if there is one, and return the JSON response. */
-export async function post(path, body, headers) {
-  const response = await request(path, { method: "POST", body: JSON.stringify(body), headers, signal: AbortSignal.timeout(TIMEOUT_MILLISECONDS) });
+export async function post(path, body, headers, signal = AbortSignal.timeout(TIMEOUT_MILLISECONDS)) {
+  const response = await request(path, { method: "POST", body: JSON.stringify(body), headers, signal });
   return response.json();
 }
 

@@ -4,6 +4,8 @@
 // page.py is the second line of defence, and makes the policy below the only way to turn a string into markup.
 
 import { copyButton, create } from "./dom.js";
+import { formulaSyntax } from "./formula_syntax.js";
+import { applyStyles, typeset } from "./formulas.js";
 import highlighter from "./vendor/highlight.min.js";
 import MarkdownIt from "./vendor/markdown-it.esm.min.mjs";
 
@@ -12,7 +14,7 @@ const MAX_HIGHLIGHTED_CHARACTERS = 20000; // a streaming block is highlighted ag
 const rules = { createHTML: (html) => html };
 const policy = globalThis.trustedTypes?.createPolicy("markdown", rules) ?? rules;
 
-const parser = new MarkdownIt({ html: false, linkify: true, breaks: true });
+const parser = new MarkdownIt({ html: false, linkify: true, breaks: true }).use(formulaSyntax);
 const { escapeHtml } = parser.utils;
 parser.linkify.set({ fuzzyLink: false }); // "setup.py" is a file, not a host
 parser.validateLink = (url) => /^(https?:\/\/|mailto:)/i.test(url);
@@ -26,6 +28,13 @@ parser.renderer.rules.image = (tokens, index, options, env, renderer) => {
 parser.renderer.rules.th_open = parser.renderer.rules.td_open = (tokens, index) => {
   const alignment = tokens[index].attrGet("style")?.replace("text-align:", "") ?? "start";
   return `<${tokens[index].tag} class="align-${alignment}">`;
+};
+
+// A formula starts as its source, which stays if it is invalid or unfinished. Only the blocks that have changed are typeset.
+parser.renderer.rules.formula = (tokens, index) => {
+  const { content, meta } = tokens[index];
+  const latex = content === null ? "" : ` data-latex="${escapeHtml(content)}"`;
+  return `<span class="formula source${meta.isDisplay ? " display" : ""}"${latex}>${escapeHtml(meta.source)}</span>`;
 };
 
 const sources = new WeakMap(); // the HTML of each displayed block, before `decorate`
@@ -47,7 +56,7 @@ export function renderMarkdown(container, text) {
   while (container.children.length > blocks.length) container.lastElementChild.remove();
 }
 
-/** Return `block` with its links, tables and code blocks ready for display. */
+/** Return `block` with its links, tables, formulas and code blocks ready for display. */
 function decorate(block) {
   const holder = create("div", "", block);
   for (const link of holder.querySelectorAll("a")) {
@@ -58,9 +67,19 @@ function decorate(block) {
     table.replaceWith(scroller);
     scroller.append(table);
   }
+  for (const formula of holder.querySelectorAll(".formula[data-latex]")) showFormula(formula);
   for (const code of holder.querySelectorAll("pre > code")) code.parentElement.replaceWith(codeBlock(code));
   holder.firstElementChild.dir ||= "auto";
   return holder.firstElementChild;
+}
+
+function showFormula(formula) {
+  const html = typeset(formula.dataset.latex, formula.classList.contains("display"));
+  if (html === null) return;
+  formula.innerHTML = policy.createHTML(html);
+  formula.classList.remove("source");
+  formula.dir = "ltr"; // and its letters do not decide the direction of its paragraph
+  applyStyles(formula);
 }
 
 function codeBlock(parsed) {

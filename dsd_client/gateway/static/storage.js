@@ -2,7 +2,7 @@
 //
 // Each conversation has its own key, so that two tabs never overwrite each other's conversations.
 
-import { deleteImages } from "./image_store.js";
+import { deleteAttachments } from "./attachment_store.js";
 
 const PREFIX = "dsd.conversation.";
 const SETTINGS = "dsd.settings";
@@ -26,7 +26,8 @@ export function loadConversation(id) {
 
 function isTurn(turn) {
   const isOutput = (output) => typeof output?.text === "string" && Array.isArray(output.origins);
-  const hasInput = typeof turn?.prompt === "string" && Array.isArray(turn.images ?? []);
+  const isDocument = (each) => typeof each?.key === "string" && typeof each.name === "string";
+  const hasInput = typeof turn?.prompt === "string" && Array.isArray(turn.images ?? []) && (turn.documents ?? []).every?.(isDocument);
   return hasInput && [turn.content, turn.reasoning].every(isOutput) && turn.stats && turn.route;
 }
 
@@ -41,7 +42,7 @@ export const saveConversation = (conversation) => write(PREFIX + conversation.id
 
 export function deleteConversation(id) {
   localStorage.removeItem(PREFIX + id);
-  deleteImages(id);
+  deleteAttachments(id);
 }
 
 /** Call `listener` with a conversation's id whenever another tab saves or deletes it. */

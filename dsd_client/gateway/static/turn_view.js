@@ -1,8 +1,9 @@
 // Displays one turn: the user's message, and the answer with its reasoning, statistics and buttons.
 
+import { loadAttachment } from "./attachment_store.js";
+import { documentCard } from "./documents.js";
 import { button, copyButton, create, picture, update } from "./dom.js";
 import { count, duration } from "./format.js";
-import { loadImage } from "./image_store.js";
 import { renderMarkdown } from "./markdown.js";
 
 const ORIGINS = new Set(["accepted", "relaxed", "recovered", "bonus"]);
@@ -22,7 +23,8 @@ export class TurnView {
     this.content = create("div", `content ${style}`);
     this.status = create("div", "status");
     const answer = create("div", "assistant", this.details, this.content, this.status);
-    this.element = create("li", "turn", thumbnails(turn.images), turn.prompt && create("div", "user", turn.prompt), answer);
+    const question = turn.prompt && create("div", "user", turn.prompt);
+    this.element = create("li", "turn", thumbnails(turn.images), documentCards(turn.documents), question, answer);
   }
 
   /** Draw a running turn. `prefill` is its progress, if the gateway reports any, and `stall` why it has stopped. */
@@ -78,10 +80,21 @@ function thumbnails(keys) {
   if (!keys?.length) return null;
   const items = keys.map((key) => {
     const item = create("li");
-    loadImage(key).then((blob) => item.append(blob ? picture(blob) : create("span", "hint", "This image is no longer stored.")));
+    loadAttachment(key).then((blob) => item.append(blob ? picture(blob) : create("span", "hint", "This image is no longer stored.")));
     return item;
   });
   return create("ul", "images", ...items);
+}
+
+/** Return a row of a turn's documents, or null if it has none. */
+function documentCards(documents) {
+  if (!documents?.length) return null;
+  const items = documents.map((each) => {
+    const item = create("li", "", documentCard(each));
+    loadAttachment(each.key).then((blob) => blob || item.replaceChildren(documentCard(each, "No longer stored")));
+    return item;
+  });
+  return create("ul", "documents", ...items);
 }
 
 function originSpans({ text, origins }) {

@@ -12,6 +12,7 @@ TYPES = {
     "mjs": "text/javascript",
     "svg": "image/svg+xml",
     "txt": "text/plain",
+    "woff2": "font/woff2",
 }
 ADD_SLASH = b'if (!location.pathname.endsWith("/")) location.replace(location.href.replace(/[?#]|$/, "/$&"));'
 """The one inline script of index.html. It cannot be a file, since no relative URL resolves before it has run."""
@@ -21,6 +22,7 @@ POLICY = "; ".join(
         f"script-src 'self' 'sha256-{base64.b64encode(hashlib.sha256(ADD_SLASH).digest()).decode()}'",
         "style-src 'self'",
         "img-src 'self' blob:",
+        "font-src 'self'",
         "connect-src 'self'",
         "base-uri 'none'",
         "form-action 'none'",
@@ -38,7 +40,8 @@ def routes() -> APIRouter:
     """Return the routes of the web UI's static files. They need no API key, but the UI's API calls do."""
     router = APIRouter(include_in_schema=False)
     directory = files("dsd_client.gateway") / "static"
-    for prefix, folder in (("/page", directory), ("/page/vendor", directory / "vendor")):
+    vendor = directory / "vendor"
+    for prefix, folder in (("/page", directory), ("/page/vendor", vendor), ("/page/vendor/fonts", vendor / "fonts")):
         for file in folder.iterdir():
             if media_type := TYPES.get(file.name.rpartition(".")[2]):
                 _serve(router, f"{prefix}/{file.name}", file.read_bytes(), media_type)

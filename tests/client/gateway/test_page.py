@@ -144,8 +144,15 @@ def test_vendored_libraries_have_their_version_and_licence():
     rows = re.findall(r"^\| `(\S+)` \| \S+ \| (\S+) \|.*\((\S+)\) \|$", (vendor / "README.md").read_text(), re.MULTILINE)
     assert {name for name, _, _ in rows} == {file.name for file in vendor.iterdir() if file.name.endswith("js")}
     for name, version, licence in rows:
-        assert version in (vendor / name).read_text()[:200]
+        source = (vendor / name).read_text("utf-8")
+        assert version in source[:200] or f'version:"{version}"' in source
         assert "Copyright" in (vendor / licence).read_text()
+
+
+async def test_every_font_of_the_formulas_is_served(served_gateway):
+    async with httpx.AsyncClient(base_url=f"{served_gateway.url}/page/vendor/") as http:
+        fonts = re.findall(r"url\((\S+?\.woff2)\)", (await http.get("katex.min.css")).text)
+        assert {(await http.get(font)).content[:4] for font in fonts} == {b"wOF2"}
 
 
 async def test_the_swarm_route_lists_peers_and_coverage(served_gateway, two_stages):

@@ -126,20 +126,11 @@ async def test_invalid_or_too_many_attachments_get_a_notice(seeing):
     assert await seeing.evaluate("message.offsetWidth === attachments.offsetWidth")
 
 
-DROP_TEXT_FILE = """{
-    const dataTransfer = new DataTransfer();
-    dataTransfer.items.add(new File(["hello"], "notes.txt", { type: "text/plain" }));
-    message.dispatchEvent(new DragEvent("drop", { dataTransfer, bubbles: true, cancelable: true }));
-}"""
-
-
 async def test_a_text_only_model_refuses_images_and_old_conversations_still_open(page):
     await page.evaluate(f"localStorage.setItem('dsd.conversation.a1', {VERSION_1!r}); location.hash = 'a1'")
     await until_text(page, ".user", "hi")
     await paste(page, SMALL)
     await next_frames(page)
-    assert (await page.texts("#notice"), await is_visible(page, "#attach")) == (["This model reads only text."], False)
-    await page.evaluate(DROP_TEXT_FILE)
-    await until_text(page, "#notice", "Only images can be attached.")
+    assert (await page.texts("#notice"), await page.texts("#attachments li")) == (["This model reads only text."], [])
     await exchange(page, "more", "Yes")
     assert [each["content"] for each in await page.evaluate("requests[0].messages")] == ["Be brief.", "hi", "Hello", "more"]

@@ -1,9 +1,10 @@
-// The images of saved conversations, in IndexedDB: localStorage holds only about 5 MB. docs/FORMATS.md describes the format.
+// The images and document texts of saved conversations, in IndexedDB: localStorage holds only about 5 MB.
+// docs/FORMATS.md describes the format.
 
 const DATABASE = "dsd";
 const STORE = "images";
 
-const blobs = new Map(); // by key: the images of this visit, which therefore work without storage too
+const blobs = new Map(); // by key: the attachments of this visit, which therefore work without storage too
 let database = null;
 
 function openDatabase() {
@@ -26,16 +27,16 @@ async function transact(mode, act) {
   });
 }
 
-/** Save an image, and return false if the storage is full or blocked. A key starts with its conversation's id and a dot. */
-export function saveImage(key, blob) {
+/** Save a Blob, and return false if the storage is full or blocked. A key starts with its conversation's id and a dot. */
+export function saveAttachment(key, blob) {
   blobs.set(key, blob);
   return transact("readwrite", (store) => store.put(blob, key)).then(() => true, () => false);
 }
 
-/** Return an image as a Blob, or undefined if the browser has lost it. */
-export const loadImage = async (key) => blobs.get(key) ?? transact("readonly", (store) => store.get(key)).catch(() => undefined);
+/** Return an attachment as a Blob, or undefined if the browser has lost it. */
+export const loadAttachment = async (key) => blobs.get(key) ?? transact("readonly", (store) => store.get(key)).catch(() => undefined);
 
-export function deleteImages(conversationId) {
+export function deleteAttachments(conversationId) {
   for (const key of blobs.keys()) if (key.startsWith(`${conversationId}.`)) blobs.delete(key);
   const keys = () => IDBKeyRange.bound(`${conversationId}.`, `${conversationId}/`); // "/" follows "."
   transact("readwrite", (store) => store.delete(keys())).catch(() => {});

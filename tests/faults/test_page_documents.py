@@ -1,0 +1,105 @@
+"""Text files and PDFs on the web page in Chromium. The gateway reads them, and the answers are scripted."""
+
+import asyncio
+import json
+from pathlib import Path
+
+import pytest
+
+from tests.client.documents.test_pdfs import GOOD, SCANNED
+from tests.client.gateway.chat_page import browser, next_frames, page, script_answers, send, stream
+from tests.client.gateway.conftest import client, served_gateway
+from tests.client.gateway.test_documents import SCAN_CAUSE, SHOWN
+from tests.faults.images.test_page_images import STORED_KEYS, attach, drop, start
+from tests.faults.test_page_machines import assert_fits, until_text
+
+pytestmark = pytest.mark.faults("web")
+
+__all__ = ["browser", "client", "page", "served_gateway"]
+
+FROZEN = Path(__file__).parents[1] / "stored_formats" / "documents" / "browser.json"
+STORE = """new Promise((done) => {
+    const request = indexedDB.open('dsd', 1);
+    request.onupgradeneeded = () => request.result.createObjectStore('images');
+    request.onsuccess = () => {
+        const transaction = request.result.transaction('images', 'readwrite');
+        for (const [key, text] of Object.entries(%s)) transaction.objectStore('images').put(new Blob([text]), key);
+        transaction.oncomplete = () => done(request.result.close());
+    };
+})"""
+
+
+def written(path, content):
+    path.write_bytes(content)
+    return path
+
+
+async def until_stored(page, count):
+    await page.until(f"{STORED_KEYS}.then((count) => window.stored = count) && window.stored === {count}")
+
+
+async def test_attached_and_dropped_files_are_sent_as_text_and_survive_a_reload(page, tmp_path):
+    name, markup = f"<img src=x onerror=alert(1)> {'long ' * 12}.txt", "<b>é</b> $x$"
+    await attach(page, written(tmp_path / "a.pdf", GOOD), written(tmp_path / "wrong.txt", b"Wrong."))
+    await page.click("#attachments .remove")
+    await drop(page, written(tmp_path / name, markup.encode("utf-16")))
+    await page.until("[...document.querySelectorAll('#attachments .hint')].map(one => one.textContent) == 'PDF, 3 pages,Text'")
+    await assert_fits(page, "documents-attached")
+
+    [content] = await start(page, "What differs?")
+    assert content == f"{SHOWN}\n[File: {name}]\n{markup}\n[End of file]\nWhat differs?"
+    await stream(page, "The first one is about a café.")
+    await until_stored(page, 2)
+    await page.reload()
+    await page.until("document.querySelector('#ready.yes')")
+    assert await page.texts("#turns :is(.document b, .user, img, .formula)") == ["a.pdf", name, "What differs?"]
+    await assert_fits(page, "documents-sent")
+    assert await start(page, "Why?") == [content, "Why?"]
+    await stream(page, "It says so.")
+
+    await page.evaluate("window.confirm = () => true; document.querySelector('#conversations .delete').click()")
+    await until_stored(page, 0)
+
+
+async def test_a_message_waits_for_its_files_and_is_not_sent_without_one(page, served_gateway, tmp_path, monkeypatch):
+    extract, may_finish = served_gateway.gateway.documents.extract_inline, asyncio.Event()
+
+    async def held(*arguments):
+        await may_finish.wait()
+        return await extract(*arguments)
+
+    monkeypatch.setattr(served_gateway.gateway.documents, "extract_inline", held)
+    await script_answers(page)
+    await attach(page, written(tmp_path / "a.pdf", SCANNED), written(tmp_path / "b.txt", bytes(21 << 20)))
+    await send(page, "Sum it up.")
+    assert await page.texts("#attachments .hint") == ["Reading…"] * 2
+    may_finish.set()
+    await page.until("document.getElementById('notice').textContent.includes('b.txt: it is larger than 20 MiB')")
+    assert SCAN_CAUSE[1:] in (await page.texts("#notice"))[0]
+    await assert_fits(page, "documents-refused")
+    assert await page.evaluate("[requests.length, message.value, attachments.children.length]") == [0, "Sum it up.", 0]
+    assert ["400" in complaint for complaint in page.complaints] == [True]
+    page.complaints.clear()
+
+    may_finish.clear()
+    await attach(page, written(tmp_path / "a.pdf", GOOD))
+    await send(page, "")
+    await next_frames(page)
+    may_finish.set()
+    await page.until("requests.length")
+    assert await page.evaluate("requests[0].messages[0].content") == f"{SHOWN}\nSum it up."
+
+
+async def test_a_conversation_stored_with_documents_opens_and_a_lost_one_becomes_a_note(page):
+    frozen = json.loads(FROZEN.read_text("utf-8"))
+    await page.evaluate(STORE % json.dumps(frozen["indexedDB"]))
+    await page.evaluate(f"Object.assign(localStorage, {json.dumps(frozen['localStorage'])}); location.hash = 'a1'")
+    await until_text(page, "#conversations a", "a.pdf")
+    assert await page.texts(".document :is(b, .hint)") == ["a.pdf", "PDF, 1 page"]
+    assert await start(page, "Why?") == ["[File: a.pdf]\n[Page 1]\nSand.\n[End of file]", "Why?"]
+    await stream(page, "So.")
+    await page.call("Storage.clearDataForOrigin", origin=await page.evaluate("origin"), storageTypes="indexeddb")
+    await page.reload()
+    await until_text(page, ".document .hint", "No longer stored")
+    await page.until("document.querySelector('#ready.yes')")
+    assert (await start(page, "Sure?"))[0] == "[This message had a file, which is no longer shown.]"

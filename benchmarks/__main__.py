@@ -30,6 +30,7 @@ MODULES = {
     "batch": "benchmarks.two_machines.batch",
     "chart": "benchmarks.chart",
     **{name: f"benchmarks.{group}.{name}" for group, names in GROUPS.items() for name in names},
+    "documents": "benchmarks.serving.documents",
     "many_users": "benchmarks.serving.many_users",
     "weights": "benchmarks.weights.transfer",
     "storage": "benchmarks.weights.storage",

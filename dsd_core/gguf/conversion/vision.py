@@ -46,7 +46,7 @@ def has_projector(settings: Mapping[str, Any]) -> bool:
 def text_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
     """Return the config.json of the text half, as if that were a checkpoint of its own."""
     shared = {key: settings[key] for key in ("vocab_size", "quantization_config") if key in settings}
-    is_tied = settings.get("tie_word_embeddings", False)
+    is_tied = settings.get("tie_word_embeddings")
     defaults = {"model_type": "llama", "num_attention_heads": 32}
     return {**defaults, **shared, **settings["text_config"], "tie_word_embeddings": is_tied}
 

@@ -1,5 +1,6 @@
 """A checkpoint that a user has saved is read alike by PyTorch and by the conversion, or refused with its real cause."""
 
+import json
 import random
 import shutil
 
@@ -10,12 +11,14 @@ from safetensors.numpy import load_file, save_file
 
 from dsd_core.backends.find import find_model
 from dsd_core.backends.pytorch.checkpoint import Checkpoint
-from dsd_core.errors import InvalidWeights
+from dsd_core.errors import InvalidWeights, ModelUnavailable
+from dsd_core.hub import errors
+from dsd_core.hub.remote_file import HubFile
 from dsd_core.hub.repair import DOWNLOAD_AGAIN, SAVE_AGAIN, how_to_repair
 from dsd_core.hub.repository import INDEX, SINGLE_FILE
 from dsd_core.hub.tensor_names import HEAD, PREFIXES, standard_names
 from dsd_core.model.interface import TreeRows, compute_alone
-from tests.core.gguf.hub import CHECKPOINT, serving
+from tests.core.gguf.hub import CHECKPOINT, COMMIT, serving
 from tests.core.hub.test_checkpoint_files import BOTH, change
 
 EMBEDDING = "model.embed_tokens.weight"
@@ -96,6 +99,51 @@ def test_a_hub_models_head_is_judged_like_its_local_copy(save, tmp_path, monkeyp
         model = find_model(f"{CHECKPOINT}:F32")
         assert ("output.weight" in model.weights.tensors) == has_head
         assert model.shape == find_model(f"{directory}:F32").shape
+
+
+def test_a_copy_of_the_embedding_in_a_wider_dtype_is_left_out(save):
+    def with_wider_copy(tensors):
+        embedding = tensors[EMBEDDING].astype(np.float16)
+        return tensors | {EMBEDDING: embedding, HEAD: embedding.astype(np.float32)}
+
+    assert "output.weight" not in find_model(f"{save('wider', with_wider_copy, is_tied=True)}:F32").weights.tensors
+
+
+def test_a_vision_checkpoint_is_tied_if_it_has_no_head_and_its_config_is_silent(save):
+    """transformers 4 leaves `tie_word_embeddings` out of config.json where it is true."""
+    directory = save("vision", lambda tensors: renamed("model.", "model.text_model.")(without(HEAD)(tensors)), is_tied=True)
+    text_config = json.loads((directory / "config.json").read_text())
+    (directory / "config.json").write_text(json.dumps({"model_type": "idefics3", "text_config": text_config}))
+    assert "output.weight" not in find_model(f"{directory}:F32").weights.tensors
+
+
+@pytest.mark.faults("gguf")
+def test_an_outage_of_the_hub_never_drops_a_fine_tuned_head(save, tmp_path, monkeypatch):
+    monkeypatch.setattr(errors, "PAUSES", ())
+    sample = HubFile.sample
+
+    def first_sample_fails(file, start, count):
+        monkeypatch.setattr(HubFile, "sample", sample)
+        hub.refusals.append((503, {}))
+        return sample(file, start, count)
+
+    monkeypatch.setattr(HubFile, "sample", first_sample_fails)
+    with serving(save("repository", is_tied=True), tmp_path / "home", monkeypatch) as hub:
+        with pytest.raises(ModelUnavailable):
+            find_model(f"{CHECKPOINT}:F32")
+        assert "output.weight" in find_model(f"{CHECKPOINT}:F32").weights.tensors
+
+
+@pytest.mark.faults("gguf")
+def test_a_model_that_an_earlier_release_has_cached_opens_without_waiting_for_the_hub(save, tmp_path, monkeypatch):
+    monkeypatch.setattr(errors.time, "sleep", lambda _: pytest.fail("it waits for the hub"))
+    name = f"{CHECKPOINT}:F32@{COMMIT}"
+    with serving(save("repository", with_copied_head, is_tied=True), tmp_path / "home", monkeypatch) as hub:
+        with monkeypatch.context() as earlier_release:
+            earlier_release.setattr("dsd_core.gguf.conversion.file.is_copy", lambda *_, **__: True)
+            shape = find_model(name).shape
+        hub.status = 503
+        assert find_model(name).shape == shape
 
 
 def refusal(name):

@@ -28,9 +28,11 @@ def stored_drafter(name: HubName) -> str | None:
     if is_path or not has_layers(str(name)):
         return None
     from dsd_core.hub.listing import Listing  # The hub's client takes 0.2 s to import.
+    from dsd_core.hub.remote_file import HubFile
 
     listing = Listing.remembered(name.repository_id, name.revision or "main")
-    if listing is None:
+    # A later lookup may have moved the branch to a commit that was never opened, and opening it would ask the hub.
+    if listing is None or not any(HubFile(listing, file).has_beginning for file in listing.sizes):
         return None
     pinned = str(replace(name, revision=listing.commit))
     with suppress(DsdError):

@@ -20,6 +20,7 @@ from dsd_core.backends.siblings import Sibling, find_drafter
 from dsd_core.errors import OutOfCapacity, UnsupportedModel, UsageError
 from dsd_core.fetched_drafter import FetchedDrafter
 from dsd_core.home_files import HomeFiles, State
+from dsd_core.hub.listing import Listing
 from dsd_core.hub.names import HubName
 from dsd_core.membership.recommendation import recommended_drafter
 from dsd_core.membership.record import Holding, Role
@@ -85,6 +86,17 @@ async def test_the_sibling_that_a_node_has_stored_is_used_without_a_download(
     model.tokenizer().close()
     requests = hub.lookups + hub.requests
     assert await ask(one_stage.addresses, drafter_option) == (f"{CHECKPOINT}:Q8_0 and ngram", [])
+    assert hub.lookups + hub.requests == requests
+
+
+@pytest.mark.faults("sessions")
+def test_looking_for_a_stored_drafter_never_contacts_the_hub_after_a_new_commit(hub):
+    model = find_model(f"{CHECKPOINT}:Q8_0")
+    model.runtime("cpu").download(range(model.shape.num_layers), lambda *_: None).close()
+    hub.upload(hub.directory)
+    Listing.find(CHECKPOINT, "main")
+    requests = hub.lookups + hub.requests
+    stored_drafter(HubName.parse(model.name))
     assert hub.lookups + hub.requests == requests
 
 

@@ -22,7 +22,7 @@ from dsd_core.network.cpu_tag import TAG_BYTES
 from dsd_core.network.rpc.shared_channels import SharedChannel
 from dsd_core.network.rpc.stubs import stage_stub
 from dsd_core.network.status import errors_of, unreachable
-from dsd_core.pipelines.failover.search import WAKE_WAIT_SECONDS
+from dsd_core.pipelines.failover.wakes import WAKE_WAIT_SECONDS
 from dsd_core.pipelines.model_mismatch import has_same_dimensions
 from dsd_core.pipelines.routes.load import ROUNDS
 from dsd_core.pipelines.routes.routing import Offer

@@ -219,7 +219,9 @@ class Conversation:
         was_stalled = isinstance(event, LaneWaiting) and not self.session.has_serving_lane
         self._perform_all(self._step(event))
         if isinstance(event, LaneWaiting) and self.session.has_serving_lane:
-            self._budget.timeout_from, self._alive_at = None if was_stalled else self._budget.timeout_from, self._now()
+            self._alive_at = self._now()
+            if was_stalled:
+                self._budget.stop_timeout()
         if not isinstance(event, LanePrefilled):
             return
         if (reached := self.session.furthest_prefill) > self._furthest_prefill:  # A long prefill outlasts the timeout.

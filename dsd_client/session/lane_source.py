@@ -29,8 +29,7 @@ from dsd_core.errors import DsdError, ErrorText, Fault, NoPeers, OutOfCapacity, 
 from dsd_core.model.shape import ModelShape
 from dsd_core.model.swapping import LONG_PREFIX_TOKENS
 from dsd_core.network.status import unreachable, unreached_address
-from dsd_core.pipelines.failover.health import Answered, LaneFailed, RequestEnded, Route
-from dsd_core.pipelines.failover.search import (
+from dsd_core.pipelines.failover.events import (
     Candidate,
     Fail,
     Found,
@@ -38,7 +37,6 @@ from dsd_core.pipelines.failover.search import (
     Leave,
     NoRoute,
     Open,
-    PipelineSearch,
     Prefilling,
     Probe,
     Race,
@@ -47,8 +45,10 @@ from dsd_core.pipelines.failover.search import (
     Suspended,
     Wait,
     Wanted,
-    is_full,
 )
+from dsd_core.pipelines.failover.health import Answered, LaneFailed, RequestEnded, Route
+from dsd_core.pipelines.failover.search import PipelineSearch
+from dsd_core.pipelines.failover.sweep import is_full
 from dsd_core.pipelines.failover.timers import BLIP_SECONDS
 from dsd_core.pipelines.routes.load import ROUNDS
 from dsd_core.pipelines.routes.routing import is_worth_migrating

@@ -19,7 +19,7 @@ from dsd_core.errors import DsdError, ErrorText, OutOfCapacity
 from dsd_core.network.rpc.stubs import stage_stub
 from dsd_core.network.status import errors_of
 from dsd_core.pipelines.absence import MAX_PROGRESS_SECONDS
-from dsd_core.pipelines.failover.search import is_full
+from dsd_core.pipelines.failover.sweep import is_full
 from dsd_core.pipelines.failover.timers import BLIP_SECONDS, CAPACITY_RETRY_SECONDS
 from dsd_core.tasks import TaskSet, cancel_all, run_shielded
 from dsd_core.wire.v1 import stage_pb2

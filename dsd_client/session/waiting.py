@@ -13,8 +13,9 @@ from dsd_core.errors import DsdError, Fault, PromptTooLong, Refused
 from dsd_core.model.shape import ModelShape
 from dsd_core.model.swapping import LONG_PREFIX_TOKENS
 from dsd_core.pipelines.failover.budget import WaitBudget
+from dsd_core.pipelines.failover.events import Found, NoRoute, Shortfall, Wait, Wanted
 from dsd_core.pipelines.failover.health import Witness
-from dsd_core.pipelines.failover.search import Found, NoRoute, PipelineSearch, Shortfall, Wait, Wanted
+from dsd_core.pipelines.failover.search import PipelineSearch
 from dsd_core.pipelines.failover.timers import POLL_SECONDS, PROBE_WAIT_SECONDS
 from dsd_core.reporting.missing_machines import describe_outage
 from dsd_core.reporting.swarm_wait import wait_for
@@ -22,7 +23,6 @@ from dsd_core.reporting.swarm_wait import wait_for
 log = logging.getLogger(__name__)
 
 Result = TypeVar("Result")
-
 
 
 def now() -> float:

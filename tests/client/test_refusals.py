@@ -136,7 +136,7 @@ async def test_a_swarm_of_another_model_is_refused(two_stages: InProcessSwarm, s
 async def test_uncovered_layers_raise_not_covered_with_the_layers_to_serve(
     four_stages: InProcessSwarm, target: TinyModel, held: list[int], missing: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dsd_core.pipelines.failover.search.DISCOVERY_WAIT_SECONDS", 0.0)
+    monkeypatch.setattr("dsd_core.pipelines.failover.waits.DISCOVERY_WAIT_SECONDS", 0.0)
     error = await opening([four_stages.addresses[index] for index in held], target)
     assert type(error) is NotCovered
     assert error.remedy == f"add a machine for layers {missing} with `dsd-node start --join {four_stages.addresses[held[0]]}`"

@@ -10,6 +10,21 @@ from dsd_core.membership.record import MachineInfo, PlacementInfo
 from dsd_core.network.identity import Identity
 from dsd_core.pipelines.absence import MAX_ABSENCE_SECONDS
 from dsd_core.pipelines.failover.budget import WaitBudget
+from dsd_core.pipelines.failover.events import (
+    Candidate,
+    Fail,
+    Found,
+    InQueue,
+    Leave,
+    NoRoute,
+    Open,
+    Prefilling,
+    Probe,
+    Routed,
+    Suspended,
+    Wait,
+    Wanted,
+)
 from dsd_core.pipelines.failover.health import (
     Answered,
     Failure,
@@ -22,20 +37,7 @@ from dsd_core.pipelines.failover.health import (
     Status,
     Witness,
 )
-from dsd_core.pipelines.failover.search import (
-    Candidate,
-    Fail,
-    InQueue,
-    Leave,
-    NoRoute,
-    Open,
-    PipelineSearch,
-    Probe,
-    Routed,
-    Suspended,
-    Wait,
-    Wanted,
-)
+from dsd_core.pipelines.failover.search import PipelineSearch, State
 from dsd_core.pipelines.failover.timers import SETTLE_SECONDS
 from dsd_core.pipelines.routes.routing import Links, Offer, contains, fastest_pipeline
 from tests.core.membership.conftest import HOLDING, record_of
@@ -300,3 +302,46 @@ def test_a_warm_pipeline_is_tried_again_once_if_a_blip_has_ended_within_the_swee
     request.fail(("a", "b"), error=error)
     request.step(FURTHER)
     assert request.step(routed).route == ("a", "b2")
+
+
+def test_a_search_passes_through_its_states_from_a_refusal_to_a_queue_a_wait_and_a_lane():
+    request = Request(layers=1)
+    del request.offers["a2"]
+    refused = LaneFailed(request.witness, 1, ("a",), ("a",), Failure.WRONG, FULL, 0.0)
+    routed = Routed(Candidate(("a",)))
+    for event, state in [
+        (FURTHER, State.PROBING),
+        (routed, State.OPENING),
+        (refused, State.OPENING),
+        (FURTHER, State.PROBING),
+        (routed, State.QUEUED),
+        (InQueue(), State.QUEUED),
+        (NoRoute(PeerLost()), State.QUEUED),
+        (InQueue(has_left=True), State.OPENING),
+        (FURTHER, State.PROBING),
+        (NoRoute(PeerLost()), State.WAITING),
+        (FURTHER, State.PROBING),
+        (routed, State.OPENING),
+        (Found(), State.IDLE),
+    ]:
+        request.step(event)
+        assert request.search.state is state, event
+    request.now = request.budget.deadline
+    assert (type(request.step(FURTHER)), request.search.state) == (Fail, State.FAILED)
+
+
+@pytest.mark.parametrize("winner", ["warm", "cold"])
+def test_a_race_lasts_until_the_warm_pipeline_is_back_or_the_cold_one_answers(winner):
+    request = Request(layers=1)
+    request.probe("a")
+    request.now += 100
+    request.step(FURTHER)
+    race = request.step(Routed(Candidate(("a2",), row_seconds=0.01), [Candidate(("a",), cached_tokens=2000)])).race
+    request.step(Found())
+    assert (type(request.step(Prefilling(race, 100, 1.0))), request.search.state) == (Wait, State.RACING)
+    if winner == "warm":
+        request.probe()
+        assert request.step(Prefilling(race, 200, 2.0)) == Leave()
+    else:
+        request.step(Answered(("a2",)))
+    assert request.search.state is State.IDLE

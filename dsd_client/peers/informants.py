@@ -23,7 +23,7 @@ from dsd_core.membership.departures import Departure
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord
 from dsd_core.network.seeds import NOT_ON_LAN, Seeds
-from dsd_core.pipelines.failover.timers import PROBE_WAIT_SECONDS
+from dsd_core.pipelines.failover.timers import PROBE_WAIT_SECONDS, UNWATCHED_SECONDS
 from dsd_core.pipelines.partition.sample import WHOLE_LIST
 from dsd_core.reporting.missing_machines import describe_silence
 from dsd_core.tasks import TaskSet, cancel_all, first_of
@@ -102,6 +102,8 @@ class PeerDiscovery:
             found = await _first_answer([partial(ask, each) for each in self._revocations.revoked()[:QUERY_FANOUT]], 0.0)
         self.is_unanswered = self._answers == answers
         is_cut_off = self.is_unanswered and self._refusals == refusals  # A peer that gives no list has still been reached.
+        if began - self.unanswered_at > UNWATCHED_SECONDS:  # An earlier silence may have ended meanwhile.
+            self.unanswered_since = math.inf
         self.unanswered_since = min(self.unanswered_since, began) if is_cut_off else math.inf
         self.unanswered_at = clock() if is_cut_off else self.unanswered_at
         self.silence = describe_silence([*self._last.alive, *self._last.relays]) if self.is_unanswered else None

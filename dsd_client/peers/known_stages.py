@@ -69,8 +69,8 @@ class KnownStages:
 
         A client that reaches no peer cannot tell, since the swarm may have switched back.
         """
-        record, listed = self._dialler.record_of(stage.peer), self.health.stages[stage.name].record
-        if record is None or (listed and listed.sequence >= record.sequence) or self._roster.informants.is_unanswered:
+        record, listed_sequence = self._dialler.record_of(stage.peer), self.health.stages[stage.name].sequence
+        if record is None or listed_sequence >= record.sequence or self._roster.informants.is_unanswered:
             return False
         return record.role is Role.TARGET and record.state is State.SERVING and not is_same_model(record.holding, stage.model)
 

@@ -14,9 +14,9 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 from dsd_core.errors import DsdError, Refused
-from dsd_core.membership.record import PeerRecord, State
+from dsd_core.membership.record import PeerRecord, Role, State
 from dsd_core.pipelines.absence import MAX_PROGRESS_SECONDS, LoadDeadline, is_worth_waiting, patience_seconds
-from dsd_core.pipelines.failover.timers import BLIP_SECONDS, SETTLE_SECONDS
+from dsd_core.pipelines.failover.timers import BLIP_SECONDS, SETTLE_SECONDS, UNWATCHED_SECONDS
 from dsd_core.pipelines.partition.flow import Connections
 from dsd_core.pipelines.routes.routing import contains
 
@@ -26,6 +26,8 @@ Route = tuple[Name, ...]
 
 MAX_REMEMBERED = 1024
 """The most stages, and the most strikes, that are remembered."""
+MAX_AVOIDED_SECONDS = 1800.0
+"""The longest time for which new requests avoid what has hung. If it has recovered, they lose only its speed."""
 
 
 class Status(Enum):
@@ -123,6 +125,7 @@ class WakeRequests:
 class StageHealth:
     status: Status
     span: range
+    """Its layers according to the latest news, from a probe or from a record."""
     machine: str
     since: float
     """When it left, or when it returned."""
@@ -130,19 +133,38 @@ class StageHealth:
     """When it last answered a probe as a serving stage, if ever."""
     missed_at: float = -math.inf
     blip_ends_at: float = -math.inf
-    record: PeerRecord | None = None
+    sequence: int = -1
+    """The sequence number of its latest listed record."""
     has_new_record: bool = False
     """Whether its record has changed since it last missed a probe."""
-    departure: Sighting | None = None
+    is_listed: bool = False
+    """Whether the latest peer list names it, as present or as departed."""
+    left_at: float = math.inf
+    """When it left according to that list."""
+    departure: str = ""
+    """That list's account, such as "laptop (layers 14:30) stopped answering at 21:07"."""
+    was_doubted: bool = False
+    """Whether its absence has been dated anew since it last served or was listed, because the lists omit it."""
+    is_paused: bool = False
     is_excluded: bool = False
 
     @property
     def may_return(self) -> bool:
-        return not (self.status is Status.WITHDRAWN or self.is_excluded or (self.record and self.record.is_paused))
+        return not (self.status is Status.WITHDRAWN or self.is_excluded or self.is_paused)
 
     @property
     def text(self) -> str:
-        return f"{self.departure.machine} {self.departure.how}" if self.departure else f"{self.machine} {self.status.value}"
+        return self.departure or f"{self.machine} {self.status.value}"
+
+    def date_absence(self, at: float) -> None:
+        """Note that it has been away since `at`, unless the list says that it left earlier or it has served since."""
+        self.since = max(self.served_at, min(at, self.left_at))
+
+    def doubt_absence(self, at: float) -> None:
+        """Forget why and when it left, since it may have been back until `at`."""
+        self.status, self.since = Status.SILENT, at
+        self.left_at, self.departure = math.inf, ""
+        self.is_paused = False
 
 
 @dataclass(slots=True)
@@ -158,6 +180,18 @@ class Strike:
     is_hang: bool = False
 
 
+class Hang(NamedTuple):
+    """When a caller's requests first and last met a hang, with no token through its suspects in between."""
+
+    first_at: float
+    last_at: float
+
+    @property
+    def avoided_until(self) -> float:
+        """A hang is avoided for twice as long as it has lasted, so a lasting one delays ever fewer requests."""
+        return self.last_at + min(max(SETTLE_SECONDS, 2 * (self.last_at - self.first_at)), MAX_AVOIDED_SECONDS)
+
+
 class PeerHealth:
     """Call `step` with each event. The other methods answer questions."""
 
@@ -166,11 +200,16 @@ class PeerHealth:
         self.has_answered = False
         """Whether any pipeline has ever delivered a token to this client."""
         self._strikes: list[Strike] = []
+        self._hangs: dict[tuple[str, Route], Hang] = {}
+        """The hangs by caller and suspects. They outlast their strikes."""
         self._alive: Sequence[PeerRecord] = ()
         self._loads: dict[tuple[Name, State], tuple[range, LoadDeadline, float]] = {}
         """The nodes that take over missing layers, and when a request last saw them. A restart so gains them no time."""
         self._excluded: Collection[Name] = ()
-        self._is_cut_off, self._cut_off_at, self._listed_at = False, -math.inf, -math.inf
+        self._is_cut_off = False
+        self._cut_off_at = self._listed_at = self._probed_at = -math.inf
+        self._moved_at = -math.inf
+        """When a stage was last found with other layers than before."""
         self._announced: object = None
 
     def step(self, event: Probed | Listed | LaneFailed | Answered | RequestEnded, now: float) -> list[WakeRequests]:
@@ -187,8 +226,7 @@ class PeerHealth:
                 for strike in self._own(event.witness):
                     strike.is_open = False
         self._strikes = [each for each in self._strikes[-MAX_REMEMBERED:] if is_worth_waiting(now - each.at)]
-        for strike in self._strikes:
-            strike.is_hang = strike.is_blocked and (strike.is_hang or self._hangs(strike))
+        self._update_hangs(now)
         if not isinstance(event, Probed):
             return []
         before, self._announced = self._announced, (self._serving_spans(), set(self.awaited(now)))
@@ -197,18 +235,20 @@ class PeerHealth:
     # -- stages --------------------------------------------------------------------------------------------------------
 
     def _take_probes(self, probed: Probed, now: float) -> None:
-        (cut_off_since, self._cut_off_at), self._excluded = probed.cut_off, probed.excluded
+        cut_off_since, self._cut_off_at = probed.cut_off
+        self._excluded = probed.excluded
         for name in probed.forgotten:
             self.stages.pop(name, None)
-        if self._listed_at + SETTLE_SECONDS < cut_off_since < math.inf:
-            for stage in self.absent().values():  # It may have returned or resumed since the last list, and no peer can say.
-                stage.status, stage.since, stage.record, stage.departure = Status.SILENT, cut_off_since, None, None
+        watched_since = min(cut_off_since, now)
+        if watched_since - self._probed_at > UNWATCHED_SECONDS:
+            self._doubt_absences(watched_since)
+        self._probed_at = now
         for name, seen in probed.sightings.items():
             stage = self.stages.setdefault(name, StageHealth(Status.SERVING, seen.span, seen.machine, -math.inf))
+            if seen.status in (Status.SERVING, Status.DRAINING):
+                self._note_span(stage, seen.span, now)
             if seen.status is Status.SERVING:
-                stage.since = stage.since if stage.status is Status.SERVING else now
-                stage.status, stage.span, stage.machine, stage.served_at = seen.status, seen.span, seen.machine, seen.at
-                self._loads = {key: load for key, load in self._loads.items() if (key[0], load[0]) != (name, seen.span)}
+                self._serve(name, seen, now)
             else:
                 self._miss(stage, seen, min(seen.at, cut_off_since), now)
         is_served = any(seen.status is Status.SERVING for seen in probed.sightings.values())
@@ -219,38 +259,91 @@ class PeerHealth:
         if is_served or probed.is_complete:
             self._is_cut_off = not is_served
 
+    def _doubt_absences(self, watched_since: float) -> None:
+        """Date the absences anew after a time without probes, except for those that a fresh peer list confirms.
+
+        A list that omits a machine may come from a node that has just restarted. But the machine may also be gone for good,
+        so that counts only once. So it does in a swarm that never gives a list.
+        """
+        has_lost_list = -math.inf < self._listed_at < watched_since - UNWATCHED_SECONDS
+        for stage in self.absent().values():
+            if has_lost_list:
+                stage.doubt_absence(watched_since)
+            elif not (stage.is_listed or stage.was_doubted):
+                stage.doubt_absence(watched_since)
+                stage.was_doubted = True
+
+    def _note_span(self, stage: StageHealth, span: range, now: float) -> None:
+        if span != stage.span:
+            stage.span = span
+            self._moved_at = now
+
+    def _serve(self, name: Name, seen: Sighting, now: float) -> None:
+        stage = self.stages[name]
+        if stage.status is not Status.SERVING:
+            stage.status, stage.since = Status.SERVING, now
+        stage.machine = seen.machine
+        stage.served_at = seen.at
+        stage.was_doubted = False
+        self._loads = {key: load for key, load in self._loads.items() if (key[0], load[0]) != (name, seen.span)}
+
     def _miss(self, stage: StageHealth, seen: Sighting, since: float, now: float) -> None:
         # A stage whose record has changed while nobody probed it has been back meanwhile. One that refused may have resumed.
-        is_outdated = stage.has_new_record and (stage.status is Status.WITHDRAWN or now - stage.missed_at > SETTLE_SECONDS)
-        if stage.status is Status.SERVING or is_outdated:
-            stage.status, stage.blip_ends_at = seen.status, seen.at + BLIP_SECONDS if seen.is_unanswered else -math.inf
-            stage.since = max(stage.served_at, min(since, stage.departure.at if stage.departure else math.inf))
+        was_unwatched = seen.at - stage.missed_at > UNWATCHED_SECONDS
+        has_been_back = stage.has_new_record and (was_unwatched or stage.status is Status.WITHDRAWN)
+        if stage.status is Status.SERVING or has_been_back:
+            stage.status = seen.status
+            stage.blip_ends_at = seen.at + BLIP_SECONDS if seen.is_unanswered else -math.inf
+            stage.date_absence(since)
         elif seen.status is not Status.SILENT or stage.status is not Status.WITHDRAWN:
             stage.status = seen.status
-        if last := seen if seen.status is Status.DRAINING else stage.departure:  # It may have moved since it was last asked.
-            stage.span = last.span
-        stage.machine, stage.missed_at, stage.has_new_record = seen.machine, now, False
+        stage.machine = seen.machine
+        stage.missed_at = now
+        stage.has_new_record = False
 
     def _take_list(self, listed: Listed, now: float) -> None:
-        self._alive, self._listed_at, alive = listed.alive, now, {record.peer for record in listed.alive}
+        self._alive = listed.alive
+        self._listed_at = now
         for name, left in listed.departed.items():
             stage = self.stages.setdefault(name, StageHealth(Status.SILENT, left.span, left.machine, left.at))
-            stage.since = left.at if stage.served_at == -math.inf else stage.since
+            if stage.served_at == -math.inf:
+                stage.since = left.at
+        alive = {record.peer for record in listed.alive}
         named = {record.peer for record in listed.records}
         for name, stage in list(self.stages.items()):
-            if stage.record and stage.record.is_paused and name not in named:  # It may have resumed, and be restarting now.
-                stage.record, stage.status = None, Status.SILENT if stage.status is Status.WITHDRAWN else stage.status
-            stage.departure = listed.departed.get(name)
-            if stage.departure and stage.status is not Status.SERVING:
-                stage.span, stage.since = stage.departure.span, max(stage.served_at, min(stage.since, stage.departure.at))
+            departure = listed.departed.get(name)
+            self._take_listing(stage, departure, is_listed=name in named)
+            if departure and stage.status is not Status.SERVING:
+                stage.date_absence(stage.since)
             elif stage.served_at == -math.inf and name in alive and is_worth_waiting(now - stage.since):
                 stage.status = Status.LOADING  # A departure ends with a new record, but the absence only once it serves.
             elif stage.served_at == -math.inf:
                 del self.stages[name]
         for record in listed.records:
             if known := self.stages.get(record.peer):
-                known.has_new_record |= known.record is None or record.sequence > known.record.sequence
-                known.record = record
+                self._take_record(known, record, now)
+
+    def _take_listing(self, stage: StageHealth, departure: Sighting | None, *, is_listed: bool) -> None:
+        stage.is_listed = is_listed
+        stage.left_at = departure.at if departure else math.inf
+        stage.departure = f"{departure.machine} {departure.how}" if departure else ""
+        if is_listed:
+            stage.was_doubted = False
+        elif stage.is_paused:  # It may have resumed, and be restarting now.
+            stage.is_paused = False
+            if stage.status is Status.WITHDRAWN:
+                stage.status = Status.SILENT
+
+    def _take_record(self, stage: StageHealth, record: PeerRecord, now: float) -> None:
+        is_new = record.sequence > stage.sequence
+        stage.has_new_record |= is_new
+        stage.sequence = record.sequence
+        stage.is_paused = record.is_paused
+        # A stage that is loading has moved only once it serves. But if it has left meanwhile, it returns to those layers.
+        has_left = bool(stage.departure) and stage.status is not Status.SERVING
+        is_news = has_left or (is_new and record.state is not State.JOINING)
+        if is_news and record.role is Role.TARGET and record.holding.span:
+            self._note_span(stage, record.holding.span, now)
 
     def absent(self, names: Collection[Name] | None = None) -> dict[Name, StageHealth]:
         """Return those of these stages, or of all, that do not serve. Some have left before this client could probe them."""
@@ -278,7 +371,11 @@ class PeerHealth:
         present = list(self._serving_spans(unsuited).values())
         suited = [each for name, each in self.awaited(now).items() if name not in unsuited]
         pipelines = Connections(num_layers, [*present, *(each.span for each in suited)])
-        return [each for each in suited if each.span in pipelines and each.span not in present]
+        needed = [each for each in suited if each.span in pipelines and each.span not in present]
+        if needed or self.has_pipeline(num_layers):
+            return needed
+        # A stage that no list names may have moved together with the others.
+        return [each for each in suited if not each.is_listed and each.served_at < self._moved_at]
 
     def repair_seconds_left(self, num_layers: int, now: float) -> float:
         """Return how much longer to wait for nodes that fetch or load other layers, with which they will form a pipeline.
@@ -329,8 +426,19 @@ class PeerHealth:
         self.has_answered = True
         for strike in self._strikes:
             strike.is_blocked &= not contains(route, strike.latest.suspects)
+        self._hangs = {key: hang for key, hang in self._hangs.items() if not contains(route, key[1])}
 
-    def _hangs(self, strike: Strike) -> bool:
+    def _update_hangs(self, now: float) -> None:
+        remembered = list(self._hangs.items())[-MAX_REMEMBERED:]
+        self._hangs = {key: hang for key, hang in remembered if now < hang.avoided_until + MAX_AVOIDED_SECONDS}
+        for strike in self._strikes:
+            strike.is_hang = strike.is_blocked and (strike.is_hang or self._shows_hang(strike))
+            if strike.is_hang:
+                key = strike.latest.witness.caller, strike.latest.suspects
+                known = self._hangs.get(key, Hang(strike.at, strike.at))
+                self._hangs[key] = known._replace(last_at=max(known.last_at, strike.at))
+
+    def _shows_hang(self, strike: Strike) -> bool:
         """Conclude a hang: the suspects have blocked a lane, and answered every probe before and since."""
         are_back = all(name in self.stages and self.stages[name].served_at >= strike.at for name in strike.latest.suspects)
         return strike.latest.is_admitted or (are_back and not self._explanation(strike))
@@ -367,6 +475,5 @@ class PeerHealth:
         return suspects
 
     def hung(self, caller: str, now: float) -> set[Route]:
-        """Return what has just hung for a caller. Other callers' lanes say nothing, since their prompts may be at fault."""
-        recent = (each.latest for each in self._strikes if each.is_hang and now - each.at < SETTLE_SECONDS)
-        return {failed.suspects for failed in recent if failed.witness.caller == caller}
+        """Return what has lately hung for a caller. Other callers' lanes say nothing, since their prompts may be at fault."""
+        return {suspects for (met_by, suspects), hang in self._hangs.items() if met_by == caller and now < hang.avoided_until}

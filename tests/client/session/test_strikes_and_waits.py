@@ -208,6 +208,19 @@ async def test_a_standby_lane_avoids_an_earlier_requests_hang_if_it_need_share_n
 
 
 @simulated
+async def test_a_lasting_hang_delays_only_the_first_two_of_four_chats_that_are_over_a_minute_apart(world):
+    _, b, _ = await start(world, "a", "b", "b2")
+    async with world.client(audit=None, keep=False) as client:
+        b.hang()
+        are_delayed = []
+        for _ in range(4):
+            are_delayed.append(await ask(world, client) > 5)
+            world.skip(60)
+            await asyncio.sleep(5)
+    assert are_delayed == [True, True, False, False]
+
+
+@simulated
 async def test_a_hang_in_a_prefill_is_noticed_as_soon_whenever_the_stage_checks_its_own_health(world):
     _, b, _ = await start(world, "a", "b", "b2")
     async with world.client(audit=None, keep=False) as client:

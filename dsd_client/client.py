@@ -421,6 +421,7 @@ class Client:
         start: int = 1,
         caller: str = "",
         on_prefill: Callable[[int, int], None] | None = None,
+        on_wait: Callable[[str | None], None] | None = None,
     ) -> PromptScores:
         """Return the log-probability and the `logprobs` likeliest alternatives of each prompt token from index `start` on.
 
@@ -428,13 +429,13 @@ class Client:
         """
         require(WHOLE, logprobs=logprobs, start=start)
         require(TEXT, caller=caller)
-        require(FUNCTION, on_prefill=on_prefill)
+        require(FUNCTION, on_prefill=on_prefill, on_wait=on_wait)
         tokens = await self._opener.tokens(raw_prompt(prompt))
         with as_usage_error("logprobs, start or caller cannot be used"):
             caller.encode()
             scorer = PromptScorer(tokens, logprobs=logprobs, start=start, timeout=self._timeout, on_prefill=on_prefill)
         swarm, shape = self._opener.swarm, self.target.shape
-        wait = RequestWait(swarm, shape, self._timeout, self._absence_seconds, caller=caller)
+        wait = RequestWait(swarm, shape, self._timeout, self._absence_seconds, on_wait, caller)
         return await scorer.run(swarm, shape, wait, self._opener.prefixes_of(caller))
 
     @overload

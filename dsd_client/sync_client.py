@@ -144,9 +144,12 @@ class SyncClient:
         start: int = 1,
         caller: str = "",
         on_prefill: Callable[[int, int], None] | None = None,
+        on_wait: Callable[[str | None], None] | None = None,
     ) -> PromptScores:
         """Return the log-probabilities of a prompt's tokens. See `Client.score`."""
-        return self._run(self._client.score(prompt, logprobs=logprobs, start=start, caller=caller, on_prefill=on_prefill))
+        return self._run(
+            self._client.score(prompt, logprobs=logprobs, start=start, caller=caller, on_prefill=on_prefill, on_wait=on_wait)
+        )
 
     @overload
     def chat(

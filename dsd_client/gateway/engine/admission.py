@@ -25,6 +25,9 @@ POSITION_CHANGE = 0.1
 MAX_LENT_SLOTS = 16
 """The most slots that completions lend to others while they wait for a machine. All of them go on when it is back, and a node
 refuses a peer more than 48 sessions and places in its queue. Without a limit, a short stall would release a whole batch."""
+SLOTS_PER_SENDER = 4
+"""A sender that has begun fewer completions may borrow a slot beyond that limit. Its requests may not need the absent machine,
+and a chat app sends a few at once."""
 MAX_REQUEST_CONCURRENCY = 16
 """Maximum number of one request's completions that run at a time. The rest of a batch follow as these finish."""
 
@@ -48,14 +51,18 @@ class Turn:
     on_queue: Callable[[int | None], None]
     on_wait: Callable[[str | None], None]
     """While it waits for an absent machine, it counts as queued, and others may have its slot."""
+    has_waited: Callable[[], bool]
+    """Returns whether it has done so at any time."""
 
 
 @dataclass(eq=False, slots=True)
 class _Ticket:
+    sender: Hashable
     on_position: Callable[[int | None], None]
     has_slot: asyncio.Event = field(default_factory=asyncio.Event)
     reported: int = 0
     """Its latest reported position."""
+    has_stalled: bool = False
 
 
 class Admission:
@@ -125,7 +132,8 @@ class Admission:
 
         `on_position` gets the position in this queue and then in the nodes', which is reported to the yielded turn.
         """
-        now, ticket = asyncio.get_running_loop().time, _Ticket(on_position)
+        now = asyncio.get_running_loop().time
+        ticket = _Ticket(sender, on_position)
 
         def on_queue(position: int | None) -> None:
             if position is None:
@@ -141,14 +149,15 @@ class Admission:
             else:
                 self._with_slot.discard(ticket)
                 self._stalled.add(ticket)
+                ticket.has_stalled = True
                 self._fill_slots()
 
         try:
-            await self._acquire(ticket, sender)
+            await self._acquire(ticket)
             started = now()
             try:
                 on_position(None)
-                yield Turn(on_queue, on_wait)
+                yield Turn(on_queue, on_wait, lambda: ticket.has_stalled)
             finally:
                 self._seconds += EMA_WEIGHT * (now() - started - self._seconds)
         finally:
@@ -158,17 +167,28 @@ class Admission:
             self._fill_slots()
 
     def _fill_slots(self) -> None:
-        slots = self._config.running - max(0, len(self._stalled) - MAX_LENT_SLOTS)
-        while self._queues and len(self._with_slot) < slots:
-            sender, queue = self._queues.popitem(last=False)
-            ticket, _ = queue.popitem(last=False)
-            if queue:
-                self._queues[sender] = queue
-            self._with_slot.add(ticket)
-            ticket.has_slot.set()
+        unlent_slots = max(0, len(self._stalled) - MAX_LENT_SLOTS)
+        while self._queues and len(self._with_slot) < self._config.running - unlent_slots:
+            self._give_slot(next(iter(self._queues)))
+        if not (unlent_slots and self._queues):
+            return
+        begun = Counter(ticket.sender for ticket in chain(self._with_slot, self._stalled))
+        for sender in list(self._queues):
+            while sender in self._queues and begun[sender] < SLOTS_PER_SENDER and len(self._with_slot) < self._config.running:
+                self._give_slot(sender)
+                begun[sender] += 1
 
-    async def _acquire(self, ticket: _Ticket, sender: Hashable) -> None:
-        queue = self._queues.setdefault(sender, OrderedDict())
+    def _give_slot(self, sender: Hashable) -> None:
+        """Start the first completion of a sender, whose next one then waits behind the other senders."""
+        queue = self._queues.pop(sender)
+        ticket, _ = queue.popitem(last=False)
+        if queue:
+            self._queues[sender] = queue
+        self._with_slot.add(ticket)
+        ticket.has_slot.set()
+
+    async def _acquire(self, ticket: _Ticket) -> None:
+        queue = self._queues.setdefault(ticket.sender, OrderedDict())
         queue[ticket] = None
         self._fill_slots()
         if self._queues and self._position_timer is None:
@@ -179,7 +199,7 @@ class Admission:
             if ticket in queue:
                 del queue[ticket]
                 if not queue:
-                    del self._queues[sender]
+                    del self._queues[ticket.sender]
             if not self._queues and self._position_timer is not None:
                 self._position_timer.cancel()
                 self._position_timer = None

@@ -239,11 +239,14 @@ class CompletionGroup:
                     break
                 except OutOfCapacity as full:
                     is_alone = self._running == {index} and not one_finished.is_set()
-                    if is_alone or full.retry_after is None or index in self._has_output:
+                    # All that have waited for a machine go on at once, and may overflow its queue. They take another turn.
+                    may_retry = not is_alone or self._turns[index].has_waited()
+                    if not may_retry or full.retry_after is None or index in self._has_output:
                         raise
                 finally:
                     self._running.remove(index)
-            await one_finished.wait()
+            if not is_alone:
+                await one_finished.wait()
         self._one_finished.set()
         self._one_finished = asyncio.Event()
         return finished
@@ -258,6 +261,7 @@ class CompletionGroup:
                 logprobs=request.prompt_logprobs,
                 caller=request.options.get("caller", ""),
                 on_prefill=self._report_prefill,
+                on_wait=partial(self._report_wait, index),
             )
         scores = self._scores[prompt]
         if request.max_new_tokens == 0:

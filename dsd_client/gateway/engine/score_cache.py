@@ -22,6 +22,8 @@ TTL_SECONDS = 300.0
 MIN_AWAITED_TOKENS = 32
 """A prompt waits for one that is being scored if that spares it at least this many tokens."""
 
+OnWait = Callable[[str | None], None]
+
 
 @dataclass(slots=True, eq=False)
 class _Entry:
@@ -33,6 +35,28 @@ class _Entry:
     scores: PromptScores | None = None
     expires_at: float = float("inf")
     ended: asyncio.Event = field(default_factory=asyncio.Event)
+    wait_reason: str | None = None
+    listeners: list[OnWait] = field(default_factory=list)
+    """Who learns that it waits for a machine: its own request, and the prompts that wait for it."""
+
+    def report_wait(self, reason: str | None) -> None:
+        if reason != self.wait_reason:
+            self.wait_reason = reason
+            for listener in self.listeners:
+                listener(reason)
+
+    async def wait_for(self, other: "_Entry") -> None:
+        """Wait until `other` has ended, and report its waits as this prompt's."""
+        if other.ended.is_set():
+            return
+        other.listeners.append(self.report_wait)
+        self.report_wait(other.wait_reason)
+        try:
+            await other.ended.wait()
+        finally:
+            if not other.ended.is_set():
+                other.listeners.remove(self.report_wait)
+        self.report_wait(None)
 
     def shared_tokens(self, other: "_Entry") -> int:
         """Return the number of leading tokens whose scores `other` may take from this prompt."""
@@ -52,23 +76,33 @@ class ScoreCache:
         self._entries: list[_Entry] = []
 
     async def score(
-        self, prompt: Sequence[int], *, logprobs: int, caller: str, on_prefill: Callable[[int, int], None] | None = None
+        self,
+        prompt: Sequence[int],
+        *,
+        logprobs: int,
+        caller: str,
+        on_prefill: Callable[[int, int], None] | None = None,
+        on_wait: OnWait = lambda reason: None,
     ) -> PromptScores:
         """Return what `Client.score` does for the whole prompt."""
         if not self._client.caches_prefixes:
-            return await self._client.score(prompt, logprobs=logprobs, caller=caller, on_prefill=on_prefill)
+            return await self._client.score(prompt, logprobs=logprobs, caller=caller, on_prefill=on_prefill, on_wait=on_wait)
         self._evict()
         entry, earlier = _Entry(caller, logprobs, np.array(prompt, np.int64)), list(self._entries)
+        entry.listeners.append(on_wait)
         self._entries.append(entry)
         try:
             start, known = await _longest_prefix(entry, earlier)
-            scores = await self._client.score(prompt, logprobs=logprobs, start=start, caller=caller, on_prefill=on_prefill)
+            scores = await self._client.score(
+                prompt, logprobs=logprobs, start=start, caller=caller, on_prefill=on_prefill, on_wait=entry.report_wait
+            )
             if known is not None:
                 cached = start - 1 if start == len(prompt) else scores.cached_tokens
                 scores = replace(scores, tokens=known.tokens[:start] + scores.tokens[start:], cached_tokens=cached)
             entry.scores, entry.expires_at = scores, self._now() + TTL_SECONDS
             return scores
         finally:
+            entry.listeners.clear()
             entry.ended.set()
             self._evict()
 
@@ -97,5 +131,5 @@ async def _longest_prefix(entry: _Entry, earlier: Sequence[_Entry]) -> tuple[int
 
     best = max(shared, key=shared.__getitem__, default=None)
     if best is not None and shared[best] >= best_scored()[0] + MIN_AWAITED_TOKENS:
-        await best.ended.wait()
+        await entry.wait_for(best)
     return best_scored()

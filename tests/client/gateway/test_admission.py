@@ -4,8 +4,9 @@ import asyncio
 
 import pytest
 
-from dsd_client.gateway.engine.admission import Admission, AdmissionConfig
+from dsd_client.gateway.engine.admission import MAX_LENT_SLOTS, SLOTS_PER_SENDER, Admission, AdmissionConfig
 from dsd_core.errors import OutOfCapacity
+from dsd_core.tasks import cancel_all
 from testbed.simulation.world import simulated
 
 
@@ -75,3 +76,25 @@ async def test_a_cancelled_request_leaves_the_queue():
     cancelled.cancel()
     assert await last - await first == pytest.approx(1, abs=0.01)
     assert (admission.running, admission.waiting) == (0, 0)
+
+
+@simulated
+async def test_a_batch_that_waits_for_a_machine_leaves_a_few_slots_to_every_other_sender():
+    admission, begun = Admission(AdmissionConfig(running=2)), []
+
+    async def wait_for_a_machine(sender):
+        async with admission.turn(sender=sender) as turn:
+            begun.append(sender)
+            turn.on_wait("laptop does not answer")
+            await asyncio.Event().wait()
+
+    waiting = [asyncio.create_task(wait_for_a_machine(sender)) for sender in ["batch"] * 100 + ["agent"]]
+    await asyncio.sleep(1)
+    waiting += [asyncio.create_task(wait_for_a_machine("second batch")) for _ in range(100)]
+    await asyncio.sleep(1)
+    assert (begun.count("agent"), begun.count("second batch")) == (1, SLOTS_PER_SENDER)
+    assert begun.count("batch") <= 2 + MAX_LENT_SLOTS
+    async with asyncio.timeout(5):
+        starts = await asyncio.gather(*(complete(admission, sender) for sender in ("chat", "agent", "page")))
+    assert [round(each - starts[0]) for each in starts] == [0, 0, 1], "only two run at a time"
+    await cancel_all(waiting)

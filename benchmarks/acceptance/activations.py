@@ -71,7 +71,7 @@ class Deviation:
         for params in RULES:
             claimed, tolerance = choose(logits, params).choice, self.tolerance(params)
             found = severity(claimed, choose(reference, params), tolerance)
-            if found > Severity.TIE and (cuts := near_cuts(params, edges)):
+            if found > Severity.TIE and (cuts := near_cuts(params, edges, tolerance)):
                 found = severity_at_edge(claimed, choose(reference, cuts[0]), choose(reference, cuts[1]), tolerance, edges)
             self.failed_audits += found > Severity.TIE
 

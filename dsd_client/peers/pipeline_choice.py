@@ -49,6 +49,8 @@ class RouteConstraints:
     """The KV cache tokens that every stage must be able to reserve for one session."""
     images: ImageSupport | None = None
     """The images that every stage must take. Any other stage would answer without having seen them."""
+    computes_in_fp32: bool = False
+    """Whether every stage must say that it computes in fp32."""
 
     @classmethod
     def of(cls, rule: ChoiceRule, images: ImageSupport | None = None) -> "RouteConstraints":
@@ -62,7 +64,8 @@ class RouteConstraints:
 
     def allow(self, stage: Stage) -> bool:
         is_usable = not stage.description.draining and stage.can_hold(self.tokens)
-        return is_usable and self.dtype in (None, stage.dtype) and self.are_supported_by(stage)
+        is_precise = not self.computes_in_fp32 or stage.dtype is stage.compute_dtype is DType.FLOAT32
+        return is_usable and is_precise and self.dtype in (None, stage.dtype) and self.are_supported_by(stage)
 
     def are_supported_by(self, stage: Stage) -> bool:
         description = stage.description

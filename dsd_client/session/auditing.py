@@ -47,6 +47,7 @@ from dsd_core.network.status import errors_of
 from dsd_core.pipelines.failover.timers import CAPACITY_RETRY_SECONDS, SIDE_CALL_SECONDS
 from dsd_core.tasks import first_of
 from dsd_core.wire.codec import MAX_TOP_COUNT_V1
+from dsd_core.wire.hidden import DType
 from dsd_core.wire.v1 import peer_pb2
 
 log = logging.getLogger(__name__)
@@ -95,7 +96,7 @@ class Claim:
 
     @property
     def peers(self) -> tuple[PeerId, ...]:
-        return tuple(stage.peer for stage in self.pipeline)
+        return _peers(self.pipeline)
 
     @property
     def length(self) -> int:
@@ -256,36 +257,35 @@ class Auditor:
         said = list(claim.choices)
         offsets = [said[position] for position in positions_of(blocks, len(said))]
         self.blocks_checked += len(blocks)
-        found = await self._compare(claim, offsets, checker, self._tolerance(claim, checker))
+        found = await self._compare(claim, offsets, checker)
         if found is Severity.TIE:
             self.book.passed(claim.peers, len(blocks))
             self.blocks_passed += len(blocks)
         else:
-            await self._settle(claim, offsets, checker)
+            await self._settle(claim, offsets, checker, found)
 
-    async def _settle(self, claim: Claim, offsets: Sequence[int], checker: Pipeline) -> None:
+    async def _settle(self, claim: Claim, offsets: Sequence[int], checker: Pipeline, found: Severity) -> None:
         """Resolve a disagreement between two pipelines by consulting a third."""
-        checkers = tuple(stage.peer for stage in checker)
         judge = await self._other_pipeline([*claim.pipeline, *checker], claim)
         if judge is None:
-            self.book.disputed(claim.peers, checkers)
-            log.warning("%s and %s disagree, and there is no third pipeline to decide", _named(claim.pipeline), _named(checker))
-            await _report(claim.pipeline, checker, is_outvoted=False)
-            await _report(checker, claim.pipeline, is_outvoted=False)
-            return
-        judges = tuple(stage.peer for stage in judge)
-        # Repeat the first check: all three share one tolerance, and the third may compute at a lower precision.
-        tolerance = self._tolerance(claim, checker, judge)
-        found, second = [await self._compare(claim, offsets, pipeline, tolerance) for pipeline in (checker, judge)]
+            return await self._dispute(claim, checker, "there is no third pipeline to decide")
+        checkers, judges = _peers(checker), _peers(judge)
+        if (by_judge := await self._compare(claim, offsets, judge)) > Severity.TIE:
+            self._penalize(claim.peers, [checkers, judges], min(found, by_judge), f"{_named(checker)} and {_named(judge)}")
+            return await _report(claim.pipeline, [*checker, *judge], is_outvoted=True)
+        # The judge's agreement speaks against the checker only if that is off by more than the judge's own rounding.
+        if self._tolerance(claim, judge) > self._tolerance(claim, checker):
+            found = await self._compare(claim, offsets, checker, judge)
         if found is Severity.TIE:
-            return
-        if second is Severity.TIE:
-            self._penalize(checkers, [claim.peers, judges], found, f"{_named(claim.pipeline)} and {_named(judge)}")
-            await _report(checker, [*claim.pipeline, *judge], is_outvoted=True)
-        else:
-            found = min(found, second)
-            self._penalize(claim.peers, [checkers, judges], found, f"{_named(checker)} and {_named(judge)}")
-            await _report(claim.pipeline, [*checker, *judge], is_outvoted=True)
+            return await self._dispute(claim, checker, f"{_named(judge)} computes too imprecisely to decide")
+        self._penalize(checkers, [claim.peers, judges], found, f"{_named(claim.pipeline)} and {_named(judge)}")
+        await _report(checker, [*claim.pipeline, *judge], is_outvoted=True)
+
+    async def _dispute(self, claim: Claim, checker: Pipeline, why: str) -> None:
+        self.book.disputed(claim.peers, _peers(checker))
+        log.warning("%s and %s disagree, and %s", _named(claim.pipeline), _named(checker), why)
+        await _report(claim.pipeline, checker, is_outvoted=False)
+        await _report(checker, claim.pipeline, is_outvoted=False)
 
     def _penalize(
         self, wrong: Sequence[PeerId], right: Sequence[Sequence[PeerId]], found: Severity, believed: str
@@ -300,17 +300,42 @@ class Auditor:
             self._banned.ban(peer, f"false answers ({found.name.lower()}); {believed} agree otherwise")
 
     async def _other_pipeline(self, heard: Pipeline, claim: Claim) -> Pipeline | None:
-        """Return a pipeline with at least one peer that is not in `heard`, or None if there is none."""
-        pipeline = await self._find_pipeline(heard, claim.constraints)
-        return pipeline if {stage.peer for stage in pipeline} - {stage.peer for stage in heard} else None
+        """Return a pipeline with at least one peer that is not in `heard`, or None if there is none.
 
-    async def _compare(self, claim: Claim, offsets: Sequence[int], checker: Pipeline, tolerance: float) -> Severity:
-        """Recompute the completion at `offsets` on `checker`, and return the severity of the worst mismatch."""
+        One that is as precise as the claim goes first, unless it shares more stages with `heard`, which could spoil the audit.
+        """
+        fastest = await self._find_pipeline(heard, claim.constraints)
+        if not _unheard(fastest, heard):
+            return None
+        if self._tolerance(claim, fastest) <= self._tolerance(claim):
+            return fastest
+        try:
+            other = await self._find_pipeline(heard, self._more_precise(claim, _unheard(fastest, heard)))
+        except DsdError:
+            return fastest
+        is_as_independent = _unheard(other, heard) and _shared(other, heard) <= _shared(fastest, heard)
+        return other if is_as_independent and self._tolerance(claim, other) < self._tolerance(claim, fastest) else fastest
+
+    def _more_precise(self, claim: Claim, stages: Pipeline) -> RouteConstraints:
+        """Return the constraints for an auditor without what makes `stages` less precise than the claim."""
+        is_fp32 = not self._arithmetic and coarsest_dtype(claim.pipeline) is DType.FLOAT32
+        if is_fp32 and coarsest_dtype(stages) is not DType.FLOAT32:
+            return replace(claim.constraints, computes_in_fp32=True)
+        return replace(claim.constraints, computes_in_fp32=is_fp32, failed=frozenset(names_of(stages)))  # They compress.
+
+    async def _compare(self, claim: Claim, offsets: Sequence[int], checker: Pipeline, *others: Pipeline) -> Severity:
+        """Recompute the completion at `offsets` on `checker`, and return the severity of the worst mismatch.
+
+        The rounding of the claim, of the checker and of the `others` is tolerated.
+        """
+        tolerance = self._tolerance(claim, checker, *others)
         checks = await self._verdicts(claim, offsets, checker, claim.rule.params)
         found = {offset: severity(claim.choice(offset), check, tolerance) for offset, check in checks.items()}
         doubtful = [offset for offset, level in found.items() if level > Severity.TIE]
-        arithmetic = edge_arithmetic(self._arithmetic, map(coarsest_possible, (claim.pipeline, checker)))
-        cuts = near_cuts(claim.rule.params, arithmetic)
+        pipelines = claim.pipeline, checker, *others
+        arithmetic = self._arithmetic or coarsest_dtype([stage for each in pipelines for stage in each]).value
+        arithmetic = edge_arithmetic(arithmetic, map(coarsest_possible, pipelines))
+        cuts = near_cuts(claim.rule.params, arithmetic, tolerance)
         if doubtful and cuts is not None:
             fewer, more = [await self._verdicts(claim, doubtful, checker, cut) for cut in cuts]
             for offset in doubtful:
@@ -368,6 +393,18 @@ async def _report(contradicted: Pipeline, others: Pipeline, *, is_outvoted: bool
 
 def _caches(pipeline: Pipeline, claim: Claim) -> bool:
     return claim.kept is not None and all(stage.description.shares_prefixes for stage in pipeline)
+
+
+def _peers(pipeline: Pipeline) -> tuple[PeerId, ...]:
+    return tuple(stage.peer for stage in pipeline)
+
+
+def _unheard(pipeline: Pipeline, heard: Pipeline) -> Pipeline:
+    return [stage for stage in pipeline if stage.peer not in _peers(heard)]
+
+
+def _shared(pipeline: Pipeline, heard: Pipeline) -> int:
+    return len(pipeline) - len(_unheard(pipeline, heard))
 
 
 def _named(pipeline: Pipeline) -> str:

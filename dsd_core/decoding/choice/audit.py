@@ -9,7 +9,8 @@ Rules:
 1. With an explicit rate, all of a peer's first blocks are checked, then a share of max(floor, 1 / checks passed in a row).
    BOINC's adaptive replication, but with a floor: without one, a peer could build up trust and then cheat. The default
    schedule is in audit_budget.py, and puts a peer on probation only after a mismatch.
-2. A mismatch counts only when a third pipeline has settled it, and then against the minority.
+2. A mismatch counts only when a third pipeline has settled it, and then against the minority. Each pair of pipelines has its
+   own tolerance. A third that is too imprecise to see the mismatch settles nothing, so its claim of 16 bits acquits nobody.
 3. Gross: banned at once. Mild: a strike. Strikes never expire, and three of them ban. A sliding window, such as
    "three of the last twenty", never catches a patient cheater (tests/core/decoding/choice/test_audit.py shows it).
 4. Only peers that are in neither of the other two pipelines can be blamed. If there are several, the culprit is unknown,
@@ -41,18 +42,22 @@ banned 0.25 % of honest peers, and one strike 9 %."""
 GROSS = 10.0
 """The multiple of the audit tolerance (AUDIT_TOLERANCE_NATS) above which a mismatch is gross."""
 EDGE = 0.1
-"""The allowed difference between honest machines in the probability mass that top-p keeps: about one likely token's."""
+"""The allowed difference between honest fp32 machines in the probability mass that top-p keeps: about one likely token's."""
 EDGE_SHARE, EDGE_TOKENS = 0.25, 2
-"""The allowed difference between honest machines in the tokens that top-k keeps, as a share of k and as a minimum count. In
-bf16, many tokens near the cutoff are equally likely."""
+"""The allowed difference between them in the tokens that top-k keeps, as a share of k and as a minimum count. Many tokens near
+the cutoff may be equally likely."""
 
 EDGE_RATIO = 3.0
-"""The factor by which the min-p cutoff may differ between honest machines."""
+"""The factor by which the min-p cutoff may differ between them."""
 
 QUANTISED = "quantised"
+COARSE_ARITHMETIC = frozenset({QUANTISED, "bfloat16", "float16"})
+"""The kinds of arithmetic whose logits differ by over a nat between honest machines. Their cutoffs move by the tolerance."""
 QUANTISED_TOP_K_FACTOR, QUANTISED_TOP_K_EXTRA = 3, 16
-"""How far top-k is widened for quantised weights, whose logits differ by over a nat between kernels. With the edges above, one
-honest choice in a thousand fell outside a top-k of 40 (SmolLM2-1.7B Q4_K_M)."""
+"""How far top-k is widened for them. With the edges above, one honest choice in a thousand fell outside a top-k of 40
+(SmolLM2-1.7B Q4_K_M)."""
+MAX_CUTOFF_NATS = 30.0
+"""The furthest that a cutoff is moved, which keeps its ratio finite at any temperature."""
 
 CHECKED_CANDIDATES = 8
 """The number of top tokens in an auditing pipeline's verdict, unless top-k, top-p or min-p leave fewer."""
@@ -96,16 +101,19 @@ class Severity(IntEnum):
     GROSS = 2
 
 
-def near_cuts(params: SamplingParams, arithmetic: str = "") -> tuple[SamplingParams, SamplingParams] | None:
+def near_cuts(
+    params: SamplingParams, arithmetic: str = "", tolerance: float = 0.0
+) -> tuple[SamplingParams, SamplingParams] | None:
     """Return `params` with tighter and with looser top-k, top-p and min-p cutoffs, or None if no cutoff applies.
 
     Near a cutoff, honest machines drop different tokens, so one may choose a token that the other has excluded and the
-    margin is meaningless. `severity_at_edge` uses both variants instead.
+    margin is meaningless. `severity_at_edge` uses both variants instead. In coarse arithmetic, the cutoffs move by the
+    `tolerance` in nats, and at least by that of the arithmetic at this temperature.
     """
     if params.temperature == 0 or (params.top_k == 0 and params.top_p == 1 and params.min_p == 0):
         return None
-    if arithmetic == QUANTISED:
-        ratio = math.exp(AUDIT_TOLERANCE_NATS[QUANTISED])
+    if arithmetic in COARSE_ARITHMETIC:
+        ratio = math.exp(min(max(tolerance, tolerance_nats([arithmetic], params)), MAX_CUTOFF_NATS))
         top_k = params.top_k and max(params.top_k, min(QUANTISED_TOP_K_FACTOR * params.top_k + QUANTISED_TOP_K_EXTRA, 1 << 20))
         top_p = ratio * params.top_p / (ratio * params.top_p + (1 - params.top_p))  # its odds, times the ratio
         return replace(params, top_k=1), replace(params, top_k=top_k, top_p=top_p, min_p=params.min_p / ratio)
@@ -131,7 +139,7 @@ def severity_at_edge(claimed: TokenId, fewer: Verdict, more: Verdict, tolerance:
     An honest machine's token set lies between the two, so its choice is in the looser set and scores no worse than the best
     of the tighter one. A token that is missing altogether counts only as mild.
     """
-    if arithmetic == QUANTISED:
+    if arithmetic in COARSE_ARITHMETIC:
         # Even the likeliest token, which `fewer` chooses, may have lost its place to one that is nearly as likely.
         logprobs = {candidate.token: candidate.log_prob for candidate in more.top}
         if claimed in logprobs and logprobs.get(fewer.choice, -math.inf) - logprobs[claimed] <= tolerance:

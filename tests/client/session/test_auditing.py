@@ -8,6 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -160,7 +161,7 @@ async def test_an_fp32_stage_passes_audits_by_bf16_stages(
         assert strikes(auditor, nodes) == [0, 0, 0]
 
 
-async def test_a_mismatch_within_the_bf16_judges_tolerance_gives_no_strikes(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_mismatch_within_the_bf16_judges_tolerance_is_a_dispute(monkeypatch: pytest.MonkeyPatch) -> None:
     said = stage_pb2.DescribeResponse()
     claimant, checker, judge = [
         [cast(Stage, SimpleNamespace(address=name, peer=name, dtype=DType.FLOAT32, compute_dtype=dtype, description=said))]
@@ -175,9 +176,11 @@ async def test_a_mismatch_within_the_bf16_judges_tolerance_gives_no_strikes(monk
         return {0: Verdict(TreeTokenId(1), TokenId(7), 0.2, best)}
 
     monkeypatch.setattr(Auditor, "_verdicts", a_fifth_of_a_nat_behind)
+    monkeypatch.setattr("dsd_client.session.auditing._report", AsyncMock())
     auditor = Auditor(others, BannedPeers(None), StruckPeers(None), floor=1.0)
     await auditor._audit_sample(Claim(claimant, ChoiceRule(SamplingParams()), (5,), (8,), {0: 8}))
     assert [auditor.book.standing(chain[0].peer).strikes for chain in (claimant, checker, judge)] == [0, 0, 0]
+    assert [auditor.book.suspects([chain[0].peer]) for chain in (claimant, checker, judge)] == [True, True, False]
 
 
 @pytest.mark.usefixtures("random_text_is_prose")

@@ -317,6 +317,29 @@ def test_quantisation_noise_at_a_truncation_boundary_is_a_tie_and_unlikely_token
     assert caught > 200
 
 
+@pytest.mark.parametrize("arithmetic", ["bfloat16", "float16", "quantised"])
+@pytest.mark.parametrize("temperature", [1.0, 0.6, 0.3])
+@pytest.mark.parametrize("cut", [{"top_p": 0.8}, {"top_p": 0.95, "top_k": 20}, {"min_p": 0.2}])
+def test_a_logit_error_within_the_tolerance_may_carry_a_token_over_a_cutoff(arithmetic, temperature, cut) -> None:
+    """The checker's runner-up trails by 1.8 nats more than the claimant's, as measured in 16 bits."""
+    params = SamplingParams(temperature=temperature, seed=5, **cut)
+    tolerance, doubted = tolerance_nats([arithmetic], params), 0
+    rules = [ChoiceRule(near, top_count=8) for near in (params, *near_cuts(params, arithmetic))]
+    rounded, logits = (np.array([0.0, -gap, -20.0], np.float32) for gap in (temperature, temperature + 1.8))
+    for position in range(12):
+        claimed = verdict(TreeTokenId(1), rounded, rules[0], position=position).choice
+        own, fewer, more = [verdict(TreeTokenId(1), logits, rule, position=position) for rule in rules]
+        doubted += severity(claimed, own, tolerance) > Severity.TIE
+        assert severity_at_edge(claimed, fewer, more, tolerance, arithmetic) is Severity.TIE
+        assert severity_at_edge(TokenId(2), fewer, more, tolerance, arithmetic) > Severity.TIE
+    assert doubted or "top_k" in cut
+
+
+def test_cutoffs_stay_valid_at_the_lowest_temperature() -> None:
+    _, more = near_cuts(SamplingParams(1e-9, top_p=0.5, min_p=0.1), "bfloat16")
+    assert (more.top_p, more.min_p) == (pytest.approx(1.0), pytest.approx(0.0))
+
+
 def test_an_unlisted_token_may_be_a_tie_only_if_all_listed_ones_are() -> None:
     assert severity(TokenId(9), check(2.0, *[1.5] * 7), 1.0) is Severity.TIE
     assert severity(TokenId(9), check(2.0, *[1.5] * 6, 0.5), 1.0) is Severity.GROSS

@@ -1,6 +1,6 @@
 """The failures of `dsd-node setup`. None changes the installed build."""
 
-from dsd_core.errors import DsdError
+from dsd_core.errors import DsdError, UsageError
 
 
 class DownloadFailed(DsdError):
@@ -17,6 +17,16 @@ class BuildFaulty(BuildUnusable):
 
 class GlibcTooOld(BuildUnusable):
     """The CUDA archives cannot be loaded on this distribution. The error has its own remedy, since no driver helps."""
+
+
+class Unattended(UsageError):
+    """A large download needs consent, and there is no terminal to ask for it."""
+
+    code = UsageError.code
+
+
+class Declined(DsdError):
+    """The user has refused a download. That is no failure of the command."""
 
 
 class NotPublished(BuildUnusable):

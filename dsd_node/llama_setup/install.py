@@ -14,21 +14,32 @@ import click
 from rich.console import Console
 from rich.progress import BarColumn, DownloadColumn, Progress, TransferSpeedColumn
 
-from dsd_core.backends.llama_cpp.ipc.process import gpus_of
 from dsd_core.backends.llama_cpp.native import installed_build, library
 from dsd_core.backends.llama_cpp.native.backend_libraries import UNBLOCK, is_blocked, loader_message
 from dsd_core.backends.llama_cpp.native.installed_build import RELEASE_TAGS, SETUP, Record
-from dsd_core.errors import DsdError, StorageFull, UsageError
+from dsd_core.errors import DsdError, ErrorText, StorageFull, UsageError
 from dsd_core.file_lock import try_lock
 from dsd_core.install_command import install_command
 from dsd_core.retention.deletion import Kind, delete_folder
-from dsd_node.llama_setup import archives, cpu_self_test, hardware, self_test
+from dsd_node.llama_setup import archives, hardware, self_test, wheel_comparison
 from dsd_node.llama_setup.download import download, fetch_assets
-from dsd_node.llama_setup.errors import BuildFaulty, BuildUnusable, GlibcTooOld, NotPublished
+from dsd_node.llama_setup.errors import (
+    BuildFaulty,
+    BuildUnusable,
+    Declined,
+    DownloadFailed,
+    GlibcTooOld,
+    NotPublished,
+    Unattended,
+)
 from dsd_node.llama_setup.release import Asset, Target, choose_archives
 
 DISK_FACTOR = 3
 """The disk space that an archive and its content take together, relative to the archive."""
+MAX_UNASKED_BYTES = 150_000_000
+"""The largest download that needs no consent without a terminal. The builds for CUDA and ROCm are larger, and no others."""
+MAX_SLOWDOWN = 1.1
+"""The time of llama.cpp 1.0 relative to the wheel's up to which it is preferred, for what the self-test does not measure."""
 BACKENDS = {"NVIDIA": ("cuda", "vulkan"), "AMD": ("vulkan",), "Intel": ("vulkan",), "Apple": ("metal",)}
 """The backends to try for each vendor, in order. Vulkan needs only the graphics driver, unlike ROCm and SYCL."""
 CUDA_ARCHIVE_GLIBC, CUDA_WHEEL_GLIBC = (2, 38), (2, 35)
@@ -40,7 +51,7 @@ CUDA_WHEEL_INDEX = "https://xorbitsai.github.io/xllamacpp/whl/cu128"
 class Setup:
     """One run of `dsd-node setup`. `choice` is `--backend`, or None for that of the last run.
 
-    With `no_wheel`, a build that works is installed even if the wheel uses the GPU or is as fast.
+    With `no_wheel`, a build that works is installed even if the wheel is faster.
     """
 
     def __init__(self, choice: str | None, releases: str, *, yes: bool, dry_run: bool, no_wheel: bool = False) -> None:
@@ -56,6 +67,20 @@ class Setup:
         """Raises a DsdError if no build could be installed for a GPU, or with `no_wheel` none of the preferred release."""
         if os.environ.get(library.VARIABLE):
             click.echo(f"{library.VARIABLE} is set, and takes precedence over what this command installs.")
+        try:
+            self._use_choice()
+        except Declined:
+            pass
+        except DownloadFailed as error:
+            if self._record.library or not library.packaged_libraries():
+                raise
+            raise DownloadFailed(ErrorText.of(error).after("the wheel stays in use")) from None
+        if self._no_wheel and not self._dry_run and self._record.tag != RELEASE_TAGS[0]:
+            raise BuildUnusable(f"llama.cpp {RELEASE_TAGS[0]} is not installed", "choose another --backend, or compile it")
+        if not library.packaged_libraries() and not installed_build.read_record().library:
+            click.echo(f"GGUF models need llama.cpp; run {library.INSTALL}")
+
+    def _use_choice(self) -> None:
         if self._choice == "cpu":
             with self._directory():
                 self._save(Record("cpu") if self._record.gpu_library else replace(self._record, choice="cpu"))
@@ -65,11 +90,7 @@ class Setup:
             self._use_first_of([self._choice])
         elif vendors := hardware.gpu_vendors():
             click.echo(f"Found a GPU from {' and one from '.join(vendors)}.")
-            try:
-                self._use_first_of(BACKENDS[vendors[0]])
-            except BuildUnusable:
-                self._offer_cpu_build()
-                raise
+            self._use_gpu(BACKENDS[vendors[0]])
             if vendors[0] == "AMD" and Target.of_this_machine().has_rocm:
                 click.echo(f"If you have installed AMD's ROCm, {SETUP} --backend rocm may prefill faster.")
         else:
@@ -78,43 +99,55 @@ class Setup:
                     self._save(replace(self._record, choice="auto"))
             click.echo("Found no GPU that llama.cpp supports.")
             self._offer_cpu_build()
-        if self._no_wheel and not self._dry_run and self._record.tag != RELEASE_TAGS[0]:
-            raise BuildUnusable(f"llama.cpp {RELEASE_TAGS[0]} is not installed", "choose another --backend, or compile it")
-        if not library.packaged_libraries() and not installed_build.read_record().library:
-            click.echo(f"GGUF models need llama.cpp; run {library.INSTALL}")
+
+    def _use_gpu(self, backends: Sequence[str]) -> None:
+        """Install the first of `backends` that works. Without one, a wheel that uses the GPU will do, as on a Mac."""
+        try:
+            self._use_first_of(backends)
+        except (BuildUnusable, DownloadFailed, StorageFull, Unattended) as error:
+            has_working_build = self._record.gpu_library and not isinstance(error, BuildUnusable)
+            if not (self._no_wheel or has_working_build) and _wheel_uses_gpu():
+                with self._directory():
+                    self._save(Record())
+                return click.echo(f"The wheel stays in use, and runs on the GPU: {error.cause}.")
+            if isinstance(error, BuildUnusable | Unattended):
+                self._offer_cpu_build()
+            raise
 
     def _offer_cpu_build(self) -> None:
-        """Install the CPU build if it is faster than the wheel. A failure is one line, and an error only with `no_wheel`."""
+        """Install the CPU build unless the wheel is faster. A failure is one line, and an error only with `no_wheel`."""
         # A GPU build has the same CPU kernels. The wheel for macOS has the best ones, and the archive would use Metal.
         if self._record.gpu_library or sys.platform == "darwin":
             return
-        if not (self._record.library or self._yes or self._dry_run or self._no_wheel or _has_terminal()):
-            return click.echo(f"llama.cpp's own CPU build may be faster than the wheel. To try it, run {SETUP} --yes.")
         try:
             with self._directory():
                 self._use("cpu", Target.of_this_machine())
+        except Declined:
+            pass
         except DsdError as error:
             if self._no_wheel:
                 raise
-            click.echo(f"The cpu build is not installed: {error.cause}.")
+            stays = ". The wheel stays in use" if library.packaged_libraries() and not self._record.library else ""
+            click.echo(f"The cpu build is not installed: {error.cause}{stays}.")
 
     def _use_first_of(self, backends: Sequence[str]) -> None:
         target = Target.of_this_machine()
         with self._directory():
-            has_first_choice = self._record.gpu_library and self._record.backend == backends[0]
-            if self._choice == "auto" and not (has_first_choice or self._no_wheel) and self._package_works():
-                return self._save(Record())
-            first_error = None
+            first_error: DsdError | None = None
             for backend in backends[:-1]:
                 try:
                     return self._use(backend, target)
                 except BuildUnusable as error:
                     first_error = first_error or error
                     click.echo(f"The {backend} build cannot be used: {error}.")
+                except (Unattended, Declined) as error:
+                    first_error = first_error or error
+                    click.echo(f"The {backend} build is not installed: {error}.")
             try:
-                return self._use(backends[-1], target)
+                return self._use(backends[-1], target, is_stand_in=len(backends) > 1)
             except BuildUnusable as error:
-                if isinstance(first_error, GlibcTooOld):  # A server has no Vulkan driver, and a newer one would not help.
+                # A server has no Vulkan driver, and a newer one would not help.
+                if isinstance(first_error, GlibcTooOld | Unattended):
                     click.echo(f"The {backends[-1]} build cannot be used: {error}.")
                     raise first_error from None
                 if isinstance(error, GlibcTooOld):
@@ -128,22 +161,20 @@ class Setup:
                     advice = f"install the ROCm version in the archive's name, or run {SETUP} --backend auto"
                 raise BuildUnusable(f"the {backends[-1]} build cannot be used: {error}", advice) from None
 
-    def _package_works(self) -> bool:
-        """Return whether the llama.cpp in Python's environment already uses a GPU, as the wheel for macOS does."""
-        for path in library.packaged_libraries():
-            with suppress(DsdError):
-                if gpus_of(path):
-                    return self._retest(path, "auto").passed
-        return False
+    def _use(self, backend: str, target: Target, *, is_stand_in: bool = False) -> None:
+        """Keep the installed build of `backend` if it is current and works, or else install it. Raises BuildUnusable.
 
-    def _use(self, backend: str, target: Target) -> None:
-        """Keep the installed build of `backend` if it is current and works, or else install it. Raises BuildUnusable."""
+        Only a stand-in for a better backend must prove its speed again, since the user may have added that one's wheel.
+        """
         try:
             cuda = hardware.cuda_driver() if backend == "cuda" else None
         except OSError as error:
             raise BuildUnusable(f"NVIDIA's driver does not load ({loader_message(error)})") from None
         if self._record.library and self._record.tag in RELEASE_TAGS and self._record.backend == backend:
             outcome = self._retest(self._record.library, backend, is_latest=self._record.tag == RELEASE_TAGS[0])
+            if outcome.passed and is_stand_in and (too_slow := self._too_slow(self._record.tag, backend, outcome)):
+                self._save(Record(self._record.choice))
+                raise too_slow
             if outcome.passed:
                 self._save(replace(self._record, choice=self._choice))
                 return self._update(backend, target, cuda)
@@ -185,7 +216,8 @@ class Setup:
         click.echo(f"The {backend} build of llama.cpp {tag} goes into {installed_build.root()}. It needs these downloads:")
         for asset in assets:
             click.echo(f"  {asset.size / 1e6:4.0f} MB  {asset.url}")
-        if not self._dry_run and self._is_confirmed():
+        if not self._dry_run:
+            self._require_consent(sum(asset.size for asset in assets))
             self._install(tag, backend, assets)
 
     def _retest(self, path: Path, backend: str, *, is_latest: bool = True) -> self_test.Outcome:
@@ -196,13 +228,27 @@ class Setup:
         click.echo(f"{works if outcome.passed else 'It fails'}: {outcome.says}.")
         return outcome
 
-    def _is_confirmed(self) -> bool:
+    def _require_consent(self, nbytes: int) -> None:
+        """Ask for a download if there is a terminal. Raises Declined or Unattended."""
         if self._yes:
-            return True
+            return
         with suppress(EOFError):
             if _has_terminal():
-                return input("Download? [Y/n] ").strip().lower() in ("", "y", "yes")
-        raise UsageError("there is no terminal to confirm the download", f"run {SETUP} --yes")
+                if input("Download? [Y/n] ").strip().lower() in ("", "y", "yes"):
+                    return
+                raise Declined("you have declined its download")
+        if nbytes > MAX_UNASKED_BYTES:
+            raise Unattended("there is no terminal to confirm the download", f"run {SETUP} --yes")
+
+    def _too_slow(self, tag: str, backend: str, outcome: self_test.Outcome) -> BuildUnusable | None:
+        """Return the error for a build that should give way to the wheel. A GPU backend that the user has named never does."""
+        if self._no_wheel or self._choice == backend != "cpu":
+            return None
+        if tag != RELEASE_TAGS[0]:  # It has nothing but its speed to offer.
+            return BuildUnusable(f"it is no faster than the wheel ({outcome.says})") if outcome.speedup <= 1 else None
+        if outcome.speedup * MAX_SLOWDOWN < 1:
+            return BuildUnusable(f"it is over a tenth slower than the wheel ({outcome.says})")
+        return None
 
     def _install(self, tag: str, backend: str, assets: Sequence[Asset]) -> None:
         needed, free = DISK_FACTOR * sum(asset.size for asset in assets), shutil.disk_usage(installed_build.root()).free
@@ -225,8 +271,8 @@ class Setup:
             outcome = _test(directory / installed_build.LIBRARY_NAME, backend)
             if not outcome.passed:
                 raise (BuildFaulty if outcome.is_faulty else BuildUnusable)(outcome.says)
-            if outcome.speedup <= 1 and not self._no_wheel:
-                raise BuildUnusable(f"it is no faster than the wheel ({outcome.says})")
+            if error := self._too_slow(tag, backend, outcome):
+                raise error
             self._save(record)
         finally:
             if installed_build.read_record() != record:
@@ -282,7 +328,21 @@ def _require_glibc_for_cuda() -> None:
 
 
 def _test(path: Path, backend: str) -> self_test.Outcome:
-    return cpu_self_test.run_in_child(path) if backend == "cpu" else self_test.run_in_child(path)
+    """Test a build, and time it against the wheel if that computes on the same kind of device."""
+    if backend == "cpu":
+        return wheel_comparison.run_in_child(path, "cpu")
+    outcome = self_test.run_in_child(path)
+    if not outcome.passed or wheel_comparison.wheel_with_gpu() is None:
+        return outcome
+    timed = wheel_comparison.run_in_child(path, "auto")
+    # The CPU has confirmed this build's results, so a failure here is no reason to prefer the wheel.
+    return replace(outcome, says=f"{outcome.says}; {timed.says}", speedup=timed.speedup) if timed.passed else outcome
+
+
+def _wheel_uses_gpu() -> bool:
+    """Return whether the llama.cpp in Python's environment passes the self-test on a GPU, as the wheel for macOS should."""
+    wheel = wheel_comparison.wheel_with_gpu()
+    return wheel is not None and self_test.run_in_child(wheel).passed
 
 
 def _has_terminal() -> bool:

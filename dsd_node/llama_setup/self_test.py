@@ -39,7 +39,7 @@ class Outcome:
     is_faulty: bool = False
     """Whether the GPU computed wrong results or crashed, as opposed to being absent or full."""
     speedup: float = math.inf
-    """The speed of a CPU build relative to the wheel. It is infinite for a GPU, and if no wheel works."""
+    """The speed relative to the wheel. It is infinite if no wheel works on the same kind of device."""
 
 
 def compare_with_cpu(device: str) -> Outcome:

@@ -17,7 +17,8 @@ def user_environment(home: Path) -> dict[str, str]:
     """Return this process's environment for a user with the directory `home`, without the checkout on Python's path."""
     kept = {name: value for name, value in os.environ.items() if not name.startswith(("PYTHON", "XDG_", "VIRTUAL_ENV"))}
     path = f"{home}/.local/bin:{kept['PATH']}"
-    return kept | {"HOME": str(home), "PATH": path, "UV_PYTHON": sys.executable, "DSD_BACKEND": "cpu"}
+    setup = {"DSD_BACKEND": "cpu", "DSD_RELEASES": "http://127.0.0.1"}  # Setup refuses this address, and downloads nothing.
+    return kept | setup | {"HOME": str(home), "PATH": path, "UV_PYTHON": sys.executable}
 
 
 def measure(home: Path, uv: Path) -> Table:

@@ -22,6 +22,7 @@ from dsd_core.backends.llama_cpp.native.installed_build import RELEASE_TAGS
 TAG = RELEASE_TAGS[0]
 CPU = f"llama-{TAG}-bin-ubuntu-x64.tar.gz"
 VULKAN = f"llama-{TAG}-bin-ubuntu-vulkan-x64.tar.gz"
+METAL = f"llama-{TAG}-bin-macos-arm64.tar.gz"
 CUDA = f"llama-{TAG}-bin-ubuntu-cuda-12.8-x64.tar.gz"
 CUDART = f"cudart-{CUDA}"
 

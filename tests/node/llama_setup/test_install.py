@@ -21,10 +21,10 @@ from dsd_core.backends.llama_cpp.native.installed_build import RELEASE_TAGS, Rec
 from dsd_core.errors import StorageFull, UsageError
 from dsd_core.retention.lease import Lease
 from dsd_node.commands import setup as command
-from dsd_node.llama_setup import build_status, hardware, install, release, self_test
+from dsd_node.llama_setup import build_status, hardware, install, release, self_test, wheel_comparison
 from dsd_node.llama_setup.errors import BuildUnusable, DownloadFailed
 from dsd_node.llama_setup.self_test import Outcome
-from tests.node.llama_setup.release_server import CPU, CUDA, CUDART, TAG, VULKAN, release_server, tar_of
+from tests.node.llama_setup.release_server import CPU, CUDA, CUDART, METAL, TAG, VULKAN, release_server, tar_of
 from tests.ports import free_port
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux trusts the test's certificate by SSL_CERT_FILE")
@@ -42,7 +42,7 @@ def machine(tmp_path, monkeypatch):
     monkeypatch.setattr(hardware, "gpu_vendors", lambda: machine.vendors)
     monkeypatch.setattr(build_status, "gpu_vendors", lambda: machine.vendors)
     monkeypatch.setattr(hardware, "cuda_driver", lambda: hardware.CudaDriver((12, 8), ((8, 9),)))
-    monkeypatch.setattr(install, "gpus_of", lambda path: [])
+    monkeypatch.setattr(wheel_comparison, "gpus_of", lambda path: [])
     monkeypatch.setattr(build_status, "gpus_of", lambda path: [])
     monkeypatch.setattr(self_test, "run_in_child", lambda path, *_: machine.outcomes.get(path.read_text(), Outcome(True, "ok")))
     return machine
@@ -86,16 +86,63 @@ def test_other_vendors_get_vulkan(vendor, server, machine):
     assert (server.downloads, read_record().library.read_text()) == ([VULKAN], "vulkan")
 
 
-def test_a_package_that_already_uses_the_gpu_needs_no_download(server, machine, monkeypatch, tmp_path):
-    machine.vendors = ["Apple"]
-    (tmp_path / "wheel.so").write_text("metal")
+@pytest.fixture
+def gpu_wheel(machine, monkeypatch, tmp_path):
+    (tmp_path / "wheel.so").write_text("wheel")
     monkeypatch.setattr(library, "packaged_libraries", lambda: [tmp_path / "wheel.so"])
-    monkeypatch.setattr(install, "gpus_of", lambda path: ["metal"])
-    assert "nothing to download" in setup("--yes")
-    assert server.downloads == []
-    machine.vendors = ["AMD"]
-    setup("--yes", "--no-wheel")
-    assert server.downloads == [VULKAN]
+    monkeypatch.setattr(wheel_comparison, "gpus_of", lambda path: ["a GPU"])
+
+
+@pytest.fixture
+def mac(server, machine, gpu_wheel, monkeypatch):
+    machine.vendors, server.archives[METAL] = ["Apple"], tar_of({"libllama.so": b"metal"})
+    monkeypatch.setattr(release.Target, "of_this_machine", lambda: release.Target("macos", "arm64"))
+
+
+@pytest.mark.usefixtures("mac")
+@pytest.mark.parametrize(("speedup", "tag"), [(1.2, TAG), (0.92, TAG), (0.9, "")])
+def test_a_mac_gets_1_0_unasked_unless_it_is_over_a_tenth_slower(speedup, tag, server, machine):
+    machine.outcomes["metal"] = Outcome(True, "ok", speedup=speedup)
+    last_line = setup().splitlines()[-1]
+    assert (server.downloads, read_record().tag) == ([METAL], tag)
+    assert ("The wheel stays in use" in last_line and "over a tenth slower" in last_line) == (not tag)
+    setup("--no-wheel")
+    assert read_record().tag == TAG
+    assert "nothing to download" in setup(), "a later measurement does not undo the choice"
+
+
+@pytest.mark.usefixtures("mac")
+def test_a_mac_does_not_trade_its_wheel_for_an_earlier_release_that_is_no_faster(server, machine):
+    server.archives[METAL.replace(TAG, RELEASE_TAGS[1])] = tar_of({"libllama.so": b"earlier"})
+    machine.outcomes = {"metal": Outcome(False, "wrong", is_faulty=True), "earlier": Outcome(True, "ok", speedup=0.99)}
+    assert "no faster than the wheel" in setup()
+    assert read_record() == Record()
+
+
+@pytest.mark.parametrize("kind", ["mac", "cpu_only", "a GPU"])
+@pytest.mark.parametrize("fault", ["failed", "cut", "tampered"])
+def test_a_bad_download_leaves_the_wheel_and_one_line_that_says_so(kind, fault, server, request):
+    server.status = 500 if fault == "failed" else 200
+    server.in_transit = lambda body: body[:50] if fault == "cut" else body[::-1]
+    if kind == "a GPU":
+        with pytest.raises(DownloadFailed) as raised:
+            setup()
+        lines = str(raised.value).splitlines()
+    else:
+        request.getfixturevalue(kind)
+        lines = setup().splitlines()
+    [line] = [line for line in lines if "wheel" in line]
+    assert re.search("[Tt]he wheel stays in use", line)
+    assert {"failed": "HTTP 500", "cut": "ended after 50", "tampered": "SHA-256"}[fault] in line
+    assert (read_record(), [path for path in files() if path.is_dir()]) == (Record(), [])
+
+
+@pytest.mark.usefixtures("gpu_wheel")
+def test_a_saved_backend_stands_although_the_wheel_is_faster(server, machine):
+    machine.outcomes["vulkan"] = Outcome(True, "ok", speedup=0.5)
+    setup("--backend", "vulkan")
+    setup()
+    assert (server.downloads, read_record().choice, read_record().backend) == ([VULKAN], "vulkan", "vulkan")
 
 
 @pytest.fixture
@@ -104,13 +151,11 @@ def cpu_only(server, machine):
 
 
 @pytest.mark.usefixtures("cpu_only")
-def test_without_a_gpu_or_consent_nothing_is_fetched_or_written(server):
-    server.status = 500
-    assert setup().splitlines() == [
-        "Found no GPU that llama.cpp supports.",
-        "llama.cpp's own CPU build may be faster than the wheel. To try it, run dsd setup --yes.",
-    ]
-    assert not installed_build.root().exists()
+@pytest.mark.parametrize("speedup", [1.5, 0.92])
+def test_a_cpu_gets_1_0_unasked_if_it_is_nearly_as_fast(speedup, server, machine):
+    machine.outcomes["cpu"] = Outcome(True, "ok", speedup=speedup)
+    setup()
+    assert (server.downloads, read_record().tag, read_record().backend) == ([CPU], TAG, "cpu")
 
 
 @pytest.mark.usefixtures("cpu_only")
@@ -130,7 +175,7 @@ def test_a_faster_cpu_build_is_kept_until_it_fails(server, machine):
 @pytest.mark.parametrize(
     ("outcome", "cause"),
     [
-        (Outcome(True, "0.9 times", speedup=0.9), "it is no faster than the wheel (0.9 times)"),
+        (Outcome(True, "0.9 times", speedup=0.9), "it is over a tenth slower than the wheel (0.9 times)"),
         (Outcome(False, "its logits differ", is_faulty=True), "its logits differ"),
         (None, "answered with HTTP 500"),
     ],
@@ -187,14 +232,38 @@ def test_a_dry_run_names_the_downloads_and_changes_nothing(server):
     assert (server.downloads, installed_build.root().exists()) == ([], False)
 
 
-@pytest.mark.parametrize(("answer", "downloads"), [("", [CUDA, CUDART]), ("n", [])])
-def test_a_download_needs_consent(answer, downloads, server, monkeypatch):
-    with pytest.raises(UsageError, match="no terminal to confirm the download; run dsd setup --yes"):
-        setup()
+@pytest.fixture
+def large_cuda(server, monkeypatch):
+    monkeypatch.setattr(install, "MAX_UNASKED_BYTES", len(server.archives[VULKAN]))
+
+
+@pytest.mark.usefixtures("large_cuda")
+@pytest.mark.parametrize(("answers", "downloads"), [([""], [CUDA, CUDART]), (["n", "y"], [VULKAN]), (["n", "n"], [])])
+def test_a_terminal_is_asked_for_each_download(answers, downloads, server, monkeypatch):
+    remaining = iter(answers)
     monkeypatch.setattr(install, "sys", SimpleNamespace(stdin=SimpleNamespace(isatty=lambda: True)))
-    monkeypatch.setattr("builtins.input", lambda prompt: answer)
+    monkeypatch.setattr("builtins.input", lambda prompt: next(remaining))
     setup()
-    assert server.downloads == downloads
+    assert (server.downloads, list(remaining)) == (downloads, [])
+
+
+@pytest.mark.usefixtures("large_cuda")
+def test_without_a_terminal_a_small_build_stands_in_for_a_large_one(server):
+    needs_consent = "no terminal to confirm the download; run dsd setup --yes"
+    with pytest.raises(UsageError, match=needs_consent):
+        setup("--backend", "cuda")
+    assert needs_consent in setup()
+    assert (server.downloads, read_record().backend) == ([VULKAN], "vulkan")
+    setup("--yes")
+    assert read_record().backend == "cuda"
+
+
+@pytest.mark.usefixtures("large_cuda")
+def test_an_unattended_server_without_a_vulkan_driver_gets_the_cpu_build(server, machine):
+    server.archives[CPU], machine.outcomes["vulkan"] = tar_of({"libllama.so": b"cpu"}), Outcome(False, "no driver")
+    with pytest.raises(UsageError, match="run dsd setup --yes"):
+        setup()
+    assert (server.downloads, read_record().backend) == ([VULKAN, CPU], "cpu")
 
 
 def test_vulkan_replaces_a_cuda_build_that_fails_its_self_test(server, machine):
@@ -234,7 +303,7 @@ def test_cuda_archives_are_downloaded_only_for_a_glibc_that_can_load_them(libc, 
 
 
 @pytest.mark.parametrize("has_vulkan", [False, True])
-def test_on_ubuntu_22_04_the_advice_leads_to_the_cuda_wheel(has_vulkan, server, machine, monkeypatch, tmp_path):
+def test_on_ubuntu_22_04_the_advice_leads_to_the_cuda_wheel(has_vulkan, server, machine, request):
     machine.libc, machine.outcomes["vulkan"] = ("glibc", "2.35"), Outcome(has_vulkan, "the driver lists no GPU")
     try:
         said = setup("--yes")
@@ -244,11 +313,10 @@ def test_on_ubuntu_22_04_the_advice_leads_to_the_cuda_wheel(has_vulkan, server, 
         assert "driver" not in said
     installing, next_command = map(shlex.split, re.findall("`(.*?)`", said))
     assert installing[-3:] == ["--index-url", install.CUDA_WHEEL_INDEX, library.REQUIREMENT]
-    (tmp_path / "wheel.so").write_text("cuda wheel")
-    monkeypatch.setattr(library, "packaged_libraries", lambda: [tmp_path / "wheel.so"])
-    monkeypatch.setattr(install, "gpus_of", lambda path: ["cuda"])
+    request.getfixturevalue("gpu_wheel")
+    machine.outcomes["vulkan"] = replace(machine.outcomes["vulkan"], speedup=0.7)
     assert next_command[:2] == ["dsd", "setup"]
-    assert "wheel.so ...\nIt works" in setup(*next_command[2:])
+    assert "The wheel stays in use, and runs on the GPU" in setup(*next_command[2:])
     assert (read_record(), CUDA in server.downloads) == (Record(), False)
 
 

@@ -1,5 +1,6 @@
-"""The self-test of a CPU build: a random model must give the wheel's logits, and its passes are timed against the wheel's.
+"""Compares a build with the wheel: a random model must give the same logits, and its passes are timed on both.
 
+This is the self-test of a CPU build. A GPU build takes it too if the wheel has a GPU, as on a Mac.
 `setup` runs this module as a child process, in which DSD_LLAMA_LIBRARY chooses the library of each worker that starts.
 """
 
@@ -17,6 +18,7 @@ from huggingface_hub import constants
 from numpy.typing import NDArray
 
 from dsd_core.backends.find import find_model
+from dsd_core.backends.llama_cpp.ipc.process import gpus_of
 from dsd_core.backends.llama_cpp.native import library
 from dsd_core.backends.llama_cpp.planning.random_model import LAYERS, write_random_model
 from dsd_core.errors import DsdError
@@ -33,6 +35,8 @@ PREFILL_ROWS = 64
 """The fewest rows for which llama.cpp uses all of its prefill kernels."""
 TIMING_SECONDS, MIN_ROUNDS, MAX_ROUNDS = 1.5, 3, 30
 """The time and the rounds for each size of pass. The libraries take turns, so that a changing load slows both."""
+DEVICE_VARIABLE = "DSD_DEVICE"
+"""It tells the child process the device: cpu, or auto for each library's GPU."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,21 +48,31 @@ class _Contender:
     """The results of the test's passes, [rows, vocabulary]."""
 
 
-def run_in_child(path: Path) -> Outcome:
-    """Run the self-test on the library at `path`. The model and its spans stay out of the user's cache."""
+def wheel_with_gpu() -> Path | None:
+    """Return the first library in Python's environment that lists a GPU."""
+    for path in library.packaged_libraries():
+        with suppress(DsdError):
+            if gpus_of(path):
+                return path
+    return None
+
+
+def run_in_child(path: Path, device: str) -> Outcome:
+    """Run the comparison on the library at `path`. The model and its spans stay out of the user's cache."""
     with tempfile.TemporaryDirectory(prefix="dsd-self-test-", ignore_cleanup_errors=True) as folder:
-        return self_test.run_in_child(path, __name__, {"HF_HOME": folder})
+        return self_test.run_in_child(path, __name__, {"HF_HOME": folder, DEVICE_VARIABLE: device})
 
 
-def compare_with_wheel(folder: Path, width: int = WIDTH) -> Outcome:
+def compare_with_wheel(folder: Path, width: int = WIDTH, device: str = "cpu") -> Outcome:
     """Test the library in use, with a model that is written to `folder`. Raises a DsdError if it does not load, or crashes."""
     kernels, layers = kernels_in_use(), range(LAYERS)
     write_random_model(folder / "random.gguf", width)
     model = find_model(str(folder / "random.gguf"))
     with ExitStack() as spans:
-        build, wheel = _load(model, library.find(), [layers[:1], layers[1:]], spans), None
-        with suppress(DsdError, IndexError):  # The wheel needs AVX2 on x86-64.
-            wheel = _load(model, library.packaged_libraries()[0], [layers], spans)
+        build, wheel = _load(model, library.find(), device, [layers[:1], layers[1:]], spans), None
+        packaged = next(iter(library.packaged_libraries()), None) if device == "cpu" else wheel_with_gpu()
+        with suppress(DsdError):  # The wheel needs AVX2 on x86-64.
+            wheel = _load(model, packaged, device, [layers], spans) if packaged else None
         if wheel is None:
             is_finite = bool(np.isfinite(build.logits).all())
             return Outcome(is_finite, f"{kernels}; {'no wheel works here' if is_finite else 'its logits are not finite'}")
@@ -66,15 +80,15 @@ def compare_with_wheel(folder: Path, width: int = WIDTH) -> Outcome:
         if not error <= TOLERANCE:  # NaN is wrong too
             return Outcome(False, f"its logits differ from the wheel's by {error:.0%} ({kernels})")
         prefill, decode = (_speedup(build.span, wheel.span, rows) for rows in (PREFILL_ROWS, 1))
-    says = f"{kernels}; it prefills {prefill:.2f} and decodes {decode:.2f} times as fast as the wheel"
-    return Outcome(True, says, speedup=math.sqrt(prefill * decode))
+    says = f"it prefills {prefill:.2f} and decodes {decode:.2f} times as fast as the wheel"
+    return Outcome(True, f"{kernels}; {says}" if device == "cpu" else says, speedup=math.sqrt(prefill * decode))
 
 
-def _load(model: Model, path: Path, cuts: Sequence[range], spans: ExitStack) -> _Contender:
+def _load(model: Model, path: Path, device: str, cuts: Sequence[range], spans: ExitStack) -> _Contender:
     """Run the test's passes on the library at `path`, over the spans `cuts` with all threads, and load the model for timing."""
     os.environ[library.VARIABLE] = str(path)
     os.environ.pop(THREADS_VARIABLE, None)
-    runtime = model.runtime("cpu")
+    runtime = model.runtime(device)
     logits = run_spans(runtime, cuts)
     os.environ[THREADS_VARIABLE] = "1"
     span = spans.enter_context(closing(runtime.load(range(LAYERS))))
@@ -104,4 +118,4 @@ def _run_pass(span: Span, rows: int) -> tuple[NDArray[np.float32], float]:
 
 
 if __name__ == "__main__":
-    self_test.report(lambda: compare_with_wheel(Path(constants.HF_HOME)))
+    self_test.report(lambda: compare_with_wheel(Path(constants.HF_HOME), device=os.environ[DEVICE_VARIABLE]))

@@ -11,7 +11,7 @@ import numpy as np
 
 from dsd_core.decoding.frames import MAX_HEAD_DEPTH
 from dsd_core.errors import UnsupportedModel
-from dsd_core.gguf.cuts import DRAFT_LAYERS, Cut, Cutter, Piece, position_bytes
+from dsd_core.gguf.cuts import DRAFT_LAYERS, PATTERN, WINDOW, Cut, Cutter, Piece, position_bytes
 from dsd_core.gguf.format import damaged, decode, encode
 from dsd_core.gguf.head_block import Block
 from dsd_core.gguf.hyperparameters import Hyperparameters
@@ -35,6 +35,8 @@ FINAL_TAP_ARCHITECTURES = ("deepseek4", "gpt-oss", "nemotron_h", "nemotron_h_moe
 Most others compute that layer only for the rows with logits."""
 MAX_VOCABULARY_DIFFERENCE = 0.01
 """The fraction of tokens that may differ between a head and its model. Fine-tunes rename reserved tokens."""
+BOUNDED_WINDOWS, MIN_BOUNDED_CELLS = 7, 8192
+"""The KV cache of a head with sliding layers: a window for each of six conversations, and one for their rollbacks."""
 EMBEDDING, TOKENS = "token_embd.weight", "tokenizer.ggml.tokens"
 MASK_TOKEN = "tokenizer.ggml.mask_token_id"
 
@@ -60,6 +62,16 @@ class HeadFile:
     """Set for a head that drafts several tokens in one pass."""
     unread_width: int = 0
     """The values that follow the residual streams in a tap."""
+    cells: int = 0
+    """The fixed size of its KV cache in tokens, or 0 if that is as large as the target's."""
+
+    @property
+    def fixed_cache_bytes(self) -> int:
+        return self.cells * self.position_bytes
+
+    @property
+    def bytes_per_target_cell(self) -> int:
+        return 0 if self.cells else self.position_bytes
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,7 +90,8 @@ class HeadPlan:
 
     @property
     def own_bytes(self) -> int:
-        return self.own[0].weight_bytes if self.own else 0
+        """The memory that it adds whatever the context: its own file's weights, and a KV cache of a fixed size."""
+        return (self.own[0].weight_bytes if self.own else 0) + self.file.fixed_cache_bytes
 
 
 def has_mtp_layer(weights: Weights, num_layers: int) -> bool:
@@ -156,8 +169,15 @@ def _plan_dflash(model: Hyperparameters, head: Weights, target: Weights, cutter:
     block = _block_of(model, head, _vocab_size(target))
     kind, nbytes = DSPARK if block.follows_best else DFLASH, int(position_bytes(model, None).sum())
     file = HeadFile(kind, tuple(layers.tolist()), cutter.hidden_size, nbytes, streams=cutter.streams, block=block)
-    file = replace(file, unread_width=cutter.hidden_size - cutter.streams * width)
+    file = replace(file, unread_width=cutter.hidden_size - cutter.streams * width, cells=_bounded_cells(model, base))
     return _plan_own_file(file, model, head, target, cutter)
+
+
+def _bounded_cells(head: Hyperparameters, target: Hyperparameters) -> int:
+    """Return the size of a sliding head's KV cache, or 0 for another head, or if the target's context is no longer."""
+    window = head.number(WINDOW, 0) if PATTERN in head.values else 0  # Heads like DeepSeek V4's have other caches.
+    cells = max(MIN_BOUNDED_CELLS, BOUNDED_WINDOWS * window)
+    return cells if window and cells < target.number("context_length") else 0
 
 
 def _require_tappable(layers: list[int], head: Weights, cutter: Cutter) -> None:

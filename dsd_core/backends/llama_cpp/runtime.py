@@ -146,7 +146,7 @@ class GgufRuntime:
         if self.head is None:
             return parts
         *layers, last = parts.layers
-        layers.append(replace(last, token_bytes=last.token_bytes + self.head.file.position_bytes))
+        layers.append(replace(last, token_bytes=last.token_bytes + self.head.file.bytes_per_target_cell))
         ends = replace(parts.cpu_ends, last=parts.cpu_ends.last + self.head.own_bytes)
         gpu_head, scratch = parts.gpu_head + self.head.own_bytes, parts.scratch_token_bytes + MASK_BYTES * MAX_HEAD_ROWS
         return replace(parts, layers=tuple(layers), cpu_ends=ends, gpu_head=gpu_head, scratch_token_bytes=scratch)
@@ -326,5 +326,5 @@ def _add_head(file: SpanFile, plan: HeadPlan, claim: FileClaim, progress: Progre
         path, lease = span_files.provide(directory, range(1), *plan.own, progress or (lambda loaded, total: None))
         claim.add(lease)
         head = replace(head, path=path)
-    weight_bytes, position_bytes = file.weight_bytes + plan.own_bytes, file.position_bytes + head.position_bytes
+    weight_bytes, position_bytes = file.weight_bytes + plan.own_bytes, file.position_bytes + head.bytes_per_target_cell
     return replace(file, head=head, weight_bytes=weight_bytes, position_bytes=position_bytes)

@@ -12,7 +12,9 @@ from dsd_core.pipelines.memory.tiers import TOLERANCE, SpanEstimate
 MIN_CONTEXT_SHARE = 3 / 4
 """The share of a span's context that a head must leave, unless it leaves TARGET_CONTEXT."""
 SPARED_CONTEXT_SHARE = 0.9
-"""The share that a head must leave in any case if it spares the context."""
+"""The share that a head must leave if it spares the context, unless it leaves AMPLE_CONTEXT and MIN_CONTEXT_SHARE."""
+AMPLE_CONTEXT = 131_072
+"""The whole context of most models. Gemma 4's KV cache is so small that a head's weights alone take a tenth of a longer one."""
 HEADLESS_SHARE = 1 - 4 * TOLERANCE
 """The share of the target context that a span states at most if its head does not fit. It misses that target by more than a
 profile's interpolation can err."""
@@ -26,7 +28,8 @@ def has_room(alone: SpanEstimate, with_head: SpanEstimate | None, *, spares_cont
     if with_head is None or with_head.layer_units > MAX_DRAFTER_SLOWDOWN * alone.layer_units:
         return False
     if spares_context:
-        return with_head.context >= SPARED_CONTEXT_SHARE * alone.context
+        is_ample = with_head.context >= max(AMPLE_CONTEXT, MIN_CONTEXT_SHARE * alone.context)
+        return is_ample or with_head.context >= SPARED_CONTEXT_SHARE * alone.context
     return with_head.context >= min(TARGET_CONTEXT, MIN_CONTEXT_SHARE * alone.context)
 
 

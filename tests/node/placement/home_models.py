@@ -3,10 +3,12 @@
 from collections.abc import Callable
 from pathlib import Path
 
+import numpy as np
+
 from dsd_core.gguf.format import TensorShape, Value, encode, lay_out
 from tests.core.gguf.real_sizes import Q4_K, Q6_K, Shapes, attention, mlp
 
-Q8_0, MXFP4 = 8, 39
+Q5_0, Q8_0, MXFP4 = 6, 8, 39
 
 
 def write(
@@ -56,6 +58,23 @@ def gpt_oss_120b(folder: Path) -> Path:
     shapes |= {f"{name}_exps": (*shape, 128) for name, shape in mlp(2880, 2880).items()}
     outer = TensorShape(Q8_0, (2880, 201_088))
     return write(folder / "gpt-oss.gguf", settings, outer, [shapes] * 36, lambda _, name: MXFP4 if "exps" in name else Q8_0)
+
+
+def gemma4_26b(folder: Path) -> Path:
+    """Every sixth layer attends to all tokens, with two wide KV heads."""
+    slides = np.arange(30) % 6 < 5
+    (settings, wide), (_, narrow) = attention(2816, 16, 2, 512), attention(2816, 16, 8, 256)
+    settings |= {"attention.head_count_kv": np.where(slides, 8, 2).astype(np.int32), "context_length": 262_144}
+    settings |= {"attention.sliding_window": 1024, "attention.sliding_window_pattern": slides, "feed_forward_length": 2112}
+    settings |= {"attention.key_length_swa": 256, "attention.value_length_swa": 256}
+    settings |= {"expert_count": 128, "expert_used_count": 8, "expert_feed_forward_length": 704}
+    mixture = mlp(2816, 2112) | {f"{name}_exps": (*shape, 128) for name, shape in mlp(2816, 704).items()}
+    layers = [(narrow if is_sliding else wide) | mixture for is_sliding in slides]
+
+    def type_of(layer: int, name: str) -> int:  # Rows of 704 or 2,112 values have no K-quantisation.
+        return Q4_K if "down" not in name else Q8_0 if layer % 2 else Q5_0
+
+    return write(folder / "gemma4.gguf", settings, TensorShape(Q6_K, (2816, 262_144)), layers, type_of)
 
 
 def with_lookup_table(folder: Path, architecture: str, rows: int) -> Path:

@@ -103,4 +103,5 @@ class LlamaHead:
         if (session := self._sessions.get(kv_cache)) is None:
             return 0
         size = self._ask("head size", session=session.id).fields
-        return int(size["cells"] * self._file.position_bytes + size["pending_bytes"])
+        cells = min(size["cells"], self._file.cells or size["cells"])
+        return int(cells * self._file.position_bytes + size["pending_bytes"])

@@ -55,6 +55,8 @@ class LoadWeights(Request):
     deterministic: bool = False
     head: str | None = None
     """The file with the draft head, if there is one."""
+    head_cells: int = 0
+    """The fixed size of the head's KV cache, if it has one."""
     taps_last_layer: bool = False
     yarn: tuple[float, int] | None = None
 
@@ -74,6 +76,7 @@ class LoadWeights(Request):
             threads=threads,
             deterministic=deterministic,
             head=str(file.head.path or file.path) if file.head else None,
+            head_cells=file.head.cells if file.head else 0,
             taps_last_layer=file.head is not None and file.num_layers in file.head.layers,
             yarn=file.yarn,
         )

@@ -101,7 +101,8 @@ class HeadContext:
         self._yarn = request.yarn
         self._width: int = self._calls.llama_model_n_embd_out(model)
         self._vocabulary: int = self._calls.llama_vocab_n_tokens(self._calls.llama_model_get_vocab(model))
-        self.cells = HeadCells(_window(self._calls, model))
+        self.cells = HeadCells(_window(self._calls, model), is_bounded=bool(request.head_cells))
+        self._fixed_cells = request.head_cells
         self._context: int | None = None
         self._sequence: int | None = None
         """The sequence of the session that drafts now."""
@@ -114,7 +115,8 @@ class HeadContext:
         """Create the context beside the target's, which has `cells` cells. Without memory for it, nothing is drafted."""
         self._target, self._target_cells, self._threads = target, cells, threads
         params = self._calls.llama_context_default_params()
-        params.n_ctx, params.n_seq_max, params.kv_unified = cells + DRAFT_CELLS, self.cells.num_sequences, True
+        params.n_ctx = self._fixed_cells or cells + DRAFT_CELLS
+        params.n_seq_max, params.kv_unified = self.cells.num_sequences, True
         params.n_batch = params.n_ubatch = max(MAX_HEAD_ROWS, params.n_seq_max)
         params.n_threads = params.n_threads_batch = threads
         params.ctx_other = target

@@ -37,6 +37,10 @@ class KvCache:
             raise RollbackRefused("llama.cpp has no snapshot of the recurrent state", "replay its tokens")
         raise RuntimeError("llama.cpp cannot roll back this model's KV cache")
 
+    def remove_before(self, sequence: int, stop: int) -> None:
+        """Drop a sequence's cells before the position `stop`. The others keep their positions."""
+        self._calls.llama_memory_seq_rm(self._memory, sequence, 0, stop)
+
     def copy(self, source: int, target: int, start: int, stop: int) -> None:
         """Share the cells at positions [start, stop) with another sequence. A `stop` of -1 means all the rest."""
         self._calls.llama_memory_seq_cp(self._memory, source, target, start, stop)

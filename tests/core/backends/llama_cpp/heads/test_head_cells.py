@@ -6,6 +6,7 @@ from random import Random
 
 import pytest
 
+from dsd_core.backends.llama_cpp.worker import head_cells
 from dsd_core.backends.llama_cpp.worker.head_cells import HeadCells
 
 CAPACITY = 100
@@ -67,3 +68,60 @@ def test_a_session_has_its_own_cells_or_learns_of_their_loss(seed):
             cache.sessions.free(other)
             cache.sessions.copy(session, other, len(texts[other]))
     assert 0 < losses < 100
+
+
+class BoundedCache:
+    """Each sequence maps positions to cells, since it may have lost its first ones."""
+
+    WINDOW = 10
+
+    def __init__(self):
+        self.sequences, self.addresses = defaultdict(dict), count()
+        self.sessions = HeadCells(self.WINDOW, is_bounded=True)
+        self.sessions.attach(self, CAPACITY)
+
+    def remove(self, sequence, start):
+        self.sequences[sequence] = {at: cell for at, cell in self.sequences[sequence].items() if at < start}
+
+    def remove_before(self, sequence, stop):
+        self.sequences[sequence] = {at: cell for at, cell in self.sequences[sequence].items() if at >= stop}
+
+    def copy(self, source, target, start, stop):
+        positions = range(start, stop if stop >= 0 else 1 << 30)
+        self.sequences[target] |= {at: cell for at, cell in self.sequences[source].items() if at in positions}
+
+    def save_sequence(self, sequence):
+        return {at: value for at, (_, value) in self.sequences[sequence].items()}
+
+    def restore_sequence(self, sequence, values):
+        self.sequences[sequence] |= {at: (next(self.addresses), value) for at, value in values.items()}
+        assert len({cell for cells in self.sequences.values() for cell in cells.values()}) <= CAPACITY
+        return True
+
+    def decode(self, session, start, values):
+        """Return the session's values by position after the pass."""
+        sequence = self.sessions.swap_in(session, start, len(values))
+        self.restore_sequence(sequence, dict(enumerate(values, start)))
+        self.sessions.pin(sequence, start)
+        return self.save_sequence(sequence)
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_sessions_in_a_bounded_cache_lose_only_cells_before_their_windows(seed, monkeypatch):
+    monkeypatch.setattr(head_cells, "ROLLBACK_CELLS", 12)
+    monkeypatch.setattr(head_cells, "TRIMMED_CELLS", 7)
+    cache, random, texts = BoundedCache(), Random(seed), defaultdict(list)
+    for _ in range(400):
+        session, other = random.sample(range(4), 2)
+        start, values = max(0, len(texts[session]) - random.randrange(2)), [random.random()] * random.randint(2, 8)
+        text = texts[session] = texts[session][:start] + values
+        held = cache.decode(session, start, values)
+        assert held == dict(list(enumerate(text))[-len(held) :])
+        assert len(held) >= min(len(text), cache.WINDOW)
+        if random.random() < 0.1:
+            cache.sessions.swap_out(session)
+        if random.random() < 0.05:
+            texts[other] = list(text)
+            cache.sessions.free(other)
+            cache.sessions.copy(session, other, len(text))
+    assert min(map(len, texts.values())) > 2 * CAPACITY

@@ -1,0 +1,45 @@
+"""What Gemma 4 26B's draft head costs it. Only headers exist, with the published dimensions."""
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from dsd_core.gguf.draft_heads import MASK_TOKEN, plan_head
+from dsd_core.gguf.format import TensorShape, encode, lay_out
+from dsd_core.gguf.local_file import LocalFile
+from dsd_core.gguf.weights import Weights
+from dsd_core.pipelines.memory.head_room import has_room
+from tests.core.gguf.real_sizes import attention, mlp
+from tests.node.placement.home_models import Q8_0, gemma4_26b
+from tests.node.placement.test_homes import pc, plan_of
+
+
+def dflash_head(plan, path):
+    """Four of its five layers slide over 2,048 tokens."""
+    settings, shapes = attention(2816, 32, 8, 128)
+    settings |= {"block_count": 5, "block_size": 16, "target_layers": np.array([2, 7, 12, 18, 23, 28], np.int32)}
+    settings |= {"attention.sliding_window": 2048, "attention.sliding_window_pattern": np.arange(5) < 4}
+    metadata = {f"dflash.{key}": value for key, value in settings.items()} | {"general.architecture": "dflash", MASK_TOKEN: 4}
+    layers = {f"blk.{layer}.{name}": shape for layer in range(5) for name, shape in (shapes | mlp(2816, 5632)).items()}
+    tensors = {f"{name}.weight": TensorShape(Q8_0, shape) for name, shape in (layers | {"fc": (6 * 2816, 2816)}).items()}
+    layout = lay_out({key: encode(value) for key, value in metadata.items()}, tensors)
+    with path.open("wb") as file:
+        file.write(layout.header)
+        file.truncate(layout.nbytes)
+    return plan_head(Weights.of([LocalFile.open(path)]), plan.source.weights, plan.source.cutter)
+
+
+def test_the_heads_memory_does_not_grow_with_the_context(tmp_path):
+    plan = plan_of(gemma4_26b(tmp_path), pc(60))
+    runtimes = plan.runtime.with_head(dflash_head(plan, tmp_path / "head.gguf")), plan.runtime
+    short, long = (-np.diff([each.size(tokens).span_bytes(plan.all_layers) for each in runtimes]) for tokens in (8192, 262_144))
+    assert short == long < 0.8e9
+
+
+@pytest.mark.sampled("sessions")
+@pytest.mark.parametrize(("gib", "start", "has_head"), [(23.2, 0, True), (15.2, 15, True), (11.2, 18, True), (19.2, 0, False)])
+def test_the_head_is_loaded_wherever_it_leaves_an_ample_context(gib, start, has_head, tmp_path):
+    plan, span = plan_of(gemma4_26b(tmp_path), pc(28, ("cuda", gib, 800))), range(start, 30)
+    with_head = replace(plan, runtime=plan.runtime.with_head(dflash_head(plan, tmp_path / "head.gguf")))
+    assert has_room(plan.estimate(span), with_head.estimate(span), spares_context=True) == has_head

@@ -1,4 +1,4 @@
-"""Logs the warnings of llama.cpp, which a worker writes to its stderr. They are its only report of a silent fallback."""
+"""Logs the warnings of llama.cpp, which a worker writes to its stderr."""
 
 import logging
 import re
@@ -11,8 +11,9 @@ MAX_KINDS = 32
 ROUTINE = re.compile(
     r"n_ctx_(per_)?seq|full-size SWA cache|unused tensor|embeddings required|find a memory slot"
     r"|control-looking token|special_eo[gstm]_id|EOG|not using mmap|mmap enabled|dummy tokens"
+    r"|Flash Attention over K/V rows|running DENSE attention|not compatible with Grok|Phi SWA"
 )
-"""What DSD causes on purpose, or what nearly every published file causes, without any effect."""
+"""What DSD causes on purpose, what nearly every published file causes, and what a backend or an architecture always lacks."""
 
 _logged: set[str] = set()
 

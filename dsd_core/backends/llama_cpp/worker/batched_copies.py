@@ -3,6 +3,8 @@
 llama.cpp makes one copy for each tensor and each run of neighbouring cells, and waits for the GPU every time. Sessions that
 decode together take cells in turn, so their runs are a few cells long. The copies are therefore recorded instead, and runs that
 lie close together are moved in one, along with the cells between them.
+
+Only releases before 1.0 need this. The GPU backends of 1.0 move many runs in one call, which is not recorded.
 """
 
 import ctypes as C

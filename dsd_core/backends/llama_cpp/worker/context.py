@@ -43,6 +43,7 @@ from dsd_core.backends.llama_cpp.worker.batch import REMOVE, PassPlan, memory_at
 from dsd_core.backends.llama_cpp.worker.batch_invariance import AppendOnlyCache, use_reference_kernels
 from dsd_core.backends.llama_cpp.worker.batched_copies import CopyBatcher
 from dsd_core.backends.llama_cpp.worker.blas import restrict_blas
+from dsd_core.backends.llama_cpp.worker.cpu_fallbacks import CpuFallbacks
 from dsd_core.backends.llama_cpp.worker.cpu_turns import CpuTurns, queue_directory
 from dsd_core.backends.llama_cpp.worker.error_log import collect_errors, load_failure, log_error, reason_of, watch_log
 from dsd_core.backends.llama_cpp.worker.fused_ops import KV_ROWS_ENABLED, create_context
@@ -148,6 +149,7 @@ class _Span:
         devices = choose_all(devices_of(self._library, self._device), self._device)
         self._gpus = [self._calls.ggml_backend_dev_get(device.index) for device in devices if device.kind != CPU]
         self._copies = CopyBatcher(self._calls, self._gpus)
+        self._fallbacks = CpuFallbacks(self._calls, self._gpus, self._device)
         self._placement = TensorPlacement(self._calls, devices, fields)
         self._kv_cache_type = request.kv_cache_type
         self._cpu_moe: bool = fields["cpu_moe"]
@@ -465,7 +467,8 @@ class _Span:
 
     def _decode(self, plan: PassPlan, rows: Array, tensors: PassTensors) -> list[Array]:
         """Run one pass. Return its logits or hidden states, and its taps. Any failure but OutOfCapacity ends the process."""
-        batch, handler = plan.batch(None if self._has_entry else rows), tensors.begin(rows)
+        batch = plan.batch(None if self._has_entry else rows)
+        handler = self._fallbacks.watching(tensors.begin(rows), plan.rows)
 
         def attempt() -> bool:
             code = self._runner.decode(self._context, batch, handler)

@@ -77,6 +77,11 @@ def log_error(text: str) -> None:
     _log(ERROR, f"{text}\n".encode(), None)
 
 
+def log_warning(text: str) -> None:
+    """Log a warning that llama.cpp does not give like one of its own."""
+    _log(WARNING, text.encode(), None)
+
+
 def first_error() -> str:
     """Return the first error that llama.cpp has logged in this process, or ""."""
     return _log.first_error and reason_of([_log.first_error])

@@ -28,6 +28,14 @@ GRAPH_COMPUTE, GRAPH_OPTIMIZE, BACKEND_DEVICE = 13, 16, 17
 """Pointer indices in the struct ggml_backend: of two functions, and of `device`, which follows the functions."""
 SUCCESS, FAILED = 0, -1
 """Values of ggml_status."""
+COMPUTE_FLAG = 16
+"""The ggml_tensor_flag that the nodes of a graph's unused branches lack. Early releases have neither."""
+SIZING_NODES = 32
+"""A piece of about one layer, which is sure to have matrix products.
+
+Vulkan limits the FLOPs of a submission by those of the previous graph, so that a slow GPU's driver does not time out. After a
+graph without products there is no limit, so the next one must be this short.
+"""
 _piece_ids = count(1 << 63)
 """Ids for graphs, apart from ggml's own. CUDA replays a graph whose id it knows without comparing its nodes."""
 
@@ -38,6 +46,7 @@ _GraphCompute = C.CFUNCTYPE(C.c_int, P, P)
 Optimize = C.CFUNCTYPE(None, P, P, P)
 _SIGNATURES: dict[str, tuple[Any, ...]] = {
     "ggml_backend_dev_backend_reg": (P, P),
+    "ggml_backend_name": (C.c_char_p, P),
     "ggml_backend_synchronize": (None, P),
     "ggml_graph_get_tensor": (P, P, C.c_char_p),
 }
@@ -49,6 +58,8 @@ class FoundTensor(NamedTuple):
     name: bytes
     address: int
     elements: int
+    is_first: bool
+    """Whether it is a node, and its split computes nothing before it."""
 
 
 class GraphSplit:
@@ -69,6 +80,9 @@ class GraphSplit:
         """The graph of each range of nodes that has been launched."""
         self._done = 0
         self._status = SUCCESS
+        self._is_vulkan: bool = calls.ggml_backend_name(backend).startswith(b"Vulkan")
+        self._sizing_stop = self._length
+        """Where the next piece ends at the latest. See SIZING_NODES."""
 
     def is_current(self) -> bool:
         """Return whether the split at its address is still this one. llama.cpp gives those of a new graph new ids."""
@@ -76,7 +90,7 @@ class GraphSplit:
 
     def run(self, handler: Callable[["GraphSplit"], None]) -> int:
         """Let `handler` compute it, and return a ggml_status."""
-        self._done, self._status = 0, SUCCESS
+        self._done, self._status, self._sizing_stop = 0, SUCCESS, self._length
         if self._length:  # `IdleHead` empties those after the exit.
             handler(self)
         return self._status
@@ -85,6 +99,10 @@ class GraphSplit:
     def nodes(self) -> NDArray[np.intp]:
         """The addresses of its tensors in the order of computation, shape [nodes]."""
         return _array_at(self._graph.nodes, self._graph.n_nodes, np.intp)
+
+    @property
+    def device(self) -> int | None:
+        return P.from_address(self._backend + BACKEND_DEVICE * POINTER_BYTES).value
 
     def find(self, names: tuple[bytes, ...]) -> list[FoundTensor]:
         """Return those of the named tensors that it has, in the order of computation."""
@@ -103,9 +121,18 @@ class GraphSplit:
 
     def launch(self, stop: int) -> None:
         """Start the nodes before the index `stop` that have not run yet, without waiting for them."""
+        if self._sizing_stop < stop:
+            sizing_stop, self._sizing_stop = self._sizing_stop, self._length
+            self.launch(sizing_stop)
         if stop > self._done and self._status == SUCCESS:
             piece = self._pieces.get((self._done, stop)) or self._cut(self._done, stop)
             self._status, self._done = self._compute(self._backend, C.addressof(piece)), stop
+            if self._is_vulkan and piece.n_nodes < SIZING_NODES:
+                self._sizing_stop = stop + SIZING_NODES
+
+    def skip(self, stop: int) -> None:
+        """Leave out the nodes before the index `stop`."""
+        self._done = stop
 
     def wait(self) -> None:
         """Wait for the device, which also copies the split's inputs asynchronously."""
@@ -127,7 +154,12 @@ class GraphSplit:
         offset = nodes.find(pointer := tensor.to_bytes(POINTER_BYTES, sys.byteorder))
         while offset > 0 and offset % POINTER_BYTES:
             offset = nodes.find(pointer, offset + 1)
-        return FoundTensor(max(0, offset) // POINTER_BYTES, name, tensor, math.prod(Tensor.from_address(tensor).ne[:]))
+        place, found = max(0, offset) // POINTER_BYTES, Tensor.from_address(tensor)
+        is_first = offset >= 0 and bool(found.flags & COMPUTE_FLAG) and not self._computes_before(place)
+        return FoundTensor(place, name, tensor, math.prod(found.ne[:]), is_first)
+
+    def _computes_before(self, place: int) -> bool:
+        return any(Tensor.from_address(int(node)).flags & COMPUTE_FLAG for node in self.nodes[:place])
 
 
 class GraphRunner:

@@ -7,6 +7,7 @@
 
 llama.cpp may run a pass as several micro-batches of consecutive rows, each with a graph of its own.
 The device pauses at each of these tensors, except where the last micro-batch only reads an output of its graph.
+An entry that begins its split is not computed at all, which spares the device a launch.
 """
 
 from collections.abc import Callable, Collection, Sequence
@@ -60,6 +61,8 @@ class _Access:
 
     columns: slice
     writes: list[Step] = field(default_factory=list)
+    is_entry: bool = False
+    """Whether the first write replaces all of it."""
     result: int | None = None
     """The index of the array into which it is read, after the writes."""
 
@@ -87,7 +90,7 @@ class PassTensors:
         self._marker = b""
         for stream in streams:
             if stream.entry:
-                self._accesses[stream.entry] = _Access(stream.columns, [partial(self._upload, stream.columns)])
+                self._accesses[stream.entry] = _Access(stream.columns, [partial(self._upload, stream.columns)], is_entry=True)
             if stream.exit:
                 self._accesses[stream.exit] = _Access(stream.columns, result=0)
         self._required = set(self._accesses)
@@ -145,7 +148,7 @@ class PassTensors:
         found = split.find(tuple(self._accesses))
         if self._rope is not None and all(tensor.name != self._marker for tensor in found):
             self._write_positions(split, self._rope)
-        for place, name, tensor, elements in found:
+        for place, name, tensor, elements, is_first in found:
             access = self._accesses[name]
             start = self._held[name].stop % self._rows if name in self._held else 0
             stop = min(start + elements // (access.columns.stop - access.columns.start), self._rows)
@@ -153,6 +156,8 @@ class PassTensors:
             if stop == self._rows and name in self._outputs and not access.writes:
                 self._unread.append((access, tensor, rows))
             else:
+                if access.is_entry and is_first:
+                    split.skip(place + 1)
                 split.launch(place + 1)
                 split.wait()
                 for write in access.writes:

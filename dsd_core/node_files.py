@@ -38,6 +38,8 @@ class NodeState:
     """The requests and tokens that it has served, or "" before the first."""
     problem: str = ""
     """What keeps the node from being of use to its swarm, and the remedy."""
+    fallback: str = ""
+    """That the node computes with the fallback for llama.cpp 1.0, and what that costs its model."""
 
     def lines(self) -> dict[str, str]:
         """Return the texts by their labels in the node's terminal."""

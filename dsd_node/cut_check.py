@@ -7,7 +7,7 @@ from itertools import combinations
 import numpy as np
 from numpy.typing import NDArray
 
-from dsd_core.model.interface import Output, Runtime, TreeRows, compute_alone
+from dsd_core.model.interface import Output, Runtime, Span, TreeRows, compute_alone
 from dsd_core.pipelines.memory.model_parts import ModelSize
 from dsd_core.wire.hidden import DType, HiddenStates
 
@@ -15,6 +15,8 @@ MAX_WHOLE_BYTES = 2 << 30
 """A model up to this size is checked whole. Of a larger one, only the fewest layers that can be split are loaded."""
 TOLERANCE = 0.2
 """The relative error that rounding can explain. A GPU may fuse other operations at a cut; a wrong cut is off by about 1."""
+MIXTURE_TEXTS = 3
+"""How many texts a mixture may try. Rounding can give a row another expert, which moves it as far as a wrong cut would."""
 
 FRAMES = (
     (range(1, 13), range(12), ()),
@@ -44,8 +46,21 @@ def _halves(span: range, size: ModelSize) -> tuple[range, range] | None:
     return next(((span[:at], span[at:]) for at in places if size.refused.isdisjoint((span, span[:at], span[at:]))), None)
 
 
-def run_spans(runtime: Runtime, spans: Sequence[range]) -> NDArray[np.float32]:
-    """Run `FRAMES` through consecutive spans, loaded one at a time. Return the logits or hidden states, [rows, width]."""
+def cut_error(runtime: Runtime, halves: tuple[range, range], *, is_mixture: bool) -> float:
+    """Return the `relative_error` of two spans against their layers in one piece. A wrong cut is wrong for every text."""
+    whole = range(halves[0].start, halves[1].stop)
+    for text in range(MIXTURE_TEXTS if is_mixture else 1):
+        error = relative_error(run_spans(runtime, halves, text), run_spans(runtime, [whole], text))
+        if not error > TOLERANCE:  # Another text would not excuse NaN.
+            break
+    return error
+
+
+def run_spans(runtime: Runtime, spans: Sequence[range], text: int = 0) -> NDArray[np.float32]:
+    """Run `FRAMES` through consecutive spans, loaded one at a time. Return the logits or hidden states, [rows, width].
+
+    Each number `text` gives other inputs.
+    """
     outputs = [Output(None, None)] * len(FRAMES)
     for layers in spans:
         with closing(runtime.load(layers)) as span, closing(span.reserve(32)) as memory:
@@ -54,8 +69,8 @@ def run_spans(runtime: Runtime, spans: Sequence[range]) -> NDArray[np.float32]:
                 for node, parent in zip(ids, parents, strict=True):
                     positions[node] = positions[parent] + 1
                 nodes, depths = np.array(ids), np.array([positions[node] for node in ids])
-                hidden = None if span.starts else outputs[number].hidden or _noise(len(ids), span.hidden_size, span.states)
-                tokens, asked = nodes * 97 % span.vocab_size, range(len(ids) * span.ends)
+                hidden = None if span.starts else outputs[number].hidden or _noise(len(ids), span, text)
+                tokens, asked = (nodes * 97 + text) % span.vocab_size, range(len(ids) * span.ends)
                 rows = TreeRows(memory, nodes, np.array(parents), depths, freed, tokens, hidden, asked)
                 outputs[number] = compute_alone(span, rows)
     return np.concatenate([_values(output) for output in outputs])
@@ -67,8 +82,9 @@ def relative_error(found: NDArray[np.float32], expected: NDArray[np.float32]) ->
     return float((errors / np.maximum(expected.std(axis=1), 1e-30)).max())
 
 
-def _noise(rows: int, width: int, dtype: DType) -> HiddenStates:
-    values = np.random.default_rng(rows).standard_normal((rows, width), np.float32)
+def _noise(rows: int, span: Span, text: int) -> HiddenStates:
+    width, dtype = span.hidden_size, span.states
+    values = np.random.default_rng(rows + 100 * text).standard_normal((rows, width), np.float32)
     stored = (values.view(np.uint32) >> 16).astype(np.uint16) if dtype is DType.BFLOAT16 else values.astype(dtype.value)
     return HiddenStates(dtype, rows, width, stored.tobytes())
 

@@ -14,6 +14,7 @@ import grpc.aio
 from dsd_core import toy_model
 from dsd_core.backends.capabilities import compute_dtype, gguf_architecture
 from dsd_core.backends.llama_cpp.ipc.process import SPIN_ALONE, SPIN_SHARED, SPIN_VARIABLE
+from dsd_core.backends.llama_cpp.native.fallback import fallback_note
 from dsd_core.backends.llama_cpp.planning.dry_run import require_loadable
 from dsd_core.cli.stop_signals import DRAIN_SECONDS, stop_signal
 from dsd_core.disk.sweeping import sweep_daily
@@ -308,6 +309,7 @@ class Node:
         presence, current = self._presence, self._current
         began = time.monotonic()
         span = await self._loader.load(presence.mover)  # A move may change the current model meanwhile.
+        self._status.fallback = fallback_note(current.plan.runtime.build, current.plan.source.architecture)
         self._late.remove_awaited()  # those of an `UnloadedStage`
         presence.offer_weights(current.plan)  # Peers can now get these layers here too.
         services = SpanServices(

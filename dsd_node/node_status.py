@@ -53,6 +53,8 @@ class NodeStatus:
         """Set while there is a `pause`."""
         self.waits_for = ""
         """What the current step of the start lacks, under --wait."""
+        self.fallback = ""
+        """The `fallback_note` for the node's build and model."""
         self.has_loaded = False
         """Whether the node has loaded a span since the process started."""
         self.records: Callable[[], list[PeerRecord]] = list

@@ -8,6 +8,7 @@ from dsd_client.bench.swarm_facts import CLIENT, LinkFacts, MachineFacts, SwarmF
 from dsd_client.bench.timed_run import Ending, Prefill, TimedRun
 from dsd_client.results import Stats
 from dsd_core.activations.choice import AMPLE_BANDWIDTH
+from dsd_core.backends.llama_cpp.native.fallback import REMEDY, fallback_cost, is_fallback
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.decoding.costs import CostCurve
 from dsd_core.sizes import format_bytes
@@ -54,6 +55,7 @@ def render(facts: SwarmFacts, run: TimedRun) -> str:
         " ".join(_shared_cores(machine) for machine in machines if machine.shares_cpu_with),
         "## Builds",
         _table(("machine", "DSD", "backend"), map(_build_row, machines)),
+        _fallbacks(facts),
         "## Links",
         _table(("link", "RTT (ms)", "bandwidth (Mbit/s)"), map(_link_row, facts.links)),
         "## Stage self-tests",
@@ -212,6 +214,14 @@ def _build_row(machine: MachineFacts) -> Sequence[str]:
     said = machine.platform
     is_idle_client = machine.label == CLIENT and not said.backend
     return machine.label, _literal(said.dsd_version), "-" if is_idle_client else _literal(said.backend)
+
+
+def _fallbacks(facts: SwarmFacts) -> str:
+    labels = [stage.machine.label for stage in facts.stages if is_fallback(stage.machine.platform.backend)]
+    if not labels:
+        return ""
+    cost = fallback_cost(facts.model.architecture)
+    return f"**On the fallback for llama.cpp 1.0: {', '.join(labels)}.** There, {cost}. On such a machine, {REMEDY}."
 
 
 def _link_row(link: LinkFacts) -> Sequence[str]:

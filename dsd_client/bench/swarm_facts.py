@@ -83,6 +83,7 @@ class ModelFacts:
     activations: str
     draft_head: str
     """The kind of the last stage's draft head, or "" if there is no usable one."""
+    architecture: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,6 +141,7 @@ def facts_of(target: TargetModel, client: MachineFacts, stages: Sequence[Stage])
         vocab_size=shape.vocab_size,
         activations=", ".join(dict.fromkeys(hop_formats(stages))) or activations_of(stages).value,
         draft_head=head.kind if head else "",
+        architecture=target.architecture,
     )
     return SwarmFacts(model, client, described, links)
 

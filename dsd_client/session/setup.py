@@ -33,7 +33,7 @@ AUTO_LANES = 1
 With streaming, a second lane is at best 8 % faster, often no faster and sometimes slower, and doubles the wasted computation
 (`python -m benchmarks simulated --lanes 2`).
 """
-NEAR_TIE_NATS = {"float32": 1e-4, "bfloat16": 5e-2, "float16": 1e-2, "quantised": 0.5}
+NEAR_TIE_NATS = {"float32": 1e-4, "bfloat16": 5e-2, "float16": 1e-2, "quantised": 0.5, "quantised mixture": 0.5}
 """The margin in nats below which a token choice is a near tie, by the stages' dtype or quantised arithmetic.
 
 Of 220 choices of SmolLM2 (Q4_1) that changed with different kernels, 215 had a smaller margin (`python -m benchmarks margins`).

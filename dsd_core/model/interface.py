@@ -346,7 +346,7 @@ class Model(Protocol):
 
     @property
     def arithmetic(self) -> str:
-        """The rounding of matrix products: "quantised", or "" if it follows from `Runtime.dtype`."""
+        """The rounding of matrix products: "quantised", "quantised mixture", or "" if it follows from `Runtime.dtype`."""
 
     def with_settings(self, settings: ModelSettings) -> "Model":
         """Return the model with settings that are in force. It must have none. Raises UnsupportedModel."""

@@ -28,9 +28,9 @@ from dsd_launcher.ports import choose_ports, is_taken
 from dsd_launcher.saved_setup import chosen
 from dsd_node.__main__ import cli as node_cli
 from dsd_node.commands.doctor import check_firewall, check_gpu, check_libraries, check_sysmem_fallback
-from dsd_node.commands.findings import Finding, Level
+from dsd_node.commands.findings import Finding, Level, check_fallback
 from dsd_node.commands.status import findings_of
-from dsd_node.llama_setup.build_status import outdated_build, unused_gpu
+from dsd_node.llama_setup.build_status import fallback_in_use, outdated_build, unused_gpu
 from dsd_node.membership.machine_report import published_name
 from dsd_node.reachability.announced_address import evidence_of_members, investigate
 from dsd_node.reachability.port_mapping import router_host
@@ -52,6 +52,11 @@ async def examine(home: Home, setup: Setup, state: State | None) -> Facts:
         evidence = evidence_of_members(Address.parse(announce), peer, swarm.present, departed, home.node_dir)
         address = await investigate(evidence, peer, router, swarm.seen_host)
 
+    checks = []
+    if has_node:
+        checks = await asyncio.to_thread(_check_machine, setup, listen, own, is_running=state is not None)
+        checks += await asyncio.to_thread(_check_fallback, home)
+
     return Facts(
         name=published_name(chosen(setup, node_cli, "name"), is_private=True) or "this machine",
         peer=peer,
@@ -59,7 +64,7 @@ async def examine(home: Home, setup: Setup, state: State | None) -> Facts:
         release=installed_release(),
         state=state,
         has_network=bool(local_hosts()),
-        checks=await asyncio.to_thread(_check_machine, setup, listen, own, is_running=state is not None) if has_node else [],
+        checks=checks,
         free_bytes=_free_bytes(root(), home.directory),
         router_host=router,
         address=address,
@@ -78,14 +83,14 @@ def check_without_setup(home: Home) -> list[Finding]:
         says = "this machine only relays; `dsd doctor` on any member tests the paths to it"
     elif any((path / last_swarm.FILE).exists() for path in (node_directories() if is_default else [home.directory])):
         says = "this machine's node is stopped; `dsd-node start` runs it again, and `dsd-node doctor` checks it"
-    return [Finding("swarm", Level.NOTE, says), *checks, *check_gpu("auto")]
+    return [Finding("swarm", Level.NOTE, says), *checks, *check_fallback(fallback_in_use()), *check_gpu("auto")]
 
 
 def check_volunteers_nodes(home: Home) -> list[Finding]:
     """Report the nodes that `dsd-node start` runs on this machine, or in the directory that the user has named."""
     nodes = running_nodes(None if home.directory == Home().directory else home.directory)
     note = Finding("node", Level.NOTE, "`dsd-node start` runs a node here; `dsd-node doctor` tests its network")
-    return [finding for state in nodes.values() for finding in (note, *findings_of(state))]
+    return [finding for state in nodes.values() for finding in (note, *findings_of(state), *check_fallback(state.fallback))]
 
 
 def _seeds(home: Home, setup: Setup, peer: PeerId | None, listen: Address | None) -> Seeds:
@@ -115,6 +120,12 @@ def _check_machine(setup: Setup, listen: Address, own: PeerRecord | None, *, is_
     elif own and own.role is not Role.RELAY:
         found.append(Finding("GPU", Level.OK, "; ".join(filter(None, (gpu or "none is in use", own.machine.layout)))))
     return [*found, *check_sysmem_fallback()] if gpu else found
+
+
+def _check_fallback(home: Home) -> list[Finding]:
+    """Only a running node knows its model's architecture, and so what the fallback costs it."""
+    node = running_nodes(home.node_dir).get(home.node_dir)
+    return check_fallback(node.fallback if node else fallback_in_use())
 
 
 def _free_bytes(*directories: Path) -> dict[str, int]:

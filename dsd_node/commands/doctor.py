@@ -17,7 +17,9 @@ from dsd_core.backends.capabilities import gguf_architecture
 from dsd_core.backends.find import find_model
 from dsd_core.backends.llama_cpp.ipc.process import gpus_of, preferred_library
 from dsd_core.backends.llama_cpp.native import library
+from dsd_core.backends.llama_cpp.native.fallback import fallback_note
 from dsd_core.backends.llama_cpp.native.installed_build import SETUP
+from dsd_core.decoding.choice.audit import MIXTURE
 from dsd_core.errors import AddressInUse, DsdError, Fault, InvalidSpan
 from dsd_core.hub.repository import one_line
 from dsd_core.install_command import install_command
@@ -35,10 +37,10 @@ from dsd_core.network.tls.certificates import peer_id_at
 from dsd_core.network.transport import Secure
 from dsd_core.node_files import NodeState
 from dsd_core.wire.v1 import peer_pb2
-from dsd_node.commands.findings import Finding, Level, has_no_errors, print_findings, print_json
+from dsd_node.commands.findings import Finding, Level, check_fallback, has_no_errors, print_findings, print_json
 from dsd_node.commands.libraries import require_sound_libraries
 from dsd_node.commands.status import findings_of
-from dsd_node.cut_check import TOLERANCE, choose_cut, relative_error, run_spans
+from dsd_node.cut_check import TOLERANCE, choose_cut, cut_error
 from dsd_node.listening import bind
 from dsd_node.llama_setup.build_status import kernels_in_use, outdated_build, unused_cpu_build, unused_gpu
 from dsd_node.llama_setup.self_test import SAMPLE_GGUF, compare_with_cpu
@@ -72,6 +74,7 @@ async def doctor(config: NodeConfig, running: NodeState | None = None) -> bool:
     A `running` node has taken the memory, so its own report stands for the checks of the model.
     """
     found = [*findings_of(running), check_libraries()] if running else await _machine(config)
+    found += check_fallback(running.fallback) if running else []
     if running and config.device != "cpu":
         found += await asyncio.to_thread(check_sysmem_fallback)
     found += [*await asyncio.to_thread(check_firewall, config.listen), *await _network(config)]
@@ -94,7 +97,7 @@ async def _machine(config: NodeConfig) -> list[Finding]:
     except DsdError as error:
         return [*found, Finding("model", Level.WRONG, str(error))]
     found.append(Finding("model", Level.OK, f"{plan.source.name}, {plan.source.shape.num_layers} layers"))
-    found.append(_device(plan.runtime))
+    found += [_device(plan.runtime), *check_fallback(fallback_note(plan.runtime.build, plan.source.architecture))]
     try:
         layers = _named_layers(config, plan)
     except DsdError as error:
@@ -249,7 +252,7 @@ def _cut(plan: ServingPlan) -> Finding:
             halves = choose_cut(runtime, GIB)
         assert halves is not None, "the embedded model can be split"
         whole = range(halves[0].start, halves[1].stop)
-        error = relative_error(run_spans(runtime, halves), run_spans(runtime, [whole]))
+        error = cut_error(runtime, halves, is_mixture=plan.source.arithmetic == MIXTURE)
     except DsdError as failure:
         return Finding("cut", Level.WRONG, str(failure))
     says = f"layers {whole.start}:{whole.stop} of {name}, cut at {halves[0].stop} on {runtime.device},"

@@ -31,6 +31,11 @@ class Finding:
         return f"{self.level:<8}{self.subject:<14}{f'{self.machine}: ' * bool(self.machine)}{self.says}"
 
 
+def check_fallback(note: str) -> list[Finding]:
+    """Return the finding for a `fallback_note`, if there is one. The fallback works, so it is no warning."""
+    return [Finding("llama.cpp", Level.NOTE, note)] if note else []
+
+
 def has_no_errors(found: Sequence[Finding]) -> bool:
     return all(finding.level is not Level.WRONG for finding in found)
 

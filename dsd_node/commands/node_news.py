@@ -66,7 +66,7 @@ async def follow_node(config: NodeConfig, status: NodeStatus, say: Callable[[str
             if layout != judged_layout:
                 judged_layout, state = layout, await asyncio.to_thread(with_standing, state, own, records, departed)
             activity, problem = _activity(status, own), describe_problem(status.problem)
-            state = replace(state, activity=activity, problem=problem, work=_work(own) or state.work)
+            state = replace(state, activity=activity, problem=problem, work=_work(own) or state.work, fallback=status.fallback)
             if own and status.phase in (NodePhase.SERVING, NodePhase.UNLOADED):  # Otherwise this node is the missing one.
                 missed = missed_machines(own.holding, records, departed)
                 news.tell(state, machine_name(missed[0].record) if missed else "", now)

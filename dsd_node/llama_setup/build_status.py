@@ -9,6 +9,7 @@ from pathlib import Path
 from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess, gpus_of, preferred_library
 from dsd_core.backends.llama_cpp.native import library
 from dsd_core.backends.llama_cpp.native.backend_libraries import UNBLOCK, is_blocked
+from dsd_core.backends.llama_cpp.native.fallback import fallback_note
 from dsd_core.backends.llama_cpp.native.installed_build import RELEASE_TAGS, SETUP, read_record
 from dsd_core.errors import DsdError
 from dsd_node.llama_setup.hardware import gpu_vendors
@@ -70,6 +71,15 @@ def kernels_in_use() -> str:
     """Name the CPU kernels that a worker would use now, and their build. Raises a DsdError if no library loads."""
     with closing(WorkerProcess.start()) as worker:
         return f"{worker.ask('kernels').fields['kernels']}, of {worker.build}"
+
+
+def fallback_in_use(architecture: str = "") -> str:
+    """Return a line if a worker would now load the fallback, with its cost to a model of `architecture`. Otherwise ""."""
+    try:
+        with closing(WorkerProcess.start()) as worker:
+            return fallback_note(worker.build, architecture)
+    except DsdError:  # Other checks report a llama.cpp that is missing or broken.
+        return ""
 
 
 def outdated_build() -> str | None:

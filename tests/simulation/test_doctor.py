@@ -26,7 +26,7 @@ from dsd_launcher.ports import is_taken
 from dsd_launcher.progress import Progress
 from dsd_node.commands.doctor import check_gpu
 from dsd_node.commands.invitations import Invitations
-from dsd_node.llama_setup.build_status import kernels_in_use
+from dsd_node.llama_setup.build_status import fallback_in_use, kernels_in_use
 from dsd_node.llama_setup.hardware import gpu_vendors
 from dsd_node.reachability.port_mapping import router_host
 from dsd_node.reachability.system_firewall import check_system_firewall, is_local_network_denied, watch_local_network
@@ -58,6 +58,7 @@ class Club:
             (gpu_vendors, []),
             (check_system_firewall, []),
             (kernels_in_use, ""),
+            (fallback_in_use, ""),
         ):
             world.patches.everywhere(function, lambda *_, result=result: result)
         world.patches.everywhere(router_host, lambda: asyncio.sleep(0))

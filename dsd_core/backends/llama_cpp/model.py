@@ -12,6 +12,7 @@ from huggingface_hub import constants
 from dsd_core import atomic_file
 from dsd_core.backends.llama_cpp.runtime import GgufRuntime, require_dtype
 from dsd_core.chat.generation_settings import UNSUPPORTED_SETTINGS
+from dsd_core.decoding.choice.audit import MIXTURE, QUANTISED
 from dsd_core.errors import InvalidWeights, ModelNotFound, UnsupportedModel
 from dsd_core.gguf.conversion.file import ConvertedFile
 from dsd_core.gguf.cuts import Cutter
@@ -78,7 +79,7 @@ class GgufModel:
 
     @property
     def arithmetic(self) -> str:
-        return "quantised"
+        return MIXTURE if self.cutter.model.by_layer("expert_count", 0).any() else QUANTISED
 
     def with_settings(self, settings: ModelSettings) -> "GgufModel":
         """Return the model with settings that are in force. It must have none. Raises UnsupportedModel."""

@@ -62,13 +62,15 @@ MAX_CUTOFF_NATS = 30.0
 CHECKED_CANDIDATES = 8
 """The number of top tokens in an auditing pipeline's verdict, unless top-k, top-p or min-p leave fewer."""
 
-AUDIT_TOLERANCE_NATS = {"float32": 1e-2, "bfloat16": 2.0, "float16": 2.0, QUANTISED: 2.0}
+MIXTURE = "quantised mixture"
+AUDIT_TOLERANCE_NATS = {"float32": 1e-2, "bfloat16": 2.0, "float16": 2.0, QUANTISED: 2.0, MIXTURE: 4.0}
 """The audit tolerance d by the stages' dtype: the maximum score gap between honest machines' choices, in nats.
 
 None of 120,320 honest choices of the embedded toy model differed from the checker's in fp32 (`python -m benchmarks margins`).
 Of 2,048 choices of SmolLM2-1.7B (Q4_K_M), 202 differed; the largest gap was 0.86, and the gap between two likely tokens moved
 by up to 1.5. In 16 bits, rounding can send a token to another expert: against fp32, that gap moved by up to 1.7 in bf16 and 1.8
 in fp16, on 384 tokens of Granite 3.1 1B-A400M. The rest is headroom for other machines and larger models.
+llama.cpp's backends also choose other experts than each other, which moved logits of tiny random mixtures by up to 2.7.
 """
 ACTIVATION_TOLERANCE_NATS = {"fp32": 0.0, "bf16": 0.25, "rot8": 0.5, "int8": 2.0, "rot6": 2.0, "rot5": 2.5, "rot4": 4.0}
 """The minimum audit tolerance by the format of hidden states between stages (`python -m benchmarks activations`).
@@ -80,7 +82,7 @@ For rot8, rot5 and rot4 that is of `python -m benchmarks rotated_error`; that of
 
 def edge_arithmetic(arithmetic: str, activations: Iterable[str]) -> str:
     """Return the arithmetic for `near_cuts` and `severity_at_edge`. Coarse activations move cutoffs as quantised kernels do."""
-    return QUANTISED if set(activations) - {"fp32", "bf16"} else arithmetic
+    return QUANTISED if arithmetic == MIXTURE or set(activations) - {"fp32", "bf16"} else arithmetic
 
 
 def tolerance_nats(dtypes: Iterable[str], params: SamplingParams, activations: Iterable[str] = ()) -> float:

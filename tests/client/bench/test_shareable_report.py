@@ -114,8 +114,18 @@ def facts(machine=None, **described):
         peer, b"", 1, 60, (1,), (address,), Role.TARGET, State.SERVING, holding, Capacity(1, 1), machine=machine
     )
     said = stage_pb2.DescribeResponse(end_layer=4, num_layers=4, dtype=stage_pb2.DATA_TYPE_FLOAT32, **described)
-    target = SimpleNamespace(name="qwen3-8b", shape=ModelShape("00", 4, 32, 320, 512))
+    target = SimpleNamespace(name="qwen3-8b", architecture="qwen35", shape=ModelShape("00", 4, 32, 320, 512))
     return facts_of(target, MachineFacts(CLIENT, stage_pb2.Platform()), [Stage(address, peer, None, said, 0.02, record)])
+
+
+@pytest.mark.parametrize(
+    ("backend", "is_named"),
+    [("llama.cpp 0.6.0-dev (xllamacpp-2026.10.11549)", True), ("llama.cpp 1.0.0-dev (b12651, cpu)", False), ("", False)],
+)
+def test_a_stage_on_the_fallback_is_named_with_the_cost_to_its_model(measure, backend, is_named):
+    run, _ = measure(lambda *_: (0.5, 0.1))
+    report = render(facts(platform=stage_pb2.Platform(backend=backend)), run)
+    assert ("fallback for llama.cpp 1.0: stage 1.** There, a hybrid computes its accepted tokens again" in report) == is_named
 
 
 def test_a_complete_run_reports_and_plots_the_ttft_and_tpot_of_each_mode(measure):

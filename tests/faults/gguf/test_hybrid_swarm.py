@@ -8,7 +8,7 @@ import pytest
 
 from dsd_client import Client
 from dsd_client.peers.pipeline_costs import pipeline_costs
-from dsd_core.decoding.choice.audit import AUDIT_TOLERANCE_NATS, QUANTISED
+from dsd_core.decoding.choice.audit import AUDIT_TOLERANCE_NATS
 from dsd_core.errors import OutOfCapacity
 from dsd_node.limits.quotas import Limits
 from tests.client.session import test_auditing as audits
@@ -73,7 +73,8 @@ async def test_failover_keeps_a_hybrid_models_output(
 async def test_audits_ban_a_liar_and_pass_honest_nodes(
     new_swarm: InProcessSwarm, hybrid: TinyHybrid, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setitem(AUDIT_TOLERANCE_NATS, QUANTISED, 0.1)  # random logits are so flat that no lie would be gross
+    # Random logits are so flat that no lie would be gross.
+    monkeypatch.setitem(AUDIT_TOLERANCE_NATS, hybrid.source.arithmetic, 0.1)
     nodes = [await new_swarm.start(hybrid, hybrid.layers, keep_seconds=600.0) for _ in range(3)]
     audits.make_liar(nodes[0], lambda each: replace(each, choice=each.choice ^ 1))
     async with audits.auditing(nodes, hybrid, audit=1.0) as (client, auditor):

@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 
 from dsd_core.backends.llama_cpp.native import library
+from dsd_core.backends.llama_cpp.native.fallback import fallback_note
 from dsd_core.errors import OutOfCapacity, PeerLost
 from dsd_core.gguf.families import FAMILIES
 from dsd_node import cut_check
@@ -39,6 +40,22 @@ def test_the_kernels_in_use_are_named(monkeypatch: pytest.MonkeyPatch) -> None:
     assert re.search(r"; CPU kernels with (AVX, AVX2|NEON).*, of llama.cpp \S+ \(xllamacpp", doctor.check_libraries().says)
 
 
+@pytest.mark.parametrize(
+    ("architecture", "cost"),
+    [
+        ("llama", "concurrent long conversations slow each other down"),
+        ("qwen35", "a hybrid computes its accepted tokens again after each rejected draft, and concurrent long"),
+        ("glm5-next", "a hybrid computes its accepted tokens again after each rejected draft;"),
+        ("deepseek2", "this model loses nothing but the newer kernels"),
+        ("deepseek41", "this model does not load"),
+    ],
+)
+def test_the_cost_of_the_fallback_depends_on_the_architecture(architecture, cost):
+    assert f"is the fallback for llama.cpp 1.0, so {cost}" in fallback_note("llama.cpp 0.6.0-dev (xllamacpp)", architecture)
+    assert not fallback_note("llama.cpp 1.0.0-dev (b12651, metal)", architecture)
+    assert not fallback_note("PyTorch 2.9", architecture)
+
+
 @pytest.mark.skipif(sys.platform != "linux", reason="the loader's messages differ")
 def test_a_library_that_does_not_load_is_shown_with_the_loaders_message(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(build_status, "gpu_vendors", list)
@@ -63,6 +80,17 @@ def test_a_gpu_is_faulty_if_it_disagrees_or_crashes_but_not_if_it_is_full(result
     monkeypatch.setattr(self_test, "run_spans", run_spans)
     monkeypatch.setattr(self_test, "_run_growing_batches", lambda runtime, layers: None)
     assert [finding.level for finding in doctor.check_gpu("auto")] == [level]
+
+
+@pytest.mark.parametrize(
+    ("is_mixture", "spoilt_texts", "passes"), [(True, {0, 1}, True), (True, {0, 1, 2}, False), (False, {0}, False)]
+)
+def test_only_a_mixtures_cut_may_have_an_outlier_and_not_in_every_text(is_mixture, spoilt_texts, passes, monkeypatch):
+    def run_spans(runtime, spans, text):
+        return np.diag([1.0, 1.0, -1.0 if len(spans) == 2 and text in spoilt_texts else 1.0])
+
+    monkeypatch.setattr(cut_check, "run_spans", run_spans)
+    assert (cut_check.cut_error(None, (range(2), range(2, 4)), is_mixture=is_mixture) <= cut_check.TOLERANCE) == passes
 
 
 @pytest.mark.faults("commands")

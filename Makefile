@@ -57,6 +57,7 @@ SIZE = faults
 RUNNER = $(BIN)/python -m tests.runner --size $(SIZE) $(if $(MINUTES),--minutes $(MINUTES)) $(if $(AGAIN),--again)
 
 faults night: $(INSTALLED) $(FETCHED)
+	@$(BIN)/python -m tests.default_library
 	@$(RUNNER) $(ONLY)
 
 night: SIZE = night

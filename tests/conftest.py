@@ -55,7 +55,7 @@ from tests import zygote
 if TYPE_CHECKING:
     from transformers import PreTrainedModel, PreTrainedTokenizerFast
 
-pytest_plugins = ("tests.tiers", "tests.releases", "tests.virtual_gpu")
+pytest_plugins = ("tests.tiers", "tests.default_library", "tests.releases", "tests.virtual_gpu")
 
 os.environ["OMP_NUM_THREADS"] = "1"  # of whatever tests start: processes are not to take the cores from each other
 os.environ["DSD_NO_PORT_MAPPING"] = "1"  # Only faults/nat may talk to a router, inside its own network namespaces.

@@ -60,4 +60,6 @@ def answer(source: Path, home: Path, address: str, *options: str) -> dict[str, o
 
 
 def environment(source: Path) -> dict[str, str]:
-    return os.environ | {"PYTHONPATH": str(source), "OMP_NUM_THREADS": "1"}
+    """An earlier release gets the wheel, since it may not know the llama.cpp that the tests use."""
+    kept = {name: value for name, value in os.environ.items() if source == ROOT or name != "DSD_LLAMA_LIBRARY"}
+    return kept | {"PYTHONPATH": str(source), "OMP_NUM_THREADS": "1"}

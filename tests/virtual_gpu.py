@@ -18,11 +18,11 @@ from testbed.emulation.virtual_gpu.rig import Rig, open_rig
 
 
 @pytest.fixture(scope="session")
-def session_rig() -> Iterator[Rig]:
+def session_rig(default_library: Path | None) -> Iterator[Rig]:
     pytest.importorskip("xllamacpp", reason="llama.cpp is not installed")
     if sys.platform != "linux" or not shutil.which("cc"):
         pytest.skip("the virtual GPU needs Linux and a C compiler")
-    with open_rig() as rig:
+    with open_rig(default_library) as rig:
         yield rig
 
 

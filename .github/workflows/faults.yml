@@ -47,9 +47,9 @@ jobs:
       - name: Install Wine
         if: matrix.group == 'windows'
         run: DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends gcc-mingw-w64-x86-64-win32 wine wine64
-      - name: Install a software GPU
+      - name: Install Vulkan's loader
         if: matrix.group == 'install' || matrix.group == 'gguf'
-        run: DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends mesa-vulkan-drivers
+        run: DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends libvulkan1
       - name: Install PowerShell and uv
         if: matrix.group == 'install' || matrix.group == 'clients'
         run: |

@@ -1,16 +1,16 @@
 """What each group needs of its machine. The runner names what is missing before it starts, and the tests then skip."""
 
+import ctypes.util
 import os
 import shutil
 from collections import defaultdict
 from collections.abc import Iterable
-from pathlib import Path
 
 NAMESPACES = "root ip nft sysctl"
 NEEDS = {
     "commands": "curl",
     "load": "root",
-    "gguf": "micromamba npm cc c++ lavapipe",
+    "gguf": "micromamba npm cc c++ libvulkan1",
     "depth": "cc",
     "nat": f"{NAMESPACES} cc miniupnpd",
     "clients": "root npm uv",
@@ -18,7 +18,7 @@ NEEDS = {
     "differential": "micromamba unshare",
     "web": "chromium nginx caddy",
     "benchmarks": f"{NAMESPACES} cc bwrap",
-    "install": "root npm uv pwsh c++ lavapipe",
+    "install": "root npm uv pwsh c++ micromamba libvulkan1",
     "windows": f"{NAMESPACES} micromamba wine x86_64-w64-mingw32-gcc",
     "home": f"{NAMESPACES} chromium nginx",
     "weights": f"{NAMESPACES} chromium",
@@ -27,7 +27,7 @@ NEEDS = {
 }
 DEBIAN_PACKAGES = {
     "ip": "iproute2", "nft": "nftables", "sysctl": "procps", "cc": "gcc", "c++": "g++", "miniupnpd": "miniupnpd-nftables",
-    "lavapipe": "mesa-vulkan-drivers", "nginx": "nginx-light", "bwrap": "bubblewrap", "unshare": "util-linux",
+    "nginx": "nginx-light", "bwrap": "bubblewrap", "unshare": "util-linux",
     "wine": "wine wine64", "x86_64-w64-mingw32-gcc": "gcc-mingw-w64-x86-64-win32",
 }  # fmt: skip
 """The packages whose name is not that of their program."""
@@ -51,8 +51,8 @@ def missing_tools(groups: Iterable[str]) -> list[str]:
 def _is_there(tool: str) -> bool:
     if tool == "root":
         return os.geteuid() == 0
-    if tool == "lavapipe":
-        return any(Path("/usr/share/vulkan/icd.d").glob("lvp_icd*.json"))
+    if tool == "libvulkan1":
+        return ctypes.util.find_library("vulkan") is not None
     return shutil.which(tool) is not None
 
 

@@ -15,10 +15,10 @@ TMPFS = "/dev/shm"
 
 
 class Rig:
-    def __init__(self, folder: Path, models: Path) -> None:
+    def __init__(self, folder: Path, models: Path, llama_cpp: Path | None = None) -> None:
         self._folder = folder
         self._models = models
-        self._backend = build_backend(folder)
+        self._backend = build_backend(folder, llama_cpp)
         self._machines: list[Machine] = []
 
     def model(self, name: str, layers: int | None = None) -> Path:
@@ -37,9 +37,10 @@ class Rig:
 
 
 @contextmanager
-def open_rig() -> Iterator[Rig]:
+def open_rig(llama_cpp: Path | None = None) -> Iterator[Rig]:
+    """Yield a rig whose cards run a library of llama.cpp, by default the wheel."""
     with (
         TemporaryDirectory(prefix="dsd-rig-") as folder,
         TemporaryDirectory(prefix="dsd-hollow-", dir=TMPFS if os.access(TMPFS, os.W_OK) else None) as models,
     ):
-        yield Rig(Path(folder), Path(models))
+        yield Rig(Path(folder), Path(models), llama_cpp)

@@ -37,14 +37,14 @@ PROCESSOR = Device("cpu", "", CPU, 0, 0, 0)
 class Stage:
     """A span as the engine's worker has it, without the process around it."""
 
-    def __init__(self, library: Library, file: SpanFile) -> None:
+    def __init__(self, library: Library, file: SpanFile, device: str = "cpu") -> None:
         self._library = library
         self._ask = context.answers(library)
         self._ends = file.layers.stop == file.num_layers
         places = {"entry": file.entry, "exit": file.exit, "ends": self._ends, "kv_cache_type": "f16", "cpu_moe": False}
         places |= {"width": file.hidden_size, "recurrent": file.family.is_recurrent, "shares_cells": file.family.shares_cells}
         places["merged_streams"] = file.family.merged_streams
-        self._ask["load"](Message("load", {"path": str(file.path), "device": "cpu", "threads": 1, **places}))
+        self._ask["load"](Message("load", {"path": str(file.path), "device": device, "threads": 1, **places}))
         self._ask["resize"](Message("resize", {"cells": 256, "sequences": 32, "empty": True}))
 
     def __call__(self, rows: NDArray[Any], start: int) -> NDArray[np.float32]:

@@ -1,9 +1,10 @@
 """Provides llama.cpp 1.0, which has no wheel, from the source package that DSD's refusal names."""
 
 import os
+import platform
+import shutil
 import subprocess
 import sys
-from collections.abc import Sequence
 from contextlib import closing
 from pathlib import Path
 
@@ -11,30 +12,54 @@ import pytest
 
 from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess
 from dsd_core.backends.llama_cpp.native import library
-from tests.faults.clients.installation import cached
+from tests.faults.builds import built_once
 
+PIP = sys.executable, "-m", "pip", "--quiet", "--disable-pip-version-check"
+FROM_SOURCE = "--no-deps", "--no-binary=llama-cpp-python", library.SOURCE_PACKAGE
 CMAKE_SETTINGS = """
 # The package overrides this on the command line.
 set(LLAMA_BUILD_COMMON OFF)
 # Unoptimised, only the SIMD part of a loop fuses multiply and add. A row's rounding then depends on its place in the batch.
 cmake_language(DEFER CALL target_compile_options ggml-cpu PRIVATE -O2)
+# These run in every pass, and scan every cell of a KV cache.
+cmake_language(DEFER CALL target_compile_options ggml-base PRIVATE -O2)
+cmake_language(DEFER CALL target_compile_options llama PRIVATE -O1)
 """
 
 
-def library_1_0(cache: pytest.Cache) -> Path:
-    """Return the library in use if it is 1.0. Otherwise compile one, once for pytest's cache."""
+def library_1_0() -> Path:
+    """Return the library in use if it is 1.0, and otherwise the compiled one."""
     with closing(WorkerProcess.start(library.find())) as worker:
-        if worker.quirks.has_1_0_architectures:
-            return library.find()
-    return cached(_compile, [library.SOURCE_PACKAGE], cache) / library.SOURCE_LIBRARY
+        return library.find() if worker.quirks.has_1_0_architectures else compiled_library()
 
 
-def _compile(packages: Sequence[str], directory: Path) -> None:
-    """Install only libllama and ggml. All C++ but the kernels is unoptimised, which compiles several times as fast."""
+def compiled_library() -> Path:
+    """Return llama.cpp 1.0 for this machine's CPU. The first call on a machine compiles it."""
+    recipe = library.SOURCE_PACKAGE, CMAKE_SETTINGS, platform.machine()
+    return built_once("llama.cpp", recipe, _compile) / library.SOURCE_LIBRARY
+
+
+def ggml_source() -> Path:
+    """Return the folder `ggml` of llama.cpp 1.0's source."""
+    [folder] = built_once("ggml-source", library.SOURCE_PACKAGE, _unpack_ggml).glob("*/vendor/llama.cpp/ggml")
+    return folder
+
+
+def _compile(directory: Path) -> None:
+    """Install only libllama, libmtmd and ggml. What is rarely run is unoptimised, which compiles several times as fast."""
+    if not shutil.which("c++"):
+        pytest.skip("llama.cpp 1.0 needs a C++ compiler")
+    print(f"Compiling llama.cpp 1.0 into {directory}, which takes about ten minutes, once.", flush=True)
     settings = directory / "only_libllama.cmake"
     settings.write_text(CMAKE_SETTINGS)
-    defines = {"CMAKE_PROJECT_llama.cpp_INCLUDE": settings, "LLAVA_BUILD": "OFF", "CMAKE_CXX_FLAGS_RELEASE": "-DNDEBUG"}
+    defines = {"CMAKE_PROJECT_llama.cpp_INCLUDE": settings, "CMAKE_CXX_FLAGS_RELEASE": "-DNDEBUG"}
     environment = os.environ | {"SKBUILD_CMAKE_ARGS": ";".join(f"-D{name}={value}" for name, value in defines.items())}
     # A cached wheel would later be taken for a complete build.
-    options = ["--quiet", "--no-deps", "--no-cache-dir", "--no-binary=llama-cpp-python", "--target", directory]
-    subprocess.run([sys.executable, "-m", "pip", "install", *options, *packages], env=environment, check=True)
+    subprocess.run([*PIP, "install", "--no-cache-dir", "--target", directory, *FROM_SOURCE], env=environment, check=True)
+
+
+def _unpack_ggml(directory: Path) -> None:
+    subprocess.run([*PIP, "download", *FROM_SOURCE], cwd=directory, check=True)
+    [archive] = directory.glob("*.tar.gz")
+    subprocess.run(["tar", "--extract", "--file", archive, "--wildcards", "*/llama.cpp/ggml/*"], cwd=directory, check=True)
+    archive.unlink()

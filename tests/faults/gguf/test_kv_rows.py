@@ -36,8 +36,8 @@ def model(tmp_path_factory):
 
 
 @pytest.fixture
-def on_1_0(request, monkeypatch):
-    monkeypatch.setenv(library.VARIABLE, str(library_1_0(request.config.cache)))
+def on_1_0(monkeypatch):
+    monkeypatch.setenv(library.VARIABLE, str(library_1_0()))
 
 
 @pytest.fixture

@@ -47,9 +47,9 @@ assert calls.llama_init_from_model(model, params)
 
 
 @pytest.fixture(scope="module", autouse=True)
-def _on_1_0(request):
+def _on_1_0():
     with pytest.MonkeyPatch.context() as patch:
-        patch.setenv(library.VARIABLE, str(library_1_0(request.config.cache)))
+        patch.setenv(library.VARIABLE, str(library_1_0()))
         yield
 
 

@@ -33,8 +33,8 @@ ROUNDS = count(30, 30, 120)
 
 
 @pytest.fixture
-def on_1_0(request, monkeypatch):
-    monkeypatch.setenv(library.VARIABLE, str(library_1_0(request.config.cache)))
+def on_1_0(monkeypatch):
+    monkeypatch.setenv(library.VARIABLE, str(library_1_0()))
 
 
 @pytest.fixture

@@ -1,7 +1,5 @@
 """Real models on Mesa's software Vulkan driver with a small budget: whatever spills to the host, the logits stay the same."""
 
-import shutil
-import subprocess
 from functools import cache
 
 import pytest
@@ -13,13 +11,10 @@ from dsd_node.cut_check import TOLERANCE, relative_error, run_spans
 from dsd_node.placement import serving_plan
 from tests.faults.gguf.test_real_families import GRANITE
 from tests.faults.software_gpu import driver_environment, vulkan_libraries
-from tests.tiers import skip_if_installs_are_off
 
 MIB = 1 << 20
 DENSE, MIXTURE = "HuggingFaceTB/SmolLM2-135M-Instruct:F16", f"{GRANITE}:Q8_0"
 TOY = "dsd-embedded:Q8_0"
-DRIVER = "mesa-lavapipe=26.2"
-"""Debian's Mesa 22 crashes in its own thread when llama.cpp replaces a scratch buffer for the mixture."""
 F16_TOLERANCE = 0.02
 """With quantised weights, a CPU also quantises the activations, which explains ten times as much."""
 
@@ -32,21 +27,9 @@ def build(request, tmp_path_factory):
     return folder / "libllama.so"
 
 
-@pytest.fixture(scope="module")
-def driver(request):
-    if not shutil.which("micromamba"):
-        pytest.skip("the driver is installed with micromamba")
-    prefix = request.config.cache.mkdir("lavapipe") / "environment"
-    if not (prefix / "conda-meta" / "history").exists():
-        skip_if_installs_are_off(request.config.cache, DRIVER)
-        command = ["micromamba", "create", "--yes", "--quiet", "--prefix", str(prefix), "--channel", "conda-forge", DRIVER]
-        subprocess.run(command, check=True, capture_output=True, timeout=900)
-    return next(prefix.glob("share/vulkan/icd.d/lvp_icd*.json"))
-
-
 @pytest.fixture(autouse=True)
-def software_gpu(build, driver, monkeypatch):
-    for name, value in (driver_environment() | {library.VARIABLE: str(build), "VK_ICD_FILENAMES": str(driver)}).items():
+def software_gpu(build, monkeypatch):
+    for name, value in (driver_environment() | {library.VARIABLE: str(build)}).items():
         monkeypatch.setenv(name, value)
     monkeypatch.setattr(device_speeds, "_measured", {})
 

@@ -40,13 +40,13 @@ float *llama_get_logits(void *context) {
 FAULTS = {
     "crashes": ("__builtin_trap();", "", "llama.cpp ended"),
     "computes wrongly": ("", "for (int i = 0; i < 128; i++) logits[i] = 0;", "its logits differ from the wheel's by"),
-    "is slow": ("usleep(batch.rows == 1 ? 1000000 : 0);", "", "it is no faster than the wheel"),
+    "is slow": ("usleep(batch.rows == 1 ? 1000000 : 0);", "", "it is over a tenth slower than the wheel"),
 }
 
 
 @pytest.fixture(scope="module")
-def built(request):
-    return library_1_0(request.config.cache)
+def built():
+    return library_1_0()
 
 
 @pytest.fixture(scope="module")
@@ -61,10 +61,22 @@ def machine(tmp_path):
         yield Machine(tmp_path, server, has_gpu=False)
 
 
-def libraries_finding(machine):
+def findings(machine, *subjects):
     done = machine.run("dsd_node", "doctor", "--json", "--listen", "127.0.0.1:0", "--no-port-mapping", "--model", MODEL)
-    [finding] = [each for each in json.loads(done.stdout)["findings"] if each["subject"] == "libraries"]
-    return finding["level"], finding["says"]
+    return [(each["level"], each["says"]) for each in json.loads(done.stdout)["findings"] if each["subject"] in subjects]
+
+
+def test_the_doctors_name_the_fallback_of_a_stopped_and_of_a_running_node(machine):
+    note = "is the fallback for llama.cpp 1.0, so concurrent long conversations slow each other down; `dsd setup`"
+    [(level, says)] = findings(machine, "llama.cpp")
+    assert (level, note in says) == ("note", True)
+    assert "so the newest architectures do not load" in machine.run("dsd_launcher", "doctor").stdout
+    directory = f"--data-dir={machine.folder / 'node'}"
+    with machine.node(directory) as (generate, _, _):
+        generate()
+        for program in ("dsd_node", "dsd_launcher"):
+            printed = machine.run(program, "doctor", directory).stdout
+            assert ("serving layers" in printed, note in printed) == (True, True), printed
 
 
 def test_a_node_uses_the_build_until_it_no_longer_loads(machine, libraries, tmp_path):
@@ -76,7 +88,7 @@ def test_a_node_uses_the_build_until_it_no_longer_loads(machine, libraries, tmp_
     machine.server.archives = {CPU: tar_of(libraries, compression=0)}
     assert "times as fast as the wheel. Nodes and clients use it" in machine.setup("--no-wheel")
     assert "need llama.cpp 1.0" not in machine.run(*plan).stderr
-    level, says = libraries_finding(machine)
+    [(level, says)] = findings(machine, "libraries", "llama.cpp")
     assert (level, "kernels with AVX" in says, f"1.0.0-dev ({RELEASE_TAGS[0]}, cpu)" in says) == ("ok", True, True)
     with machine.node() as (generate, library, warnings):
         assert (library.parent, warnings) == (machine.builds / machine.record()["directory"], [])
@@ -86,7 +98,7 @@ def test_a_node_uses_the_build_until_it_no_longer_loads(machine, libraries, tmp_
     with machine.node() as (_, library, warnings):
         assert "xllamacpp" in library.name
         assert ["the wheel is in use" in line and "file too short" in line for line in warnings] == [True]
-    level, says = libraries_finding(machine)
+    [(level, says)] = findings(machine, "libraries")
     assert (level, "xllamacpp" in says) == ("warning", True)
 
 

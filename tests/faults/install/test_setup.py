@@ -94,9 +94,9 @@ class Machine:
         return [(each["level"], each["says"]) for each in json.loads(done.stdout)["findings"] if each["subject"] == "GPU"]
 
     @contextmanager
-    def node(self):
+    def node(self, *further):
         """Yield a function that generates from a node, the library in its worker, and its lines about the GPU."""
-        options = ["--model", MODEL, "--listen", "127.0.0.1:0", "--no-lan", "--json"]
+        options = ["--model", MODEL, "--listen", "127.0.0.1:0", "--no-lan", "--json", *further]
         command = [sys.executable, "-m", "tests.without_torch", "dsd_node", "start", *options]
         log = self.folder / "node.log"
         with log.open("w") as errors, spawn(command, env=self.environment, stdout=PIPE, stderr=errors) as node:

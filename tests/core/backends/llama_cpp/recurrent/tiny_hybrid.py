@@ -11,7 +11,7 @@ import pytest
 
 from dsd_client import Result
 from dsd_core.backends.llama_cpp.runtime import GgufRuntime
-from dsd_core.backends.llama_cpp.source import find
+from dsd_core.backends.llama_cpp.source import GgufModel, find
 from dsd_core.backends.llama_cpp.span import LlamaSpan
 from dsd_core.gguf import span_files
 from tests.core.backends.llama_cpp.recurrent.random_trees import prefill
@@ -19,6 +19,14 @@ from tests.core.backends.llama_cpp.tiny_models import PROCESSOR
 from tests.core.gguf.tiny_models import write
 
 NEAR_TIE = 0.1
+
+
+def halves_of(model: GgufModel) -> list[range]:
+    """Return the most even cut in two, or the whole model if it cannot be split."""
+    end, allows = model.shape.num_layers, model.cutter.allows
+    borders = [at for at in range(1, end) if allows(range(at)) and allows(range(at, end))]
+    borders.sort(key=lambda at: abs(2 * at - end))
+    return [range(*ends) for ends in pairwise([0, *borders[:1], end])]
 
 
 class TinyHybrid:
@@ -35,11 +43,7 @@ class TinyHybrid:
 
     @property
     def halves(self) -> list[range]:
-        """The most even cut in two, or the whole model if it cannot be split."""
-        end, allows = self.layers.stop, self.source.cutter.allows
-        borders = [at for at in range(1, end) if allows(range(at)) and allows(range(at, end))]
-        borders.sort(key=lambda at: abs(2 * at - end))
-        return [range(*ends) for ends in pairwise([0, *borders[:1], end])]
+        return halves_of(self.source)
 
     @contextmanager
     def chain(self, **options: Any) -> Iterator[list[LlamaSpan]]:

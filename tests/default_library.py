@@ -1,0 +1,37 @@
+"""The fault groups run llama.cpp 1.0, as installed nodes do, unless DSD_LLAMA_LIBRARY is set. `make test` runs the wheel."""
+
+import os
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from dsd_core.backends.llama_cpp.native import library
+from tests.faults import builds
+from tests.faults.gguf.source_build import compiled_library
+from tests.tiers import GROUPS
+
+WHEEL_GROUPS = "install", "windows", "simulation"
+"""The first two test what is installed, and the last loads no library."""
+
+
+def pytest_configure(config):
+    builds.may_build = not config.getoption("no_installs")
+
+
+@pytest.fixture(scope="session", autouse=True)
+def default_library(pytestconfig):
+    """Yield the library, or None for the wheel. That stays if 1.0 cannot be built, and the tests that need 1.0 are skipped."""
+    tier = pytestconfig.getoption("tier")
+    with pytest.MonkeyPatch.context() as patch:
+        if tier in GROUPS and tier not in WHEEL_GROUPS and not os.environ.get(library.VARIABLE):
+            with suppress(pytest.skip.Exception):
+                patch.setenv(library.VARIABLE, str(compiled_library()))
+        named = os.environ.get(library.VARIABLE)
+        yield Path(named) if named else None
+
+
+if __name__ == "__main__" and not os.environ.get(library.VARIABLE):
+    # `make faults` builds before it starts, since MINUTES would cut the build off.
+    with suppress(pytest.skip.Exception):
+        compiled_library()

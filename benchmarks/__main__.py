@@ -29,6 +29,7 @@ MODULES = {
     "two_machines": "benchmarks.two_machines.command",
     "batch": "benchmarks.two_machines.batch",
     "chart": "benchmarks.chart",
+    "eviction": "benchmarks.eviction.replay",
     **{name: f"benchmarks.{group}.{name}" for group, names in GROUPS.items() for name in names},
     "documents": "benchmarks.serving.documents",
     "many_users": "benchmarks.serving.many_users",

@@ -117,6 +117,15 @@ class Stats:
     drafter_note: str = ""
     """Why the drafter was asked for few of the tokens or none, or "" if it drafted most of them."""
 
+    cache_miss: str = ""
+    """Why much of the caller's earlier text was prefilled again: "prompt_changed", "evicted" or "pipeline_moved"; else ""."""
+
+    prompt_changed_at: int | None = None
+    """With "prompt_changed", the index of the first token that differs from the caller's earlier prompt."""
+
+    cache_note: str = ""
+    """The same in words, such as "the prompt changed at token 812"."""
+
     @property
     def verified(self) -> int:
         """The positions of the completion that had a draft: accepted drafts plus rejections.

@@ -36,6 +36,7 @@ TOUCHED = {
     "dsd_core/pipelines/": "core simulation home",
     "dsd_core/pipelines/memory/": "core depth",
     "dsd_core/pipelines/switch/": "core simulation weights week",
+    "dsd_core/prefix_cache/": "sessions simulation gguf",
     "dsd_core/reporting/": "core commands nat home",
     "dsd_core/retention/": "load weights week",
     "dsd_core/sharing/": "weights week",

@@ -21,7 +21,7 @@ IMPURE = {
 """Of the standard library: clocks, chance, threads, the outside world, and ways around this test."""
 CORE = (
     "dsd_core.decoding", "dsd_core.membership", "dsd_core.pipelines", "dsd_core.errors", "dsd_core.address", "dsd_core.sizes",
-    "dsd_core.caller_errors", "dsd_core.activations", "numpy",
+    "dsd_core.caller_errors", "dsd_core.activations", "dsd_core.prefix_cache", "numpy",
 )  # fmt: skip
 
 DEVELOPMENT = ("tests", "testbed", "benchmarks")
@@ -80,7 +80,7 @@ def packages_of(path: Path) -> str:
 PURE = [
     *modules("dsd_core/decoding"), *modules("dsd_core/membership"), *modules("dsd_core/pipelines"),
     *modules("dsd_core/activations"), ROOT / "dsd_core/errors.py", ROOT / "dsd_core/address.py",
-    ROOT / "dsd_core/caller_errors.py",
+    ROOT / "dsd_core/caller_errors.py", *modules("dsd_core/prefix_cache"),
 ]  # fmt: skip
 
 

@@ -1,5 +1,6 @@
 """A row of a batch costs each cache and queue about the same work when it holds ten times as much. Work is lines of Python."""
 
+import math
 from itertools import count
 
 import numpy as np
@@ -46,6 +47,7 @@ def test_a_stages_prefix_cache(monkeypatch, is_memory_full):
 
         def request(number):
             assert cache.match(caller, PrefixHashes.of(SYSTEM_PROMPT))[1] == (len(SYSTEM_PROMPT) if number else 0)
+            cache.note_prompt(caller, np.array(row(number)), float(number))
             cache.insert(prefix_cache.CachedPrefix(caller, HashedTokens(np.array(row(number))), Memory(), float(number)))
             cache.evict(cache.nbytes - size * Memory().nbytes, caller.peer)
             assert len(cache) == min(size, number + 1)
@@ -64,6 +66,7 @@ async def test_the_clients_prefix_index(monkeypatch):
             assert index.known(row(number)) == ({pipeline: len(SYSTEM_PROMPT)} if number else {})
             assert not index.follows_prompt(pipeline, row(number))
             index.remember(pipeline, row(number))
+            index.answered([*row(number), 7], (), 0, math.inf)
             index.remember(pipeline, [*row(number), 7])
 
         return request

@@ -26,6 +26,7 @@ GROUPS = (
 )  # fmt: skip
 FOLDER_MARKERS = {
     **{f"core/{name}": pytest.mark.quick for name in ("activations", "cli", "decoding", "membership", "pipelines", "wire")},
+    "core/prefix_cache": pytest.mark.quick,
     **dict.fromkeys(("client/chat", "client/terminal", "test_layers.py"), pytest.mark.quick),
     **{
         f"faults/{group}": pytest.mark.faults(group)

@@ -105,6 +105,7 @@ def summary(stats: Stats) -> str:
     if stats.acceptance_note:
         drafts += f", {stats.acceptance_mode} acceptance: {stats.acceptance_note}"
     cached = f", {stats.cached_tokens} of {stats.prompt_tokens} prompt tokens cached" if stats.cached_tokens else ""
+    cached += f", cache miss: {stats.cache_note}" if stats.cache_note else ""
     coded = f", {'/'.join(stats.activations)} activations" if set(stats.activations) - {"fp32"} else ""
     readers = dict.fromkeys(each["invitation"] or f"the node at {each['address']}" for each in stats.seen_by)
     seen = f", seen by {' and '.join(readers)}" if any(each["invitation"] for each in stats.seen_by) else ""

@@ -151,11 +151,22 @@ class AnswerStream:
             await answer.aclose()
             self._flush(text)
             stats = clock.stats(self._rule, self._tokens, self._relaxed(relaxation))
+            stats = self._with_cache_miss(stats, prompt, clock.started)
             self._result = Result(tuple(self._tokens), self._text, reason, stats, text.stop_string)
             self._conversation.trace = None
             if trace:
                 trace.end(self._result, self._conversation.route, failure)
             self._offer_for_audit(prompt, stats.cached_tokens)
+
+    def _with_cache_miss(self, stats: Stats, prompt: Sequence[int], began: float) -> Stats:
+        """Record an answered prompt in the caller's history, and add the reason if it has missed the prefix cache."""
+        heard = self._conversation.heard
+        stages = next((heard[judge] for judge, _ in reversed(self._claims) if judge in heard), None)
+        if self._kept is None or stages is None:
+            return stats
+        if (miss := self._kept.answered(prompt, stages, stats.cached_tokens, began)) is None:
+            return stats
+        return replace(stats, cache_miss=miss.reason.value, prompt_changed_at=miss.changed_at, cache_note=str(miss))
 
     def _require_grammatical(self, committed: Sequence[CommittedToken]) -> None:
         """Raise ProtocolError for a token outside the grammar. Past such a token a stage constrains nothing."""
@@ -246,9 +257,9 @@ class _RequestMeter:
     def __init__(self, conversation: Conversation, started: float | None) -> None:
         self._conversation = conversation
         self._now = asyncio.get_running_loop().time
-        self._started = self._now() if started is None else started
+        self.started = self._now() if started is None else started
         self._first: float | None = None
-        self._last = self._started
+        self._last = self.started
         self._counts_before = conversation.session.counts.snapshot()
         self._sent_before = conversation.bytes_sent
         self._received_before = conversation.bytes_received
@@ -262,7 +273,7 @@ class _RequestMeter:
         origins = Counter(token.origin for token in tokens)
         counts = self._conversation.session.counts.since(self._counts_before)
         conversation = self._conversation
-        seconds = self._last - self._started
+        seconds = self._last - self.started
         return Stats(
             prompt_tokens=counts.prompt_tokens,
             cached_tokens=counts.cached_tokens,
@@ -276,7 +287,7 @@ class _RequestMeter:
             wasted=counts.wasted,
             near_ties=counts.near_ties,
             seconds=seconds,
-            seconds_to_first_token=(self._first or self._last) - self._started,
+            seconds_to_first_token=(self._first or self._last) - self.started,
             tokens_per_second=len(tokens) / seconds if seconds > 0 else 0.0,
             bytes_sent=conversation.bytes_sent - self._sent_before,
             bytes_received=conversation.bytes_received - self._received_before,

@@ -16,13 +16,17 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dsd_client.peers.contact import PeerName
+from dsd_client.peers.stage import Stage
 from dsd_core.decoding.ids import TokenId
-from dsd_core.decoding.prefix import common_prefix
+from dsd_core.decoding.prefix import as_array, common_prefix
 from dsd_core.decoding.prefix_hashes import GENERATION_PROMPT_TOKENS
 from dsd_core.decoding.prefix_tree import PrefixTree
 from dsd_core.membership.ids import PeerId, public_bytes_of
 from dsd_core.model.swapping import LONG_PREFIX_TOKENS
 from dsd_core.network import private_file
+from dsd_core.prefix_cache.eviction import EvictionOrder, Usage, expired
+from dsd_core.prefix_cache.history import PromptHistory
+from dsd_core.prefix_cache.misses import MIN_MISSED_TOKENS, Miss, explain_miss
 
 SECRET_FILE = "context_secret"
 SECRET_BYTES = 32
@@ -32,10 +36,9 @@ PREFIX_TTL_SECONDS = 1800.0
 DISK_TTL_SECONDS = 7 * 86_400.0
 """The same if all stages have a prefix cache on disk."""
 MAX_INDEXED_PREFIXES = 256
-"""The maximum number of indexed prefixes across all callers.
-
-As on the stages, eviction removes the oldest prefix of the caller that has the most.
-"""
+"""The maximum number of indexed prefixes across all callers. They are evicted by the same rule as on the stages."""
+COMPARED_PROMPTS = 4
+"""A miss is explained from so many earlier prompts of each kind: the closest, the latest and the most valuable."""
 
 PipelinePeers = tuple[PeerName, ...]
 """The names of a pipeline's stages, in order."""
@@ -45,25 +48,25 @@ PipelinePeers = tuple[PeerName, ...]
 class _CachedPrefix:
     pipeline: PipelinePeers
     tokens: NDArray[np.uint32]
-    until: float
 
 
 @dataclass(slots=True)
-class _CallersPrefixes:
-    entries: dict[_CachedPrefix, None] = field(default_factory=dict)
-    """Oldest first."""
-    trees: dict[PipelinePeers, PrefixTree[_CachedPrefix]] = field(default_factory=dict)
+class _AllCallers:
+    order: EvictionOrder[str, _CachedPrefix] = field(default_factory=EvictionOrder)
+    trees: dict[str, dict[PipelinePeers, PrefixTree[_CachedPrefix]]] = field(default_factory=dict)
     """The stem of an entry is its prompt, without what a chat template may drop with the answer."""
+    expiries: dict[_CachedPrefix, float] = field(default_factory=dict)
+    history: PromptHistory[str] = field(default_factory=PromptHistory)
 
 
 class PrefixIndex:
     """One caller's view of the client's index of cached prefixes."""
 
-    def __init__(self, secret: bytes, caller: str = "", callers: dict[str, _CallersPrefixes] | None = None) -> None:
+    def __init__(self, secret: bytes, caller: str = "", callers: _AllCallers | None = None) -> None:
         """Create a view of `callers` for `caller`. Use `load` to create a new index."""
         self._secret = secret
         self._caller = caller
-        self._callers = {} if callers is None else callers
+        self._callers = callers or _AllCallers()
 
     @classmethod
     def load(cls, data_dir: Path | None) -> "PrefixIndex":
@@ -86,54 +89,81 @@ class PrefixIndex:
 
     def remember(self, pipeline: PipelinePeers, tokens: Sequence[TokenId], *, on_disk: bool = False) -> None:
         """Record that a pipeline has cached `tokens`, replacing the entries that they extend."""
+        self._expire()
         new = np.array(tokens, dtype=np.uint32)
         common = {text: common_prefix(text.tokens, new) for text in self._tree(pipeline).continued_by(new)}
         # The entry that a new one extends is its prompt.
         prompt_tokens = max((length for text, length in common.items() if length == len(text.tokens)), default=len(new))
         # Stages discard the last answer of a long prefix for a turn that leaves it out.
         replaced = [text for text, length in common.items() if length == len(text.tokens) or length >= LONG_PREFIX_TOKENS]
-        self._drop(self._caller, replaced)
-        entry = _CachedPrefix(pipeline, new, _now() + (DISK_TTL_SECONDS if on_disk else PREFIX_TTL_SECONDS))
-        own = self._callers.setdefault(self._caller, _CallersPrefixes())
-        own.entries[entry] = None
-        own.trees.setdefault(pipeline, PrefixTree()).add(entry, new, prompt_tokens - GENERATION_PROMPT_TOKENS)
-        held = {caller: len(each.entries) for caller, each in self._callers.items()}
-        if sum(held.values()) > MAX_INDEXED_PREFIXES:
-            largest = max(held, key=held.__getitem__)
-            self._drop(largest, [next(iter(self._callers[largest].entries))])
+        order, now = self._callers.order, _now()
+        reuse = max([self._callers.history.recorded_reuse(self._caller, new), *(order.usage(text).reuse for text in replaced)])
+        self._drop(replaced)
+        if len(order) >= MAX_INDEXED_PREFIXES and (victim := order.victim_for_entry(now, self._caller)):
+            self._drop([victim])
+        entry = _CachedPrefix(pipeline, new)
+        self._callers.expiries[entry] = now + _lifetime(on_disk=on_disk)
+        order.add(self._caller, entry, Usage(len(new), new.nbytes, now, reuse))
+        trees = self._callers.trees.setdefault(self._caller, {})
+        trees.setdefault(pipeline, PrefixTree()).add(entry, new, prompt_tokens - GENERATION_PROMPT_TOKENS)
+
+    def answered(self, prompt: Sequence[int], stages: Sequence[Stage], cached_tokens: int, began: float) -> Miss | None:
+        """Record that `stages` have answered a prompt, and return why they missed much that this caller had sent by `began`."""
+        history, tokens = self._callers.history, as_array(prompt, 0, -1).astype(np.uint32)
+        pipeline = tuple((stage.name, stage.span) for stage in stages)
+        self._expire()
+        miss = None
+        if len(tokens) - cached_tokens >= MIN_MISSED_TOKENS and all(stage.description.shares_prefixes for stage in stages):
+            earlier = [sent for sent in history.similar(self._caller, tokens, COMPARED_PROMPTS) if sent.at <= began]
+            is_recurrent = any(stage.description.prefers_chains for stage in stages)
+            miss = explain_miss(tokens, cached_tokens, pipeline, earlier, is_recurrent=is_recurrent)
+        seconds = _lifetime(on_disk=all(stage.description.has_disk_cache for stage in stages))
+        history.record(self._caller, tokens, _now(), seconds, pipeline=pipeline)
+        return miss
 
     def known(self, prompt: Sequence[TokenId]) -> dict[PipelinePeers, int]:
         """Return the expected number of cached prompt tokens per pipeline.
 
         The last token is never counted, because it must be computed to get its verdict.
         """
-        tokens, now, found = np.array(prompt[:-1], dtype=np.uint32), _now(), dict[PipelinePeers, int]()
-        for pipeline, tree in self._callers.get(self._caller, _CallersPrefixes()).trees.items():
-            alive = (length for length, texts in tree.matches(tokens) if any(text.until >= now for text in reversed(texts)))
-            if length := next(alive, 0):
-                found[pipeline] = length
+        self._expire()
+        tokens, found = np.array(prompt[:-1], dtype=np.uint32), dict[PipelinePeers, int]()
+        for pipeline, tree in self._callers.trees.get(self._caller, {}).items():
+            if longest := next((length for length, _ in tree.matches(tokens)), 0):
+                found[pipeline] = longest
         return found
 
     def follows_prompt(self, pipeline: PipelinePeers, prompt: Sequence[TokenId]) -> bool:
         """Return whether `prompt` starts with all of an earlier one, as a conversation's next turn does."""
-        return any(text.until >= _now() for text in self._tree(pipeline).continued_by(np.array(prompt, dtype=np.uint32)))
+        self._expire()
+        return bool(self._tree(pipeline).continued_by(np.array(prompt, dtype=np.uint32)))
 
     def forget(self, pipeline: PipelinePeers, tokens: Sequence[TokenId]) -> None:
         """Remove a pipeline's entries that start with `tokens`, after one of its stages evicted them or restarted."""
-        self._drop(self._caller, list(self._tree(pipeline).starting_with(np.array(tokens, dtype=np.uint32))))
+        self._drop(list(self._tree(pipeline).starting_with(np.array(tokens, dtype=np.uint32))))
 
     def _tree(self, pipeline: PipelinePeers) -> PrefixTree[_CachedPrefix]:
-        return self._callers.get(self._caller, _CallersPrefixes()).trees.get(pipeline) or PrefixTree()
+        return self._callers.trees.get(self._caller, {}).get(pipeline) or PrefixTree()
 
-    def _drop(self, caller: str, texts: Sequence[_CachedPrefix]) -> None:
+    def _expire(self) -> None:
+        self._drop(expired(self._callers.expiries, _now()))
+        self._callers.history.expire(_now())
+
+    def _drop(self, texts: Sequence[_CachedPrefix]) -> None:
         for text in texts:
-            own = self._callers[caller]
-            del own.entries[text]
-            own.trees[text.pipeline].remove(text)
-            if not own.trees[text.pipeline]:
-                del own.trees[text.pipeline]
-            if not own.entries:
-                del self._callers[caller]
+            caller = self._callers.order.owner(text)
+            self._callers.order.remove(text)
+            del self._callers.expiries[text]
+            trees = self._callers.trees[caller]
+            trees[text.pipeline].remove(text)
+            if not trees[text.pipeline]:
+                del trees[text.pipeline]
+            if not trees:
+                del self._callers.trees[caller]
+
+
+def _lifetime(*, on_disk: bool) -> float:
+    return DISK_TTL_SECONDS if on_disk else PREFIX_TTL_SECONDS
 
 
 def _now() -> float:

@@ -62,6 +62,14 @@ class SwappingSpan(ABC):
         """Return whether all of a KV cache is on the device. Thread-safe."""
 
     @abstractmethod
+    def slowing_prefixes(self) -> Sequence[SessionKvCache]:
+        """Return the cached prefixes over whose cells any pass attends, oldest first, if they can be swapped. Thread-safe."""
+
+    @abstractmethod
+    def prefix_cells(self) -> int:
+        """Return the cells that only cached prefixes hold, or 0 if host memory is too short to swap them all out."""
+
+    @abstractmethod
     def would_copy_for(self, tokens: int) -> bool:
         """Return whether a synthetic pass of `tokens` tokens would displace a cached prefix, or be slowed by one."""
 

@@ -32,6 +32,7 @@ from dsd_node.limits.kv_budget import KvAllocation
 from dsd_node.limits.quotas import Quotas
 from dsd_node.limits.retry_hints import RETRY_SECONDS
 from dsd_node.stage.disk.cache import DiskPrefixCache
+from dsd_node.stage.idle_prefixes import IdlePrefixes
 from dsd_node.stage.kv_waits import KvWaits
 from dsd_node.stage.prefix_cache import CachedPrefix, Caller, PrefixCache
 from dsd_node.stage.scheduler import Scheduler
@@ -47,8 +48,6 @@ MAX_COPY_ATTEMPTS = 2
 """A session whose prompt is about to be copied may close first. The second attempt finds that prompt in the prefix cache."""
 MAX_UNWRITTEN_SHARE = 0.5
 """The share of the KV cache budget beyond which evicted prefixes do not wait in host memory for the disk, but are dropped."""
-ABANDONED_SECONDS = 300.0
-"""A prefix counts as abandoned once another has been used this much later. On CUDA, every pass pays for all cells in use."""
 UNUSED_SECONDS = 60.0
 """How long a GPU keeps a preallocated KV cache that holds nothing."""
 
@@ -101,6 +100,11 @@ class KvClaim:
         return self.context.text.tokens[: self.cached_tokens] if self.context else np.empty(0, np.int64)
 
     @property
+    def max_new_tokens(self) -> int:
+        """An upper bound on the tokens that the session adds to its cached prefix."""
+        return (self.wanted.max_tokens or self.first) - self.cached_tokens
+
+    @property
     def allocation(self) -> Allocation:
         return Allocation(self.first, self.context.kv_cache if self.context else None, self.cached_tokens, self.takes_context)
 
@@ -135,7 +139,8 @@ class KvAllocator:
         self.kept = PrefixCache(keep_seconds)
         self.disk = disk
         if disk is not None:
-            disk.in_use = self._in_use
+            disk.in_use, disk.on_recalled = self._in_use, self.kept.recall_prompt
+        self._idle = IdlePrefixes(scheduler)
         self._replaced: list[CachedPrefix] = []
         """Prefixes that a loaded one has displaced, and that are still to be freed."""
         self._leaving: dict[asyncio.Future[object], int] = {}
@@ -179,7 +184,8 @@ class KvAllocator:
         assert self.disk is not None, "there is a prefix cache on disk"
         assert wanted.caller is not None, "the session uses the prefix cache"
         needed = self._scheduler.span.kv_bytes(self.disk.match(wanted.caller, wanted.prefix))
-        await self._free(self.kept.evict(self.kept.nbytes + needed - self.admission.spare_bytes, wanted.owner))
+        excess = self.kept.nbytes + needed - self.admission.spare_bytes
+        await self._free(self.kept.evict(excess, wanted.owner, caller=wanted.caller))
         await self._wait_for_evictions(needed)
         await self.disk.load(wanted.caller, wanted.prefix, in_memory, lambda new: self._replaced.extend(self.kept.insert(new)))
 
@@ -231,8 +237,14 @@ class KvAllocator:
 
     async def open(self, claim: KvClaim) -> SessionKvCache:
         """Allocate the claimed KV cache, starting from its cached prefix if any. After a DsdError, cancel the claim."""
-        await self._make_room(claim.wanted.owner, spared=claim.context)
+        await self._make_room(claim.wanted, spared=claim.context)
         await self._take_rather_than_move(claim)
+        await self._idle.make_way(
+            claim.allocation,
+            max_passes=claim.max_new_tokens,
+            running_tokens=sum(session.kv_cache.capacity for session in self._sessions),
+            spare_bytes=self.admission.spare_bytes - self.kept.nbytes,
+        )
         if claim.context is None:
             return await self._open_empty(claim)
         if claim.takes_context:
@@ -324,7 +336,7 @@ class KvAllocator:
         if claim.wanted.is_expected:
             raise _prefix_evicted()
         claim.context, claim.cached_tokens, self.admission.opening[claim.session_id] = None, 0, 0
-        await self._make_room(claim.wanted.owner)  # The prefix was spared for the copy, and may be why that did not fit.
+        await self._make_room(claim.wanted)  # The prefix was spared for the copy, and may be why that did not fit.
         return await self._open_empty(claim)
 
     def _copy(self, claim: KvClaim) -> SessionKvCache:
@@ -363,7 +375,7 @@ class KvAllocator:
             nodes = min(nodes, claim.admitted_tokens)
         allocation = self.admission.grow(claim.session_id, nbytes := span.kv_bytes(nodes))
         await self.waits.until(lambda: allocation.held >= nbytes)
-        await self._make_room(claim.wanted.owner)
+        await self._make_room(claim.wanted)
 
         def grow() -> SessionKvCache:
             span.grow(kv_cache, nodes)
@@ -384,7 +396,7 @@ class KvAllocator:
             await self._scheduler.release(session.kv_cache)
         with self.waits.event() as now:
             self.admission.close(session_id, now, has_computed=session.has_computed)
-        await self._evict_to_fit(session.options.owner)
+        await self._evict_to_fit(session.options.owner, caller=session.caller)
         return kept
 
     async def drop_expired(self, now: float) -> None:
@@ -414,16 +426,7 @@ class KvAllocator:
         if now - self._used_at >= UNUSED_SECONDS:
             self._used_at = math.inf
             await self._scheduler.run(partial(span.preallocate, 0))
-        resident = [each for each in self.kept if span.is_resident(each.kv_cache)]
-        latest = max((each.since for each in resident), default=now)
-        abandoned = [
-            each for each in resident if latest - each.since >= ABANDONED_SECONDS and not span.would_lose(each.kv_cache)
-        ]
-        # A pass pays up to the highest cell in use, so the others must leave too. They come back into the lowest cells.
-        if 2 * sum(each.kv_cache.nbytes for each in abandoned) > sum(each.kv_cache.nbytes for each in resident):
-            for prefix in resident:
-                if not self._quotas.sessions:
-                    await swap_out(self._scheduler, prefix.kv_cache)
+        await self._idle.swap_out_abandoned(list(self.kept), lambda: not self._quotas.sessions)
 
     async def drop_all(self) -> None:
         """Empty the prefix cache in memory. The disk gets all that it may have, since nothing else needs the memory now."""
@@ -449,12 +452,13 @@ class KvAllocator:
             return 0
         self.caching[session] = len(line)
 
-        def keep() -> None:
+        def keep() -> int:
             self._note_renumbering(kv_cache)
             self._scheduler.span.keep(kv_cache, line)
+            return self._scheduler.span.kv_bytes(len(line))
 
         try:
-            await self._scheduler.run(keep)
+            nbytes = await self._scheduler.run(keep)
         except DsdError as error:
             log.info("a session's prefix was not cached: %s", error)
             return 0
@@ -463,7 +467,11 @@ class KvAllocator:
         prompt = session.prompt()
         text = HashedTokens(tokens, prompt.text if prompt else None)
         prompt_tokens = len(prompt.text if prompt else text)
-        dropped = self.kept.insert(CachedPrefix(caller, text, kv_cache, session.last_frame_at, prompt_tokens=prompt_tokens))
+        since = session.last_frame_at
+        reuse = self.kept.note_prompt(caller, tokens[:prompt_tokens], since, session.reuse)
+        dropped = self.kept.insert(
+            CachedPrefix(caller, text, kv_cache, since, prompt_tokens=prompt_tokens, reuse=reuse, unshared_bytes=nbytes)
+        )
         extended = [old for old in dropped if old.caller == caller and text.starts_with(old.text)]
         await self._release(*extended)
         await self._free([old for old in dropped if old not in extended])
@@ -485,19 +493,21 @@ class KvAllocator:
         asked = self._quotas.ask(wanted.owner, kv_bytes(tokens), kv_bytes(wanted.max_tokens) if wanted.max_tokens else None)
         return asked.elastic() if wanted.reserved_tokens else asked
 
-    async def _make_room(self, peer: PeerId, spared: CachedPrefix | None = None) -> None:
-        await self._evict_to_fit(peer, spared)
+    async def _make_room(self, wanted: KvRequest, spared: CachedPrefix | None = None) -> None:
+        await self._evict_to_fit(wanted.owner, spared, wanted.caller)
         await self._wait_for_evictions()
-        await self._evict_to_fit(peer, spared)  # Those may have freed less than their size.
+        await self._evict_to_fit(wanted.owner, spared, wanted.caller)  # Those may have freed less than their size.
 
     async def _wait_for_evictions(self, needed: int = 0) -> None:
         """Wait while prefixes that other tasks have evicted hold the memory of the sessions, or of `needed` more bytes."""
         while self._leaving and self.kept.nbytes + sum(self._leaving.values()) + needed > self.admission.spare_bytes:
             await asyncio.wait(self._leaving, return_when=asyncio.FIRST_COMPLETED)
 
-    async def _evict_to_fit(self, peer: PeerId | None = None, spared: CachedPrefix | None = None) -> None:
+    async def _evict_to_fit(
+        self, peer: PeerId | None = None, spared: CachedPrefix | None = None, caller: Caller | None = None
+    ) -> None:
         # An evicted prefix frees less than its size if an older one shares its cells.
-        while evicted := self.kept.evict(self.kept.nbytes - self.admission.spare_bytes, peer, spared):
+        while evicted := self.kept.evict(self.kept.nbytes - self.admission.spare_bytes, peer, spared, caller):
             await self._free(evicted)
 
     async def _free(self, contexts: Sequence[CachedPrefix], unwritten_share: float = MAX_UNWRITTEN_SHARE) -> None:

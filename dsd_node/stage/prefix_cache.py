@@ -1,8 +1,8 @@
 """The prefix cache: KV caches of closed sessions, reused by later sessions that start with the same tokens.
 
 Each entry belongs to one caller, identified by its authenticated peer id and a tag. No other caller can use or detect it.
-Cached prefixes count as free KV capacity and are evicted when sessions need it. The requesting peer's entries go first, and
-among those the oldest of the caller that holds the most, so one caller's many conversations do not evict those of others.
+Cached prefixes count as free KV capacity and are evicted when sessions need it (`dsd_core/prefix_cache/eviction.py`).
+The requesting peer's entries go first, unless their reuse protects them.
 """
 
 import asyncio
@@ -11,14 +11,16 @@ from dataclasses import dataclass, replace
 from operator import attrgetter
 
 from dsd_core.decoding.prefix_hashes import HashedTokens, PrefixHashes
-from dsd_core.decoding.prefix_tree import HashedPrefixTree
+from dsd_core.decoding.prefix_tree import HashedPrefixTree, Tokens
 from dsd_core.membership.ids import PeerId
 from dsd_core.model.interface import SessionKvCache
 from dsd_core.model.replay import to_replay
 from dsd_core.model.swapping import usable_length
+from dsd_core.prefix_cache.eviction import EvictionOrder, Reuse, Usage
+from dsd_core.prefix_cache.history import PromptHistory
 
 MAX_CACHED_PREFIXES = 256
-"""The maximum number of cached prefixes on a node. Beyond it, the caller with the most entries loses its oldest."""
+"""The maximum number of cached prefixes on a node. Beyond it, the caller with the most entries loses one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,6 +47,13 @@ class CachedPrefix:
     """How many of its tokens precede its last answer; 0 if it was loaded from the disk, which still has all of them."""
     prefilling: asyncio.Lock | None = None
     """For an open session, the lock that it holds while it prefills a chunk. Whoever else holds it keeps the prompt still."""
+    reuse: Reuse = Reuse.NONE
+    unshared_bytes: int = 0
+    """Its size if it shared no cells, where that may exceed `kv_cache.nbytes`."""
+
+    @property
+    def usage(self) -> Usage:
+        return Usage(len(self.text), self.unshared_bytes or self.kv_cache.nbytes, self.since, self.reuse)
 
     @property
     def line(self) -> Sequence[int]:
@@ -62,8 +71,10 @@ class PrefixCache:
     def __init__(self, seconds: float) -> None:
         """Create a cache whose entries expire after `seconds`; 0 disables prefix caching."""
         self.seconds = seconds
-        self._contexts: dict[CachedPrefix, None] = {}
-        """The cached prefixes, oldest first."""
+        self._history = PromptHistory[Caller]()
+        self._contexts = EvictionOrder[Caller, CachedPrefix]()
+        self._latest_use = 0.0
+        """The time by which protections end. It advances with every request, and only requests evict."""
         self._trees: dict[Caller, HashedPrefixTree[CachedPrefix]] = {}
         self._taken: list[CachedPrefix] = []
         """Prefixes that open sessions have taken over. Others may still copy them, since prompts are often repeated."""
@@ -85,11 +96,21 @@ class PrefixCache:
         """Insert a prefix. Evict and return the caller's entries that it extends, and one entry if the cache is full."""
         own = self._trees.get(context.caller)
         dropped = self._drop(own.continued_by(context.text.tokens) if own else [])
+        self._latest_use = max(self._latest_use, context.since)
+        is_full = len(self._contexts) >= MAX_CACHED_PREFIXES
+        if is_full and (victim := self._contexts.victim_for_entry(self._latest_use, context.caller)):
+            dropped += self._drop([victim])
         self.put_back(context)
-        if len(self._contexts) > MAX_CACHED_PREFIXES:
-            largest = max(self._trees.values(), key=len)
-            dropped += self._drop([next(iter(largest))])
         return dropped
+
+    def note_prompt(self, caller: Caller, prompt: Tokens, now: float, known: Reuse = Reuse.NONE) -> Reuse:
+        """Record a prompt that is about to be cached, and return how it reuses the caller's earlier ones."""
+        return self._history.record(caller, prompt, now, self.seconds, known=known)
+
+    def recall_prompt(self, caller: Caller, prompt: Tokens, now: float, known: Reuse) -> None:
+        """Record what the disk knows of a prompt, if a restart or a long pause has emptied the history."""
+        if not self._history.has(caller, prompt):
+            self.note_prompt(caller, prompt, now, known)
 
     def match(
         self, caller: Caller, beginning: PrefixHashes, open_prompts: Sequence[CachedPrefix] = ()
@@ -120,37 +141,38 @@ class PrefixCache:
 
     def put_back(self, context: CachedPrefix) -> None:
         """Reinsert an entry whose session failed to open."""
-        self._contexts[context] = None
+        self._contexts.add(context.caller, context, context.usage)
         self._trees.setdefault(context.caller, HashedPrefixTree()).add_text(context, context.text)
 
     def pop_expired(self, now: float) -> list[CachedPrefix]:
         """Remove and return the entries that have expired or whose KV cache the backend has freed."""
+        self._history.expire(now)
         return self._drop(
             [context for context in self._contexts if context.kv_cache.closed or now - context.since >= self.seconds]
         )
 
-    def evict(self, nbytes: int, peer: PeerId | None = None, spared: CachedPrefix | None = None) -> list[CachedPrefix]:
-        """Evict and return entries until `nbytes` are freed for a session of `peer`, or none are left.
+    def evict(
+        self, nbytes: int, peer: PeerId | None = None, spared: CachedPrefix | None = None, caller: Caller | None = None
+    ) -> list[CachedPrefix]:
+        """Evict and return entries until `nbytes` are freed for a session of `peer` and `caller`, or none are left.
 
         `spared` is never evicted, because the session is about to copy it.
         """
         if nbytes <= 0:
             return []
         found: list[CachedPrefix] = []
-        held = {caller: _nbytes(own) for caller, own in self._trees.items()}
+        held = {each: _nbytes(own) for each, own in self._trees.items()}
         if spared is not None and spared in self:
             held[spared.caller] -= spared.kv_cache.nbytes
-        while held and nbytes > 0:
-            caller = max(held, key=lambda each: (each.peer == peer, held[each]))
-            if (oldest := next((each for each in self._trees.get(caller, ()) if each is not spared), None)) is None:
-                del held[caller]
-                continue
-            found += self._drop([oldest])
-            held[caller] -= oldest.kv_cache.nbytes
-            nbytes -= oldest.kv_cache.nbytes
+        peers_callers = {each for each in held if each.peer == peer}
+        while nbytes > 0 and (victim := self._contexts.victim_for_bytes(held, self._latest_use, caller, spared, peers_callers)):
+            found += self._drop([victim])
+            held[victim.caller] -= victim.kv_cache.nbytes
+            nbytes -= victim.kv_cache.nbytes
         return found
 
     def clear(self) -> list[CachedPrefix]:
+        self._history.clear()
         return self._drop(list(self._contexts))
 
     def _best_entries(self, caller: Caller, beginning: PrefixHashes) -> list[tuple[int, CachedPrefix]]:
@@ -168,7 +190,7 @@ class PrefixCache:
 
     def _drop(self, contexts: list[CachedPrefix]) -> list[CachedPrefix]:
         for context in contexts:
-            del self._contexts[context]
+            self._contexts.remove(context)
             self._trees[context.caller].remove(context)
             if not self._trees[context.caller]:
                 del self._trees[context.caller]

@@ -18,12 +18,13 @@ from numpy.typing import NDArray
 from dsd_core.decoding.frames import NO_TIME, Frame
 from dsd_core.decoding.ids import ROOT, TreeTokenId
 from dsd_core.decoding.prefix import Integers
-from dsd_core.decoding.prefix_hashes import HashedTokens
+from dsd_core.decoding.prefix_hashes import GENERATION_PROMPT_TOKENS, HashedTokens
 from dsd_core.decoding.stage_tree import StageTree
 from dsd_core.errors import DsdError, PeerLost, ProtocolError, Refused, TimedOut
 from dsd_core.grammar.matcher import Matcher
 from dsd_core.model.interface import SessionKvCache
 from dsd_core.model.replay import ReplayingSpan
+from dsd_core.prefix_cache.eviction import Reuse
 from dsd_core.tasks import cancel_all, first_of
 from dsd_core.wire.codec import MAX_FRAME_ROWS, frame_from_wire, time_from_wire, verdicts_to_wire
 from dsd_core.wire.heads import head_drafts_to_wire
@@ -100,6 +101,9 @@ class ServedSession:
         """Whether this stage has computed at least one of the session's frames."""
         self.goes_on = len(cached_tokens) > 0
         """Whether the session started from a cached prefix, which is worth caching again even if nothing was added."""
+        self.reuse = Reuse.NONE
+        """CONTINUED once a further prompt has followed an answer, as in a chat that keeps its session open."""
+        self._has_decoded = False
         self._scheduler = scheduler
         self.kv_cache = kv_cache
         self._downstream = downstream
@@ -220,7 +224,9 @@ class ServedSession:
         if self._prompt is None:
             rows, tokens = self._tree.line(self._prefilled_to)
             text = self._hashed = HashedTokens(tokens, self._hashed)
-            self._prompt = CachedPrefix(self.caller, text, self.kv_cache, self.last_frame_at, rows, prefilling=self._prefilling)
+            self._prompt = CachedPrefix(
+                self.caller, text, self.kv_cache, self.last_frame_at, rows, prefilling=self._prefilling, reuse=self.reuse
+            )
         return self._prompt
 
     def ends_at(self, row: TreeTokenId) -> None:
@@ -414,6 +420,9 @@ class ServedSession:
             self.last_frame_at = self.computed_at = self._now()
             if prefilled := [row.id for row in computed.frame.nodes if not row.wants_verdict]:
                 self._prefilled_to, self._prompt, self.progress_at = prefilled[-1], None, self.computed_at
+            if self._has_decoded and len(prefilled) > GENERATION_PROMPT_TOKENS:
+                self.reuse = Reuse.CONTINUED
+            self._has_decoded |= not prefilled  # A standby lane only ever catches up.
             self._ahead.begin(self._tree, arrived.frame, () if arrived.taps else computed.verdicts)  # it skips the head
             since = time.perf_counter() - arrived.at
             seconds = min(since, computed.seconds)  # a run-ahead pass starts before its frame arrives

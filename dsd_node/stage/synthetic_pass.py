@@ -9,7 +9,7 @@ from dsd_core.decoding.choice.target import NO_HISTORY, ChoiceRule
 from dsd_core.errors import OutOfCapacity
 from dsd_core.model.interface import Span, TreeRows, compute_alone
 from dsd_core.model.sampler import Sampler, SampleRequest
-from dsd_core.model.swapping import SwappingSpan
+from dsd_core.model.swapping import Allocation, SwappingSpan
 from dsd_core.wire.hidden import DType, HiddenStates
 
 GREEDY = Sampler(ChoiceRule(SamplingParams()))
@@ -30,6 +30,17 @@ def time_synthetic_pass(span: Span, rows: int, seed: int = 0, *, is_prompt: bool
     """
     if isinstance(span, SwappingSpan) and span.would_copy_for(rows):
         raise OutOfCapacity("a synthetic pass would displace a cached conversation", "time it later")
+    return _time_pass(span, rows, seed, is_prompt=is_prompt)
+
+
+def time_pass_beside_prefixes(span: Span) -> float:
+    """Return the seconds of a pass of one row beside the cached prefixes. Raises OutOfCapacity if it would displace one."""
+    if isinstance(span, SwappingSpan) and span.displaced_by(Allocation(1)):
+        raise OutOfCapacity("a synthetic pass would displace a cached conversation", "time it later")
+    return _time_pass(span, 1, 0, is_prompt=False)
+
+
+def _time_pass(span: Span, rows: int, seed: int, *, is_prompt: bool) -> float:
     positions = np.arange(rows, dtype=np.int64)
     hidden = None
     if not span.starts:

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.drafts import drafters
+from benchmarks.eviction import replay
 from benchmarks.overhead import relay, row_coding, torch_paths
 from benchmarks.papers import communication, law, table1
 from benchmarks.serving import disk_prefixes, fairness, memory, prefill_passes, streams, visitors
@@ -34,6 +35,14 @@ async def test_relay_benchmark_reports_a_ratio_to_plain_copying_and_idle_memory(
     rows = table_rows(capsys.readouterr().out)
     assert rows["relay / plain copy"][0] > 0
     assert rows["added by 12 idle nodes, MB"][0] > 0
+
+
+async def test_eviction_benchmark_shows_a_scan_flushing_lru(capsys: pytest.CaptureFixture[str]) -> None:
+    await replay.main(["--seeds", "1", "--hours", "0.5", "--cache-tokens", "80000"])
+    rows = table_rows(capsys.readouterr().out)
+    assert rows.keys() == {*replay.WORKLOADS, "geometric mean"}
+    lru, *_, multi_queue = rows["beside a batch of documents"]
+    assert 1 <= multi_queue < lru
 
 
 async def test_prefill_passes_benchmark_has_a_row_for_every_device(capsys: pytest.CaptureFixture[str]) -> None:

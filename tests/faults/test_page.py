@@ -212,6 +212,16 @@ async def test_a_first_answer_that_the_context_cuts_says_so(page, client, fills_
     assert ("the context is full" in status, "Reached the token limit" in status) == (fills_context, not fills_context)
 
 
+async def test_an_answer_says_why_it_missed_the_prefix_cache(page):
+    stats = {"prompt_tokens": 900, "new_tokens": 2, "cache_note": "the prompt changed at token 12"}
+    await script_answers(page)
+    await send(page, "first")
+    await stream(page, "half of", {"choices": [{"delta": {}, "finish_reason": "stop"}], "dsd": stats}, end=False)
+    await page.evaluate("answer.enqueue('data: [DONE]\\n\\n')")
+    await page.until(IS_IDLE)
+    assert "cache miss: the prompt changed at token 12" in await page.texts(".stats span")
+
+
 async def test_a_full_conversation_continues_after_truncation(browser, client):
     async with served(client, max_new_tokens=150) as gateway, ready_page(browser, gateway) as page:
         for _ in range(12):

@@ -10,6 +10,7 @@ from dsd_client.gateway.engine.admission import Admission
 from dsd_client.gateway.protocol.events import ChunkEvent, CompletionEvent, Finished
 from dsd_client.results import Result, Stats
 from dsd_core.decoding.events import Origin
+from dsd_core.prefix_cache.misses import MissReason
 
 SECONDS = (0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 120.0)
 """Upper bounds of the histograms' buckets, in seconds."""
@@ -26,6 +27,7 @@ class Metrics:
         self.requests = Counter("dsd_gateway_requests", "Requests, by path and status.", ["path", "status"], registry=registry)
         self._answers = Counter("dsd_gateway_answers", "Finished completions.", ["reason"], registry=registry)
         self._prompt = Counter("dsd_gateway_prompt_tokens", "Prompt tokens received.", registry=registry)
+        self._misses = Counter("dsd_gateway_cache_misses", "Prefix cache misses, by reason.", ["reason"], registry=registry)
         self._new = Counter("dsd_gateway_new_tokens", "Generated tokens, by origin.", ["origin"], registry=registry)
         self._drafted = Counter("dsd_gateway_drafted_tokens", "Tokens that were drafted.", registry=registry)
         self._bytes = Counter("dsd_gateway_swarm_bytes", "Bytes to and from the stages.", ["direction"], registry=registry)
@@ -39,6 +41,8 @@ class Metrics:
         waiting.set_function(lambda: admission.waiting)
         for origin in Origin:
             self._new.labels(origin.value)
+        for reason in MissReason:
+            self._misses.labels(reason.value)
         self.recent: deque[Stats] = deque(maxlen=RECENT_COMPLETIONS)
         """The statistics of the latest completions."""
         self._chunks: deque[tuple[float, int]] = deque()
@@ -75,6 +79,8 @@ class Metrics:
         self.recent.append(stats)
         self._answers.labels(result.finish_reason.value).inc()
         self._prompt.inc(stats.prompt_tokens)
+        if stats.cache_miss:
+            self._misses.labels(stats.cache_miss).inc()
         self._drafted.inc(stats.drafted)
         self._bytes.labels("sent").inc(stats.bytes_sent)
         self._bytes.labels("received").inc(stats.bytes_received)

@@ -23,6 +23,7 @@ def telemetry(answers: Sequence[Finished]) -> Json:
     return {
         **totals,
         **_acceptance(stats),
+        **_cache_miss(stats),
         "tokens_per_second": totals["new_tokens"] / seconds if seconds > 0 else 0.0,
         "acceptance": totals["accepted"] / verified if verified else None,
         "seen_by": list({node["peer_id"]: node for one in stats for node in one.seen_by}.values()),
@@ -42,6 +43,12 @@ def _acceptance(stats: Sequence[Stats]) -> Json:
         "drift_budget": lossy.drift_budget,
         "kl_bound_nats": None if None in bounds else sum(filter(None, bounds), 0.0),
     }
+
+
+def _cache_miss(stats: Sequence[Stats]) -> Json:
+    """Describe the first completion that has missed the prefix cache."""
+    missed = next((one for one in stats if one.cache_miss), stats[0])
+    return {"cache_miss": missed.cache_miss, "prompt_changed_at": missed.prompt_changed_at, "cache_note": missed.cache_note}
 
 
 def origins(tokens: Sequence[Token]) -> Json:

@@ -70,6 +70,7 @@ export async function complete(turn, request, signal, onProgress) {
       if (dsd.new_tokens !== undefined) {
         const { new_tokens, tokens_per_second, seconds_to_first_token, acceptance, prompt_tokens, cached_tokens } = dsd;
         turn.stats = { new_tokens, tokens_per_second, seconds_to_first_token, acceptance, prompt_tokens, cached_tokens };
+        if (dsd.cache_note) turn.stats.cache_note = dsd.cache_note;
       } else if (dsd.tokens?.length) {
         turn.stats = { new_tokens: tokens, tokens_per_second: (1000 * tokens) / (performance.now() - startedAt) };
       }

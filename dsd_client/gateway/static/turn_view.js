@@ -115,6 +115,7 @@ function statsLine(stats, ending) {
     stats.seconds_to_first_token && `TTFT ${duration(stats.seconds_to_first_token)}`,
     typeof stats.acceptance === "number" && `${Math.round(100 * stats.acceptance)}% of drafts accepted`,
     stats.cached_tokens && count(stats.cached_tokens, "cached token"),
+    stats.cache_note && `cache miss: ${stats.cache_note}`,
   ];
   return create("span", "stats", ...fields.filter(Boolean).map((field) => create("span", "", field)));
 }

@@ -53,6 +53,7 @@ class SharedCacheSpan(SwappingSpan):
     _sequences: Planner
     _sampling: BatchSampling
     _block_tokens: int
+    _has_kv_rows: bool
     draft_head: LlamaHead | None
 
     def __init__(self, file: SpanFile) -> None:
@@ -152,6 +153,15 @@ class SharedCacheSpan(SwappingSpan):
             return False
         can_swap = self._file.family.can_restore and fits_in_host_memory(self.kv_bytes(kv_cache.capacity))
         return not can_swap or self._is_cheaper_to_drop(kv_cache)
+
+    def slowing_prefixes(self) -> list[LlamaSessionCache]:
+        return self._prefixes if self._file.family.can_restore and not self._has_kv_rows else []
+
+    def prefix_cells(self) -> int:
+        prefixes = self._prefixes
+        if not fits_in_host_memory(sum(self.kv_bytes(prefix.capacity) for prefix in prefixes)):
+            return 0
+        return sum(prefix.capacity - prefix.shared_tokens for prefix in prefixes)
 
     def _add(self, branches: SessionTree) -> LlamaSessionCache:
         kv_cache = self._cache_class(branches, self.kv_bytes(branches.capacity), self._release)

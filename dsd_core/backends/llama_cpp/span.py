@@ -351,7 +351,7 @@ class LlamaSpan(ResizingSpan):
         self._loan.lend_beside(self._allocated_bytes)
         self._max_rows = reply.fields["rows"]
         self._max_logit_rows: int = reply.fields["asked"]
-        self._has_kv_rows: bool = reply.fields["has_kv_rows"]
+        self._has_kv_rows = reply.fields["has_kv_rows"]
         self._offload.update(reply.fields["free"])
 
 

@@ -26,10 +26,12 @@ from weakref import WeakSet
 import numpy as np
 
 from dsd_core.decoding.prefix_hashes import BLOCK, HashedTokens, PrefixHashes
+from dsd_core.decoding.prefix_tree import Tokens
 from dsd_core.errors import DsdError, InvalidWeights
 from dsd_core.model.block_files import BlockFile
 from dsd_core.model.interface import Model, SessionKvCache
 from dsd_core.model.prefix_archive import Block, Poll, PrefixArchive, SavedPrefix, open_archive
+from dsd_core.prefix_cache.eviction import Reuse
 from dsd_core.tasks import TaskSet, cancel_all
 from dsd_node.stage.disk.store import PrefixStore, delete_all
 from dsd_node.stage.prefix_cache import CachedPrefix, Caller
@@ -77,6 +79,8 @@ class DiskPrefixCache:
         self._tasks = TaskSet()
         self.in_use: Callable[[], Sequence[CachedPrefix]] = tuple
         """Returns the prefixes in the prefix cache, and the prompts of open sessions."""
+        self.on_recalled: Callable[[Caller, Tokens, float, Reuse], None] = lambda *_: None
+        """Gets the prompt of each entry that is loaded, the time, and the entry's reuse."""
         self._unwritten: dict[CachedPrefix, tuple[asyncio.Task[None], int]] = {}
         """The evicted prefixes that wait for the disk, each with the task that writes it and its bytes."""
         self._settled: WeakSet[CachedPrefix] = WeakSet()
@@ -147,7 +151,7 @@ class DiskPrefixCache:
         A prefix is dropped if `max_unwritten_bytes` already wait in host memory, and are not written within BACKLOG_SECONDS.
         """
         events = []
-        for prefix in sorted(prefixes, key=lambda prefix: -prefix.since):  # The latest matter most, if time runs out.
+        for prefix in sorted(prefixes, key=_by_importance):
             has_room = sum(nbytes for _, nbytes in self._unwritten.values()) < max_unwritten_bytes
             is_stored = prefix in self._settled and self._store.holds(_hash_of(prefix.caller), prefix.text)
             is_wanted = _may_be_written(prefix) and not is_stored and not self._adds_little(prefix)
@@ -184,10 +188,12 @@ class DiskPrefixCache:
 
     def _adds_little(self, prefix: CachedPrefix) -> bool:
         """Return whether a prefix is one of many that differ by less than a load is worth. They would evict conversations."""
+        if prefix.reuse is Reuse.CONTINUED:
+            return False
         return self._store.has_many_like(_hash_of(prefix.caller), prefix.text, len(prefix.text) - MIN_TOKENS + 1)
 
     async def _save_all(self, prefixes: Sequence[CachedPrefix]) -> None:
-        for due in sorted(prefixes, key=lambda prefix: -prefix.since):
+        for due in sorted(prefixes, key=_by_importance):
             if self._adds_little(due):
                 self._settled.add(due)
                 continue
@@ -258,8 +264,8 @@ class DiskPrefixCache:
     async def _write_step(
         self, prefix: CachedPrefix, saved: SavedPrefix, copy_bytes: int, on_copied: Callable[[], None]
     ) -> bool:
-        prompt_tokens = min(prefix.prompt_tokens, saved.length)
-        pending = await asyncio.to_thread(self._store.begin, _hash_of(prefix.caller), prefix.text, saved, prompt_tokens)
+        caller, prompt_tokens = _hash_of(prefix.caller), min(prefix.prompt_tokens, saved.length)
+        pending = await asyncio.to_thread(self._store.begin, caller, prefix.text, saved, prompt_tokens, prefix.reuse)
         if pending is None:
             return True
         files: list[BlockFile] = []
@@ -320,8 +326,10 @@ class DiskPrefixCache:
                 if isinstance(error, InvalidWeights):
                     await asyncio.to_thread(self._store.discard, entry)
                 return
-            text = entry.text.head(saved.length)
-            self._settled.add(loaded := CachedPrefix(caller, text, kv_cache, asyncio.get_running_loop().time()))
+            now = asyncio.get_running_loop().time()
+            self.on_recalled(caller, entry.text.tokens[: entry.prompt_tokens or len(entry.text)], now, entry.reuse)
+            reuse = entry.reuse if saved.length >= entry.stem else Reuse.NONE
+            self._settled.add(loaded := CachedPrefix(caller, entry.text.head(saved.length), kv_cache, now, reuse=reuse))
             on_loaded(loaded)
             log.info("loaded a prefix of %d tokens from the disk", saved.length)
 
@@ -340,6 +348,11 @@ class DiskPrefixCache:
 def is_worth_loading(on_disk: int, in_memory: int, prefix: PrefixHashes) -> bool:
     """Return whether to load a match of `on_disk` tokens. A whole one always is: the client may expect it."""
     return on_disk >= in_memory + MIN_TOKENS or in_memory < on_disk == len(prefix)
+
+
+def _by_importance(prefix: CachedPrefix) -> float:
+    """Sort the prefixes that would be evicted last to the front, since time may run out for the others."""
+    return -prefix.usage.protected_until
 
 
 def _may_be_written(prefix: CachedPrefix) -> bool:

@@ -4,7 +4,8 @@
 
 The JSON names the span and the caller by their hashes, and each block by its file's name, size and SHA-256. So a block is
 loaded only if the entry is intact, belongs to this span and this caller, and vouches for its every byte.
-The versions differ only in what a backend's fields may hold (`SavedPrefix.version`).
+The versions differ only in what a backend's fields may hold (`SavedPrefix.version`). In all, `reuse` and
+`prompt_tokens` are optional: they only steer eviction, and 0.8.0 ignores them.
 """
 
 import hashlib
@@ -19,11 +20,15 @@ from numpy.typing import NDArray
 from dsd_core.decoding.prefix_hashes import GENERATION_PROMPT_TOKENS, HashedTokens
 from dsd_core.model.prefix_archive import Block, SavedPrefix
 from dsd_core.model.swapping import LONG_PREFIX_TOKENS
+from dsd_core.prefix_cache.eviction import Reuse, Usage
 
 MAGICS = {1: b"dsd-prefix-1\n", 2: b"dsd-prefix-2\n", 3: b"dsd-prefix-3\n"}
 DIGEST_BYTES = 32
 NAME = re.compile(r"[0-9a-f]{32}")
 """The form of a block's name, which therefore cannot lead out of the directory."""
+
+Owner = tuple[str, str]
+"""The hashes of a span and a caller."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +54,16 @@ class Entry:
     used_at: float = 0.0
     """The Unix time of its last use, which is its file's modification time."""
     prompt_tokens: int = 0
-    """How many of its tokens precede its last answer. It is not stored, and 0 if unknown."""
+    """How many of its tokens precede its last answer. It is 0 if unknown."""
+    reuse: Reuse = Reuse.NONE
+
+    @property
+    def owner(self) -> Owner:
+        return self.span, self.caller
+
+    @property
+    def usage(self) -> Usage:
+        return Usage(len(self.text), sum(file.nbytes for file in self.files), self.used_at, self.reuse)
 
     def is_superseded_by(self, text: HashedTokens) -> bool:
         """Return whether `text` continues this entry, or is a longer turn that has dropped only its last answer."""
@@ -88,6 +102,8 @@ def encode(entry: Entry) -> bytes:
             for block, file in zip(saved.blocks, entry.files, strict=True)
         ],
     }
+    optional = {"reuse": int(entry.reuse), "prompt_tokens": entry.prompt_tokens}
+    described |= {name: value for name, value in optional.items() if value}
     body = json.dumps(described, default=np.generic.item).encode() + b"\n" + _token_bytes(entry.text.tokens)
     return MAGICS[saved.version] + hashlib.sha256(body).digest() + body
 
@@ -108,6 +124,8 @@ def decode(content: bytes) -> Entry | None:
         min_length, is_divisible = int(described["min_length"]), bool(described["is_divisible"])
         saved = SavedPrefix(len(tokens), blocks, min_length, is_divisible, dict(described["fields"]), version)
         entry = Entry(str(described["span"]), str(described["caller"]), HashedTokens(tokens), saved, files)
+        entry.reuse = Reuse(described.get("reuse", Reuse.NONE))
+        entry.prompt_tokens = min(max(0, int(described.get("prompt_tokens", 0))), len(tokens))
     except (ValueError, TypeError, KeyError, OverflowError, RecursionError):
         return None
     is_sound = all(0 <= block.start < block.stop <= len(tokens) and block.nbytes >= 0 for block in blocks)

@@ -17,6 +17,7 @@ from collections import Counter
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from enum import Enum, auto
 from itertools import islice
 from pathlib import Path
 from weakref import WeakValueDictionary
@@ -28,8 +29,9 @@ from dsd_core.errors import StorageFull
 from dsd_core.model.block_files import BlockFile, write_error
 from dsd_core.model.prefix_archive import Block, SavedPrefix
 from dsd_core.network import private_file
+from dsd_core.prefix_cache.eviction import EvictionOrder, Reuse
 from dsd_core.retention.deletion import Kind, delete
-from dsd_node.stage.disk.entry import Entry, StoredBlock, block_names, decode, encode
+from dsd_node.stage.disk.entry import Entry, Owner, StoredBlock, block_names, decode, encode
 
 log = logging.getLogger(__name__)
 
@@ -49,9 +51,6 @@ FILE_SYSTEM_BLOCK = 4096
 ENTRY_BYTES_PER_BLOCK = 200
 """An upper bound on the JSON of one block in an entry."""
 
-Owner = tuple[str, str]
-"""The hashes of a span and a caller."""
-
 _open_stores: "WeakValueDictionary[Path, PrefixStore]" = WeakValueDictionary()
 """The latest store of each data directory, while a span uses it. Only that store knows which files are being written."""
 _opening = threading.RLock()
@@ -66,6 +65,13 @@ class PendingWrite:
     """The path of each of those blocks."""
 
 
+class _Room(Enum):
+    MADE = auto()
+    DISK_FULL = auto()
+    PROTECTED = auto()
+    """The caller would have to give up a prefix that is likelier to be reused."""
+
+
 class PrefixStore:
     """The entries of one data directory, as the span with the hash `span` uses them. One write may be pending at a time."""
 
@@ -76,9 +82,10 @@ class PrefixStore:
         self._span = span
         self._lock = threading.Lock()
         self._index_lock = threading.Lock()
-        """Guards `_trees`. The event loop takes it, so it is never held during I/O."""
+        """Guards `_trees` and `_order`. The event loop takes it, so it is never held during I/O."""
         self._trees: dict[Owner, HashedPrefixTree[Entry]] = {}
         """The entries of each span and caller, the least recently used first."""
+        self._order = EvictionOrder[Owner, Entry]()
         self._held = Counter[Owner]()
         """The disk space of their entries and blocks."""
         self._blocks: dict[str, StoredBlock] = {}
@@ -98,10 +105,6 @@ class PrefixStore:
     def nbytes(self) -> int:
         """The disk space of all entries and blocks."""
         return self._held.total()
-
-    @property
-    def _count(self) -> int:
-        return sum(map(len, self._trees.values()))
 
     @property
     def _entries(self) -> list[Entry]:
@@ -144,10 +147,13 @@ class PrefixStore:
         needed = (files[block] for block in saved.blocks)
         return saved, [BlockFile(str(self._path(file.name, BLOCK)), file.nbytes, file.sha256) for file in needed]
 
-    def begin(self, caller: str, text: HashedTokens, saved: SavedPrefix, prompt_tokens: int = 0) -> PendingWrite | None:
+    def begin(
+        self, caller: str, text: HashedTokens, saved: SavedPrefix, prompt_tokens: int = 0, reuse: Reuse = Reuse.NONE
+    ) -> PendingWrite | None:
         """Free disk space for a prefix, or for as much of it as fits. Return None if nothing is to be written.
 
-        `commit` or `abort` must follow. Raises StorageFull if the disk is too full.
+        Nothing is written in place of the caller's prefixes that are likelier to be reused. Otherwise `commit` or `abort` must
+        follow. Raises a DsdError, such as StorageFull if the disk is too full.
         """
         with self._lock:
             if (fitting := self._within_budget(saved)) is None:
@@ -157,18 +163,26 @@ class PrefixStore:
                 longer = reversed(self._own(caller).starting_with(text.tokens))
                 older = next((each for each in longer if _serves_as(each.saved, fitting)), None)
             if older is not None:
+                if reuse > older.reuse and len(text) >= older.stem:
+                    older.reuse = reuse
+                    self._write_entry(older)
                 self._touch(older)
                 return None
             names = list(block_names(self._span, caller, text.tokens, fitting.blocks))
             new = {name: index for index, name in enumerate(names) if name not in self._blocks}
             unwritten = (StoredBlock(name, block.nbytes, "") for name, block in zip(names, fitting.blocks, strict=True))
             entry = Entry(self._span, caller, text, fitting, tuple(self._blocks.get(file.name, file) for file in unwritten))
-            entry.prompt_tokens = prompt_tokens
+            entry.prompt_tokens, entry.used_at = prompt_tokens, time.time()
+            entry.reuse = max([reuse, *(older.reuse for older in self._superseded_by(entry))])
             self._users.update(set(names))
             needed = _entry_bytes(entry) + sum(_on_disk(fitting.blocks[index].nbytes) for index in new.values())
-            if not self._make_room(needed, entry):
+            room = self._make_room(needed, entry)
+            if room is not _Room.MADE:
                 _delete(self._release_blocks(entry), "no prefix uses it")
+            if room is _Room.DISK_FULL:
                 raise StorageFull(f"the disk of {self._directory} is nearly full", "make room", "set --prefix-cache-disk 0")
+            if room is _Room.PROTECTED:
+                return None
             return PendingWrite(entry, {fitting.blocks[index]: str(self._path(name, BLOCK)) for name, index in new.items()})
 
     def commit(self, pending: PendingWrite, new: Collection[BlockFile]) -> None:
@@ -181,14 +195,9 @@ class PrefixStore:
         saved = pending.entry.saved
         blocks = tuple(replace(block, nbytes=file.nbytes) for block, file in zip(saved.blocks, files, strict=True))
         entry = replace(pending.entry, saved=replace(saved, blocks=blocks), files=files, used_at=time.time())
-        path = self._path(entry.name, ENTRY)
         with self._lock:
             _sync_directory(self._directory)  # The entry may replace one of the same name, so its blocks must come first.
-            try:
-                with atomic_file.writing(path, is_private=True) as file:
-                    file.write(encode(entry))
-            except OSError as error:
-                raise write_error(path, error) from None
+            self._write_entry(entry)
             _sync_directory(self._directory)
             superseded = self._superseded_by(entry)
             self._add(entry)
@@ -214,6 +223,14 @@ class PrefixStore:
             for entry in self._entries:
                 if abs(time.time() - entry.used_at) > MAX_AGE_SECONDS:
                     self._remove(entry, "the prefix has expired")
+
+    def _write_entry(self, entry: Entry) -> None:
+        path = self._path(entry.name, ENTRY)
+        try:
+            with atomic_file.writing(path, is_private=True) as file:
+                file.write(encode(entry))
+        except OSError as error:
+            raise write_error(path, error) from None
 
     def _scan(self) -> None:
         found = []
@@ -251,8 +268,8 @@ class PrefixStore:
                 return saved.covering(block.start) if saved.is_divisible and block.start >= max(1, saved.min_length) else None
         return saved
 
-    def _make_room(self, nbytes: int, new: Entry | None = None) -> bool:
-        """Evict the oldest entries of the caller that holds the most, until `nbytes` more fit, or none if they never would.
+    def _make_room(self, nbytes: int, new: Entry | None = None) -> _Room:
+        """Evict entries until `nbytes` more fit, or none if they never would.
 
         The entry that `new` continues goes last, since it is all that its conversation has if the write is interrupted.
         """
@@ -261,14 +278,19 @@ class PrefixStore:
         disk = shutil.disk_usage(self._directory)
         limit = min(self._budget_bytes, self.nbytes + disk.free - min(SPARE_DISK_BYTES, int(SPARE_DISK_SHARE * disk.total)))
         if nbytes + sum(_on_disk(self._blocks[name].nbytes) for name in shared) > max(0, limit):
-            return False
-        while self._trees and (self.nbytes + nbytes > limit or self._count + bool(nbytes) > MAX_ENTRIES):
+            return _Room.DISK_FULL
+        requester, now = (new.owner if new else None), time.time()
+        while self._order and (self.nbytes + nbytes > limit or len(self._order) + bool(nbytes) > MAX_ENTRIES):
             with self._index_lock:
-                by_size = sorted(self._trees, key=self._held.__getitem__, reverse=True)
-                evicted = next((each for owner in by_size for each in self._trees[owner] if each is not continued), continued)
-            assert evicted is not None, "a tree has an entry"
-            self._remove(evicted, "the prefix cache is full")
-        return self.nbytes + nbytes <= limit
+                if self.nbytes + nbytes > limit:
+                    victim = self._order.victim_for_bytes(self._held, now, requester, continued) or continued
+                else:
+                    victim = self._order.victim_for_entry(now, requester, continued) or continued
+            assert victim is not None, "there is an entry"
+            if new and victim.owner == new.owner and _is_likelier_reused(victim, new):
+                return _Room.PROTECTED
+            self._remove(victim, "the prefix cache is full")
+        return _Room.MADE if self.nbytes + nbytes <= limit else _Room.DISK_FULL
 
     def _closest(self, new: Entry) -> Entry | None:
         """Return the newest of the entries that have the most tokens in common with `new`."""
@@ -278,13 +300,15 @@ class PrefixStore:
     def _add(self, entry: Entry) -> None:
         new = {file.name: file for file in entry.files if file.name not in self._blocks}
         self._blocks.update(new)
-        self._held[entry.span, entry.caller] += _entry_bytes(entry) + sum(_on_disk(file.nbytes) for file in new.values())
+        self._held[entry.owner] += _entry_bytes(entry) + sum(_on_disk(file.nbytes) for file in new.values())
         with self._index_lock:
-            self._trees.setdefault((entry.span, entry.caller), HashedPrefixTree()).add_text(entry, entry.text, entry.stem)
+            self._trees.setdefault(entry.owner, HashedPrefixTree()).add_text(entry, entry.text, entry.stem)
+            self._order.add(entry.owner, entry, entry.usage)
 
     def _forget(self, entry: Entry) -> None:
-        self._held[owner := (entry.span, entry.caller)] -= _entry_bytes(entry)
+        self._held[owner := entry.owner] -= _entry_bytes(entry)
         with self._index_lock:
+            self._order.remove(entry)
             self._trees[owner].remove(entry)
             if not self._trees[owner]:
                 del self._trees[owner]
@@ -295,7 +319,7 @@ class PrefixStore:
 
     def _release_blocks(self, entry: Entry) -> list[Path]:
         """Return the files of an entry's blocks that no other entry uses."""
-        unused, owner = [], (entry.span, entry.caller)
+        unused, owner = [], entry.owner
         for name in {file.name for file in entry.files}:
             self._users[name] -= 1
             if not self._users[name]:
@@ -313,6 +337,7 @@ class PrefixStore:
             if entry in (own := self._own(entry.caller)):  # A write may have evicted it since its match.
                 own.remove(entry)
                 own.add_text(entry, entry.text, entry.stem)
+                self._order.add(entry.owner, entry, entry.usage)
         with suppress(OSError):
             os.utime(self._path(entry.name, ENTRY))
 
@@ -347,6 +372,10 @@ def _sync_directory(directory: Path) -> None:
                 fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)
         finally:
             os.close(descriptor)
+
+
+def _is_likelier_reused(stored: Entry, new: Entry) -> bool:
+    return stored.reuse > new.reuse and stored.usage.protected_until > new.usage.protected_until
 
 
 def _serves_as(longer: SavedPrefix, shorter: SavedPrefix) -> bool:

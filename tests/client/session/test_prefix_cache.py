@@ -117,6 +117,15 @@ async def test_forgetting_a_prefix_keeps_the_other_prefixes_of_the_pipeline() ->
     assert [known(1, 2, 6, 7, 0), known(8, 9, 0)] == [0, 2]
 
 
+async def test_the_index_drops_the_tokens_of_an_expired_prefix(monkeypatch: pytest.MonkeyPatch) -> None:
+    index, pipeline, now = prefix_index.PrefixIndex(b"secret"), ("stage",), asyncio.get_running_loop().time()
+    index.remember(pipeline, [1, 2, 3])
+    index.remember(pipeline, [4, 5, 6], on_disk=True)
+    monkeypatch.setattr(prefix_index, "_now", lambda: now + prefix_index.PREFIX_TTL_SECONDS + 60)
+    assert [index.known([1, 2, 3, 0]), index.known([4, 5, 6, 0])] == [{}, {pipeline: 3}]
+    assert len(index._callers.order) == 1
+
+
 async def test_a_cancelled_prefill_is_resumed_from_the_cache(
     keeping: InProcessSwarm, target: TinyModel, prompt: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -273,7 +282,7 @@ async def test_the_number_of_cached_prefixes_is_bounded(
                     break  # and leaves
         assert kept(keeping) == [3, 3]
         assert client._shared.prefixes is not None
-        assert len(client._shared.prefixes._callers[""].entries) <= 3
+        assert len(client._shared.prefixes._callers.order) <= 3
         assert (await ask(client, [8, *prompt])).stats.cached_tokens == len(prompt)
         assert (await ask(client, [1, *prompt])).stats.cached_tokens == 0
 

@@ -10,7 +10,7 @@ from dsd_client import Client
 from dsd_core.backends.llama_cpp.recurrent.checkpoints import PROMPT_TAIL
 from dsd_core.errors import OutOfCapacity
 from dsd_core.model.prefix_archive import BLOCK_TOKENS
-from dsd_node.stage import kv_allocator
+from dsd_node.stage import idle_prefixes
 from dsd_node.stage.disk import cache
 from testbed.emulation.virtual_gpu.card import GIB, MIB
 from testbed.emulation.virtual_gpu.machine import mac, pc
@@ -129,7 +129,7 @@ async def test_an_abandoned_conversation_stops_slowing_passes_and_returns_betwee
         await agent.turn(20_000)
         await chat.turn(100)
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(kv_allocator, "ABANDONED_SECONDS", 1e-6)
+            patch.setattr(idle_prefixes, "ABANDONED_SECONDS", 1e-6)
             await allocator.drop_expired(asyncio.get_running_loop().time())
         machine.card.reset_counts()
         assert await chat.turn(10) == 0

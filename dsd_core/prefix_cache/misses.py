@@ -1,0 +1,78 @@
+"""Explains why a request has prefilled much of what its caller sent before. It looks only at that caller's own prompts."""
+
+from collections.abc import Hashable, Sequence
+from dataclasses import dataclass
+from enum import StrEnum
+
+import numpy as np
+
+from dsd_core.decoding.prefix import common_prefix
+from dsd_core.decoding.prefix_hashes import BLOCK, GENERATION_PROMPT_TOKENS
+from dsd_core.decoding.prefix_tree import Tokens
+from dsd_core.prefix_cache.history import SentPrompt
+
+MIN_MISSED_TOKENS = 2 * BLOCK
+"""Fewer tokens are prefilled again without any fault, since lookups and checkpoints work in blocks."""
+SAMPLES, SAMPLE_TOKENS = 8, 24
+"""So many short passages of an earlier prompt are looked for in a changed one."""
+
+
+class MissReason(StrEnum):
+    PROMPT_CHANGED = "prompt_changed"
+    EVICTED = "evicted"
+    PIPELINE_MOVED = "pipeline_moved"
+
+
+@dataclass(frozen=True, slots=True)
+class Miss:
+    reason: MissReason
+    tokens: int
+    """About how many tokens were prefilled although they had been sent before."""
+    changed_at: int | None = None
+    """The index of the first token that differs from the earlier prompt, if that is the reason."""
+
+    def __str__(self) -> str:
+        match self.reason:
+            case MissReason.PROMPT_CHANGED:
+                return f"the prompt changed at token {self.changed_at}"
+            case MissReason.EVICTED:
+                return "the prefix was evicted"
+            case MissReason.PIPELINE_MOVED:
+                return "the pipeline moved"
+
+
+def explain_miss(
+    prompt: Tokens, cached_tokens: int, pipeline: Hashable, earlier: Sequence[SentPrompt], *, is_recurrent: bool = False
+) -> Miss | None:
+    """Return the largest cause for which `pipeline` had only `cached_tokens` of a prompt, or None if it missed little.
+
+    A model that `is_recurrent` cannot resume from any token, so a change also costs it tokens before that change.
+    """
+    misses = []
+    for sent in earlier:
+        common = common_prefix(sent.tokens, prompt)
+        lost = common - cached_tokens
+        has_changed = common < len(sent.tokens) - GENERATION_PROMPT_TOKENS
+        if sent.pipeline != pipeline:
+            misses.append(Miss(MissReason.PIPELINE_MOVED, lost))
+        elif is_recurrent and has_changed:
+            misses.append(Miss(MissReason.PROMPT_CHANGED, lost, common))
+        else:
+            misses.append(Miss(MissReason.EVICTED, lost))
+        if lost >= 0:  # Otherwise another prompt has provided more than this one could.
+            misses.append(Miss(MissReason.PROMPT_CHANGED, _tokens_found(sent.tokens[common:], prompt[common:]), common))
+    # If two pipelines have had the prefix, it is missing because this one has lost it.
+    largest = max(misses, key=lambda miss: (miss.tokens, miss.reason is not MissReason.PIPELINE_MOVED), default=None)
+    return largest if largest and largest.tokens >= MIN_MISSED_TOKENS else None
+
+
+def _tokens_found(earlier: Tokens, text: Tokens) -> int:
+    """Estimate how many tokens of `earlier` occur anywhere in `text`, from evenly spaced passages."""
+    most = min(len(earlier), len(text))
+    if most < MIN_MISSED_TOKENS:
+        return 0
+    searched, step = text.astype(np.uint32).tobytes(), (len(earlier) - SAMPLE_TOKENS) // SAMPLES
+    starts = range(step // 2, SAMPLES * step, step)
+    found = sum(earlier[start : start + SAMPLE_TOKENS].astype(np.uint32).tobytes() in searched for start in starts)
+    is_chance = found < 2  # Any two chats share the template's text between two messages.
+    return 0 if is_chance else min(most, len(earlier) * found // SAMPLES)

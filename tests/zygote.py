@@ -28,7 +28,11 @@ ROOT = Path(__file__).parents[1]
 OURS = ("dsd_client", "dsd_node", "benchmarks", "testbed", "tests.blockable_node", "tests.faults.nat.enter")
 NAMESPACE_SCRIPT = str(ROOT / "tests/faults/nat/enter.py")
 EXAMPLES = str(ROOT / "examples")
-WORKERS = ("dsd_core.backends.llama_cpp.worker", "dsd_core.backends.llama_cpp.tokenizer.template_process")
+WORKERS = (
+    "dsd_core.backends.llama_cpp.worker", "dsd_core.backends.llama_cpp.tokenizer.template_process",
+    "tests.core.gguf.tiny_models", "tests.core.backends.llama_cpp.heads.tiny_heads", "tests.faults.images.whole_model",
+)  # fmt: skip
+"""llama.cpp's worker, and the other modules that the tests start as often and that need its imports."""
 IN_NAMESPACE = ("setpriv", "--pdeathsig", "KILL", "ip", "netns", "exec")
 """How the command of a test's home machine begins. The name of its network namespace follows."""
 MARK = "DSD_TEST_RUN"

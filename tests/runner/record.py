@@ -14,6 +14,8 @@ from tests.runner.jobs import Job
 
 FOLDER = ".pytest_cache/d/faults"
 KEPT_RECORDS = 10
+SELECTING_VARIABLES = ("DSD_", "PYTEST_ADDOPTS")
+"""How the variables begin that select other tests or builds. Each set of their values has a record of its own."""
 
 
 class Status(StrEnum):
@@ -59,10 +61,10 @@ class Result:
 
 
 class Record:
-    """A folder with a result and a log for each job. DSD's variables select other tests and builds, so they are in its key."""
+    """A folder with a result and a log for each job."""
 
     def __init__(self, root: Path, tree: str) -> None:
-        settings = sorted((name, value) for name, value in os.environ.items() if name.startswith("DSD_"))
+        settings = sorted((name, value) for name, value in os.environ.items() if name.startswith(SELECTING_VARIABLES))
         self.folder = root / FOLDER / "trees" / f"{tree[:12]}-{hashlib.sha256(repr(settings).encode()).hexdigest()[:6]}"
         self._durations = root / FOLDER / f"seconds-{os.environ['DSD_TEST_SIZE']}"
         for folder in (self.folder, self._durations):

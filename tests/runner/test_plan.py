@@ -71,10 +71,11 @@ def test_a_skipped_job_is_tried_again_after_the_others_and_a_failed_one_is_not(r
     assert open_jobs([COMPUTING, SLEEPER, TIMED, ROUTERS], record) == [ROUTERS, COMPUTING]
 
 
-def test_another_llama_cpp_build_has_a_record_of_its_own(record, tmp_path, monkeypatch):
+@pytest.mark.parametrize("variable", ["DSD_LLAMA_LIBRARY", "PYTEST_ADDOPTS"])
+def test_another_build_or_selection_of_tests_has_a_record_of_its_own(record, tmp_path, monkeypatch, variable):
     record.save(COMPUTING, PASSED)
     assert Record(tmp_path, "a tree").result(COMPUTING) == PASSED
-    monkeypatch.setenv("DSD_LLAMA_LIBRARY", "another")
+    monkeypatch.setenv(variable, "another")
     assert Record(tmp_path, "a tree").result(COMPUTING) == Result()
 
 

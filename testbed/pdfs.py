@@ -32,7 +32,7 @@ def text_pdf(*texts: str) -> bytes:
 
 
 def full_pages(count: int, seed: int = 0) -> list[str]:
-    """Return the texts of A4 pages that random words fill, about 5,700 characters each."""
+    """Return the texts of A4 pages that random words fill, about 6,000 characters each."""
     chance = random.Random(seed)
     return ["\n".join(" ".join(chance.choices(WORDS, k=WORDS_PER_LINE)) for _ in range(LINES_PER_PAGE)) for _ in range(count)]
 

@@ -35,4 +35,4 @@ def decode_text(content: bytes) -> str:
 
 
 def _not_text() -> InvalidDocument:
-    return InvalidDocument("it is neither a text file nor a PDF", "convert it to one of them")
+    return InvalidDocument("it has binary data, and is neither text nor a PDF", "convert it to one of them")

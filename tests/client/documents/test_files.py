@@ -109,9 +109,9 @@ def test_a_text_is_the_same_in_every_encoding_and_with_any_line_ends():
     [
         ("one\ncafé\n".encode("cp1252"), "its line 2 is not UTF-8; save it as UTF-8"),
         (b"PK\x03\x04\x14\0", "office document"),
-        (b"\x7fELF\x02\x01\0\0", "neither a text file nor a PDF"),
-        (b"\0\0\0\x20ftypisom", "neither a text file nor a PDF"),
-        ("cut".encode("utf-16")[:-1], "neither a text file nor a PDF"),
+        (b"\x7fELF\x02\x01\0\0", "neither text nor a PDF"),
+        (b"\0\0\0\x20ftypisom", "neither text nor a PDF"),
+        ("cut".encode("utf-16")[:-1], "neither text nor a PDF"),
         (b"a" * 101, "characters of text"),
         (b"a" * 401, "characters of text"),
     ],

@@ -104,6 +104,11 @@ class State:
     """Whether other machines would be cut off without this one."""
     environment: dict[str, str] = field(default_factory=dict)
     """The launcher's variables for the settings that a second `dsd up` sends to the node, whose own shell may lack them."""
+    release: str = ""
+    """The launcher's release of DSD; "" up to 0.8.0."""
+    second_phase: str = ""
+    second_detail: str = ""
+    """The state of the node that keeps the model of `--also` loaded. Both are "" while there is none."""
 
     def describe_page(self) -> str:
         return f"{self.url}, and from other devices {' or '.join(self.lan_urls)}" if self.lan_urls else self.url or ""

@@ -88,6 +88,8 @@ cli.command_class = GroupedCommand
 @click.option("--cpu-moe", is_flag=True, help="Keep a mixture's experts in host memory, not on the GPU. GGUF only.")
 @click.option("--swa-full", is_flag=True, help="Keep all tokens in sliding-window layers, for more prefix cache hits.")
 @click.option("--reserve-for-drafter", metavar="auto|NAME", hidden=True, help="Leave memory free for this draft model.")
+@click.option("--reserve-for-model", metavar="NAME", hidden=True, help="Leave memory free for a second node with this model.")
+@click.option("--beside", type=UserPath(), metavar="DIR", hidden=True, help="Run as the second node of the node in DIR.")
 @click.option(
     "--role",
     type=click.Choice(["target", "drafter"]),
@@ -201,7 +203,7 @@ def start(**given: Any) -> None:
         from dsd_node.commands.start import serve, serve_for_volunteer  # importing torch, transformers and grpc takes seconds
 
         log_format = click.get_current_context().params["log_format"]
-        command.run(serve(node) if node.pause_dir else serve_for_volunteer(node, options, log_format))
+        command.run(serve(node) if node.has_launcher else serve_for_volunteer(node, options, log_format))
 
 
 def _as_for_start(*flags: str, **changes: Any) -> Callable[[click.Command], click.Command]:

@@ -47,6 +47,7 @@ from dsd_node.node_status import LoadAbandoned, NodeStatus
 from dsd_node.pauses import Pauses, release_memory
 from dsd_node.phase import NodePhase
 from dsd_node.placement.current_model import Cause, CurrentModel, Move
+from dsd_node.placement.second_model import with_second_model
 from dsd_node.placement.serving_plan import PeerSource, ServingPlan, plan_serving
 from dsd_node.presence import Presence
 from dsd_node.ready_message import print_ready
@@ -56,6 +57,7 @@ from dsd_node.rpc.health import HealthService
 from dsd_node.rpc.interceptor import Admission
 from dsd_node.rpc.late_services import DRAFT_SERVICE, HEALTH_SERVICE, STAGE_SERVICE, LateServices
 from dsd_node.rpc.stage import StageService
+from dsd_node.second_node import end_second_node, offer_memory
 from dsd_node.serving_history import open_last_served, read_pin, write_pin, write_placed_span
 from dsd_node.span_loader import Load, SpanLoader
 from dsd_node.span_services import Loaded, SpanServices
@@ -168,6 +170,7 @@ class Node:
             try:
                 async with self._pauses.abandoning():
                     await self._presence.require_reachable()  # An unreachable node should neither claim nor download layers.
+                    await end_second_node(config, self._status)  # It may have outlived an earlier process.
                     plan, layers = await self._status.retry(self._choose)
             except LoadAbandoned:
                 return
@@ -177,7 +180,9 @@ class Node:
             cleanup.callback(self._loader.close)
             if sharing := self._presence.sharing:
                 sharing.drafter.last_served = record
-            self._requests = OwnerRequests(self._transport.peer_id, self._current, self._presence, self._loader, self._replan)
+            self._requests = OwnerRequests(
+                self._transport.peer_id, self._current, self._presence, self._loader, self._replan, self._status
+            )
             await self._presence.follow(self._current, self._loader, self._plan_switch, cleanup)
             await cleanup.enter_async_context(in_background(stay_awake_while(self._has_work)))
             with suppress(LoadAbandoned):
@@ -191,6 +196,7 @@ class Node:
         self._late.remove_awaited()
         async with self._presence.only_relaying():
             await asyncio.to_thread(release_memory)
+            await end_second_node(self._config, self._status)
             reported = None
             while reason := self._pauses.reason():
                 if reason is not reported:
@@ -236,7 +242,7 @@ class Node:
     def _first_plan(self, model: str | OrderedModel | None, records: list[PeerRecord]) -> ServingPlan:
         """Plan the model that the node starts with, and pin its revision. Runs in a thread."""
         config = self._config
-        plan = _plan(config, model, records, self._presence.sharing)
+        plan = with_second_model(_plan(config, model, records, self._presence.sharing))
         write_pin(config.data_dir, plan.source.name, plan.source.revision)
         self._presence.offer_weights(plan)
         warn_about_gpu(config.device, plan.runtime.device, is_gguf=gguf_architecture(plan.source) is not None)
@@ -244,14 +250,15 @@ class Node:
 
     def _plan_switch(self, model: str | OrderedModel) -> ServingPlan:
         """Plan another model for the memory that the present one will free. Runs in a thread."""
-        return _plan(self._current.config, model, (), self._presence.sharing).with_memory_of(self._current.first)
+        plan = _plan(self._current.config, model, (), self._presence.sharing)
+        return with_second_model(plan.with_memory_of(self._current.first))
 
     def _replan(self, config: NodeConfig) -> ServingPlan:
         """Plan the current model with other settings. Runs in a thread."""
         old = self._current.plan
         config = replace(config, dtype=compute_dtype(old.runtime).value)
         plan = _plan(config, old.source.name, (), _SameModel(old.source), old.runtime.dtype)
-        return replace(plan.with_memory_of(self._current.first), speed=old.speed, banned=old.banned)
+        return replace(with_second_model(plan.with_memory_of(self._current.first)), speed=old.speed, banned=old.banned)
 
     # -- serve ---------------------------------------------------------------------------------------------------------
 
@@ -334,6 +341,7 @@ class Node:
         token = presence.announce_serving(current, loaded, summary["layout"])
         print_ready(current.config, loaded.plan.source, span, presence.endpoints, self._transport.peer_id, token, summary)
         log.info("memory: %s", summary["layout"])
+        offer_memory(loaded.plan, self._status)
 
     async def _serve(self, loaded: Loaded) -> None:
         """Serve until a move, a long idle spell or a stop, and then drain. Raises DsdError if the device fails for good."""

@@ -86,6 +86,13 @@ class NodeConfig:
     """The times of day at which the node serves; None for all."""
     pause_dir: Path | None = None
     """The directory in which `dsd pause` puts its marker files."""
+    beside: Path | None = None
+    """For a machine's second node, the data directory of the first."""
+
+    @property
+    def has_launcher(self) -> bool:
+        """Whether `dsd up` runs this node, and saves its options."""
+        return bool(self.pause_dir or self.beside)
 
     @property
     def discovers_on_lan(self) -> bool:

@@ -140,6 +140,10 @@ class NodeStatus:
         self._waits = True  # Nobody may be there to start it again if its peers are off.
         self._events.emit("resumed")
 
+    def report_second_model(self, **fields: object) -> None:
+        """Tell the launcher which second node to run. Without a `model`, it runs none."""
+        self._events.emit("second_model", **fields)
+
     def report_sole_relay(self, *, is_sole: bool) -> None:
         self._events.emit("relay", is_sole=is_sole)
 

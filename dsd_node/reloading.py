@@ -7,19 +7,24 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
+from dsd_core.backends.siblings import AUTO, require_drafter
 from dsd_core.errors import DsdError, OutOfCapacity, Refused, StorageFull, UsageError
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord
 from dsd_core.pipelines.partition.context_change import require_no_shorter_context
 from dsd_core.pipelines.switch.switching import can_hold
+from dsd_core.sizes import format_bytes
 from dsd_node import control
 from dsd_node.control import Leave, Reload, Report, Step
 from dsd_node.node_config import NodeConfig
+from dsd_node.node_status import NodeStatus
 from dsd_node.placement.current_model import Cause, CurrentModel, Move
 from dsd_node.placement.downloads import Downloader
+from dsd_node.placement.second_model import require_second_model
 from dsd_node.placement.serving_plan import ServingPlan
 from dsd_node.placement.shortfall_message import describe_shortfall
 from dsd_node.presence import Presence
+from dsd_node.second_node import end_second_node
 from dsd_node.span_loader import SpanLoader
 from dsd_node.switching.follower import as_switch_error
 
@@ -39,6 +44,7 @@ class OwnerRequests:
         presence: Presence,
         loader: SpanLoader,
         replan: Callable[[NodeConfig], ServingPlan],
+        status: NodeStatus,
     ) -> None:
         """`replan` plans the current model with other settings. It is called in a worker thread."""
         self._peer = peer
@@ -46,6 +52,7 @@ class OwnerRequests:
         self._presence = presence
         self._loader = loader
         self._replan = replan
+        self._status = status
         self._report: Report | None = None
         self._ended = ""
         """The id of the last request that has ended. A full disk may have kept its report from saying so."""
@@ -92,12 +99,21 @@ class OwnerRequests:
             raise Refused("the swarm is switching to another model", "change the settings when that is done")
         await self._say(Step.CHECKING, "planning the layers")
         plan = await asyncio.to_thread(self._replan, config)
+        changes_second = config.sizing.second_model != old.sizing.second_model
+        if changes_second or (self._current.plan.second and plan.second_problem):
+            await asyncio.to_thread(require_second_model, plan)
         layers = self._current.layers
         if self._presence.mover:
             layers = await asyncio.to_thread(self._layers_for, plan, self._presence.records())
+        elif changes_second and plan.second and not plan.fits(layers):
+            raise OutOfCapacity(f"{plan.second.name} does not fit beside these layers", "serve fewer, or choose a smaller one")
+        if config.sizing.drafter != old.sizing.drafter:
+            await asyncio.to_thread(_require_named_drafter, plan, layers)
         if layers != self._current.layers:
             await self._download(plan, layers)
         await self._say(Step.LOADING, "finishing the running requests, and loading the layers")
+        if changes_second:
+            await end_second_node(old, self._status)
         return Move(plan, layers, Cause.SETTINGS, config)
 
     def _layers_for(self, plan: ServingPlan, records: list[PeerRecord]) -> range:
@@ -112,6 +128,7 @@ class OwnerRequests:
         if reach and can_hold(before, plan.size) and not can_hold(after, plan.size):
             shortfall = describe_shortfall(after, plan.size)
             advice = "add a machine, or pass more --memory or a lower --context-length"
+            advice += ", or a smaller model to --also" * bool(plan.second)
             raise OutOfCapacity(f"with these settings the model would not fit the swarm: {shortfall}", advice)
         if plan.sizing.context_length > self._current.config.sizing.context_length:
             require_no_shorter_context(before, after, plan.size, plan.sizing.context_length)
@@ -135,6 +152,18 @@ class OwnerRequests:
         self._ended = report.id if report.has_ended else self._ended
         with suppress(StorageFull, UsageError):  # The request then expires for its sender.
             await asyncio.to_thread(control.write_report, data_dir, report)
+
+
+def _require_named_drafter(plan: ServingPlan, layers: range) -> None:
+    """Raise DsdError if the plan names a draft model that the gateway would then go without. Runs in a thread."""
+    if (name := plan.sizing.drafter) in (None, AUTO):
+        return
+    assert name
+    require_drafter(name, plan.source)
+    layout = plan.planner.layout(layers)
+    if layout and plan.planner.workload.drafter_bytes and not layout.reserved_bytes:
+        cause = f"the model needs the {format_bytes(plan.drafter_bytes)} of memory that {name} would take"
+        raise OutOfCapacity(cause, "name a smaller drafter, or pass more --memory")
 
 
 def take_settings(config: NodeConfig) -> NodeConfig:

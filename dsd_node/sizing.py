@@ -6,6 +6,8 @@ from dsd_core.model.memory_options import DEFAULT_MEMORY_OPTIONS, MemoryOptions
 
 SESSIONS = 4
 SESSION_POSITIONS = 4096
+SECOND_CONTEXT_TOKENS = 8192
+"""The context of a second model. Editors' autocomplete and Home Assistant ask for no more."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -19,6 +21,8 @@ class Sizing:
     """The sessions that are kept even if that costs layers, or makes them spill to the host."""
     drafter: str | None = None
     """The draft model to leave memory for: a name, "auto" for the model's sibling or the general drafter, or None."""
+    second_model: str | None = None
+    """The model of `dsd up --also` to leave memory for, or None."""
 
 
 DEFAULT_SIZING = Sizing()

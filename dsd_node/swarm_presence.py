@@ -17,8 +17,10 @@ from dsd_core.membership.orders import OrderedModel, SwitchInfo
 from dsd_core.membership.record import PeerRecord, Role
 from dsd_core.membership.relays import sole_relay
 from dsd_core.model_settings import split_name
+from dsd_core.network.access.voucher import vouch_for
 from dsd_core.network.banned_peers import BannedPeers
 from dsd_core.network.channels import RELAYED_SERVER_OPTIONS
+from dsd_core.network.identity import Identity
 from dsd_core.network.joining.join_token import JoinToken
 from dsd_core.network.seeds import Seeds
 from dsd_core.network.transport import Secure
@@ -43,6 +45,7 @@ from dsd_node.placement.hand_over import hand_over
 from dsd_node.placement.layer_choice import LayerChoice
 from dsd_node.placement.model_choice import choose_model
 from dsd_node.placement.moves import Mover
+from dsd_node.placement.second_model import served_name
 from dsd_node.placement.serving_plan import ServingPlan
 from dsd_node.placement.speed_test import measure_speed
 from dsd_node.placement.traffic_report import TrafficReport
@@ -102,6 +105,7 @@ class SwarmPresence(Presence):
         self._choice = LayerChoice(transport.peer_id, membership.gossiper, config.round_seconds)
         status.records, status.departed = self.records, lambda: membership.gossiper.departed
         self._report = MachineReport(config, status, membership.gossiper, is_private=seeds.secret is not None, metrics=metrics)
+        self._voucher = vouch_for(transport.peer_id, Identity.load_or_create(config.beside)) if config.beside else b""
         self._traffic = TrafficReport(config, transport, membership.gossiper, self._choice)
         self._choice.survey = self._traffic.wait_for_survey
         admission.on_session = self._traffic.on_session
@@ -211,6 +215,7 @@ class SwarmPresence(Presence):
         config, membership = self._config, self._membership
         self._activations = ActivationsChoice(config.activations, plan.source.shape, self.records, joins=membership.has_seeds)
         membership.gossiper.activations = self._advertised_activations
+        self._report.pair(served_name(plan.sizing.second_model), self._voucher)
         self._report.use(plan.runtime.gpus, plan.memory)  # Peers compare their GPUs while they claim layers.
         claim = partial(self._claim, plan)
         self._traffic.begin(plan.source.shape)
@@ -269,6 +274,7 @@ class SwarmPresence(Presence):
         drafter = None if current.has_switched else current.config.recommend_drafter
         self._membership.model = f"{source.name}{source.shape.settings}"
         self.sharing.supply_drafter(loaded.plan, scheduler.span)
+        self._report.pair(served_name(loaded.plan.sizing.second_model), self._voucher)
         self._report.use(loaded.plan.runtime.gpus, loaded.plan.memory, layout)
 
         def own_record() -> OwnRecord:

@@ -122,16 +122,21 @@ async def _show_status(
 async def _track_swarm(
     gateway: Gateway, options: GenerationOptions, cleanup: AsyncExitStack, report: Callable[[], None]
 ) -> None:
-    """Open the gateway if it is waiting, and then follow the swarm's models, unless `--model` names one."""
+    """Open the gateway if it is waiting, and then follow the swarm's models.
+
+    With `--model` it serves only that one. Under `dsd up`, where that is the machine's own model, it serves the others too.
+    """
+    serves_all = follows_swarm(options.client) or gateway.config.controls is not None
 
     def on_wait(state: SwarmWait) -> None:
         gateway.wait(state)
         report()
 
     if gateway.waiting:
-        gateway.open(await ClientOpener(options.client, on_wait).open(cleanup), cleanup)
+        opener = ClientOpener(options.client, on_wait, gateway.router.preview if serves_all else lambda _: None)
+        gateway.open(await opener.open(cleanup), cleanup)
         report()
-    if follows_swarm(options.client):
+    if serves_all:
         await follow_models(options.client, gateway.picker, report)
 
 

@@ -13,6 +13,7 @@ from dsd_client.peers.diagnosis import join_command
 from dsd_client.peers.model_choice import find_target
 from dsd_client.peers.peer_view import Survey, survey
 from dsd_client.peers.swarm import Swarm
+from dsd_client.peers.swarm_listing import SwarmListing
 from dsd_client.peers.trust_list import trusted_nodes
 from dsd_client.terminal import status_summary, status_table
 from dsd_core.backends.shared_models import served_as
@@ -27,6 +28,7 @@ from dsd_core.network.joining.last_swarm import LastSwarm
 from dsd_core.network.seeds import Seeds
 from dsd_core.network.transport import transport
 from dsd_core.reporting.missing_machines import gone_from
+from dsd_core.reporting.other_models import other_models
 
 MAX_TABLE_WIDTH = 80
 """Maximum width of the status table, in terminal columns."""
@@ -52,6 +54,7 @@ async def status(
         found, drafters = await asyncio.gather(survey(swarm, shape), swarm.roster.informants.drafters())
         if found.problem is not None:
             await swarm.explain(found.problem, shape)
+        listing = await swarm.roster.all_models() if swarm.roster.listed.alive else SwarmListing()
     except DsdError as error:
         if summary and not as_json:
             Console().print(status_summary.failed_verdict(error), soft_wrap=True)
@@ -65,14 +68,16 @@ async def status(
     records = [*swarm.roster.listed.alive, *swarm.roster.listed.relays]
     if isinstance(found.problem, NotCovered) and found.problem.code != Code.UNTRUSTED and not insecure_loopback:
         _advise_joining(found.problem, seeds, records)
+    others = other_models(listing.records, listing.departed, shape)
     if as_json:
-        print(json.dumps(_as_json(name, shape, found, drafters, records)), flush=True)
+        print(json.dumps(_as_json(name, shape, found, drafters, records) | {"also": list(map(asdict, others))}), flush=True)
     elif summary:
         found = replace(found, departed=[*found.departed, *lost_relays])  # A machine's last entry is the one shown.
-        Console().print(*status_summary.render(name, found, records), sep="\n", soft_wrap=True)
+        Console().print(*status_summary.render(name, found, records, others), sep="\n", soft_wrap=True)
     else:
         lines = status_table.render_shortfall(name, shape.num_layers, found, MAX_TABLE_WIDTH)
         lines += status_table.render(name, shape.num_layers, found, drafters, MAX_TABLE_WIDTH)
+        lines += status_summary.render_others(others)
         Console().print(*lines, sep="\n", soft_wrap=True)
     if found.problem is not None:
         raise found.problem

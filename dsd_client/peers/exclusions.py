@@ -10,6 +10,7 @@ from dsd_core.membership.names import is_shown_name, with_id
 from dsd_core.membership.record import PeerRecord
 from dsd_core.network.access.control import AccessControl
 from dsd_core.network.access.invitation import FOUNDER_NAME, checked_name, folded_name
+from dsd_core.network.access.voucher import first_node_of
 from dsd_core.network.banned_peers import BannedPeers
 
 
@@ -95,7 +96,15 @@ class Exclusions:
         return self._access.admits_node(record) if record else not self._access.revocations.sequence
 
     def _is_trusted(self, peer: PeerId) -> bool:
-        return self._trusted is None or peer in self._trusted or not self._trusted.isdisjoint(self._signed_names(peer))
+        if self._trusted is None:
+            return True
+        return not self._trusted.isdisjoint([peer, self._machine_of(peer), *self._signed_names(peer)])
+
+    def _machine_of(self, peer: PeerId) -> PeerId:
+        """Return the node that vouches for a second node, or else `peer` itself."""
+        record = self._record_of(peer)
+        first = first_node_of(peer, record.machine.voucher) if record and record.is_second else None
+        return first or peer
 
     def _signed_names(self, peer: PeerId) -> list[str]:
         """Return the names that the founder's key gives a node. Any other machine's own name is only its claim."""
@@ -103,6 +112,6 @@ class Exclusions:
         grant = self._access.grant_of(peer, record.credential) if record else None
         if record is None or grant is None:
             return []
-        own = record.machine.name
-        is_founder = grant.name == FOUNDER_NAME and grant.founder.peer == peer
-        return [grant.name, folded_name(own), folded_name(with_id(own, peer))] if is_founder else [grant.name]
+        own, machine = record.machine.name, self._machine_of(peer)
+        is_founder = grant.name == FOUNDER_NAME and grant.founder.peer == machine
+        return [grant.name, folded_name(own), folded_name(with_id(own, machine))] if is_founder else [grant.name]

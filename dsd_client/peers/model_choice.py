@@ -60,7 +60,8 @@ async def open_served(wanted: SwarmModel, swarm: Swarm, root: str = "") -> Model
 async def _find_named(name: str, swarm: Swarm) -> Model:
     """Find a model by name. The settings that the name does not state are the swarm's, but never a stranger's template."""
     name, asked = split_name(name)
-    listing = asyncio.create_task(swarm.roster.served_models(wait=False))  # A local model is opened meanwhile.
+    # A local model is opened meanwhile.
+    listing = asyncio.create_task(swarm.roster.served_models(wait=False, with_seconds=True))
     served: list[SwarmModel] = []
     try:
         files = await _find_files(name, listing, swarm)

@@ -17,7 +17,7 @@ def refusals_of_other_models(records: Iterable[PeerRecord], model: ModelShape) -
 
     These are the nodes with a variant of the model and, while it lacks layers, those with any other.
     """
-    active = [record for record in records if record.state is not State.DRAINING]
+    active = [record for record in records if record.state is not State.DRAINING and not record.is_second]
     is_covered = covers([record.holding.span for record in active if is_same_model(record.holding, model)], model.num_layers)
     others = [record for record in active if not is_same_model(record.holding, model)]
     variants = [record for record in others if has_same_dimensions(record.holding, model)]

@@ -216,16 +216,17 @@ class Roster:
 
     # -- the nodes of all models ---------------------------------------------------------------------------------------
 
-    async def served_models(self, *, wait: bool = True) -> list[SwarmModel]:
+    async def served_models(self, *, wait: bool = True, with_seconds: bool = False) -> list[SwarmModel]:
         """List the models that the swarm serves, or none if no peer responds or advertises one.
 
-        With `wait`, newly started nodes get time to choose their model.
+        With `wait`, newly started nodes get time to choose their model. `with_seconds` adds the models of second nodes.
         """
         clock = asyncio.get_running_loop().time
         until, is_logged = clock() + CHOOSING_SECONDS, False
         while self.gossips:
             if found := await self._list_models():
-                return self._listing(found).served
+                listing = self._listing(found)
+                return [*listing.served, *listing.seconds] if with_seconds else listing.served
             if not wait or not self._dialler.answered or clock() + POLL_SECONDS > until:
                 break
             if not is_logged:
@@ -293,6 +294,13 @@ class Roster:
         orders = filter(None, (self._order, latest_order(found.alive, self._seeds.anchor)))
         self._order = max(orders, key=lambda order: order.sequence, default=None)
         return SwarmListing(found.alive, self._order, found.departed)
+
+    async def all_models(self) -> SwarmListing:
+        """List the nodes of all models for a status, or none if no peer answers."""
+        with suppress(DsdError):
+            if self.gossips and (found := await self.informants.stages("", FOR_STATUS)):
+                return self._listing(found)
+        return SwarmListing()
 
     async def other_models(self, model: ModelShape) -> dict[Contact, Refused]:
         found = await self.informants.stages("", FOR_STATUS) if self.gossips else None

@@ -8,7 +8,8 @@ from dsd_core.membership.departures import Departure
 from dsd_core.membership.orders import Order
 from dsd_core.membership.record import ModelIdentity, PeerRecord, State, is_same_model
 from dsd_core.pipelines.model_mismatch import covers
-from dsd_core.pipelines.needs import SwarmModel, held_models, served_models
+from dsd_core.pipelines.needs import SwarmModel, held_models, second_models, served_models
+from dsd_core.reporting.other_models import OtherModel, describe_second_models
 
 
 @dataclass(frozen=True)
@@ -28,8 +29,24 @@ class SwarmListing:
         return served_models(self.records)
 
     @cached_property
+    def seconds(self) -> list[SwarmModel]:
+        """The models that only second nodes serve or load. None of them is in `served`, or becomes the default."""
+        return second_models(self.records)
+
+    @cached_property
+    def kept(self) -> list[OtherModel]:
+        """The models of `dsd up --also`, including those whose second nodes are down."""
+        return describe_second_models(self.records, self.departed)
+
+    def is_kept(self, model: ModelIdentity) -> bool:
+        """Return whether a second node has held `model` lately, and its machine is still set to keep it."""
+        names = {each.name for each in self.kept}
+        records = (*self.records, *(each.record for each in self.departed))
+        return any(each.is_second and each.holding.model in names and is_same_model(each.holding, model) for each in records)
+
+    @cached_property
     def _held(self) -> list[SwarmModel]:
-        return held_models(self.records)
+        return [*held_models(self.records), *self.seconds]
 
     def held(self, model: ModelIdentity) -> SwarmModel | None:
         """Return the swarm's description of `model`, or None if no node serves or loads any of its layers."""

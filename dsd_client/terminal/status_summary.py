@@ -13,6 +13,7 @@ from dsd_core.membership.record import PeerRecord, Role, State
 from dsd_core.membership.relays import lost_relays, sole_relay
 from dsd_core.membership.releases import release_of
 from dsd_core.reporting.missing_machines import describe_leaving, describe_sole_relay, machine_name
+from dsd_core.reporting.other_models import OtherModel
 from dsd_core.sizes import format_bytes
 
 HEADER = ("machine", "release", "layers", "hardware", "state")
@@ -22,7 +23,7 @@ def failed_verdict(problem: DsdError) -> Text:
     return Text(strip_controls(f"not ready: {problem.cause}"), "bold red")
 
 
-def render(model: str, found: Survey, records: Sequence[PeerRecord]) -> list[Text]:
+def render(model: str, found: Survey, records: Sequence[PeerRecord], others: Sequence[OtherModel] = ()) -> list[Text]:
     """Return the summary's lines. `records` are those of the live members, including relays and paused machines."""
     if found.problem is None:
         pipeline = " -> ".join(peer.name or peer.address for peer in found.peers if peer.in_route)
@@ -36,7 +37,13 @@ def render(model: str, found: Survey, records: Sequence[PeerRecord]) -> list[Tex
     widths = [max(map(cell_len, column)) for column in zip(*rows, strict=True)]
     table = ["  ".join(map(set_cell_size, row, widths)).rstrip() for row in rows] if len(rows) > 1 else []
     notes = list(_notes(found, records))
-    return [verdict, *(Text(strip_controls(line)) for block in (table, notes) if block for line in ("", *block))]
+    blocks = [Text(strip_controls(line)) for block in (table, notes) if block for line in ("", *block)]
+    return [verdict, *render_others(others), *blocks]
+
+
+def render_others(others: Sequence[OtherModel]) -> list[Text]:
+    """Return a line for each further model of the swarm."""
+    return [Text(strip_controls(f"also: {model.describe()}"), "yellow" if model.problem else "green") for model in others]
 
 
 def _rows(found: Survey, records: Sequence[PeerRecord]) -> list[tuple[str, ...]]:

@@ -82,6 +82,10 @@ class PeerModels:
             info = self.peers.vouched_for(wanted, self.wait_seconds)
             if info.is_hashing and not info.root:
                 raise NoPeers(f"the founder is still hashing {name[:100]!r}", "try again in a few minutes")
+            if not (info.root or self.needs_tensors):
+                info = self.peers.of_second_node(wanted)
+                if info.is_hashing and not info.root:
+                    raise NoPeers(f"its machine is still hashing {name[:100]!r}", "try again in a minute")
             root = info.root
         if not root:
             raise error

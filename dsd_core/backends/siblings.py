@@ -17,7 +17,7 @@ from dsd_core.backends.llama_cpp.ipc.process import gpus_of, preferred_library
 from dsd_core.backends.llama_cpp.model import GgufModel
 from dsd_core.backends.llama_cpp.native import library
 from dsd_core.backends.llama_cpp.tokenizer.token_table import PADDING
-from dsd_core.errors import DsdError, OutOfCapacity
+from dsd_core.errors import DsdError, OutOfCapacity, VocabularyMismatch
 from dsd_core.gguf.format import decode
 from dsd_core.model.drafter_memory import MIN_SHARE_TOKENS
 from dsd_core.model.interface import Model, Runtime
@@ -192,6 +192,13 @@ def drafter_size(target: Model, choice: str) -> DrafterSize:
     weights = int(1e9 * drafter.gguf_gigabytes) * (1 if is_gguf else CHECKPOINT_FACTOR)
     memory = weights + RESERVED_TOKENS * drafter.token_bytes + BUFFER_BYTES
     return DrafterSize(weights, memory, is_general=drafter is not _sibling_in_family(name, vocabulary))
+
+
+def require_drafter(name: str, target: Model | None) -> None:
+    """Raise DsdError unless the draft model `name` can be opened, and can draft for `target` if that is known."""
+    drafter = find_model(name)
+    if target is not None and not can_draft(vocabulary_of(drafter), vocabulary_of(target)):
+        raise VocabularyMismatch(f"{name} shares too few tokens with {target.name}", "name another drafter, or `auto`")
 
 
 def download_bytes(drafter: str) -> int | None:

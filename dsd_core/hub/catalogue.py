@@ -19,6 +19,7 @@ class Entry:
 
 CATALOGUE = {
     "smollm2": Entry("HuggingFaceTB/SmolLM2-135M-Instruct:Q8_0", 0.145, 0.4),
+    "qwen2.5-coder-1.5b": Entry("ggml-org/Qwen2.5-Coder-1.5B-Q8_0-GGUF:Q8_0", 1.647, 0.5),  # A base model, for autocomplete.
     "qwen3-8b": Entry("Qwen/Qwen3-8B-GGUF:Q4_K_M", 5.03, 2.4, "Qwen3-0.6B"),
     "qwen3-coder-30b": Entry("unsloth/Qwen3-Coder-30B-A3B-Instruct-GGUF:Q4_K_M", 18.56, 1.6, "Qwen3-0.6B"),
     "qwen3.5-4b": Entry("unsloth/Qwen3.5-4B-GGUF:Q4_K_M", 2.74, 1.8, "Qwen3.5-0.8B"),

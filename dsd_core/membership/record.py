@@ -131,6 +131,10 @@ class MachineInfo:
     served_requests: int = 0
     computed_tokens: int = 0
     """The sessions that the peer has opened since it started, and the rows that it has computed, drafts included."""
+    second_model: str = ""
+    """The name of the model that a second node is to keep loaded on this machine."""
+    voucher: bytes = field(default=b"", repr=False)
+    """Set on such a second node. `network.access.voucher.first_node_of` verifies it."""
 
     @property
     def loaded_share(self) -> float:
@@ -232,6 +236,16 @@ class PeerRecord:
     @property
     def handle(self) -> Handle:
         return handle_of(self.peer)
+
+    @property
+    def is_second(self) -> bool:
+        """Whether the peer is a machine's second node, whose model is never the swarm's own. No stranger can claim that."""
+        return bool(self.swarm and self.machine.voucher)
+
+    @property
+    def second_model(self) -> str:
+        """The name of the model of this machine's second node, or "". It too counts only in a private swarm."""
+        return self.machine.second_model if self.swarm else ""
 
     @property
     def is_paused(self) -> bool:

@@ -18,11 +18,12 @@ def sole_relay(records: Sequence[PeerRecord]) -> tuple[PeerRecord, list[PeerReco
     `records` are those of all live members, including relays. A node registers with two relays if it can, so if only one is in
     use, no other works.
     """
-    behind = [record for record in records if record.reachability is Reachability.RELAYED and record.relays]
+    machines = [record for record in records if not record.is_second]
+    behind = [record for record in machines if record.reachability is Reachability.RELAYED and record.relays]
     relays = {relay for record in behind for relay in record.relays}
     if not behind or any(len(record.relays) > 1 for record in behind):
         return None
-    return next(((record, behind) for record in records if all(runs_relay(record, relay) for relay in relays)), None)
+    return next(((record, behind) for record in machines if all(runs_relay(record, relay) for relay in relays)), None)
 
 
 def lost_relays(silent: Departure, records: Iterable[PeerRecord], departed: Sequence[Departure]) -> list[Departure]:

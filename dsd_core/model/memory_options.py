@@ -21,6 +21,8 @@ class MemoryOptions:
     """Whether sliding-window layers keep every token, so that a cached prefix can be reused at any length."""
     budget: int | None = field(default=None, compare=False)
     """The device bytes for weights and KV cache beyond which nothing is allocated ahead of need."""
+    reserved: int = field(default=0, compare=False, kw_only=True)
+    """The bytes of the fastest device, and of `budget`, that belong to a second node."""
     cache_limit: int | None = field(default=None, compare=False, kw_only=True)
     """The bytes that the KV cache never exceeds, whatever looks free. A `layout` has limits of its own."""
     drafter_loan: Path | None = field(default=None, compare=False, kw_only=True)

@@ -44,7 +44,7 @@ def find_mismatch(own: PeerRecord, peers: Sequence[PeerRecord]) -> Mismatch | No
     A swarm may serve several models, so another one counts only if this node's lacks layers, or if it looks like a variant of
     this node's. It never counts if fewer nodes hold it.
     """
-    if own.role is not Role.TARGET:
+    if own.role is not Role.TARGET or own.is_second:
         return None
     targets = [record for record in peers if record.role is Role.TARGET and record.state is not State.DRAINING]
     allies = [own, *(record for record in targets if is_same_model(record.holding, own.holding))]

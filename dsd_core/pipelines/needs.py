@@ -52,10 +52,19 @@ def served_models(records: Sequence[PeerRecord]) -> list[SwarmModel]:
 
 
 def held_models(records: Iterable[PeerRecord]) -> list[SwarmModel]:
-    """Return every target model that peers hold a part of, the one with the most peers first.
+    """Return every target model that peers other than second nodes hold a part of, the one with the most peers first."""
+    return _models_of(record for record in records if not record.is_second)
 
-    Peers without a fingerprint are counted with the most common fingerprint of their manifest.
-    """
+
+def second_models(records: Sequence[PeerRecord]) -> list[SwarmModel]:
+    """Return the models that only second nodes serve or load. Nobody gets one of these without naming it."""
+    seconds = _models_of(record for record in records if record.is_second)
+    held = held_models(records) if seconds else []
+    return [model for model in seconds if not any(is_same_model(model, each) for each in held)]
+
+
+def _models_of(records: Iterable[PeerRecord]) -> list[SwarmModel]:
+    """Peers without a fingerprint are counted with the most common fingerprint of their manifest."""
     by_manifest: defaultdict[str, list[Holding]] = defaultdict(list)
     for record in filter(_is_active_target, records):
         by_manifest[record.holding.manifest_hash].append(record.holding)

@@ -76,6 +76,12 @@ class PeerWeights:
         """Return the root of a model like `vouched_for`, but only from a real founder that is another machine, or else ""."""
         return self.vouched_for(model, seconds).root if result_of(self.fetcher.submit(self.has_other_founder)) else ""
 
+    def of_second_node(self, model: ModelIdentity) -> SharingInfo:
+        """Return what a second node says about its own model. Only a client may rely on that, since it loads no weights."""
+        records = result_of(self.fetcher.submit(partial(self.fetcher.records, max_age=0.0)))
+        seconds = (record for record in records if record.is_second and is_same_model(record.holding, model))
+        return max((record.sharing for record in seconds), key=lambda info: bool(info.root), default=SharingInfo())
+
     def template(self, digest: str) -> bytes | None:
         """Download the chat template with a hex SHA-256, or return None if no peer delivers it. It blocks."""
         key = bytes.fromhex(digest)

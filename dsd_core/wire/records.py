@@ -50,6 +50,7 @@ MAX_TTL_SECONDS = 86_400
 HASH_BYTES = 32
 COMMIT_BYTES = 20
 SIGNATURE_BYTES = 64
+VOUCHER_BYTES = 96
 
 MAX_LAYERS = 1024
 """The most layers that a record may claim for its model. Placement spends time and memory on every layer."""
@@ -81,6 +82,7 @@ def record_to_wire(record: PeerRecord) -> peer_pb2.PeerRecord:
     message = _required_fields(record)
     by_importance = (
         peer_pb2.PeerRecord(credential=record.credential),
+        peer_pb2.PeerRecord(voucher=record.machine.voucher, second_model=_second_model(record.machine.second_model).encode()),
         _sharing_fields(record.sharing),
         _placement_fields(record.placement),
         _switch_fields(record),
@@ -377,7 +379,14 @@ def _machine(said: peer_pb2.PeerRecord) -> MachineInfo:
         served_requests=said.served_requests,
         computed_tokens=said.computed_tokens,
         layout=one_line(said.layout[:MAX_LAYOUT_BYTES].decode(errors="ignore"), MAX_LAYOUT_BYTES),
+        second_model=_second_model(said.second_model[: 4 * MAX_MODEL_CHARACTERS].decode(errors="ignore")),
+        voucher=said.voucher if len(said.voucher) == VOUCHER_BYTES else b"",
     )
+
+
+def _second_model(name: str) -> str:
+    """Cut a name as the second node cuts that of its `Holding`."""
+    return "".join(filter(str.isprintable, name))[:MAX_MODEL_CHARACTERS]
 
 
 def _name(said: bytes) -> str:

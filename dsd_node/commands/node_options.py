@@ -2,6 +2,7 @@
 
 import operator
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from typing import Any
 
 import click
@@ -16,7 +17,7 @@ from dsd_node.limits.hours import Hours
 from dsd_node.node_config import NodeConfig
 from dsd_node.reachability.hosts import default_listen
 from dsd_node.relay.limits import RelayConfig, parse_nodes
-from dsd_node.sizing import Sizing
+from dsd_node.sizing import SECOND_CONTEXT_TOKENS, SESSIONS, Sizing
 
 CONVERSIONS: dict[str, Callable[[Any], object]] = {
     "layers": lambda text: None if text == "auto" else text,
@@ -52,5 +53,31 @@ def node_config(given: Mapping[str, Any]) -> NodeConfig:
         min_sessions = 1 if source_of("sessions") is default else given["sessions"]
         fields["names_context_length"] = source_of("context_length") is not default
         options = MemoryOptions(take("kv_cache_type"), take("cpu_moe"), take("swa_full"))
-        fields["sizing"] = Sizing(take("context_length"), take("sessions"), options, min_sessions, take("reserve_for_drafter"))
-    return NodeConfig(**fields)
+        others = take("reserve_for_drafter"), take("reserve_for_model", None)
+        fields["sizing"] = Sizing(take("context_length"), take("sessions"), options, min_sessions, *others)
+    config = NodeConfig(**fields)
+    return _as_second_node(config) if config.beside else config
+
+
+def _as_second_node(config: NodeConfig) -> NodeConfig:
+    """Drop the settings of the environment and of config.toml that are meant for a machine's first node.
+
+    That one alone relays, maps ports and is found on the LAN. It also ends this one for a pause, and outside its hours.
+    """
+    return replace(
+        config,
+        role=Role.TARGET,
+        sizing=Sizing(SECOND_CONTEXT_TOKENS // SESSIONS, SESSIONS),
+        dtype="auto",
+        draft_head="off",
+        deterministic=False,
+        recommend_drafter=None,
+        idle_unload_seconds=None,
+        prefix_cache_disk_bytes=0,
+        hours=None,
+        announce=None,
+        metrics=None,
+        relay=RelayConfig(nodes=0),
+        port_mapping=False,
+        lan=False,
+    )

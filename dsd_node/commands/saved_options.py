@@ -48,7 +48,7 @@ OF_SWARM = ("join", "private")
 IN_MODEL_NAME = ("chat-template", "yarn")
 NOT_SAVED = (
     "data-dir", "fresh", "wait", "json", "verbose", "quiet", "log-format", "metrics", "insecure-loopback", "recommend-drafter",
-    "reserve-for-drafter", "pause-dir",
+    "reserve-for-drafter", "reserve-for-model", "pause-dir", "beside",
 )  # fmt: skip
 """Leaving one of these out lifts no restriction. Every option of `start` must be in one of the lists, which a test checks."""
 ENDED_BY = {
@@ -134,6 +134,8 @@ def with_saved_options(given: Mapping[str, Any], start: click.Command) -> tuple[
     given = dict(given)
     settings = given.get("chat_template"), given.get("yarn")
     config = node_config(given)
+    if config.beside:  # The settings of a model are meant for the first node's.
+        return config, None
     if (data_dir := config.data_dir) is None or config.pause_dir:
         return replace(config, model=name_with_options(config.model, *settings)), None
     context = click.get_current_context()

@@ -38,6 +38,10 @@ class MachineReport:
         self._machine = replace(self._machine, gpu=describe_gpus(gpus), memory_bytes=memory_bytes, layout=layout)
         self.publish()
 
+    def pair(self, second_model: str, voucher: bytes) -> None:
+        """Name the model of this machine's second node from the next record on, or else show that this node is that one."""
+        self._machine = replace(self._machine, second_model=second_model, voucher=voucher)
+
     async def run(self) -> None:
         """Publish changes of the node's progress, problem and work until cancelled."""
         while True:

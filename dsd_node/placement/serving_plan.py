@@ -11,6 +11,7 @@ from dsd_core.backends.capabilities import head_spares_context, runtime_sending,
 from dsd_core.backends.find import find_pinned, find_wanted
 from dsd_core.backends.memory_planning import filling_machine, planner_of, with_memory_of
 from dsd_core.backends.siblings import NO_DRAFTER, can_give_way, drafter_size
+from dsd_core.errors import DsdError
 from dsd_core.membership.ids import Handle, PeerId, handle_of
 from dsd_core.membership.names import clean_name
 from dsd_core.membership.orders import OrderedModel
@@ -19,6 +20,7 @@ from dsd_core.membership.record import PeerRecord, PlacementInfo, Role, State, i
 from dsd_core.membership.releases import release_of, release_order
 from dsd_core.membership.traffic import Traffic
 from dsd_core.model.interface import Model, Runtime, Span
+from dsd_core.model.shape import ModelShape
 from dsd_core.network.banned_peers import BannedPeers
 from dsd_core.pipelines.memory.head_room import stated_estimate
 from dsd_core.pipelines.memory.layout import MemoryLayout
@@ -35,6 +37,19 @@ from dsd_node.placement.blank_timing import time_blank_layers
 from dsd_node.sizing import DEFAULT_SIZING, SESSION_POSITIONS, SESSIONS, Sizing
 
 __all__ = ["SESSIONS", "SESSION_POSITIONS", "ServingPlan", "plan_serving"]
+
+
+@dataclass(frozen=True, slots=True)
+class SecondModel:
+    """A model that a second node on this machine holds whole."""
+
+    name: str
+    shape: ModelShape
+    device: str
+    memory: int
+    """That node's budget for weights and KV cache, in bytes."""
+    reserved: int
+    """The same with what its process takes of the device."""
 
 
 @dataclass(frozen=True)
@@ -62,6 +77,15 @@ class ServingPlan:
     draft_layers: float = 0.0
     with_head: Runtime | None = field(default=None, repr=False)
     """A runtime with the draft head that placement leaves memory for. Only its head counts."""
+    second: SecondModel | None = None
+    """The second model of `sizing`, whose memory is no part of `memory`."""
+    second_problem: DsdError | None = None
+    """Why there is no `second`, although `sizing` names one."""
+
+    @property
+    def reserved(self) -> int:
+        """The bytes that are left for a second node."""
+        return self.second.reserved if self.second else 0
 
     @property
     def all_layers(self) -> range:
@@ -98,7 +122,7 @@ class ServingPlan:
 
         That share is cautious, since it knows nothing of the model. The node keeps to its plan if the memory is really there.
         """
-        budget = measured if memory is None else min(measured, memory - span.weight_bytes)
+        budget = (measured if memory is None else min(measured, memory - span.weight_bytes)) - self.reserved
         if (layout := self.layout_of(span)) is None:
             return max(0, budget)
         # A GPU has allocated its compute buffers by now, and its free bytes leave out the draft model's. A CPU's do neither.
@@ -108,11 +132,14 @@ class ServingPlan:
         return max(budget - unseen, planned if free is None else min(planned, free + lent))
 
     def with_memory_of(self, first: "ServingPlan") -> "ServingPlan":
-        """Return the plan with the memory that was free for `first`, since the span that is loaded now will be unloaded."""
+        """Return the plan with the memory that was free for `first`, since the span that is loaded now will be unloaded.
+
+        That includes the second node's, so the plan must not have reserved any yet.
+        """
         runtime, earlier = with_memory_of(self.runtime, first.runtime), first.runtime
         is_same_device = (earlier.device == "cpu") == (runtime.device == "cpu")
         is_same_budget = self.sizing.options.budget == first.sizing.options.budget
-        memory = max(first.memory, self.memory) if is_same_device and is_same_budget else self.memory
+        memory = max(first.memory + first.reserved, self.memory) if is_same_device and is_same_budget else self.memory
         return replace(self, runtime=runtime, memory=memory)
 
     def layers(

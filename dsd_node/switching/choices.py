@@ -12,7 +12,7 @@ from dsd_core.membership.recommendation import recommended_drafter
 from dsd_core.membership.record import PeerRecord, Role, State, is_same_model
 from dsd_core.network.access.founder import latest_order
 from dsd_core.network.access.invitation import Anchor
-from dsd_core.pipelines.needs import held_models
+from dsd_core.pipelines.needs import held_models, second_models
 from dsd_core.pipelines.partition.shortfall import missing_memory
 from dsd_core.pipelines.switch.switching import holders
 from dsd_node.sizing import Sizing
@@ -45,7 +45,8 @@ class ModelChoice:
 
 def swarm_memory(records: Sequence[PeerRecord]) -> list[int]:
     """Return the memory budget of each machine that would take part in a switch. Without a founder, that is any machine."""
-    nodes = [record for record in records if record.role is Role.TARGET and record.state is not State.DRAINING]
+    firsts = (record for record in records if not record.is_second)
+    nodes = [record for record in firsts if record.role is Role.TARGET and record.state is not State.DRAINING]
     return [record.machine.memory_bytes for record in [each for each in nodes if each.switch is not None] or nodes]
 
 
@@ -57,7 +58,7 @@ def list_choices(
     A model fits with one session, since nodes give up spare sessions before they give up layers.
     """
     budgets = swarm_memory(records) if any(swarm_memory(records)) else [own_memory]
-    spill = MAX_SPILL_BYTES * sum(bool(record.machine.gpu) for record in records)
+    spill = MAX_SPILL_BYTES * sum(bool(record.machine.gpu) for record in records if not record.is_second)
 
     def judged(fits: bool | None, size_bytes: int) -> bool | None:
         may_spill = spill and size_bytes <= sum(budgets) + spill
@@ -102,7 +103,7 @@ def _with_known_drafts(choice: ModelChoice, choices: Sequence[ModelChoice]) -> M
 
 def _served(records: Sequence[PeerRecord], anchor: Anchor | None) -> list[ModelChoice]:
     order, choices = latest_order(records, anchor), []
-    for rank, model in enumerate(held_models(records)):
+    for rank, model in enumerate([*held_models(records), *second_models(records)]):
         is_current = is_same_model(order.current, model) if order else rank == 0
         name = order.current.name if order and is_current else model.names[0]
         sizes = [record.placement.model_bytes for record in holders(records, model) if record.placement.model_bytes]

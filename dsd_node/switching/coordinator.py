@@ -283,7 +283,7 @@ class Coordinator:
 
     def _serving_another(self, plan: ServingPlan) -> list[PeerRecord]:
         serving = (each for each in self._choice.known_records if each.role is Role.TARGET and each.state is State.SERVING)
-        return [record for record in serving if not is_same_model(record.holding, plan.source.shape)]
+        return [record for record in serving if not (record.is_second or is_same_model(record.holding, plan.source.shape))]
 
     def _order(
         self,

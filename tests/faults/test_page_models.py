@@ -116,6 +116,24 @@ async def test_without_controls_the_picker_only_chooses_among_the_served_models(
         assert page.complaints == []
 
 
+async def test_the_page_shows_a_second_model_and_why_it_is_down(browser, client):
+    first = replace(DESK, swarm=b"private", machine=replace(DESK.machine, second_model=MARKUP[:100]))
+    holding = replace(LAPTOP.holding, model=MARKUP[:100], manifest_hash="5e" * 32, span=range(LAPTOP.holding.num_layers))
+    second = replace(LAPTOP, swarm=b"private", holding=holding, machine=replace(DESK.machine, voucher=bytes(96)))
+    async with served(client) as gateway, ready_page(browser, gateway) as page:
+        gateway.gateway.router.listing = SwarmListing((first, second))
+        await until_text(page, "#also .state", "serving")
+        assert await page.texts("#also .machine-name") == [MARKUP[:100]]
+        await assert_fits(page, "second-model", in_drawer=True)
+        await page.click("#open-models")
+        assert await page.texts("#served-list .tag") == ["default", "second model"]
+        await page.click("#close-models")
+        gateway.gateway.router.listing = SwarmListing((first,))
+        await until_text(page, "#also .state", "not ready")
+        assert "has not loaded it" in (await page.texts("#also .problem"))[0]
+        assert page.complaints == []
+
+
 class Renamed:
     """A client that passes for one of the model that `DESK` holds."""
 

@@ -93,7 +93,7 @@ def test_every_local_model_is_listed_with_its_size_under_a_name_that_opens_it(us
 def test_every_catalogue_model_of_4b_or_more_has_a_draft_model(user, monkeypatch):
     monkeypatch.setattr("dsd_launcher.models._own_memory", lambda setup: (0, 0))
     models = {model["name"]: model for model in json.loads(listed(user, "--json"))["models"] if model["name"] in CATALOGUE}
-    assert [name for name in CATALOGUE if not models[name]["drafter"]] == ["smollm2"]
+    assert [name for name in CATALOGUE if not models[name]["drafter"]] == ["smollm2", "qwen2.5-coder-1.5b"]
     assert {models[name]["drafter"] for name in CATALOGUE} <= {"", *(short_title(each.gguf) for each in siblings.SIBLINGS)}
     text = listed(user)
     assert re.search(r"gpt-oss-120b .* Qwen3-0.6B, eagle3 head +ggml-org/", text)
@@ -109,7 +109,7 @@ HEADERS = {
     "gemma4-31b": (GEMMA4, 60, 5376), "gpt-oss-20b": ({}, 24, 2880), "gpt-oss-120b": ({}, 36, 2880),
     "llama3.1-8b": (LLAMA3, 32, 4096), "llama3.3-70b": (LLAMA3, 80, 8192), "nemotron3-super": ({}, 88, 4096),
     "minimax-m2.7": ({}, 62, 3072), "minimax-m3": ({}, 60, 6144), "deepseek-v4-flash": ({}, 43, 4096),
-    "glm5.3-flash": ({}, 45, 4096),
+    "glm5.3-flash": ({}, 45, 4096), "qwen2.5-coder-1.5b": ({"<|im_start|>": 151644}, 28, 1536),
 }  # fmt: skip
 """Each catalogue model's marker token, layers and hidden size."""
 

@@ -229,7 +229,8 @@ class Preprocessor:
         longest = max(map(len, prompts))
         remaining = context - longest
         if remaining < (0 if request.prompt_logprobs and request.max_tokens == 0 else 1):
-            raise prompt_too_long(longest, context, self._max_positions)
+            # No setting lengthens a second model's context.
+            raise prompt_too_long(longest, context, context if self._model.is_second else self._max_positions)
         if truncated := dict(+dropped):
             counts = ", ".join(f"{count} of its {kind}" for kind, count in truncated.items())
             log.warning("a request was truncated: the model does not see %s (the context length is %d)", counts, context)

@@ -8,6 +8,7 @@ from pydantic import Field, StrictBool
 
 from dsd_client.chat.messages import Body, Text
 from dsd_client.gateway.openai.fields import GenerationFields, TokenIds, TokenLimitOrZero
+from dsd_client.gateway.openai.requests import MAX_CHOICES
 from dsd_client.gateway.protocol.inference import InferenceRequest, Infill, RawPrompts
 
 MAX_FILES = 1024
@@ -18,6 +19,7 @@ class NativeFields(GenerationFields):
     """The fields that /completion and /infill share."""
 
     n_predict: TokenLimitOrZero | None = Field(None, description="Maximum number of tokens to generate; -1 for no limit.")
+    n_cmpl: int | None = Field(None, ge=1, le=MAX_CHOICES, description="Completions to generate. Several come as a list.")
     stream: StrictBool | None = None
     n_indent: int | None = Field(None, ge=0, description="Stop at a new line with less indentation, in characters.")
     t_max_predict_ms: float | None = Field(None, description="Stop at the first line end this long after the first token.")
@@ -29,7 +31,8 @@ class NativeFields(GenerationFields):
 
     def _native(self, prompt: RawPrompts | Infill, field_names: Mapping[str, str]) -> InferenceRequest:
         seconds = self.t_max_predict_ms / 1000 if self.t_max_predict_ms and self.t_max_predict_ms > 0 else None
-        return replace(self._inference(prompt, field_names), min_indent=self.n_indent or 0, line_deadline_seconds=seconds)
+        request = self._inference(prompt, {**field_names, "n": "n_cmpl"})
+        return replace(request, choices=self.n_cmpl or 1, min_indent=self.n_indent or 0, line_deadline_seconds=seconds)
 
 
 class NativeCompletionRequest(NativeFields):

@@ -22,15 +22,15 @@ from dsd_core.decoding.events import FinishReason
 
 
 class NativeWriter:
-    """Serialises the one completion of a request. In a stream, the last event has all fields but no further content."""
+    """Serialises one completion as an object, and several as a list. In a stream, each ends with an event without content."""
 
     def __init__(self, request: NativeFields, model: str) -> None:
         self._request = request
         self._model = model
 
-    def whole(self, answers: Sequence[Finished]) -> Json:
-        [finished] = answers
-        return self._body(finished, finished.result.text)
+    def whole(self, answers: Sequence[Finished]) -> Json | list[Json]:
+        bodies = [self._body(finished, finished.result.text) for finished in answers]
+        return bodies[0] if len(bodies) == 1 else bodies
 
     def write(self, event: CompletionEvent) -> bytes:
         match event:
@@ -39,7 +39,8 @@ class NativeWriter:
             case Stalled():
                 return encode_stall(event.reason)
             case ChunkEvent():
-                return encode_event({"index": 0, "content": event.chunk.text, "tokens": event.chunk.token_ids, "stop": False})
+                chunk = event.chunk
+                return encode_event({"index": event.index, "content": chunk.text, "tokens": chunk.token_ids, "stop": False})
             case Finished():
                 return encode_event(self._body(event, ""))
 
@@ -53,7 +54,7 @@ class NativeWriter:
         result, stats = finished.result, finished.result.stats
         word = result.stop_string if result.stop_string in self._request.stops else None
         body = {
-            "index": 0,
+            "index": finished.index,
             "content": content,
             "model": self._model,
             "stop": True,

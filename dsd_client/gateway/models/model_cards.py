@@ -12,6 +12,7 @@ from dsd_client.gateway.models.served_model import ServedModel, advertised_name
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.errors import DsdError
 from dsd_core.membership.record import ModelIdentity
+from dsd_core.pipelines.memory.memory_plan import REQUEST_SHARE
 from dsd_core.pipelines.needs import SwarmModel
 from dsd_core.pipelines.switch.stored import StoredModel
 
@@ -43,6 +44,7 @@ class ModelCard:
     num_layers: int = 0
     sampling: SamplingParams | None = None
     """The sampling of a request that sets none."""
+    is_second: bool = False
 
 
 async def list_cards(gateway: Gateway) -> list[ModelCard]:
@@ -57,6 +59,7 @@ async def list_cards(gateway: Gateway) -> list[ModelCard]:
         own_names = dict.fromkeys(name for name in names if name not in gateway.router.others)
         default, *rest = await asyncio.gather(_describe_loaded(gateway, gateway.router.default), *listed)
         served = [*(replace(default, name=name) for name in own_names), *rest]
+    served = [replace(card, is_second=gateway.router.is_second(card.name)) for card in served]
     taken = {card.name for card in served}
     return [*served, *(_describe_stored(gateway, name, model) for name, model in stored.items() if name not in taken)]
 
@@ -104,7 +107,7 @@ async def _describe_other(gateway: Gateway, name: str, model: SwarmModel, *, may
             async with asyncio.timeout(LOAD_SECONDS):
                 return replace(await _describe_loaded(gateway, await router.load(model, name)), name=name)
     max_positions = min((record.holding.max_positions for record in holders), default=0)
-    capacities = [record.capacity.total_positions or max_positions for record in holders]
+    capacities = [int(record.capacity.total_positions * REQUEST_SHARE) or max_positions for record in holders]
     return ModelCard(name, _digest(model), min([max_positions, *capacities]), max_positions, True, _size_of(gateway, model))
 
 

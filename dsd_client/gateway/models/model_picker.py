@@ -78,7 +78,7 @@ class ModelPicker:
         node which has not answered.
         """
         router = self.router
-        if not name or router.listing.order is None or router.is_served(name):
+        if not name or not self._may_switch or router.is_served(name) or router.second_called(name):
             return None
         inventory = await self._fresh_inventory()
         named = self._named(inventory).items()
@@ -90,6 +90,9 @@ class ModelPicker:
             return None
         if self._is_ordered(stored.model):
             return stored
+        if router.listing.is_kept(stored.model):
+            cause = f"{name!r} is kept loaded under another name, so no request switches to it"
+            raise ModelNotFound(cause, "use the name that /v1/models lists")
         if inventory.refusal:
             raise ModelNotFound(f"{name!r} is stored but not served, and {inventory.refusal}")
         if stored.missing_layers:
@@ -99,11 +102,17 @@ class ModelPicker:
             raise (ModelNotFound if inventory.is_final else NotReady)(cause, advice)
         return stored
 
+    @property
+    def _may_switch(self) -> bool:
+        return self.router.listing.order is not None and not self.router.keeps_default
+
     def _offered(self, inventory: Inventory) -> dict[str, StoredModel]:
         listing, default = self.router.listing, self.router.pool.default
 
         def is_served(model: OrderedModel) -> bool:
-            return listing.is_ready(model) or bool(default and is_same_model(default.client.target.shape, model))
+            is_second = listing.is_kept(model) or self.router.second_called(model.name) is not None
+            is_default = default is not None and is_same_model(default.client.target.shape, model)
+            return listing.is_ready(model) or is_default or is_second
 
         named = {} if inventory.refusal else self._named(inventory)
         return {name: each for name, each in named.items() if not each.missing_layers and not is_served(each.model)}
@@ -118,7 +127,7 @@ class ModelPicker:
 
     async def _fresh_inventory(self, seconds: float = INVENTORY_SECONDS) -> Inventory:
         async with self._inventory_lock:
-            if self._swarm and self.router.listing.order and time.monotonic() >= self._inventory_at + seconds:
+            if self._swarm and self._may_switch and time.monotonic() >= self._inventory_at + seconds:
                 self._inventory = await take_inventory(self._swarm, self._recent_listing())
                 self._inventory_at = time.monotonic()
         return self._inventory

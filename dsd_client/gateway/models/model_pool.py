@@ -52,7 +52,8 @@ class ModelPool:
         return [model for model in self._open if not model.is_retired and not isinstance(model.client, StoredClient)]
 
     def add(self, model: ServedModel) -> None:
-        self._first = self._first or model.client.target.shape
+        if not model.is_second:
+            self._first = self._first or model.client.target.shape
         for other in self._open:
             other.is_retired |= isinstance(other.client, StoredClient)
         self._open.append(model)
@@ -97,15 +98,21 @@ class ModelPool:
     def _evict_if_full(self) -> None:
         if len(self.loaded) + sum(not task.done() for task in self._loads.values()) < MAX_LOADED_MODELS:
             return
-        idle = [model for model in self.loaded if not model.requests and model is not self.default]
+        idle = [model for model in self.loaded if not model.requests and not self._stays(model)]
         if not idle:
             message = ErrorText(f"the gateway is using {MAX_LOADED_MODELS} other models, which is its limit", "try again later")
             raise OutOfCapacity(message, retry_after=FAILURE_SECONDS)
         min(idle, key=lambda model: model.used_at).is_retired = True
 
+    def _stays(self, model: ServedModel) -> bool:
+        return model is self.default or model.is_second
+
     async def _load(self, wanted: SwarmModel, name: str, holders: Sequence[PeerRecord]) -> ServedModel:
         await self.close_unused()
         cleanup, options = AsyncExitStack(), self._options_for(wanted)
+        is_second = bool(holders) and all(record.is_second for record in holders)
+        if is_second and options.get("drafter") != "none":  # A draft model would be no faster, and has no memory reserved.
+            options["drafter"] = "recall"
         try:
             client = await _open_client(options, cleanup)
         except (NoPeers, PeerLost, TimedOut):  # The seed peers that the gateway was started with may be gone by now.
@@ -113,13 +120,14 @@ class ModelPool:
             token = LastSwarm(options["data_dir"]).seeds(options["join"]).token(known)
             client = await _open_client(options | {"join": [token.encode()]}, cleanup)
         model = ServedModel(client, name, cleanup)
+        model.is_second = is_second
         self.add(model)
         return model
 
     async def close_unused(self) -> None:
         """Close the models without requests that are retired, or have been idle for IDLE_SECONDS."""
         for model in self._open:
-            if model is not self.default and not model.requests and time.monotonic() - model.used_at > IDLE_SECONDS:
+            if not self._stays(model) and not model.requests and time.monotonic() - model.used_at > IDLE_SECONDS:
                 model.is_retired = True
         while model_to_close := next((model for model in self._open if model.is_retired and not model.requests), None):
             self._open.remove(model_to_close)

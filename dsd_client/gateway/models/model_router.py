@@ -16,6 +16,7 @@ from dsd_client.peers.swarm_listing import SwarmListing
 from dsd_core.errors import DsdError, ModelNotFound
 from dsd_core.membership.record import PeerRecord, is_same_model
 from dsd_core.pipelines.needs import SwarmModel
+from dsd_core.reporting.other_models import OtherModel
 from dsd_core.reporting.swarm_wait import SwarmWait, wait_for
 from dsd_core.waiting import Reason, reason_to_wait
 
@@ -33,6 +34,8 @@ NOTICE_SECONDS = 2.5
 """Seconds within which a switch that made a request fail shows in the peer list: some gossip, and one poll."""
 ABSENCE_SECONDS = 30.0
 """Seconds for which a loaded model may be missing from the peer list. A busy or restarting node drops out of it briefly."""
+REOPEN_SECONDS = 1.0
+"""The least pause between two looks at the second models, since opening one may call the hub."""
 
 
 class ModelRouter:
@@ -54,6 +57,9 @@ class ModelRouter:
         """The names of the default models that the founder has replaced, oldest first."""
         self._changed = asyncio.Event()
         self._waiting = 0
+        self._has_opened = False
+        self.keeps_default = bool(options.get("model"))
+        """Whether the default model was named, and so stays whatever the swarm switches to."""
 
     # -- the default model -------------------------------------------------------------------------------------------
 
@@ -81,18 +87,22 @@ class ModelRouter:
     @property
     def records(self) -> Sequence[PeerRecord]:
         """The swarm's target nodes as last listed, if the gateway follows the swarm or waits for it."""
-        return self.listing.records or self._wait.records
+        return (self._has_opened and self.listing.records) or self._wait.records
 
     def open(self, model: ServedModel) -> None:
         """Make `model` the first default."""
         self.pool.add(model)
-        self.pool.default = model
+        self.pool.default, self._has_opened = model, True
         self._notify()
 
     def wait(self, state: SwarmWait) -> None:
         """Record why there is no default model."""
         self._wait, self.pool.default = state, None
         self._notify()
+
+    def preview(self, listing: SwarmListing) -> None:
+        """Take a peer list from before the first default model. Its second models answer meanwhile."""
+        self.listing = replace(listing, order=None)
 
     def stop(self) -> None:
         """End the wait of all requests."""
@@ -106,7 +116,8 @@ class ModelRouter:
         """The served models other than the default, by their names in the API."""
         default, others = self.pool.default, {}
         taken = {*self._aliases, *(model.name for model in self.pool.loaded)}
-        for model in self.listing.served[:MAX_LISTED_MODELS]:
+        served = self.listing.served if self._has_opened else []
+        for model in [*served, *self.listing.seconds][:MAX_LISTED_MODELS]:
             if loaded := self.pool.find(model):
                 name = loaded.name
             elif (name := advertised_name(model.names[0])) in taken:  # Two files may have one name.
@@ -131,6 +142,8 @@ class ModelRouter:
         default = self.pool.default
         if not name or self._means_default(name):
             return None
+        if (second := self.second_called(name)) and second.problem and not self.is_served(name):
+            raise absence_of(second)
         others = self.others
         if listed := _listed_name(name, others):
             is_next = default is None and self._next is not None and is_same_model(others[listed], self._next)
@@ -147,6 +160,13 @@ class ModelRouter:
             return True
         others = self.others
         return (listed := _listed_name(name, others)) is not None and self.listing.is_ready(others[listed])
+
+    def is_second(self, listed_name: str) -> bool:
+        return self.others.get(listed_name) in self.listing.seconds
+
+    def second_called(self, name: str) -> OtherModel | None:
+        """Return the model of a `dsd up --also` that `name` means, even if it is not loaded now."""
+        return next((model for model in self.listing.kept if is_name_of(name, model.name)), None)
 
     def is_former(self, name: str) -> bool:
         """Return whether `name` is that of a default model which the founder has replaced."""
@@ -203,9 +223,11 @@ class ModelRouter:
         for model in self.pool.loaded:
             if listing.held(model.client.target.shape):
                 model.held_at = time.monotonic()
-            elif time.monotonic() - model.held_at > ABSENCE_SECONDS:
+            elif time.monotonic() - model.held_at > ABSENCE_SECONDS or self._has_ended(model):
                 gone.append(model)
-        if default := self.pool.default:
+        if self.keeps_default:
+            self._next = None
+        elif default := self.pool.default:
             self._next = listing.successor(default.client.target.shape) if listing.order or default in gone else None
             if self._next is not None and not listing.is_ready(default.client.target.shape):
                 self._leave(default)
@@ -218,6 +240,21 @@ class ModelRouter:
                 self._retire(model)
         self._notify()
         await self.pool.close_unused()
+
+    def _has_ended(self, model: ServedModel) -> bool:
+        """Return whether `model` was a second model, and `--also=` has ended it."""
+        return model.is_second and self.second_called(model.client.target.name) is None
+
+    async def keep_seconds_open(self) -> None:
+        """Open the clients of the second models as they come, so that no keystroke waits for that. Runs until cancelled."""
+        while True:
+            changed = self._changed
+            for name, model in self.others.items():
+                if model in self.listing.seconds and self.listing.is_ready(model):
+                    with suppress(DsdError):  # A request for the model reports it.
+                        await self.load(model, name)
+            await changed.wait()
+            await asyncio.sleep(REOPEN_SECONDS)
 
     def _leave(self, default: ServedModel) -> None:
         """Give up a default model that the swarm no longer serves. New requests wait for the next one."""
@@ -248,6 +285,10 @@ class ModelRouter:
             self._is_switching &= reason is not None
         else:
             self._next, self._is_switching = None, False
+
+
+def absence_of(second: OtherModel) -> NotReady:
+    return NotReady(f"{advertised_name(second.name)!r} is not ready: {second.problem}")
 
 
 def _listed_name(name: str, models: Mapping[str, SwarmModel]) -> str | None:

@@ -11,7 +11,7 @@ from dsd_client.client import Client
 from dsd_client.gateway.engine.score_cache import ScoreCache
 from dsd_client.gateway.protocol.errors import NotReady
 from dsd_core.chat.template import NO_TEMPLATE, template_source
-from dsd_core.hub.names import announced_name
+from dsd_core.hub.names import SHORT_NAMES, announced_name
 from dsd_core.hub.ollama import OLLAMA, is_same_name
 from dsd_core.pipelines.model_mismatch import MAX_NAME_CHARACTERS
 from dsd_core.tasks import cancel_all
@@ -39,6 +39,8 @@ class ServedModel:
         """When a peer list last showed a node with this model."""
         self.is_retired = False
         """Whether the model takes no new requests. It is closed once the running ones have ended."""
+        self.is_second = False
+        """Whether a second node keeps the model loaded. The gateway then keeps its client open too."""
         self._cleanup = cleanup
         self._search: asyncio.Task[bool] | None = None
         self._searched_at = 0.0
@@ -81,10 +83,13 @@ def is_name_of(name: str, model: str) -> bool:
     """Return whether a request's `name` means the model that the swarm calls `model`. The disk is not consulted.
 
     Ollama's clients add the tag `latest` to a name without one, know its own models without `ollama:`, and ignore case.
+    Continue rewrites a short name such as `qwen2.5-coder-1.5b` to Ollama's `qwen2.5-coder:1.5b`.
     """
     name, listed = name.lower(), advertised_name(model).lower()
     untagged, own_names = name.removesuffix(":latest"), (model.lower(), listed, listed.removesuffix(".gguf"))
-    spellings = name, untagged, announced_name(untagged).lower(), OLLAMA + name
+    spellings = [name, untagged, announced_name(untagged).lower(), OLLAMA + name]
+    if (short_name := untagged.replace(":", "-")) in SHORT_NAMES:
+        spellings.append(SHORT_NAMES[short_name].lower())
     return any(is_same_name(spelling, own) for spelling in spellings for own in own_names)
 
 

@@ -37,10 +37,16 @@ class ClientOpener:
     It also tries once when the list shows that a machine has left. The client then waits for as long as any request would.
     """
 
-    def __init__(self, options: Mapping[str, Any], on_wait: Callable[[SwarmWait], None]) -> None:
-        """`options` are the client's keyword arguments. `on_wait` gets each new state."""
+    def __init__(
+        self,
+        options: Mapping[str, Any],
+        on_wait: Callable[[SwarmWait], None],
+        on_listing: Callable[[SwarmListing], None] = lambda _: None,
+    ) -> None:
+        """`options` are the client's keyword arguments. `on_wait` gets each new state, and `on_listing` each peer list."""
         self._options = options
         self._on_wait = on_wait
+        self._on_listing = on_listing
         self._listing = SwarmListing()
         self._missing: SwarmWait | None = None
         """The shortfall of the last peer list. Nodes without TLS have no such list."""
@@ -99,6 +105,7 @@ class ClientOpener:
     def _update(self, listing: SwarmListing, missing: SwarmWait | None) -> None:
         self._is_awaited |= bool(missing and missing.is_outage and not (self._missing and self._missing.is_outage))
         self._listing, self._missing = listing, missing
+        self._on_listing(listing)
         if missing:
             self._failure = None
         self._changed.set()
@@ -136,7 +143,11 @@ async def follow_models(options: Mapping[str, Any], picker: ModelPicker, on_upda
     def interval() -> float:
         return POLL_SECONDS if router.waiting else SWITCHABLE_POLL_SECONDS if router.listing.order else STEADY_POLL_SECONDS
 
-    async with in_background(picker.run()), aclosing(_peer_lists(options, interval, picker.connect)) as lists:
+    async with (
+        in_background(picker.run()),
+        in_background(router.keep_seconds_open()),
+        aclosing(_peer_lists(options, interval, picker.connect)) as lists,
+    ):
         async for found in lists:
             if isinstance(found, SwarmListing) and found.records:
                 await router.update(found)

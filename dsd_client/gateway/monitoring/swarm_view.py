@@ -15,10 +15,11 @@ from dsd_client.peers.peer_list import MAX_PROBED_PEERS
 from dsd_client.peers.peer_view import REFUSED, PeerView, Survey, coverage, listing
 from dsd_core.errors import NotCovered, cause_of
 from dsd_core.membership.departures import Departure
-from dsd_core.membership.record import is_same_model
-from dsd_core.pipelines.needs import held_models
+from dsd_core.membership.record import ModelIdentity, is_same_model
+from dsd_core.pipelines.needs import held_models, second_models
 from dsd_core.pipelines.partition.shortfall import missing_memory
 from dsd_core.reporting.missing_machines import describe_departure, describe_outage, gone_from
+from dsd_core.reporting.other_models import other_models
 from dsd_core.reporting.swarm_wait import SwarmWait, wait_for
 from dsd_core.tasks import first_of
 from dsd_core.waiting import Reason, describe_problem
@@ -53,12 +54,14 @@ class Departed(TypedDict):
 class SwarmView(TypedDict):
     """A snapshot of the swarm. `coverage` counts the peers that serve each layer; `is_covered` means that none has zero.
 
-    `outage` names the machines that have left with layers that no other has, and says what to do.
+    `outage` names the machines that have left with layers that no other has, and says what to do. `also` describes the
+    models that are loaded beside this one.
     """
 
     model: str
     default_model: str | None
     other_models: list[str]
+    also: list[dict[str, Any]]
     stored_models: list[str]
     next_model: str | None
     context_length: int
@@ -86,6 +89,7 @@ async def swarm_view(gateway: Gateway, wanted: str | None = None) -> SwarmView:
     other = router.others.get(wanted or "")
     wait = wait_for(other, router.listing.records, router.listing.departed) if other else gateway.waiting
     drafts, outage, departed = None, None, list[Departure]()
+    shown: ModelIdentity | None = other or router.listing.default()
     if wait:
         model, context_length, takes_images = (wanted if other else wait.model) or "", 0, False
         peers, missing = await asyncio.to_thread(_advertised, wait)
@@ -97,15 +101,17 @@ async def swarm_view(gateway: Gateway, wanted: str | None = None) -> SwarmView:
             found, context_length, takes_images = await asyncio.gather(*queries)
             if found.problem:
                 outage = describe_outage(client.target.shape, (await client.listing()).records, found.departed)
-        model, peers, missing = served.name, found.peers, found.missing_memory_bytes
+        model, peers, missing, shown = served.name, found.peers, found.missing_memory_bytes, client.target.shape
         departed = gone_from(client.target.shape, found.departed)
         drafts = drafts_of(client, gateway.metrics.recent, has_head=any(peer.in_route and peer.draft_head for peer in peers))
     order = router.listing.order
     layers = coverage(peers)
+    also = other_models(router.listing.records, router.listing.departed, shown)
     return {
         "model": model,
         "default_model": None if gateway.waiting else gateway.model,
         "other_models": list(router.others),
+        "also": [asdict(replace(each, name=advertised_name(each.name))) for each in also],
         "stored_models": list(gateway.picker.last_stored()),
         "next_model": advertised_name(order.proposed.name) if order and order.proposed else None,
         "context_length": context_length,
@@ -153,9 +159,12 @@ async def _survey_of_outage(client: Client) -> Survey:
 def _advertised(wait: SwarmWait) -> tuple[list[PeerView], int | None]:
     """Return the peers as their records describe them, and the bytes of memory that the awaited model lacks."""
     models = held_models(wait.records)
-    model = next((each for each in models if wait.model in each.names), models[0] if models else None)
+    named = (each for each in (*models, *second_models(wait.records)) if wait.model in each.names)
+    model = next(named, models[0] if models else None)
     peers = []
     for record in wait.records[:MAX_PROBED_PEERS]:
+        if record.is_second and not (model and is_same_model(record.holding, model)):
+            continue
         peer = PeerView.advertised(record)
         if model and not is_same_model(record.holding, model):
             peer = replace(peer, state=REFUSED, problem=describe_problem(Reason.OTHER_MODEL), problem_code=Reason.OTHER_MODEL)

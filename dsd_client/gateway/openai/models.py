@@ -20,6 +20,8 @@ def model_entry(card: ModelCard) -> Model:
         "created_at": "1970-01-01T00:00:00Z",
         "max_input_tokens": card.context_length,
     }
+    if card.is_second:
+        entry["is_second"] = True
     if card.embeds:
         entry["architecture"] = {"input_modalities": ["text"], "output_modalities": ["embeddings"]}
     elif card.takes_images is not None:

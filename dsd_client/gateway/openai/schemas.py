@@ -145,6 +145,7 @@ class Model(TypedDict):
     max_input_tokens: int
     architecture: NotRequired[Architecture]
     capabilities: NotRequired[Capabilities]
+    is_second: NotRequired[bool]
 
 
 class Models(TypedDict):

@@ -36,7 +36,9 @@ export function drawModels(latest, mayControl) {
   byId("served-models").hidden = served.length < 2;
   byId("switch").hidden = !hasControls;
   const current = modelField().model ?? swarm.default_model;
-  const tagOf = (name) => (name === swarm.default_model ? "default" : swarm.stored_models.includes(name) && "stored");
+  const seconds = swarm.also.filter((model) => model.is_second).map((model) => model.name);
+  const otherTag = (name) => (seconds.includes(name) ? "second model" : swarm.stored_models.includes(name) && "stored");
+  const tagOf = (name) => (name === swarm.default_model ? "default" : otherTag(name));
   update(byId("served-list"), served.map((name) => row(name, name, name === current, tagOf(name))));
   byId("stored-hint").hidden = swarm.stored_models.length === 0;
   drawProgress();

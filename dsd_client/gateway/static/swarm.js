@@ -18,6 +18,7 @@ export function drawSwarm(swarm, machine) {
   drawCoverage(swarm.coverage);
   drawLoad(swarm.load);
   update(byId("peers"), swarm.peers.map(peerItem));
+  update(byId("also"), swarm.also.map(otherModelItem));
   update(byId("departed"), swarm.departed.map(({ message }) => create("li", "hint", create("bdi", "", message))));
   byId("drafts").textContent = draftsText(swarm.drafts, machine?.drafter);
   update(byId("relays"), relayItems(swarm.peers));
@@ -51,6 +52,14 @@ function peerItem(peer, _, peers) {
   );
   const span = peer.layers && spanBar(peer.layers, peer.num_layers);
   return create("li", peer.state, heading(peer), facts(...hardware(peer)), span, details, work(peer), peer.layout && facts(peer.layout), progress(peer), problem(peer));
+}
+
+/** Return a row for a model that is loaded beside the one that is shown, or that a machine is set to keep loaded. */
+function otherModelItem({ name, machines, is_second: isSecond, context_length: tokens, problem: why }) {
+  const who = create("span", "who", create("bdi", "machine-name", name), isSecond && create("span", "tag", "second model"));
+  const title = create("div", "title", who, create("span", "state", why ? "not ready" : "serving"));
+  const details = facts(create("bdi", "", `on ${machines.join(" and ")}`), tokens && `context ${tokens.toLocaleString("en")}`);
+  return create("li", why ? "" : "serving", title, details, why && create("div", "problem", why));
 }
 
 /** Return a row with a peer's sessions and the work that it has done since it started, or null if it has had none. */

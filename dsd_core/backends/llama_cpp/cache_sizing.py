@@ -203,7 +203,7 @@ class ResizingSpan(SharedCacheSpan):
         is_near_need = needed is not None and nbytes <= MAX_DISPLACING_FACTOR * self._cache_bytes(needed)
         if not is_near_need and self._offload.displaces_programs(nbytes, self._allocated_bytes):
             return False
-        is_within_budget = budget is None or self.weight_bytes + nbytes <= budget
+        is_within_budget = budget is None or self.weight_bytes + nbytes <= budget - self._options.reserved
         return is_within_budget and self._loan.allows(nbytes) and self._fits(size, copied_bytes)
 
     def _grow_for(self, allocation: Allocation) -> None:

@@ -158,7 +158,7 @@ class GgufRuntime:
         return MemoryPlanner(self.parts(), self._hardware(self.machine), self.workload)
 
     def _hardware(self, machine: MachineMemory) -> Hardware:
-        return machine.hardware(self.options.budget, cpu_moe=self.options.cpu_moe)
+        return machine.hardware(self.options.budget, cpu_moe=self.options.cpu_moe).without(self.options.reserved)
 
     def usable_bytes(self) -> int | None:
         return MachineMemory.of(self.device, [self.chosen, *self.further_gpus]).hardware().fast_bytes
@@ -205,9 +205,9 @@ class GgufRuntime:
         before, workload = self.machine, self.workload
         now = MachineMemory.probe(before.wanted) if before.gpus else MachineMemory.of(before.wanted, before.devices)
         hardware = self._hardware(replace(now, speeds=before.speeds, prefill_speeds=before.prefill_speeds))
-        # What has gone since the plan may be the draft model itself, which must not be counted twice.
+        # What has gone since the plan may be the draft model or the second node, which must not be counted twice.
         gone = (self._hardware(before).fast_bytes or 0) - (hardware.fast_bytes or 0)
-        hardware = hardware.without(-min(max(0, gone), workload.drafter_bytes))
+        hardware = hardware.without(-min(max(0, gone), workload.drafter_bytes + self.options.reserved))
         planner = MemoryPlanner(self.parts(), hardware, workload)
         if not planner.fits(layers):  # Layers that the user has named are served with whatever KV cache is left.
             planner = MemoryPlanner(self.parts(), hardware, replace(workload, context_length=MIN_CELLS, min_sessions=1))

@@ -3,10 +3,11 @@
 import pytest
 
 from dsd_client.peers.exclusions import Exclusions, parse_trusted
-from dsd_core.membership.names import distinct_names
+from dsd_core.membership.names import distinct_names, with_id
 from dsd_core.membership.record import MachineInfo
 from dsd_core.network.access.control import AccessControl
 from dsd_core.network.access.invitation import Invitation
+from dsd_core.network.access.voucher import vouch_for
 from dsd_core.network.banned_peers import BannedPeers
 from dsd_core.network.identity import Identity
 from tests.core.membership.conftest import record_of
@@ -38,3 +39,26 @@ def test_only_the_founder_is_trusted_by_a_name_that_every_machine_claims(name):
     assert trusted(among_copies[member.peer_id]) == set()
     del records[FOUNDER.peer_id]
     assert trusted(alone[FOUNDER.peer_id]) == set()
+
+
+def test_trust_in_a_node_covers_the_second_node_that_it_vouches_for():
+    second, copier, member, members_second = (Identity.ephemeral() for _ in range(4))
+    own, voucher = Invitation.of_founder(FOUNDER, PROOF), vouch_for(second.peer_id, FOUNDER)
+    marks = [
+        (second, own.credential_for(second.peer_id), voucher),
+        (copier, b"", voucher),
+        (members_second, b"", vouch_for(members_second.peer_id, member)),
+    ]
+    records = {
+        key.peer_id: record_of(key, swarm=b"private", credential=credential, machine=MachineInfo("north", voucher=voucher))
+        for key, credential, voucher in marks
+    }
+    access = AccessControl(Identity.ephemeral().peer_id, None, GUEST)
+
+    def trusted(entry):
+        excluded = Exclusions(BannedPeers(None), access, records.get, parse_trusted([entry], has_names=True))
+        return {peer for peer in records if peer not in excluded}
+
+    for entry in ("founder", "north", with_id("north", FOUNDER.peer_id), FOUNDER.peer_id):
+        assert trusted(entry) == {second.peer_id}
+    assert trusted(member.peer_id) == {members_second.peer_id}

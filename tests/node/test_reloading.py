@@ -1,0 +1,33 @@
+"""A running node refuses a named draft model that its gateway would have to go without."""
+
+from dataclasses import replace
+
+import pytest
+
+from dsd_core.backends.find import find_model
+from dsd_core.backends.siblings import DrafterSize, require_drafter
+from dsd_core.errors import OutOfCapacity, VocabularyMismatch
+from dsd_node import reloading
+from dsd_node.placement import serving_plan
+from dsd_node.sizing import Sizing
+from tests.core.gguf.small_model import VOCABULARY, write_model
+from tests.node.placement.home_models import qwen3_8b
+from tests.node.placement.test_homes import GIB, pc, plan_of
+
+
+def test_a_drafter_must_share_tokens_with_the_model(tmp_path):
+    target = find_model(str(write_model(tmp_path / "target.gguf")))
+    require_drafter(str(write_model(tmp_path / "sibling.gguf", seed=1)), target)
+    other = write_model(tmp_path / "other.gguf", {"tokenizer.ggml.tokens": [f"other {number}" for number in range(VOCABULARY)]})
+    with pytest.raises(VocabularyMismatch, match="shares too few tokens"):
+        require_drafter(str(other), target)
+
+
+def test_a_named_drafter_must_fit_but_an_automatic_one_need_not(tmp_path, monkeypatch):
+    monkeypatch.setattr(reloading, "require_drafter", lambda name, target: None)
+    monkeypatch.setattr(serving_plan, "drafter_size", lambda model, choice: DrafterSize(memory=4 * GIB))
+    roomy, tight = (plan_of(qwen3_8b(tmp_path), pc(gib), Sizing(drafter="org/large")) for gib in (16, 8))
+    reloading._require_named_drafter(roomy, roomy.all_layers)
+    reloading._require_named_drafter(replace(tight, sizing=Sizing(drafter="auto")), tight.all_layers)
+    with pytest.raises(OutOfCapacity, match="of memory that org/large would take"):
+        reloading._require_named_drafter(tight, tight.all_layers)

@@ -14,6 +14,7 @@ from dsd_node.commands.invitation_options import invitation_commands
 from dsd_node.commands.model_options import CHAT_TEMPLATE, YARN, name_with_options
 
 if TYPE_CHECKING:
+    from dsd_launcher.home import Home
     from dsd_node.commands.invitations import Invitations
 
 PROGRAM = "dsd"
@@ -46,6 +47,15 @@ def _passed_on_to(name: str) -> click.Command:
     from dsd_node.__main__ import cli as node_cli
 
     return (node_cli if name in ("plan", "setup") else client_cli).commands[name]
+
+
+def _home(data_dir: Path | None) -> "Home":
+    """Open the launcher's directory for a command that reports on a running `dsd up`, which may be of another release."""
+    from dsd_launcher.home import Home
+    from dsd_launcher.running_release import warn_of_other_release
+
+    warn_of_other_release(home := Home(data_dir))
+    return home
 
 
 class _Commands(click.Group):
@@ -108,17 +118,16 @@ def up(
 
     The swarm, the model, --deterministic and the options that take a value are saved, so `dsd up` alone resumes. An empty
     value, as in --memory=, forgets an option. While it runs, a second `dsd up` changes --memory, --context-length, --drafter,
-    --idle-unload or --auto-switch.
+    --also, --idle-unload or --auto-switch.
 
     The further settings in config.toml apply too; `dsd config show` lists them.
     """
     from dsd_launcher.backup import refuse_second_swarm
-    from dsd_launcher.home import Home
     from dsd_launcher.saved_setup import updated
     from dsd_launcher.service.environment import restore_environment
     from dsd_launcher.up import Presentation, naming_unsaved_options, up
 
-    home = Home(data_dir)
+    home = _home(data_dir)
     if is_service:
         restore_environment(home)
     options = {name.replace("_", "-"): value.strip() for name, value in given.items() if value is not None}
@@ -142,10 +151,9 @@ def use(model: str, chat_template: str | None, yarn: str | None, data_dir: Path 
 
     --chat-template and --yarn stay with MODEL until they are set to off.
     """
-    from dsd_launcher.home import Home
     from dsd_launcher.switching import use
 
-    use(Home(data_dir), name_with_options(model, chat_template, yarn) or model, is_default_home=data_dir is None)
+    use(_home(data_dir), name_with_options(model, chat_template, yarn) or model, is_default_home=data_dir is None)
 
 
 @cli.command()
@@ -156,10 +164,9 @@ def models(as_json: bool, data_dir: Path | None) -> None:
 
     It reads the Hugging Face cache and the folders of LM Studio and Ollama. `dsd use` and `dsd up` take every name listed.
     """
-    from dsd_launcher.home import Home
     from dsd_launcher.models import print_models
 
-    print_models(Home(data_dir), as_json=as_json, is_default_home=data_dir is None)
+    print_models(_home(data_dir), as_json=as_json, is_default_home=data_dir is None)
 
 
 @cli.command()
@@ -171,18 +178,16 @@ def pair(forget: bool, data_dir: Path | None) -> None:
     The gateway then also listens on this machine's networks, on a second port with a key of its own, until --forget.
     """
     from dsd_launcher import pairing
-    from dsd_launcher.home import Home
 
-    (pairing.unpair if forget else pairing.pair)(Home(data_dir))
+    (pairing.unpair if forget else pairing.pair)(_home(data_dir))
 
 
 def _open_invitations(data_dir: Path | None) -> "Invitations":
-    from dsd_launcher.home import Home
     from dsd_launcher.members import invitations_of
     from dsd_launcher.switching import plain_node_after_start
     from dsd_node.commands.invitations import Invitations
 
-    home = Home(data_dir)
+    home = _home(data_dir)
     plain = plain_node_after_start(home, is_default_home=data_dir is None)
     return Invitations(plain) if plain else invitations_of(home)
 
@@ -254,10 +259,9 @@ def remove(names: tuple[str, ...]) -> None:
 @DATA_DIR
 def logs(lines: int, follow: bool, data_dir: Path | None) -> None:
     """Print the log of this machine's node and gateway."""
-    from dsd_launcher.home import Home
     from dsd_launcher.logs import print_logs
 
-    print_logs(Home(data_dir).log_file, lines, follow=follow)
+    print_logs(_home(data_dir).log_file, lines, follow=follow)
 
 
 @cli.command()
@@ -269,10 +273,9 @@ def doctor(as_json: bool, data_dir: Path | None) -> None:
     The likeliest cause comes first. Only the members and your own router are contacted. Exits with 1 if something is wrong.
     """
     from dsd_launcher.doctor.command import doctor
-    from dsd_launcher.home import Home
     from dsd_launcher.saved_setup import require_valid_options
 
-    if setup := (home := Home(data_dir)).read_setup():
+    if setup := (home := _home(data_dir)).read_setup():
         require_valid_options(setup.options)
     if not doctor(home, as_json=as_json):
         click.get_current_context().exit(1)
@@ -293,9 +296,8 @@ def down(data_dir: Path | None) -> None:
 def pause(data_dir: Path | None) -> None:
     """Hand this machine's layers to the others, and free its memory. It still relays, and the page stays open."""
     from dsd_launcher import owner
-    from dsd_launcher.home import Home
 
-    owner.pause(Home(data_dir))
+    owner.pause(_home(data_dir))
 
 
 @cli.command()
@@ -303,9 +305,8 @@ def pause(data_dir: Path | None) -> None:
 def resume(data_dir: Path | None) -> None:
     """Serve again after `dsd pause`."""
     from dsd_launcher import owner
-    from dsd_launcher.home import Home
 
-    owner.resume(Home(data_dir))
+    owner.resume(_home(data_dir))
 
 
 @cli.command(context_settings=PASS_ON)
@@ -319,9 +320,8 @@ def chat(arguments: tuple[str, ...], data_dir: Path | None) -> None:
         SPINNER.start()  # The imports below take seconds.
         click.get_current_context().call_on_close(SPINNER.stop)
     from dsd_launcher.clients import run_client
-    from dsd_launcher.home import Home
 
-    run_client(Home(data_dir), "chat", arguments)
+    run_client(_home(data_dir), "chat", arguments)
 
 
 @cli.command(context_settings=PASS_ON)
@@ -330,9 +330,8 @@ def chat(arguments: tuple[str, ...], data_dir: Path | None) -> None:
 def status(arguments: tuple[str, ...], data_dir: Path | None) -> None:
     """Show whether the swarm is ready, and its machines."""
     from dsd_launcher.clients import show_status
-    from dsd_launcher.home import Home
 
-    show_status(Home(data_dir), arguments)
+    show_status(_home(data_dir), arguments)
 
 
 @cli.command(context_settings=PASS_ON)
@@ -341,9 +340,8 @@ def status(arguments: tuple[str, ...], data_dir: Path | None) -> None:
 def bench(arguments: tuple[str, ...], data_dir: Path | None) -> None:
     """Measure the swarm's speed, and write a report to share."""
     from dsd_launcher.clients import run_client, with_report
-    from dsd_launcher.home import Home
 
-    run_client(Home(data_dir), "bench", with_report(arguments))
+    run_client(_home(data_dir), "bench", with_report(arguments))
 
 
 @cli.command(context_settings=PASS_ON)
@@ -352,9 +350,8 @@ def bench(arguments: tuple[str, ...], data_dir: Path | None) -> None:
 def remember(arguments: tuple[str, ...], data_dir: Path | None) -> None:
     """Build a draft cache for --drafter recall:FILE."""
     from dsd_launcher.clients import run_client
-    from dsd_launcher.home import Home
 
-    run_client(Home(data_dir), "remember", arguments)
+    run_client(_home(data_dir), "remember", arguments)
 
 
 @cli.command(context_settings=PASS_ON)
@@ -425,9 +422,8 @@ def launch(agent: str, arguments: tuple[str, ...], model: str | None, url: str |
     The agent's own settings stay as they are. It gets all other arguments, and everything after --.
     """
     from dsd_launcher.agents.launch import launch
-    from dsd_launcher.home import Home
 
-    launch(Home(data_dir), agent, arguments, url, model)
+    launch(_home(data_dir), agent, arguments, url, model)
 
 
 @cli.group()
@@ -439,10 +435,9 @@ def service() -> None:
 @DATA_DIR
 def install(data_dir: Path | None) -> None:
     """Start `dsd up` now and at every login. Run `dsd up` once before, to choose the swarm."""
-    from dsd_launcher.home import Home
     from dsd_launcher.service.installation import install
 
-    install(Home(data_dir))
+    install(_home(data_dir))
 
 
 @service.command()

@@ -15,6 +15,7 @@ from dsd_core.node_files import NodeState, join_token_of, running_nodes
 from dsd_launcher.home import Home
 from dsd_launcher.output import printable, show
 from dsd_launcher.programs import client_drafter
+from dsd_launcher.second_model import LABEL
 
 
 def with_report(arguments: Sequence[str]) -> list[str]:
@@ -85,6 +86,7 @@ def _show_machine(state: State | None) -> None:
         return
     drafts = "; ".join(filter(None, (state.drafts, state.drafter_detail)))
     lines = {"this machine": state.describe(), "problem": "" if state.problem in state.detail else state.problem}
+    lines[LABEL] = state.second_phase and f"{state.second_phase}: {state.second_detail}"
     lines |= {"page": state.describe_page(), "drafts": drafts, "waiting": state.outage}
     for label, text in lines.items():
         if text:

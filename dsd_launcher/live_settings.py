@@ -5,15 +5,18 @@ import time
 from collections.abc import Mapping
 from dataclasses import replace
 
-from dsd_core.errors import ProcessFailed, UsageError
+from dsd_core.errors import DsdError, ProcessFailed, UsageError
 from dsd_core.fetched_drafter import needs_fetching
 from dsd_core.home_files import Phase, Setup
 from dsd_core.sizes import GIB, parse_gib
 from dsd_launcher.advice import for_up
 from dsd_launcher.home import Home, Wish
 from dsd_launcher.output import printable, show
+from dsd_launcher.preflight import require_drafter, require_memory
 from dsd_launcher.programs import drafter_of
+from dsd_launcher.running_release import RESTART
 from dsd_launcher.saved_setup import chosen
+from dsd_launcher.second_model import LABEL
 from dsd_launcher.switching import POLL_SECONDS, StepLines, apply_auto_switch
 from dsd_launcher.up_options import LIVE_FLAGS
 from dsd_node import control
@@ -22,6 +25,7 @@ from dsd_node.sizing import DEFAULT_SIZING
 
 PUBLISH_SECONDS = 0.5
 """The launcher has published the node's new layers by then."""
+PROGRESS_SECONDS = 10.0
 LIVE_VARIABLES = (
     "DSD_MEMORY", "DSD_CONTEXT_LENGTH", "DSD_IDLE_UNLOAD", "DSD_DRAFTER", "DSD_SPECULATION", "DSD_HEAD_DRAFTS",
     "XDG_CONFIG_HOME",
@@ -45,32 +49,56 @@ def change_settings(home: Home, setup: Setup, previous: Setup | None) -> None:
     changed = [flag for flag in {**previous.options, **setup.options} if setup.options.get(flag) != previous.options.get(flag)]
     if fixed := [f"--{flag}" for flag in changed if flag not in LIVE_FLAGS or not setup.seeds.may_serve]:
         raise UsageError(f"{' and '.join(fixed)} cannot change while `dsd up` runs", "stop it with `dsd down`, and try again")
-    if "auto-switch" in changed:  # The node looks it up for each request, so it needs no reload.
-        changed.remove("auto-switch")
+    if for_node := [flag for flag in changed if flag != "auto-switch"]:
+        _change_node(home, setup, previous, for_node)
+    if "auto-switch" in changed:  # The node looks it up for each request. It comes last, since the others may be refused.
         apply_auto_switch(home, setup)
         _save_options(home, setup.options, ["auto-switch"])
         show(f"applied; requests {'no longer ' * (setup.options.get('auto-switch') == 'off')}switch the model")
-        if not changed:
-            return
+    if "also" in changed and "also" in setup.options and home.read_state().phase == Phase.SERVING:
+        _wait_for_second_model(home)
+
+
+def _change_node(home: Home, setup: Setup, previous: Setup, changed: list[str]) -> None:
     state = home.read_state()
+    if "also" in changed and not state.release:
+        raise UsageError("the `dsd up` that runs here is too old for --also", RESTART)
     os.environ.update(state.environment)  # A request has all settings, so it would otherwise lift a limit in $DSD_MEMORY.
-    if state.phase == Phase.PAUSED:
-        home.save_setup(setup)
-        control.ask(home.node_dir, _reload_request(setup))
+    require_drafter(setup, previous, may_wait=False)
+    if home.read_state().phase not in (Phase.SERVING, Phase.DRAINING):
+        require_memory(setup, previous, is_start=False)
+    phase = home.read_state().phase  # The checks take seconds.
+    if phase == Phase.PAUSED:
+        _save_options(home, setup.options, changed)
+        control.ask(home.node_dir, _reload_request(setup, changed))
         show("saved; this machine is paused, and `dsd resume` starts it with the new settings")
-    elif state.phase == Phase.SERVING:
+    elif phase == Phase.SERVING:
         _reload(home, setup, previous, changed)
-    elif state.phase == Phase.DRAINING:
+    elif phase == Phase.DRAINING:
         raise UsageError("this machine is pausing or stopping", "try again when `dsd status` shows that it has")
     else:  # The node holds no request, and its download resumes.
-        home.save_setup(setup)
+        _save_options(home, setup.options, changed)
         home.set_wish(Wish.RESTART, True)
         show("saved; this machine's node starts again with the new settings, and `dsd status` shows how that goes")
 
 
+def _wait_for_second_model(home: Home) -> None:
+    """Show how the second node starts, if it does. It goes on if this is interrupted. Raises DsdError."""
+    shown_at = time.monotonic()
+    while (state := home.read_state()).second_phase in (Phase.STARTING, Phase.LOADING) and home.is_running():
+        if time.monotonic() > shown_at + PROGRESS_SECONDS:
+            shown_at = time.monotonic()
+            show(f"{state.second_phase}: {printable(state.second_detail)}")
+        time.sleep(POLL_SECONDS)
+    if state.second_phase == Phase.SERVING:
+        show(f"{LABEL}: {printable(state.second_detail)}")
+    elif state.second_phase:
+        raise DsdError(f"--also is saved, but {printable(state.second_detail)}", "`dsd up --also=` ends it")
+
+
 def _reload(home: Home, setup: Setup, previous: Setup, changed: list[str]) -> None:
     """The settings are saved once the node has accepted them, so that they also hold if this command is interrupted."""
-    request, lines, is_saved = control.ask(home.node_dir, _reload_request(setup)), StepLines(), False
+    request, lines, is_saved = control.ask(home.node_dir, _reload_request(setup, changed)), StepLines(), False
     while (report := control.read_report(home.node_dir) or request).id == request.id and not report.has_ended:
         if not home.is_running():
             break
@@ -89,13 +117,15 @@ def _reload(home: Home, setup: Setup, previous: Setup, changed: list[str]) -> No
     show(f"applied; {printable(home.read_state().describe())}")
 
 
-def _reload_request(setup: Setup) -> control.Reload:
+def _reload_request(setup: Setup, changed: list[str]) -> control.Reload:
     memory, length, drafter = chosen(setup, node_cli, "memory"), chosen(setup, node_cli, "context-length"), drafter_of(setup)
     gib = parse_gib(memory or "")
     sizing = {
         "context_length": int(length) if length and length.isdecimal() else DEFAULT_SIZING.context_length,
         "drafter": drafter if needs_fetching(drafter) else None,
     }
+    if "also" in changed:  # A node up to 0.8.0 refuses this field.
+        sizing["second_model"] = setup.options.get("also")
     minutes = chosen(setup, node_cli, "idle-unload")
     return control.Reload(
         memory=None if gib is None else int(gib * GIB),

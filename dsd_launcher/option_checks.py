@@ -85,15 +85,32 @@ def hours(flag: str, value: str) -> str:
 
 
 def drafter(flag: str, value: str) -> str:
-    from dsd_core.fetched_drafter import needs_fetching
+    """Whether a model or a draft cache can be opened is checked in a process of its own."""
+    from dsd_core.fetched_drafter import WITHOUT_MODEL, needs_fetching
     from dsd_launcher.model_names import model_name
 
+    if value == "off":  # as for --draft-head, --auto-switch and --yarn
+        return "none"
+    if value == "auto" or value in WITHOUT_MODEL:
+        return value
+    if needs_fetching(value):
+        return model_name(value)
     if not value.startswith("recall:"):
-        return model_name(value) if value != "auto" and needs_fetching(value) else value
+        raise _invalid(flag, value, f"write {value.partition(':')[0]} alone")
     with suppress(OSError, RuntimeError, ValueError):  # It is too long for a path, or names an unknown user's home.
         if (path := Path(value.removeprefix("recall:")).expanduser().absolute()).is_file():
             return f"recall:{path}"
     raise _invalid(flag, value, "name a file that `dsd remember` has written")
+
+
+def second_model(flag: str, value: str) -> str:
+    """`off` and `none` forget the option. Whether the model exists and fits is checked in a process of its own."""
+    from dsd_core.hub.names import absolute_name
+    from dsd_launcher.model_names import model_name
+
+    if "," in value and absolute_name(value) is None:
+        raise _invalid(flag, value, "name one model")
+    return "" if value in ("off", "none") else model_name(value)
 
 
 def trusted(flag: str, value: str) -> str:

@@ -35,6 +35,13 @@ def choose_ports(setup: Setup) -> Ports:
     return Ports(node, str(free[GATEWAY_PORT]) if port is None else port, replaced)
 
 
+def second_listen(ports: Ports) -> Address:
+    """Return the second node's --listen: the next free port after the first node's, or else any."""
+    following = range(ports.node.port + 1, min(ports.node.port + MAX_TRIED_PORTS, 1 << 16))
+    free = (port for port in following if str(port) != ports.gateway and not is_taken(port))
+    return Address(ports.node.host, next(free, 0))
+
+
 def free_port(first: int) -> int:
     """Return the first port from `first` on that no program uses. Raises AddressInUse."""
     for port in range(first, first + MAX_TRIED_PORTS):

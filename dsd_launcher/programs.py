@@ -5,12 +5,15 @@ from dsd_client.__main__ import cli as client_cli
 from dsd_core.cli import settings
 from dsd_core.fetched_drafter import FETCHED, needs_fetching
 from dsd_core.home_files import Setup
+from dsd_core.sizes import GIB
 from dsd_launcher.child import Program
 from dsd_launcher.home import Home
-from dsd_launcher.ports import Ports
+from dsd_launcher.ports import Ports, second_listen
 from dsd_launcher.saved_setup import chosen
+from dsd_launcher.second_model import SECOND, Reserve
 from dsd_launcher.up_options import options_for
 from dsd_node.__main__ import cli as node_cli
+from dsd_node.second_node import directory_beside
 
 NODE, GATEWAY = "node", "gateway"
 PREFIX_CACHE_GIB = "20"
@@ -26,7 +29,24 @@ def node_program(home: Home, setup: Setup, ports: Ports) -> Program:
         arguments.append("--deterministic")
     if needs_fetching(drafter := drafter_of(setup)):
         arguments.append(f"--reserve-for-drafter={drafter}")
+    if second := setup.options.get("also"):
+        arguments.append(f"--reserve-for-model={second}")
     return Program(NODE, "dsd_node", arguments, {"DSD_JOIN": " ".join(setup.join)})
+
+
+def second_program(home: Home, setup: Setup, ports: Ports, reserve: Reserve) -> Program:
+    """It joins as this machine's clients do, so on the founder it is still admitted once the shared code is retired."""
+    options = {
+        **{flag: setup.options[flag] for flag in ("name", "upload-limit") if flag in setup.options},
+        "beside": home.node_dir,
+        "data-dir": directory_beside(home.node_dir),
+        "listen": second_listen(ports),
+        "layers": f"0:{reserve.layers}",
+        "device": reserve.device,
+        "memory": reserve.memory_bytes / GIB,
+    }
+    arguments = ["start", *_common_arguments(reserve.model), *(f"--{key}={value}" for key, value in options.items())]
+    return Program(SECOND, "dsd_node", arguments, {"DSD_JOIN": " ".join(home.client_join(setup, ports.node))})
 
 
 def gateway_program(home: Home, setup: Setup, ports: Ports) -> Program:
@@ -47,7 +67,8 @@ def drafter_of(setup: Setup) -> str:
     """Return the --drafter in force. A client that is set not to draft needs no draft model."""
     if chosen(setup, client_cli, "speculation") == "off" or chosen(setup, client_cli, "head-drafts") == "only":
         return "none"
-    return chosen(setup, client_cli, "drafter") or "auto"
+    drafter = chosen(setup, client_cli, "drafter") or "auto"
+    return "none" if drafter == "off" else drafter  # Releases up to 0.8.0 saved that word.
 
 
 def client_drafter(setup: Setup, fetched: str) -> str:

@@ -14,6 +14,7 @@ from dsd_launcher.advice import for_up
 from dsd_launcher.child import Message
 from dsd_launcher.output import Output
 from dsd_launcher.programs import GATEWAY, NODE
+from dsd_launcher.second_model import SECOND, SecondProgress
 from dsd_launcher.transfer import Transfer, percent
 
 PERCENT_STEP = 20
@@ -38,6 +39,7 @@ class Progress:
         """Gets the model's name when this machine's node has switched its swarm."""
         self.is_serving = False
         """Whether the running node has loaded layers, which others could take over."""
+        self.second = SecondProgress(state, output)
         self._output = output
         self._news = SwarmNews(output.say, self._say_ready)
         self._download, self._drafter_download = Transfer(), Transfer()
@@ -86,6 +88,8 @@ class Progress:
         if name == NODE:
             self._node_listens = False
             self.enter(Phase.RESTARTING, detail)
+        elif name == SECOND:
+            self.second.on_crash(detail)
         else:
             self._output.say(f"{Phase.RESTARTING}: {detail}")
 
@@ -97,6 +101,9 @@ class Progress:
                 self._node_listens = state.is_sole_relay = False
                 # The gateway unloads its draft model, so that the new node measures the memory without it.
                 self.is_serving, state.drafter, state.drafter_detail, state.problem = False, "", "", ""
+                self.second.on_reserve({})
+            case {"event": "second_model"}:
+                self.second.on_reserve(event)
             case {"event": "drafter"}:
                 self._on_drafter(event)
             case {"event": "relay", "is_sole": is_sole}:
@@ -208,7 +215,7 @@ class Progress:
     def _on_log(self, name: str, level: str, text: str) -> None:
         self._output.log(name, text)
         # Waits arrive as events too, and until the gateway is ready its other warnings repeat the node's.
-        is_news = not text.startswith("waiting: ") and (name == NODE or self.state.model is not None)
+        is_news = not text.startswith("waiting: ") and (name == NODE or (name == GATEWAY and self.state.model is not None))
         if level in ("warning", "error", "critical") and is_news:
             self._output.warn(level, for_up(text))
 

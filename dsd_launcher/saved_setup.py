@@ -61,6 +61,10 @@ def updated(
     model = name_with_options(model, chat_template, yarn)
     setup = replace(setup, model=model, options={flag: value for flag, value in merged.items() if value})
     require_valid_options(setup.options)
+    if "also" in setup.options and setup.join and (obstacle := _why_no_second_node(setup.seeds)):
+        if "also" in options:
+            raise UsageError(obstacle, "leave it out")
+        setup = replace(setup, options={flag: value for flag, value in setup.options.items() if flag != "also"})
     if options.keys() & {"host", "api-key"}:
         _require_key_beyond_loopback(setup)
     if setup.is_founder and setup.model is None and not (is_restored and setup.join):
@@ -81,6 +85,12 @@ def require_valid_options(saved: Mapping[str, str]) -> None:
         except UsageError as error:
             remedies = f"run `dsd up` with another --{flag}", f"forget it with `dsd up --{flag}=`"
             raise UsageError(f"a saved option cannot be used: {error.cause}", *remedies) from None
+
+
+def _why_no_second_node(seeds: Seeds) -> str | None:
+    if seeds.anchor is None:
+        return "--also needs a private swarm"
+    return None if seeds.may_serve else "--also needs a node, and this invitation is only for using the swarm"
 
 
 def _require_key_beyond_loopback(setup: Setup) -> None:

@@ -1,4 +1,4 @@
-"""Keeps the node and the gateway running: restarts a child that exits, and follows the owner's wishes."""
+"""Keeps the nodes and the gateway running: restarts a child that exits, and follows the owner's wishes."""
 
 import asyncio
 import time
@@ -17,6 +17,7 @@ from dsd_launcher.child import Exit, Message, Program, run_child
 from dsd_launcher.home import Home, Wish
 from dsd_launcher.programs import GATEWAY, NODE
 from dsd_launcher.progress import Progress
+from dsd_launcher.second_model import SECOND, Reserve
 from dsd_node import control
 
 POLL_SECONDS = 0.2
@@ -37,7 +38,7 @@ PERMANENT_ERRORS = (
 
 
 class Supervisor:
-    """Runs both children until it is told to stop."""
+    """Runs the children until it is told to stop."""
 
     def __init__(self, home: Home, program_of: Callable[[str], Program], progress: Progress, *, has_node: bool = True) -> None:
         """`program_of` returns the command for a child's next start, by its name. Without `has_node`, only the gateway runs."""
@@ -58,6 +59,7 @@ class Supervisor:
             polling = tasks.create_task(self._poll())
             gateway = tasks.create_task(self._keep_running(GATEWAY, self._stop, self._progress.on_gateway_event))
             if self._has_node:
+                tasks.create_task(self._run_second_node())
                 await self._run_node()
             else:
                 self._progress.enter(Phase.USING, "this invitation is only for using the swarm, so this machine serves nothing")
@@ -68,6 +70,22 @@ class Supervisor:
         while not self._stop.is_set():
             self._stop_node.clear()
             await self._keep_running(NODE, self._stop_node, self._progress.on_node_event)
+
+    async def _run_second_node(self) -> None:
+        """Run the second node whenever the first has left memory for it. No failure of it ends the launcher."""
+        second = self._progress.second
+
+        async def end(ending: asyncio.Event, reserve: Reserve) -> None:
+            while second.reserve is reserve and not self._stop.is_set():
+                await _wait(self._stop, POLL_SECONDS)
+            ending.set()
+
+        while not self._stop.is_set():
+            if second.reserve is None:
+                await _wait(self._stop, POLL_SECONDS)
+                continue
+            async with in_background(end(ending := asyncio.Event(), second.reserve)):
+                await self._keep_running(SECOND, ending, second.on_event)
 
     async def _keep_running(self, name: str, stop: asyncio.Event, on_event: Callable[[Message], None]) -> None:
         """Run a program, and restart it with backoff until `stop` is set."""
@@ -81,7 +99,7 @@ class Supervisor:
             if not self._has_node and ended.code == errors.Refused.exit_code:  # The invitation is revoked or forged.
                 self._progress.is_expelled = True
                 raise ProcessFailed(for_up(ended.cause), ended.code)
-            if program.name not in self._progress.has_worked:
+            if name != SECOND and name not in self._progress.has_worked:
                 self._require_hope(program, ended, runs)
             if time.monotonic() - began_at > MAX_RESTART_SECONDS:
                 pause = FIRST_RESTART_SECONDS

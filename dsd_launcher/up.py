@@ -1,7 +1,5 @@
 """`dsd up`: settle the setup, say how to add a machine, and run the node and the gateway."""
 
-import subprocess
-import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, closing, contextmanager, suppress
@@ -18,7 +16,6 @@ from dsd_core.errors import ProcessFailed, StorageFull, UsageError
 from dsd_core.home_files import Setup, State
 from dsd_core.installed_release import installed_release
 from dsd_core.network import private_file
-from dsd_launcher.advice import for_up
 from dsd_launcher.backup import advise_backup
 from dsd_launcher.browser import open_page
 from dsd_launcher.child import Program
@@ -28,16 +25,18 @@ from dsd_launcher.live_settings import change_settings, live_variables
 from dsd_launcher.members import owners_link
 from dsd_launcher.output import Output, printable, show
 from dsd_launcher.ports import Ports, choose_ports
-from dsd_launcher.programs import NODE, gateway_program, node_program
+from dsd_launcher.preflight import require_device, require_drafter, require_memory, require_servable
+from dsd_launcher.programs import NODE, gateway_program, node_program, second_program
 from dsd_launcher.progress import Progress
+from dsd_launcher.running_release import LOG_LINE
 from dsd_launcher.saved_setup import rolled_back, unsaved_flags
-from dsd_launcher.supervisor import PERMANENT_ERRORS, Supervisor
+from dsd_launcher.second_model import SECOND, SecondProgress
+from dsd_launcher.supervisor import Supervisor
 from dsd_launcher.switching import apply_auto_switch
 from dsd_launcher.up_options import SAVED_OPTIONS
 from dsd_node.directory_lock import DirectoryLock
 from dsd_node.reachability.announced_address import dns_advice, is_numeric_public
 
-MODEL_CHECK_SECONDS = 20.0
 LOCK_ATTEMPTS, LOCK_PAUSE_SECONDS = 5, 0.1
 """Other commands hold the lock for an instant, to see whether a launcher runs."""
 
@@ -66,27 +65,29 @@ def up(home: Home, update: Callable[[Setup | None], Setup], presentation: Presen
             return
         is_new_code = previous is None or previous.model is None or not previous.is_same_swarm(setup)
         if setup.is_founder and setup.model and is_new_code:
-            _require_servable("--", setup.model)
+            require_servable(setup.model)
         device = setup.options.get("device", "auto")
         if setup.seeds.may_serve and device not in ("auto", "cpu", previous and previous.options.get("device")):
-            _require_servable(f"--device={device}")
+            require_device(device)
+        require_drafter(setup, previous, may_wait=True)
+        _wait_for_orphans(home)
+        require_memory(setup, previous, is_start=True)
         for wish in (Wish.STOP, Wish.RESTART, Wish.AT_ONCE):
             home.set_wish(wish, False)
-        _wait_for_orphans(home)
         ports = choose_ports(setup)
         _save(home, setup, previous)
         apply_auto_switch(home, setup)
-        state = State(listen=str(ports.node), environment=live_variables())
+        state = State(listen=str(ports.node), environment=live_variables(), release=installed_release())
         home.publish(state)
         if not presentation.is_service:
             home.set_wish(Wish.PAUSE, False)
             _show_invitation(home, setup, state)
             advise_backup(home, setup, previous)
         with closing(Output(home.log_file, verbose=presentation.verbose)) as output:
-            output.log("dsd", f"this machine runs DSD {installed_release()}")
+            output.log("dsd", LOG_LINE + installed_release())
             _say_notes(output, home, setup, previous, ports)
             progress = Progress(state, output, partial(open_page, home) if presentation.opens_browser else lambda _: None)
-            programs = _Programs(home, setup, ports, output)
+            programs = _Programs(home, setup, ports, output, progress.second)
             progress.on_switch = programs.keep_model
             try:
                 command.run(Supervisor(home, programs, progress, has_node=setup.seeds.may_serve).run())
@@ -162,30 +163,23 @@ def _save(home: Home, setup: Setup, previous: Setup | None) -> None:
         home.save_setup(setup)
 
 
-def _require_servable(*arguments: str) -> None:
-    """Raise the error of a model or a device that cannot serve. A hub that is slow or away is for the node to wait for."""
-    words = [sys.executable, "-m", "dsd_node.commands.model_check", *arguments]
-    with suppress(subprocess.TimeoutExpired):
-        done = subprocess.run(
-            words, stdin=subprocess.DEVNULL, capture_output=True, text=True, errors="replace", timeout=MODEL_CHECK_SECONDS
-        )
-        if done.returncode in (error.exit_code for error in PERMANENT_ERRORS):
-            cause = done.stderr.strip().rpartition("\n")[2].removeprefix("dsd-node: ")
-            raise ProcessFailed(printable(for_up(cause)), done.returncode)
-
-
 class _Programs:
     """Builds a child's command anew for each start, since `dsd use` and a second `dsd up` change the saved setup."""
 
-    def __init__(self, home: Home, setup: Setup, ports: Ports, output: Output) -> None:
+    def __init__(self, home: Home, setup: Setup, ports: Ports, output: Output, second: SecondProgress) -> None:
         self._home = home
         self._setup = setup
         self._ports = ports
         self._last: dict[str, Program] = {}
         self._output = output
+        self._second = second
 
     def __call__(self, name: str) -> Program:
         self._refresh()
+        if name == SECOND:
+            if reserve := self._second.reserve:  # Without one, the supervisor is about to end that node.
+                self._last[name] = second_program(self._home, self._setup, self._ports, reserve)
+            return self._last[name]
         try:
             self._last[name] = (node_program if name == NODE else gateway_program)(self._home, self._setup, self._ports)
         except UsageError:  # config.toml has become invalid, which the child reports.

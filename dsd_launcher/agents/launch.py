@@ -75,7 +75,8 @@ def _ask_gateway(url: str, key: str, model: str | None) -> Endpoint:
             listed = json.load(response)
         for entry in [listed] if model else listed["data"]:
             kinds = entry.get("architecture", {})
-            if kinds.get("output_modalities") != ["embeddings"] and (context := int(entry["context_length"])):
+            is_for_agent = kinds.get("output_modalities") != ["embeddings"] and (model or not entry.get("is_second"))
+            if is_for_agent and (context := int(entry["context_length"])):
                 takes_images = "image" in kinds.get("input_modalities", ())
                 return Endpoint(url, key, entry["id"], context, takes_images, entry.get("meta", {}).get("n_ctx_train", context))
     except HTTPError as error:

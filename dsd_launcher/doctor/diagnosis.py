@@ -32,7 +32,7 @@ SLOW_FACTOR, SLOW_SECONDS = 4.0, 0.1
 def diagnose(facts: Facts) -> list[Finding]:
     """Return the findings, worst first. Within a level, a check precedes those that would only show its consequences."""
     checks = (_refusals, _machine, _disk, _launcher, _cut_off, _address, _absences, _node, _problems, _paths, _layers)
-    found = [finding for check in (*checks, _releases, _bottleneck, _relays) for finding in check(facts)]
+    found = [finding for check in (*checks, _second_model, _releases, _bottleneck, _relays) for finding in check(facts)]
     found = [replace(each, says=printable(each.says), machine=printable(each.machine)) for each in found]
     return sorted(dict.fromkeys(found), key=lambda finding: list(Level).index(finding.level))
 
@@ -85,6 +85,13 @@ def _launcher(facts: Facts) -> Iterator[Finding]:
         yield Finding("node", Level.WRONG, facts.state.detail, facts.name)
     elif facts.state.phase == Phase.SERVING and any(each.peer == facts.peer for each in facts.swarm.seed_failures):
         yield Finding("node", Level.WRONG, "its node runs, but does not answer; run `dsd down` and `dsd up`", facts.name)
+
+
+def _second_model(facts: Facts) -> Iterator[Finding]:
+    if facts.state and (phase := facts.state.second_phase):
+        is_starting = phase in (Phase.STARTING, Phase.LOADING)
+        level = Level.OK if phase == Phase.SERVING else Level.NOTE if is_starting else Level.WARNING
+        yield Finding("--also", level, f"{phase}: {facts.state.second_detail}", facts.name)
 
 
 def _cut_off(facts: Facts) -> Iterator[Finding]:

@@ -45,7 +45,8 @@ async def probe_swarm(seeds: Seeds, own: PeerId | None) -> SwarmFacts:
         departures = {each.record.peer: each for listed in lists for each in reversed(listed.departed)}
         known = [record for listed in lists for record in (*listed.alive, *listed.suspected, *listed.relays)]
         known += [each.record for each in departures.values()]
-        latest = {record.peer: record for record in sorted(known, key=lambda record: record.sequence)}
+        machines = (record for record in known if not record.is_second)  # `dsd up` reports on its second node itself.
+        latest = {record.peer: record for record in sorted(machines, key=lambda record: record.sequence)}
         records = sorted(latest.values(), key=lambda record: (record.holding.span.start, record.machine.name))
         dialler.learn(records)
         members = await asyncio.gather(*(_call(dialler, record, departures.get(record.peer)) for record in records))

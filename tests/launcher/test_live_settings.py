@@ -7,13 +7,14 @@ import pytest
 from click.testing import CliRunner
 
 from dsd_core.address import Address
+from dsd_core.errors import ModelNotFound, ModelUnavailable, ProcessFailed
 from dsd_core.home_files import Setup, State
 from dsd_core.network.joining.join_code import JoinCode
-from dsd_launcher import clients, live_settings, up
+from dsd_launcher import clients, live_settings, preflight, up
 from dsd_launcher.__main__ import cli
 from dsd_launcher.home import Home, Wish
 from dsd_launcher.ports import Ports
-from dsd_launcher.programs import gateway_program, node_program
+from dsd_launcher.programs import drafter_of, gateway_program, node_program
 from dsd_launcher.saved_setup import updated
 from dsd_node import control
 from dsd_node.directory_lock import DirectoryLock
@@ -147,3 +148,25 @@ def test_auto_switch_changes_without_a_reload(home):
         assert (allows_auto_switch(home.node_dir), home.require_setup().options.get("auto-switch", "")) == (is_on, value)
     assert control.read_report(home.node_dir) is None
     assert "write on or off" in str(dsd_up(home, "--auto-switch=maybe").exception)
+
+
+def test_a_drafter_that_is_off_is_none_also_if_an_earlier_release_saved_it(home, monkeypatch):
+    seen = script_node(home, monkeypatch, {"step": "done"})
+    assert dsd_up(home, "--drafter", "off").exit_code == 0
+    assert (seen[0].sizing["drafter"], home.read_setup().options["drafter"]) == (None, "none")
+    assert drafter_of(replace(SETUP, options={"drafter": "off"})) == "none"
+
+
+@pytest.mark.parametrize("phase", ["serving", "paused", "loading"])
+@pytest.mark.parametrize("exit_code", [ModelNotFound.exit_code, ModelUnavailable.exit_code])
+def test_a_drafter_that_the_hub_does_not_confirm_changes_nothing(home, monkeypatch, phase, exit_code):
+    monkeypatch.setattr(preflight, "_run", lambda *_, seconds: ProcessFailed("the hub has no model", exit_code))
+    home.publish(State(phase))
+    done = dsd_up(home, "--drafter", "org/typo", "--auto-switch", "on")
+    assert (done.exception.exit_code, done.stdout, home.read_setup()) == (exit_code, "", SETUP)
+    assert not any((control.pending(home.node_dir), home.has_wish(Wish.RESTART), allows_auto_switch(home.node_dir)))
+
+
+@pytest.mark.parametrize("value", ["ngram:3", "none:x", "swarm:desk"])
+def test_a_kind_of_drafter_takes_no_argument(home, value):
+    assert f"write {value.partition(':')[0]} alone" in str(dsd_up(home, "--drafter", value).exception)

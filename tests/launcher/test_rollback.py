@@ -25,7 +25,7 @@ VALUES = {
     "memory": "2", "device": "cpu", "context-length": "512", "drafter": "none", "acceptance": "exact", "idle-unload": "10",
     "auto-switch": "off", "hours": "22-7", "prefix-cache-disk": "0", "name": "attic", "upload-limit": "5",
     "listen": "127.0.0.1:4100", "announce": "home.example.org:4100", "trust": "west", "host": "localhost", "port": "4180",
-    "api-key": "a-key-of-mine", "deterministic": "on",
+    "api-key": "a-key-of-mine", "deterministic": "on", "also": "org/small",
 }  # fmt: skip
 EARLIER = {"memory": "8", "trust": "east,west", "listen": "0.0.0.0:4100", "acceptance": "late", "port": "4181"}
 IN_SETUP = {"--model", "--join", "--new", "--chat-template", "--yarn"}
@@ -34,7 +34,7 @@ NOT_SAVED = {"--data-dir", "--no-browser", "--service", "--verbose", "--no-deter
 
 def test_every_option_declares_whether_it_is_saved():
     assert UP_FLAGS - {f"--{flag}" for flag in SAVED_OPTIONS} == IN_SETUP | NOT_SAVED
-    assert SAVED_OPTIONS.keys() - LIMIT_FLAGS == {"context-length", "announce", "port", "deterministic"}
+    assert SAVED_OPTIONS.keys() - LIMIT_FLAGS == {"context-length", "announce", "port", "deterministic", "also"}
 
 
 class Machine:
@@ -48,6 +48,7 @@ class Machine:
         self.patch(supervisor, "FIRST_RESTART_SECONDS", 0)
         self.patch(supervisor, "POLL_SECONDS", 0.001)
         self.patch(up, "LOCK_PAUSE_SECONDS", 0)
+        self.patch(up, "require_memory", lambda *_, is_start: None)
 
     def join(self, *, may_serve):
         invitation = Invitation.issue(Identity.ephemeral(), b"p" * 16, "west", may_serve=may_serve)
@@ -105,7 +106,7 @@ ENDINGS = {
     "a second Ctrl-C": (ALL, lambda m: m.patch(command, "run", lambda run: (run.close(), throw(KeyboardInterrupt())))),
     "a crash of the launcher": (ALL, lambda m: m.child(NODE, lambda: throw(RuntimeError()))),
     "a revoked member": (ALL, lambda m: m.child(NODE, UsageError.exit_code, {"event": "expelled"})),
-    "a revoked guest": (ALL, lambda m: (m.join(may_serve=False), m.child(GATEWAY, Refused.exit_code))),
+    "a revoked guest": (ALL - {"also"}, lambda m: (m.join(may_serve=False), m.child(GATEWAY, Refused.exit_code))),
     "a node that keeps crashing": (LIMITS, lambda m: m.child(NODE, -9)),
     "a gateway that keeps crashing": (LIMITS, lambda m: m.child(GATEWAY, 1)),
     **{
@@ -116,7 +117,7 @@ ENDINGS = {
     "a mistyped code": (NONE, lambda m: m.more.append("--join=AAAAA-AAAAA-AAAAA-AAAAAA")),
     "a model that cannot serve": (
         NONE,
-        lambda m: (m.more.append("--new"), m.fail_at(up, "_require_servable", ProcessFailed("no such model", 5))),
+        lambda m: (m.more.append("--new"), m.fail_at(up, "require_servable", ProcessFailed("no such model", 5))),
     ),
     "Ctrl-C before the children": (NONE, lambda m: m.fail_at(up, "_wait_for_orphans", KeyboardInterrupt())),
     "no free port": (NONE, lambda m: m.fail_at(up, "choose_ports", AddressInUse("all are in use"))),
@@ -130,10 +131,11 @@ ENDINGS = {
 def test_however_a_start_ends_no_limit_is_rolled_back_and_what_is_not_saved_is_named(machine, ending):
     kept, prepare = ENDINGS[ending]
     prepare(machine)
-    named = machine.up({flag: VALUES[flag] for flag in SAVED_OPTIONS})
+    given = {flag: VALUES[flag] for flag in SAVED_OPTIONS if flag != "also" or machine.home.read_setup().seeds.may_serve}
+    named = machine.up(given)
     assert machine.home.read_setup().options == EARLIER | {flag: VALUES[flag] for flag in kept}
-    assert named == ALL - kept
-    assert machine.after_a_kill in (None, VALUES)
+    assert named == given.keys() - kept
+    assert machine.after_a_kill in (None, given)
 
 
 @pytest.mark.parametrize("error", supervisor.PERMANENT_ERRORS)

@@ -142,6 +142,7 @@ INVALID_VALUES = {
     "device": ["cpu,"],
     "context-length": ["0"],
     "drafter": ["recall:missing.bin", "recall:~nobody-has-this-name/cache"],
+    "also": ["smollm2,qwen3-8b"],
     "acceptance": ["fixed"],
     "idle-unload": ["nan"],
     "auto-switch": ["yes"],

@@ -60,8 +60,8 @@ def test_a_drafter_reaches_every_gateway_without_a_restart_and_can_be_turned_off
 
     assert laptop.dsd("up", "--drafter", "none").returncode == 0
     wait_until(lambda: laptop.state["drafts"].startswith("none"))
-    assert laptop.dsd("up", "--drafter", "./missing.gguf").returncode == 0
-    second.wait_for("^drafter: cannot use missing.gguf: there is no file .*; answers are the same")
+    refused = laptop.dsd("up", "--drafter", "./missing.gguf")
+    assert (refused.returncode, "there is no file" in refused.stderr) == (5, True)
     assert (ask(laptop).isdecimal(), laptop.state["pids"]) == (True, pids)
 
 

@@ -32,6 +32,7 @@ MODULES = {
     "eviction": "benchmarks.eviction.replay",
     **{name: f"benchmarks.{group}.{name}" for group, names in GROUPS.items() for name in names},
     "documents": "benchmarks.serving.documents",
+    "second_model": "benchmarks.serving.second_model",
     "many_users": "benchmarks.serving.many_users",
     "weights": "benchmarks.weights.transfer",
     "storage": "benchmarks.weights.storage",

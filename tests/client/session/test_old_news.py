@@ -13,7 +13,8 @@ from tests.client.session.test_strikes_and_waits import QUIET_SECONDS, after, as
 
 pytestmark = pytest.mark.faults("simulation")
 
-REBOOT_SECONDS = 30.0
+REBOOT_SECONDS = 70.0
+"""Longer than a request waits for a loading node that it does not need."""
 
 
 async def give_up_on(world, client):

@@ -70,7 +70,8 @@ None of 120,320 honest choices of the embedded toy model differed from the check
 Of 2,048 choices of SmolLM2-1.7B (Q4_K_M), 202 differed; the largest gap was 0.86, and the gap between two likely tokens moved
 by up to 1.5. In 16 bits, rounding can send a token to another expert: against fp32, that gap moved by up to 1.7 in bf16 and 1.8
 in fp16, on 384 tokens of Granite 3.1 1B-A400M. The rest is headroom for other machines and larger models.
-llama.cpp's backends also choose other experts than each other, which moved logits of tiny random mixtures by up to 2.7.
+llama.cpp's backends also choose other experts than each other. That moved logits of tiny random mixtures by up to 4.4, and
+their choices stayed within the tolerance of a mixture (tests/faults/gguf/test_vulkan_outliers.py).
 """
 ACTIVATION_TOLERANCE_NATS = {"fp32": 0.0, "bf16": 0.25, "rot8": 0.5, "int8": 2.0, "rot6": 2.0, "rot5": 2.5, "rot4": 4.0}
 """The minimum audit tolerance by the format of hidden states between stages (`python -m benchmarks activations`).

@@ -40,7 +40,7 @@ def append(chain, kv_caches, start, tokens):
 async def test_two_stages_swap_where_it_repays_and_then_give_the_logits_of_a_fresh_prefill(
     model, build, pass_seconds, passes, leaves, request, monkeypatch
 ):
-    path = library.packaged_libraries()[0] if build == "the wheel" else library_1_0(request.config.cache)
+    path = library.packaged_libraries()[0] if build == "the wheel" else library_1_0()
     monkeypatch.setenv(library.VARIABLE, str(path))
     if build == "1.0 without kv_rows":
         monkeypatch.setenv("LLAMA_KV_ROWS_DISABLE", "1")

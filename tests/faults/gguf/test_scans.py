@@ -12,5 +12,5 @@ from tests.node.stage.test_scans import (  # noqa: F401
 
 @pytest.fixture(autouse=True, params=["the wheel", "1.0"])
 def each_library(request, monkeypatch):
-    path = library_1_0(request.config.cache) if request.param == "1.0" else library.packaged_libraries()[0]
+    path = library_1_0() if request.param == "1.0" else library.packaged_libraries()[0]
     monkeypatch.setenv(library.VARIABLE, str(path))

@@ -26,7 +26,7 @@ ANSWER = 8
 def release(request):
     with pytest.MonkeyPatch.context() as patch:
         if request.param == "1.0":
-            patch.setenv(library.VARIABLE, str(library_1_0(request.config.cache)))
+            patch.setenv(library.VARIABLE, str(library_1_0()))
         yield request.param
 
 

@@ -1,0 +1,98 @@
+"""Why a few rows of a mixture's logits differ widely between Vulkan and the CPU, and that no check rejects either backend.
+
+Rounding decides a near tie between two experts, or two tokens of sparse attention, the other way. The weights are random.
+"""
+
+from contextlib import closing
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+
+from dsd_core.backends.llama_cpp.source import find
+from dsd_core.decoding.choice.audit import CHECKED_CANDIDATES, Severity, severity, tolerance_nats
+from dsd_core.decoding.choice.sampling import SamplingParams
+from dsd_core.decoding.choice.target import ChoiceRule, verdict
+from dsd_core.decoding.ids import ROOT
+from dsd_core.gguf import span_files
+from dsd_node.llama_setup.self_test import compare_with_cpu
+from tests.core.backends.llama_cpp.recurrent.random_trees import prefill
+from tests.core.gguf.tiny_models import write
+from tests.faults.gguf.test_vulkan import ROUNDING, gpu, pytestmark  # noqa: F401  # a fixture, and a marker
+from tests.releases import ROOT as CHECKOUT
+
+CANDIDATES = np.random.default_rng(0).integers(90, size=(96, 96))
+"""Texts that are long enough for sparse attention to leave tokens out."""
+TRACED_TEXTS, EXPERTS, USED_EXPERTS, MASKED = 6, 4, 2, -1e4
+NEAR_TIE = 0.01
+"""The most that another backend's choice may lose in score, as a share of the scores' spread."""
+
+
+def narrowest_margin(path):
+    """Return the least lead of a chosen expert or token over one that was left out, as a share of the scores' spread."""
+    with np.load(path) as choice:
+        scores, ranked = -np.sort(-np.maximum(choice["scores"], MASKED)), choice["ids"].shape[1]
+    chosen = USED_EXPERTS if ranked == scores.shape[1] <= EXPERTS else ranked
+    rows = scores[scores[:, chosen] > MASKED] if chosen < scores.shape[1] else []
+    return (rows[:, chosen - 1] - rows[:, chosen]).min() / np.ptp(scores[scores > MASKED]) if len(rows) else np.inf
+
+
+@pytest.fixture(scope="module", params=["gemma4-moe", "deepseek4"])
+def traced(request, gpu, tmp_path_factory):  # noqa: F811
+    """The logits [rows, vocabulary] on Vulkan, on the CPU, and on the CPU with Vulkan's choices."""
+    folder = tmp_path_factory.mktemp("traced")
+    model = find(str(write(request.param, folder / "tiny.gguf")))
+    hook = f"import pathlib, tests.faults.gguf.choice_tracing as tracing; tracing.install(pathlib.Path({str(folder)!r}))"
+    (folder / "sitecustomize.py").write_text(hook)
+
+    def logits(device, name, texts):
+        with closing(model.runtime(device).load(range(model.shape.num_layers))) as span:
+            (folder / "record").mkdir()
+            found = np.concatenate([prefill(span, text, len(text)).copy() for text in texts])
+        (folder / "record").rename(folder / name)
+        return found
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("PYTHONPATH", f"{folder}:{CHECKOUT}")
+        patch.setattr(span_files, "root", lambda: folder / "spans")
+        # Only one row in hundreds has a near tie, and the software driver is slow. So the CPU looks for them first.
+        logits("cpu", "candidates", CANDIDATES)
+        paths = sorted((folder / "candidates").iterdir(), key=lambda path: int(path.stem))
+        margins = np.reshape([*map(narrowest_margin, paths)], (len(CANDIDATES), -1)).min(axis=1)
+        texts = CANDIDATES[margins.argsort()[:TRACED_TEXTS]]
+        cpu, vulkan, replayed = (logits(*run, texts) for run in (("cpu", "cpu"), ("vulkan", "replay"), ("cpu", "replayed")))
+    return SimpleNamespace(model=model, folder=folder, cpu=cpu, vulkan=vulkan, replayed=replayed)
+
+
+def test_the_outliers_vanish_when_the_cpu_takes_vulkans_choices(traced):
+    errors, replayed = (abs(each - traced.vulkan).max(axis=1) for each in (traced.cpu, traced.replayed))
+    print(f"{(errors > ROUNDING).sum()} of {len(errors)} rows are off, by up to {errors.max():.2f}; then {replayed.max():.3f}")
+    assert np.median(errors) < ROUNDING < errors.max()
+    assert replayed.max() < ROUNDING
+
+
+def test_the_backends_choose_differently_only_at_near_ties(traced):
+    for path in (traced.folder / "replayed").iterdir():
+        with np.load(path) as on_cpu, np.load(traced.folder / "replay" / path.name) as on_vulkan:
+            scores = np.maximum(on_cpu["scores"], MASKED)
+            own, other = (np.sort(np.take_along_axis(scores, each["ids"], 1)) for each in (on_cpu, on_vulkan))
+            if on_cpu["ids"].shape[1] == scores.shape[1] <= EXPERTS:  # Experts are ranked, and their order is the choice.
+                own, other = (np.take_along_axis(scores, each["ids"], 1) for each in (on_cpu, on_vulkan))
+        assert abs(own - other).max() <= NEAR_TIE * np.ptp(scores[scores > MASKED]), path
+
+
+@pytest.mark.parametrize("params", [SamplingParams(temperature=0), SamplingParams(temperature=1, seed=1)])
+def test_an_audit_by_either_backend_passes_every_choice_of_the_other(traced, params):
+    rule, tolerance = ChoiceRule(params, top_count=CHECKED_CANDIDATES), tolerance_nats([traced.model.arithmetic], params)
+    for position, rows in enumerate(zip(traced.cpu, traced.vulkan, strict=True)):
+        one, other = (verdict(ROOT, row, rule, position=position) for row in rows)
+        assert severity(one.choice, other, tolerance) is severity(other.choice, one, tolerance) is Severity.TIE
+    gaps = traced.cpu - traced.vulkan
+    likely = np.take_along_axis(gaps, np.argsort(traced.cpu)[:, -CHECKED_CANDIDATES:], 1)
+    print(f"the gap between two likely tokens moves by up to {np.ptp(likely, axis=1).max():.2f}")
+
+
+def test_the_self_test_of_setup_passes():
+    """Its model is dense, and so has no such choices."""
+    outcome = compare_with_cpu("vulkan")
+    assert outcome.passed, outcome.says

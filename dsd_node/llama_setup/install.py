@@ -141,6 +141,9 @@ class Setup:
                     first_error = first_error or error
                     click.echo(f"The {backend} build cannot be used: {error}.")
                 except (Unattended, Declined) as error:
+                    is_installed = self._record.gpu_library and self._record.backend == backend
+                    if is_installed:  # Its GPU may only be busy, and a stand-in would delete it.
+                        raise
                     first_error = first_error or error
                     click.echo(f"The {backend} build is not installed: {error}.")
             try:

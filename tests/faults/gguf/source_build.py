@@ -49,7 +49,7 @@ def _compile(directory: Path) -> None:
     """Install only libllama, libmtmd and ggml. What is rarely run is unoptimised, which compiles several times as fast."""
     if not shutil.which("c++"):
         pytest.skip("llama.cpp 1.0 needs a C++ compiler")
-    print(f"Compiling llama.cpp 1.0 into {directory}, which takes about ten minutes, once.", flush=True)
+    print(f"Compiling llama.cpp 1.0 into {directory}, which takes some minutes, once.", flush=True)
     settings = directory / "only_libllama.cmake"
     settings.write_text(CMAKE_SETTINGS)
     defines = {"CMAKE_PROJECT_llama.cpp_INCLUDE": settings, "CMAKE_CXX_FLAGS_RELEASE": "-DNDEBUG"}

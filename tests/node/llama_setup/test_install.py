@@ -259,6 +259,15 @@ def test_without_a_terminal_a_small_build_stands_in_for_a_large_one(server):
 
 
 @pytest.mark.usefixtures("large_cuda")
+def test_no_stand_in_replaces_a_cuda_build_whose_gpu_is_busy(server, machine):
+    setup("--yes")
+    machine.outcomes["cuda"] = Outcome(False, "the GPU is full")
+    with pytest.raises(UsageError, match="no terminal"):
+        setup()
+    assert (server.downloads, read_record().library.read_text()) == ([CUDA, CUDART], "cuda")
+
+
+@pytest.mark.usefixtures("large_cuda")
 def test_an_unattended_server_without_a_vulkan_driver_gets_the_cpu_build(server, machine):
     server.archives[CPU], machine.outcomes["vulkan"] = tar_of({"libllama.so": b"cpu"}), Outcome(False, "no driver")
     with pytest.raises(UsageError, match="run dsd setup --yes"):

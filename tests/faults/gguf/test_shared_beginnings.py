@@ -22,11 +22,11 @@ from tests.node.stage.disk.restarts import Machines
 ANSWER = 8
 
 
-@pytest.fixture(scope="module", params=["installed", "1.0"], autouse=True)
+@pytest.fixture(scope="module", params=["wheel", "1.0"], autouse=True)
 def release(request):
     with pytest.MonkeyPatch.context() as patch:
-        if request.param == "1.0":
-            patch.setenv(library.VARIABLE, str(library_1_0()))
+        path = library_1_0() if request.param == "1.0" else library.packaged_libraries()[0]
+        patch.setenv(library.VARIABLE, str(path))
         yield request.param
 
 

@@ -58,8 +58,13 @@ def by_precedence(ordered: SwarmModel | None, served: Sequence[SwarmModel]) -> l
     return [*filter(None, [ordered]), *sorted(served, key=lambda model: bool(model.settings))]
 
 
+def found_name(name: str) -> str:
+    """Return the `name` of the model that `find_model` returns for a name without settings. The hub is not asked."""
+    return installed_variant(strip_hub_url(name))
+
+
 def _find_files(name: str, commit: str) -> Model:
-    name = installed_variant(strip_hub_url(name))
+    name = found_name(name)
     hub = pinnable(name) if commit else None
     exact = str(replace(hub, revision=commit)) if hub else name
     try:

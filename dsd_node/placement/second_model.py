@@ -8,7 +8,7 @@ import math
 from dataclasses import replace
 from functools import cache
 
-from dsd_core.backends.find import find_model
+from dsd_core.backends.find import find_model, found_name
 from dsd_core.errors import DsdError, OutOfCapacity, UsageError
 from dsd_core.hub.names import announced_name
 from dsd_core.membership.record import is_same_model
@@ -56,7 +56,7 @@ def require_second_model(plan: ServingPlan) -> None:
 
 def served_name(model: str | None) -> str:
     """Return the name that the second node's record gives its model, or "" for None."""
-    return announced_name(split_name(model)[0]) if model else ""
+    return found_name(announced_name(split_name(model)[0])) if model else ""
 
 
 @cache  # A switch plans again, and must neither wait for the hub nor change the reserve.

@@ -4,11 +4,12 @@ from dataclasses import replace
 
 import pytest
 
+from dsd_core.backends import embedded_gguf
 from dsd_core.backends.llama_cpp.model import GgufModel
 from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.errors import ModelNotFound, OutOfCapacity, UsageError
 from dsd_core.model.memory_options import MemoryOptions
-from dsd_node.placement.second_model import require_second_model, with_second_model
+from dsd_node.placement.second_model import require_second_model, served_name, with_second_model
 from dsd_node.sizing import SECOND_CONTEXT_TOKENS, SESSIONS, Sizing
 from tests.node.placement.home_models import qwen3_8b, qwen3_drafter
 from tests.node.placement.test_homes import CARD_12, GIB, pc, plan_of
@@ -67,3 +68,20 @@ def test_a_second_model_that_is_missing_too_large_or_the_swarms_own_is_refused(s
             require_second_model(beside)
     with pytest.raises(UsageError, match="is the swarm's own model"):
         require_second_model(with_second_model(planned(small, MACHINES["GPU"], small)))
+
+
+@pytest.mark.parametrize(
+    ("typed", "served"),
+    [
+        ("smollm2", "smollm2"),
+        ("qwen2.5-coder-1.5b", "ggml-org/Qwen2.5-Coder-1.5B-Q8_0-GGUF:Q8_0"),
+        ("hf.co/org/coder:Q8_0", "org/coder:Q8_0"),
+        ("https://huggingface.co/org/coder/blob/main/coder.gguf", "org/coder:coder.gguf"),
+        ("https://ollama.com/library/coder:1.5b", "ollama:coder:1.5b"),
+        ("dsd-embedded-drafter", "dsd-embedded-drafter:F32"),
+    ],
+)
+def test_the_first_node_names_the_second_model_as_its_node_does(typed, served, monkeypatch):
+    """Gateways match the two names. Otherwise the model never counts as ready, and a request may switch to it."""
+    monkeypatch.setattr(embedded_gguf, "has_torch", lambda: False)
+    assert served_name(typed) == served

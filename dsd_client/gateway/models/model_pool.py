@@ -51,6 +51,11 @@ class ModelPool:
     def loaded(self) -> list[ServedModel]:
         return [model for model in self._open if not model.is_retired and not isinstance(model.client, StoredClient)]
 
+    @property
+    def is_full(self) -> bool:
+        """Whether loading another model would evict one."""
+        return len(self.loaded) + sum(not task.done() for task in self._loads.values()) >= MAX_LOADED_MODELS
+
     def add(self, model: ServedModel) -> None:
         if not model.is_second:
             self._first = self._first or model.client.target.shape
@@ -96,16 +101,14 @@ class ModelPool:
             asyncio.get_running_loop().call_later(FAILURE_SECONDS, self._loads.pop, key)
 
     def _evict_if_full(self) -> None:
-        if len(self.loaded) + sum(not task.done() for task in self._loads.values()) < MAX_LOADED_MODELS:
+        """Second models go last. They must go too, or a few of them would keep out the swarm's next model."""
+        if not self.is_full:
             return
-        idle = [model for model in self.loaded if not model.requests and not self._stays(model)]
+        idle = [model for model in self.loaded if not model.requests and model is not self.default]
         if not idle:
             message = ErrorText(f"the gateway is using {MAX_LOADED_MODELS} other models, which is its limit", "try again later")
             raise OutOfCapacity(message, retry_after=FAILURE_SECONDS)
-        min(idle, key=lambda model: model.used_at).is_retired = True
-
-    def _stays(self, model: ServedModel) -> bool:
-        return model is self.default or model.is_second
+        min(idle, key=lambda model: (model.is_second, model.used_at)).is_retired = True
 
     async def _load(self, wanted: SwarmModel, name: str, holders: Sequence[PeerRecord]) -> ServedModel:
         await self.close_unused()
@@ -127,7 +130,8 @@ class ModelPool:
     async def close_unused(self) -> None:
         """Close the models without requests that are retired, or have been idle for IDLE_SECONDS."""
         for model in self._open:
-            if not self._stays(model) and not model.requests and time.monotonic() - model.used_at > IDLE_SECONDS:
+            stays_open = model is self.default or model.is_second
+            if not stays_open and not model.requests and time.monotonic() - model.used_at > IDLE_SECONDS:
                 model.is_retired = True
         while model_to_close := next((model for model in self._open if model.is_retired and not model.requests), None):
             self._open.remove(model_to_close)

@@ -250,7 +250,7 @@ class ModelRouter:
         while True:
             changed = self._changed
             for name, model in self.others.items():
-                if model in self.listing.seconds and self.listing.is_ready(model):
+                if model in self.listing.seconds and self.listing.is_ready(model) and not self.pool.is_full:
                     with suppress(DsdError):  # A request for the model reports it.
                         await self.load(model, name)
             await changed.wait()

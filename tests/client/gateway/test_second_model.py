@@ -211,3 +211,30 @@ async def test_a_machine_with_its_own_model_keeps_that_as_its_default_and_serves
     await gateway.open(SwarmListing((node(BIG), node(OTHER)), ORDER), default=OTHER)
     assert [(await gateway.picker.get(name)).name for name in (None, "big")] == ["other", "big"]
     assert await gateway.picker.stored() == {}
+
+
+async def test_many_second_models_leave_room_for_the_swarms_next_and_for_any_other(gateway):
+    smalls = [OrderedModel(f"small{number}", f"0{number}" * 32) for number in range(model_pool.MAX_LOADED_MODELS)]
+    seconds = [node(model, voucher=bytes(96)) for model in smalls]
+    firsts = [node(BIG, second_model=model.name) for model in smalls]
+
+    async def open_seconds():
+        opening = asyncio.create_task(gateway.router.keep_seconds_open())
+        for _ in range(50):
+            await asyncio.sleep(0)
+        opening.cancel()
+        await asyncio.wait([opening])
+
+    await gateway.open(SwarmListing((*firsts, *seconds), ORDER))
+    await open_seconds()
+    switched = [node(OTHER, second_model=model.name) for model in smalls]
+    loading = [replace(record, state=State.JOINING) for record in switched]
+    await gateway.router.update(SwarmListing((*loading, *seconds), replace(ORDER, current=OTHER)))
+    await open_seconds()
+    await gateway.router.update(SwarmListing((*switched, *seconds), replace(ORDER, current=OTHER)))
+    assert gateway.router.default.name == "other"
+    assert [(await gateway.picker.get(model.name)).name for model in smalls] == [model.name for model in smalls]
+
+    loaded = gateway.router.pool.loaded
+    await open_seconds()
+    assert gateway.router.pool.loaded == loaded, "no client is closed only to open another ahead of its requests"

@@ -262,7 +262,7 @@ class PrefixStore:
     def _within_budget(self, saved: SavedPrefix) -> SavedPrefix | None:
         """Return the longest usable part of a prefix that the whole budget can hold."""
         nbytes = _on_disk(4 * saved.length + ENTRY_BYTES_PER_BLOCK * (2 + len(saved.blocks)))
-        for block in saved.blocks:
+        for block in sorted(saved.blocks, key=lambda block: block.start):  # A window comes last, but lies near the start.
             nbytes += _on_disk(block.nbytes)
             if nbytes > self._budget_bytes:
                 return saved.covering(block.start) if saved.is_divisible and block.start >= max(1, saved.min_length) else None

@@ -91,6 +91,14 @@ def test_of_a_prefix_beyond_the_budget_the_beginning_is_saved(tmp_path):
     assert found(store, text(1000)) == 384
 
 
+def test_the_checkpoint_of_a_sliding_window_counts_towards_the_part_that_fits(tmp_path):
+    store, tokens = PrefixStore(tmp_path, 6 * BLOCK_BYTES + 8192, "span"), HashedTokens(np.array(text(1024)))
+    cells = [Block("kv", start, stop, BLOCK_BYTES) for start, stop in block_ranges(len(tokens))]
+    window = Block("window", 128, 256, BLOCK_BYTES)
+    pending = store.begin("a", tokens, SavedPrefix(len(tokens), (*cells, window), min_length=300))
+    assert pending.entry.saved.blocks == (*cells[:5], window)
+
+
 def test_nothing_is_written_to_a_nearly_full_disk(tmp_path, monkeypatch):
     store = PrefixStore(tmp_path, 1 << 30, "span")
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(total=1 << 40, free=1 << 30))

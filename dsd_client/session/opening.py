@@ -143,7 +143,7 @@ class SessionOpener:
                 traced = Traced(self.target.name, given["speculation"])
                 yield AnswerStream(
                     conversation, self.target, rule, relaxation, given["logprobs"], traced, self.auditor, called_at, kept,
-                    matcher, schema,
+                    matcher, schema, given["boundaries"],
                 )  # fmt: skip
         finally:
             self.warm_starts.give_back(pipeline, given["caller"], learnt)

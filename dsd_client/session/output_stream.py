@@ -46,6 +46,7 @@ class AnswerStream:
         kept: PrefixIndex | None = None,
         matcher: Matcher | None = None,
         schema: Schema | None = None,
+        boundaries: Sequence[int] = (),
     ) -> None:
         """Create the output stream of `conversation`.
 
@@ -61,6 +62,7 @@ class AnswerStream:
         self._auditor = auditor
         self._called_at = called_at
         self._kept = kept
+        self._boundaries = boundaries
         self._matcher = matcher
         self._checked = array("q")
         """The tokens of the current completion that have been checked against the grammar."""
@@ -164,7 +166,7 @@ class AnswerStream:
         stages = next((heard[judge] for judge, _ in reversed(self._claims) if judge in heard), None)
         if self._kept is None or stages is None:
             return stats
-        if (miss := self._kept.answered(prompt, stages, stats.cached_tokens, began)) is None:
+        if (miss := self._kept.answered(prompt, stages, stats.cached_tokens, began, self._boundaries)) is None:
             return stats
         return replace(stats, cache_miss=miss.reason.value, prompt_changed_at=miss.changed_at, cache_note=str(miss))
 

@@ -26,7 +26,7 @@ from dsd_core.model.swapping import LONG_PREFIX_TOKENS
 from dsd_core.network import private_file
 from dsd_core.prefix_cache.eviction import EvictionOrder, Usage, expired
 from dsd_core.prefix_cache.history import PromptHistory
-from dsd_core.prefix_cache.misses import MIN_MISSED_TOKENS, Miss, explain_miss
+from dsd_core.prefix_cache.misses import MIN_MISSED_TOKENS, Checkpointing, Miss, explain_miss
 
 SECRET_FILE = "context_secret"
 SECRET_BYTES = 32
@@ -107,7 +107,9 @@ class PrefixIndex:
         trees = self._callers.trees.setdefault(self._caller, {})
         trees.setdefault(pipeline, PrefixTree()).add(entry, new, prompt_tokens - GENERATION_PROMPT_TOKENS)
 
-    def answered(self, prompt: Sequence[int], stages: Sequence[Stage], cached_tokens: int, began: float) -> Miss | None:
+    def answered(
+        self, prompt: Sequence[int], stages: Sequence[Stage], cached_tokens: int, began: float, boundaries: Sequence[int] = ()
+    ) -> Miss | None:
         """Record that `stages` have answered a prompt, and return why they missed much that this caller had sent by `began`."""
         history, tokens = self._callers.history, as_array(prompt, 0, -1).astype(np.uint32)
         pipeline = tuple((stage.name, stage.span) for stage in stages)
@@ -115,8 +117,7 @@ class PrefixIndex:
         miss = None
         if len(tokens) - cached_tokens >= MIN_MISSED_TOKENS and all(stage.description.shares_prefixes for stage in stages):
             earlier = [sent for sent in history.similar(self._caller, tokens, COMPARED_PROMPTS) if sent.at <= began]
-            is_recurrent = any(stage.description.prefers_chains for stage in stages)
-            miss = explain_miss(tokens, cached_tokens, pipeline, earlier, is_recurrent=is_recurrent)
+            miss = explain_miss(tokens, cached_tokens, pipeline, earlier, _checkpointing(stages, boundaries))
         seconds = _lifetime(on_disk=all(stage.description.has_disk_cache for stage in stages))
         history.record(self._caller, tokens, _now(), seconds, pipeline=pipeline)
         return miss
@@ -160,6 +161,15 @@ class PrefixIndex:
                 del trees[text.pipeline]
             if not trees:
                 del self._callers.trees[caller]
+
+
+def _checkpointing(stages: Sequence[Stage], boundaries: Sequence[int]) -> Checkpointing | None:
+    """Return where a pipeline can resume, or None if it can do so anywhere."""
+    descriptions = [stage.description for stage in stages]
+    if any(each.prefers_chains and not each.HasField("rewind_tokens") for each in descriptions):
+        return Checkpointing()  # A hybrid of 0.8.0 ignores boundaries.
+    rewinds = [each.rewind_tokens for each in descriptions if each.HasField("rewind_tokens")]
+    return Checkpointing(min(rewinds), boundaries[0] if boundaries else 0) if rewinds else None
 
 
 def _lifetime(*, on_disk: bool) -> float:

@@ -31,7 +31,14 @@ class ReplayingCache(CheckpointingCache, ABC):
         """Return the positions to recompute before a child of tree token `row`; none if that is unknown. Thread-safe."""
 
 
-class ReplayingSpan(ABC):
+class CheckpointingSpan:
+    """A `Span` whose sessions have a `CheckpointingCache`."""
+
+    rewind_tokens = 0
+    """The tokens at the end of a cached prefix that a prompt may change without needing a checkpoint."""
+
+
+class ReplayingSpan(CheckpointingSpan, ABC):
     """A `Span` whose sessions have a `ReplayingCache`."""
 
     @property

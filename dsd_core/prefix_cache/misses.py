@@ -41,21 +41,37 @@ class Miss:
                 return "the pipeline moved"
 
 
-def explain_miss(
-    prompt: Tokens, cached_tokens: int, pipeline: Hashable, earlier: Sequence[SentPrompt], *, is_recurrent: bool = False
-) -> Miss | None:
-    """Return the largest cause for which `pipeline` had only `cached_tokens` of a prompt, or None if it missed little.
+@dataclass(frozen=True, slots=True)
+class Checkpointing:
+    """Where a hybrid or a sliding-window model can resume. A change may also cost it the tokens since a checkpoint."""
 
-    A model that `is_recurrent` cannot resume from any token, so a change also costs it tokens before that change.
-    """
+    rewind_tokens: int = 0
+    """The tokens at the end of a cached prefix that may change without needing a checkpoint."""
+    system_tokens: int = 0
+    """The length of the system prompt, whose checkpoint stays as long as its prefix does, or 0."""
+
+    def blames_change(self, earlier_tokens: int, common: int, cached_tokens: int) -> bool:
+        """Return whether a change after `common` of an earlier prompt's tokens explains that only `cached_tokens` were used."""
+        needs_checkpoint = earlier_tokens - common > max(self.rewind_tokens, GENERATION_PROMPT_TOKENS)
+        has_lost_system_prompt = cached_tokens + BLOCK < self.system_tokens <= common
+        return needs_checkpoint and not has_lost_system_prompt
+
+
+def explain_miss(
+    prompt: Tokens,
+    cached_tokens: int,
+    pipeline: Hashable,
+    earlier: Sequence[SentPrompt],
+    checkpointing: Checkpointing | None = None,
+) -> Miss | None:
+    """Return the largest cause for which `pipeline` had only `cached_tokens` of a prompt, or None if it missed little."""
     misses = []
     for sent in earlier:
         common = common_prefix(sent.tokens, prompt)
         lost = common - cached_tokens
-        has_changed = common < len(sent.tokens) - GENERATION_PROMPT_TOKENS
         if sent.pipeline != pipeline:
             misses.append(Miss(MissReason.PIPELINE_MOVED, lost))
-        elif is_recurrent and has_changed:
+        elif checkpointing and checkpointing.blames_change(len(sent.tokens), common, cached_tokens):
             misses.append(Miss(MissReason.PROMPT_CHANGED, lost, common))
         else:
             misses.append(Miss(MissReason.EVICTED, lost))

@@ -6,7 +6,7 @@ from dsd_core.hub.weights_id import weights_id_to_wire
 from dsd_core.model.draft_head import head_of, passes_taps
 from dsd_core.model.images import image_support_of
 from dsd_core.model.interface import Model
-from dsd_core.model.replay import ReplayingSpan
+from dsd_core.model.replay import CheckpointingSpan, ReplayingSpan
 from dsd_core.network.cpu_tag import cpu_tag, gpu_tags
 from dsd_core.wire import VERSIONS
 from dsd_core.wire.activations import Activations, activations_to_wire
@@ -48,6 +48,7 @@ def describe_span(source: Model, scheduler: Scheduler, cpu_salt: bytes) -> stage
         accepts_prunes=True,
         prefers_chains=isinstance(span, ReplayingSpan),
         rollback_rows=span.rollback_rows if isinstance(span, ReplayingSpan) else 0,
+        rewind_tokens=span.rewind_tokens if isinstance(span, CheckpointingSpan) else None,
         dials_relays=True,
         head=head_info_to_wire(head.info) if (head := head_of(span)) else None,
         passes_taps=passes_taps(span),

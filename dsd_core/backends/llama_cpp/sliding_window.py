@@ -32,6 +32,7 @@ from dsd_core.errors import OutOfCapacity, PeerLost, UnsupportedModel
 from dsd_core.model.block_files import Bytes, fits_in_host_memory
 from dsd_core.model.interface import SessionKvCache, TreeRows
 from dsd_core.model.prefix_archive import CHECKPOINT_LENGTHS, Block, SavedPrefix
+from dsd_core.model.replay import CheckpointingSpan
 from dsd_core.pipelines.memory.layout import TILE_ROWS
 
 MAX_ROLLBACK_TOKENS = 4096
@@ -93,9 +94,10 @@ class WindowAllocator(SequenceAllocator):
                 tree.end(heappop(self._free), tip)
 
 
-class WindowedSpan(LlamaSpan):
+class WindowedSpan(LlamaSpan, CheckpointingSpan):
     """A span that evicts old tokens from its sliding-window layers. Implements `Span`."""
 
+    rewind_tokens = MAX_ROLLBACK_TOKENS - EVICTION_TOKENS
     _sequences: WindowAllocator
     _cache_class = WindowedCache
     _max_resident = MAX_RESIDENT_WITH_STATE

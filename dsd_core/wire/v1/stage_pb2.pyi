@@ -155,6 +155,7 @@ class DescribeResponse(google.protobuf.message.Message):
     DOWNSTREAM_BANDWIDTHS_FIELD_NUMBER: builtins.int
     PREFERS_CHAINS_FIELD_NUMBER: builtins.int
     ROLLBACK_ROWS_FIELD_NUMBER: builtins.int
+    REWIND_TOKENS_FIELD_NUMBER: builtins.int
     HEAD_FIELD_NUMBER: builtins.int
     PASSES_TAPS_FIELD_NUMBER: builtins.int
     MAX_TAPS_FIELD_NUMBER: builtins.int
@@ -228,6 +229,10 @@ class DescribeResponse(google.protobuf.message.Message):
     """The span has recurrent layers: each further branch of a draft tree costs a whole pass."""
     rollback_rows: builtins.int
     """With `prefers_chains`: the most drafts after a frame's first row that it can take back without a replay."""
+    rewind_tokens: builtins.int
+    """Present if the stage takes checkpoints at a session's `boundaries`: the tokens at the end of a cached prefix that a prompt
+    may change without needing a checkpoint. The client only uses it to explain a cache miss.
+    """
     passes_taps: builtins.bool
     """The stage forwards `Frame.head_depth` and tapped hidden states."""
     max_taps: builtins.int
@@ -306,6 +311,7 @@ class DescribeResponse(google.protobuf.message.Message):
         downstream_bandwidths: collections.abc.Iterable[builtins.int] | None = ...,
         prefers_chains: builtins.bool = ...,
         rollback_rows: builtins.int = ...,
+        rewind_tokens: builtins.int | None = ...,
         head: global___DraftHead | None = ...,
         passes_taps: builtins.bool = ...,
         max_taps: builtins.int = ...,
@@ -316,9 +322,12 @@ class DescribeResponse(google.protobuf.message.Message):
         cached_tokens: builtins.int | None = ...,
         wake_millis: builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_cached_tokens", b"_cached_tokens", "cached_tokens", b"cached_tokens", "head", b"head", "images", b"images", "load", b"load", "platform", b"platform"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_cached_tokens", b"_cached_tokens", "accepts_prunes", b"accepts_prunes", "activations", b"activations", "cached_tokens", b"cached_tokens", "compute_dtype", b"compute_dtype", "cpu_tag", b"cpu_tag", "dials_relays", b"dials_relays", "downstream_bandwidths", b"downstream_bandwidths", "downstream_peers", b"downstream_peers", "draining", b"draining", "dtype", b"dtype", "end_layer", b"end_layer", "fingerprint", b"fingerprint", "first_layer", b"first_layer", "follows_link", b"follows_link", "gpu_tags", b"gpu_tags", "has_disk_cache", b"has_disk_cache", "has_queue", b"has_queue", "head", b"head", "hidden_size", b"hidden_size", "images", b"images", "llguidance", b"llguidance", "load", b"load", "manifest_hash", b"manifest_hash", "max_positions", b"max_positions", "max_taps", b"max_taps", "model", b"model", "most_capacity", b"most_capacity", "num_layers", b"num_layers", "oldest_protocol_version", b"oldest_protocol_version", "pass_micros", b"pass_micros", "pass_rows", b"pass_rows", "passes_taps", b"passes_taps", "platform", b"platform", "prefers_chains", b"prefers_chains", "prefill_row_micros", b"prefill_row_micros", "protocol_version", b"protocol_version", "rollback_rows", b"rollback_rows", "sessions_grow", b"sessions_grow", "shares_prefixes", b"shares_prefixes", "state_width", b"state_width", "vocab_size", b"vocab_size", "wake_millis", b"wake_millis", "weight_bits", b"weight_bits", "weights_id", b"weights_id"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_cached_tokens", b"_cached_tokens", "_rewind_tokens", b"_rewind_tokens", "cached_tokens", b"cached_tokens", "head", b"head", "images", b"images", "load", b"load", "platform", b"platform", "rewind_tokens", b"rewind_tokens"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_cached_tokens", b"_cached_tokens", "_rewind_tokens", b"_rewind_tokens", "accepts_prunes", b"accepts_prunes", "activations", b"activations", "cached_tokens", b"cached_tokens", "compute_dtype", b"compute_dtype", "cpu_tag", b"cpu_tag", "dials_relays", b"dials_relays", "downstream_bandwidths", b"downstream_bandwidths", "downstream_peers", b"downstream_peers", "draining", b"draining", "dtype", b"dtype", "end_layer", b"end_layer", "fingerprint", b"fingerprint", "first_layer", b"first_layer", "follows_link", b"follows_link", "gpu_tags", b"gpu_tags", "has_disk_cache", b"has_disk_cache", "has_queue", b"has_queue", "head", b"head", "hidden_size", b"hidden_size", "images", b"images", "llguidance", b"llguidance", "load", b"load", "manifest_hash", b"manifest_hash", "max_positions", b"max_positions", "max_taps", b"max_taps", "model", b"model", "most_capacity", b"most_capacity", "num_layers", b"num_layers", "oldest_protocol_version", b"oldest_protocol_version", "pass_micros", b"pass_micros", "pass_rows", b"pass_rows", "passes_taps", b"passes_taps", "platform", b"platform", "prefers_chains", b"prefers_chains", "prefill_row_micros", b"prefill_row_micros", "protocol_version", b"protocol_version", "rewind_tokens", b"rewind_tokens", "rollback_rows", b"rollback_rows", "sessions_grow", b"sessions_grow", "shares_prefixes", b"shares_prefixes", "state_width", b"state_width", "vocab_size", b"vocab_size", "wake_millis", b"wake_millis", "weight_bits", b"weight_bits", "weights_id", b"weights_id"]) -> None: ...
+    @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_cached_tokens", b"_cached_tokens"]) -> typing.Literal["cached_tokens"] | None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: typing.Literal["_rewind_tokens", b"_rewind_tokens"]) -> typing.Literal["rewind_tokens"] | None: ...
 
 global___DescribeResponse = DescribeResponse
 

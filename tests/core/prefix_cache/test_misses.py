@@ -5,7 +5,7 @@ import pytest
 
 from dsd_core.prefix_cache.eviction import Reuse
 from dsd_core.prefix_cache.history import SentPrompt
-from dsd_core.prefix_cache.misses import explain_miss
+from dsd_core.prefix_cache.misses import Checkpointing, explain_miss
 
 SYSTEM, TALK, OTHER = np.random.default_rng(0).integers(10, 50_000, (3, 1000))
 EARLIER = np.concatenate([SYSTEM, TALK])
@@ -56,5 +56,18 @@ def test_the_larger_of_two_causes_is_named():
 
 
 def test_a_change_costs_a_recurrent_model_the_tokens_since_its_checkpoint():
-    assert reason([EARLIER[:1700], OTHER], 1000, is_recurrent=True) == "the prompt changed at token 1700"
-    assert reason([EARLIER, OTHER], 1000, is_recurrent=True) == "the prefix was evicted"
+    assert reason([EARLIER[:1700], OTHER], 1000, checkpointing=Checkpointing()) == "the prompt changed at token 1700"
+    assert reason([EARLIER, OTHER], 1000, checkpointing=Checkpointing()) == "the prefix was evicted"
+
+
+def test_a_change_is_not_blamed_if_even_the_system_prompt_is_gone():
+    hybrid = Checkpointing(system_tokens=1000)
+    assert reason([SYSTEM, OTHER], 0, checkpointing=hybrid) == "the prefix was evicted"
+    assert reason([EARLIER[:1700], OTHER], 1000, checkpointing=hybrid) == "the prompt changed at token 1700"
+    assert reason([SYSTEM[:900], OTHER], 0, checkpointing=hybrid) == "the prompt changed at token 900"
+
+
+def test_a_change_costs_a_sliding_window_earlier_tokens_only_beyond_its_reach():
+    window = Checkpointing(rewind_tokens=400)
+    assert reason([EARLIER[:1500], OTHER], 0, checkpointing=window) == "the prompt changed at token 1500"
+    assert reason([EARLIER[:1700], OTHER], 0, checkpointing=window) == "the prefix was evicted"

@@ -127,7 +127,7 @@ UP_OPTIONS = (
     Option(["--service", "is_service"], is_flag=True, hidden=True),
     Option(["-v", "--verbose"], is_flag=True, help="Also print the logs of the node and the gateway."),
 )  # fmt: skip
-COMMON_UP_FLAGS = "--join --also --memory --context-length --name --announce --no-browser --new"
+COMMON_UP_FLAGS = "--join --memory --context-length --also --name --announce --no-browser --new"
 UP_FLAGS = frozenset({"--data-dir", *(option.opts[-1] for option in UP_OPTIONS)})
 SAVED_OPTIONS = {option.flag: option for option in UP_OPTIONS if isinstance(option, SavedOption)}
 LIVE_FLAGS = frozenset(flag for flag, option in SAVED_OPTIONS.items() if option.is_live)

@@ -33,6 +33,8 @@ WORKERS = (
     "tests.core.gguf.tiny_models", "tests.core.backends.llama_cpp.heads.tiny_heads", "tests.faults.images.whole_model",
 )  # fmt: skip
 """llama.cpp's worker, and the other modules that the tests start as often and that need its imports."""
+PDF_READER = "dsd_client.documents.pdf_worker"
+"""It starts normally, since it limits its own memory, and a zygote's imports would count."""
 IN_NAMESPACE = ("setpriv", "--pdeathsig", "KILL", "ip", "netns", "exec")
 """How the command of a test's home machine begins. The name of its network namespace follows."""
 MARK = "DSD_TEST_RUN"
@@ -119,7 +121,7 @@ def kind_for_pytest(command: Command) -> Kind | None:
         return None
     match command.argv:
         case ["-m", module, *_]:
-            is_ours = module.startswith(OURS)
+            is_ours = module.startswith(OURS) and module != PDF_READER
         case ["-c", program]:
             is_ours = "dsd_client import" in program or _is_one_import(program)
         case [script, *_]:
@@ -142,7 +144,8 @@ def kind_for_long_tests(command: Command) -> Kind | None:
 
 def _kind_at_home(command: Command) -> Kind | None:
     patches_dsd = re.search(r"\b(from|import) [\w, ]*\bdsd_", command.sitecustomize)  # That would come too late.
-    return Kind.HOME if command.module.startswith("dsd_") and not patches_dsd else None
+    is_ours = command.module.startswith("dsd_") and command.module != PDF_READER
+    return Kind.HOME if is_ours and not patches_dsd else None
 
 
 def _is_one_import(program: str) -> bool:

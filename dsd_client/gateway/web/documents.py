@@ -17,7 +17,7 @@ class DocumentRequest(Body):
     file_data: Text = Field(description="A text file or a PDF, as a `data:` URL or in base64. Other URLs are never fetched.")
 
 
-class DocumentText(TypedDict):
+class ExtractedDocument(TypedDict):
     """`text` is what a prompt holds for the file. `pages` is null for a text file."""
 
     name: str
@@ -29,7 +29,7 @@ def document_routes(gateway: Gateway) -> APIRouter:
     routes = APIRouter()
 
     @routes.post("/v1/dsd/documents")
-    async def extract_document(body: DocumentRequest, request: Request) -> DocumentText:
+    async def extract_document(body: DocumentRequest, request: Request) -> ExtractedDocument:
         """Return the text that the model gets for an attached file."""
         extraction = gateway.documents.extract_inline(InlineFile.of(body.filename, body.file_data), caller_of(request))
         try:

@@ -73,15 +73,53 @@ def cached(positions):  # noqa: F811
     return cached_tokens
 
 
-@pytest.mark.parametrize("tokens", [1500, 20_000])
-async def test_a_second_chat_has_its_system_prompt_cached_also_after_a_restart(hybrid, tokens, cached, tmp_path):
-    machines, system, turns = Machines(hybrid, hybrid.halves, tmp_path), text(tokens, "system"), []
+async def first_chat(machines, client, system):
+    """Chat until the turns' checkpoints compete with the system prompt's, and return the machines after a power cut."""
+    turns = []
+    for turn in range(5):
+        turns.append(text(700, turn))
+        turns.append((await ask(client, chat(system, *turns))).text)
+    await machines.until_saved(len(system) + 5 * 700)
+    return machines.after_a_power_cut()
+
+
+async def test_a_very_long_system_prompt_is_cached_also_after_a_restart(hybrid, positions, tmp_path):  # noqa: F811
+    """The next test compares logits. At this depth, two new prefills in other chunks already give a random model other text."""
+    machines, system = Machines(hybrid, hybrid.halves, tmp_path), text(20_000, "system")
+
+    async def cached_tokens(client, question):
+        positions.clear()
+        result = await ask(client, chat(system, question))
+        assert result.stats.cached_tokens == min(positions)
+        return result.stats.cached_tokens
+
     async with machines.running() as client:
-        for turn in range(5):  # Their checkpoints compete with the system prompt's.
-            turns.append(text(700, turn))
-            turns.append((await ask(client, chat(system, *turns))).text)
-        await machines.until_saved(tokens + 5 * 700)
-        restarted = machines.after_a_power_cut()
+        restarted = await first_chat(machines, client, system)
+        assert await cached_tokens(client, "Tide?") >= len(system)
+    async with restarted.running() as client:
+        assert await cached_tokens(client, text(600, "long")) >= len(system)
+
+
+async def test_a_cached_system_prompt_changes_no_bit_on_deterministic_stages_also_after_a_restart(hybrid, tmp_path):
+    machines, system = Machines(hybrid, hybrid.halves, tmp_path, is_deterministic=True), text(3000, "system")
+    second_chat = chat(system, text(600, "long"))
+    async with machines.running() as client:
+        restarted = await first_chat(machines, client, system)
+        from_memory = await ask(client, second_chat)
+    async with restarted.running() as client:
+        from_disk = await ask(client, second_chat)
+        prefilled = await ask(client, second_chat, caller="another")
+    assert prefilled.stats.cached_tokens == 0
+    for result in (from_memory, from_disk):
+        assert result.stats.cached_tokens >= len(system)
+        assert [token.log_prob for token in result.tokens] == [token.log_prob for token in prefilled.tokens]
+
+
+async def test_a_second_chat_has_its_system_prompt_cached_also_after_a_restart(hybrid, cached, tmp_path):
+    tokens = 1500
+    machines, system = Machines(hybrid, hybrid.halves, tmp_path), text(tokens, "system")
+    async with machines.running() as client:
+        restarted = await first_chat(machines, client, system)
         assert await cached(client, hybrid, chat(system, "Tide?")) >= tokens
         assert (await ask(client, chat(system[:1500], "Tide?"), caller="another")).stats.cached_tokens == 0
     async with restarted.running() as client:

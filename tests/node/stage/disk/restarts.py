@@ -31,8 +31,9 @@ def _copy_unless_deleted(source, destination):
 class Machines:
     """The data directories of one node for each range of layers, and of a client."""
 
-    def __init__(self, model, spans, folder):
+    def __init__(self, model, spans, folder, **runtime_options):
         self.model, self._spans, self._folder = model, spans, folder
+        self._runtime_options = runtime_options
 
     def files(self, pattern="*", node="*"):
         return sorted(self._folder.glob(f"node-{node}/{DIRECTORY}/{pattern}"))
@@ -45,7 +46,7 @@ class Machines:
             for number, layers in enumerate(self._spans):
                 data_dir = self._folder / f"node-{number}"
                 settings = {"transport": Secure.from_data_dir(data_dir), "disk_cache": (data_dir, budget)}
-                node = await self.swarm.start(self.model, layers, keep_seconds=600.0, **settings)
+                node = await self.swarm.start(self.model, layers, keep_seconds=600.0, **settings, **self._runtime_options)
                 ticks.append(asyncio.create_task(node.service.sessions.close_idle(every=0.05)))
             options = {"data_dir": self._folder / "client", "audit": None} | client_options
             async with Client(self.swarm.addresses, str(self.model), "none", **options) as client:
@@ -63,7 +64,7 @@ class Machines:
         folder = self._folder / "power-cut"
         for directory in (*self._folder.glob("node-*"), self._folder / "client"):
             shutil.copytree(directory, folder / directory.name, copy_function=_copy_unless_deleted)
-        return Machines(self.model, self._spans, folder)
+        return Machines(self.model, self._spans, folder, **self._runtime_options)
 
     async def evict(self):
         """Evict every prefix from memory, and wait until it is written."""

@@ -4,11 +4,19 @@ import pytest
 
 from dsd_core.backends.llama_cpp.recurrent.checkpoints import PROMPT_TAIL
 from dsd_node.stage import idle_prefixes
+from testbed.emulation.virtual_gpu.rig import open_rig
 from tests.faults.depth.test_kv_residency import DENSE, HYBRID, SLIDING, Agent, assert_nothing_moved, serving, text
 
 DEPTH = 4000
 DEAR, FREE = 1e-5, 0.0
 """The seconds that a pass takes for each cell. A backend that skips masked cells takes none."""
+
+
+@pytest.fixture(scope="module")
+def rig():
+    """The cards run the wheel, which has no kv_rows."""
+    with open_rig() as rig:
+        yield rig
 
 
 def charge(monkeypatch, machine, node, cell_seconds):

@@ -15,7 +15,7 @@ from dsd_core.errors import DsdError, UsageError
 
 @dataclass(frozen=True, slots=True)
 class Attachments:
-    """What is sent along with a message."""
+    """The attachments of a message."""
 
     images: Sequence[str] = ()
     """The `data:` URLs of the images."""

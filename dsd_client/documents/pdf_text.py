@@ -16,7 +16,7 @@ MIN_SCAN_SHARE = 0.5
 """The share of its page that a scan covers at least."""
 SCAN_NOTE = "[This page is a picture, which cannot be shown.]"
 BROKEN_WORD = "\x02"
-"""What PDFium writes for a hyphen and the line break after it."""
+"""The text that PDFium writes for a hyphen and the line break after it."""
 UNREADABLE = re.compile("[\0-\x08\x0b-\x1f\x7f-\x9f\ufffe\uffff]")
 """Control characters, which a font without a map to Unicode yields, and the CR of PDFium's line ends."""
 

@@ -31,7 +31,7 @@ class HeadCosts:
     step_seconds: float
     """A pass of the head for all sessions of a group, which it serves one after another."""
     tap_seconds: float = 0.0
-    """What a round without the head saves on slow links. It is advertised, and may exceed a measured round."""
+    """The time that a round without the head saves on slow links. It is advertised, and may exceed a measured round."""
     drafts_blocks: bool = False
     """Whether one pass drafts all steps."""
 

@@ -15,7 +15,7 @@ from dsd_core.hub.safetensors_header import StoredTensor
 log = logging.getLogger(__name__)
 
 SAMPLES, SAMPLE_ELEMENTS = 8, 2048
-"""What is compared of a hub model. Training changes every row of a head, since each token has a share in the softmax."""
+"""The samples of a hub model. Training changes every row of a head, since each token has a share in the softmax."""
 CHUNK_ELEMENTS = 1 << 20
 
 Located = tuple[StoredFile, StoredTensor]

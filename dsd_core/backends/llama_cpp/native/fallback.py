@@ -1,4 +1,4 @@
-"""What a model loses on the fallback: the wheel, or any other build of llama.cpp before 1.0."""
+"""Describes what a model loses on the fallback: the wheel, or any other build of llama.cpp before 1.0."""
 
 from dsd_core.backends.llama_cpp.native.layouts import RELEASES
 from dsd_core.gguf.families import FAMILIES, UNLISTED, WITHOUT_KV_ROWS

@@ -16,7 +16,7 @@ SEQUENCES = 32
 SCRATCH = SEQUENCES
 """The sequence through which cells are saved and restored."""
 ROLLBACK_CELLS = 256
-"""What a bounded cache keeps before a session's window, so that the window is still whole after a rollback."""
+"""The cells that a bounded cache keeps before a session's window, so that the window is still whole after a rollback."""
 TRIMMED_CELLS = 256
 """The cells that a session gives up at a time. Each time, llama.cpp scans the whole cache."""
 

@@ -1,5 +1,6 @@
 """What a decode round costs the hosts of two stages of a hybrid, in counts. A fast GPU waits for most of this work."""
 
+import math
 import os
 import sys
 from collections import Counter
@@ -15,6 +16,7 @@ import dsd_core
 from dsd_client import Client
 from dsd_core.backends.llama_cpp.ipc import process
 from dsd_core.decoding.choice.sampling import SamplingParams
+from dsd_core.decoding.lookahead import replanning
 from dsd_node.uplink import links
 from tests.conftest import InProcessSwarm
 from tests.core.backends.llama_cpp.heads.tiny_heads import SPANS, TEXT, headed_model
@@ -23,36 +25,47 @@ SOURCE = str(Path(dsd_core.__file__).parents[1] / "dsd_")
 WARM_UP_ROUNDS, ROUNDS = 6, 16
 COUNTING_WORKER = """
     import os, sys
-    log = os.open({log!r}, os.O_WRONLY | os.O_APPEND)
-    sys.setprofile(lambda frame, event, _: event == "call" and {source!r} in frame.f_code.co_filename and os.write(log, b"."))
+    log = os.open(os.path.join({folder!r}, f"{{os.getpid()}}.calls"), os.O_WRONLY | os.O_APPEND | os.O_CREAT)
+
+    def on_event(frame, event, _):
+        if event == "call" and {source!r} in frame.f_code.co_filename:
+            os.write(log, b"\\n." if frame.f_code.co_qualname == "_Handlers.handle" else b".")
+
+    sys.setprofile(on_event)
 """
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="session")
 async def rig(tmp_path_factory):
-    """The model, its stages, and a file to which their workers append a byte for each call."""
+    """The model, its stages, and a folder where each worker logs a line per request, with a byte per call."""
     folder, swarm = tmp_path_factory.mktemp("round"), InProcessSwarm()
-    (log := folder / "calls").touch()
-    (folder / "sitecustomize.py").write_text(dedent(COUNTING_WORKER.format(log=str(log), source=SOURCE)))
+    (folder / "sitecustomize.py").write_text(dedent(COUNTING_WORKER.format(folder=str(folder), source=SOURCE)))
     with headed_model("mtp-qwen35", folder, deterministic=False) as model:
         with pytest.MonkeyPatch.context() as patch:
             patch.setenv("PYTHONPATH", str(folder), prepend=os.pathsep)
             await swarm.start(model, range(SPANS[-1].start))
             await swarm.start(model, SPANS[-1], head=True)
-        yield model, swarm, log
+        yield model, swarm, folder
         await swarm.stop()
+
+
+def calls_of_workers(folder):
+    """Return the sum of each worker's calls in a typical request. A head drafts beside the stages, so only they can tell."""
+    logs = [log.read_bytes().split() for log in folder.glob("*.calls")]
+    return sum(median(map(len, requests)) for requests in logs if len(requests) >= ROUNDS)
 
 
 async def per_round(rig, monkeypatch, **options):
     """Return a round's calls of DSD's functions by where they run, and the messages to the workers by kind."""
-    (model, swarm, log), counts, at_frames, write = rig, Counter(), [], process.write
+    model, swarm, folder = rig
+    counts, at_frames, write = Counter(), [], process.write
 
     def counting(place):
         def on_event(frame, event, _):
             if event == "call" and frame.f_code.co_filename.startswith(SOURCE):
                 counts[place] += 1
                 if frame.f_code.co_name == "verdicts_to_wire":
-                    at_frames.append(counts + Counter(workers=log.stat().st_size))
+                    at_frames.append(counts.copy())
 
         return on_event
 
@@ -64,7 +77,10 @@ async def per_round(rig, monkeypatch, **options):
         return 0.0, False
 
     monkeypatch.setattr(links, "_time_link", time_lan)  # On a busy machine loopback seems long, and would be striped.
+    monkeypatch.setattr(replanning, "MIN_PLAN_SECONDS", math.inf)  # Plans are due by the clock, so slow rounds have more.
     monkeypatch.setattr(process, "write", counted_write)
+    for log in folder.glob("*.calls"):
+        log.write_bytes(b"")
     for node in swarm.nodes:
         await node.engine.run(lambda: sys.setprofile(counting("compute threads")))
     tokens = (WARM_UP_ROUNDS + ROUNDS + 2) * (1 + options.get("lookahead", 0))
@@ -78,6 +94,7 @@ async def per_round(rig, monkeypatch, **options):
     rounds = [after - before for before, after in pairwise(at_frames[WARM_UP_ROUNDS : WARM_UP_ROUNDS + ROUNDS + 1])]
     typical = Counter({name: median(each[name] for each in rounds) for name in at_frames[-1]})
     typical["event loops"] = min(each["event loops"] for each in rounds)  # Other tests' swarms have timers on this loop.
+    typical["workers"] = calls_of_workers(folder)
     return dict(+typical)
 
 

@@ -338,8 +338,9 @@ def _test(path: Path, backend: str) -> self_test.Outcome:
     if not outcome.passed or wheel_comparison.wheel_with_gpu() is None:
         return outcome
     timed = wheel_comparison.run_in_child(path, "auto")
-    # The CPU has confirmed this build's results, so a failure here is no reason to prefer the wheel.
-    return replace(outcome, says=f"{outcome.says}; {timed.says}", speedup=timed.speedup) if timed.passed else outcome
+    if not timed.passed:  # The CPU has confirmed this build's results, so this is no reason to prefer the wheel.
+        return replace(outcome, says=f"{outcome.says}; it could not be timed against the wheel ({timed.says})")
+    return replace(outcome, says=f"{outcome.says}; {timed.says}", speedup=timed.speedup)
 
 
 def _wheel_uses_gpu() -> bool:

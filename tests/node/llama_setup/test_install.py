@@ -112,6 +112,13 @@ def test_a_mac_gets_1_0_unasked_unless_it_is_over_a_tenth_slower(speedup, tag, s
 
 
 @pytest.mark.usefixtures("mac")
+def test_a_correct_build_that_cannot_be_timed_is_installed_and_says_so(monkeypatch):
+    monkeypatch.setattr(wheel_comparison, "run_in_child", lambda path, device: Outcome(False, "the GPU is full"))
+    assert "could not be timed against the wheel (the GPU is full)" in setup().splitlines()[-1]
+    assert read_record().tag == TAG
+
+
+@pytest.mark.usefixtures("mac")
 def test_a_mac_does_not_trade_its_wheel_for_an_earlier_release_that_is_no_faster(server, machine):
     server.archives[METAL.replace(TAG, RELEASE_TAGS[1])] = tar_of({"libllama.so": b"earlier"})
     machine.outcomes = {"metal": Outcome(False, "wrong", is_faulty=True), "earlier": Outcome(True, "ok", speedup=0.99)}

@@ -55,21 +55,23 @@ FAULTS := $(addprefix faults-,$(GROUPS))
 # selects files, and AGAIN=1 forgets their results first.
 SIZE = faults
 RUNNER = $(BIN)/python -m tests.runner --size $(SIZE) $(if $(MINUTES),--minutes $(MINUTES)) $(if $(AGAIN),--again)
+BUILD_LLAMA = $(BIN)/python -m tests.default_library
 
 faults night: $(INSTALLED) $(FETCHED)
-	@$(BIN)/python -m tests.default_library
+	@$(BUILD_LLAMA) $(GROUPS)
 	@$(RUNNER) $(ONLY)
 
 night: SIZE = night
 
 $(FAULTS): faults-%: $(INSTALLED) $(FETCHED)
+	@$(BUILD_LLAMA) $*
 	@$(RUNNER) $*
 
 # The groups that the commits since BASE touch, and what is not committed yet.
 BASE = main
 changed: $(INSTALLED) $(FETCHED)
 	@groups=$$($(BIN)/python -m tests.changed $(BASE)) && echo "Fault groups touched since $(BASE): $${groups:-none}" && \
-	{ [ -z "$$groups" ] || $(RUNNER) $$groups; }
+	{ [ -z "$$groups" ] || { $(BUILD_LLAMA) $$groups && $(RUNNER) $$groups; }; }
 
 # The long tests that CI runs for the last commit, or for TREE. With MINUTES=0, none of them is cut off.
 slice: MINUTES = 5

@@ -8,6 +8,7 @@ import sys
 from contextlib import closing
 from pathlib import Path
 
+import numpy as np
 import pytest
 
 from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess
@@ -35,7 +36,7 @@ def library_1_0() -> Path:
 
 def compiled_library() -> Path:
     """Return llama.cpp 1.0 for this machine's CPU. The first call on a machine compiles it."""
-    recipe = library.SOURCE_PACKAGE, CMAKE_SETTINGS, platform.machine()
+    recipe = library.SOURCE_PACKAGE, CMAKE_SETTINGS, platform.machine(), _cpu_features()
     return built_once("llama.cpp", recipe, _compile) / library.SOURCE_LIBRARY
 
 
@@ -43,6 +44,11 @@ def ggml_source() -> Path:
     """Return the folder `ggml` of llama.cpp 1.0's source."""
     [folder] = built_once("ggml-source", library.SOURCE_PACKAGE, _unpack_ggml).glob("*/vendor/llama.cpp/ggml")
     return folder
+
+
+def _cpu_features() -> list[str]:
+    """Return the CPU's vector instructions. The build uses all of them, and a cache may move to another machine."""
+    return np.show_config(mode="dicts")["SIMD Extensions"].get("found", [])
 
 
 def _compile(directory: Path) -> None:

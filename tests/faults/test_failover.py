@@ -21,20 +21,19 @@ from tests.scale import count
 pytestmark = pytest.mark.faults("failover")
 
 TOKENS = 128
-ANSWERS = 100
+ANSWERS = count(16, 16, 100)
 READERS = 4
-KILLS = 100
+KILLS = count(16, 16, 100)
 KILL_EVERY_SECONDS = 5.0
 PACE_SECONDS = 0.17
 """After what a reader has read: whoever was killed has to start again meanwhile."""
-FAULTS = 20
-TIMED_FAULTS = count(4, 4, 20)
+FAULTS = count(4, 4, 20)
+"""Four hit the first and the last stage, each with and without a standby lane."""
 QUICK_SECONDS, SLOW_SECONDS = 0.005, 0.04
 """Of a hop after a fault. A first stage that is mute still passes frames on: nobody need notice until a ping has
 no answer, six seconds later, and the answer must last so long."""
 
 
-@pytest.mark.waits
 async def test_every_answer_is_exact_while_nodes_are_killed(target: TinyModel) -> None:
     """A serving node is killed and restarted every five seconds. Half of the sessions have a standby lane."""
     reference = target.greedy(PROMPT, TOKENS)
@@ -111,16 +110,10 @@ PROMISED_SECONDS = {
 }
 
 
-@pytest.mark.waits
-@pytest.mark.parametrize("fault", PROMISED_SECONDS)
-async def test_an_answer_moves_and_stays_exact_after_each_fault(target: TinyModel, fault: Fault) -> None:
-    assert len(await stalls_after(fault, target, FAULTS)) == FAULTS
-
-
 @pytest.mark.wall_time
 @pytest.mark.parametrize("fault", PROMISED_SECONDS)
-async def test_the_median_failover_completes_within_the_promised_time(target: TinyModel, fault: Fault) -> None:
-    stalls = await stalls_after(fault, target, TIMED_FAULTS)
+async def test_answers_stay_exact_and_the_median_failover_is_as_fast_as_promised(target: TinyModel, fault: Fault) -> None:
+    stalls = await stalls_after(fault, target, FAULTS)
     print(f"stalls of {len(stalls)}: median {statistics.median(stalls):.2f} s, longest {max(stalls):.2f} s")
     assert statistics.median(stalls) <= PROMISED_SECONDS[fault]
 

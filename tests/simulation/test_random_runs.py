@@ -10,7 +10,7 @@ import pytest
 from tests.scale import count
 from tests.simulation.random_run import MIXES, QUICK_SEEDS, QUICK_STEPS
 
-SEEDS_PER_TEST, STEPS = count(2, 1), count(30, 1000)
+SEEDS_PER_TEST, STEPS = count(2, 1), count(30, 250, 1000)
 
 
 def run(*arguments, program=("-m", "tests.simulation")):

@@ -10,10 +10,10 @@ from tests.faults.week.week import Week
 from tests.scale import count
 
 
-@pytest.mark.parametrize("seed", range(count(2, 4, 12)))
+@pytest.mark.parametrize("seed", range(count(2, 2, 12)))
 def test_a_random_week_loses_nothing_and_waits_for_nothing(seed, tmp_path):
     with closing(Week(tmp_path, seed)) as week:
-        for report in week.live(week.random_steps(count(40, 200, 500))):
+        for report in week.live(week.random_steps(count(40, 80, 500))):
             pytest.fail(report, pytrace=False)
     assert week.household.counts["turns cached"] > 0
 

@@ -20,7 +20,7 @@ from tests.runner.tools import missing_tools
 from tests.tiers import GROUPS
 
 HANG_MINUTES = {"faults": 60, "night": 120}
-"""The longest test is a random week. It takes about 25 minutes, and an hour at night."""
+"""The longest test is a random week. It takes about ten minutes, and an hour at night."""
 INTERRUPTED = 130
 
 

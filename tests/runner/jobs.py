@@ -9,11 +9,11 @@ from tests.tiers import Lane, groups_of, lanes_of
 
 CORES = 2
 """The tests' timeouts are chosen for this many computing jobs at a time."""
+MAX_COMPUTING = 4
+"""Many jobs wait for a part of their time, so more start while the CPU is idle. All of them may then compute at once."""
 MAX_SLEEPERS = 4
 """Jobs of the waiting lane take no core, but each holds a swarm in memory."""
-GROUP_CORES = {"failover": 2 / 3, "agents": 2 / 3, "nat": 1 / 2, "week": 1 / 2, "depth": CORES}
-"""The cores that a job takes, where it is not one. The first groups often wait, and a swarm of full size takes both."""
-SHARDS = {"tests/faults/week/test_week.py": 4, "tests/faults/test_failover.py": 3}
+SHARDS = {"tests/faults/week/test_week.py": 2}
 """The files that would outlast all others as one job, and the number of jobs that share their tests."""
 SLICE_JOBS = 24
 """It is about a twentieth of all, and somewhat more than fit into CI's five minutes."""
@@ -51,16 +51,15 @@ class Job:
     def is_sleeper(self) -> bool:
         return self.lane is Lane.WAITING
 
-    @property
-    def cores(self) -> float:
-        return 0 if self.is_sleeper else GROUP_CORES.get(self.group, 1)
-
-    def fits_beside(self, running: Collection["Job"]) -> bool:
+    def fits_beside(self, running: Collection["Job"], *, is_cpu_idle: bool) -> bool:
         if self.is_alone or any(job.is_alone for job in running):
             return not running
         if self.is_sleeper:
             return sum(job.is_sleeper for job in running) < MAX_SLEEPERS
-        return self.cores + sum(job.cores for job in running) <= CORES
+        if self.group == "depth" and any(job.group == "depth" for job in running):
+            return False  # A swarm of full size takes much of the memory and the disk.
+        computing = sum(not job.is_sleeper for job in running)
+        return computing < (MAX_COMPUTING if is_cpu_idle else CORES)
 
 
 def find_jobs(root: Path) -> list[Job]:

@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+import psutil
 import pytest
 
 from tests.runner import job_process
@@ -18,6 +19,9 @@ from tests.runner.jobs import Job
 from tests.runner.record import Record, Result, Status
 
 POLL_SECONDS = 0.05
+IDLE_SAMPLE_SECONDS = 3.0
+"""It is longer than pytest takes to start, so that a sample shows what the latest job needs."""
+MIN_IDLE_CORES = 0.5
 CLEANUP_SECONDS = 15.0
 """How long an interrupted pytest may take to remove its namespaces and mounts, before it is killed."""
 SHORT_GUESS_SECONDS, LONG_GUESS_SECONDS = 30.0, 600.0
@@ -126,6 +130,27 @@ class RunningJob:
         return result
 
 
+class IdleSample:
+    """Measures the CPU time that is left from now on. Programs of low priority would yield theirs."""
+
+    def __init__(self) -> None:
+        self._began_at = time.monotonic()
+        self._idle_before = _idle_seconds()
+
+    @property
+    def is_complete(self) -> bool:
+        return time.monotonic() - self._began_at >= IDLE_SAMPLE_SECONDS
+
+    def has_room_for_a_job(self) -> bool:
+        idle_seconds = _idle_seconds() - self._idle_before
+        return self.is_complete and idle_seconds >= MIN_IDLE_CORES * (time.monotonic() - self._began_at)
+
+
+def _idle_seconds() -> float:
+    times = psutil.cpu_times()
+    return times.idle + times.nice
+
+
 def run(jobs: Sequence[Job], record: Record, settings: Settings, on_end: Callable[[Job, Result], None]) -> bool:
     """Start each job, in this order, as soon as it fits. Return whether Ctrl-C or SIGTERM has ended the run."""
     deadline = settings.deadline
@@ -138,16 +163,18 @@ def run(jobs: Sequence[Job], record: Record, settings: Settings, on_end: Callabl
         signal.signal(number, stop)
     pending = {job: RETRY_MARGIN * record.result(job).cut_off_seconds for job in jobs}
     running: dict[Job, RunningJob] = {}
+    is_cpu_idle = False
     while True:
         seconds_left = deadline - time.monotonic()
         for job, needed_seconds in list(pending.items()):
-            if needed_seconds < seconds_left and job.fits_beside(running):
+            if needed_seconds < seconds_left and job.fits_beside(running, is_cpu_idle=is_cpu_idle):
                 del pending[job]
                 running[job] = RunningJob(job, record, settings)
+                is_cpu_idle = False
         if not running:
             return deadline == -math.inf
-        count = len(running)
-        while len(running) == count:
+        count, sample = len(running), IdleSample()
+        while len(running) == count and not sample.is_complete:
             time.sleep(POLL_SECONDS)
             for job, process in list(running.items()):
                 if result := process.poll():
@@ -155,3 +182,4 @@ def run(jobs: Sequence[Job], record: Record, settings: Settings, on_end: Callabl
                     on_end(job, result)
                 elif time.monotonic() > deadline:
                     process.cut_off()
+        is_cpu_idle = sample.has_room_for_a_job()

@@ -44,8 +44,8 @@ def test_a_file_that_imports_its_tests_is_in_their_group(jobs):
         (COMPUTING, [COMPUTING] * 2, False),
         (SLEEPER, [COMPUTING] * 2, True),
         (SLEEPER, [SLEEPER] * MAX_SLEEPERS, False),
-        (ROUTERS, [ROUTERS] * 3, True),
-        (FULL_SIZE, [ROUTERS], False),
+        (FULL_SIZE, [ROUTERS], True),
+        (FULL_SIZE, [FULL_SIZE], False),
         (TIMED, [], True),
         (TIMED, [SLEEPER], False),
         (SLEEPER, [TIMED], False),
@@ -53,7 +53,12 @@ def test_a_file_that_imports_its_tests_is_in_their_group(jobs):
     ],
 )
 def test_two_jobs_compute_with_sleepers_beside_them_and_a_timed_one_runs_alone(job, running, fits):
-    assert job.fits_beside(running) == fits
+    assert job.fits_beside(running, is_cpu_idle=False) == fits
+
+
+@pytest.mark.parametrize(("running", "fits"), [([ROUTERS] * 3, True), ([ROUTERS] * 4, False), ([TIMED], False)])
+def test_an_idle_cpu_takes_up_to_four_jobs_but_none_beside_a_timed_one(running, fits):
+    assert COMPUTING.fits_beside(running, is_cpu_idle=True) == fits
 
 
 def test_the_longest_job_starts_first_unless_time_is_limited_and_timed_ones_come_last(record):

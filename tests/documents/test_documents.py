@@ -112,14 +112,30 @@ def test_the_page_of_flags_is_what_the_parsers_say() -> None:
     assert flags_page.PAGE.read_text("utf-8") == flags_page.render(), "docs/FLAGS.md is stale; run `make flags`"
 
 
-def test_every_option_is_on_the_page_of_flags() -> None:
-    """Only one that neither `--help` nor config.toml knows may be left out."""
+def flags_section(heading: str) -> str:
+    """Return the text of docs/FLAGS.md from this heading to the next."""
     page = flags_page.PAGE.read_text("utf-8")
-    listed = {word.rstrip(",") for flags in re.findall(r"^- `(.*?)`", page, re.MULTILINE) for word in flags.split()}
-    options = [option for cli in flags_page.PROGRAMS.values() for _, option in flags_page.options_of(cli)]
+    (section,) = re.findall(rf"^#+ {heading}\n(.*?)(?=^#|\Z)", page, re.DOTALL | re.MULTILINE)
+    return section
+
+
+@pytest.mark.parametrize("name", flags_page.COMMANDS)
+def test_the_section_of_a_command_leads_to_exactly_its_flags(name: str) -> None:
+    """Only an option that neither `--help` nor config.toml knows may be left out."""
+    section = flags_section(name)
+    items = re.findall(r"^- .*", section, re.MULTILINE)
+    for flag in re.findall(r"`(--[\w-]+)`", section.partition("[Common flags]")[2]):
+        items += re.findall(rf"^- `(?:-\w, )?{flag}[ ,`].*", flags_section("Common flags"), re.MULTILINE)
+
+    options = flags_page.options_of(flags_page.COMMANDS[name])
     offered = [option for option in options if option.envvar or not option.hidden]
     assert [option.opts for option in offered if not option.help] == []
-    assert {flag for option in offered for flag in (*option.opts, *option.secondary_opts)} <= listed
+    assert sorted(items) == sorted(flags_page.entry(option) for option in options if option.help)
+
+
+def test_the_page_of_flags_names_the_command_whose_flags_dsd_passes_on() -> None:
+    assert "(#dsd-client-chat)" in flags_section("dsd chat")
+    assert "(#dsd-node-plan)" in flags_section("dsd plan")
 
 
 @pytest.mark.parametrize("document", DOCUMENTS)

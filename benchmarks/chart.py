@@ -19,10 +19,11 @@ ROOT = Path(__file__).parents[1]
 PAGE, CHART = ROOT / "BENCHMARKS.md", ROOT / "docs/speed.svg"
 HEADING = "## DSD against RPC"
 PANELS = {
+    "emulated `fast-moe`": "Emulated gaming GPUs with Qwen3.6 35B's times, random weights",
+    "emulated `dense`": "Emulated GPUs with a 70B's times, random weights",
     "real": "Real weights and computation, on two CPU cores",
-    "emulated": "Emulated GPUs with a 70B's times, random weights",
 }
-"""The title of each value of the table's column "computation"."""
+"""The title of each value of the table's column "computation", in the order of the chart."""
 BAR_HEIGHT = 0.38
 INCHES_PER_ROW = 0.55
 
@@ -63,11 +64,11 @@ def draw(rows: Sequence[Row], path: Path) -> None:
     from matplotlib.figure import Figure
 
     panels = {title: [row for row in rows if row.computation == name] for name, title in PANELS.items()}
-    figure = Figure(figsize=(8.5, 1.3 + INCHES_PER_ROW * len(rows)), layout="constrained")
+    figure = Figure(figsize=(9.5, 1.6 + INCHES_PER_ROW * len(rows)), layout="constrained")
     all_axes = figure.subplots(len(panels), sharex=True, height_ratios=[len(each) for each in panels.values()])
     for axes, (title, shown) in zip(all_axes, panels.items(), strict=True):
         _draw_panel(axes, title, shown)
-    all_axes[0].legend(frameon=False, loc="upper right")
+    all_axes[-1].legend(frameon=False, loc="lower right")
     all_axes[-1].set_xlabel("tokens per second of one answer")
     with rc_context({"svg.hashsalt": "dsd", "svg.fonttype": "none"}):  # The same results give the same file.
         figure.savefig(path, metadata={"Date": None})
@@ -83,5 +84,5 @@ def _draw_panel(axes: "Axes", title: str, rows: Sequence[Row]) -> None:
     axes.set_yticks(places, [row.setting for row in rows])
     axes.set_title(title, loc="left", fontsize=11, fontweight="bold")
     axes.invert_yaxis()
-    axes.margins(x=0.35)
+    axes.margins(x=0.5)
     axes.spines[["top", "right"]].set_visible(False)

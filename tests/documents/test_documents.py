@@ -160,6 +160,13 @@ def test_named_files_exist(document: str) -> None:
         assert any((ROOT / folder / path).exists() for folder in (".", "dsd_core", "tests")), f"{document} names {path}"
 
 
+def test_the_pages_that_code_and_messages_name_exist() -> None:
+    sources = [*ROOT.glob("install.*"), *ROOT.glob("dsd_*/**/*.py"), *ROOT.glob("dsd_client/gateway/static/*.js")]
+    named = {page for source in sources for page in re.findall(r"\bdocs/[A-Z]+\.md", source.read_text("utf-8"))}
+    assert named
+    assert named <= set(DOCUMENTS)
+
+
 def test_the_readme_links_to_every_page() -> None:
     readme = (ROOT / "README.md").read_text()
     assert [name for name in DOCUMENTS if name.startswith("docs/") and f"]({name})" not in readme] == []
@@ -251,6 +258,11 @@ def test_first_swarm_and_programs() -> None:
 
 HTTP_CALL = re.compile(r"`([^`]+)`:\n\n```bash\n(curl .*?)^```", re.DOTALL | re.MULTILINE)
 """A call of docs/HTTP.md, after the place of its answer in the response, such as `content[0].text`."""
+
+
+def test_the_call_in_the_readme_is_one_that_the_test_of_the_http_apis_runs() -> None:
+    (call,) = HTTP_CALL.findall((ROOT / "README.md").read_text())
+    assert call in HTTP_CALL.findall((ROOT / "docs/HTTP.md").read_text())
 
 
 @pytest.mark.faults("commands")

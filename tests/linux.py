@@ -34,8 +34,9 @@ def adopting_orphans() -> Iterator[None]:
         _libc().prctl(PR_SET_CHILD_SUBREAPER, 0, 0, 0, 0)
 
 
-def end_with_parent() -> None:
-    _libc().prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
+def end_with_parent(by: int | None = None) -> None:
+    """Have this process get SIGKILL, or the signal `by`, when its parent ends."""
+    _libc().prctl(PR_SET_PDEATHSIG, by or signal.SIGKILL, 0, 0, 0)
 
 
 def join_namespaces(pid: int, *names: str) -> None:

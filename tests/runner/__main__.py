@@ -83,7 +83,7 @@ def main() -> int:
         jobs = ci_jobs(jobs, root, given.slice) if given.slice else jobs
     except (subprocess.CalledProcessError, FileNotFoundError):
         sys.exit("git cannot name the source tree; run this at the top of a checkout, and name only a tree that it has")
-    record = Record(root, tree)
+    record = Record(root, tree, is_slice=bool(given.slice))
     for job in jobs if given.again else ():
         record.forget(job)
     print(f"Results and logs of the tree {tree[:12]}: {record.folder.relative_to(root)}")

@@ -24,6 +24,8 @@ from tests.runner.jobs import Job
 from tests.tiers import NOT_APPLICABLE
 
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
+SELECTED = "selected"
+"""The outcome that every test has at first. One that keeps it has not ended, whatever pytest's exit code says."""
 
 
 @dataclass(frozen=True)
@@ -33,7 +35,7 @@ class PytestCall:
     settled_tests: Collection[str]
     log: Path
     outcomes: Path
-    """The file that gets a line of JSON after each test: its id, a field of `Result`, and the reason."""
+    """The file that gets a line of JSON for each outcome: the test's id, `SELECTED` or a field of `Result`, and the reason."""
     is_warm: bool
     """Whether the runner has imported `zygote.Kind.PROGRAMS`."""
 
@@ -50,6 +52,8 @@ class Progress:
         yield
         job = self._call.job
         items[:] = [item for item in items[job.shard :: job.shards] if item.nodeid not in self._call.settled_tests]
+        for item in items:
+            self._note(item.nodeid, SELECTED, "")
 
     def pytest_collectreport(self, report):
         if not report.passed:
@@ -59,6 +63,8 @@ class Progress:
         has_failed = self._outcomes.get(report.nodeid, ("",))[0] == "failed"
         if not report.passed and not has_failed:
             self._outcomes[report.nodeid] = _outcome(report)
+            if report.failed:  # The job may be cut off in this test's teardown, and the next call must not retry it.
+                self._note(report.nodeid, *_outcome(report))
         if report.when == "teardown":
             self._note(report.nodeid, *self._outcomes.pop(report.nodeid, ("passed", "")))
 
@@ -100,6 +106,8 @@ def start(call: PytestCall) -> int:
 def _keep(child: int) -> NoReturn:
     signal.signal(signal.SIGINT, lambda *_: os.kill(child, signal.SIGINT))
     signal.signal(signal.SIGTERM, lambda *_: os.kill(child, signal.SIGKILL))
+    if sys.platform == "linux":
+        linux.end_with_parent(signal.SIGINT)  # A closed terminal ends only the runner, since the job has its own session.
     signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)
     with linux.adopting_orphans() if sys.platform == "linux" else nullcontext():
         while (ended := os.wait())[0] != child:

@@ -61,10 +61,12 @@ class Result:
 
 
 class Record:
-    """A folder with a result and a log for each job."""
+    """A folder with a result and a log for each job. A slice has its own, since it may run the wheel in place of 1.0."""
 
-    def __init__(self, root: Path, tree: str) -> None:
+    def __init__(self, root: Path, tree: str, *, is_slice: bool = False) -> None:
         settings = sorted((name, value) for name, value in os.environ.items() if name.startswith(SELECTING_VARIABLES))
+        if is_slice:
+            settings.append(("slice", ""))
         self.folder = root / FOLDER / "trees" / f"{tree[:12]}-{hashlib.sha256(repr(settings).encode()).hexdigest()[:6]}"
         self._durations = root / FOLDER / f"seconds-{os.environ['DSD_TEST_SIZE']}"
         for folder in (self.folder, self._durations):

@@ -111,15 +111,22 @@ class RunningJob:
         result = self._result
         if self._interrupted_at is None:
             result.is_finished, result.skipped, result.cut_off_seconds = True, {}, 0.0
-        for test, outcome, reason in map(json.loads, self._outcome_lines):
+        latest = {test: (outcome, reason) for test, outcome, reason in map(json.loads, self._outcome_lines)}
+        unended = []
+        for test, (outcome, reason) in latest.items():
+            if outcome == job_process.SELECTED:
+                unended.append(test)
+                continue
             result.skipped.pop(test, None)
             if outcome == "passed":
                 result.passed.append(test)
             else:
                 getattr(result, outcome)[test] = reason
-        if self._interrupted_at is None and exit_code not in CLEAN_EXITS and not result.failed:
+        if self._interrupted_at is None and not result.failed:
             is_skipped_whole = self.job.file in result.skipped | result.not_applicable
-            if not is_skipped_whole:
+            if unended:
+                result.failed[self.job.file] = f"pytest has ended with exit code {exit_code} before the end of {unended[0]}"
+            elif exit_code not in CLEAN_EXITS and not is_skipped_whole:
                 result.failed[self.job.file] = f"pytest has ended with exit code {exit_code}"
         result.wall_seconds += time.monotonic() - self._began_at
         result.cpu_seconds += cpu_seconds

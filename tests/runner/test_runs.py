@@ -127,6 +127,47 @@ def test_a_crash_a_broken_import_and_a_failed_teardown_fail_and_a_missing_packag
 
 
 @long
+@pytest.mark.parametrize("leaves", ["os._exit(0)", "pytest.exit('enough', 0)"])
+def test_a_file_fails_if_a_test_ends_pytest_with_exit_code_0(tmp_path, leaves):
+    suite = Suite(tmp_path, a=f"{PASSES}\ndef test_leaves(): {leaves}\ndef test_fails(): assert False")
+    assert suite.run() == (1, "0 of 1 files passed, 1 failed")
+    assert "exit code 0 before the end of tests/test_a.py::test_leaves" in suite.output
+
+
+@long
+def test_a_failure_stands_if_its_teardown_is_interrupted(tmp_path):
+    source = """
+    @pytest.fixture
+    def slow_teardown():
+        yield
+        pathlib.Path("ending").touch()
+        time.sleep(600)
+
+    def test_fails(slow_teardown): assert False
+    """
+    with Suite(tmp_path, a=source).start() as process:
+        wait_until((tmp_path / "ending").exists)
+        process.send_signal(signal.SIGINT)
+        assert process.communicate()[0].endswith("0 of 1 files passed, 1 failed\n")
+
+
+@long
+def test_a_killed_runner_leaves_no_job_running(tmp_path):
+    suite = Suite(tmp_path, a=WAITS_FOR_A_FILE)
+    with suite.start() as process:
+        wait_until(lambda: (tmp_path / "pid").exists() and (tmp_path / "pid").read_text())
+        process.kill()
+        wait_until(lambda: not suite.has_left_a_process)
+
+
+@long
+def test_a_pass_in_a_slice_is_none_of_the_whole_run(tmp_path):
+    suite = Suite(tmp_path, a=PASSES)
+    suite.run("--slice")
+    assert (suite.run(), suite.ran) == ((0, "1 of 1 files passed, 0 failed"), ["test_passes"])
+
+
+@long
 def test_a_test_of_wall_time_runs_alone_and_sleepers_run_together(tmp_path):
     meets_the_others = """
     @pytest.mark.waits

@@ -7,6 +7,7 @@ import pytest
 from dsd_core.backends.llama_cpp.recurrent.checkpoints import Checkpoint, spaced_lengths
 from dsd_core.decoding.prefix_hashes import BLOCK
 from dsd_core.gguf.recurrent import MAX_CHECKPOINTS
+from dsd_node.stage.replay import MAX_INLINE_ROWS
 from tests.core.backends.llama_cpp.recurrent.model_library import Library
 from tests.core.backends.llama_cpp.recurrent.test_planner import chain
 from tests.scale import count
@@ -27,7 +28,8 @@ class Conversation:
         library.planner.cut(tree, kept)
         library.passes.clear()
         checkpoints.prompt_tokens, checkpoints.boundaries, checkpoints.prompt_kind = length, boundaries, kind
-        while tree.resumable_length(tree.tokens[kept]) < kept - 48:
+        is_long_replay = tree.resumable_length(tree.tokens[kept]) < kept - MAX_INLINE_ROWS
+        while is_long_replay and tree.resumable_length(tree.tokens[kept]) < kept:
             tree.replay(tree.tokens[kept], self.chunk)
             library.run(library.planner.passes([tree], rows=512, asked=8))
         for start in range(kept, length, self.chunk):

@@ -24,6 +24,7 @@ from dsd_core.backends.llama_cpp.source import GgufModel, find
 from dsd_core.backends.llama_cpp.worker import context
 from dsd_core.backends.llama_cpp.worker.batch import pack_plan
 from dsd_core.errors import DsdError
+from dsd_core.gguf import span_files
 from dsd_core.gguf.span_file import SpanFile
 from tests.core.gguf.tiny_models import VOCABULARY, make
 from tests.scale import count
@@ -140,6 +141,7 @@ def main() -> None:
             answer: dict[str, float] | str = Comparison(library, path).differences()
         except (DsdError, AssertionError) as error:
             answer = str(error)
+        span_files.remove_stale(0)  # Each new span file would scan all the earlier ones.
         print(json.dumps(answer), file=answers, flush=True)
 
 

@@ -6,12 +6,12 @@
   void a guarantee.
 
 Some folders mark all of their tests, and that marker goes before a test's own. The markers `waits` and `wall_time` choose the
-lane in which `tests/runner` runs a long test.
+lane in which `tests/runner` runs a long test. Of a test marked `rotating`, `make faults` runs only a part of the cases.
 """
 
 import gc
 import re
-from collections import Counter
+from collections import Counter, defaultdict
 from enum import Enum
 from functools import cache
 from pathlib import Path
@@ -37,6 +37,8 @@ SLOW_FILES = {TESTS / "end_to_end" / f"test_{name}.py" for name in ("mixed_relea
 """Files with one long test, which an order by the number of tests would run last."""
 NOT_APPLICABLE = "not applicable: "
 """The start of a skip reason that a fault group accepts: nothing that could be installed would make the test run."""
+ROTATION = 3
+"""One in so many cases of a rotating test runs. They repeat one check for many models, sizes or releases."""
 GROUP_MARKER = re.compile(r"""mark\.(?:faults|scaled|sampled)\(["'](\w+)["']\)""")
 IMPORTED_TESTS = re.compile(r"^from tests\.([\w.]*\btest_\w+) import (?:\*|.*\btest_|\([^)]*\btest_)", re.MULTILINE)
 
@@ -80,6 +82,7 @@ def skip_if_installs_are_off(pytest_cache: pytest.Cache, what: str) -> None:
 def pytest_addoption(parser):
     parser.addoption("--tier", choices=("quick", "test", *GROUPS), help="run one tier or fault group (tests/tiers.py)")
     parser.addoption("--allow-skips", action="store_true", help="do not fail a skip in a fault group; tests/runner lists them")
+    parser.addoption("--rotation", type=int, metavar="TURN", help="run only this turn's cases of the tests marked rotating")
     parser.addoption("--no-installs", action="store_true", help="skip the tests that would first download or build a program")
 
 
@@ -90,6 +93,8 @@ def pytest_configure(config):
     config.addinivalue_line("markers", "sampled(group): runs its first case in `make test`, and all in `make faults-GROUP`")
     config.addinivalue_line("markers", "waits: mostly sleeps, so it runs beside the tests that compute")
     config.addinivalue_line("markers", "wall_time: asserts a bound on real time, so it runs alone")
+    config.addinivalue_line("markers", "rotating: `make faults` runs a third of its cases, and `make night` all")
+    config.addinivalue_line("markers", "every_case: does not rotate, although its file does")
 
 
 @pytest.hookimpl(wrapper=True)
@@ -125,9 +130,26 @@ def pytest_collection_modifyitems(config, items):
     if tier is not None:
         config.hook.pytest_deselected(items=[item for item in items if tier not in tiers_of(item)])
         items[:] = [item for item in items if tier in tiers_of(item)]
+    if (turn := config.getoption("rotation")) is not None:
+        resting = resting_cases(items, turn)
+        config.hook.pytest_deselected(items=list(resting))
+        items[:] = [item for item in items if item not in resting]
     yield
     if tier == "test":
         start_slow_files_first(items)
+
+
+def resting_cases(items, turn):
+    """Return the cases of rotating tests that are left to other turns. Each test keeps at least one."""
+    cases_by_test = defaultdict(list)
+    for item in items:
+        if item.get_closest_marker("rotating") and not item.get_closest_marker("every_case"):
+            cases_by_test[item.parent, item.originalname].append(item)
+    resting = set()
+    for cases in cases_by_test.values():
+        stride = min(ROTATION, len(cases))
+        resting |= set(cases) - set(cases[turn % stride :: stride])
+    return resting
 
 
 def require_visible_markers(items):

@@ -8,7 +8,7 @@ from benchmarks.placement.what_fits import HOMES, MODELS, heading, predict, run
 from dsd_core.pipelines.partition.split_choice import AGREEMENT_SLACK
 from testbed.emulation.virtual_gpu.placement import Placement
 
-pytestmark = pytest.mark.faults("depth")
+pytestmark = [pytest.mark.faults("depth"), pytest.mark.rotating]
 
 LINES = (Path(__file__).parents[2] / "docs/SIZING.md").read_text("utf-8").splitlines()
 

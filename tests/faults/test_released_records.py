@@ -21,7 +21,7 @@ from tests.core.membership.nodes import GossipNode
 from tests.releases import environment
 from tests.stored_formats.test_version_1 import OVERRIDES_LIST
 
-pytestmark = pytest.mark.faults("releases")
+pytestmark = [pytest.mark.faults("releases"), pytest.mark.rotating]
 
 DECODE = """
 import sys

@@ -62,6 +62,7 @@ def test_current_code_reuses_the_data_directories_of_a_release(released: Path, t
     assert stored <= {path.relative_to(at_client) for path in at_client.rglob("*")}, "nothing of it is lost"
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("old", MODULES)
 def test_an_old_path_works_as_the_first_import_of_a_process(old: str) -> None:
     done = subprocess.run([sys.executable, "-c", f"import {old}"], cwd=ROOT, capture_output=True, text=True)

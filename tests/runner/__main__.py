@@ -54,7 +54,7 @@ def ci_jobs(jobs: list[Job], root: Path, commit_or_tree: str) -> list[Job]:
     return jobs
 
 
-def run_open_jobs(jobs: list[Job], record: Record, given: argparse.Namespace, deadline: float) -> bool:
+def run_open_jobs(jobs: list[Job], record: Record, given: argparse.Namespace, deadline: float, tree: str) -> bool:
     """Return whether the run was interrupted."""
 
     def show(job: Job, result: Result) -> None:
@@ -70,7 +70,10 @@ def run_open_jobs(jobs: list[Job], record: Record, given: argparse.Namespace, de
     if jobs and is_warm:
         zygote_process.preload([*zygote.Kind.PROGRAMS.value, "hypothesis"])
     hang_seconds = 60 * (given.hang_minutes or HANG_MINUTES[given.size])
-    return run(jobs, record, Settings(deadline, hang_seconds, is_warm, ["--no-installs"] if given.slice else []), show)
+    options = ["--no-installs"] if given.slice else []
+    if given.size != "night":
+        options.append(f"--rotation={int(tree[:8], 16)}")
+    return run(jobs, record, Settings(deadline, hang_seconds, is_warm, options), show)
 
 
 def main() -> int:
@@ -90,7 +93,7 @@ def main() -> int:
     if missing := missing_tools(sorted({job.group for job in jobs})):
         print("Missing tools, whose tests will be skipped:", *missing, sep="\n  ")
 
-    was_interrupted = run_open_jobs(jobs, record, given, began_at + 60 * (given.minutes or math.inf))
+    was_interrupted = run_open_jobs(jobs, record, given, began_at + 60 * (given.minutes or math.inf), tree)
 
     results, seconds = {job: record.result(job) for job in jobs}, time.monotonic() - began_at
     statuses = set(report.file_statuses(results).values())

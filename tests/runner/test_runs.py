@@ -212,3 +212,22 @@ def test_the_slice_installs_nothing_tolerates_skips_and_ends_like_pytest(tmp_pat
     suite.write("a", "def test_fails(): assert False")
     code, last_line = suite.run("--slice", tree)
     assert (code, last_line.startswith("1 failed, 0 passed, 1 skipped in ")) == (1, True)
+
+
+def test_a_rotating_test_runs_a_third_of_its_cases_except_at_night(tmp_path):
+    cases = """
+    @pytest.mark.rotating
+    @pytest.mark.parametrize("case", range(6))
+    def test_many(case): pass
+    @pytest.mark.rotating
+    def test_single(): pass
+    @pytest.mark.rotating
+    @pytest.mark.every_case
+    @pytest.mark.parametrize("case", range(3))
+    def test_exact(case): pass
+    """
+    suite = Suite(tmp_path, a=cases)
+    assert suite.run()[0] == 0
+    assert len(suite.ran) == 2 + 1 + 3
+    assert suite.run("--size", "night")[0] == 0
+    assert len(suite.ran) == 6 + 1 + 3

@@ -8,7 +8,7 @@ from testbed.simulation.world import simulate
 from tests.scale import count
 from tests.simulation.fault_pairs import ask_under, survivable_pairs
 
-pytestmark = pytest.mark.faults("simulation")
+pytestmark = [pytest.mark.faults("simulation"), pytest.mark.rotating]
 
 PAIRS_PER_TEST = 15
 """They share a swarm, which is repaired after each."""

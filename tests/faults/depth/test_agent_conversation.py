@@ -8,6 +8,8 @@ from testbed.emulation.virtual_gpu.card import GIB, MIB
 from testbed.emulation.virtual_gpu.machine import pc
 from testbed.emulation.virtual_gpu.swarm import Conversation, dsd_up
 
+pytestmark = pytest.mark.rotating
+
 TURNS, FINAL_TOKENS = 30, 80_000
 ANSWER_TOKENS, CHAT_TOKENS = 16, 30
 TEMPLATE_TOKENS = 64

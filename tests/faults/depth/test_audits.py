@@ -10,6 +10,8 @@ from tests.client.session.test_auditing import heard
 from tests.client.session.test_default_audits import draw, pin_route  # noqa: F401
 from tests.virtual_gpu import Planned
 
+pytestmark = pytest.mark.rotating
+
 DEPTH, STEP, ANSWER = 4096, 128, 8
 TEXT = random.Random(1).choices(range(1000, 20_000), k=DEPTH + 3 * STEP)
 

@@ -12,6 +12,8 @@ from dsd_node.limits.quotas import Limits
 from testbed.emulation.virtual_gpu.machine import pc
 from tests.virtual_gpu import Planned
 
+pytestmark = pytest.mark.rotating
+
 CONTEXT, DEPTH, NEW_TOKENS, ANSWER_TOKENS = 32_768, 20_000, 100, 24
 TEXT = list(range(1000, 1000 + CONTEXT))
 OPTIONS = {"max_new_tokens": ANSWER_TOKENS, "speculation": "off"}

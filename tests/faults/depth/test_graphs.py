@@ -20,6 +20,8 @@ from tests.core.backends.llama_cpp.heads.tiny_heads import chain_rows
 from tests.core.gguf import tiny_models
 from tests.virtual_gpu import span_on
 
+pytestmark = pytest.mark.rotating
+
 COMPUTING = MachineSpec((CardSpec(4, computes=True),))
 TEXT = list(range(10, 50))
 WITHOUT_FLASH_ATTENTION = """

@@ -7,6 +7,8 @@ from dsd_node.stage import idle_prefixes
 from testbed.emulation.virtual_gpu.rig import open_rig
 from tests.faults.depth.test_kv_residency import DENSE, HYBRID, SLIDING, Agent, assert_nothing_moved, serving, text
 
+pytestmark = pytest.mark.rotating
+
 DEPTH = 4000
 DEAR, FREE = 1e-5, 0.0
 """The seconds that a pass takes for each cell. A backend that skips masked cells takes none."""

@@ -18,6 +18,8 @@ from tests.conftest import InProcessSwarm, eventually
 from tests.node.stage.disk.restarts import Machines
 from tests.virtual_gpu import Planned
 
+pytestmark = pytest.mark.rotating
+
 LAYERS, ANSWER = 4, 12
 DENSE, SLIDING, HYBRID = "Qwen3-30B-A3B", "gpt-oss-120B", "Qwen3.5-27B"
 SLIDE_SHARE = 1 / 256

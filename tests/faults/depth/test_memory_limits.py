@@ -14,6 +14,8 @@ from testbed.emulation.virtual_gpu.placement import placement_of
 from testbed.emulation.virtual_gpu.swarm import Conversation, dsd_up
 from tests.virtual_gpu import Planned
 
+pytestmark = pytest.mark.rotating
+
 ESTIMATE_ERROR = 100 * MIB
 """How much of the headroom the planner's estimate of the compute buffers may cost."""
 CASES = {

@@ -13,6 +13,8 @@ from testbed.emulation.virtual_gpu.machine import MachineSpec
 from tests.conftest import eventually
 from tests.virtual_gpu import Planned
 
+pytestmark = pytest.mark.rotating
+
 
 class CardClock:
     """Stands in for the `time` module. It advances only by the card's modelled work, so a busy host changes no pass's time."""

@@ -8,6 +8,8 @@ from testbed.emulation.virtual_gpu.machine import MachineSpec, pc
 from tests.core.backends.llama_cpp.tiny_models import LAYERS, VOCABULARY, Frame, rows_of, sound, write_model
 from tests.virtual_gpu import span_on
 
+pytestmark = pytest.mark.rotating
+
 
 def append(span, sessions, start, counts):
     """Add `counts` tokens to the sessions, which have `start` times as many, and return each one's last logits in step 100."""

@@ -21,6 +21,8 @@ from tests.core.backends.llama_cpp.recurrent.random_trees import prefill
 from tests.faults.depth.test_kv_residency import DENSE, HYBRID, SLIDING, Agent, serving
 from tests.virtual_gpu import span_on
 
+pytestmark = pytest.mark.rotating
+
 ALL_MEMORY = 1 << 40
 DRIVERS = pytest.mark.parametrize("spills", [True, False], ids=["spilling", "failing"])
 

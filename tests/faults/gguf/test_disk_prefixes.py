@@ -14,6 +14,8 @@ from dsd_node.stage.disk import cache
 from tests.core.backends.llama_cpp.recurrent.tiny_hybrid import tiny_hybrid
 from tests.node.stage.disk.restarts import Machines
 
+pytestmark = pytest.mark.rotating
+
 FAMILIES = ("qwen35", "nemotron_h", "lfm2", "mamba2", "kimi-linear", "glm5-next", "deepseek4", "qwen4exp")
 TEXT = np.random.default_rng(0).integers(32, 127, 720).tolist()
 

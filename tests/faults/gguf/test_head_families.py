@@ -25,6 +25,8 @@ from tests.core.backends.llama_cpp.heads.tiny_heads import (
     tiny_target,
 )
 
+pytestmark = pytest.mark.rotating
+
 CASES = [
     *(f"mtp-{family}" for family in MTP_ARCHITECTURES),
     *(f"beside-{family}" for family in ("qwen35", "step35", "glm5-next", "deepseek4", "qwen4exp")),

@@ -16,6 +16,8 @@ from tests.gguf_swarm.test_heads import (  # noqa: F401
     test_the_prefix_cache_keeps_the_heads_state,
 )
 
+pytestmark = pytest.mark.rotating
+
 
 @pytest.fixture(scope="module", params=["mtp-qwen35", "mtp-glm4moe", "mtp-step35", "eagle3-gpt-oss"])
 def headed(request, tmp_path_factory):

@@ -15,6 +15,8 @@ from tests.core.backends.llama_cpp.heads.tiny_heads import LAYERS, SPANS, TEXT, 
 from tests.gguf_swarm.test_heads import *  # noqa: F403
 from tests.gguf_swarm.test_heads import FIXED, REQUESTS
 
+pytestmark = pytest.mark.rotating
+
 PROMPT = TEXT[800:830]
 CASES = "mtp-qwen35", "beside-qwen35moe", "mtp-deepseek2", "eagle3-llama", "eagle3-qwen35", "dflash-qwen3", "dspark-deepseek4"
 

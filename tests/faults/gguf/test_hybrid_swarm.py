@@ -19,6 +19,8 @@ from tests.core.gguf.tiny_models import write
 from tests.gguf_swarm.test_hybrid import *  # noqa: F403
 from tests.gguf_swarm.test_hybrid import MODES, TEXT
 
+pytestmark = pytest.mark.rotating
+
 
 @pytest.fixture(scope="module", params=["qwen35", "qwen35moe", "nemotron_h", "lfm2", "qwen4exp", "deepseek4"])
 def hybrid(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[TinyHybrid]:

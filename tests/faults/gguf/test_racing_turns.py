@@ -21,7 +21,7 @@ from tests.core.backends.llama_cpp.recurrent.tiny_hybrid import TinyHybrid
 from tests.core.gguf.tiny_models import write
 from tests.scale import count
 
-pytestmark = pytest.mark.faults("gguf")
+pytestmark = [pytest.mark.faults("gguf"), pytest.mark.rotating]
 
 AGENTS, TURNS, MAX_HISTORY = 4, 8, 400
 

@@ -13,7 +13,7 @@ from tests.core.backends.llama_cpp.tiny_models import Chain, Frame, write_model
 from tests.core.gguf.tiny_models import write
 from tests.scale import count
 
-pytestmark = pytest.mark.faults("gguf")
+pytestmark = [pytest.mark.faults("gguf"), pytest.mark.rotating]
 
 MODELS = {
     "full attention": lambda path: write_model(path, "llama"),

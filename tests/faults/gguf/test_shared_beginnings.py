@@ -19,6 +19,8 @@ from tests.faults.gguf.source_build import library_1_0
 from tests.faults.gguf.test_disk_prefixes import positions  # noqa: F401
 from tests.node.stage.disk.restarts import Machines
 
+pytestmark = pytest.mark.rotating
+
 ANSWER = 8
 
 

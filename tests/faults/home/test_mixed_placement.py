@@ -16,6 +16,8 @@ from testbed.processes import spawn
 from tests.core.pipelines.rounds import Computer, Home
 from tests.releases import RELEASES, environment, released
 
+pytestmark = pytest.mark.rotating
+
 __all__ = ["released"]
 
 SIZE = ModelSize((1,) * 12)

@@ -17,6 +17,8 @@ from tests.core.gguf.tiny_models import ALL
 from tests.faults.images.tiny_vision import CAPACITY, ROUNDING, Session, compute, tiny_models
 from tests.faults.images.whole_model import LENGTH
 
+pytestmark = pytest.mark.rotating
+
 FAMILIES = [*VISION, "gemma4-e2b"]
 KINDS = ["llama", "lfm2", "qwen3vl", "qwen35", "gemma3"]
 """One family for each combination of replay, M-RoPE, deepstack and non-causal passes under a sliding window."""
@@ -53,6 +55,7 @@ def by_position(logits):
 
 
 @pytest.mark.parametrize("family", FAMILIES)
+@pytest.mark.every_case
 def test_the_whole_model_and_its_finest_cut_give_llama_cpps_logits(models, family):
     model = models(family)
     prompt = model.prompts["main"]

@@ -31,6 +31,8 @@ from tests.conftest import InProcessSwarm
 from tests.core.backends.llama_cpp.recurrent.tiny_hybrid import TinyHybrid
 from tests.faults.images.tiny_projectors import CONTEXT, FAMILIES, write_pair, write_projector
 
+pytestmark = pytest.mark.rotating
+
 SHAPES, SIGN = picture(0, (96, 64)), picture(1, (64, 96))
 NEW = 12
 CLOSE_NATS = 0.03

@@ -26,6 +26,8 @@ from tests.node.conftest import open_raw, refusal
 from tests.node.stage.disk.restarts import Machines
 from tests.node.stage.test_sessions import describe
 
+pytestmark = pytest.mark.rotating
+
 TOP = ChoiceRule(SamplingParams(seed=0), top_count=8)
 
 

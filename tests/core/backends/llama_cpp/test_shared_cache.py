@@ -14,6 +14,8 @@ from tests.core.backends.llama_cpp.tiny_models import VOCABULARY, Chain, Frame, 
 from tests.counting import python_lines
 from tests.scale import count
 
+pytestmark = pytest.mark.rotating
+
 CELLS, CELL_BYTES = 768, 512
 
 

@@ -14,7 +14,7 @@ from dsd_core.model.memory_options import MemoryOptions
 from tests.core.backends.llama_cpp.tiny_models import VOCABULARY, Chain, Frame, swap_out_prefixes, write_model
 from tests.scale import count
 
-pytestmark = pytest.mark.scaled("gguf")
+pytestmark = [pytest.mark.scaled("gguf"), pytest.mark.rotating]
 
 pytest.importorskip("xllamacpp", reason="llama.cpp is not installed")
 

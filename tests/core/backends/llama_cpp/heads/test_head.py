@@ -54,6 +54,7 @@ def distance(logits, expected):
 
 
 @pytest.mark.faults("gguf")
+@pytest.mark.every_case
 def test_split_spans_give_the_unsplit_models_taps_and_taps_do_not_change_logits(headed):
     def through(spans, layers):
         hidden, taps = None, Taps(layers) if layers else None
@@ -171,6 +172,7 @@ def test_a_session_can_be_closed_after_its_worker_has_died_unnoticed(headed, ses
     assert other.closed
 
 
+@pytest.mark.every_case
 def test_mtp_logits_match_a_numpy_reference(headed, tmp_path):
     """With its attention and feed-forward weights zeroed, the MTP layer of Qwen is simple enough to compute in numpy."""
     if (headed.head.file.kind, headed.source.cutter.model.architecture) != ("mtp", "qwen35"):

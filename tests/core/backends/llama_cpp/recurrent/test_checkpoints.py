@@ -12,7 +12,7 @@ from tests.core.backends.llama_cpp.recurrent.model_library import Library
 from tests.core.backends.llama_cpp.recurrent.test_planner import chain
 from tests.scale import count
 
-pytestmark = pytest.mark.scaled("gguf")
+pytestmark = [pytest.mark.scaled("gguf"), pytest.mark.rotating]
 
 
 class Conversation:

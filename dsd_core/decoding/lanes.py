@@ -8,9 +8,13 @@ Lanes are ranked. The first `serving` warm lanes serve, and the others stand by.
 once, so the code that opens a lane need not know its role.
 
 A standby lane gets its tokens in chunks, and its verdict for the last one of each is a heartbeat.
+
+While the policy has no use for replicas, one lane serves, and those that do not stand by rest: they stay open, but get no
+frames. One that is needed again prefills what it lacks. If a stage ends its idle session, it is replaced like any lost lane.
 """
 
 from collections.abc import Iterable, Sequence
+from itertools import islice
 
 from dsd_core.decoding.events import Action, CloseLane, LaneOpened, LanePrefilled, OpenLane, Prune
 from dsd_core.decoding.ids import LaneId, TreeTokenId
@@ -30,7 +34,10 @@ class Lanes:
     def __init__(self, tree: TokenTree, *, serving: int, standby: int, round_seconds: float) -> None:
         self._tree = tree
         self._serving = serving
+        self._standby = standby
         self._wanted = serving + standby
+        self.uses_replicas = True
+        """See `Lookahead.uses_replicas`."""
         self._round_seconds = round_seconds
         self._lanes: dict[LaneId, Lane] = {}
         self._opening = 0
@@ -117,8 +124,8 @@ class Lanes:
         if len(able) <= 1:  # The usual case, on every event.
             return tuple(able)
         able.sort(key=lambda lane: lane.draining)
-        warm = [lane for lane in able if lane.is_warm(self._tree)]
-        return tuple(warm[: self._serving] or able[:1])
+        warm = (lane for lane in able if lane.is_warm(self._tree))
+        return tuple(islice(warm, self._serving if self.uses_replicas else 1)) or (able[0],)
 
     def any_serving(self) -> bool:
         """Return whether `serving` would return a lane, without ranking them."""
@@ -128,8 +135,17 @@ class Lanes:
         """Return the lanes that need a catch-up frame. The leading lane catches up with its next regular frame instead."""
         if len(self._lanes) == 1:
             return []
-        behind = {lane.id for lane in self._lanes.values() if not lane.is_leaving and lane.needs_catch_up(self._tree)}
+        behind = {lane.id for lane in self._kept_in_step() if lane.needs_catch_up(self._tree)}
         return [lane for lane in self.ranked()[1:] if lane.id in behind] if behind else []
+
+    def _kept_in_step(self) -> list[Lane]:
+        """Return the staying lanes that do not rest. None rests before its first verdict: stages close an unused session."""
+        staying = [lane for lane in self._lanes.values() if not lane.is_leaving]
+        if self.uses_replicas:
+            return staying
+        staying.sort(key=lambda lane: not lane.is_warm(self._tree))
+        needed = 1 + self._standby
+        return staying[:needed] + [lane for lane in staying[needed:] if not lane.answered]
 
     def is_verifying(self, token_id: TreeTokenId) -> bool:
         """Return whether a tree token has been sent to a serving lane that is neither draining nor overdue."""

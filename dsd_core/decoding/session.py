@@ -429,7 +429,7 @@ class Session:
                     actions.append(self._draft(move, now, is_prompt=view.is_prompt))
                 case Verify():
                     actions += self._send(move, now, is_prompt=view.is_prompt)
-        self._wake_at = self._policy.wake_at
+        self._wake_at, self._lanes.uses_replicas = self._policy.wake_at, self._policy.uses_replicas
         return actions
 
     def _serve_with(self, lanes: tuple[Lane, ...]) -> None:

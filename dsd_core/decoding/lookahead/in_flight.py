@@ -46,6 +46,8 @@ class StageQueue:
     def __init__(self) -> None:
         self.passages: deque[Passage] = deque()
         self.free_at = 0.0
+        self.plain_frames = 0
+        """The latest frames in a row that held only the tip."""
 
     def send(self, passage: Passage) -> None:
         passage.start = max(passage.sent_at, self.free_at)
@@ -107,7 +109,8 @@ class InFlight:
         self._lanes: tuple[Lane, ...] = ()
         self._timings: list[Callable[[], None]] = []
         """The calls that report answered frames to `estimates`."""
-        self._plain_frames = 0
+        self.is_running_ahead = False
+        """Whether the latest frame went to a lone node that had begun its pass already, so that it cannot be timed."""
         self._now = self._frame_seconds = self._draft_seconds = 0.0
 
     def observe(self, view: View) -> None:
@@ -133,16 +136,18 @@ class InFlight:
         estimates, path, missing = self.estimates, lane.missing_path(view.tree), lane.missing_drafts(view.tree, drafts)
         rows = [token.id for token in (*path, *missing)]
         is_usual = len(path) <= 1 and not view.is_prompt and not (self.is_drafting and self.is_disturbed)
-        self._plain_frames = self._plain_frames + 1 if len(path) == len(rows) == 1 else 0
-        is_usual &= not (estimates.costs.runs_ahead and self._plain_frames > PLAIN_FRAMES_TO_RUN_AHEAD)
+        stage = self.stages[lane.id]
+        stage.plain_frames = stage.plain_frames + 1 if len(path) == len(rows) == 1 else 0
+        self.is_running_ahead = estimates.costs.runs_ahead and stage.plain_frames > PLAIN_FRAMES_TO_RUN_AHEAD
+        is_usual &= not self.is_running_ahead
         service, trip = estimates.service(len(rows)), estimates.round_trip(len(rows))
         last = frozenset(split_into_frames(rows, 1 + len(missing), view.chunk)[-1])
         load, work = estimates.target.seconds(len(rows)) / trip, (self._frame_seconds, self._draft_seconds)
-        self.stages[lane.id].send(passage := Passage(last, view.now, service, trip - service, is_usual, load, work))
+        stage.send(passage := Passage(last, view.now, service, trip - service, is_usual, load, work))
         if view.asks and estimates.shares_device:
             start = max(view.now, self.device_free_at) if estimates.leads_on_cores else passage.start
             self.device_free_at = start + estimates.device_turn(len(rows))[1]
-        self.load = self.stages[lane.id].load
+        self.load = stage.load
 
     def answer(self, lane: LaneId, rows: Sequence[TreeTokenId | None], time: ComputeTime, now: float) -> None:
         """Record the verdicts for these rows. A frame that lost rows on its way has no single size, and is not timed."""

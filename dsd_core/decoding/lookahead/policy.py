@@ -117,6 +117,8 @@ class Lookahead:
 
     wake_at: float | None = None
     """When to call `moves` again if no event comes first."""
+    uses_replicas: bool = True
+    """False while only the leading lane is to serve. The other replicas then rest, and get no frames."""
 
     def moves(self, view: View) -> Sequence[Move]:
         raise NotImplementedError

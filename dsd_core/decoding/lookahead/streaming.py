@@ -5,7 +5,8 @@ rollback: the next frame names an older parent (lines 8 to 11). With one candida
 draft's siblings are in flight before the rejection that needs them.
 
 Thresholds are probabilities given the tip, never relative to the best waiting draft, which may be useless too. Where the cost
-model predicts, or the guard measures, that one frame at a time is faster, the policy falls back to that.
+model predicts, or the guard measures, that one frame at a time is faster, the policy falls back to that. Replicas
+verify drafts while `replica_account.py` finds that they pay.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -27,6 +28,7 @@ from dsd_core.decoding.lookahead.one_at_a_time import OneAtATime
 from dsd_core.decoding.lookahead.plan import MAX_TURN_ROWS, Measurements, best_turn
 from dsd_core.decoding.lookahead.policy import Lookahead, Move, Propose, Verify, View
 from dsd_core.decoding.lookahead.reliability import PRIOR_ACCEPTANCE
+from dsd_core.decoding.lookahead.replica_account import ReplicaAccount
 from dsd_core.decoding.lookahead.source_choice import SourceChoice
 from dsd_core.decoding.lookahead.taking_turns import TakingTurns
 from dsd_core.decoding.tree import TreeToken
@@ -50,6 +52,7 @@ class WarmState:
     guard: SlowdownGuard = field(default_factory=SlowdownGuard)
     head: HeadDepth = field(default_factory=HeadDepth)
     source: SourceChoice = field(default_factory=SourceChoice)
+    replicas: ReplicaAccount = field(default_factory=ReplicaAccount)
 
 
 class Streaming(Lookahead):
@@ -58,7 +61,7 @@ class Streaming(Lookahead):
 
     def __init__(self, candidates: int = CANDIDATES, lookahead: int | None = None, state: WarmState | None = None) -> None:
         state = state or WarmState()
-        self._estimates, self._guard = state.estimates, state.guard
+        self._estimates, self._guard, self._replicas = state.estimates, state.guard, state.replicas
         self._fallback = OneAtATime(None, state.estimates, lookahead or MAX_ROWS, candidates)
         self._planner = self._fallback.planner
         self._in_flight = self._planner.in_flight
@@ -67,6 +70,9 @@ class Streaming(Lookahead):
         self._candidates = candidates
         self._lookahead = lookahead
         self._is_pipelined = self._has_committed = False
+        self._lanes_opened = 0
+        self._has_replicas = False
+        """Whether several lanes served in the latest step."""
         self._rival = self._planner.blocking
         """The rounds that pipelining has to beat."""
         self._head_rows: int | None = None
@@ -85,6 +91,7 @@ class Streaming(Lookahead):
         self._leaves = self._leaves if view.drafting else []
         if view.is_prompt and not view.tip_sent:
             self._guard.begin_request()
+            self._replicas.begin_request()
         self._fallback.observe(view)
         self._choose_mode(view)
         if policy := self._other_policy(view):
@@ -114,9 +121,11 @@ class Streaming(Lookahead):
         self._predict(view)
 
     def _choose_mode(self, view: View) -> None:
-        """Choose between pipelining and one frame at a time."""
+        """Choose between pipelining and one frame at a time, and whether replicas take part."""
         self._predict(view)
-        self._is_pipelined = (self._pays or len(view.lanes) > 1) and not self._guard.engaged
+        self.uses_replicas = self._replicas.pays and not self._guard.engaged
+        self._has_replicas = self.uses_replicas and len(view.lanes) > 1
+        self._is_pipelined = self._has_replicas or (self._pays and not self._guard.engaged)
 
     def _predict(self, view: View) -> None:
         plans = self._planner.grouped, view.head, view.is_prompt
@@ -211,6 +220,11 @@ class Streaming(Lookahead):
     def _soonest(self, view: View) -> Lane:
         return min(view.lanes, key=lambda lane: self._in_flight.stages[lane.id].free_at)
 
+    def _lane_for_tip(self, view: View) -> Lane:
+        """Prefer the leading lane, which lacks the fewest tokens. A lone node runs ahead only if it gets every tip."""
+        leading = view.lanes[0]
+        return leading if self._in_flight.stages[leading.id].free_at <= view.now else self._soonest(view)
+
     def _may_send(self, view: View, queue: DraftQueue) -> bool:
         """Whether a frame of drafts pays now. If it may pay later, set `wake_at`."""
         estimates = self._estimates
@@ -233,7 +247,8 @@ class Streaming(Lookahead):
 
     def _frame(self, view: View, queue: DraftQueue, *, carries_tip: bool) -> Verify:
         """Fill a frame with the likeliest unsent drafts. None joins the prompt, where it would delay the first token."""
-        lane, drafts, is_done = self._soonest(view), list[TreeTokenId](), self._is_done(view)
+        lane = self._lane_for_tip(view) if carries_tip else self._soonest(view)
+        drafts, is_done = list[TreeTokenId](), self._is_done(view)
         rows = 1 if carries_tip and view.is_prompt else self._frame_rows
         self._leaving += carries_tip
         while len(drafts) + carries_tip < rows and view.has_capacity(self._leaving + 1):
@@ -253,6 +268,7 @@ class Streaming(Lookahead):
 
     def on_lane_opened(self, lane: LaneId, costs: PipelineCosts) -> None:
         self._fallback.on_lane_opened(lane, costs)
+        self._lanes_opened += 1
 
     def on_drafted(self, levels: int, seconds: float, host_seconds: float) -> None:
         self._fallback.on_drafted(levels, seconds, host_seconds, branches=len(self._leaves) or self._idle.take_branches())
@@ -265,6 +281,10 @@ class Streaming(Lookahead):
         self._has_committed = True
         is_right = any(draft.rank == 0 and draft.token == choice for draft in candidates)
         self._guard.credit(self._rival.lookahead, is_right=is_right)
+        # A token without drafts says nothing about replicas that are still catching up.
+        if self._lanes_opened > 1 and (candidates or self._has_replicas or not self._replicas.pays):
+            was_drafted = any(draft.token == choice for draft in candidates)
+            self._replicas.on_committed(self._planner.measured, was_drafted=was_drafted)
 
     def drafter_note(self) -> str:
         return self._fallback.drafter_note()

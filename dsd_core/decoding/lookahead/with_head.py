@@ -74,7 +74,7 @@ class WithHead(Lookahead):
         if self._arrived is not None:
             self._add_drafts(view, *self._arrived)
         moves = self._policy.moves(view)
-        self.wake_at = self._policy.wake_at
+        self.wake_at, self.uses_replicas = self._policy.wake_at, self._policy.uses_replicas
         if view.is_prompt and self._depth.plan is None and self._estimates.known and view.lanes[0].id in self._costs:
             self.wake_at = view.now  # The first plan may call for the model's prefill.
         return moves

@@ -13,11 +13,13 @@ from dsd_client import Client, Result
 from dsd_client.session.lane_source import LaneSource
 from dsd_client.session.output_stream import AnswerStream
 from dsd_core.address import Address
+from dsd_core.decoding.lookahead.replica_account import ReplicaAccount
+from dsd_core.decoding.lookahead.streaming import Streaming
 from dsd_core.errors import NoPeers, OutOfCapacity, PeerLost, PromptTooLong, Refused
 from dsd_core.membership.ids import PeerId
 from dsd_core.pipelines.failover import search
 from dsd_node.limits import retry_hints
-from dsd_node.limits.admission import QUIET_SECONDS
+from dsd_node.limits.admission import QUIET_SECONDS, preemption
 from dsd_node.limits.quotas import Limits
 from testbed.simulation.world import simulated
 from tests.conftest import LAYERS, InProcessNode, InProcessSwarm, TinyModel, eventually
@@ -275,6 +277,35 @@ async def test_the_lane_count_is_capped_by_the_available_pipelines(
         assert result.stats.lanes == had
         assert result.stats.reroutes == 0
     await replicas.is_free()
+
+
+@pytest.mark.faults("simulation")
+@simulated
+async def test_a_resting_replica_whose_session_was_preempted_is_reopened_and_takes_over(
+    new_swarm: InProcessSwarm, target: TinyModel, drafter: TinyModel, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(ReplicaAccount, "pays", False)
+    monkeypatch.setattr(Streaming, "_pipelining_pays", lambda *_: False)  # A slowed node reports no time, and would be flooded.
+    for _ in range(2):
+        slow_down(await new_swarm.start(target, range(LAYERS)), seconds=0.5)
+    idle_seconds: list[float] = []
+
+    async def disturb(answers: AnswerStream) -> None:
+        [leading] = serving(new_swarm, answers._conversation.route)
+        [resting] = [node.service.sessions for node in new_swarm.nodes if node is not leading]
+        await asyncio.sleep(2.0)
+        [(session_id, session)] = resting.running.items()
+        idle_seconds.append(session.idle_seconds)
+        await resting.close(session_id, preemption())
+        await eventually(lambda: len(resting.running) == 1)
+        assert answers._conversation.session.answering
+        await leading.kill()
+
+    async with Client(new_swarm.addresses, str(target), str(drafter), timeout=20) as client:
+        result = await disturbed(client, disturb, at_chunks=(2,), lanes=2, lookahead=1)
+    target.greedy(PROMPT, TOKENS).assert_same(result.token_ids)
+    assert idle_seconds[0] > 1.0
+    assert result.stats.reroutes == 1
 
 
 @pytest.mark.faults("simulation")

@@ -1,6 +1,8 @@
 """Simulated sessions over faulty networks always produce the output of plain decoding."""
 
 import random
+from collections import Counter
+from collections.abc import Sequence
 
 import numpy as np
 import pytest
@@ -9,7 +11,7 @@ from dsd_core.decoding.choice.coupling import scores
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.decoding.events import FinishReason, LaneLost, Origin, Send, VerdictsArrived
 from dsd_core.decoding.lookahead.one_at_a_time import OneAtATime
-from dsd_core.decoding.lookahead.policy import Lookahead, Plain
+from dsd_core.decoding.lookahead.policy import Lookahead, Move, Plain, View
 from dsd_core.decoding.lookahead.streaming import Streaming
 from dsd_core.decoding.session import Session, SessionConfig
 from tests.core.decoding.simulation import Flood, Tokens, ToyDrafter, ToyTarget, Weather, World
@@ -127,6 +129,34 @@ def test_the_output_equals_that_of_plain_decoding(block: int) -> None:
         except Exception as error:
             error.add_note(f"simulation seed {seed}")
             raise
+
+
+class MoodyDrafter(ToyDrafter):
+    """Wrong and right by turns, for twenty tokens each."""
+
+    def is_right(self, tokens: Tokens) -> bool:
+        return len(tokens) // 20 % 2 == 1
+
+
+@pytest.mark.faults("core")
+def test_the_output_is_unchanged_while_replicas_rest_and_return() -> None:
+    turns = Counter[bool]()
+
+    class Watched(Streaming):
+        def moves(self, view: View) -> Sequence[Move]:
+            before, moves = self.uses_replicas, super().moves(view)
+            turns[self.uses_replicas] += before != self.uses_replicas
+            return moves
+
+    for seed in range(SEEDS):
+        chance, target = random.Random(seed), ToyTarget(seed)
+        config = SessionConfig(
+            CAPACITY, round_seconds=ROUND_SECONDS, lanes=chance.randint(2, 4), standby=chance.randint(0, 1), feed=8
+        )
+        world = World(Session(Watched(1), config), target, MoodyDrafter(target, 0.0), weather=some_weather(chance), seed=seed)
+        world.ask((5, 6, 7), 44)
+        world.ask((*world.session.tree.tokens, 8), 14)
+    assert min(turns[False], turns[True]) > SEEDS / 3
 
 
 def take_overs(world: World) -> int:

@@ -6,17 +6,26 @@ import pytest
 
 from testbed.emulation.virtual_gpu.card import GIB, MIB
 from testbed.emulation.virtual_gpu.machine import pc
-from testbed.emulation.virtual_gpu.swarm import Conversation, dsd_up
+from testbed.emulation.virtual_gpu.swarm import POLL_SECONDS, START_SECONDS, Conversation, dsd_up
+from tests.scale import count
 
 pytestmark = pytest.mark.rotating
 
-TURNS, FINAL_TOKENS = 30, 80_000
+TURNS, FINAL_TOKENS = count(6, 6, 30), count(16_000, 16_000, 80_000)
 ANSWER_TOKENS, CHAT_TOKENS = 16, 30
 TEMPLATE_TOKENS = 64
 """More than a template adds to a turn."""
 DECODE_ROWS = 512
 """More than the rows of two answers with their drafts, and less than a third of an agent's turn."""
 TOOLS = [{"type": "function", "function": {"name": "run", "parameters": {"properties": {"command": {"type": "string"}}}}}]
+
+
+async def context_of_all(members):
+    """Return the context once it is the default's. Two machines may serve a shorter one until they make room for the third."""
+    async with asyncio.timeout(START_SECONDS):
+        while (context := await members[0].context_length()) < 32_768:
+            await asyncio.sleep(POLL_SECONDS)
+    return context
 
 
 @pytest.mark.parametrize(
@@ -28,8 +37,7 @@ async def test_no_request_fails_and_nothing_is_prefilled_twice(rig, name, cards)
     machines = [rig.machine(pc(gib)) for gib in cards]
     async with dsd_up(rig, rig.model(name), machines) as members:
         agent, chat = Conversation(members[0].url, "agent"), Conversation(members[-1].url, "chat")
-        context = await members[0].context_length()
-        assert context >= 32_768
+        context = await context_of_all(members)
         final_tokens = min(FINAL_TOKENS, context - ANSWER_TOKENS - TEMPLATE_TOKENS)
         lengths = [0, 0]
         for turns_left in range(TURNS, 0, -1):

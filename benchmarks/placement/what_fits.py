@@ -1,11 +1,11 @@
-"""Print the table of machines and models of docs/SIZING.md, from `dsd up` with default flags on virtual GPUs.
+"""Print the tables of machines and models of docs/SIZING.md, from `dsd up` with default flags on virtual GPUs.
 
     python -m benchmarks what_fits [--home TEXT] [--model TEXT] [--predict]
 
 It needs Linux and a C compiler. The models have their true sizes, but no weights. Each machine has a user, and so a drafter.
 
 A star marks a prediction by the same planner and choice of split. Weights in host memory are not run: the host's own CPU would
-compute them for all machines at once, and its speed would decide the split.
+compute them for all machines at once, and its speed would decide the split. The table of small machines has only predictions.
 """
 
 import argparse
@@ -27,6 +27,12 @@ from testbed.emulation.virtual_gpu.placement import Placement, placement_of
 from testbed.emulation.virtual_gpu.rig import Rig, open_rig
 from testbed.emulation.virtual_gpu.swarm import dsd_up
 
+SMALL_MODELS = ("Qwen3-8B", "Qwen3.5-27B", "Qwen3.6-35B-A3B")
+SMALL_HOMES = {
+    "2 laptops: 6 GB GPU, 16 GB RAM": (2, pc(6, ram_gib=12)),
+    "2 gaming PCs: 12 GB GPU, 32 GB RAM": (2, pc(12, ram_gib=28)),
+    "2 gaming PCs: 16 GB GPU, 32 GB RAM": (2, pc(16, ram_gib=28)),
+}
 MODELS = ("Qwen3-30B-A3B", "Llama-3.3-70B", "gpt-oss-120B", "MiniMax-M2")
 HOMES = {
     "2 PCs: 12 GB GPU, 32 GB RAM": (2, pc(12, ram_gib=28)),
@@ -46,24 +52,29 @@ async def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--predict", action="store_true", help="only run the planner and the choice of the split")
     given = parser.parse_args(arguments)
     with open_rig() as rig:
-        models = [rig.model(name) for name in MODELS if given.model in name]
-        print(f"| machines | {' | '.join(map(heading, models))} |\n{'|---' * (1 + len(models))}|")
-        for home in (name for name in HOMES if given.home in name):
-            cells = [await _cell(rig, model, home, only_predicts=given.predict) for model in models]
-            print(f"| {home} | {' | '.join(cells)} |", flush=True)
+        for title, names, homes in (("small machines", SMALL_MODELS, SMALL_HOMES), ("machines", MODELS, HOMES)):
+            models = [rig.model(name) for name in names if given.model in name]
+            chosen = [home for home in homes if given.home in home]
+            if not (models and chosen):
+                continue
+            only_predicts = given.predict or homes is SMALL_HOMES
+            print(f"\n| {title} | {' | '.join(map(heading, models))} |\n{'|---' * (1 + len(models))}|")
+            for home in chosen:
+                cells = [await _cell(rig, model, *homes[home], only_predicts=only_predicts) for model in models]
+                print(f"| {home} | {' | '.join(cells)} |", flush=True)
 
 
 def heading(model: Path) -> str:
     return f"{model.stem}, {model.stat().st_size / 1e9:.0f} GB"
 
 
-async def _cell(rig: Rig, model: Path, home: str, *, only_predicts: bool) -> str:
+async def _cell(rig: Rig, model: Path, count: int, spec: MachineSpec, *, only_predicts: bool) -> str:
     """Return one cell of the table. A star marks a prediction."""
-    if (placement := await asyncio.to_thread(predict, rig, model, *HOMES[home])) is None:
+    if (placement := await asyncio.to_thread(predict, rig, model, count, spec)) is None:
         return "no"
     if only_predicts or placement.tier != "GPU":
         return f"{placement}*"
-    return str(await run(rig, model, *HOMES[home]))
+    return str(await run(rig, model, count, spec))
 
 
 def predict(rig: Rig, model: Path, count: int, spec: MachineSpec) -> Placement | None:

@@ -1,10 +1,10 @@
-"""The table of machines and models in docs/SIZING.md stays what `python -m benchmarks what_fits` prints."""
+"""The tables of machines and models in docs/SIZING.md stay what `python -m benchmarks what_fits` prints."""
 
 from pathlib import Path
 
 import pytest
 
-from benchmarks.placement.what_fits import HOMES, MODELS, heading, predict, run
+from benchmarks.placement.what_fits import HOMES, MODELS, SMALL_HOMES, SMALL_MODELS, heading, predict, run
 from dsd_core.pipelines.partition.split_choice import AGREEMENT_SLACK
 from testbed.emulation.virtual_gpu.placement import Placement
 
@@ -27,6 +27,13 @@ def assert_near(placement: Placement, cell: str) -> None:
 
 def test_the_models_have_the_stated_sizes(rig):
     assert stated("machines") == [heading(rig.model(name)) for name in MODELS]
+    assert stated("small machines") == [heading(rig.model(name)) for name in SMALL_MODELS]
+
+
+@pytest.mark.parametrize("home", SMALL_HOMES)
+def test_placement_predicts_every_cell_of_the_small_machines(rig, home):
+    placements = [predict(rig, rig.model(name), *SMALL_HOMES[home]) for name in SMALL_MODELS]
+    assert stated(home) == [f"{placement}*" if placement else "no" for placement in placements]
 
 
 @pytest.mark.parametrize("home", HOMES)

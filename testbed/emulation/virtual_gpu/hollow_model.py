@@ -105,7 +105,7 @@ class HollowModel:
         if self.architecture == "gpt-oss":
             tensors |= {name.replace(".weight", ".bias"): _floats(*matrix.shape[1:]) for name, matrix in tensors.items()}
             tensors["attn_sinks.weight"] = _floats(self.heads)
-        norms = ["attn_norm", "post_attention_norm" if self.architecture in ("gpt-oss", "qwen35") else "ffn_norm"]
+        norms = ["attn_norm", "post_attention_norm" if self.architecture == "gpt-oss" or self.delta_heads else "ffn_norm"]
         if layer >= self.layers:
             tensors["nextn.eh_proj.weight"] = TensorShape(Q8_0, (2 * self.width, self.width))
             norms += ["nextn.enorm", "nextn.hnorm", "nextn.shared_head_norm"]
@@ -113,7 +113,7 @@ class HollowModel:
 
     def _attention(self, sensitive: int) -> dict[str, TensorShape]:
         low, queries, keys = self.types[0], self.heads * self.head_size, self.kv_heads * self.head_size
-        gates = queries if self.architecture == "qwen35" else 0
+        gates = queries if self.delta_heads else 0
         tensors = {
             "attn_q.weight": TensorShape(low, (self.width, queries + gates)),
             "attn_k.weight": TensorShape(low, (self.width, keys)),
@@ -151,6 +151,11 @@ class HollowModel:
         }
         if self.experts:
             tensors["ffn_gate_inp.weight"] = _floats(self.width, self.experts)
+        if self.architecture == "qwen35moe":  # Its shared expert is as wide as the others.
+            tensors["ffn_gate_inp_shexp.weight"] = _floats(self.width)
+            tensors["ffn_gate_shexp.weight"] = TensorShape(up, (self.width, self.ffn_width))
+            tensors["ffn_up_shexp.weight"] = TensorShape(up, (self.width, self.ffn_width))
+            tensors["ffn_down_shexp.weight"] = TensorShape(down, (self.ffn_width, self.width))
         if self.architecture == "minimax-m2":
             tensors["exp_probs_b.bias"] = _floats(self.experts)
         return tensors
@@ -171,6 +176,10 @@ MODELS = {
         "qwen35", QWEN35, 24, 1024, 8, 2, 256, 3584, 262_144, delta_heads=16, is_drafter=True, types=(Q8_0, Q8_0)
     ),
     "Qwen3.5-27B": HollowModel("qwen35", QWEN35, 64, 5120, 24, 4, 256, 17_408, 262_144, delta_heads=48, drafter="Qwen3.5-0.8B"),
+    "Qwen3.6-35B-A3B": HollowModel(
+        "qwen35moe", QWEN35, 40, 2048, 16, 2, 256, 512, 262_144, experts=256, active_experts=8, delta_heads=32, mtp_layers=1,
+        settings={"expert_shared_feed_forward_length": 512}, drafter="Qwen3.5-0.8B",
+    ),
     "Llama-3.2-1B": HollowModel("llama", LLAMA3, 16, 2048, 32, 8, 64, 8192, 131_072, is_drafter=True),
     "Llama-3.3-70B": HollowModel("llama", LLAMA3, 80, 8192, 64, 8, 128, 28_672, 131_072, drafter="Llama-3.2-1B"),
     "gpt-oss-120B": HollowModel(

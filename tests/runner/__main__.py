@@ -87,6 +87,8 @@ def main() -> int:
     except (subprocess.CalledProcessError, FileNotFoundError):
         sys.exit("git cannot name the source tree; run this at the top of a checkout, and name only a tree that it has")
     record = Record(root, tree, is_slice=bool(given.slice))
+    if not record.try_lock():
+        sys.exit("another call is running the long tests of this source tree; wait until it ends")
     for job in jobs if given.again else ():
         record.forget(job)
     print(f"Results and logs of the tree {tree[:12]}: {record.folder.relative_to(root)}")
@@ -102,13 +104,14 @@ def main() -> int:
         print("A failure stays until the source changes. To run a file anew: make faults ONLY=FILE AGAIN=1")
     if Status.UNFINISHED in statuses:
         print("The next call continues. A test that was cut off starts again only in a call with more time for it.")
-    if working_tree(root) != tree:
+    has_changed = working_tree(root) != tree
+    if has_changed:
         print("The source has changed meanwhile, so these results hold for neither tree.")
     print(report.closing_line(results))
     if given.slice:
         print(report.pytest_line(results, seconds))
     ends_with_skips = Status.SKIPPED in statuses and Status.UNFINISHED not in statuses and not given.slice
-    return INTERRUPTED if was_interrupted else int(Status.FAILED in statuses or ends_with_skips)
+    return INTERRUPTED if was_interrupted else int(Status.FAILED in statuses or ends_with_skips or has_changed)
 
 
 if __name__ == "__main__":

@@ -1,5 +1,6 @@
 """The results of the long tests for one source tree, which pytest's cache keeps from call to call."""
 
+import fcntl
 import hashlib
 import json
 import os
@@ -74,6 +75,14 @@ class Record:
         os.utime(self.folder)
         for old in sorted(self.folder.parent.iterdir(), key=os.path.getmtime)[:-KEPT_RECORDS]:
             shutil.rmtree(old)
+
+    def try_lock(self) -> bool:
+        """Hold the record until this process ends. Forked jobs do not inherit the lock."""
+        try:
+            fcntl.lockf(os.open(self.folder / "lock", os.O_WRONLY | os.O_CREAT), fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except (BlockingIOError, PermissionError):
+            return False
+        return True
 
     def file(self, job: Job, suffix: str) -> Path:
         return self.folder / f"{job.name}.{suffix}"

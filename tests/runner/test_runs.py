@@ -231,3 +231,17 @@ def test_a_rotating_test_runs_a_third_of_its_cases_except_at_night(tmp_path):
     assert len(suite.ran) == 2 + 1 + 3
     assert suite.run("--size", "night")[0] == 0
     assert len(suite.ran) == 6 + 1 + 3
+
+
+def test_a_run_fails_if_the_source_changes_meanwhile(tmp_path):
+    suite = Suite(tmp_path, a="def test_edits(): pathlib.Path('tests/new.py').touch()")
+    assert suite.run() == (1, "1 of 1 files passed, 0 failed")
+
+
+def test_a_second_call_beside_a_running_one_is_refused(tmp_path):
+    suite = Suite(tmp_path, a="def test_sleeps(): time.sleep(600)")
+    with suite.start():
+        wait_until((tmp_path / "ran").exists)
+        with suite.start() as second:
+            assert second.communicate(timeout=120)[0] == ""
+        assert second.returncode == 1

@@ -116,6 +116,8 @@ async def test_answers_stay_exact_and_the_median_failover_is_as_fast_as_promised
     stalls = await stalls_after(fault, target, FAULTS)
     print(f"stalls of {len(stalls)}: median {statistics.median(stalls):.2f} s, longest {max(stalls):.2f} s")
     assert statistics.median(stalls) <= PROMISED_SECONDS[fault]
+    if fault in (deafen, mute):  # The virtual clock has no test of these, since its links fail both ways.
+        assert sorted(stalls)[-2] <= PROMISED_SECONDS[fault]
 
 
 async def stalls_after(fault: Fault, target: TinyModel, times: int) -> list[float]:

@@ -23,7 +23,7 @@ TOOLS = [{"type": "function", "function": {"name": "run", "parameters": {"proper
 async def context_of_all(members):
     """Return the context once it is the default's. Two machines may serve a shorter one until they make room for the third."""
     async with asyncio.timeout(START_SECONDS):
-        while (context := await members[0].context_length()) < 32_768:
+        while (context := await members[0].context_length()) < 32_768:  # noqa: ASYNC110 (another process)
             await asyncio.sleep(POLL_SECONDS)
     return context
 

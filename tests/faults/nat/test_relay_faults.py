@@ -43,6 +43,7 @@ def test_a_request_outlasts_a_restart_of_the_only_relay(internet, programs):
     assert assert_survives(swarm, restart)["stall"] < MAX_STALL_SECONDS
 
 
+@pytest.mark.wall_time
 def test_without_any_relay_a_request_fails_in_time_and_says_why(internet, programs):
     swarm = start_swarm(internet, programs, relays=1, patience=10)
     swarm.client.begin(TOKENS)

@@ -5,6 +5,7 @@ from contextlib import closing
 import pytest
 
 from tests.faults.week.checks.answers import LETTERS, NEAR_TIE
+from tests.faults.week.checks.deadlines import EXCUSED_BY_LOAD
 from tests.faults.week.model import LAYERS, Model, prompt_of
 from tests.faults.week.week import Week
 from tests.scale import count
@@ -24,6 +25,7 @@ def test_a_week_on_a_calm_host_runs_into_no_short_deadline(tmp_path):
     with closing(Week(tmp_path, seed=0)) as week:
         for report in week.live(week.random_steps(count(40, 40, 200))):
             pytest.fail(report, pytrace=False)
+    assert not [what for what in week.household.counts if what.startswith(EXCUSED_BY_LOAD)]
 
 
 def test_every_layer_affects_the_answers():

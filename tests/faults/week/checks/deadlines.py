@@ -6,6 +6,7 @@ MIN_SECONDS = 1.0
 """Shorter waits pace the work, like a batch's window. No user sits through them."""
 BUSY_PRESSURE, BUSY_SECONDS = 0.5, 15.0
 """If processes wait for a core so much of the time, the host alone can make a wait of up to this length expire."""
+EXCUSED_BY_LOAD = "short deadlines expired on a busy host"
 BY_DESIGN = {
     "CompletionGroup._next_event": "it times the keep-alive comments of a response",
     "KvWaits.poll": "it is a long poll that reports a queued request's position, and an admission ends it at once",
@@ -30,7 +31,7 @@ class Deadlines:
                     self._household.counts[f"deadlines expired by design: {wait}"] += 1
                     continue
                 if expiry["cpu_pressure"] > BUSY_PRESSURE and ended_at - began_at < BUSY_SECONDS:
-                    self._household.counts[f"short deadlines expired on a busy host: {wait}"] += 1
+                    self._household.counts[f"{EXCUSED_BY_LOAD}: {wait}"] += 1
                     continue
                 absences = self._household.absences
                 is_away = any(other is not pc and left < ended_at and began_at < back for other, left, back in absences)

@@ -31,7 +31,7 @@ if TYPE_CHECKING:  # `--help` imports this module, and should not wait for numpy
     from dsd_core.decoding.tree import TreeToken
 
 TOLERANCE_NATS = 2.0
-"""The default tolerance of relaxed acceptance, in nats. It strays a fifth as far as Q4_K_M does (BENCHMARKS.md).
+"""The default tolerance of relaxed acceptance, in nats.
 Less leaves few drafts to accept, and more admits words that the target finds unlikely."""
 LATE_WINDOW = 3
 """The number of following positions that must match before the late rule accepts a draft. A larger window accepts fewer."""

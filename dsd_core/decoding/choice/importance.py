@@ -5,19 +5,21 @@ tolerance. It gives no formulas. The formulas below, the use of the largest sign
 
     entropy contrast         1 - H(target) / H(draft)          the target knows what the drafter did not
     top-1 match and gap      p(choice) - p(draft)              the target prefers its choice by far
-    distribution agreement   1 - sum of min(p, draft's) / sum of draft's      over the drafter's candidates
+    distribution agreement   1 - sum of min(target's, draft's) / sum of draft's      over the drafter's candidates
     importance               between words: how far the largest of the three exceeds 1/2, scaled to [0, 1]
                              where a quantifier stands against a word: the largest of the three, and at least 1/2
                              1 between two quantifiers, and where either token is a key token, such as a number
 
 Each value lies in [0, 1]. The target's probabilities are taken after temperature; the drafter's are its confidences.
+Those include the sampling noise that both models share, so agreement compares them with the softmax of the target's perturbed
+scores. Against plain probabilities, two equal models would seem to disagree wherever the noise favours an unlikely token.
 """
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from dsd_core.decoding.frames import Verdict
+from dsd_core.decoding.frames import Candidate, Verdict
 from dsd_core.decoding.ids import TokenId
 
 
@@ -52,7 +54,7 @@ def importance(verdict: Verdict, draft: TokenId, beliefs: Mapping[TokenId, float
         return 1.0
     target_probs = {candidate.token: math.exp(candidate.log_prob) for candidate in verdict.top}
     gap = _clipped(target_probs[verdict.choice] - target_probs.get(draft, 0.0))
-    signal = max(_contrast(verdict.entropy or 0.0, beliefs), gap, _disagreement(target_probs, beliefs))
+    signal = max(_contrast(verdict.entropy or 0.0, beliefs), gap, _disagreement(verdict.top, beliefs))
     if quantifiers:
         return max(signal, QUANTIFIER_AGAINST_WORD)
     if key_tokens == CLASSES_UNKNOWN:  # Either token may be a digit.
@@ -66,9 +68,22 @@ def _contrast(target_entropy: float, beliefs: Mapping[TokenId, float]) -> float:
     return _clipped(1 - target_entropy / draft_entropy) if draft_entropy > 0 else 1.0
 
 
-def _disagreement(target_probs: Mapping[TokenId, float], beliefs: Mapping[TokenId, float]) -> float:
-    shared = sum(min(belief, target_probs.get(token, 0.0)) for token, belief in beliefs.items())
+def _disagreement(top: Sequence[Candidate], beliefs: Mapping[TokenId, float]) -> float:
+    target_shares = _perturbed_shares(top)
+    shared = sum(min(belief, target_shares.get(token, 0.0)) for token, belief in beliefs.items())
     return _clipped(1 - shared / (sum(beliefs.values()) or 1.0))
+
+
+def _perturbed_shares(top: Sequence[Candidate]) -> dict[TokenId, float]:
+    """Return the softmax of the target's perturbed scores. At temperature 0 there is no noise, and these are its probabilities.
+
+    The noise of the tokens beyond `top` is unknown, so they count with their plain probability.
+    """
+    unlisted = 1 - sum(math.exp(candidate.log_prob) for candidate in top)
+    scores = [*(candidate.score for candidate in top), math.log(unlisted) if unlisted > 0 else -math.inf]
+    best = max(scores)
+    total = sum(math.exp(score - best) for score in scores)
+    return {candidate.token: math.exp(candidate.score - best) / total for candidate in top}
 
 
 def _clipped(value: float) -> float:

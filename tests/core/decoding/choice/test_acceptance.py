@@ -106,6 +106,6 @@ def test_only_drafts_ranked_above_the_targets_token_are_considered(tokens, expec
 
 @pytest.mark.parametrize(("quantifiers", "stands"), [({9}, True), ({1}, False), ({0, 1}, False), (set(), False)])
 def test_a_word_gets_the_full_tolerance_and_a_quantifier_does_not(quantifiers, stands):
-    """The drafter gives its token twice the target's probability, and the target prefers another by 1.5 nats."""
+    """The drafter is surer of its token than the target, which prefers another by 1.5 nats."""
     rule = Adaptive(2.0, key_tokens=KeyTokens(quantifiers=frozenset(quantifiers)))
     assert (rule.forgive(scored(5.0, 3.5), drafts(1, confidence=0.25), 0.0) is not None) == stands

@@ -65,6 +65,23 @@ def test_one_signal_alone_gives_high_importance() -> None:
     assert importance(says({A: 0.5, B: 0.5}), B, {B: 0.1, C: 0.9}, CLASSES_UNKNOWN) == pytest.approx(0.9)
 
 
+@pytest.mark.parametrize("probability", [0.3, 0.03, 0.003])
+def test_models_that_agree_under_the_noise_do_not_disagree_about_an_unlikely_token(probability: float) -> None:
+    """The noise has lifted two equally likely tokens to a near tie, far above all others."""
+    top = Candidate(A, math.log(probability), 6.0), Candidate(B, math.log(probability), 5.99)
+    torn = Verdict(TreeTokenId(1), A, 0.01, top, 3.0)
+    assert importance(torn, B, {B: 0.5, A: 0.49}, CLASSES_UNKNOWN) < 0.01
+
+
+def test_a_likely_token_that_the_noise_has_lowered_counts_as_disagreement() -> None:
+    top = Candidate(A, math.log(0.5), 3.0), Candidate(B, math.log(0.5), 0.0)
+    assert importance(Verdict(TreeTokenId(1), A, 3.0, top, math.log(2)), B, {B: 0.5}, CLASSES_UNKNOWN) > 0.9
+
+
+def test_without_noise_a_draft_is_compared_with_its_probability_among_all_tokens() -> None:
+    assert importance(says({A: 0.1, B: 0.1}, entropy=3.0), B, {B: 0.5}, CLASSES_UNKNOWN) == pytest.approx(0.8)
+
+
 @given(st.integers(0, 2**32), st.integers(1, 8), st.booleans())
 def test_importance_lies_between_0_and_1(seed: int, size: int, complete: bool) -> None:
     rng = np.random.default_rng(seed)

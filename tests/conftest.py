@@ -240,7 +240,12 @@ def build_tokenizer() -> PreTrainedTokenizerFast:
 
 @pytest.fixture
 def random_text_is_prose(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A random model writes one endless word, which would be exact throughout. Of its Markdown, only fences still count."""
+    """A random model writes one endless word, which would be exact throughout. Of its Markdown, only fences still count.
+
+    Its tokens are mostly single letters, of which nearly half could begin a negation.
+    """
+    monkeypatch.setattr("dsd_core.model.token_classes.may_negate", lambda _: False)
+    monkeypatch.setattr("dsd_core.model.token_classes.negation_starts", lambda _: frozenset())
     monkeypatch.setattr("dsd_core.decoding.choice.zones.Zones.allows", lambda zones, *_: not zones._read().is_fenced)
 
 

@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 from dsd_core.decoding.choice.importance import KeyTokens
 from dsd_core.decoding.choice.zones import SPECIAL
 from dsd_core.decoding.ids import TokenId
+from dsd_core.model.negations import may_negate, negation_starts
 
 
 class TokenClass(Enum):
@@ -27,6 +28,7 @@ class TokenClass(Enum):
     """They count as fully key against another quantifier, and half as much against a word."""
     OPERATOR = "operator"
     NEGATION = "negation"
+    """A negation, or a piece with which one may begin, such as " isn" or " un"."""
     NAME = "name"
     """A keyword or an identifier of a program."""
     STRUCTURE = "structure"
@@ -46,13 +48,12 @@ _NUMBERS = _words(
     quarter quarters dozen dozens"""
 )
 _QUANTIFIERS = _words("each Each every Every all All both Both First")
-_NEGATIONS = _words("no not nor never none neither nothing nobody without cannot t except unless less fewer")
 _OPERATORS = _words("plus minus times divided multiplied equals percent")
 _NAMES = _words(
     """assert async await def del elif else False finally global import lambda None nonlocal raise return self True yield
     int str len range"""
 )
-_STRUCTURE = re.compile(r"[\n\t(){}\[\]\"“”`#@\\:\ufffd]| {2}|^ ?'$")
+_STRUCTURE = re.compile(r"[\n\t(){}\[\]\"“”`#@\\:\ufffd]| {2}|^ ?['’]$")
 _IDENTIFIER = re.compile(r"_|[a-z][A-Z]")
 _ASSISTANT = re.compile(r"<\Wassistant\W>", re.IGNORECASE)
 _PROSE = re.compile(r"[\w\s.,;!?'’“”–-]*[^\W_]?[.,;!?'’“”]*")
@@ -67,10 +68,10 @@ def classify(text: str) -> TokenClass:
         return TokenClass.QUANTIFIER
     if text == " " or any(character.isnumeric() for character in word) or word.lower() in _NUMBERS:
         return TokenClass.NUMBER
-    if word.lower() in _NEGATIONS or word.lower().endswith(("n't", "n’t", "'t")):
-        return TokenClass.NEGATION
     if word in _NAMES or _IDENTIFIER.search(word):
         return TokenClass.NAME
+    if may_negate(word):
+        return TokenClass.NEGATION
     if _STRUCTURE.search(text):
         return TokenClass.STRUCTURE
     is_prose = _PROSE.fullmatch(word) and word != "-" and word.lower() not in _OPERATORS
@@ -93,7 +94,7 @@ def token_texts(tokenizer: Any, vocab_size: int) -> NDArray[np.object_]:
 
 
 def key_tokens(tokenizer: Any, vocab_size: int) -> KeyTokens | None:
-    """Return a vocabulary's quantifiers and its always-key tokens: all other non-words, including ids without text.
+    """Return a vocabulary's quantifiers and its always-key tokens: all other non-words, and whatever begins a negation.
 
     Returns None if at least half of the tokens do not decode to valid text on their own.
     """
@@ -103,4 +104,5 @@ def key_tokens(tokenizer: Any, vocab_size: int) -> KeyTokens | None:
     classes = {TokenId(token): classify(text) for token, text in enumerate(texts)}
     quantifiers = frozenset(token for token, found in classes.items() if found is TokenClass.QUANTIFIER)
     words = frozenset(token for token, found in classes.items() if found is TokenClass.WORD)
+    words -= negation_starts(tokenizer)
     return KeyTokens(frozenset(classes) - quantifiers - words, quantifiers)

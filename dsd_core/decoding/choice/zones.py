@@ -1,4 +1,4 @@
-"""Decides from a token's place in the text whether it may be relaxed: in prose, but not in code or in what is being copied.
+"""Decides from a token's place in the text whether it may be relaxed: in English prose, but not in code, names or copies.
 
 Copies are found in the context's text, not in the n-gram index of its tokens: a name has other tokens after a space than after
 a quote, and that index holds only the latest occurrence. The search runs only for a draft that would otherwise be relaxed.
@@ -9,6 +9,7 @@ import re
 import numpy as np
 from numpy.typing import NDArray
 
+from dsd_core.decoding.choice.language import ends_in_english, has_foreign_word
 from dsd_core.decoding.choice.markup import Markup
 from dsd_core.decoding.ids import TokenId
 from dsd_core.decoding.prefix import Integers, as_array
@@ -18,17 +19,15 @@ SPECIAL = "\0\n"
 QUOTATION_WORDS = 6
 """The number of consecutive words of the prompt that make an unmarked quotation. Prose repeats shorter phrases."""
 TAIL_CHARACTERS = 200
-"""The length of the text before a token in which its word and phrase are looked for."""
+"""The length of the text before a token in which its word, phrase and sentence are looked for."""
 
 _COMMON_WORDS = """a after also an and are as at be because before but by can do each finally for from given he her here his how
 however i if in is it its let my next now of on or our she since so that the their then there therefore these they this thus to
 was we what when which while with you your"""
 _COMMON = frozenset(_COMMON_WORDS.split())
 """Words with whose letters some name or rare word begins in any long context. They count only as in `is_open` or `myFile`."""
-_UNSPACED = "\u0e00-\u0eff\u3000-\u9fff\uff00-\uffef"
-"""The scripts that put no spaces between words."""
-_LAST_WORD = re.compile(rf"[^\s{_UNSPACED}]*\Z")
-_WORD = re.compile(rf"[{_UNSPACED}]|[^\s{_UNSPACED}]+")
+_LAST_WORD = re.compile(r"\S*\Z")
+_WORD = re.compile(r"\S+")
 _REST_OF_IDENTIFIER = r"[a-z]{4}|[a-z]*+(?:[A-Z\d_/\\@(`]|[.:-]+[\w/])"
 """Matches what makes a word the start of a path, an identifier or a rare word. An inflection is shorter than four letters."""
 
@@ -61,7 +60,10 @@ class Zones:
         tail, chosen = self._context[-TAIL_CHARACTERS:], self._texts[choice]
         if chosen.startswith((" .", " -")):  # As in .env, ../src, .5 or --force.
             return False
-        if any(self._continues_word(tail, each) or self._is_name(tail, each) for each in (chosen, self._texts[draft])):
+        pair = chosen, self._texts[draft]
+        if not ends_in_english(tail) or any(map(has_foreign_word, pair)):
+            return False
+        if any(_may_be_name(each) or self._continues_word(tail, each) for each in pair):
             return False
         return not (self._starts_identifier(chosen.strip()) or self._is_quotation(tail + chosen))
 
@@ -79,19 +81,10 @@ class Zones:
             return False
         word = _LAST_WORD.findall(tail)[0].lstrip("*([")
         if not word:
-            return tail[-1].isalpha() and tail[-2:] + text in self._context
-        if text[0].isalnum() or not word.isalpha():
+            return False
+        if text.removeprefix("-")[:1].isalnum() or not word.isalpha():
             return True
         return re.search(rf"{re.escape(word + text)}\w", self._context) is not None
-
-    def _is_name(self, tail: str, text: str) -> bool:
-        """Return whether `text` is capitalised within a sentence, or starts one with a capitalised word of the prompt."""
-        word = text.strip()
-        if not word[:1].isupper() or word == "I":
-            return False
-        if tail[-1:].isalnum() or tail.endswith(","):
-            return True
-        return word.lower() not in _COMMON and self._is_in_prompt(word)
 
     def _starts_identifier(self, word: str) -> bool:
         if not word.isalpha():
@@ -106,3 +99,8 @@ class Zones:
 
     def _is_in_prompt(self, text: str) -> bool:
         return self._context.find(text, 0, self._prompt_characters) >= 0
+
+
+def _may_be_name(text: str) -> bool:
+    """Return whether a token has a capital. Even "The" or "I" may be the first piece of "Theodore" or "Ivan"."""
+    return text != text.lower()

@@ -26,8 +26,8 @@ from tests.tokenizer_families import build_sentencepiece
 
 FREE = " it is⟦ big¦ large⟧ as we all know."
 """Prose, whose near miss is the only one that may be accepted."""
-MISS = "we⟦ keep¦ drop⟧ it as it is"
-PROMPT = "Ask Ann for src/main.py, or else do as we keep it.<eos>"
+MISS = "you⟦ keep¦ drop⟧ it as it is"
+PROMPT = "Ask Ann for src/main.py, or else do as you keep it.<eos>"
 TOOLS = {"run": {"type": "object", "properties": {"text": {"type": "string"}}}}
 THINK = REASONING_TAGS["<think>"]
 PLAIN = OutputStructure()
@@ -128,8 +128,8 @@ def test_a_call_is_exact_and_the_reasoning_before_it_is_not(mode, name, has_tags
         f'It says "{MISS}" as{FREE}',
         f"So, or else do as {MISS}",
         "Then⟦ Ann¦ Amy⟧ will do it",
-        "Open⟦ src¦ lib⟧/main.py",
-        "Open src/⟦main¦test⟧.py for me",
+        "Then open⟦ src¦ lib⟧/main.py",
+        "Then open src/⟦main¦test⟧.py for me",
         "It has⟦ ¦ some⟧5 of them",
         "It has⟦ some¦ sixty⟧ of them here",
     ],
@@ -184,7 +184,7 @@ def test_a_draft_neither_adds_nor_replaces_a_delimiter(mode, delimiter, has_clas
     for pair in (f"{delimiter}¦ so", f" so¦{delimiter}"):
         for is_thinking in (True, False):
             structure = OutputStructure(replace(form, is_thinking=is_thinking), TOOLS)
-            script = f"So{FREE} Well⟦{pair}⟧ it is so"
+            script = f"So{FREE} Then⟦{pair}⟧ it is so"
             assert_only_prose_is_relaxed(script, mode, structure, has_tags=True, has_classes=has_classes)
 
 

@@ -14,9 +14,12 @@ from dsd_core.model.token_classes import TokenClass, classify, key_tokens
         (TokenClass.NUMBER, ["7", " 12", "x2", " three", "Half", "½", " dozen", " ", " sixty"]),
         (TokenClass.QUANTIFIER, [" each", "All"]),
         (TokenClass.OPERATOR, ["+", " -", " * ", "=", "<", "%", " $", "**", " minus", "≤"]),
-        (TokenClass.NEGATION, [" not", "No", "n't", " never", " without"]),
+        (TokenClass.NEGATION, [" not", "No", "n't", " never", " without", ",not", " hardly", " dont"]),
+        (TokenClass.NEGATION, [" isn", " Doesn", " don", " can", " won", "'t", "’t", "n’t", " can’t"]),
+        (TokenClass.NEGATION, [" un", "In", " im", " dis", " non", " imp", " incor", " unable", " illegal", " useless"]),
+        (TokenClass.WORD, [" into", " important", " understand", " image", " iron", " done", " wonder", " note", " lesson"]),
         (TokenClass.NAME, [" return", "self", "is_prime", "maxValue", "True"]),
-        (TokenClass.STRUCTURE, ["\n", "    ", "(", '"', " '", " “", "####", "\\", ":", "\ufffd"]),
+        (TokenClass.STRUCTURE, ["\n", "    ", "(", '"', " '", "’", " “", "####", "\\", ":", "\ufffd"]),
         (TokenClass.END, [""]),
     ],
 )
@@ -31,7 +34,9 @@ def test_all_but_words_and_quantifiers_are_always_key() -> None:
     assert {*tokenizer.all_special_ids, *tokenizer.encode("+ = (not)")} <= key.always
     assert {*tokenizer.encode("127 5")} <= key.always
     assert not key.always & key.quantifiers
-    assert not (key.always | key.quantifiers) & {*tokenizer.encode("That is how many apples there are")}
+    assert not (key.always | key.quantifiers) & {*tokenizer.encode("That gives how many apples there remain")}
+    assert tokenizer.encode(" aren't")[:1] == tokenizer.encode(" are")
+    assert {*tokenizer.encode(" are")} <= key.always, "in this vocabulary it begins a negation"
     assert set(range(len(tokenizer), len(tokenizer) + 3)) <= key.always
 
 

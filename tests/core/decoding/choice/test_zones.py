@@ -13,8 +13,6 @@ QUESTION = (
     "She sells the rest at the market every day. 他叫欧阳修文。\n```\nnever closed"
 )
 PROSE = [
-    "[So|Then]",
-    "Well.[ She| The]",
     "She sells the[ rest| remainder]",
     "Janet[ keeps| has]",
     "Janet's ducks' eggs are[ big| large]",
@@ -31,7 +29,6 @@ PROSE = [
     "````\n```sh\n<b>\n```\n````\nIt is[ big| large]",
     "<think>\nA `<div>`, a List<T> or 2 <<x=2>> is[ big| large]",
     "<seed:think>It goes to[ the| a]",
-    "天气[很好|不错]",
 ]
 EXACT = [
     "```\n[big|large]",
@@ -66,8 +63,13 @@ EXACT = [
     "> a[ big| large]",
     "She sells the rest at the[ market| shop]",
     "[Jan|She]",
+    "[So|Then]",
+    "Well.[ She| The]",
+    "Well.[ Paris| London]",
+    "Well, then[ I| we]",
     "Then[ she| Mary]",
     "Then Jan[et|ice]",
+    "It is sugar[-free| water]",
     "Then Janet[ is|te]",
     "Open[ src| the]",
     "Open src/[birds|ducks]",
@@ -82,7 +84,44 @@ EXACT = [
     "Run[ make| it]",
     "Run[ kub| it]",
     "It costs 16[.| dollars]",
+    "It is an[ iPhone| apple]",
+]
+ENGLISH = [
+    "The drug is[ safe| harmless]",
+    "It[ works| runs]",
+    "Ann sold her ducks, which[ was| seemed]",
+    "This is why. A[ good| fine]",
+    "1. **Sleep**: Rest when you[ feel| are]",
+    "It’s[ late| dark]",
+    "It\ufffd\ufffds very[ late| dark]",
+    "Das ist gut. That is[ good| fine]",
+    "They stopped at a café. It was[ late| dark]",
+]
+NOT_ENGLISH = [
+    "Das Medikament ist[ nicht| sehr]",
+    "Was will er also in[ bar| echt]",
+    "Er kauft[ zwei| drei]",
+    "On a[ deux| trois]",
+    "Le médicament est[ sans| avec]",
+    "Me has dado[ dos| tres]",
+    "Het water is[ koud| warm]",
+    "Dawa hii[ si| ni]",
+    "Lääke on[ hyvä| huono]",
+    "Это[ не| очень]",
+    "天气[很好|不错]",
+    "\ufffd\ufffd\ufffd[ a| b]",
     "欧阳[修|明]",
+]
+MIXED = [
+    "Cats sleep all the time. Katzen[ schlafen| fressen]",
+    "Here is the translation: A[ casa| porta]",
+    "That is all.\nAlso[ gut| weiter]",
+    "Ich habe The Lord of the Rings[ gelesen| gesehen]",
+    "The French say je[ sais| crois]",
+    "The word 天气 means[ weather| sky]",
+    "The answer is[ nicht| clear]",
+    "The answer is[ clear| не]",
+    "The Lord aliandika kitabu kizuri sana mwaka jana akiwa nyumbani kwake[ leo| tena]",
 ]
 
 
@@ -98,13 +137,31 @@ def allows(case: str, prefilled: int) -> bool:
     return zones.allows(1, 0)
 
 
+@pytest.fixture
+def all_is_english(monkeypatch):
+    """Keep the guard of languages from hiding what the other guards decide."""
+    monkeypatch.setattr("dsd_core.decoding.choice.zones.ends_in_english", lambda _: True)
+
+
+@pytest.mark.parametrize("case", ENGLISH)
+def test_an_english_sentence_may_be_relaxed(case):
+    assert all(allows(case, prefilled) for prefilled in range(len(case)))
+
+
+@pytest.mark.parametrize("case", [*NOT_ENGLISH, *MIXED])
+def test_other_languages_are_exact_even_beside_english(case):
+    assert not any(allows(case, prefilled) for prefilled in range(len(case)))
+
+
+@pytest.mark.usefixtures("all_is_english")
 @pytest.mark.parametrize("case", PROSE)
 def test_prose_may_be_relaxed_wherever_the_prompt_ends(case):
     assert all(allows(case, prefilled) for prefilled in range(len(case)))
 
 
+@pytest.mark.usefixtures("all_is_english")
 @pytest.mark.parametrize("case", EXACT)
-def test_code_and_copies_are_exact_wherever_the_prompt_ends(case):
+def test_code_names_and_copies_are_exact_wherever_the_prompt_ends(case):
     assert not any(allows(case, prefilled) for prefilled in range(len(case)))
 
 

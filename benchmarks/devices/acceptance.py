@@ -91,7 +91,7 @@ async def main(arguments: Sequence[str]) -> None:
         modes += [Mode(name)] if name in WITHOUT_MODEL or given.exact else [Mode(name), Mode(name, is_adaptive=True)]
     setting, layers = Setting(given.profile, given.machines, given.link), find_model(pair.drafter).shape.num_layers
     gpus = Gpus(PROFILES[given.profile], target.shape.num_layers, layers, slowdown=given.slowdown)
-    uplink = _slowed(setting.uplink, given.slowdown)
+    uplink = settings.slowed(setting.uplink, given.slowdown)
     answers: dict[Mode, list[Answer]] = {mode: [] for mode in modes}
     free_workers = asyncio.Semaphore(given.parallel)
 
@@ -117,11 +117,6 @@ async def main(arguments: Sequence[str]) -> None:
     if not given.exact:
         tables.append(_adaptive_table(answers))
     Console(width=settings.TABLE_WIDTH).print(*tables, caption)
-
-
-def _slowed(uplink: Uplink, factor: int) -> Uplink:
-    times = {name: factor * getattr(uplink, name) for name in ("delay_ms", "jitter_ms", "queue_ms")}
-    return replace(uplink, mbit=uplink.mbit and uplink.mbit / factor, **times)
 
 
 async def _ask_dsd(

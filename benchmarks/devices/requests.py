@@ -25,6 +25,7 @@ class Request:
     decode: Sequence[Piece]
     traffic: Sequence[Traffic]
     """What each machine sent and received meanwhile."""
+    token_ids: Sequence[int]
 
     @classmethod
     def of(cls, reply: Mapping[str, Any], pieces: Sequence[Piece], traffic: Sequence[Traffic]) -> "Request":
@@ -35,7 +36,8 @@ class Request:
             # A stage on the client's machine may begin the next pass before the client has read its clock.
             middle = piece.started + piece.device_seconds / 2
             (prefill if middle < first_token_at else decode).append(piece)
-        return cls(reply["stats"], [entry["log_prob"] for entry in reply.get("logprobs", ())], prefill, decode, traffic)
+        log_probs = [entry["log_prob"] for entry in reply.get("logprobs", ())]
+        return cls(reply["stats"], log_probs, prefill, decode, traffic, reply["token_ids"])
 
     @property
     def ttft_seconds(self) -> float:

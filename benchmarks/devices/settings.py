@@ -2,7 +2,7 @@
 
 import argparse
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import product
 from pathlib import Path
 
@@ -33,6 +33,12 @@ class Setting:
 
     def __str__(self) -> str:
         return f"{self.profile}, " + (f"{self.machines} machines, {self.link}" if self.machines > 1 else "1 machine")
+
+
+def slowed(uplink: Uplink, factor: int) -> Uplink:
+    """Return a link whose times are all `factor` times as long."""
+    times = {name: factor * getattr(uplink, name) for name in ("delay_ms", "jitter_ms", "queue_ms")}
+    return replace(uplink, mbit=uplink.mbit and uplink.mbit / factor, **times)
 
 
 def step_parser(step: str, description: str | None) -> argparse.ArgumentParser:

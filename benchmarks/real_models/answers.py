@@ -1,161 +1,237 @@
-"""Seconds per answer under adaptive acceptance: sampled answers, to their natural end, paired with exact ones.
+"""The speed, length and KL divergence of whole sampled answers under adaptive acceptance, paired with exact ones.
 
-    OMP_NUM_THREADS=1 python -m benchmarks real_models answers --data DIR --time 2 --tokens 48     on an idle machine; optional
-    python -m benchmarks real_models answers --data DIR --bf16
-    python -m benchmarks real_models answers --data DIR --dataset mt_bench --chains --target FILE --drafters FILE ...
+    python -m benchmarks real_models answers --family granite
+    python -m benchmarks real_models answers --dataset mt_bench --data DIR
+    python -m benchmarks real_models answers --live --prompts 4 --tokens 96          on an idle machine
 
-The second command computes the answers without a network, and prints their length, accuracy, KL divergence and time. It
-resumes, and a lower --prompts reports on what is finished. The time is replayed on three simulated homes with GPUs, and also
-with this machine's CPU if the first command has run. That one times passes of the quantised models, and a few answers live.
-A drafter with another tokenizer is translated, as a client would do it; the replay does not charge its further passes.
-Ratios are those of the means, and all intervals are paired, at 95 %.
+The answers are computed in batches without a network, and their time is replayed on three simulated homes with GPUs. The speed
+"on the same text" replays an answer again with its relaxed drafts rejected. That is precise, but blind to what a changed word
+does to later drafts. The speeds "against the exact answers" include this, and vary with the texts. A drafter with another
+tokenizer is translated, as a client would do it; the replay does not charge its further passes.
+
+The models' outputs are saved under --out, so the same command resumes. With --live, real nodes answer on emulated homes, and
+the same texts are replayed; delete live.json there after changing the rule. Intervals are at 95 %, bootstrapped over prompts.
 """
 
 import argparse
 import asyncio
+import math
 import sys
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import closing
-from itertools import groupby, product
+import time
+from collections.abc import Sequence
+from contextlib import closing, suppress
+from dataclasses import replace
+from itertools import product
 from pathlib import Path
 from statistics import fmean
 
-import numpy as np
-
 from benchmarks.option_types import list_of, not_negative, positive
-from benchmarks.real_models.cpu_times import DRAFTER_ROWS, ROWS, CpuTimes, live_answers, pass_times
-from benchmarks.real_models.divergence import quantised_divergence, relaxed_divergence
+from benchmarks.real_models.divergence import quantised_divergence
 from benchmarks.real_models.intervals import ratio_of_means, ratio_of_rates
-from benchmarks.real_models.model_files import PUBLISHER, Pair, model_file
-from benchmarks.real_models.prompts import Prompt, load_prompts, read_records
+from benchmarks.real_models.live_answers import LIVE_SEED, RULES, DraftsAlong, LiveAnswers, LiveSettings
+from benchmarks.real_models.measured_answers import INTERVAL, MeasuredAnswer, divergence_text, print_speeds, print_text
+from benchmarks.real_models.model_files import PAIRS, PUBLISHER, Pair, model_file
+from benchmarks.real_models.prompts import PROSE, Prompt, load_prompts, read_records, read_texts
 from benchmarks.real_models.quality import load_batched, load_whole, print_accuracy
-from benchmarks.real_models.quality_answers import SAMPLED_TEMPERATURE, Answer, Follower
+from benchmarks.real_models.quality_answers import SAMPLED_TEMPERATURE, Follower
 from benchmarks.real_models.recorded_drafters import Drafter, TranslatedDrafter
-from benchmarks.real_models.recording import Position, Reader, Recording, finish_all
-from benchmarks.real_models.replay import THREE_HOMES, cpu_homes, replayed_seconds
+from benchmarks.real_models.recording import Reader, Recording, finish_all
+from benchmarks.real_models.replay import replayed_seconds
 from dsd_client.session.relaxation import AcceptanceOptions
 from dsd_client.target_model import TargetModel
 from dsd_core.backends.draft_vocabulary import translator_for
 from dsd_core.backends.find import find_model
 from dsd_core.backends.siblings import vocabulary_of
-from dsd_core.decoding.choice.acceptance import Adaptive
+from dsd_core.decoding.choice.acceptance import TOLERANCE_NATS
 from dsd_core.decoding.choice.importance import CLASSES_UNKNOWN
 from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.decoding.choice.zones import Zones
-from dsd_core.decoding.drafting.contexts import CANDIDATES, Candidates
-from dsd_core.decoding.drafting.shortlist import Shortlist
+from dsd_core.decoding.drafting.contexts import CANDIDATES
 from dsd_core.decoding.drafting.translation.translator import Translator
-from dsd_core.decoding.frames import Verdict
-from dsd_core.decoding.ids import TokenId
 from dsd_core.model.interface import Span
 from dsd_core.model.token_classes import key_tokens, token_texts
-from testbed.emulation.gpu_world import Gpus
 
-DIVERGENCE_STRIDE = 16
-"""The KL divergence is estimated at one position in so many."""
-Pairs = Sequence[tuple["MeasuredAnswer", "MeasuredAnswer"]]
-"""Each problem's exact answer, and its answer at one tolerance."""
-
-
-class MeasuredAnswer(Answer):
-    """An answer that also measures how far its rule moves the target's distribution. Tolerance 0 is exact."""
-
-    def __init__(
-        self,
-        prompt: Prompt,
-        rule: Adaptive,
-        pair: Pair,
-        zones: Zones,
-        target: TargetModel,
-        max_tokens: int,
-        drafter: Drafter | TranslatedDrafter,
-    ) -> None:
-        super().__init__(prompt, rule, SAMPLED_TEMPERATURE, pair, zones, target, max_tokens, drafter)
-        self.tolerance = rule.most
-        self.kl_bound = 0.0
-        self.divergences: list[float] = []
-        self._replayed: dict[tuple[str, str], float] = {}
-
-    def _append(self, target: Position, candidates: Candidates) -> None:
-        if self.tolerance and (len(self.tokens) + self.prompt.index) % DIVERGENCE_STRIDE == 0:
-            drafter, chance = self._drafter.log_probs, np.random.default_rng([self.prompt.index, len(self.tokens)])
-            self.divergences.append(relaxed_divergence(target, drafter, self.temperature, self.tolerance, self._commit, chance))
-        super()._append(target, candidates)
-        self.kl_bound += self._rule.kl_bound(target.verdict, self.tokens[-1])
-
-    def _commit(self, said: Verdict, shortlist: Shortlist) -> TokenId:
-        belief = self._drafter.sharpness.believe(shortlist, self.temperature)
-        return self._accepted(said, belief.candidates(self._drafter.candidates))
-
-    def seconds(self, name: str, homes: Gpus, mode: str) -> float:
-        """Return the replayed time on the `homes` of that `name`."""
-        if (name, mode) not in self._replayed:
-            self._replayed[name, mode] = replayed_seconds(self.completion, self.drafts, mode, homes)
-        return self._replayed[name, mode]
+FAMILIES = {"smollm2": (PUBLISHER, "SmolLM2-1.7B-Instruct"), "granite": ("ibm-granite", "granite-3.1-1b-a400m-instruct")}
+"""The publisher and name of each target."""
+TUNING_PROMPTS = 20
+"""The rule was tuned on so many prompts of each published dataset, and on none of the prose."""
+RESUME = "the time is up; run the same command again to continue"
 
 
 async def main(arguments: Sequence[str]) -> None:
     given = _parser().parse_args(arguments)
-    target = TargetModel.load(given.target)
-    prompts = load_prompts(given.data, [given.dataset], range(given.first - 1, given.first - 1 + given.prompts), target)
-    times_path = given.out / "cpu_times.json"
-    if given.time:
-        (await _measure_times(given, prompts[: given.time])).save(times_path)
-        return
-    times = CpuTimes.read(times_path) if times_path.exists() else None
-    classes = key_tokens(target.tokenizer, target.shape.vocab_size) or CLASSES_UNKNOWN
-    texts = token_texts(target.tokenizer, target.shape.vocab_size)
-    translators = {name: translator_of(name, target) for name in given.drafters}
-    candidates, modes = (1, ("blocking", "chains")) if given.chains else (CANDIDATES, ("blocking", "default"))
-
-    def answer(prompt: Prompt, name: str, tolerance: float) -> MeasuredAnswer:
-        rule, zones = AcceptanceOptions("adaptive", tolerance).rule(1.0, classes), Zones(texts, prompt.tokens)
-        drafter: Drafter | TranslatedDrafter = Drafter(SAMPLED_TEMPERATURE, candidates)
-        if translator := translators[name]:
-            drafter = TranslatedDrafter(translator, ChoiceRule(prompt.sampling(SAMPLED_TEMPERATURE)), candidates)
-        return MeasuredAnswer(prompt, rule, Pair(given.target, name), zones, target, given.tokens, drafter)
-
-    def load(name: str) -> Span:
-        return load_batched(name, "bf16") if given.bf16 and not name.endswith(".gguf") else load_whole(name)
-
-    arms = {arm: [answer(prompt, *arm) for prompt in prompts] for arm in product(given.drafters, (0.0, *given.tolerances))}
+    read_texts(given.data, given.dataset)  # Fail before gigabytes are downloaded.
+    _make_missing_models(given)
     with closing(Recording(given.out / f"positions{'_bf16' * given.bf16}.sqlite")) as recording:
-        await _finish(load, list(zip(*arms.values(), strict=True)), recording)
+        run = _Run(given, recording)
+        await (run.live() if given.live else run.replayed())
+
+
+class _Run:
+    """One call's target and prompts, and the time that it may still compute."""
+
+    def __init__(self, given: argparse.Namespace, recording: Recording) -> None:
+        self._given = given
+        self._recording = recording
+        self._deadline = time.monotonic() + 60 * given.minutes
+        self._target = TargetModel.load(given.target)
+        first_untuned = 0 if given.dataset == PROSE else TUNING_PROMPTS
+        first = given.first - 1 if given.first else first_untuned
+        self._prompts = load_prompts(given.data, [given.dataset], range(first, first + given.prompts), self._target)
+        self._translators = {name: translator_of(name, self._target) for name in given.drafters}
+        self._candidates = 1 if given.chains else CANDIDATES
+
+    async def replayed(self) -> None:
+        """Compute the answers of every drafter and tolerance, and print the figures of those that are finished."""
+        given, arms = self._given, self._new_answers()
+        finished = await self._finish(list(zip(*arms.values(), strict=True)))
+        if not finished:
+            return
         for (drafter, tolerance), answers in arms.items():
-            pairs = list(zip(arms[drafter, 0.0], answers, strict=True))
-            _print_text(f"{Path(drafter).name}, tolerance {tolerance:g}", pairs)
+            pairs = list(zip(arms[drafter, 0.0], answers, strict=True))[:finished]
+            print_text(f"{given.dataset}, {Pair(given.target, drafter)}, tolerance {tolerance:g}", pairs)
             if given.dataset == "gsm8k":
                 print_accuracy(read_records(given.data, "gsm8k"), pairs)
-            homes = {"GPUs": THREE_HOMES} | ({"CPUs": _cpu_homes(times, given.target, drafter)} if times else {})
-            _print_seconds(pairs, homes, modes)
-        if given.quantised_prompts:
-            exact = arms[given.drafters[0], 0.0][: given.quantised_prompts]
-            await _print_quantised(given, exact, load, recording)
-        if times:
-            await _print_live(given, times, {prompt.index: prompt for prompt in prompts}, load, recording)
+            for mode in ("blocking", "chains" if given.chains else "default"):
+                print_speeds(pairs, mode)
+        if given.unquantised:
+            answers = arms[given.drafters[0], given.tolerances[0]][: min(finished, given.quantised_prompts)]
+            await self._print_quantised([each for each in answers if each.sampled])
+
+    async def live(self) -> None:
+        """Time answers on emulated homes, and print them beside the replay of the same texts."""
+        given, drafter = self._given, self._given.drafters[0]
+        pair = Pair(given.target, drafter)
+        settings = LiveSettings(pair, given.tolerances[0], self._candidates, given.tokens, given.slowdown)
+        saved = LiveAnswers(given.out / "live.json", settings)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(self._deadline - time.monotonic()):
+                await saved.measure(self._prompts)
+        prompts = [prompt for prompt in self._prompts if all(saved.get(prompt, rule) for rule in RULES)]
+        if len(prompts) < len(self._prompts):
+            print(RESUME, file=sys.stderr)
+        if not prompts:
+            return
+        self._deadline = math.inf  # The drafts for the replay take seconds.
+        live_rates, replayed_rates = {}, {}
+        for rule in RULES:
+            answers = [answer for prompt in prompts if (answer := saved.get(prompt, rule))]
+            seeded = [replace(prompt, index=LIVE_SEED) for prompt in prompts]
+            readers = [
+                DraftsAlong(prompt, answer.completion, drafter, self._drafter(prompt, drafter))
+                for prompt, answer in zip(seeded, answers, strict=True)
+            ]
+            await self._finish([[each] for each in readers])
+            lengths, seconds = [len(each.completion) for each in answers], [each.seconds for each in answers]
+            replayed = [
+                replayed_seconds(answer.completion, reader.drafts, "blocking")
+                for answer, reader in zip(answers, readers, strict=True)
+            ]
+            live_rates[rule] = list(zip(lengths, seconds, strict=True))
+            replayed_rates[rule] = list(zip(lengths, replayed, strict=True))
+            print(
+                f"{given.dataset}, {pair}, {rule}, live in blocking: {sum(lengths)} tokens,",
+                f"{sum(each.relaxed for each in answers) / sum(lengths):.1%} relaxed;",
+                f"{1000 * sum(seconds) / sum(lengths):.1f} ms a token,",
+                f"{INTERVAL.format(*ratio_of_means(seconds, replayed))} times the replay;",
+                f"CPU overrun {fmean(each.overrun for each in answers):.2f}",
+            )
+        for name, rates in (("live", live_rates), ("replayed", replayed_rates)):
+            print(f"  {name}: {INTERVAL.format(*ratio_of_rates(rates['adaptive'], rates['exact']))} times the exact speed")
+
+    def _new_answers(self) -> dict[tuple[str, float], list[MeasuredAnswer]]:
+        """Return an unwritten answer to each prompt, for each drafter and tolerance."""
+        given, target = self._given, self._target
+        classes = key_tokens(target.tokenizer, target.shape.vocab_size) or CLASSES_UNKNOWN
+        texts = token_texts(target.tokenizer, target.shape.vocab_size)
+
+        def answer(prompt: Prompt, name: str, tolerance: float) -> MeasuredAnswer:
+            rule, zones = AcceptanceOptions("adaptive", tolerance).rule(1.0, classes), Zones(texts, prompt.tokens)
+            drafter = self._drafter(prompt, name)
+            return MeasuredAnswer(prompt, rule, Pair(given.target, name), zones, target, given.tokens, drafter)
+
+        arms = product(given.drafters, (0.0, *given.tolerances))
+        return {arm: [answer(prompt, *arm) for prompt in self._prompts] for arm in arms}
+
+    def _drafter(self, prompt: Prompt, name: str) -> Drafter | TranslatedDrafter:
+        if translator := self._translators[name]:
+            return TranslatedDrafter(translator, ChoiceRule(prompt.sampling(SAMPLED_TEMPERATURE)), self._candidates)
+        return Drafter(SAMPLED_TEMPERATURE, self._candidates)
+
+    async def _print_quantised(self, answers: Sequence[MeasuredAnswer]) -> None:
+        """Compare the target with its unquantised model, at the positions at which the rule's divergence was estimated."""
+        followers = [Follower(each.prompt, list(each.sampled), each.temperature, self._given.unquantised) for each in answers]
+        finished = await self._finish([[each] for each in followers])
+        if not finished:
+            return
+        quantising = [
+            [
+                quantised_divergence(*both, SAMPLED_TEMPERATURE)
+                for both in zip(follower.positions, answer.sampled.values(), strict=True)
+            ]
+            for answer, follower in zip(answers[:finished], followers, strict=False)
+        ]
+        relaxing = [each.divergences for each in answers[:finished]]
+        print(f"at the same {sum(map(len, relaxing))} positions of {finished} answers, tolerance {answers[0].tolerance:g}:")
+        print(f"  relaxing: {divergence_text(relaxing)}")
+        print(f"  quantising {Path(self._given.unquantised).name}: {divergence_text(quantising)}")
+
+    async def _finish(self, groups: Sequence[Sequence[Reader]]) -> int:
+        """Compute until the time is up, and return the number of leading groups that are finished.
+
+        Later groups are left out even if they are finished, since that would favour short answers.
+        """
+        reported = None
+        with closing(finish_all(self._load, groups, self._recording)) as passes:
+            for finished in passes:
+                if finished != reported:
+                    print(f"the first {finished} of {len(groups)} are finished", file=sys.stderr)
+                    reported = finished
+                if finished < len(groups) and time.monotonic() >= self._deadline:
+                    print(RESUME, file=sys.stderr)
+                    return finished
+                await asyncio.sleep(0)  # Lets a signal end the run.
+        return len(groups)
+
+    def _load(self, name: str) -> Span:
+        return load_batched(name, "bf16") if self._given.bf16 and not name.endswith(".gguf") else load_whole(name)
 
 
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         "python -m benchmarks real_models answers", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    target, *drafters = (f"{PUBLISHER}/SmolLM2-{size}-Instruct" for size in ("1.7B", "135M", "360M"))
     add = parser.add_argument
-    add("--data", type=Path, required=True, metavar="DIR", help="a directory with the dataset's file")
-    add("--dataset", choices=("gsm8k", "mt_bench"), default="gsm8k", help="(%(default)s)")
+    add("--dataset", choices=(PROSE, "mt_bench", "gsm8k"), default=PROSE, help="prose needs no --data (%(default)s)")
+    add("--data", type=Path, default=Path(), metavar="DIR", help="a directory with the dataset's file")
+    add("--family", choices=FAMILIES, default="smollm2", help="the target, in Q4_K_M (%(default)s)")
+    add("--target", metavar="MODEL", help="a model of your own instead: on the hub, or a GGUF file")
+    add("--unquantised", metavar="MODEL", help="the model from which --target was quantised")
+    add("--drafters", type=list_of(str), metavar="MODEL,...", help=f"({PAIRS['main'].drafter})")
     add("--chains", action="store_true", help="draft one candidate per position, as for a hybrid model")
-    add("--target", default=target, metavar="MODEL", help="on the hub, or a GGUF file (%(default)s)")
-    add("--drafters", type=list_of(str), default=",".join(drafters), metavar="MODEL,...", help="(%(default)s)")
-    add("--tolerances", type=list_of(not_negative), default="0.5,1,2", metavar="NATS,...", help="(%(default)s)")
-    add("--first", type=positive, default=21, metavar="N", help="the first problem; the rule was tuned on 20 (%(default)s)")
-    add("--prompts", type=positive, default=40, metavar="N", help="(%(default)s)")
+    add("--tolerances", type=list_of(not_negative), default=[TOLERANCE_NATS], metavar="NATS,...", help="(%(default)s)")
+    add("--first", type=positive, metavar="N", help="the first prompt (the first on which the rule was not tuned)")
+    add("--prompts", type=positive, default=20, metavar="N", help="(%(default)s)")
     add("--tokens", type=positive, default=512, metavar="N", help="of each answer, at most (%(default)s)")
-    add("--quantised-prompts", type=int, default=12, metavar="N", help="the exact answers that Q4_K_M scores (%(default)s)")
-    add("--bf16", action="store_true", help="compute Llamas in bfloat16, which is fast on a CPU with AMX")
-    add("--time", type=positive, metavar="N", help="only time passes, and N problems live")
+    add("--quantised-prompts", type=int, default=12, metavar="N", help="that the unquantised model scores (%(default)s)")
+    add("--minutes", type=not_negative, default=math.inf, metavar="N", help="stop computing then, and report what is finished")
+    add("--bf16", action="store_true", help="compute Llamas from the hub in bfloat16, which is fast on a CPU with AMX")
+    add("--live", action="store_true", help="only check the replay on emulated homes, with the first drafter and tolerance")
+    add("--slowdown", type=positive, default=12, metavar="N", help="the factor on all times of --live (%(default)s)")
     add("--models", type=Path, default=Path("build/models"), metavar="DIR", help="GGUF files, reused or made (%(default)s)")
     add("--out", type=Path, default=Path("build/real_models"), metavar="DIR", help="outputs and times (%(default)s)")
     return parser
+
+
+def _make_missing_models(given: argparse.Namespace) -> None:
+    """Fill in the files of the models that were not named, as a home would run them."""
+    publisher, name = FAMILIES[given.family]
+    if not given.target:
+        given.target = str(model_file(given.models, f"{name}-Q4_K_M", publisher))
+        if given.quantised_prompts and not given.live:
+            given.unquantised = str(model_file(given.models, f"{name}-F16", publisher))
+    if not given.drafters:
+        given.drafters = [str(model_file(given.models, PAIRS["main"].drafter))]
 
 
 def translator_of(drafter: str, target: TargetModel) -> Translator | None:
@@ -163,98 +239,3 @@ def translator_of(drafter: str, target: TargetModel) -> Translator | None:
     model = find_model(drafter)
     sizes = model.shape.vocab_size, target.shape.vocab_size
     return translator_for(vocabulary_of(model), target.tokenizer.get_vocab(), sizes=sizes, name=drafter)
-
-
-def _file(given: argparse.Namespace, model: str) -> str:
-    """Return the GGUF file that a home would run: Q4_K_M of the target, and Q8_0 of a drafter."""
-    publisher, _, name = model.rpartition("/")
-    return str(model_file(given.models, f"{name}-{'Q4_K_M' if model == given.target else 'Q8_0'}", publisher))
-
-
-async def _measure_times(given: argparse.Namespace, prompts: Sequence[Prompt]) -> CpuTimes:
-    rows = {given.target: ROWS} | dict.fromkeys(given.drafters, DRAFTER_ROWS)
-    passes = {model: pass_times(_file(given, model), counts) for model, counts in rows.items()}
-    files = _file(given, given.target), _file(given, given.drafters[0])
-    return CpuTimes(passes, await live_answers(*files, prompts, SAMPLED_TEMPERATURE, given.tolerances[-1], given.tokens))
-
-
-def _cpu_homes(times: CpuTimes, target: str, drafter: str) -> Gpus:
-    return cpu_homes(dict(times.passes[target]), dict(times.passes[drafter]))
-
-
-async def _finish(load: Callable[[str], Span], groups: Sequence[Sequence[Reader]], recording: Recording) -> None:
-    for finished, passes in groupby(finish_all(load, groups, recording)):
-        print(f"the first {finished} of {len(groups)} are finished", file=sys.stderr)
-        for _ in passes:
-            await asyncio.sleep(0)  # Lets a signal end the run.
-
-
-def _print_text(title: str, pairs: Pairs) -> None:
-    answers = [each for _, each in pairs]
-    lengths, exact_lengths = ([len(each.completion) for each in side] for side in (answers, [exact for exact, _ in pairs]))
-    firsts = [(drafts[:1], token) for each in answers for drafts, token in zip(each.drafts, each.completion, strict=True)]
-    print(
-        f"{title}: {len(answers)} answers of {fmean(lengths):.0f} tokens,",
-        "{:.2f} ({:.2f} to {:.2f}) times the exact length;".format(*ratio_of_means(lengths, exact_lengths)),
-        f"{sum(each.relaxed for each in answers) / sum(lengths):.1%} relaxed;",
-        f"{sum(draft.token == token for first, token in firsts for draft in first) / sum(lengths):.1%} of first drafts kept;",
-        f"{sum(not each.has_ended for each in answers)} cut off",
-    )
-    if any(each.divergences for each in answers):
-        bound = sum(each.kl_bound for each in answers) / sum(lengths)
-        print(f"  {_divergence([each.divergences for each in answers])}; the reported bound is {bound:.3f}")
-
-
-def _divergence(per_answer: Sequence[Sequence[float]]) -> str:
-    interval = ratio_of_means(list(map(sum, per_answer)), list(map(len, per_answer)))
-    return "KL per token {:.4f} ({:.4f} to {:.4f}) nats".format(*interval)
-
-
-def _print_seconds(pairs: Pairs, homes: Mapping[str, Gpus], modes: Sequence[str]) -> None:
-    exact_lengths, lengths = ([len(each.completion) for each in side] for side in zip(*pairs, strict=True))
-    for name, mode in product(homes, modes):
-        # An answer without a relaxed token is the exact one.
-        exact = [each.seconds(name, homes[name], mode) for each, _ in pairs]
-        seconds = [(each if each.relaxed else other).seconds(name, homes[name], mode) for other, each in pairs]
-        per_token = ratio_of_rates([*zip(lengths, seconds, strict=True)], [*zip(exact_lengths, exact, strict=True)])
-        print(
-            f"  {name}, {mode}: {fmean(seconds):.2f} s an answer, {1000 * sum(seconds) / sum(lengths):.1f} ms a token;",
-            "{:.2f} ({:.2f} to {:.2f}) times the exact speed per answer,".format(*ratio_of_means(exact, seconds)),
-            "{:.2f} ({:.2f} to {:.2f}) per token".format(*per_token),
-            flush=True,
-        )
-
-
-async def _print_quantised(
-    given: argparse.Namespace, answers: Sequence[Answer], load: Callable[[str], Span], recording: Recording
-) -> None:
-    """Score the exact answers' positions with Q4_K_M on llama.cpp."""
-    exact, quantised = (
-        [Follower(each.prompt, each.completion, each.temperature, model) for each in answers]
-        for model in (given.target, _file(given, given.target))
-    )
-    for followers in (exact, quantised):
-        await _finish(load, [[each] for each in followers], recording)
-    divergences = [
-        [quantised_divergence(*both, SAMPLED_TEMPERATURE) for both in zip(one.positions, other.positions, strict=True)]
-        for one, other in zip(exact, quantised, strict=True)
-    ]
-    print(f"Q4_K_M on {len(answers)} exact answers: {_divergence(divergences)}")
-
-
-async def _print_live(
-    given: argparse.Namespace, times: CpuTimes, prompts: Mapping[int, Prompt], load: Callable[[str], Span], recording: Recording
-) -> None:
-    """Replay the answers that were timed live, with the drafts for their own texts."""
-    homes, file = _cpu_homes(times, given.target, given.drafters[0]), _file(given, given.drafters[0])
-    timed = [each for each in times.live if each.index in prompts]
-    followers = [Follower(prompts[each.index], tuple(each.completion), SAMPLED_TEMPERATURE, file) for each in timed]
-    await _finish(load, [[each] for each in followers], recording)
-    for live, follower in zip(timed, followers, strict=True):
-        drafter, drafts = Drafter(SAMPLED_TEMPERATURE), []
-        for count, (position, token) in enumerate(zip(follower.positions, live.completion, strict=True)):
-            drafts.append(drafter.guess(follower.tokens[: len(follower.prompt.tokens) + count], position))
-            drafter.learn(token)
-        replayed = replayed_seconds(live.completion, drafts, "blocking", homes)
-        title = f"problem {live.index + 1}, {live.acceptance}, {len(live.completion)} tokens"
-        print(f"{title}: {live.seconds:.1f} s live, {replayed:.1f} s replayed")

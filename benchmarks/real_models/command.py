@@ -2,7 +2,7 @@
 
     python -m benchmarks real_models [STEP ...] --data DIR
     python -m benchmarks real_models quality --help      what adaptive acceptance costs in log-probability and accuracy
-    python -m benchmarks real_models answers --help      its seconds per sampled answer, and its KL divergence
+    python -m benchmarks real_models answers --help      its speed on whole sampled answers, and its KL divergence
 
     live      run three computing nodes over emulated links, and save each request; needs an idle machine
     report    print the saved results of the selected datasets, temperatures and delays

@@ -1,6 +1,7 @@
 """The KL divergence per token from a target's sampling distribution: of relaxed acceptance, and of a quantised copy."""
 
 from collections.abc import Callable, Mapping
+from statistics import fmean
 
 import numpy as np
 from numpy.typing import NDArray
@@ -11,8 +12,8 @@ from dsd_core.decoding.frames import Candidate, Verdict
 from dsd_core.decoding.ids import ROOT, TokenId
 from dsd_core.wire.codec import MAX_TOP_COUNT_V1
 
-DRAWS = 500
-"""The draws of noise per position. Their sampling error adds up to a few thousandths of a nat to the estimate."""
+DRAWS = 1024
+"""The draws of noise per position."""
 UNRECORDED_LOG_PROB = -50.0
 
 
@@ -27,24 +28,26 @@ def relaxed_divergence(
     """Return KL(committed token ‖ target) at one position, in nats, by deciding it again under fresh noise.
 
     `drafter` has the log-probabilities of its likely tokens. Only the probability that relaxed draws move is estimated; the
-    target's own is known.
+    target's own is known. Finitely many draws overstate a divergence, which a jackknife over their two halves corrects.
     """
     tokens = np.array(list({**target.log_probs, **drafter}))
     log_probs, draft_log_probs = (_sampled(each, tokens, temperature) for each in (target.log_probs, drafter))
     exact = np.exp(log_probs)
-    committed, entropy = exact.copy(), float(-exact @ log_probs)
+    moved, entropy = np.zeros((2, len(tokens))), float(-exact @ log_probs)
     noise = chance.gumbel(size=(DRAWS, len(tokens)))
     is_near_tie = np.diff(np.sort(log_probs + noise)[:, -2:])[:, 0] <= tolerance
-    for draw in noise[is_near_tie]:
-        scores, draft_scores = log_probs + draw, draft_log_probs + draw
+    for draw in np.flatnonzero(is_near_tie):
+        scores, draft_scores = log_probs + noise[draw], draft_log_probs + noise[draw]
         best, drafted = ((-each).argsort()[:MAX_TOP_COUNT_V1] for each in (scores, draft_scores))
         if best[0] == drafted[0]:
             continue
         top = tuple(map(Candidate, tokens[best].tolist(), log_probs[best].tolist(), scores[best].tolist()))
         said = Verdict(ROOT, top[0].token, top[0].score - top[1].score, top, entropy)
-        committed[tokens == commit(said, Shortlist(tokens[drafted], draft_scores[drafted].astype(np.float32)))] += 1 / DRAWS
-        committed[best[0]] -= 1 / DRAWS
-    return _divergence(committed, exact)
+        committed = commit(said, Shortlist(tokens[drafted], draft_scores[drafted].astype(np.float32)))
+        moved[draw % 2, tokens == committed] += 2 / DRAWS
+        moved[draw % 2, best[0]] -= 2 / DRAWS
+    of_halves = fmean(_divergence(exact + half, exact) for half in moved)
+    return 2 * _divergence(exact + moved.mean(axis=0), exact) - of_halves
 
 
 def quantised_divergence(target: Position, quantised: Position, temperature: float) -> float:

@@ -4,11 +4,15 @@ import math
 from collections.abc import Sequence
 from statistics import NormalDist, fmean, stdev
 
+import numpy as np
+from numpy.typing import NDArray
+
 from dsd_client.bench.acceptance_report import PairedLoss
 
 Z_95 = NormalDist().inv_cdf(0.975)
 T_95, T_95_EXCESS = (12.71, 4.30, 3.18, 2.78, 2.57, 2.45, 2.36), 2.7
 """Student's quantiles for 1 to 7 degrees of freedom. For n of them beyond that, Z_95 + T_95_EXCESS / n is within 0.5 %."""
+RESAMPLES = 2000
 
 
 def accuracy_change(paired: PairedLoss) -> tuple[float, float, float]:
@@ -36,17 +40,22 @@ def mean_ratio(ratios: Sequence[float]) -> tuple[float, float, float]:
 
 
 def ratio_of_means(above: Sequence[float], below: Sequence[float]) -> tuple[float, float, float]:
-    """Return the ratio of the means of paired values, and its interval by the delta method."""
-    ratio, scale = fmean(above) / fmean(below), fmean(below)
-    _, low, high = mean_interval([(one - ratio * other) / scale for one, other in zip(above, below, strict=True)])
-    return ratio, ratio + low, ratio + high
+    """Return the ratio of the means of paired values, and its bootstrap interval."""
+    return _percentiles(_resampled_sums(above) / _resampled_sums(below))
 
 
 def ratio_of_rates(above: Sequence[tuple[float, float]], below: Sequence[tuple[float, float]]) -> tuple[float, float, float]:
-    """Return the ratio of two overall rates from paired (amount, time) values, and its interval by the delta method."""
-    columns = [*zip(*above, strict=True), *zip(*below, strict=True)]
-    means = list(map(fmean, columns))
-    shares = zip(*([value / mean for value in column] for column, mean in zip(columns, means, strict=True)), strict=True)
-    _, low, high = mean_interval([amount - time - (other - other_time) for amount, time, other, other_time in shares])
-    ratio = means[0] / means[1] / (means[2] / means[3])
-    return ratio, ratio * (1 + low), ratio * (1 + high)
+    """Return the ratio of two overall rates from paired (amount, time) values, and its bootstrap interval."""
+    amount, time, other_amount, other_time = map(_resampled_sums, (*zip(*above, strict=True), *zip(*below, strict=True)))
+    return _percentiles(amount / time / (other_amount / other_time))
+
+
+def _resampled_sums(values: Sequence[float]) -> NDArray[np.float64]:
+    """Return the sum of `values`, then those of their resamples, shape [1 + RESAMPLES]. A fixed seed keeps the pairs."""
+    picks = np.random.default_rng(0).integers(len(values), size=(RESAMPLES, len(values)))
+    return np.append(math.fsum(values), np.asarray(values, np.float64)[picks].sum(axis=1))
+
+
+def _percentiles(estimates: NDArray[np.float64]) -> tuple[float, float, float]:
+    low, high = np.percentile(estimates[1:], [2.5, 97.5]).tolist()
+    return estimates.item(0), low, high

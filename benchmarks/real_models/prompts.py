@@ -1,4 +1,4 @@
-"""Prompts of GSM8K, HumanEval and MT-Bench, read from the files that their authors publish."""
+"""Prompts of GSM8K, HumanEval and MT-Bench, read from the files that their authors publish, and our own for prose."""
 
 import gzip
 import json
@@ -28,6 +28,8 @@ SOURCES = {
     "mt_bench": "fastchat/llm_judge/data/mt_bench/question.jsonl of github.com/lm-sys/FastChat",
 }
 DATASETS = tuple(FILE_NAMES)
+PROSE, PROSE_FILE = "prose", Path(__file__).with_name("prose_prompts.txt")
+"""Prompts that ask for English prose, one a line. They are model-written, and nothing may be tuned on them."""
 WORKED_EXAMPLES = {
     "A baker fills 4 trays with 6 rolls each and sells 9 rolls. How many are left?": (
         "The baker starts with 4 * 6 = 24 rolls. After selling 9, there are 24 - 9 = 15 left. The answer is 15."
@@ -77,6 +79,8 @@ def _tokenise(dataset: str, text: str, target: TargetModel, two_shot: bool) -> T
 
 def read_texts(directory: Path, dataset: str) -> list[str]:
     """Return a dataset's prompts in file order, except that MT-Bench's categories take turns. Raises UsageError."""
+    if dataset == PROSE:
+        return PROSE_FILE.read_text("utf-8").splitlines()
     categories = defaultdict[str, list[str]](list)
     for record in read_records(directory, dataset):
         match record:

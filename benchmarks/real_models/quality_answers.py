@@ -27,25 +27,23 @@ SAMPLED_TEMPERATURE = 0.7
 
 
 class Follower:
-    """Collects one model's positions along a given completion."""
+    """Collects one model's positions after some beginnings of a known text. They are computed together, as in a prefill."""
 
-    def __init__(self, prompt: Prompt, completion: Prefix, temperature: float, model: str) -> None:
-        self.prompt, self.tokens, self.temperature, self.max_tokens = prompt, prompt.tokens, temperature, len(completion)
+    def __init__(self, prompt: Prompt, prefixes: Sequence[Prefix], temperature: float, model: str) -> None:
+        """`prefixes` include the prompt, and grow in length. There must be at least one."""
+        self.prompt = prompt
+        self.temperature = temperature
+        self.max_tokens = len(prefixes[-1]) - len(prompt.tokens) + 1
         self.models: Mapping[str, int] = {model: 1}
-        self.positions: list[Position] = []
-        self._completion = completion
+        self.contexts = [(model, prefix) for prefix in prefixes]
+        self.positions: Sequence[Position] = ()
 
     @property
     def is_finished(self) -> bool:
-        return len(self.positions) == self.max_tokens
-
-    @property
-    def contexts(self) -> Sequence[tuple[str, Prefix]]:
-        return [(model, self.tokens) for model in self.models]
+        return bool(self.positions)
 
     def advance(self, *positions: Position) -> None:
-        self.tokens += (self._completion[len(self.positions)],)
-        self.positions += positions
+        self.positions = positions
 
 
 class Answer:

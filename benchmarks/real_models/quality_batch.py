@@ -57,8 +57,7 @@ class PrefixTree:
 class Batcher:
     """Runs the rows of many trees through `model` together. All trees begin with `shared`, which is prefilled once."""
 
-    def __init__(self, model: Span, shared: Prefix, row_block: int = ROW_BLOCK) -> None:
-        self._row_block = row_block
+    def __init__(self, model: Span, shared: Prefix) -> None:
         self._model = model
         self._root = PrefixTree(model.reserve(len(shared) + 1), {(): 0})
         self._root.request(shared)
@@ -74,7 +73,7 @@ class Batcher:
     def step(self, trees: Sequence[PrefixTree]) -> None:
         """Compute one pass of pending rows, those of the first trees first."""
         pending = sum(len(tree.pending) for tree in trees)
-        left = min(MAX_ROWS, pending - pending % self._row_block or pending)
+        left = min(MAX_ROWS, pending - pending % ROW_BLOCK or pending)
         taken: dict[PrefixTree, list[Row]] = {}
         for tree in trees:
             while left and tree.pending:

@@ -7,7 +7,7 @@ import hashlib
 import json
 import sqlite3
 from array import array
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from pathlib import Path
@@ -110,7 +110,9 @@ def _key(model: str, tokens: Prefix, reader: Reader) -> bytes:
     return hashlib.sha256(settings.encode() + array("q", tokens).tobytes()).digest()
 
 
-def finish_all(load: Callable[[str], Span], groups: Sequence[Sequence[Reader]], recording: Recording) -> Iterator[int]:
+def finish_all(
+    load: Callable[[str], Span], groups: Sequence[Sequence[Reader]], recording: Recording
+) -> Generator[int, None, None]:
     """Finish all readers. After each pass, yield the number of leading groups that are finished.
 
     A group answers one prompt, and shares its rows until the texts diverge. The models are loaded only if rows are missing.

@@ -14,8 +14,8 @@ from dsd_core.decoding.ids import TokenId
 from dsd_core.decoding.lookahead.one_at_a_time import OneAtATime
 from dsd_core.decoding.lookahead.policy import Lookahead, Plain
 from dsd_core.decoding.lookahead.streaming import Streaming
-from testbed.emulation.gpu_profiles import LINKS, PROFILES, PassTimes, Profile
-from testbed.emulation.gpu_world import FREE_HOST, Gpus, GpuWorld, HostWork
+from testbed.emulation.gpu_profiles import LINKS, PROFILES
+from testbed.emulation.gpu_world import FREE_HOST, Gpus, GpuWorld
 from testbed.emulation.virtual_time import RIGHT, Acceptance
 
 POLICIES: Mapping[str, Callable[[], Lookahead]] = {
@@ -24,15 +24,9 @@ POLICIES: Mapping[str, Callable[[], Lookahead]] = {
     "chains": partial(Streaming, candidates=1),
     "default": Streaming,
 }
-MACHINES, HOP_MS = 3, LINKS["unlimited"].delay_ms
+MACHINES, PROFILE, LINK = 3, PROFILES["dense"], LINKS["unlimited"]
 # The client is in the first home, so three of a round's four hops cross the internet.
-THREE_HOMES = Gpus(PROFILES["dense"], (1 / MACHINES,) * MACHINES, delay=HOP_MS * 3 / 4, host=FREE_HOST)
-"""The default setting of `benchmarks devices acceptance`, which checks the replay live."""
-
-
-def cpu_homes(target: PassTimes, drafter: PassTimes) -> Gpus:
-    """Return THREE_HOMES with a core in place of each GPU, and the usual host work."""
-    return replace(THREE_HOMES, profile=Profile(0, target, drafter), host=HostWork())
+THREE_HOMES = Gpus(PROFILE, (1 / MACHINES,) * MACHINES, delay=LINK.delay_ms * 3 / 4, host=FREE_HOST)
 
 
 class _Replay(GpuWorld):
@@ -51,10 +45,9 @@ class _Replay(GpuWorld):
         ]
 
 
-def replayed_seconds(
-    completion: Sequence[TokenId], drafts: Sequence[Candidates], mode: str, homes: Gpus = THREE_HOMES
-) -> float:
+def replayed_seconds(completion: Sequence[TokenId], drafts: Sequence[Candidates], mode: str) -> float:
     """Return the time from a completion's first token to its last, for a new client in a mode of POLICIES."""
     if len(completion) < 2:
         return 0.0
-    return _Replay(POLICIES[mode](), completion, drafts, homes).run(len(completion)).milliseconds * (len(completion) - 1) / 1000
+    replay = _Replay(POLICIES[mode](), completion, drafts, THREE_HOMES)
+    return replay.run(len(completion)).milliseconds * (len(completion) - 1) / 1000

@@ -10,6 +10,7 @@ from statistics import fmean
 
 import pytest
 
+from benchmarks import real_models
 from benchmarks.baselines.llama_rpc import RpcDrafts, tensor_split
 from benchmarks.devices import main
 from benchmarks.devices.agent_models import DRAFTER_CONTEXT
@@ -245,6 +246,19 @@ async def test_acceptance_reports_the_loss_beside_the_gain(tmp_path, capsys):
     own = ["--modes", "recall", "--exact", "--temperature", "0.7", "--ask", QUESTIONS[0]]
     await main(["acceptance", *files, *sizes.split(), *own])
     assert [(row[0], row[2]) for row in rows_of(capsys.readouterr().out)] == [("recall", "1.00")]
+
+
+async def test_live_answers_are_compared_with_their_replay_and_are_saved(tmp_path, capsys, monkeypatch):
+    target, drafter = f"{toy_model.TARGET_NAME}:Q8_0", f"{toy_model.DRAFTER_NAME}:Q8_0"
+    command = ["answers", "--live", "--target", target, "--drafters", drafter, "--out", str(tmp_path)]
+    command += ["--prompts", "1", "--tokens", "8", "--slowdown", "1"]
+    await real_models.main(command)
+    printed = capsys.readouterr().out
+    assert "exact, live in blocking: 8 tokens, 0.0% relaxed" in printed
+    assert [printed.count(each) for each in ("times the replay", "times the exact speed")] == [2, 2]
+    monkeypatch.setattr("benchmarks.real_models.live_answers.emulated_machines", None)
+    await real_models.main(command)
+    assert capsys.readouterr().out == printed
 
 
 async def test_big_moe_compares_a_node_with_llama_cpp_and_with_its_plan(tmp_path, capsys):

@@ -2,6 +2,7 @@
 
 import json
 import math
+import re
 from contextlib import closing
 from itertools import islice, product
 
@@ -14,7 +15,7 @@ from benchmarks.real_models.divergence import quantised_divergence, relaxed_dive
 from benchmarks.real_models.grading import final_number
 from benchmarks.real_models.intervals import accuracy_change, mean_interval, ratio_of_means, ratio_of_rates
 from benchmarks.real_models.model_files import Pair
-from benchmarks.real_models.prompts import Prompt
+from benchmarks.real_models.prompts import Prompt, read_texts
 from benchmarks.real_models.quality import load_batched, load_whole
 from benchmarks.real_models.quality_answers import Answer
 from benchmarks.real_models.quality_batch import Batcher
@@ -36,6 +37,7 @@ from testbed.emulation.verdicts import generate
 from tests.client.drafters.test_translated_drafter import foreign  # noqa: F401
 
 QUESTIONS = ("Question: Tom has 3 apples. He buys 4 more. How many apples does Tom have?\nAnswer:", "Question: Ann")
+MATH = "--dataset gsm8k --tolerances 0.5,1,2"
 PAIR = Pair(str(toy_model.TARGET), str(toy_model.DRAFTER))
 
 
@@ -144,7 +146,9 @@ def test_the_estimated_divergence_is_that_of_a_known_shift():
 
 def test_a_ratio_of_means_is_as_uncertain_as_the_pairs_differ():
     assert ratio_of_means([2, 4, 20], [1, 2, 10]) == pytest.approx((2, 2, 2))
-    assert ratio_of_means([1, 3] * 2, [2] * 4) == pytest.approx([each / 2 for each in mean_interval([1, 3] * 2)])
+    assert ratio_of_means([1, 3] * 2, [2] * 4) == pytest.approx((1, 0.5, 1.5))
+    normal = [each / 2 for each in mean_interval([1, 3] * 200)]
+    assert ratio_of_means([1, 3] * 200, [2] * 400) == pytest.approx(normal, abs=0.005)
 
 
 def test_a_ratio_of_rates_is_uncertain_only_if_the_rates_differ():
@@ -196,12 +200,41 @@ async def test_chat_is_replayed_with_chains_of_a_translated_drafter(target, fore
 async def test_each_tolerance_is_paired_with_the_exact_answers(tmp_path, capsys):
     (tmp_path / "test.jsonl").write_text("".join(json.dumps({"question": each, "answer": "7"}) + "\n" for each in QUESTIONS))
     files = ["--target", PAIR.target, "--drafters", PAIR.drafter, "--data", str(tmp_path), "--out", str(tmp_path)]
-    await main(["answers", *files, "--first", "1", "--prompts", "2", "--tokens", "20", "--quantised-prompts", "0"])
+    await main(["answers", *files, "--first", "1", "--prompts", "2", "--tokens", "20", *MATH.split()])
     printed = capsys.readouterr().out
     exact = printed.partition("tolerance 0.5")[0]
-    assert "1.00 (1.00 to 1.00) times the exact length; 0.0% relaxed" in exact
-    assert exact.count("1.00 (1.00 to 1.00) times the exact speed per answer") == 2
+    assert "1.000 (1.000 to 1.000) times the exact length; 0.0% relaxed" in exact
+    assert exact.count("1.000 (1.000 to 1.000) per answer") == 2
+    assert exact.count("1.000 (1.000 to 1.000) times the exact speed on the same text") == 2
     assert printed.count("KL per token") == 3
+
+
+@pytest.mark.faults("benchmarks")
+@pytest.mark.usefixtures("random_text_is_prose")
+async def test_prose_is_measured_beside_quantisation_and_resumes_when_the_time_was_up(tmp_path, capsys, monkeypatch):
+    target, unquantised, drafter = f"{toy_model.TARGET_NAME}:Q8_0", PAIR.target, PAIR.drafter
+    command = ["answers", "--target", target, "--unquantised", unquantised, "--drafters", drafter, "--out", str(tmp_path)]
+    command += ["--prompts", "3", "--tokens", "32", "--tolerances", "20", "--chains"]
+    await main([*command, "--minutes", "0"])
+    interrupted = capsys.readouterr()
+    assert not interrupted.out
+    assert "run the same command again" in interrupted.err
+
+    await main(command)
+    printed = capsys.readouterr().out
+    exact, relaxed = map(float, re.findall(r"blocking: .*; (\S+) \(.*\) times the exact speed on the same text", printed))
+    assert exact == 1 < relaxed
+    rule, same_positions, quantising = map(float, re.findall(r"KL per token (\S+)", printed))
+    assert rule == same_positions > quantising > 0
+
+    monkeypatch.setattr("benchmarks.real_models.answers.load_whole", None)
+    await main(command)
+    assert capsys.readouterr().out == printed, "and no model was loaded"
+
+
+def test_the_prose_prompts_need_no_download_and_all_differ(tmp_path):
+    prompts = read_texts(tmp_path, "prose")
+    assert len(set(prompts)) == len(prompts) >= 48
 
 
 @pytest.mark.faults("benchmarks")

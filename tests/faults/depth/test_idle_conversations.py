@@ -1,5 +1,8 @@
 """Without kv_rows, idle conversations leave the card before a short request, where that repays the copies."""
 
+import asyncio
+
+import numpy as np
 import pytest
 
 from dsd_core.backends.llama_cpp.recurrent.checkpoints import PROMPT_TAIL
@@ -88,3 +91,22 @@ async def test_conversations_that_share_a_system_prompt_leave_only_if_the_budget
         charge(monkeypatch, machine, node, DEAR)
         assert (await cells_of_turn(machine, Agent(client, 4), 13) == 256) == (cache_tokens is None)
         assert len(node.service._kv_allocator.kept) == 4
+
+
+async def test_an_abandoned_conversation_stops_slowing_passes_and_returns_between_them(rig):
+    async with serving(rig, DENSE) as (machine, node, client):
+        agent, chat, allocator = Agent(client, 1), Agent(client, 2), node.service._kv_allocator
+        await agent.turn(20_000)
+        await chat.turn(100)
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(idle_prefixes, "ABANDONED_SECONDS", 1e-6)
+            await allocator.drop_expired(asyncio.get_running_loop().time())
+        machine.card.reset_counts()
+        assert await chat.turn(10) == 0
+        assert max(each.cells for each in machine.card.counts().passes) == 256
+
+        turn, uploaded = asyncio.create_task(agent.turn(10)), []
+        while not turn.done():
+            uploaded.append(await node.engine.run(lambda: machine.card.counts().up.kv.nbytes))
+        assert await turn == 0
+        assert 0 < max(np.diff(uploaded)) <= node.engine.span.kv_bytes(2 * 1024), "no other job waits for more"

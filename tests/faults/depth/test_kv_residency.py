@@ -10,7 +10,6 @@ from dsd_client import Client
 from dsd_core.backends.llama_cpp.recurrent.checkpoints import PROMPT_TAIL
 from dsd_core.errors import OutOfCapacity
 from dsd_core.model.prefix_archive import BLOCK_TOKENS
-from dsd_node.stage import idle_prefixes
 from dsd_node.stage.disk import cache
 from testbed.emulation.virtual_gpu.card import GIB, MIB
 from testbed.emulation.virtual_gpu.machine import mac, pc
@@ -123,25 +122,6 @@ async def test_a_first_prefill_downloads_only_its_hidden_states(rig, new_swarm):
     ratio = sum(machine.card.counts().down.nbytes for machine in machines) / (15_000 * 4 * node.engine.span.hidden_size)
     print(f"downloaded {ratio:.3f} times the hidden states")
     assert 1 <= ratio <= 1.1
-
-
-async def test_an_abandoned_conversation_stops_slowing_passes_and_returns_between_them(rig):
-    async with serving(rig, DENSE) as (machine, node, client):
-        agent, chat, allocator = Agent(client, 1), Agent(client, 2), node.service._kv_allocator
-        await agent.turn(20_000)
-        await chat.turn(100)
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(idle_prefixes, "ABANDONED_SECONDS", 1e-6)
-            await allocator.drop_expired(asyncio.get_running_loop().time())
-        machine.card.reset_counts()
-        assert await chat.turn(10) == 0
-        assert max(each.cells for each in machine.card.counts().passes) == 256
-
-        turn, uploaded = asyncio.create_task(agent.turn(10)), []
-        while not turn.done():
-            uploaded.append(await node.engine.run(lambda: machine.card.counts().up.kv.nbytes))
-        assert await turn == 0
-        assert 0 < max(np.diff(uploaded)) <= node.engine.span.kv_bytes(2 * 1024), "no other job waits for more"
 
 
 async def test_an_idle_card_gets_its_memory_back(rig):

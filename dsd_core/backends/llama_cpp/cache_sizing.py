@@ -37,6 +37,8 @@ CHEAP_EVICTION_SHARE = 1 / 8
 """Prefixes of up to this share of a GPU's contents are evicted, where a resize would copy all of it."""
 MAX_DISPLACING_FACTOR = 1.25
 """The multiple of its need that a KV cache may take from other programs. At 1, every turn would copy the whole conversation."""
+CELL_INDEX_BYTES = 4
+"""With llama.cpp's kv_rows, a pass has a list of cells for each sequence, and reserves it for the whole KV cache."""
 
 MIN_COPY_BYTES_PER_SECOND = 50e6
 """The lowest expected speed of a KV cache's way to host memory and back, as on a host that pages. It sets the timeouts."""
@@ -61,6 +63,7 @@ class ResizingSpan(SharedCacheSpan):
     _size: CacheSize
     _allocated_bytes: int
     _initial_cells: int
+    _initial_sequences: int
     _is_shrunk: bool
     _planned_cells = 0
     """The cells that a GPU gets whenever its KV cache is allocated, as far as they fit; 0 to follow the sessions."""
@@ -192,10 +195,16 @@ class ResizingSpan(SharedCacheSpan):
     def _fits(self, size: CacheSize, copied_bytes: int) -> bool:
         """Return whether a KV cache of this size fits in memory, with a temporary host copy of its contents."""
         nbytes, allocated = self._cache_bytes(size), self._allocated_bytes
+        with_lists = nbytes + self._cell_list_bytes(size), allocated + self._cell_list_bytes(self._size)
         # The copy is made before a larger cache is freed.
-        return self._offload.fits(nbytes, allocated, copied_bytes) and (
+        return self._offload.fits(*with_lists, copied_bytes) and (
             nbytes >= allocated or not self._offload.counts_host or fits_in_host_memory(copied_bytes)
         )
+
+    def _cell_list_bytes(self, size: CacheSize) -> int:
+        """Return what kv_rows adds to the GPUs' compute buffers for the sequences beyond those that a span loads with."""
+        further_sequences = max(0, size.sequences - self._initial_sequences)
+        return CELL_INDEX_BYTES * size.cells * further_sequences * len(self._gpus) * self._has_kv_rows
 
     def _is_affordable(self, size: CacheSize, copied_bytes: int, needed: CacheSize | None = None) -> bool:
         """Return whether a KV cache of this size may be allocated, although only a smaller one is `needed`, or none yet."""

@@ -53,7 +53,7 @@ class SharedCacheSpan(SwappingSpan):
     _sequences: Planner
     _sampling: BatchSampling
     _block_tokens: int
-    _has_kv_rows: bool
+    _has_kv_rows = False
     draft_head: LlamaHead | None
 
     def __init__(self, file: SpanFile) -> None:

@@ -233,7 +233,7 @@ async def test_free_text_computes_no_mask_in_the_client(clients, prompt, monkeyp
 
 
 @pytest.mark.sampled("grammars")
-@pytest.mark.parametrize("acceptance", [{}, {"acceptance": "adaptive", "tolerance": 1.0}], ids=["exact", "relaxed"])
+@pytest.mark.parametrize("acceptance", [{}, {"acceptance": "adaptive", "latency_factor": 0.5}], ids=["exact", "relaxed"])
 @pytest.mark.parametrize("is_filtered", [True, False], ids=["filtered", "sent"])
 async def test_a_forbidden_draft_is_never_committed(clients, prompt, monkeypatch, is_filtered, acceptance):
     answers, allows = [], Guide.allows

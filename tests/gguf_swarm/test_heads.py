@@ -151,7 +151,7 @@ async def test_the_head_is_rewound_after_relaxed_tokens_and_a_replaced_completio
     assert_as_unsplit(headed, drafted)
 
 
-@pytest.mark.parametrize(("options", "are_skipped"), [({}, True), ({"acceptance": "fixed", "tolerance": 1.0}, False)])
+@pytest.mark.parametrize(("options", "are_skipped"), [({}, True), ({"acceptance": "fixed", "latency_factor": 0.5}, False)])
 async def test_refuted_drafts_get_verdicts_only_if_they_may_still_be_committed(client, monkeypatch, options, are_skipped):
     refuted, prunes, step = [], [], Session.step
 

@@ -17,7 +17,7 @@ from dsd_core.decoding.lookahead.replica_account import ReplicaAccount
 from dsd_core.decoding.lookahead.streaming import Streaming
 from dsd_core.errors import NoPeers, OutOfCapacity, PeerLost, PromptTooLong, Refused
 from dsd_core.membership.ids import PeerId
-from dsd_core.pipelines.failover import search
+from dsd_core.pipelines.failover import sweep
 from dsd_node.limits import retry_hints
 from dsd_node.limits.admission import QUIET_SECONDS, preemption
 from dsd_node.limits.quotas import Limits
@@ -339,8 +339,8 @@ async def test_the_only_lane_may_be_replaced_by_a_pipeline_that_shares_a_stage(
 async def test_missing_lanes_are_searched_for_only_during_a_request(
     new_swarm: InProcessSwarm, target: TinyModel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(search, "RETRY_SECONDS", 0.02)
-    monkeypatch.setattr(search, "MAX_RETRY_SECONDS", 0.02)
+    monkeypatch.setattr(sweep, "RETRY_SECONDS", 0.02)
+    monkeypatch.setattr(sweep, "MAX_RETRY_SECONDS", 0.02)
     looks = Counter[str]()
     open_lane = LaneSource._attempt
 
@@ -385,8 +385,8 @@ async def test_losing_a_lane_interrupts_the_backoff_of_the_standby_search(
             await asyncio.sleep(look_seconds)
 
     monkeypatch.setattr(LaneSource, "_attempt", look)
-    monkeypatch.setattr(search, "RETRY_SECONDS", 600.0)
-    monkeypatch.setattr(search, "MAX_RETRY_SECONDS", 600.0)
+    monkeypatch.setattr(sweep, "RETRY_SECONDS", 600.0)
+    monkeypatch.setattr(sweep, "MAX_RETRY_SECONDS", 600.0)
     node = await new_swarm.start(target, range(LAYERS))
 
     async def reset(_: AnswerStream) -> None:

@@ -6,7 +6,7 @@ import pytest
 
 from dsd_client import Client
 from dsd_core.tasks import cancel_all
-from dsd_node.stage import scheduler, synthetic_pass
+from dsd_node.stage import batch, synthetic_pass
 from dsd_node.stage.calibration import calibrate
 from testbed.emulation.virtual_gpu.card import Card, CardSpec
 from testbed.emulation.virtual_gpu.machine import MachineSpec
@@ -45,7 +45,7 @@ async def test_a_prompt_beside_an_answer_costs_little_more_than_alone(
     card = machine.card
     card.set_time_scale(0)
     clock = CardClock(card, spec, slowdown)
-    for module in (scheduler, synthetic_pass):
+    for module in (batch, synthetic_pass):
         monkeypatch.setattr(module, "time", clock)
     with machine.entered():
         node = await new_swarm.start(model, range(layers))

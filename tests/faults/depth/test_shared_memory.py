@@ -67,7 +67,8 @@ async def test_on_a_full_mac_a_conversation_grows_in_few_steps_and_is_never_pref
         for _ in range(20):
             assert await agent.turn(1000) <= PROMPT_TAIL * (name == HYBRID)
             await chat.turn(10)
-            assert span._cells < 2 * len(agent.prompt)
+            needed = replace(span._size, cells=len(agent.prompt))  # A hybrid's states count too.
+            assert span._cache_bytes(span._size) < 2 * span._cache_bytes(needed)
             sizes.add(span._cells)
         assert 1 < len(sizes) <= 6
 

@@ -15,7 +15,7 @@ from dsd_core.backends.llama_cpp.planning.dry_run import require_loadable
 from dsd_core.backends.llama_cpp.planning.footprint import Footprint
 from dsd_core.backends.llama_cpp.source import find
 from dsd_core.errors import UsageError
-from dsd_core.gguf.recurrent import STATES_PER_SESSION
+from dsd_core.gguf.recurrent import STATES_PER_SESSION, reserved_states
 from dsd_core.gguf.weights import Weights
 from dsd_core.model.memory_options import MemoryOptions
 from dsd_core.pipelines.memory.memory_plan import LARGE_PASS_ROWS
@@ -149,6 +149,8 @@ def test_the_planned_memory_is_what_llama_cpp_allocates(model):
     allocated = allocated_buffers(model.source, tokens, rows)
     of_states = STATES_PER_SESSION * model.whole._window if model.source.cutter.is_recurrent else 0
     planned = sum(parts.cache_bytes(layer, tokens - of_states, 1) for layer in parts.layers)
+    further_checkpoints = reserved_states(is_in_host=True) - STATES_PER_SESSION  # They lie outside llama.cpp's buffers.
+    planned -= further_checkpoints * sum(model.source.cutter.state_bytes[: len(parts.layers)])
     assert planned == pytest.approx(allocated["KV"] + allocated["RS"], rel=0.005)
     masks = Packer(parts).mask_bytes(Demand(tokens, 1, rows))
     if parts.bias_bytes:

@@ -19,7 +19,7 @@ from dsd_core.wire import VERSIONS
 from dsd_core.wire.v1 import stage_pb2
 from dsd_launcher.backup_file import Backup
 from dsd_node.commands.start import serve
-from dsd_node.control import AT_ONCE_FILE, PAUSE_FILE
+from dsd_node.control import AT_ONCE_FILE, PAUSE_FILE, REQUEST_FILE
 from dsd_node.node_config import NodeConfig
 from dsd_node.relay.limits import RelayConfig
 from testbed.simulation.loop import Process
@@ -109,6 +109,7 @@ class Machine:
         if model:
             self.world.models[model.name] = model
         self.config = replace(self.config, model=model and model.name, **settings)
+        (self.data_dir / REQUEST_FILE).unlink(missing_ok=True)  # `dsd up` drops what the last node has not read.
         self.process, self.error, self.state = self.world.new_process(self), None, "loading"
         self._node = self.process.spawn(self._run(self.process))
 

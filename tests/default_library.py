@@ -35,6 +35,12 @@ def default_library(pytestconfig):
         yield Path(named) if named else None
 
 
+@pytest.fixture
+def wheel(monkeypatch):
+    """Run the wheel in this test, as earlier releases do."""
+    monkeypatch.delenv(library.VARIABLE, raising=False)
+
+
 if __name__ == "__main__":
     # make names the groups before it runs them, since MINUTES would cut the build off.
     if any(map(needs_build, sys.argv[1:])):

@@ -6,19 +6,12 @@ import numpy as np
 import pytest
 
 from dsd_client import Client
-from dsd_core.backends.llama_cpp.native import library
 from tests.core.backends.llama_cpp.recurrent.tiny_hybrid import tiny_hybrid
 from tests.faults.gguf.test_disk_prefixes import TEXT
 from tests.releases import ROOT, node, released  # noqa: F401  # a fixture
 
 
-@pytest.fixture
-def same_library(monkeypatch):
-    """Earlier releases run the wheel, and a stored prefix is valid only for the library that has computed it."""
-    monkeypatch.delenv(library.VARIABLE, raising=False)
-
-
-@pytest.mark.usefixtures("same_library")
+@pytest.mark.usefixtures("wheel")  # A stored prefix is valid only for the library that has computed it.
 @pytest.mark.parametrize("released", ["4234d094", "6cc9b577"], indirect=True)
 @pytest.mark.parametrize(("family", "upgraded"), [("qwen35", 0), ("deepseek4", 1)])
 async def test_an_upgraded_stage_continues_from_its_disk_beside_an_old_one(family, upgraded, released, tmp_path):  # noqa: F811

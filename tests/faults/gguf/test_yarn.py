@@ -94,6 +94,7 @@ def test_a_public_swarm_passes_both_settings_on_but_no_template_to_a_client_that
             assert asyncio.run(ask(seed, name)) == ("[tide]", 1024, 2)
 
 
+@pytest.mark.usefixtures("wheel")  # A tiny model has every tensor that the library which writes it knows.
 @pytest.mark.parametrize("released", ["187da2ea"], indirect=True)
 def test_released_peers_never_take_a_scaled_model_for_the_plain_one(released, tmp_path):
     model = ("--model", str(write("qwen3", tmp_path / "tiny.gguf", chat=True)))

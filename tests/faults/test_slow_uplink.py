@@ -14,7 +14,7 @@ from dsd_core.address import Address
 from dsd_core.wire.activations import Activations
 from tests.releases import ROOT, answer, node
 
-pytestmark = pytest.mark.faults("releases")
+pytestmark = [pytest.mark.faults("releases"), pytest.mark.rotating]
 
 TEN_MBITS = 1.25e6
 DELAY_SECONDS = 0.01

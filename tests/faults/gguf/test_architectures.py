@@ -14,6 +14,8 @@ from tests.core.gguf.test_families import Chains, chains  # noqa: F401  # a fixt
 from tests.core.gguf.tiny_models import SLOW, write
 from tests.scale import count
 
+pytestmark = pytest.mark.rotating
+
 ROUNDING = 0.05
 """The error of logits that an f16 KV cache explains. Their spread is about 1, and a wrong state is off by more."""
 SENSITIVE = ("glm-dsa", "deepseek32", "gemma4-e2b")
@@ -22,6 +24,7 @@ prefill changes. Their long runs are compared bit for bit instead."""
 
 
 @pytest.mark.parametrize("family", SLOW)
+@pytest.mark.every_case
 def test_spans_give_the_whole_models_logits_bit_for_bit(chains: Chains, family: str) -> None:  # noqa: F811
     differences = chains.compare(family)
     assert isinstance(differences, dict), differences

@@ -8,6 +8,8 @@ from dsd_client import Client, SamplingParams
 from tests.conftest import eventually
 from tests.releases import QUESTION, RELEASES, ROOT, answer, node
 
+pytestmark = pytest.mark.rotating
+
 TARGET, DRAFTER = "dsd-embedded:Q8_0", "dsd-embedded-drafter:Q8_0"
 MODEL = ("--model", TARGET)
 BEFORE_GROUPS = "60bcc9ec"

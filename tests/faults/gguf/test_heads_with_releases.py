@@ -8,6 +8,8 @@ import pytest
 from tests.core.backends.llama_cpp.heads.tiny_heads import eagle3_for, tiny_target
 from tests.releases import ROOT, answer, node
 
+pytestmark = pytest.mark.rotating
+
 SAMPLED = ("--temperature", "0.8", "--seed", "7")
 OFF = ("--speculation", "off")
 FIXED = ("--speculation", "blocking", "--lookahead", "3", "--head-drafts", "only")

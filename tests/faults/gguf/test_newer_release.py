@@ -31,6 +31,8 @@ from tests.faults.gguf.source_build import library_1_0
 from tests.faults.gguf.test_architectures import ROUNDING
 from tests.releases import ROOT
 
+pytestmark = pytest.mark.rotating
+
 CUTS = {"deepseek41": [3, 6], "inkling2": [], "mistral-large4": [2, 5], "flint": [2, 3, 4, 5, 6], "kolibri1": [2, 3, 4]}
 ALL_TOKENS = MemoryOptions(swa_full=True)
 ALLOCATE = """
@@ -66,6 +68,7 @@ def python(*arguments):
 
 
 @pytest.mark.parametrize("family", SINCE_1_0)
+@pytest.mark.every_case
 def test_exactly_the_cuts_that_match_the_whole_model_are_allowed(family):
     printed = python("-m", "tests.core.gguf.try_cuts", family).stdout
     assert printed.endswith(f"matching: {CUTS[family]}\nallowed by DSD: {CUTS[family]}\n"), printed

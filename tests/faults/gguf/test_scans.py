@@ -9,6 +9,8 @@ from tests.node.stage.test_scans import (  # noqa: F401
     test_a_conversation_stays_on_the_disks_of_two_stages_across_restarts,
 )
 
+pytestmark = pytest.mark.rotating
+
 
 @pytest.fixture(autouse=True, params=["the wheel", "1.0"])
 def each_library(request, monkeypatch):

@@ -80,7 +80,8 @@ class Rebalancer:
         self._last_served: dict[str, range] = {}
         self._before_repair: dict[str, range] = {}
         self._outdone: Set[str] = frozenset()
-        """The stages of the split that this node has last proposed to leave on the evidence of timed requests."""
+        """The stages of the split that this node has last proposed to leave, on the evidence of timed requests or to drop one
+        of them. Another speed test is no reason to return to it."""
         self._aim: Split | None = None
         """The split that this node was part of in the last round."""
         self._team: Split | None = None
@@ -266,7 +267,8 @@ class Rebalancer:
         evidence = SLOWDOWN_ROUNDS if may_be_noise and outlook.serving == split.spans.keys() else 0.0
         if (wanted != me.next_span and now - self._faster_since < evidence) or not self._is_rested(now):
             return Decision(is_planned=True)
-        if me.is_serving and not me.is_provisional:
+        drops_a_stage = not outlook.serving <= split.spans.keys()
+        if me.is_serving and (drops_a_stage or not me.is_provisional):
             self._outdone = outlook.serving
         return self._when_idle(me, Decision(wanted, switch=not me.is_serving, is_planned=True), now)
 

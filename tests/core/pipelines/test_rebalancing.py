@@ -287,3 +287,23 @@ def test_an_idle_swarm_does_not_undo_a_move_for_speed_before_requests_have_timed
     home.run_quickly(4 * int(SLOWDOWN_ROUNDS))
     assert fast.moves == 1
     assert len(fast.record.span) > 30
+
+
+def test_another_speed_test_does_not_bring_back_a_machine_that_an_idle_swarm_has_dropped(monkeypatch):
+    """Beside GPUs that seem as slow as itself, a CPU is worth its longer context."""
+    home = Home(SIZE)
+    gpus = [
+        home.place(Computer(name, 20, CPU.scaled(0.2), gpu="RTX", kv_bytes=1e-5), span)
+        for name, span in (("a", range(12)), ("b", range(12, 24)))
+    ]
+    home.place(Computer("cpu", 20, CPU, kv_bytes=1e-5), range(24, 36))
+    monkeypatch.setattr(home, "_time_requests", lambda node: None)
+    for node in home.nodes.values():
+        node.record = replace(node.record, is_provisional=True)
+        node.published = [node.record]
+    home.run(100)
+    assert sum(len(gpu.record.span) for gpu in gpus) == 36
+    for gpu in gpus:
+        gpu.record = replace(gpu.record, speed=CPU)
+    home.run(400)
+    assert [gpu.moves for gpu in gpus] == [1, 1]

@@ -235,7 +235,15 @@ class PeerDiscovery:
         sample = [contact for contact in known if contact.name in names]
         if all(self._dialler.needs_relay(contact.peer) for contact in sample):  # One dead relay may cut all of them off.
             sample += [contact for contact in known if not self._dialler.needs_relay(contact.peer)][:QUERY_FANOUT]
+        if self.is_unanswered:  # A peer that was loading may be the only one to know the others' new addresses.
+            sample += self._sample_late_contacts(besides=sample)
         return sample
+
+    def _sample_late_contacts(self, besides: Sequence[Contact]) -> list[Contact]:
+        """Return a few of the peers that are not listed as serving."""
+        late = dict.fromkeys(self._dialler.known(self._directory.late_candidates))
+        unasked = [contact for contact in late if contact not in besides and not self._revocations.is_revoked(contact)]
+        return random.sample(unasked, min(len(unasked), QUERY_FANOUT))
 
 
 async def _first_answer(queries: Sequence[Query[Found]], hedge_seconds: float) -> Found | None:

@@ -106,3 +106,19 @@ async def test_a_request_waits_for_a_stage_that_moved_while_the_client_was_idle_
         else:
             await cut_the_power(world, a, b, "restarted")
         assert await outlasts_a_reboot(world, client)
+
+
+@simulated
+async def test_a_peer_that_was_loading_tells_the_new_address_of_the_only_other_one(world):
+    a, b = await start(world, "a", "b")
+    async with world.client(audit=None) as client:
+        await ask(world, client)
+        b.kill()
+        b.computer = replace(b.computer, load_seconds=REBOOT_SECONDS)
+        b.start()
+        await asyncio.sleep(8)
+        await give_up_on(world, client)
+        a.change_address()
+        a.start()
+        await world.until_served()
+        assert await asyncio.wait_for(ask(world, client), 60) < 30

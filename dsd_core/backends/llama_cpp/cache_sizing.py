@@ -21,6 +21,7 @@ from dsd_core.backends.llama_cpp.passes.pass_limit import PassLimit
 from dsd_core.backends.llama_cpp.planning.devices import Device
 from dsd_core.backends.llama_cpp.planning.offload import Offload
 from dsd_core.backends.llama_cpp.shared_cache import SharedCacheSpan
+from dsd_core.backends.llama_cpp.worker import head_cells
 from dsd_core.errors import DsdError, OutOfCapacity
 from dsd_core.model.block_files import fits_in_host_memory
 from dsd_core.model.memory_options import MemoryOptions
@@ -202,9 +203,15 @@ class ResizingSpan(SharedCacheSpan):
         )
 
     def _cell_list_bytes(self, size: CacheSize) -> int:
-        """Return what kv_rows adds to the GPUs' compute buffers for the sequences beyond those that a span loads with."""
+        """Return what kv_rows adds to the GPUs' compute buffers beyond the plan, whose headroom covers the first lists."""
+        if not (self._has_kv_rows and self._gpus):
+            return 0
         further_sequences = max(0, size.sequences - self._initial_sequences)
-        return CELL_INDEX_BYTES * size.cells * further_sequences * len(self._gpus) * self._has_kv_rows
+        indices = size.cells * further_sequences * len(self._gpus)
+        head_grows = self._file.head is not None and not self._file.head.cells
+        if head_grows and self.layout:
+            indices += head_cells.SEQUENCES * max(0, size.cells - self.layout.tokens)
+        return CELL_INDEX_BYTES * indices
 
     def _is_affordable(self, size: CacheSize, copied_bytes: int, needed: CacheSize | None = None) -> bool:
         """Return whether a KV cache of this size may be allocated, although only a smaller one is `needed`, or none yet."""

@@ -21,6 +21,7 @@ def run(*arguments, program=("-m", "tests.simulation")):
 
 
 @pytest.mark.scaled("simulation")
+@pytest.mark.rotating
 @pytest.mark.parametrize("first", range(8, 8 + count(2, 8, 40), SEEDS_PER_TEST))
 def test_random_steps_break_no_invariant(first):
     lines = run("--seed", first, "--seeds", SEEDS_PER_TEST, "--steps", STEPS)

@@ -377,6 +377,7 @@ async def refuse_a_turn_and_resume(world, club):
     club.b.resume()
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("quiet_seconds", [0, 20, 200])
 @pytest.mark.parametrize("asks_after", [1.5, 20])
 @simulated

@@ -21,7 +21,7 @@ pytestmark = pytest.mark.scaled("core")
 
 PROMPT = [5, 6, 7, 40, 41]
 TOKENS = 40
-ANSWERS = count(2, 20)
+ANSWERS = count(2, 5, 20)
 LONGEST_SECONDS = 0.05
 """That anything is held back; more than a round takes."""
 

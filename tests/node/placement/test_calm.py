@@ -69,6 +69,7 @@ async def use_and_rest(world):
     await asyncio.sleep(IDLE_SECONDS)
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("seed", range(6))
 @simulated
 async def test_equal_machines_never_move_although_their_speed_tests_err_by_a_factor_of_three(world, seed):

@@ -44,6 +44,7 @@ def drafter_bytes_at_no_cost(alone, beside, span):
 
 
 @pytest.mark.sampled("sessions")
+@pytest.mark.rotating
 @pytest.mark.parametrize("can_lend", [True, False])
 @pytest.mark.parametrize("machine", [pc(60, ("cuda", 23.2, 800)), pc(4, ("cuda", 23.2, 800)), pc(30)], ids=["PC", "GPU", "CPU"])
 def test_the_general_drafter_costs_a_gguf_model_neither_layers_nor_context(gpt_oss, machine, can_lend, tmp_path):

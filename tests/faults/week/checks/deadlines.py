@@ -30,12 +30,11 @@ class Deadlines:
                 if wait in BY_DESIGN:
                     self._household.counts[f"deadlines expired by design: {wait}"] += 1
                     continue
-                if expiry["cpu_pressure"] > BUSY_PRESSURE and ended_at - began_at < BUSY_SECONDS:
-                    self._household.counts[f"{EXCUSED_BY_LOAD}: {wait}"] += 1
-                    continue
                 absences = self._household.absences
                 is_away = any(other is not pc and left < ended_at and began_at < back for other, left, back in absences)
                 if is_away or self._household.happened.is_starved:
                     self._household.counts[f"deadlines expired with a machine away or without memory: {wait}"] += 1
+                elif expiry["cpu_pressure"] > BUSY_PRESSURE and ended_at - began_at < BUSY_SECONDS:
+                    self._household.counts[f"{EXCUSED_BY_LOAD}: {wait}"] += 1
                 else:
                     yield f"on {pc}, {wait} ran into its deadline after {ended_at - began_at:.0f} s, with all machines healthy"

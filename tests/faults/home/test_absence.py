@@ -205,6 +205,7 @@ def test_a_restarted_gateway_finds_each_conversation_on_its_replica(start):
     assert [chat.turn(8) < DEPTH / 4 for chat in chats] == [True] * 6
 
 
+@pytest.mark.waits
 def test_without_a_spare_requests_wait_for_an_outage_and_for_a_restart(start):
     chat = Chat(swarm := start(["0:6", "6:12"]))
     last = swarm.nodes[1]
@@ -216,6 +217,7 @@ def test_without_a_spare_requests_wait_for_an_outage_and_for_a_restart(start):
     assert any(line.startswith(": waiting: b (layers 6:12)") for line in chat.comments)
 
 
+@pytest.mark.waits
 def test_an_outage_moves_no_layers_to_a_machine_that_has_a_shorter_context(start):
     swarm = start([None, None], ("--memory", "13MB", "--context-length", "8000"))
     first, last = swarm.nodes

@@ -94,6 +94,8 @@ def test_a_node_serves_clients_on_its_lan_if_the_founder_has_no_relay(internet, 
     assert generate(programs, b, "--join", founder.ready["join"])[1][1] == f"{b.ip}:4100"
 
 
+@pytest.mark.rotating
+@pytest.mark.usefixtures("wheel")
 @pytest.mark.parametrize("released", ["4dd0394", "4ee3588"], indirect=True)
 def test_a_released_node_and_client_accept_a_founder_with_many_addresses(internet, programs, released):
     lan = Link(internet)
@@ -108,6 +110,8 @@ def test_a_released_node_and_client_accept_a_founder_with_many_addresses(interne
     assert generate(programs, b, "--join", founder.ready["join"])[0] == tokens
 
 
+@pytest.mark.rotating
+@pytest.mark.usefixtures("wheel")
 @pytest.mark.parametrize("released", ["4dd0394", "4ee3588"], indirect=True)
 def test_the_address_that_reached_a_released_founder_stays_in_use(internet, programs, released):
     a, b, c = tailnet(internet)

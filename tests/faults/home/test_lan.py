@@ -81,7 +81,10 @@ def test_without_multicast_the_message_says_to_add_the_host(internet, programs):
     assert generate(programs, b, "--join", code, "--join", "192.168.7.2")[1] == ["192.168.7.2:4100", "192.168.7.3:4100"]
 
 
-@pytest.mark.parametrize("order", ["founder first", "founder last", "founder killed last"])
+@pytest.mark.rotating
+@pytest.mark.parametrize(
+    "order", ["founder first", "founder last", pytest.param("founder killed last", marks=pytest.mark.every_case)]
+)
 def test_killed_machines_with_new_addresses_find_each_other(internet, programs, order):
     lan, code = Link(internet), JoinCode.generate().encode()
     a, b = lan.host("192.168.7.2/24"), lan.host("192.168.7.3/24")

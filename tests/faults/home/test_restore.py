@@ -23,6 +23,7 @@ def invite(founder, name, *, may_serve=False):
     return Invitations(founder.home / "node").issue(name, may_serve=may_serve).code
 
 
+@pytest.mark.usefixtures("wheel")
 @pytest.mark.parametrize("released", ["60bcc9ec"], indirect=True)
 def test_a_founder_is_restored_at_a_new_address_from_a_backup_of_its_first_minute(lan, released):
     north, east, new, visitor = (lan.machine(name, memory="1") for name in ("north", "east", "new", "visitor"))

@@ -12,6 +12,7 @@ from dsd_node.placement.speed_test import measure_speed
 from tests.core.gguf.tiny_models import write
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("family", ["llama3", "qwen3", "qwen3moe", "gemma3", "gpt-oss", "deepseek2", "lfm2"])
 def test_the_speed_test_reads_no_weights_and_leaves_no_file(family, tmp_path, monkeypatch):
     plan = plan_serving(str(write(family, tmp_path / "model.gguf")), "cpu", "auto", None, ())

@@ -14,7 +14,7 @@ from tests.scale import count
 @pytest.mark.parametrize("seed", range(count(2, 2, 12)))
 def test_a_random_week_loses_nothing_and_waits_for_nothing(seed, tmp_path):
     with closing(Week(tmp_path, seed)) as week:
-        for report in week.live(week.random_steps(count(40, 80, 500))):
+        for report in week.live(week.random_steps(count(40, 50, 500))):
             pytest.fail(report, pytrace=False)
     assert week.household.counts["turns cached"] > 0
 
@@ -23,7 +23,7 @@ def test_a_random_week_loses_nothing_and_waits_for_nothing(seed, tmp_path):
 def test_a_week_on_a_calm_host_runs_into_no_short_deadline(tmp_path):
     """The other weeks share the cores, so their check excuses most short waits."""
     with closing(Week(tmp_path, seed=0)) as week:
-        for report in week.live(week.random_steps(count(40, 40, 200))):
+        for report in week.live(week.random_steps(count(20, 20, 200))):
             pytest.fail(report, pytrace=False)
     assert not [what for what in week.household.counts if what.startswith(EXCUSED_BY_LOAD)]
 

@@ -37,7 +37,6 @@ CUTS = {"deepseek41": [3, 6], "inkling2": [], "mistral-large4": [2, 5], "flint":
 ALL_TOKENS = MemoryOptions(swa_full=True)
 ALLOCATE = """
 import sys
-from dsd_client import Client
 from dsd_core.backends.llama_cpp.native.library import find, open_library
 calls = open_library(find()).calls
 model = calls.llama_model_load_from_file(sys.argv[1].encode(), calls.llama_model_default_params())

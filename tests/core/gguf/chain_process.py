@@ -72,10 +72,11 @@ class Comparison:
         self._expected = self._scores([Stage(library, whole(model, path))])
 
     def differences(self) -> dict[str, float]:
-        """Cut as finely as it may be, or into three if it is deep; in larger runs also at each border alone, or at some."""
+        """Cut as finely as it may be, or into three if it is deep; larger runs add the middle border alone, then others."""
         layers, borders = self._model.shape.num_layers, self._borders()
         cuts = [self._finest() if layers <= FEW_LAYERS or not borders else self._thirds()]
-        cuts += [[border] for border in borders[:: 1 + layers // FEW_LAYERS]] if count(0, 1) else []
+        from_the_middle = sorted(borders[:: 1 + layers // FEW_LAYERS], key=lambda border: abs(2 * border - layers))
+        cuts += [[border] for border in from_the_middle[: count(0, 1, layers)]]
         return {"+".join(map(str, cut)): self.difference(cut) for cut in cuts}
 
     def _borders(self) -> list[int]:

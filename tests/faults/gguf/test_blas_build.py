@@ -112,6 +112,7 @@ def peak_bytes(span, rows, taps):
     [(range(2), None), (range(2), Taps((1,))), (range(2, 4), Taps((3,))), (range(4, 6), None)],
     ids=["first", "first with taps", "middle with taps", "last"],
 )
+@pytest.mark.rotating
 def test_a_span_stays_within_its_planned_memory_from_32_rows_on(runtime, layers, taps):
     planned = runtime.size(4096).span_bytes(layers)
     with closing(runtime.load(layers)) as span:
@@ -121,6 +122,7 @@ def test_a_span_stays_within_its_planned_memory_from_32_rows_on(runtime, layers,
     assert peaks[128] < planned + PROCESS_BYTES
 
 
+@pytest.mark.rotating
 def test_blas_multiplies_in_the_layers_unless_the_span_is_deterministic(runtime):
     """Only BLAS changes a row's rounding from 32 rows on. A hybrid computes a prompt's tail in a pass of its own."""
     states, many = {}, 32 + PROMPT_TAIL

@@ -1,9 +1,13 @@
 """A system prompt's checkpoint outlasts a batch job, and a model with checkpoints gives the true reason for a miss."""
 
+import pytest
+
 from tests.conftest import eventually
 from tests.faults.gguf.test_disk_prefixes import positions  # noqa: F401
 from tests.faults.gguf.test_shared_beginnings import ask, cached, chat, gemma, hybrid, release, text  # noqa: F401
 from tests.node.stage.disk.restarts import Machines
+
+pytestmark = pytest.mark.rotating
 
 SYSTEM_TOKENS, CACHE_TOKENS = 600, 3000
 

@@ -14,6 +14,7 @@ from tests.releases import ROOT, node, released  # noqa: F401  # a fixture
 @pytest.mark.usefixtures("wheel")  # A stored prefix is valid only for the library that has computed it.
 @pytest.mark.parametrize("released", ["4234d094", "6cc9b577"], indirect=True)
 @pytest.mark.parametrize(("family", "upgraded"), [("qwen35", 0), ("deepseek4", 1)])
+@pytest.mark.rotating
 async def test_an_upgraded_stage_continues_from_its_disk_beside_an_old_one(family, upgraded, released, tmp_path):  # noqa: F811
     async def ask(sources, prompt):
         with ExitStack() as nodes:

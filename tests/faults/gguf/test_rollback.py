@@ -91,6 +91,7 @@ def worst_error(family, folder, rounds=ROUNDS):
 
 
 @pytest.mark.parametrize("family", [name for name in HYBRIDS if name not in SINCE_1_0])
+@pytest.mark.rotating
 def test_the_wheel_replays_and_is_never_asked_to_roll_back(family, tmp_path, monkeypatch, rollbacks):
     monkeypatch.delenv(library.VARIABLE, raising=False)
     assert worst_error(family, tmp_path) < ROUNDING
@@ -104,6 +105,7 @@ def test_llama_cpp_1_0_rolls_back_where_it_can(family, tmp_path, on_1_0, rollbac
 
 
 @pytest.mark.parametrize("family", ["qwen35", "glm5-next", "deepseek4"])
+@pytest.mark.rotating
 def test_a_state_whose_rollback_is_pending_continues_from_the_disk(family, tmp_path, on_1_0, rollbacks):
     with tiny_hybrid(family, tmp_path) as model:
         span, text, steps = model.whole, np.random.default_rng(0).integers(90, size=150), np.arange(4)

@@ -14,10 +14,11 @@ from dsd_client import Client, Result, SamplingParams
 from dsd_client.emulation.local_swarm import LocalSwarm, spans
 from dsd_client.session.setup import NEAR_TIE_NATS
 from tests.conftest import Reference
+from tests.scale import count
 
 MODEL, LAYERS = "smollm2", 30
 PROMPT = "Once upon a time there was a fisherman who"
-NEW = 64
+NEW = count(40, 40, 64)
 SAMPLINGS = SamplingParams(), SamplingParams(temperature=0.7, top_p=0.9, seed=3)
 MODES: list[dict[str, Any]] = [
     {"speculation": "off"},

@@ -103,6 +103,7 @@ def test_exactly_the_families_that_fall_back_to_the_cpu_warn_of_it(work):
 
 
 @pytest.mark.parametrize("family", CATALOGUE)
+@pytest.mark.rotating
 def test_two_halves_give_the_logits_of_the_whole_model_on_the_cpu(family, tmp_path, warnings):
     with tiny_hybrid(family, tmp_path) as model:
         assert len(model.halves) == 2

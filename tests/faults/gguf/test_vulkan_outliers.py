@@ -64,6 +64,7 @@ def traced(request, gpu, tmp_path_factory):  # noqa: F811
     return SimpleNamespace(model=model, folder=folder, cpu=cpu, vulkan=vulkan, replayed=replayed)
 
 
+@pytest.mark.rotating
 def test_the_outliers_vanish_when_the_cpu_takes_vulkans_choices(traced):
     errors, replayed = (abs(each - traced.vulkan).max(axis=1) for each in (traced.cpu, traced.replayed))
     print(f"{(errors > ROUNDING).sum()} of {len(errors)} rows are off, by up to {errors.max():.2f}; then {replayed.max():.3f}")
@@ -71,6 +72,7 @@ def test_the_outliers_vanish_when_the_cpu_takes_vulkans_choices(traced):
     assert replayed.max() < ROUNDING
 
 
+@pytest.mark.rotating
 def test_the_backends_choose_differently_only_at_near_ties(traced):
     for path in (traced.folder / "replayed").iterdir():
         with np.load(path) as on_cpu, np.load(traced.folder / "replay" / path.name) as on_vulkan:
@@ -81,12 +83,14 @@ def test_the_backends_choose_differently_only_at_near_ties(traced):
         assert abs(own - other).max() <= NEAR_TIE * np.ptp(scores[scores > MASKED]), path
 
 
-@pytest.mark.parametrize("params", [SamplingParams(temperature=0), SamplingParams(temperature=1, seed=1)])
-def test_an_audit_by_either_backend_passes_every_choice_of_the_other(traced, params):
-    rule, tolerance = ChoiceRule(params, top_count=CHECKED_CANDIDATES), tolerance_nats([traced.model.arithmetic], params)
-    for position, rows in enumerate(zip(traced.cpu, traced.vulkan, strict=True)):
-        one, other = (verdict(ROOT, row, rule, position=position) for row in rows)
-        assert severity(one.choice, other, tolerance) is severity(other.choice, one, tolerance) is Severity.TIE
+@pytest.mark.rotating
+def test_an_audit_by_either_backend_passes_every_choice_of_the_other(traced):
+    """The samplings share a case, so that all rotating tests of a turn need the same traced model."""
+    for params in (SamplingParams(temperature=0), SamplingParams(temperature=1, seed=1)):
+        rule, tolerance = ChoiceRule(params, top_count=CHECKED_CANDIDATES), tolerance_nats([traced.model.arithmetic], params)
+        for position, rows in enumerate(zip(traced.cpu, traced.vulkan, strict=True)):
+            one, other = (verdict(ROOT, row, rule, position=position) for row in rows)
+            assert severity(one.choice, other, tolerance) is severity(other.choice, one, tolerance) is Severity.TIE, params
     gaps = traced.cpu - traced.vulkan
     likely = np.take_along_axis(gaps, np.argsort(traced.cpu)[:, -CHECKED_CANDIDATES:], 1)
     print(f"the gap between two likely tokens moves by up to {np.ptp(likely, axis=1).max():.2f}")

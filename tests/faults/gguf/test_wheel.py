@@ -14,7 +14,7 @@ def chains(tmp_path_factory):
     pytest.importorskip("xllamacpp", reason="llama.cpp is not installed")
     with pytest.MonkeyPatch.context() as patch, closing(Chains(tmp_path_factory.mktemp("families"))) as chains:
         patch.setenv(library.VARIABLE, str(library.packaged_libraries()[0]))
-        patch.setenv("DSD_TEST_SIZE", "test")  # One chain of spans for each family, instead of every cut.
+        patch.setenv("DSD_TEST_SIZE", "test")  # One chain of spans for each family, and no further cut.
         yield chains
 
 

@@ -56,6 +56,7 @@ def logits(name, *, is_split):
 
 
 @pytest.mark.parametrize("architecture", YARN_ARCHITECTURES)
+@pytest.mark.rotating
 def test_split_layers_with_added_yarn_match_a_whole_file_that_states_it(tmp_path, architecture):
     plain = with_hyperparameters(write(architecture, tmp_path / "0.gguf"), tmp_path / "1.gguf", {"context_length": ORIGINAL})
     stated = with_hyperparameters(plain, tmp_path / "2.gguf", {TYPE: "yarn", FACTOR: 4.0, ORIGINAL_LENGTH: ORIGINAL})

@@ -18,6 +18,7 @@ def line(kv_caches, start, stop):
 
 
 @pytest.mark.parametrize("family", ["qwen3", *(pytest.param(name, marks=pytest.mark.faults("gguf")) for name in SLOW_FAMILIES)])
+@pytest.mark.rotating
 def test_only_the_last_span_times_plain_passes_and_its_sessions_are_unchanged(family, tmp_path):
     with closing(Chain(tiny_models.write(family, tmp_path / "model.gguf"), 4 if family != "qwen3" else 2)) as chain:
         undisturbed, disturbed = chain.open(), chain.open()

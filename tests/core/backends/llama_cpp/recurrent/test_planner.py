@@ -50,7 +50,7 @@ class Rounds:
 
 
 @pytest.mark.sampled("gguf")
-@pytest.mark.parametrize("seed", range(count(4, 100)))
+@pytest.mark.parametrize("seed", range(count(4, 32, 100)))
 def test_every_token_follows_exactly_its_ancestors_within_the_reserved_cells(seed: int, monkeypatch) -> None:
     monkeypatch.setattr(saved_inputs, "BLOCK_TOKENS", 4)
     random = np.random.default_rng(seed)

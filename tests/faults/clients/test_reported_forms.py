@@ -18,6 +18,8 @@ from tests.faults.clients.published_templates import LLAMA_CPP, TRL, published_t
 
 pytestmark = pytest.mark.faults("agents")
 
+BASE_MODELS = {"qwen2.5-coder-1.5b"}
+"""The catalogue's models for autocomplete, which write no calls and no reasoning."""
 CHAT = "/v1/chat/completions"
 ASKED = {"messages": [{"role": "user", "content": "Hi"}], "reasoning_effort": "high", "max_tokens": 400, "temperature": 0}
 TEXT = {"type": "string"}
@@ -194,7 +196,7 @@ async def answer(gateway, output=None, **fields):
 
 def test_every_family_of_the_catalogue_has_forms():
     assert FORMS.keys() == FAMILIES.keys()
-    assert [name for name in CATALOGUE if not name.startswith(tuple(FAMILIES))] == []
+    assert {name for name in CATALOGUE if not name.startswith(tuple(FAMILIES))} == BASE_MODELS
 
 
 @pytest.mark.parametrize("name", FORMS)

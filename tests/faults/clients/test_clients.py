@@ -20,8 +20,10 @@ from dsd_client.emulation.local_swarm import LocalSwarm, spans
 from dsd_client.gateway.protocol.inference import InferenceRequest
 from testbed.processes import run_to_end, spawn_async
 from tests.client.gateway.conftest import ServedGateway, served
-from tests.faults.clients.installation import TORCH, npm_install, pip_install
+from tests.faults.clients.installation import LOOPBACK_ONLY, TORCH, cached, npm_install, pip_install, uv_install
+from tests.faults.clients.test_ollama_apps import OPEN_WEBUI
 from tests.ports import free_port
+from tests.scale import count
 
 pytestmark = pytest.mark.faults("clients")
 
@@ -32,7 +34,8 @@ LIBRARIES = [
     "pydantic-ai-slim[openai]",
 ]  # fmt: skip
 NODE_LIBRARIES = ["ai@6", "@ai-sdk/openai@3", "zod@4"]
-OPEN_WEBUI = ["open-webui", TORCH]
+NEWEST_OPEN_WEBUI = ["open-webui", TORCH]
+IS_NIGHT = bool(count(0, 0, 1))
 QUIET = {"OPENAI_AGENTS_DISABLE_TRACING": "1", "LITELLM_LOCAL_MODEL_COST_MAP": "True", "LANGSMITH_TRACING": "false"}
 """Or they report to their makers, or ask them for prices."""
 
@@ -65,9 +68,24 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return directory
 
 
+@pytest.fixture(scope="module")
+def open_webui_python(pytestconfig: pytest.Config, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The newest release with its own PyTorch takes minutes to install and to start, so only `make night` has that."""
+    if IS_NIGHT:
+        return python_with(NEWEST_OPEN_WEBUI, tmp_path_factory.mktemp("open-webui"))
+    return cached(uv_install, OPEN_WEBUI, pytestconfig.cache) / "bin" / "python"
+
+
+def loopback_environment(home: Path) -> dict[str, str]:
+    """Return a client's variables. Debian's own `sitecustomize` hides one in site-packages, but not one on PYTHONPATH."""
+    guard = home / "guard"
+    guard.mkdir()
+    (guard / "sitecustomize.py").write_text(LOOPBACK_ONLY)
+    return {"PATH": os.environ["PATH"], "HOME": str(home), "PYTHONPATH": str(guard)}
+
+
 async def run(*command: str | Path, home: Path) -> str:
-    environment = {"PATH": os.environ["PATH"], "HOME": str(home), **QUIET}
-    done = await run_to_end(*command, env=environment, stderr=asyncio.subprocess.STDOUT)
+    done = await run_to_end(*command, env=loopback_environment(home) | QUIET, stderr=asyncio.subprocess.STDOUT)
     assert done.returncode == 0, done.stdout
     return done.stdout
 
@@ -96,12 +114,14 @@ async def test_the_vercel_ai_sdk_works_with_the_gateway(node: Path, gateway: Ser
 
 
 @asynccontextmanager
-async def open_webui(python: Path, api: str, directory: Path) -> AsyncIterator[httpx.AsyncClient]:
-    """Open WebUI before this API, and a client to ask it as its page does."""
-    environment = {
-        "PATH": os.environ["PATH"], "HOME": str(directory), "DATA_DIR": str(directory), "OFFLINE_MODE": "True",
-        "OPENAI_API_BASE_URL": api, "OPENAI_API_KEY": "none", "ENABLE_OLLAMA_API": "False",
+async def open_webui(python: Path, url: str, directory: Path) -> AsyncIterator[httpx.AsyncClient]:
+    """Open WebUI before the gateway at `url`, and a client to ask it as its page does."""
+    environment = loopback_environment(directory) | {
+        "DATA_DIR": str(directory), "OFFLINE_MODE": "True",
+        "OPENAI_API_BASE_URL": f"{url}/v1", "OPENAI_API_KEY": "none", "ENABLE_OLLAMA_API": "False",
     }  # fmt: skip
+    if not IS_NIGHT:  # Its own embedder needs PyTorch.
+        environment |= {"RAG_EMBEDDING_ENGINE": "ollama", "RAG_EMBEDDING_MODEL": "all-minilm", "OLLAMA_BASE_URL": url}
     port, log = free_port(), directory / "log"
     command = [python.with_name("open-webui"), "serve", "--host", "127.0.0.1", "--port", str(port)]
     with log.open("wb") as said:
@@ -123,7 +143,7 @@ async def is_up(page: httpx.AsyncClient) -> bool:
 
 
 async def test_open_webui_lists_the_model_and_gets_an_answer(
-    gateway: ServedGateway, tmp_path_factory: pytest.TempPathFactory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    open_webui_python: Path, gateway: ServedGateway, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The first user signs up and asks a question. Open WebUI sends all of its built-in tools with the request."""
     heard: list[InferenceRequest] = []
@@ -134,8 +154,7 @@ async def test_open_webui_lists_the_model_and_gets_an_answer(
         return await prepare(request, caller)
 
     monkeypatch.setattr(gateway.gateway, "prepare", listen)
-    python = python_with(OPEN_WEBUI, tmp_path_factory.mktemp("open-webui"))
-    async with open_webui(python, f"{gateway.url}/v1", tmp_path) as page:
+    async with open_webui(open_webui_python, gateway.url, tmp_path) as page:
 
         async def said(method: str, path: str, **sent: Any) -> Any:
             return (await page.request(method, path, json=sent or None)).raise_for_status().json()

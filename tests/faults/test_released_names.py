@@ -23,6 +23,7 @@ pytestmark = pytest.mark.faults("releases")
 MODEL = "dsd-embedded:F16"
 
 
+@pytest.mark.rotating
 async def test_the_release_is_inferred_from_a_nodes_record(released, tmp_path):
     with node(released, tmp_path) as address:
         (member,) = (await probe_swarm(Seeds.parse([address]), None)).members

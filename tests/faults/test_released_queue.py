@@ -13,7 +13,11 @@ from dsd_core.tasks import cancel_all
 from tests.conftest import eventually
 from tests.releases import QUESTION, ROOT, answer, node
 
-pytestmark = [pytest.mark.faults("releases"), pytest.mark.parametrize("released", ["4dd0394", "5111c3e3"], indirect=True)]
+pytestmark = [
+    pytest.mark.faults("releases"),
+    pytest.mark.rotating,
+    pytest.mark.parametrize("released", ["4dd0394", "5111c3e3"], indirect=True),
+]
 
 KV_TOKENS, CLIENTS = 420, 9
 """The node holds about half of the clients' requests."""

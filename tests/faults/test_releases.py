@@ -13,8 +13,13 @@ from tests.releases import PYTHON, QUESTION, RELEASES, ROOT, answer, environment
 
 pytestmark = pytest.mark.faults("releases")
 
+ROTATING_BUT_THE_LATEST = [*(pytest.param(commit, marks=pytest.mark.rotating) for commit in RELEASES[:-1]), RELEASES[-1]]
 
-@pytest.mark.parametrize("is_new_first", [True, False], ids=["today's began it", "the release began it"])
+
+@pytest.mark.parametrize(
+    "is_new_first",
+    [pytest.param(True, id="today's began it"), pytest.param(False, id="the release began it", marks=pytest.mark.rotating)],
+)
 def test_released_and_current_clients_get_the_same_tokens_from_a_mixed_swarm(
     released: Path, tmp_path: Path, is_new_first: bool
 ) -> None:
@@ -38,6 +43,7 @@ def test_a_mixed_swarm_also_works_if_no_program_is_forked(released: Path, tmp_pa
     assert old["token_ids"] == new["token_ids"]
 
 
+@pytest.mark.parametrize("released", ROTATING_BUT_THE_LATEST, indirect=True)
 def test_current_code_reuses_the_data_directories_of_a_release(released: Path, tmp_path: Path) -> None:
     """A node keeps its key, so join tokens and peers' pins stay valid. A client finds the swarm again."""
     at_node, at_client = tmp_path / "node", tmp_path / "client"
@@ -69,6 +75,7 @@ def test_an_old_path_works_as_the_first_import_of_a_process(old: str) -> None:
     assert done.returncode == 0, done.stderr
 
 
+@pytest.mark.parametrize("released", ROTATING_BUT_THE_LATEST, indirect=True)
 def test_the_public_api_of_a_release_still_works(released: Path) -> None:
     command = [sys.executable, "-s", "-P", public_api.__file__]
     old = set(subprocess.check_output(command, cwd=released, env=environment(released), text=True).splitlines())

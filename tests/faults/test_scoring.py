@@ -73,6 +73,7 @@ async def test_a_released_last_stage_gives_the_same_log_likelihood(released, tmp
     assert likelihoods[1] == pytest.approx(likelihoods[0], abs=1e-3)
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("released", ["4dd0394", "a4d195b"], indirect=True)
 async def test_only_a_last_stage_older_than_scoring_refuses(released, tmp_path):
     with node(ROOT, tmp_path / "last", "--layers", "4:8") as last, node(ROOT, tmp_path / "first", "--layers", "0:4") as first:

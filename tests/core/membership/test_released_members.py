@@ -15,6 +15,7 @@ RELEASED_TTL_SECONDS = 120
 
 
 @pytest.mark.faults("releases")
+@pytest.mark.waits
 @pytest.mark.parametrize("released", ["60bcc9ec"], indirect=True)
 async def test_calm_and_released_nodes_do_not_expire_each_other(released, tmp_path, monkeypatch):
     monkeypatch.setattr(nodes, "ROUND_SECONDS", 1.0)

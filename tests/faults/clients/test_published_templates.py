@@ -11,9 +11,11 @@ from dsd_client.gateway.protocol.inference import reasoning_variables
 from dsd_core.backends.llama_cpp.tokenizer.chat_template import render
 from tests.client.chat.tool_loops import TOOLS, check_tool_loop
 from tests.faults.clients.published_templates import LLAMA_CPP, TRL, published_templates
+from tests.scale import count
 
 pytestmark = pytest.mark.faults("agents")
 
+HISTORIES_PER_TEMPLATE = count(5, 5, 15)
 NOT_FOR_TEXT_CHATS = ("-tts", "translategemma", "idefics2", "idefics3", "llava_next", "smolvlm")
 """Templates that take only media or lists of parts."""
 KEEP_ONLY_THE_LAST_REASONING = ("LFM2.5-VL", "lfm2_2_5_v4", "lfm2_2_5_vl_v2")
@@ -98,7 +100,7 @@ def damaged_history(rng):
 def test_a_damaged_history_is_rendered(templates):
     def check(template, name):
         rng = random.Random(name)
-        for _ in range(15):
+        for _ in range(HISTORIES_PER_TEMPLATE):
             history = damaged_history(rng)
             messages = to_template_messages([Message.model_validate(message) for message in history])
             try:

@@ -19,10 +19,11 @@ from dsd_core.grammar.matcher import Matcher
 from dsd_core.grammar.vocabulary import read_vocabulary
 from tests.faults.clients.families import FAMILIES
 from tests.faults.clients.published_templates import LLAMA_CPP, TRL, published_templates
+from tests.scale import count
 
 pytestmark = pytest.mark.faults("agents")
 
-SEEDS = 60
+SEEDS = count(20, 20, 60)
 WORDS = ["a", " ", "\n", "\t", '"', "\\", "<b>", "</", "{", "]", ",", ":", "é", "🙂", "7", "true", "None", "%", "'", "&"]
 
 

@@ -2,7 +2,7 @@
 
 from tests.scale import count
 
-SEEDS = range(count(40, 100, 2000))
+SEEDS = range(count(40, 50, 2000))
 WORDS = ["the", "tide", "Heron", "73519", "atlas-db-02", "plain", "море", "海", "quick", "brown", "fox", "jumps", "(a, b)"]
 PROMPT = "the quick brown fox jumps" + "." * 70 + "over"
 """Most of its letters lie before the last 64 tokens."""

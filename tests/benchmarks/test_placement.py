@@ -4,6 +4,7 @@ import pytest
 
 from benchmarks.placement import absences, clubs, distant_homes, homes, returning, settling, staying
 from tests.faults.home.machines import MEMORY_GIB, MODEL
+from tests.scale import count
 
 pytestmark = pytest.mark.faults("benchmarks")
 
@@ -42,8 +43,10 @@ async def test_distant_homes_benchmark_reports_both_ways_of_planning(capsys):
 
 
 async def test_absences_benchmark_reports_a_day_and_brief_absences(capsys):
-    await absences.main(["--only=week", "--days=1", "--calm-seconds=5", "--week-tokens=1000"])
-    assert [(row[0], row[3]) for row in rows_of(capsys.readouterr().out)] == [("none", "0"), ("free", "0")]
+    spares = absences.WEEK_SPARES[: count(1, 1, 2)]
+    sizes = "--days=1", "--calm-seconds=5", "--week-tokens=1000"
+    await absences.main(["--only=week", *sizes, *(f"--spare={spare}" for spare in spares)])
+    assert [(row[0], row[3]) for row in rows_of(capsys.readouterr().out)] == [(spare, "0") for spare in spares]
     await absences.main(["--only=brief", "--tokens=1000"])
     assert {row[2] for row in rows_of(capsys.readouterr().out) if row[0]} == {"0"}
 

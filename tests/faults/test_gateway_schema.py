@@ -1,4 +1,4 @@
-"""A thousand generated cases for each gateway operation: no 5xx, and every response conforms to the schema."""
+"""Generated cases for each gateway operation: no 5xx, and every response conforms to the schema."""
 
 import asyncio
 
@@ -7,8 +7,9 @@ from schemathesis.generation import GenerationMode
 
 from tests.client.gateway.conftest import ServedGateway, client, served_gateway  # noqa: F401
 from tests.client.gateway.fuzzing import GATEWAY_DRAWS, MORE_OPERATIONS, OPERATIONS, fuzz
+from tests.scale import count
 
-CASES = {"POST": 500, "GET": 1000, "DELETE": 1000}
+CASES = {"POST": count(100, 100, 500), "GET": count(200, 200, 1000), "DELETE": count(200, 200, 1000)}
 """Of each mode: a POST has two of them."""
 pytestmark = [GATEWAY_DRAWS, pytest.mark.faults("openapi")]
 

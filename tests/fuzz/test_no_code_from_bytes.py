@@ -168,7 +168,7 @@ class Cache:
 @example("~\0")
 @example("x" * 5000)
 @example("~\ud800")
-@settings(max_examples=count(2_000, 100_000), deadline=None)
+@settings(max_examples=count(2_000, 10_000, 100_000), deadline=None)
 def test_a_hub_id_never_resolves_outside_the_cache(model: str) -> None:
     import os
 

@@ -16,6 +16,8 @@ from tests.scale import count
 SEED = 0
 MOST_TOKENS = 160
 MODES: list[tuple[str | None, dict[str, Any]]] = [("none", {"speculation": "off"}), ("ngram", {"speculation": "streaming"})]
+COMPARED_SCHEMAS = count(5, 60, 300)
+"""So many schemas run in every mode, and the others only in the first."""
 LARGEST = 1e300
 SHARE_ENDED = 0.8
 """Of the answers: the tests' model is random, and would write a text for ever."""
@@ -34,19 +36,20 @@ async def test_outputs_obey_random_schemas_in_every_mode(
     ends = tuple((int(token), 6.0) for text in '"}]' for token in tokenizer.encode(text, add_special_tokens=False))
     samplings = [SamplingParams(logit_bias=ends), SamplingParams(temperature=1.0, seed=3, logit_bias=ends)]
     answered = ended = refused = 0
-    for schema, is_held in schemas(SEED, count(5, 300)):
+    for number, (schema, is_held) in enumerate(schemas(SEED, count(5, 300))):
         opened = await clients(2, "none")
         if not is_held:
             with pytest.raises(UsageError, match="cannot be enforced"):
                 await opened.generate(prompt, schema=schema)
             refused += 1
             continue
+        modes = MODES if number < COMPARED_SCHEMAS else MODES[:1]
         for sampling in samplings:
             results = [
                 await (await clients(2, drafter)).generate(
                     prompt, max_new_tokens=MOST_TOKENS, schema=schema, sampling=sampling, **mode
                 )
-                for drafter, mode in MODES
+                for drafter, mode in modes
             ]
             near_ties = sum(result.stats.near_ties for result in results)
             assert len({result.text for result in results}) == 1 or near_ties, schema

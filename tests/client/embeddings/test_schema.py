@@ -8,8 +8,9 @@ from schemathesis.generation import GenerationMode
 from dsd_client.embeddings import embedder
 from tests.client.gateway.conftest import served
 from tests.client.gateway.fuzzing import EMBEDDING_OPERATIONS, GATEWAY_DRAWS, fuzz
+from tests.scale import count
 
-CASES = 100
+CASES = count(40, 40, 100)
 pytestmark = [GATEWAY_DRAWS, pytest.mark.faults("openapi")]
 
 

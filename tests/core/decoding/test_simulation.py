@@ -19,8 +19,9 @@ from tests.scale import count
 
 pytestmark = pytest.mark.scaled("core")
 
-SEEDS = count(30, 1_000)
+SEEDS = count(30, 250, 1_000)
 """Of each of ten blocks."""
+REPLICA_SEEDS = count(30, 1_000)
 CAPACITY = 64
 ROUND_SECONDS = 5.0
 """Longer than the longest prompt takes, else a lane would be replaced for ever."""
@@ -148,7 +149,7 @@ def test_the_output_is_unchanged_while_replicas_rest_and_return() -> None:
             turns[self.uses_replicas] += before != self.uses_replicas
             return moves
 
-    for seed in range(SEEDS):
+    for seed in range(REPLICA_SEEDS):
         chance, target = random.Random(seed), ToyTarget(seed)
         config = SessionConfig(
             CAPACITY, round_seconds=ROUND_SECONDS, lanes=chance.randint(2, 4), standby=chance.randint(0, 1), feed=8
@@ -156,7 +157,7 @@ def test_the_output_is_unchanged_while_replicas_rest_and_return() -> None:
         world = World(Session(Watched(1), config), target, MoodyDrafter(target, 0.0), weather=some_weather(chance), seed=seed)
         world.ask((5, 6, 7), 44)
         world.ask((*world.session.tree.tokens, 8), 14)
-    assert min(turns[False], turns[True]) > SEEDS / 3
+    assert min(turns[False], turns[True]) > REPLICA_SEEDS / 3
 
 
 def take_overs(world: World) -> int:

@@ -107,7 +107,7 @@ def test_a_damaged_header_gives_a_plan_or_a_typed_error(model, tmp_path, kind):
     anywhere = range(min(tensor.start for tensor in header.tensors.values()))
     with path.open("r+b", buffering=0) as file:
         original = file.read()
-        for _ in range(count(100, 5000)):
+        for _ in range(count(100, 1000, 5000)):
             at = chance.choice(chance.choice([values, values, anywhere]))
             file.seek(at)
             file.write(chance.choice([b"\0", b"\1", b"\6", b"\xff", chance.randbytes(1)]))
@@ -117,4 +117,4 @@ def test_a_damaged_header_gives_a_plan_or_a_typed_error(model, tmp_path, kind):
                 refused += 1
             file.seek(at)
             file.write(original[at : at + 1])
-    assert 20 < refused < count(100, 5000)
+    assert 20 < refused < count(100, 1000, 5000)

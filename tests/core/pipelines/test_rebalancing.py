@@ -153,7 +153,7 @@ def test_the_jitter_of_a_lan_starts_no_new_search():
 
 
 @pytest.mark.scaled("core")
-@pytest.mark.parametrize("seed", range(count(1, 10)))
+@pytest.mark.parametrize("seed", range(count(1, 4, 10)))
 def test_a_random_home_settles_near_the_best_split(seed):
     draw = random.Random(seed)
     size, hosts, best = sufficient_home(draw)

@@ -243,7 +243,7 @@ def a_caller(chance: random.Random) -> Caller:
 
 
 @pytest.mark.sampled("core")
-@pytest.mark.parametrize("seed", range(scale.count(8, 300, 3000)))
+@pytest.mark.parametrize("seed", range(scale.count(8, 100, 3000)))
 def test_every_admitted_session_finishes_and_all_memory_is_released(seed: int) -> None:
     swarm, callers = a_crowd(seed)
     swarm.run()
@@ -259,7 +259,7 @@ def test_inconsistent_session_order_on_one_node_deadlocks() -> None:
         a_crowd(0, is_one_wrong=True)[0].run()
 
 
-@pytest.mark.parametrize("seed", range(scale.count(2, 20)))
+@pytest.mark.parametrize("seed", range(scale.count(2, 6, 20)))
 def test_a_long_request_finishes_on_a_permanently_overloaded_node(seed: int) -> None:
     swarm = Swarm(seed)
     for number in range(40):

@@ -13,7 +13,7 @@ from tests.scale import count
 
 pytestmark = pytest.mark.scaled("core")
 
-SEEDS = range(count(300, 20_000))
+SEEDS = range(count(300, 4_000, 20_000))
 
 
 def openssl_hello(name):

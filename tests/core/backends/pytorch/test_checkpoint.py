@@ -77,6 +77,7 @@ def test_a_missing_expert_is_named(family: str, saved_families: dict[str, Tiny],
 
 
 @pytest.mark.faults("core")
+@pytest.mark.rotating
 def test_any_missing_tensor_of_the_last_span_is_refused(tiny: Tiny) -> None:
     source = tiny.source
     kinds = {re.sub(r"experts\.\d", "", name): name for name in source.tensors if re.search(r"layers\.3\.|norm\.\w+$", name)}

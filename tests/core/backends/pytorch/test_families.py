@@ -67,6 +67,7 @@ def test_each_branch_of_a_tree_gives_the_logits_of_a_separate_sequence(
 
 
 @pytest.mark.sampled("core")
+@pytest.mark.rotating
 def test_garbage_in_freed_kv_slots_does_not_change_the_logits(tiny: Tiny, open_session: OpenSession, tokens: list[int]) -> None:
     session = open_session(tiny.source)
     root, _ = session.feed_run(tokens[:9], None)
@@ -83,6 +84,7 @@ def test_garbage_in_freed_kv_slots_does_not_change_the_logits(tiny: Tiny, open_s
 
 @pytest.mark.sampled("core")
 @pytest.mark.parametrize("dtype", ["bf16", "fp16"])
+@pytest.mark.rotating
 def test_half_precision_logits_are_close_to_float32(
     tiny: Tiny, dtype: str, open_session: OpenSession, tokens: list[int]
 ) -> None:
@@ -123,6 +125,7 @@ def test_the_fixtures_config_settings_affect_the_logits(
 
 
 @pytest.mark.sampled("core")
+@pytest.mark.rotating
 def test_each_layer_can_be_a_span(tiny: Tiny, open_session: OpenSession, tokens: list[int]) -> None:
     session = open_session(tiny.source, tuple(range(LAYERS + 1)))
     _, scores = session.feed_run(tokens, None)

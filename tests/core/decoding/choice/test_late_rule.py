@@ -88,6 +88,7 @@ def converse(seed: int) -> TornWorld:
 
 @pytest.mark.faults("core")
 @pytest.mark.parametrize("block", range(4))
+@pytest.mark.rotating
 def test_relaxed_drafts_are_followed_by_a_matching_window_despite_network_faults(block: int) -> None:
     relaxed = 0
     for seed in range(block * 150, (block + 1) * 150):

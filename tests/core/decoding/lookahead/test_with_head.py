@@ -62,7 +62,7 @@ class UnrulyHeads(World):
 @pytest.mark.faults("core")
 def test_the_output_is_that_of_plain_decoding_despite_faults_and_failovers():
     brought, reroutes = Counter(), 0
-    for seed in range(count(40, 1500)):
+    for seed in range(count(40, 400, 1500)):
         chance, target = random.Random(seed), ToyTarget(seed)
         mode = chance.choice(["streaming", "blocking", "fixed"])
         asks = mode != "fixed" and chance.random() < 0.6

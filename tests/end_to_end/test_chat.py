@@ -27,7 +27,13 @@ from tests.end_to_end.conftest import SECONDS, Commands, ended
 
 pty = pytest.importorskip("pty")
 
-IN_A_TERMINAL = "import fcntl, os, sys, termios; fcntl.ioctl(0, termios.TIOCSCTTY, 0); os.execv(sys.argv[1], sys.argv[1:])"
+IN_A_TERMINAL = "import fcntl, termios; fcntl.ioctl(0, termios.TIOCSCTTY, 0)"
+
+
+def client_after(setup: str, *arguments: str) -> list[str]:
+    """Return a command that runs the code `setup` and then `dsd-client`. A zygote forks only a program without arguments."""
+    lines = setup, "import sys", f"sys.argv[1:] = {list(arguments)!r}", "from dsd_client import __main__", "__main__.main()"
+    return [sys.executable, "-c", "\n".join(lines)]
 
 
 class Terminal:
@@ -37,7 +43,7 @@ class Terminal:
         self._master, slave = pty.openpty()
         fcntl.ioctl(slave, termios.TIOCSWINSZ, struct.pack("HHHH", 24, 100, 0, 0))
         running = spawn(
-            [sys.executable, "-c", IN_A_TERMINAL, sys.executable, "-m", "dsd_client", "chat", *arguments],
+            client_after(IN_A_TERMINAL, "chat", *arguments),
             stdin=slave, stdout=slave, stderr=slave, start_new_session=True,
             env=os.environ | {"TERM": kind, "PROMPT_TOOLKIT_NO_CPR": "1"} | environment,
         )  # fmt: skip
@@ -310,7 +316,7 @@ def test_resume_continues_the_saved_chat(commands: Commands, join: list[str]) ->
     assert f"{talk} is not a conversation" in chat("", "--resume")[1]
 
 
-IN_SMALL_SESSIONS = "from dsd_client.commands import chat; chat.POSITIONS = 40; from dsd_client.__main__ import main; main()"
+IN_SMALL_SESSIONS = "from dsd_client.commands import chat; chat.INITIAL_CONTEXT_TOKENS = 40"
 
 
 @pytest.mark.faults("commands")
@@ -318,14 +324,13 @@ def test_a_chat_outgrows_its_session_and_continues_until_the_context_is_full(joi
     arguments = ["chat", *join, "--max-new-tokens", "12", "--data-dir", str(tmp_path)]
     said = "hello\n" * 3 + " ".join(["hello"] * 100) + "\n" + "hello " * 2000 + "\n/stats\n"
 
-    def chat(*program: str) -> tuple[str, str]:
-        command = [sys.executable, *program, *arguments]
+    def chat(command: list[str]) -> tuple[str, str]:
         done = subprocess.run(command, input=said, capture_output=True, text=True, timeout=SECONDS)
         assert done.returncode == 10, done.stderr
         return done.stdout, done.stderr
 
-    grown, about = chat("-c", IN_SMALL_SESSIONS)
-    assert grown == chat("-m", "dsd_client")[0]
+    grown, about = chat(client_after(IN_SMALL_SESSIONS, *arguments))
+    assert grown == chat([sys.executable, "-m", "dsd_client", *arguments])[0]
     assert "line 5: The conversation is full" in about
 
 

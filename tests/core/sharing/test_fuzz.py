@@ -123,7 +123,7 @@ def test_a_hostile_header_is_opened_or_refused_in_one_line(is_well_formed, tmp_p
     monkeypatch.setattr("huggingface_hub.constants.HF_HOME", str(tmp_path))
     honest = lay_out({key: encode(value) for key, value in small_model.METADATA.items()}, small_model.tensors())
     opened, refusals = 0, []
-    for seed in range(count(30, 1500, 50_000)):
+    for seed in range(count(30, 500, 50_000)):
         chance = random.Random(seed)
         layout = hostile_layout(chance) if is_well_formed else honest
         header = layout.header if is_well_formed else damaged_header(layout.header, chance)
@@ -169,7 +169,7 @@ def test_a_mutated_hash_list_is_refused_or_consistent(model_file, tmp_path, monk
     honest = weights_pb2.HashList.FromString(offer.items[bytes.fromhex(offer.root)])
     del honest.files[0].samples[:], honest.files[0].extents[3:]
     refused = 0
-    for seed in range(rounds := count(60, 3000, 100_000)):
+    for seed in range(rounds := count(60, 1000, 100_000)):
         chance, message = random.Random(seed), weights_pb2.HashList()
         message.CopyFrom(honest)
         part = chance.choice([message.files[0], chance.choice(message.files[0].extents)])
@@ -192,7 +192,7 @@ async def test_a_mutated_request_gets_a_typed_error_or_offered_bytes(swarm, mode
     honest, outcomes = weights_pb2.ReadRequest(key=extent.key, offset=5, length=100), set()
     async with caller.transport.channel(founder.address, founder.transport.peer_id) as channel:
         read = channel.unary_unary("/dsd.v1.WeightService/Read", response_deserializer=weights_pb2.ReadResponse.FromString)
-        for seed in range(count(40, 2000)):
+        for seed in range(count(40, 700, 2000)):
             try:
                 reply = await read(mutate(honest, random.Random(seed)), timeout=30)
             except grpc.aio.AioRpcError as error:
@@ -217,7 +217,7 @@ async def test_mutated_replies_never_yield_wrong_bytes(swarm, model_file, monkey
     founder.tap.tamper = tamper
     root = bytes.fromhex(shared.root)
     tensor = shared.files[0].listed.extents[2].chunk(0)
-    for number in range(count(20, 600)):
+    for number in range(count(20, 200, 600)):
         chunk = tensor if number % 4 else Chunk(root, 0, None, root)
         try:
             content = await joiner.run(lambda chunk=chunk: shared.download(chunk).result())

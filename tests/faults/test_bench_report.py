@@ -37,6 +37,7 @@ async def bench(directory, *arguments):
     return done.returncode, done.stdout, done.stderr
 
 
+@pytest.mark.usefixtures("wheel")  # A library that DSD_LLAMA_LIBRARY names has no build number.
 async def test_the_report_describes_a_private_swarm_and_names_nothing_private(tmp_path):
     model = str(tiny_models.write("qwen3", tmp_path / "zebra-model.gguf", chat=True))
     named = ["--no-lan", "--name"]

@@ -54,6 +54,7 @@ def test_the_users_own_setting_turns_the_handlers_on():
     assert len(handler_lines("dsd_node", **{VARIABLE: "1"})) >= 40
 
 
+@pytest.mark.usefixtures("true_starts")  # A zygote may have imported the SDK already.
 def test_the_sdk_leaves_the_choice_to_its_host_program():
     code = f"import os; from dsd_client import Client, SyncClient; print(os.environ.get({VARIABLE!r}))"
     assert run(code).stdout == "None\n"

@@ -84,6 +84,7 @@ async def test_joining_and_revoking_work_while_the_founders_node_is_off(club):
     assert "only the machine that created a private swarm can invite" in log[0]
 
 
+@pytest.mark.usefixtures("wheel")
 @pytest.mark.parametrize("released", ["5111c3e3"], indirect=True)
 async def test_an_earlier_releases_swarm_gets_invitations_and_its_token_works_until_it_is_retired(club, released):
     founder, ready = await club.start("founder", "--private", source=released)
@@ -111,6 +112,7 @@ async def test_an_earlier_releases_swarm_gets_invitations_and_its_token_works_un
         assert "the founder has retired this swarm's shared code" in log[-1]
 
 
+@pytest.mark.usefixtures("wheel")
 @pytest.mark.parametrize("released", ["60bcc9ec"], indirect=True)
 async def test_an_earlier_release_joins_through_a_paused_founder_and_is_named_before_it_is_expelled(club, released):
     founder, ready = await club.start("founder", "--private", "--pause-dir", str(club.directory))

@@ -70,7 +70,7 @@ async def assert_chats_under_the_sub_path(page, proxy):
     await ask(page, "how many shells does mia have?")
     assert any(field.endswith("\xa0tokens") for field in await page.texts(".stats span"))
     assert await page.evaluate("[...document.images].map(image => image.naturalWidth > 0)") == [True] * 3
-    assert await page.evaluate("[...document.styleSheets].map(sheet => sheet.cssRules.length > 0)") == [True] * 6
+    assert await page.evaluate("[...document.styleSheets].map(sheet => sheet.cssRules.length > 0)") == [True] * 7
     loaded = await page.evaluate("performance.getEntriesByType('resource').map(entry => entry.name)")
     linked = await page.evaluate("[location, ...document.querySelectorAll('a, link')].map(each => each.href)")
     assert f"{proxy.origin}/llm/v1/chat/completions" in loaded

@@ -191,6 +191,7 @@ async def test_a_replayed_or_forged_order_changes_nothing_even_after_a_restart(s
         assert swarm.loads("laptop") == [SMALL, other, other]
 
 
+@pytest.mark.usefixtures("wheel")  # The released node must give the same tokens.
 @pytest.mark.parametrize("released", ["4ee3588"], indirect=True)
 async def test_a_node_older_than_switches_keeps_serving_and_passes_the_order_on(started, released, tmp_path):
     source, other = released, "dsd-embedded-drafter:Q8_0"

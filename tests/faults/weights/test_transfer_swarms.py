@@ -25,25 +25,29 @@ NAME = "tiny.gguf"
 GENERATE = ("dsd_client", "generate", "--json", "--data-dir", "client", "--temperature", "0", "--max-new-tokens", "24")
 
 
-@pytest.fixture(scope="module")
-def files(tmp_path_factory):
-    """A folder with a hybrid chat model and an EAGLE-3 head for it."""
-    folder = tmp_path_factory.mktemp("files")
+def write_files(folder):
+    """Write a hybrid chat model and an EAGLE-3 head for it."""
     target = tiny_target("qwen35", folder)
     target.without_mtp().write(folder / NAME)
     eagle3_for(target).write(folder / "head.gguf")
     return folder
 
 
+async def local_completion(files, home):
+    """Return the completion of a node and a client that have the file."""
+    model = "--model", str(files / NAME)
+    async with run(home / "node", *node_command(*model)) as node:
+        return (await generate(home / "client", (await node.result())["join"], *model))["text"]
+
+
+@pytest.fixture(scope="module")
+def files(tmp_path_factory):
+    return write_files(tmp_path_factory.mktemp("files"))
+
+
 @pytest.fixture(scope="module")
 def expected(files, tmp_path_factory):
-    """The completion of a node and a client that have the file."""
-
-    async def complete(home):
-        async with run(home / "node", *node_command("--model", str(files / NAME))) as node:
-            return await generate(home / "client", (await node.result())["join"], "--model", str(files / NAME))
-
-    return asyncio.run(complete(tmp_path_factory.mktemp("local")))["text"]
+    return asyncio.run(local_completion(files, tmp_path_factory.mktemp("local")))
 
 
 def complaints(*machines):
@@ -71,8 +75,11 @@ async def test_a_joiner_and_a_client_need_only_the_token(files, expected, tmp_pa
         assert (await alone.result())["layers"] == [4, 6]
 
 
+@pytest.mark.usefixtures("wheel")
 @pytest.mark.parametrize("released", ["4ee3588"], indirect=True)
-async def test_an_older_node_serves_in_a_swarm_that_shares_weights(files, expected, released, tmp_path):
+async def test_an_older_node_serves_in_a_swarm_that_shares_weights(released, tmp_path, tmp_path_factory):
+    files = write_files(tmp_path_factory.mktemp("files"))  # The wheel may refuse a tiny model that llama.cpp 1.0 has written.
+    expected = await local_completion(files, tmp_path / "local")
     founder_home, old_home = (shutil.copytree(files, tmp_path / name) for name in ("founder", "old"))
     async with AsyncExitStack() as stack:
 

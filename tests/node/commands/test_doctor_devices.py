@@ -94,6 +94,7 @@ def test_only_a_mixtures_cut_may_have_an_outlier_and_not_in_every_text(is_mixtur
 
 
 @pytest.mark.faults("commands")
+@pytest.mark.usefixtures("wheel")  # The wrong exit below is a tensor of its graph.
 def test_a_cut_is_compared_with_the_whole_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with tiny_hybrid("nemotron_h", tmp_path) as model:
         plan = plan_serving(str(model), "cpu", "auto", None, [])

@@ -45,7 +45,7 @@ def test_the_plan_for_a_hybrid_model_shows_valid_cuts_and_layers_that_fit(tmp_pa
     lines = plan(real_sizes.qwen35_27b(tmp_path), "--memory", "12").splitlines()
     assert lines[1] == "supported   yes, qwen35 on llama.cpp; it can be split at 59 of 63 layer boundaries"
     assert lines[9].split("   ")[-2:] == ["layers that fit", "such machines"]
-    assert lines[10].split()[:3] == ["4,096", "4.5", "GiB"]
+    assert lines[10].split()[:3] == ["4,096", "5.7", "GiB"]
     assert lines[-1].startswith("at --context-length 4096: --layers 0:")
 
 

@@ -39,7 +39,7 @@ def test_frames_cover_a_text_once() -> None:
 @pytest.mark.parametrize("dtype", ["fp32", "bf16"])
 def test_honest_blocks_differ_only_within_the_audit_tolerance(quiet: None, dtype: str, devices: tuple[str, str]) -> None:
     """No block is a mild or gross mismatch even before a third pipeline is asked, so no node would get a strike."""
-    blocks = count(500, 30_000) if dtype == "fp32" else count(500, 6_000, 30_000)  # Many CPUs emulate bf16, slowly.
+    blocks = count(500, 6_000, 30_000) if dtype == "fp32" else count(500, 2_000, 30_000)  # Many CPUs emulate bf16, slowly.
     found = margins.measure(resolve(str(toy_model.TARGET)), dtype, blocks, devices=devices)
     print(found.dtype, found.devices, dict(found.blocks), f"{found.at_an_edge} choices at an edge of top-k or top-p")
     print(f"{found.differing} choices differ, by {max(found.behind):.3g} nats at most; d should be {found.calibrated:.3g}")

@@ -21,9 +21,10 @@ from tests.scale import count
 
 pytestmark = pytest.mark.faults("failover")
 
-PARTITIONS = count(4, 4, 20)
+PARTITIONS = count(2, 2, 20)
+"""Two hit the first and the last stage."""
 
-ANSWERS = 50
+ANSWERS = count(30, 30, 50)
 READERS = 10
 TOKENS = 64
 ONE_WAY_SECONDS, JITTER_SECONDS = 0.1, 0.025

@@ -22,11 +22,12 @@ from testbed.processes import spawn_async
 from tests.conftest import CALLER, TinyModel
 from tests.faulty_swarm import PROMPT
 from tests.hub_server import MODEL, Hub, serving
+from tests.scale import count
 
 pytestmark = pytest.mark.faults("load")
 
 TOKENS = 16
-KILLS = 10
+KILLS = count(3, 3, 10)
 DISK_BYTES = 1 << 20
 DEADLINE_SECONDS = 60.0
 

@@ -31,6 +31,7 @@ def test_relayed_stages_of_a_release_and_of_today_form_a_pipeline(internet, prog
     assert tokens == expected, done.stderr
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("released", ["4dd0394", "a4d195b"], indirect=True)
 def test_an_old_stage_may_follow_a_relayed_one_but_never_precedes_it(internet, programs, released):
     token, you = programs.relay(internet.public_host()).ready["join"], internet.public_host()

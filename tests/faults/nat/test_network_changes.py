@@ -3,12 +3,15 @@
 import signal
 import time
 
+import pytest
+
 from dsd_core.network.punching.puncher import STEP_SECONDS
 from tests.faults.nat.network import NAT_TIMEOUT_SECONDS
 from tests.faults.nat.programs import wait_until
 from tests.faults.nat.relayed_swarm import MAX_STALL_SECONDS, assert_survives, start_swarm
 
 
+@pytest.mark.waits
 def test_idle_connections_outlast_the_nat_timeout(internet, programs):
     swarm = start_swarm(internet, programs, relays=1)
     expected = swarm.client.complete(16)["tokens"]

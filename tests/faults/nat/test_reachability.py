@@ -3,6 +3,8 @@
 import json
 import signal
 
+import pytest
+
 from tests.faults.nat.programs import MODEL, wait_until
 
 
@@ -55,6 +57,7 @@ def test_a_node_serves_with_no_flag_but_join_and_leaves_the_router_alone_if_aske
     assert node.ready["address"] in programs.client(internet.home().host(), seed.ready["join"]).complete(16)["route"]
 
 
+@pytest.mark.waits
 def test_a_false_mapping_leads_to_a_relay_until_a_direct_path_appears(internet, programs):
     home = internet.home(opens_mapped_ports=False)
     home.offer_upnp()

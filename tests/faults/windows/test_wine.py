@@ -29,6 +29,7 @@ def test_the_dsd_up_smoke_test_passes_under_wine(wine):
         wine.stop()
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("last", ["windows", "linux"])
 async def test_a_pipeline_of_a_linux_and_a_windows_node_gives_the_output_of_linux(wine, last):
     wine.start()

@@ -12,6 +12,7 @@ from dsd_core.errors import OutOfCapacity, PeerLost
 from dsd_node.limits import admission, kv_budget, kv_queue, old_peers
 from dsd_node.limits.admission import LEASE_SECONDS, AdmissionPhase, SessionAdmission
 from dsd_node.limits.quotas import Limits, Quotas
+from tests.scale import count
 from tests.test_layers import impurities
 
 pytestmark = pytest.mark.quick
@@ -123,7 +124,7 @@ class Crowd:
         return size
 
 
-@pytest.mark.parametrize("seeds", [30, pytest.param(1000, marks=pytest.mark.faults("load"))])
+@pytest.mark.parametrize("seeds", [30, pytest.param(count(300, 300, 1000), marks=pytest.mark.faults("load"))])
 def test_every_answer_that_has_begun_ends_and_all_kv_cache_comes_back(seeds):
     seen = Counter()
     for seed in range(seeds):

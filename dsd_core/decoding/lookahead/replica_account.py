@@ -32,8 +32,8 @@ class ReplicaAccount:
         if self._retry.begin_request():
             self._balance = max(self._balance, TRIAL_BALANCE)
 
-    def on_committed(self, measured: Measurements, *, was_drafted: bool) -> None:
-        """Record a committed token. One that `was_drafted` takes a draft step instead of a round (DSI's Proposition 1)."""
-        gain = 1 - measured.draft_seconds / measured.plain_seconds if was_drafted else 0.0
+    def on_committed(self, measured: Measurements, *, had_right_draft: bool) -> None:
+        """Record a committed token. One that `had_right_draft` takes a draft step instead of a round (DSI's Proposition 1)."""
+        gain = 1 - measured.draft_seconds / measured.plain_seconds if had_right_draft else 0.0
         self._balance = min(max(self._balance + gain - TOKEN_COST, 0.0), MAX_BALANCE)
         self._retry.on_committed(was_useful=self.pays)

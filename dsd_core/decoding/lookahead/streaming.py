@@ -71,7 +71,7 @@ class Streaming(Lookahead):
         self._lookahead = lookahead
         self._is_pipelined = self._has_committed = False
         self._lanes_opened = 0
-        self._has_replicas = False
+        self._replicas_serve = False
         """Whether several lanes served in the latest step."""
         self._rival = self._planner.blocking
         """The rounds that pipelining has to beat."""
@@ -124,8 +124,11 @@ class Streaming(Lookahead):
         """Choose between pipelining and one frame at a time, and whether replicas take part."""
         self._predict(view)
         self.uses_replicas = self._replicas.pays and not self._guard.engaged
-        self._has_replicas = self.uses_replicas and len(view.lanes) > 1
-        self._is_pipelined = self._has_replicas or (self._pays and not self._guard.engaged)
+        self._replicas_serve = self.uses_replicas and len(view.lanes) > 1
+        # Drafts that gain nothing on several lanes would only block the tip on one.
+        drafts_are_useless = self._lanes_opened > 1 and not self._replicas.pays
+        pays_on_one_lane = self._pays and not self._guard.engaged and not drafts_are_useless
+        self._is_pipelined = self._replicas_serve or pays_on_one_lane
 
     def _predict(self, view: View) -> None:
         plans = self._planner.grouped, view.head, view.is_prompt
@@ -282,9 +285,9 @@ class Streaming(Lookahead):
         is_right = any(draft.rank == 0 and draft.token == choice for draft in candidates)
         self._guard.credit(self._rival.lookahead, is_right=is_right)
         # A token without drafts says nothing about replicas that are still catching up.
-        if self._lanes_opened > 1 and (candidates or self._has_replicas or not self._replicas.pays):
-            was_drafted = any(draft.token == choice for draft in candidates)
-            self._replicas.on_committed(self._planner.measured, was_drafted=was_drafted)
+        if self._lanes_opened > 1 and (candidates or self._replicas_serve or not self._replicas.pays):
+            had_right_draft = any(draft.token == choice for draft in candidates)
+            self._replicas.on_committed(self._planner.measured, had_right_draft=had_right_draft)
 
     def drafter_note(self) -> str:
         return self._fallback.drafter_note()

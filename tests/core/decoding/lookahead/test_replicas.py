@@ -102,6 +102,14 @@ def test_a_useless_drafter_costs_little_if_round_trips_vary_and_are_longer_than_
     assert plain.milliseconds / streamed.milliseconds >= 0.98
 
 
+def test_no_wrong_draft_blocks_the_last_lane_after_a_late_verdict_while_the_replicas_rest():
+    options = {"costs": replace(APART, network_seconds=0.0003), "weather": Weather(jitter=1.5)}
+    plain = Replicas(Plain(), FAST, USELESS, 1, **options).run(TOKENS)
+    world = Replicas(Streaming(1), FAST, USELESS, 7, **options)
+    assert plain.milliseconds / world.run(TOKENS).milliseconds >= 0.98
+    assert world.frames(since=TRIAL_TOKENS) == {0: TOKENS - TRIAL_TOKENS}
+
+
 @pytest.mark.parametrize("lanes", [1, 7])
 def test_a_node_that_runs_ahead_does_not_make_the_client_plan_for_every_token(lanes, monkeypatch):
     plans, plan = [], planner.plan

@@ -41,7 +41,7 @@ _WORD = re.compile(r"[^\W\d_]+")
 def ends_in_english(text: str) -> bool:
     """Return whether the last, unfinished sentence of `text` has a recent English function word, and no foreign word.
 
-    A word that other languages share counts only in a passage that is English so far.
+    A word that other languages share counts only in a passage that is English so far, and not as a sentence's first word.
     """
     passage = _PASSAGE_END.split(text)[-1]
     sentence = _SENTENCE_END.split(passage)[-1]
@@ -51,7 +51,8 @@ def ends_in_english(text: str) -> bool:
     if _ENGLISH.intersection(recent):
         return True
     is_english_passage = bool(_ENGLISH.intersection(_words(passage))) and not has_foreign_word(passage)
-    return is_english_passage and bool(_SHARED.intersection(recent))
+    after_the_first_word = _words(sentence)[1:][-MAX_WORDS_SINCE_ENGLISH:]
+    return is_english_passage and bool(_SHARED.intersection(after_the_first_word))
 
 
 def has_foreign_word(text: str) -> bool:

@@ -90,7 +90,7 @@ ENGLISH = [
     "The drug is[ safe| harmless]",
     "It[ works| runs]",
     "Ann sold her ducks, which[ was| seemed]",
-    "This is why. A[ good| fine]",
+    "This is why. Sleep is a[ good| fine]",
     "1. **Sleep**: Rest when you[ feel| are]",
     "It’s[ late| dark]",
     "It\ufffd\ufffds very[ late| dark]",
@@ -113,6 +113,9 @@ NOT_ENGLISH = [
     "欧阳[修|明]",
 ]
 MIXED = [
+    "They think that it works. Also kauft er[ zwei| drei]",
+    "They think that it works. A droga[ cura| mata]",
+    "They think that it works. To lek[ dobry| tani]",
     "Cats sleep all the time. Katzen[ schlafen| fressen]",
     "Here is the translation: A[ casa| porta]",
     "That is all.\nAlso[ gut| weiter]",

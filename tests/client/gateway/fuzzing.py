@@ -105,8 +105,9 @@ def fuzz(gateway: ServedGateway, path: str, method: str, mode: GenerationMode, c
             stream = sum(statuses.values()) % 2 == 0
             limits = {"max_tokens": FEW_TOKENS, "max_completion_tokens": None, "max_output_tokens": FEW_TOKENS}
             case.body |= {"model": model or gateway.model, "stream": stream, **limits}
-            if isinstance(case.body.get("n"), int | float):  # JSON Schema counts 42.0 as an integer.
-                case.body["n"] = min(case.body["n"], FEW_TOKENS)
+            for choices in ("n", "n_cmpl"):
+                if isinstance(case.body.get(choices), int | float):  # JSON Schema counts 42.0 as an integer.
+                    case.body[choices] = min(case.body[choices], FEW_TOKENS)
             if path.startswith("/api/") and isinstance(options := case.body.get("options"), dict):
                 options["num_predict"] = FEW_TOKENS
             if sum(statuses.values()) % 5 == 0:  # a plain question, so that answers are looked at too

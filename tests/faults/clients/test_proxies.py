@@ -1,10 +1,8 @@
 """The gateway and its page behind real nginx and Caddy: with default settings, and with the examples in deploy/."""
 
 import asyncio
-import io
 import json
 import subprocess
-import tarfile
 from contextlib import aclosing
 from urllib.parse import urljoin
 
@@ -61,8 +59,8 @@ def extract_released_page(directory):
     archive = subprocess.run(["git", "archive", f"{RELEASE}:dsd_client/gateway/static"], cwd=DEPLOY.parent, capture_output=True)
     if archive.returncode:
         pytest.skip(f"commit {RELEASE} is not in this checkout")
-    with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
-        files.extractall(directory, filter="data")
+    directory.mkdir()
+    subprocess.run(["tar", "--extract", "--directory", directory], input=archive.stdout, check=True)
 
 
 async def assert_chats_under_the_sub_path(page, proxy):

@@ -74,8 +74,8 @@ def test_the_first_and_the_latest_question_are_located(templates):
         messages = [*({"role": role, "content": text} for role, text in texts.items()), {"role": "user", "content": "a"}]
         text, offsets = render_with_offsets(template, messages, TOOLS, {}, Ending.NEW_TURN)
         for index, offset in ((1, offsets.first_question), (3, offsets.latest_question)):
-            edited = [*messages[:index], {"role": "user", "content": "Other"}, *messages[index + 1 :]]
-            assert offset == render_chat(template, edited, TOOLS, {}, Ending.NEW_TURN).index("Other"), text
+            edited = [*messages[:index], {"role": "user", "content": "Ahoy"}, *messages[index + 1 :]]
+            assert offset == render_chat(template, edited, TOOLS, {}, Ending.NEW_TURN).index("Ahoy"), text
 
     check_all(templates, check)
 

@@ -22,12 +22,13 @@ CODER = replace(MODELS["Qwen3-0.6B"], width=1536, heads=12, kv_heads=2, ffn_widt
 
 
 async def contexts(member):
-    """Return the context of the swarm's model and of the second, once the gateway lists both."""
+    """Return the context of the swarm's model and of the second, once the gateway has opened both."""
     await eventually(lambda: member.is_serving and member.home.read_state().second_phase == Phase.SERVING, seconds=300)
     async with httpx.AsyncClient(base_url=member.url, timeout=60, trust_env=False) as http, asyncio.timeout(120):
         while True:
             listed = (await http.get("/v1/models")).json().get("data", [])
-            if len(found := [model["max_model_len"] for model in listed if model["id"].endswith(".gguf")]) == 2:
+            opened = [model for model in listed if "architecture" in model]  # A model is also listed while it loads.
+            if len(found := [model["max_model_len"] for model in opened if model["id"].endswith(".gguf")]) == 2:
                 return found
             await asyncio.sleep(0.5)
 

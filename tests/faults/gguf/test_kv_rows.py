@@ -112,14 +112,14 @@ async def test_a_stage_asks_for_chains_once_its_group_is_deep(model, monkeypatch
     first, last = load(model, 2)
     last.close()
 
-    async def wishes(scheduler):
-        tree, kv_cache, found = StageTree(CELLS), await scheduler.reserve(CELLS), []
-        for tip in range(0, 24, 4):
-            rows = tuple(frames.FrameRow(row + 1, row, token=1) for row in range(tip, tip + 4))
-            tree.register(frame := frames.Frame(rows, tip, groups=1, wanted_rows=4))
-            found.append((await scheduler.compute(tree, kv_cache, frame, None, None)).sharing.wants_chains)
-        return found
+    async def wants_chains(scheduler, tree, kv_cache, tip):
+        rows = tuple(frames.FrameRow(row + 1, row, token=1) for row in range(tip, tip + 4))
+        tree.register(frame := frames.Frame(rows, tip, groups=1, wanted_rows=4))
+        return (await scheduler.compute(tree, kv_cache, frame, None, None)).sharing.wants_chains
 
     with closing(Scheduler(first)) as scheduler:
-        for found in await asyncio.gather(wishes(scheduler), wishes(scheduler)):
-            assert (found[1], found[4]) == (False, True), "at 4 and at 16 tokens each"
+        sessions = [(StageTree(CELLS), await scheduler.reserve(CELLS)) for _ in range(2)]
+        wishes = {}
+        for tip in range(0, 24, 4):  # On a busy host, free-running sessions would drift apart.
+            wishes[tip] = await asyncio.gather(*(wants_chains(scheduler, *session, tip) for session in sessions))
+    assert (wishes[4], wishes[16]) == ([False, False], [True, True])

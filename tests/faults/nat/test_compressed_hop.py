@@ -23,6 +23,7 @@ def internet():
         yield internet
 
 
+@pytest.mark.wall_time  # The format depends on the speed that the nodes measure at their start.
 def test_compression_works_with_the_prefix_cache_and_audits_and_yields_to_deterministic(internet, programs):
     server = internet.host()
     join = ("--join", programs.relay(server, "--announce", f"{server.ip}:4100", "--private").ready["join"])

@@ -16,7 +16,7 @@ from dsd_node.stage.scheduler import Scheduler
 log = logging.getLogger(__name__)
 
 BUDGET_SECONDS = 1.0
-"""The compute time of one calibration. Passes of NEEDED_ROWS are timed once even if they take longer."""
+"""The compute time of a CPU's calibration, or of each sweep of a GPU's. Passes of NEEDED_ROWS are timed at least once."""
 NEEDED_ROWS = (1, 2, 4)
 """A CPU's kernels take rows in fours, so four can cost less than three. No client would try a size that looks expensive."""
 MAX_SWEEPS = 2
@@ -58,10 +58,16 @@ def _has_fixed_cost(scheduler: Scheduler) -> bool:
 
 
 async def _probe_decoding(scheduler: Scheduler) -> None:
-    """Time passes of increasing size, and then some between them, until the budget is spent or a request arrives."""
+    """Time passes of increasing size, and then some between them, until the budget is spent or a request arrives.
+
+    A GPU's first pass of a size can take several times as long as later ones: it may compile kernels, and llama.cpp allocates
+    its output buffer anew, which is large with a draft head. No client would try that size, so a GPU always sweeps twice.
+    """
     frames_before, remaining = scheduler.frames_submitted, BUDGET_SECONDS
     async with _machine_lock() if scheduler.uses_cpu else nullcontext():
         for sweep in range(MAX_SWEEPS):
+            if not scheduler.uses_cpu:
+                remaining = BUDGET_SECONDS
             row_seconds = scheduler.row_seconds
             for rows in COARSE_ROW_COUNTS + STEP_ROW_COUNTS:
                 if scheduler.frames_submitted != frames_before:

@@ -101,6 +101,26 @@ async def test_probes_see_a_step_in_the_curve(milliseconds):
     assert list(map(engine.costs.curve().seconds, sizes)) == pytest.approx(list(map(real.seconds, sizes)))
 
 
+@pytest.mark.parametrize("cause", ["a buffer grows", "kernels are compiled"])
+async def test_a_gpus_slow_first_passes_do_not_make_drafts_look_expensive(cause):
+    engine, seen = FakeEngine(0.0, []), {1, 2}
+    engine.uses_cpu = False
+
+    def usual_seconds(rows):
+        return 0.035 + 0.001 * rows
+
+    async def probe(rows):
+        is_first = rows > max(seen) if cause == "a buffer grows" else rows not in seen
+        seen.add(rows)
+        engine.costs.add_probe(rows, seconds := usual_seconds(rows) + 0.13 * is_first)
+        return seconds
+
+    engine.probe = probe
+    await calibrate(engine)
+    sizes = range(1, 9)
+    assert list(map(engine.costs.curve().seconds, sizes)) == pytest.approx(list(map(usual_seconds, sizes)), rel=0.05)
+
+
 @pytest.mark.parametrize(("fixed_seconds", "row_seconds", "sizes"), [(0.0, 0.01, []), (0.03, 0.001, [64, 64, 256, 256])])
 async def test_prefill_passes_are_probed_only_where_rows_are_cheap(fixed_seconds, row_seconds, sizes):
     await calibrate(engine := FakeEngine(row_seconds, [], fixed_seconds))

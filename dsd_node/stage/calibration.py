@@ -61,15 +61,15 @@ async def _probe_decoding(scheduler: Scheduler) -> None:
     """Time passes of increasing size, and then some between them, until the budget is spent or a request arrives.
 
     A GPU's first pass of a size can take several times as long as later ones: it may compile kernels, and llama.cpp allocates
-    its output buffer anew, which is large with a draft head. No client would try that size, so a GPU always sweeps twice.
+    its output buffer anew, which is large with a draft head. No client would try a size that looks so expensive. So a GPU's
+    second sweep has a budget of its own, and only repeats the sizes of the first.
     """
     frames_before, remaining = scheduler.frames_submitted, BUDGET_SECONDS
+    sizes = [*COARSE_ROW_COUNTS, *STEP_ROW_COUNTS]
     async with _machine_lock() if scheduler.uses_cpu else nullcontext():
         for sweep in range(MAX_SWEEPS):
-            if not scheduler.uses_cpu:
-                remaining = BUDGET_SECONDS
-            row_seconds = scheduler.row_seconds
-            for rows in COARSE_ROW_COUNTS + STEP_ROW_COUNTS:
+            row_seconds, timed_sizes = scheduler.row_seconds, []
+            for rows in sizes:
                 if scheduler.frames_submitted != frames_before:
                     return
                 if rows * row_seconds > remaining and not (sweep == 0 and rows in NEEDED_ROWS):
@@ -80,6 +80,9 @@ async def _probe_decoding(scheduler: Scheduler) -> None:
                     break
                 remaining -= seconds
                 row_seconds = seconds / rows
+                timed_sizes.append(rows)
+            if not scheduler.uses_cpu:
+                sizes, remaining = timed_sizes, BUDGET_SECONDS
 
 
 async def recalibrate_when_idle(scheduler: Scheduler) -> None:

@@ -117,8 +117,8 @@ async def test_a_gpus_slow_first_passes_do_not_make_drafts_look_expensive(cause)
 
     engine.probe = probe
     await calibrate(engine)
-    sizes = range(1, 9)
-    assert list(map(engine.costs.curve().seconds, sizes)) == pytest.approx(list(map(usual_seconds, sizes)), rel=0.05)
+    sizes = range(1, 33)
+    assert list(map(engine.costs.curve().seconds, sizes)) == pytest.approx(list(map(usual_seconds, sizes)))
 
 
 @pytest.mark.parametrize(("fixed_seconds", "row_seconds", "sizes"), [(0.0, 0.01, []), (0.03, 0.001, [64, 64, 256, 256])])

@@ -40,6 +40,7 @@ def test_compression_works_with_the_prefix_cache_and_audits_and_yields_to_determ
     def generate(prompt, *options):
         return json.loads(client("generate", "--json", "--max-new-tokens", "12", *options, prompt).stdout)
 
+    wait_until(lambda: "uplink" in client("status").stdout)  # The format follows the measured bandwidth.
     first = generate(STORY)
     second = generate(STORY + first["text"] + " How many?")
     print(first["stats"], second["stats"])

@@ -2,7 +2,7 @@
 
     python -m benchmarks real_models answers --family granite
     python -m benchmarks real_models answers --dataset mt_bench --data DIR
-    python -m benchmarks real_models answers --live --prompts 4 --tokens 96          on an idle machine
+    python -m benchmarks real_models answers --live --prompts 3 --tokens 96          on an idle machine
 
 The answers are computed in batches without a network, and their time is replayed on three simulated homes with GPUs. The speed
 "on the same text" replays an answer again with its relaxed drafts rejected. That is precise, but blind to what a changed word

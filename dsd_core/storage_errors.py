@@ -2,6 +2,7 @@
 
 import errno
 import os
+import shutil
 from contextlib import suppress
 from pathlib import Path
 
@@ -11,6 +12,30 @@ READ_ONLY = frozenset({errno.EROFS, errno.EACCES, errno.EPERM})
 """The errno values of a place that may be read, but not written."""
 FREE_SPACE = "free disk space there, as with `dsd rm`"
 OTHER_HOME = "set HF_HOME to another directory"
+
+
+class DiskShortage(OSError):
+    """A file was not begun, since `directory` has less than `needed_bytes` free."""
+
+    def __init__(self, directory: Path, needed_bytes: int, free_bytes: int) -> None:
+        super().__init__(errno.ENOSPC, f"{needed_bytes} bytes are needed and {free_bytes} are free")
+        self.directory = directory
+        self.needed_bytes = needed_bytes
+
+    @staticmethod
+    def behind(error: BaseException) -> "DiskShortage | None":
+        """Return the shortage from which `error` was raised, if any. It loses its traceback, which would keep files open."""
+        cause = error.__cause__
+        return cause.with_traceback(None) if isinstance(cause, DiskShortage) else None
+
+    def is_over(self) -> bool:
+        """Return whether the file would fit now. The call may block on a slow disk."""
+        nearest_first = (self.directory, *self.directory.parents)  # The cache deletes its empty folders.
+        existing = next(filter(os.path.exists, nearest_first), self.directory)
+        try:
+            return shutil.disk_usage(existing).free >= self.needed_bytes
+        except OSError:
+            return False
 
 
 def cannot_store(what: str, directory: Path, error: OSError, *further_remedies: str) -> StorageFull:

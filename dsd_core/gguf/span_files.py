@@ -17,7 +17,6 @@ what is stored needs no write access.
 `retention/in_use.py` decides which files are unused.
 """
 
-import errno
 import hashlib
 import os
 import re
@@ -43,7 +42,7 @@ from dsd_core.retention.deletion import Kind, delete
 from dsd_core.retention.in_use import NAME_FILE
 from dsd_core.retention.lease import Lease
 from dsd_core.sizes import format_bytes
-from dsd_core.storage_errors import OTHER_HOME, cannot_store
+from dsd_core.storage_errors import OTHER_HOME, DiskShortage, cannot_store
 
 IDLE_SECONDS = 30 * 24 * 3600.0
 """Seconds for which an unused span file stays cached, so that a restart or a switch back need not download it again."""
@@ -280,7 +279,7 @@ class _SpanBuilder:
                 _evict(unused, missing, "it was unused, and a download needs the space")
         free = shutil.disk_usage(self._path.parent).free
         if nbytes > free:
-            raise OSError(errno.ENOSPC, f"{nbytes} bytes are needed and {free} are free")
+            raise DiskShortage(self._path.parent, nbytes, free)
 
     def _write(self, verified: Mapping[str, str]) -> None:
         """Write the missing tensors. Each checksum is recorded at once, so that an interrupted build can resume."""

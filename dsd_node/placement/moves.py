@@ -15,6 +15,7 @@ from typing import Protocol
 from dsd_core.errors import DsdError
 from dsd_core.pipelines.partition.rebalancing import Decision
 from dsd_core.pipelines.switch.switching import followers_to_move
+from dsd_core.storage_errors import DiskShortage
 from dsd_core.tasks import first_of
 from dsd_node.membership.own_record import OwnRecord
 from dsd_node.placement.current_model import Cause, CurrentModel, Move
@@ -27,7 +28,7 @@ from dsd_node.stage.pass_costs import PassCosts
 log = logging.getLogger(__name__)
 
 WITHDRAWN_ROUNDS = 600.0
-"""How long a node keeps its layers after it has failed to download or to load others."""
+"""The longest that a node keeps its layers after it has failed to download or to load others."""
 NEIGHBOUR_ROUNDS = 45.0
 """The longest that a node that has moved keeps clients waiting for its neighbours to follow."""
 MAX_STEP_ROUNDS = 5.0
@@ -84,6 +85,7 @@ class Mover:
         self._reach = self._choice.placement.reach
         self._speed = SpeedWatch(self._choice, self.plan)
         self._withdrawn_until = -math.inf
+        self._shortage: DiskShortage | None = None
 
     def note_speed(self, layers: range, costs: PassCosts) -> None:
         """Advertise the speed of the passes over `layers`, in place of the speed test's."""
@@ -153,7 +155,20 @@ class Mover:
         """Tell the swarm not to count on this node to move for a while, because it could not get `layers`."""
         log.warning("not moving to layers %d:%d: %s", layers.start, layers.stop, error)
         self._withdrawn_until = self._rounds() + WITHDRAWN_ROUNDS
+        self._shortage = DiskShortage.behind(error)
         self._choice.advertise(reach=b"", next_span=None, is_ready=False)
+
+    async def _is_withdrawn(self) -> bool:
+        """Return whether the node still refuses to move. If its warning named the bytes needed, freeing them ends that."""
+        if self._rounds() >= self._withdrawn_until:
+            return False
+        if self._shortage is None:
+            return True
+        has_room = await asyncio.to_thread(self._shortage.is_over)
+        if has_room:
+            log.info("the disk has room again, so this node may move to other layers")
+            self._withdrawn_until = -math.inf
+        return not has_room
 
     async def wait_for_download(self) -> None:
         """Wait until an abandoned download has stopped, since it shares its connections with the next load."""
@@ -163,7 +178,7 @@ class Mover:
         await self._downloader.close()
 
     async def _decide(self) -> Decision:
-        is_withdrawn = self._rounds() < self._withdrawn_until
+        is_withdrawn = await self._is_withdrawn()
         self._choice.advertise(reach=b"" if is_withdrawn else self._reach)
         members = await asyncio.to_thread(self.plan.members, self._choice.all_records)
         if not any(member.peer == self._choice.peer for member in members) or self._awaits_followers():

@@ -21,6 +21,7 @@ from dsd_core.gguf import span_files
 from dsd_core.gguf.weights import Weights
 from dsd_core.hub import checksums
 from dsd_core.retention.lease import Lease
+from dsd_core.storage_errors import DiskShortage
 from testbed.processes import KILL, spawn
 from tests.core.gguf.small_model import write_model
 
@@ -116,6 +117,24 @@ def test_a_full_disk_is_an_error_and_evicts_nothing_if_eviction_would_not_help(
     ):
         make(runtime)
     assert list(span_files.root().rglob("*.gguf*")) == [idle]
+
+
+def test_the_error_of_a_full_disk_tells_when_the_span_would_fit(runtime: GgufRuntime, monkeypatch: pytest.MonkeyPatch) -> None:
+    def set_free(nbytes: int) -> None:
+        monkeypatch.setattr(shutil, "disk_usage", lambda _: shutil._ntuple_diskusage(10, 10, nbytes))  # type: ignore[attr-defined]
+
+    set_free(0)
+    with pytest.raises(StorageFull) as caught:
+        make(runtime)
+    shortage = DiskShortage.behind(caught.value)
+    assert shortage
+    set_free(shortage.needed_bytes - 1)
+    assert not shortage.is_over()
+    set_free(shortage.needed_bytes)
+    assert shortage.is_over()
+    path, lease = make(runtime)
+    lease.close()
+    assert path.exists()
 
 
 def idle_spans(runtime: GgufRuntime, *spans: range) -> list[Path]:

@@ -2,6 +2,7 @@
 
 import asyncio
 import random
+import shutil
 import time
 from contextlib import asynccontextmanager
 from dataclasses import replace
@@ -11,6 +12,7 @@ import pytest
 from dsd_core.errors import OutOfCapacity, StorageFull
 from dsd_core.pipelines.partition.own_speed import MIN_SAMPLES
 from dsd_core.pipelines.partition.rebalancing import IDLE_ROUNDS, Rebalancer
+from dsd_core.storage_errors import DiskShortage, cannot_store
 from testbed.simulation.machine import Computer
 from testbed.simulation.model import FakeModel, FakeRuntime
 from testbed.simulation.world import simulated
@@ -187,6 +189,32 @@ async def test_a_node_that_cannot_download_keeps_serving(world, monkeypatch, cap
     await asyncio.sleep(IDLE_SECONDS)
     assert (world.pipelines(), widths(world)["cpu"]) == ([{"cpu": range(12)}], [12])
     assert caplog.text.count("the disk is full") == 1
+
+
+@simulated
+async def test_a_node_moves_as_soon_as_its_disk_has_room_again(world, monkeypatch, caplog, tmp_path):
+    needed_bytes, disk_usage = 1000, shutil.disk_usage
+    full = disk_usage(tmp_path)._replace(free=needed_bytes - 1)
+    spans = tmp_path / "spans"
+    spans.mkdir()
+    videos = spans / "videos"
+    videos.touch()
+
+    def download(runtime, layers, progress=None, real=FakeRuntime.download):
+        if len(layers) == 3 and videos.exists():
+            shortage = DiskShortage(spans / "deleted meanwhile", needed_bytes, full.free)
+            raise cannot_store("the layers", spans, shortage) from shortage
+        return real(runtime, layers, progress)
+
+    monkeypatch.setattr(FakeRuntime, "download", download)
+    monkeypatch.setattr(shutil, "disk_usage", lambda path: full if path == spans and videos.exists() else disk_usage(path))
+    await start(world, cpu=CPU)
+    await start(world, gpu=GPU)
+    await asyncio.sleep(IDLE_SECONDS)
+    assert (widths(world)["cpu"], caplog.text.count("the layers cannot be stored")) == ([12], 1)
+    videos.unlink()
+    await asyncio.sleep(IDLE_SECONDS)
+    assert widths(world)["cpu"] == [12, 3]
 
 
 @simulated

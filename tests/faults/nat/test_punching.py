@@ -135,6 +135,7 @@ def test_an_answer_survives_a_broken_direct_path_which_then_returns(internet, pr
     print(f"direct again after {wait_until(lambda: pipeline.relayed_shares()[0] < 0.03):.0f} s")
 
 
+@pytest.mark.wall_time  # A relay saturates only if the first stage computes faster than the relay forwards.
 def test_behind_a_symmetric_nat_traffic_spreads_over_the_relays_and_status_names_them(internet, programs):
     pipeline = start_pipeline(internet, programs, Nat.SYMMETRIC, relays=2, relay_options=("--relay-bandwidth", "0.7"))
     wait_until(lambda: pipeline.status(programs).count("forwards to 2 nodes") == 2)
@@ -145,7 +146,7 @@ def test_behind_a_symmetric_nat_traffic_spreads_over_the_relays_and_status_names
     assert sum(shares) > 1
     assert min(shares) > 0.25
 
-    time.sleep(3)  # Gossip has to spread the relays' records.
+    wait_until(lambda: pipeline.status(programs).count("is saturated") == 2)  # Gossip has to spread the relays' records.
     table = pipeline.status(programs)
     print(table)
     assert [relay["megabits"] for relay in json.loads(pipeline.status(programs, "--json"))["saturated_relays"]] == [0.7, 0.7]

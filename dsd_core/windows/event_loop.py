@@ -2,8 +2,10 @@
 
 import asyncio
 import ctypes
+import signal
 import socket
 import sys
+import threading
 import time
 from typing import Any
 
@@ -20,6 +22,9 @@ class EventLoop(asyncio.ProactorEventLoop):
 
     def __init__(self) -> None:
         super().__init__(_Proactor())
+        if threading.current_thread() is threading.main_thread():
+            # If a signal cannot write to the wakeup socket, another write wakes the loop, so Python's traceback is only noise.
+            signal.set_wakeup_fd(signal.set_wakeup_fd(-1), warn_on_full_buffer=False)
         self._clock_resolution = time.get_clock_info("perf_counter").resolution
         ctypes.WinDLL("winmm").timeBeginPeriod(1)
         # Windows 11 would ignore that while the window is minimised. The fields are version, policies and their state.

@@ -6,12 +6,27 @@ import pytest
 
 from dsd_client.client import Client
 from dsd_core.event_loop import new_event_loop
-from tests.faults.windows.smoke.programs import IS_WINDOWS, MODEL, eventually, have_ended, start_node
+from tests.faults.windows.smoke.programs import IS_WINDOWS, MODEL, eventually, have_ended, run, start_node, windows_only
 
 PROMPT = "Question: Mia has 3 shells and finds 4 more. How many shells does she have?\nAnswer:"
 TOKENS = 8
 EXIT_CODES = {"ctrl-c": 130, "ctrl-break": 0, "close": None} if IS_WINDOWS else {"sigterm": 0}
 """When a console closes, Windows may kill the launcher of a virtual environment before it passes on the code."""
+SIGNAL_WITH_FULL_WAKEUP_SOCKET = """
+import asyncio, contextlib, signal
+from dsd_core.cli import command, stop_signals
+
+async def main():
+    stop = stop_signals.stop_signal()
+    with contextlib.suppress(BlockingIOError):
+        while True:
+            asyncio.get_running_loop()._csock.send(bytes(1 << 16))
+    signal.raise_signal(signal.SIGTERM)
+    await stop.wait()
+    print("stopped")
+
+command.run(main())
+"""
 
 
 @pytest.fixture(scope="module")
@@ -39,3 +54,10 @@ def test_a_running_request_finishes_after_a_stop_event(event, runner):
         assert EXIT_CODES[event] in (node.wait(), None)
         eventually(lambda: have_ended(descendants), 30)
         assert "Traceback" not in node.log
+
+
+@windows_only
+def test_a_stop_request_prints_no_traceback_when_the_wakeup_socket_is_full():
+    done = run("-c", SIGNAL_WITH_FULL_WAKEUP_SOCKET)
+    assert done.stdout.split() == [b"stopped"]
+    assert b"Traceback" not in done.stderr

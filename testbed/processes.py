@@ -12,12 +12,16 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 from pathlib import Path
 from typing import Any, Self
 
+from dsd_core.errors import DsdError
+
 KILL = getattr(signal, "SIGKILL", signal.SIGTERM)
 """On Windows, SIGTERM kills."""
 ENDS_WITH_PARENT = ("setpriv", "--pdeathsig", "KILL")
 """Before a command, this lets Linux kill it when the thread that has started it ends, even by SIGKILL."""
 STOP_SECONDS = 120.0
 """A process that has not ended this long after `stop` is killed, and its block fails. A node may drain for 100 s."""
+LAST_LINES = 3
+"""Of a log, in an error."""
 
 
 @contextmanager
@@ -60,6 +64,20 @@ async def run_to_end(*command: str | Path, seconds: float | None = None, **optio
     async with spawn_async(*command, stop=KILL, stdout=subprocess.PIPE, **options) as process:
         output, errors = await asyncio.wait_for(process.communicate(), seconds)
         return subprocess.CompletedProcess(command, await process.wait(), output.decode(), (errors or b"").decode())
+
+
+def how_it_ended(status: int) -> str:
+    """Describe a process's return code, such as "exit status 1" or "signal SIGILL (exit status -4)"."""
+    return f"signal {signal.Signals(-status).name} (exit status {status})" if status < 0 else f"exit status {status}"
+
+
+def require_running(name: str, process: asyncio.subprocess.Process, log: Path | None = None) -> None:
+    """Raise DsdError if the process has ended, with its exit status and the end of its `log`."""
+    if process.returncode is None:
+        return
+    last_lines = log.read_text(errors="replace").strip().splitlines()[-LAST_LINES:] if log else []
+    said = f"; its last lines are {last_lines}" if last_lines else ""
+    raise DsdError(f"{name} has ended with {how_it_ended(process.returncode)}{said}")
 
 
 class JsonProcess:

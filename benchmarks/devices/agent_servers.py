@@ -16,7 +16,7 @@ from benchmarks.devices.agent_models import DRAFTER_LAYERS, TARGET_LAYERS, Agent
 from benchmarks.devices.coding_agent import HTTP_PORT, MODEL_NAME, request
 from benchmarks.devices.machines import THIS_CHECKOUT, Machine, Machines, Program, emulated_machines
 from benchmarks.devices.swarm import START_SECONDS, swarm
-from dsd_core.errors import DsdError
+from dsd_core.errors import DsdError, TimedOut
 from testbed.emulation.device_time import Gpus
 from testbed.emulation.gpu_profiles import Profile
 from testbed.emulation.internet import Uplink
@@ -74,12 +74,12 @@ class Server:
     def wait_until_serving(self, path: str) -> None:
         """Block until a GET of `path` succeeds. Raises DsdError."""
         deadline = time.monotonic() + START_SECONDS
-        while self.program.process.returncode is None and time.monotonic() < deadline:
+        while time.monotonic() < deadline:
+            self.program.require_running()
             with suppress(OSError, DsdError), request(self.machine, "GET", path):
                 return
             time.sleep(POLL_SECONDS)
-        last_lines = self.program.log.read_text(errors="replace").strip().splitlines()[-3:]
-        raise DsdError(f"the {self.program.log.stem} did not start; its last lines are {last_lines}")
+        raise TimedOut(f"the {self.program.log.stem} did not serve after {START_SECONDS:.0f} s; this host may be overloaded")
 
     def sent_rows(self) -> int | None:
         """Return the rows of frames that DSD's stages have computed so far, in all. Their passes' other rows are replays."""

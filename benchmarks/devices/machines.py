@@ -7,7 +7,7 @@ import socket
 import subprocess
 from asyncio.subprocess import Process
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -15,8 +15,9 @@ from tempfile import TemporaryDirectory
 from benchmarks.devices import as_gpu
 from dsd_core.cli.child_process import SUPERVISED_VARIABLE, stop_child
 from dsd_core.errors import DsdError, UsageError
-from testbed.emulation.device_time import Gpus, PassLog
+from testbed.emulation.device_time import Gpus, PassLog, local_gpu_variable
 from testbed.emulation.internet import Host, Internet, Nat, Traffic, Uplink, unavailable
+from testbed.processes import require_running
 
 THIS_CHECKOUT = Path(__file__).resolve().parents[2]
 STOP_SECONDS = 5.0
@@ -37,8 +38,14 @@ class Program:
         assert self.process.stdout is not None
         if line := await self.process.stdout.readline():
             return line
-        last = await asyncio.to_thread(self.log.read_text, errors="replace")
-        raise DsdError(f"the {self.log.stem} has ended; its last lines are {last.strip().splitlines()[-3:]}")
+        with suppress(TimeoutError):
+            await asyncio.wait_for(self.process.wait(), STOP_SECONDS)
+        self.require_running()
+        raise DsdError(f"the {self.log.stem} has closed its output")
+
+    def require_running(self) -> None:
+        """Raise DsdError, with the exit status, if it has ended."""
+        require_running(f"the {self.log.stem}", self.process, self.log)
 
     def write_line(self, line: str) -> None:
         assert self.process.stdin is not None
@@ -57,6 +64,10 @@ class Machine:
     def launcher(self) -> list[str]:
         """The command that runs the rest of a command line on this machine."""
         return self.host.command("env", *(f"{name}={value}" for name, value in self.environment.items()))
+
+    def with_local_gpu(self) -> list[str]:
+        """Return the words before a program of llama.cpp that give it this machine's GPU as a device, without RPC."""
+        return ["env", local_gpu_variable(self.folder)]
 
     def new_socket(self) -> socket.socket:
         with self.host.entered():

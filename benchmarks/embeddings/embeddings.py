@@ -31,7 +31,7 @@ from dsd_core.backends.llama_cpp.embeddings.catalogue import DEFAULT_EMBEDDER
 from dsd_core.backends.llama_cpp.embeddings.source import ModelSource, provide
 from dsd_core.model.cpu_cores import THREADS_VARIABLE, default_threads
 from testbed.burst import post_at_once
-from testbed.processes import spawn_async
+from testbed.processes import require_running, spawn_async
 from testbed.reference.portable_file import write_portable
 
 WORDS = """the a of and in on with from ship harbour sailor storm lighthouse tide cargo island captain chart anchor morning
@@ -126,8 +126,7 @@ async def _llama_server(command: Sequence[str]) -> AsyncIterator[str]:
     async with spawn_async(*command, "--port", str(port), stdout=subprocess.DEVNULL) as process:
         async with asyncio.timeout(START_SECONDS), httpx.AsyncClient() as http:
             while not await _is_healthy(http, url):
-                if process.returncode is not None:
-                    raise RuntimeError(f"{command[0]} has ended with {process.returncode}")
+                require_running(command[0], process)
                 await asyncio.sleep(0.1)
         yield url
 

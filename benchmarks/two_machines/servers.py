@@ -15,12 +15,12 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
+from benchmarks.devices.machines import Program
 from benchmarks.overhead.two_hosts import two_machines
 from benchmarks.two_machines.requests import Server, fetch
 from dsd_client.gateway.monitoring.drafts import SOURCES
 from dsd_core.errors import DsdError, TimedOut, UsageError
 from testbed.emulation.internet import Internet
-from testbed.machines.homes import printed
 from testbed.processes import ENDS_WITH_PARENT, KILL, spawn_async
 
 NODE_PORT, GATEWAY_PORT = 4100, 4180
@@ -46,16 +46,16 @@ class Machine:
     @asynccontextmanager
     async def run(
         self, name: str, *command: object, variables: Mapping[str, str] = {}, stop: int = KILL
-    ) -> AsyncIterator[asyncio.StreamReader]:
-        """Run a command on this machine during the block, and yield its output."""
+    ) -> AsyncIterator[Program]:
+        """Run a command on this machine during the block."""
         pinned = "ip", "netns", "exec", self.namespace, "taskset", "--cpu-list", ",".join(map(str, self.cores))
         environment = {**os.environ, "XDG_DATA_HOME": str(self.folder), "HF_HUB_OFFLINE": "1", "DSD_NO_PORT_MAPPING": "1"}
-        with (self.folder / f"{name}.log").open("ab") as log:
+        log_file = self.folder / f"{name}.log"
+        with log_file.open("ab") as log:
             whole = *pinned, *ENDS_WITH_PARENT, *map(str, command)
             starting = spawn_async(*whole, stop=stop, stdout=subprocess.PIPE, stderr=log, env=environment | dict(variables))
             async with starting as running:
-                assert running.stdout
-                yield running.stdout
+                yield Program(running, log_file)
 
 
 @contextmanager
@@ -85,17 +85,24 @@ async def dsd_up(
     first, second = ({"DSD_LAYERS": span} if span else {} for span in spans or ("", ""))
     async with AsyncExitStack() as stack:
         founder = await stack.enter_async_context(pair[0].run("up", *command, target, variables=first, stop=signal.SIGTERM))
-        code = await printed(founder, r" +dsd up --join ([\w-]+)\S*")
+        code = await _printed(founder, r" +dsd up --join ([\w-]+)\S*")
         if not spans:
-            await printed(founder, r"(serving): .*")
+            await _printed(founder, r"(serving): .*")
         join = f"--join={code}@{pair[0].ip}:{NODE_PORT}"
-        await stack.enter_async_context(pair[1].run("up", *command, join, variables=second, stop=signal.SIGTERM))
+        joiner = await stack.enter_async_context(pair[1].run("up", *command, join, variables=second, stop=signal.SIGTERM))
         gateway = Server(pair[0].namespace, GATEWAY_PORT)
         copies = 2 if len(set(spans)) == 1 else 1
-        await _wait_for("split of the model", gateway, SWARM_PATH, partial(_is_split, copies=copies))
+        await _wait_for("split of the model", [founder, joiner], gateway, SWARM_PATH, partial(_is_split, copies=copies))
         if has_drafter:
-            await _wait_for("draft model", gateway, SWARM_PATH, has_draft_model)
+            await _wait_for("draft model", [founder, joiner], gateway, SWARM_PATH, has_draft_model)
         yield gateway
+
+
+async def _printed(program: Program, pattern: str) -> str:
+    """Read lines until one matches, and return the pattern's group. Raises DsdError if the program ends before."""
+    while not (match := re.fullmatch(pattern, (await program.read_line()).decode().rstrip())):
+        continue
+    return match[1]
 
 
 def _is_split(swarm: Any, copies: int) -> bool:
@@ -118,8 +125,8 @@ async def plain_gateway(machine: Machine) -> AsyncIterator[Server]:
     """Yield a further gateway of the machine's swarm, which does not speculate."""
     port = next(_ports)
     options = "--drafter=none", "--speculation=off", f"--port={port}"
-    async with machine.run("plain", sys.executable, "-m", "dsd_client", "serve", *options):
-        await _wait_for("gateway", server := Server(machine.namespace, port), "/ready")
+    async with machine.run("plain", sys.executable, "-m", "dsd_client", "serve", *options) as gateway:
+        await _wait_for("gateway", [gateway], server := Server(machine.namespace, port), "/ready")
         yield server
 
 
@@ -161,22 +168,28 @@ async def llama_server(
     port, threads = next(_ports), len(pair[0].cores)
     options = ["-m", target, "--fit", "off", "-t", threads, "-np", users, "-c", CONTEXT_PER_USER * users, "--port", port]
     async with AsyncExitStack() as stack:
+        started = []
         if rival.remote_layers:
             remote = programs / "ggml-rpc-server", "-H", pair[1].ip, "-p", port, "-t", threads
-            await stack.enter_async_context(pair[1].run("rpc", *remote))
+            started.append(await stack.enter_async_context(pair[1].run("ggml-rpc-server", *remote)))
             await asyncio.sleep(RPC_START_SECONDS)
             options += ["--rpc", f"{pair[1].ip}:{port}", "-ngl", rival.remote_layers + 1]
             options += ["-ot", r"^(token_embd|output|output_norm)\.weight=CPU"]
         command = programs / "llama-server", *options, *rival.draft_options(drafter)
-        await stack.enter_async_context(pair[0].run("llama-server", *command))
-        await _wait_for("llama-server", server := Server(pair[0].namespace, port), "/health")
+        started.append(await stack.enter_async_context(pair[0].run("llama-server", *command)))
+        await _wait_for("llama-server", started, server := Server(pair[0].namespace, port), "/health")
         yield server
 
 
-async def _wait_for(what: str, server: Server, path: str, is_ready: Callable[[Any], bool] = bool) -> None:
+async def _wait_for(
+    what: str, programs: Sequence[Program], server: Server, path: str, is_ready: Callable[[Any], bool] = bool
+) -> None:
+    """Wait until the answer to a GET of `path` is as wanted. Raises DsdError as soon as one of the `programs` ends."""
     with suppress(TimeoutError):
         async with asyncio.timeout(START_SECONDS):
             while True:
+                for program in programs:
+                    program.require_running()
                 with suppress(OSError, DsdError):
                     if is_ready(await asyncio.to_thread(fetch, server, path)):
                         return

@@ -7,6 +7,7 @@ from pathlib import Path
 from testbed.emulation.gpu_profiles import ATTENTION_CELLS, HOST_BYTES_PER_SECOND, STATE_BYTES, PassTimes, Profile
 
 SOURCE = Path(__file__).with_suffix(".c")
+LOCAL_GPU_SOURCE = SOURCE.with_name("local_gpu.c")
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,6 +53,14 @@ class Gpus:
         """Format the microseconds of one layer, as device_time.c reads them."""
         factor = 1000 * self.slowdown / layers
         return " ".join(f"{rows} {factor * ms}" for rows, ms in sorted(times.items()))
+
+
+def local_gpu_variable(folder: Path) -> str:
+    """Build local_gpu.c in `folder`. Return the NAME=VALUE that makes it a device of llama.cpp's programs."""
+    library = folder / "local_gpu.so"
+    if not library.exists():
+        subprocess.run(["cc", "-O2", "-shared", "-fPIC", LOCAL_GPU_SOURCE, "-o", library], check=True)
+    return f"GGML_BACKEND_PATH={library}"
 
 
 @dataclass(frozen=True, slots=True)

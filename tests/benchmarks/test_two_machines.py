@@ -1,14 +1,18 @@
-"""The prompts and the report of `two_machines`, without servers."""
+"""The prompts and the report of `two_machines`, and its wait for a server."""
 
+import asyncio
 import json
+import sys
 
 import pytest
 
+from benchmarks.two_machines import servers
 from benchmarks.two_machines.prompts import KINDS, prompt_of, prompt_of_length
 from benchmarks.two_machines.report import DSD, PLAIN, Result, Task, print_report
 from benchmarks.two_machines.requests import Timing
 from benchmarks.two_machines.servers import Rival, has_draft_model
-from dsd_core.errors import UsageError
+from dsd_core.errors import DsdError, UsageError
+from testbed.emulation.internet import unavailable
 
 
 @pytest.fixture
@@ -61,6 +65,19 @@ def test_the_report_compares_with_the_best_rpc_and_names_the_worst_request(capsy
         "ms per token of all users: 4": "",
     }
     assert "The worst request had 0.90 times the speed of plain decoding. 2 of 2 texts agree." in printed
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="not applicable: network namespaces")
+@pytest.mark.skipif(bool(unavailable()), reason=str(unavailable()))
+@pytest.mark.faults("benchmarks")
+@pytest.mark.parametrize("dying", ["llama-server", "ggml-rpc-server"])
+async def test_a_server_that_dies_at_its_start_is_reported_at_once_with_its_exit_status(tmp_path, dying):
+    for name in ("llama-server", "ggml-rpc-server"):
+        (tmp_path / name).write_text("#!/bin/sh\n" + ("echo loading >&2; kill -ILL $$" if name == dying else "exec sleep 100"))
+        (tmp_path / name).chmod(0o755)
+    with servers.machines(tmp_path, None) as pair, pytest.raises(DsdError, match=rf"{dying} has ended .*SIGILL.*-4.*loading"):
+        async with asyncio.timeout(60), servers.llama_server(pair, tmp_path, tmp_path / "model", None, Rival.parse("8"), 1):
+            pass
 
 
 def test_timing_waits_until_the_draft_model_has_loaded():

@@ -18,8 +18,9 @@ from dsd_client.emulation.local_swarm import spans
 from dsd_core.address import Address
 from dsd_core.backends.find import find_model
 from dsd_core.errors import DsdError, UsageError
+from testbed.emulation.gpu_profiles import USUAL_TOP_K
 from testbed.emulation.link_process import LinkProcess
-from testbed.processes import KILL, spawn_async
+from testbed.processes import KILL, how_it_ended, require_running, spawn_async
 
 SERVER, CLIENT, SPECULATIVE_CLIENT = "ggml-rpc-server", "llama-completion", "llama-speculative-simple"
 START_SECONDS = 30.0
@@ -65,7 +66,7 @@ class RpcAnswer:
 
 
 class RpcClient:
-    """llama.cpp's client of `nodes` RPC servers, among which it splits the layers of `model` as DSD's nodes do.
+    """llama.cpp's client of `nodes` devices, among which it splits the layers of `model` as DSD's nodes do.
 
     `launcher` is a command that runs the client's command line elsewhere, such as `ip netns exec NAME`.
     """
@@ -98,10 +99,10 @@ class RpcClient:
         """
         context = str(max(CONTEXT_TOKENS, len(prompt.encode()) + new_tokens + 64))
         arguments = [
-            "--model", self._model, "--rpc", ",".join(map(str, servers)), "--gpu-layers", "99", "--fit", "off",
+            "--model", self._model, *rpc_option(servers), "--gpu-layers", "99", "--fit", "off",
             "--tensor-split", self._split, "--ctx-size", context, "--batch-size", context, "--ubatch-size", str(pass_rows),
             "--threads", str(self._threads), "--no-escape", "--prompt", prompt,
-            "--temp", str(temperature), "--top-k", "0", "--top-p", "1", "--min-p", "0", "--seed", "0", *options,
+            "--temp", str(temperature), "--top-k", str(USUAL_TOP_K), "--top-p", "1", "--min-p", "0", "--seed", "0", *options,
         ]  # fmt: skip
         if drafts is None:
             name, arguments = CLIENT, [*arguments, "--predict", str(new_tokens), "--no-conversation", "--special", "--perf"]
@@ -131,8 +132,11 @@ class RpcClient:
                 printed.append((time.perf_counter(), piece))
                 if len(printed) == 1:  # The echo of the prompt: the model is loaded.
                     await on_loaded()
-            await client.wait()
-        return printed, log.result().decode(errors="replace")
+            status = await client.wait()
+        logged = log.result().decode(errors="replace")
+        if status:
+            raise DsdError(f"{name} has ended with {how_it_ended(status)}; its last line is {logged.strip().splitlines()[-1:]}")
+        return printed, logged
 
 
 @asynccontextmanager
@@ -147,9 +151,10 @@ async def rpc_server(
     async with spawn_async(
         *launcher, _program(programs, SERVER), "--host", address.host, "--port", str(address.port), "--threads", str(threads),
         env=OPENMP | os.environ, stdout=asyncio.subprocess.DEVNULL, stderr=asyncio.subprocess.DEVNULL, stop=KILL,
-    ):  # fmt: skip
+    ) as process:  # fmt: skip
         async with asyncio.timeout(START_SECONDS):
             while True:
+                require_running(SERVER, process)
                 with new_socket() as probe:
                     if not probe.connect_ex((address.host, address.port)):
                         break
@@ -227,6 +232,11 @@ def _after_echo(printed: Output, prompt: str) -> Output:
             pieces.append((at, piece[-left:]))
             left -= len(piece)
     return pieces[::-1]
+
+
+def rpc_option(servers: Sequence[Address]) -> list[str]:
+    """Return the option that names RPC's servers. Their devices come before the client's own."""
+    return ["--rpc", ",".join(map(str, servers))] if servers else []
 
 
 def tensor_split(layers: int, nodes: int) -> str:

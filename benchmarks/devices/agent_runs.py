@@ -1,11 +1,13 @@
 """A run: the turns that all agents take at the same time on one server, and what they cost its machines."""
 
 import asyncio
+import math
 import sys
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, field
+from itertools import count
 
 import psutil
 
@@ -17,6 +19,10 @@ from testbed.emulation.device_time import Piece
 MAX_STEAL = 0.03
 """The share of a core that the hypervisor may take during a run. At 15 %, times rose by half."""
 MAX_ATTEMPTS = 3
+MAX_PAID_DEPTH = 4096
+"""Deeper conversations are prefilled for free. DSD's stages then miss a pass's fixed cost, and make chunks too small."""
+MIN_GROWTH_TOKENS, GROWTH_SHARE = 1500, 0.1
+"""A conversation starts again once it has grown by both, so that a long race stays near its depth."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,6 +60,14 @@ class Contender:
             for agent in self.agents:
                 await asyncio.to_thread(agent.prefill, self.server.machine)
 
+    async def keep_depth(self) -> None:
+        """Start the conversations again if they have grown too much since the first timed run."""
+        first, last = self.runs[0].turns[0].prompt_tokens, self.runs[-1].turns[0].prompt_tokens
+        if last - first > max(MIN_GROWTH_TOKENS, GROWTH_SHARE * first):
+            for agent in self.agents:
+                agent.rewind()
+            await self.fill(is_free=first > MAX_PAID_DEPTH)
+
     async def run(self, work: Work) -> Run:
         async def take_turns(agent: Agent) -> list[Turn]:
             turns = []
@@ -74,13 +88,30 @@ class Contender:
         return Run([turn for turns in by_agent for turn in turns], pieces, cpu_seconds, steal_share, sent_rows)
 
 
-async def alternate(contenders: Sequence[Contender], work: Work, runs: int, attempts: int = MAX_ATTEMPTS) -> None:
-    """Give each contender `runs` timed runs in the order A B B A, so that a drift in this host's speed affects them alike.
+@dataclass(frozen=True, slots=True)
+class Length:
+    """How long a race lasts: `runs` runs of each contender, and then until it `is_sure` or has taken `seconds`."""
+
+    runs: int
+    is_sure: Callable[[], bool] = lambda: True
+    seconds: float = math.inf
+
+    def is_over(self, runs: int, seconds: float) -> bool:
+        return runs >= self.runs and (seconds >= self.seconds or self.is_sure())
+
+
+async def alternate(contenders: Sequence[Contender], work: Work, length: Length, attempts: int = MAX_ATTEMPTS) -> None:
+    """Give the contenders timed runs in the order A B B A, so that a drift in this host's speed affects them alike.
 
     A run that the hypervisor disturbed is repeated. If all `attempts` were, the least disturbed one counts.
     """
-    for number in range(runs):
+    started = time.monotonic()
+    for number in count():
+        if length.is_over(number, time.monotonic() - started):
+            return
         for contender in reversed(contenders) if number % 2 else contenders:
+            if contender.runs:
+                await contender.keep_depth()
             tried = []
             for _ in range(attempts):
                 tried.append(run := await contender.run(work))

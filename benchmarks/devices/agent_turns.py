@@ -5,13 +5,13 @@
     python -m benchmarks devices agent_turns --tokenizer VOCABULARY --template TEMPLATE --targets llama,hybrid,hybrid-head
 
 The published files are llama.cpp's models/ggml-vocab-qwen2.gguf and models/templates/Qwen3-Coder.jinja. The machines are
-emulated, and the weights random. TPOT and the whole turn are means over the turns; the other times are medians.
-The host's time per round is that in which no GPU computes, so it includes the links.
+emulated, and the weights random. Both programs sample as the card of the profile's model says. Times are means over the turns,
+and each ratio has its 95 % interval; `--margin 4` goes on until those of TPOT are within ±4 %. The host's time per round is
+that in which no GPU computes, so it includes the links.
 """
 
 import argparse
 import asyncio
-import math
 import shlex
 import sys
 from collections.abc import Mapping, Sequence
@@ -20,26 +20,19 @@ from contextlib import AsyncExitStack
 from dataclasses import dataclass, replace
 from itertools import product
 from pathlib import Path
-from statistics import fmean, median
 
 from rich.console import Console
-from rich.table import Table
 
-from benchmarks.devices import settings
+from benchmarks.devices import agent_report, settings
 from benchmarks.devices.agent_models import BLOCK_VALUES, cached_models
-from benchmarks.devices.agent_runs import MAX_ATTEMPTS, Contender, Work, alternate
+from benchmarks.devices.agent_report import MAX_DECODE_ROWS
+from benchmarks.devices.agent_runs import MAX_ATTEMPTS, MAX_PAID_DEPTH, Contender, Length, Work, alternate
 from benchmarks.devices.agent_servers import Bed, Server, gateway
 from benchmarks.devices.coding_agent import Agent
-from benchmarks.devices.host_time import host_ms_per_round
 from benchmarks.devices.llama_server import LlamaServer
-from benchmarks.devices.requests import passes
-from benchmarks.option_types import list_of, positive
+from benchmarks.option_types import list_of, not_negative, positive
 from benchmarks.serving.served_swarm import add_against_option
 from testbed.emulation.gpu_profiles import LINKS, PROFILES, Profile
-
-MAX_DECODE_ROWS = 32
-MAX_PAID_DEPTH = 4096
-"""Deeper conversations are prefilled for free. DSD's stages then miss a pass's fixed cost, and make chunks too small."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,6 +79,8 @@ def _parser() -> argparse.ArgumentParser:
     add("--agents", type=list_of(positive), default="1", metavar="N,...", help="at the same time (%(default)s)")
     add("--depths", type=list_of(positive), default="500,90000", metavar="N,...", help="about, in tokens (%(default)s)")
     add("--runs", type=positive, default=4, metavar="N", help="of each program at each depth (%(default)s)")
+    add("--margin", type=positive, metavar="PERCENT", help="then go on until TPOT's ratios are this sure, such as 4")
+    add("--minutes", type=not_negative, default=10, metavar="N", help="after which that ends at each depth (%(default)s)")
     add("--attempts", type=positive, default=MAX_ATTEMPTS, metavar="N", help="at a run without steal (%(default)s)")
     add("--turns", type=positive, default=1, metavar="N", help="of each agent in a run (%(default)s)")
     add("--result-tokens", type=positive, default=100, metavar="N", help="of each turn's tool result (%(default)s)")
@@ -94,6 +89,8 @@ def _parser() -> argparse.ArgumentParser:
     add("--without-tools", action="store_true", help="also time DSD on the same texts without offering tools")
     settings.add_rpc_option(parser)
     add("--rpc-drafts", type=list_of(int), default="0,1,2,3,4,6,8,12", metavar="K,...", help="draft lengths (%(default)s)")
+    further = "also time the best RPC with these, such as --rpc-options='--spec-draft-p-min 0.3'; may be repeated"
+    add("--rpc-options", type=shlex.split, action="append", default=[], metavar="OPTIONS", help=further)
     add_against_option(parser)
     add("--models", type=Path, default=Path("build/models"), metavar="DIR", help="reused or made (%(default)s)")
     return parser
@@ -114,97 +111,53 @@ async def main(arguments: Sequence[str]) -> None:
             server = gateway(machines, models, flags, has_drafter=target.has_drafter, has_head=target.has_head)
             gateways[f"DSD{suffix}" + f", {name}" * (given.targets != ["llama"])] = await stack.enter_async_context(server)
         for depth, agents in product(given.depths, given.agents):
-            contenders = await _measure(bed, gateways, agents, depth, given)
+            own, rivals = await _measure(bed, gateways, agents, depth, given)
             title = f"Emulated: {settings.Setting(given.profile, given.machines, given.link)}; agents: {agents}"
-            Console(width=settings.TABLE_WIDTH).print(_times(contenders, title), _work(contenders), _counts(contenders))
+            Console(width=settings.TABLE_WIDTH).print(*agent_report.tables(own, rivals, title))
+            if given.margin and not agent_report.is_sure(own, rivals, given.margin / 100):
+                print(f"The time ran out before TPOT's ratios were within ±{given.margin} %; raise --minutes.")
 
 
 def _host_only(profile: Profile) -> Profile:
     """Return hardware that decodes like the profile's, but attends for free and prefills 20,000 tokens per second."""
     decode = {rows: ms for rows, ms in profile.target.items() if rows <= MAX_DECODE_ROWS}
     fixed_ms = 1.5 * decode[MAX_DECODE_ROWS]
-    return Profile(BLOCK_VALUES, decode | {64: fixed_ms, 4096: fixed_ms + 200}, profile.drafter, head_ms=profile.head_ms)
+    target = decode | {64: fixed_ms, 4096: fixed_ms + 200}
+    return Profile(BLOCK_VALUES, target, profile.drafter, head_ms=profile.head_ms, sampling=profile.sampling)
 
 
 async def _measure(
     bed: Bed, gateways: Mapping[str, Server], agents: int, depth: int, given: argparse.Namespace
-) -> list[Contender]:
-    work, numbers = Work(given.turns, given.result_tokens, given.tokens), range(agents)
-    contenders = [
-        Contender(name, server, [Agent(number, depth, agents) for number in numbers]) for name, server in gateways.items()
-    ]
+) -> tuple[list[Contender], list[Contender]]:
+    """Return DSD's contenders and RPC's, with their timed runs."""
+
+    def team(**fields: object) -> list[Agent]:
+        return [Agent(number, depth, agents, bed.profile.sampling, **fields) for number in range(agents)]
+
+    work = Work(given.turns, given.result_tokens, given.tokens)
+    own = [Contender(name, server, team()) for name, server in gateways.items()]
     if given.without_tools:
-        plain, first = [Agent(number, depth, agents, tools=[]) for number in numbers], contenders[0].server
+        plain, first = team(tools=[]), own[0].server
         with first.machines.free_prefill():
-            for agent, twin in zip(plain, contenders[0].agents, strict=True):
+            for agent, twin in zip(plain, own[0].agents, strict=True):
                 await asyncio.to_thread(agent.pad_like, twin, first.machine)
-        contenders.append(Contender("DSD without tools", first, plain))
-    for contender in contenders:
+        own.append(Contender("DSD without tools", first, plain))
+    for contender in own:
         print(f"{contender.name}: prefilling about {depth:,} tokens for each agent", file=sys.stderr)
         await contender.fill(is_free=depth > MAX_PAID_DEPTH)
         await contender.run(replace(work, turns=1))  # DSD learns what passes cost at this depth.
     async with AsyncExitStack() as stack:
-        if given.rpc:
-            rival = LlamaServer(given.rpc, bed, stack.enter_context(bed.machines()), agents, depth)
-            contenders.append(await stack.enter_async_context(rival.at_its_best(given.rpc_drafts)))
-        await alternate(contenders, work, given.runs, given.attempts)
-    return contenders
+        rivals = await _start_rivals(bed, agents, depth, given, stack) if given.rpc else []
+
+        def is_sure() -> bool:
+            return given.margin is None or agent_report.is_sure(own, rivals, given.margin / 100)
+
+        await alternate([*own, *rivals], work, Length(given.runs, is_sure, 60 * given.minutes), given.attempts)
+    return own, rivals
 
 
-def _times(contenders: Sequence[Contender], title: str) -> Table:
-    columns = "depth", "uncached", "TTFT", "TPOT", "longest stall", "whole turn", "host per round", "most steal, %"
-    table = Table("", *columns, title=title, caption="Times are in ms; in brackets, over the first line's")
-    dsd_times: Sequence[float] = ()
-    for contender in contenders:
-        turns = [turn for run in contender.runs for turn in run.turns]
-        stages = len(contender.server.machines.all)
-        times = (
-            median(turn.ttft_ms for turn in turns),
-            fmean(turn.tpot_ms for turn in turns),
-            median(max(turn.gaps_ms) for turn in turns),
-            fmean(turn.ttft_ms + sum(turn.gaps_ms) for turn in turns),
-            median(host_ms_per_round(turn, run.pieces, stages) for run in contender.runs for turn in run.turns),
-        )
-        dsd_times = dsd_times or times
-        table.add_row(
-            contender.name,
-            f"{median(turn.prompt_tokens for turn in turns):.0f}",
-            f"{median(turn.uncached_tokens for turn in turns):.0f}",
-            *(f"{ms:.1f} ({ms / (dsd_ms or math.nan):.2f})" for ms, dsd_ms in zip(times, dsd_times, strict=True)),
-            f"{100 * max(run.steal_share for run in contender.runs):.1f}",
-        )
-    return table
-
-
-def _work(contenders: Sequence[Contender]) -> Table:
-    processes = contenders[0].runs[0].cpu_seconds
-    columns = "rows per pass", "ms per pass", "graphs reused", "drafter's rows per turn", *processes, "all"
-    table = Table("", *columns, title="A stage's decode passes, and CPU time in ms per token")
-    for contender in contenders:
-        turns = [turn for run in contender.runs for turn in run.turns]
-        pieces = [piece for run in contender.runs for piece in run.pieces]
-        decode = [piece for piece in passes(pieces) if piece.rows <= MAX_DECODE_ROWS] or passes(pieces)
-        tokens = sum(turn.tokens for turn in turns)
-        cpu_ms = [1000 * sum(run.cpu_seconds[name] for run in contender.runs) / tokens for name in processes]
-        table.add_row(
-            contender.name,
-            f"{fmean(piece.rows for piece in decode):.1f}",
-            f"{1000 * fmean(piece.device_seconds for piece in decode):.1f}",
-            f"{fmean(piece.reuses_graph for piece in decode):.2f}",
-            f"{sum(piece.rows for piece in passes(pieces, of_stages=False)) / len(turns):.0f}",
-            *(f"{ms:.1f}" for ms in (*cpu_ms, sum(cpu_ms))),
-        )
-    return table
-
-
-def _counts(contenders: Sequence[Contender]) -> Table:
-    columns = "decode passes", "their rows", "replayed or padding rows, prompts included"
-    table = Table("", *columns, title="A stage's work per token")
-    for contender in contenders:
-        stage_tokens = len(contender.server.machines.all) * sum(turn.tokens for run in contender.runs for turn in run.turns)
-        rows = [piece.rows for run in contender.runs for piece in passes(run.pieces)]
-        decode = [count for count in rows if count <= MAX_DECODE_ROWS]
-        sent = [run.sent_rows for run in contender.runs if run.sent_rows is not None]
-        replayed = f"{(sum(rows) - sum(sent)) / stage_tokens:.2f}" if sent else ""
-        table.add_row(contender.name, f"{len(decode) / stage_tokens:.2f}", f"{sum(decode) / stage_tokens:.2f}", replayed)
-    return table
+async def _start_rivals(bed: Bed, agents: int, depth: int, given: argparse.Namespace, stack: AsyncExitStack) -> list[Contender]:
+    """Start llama-server with its best drafts, and once more for each of `--rpc-options`."""
+    best = await LlamaServer(given.rpc, bed, stack.enter_context(bed.machines()), agents, depth).at_its_best(given.rpc_drafts)
+    others = [replace(best, machines=stack.enter_context(bed.machines()), options=options) for options in given.rpc_options]
+    return [await stack.enter_async_context(each.warm()) for each in (best, *others)]

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.devices.machines import Machine
+from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.errors import DsdError
 
 HTTP_PORT, MODEL_NAME = 4180, "target"
@@ -23,7 +24,6 @@ CHARACTERS_PER_TOKEN = 4.3
 MAX_RESULT_TOKENS = 600
 AGENT_DISTANCE_CHARACTERS = 700_000
 """Agents start this far apart in the code, which is more than a context holds."""
-SAMPLING = {"temperature": 1, "top_p": 0.95, "top_k": 0, "min_p": 0}
 PARAMETERS = {"type": "object", "properties": {"path": {"type": "string"}, "text": {"type": "string"}}, "required": ["path"]}
 TOOLS = [
     {"type": "function", "function": {"name": name, "description": f"The {name} tool.", "parameters": PARAMETERS}}
@@ -53,16 +53,23 @@ class Turn:
 class Agent:
     """Has read about `depth` tokens, and adds `fields` to its requests. Like reasoning, answers stay out of the next prompt."""
 
-    def __init__(self, number: int, depth: int, team: int = 1, **fields: object) -> None:
+    def __init__(self, number: int, depth: int, team: int, sampling: SamplingParams, **fields: object) -> None:
         """Agents of teams of other sizes share no prefix. A hybrid would replay a turn that an earlier team has gone past."""
         self.number = number
         self.messages: list[dict[str, Any]] = [
             {"role": "system", "content": f"{number} of {team}: You edit code."},
             {"role": "user", "content": "Find the bug."},
         ]
-        self._fields = {"model": MODEL_NAME, "messages": self.messages, "tools": TOOLS, **SAMPLING, **fields}
+        # All are named, since the servers' defaults differ.
+        sampled = {name: getattr(sampling, name) for name in ("temperature", "top_p", "top_k", "min_p")}
+        self._fields = {"model": MODEL_NAME, "messages": self.messages, "tools": TOOLS, **sampled, **fields}
         self._offset = AGENT_DISTANCE_CHARACTERS * number
         self.read_code(depth)
+        self._first_messages = len(self.messages)
+
+    def rewind(self) -> None:
+        """Forget all that it has read since its start. It goes on with code that it has not seen."""
+        del self.messages[self._first_messages :]
 
     def prefill(self, machine: Machine) -> int:
         """Block until the server on `machine` has cached the conversation, and return its tokens. Raises DsdError."""

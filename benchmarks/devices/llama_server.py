@@ -17,7 +17,7 @@ from statistics import fmean, median
 
 import numpy as np
 
-from benchmarks.baselines.llama_rpc import rpc_server, tensor_split
+from benchmarks.baselines.llama_rpc import rpc_option, rpc_server, tensor_split
 from benchmarks.devices import rpc
 from benchmarks.devices.agent_models import ACCEPTANCE, TARGET_CONTEXT, TARGET_LAYERS
 from benchmarks.devices.agent_runs import Contender, Work
@@ -28,7 +28,7 @@ from dsd_core.address import Address
 from testbed.emulation.internet import Uplink
 from testbed.processes import ENDS_WITH_PARENT
 
-PROBE = Work(turns=1, result_tokens=0, answer_tokens=32)
+PROBE = Work(turns=1, result_tokens=0, answer_tokens=48)
 """Enough to time a round of drafts, and to warm a server up."""
 SPARE_TOKENS = 8192
 """A slot's context beyond the filled depth, for the timed turns."""
@@ -45,10 +45,13 @@ class LlamaServer:
     depth: int
     uses_head: bool = False
     """Whether the drafts come from the target's MTP head instead of the drafter."""
+    drafts: int = 0
+    """The draft length, of which 0 means no drafts."""
+    options: Sequence[str] = ()
+    """Further options, which override the others."""
 
-    @asynccontextmanager
-    async def at_its_best(self, draft_lengths: Sequence[int]) -> AsyncIterator[Contender]:
-        """Yield a warm server with the fastest of the draft lengths, of which 0 means no drafter.
+    async def at_its_best(self, draft_lengths: Sequence[int]) -> "LlamaServer":
+        """Return the setting with the fastest of the draft lengths.
 
         A hybrid drafts with its head, unless the drafter is faster at the head's best length.
         """
@@ -59,7 +62,12 @@ class LlamaServer:
         drafts = await best_length(draft_lengths, first, best._probed_tpot_ms)
         if is_hybrid and drafts and await self._probed_tpot_ms(drafts) < await best._probed_tpot_ms(drafts):
             best, drafts = self, await best_length(draft_lengths, drafts, self._probed_tpot_ms)
-        async with best._restored(drafts) as contender:
+        return replace(best, drafts=drafts)
+
+    @asynccontextmanager
+    async def warm(self) -> AsyncIterator[Contender]:
+        """Yield a server that has cached the conversations, and has answered once."""
+        async with self._restored() as contender:
             await contender.run(PROBE)
             yield contender
 
@@ -71,7 +79,7 @@ class LlamaServer:
 
     async def _probed_tpot_ms(self, drafts: int) -> float:
         """Time the rounds, and expect the mean acceptance. A short answer's own TPOT would be mostly luck."""
-        async with self._restored(drafts) as contender:
+        async with replace(self, drafts=drafts).warm() as contender:
             turns = (await contender.run(PROBE)).turns
         rounds_ms = [gap for turn in turns for gap in sorted(turn.gaps_ms)[turn.accepted_drafts :]]
         # A hybrid's drafter has every round with a rejection computed twice, which a median may hide.
@@ -83,7 +91,7 @@ class LlamaServer:
         agents = self._new_agents()
         if all(self._slot_file(agent).exists() for agent in agents):
             return
-        async with self._started(1) as server:
+        async with replace(self, drafts=1)._started() as server:
             await Contender("llama-server", server, agents).fill()
             for agent in agents:
                 unfinished = self._slot_file(agent).with_suffix(".part")
@@ -91,19 +99,19 @@ class LlamaServer:
                 unfinished.replace(self._slot_file(agent))
 
     @asynccontextmanager
-    async def _restored(self, drafts: int) -> AsyncIterator[Contender]:
-        """Load the model and the slots over perfect links. The user's machine comes last, so that no logits cross a link."""
-        agents, addresses = self._new_agents(), list[str]()
+    async def _restored(self) -> AsyncIterator[Contender]:
+        """Load the model and the slots over perfect links. The user's GPU comes last, so that no logits cross a link."""
+        agents, addresses = self._new_agents(), list[Address]()
+        users, *others = self.machines.all
         self.machines.internet.set_uplinks(Uplink())
         async with AsyncExitStack() as stack:
-            for machine in reversed(self.machines.all):
+            for machine in reversed(others):
                 address = Address(machine.host.ip, rpc.PORT)
                 await stack.enter_async_context(rpc_server(self.programs, address, 1, machine.launcher, machine.new_socket))
-                addresses.append(str(address))
-            split = "--rpc", ",".join(addresses), "-ngl", "99", "--tensor-split", tensor_split(TARGET_LAYERS, len(addresses))
-            server = await stack.enter_async_context(self._started(drafts, *split))
-            source = "head" if self.uses_head else "drafter"
-            contender = Contender(f"RPC, {source}, k = {drafts}" if drafts else "RPC, plain", server, agents)
+                addresses.append(address)
+            split = *rpc_option(addresses), "-ngl", "99", "--tensor-split", tensor_split(TARGET_LAYERS, self.bed.count)
+            server = await stack.enter_async_context(self._started(split, users.with_local_gpu()))
+            contender = Contender(self._name, server, agents)
             if self.bed.models.is_hybrid:
                 await contender.fill()
             else:
@@ -112,21 +120,27 @@ class LlamaServer:
             self.machines.internet.set_uplinks(self.bed.uplink)
             yield contender
 
+    @property
+    def _name(self) -> str:
+        source = "head" if self.uses_head else "drafter"
+        return " ".join([f"RPC, {source}, k = {self.drafts}" if self.drafts else "RPC, plain", *self.options])
+
     @asynccontextmanager
-    async def _started(self, drafts: int, *options: str) -> AsyncIterator[Server]:
+    async def _started(self, split: Sequence[str] = (), launcher: Sequence[str] = ()) -> AsyncIterator[Server]:
         models, context = self.bed.models, self.agents * min(TARGET_CONTEXT, int(1.2 * self.depth) + SPARE_TOKENS)
         command = [
             self.programs / "llama-server", "-m", models.target, "-fit", "off", "-fa", "on", "-t", 1, "-c", context,
-            "-np", self.agents, "--port", HTTP_PORT, "--slot-save-path", models.target.parent, "--cache-ram", 0, *options,
+            "-np", self.agents, "--port", HTTP_PORT, "--slot-save-path", models.target.parent, "--cache-ram", 0, *split,
         ]  # fmt: skip
-        if drafts:
+        if self.drafts:
             drafter = "draft-simple", "-md", models.drafter, "-ngld", 0, "-devd", "none"
             command += [
-                "--spec-type", *(["draft-mtp"] if self.uses_head else drafter), "--spec-draft-n-max", drafts,
-                "--no-spec-draft-backend-sampling", "--spec-draft-sampling", "probabilistic",
+                "--spec-type", *(["draft-mtp"] if self.uses_head else drafter), "--spec-draft-n-max", self.drafts,
+                "--spec-draft-sampling", "probabilistic",
             ]  # fmt: skip
         # It does not end with its stdin.
-        async with self.machines.all[0].run("llama-server", *ENDS_WITH_PARENT, *map(str, command)) as program:
+        whole = *launcher, *ENDS_WITH_PARENT, *map(str, command), *self.options
+        async with self.machines.all[0].run("llama-server", *whole) as program:
             try:
                 server = Server(self.machines, program)
                 await asyncio.to_thread(server.wait_until_serving, "/health")
@@ -137,7 +151,8 @@ class LlamaServer:
                 await program.process.wait()
 
     def _new_agents(self) -> list[Agent]:
-        return [Agent(number, self.depth, self.agents, id_slot=number) for number in range(self.agents)]
+        sampling = self.bed.profile.sampling
+        return [Agent(number, self.depth, self.agents, sampling, id_slot=number) for number in range(self.agents)]
 
     def _slot_file(self, agent: Agent) -> Path:
         """A slot's state does not depend on the target's width, so all profiles share the file."""

@@ -19,14 +19,14 @@ PORT = 50052
 
 
 class Rpc:
-    """Running servers. The user's machine has the client and the last server, so that no logits cross a link."""
+    """Running servers. The client is on the user's machine, whose GPU has the last layers, so that no logits cross a link."""
 
     def __init__(self, programs: Path, model: str, machines: Machines, uplink: Uplink) -> None:
         self._machines = machines
         self._uplink = uplink
         users, *others = machines.all
-        self._servers = [Address(machine.host.ip, PORT) for machine in (*others, users)]
-        self._client = RpcClient(programs, model, len(machines.all), launcher=users.launcher)
+        self._servers = [Address(machine.host.ip, PORT) for machine in others]
+        self._client = RpcClient(programs, model, len(machines.all), launcher=[*users.launcher, *users.with_local_gpu()])
 
     async def ask(self, prompt: str, tokens: int, **settings: Any) -> RpcAnswer:
         """Like `RpcClient.generate`. The model loads over perfect links."""
@@ -63,10 +63,10 @@ class DraftContest:
 
 @asynccontextmanager
 async def rpc_machines(programs: Path, model: str, gpus: Gpus, count: int, uplink: Uplink) -> AsyncIterator[Rpc]:
-    """Create `count` machines, and start a server on each."""
+    """Create `count` machines, and start a server on each but the user's."""
     async with AsyncExitStack() as stack:
         machines = stack.enter_context(emulated_machines(gpus, count, uplink))
-        for machine in machines.all:
+        for machine in machines.all[1:]:
             address = Address(machine.host.ip, PORT)
             await stack.enter_async_context(rpc_server(programs, address, 1, machine.launcher, machine.new_socket))
         yield Rpc(programs, model, machines, uplink)

@@ -2,7 +2,8 @@
  * emulated GPU's time. All of the host's work remains: embeddings, masks, KV cells, graphs, copies of logits and sampling.
  *
  * Layers hand their input on unchanged. Logits come from the signs of the first channels, which lossy formats keep, and from the
- * small LM heads in the file HEADS. Preload this before device_time.c; agent_models.py writes the models and the heads.
+ * small LM heads in the file HEADS. Sampling within a graph is computed, during the pass's emulated time.
+ * Preload this before device_time.c; agent_models.py writes the models and the heads.
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -20,10 +21,10 @@ enum {
 
 enum { TARGET, DRAFTER, MTP, MODELS };
 
-static int (*compute)(void *graph, void *plan);
+static int (*compute)(void *graph, void *plan), (*compute_untimed)(void *graph, void *plan);
 static int (*node_count)(void *graph);
 static struct tensor **(*nodes_of)(void *graph);
-static const char *(*op_name)(int op);
+static const char *(*op_name)(int op), *(*buffer_name)(void *buffer);
 static float heads[MODELS][CHANNELS][COMPUTED_LOGITS], logits[MAX_VOCABULARY];
 static int is_stage;
 
@@ -35,6 +36,8 @@ static void initialise(void *return_address) {
     node_count = dlsym(library, "ggml_graph_n_nodes");
     nodes_of = dlsym(library, "ggml_graph_nodes");
     op_name = dlsym(library, "ggml_op_name");
+    buffer_name = dlsym(library, "ggml_backend_buffer_name");
+    compute_untimed = dlsym(library, "ggml_graph_compute");
     compute = dlsym(RTLD_NEXT, "ggml_graph_compute");
     for (int token = 0; token < MAX_VOCABULARY; token++) logits[token] = 4 * (drand48() + drand48() + drand48()) - 10;
     FILE *file = fopen(getenv("HEADS"), "rb");
@@ -75,7 +78,8 @@ static void write_logits(struct tensor *output, const struct tensor *states, con
 /* Writes the results of the skipped nodes that anybody reads. The first of them normalises the input, which for an MTP layer is
  * the embedding of the next token. */
 static void write_results(struct tensor **nodes, int count) {
-    int last_layer = count - 1, model = is_stage ? TARGET : DRAFTER;
+    int is_target = is_stage || !strcmp(buffer_name(nodes[0]->buffer), LOCAL_GPU);
+    int last_layer = count - 1, model = is_target ? TARGET : DRAFTER;
     while (last_layer > 0 && !is_layer_output(nodes[last_layer])) last_layer--;
     struct tensor *states = nodes[0]->src[0];
     const int32_t *output_rows = NULL;
@@ -92,13 +96,34 @@ static void write_results(struct tensor **nodes, int count) {
     }
 }
 
+/* Returns the first node of the sampling that llama-server adds to a draft head's graph, or `count`. It pads the logits. */
+static int first_of_sampler(struct tensor **nodes, int count) {
+    int index = count - 1;
+    while (index >= 0 && !(has_op(nodes[index], "PAD") && !strcmp(nodes[index]->src[0]->name, "result_output"))) index--;
+    return index < 0 ? count : index;
+}
+
+/* Computes the nodes from `begin` to before `end`, and leaves the graph's own choice of nodes for its next pass. */
+static int compute_part(typeof(compute) function, void *graph, void *plan, int begin, int end) {
+    struct tensor **nodes = nodes_of(graph);
+    int count = node_count(graph), flags[count];
+    for (int index = 0; index < count; index++) {
+        flags[index] = nodes[index]->flags;
+        if (index < begin || index >= end) nodes[index]->flags &= ~FLAG_COMPUTE;
+    }
+    int status = function(graph, plan);
+    for (int index = 0; index < count; index++) nodes[index]->flags = flags[index];
+    return status;
+}
+
 int ggml_graph_compute(void *graph, void *plan) {
     if (!compute) initialise(__builtin_return_address(0));
     struct tensor **nodes = nodes_of(graph);
     int count = node_count(graph), first = 0;
     while (first < count && !has_op(nodes[first], "RMS_NORM")) first++;
-    for (int index = first; index < count; index++) nodes[index]->flags &= ~FLAG_COMPUTE;
-    int status = compute(graph, plan);
-    if (first < count) write_results(nodes + first, count - first);
-    return status;
+    if (first == count) return compute(graph, plan);
+    int status = compute_part(compute, graph, plan, 0, first);
+    int sampler = is_stage ? count : first_of_sampler(nodes, count);
+    write_results(nodes + first, sampler - first);
+    return status || sampler == count ? status : compute_part(compute_untimed, graph, plan, sampler, count);
 }

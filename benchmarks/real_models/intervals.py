@@ -39,6 +39,15 @@ def mean_ratio(ratios: Sequence[float]) -> tuple[float, float, float]:
     return math.exp(mean), math.exp(low), math.exp(high)
 
 
+def ratio_of_few_means(above: Sequence[float], below: Sequence[float]) -> tuple[float, float, float]:
+    """Return the ratio of the means of paired values, and its interval by the delta method with Student's t.
+
+    For a dozen pairs, a bootstrap's interval would be too narrow.
+    """
+    ratio, scale = fmean(above) / fmean(below), fmean(below)
+    return mean_interval([ratio + (upper - ratio * lower) / scale for upper, lower in zip(above, below, strict=True)])
+
+
 def ratio_of_means(above: Sequence[float], below: Sequence[float]) -> tuple[float, float, float]:
     """Return the ratio of the means of paired values, and its bootstrap interval."""
     return _percentiles(_resampled_sums(above) / _resampled_sums(below))

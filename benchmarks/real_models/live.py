@@ -5,6 +5,7 @@ import gc
 import sys
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import AsyncExitStack, aclosing
+from dataclasses import replace
 from itertools import product
 from pathlib import Path
 
@@ -17,6 +18,7 @@ from benchmarks.real_models.results import OFF, Measurement, Mode, Timing
 from dsd_client.client import Client
 from dsd_client.target_model import TargetModel
 from dsd_core.decoding.ids import TokenId
+from testbed.emulation.gpu_profiles import USUAL_TOP_K
 
 MACHINES = 3
 MODES = ("off", "blocking", "default", "recall")
@@ -95,7 +97,7 @@ async def _request(client: Client, mode: Mode, prompt: Prompt, temperature: floa
     result = await client.generate(
         prompt.tokens,
         max_new_tokens=tokens,
-        sampling=prompt.sampling(temperature),
+        sampling=replace(prompt.sampling(temperature), top_k=USUAL_TOP_K),
         speculation=mode.name if mode.name in ("off", "blocking") else "streaming",
         lookahead=mode.lookahead,
     )

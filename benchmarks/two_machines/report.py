@@ -7,6 +7,7 @@ from statistics import geometric_mean, median
 from rich.console import Console
 from rich.table import Table
 
+from benchmarks.real_models.intervals import mean_ratio
 from benchmarks.two_machines.requests import Timing
 from testbed.workload import WIDTH
 
@@ -54,6 +55,7 @@ def print_report(results: Sequence[Result]) -> None:
             cells = [f"{value:.3g}" if value else "" for value in figures.values()]
             table.add_row(f"{unit}: {name}", *cells, f"{best / figures[DSD]:.2f}" if best else "")
     Console(width=WIDTH).print(table)
+    _print_against_rpc([each for each in results if each.task.step == "decode"])
     _print_against_plain(results)
     print(f"The most that the hypervisor stole during a request: {max(each.timing.steal for each in results):.1%}")
 
@@ -68,6 +70,20 @@ def figure(results: Sequence[Result], system: str) -> float:
 
 def _kinds(results: Sequence[Result]) -> list[str]:
     return list(dict.fromkeys(each.task.kind for each in results))
+
+
+def _print_against_rpc(decoded: Sequence[Result]) -> None:
+    """Print the geometric means of the requests' TPOT, on DSD and on RPC's best single setting, and how sure their ratio is."""
+    tpots_ms = {(each.system, each.task): 1000 * each.timing.tpot for each in decoded}
+    rivals = sorted({system for system, _ in tpots_ms if system.startswith("RPC")})
+    tasks = [task for system, task in tpots_ms if system == DSD and all((rival, task) in tpots_ms for rival in rivals)]
+    if not (rivals and tasks):
+        return
+    means = {system: geometric_mean(tpots_ms[system, task] for task in tasks) for system in (DSD, *rivals)}
+    best = min(rivals, key=means.__getitem__)
+    speed, low, high = mean_ratio([tpots_ms[best, task] / tpots_ms[DSD, task] for task in tasks])
+    times = f"{means[DSD]:.1f} ms, and {means[best]:.1f} with {best}"
+    print(f"Over all requests, DSD's TPOT is {times}: {speed:.2f} times the speed (95 %: {low:.2f} to {high:.2f}).")
 
 
 def _print_against_plain(results: Sequence[Result]) -> None:

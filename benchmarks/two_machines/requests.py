@@ -13,11 +13,12 @@ from typing import Any
 import psutil
 
 from dsd_core.errors import DsdError
+from testbed.emulation.gpu_profiles import USUAL_TOP_K
 from testbed.emulation.internet import entered
 
 SILENT_SECONDS = 600.0
 """llama-server sends nothing during a prefill."""
-SAMPLING = {"top_p": 0.95, "top_k": 0, "min_p": 0, "seed": 1}
+SAMPLING = {"top_p": 0.95, "top_k": USUAL_TOP_K, "min_p": 0, "seed": 1}
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,7 +2,7 @@
  *
  * A pass is asynchronous, as on a GPU: the call returns once the CPU has computed it, and the sleep follows when the program
  * synchronises or starts another pass. Processes that name the same file in DEVICE share one GPU, whose time
- * is divided equally among the passes that are under way.
+ * is divided equally among the passes that are under way. The target runs in nodes, in RPC servers, and on the device of local_gpu.c.
  *
  * STAGE_US and DRAFTER_US each hold pairs of rows and their cost in one layer, in microseconds. ATTENTION_US holds the same for
  * one cell of the target's KV cache. A pass whose graph is not the previous one's adds REBUILD_SHARE of the cost of one row.
@@ -48,6 +48,7 @@ static int (*node_count)(void *);
 static struct tensor *(*node)(void *, int);
 static const char *(*op_name)(int);
 static int64_t (*rows_of)(void *);
+static const char *(*buffer_name)(void *), *(*backend_name)(void *);
 static int is_stage, log_file = -1, device_file = -1, is_allocated;
 static double rebuild_share, state_us, host_state_us, head_us;
 
@@ -69,11 +70,12 @@ static struct device {
 } *device;
 static pthread_mutex_t device_mutex = PTHREAD_MUTEX_INITIALIZER;
 
-/* The pass that this process has started last, or 0 if it has finished. */
-static _Atomic long own_pass;
+/* The pass that this process has started last on each of its backends, or 0 if it has finished. */
+enum backend { CPU_BACKEND, LOCAL_GPU_BACKEND, BACKENDS };
+static _Atomic long own_passes[BACKENDS];
 static __thread int is_copying_asynchronously;
 
-/* Nodes and RPC servers compute the target, and so do their children. Any other process can only compute a drafter. */
+/* Nodes and RPC servers compute the target, and so do their children. Any other process's CPU backend computes a drafter. */
 __attribute__((constructor)) static void find_role(int argc, char **argv) {
     for (int i = 0; i < argc; i++)
         if (!strcmp(argv[i], "dsd_node") || (!i && strstr(argv[i], "rpc-server"))) setenv("IS_STAGE", "1", 1);
@@ -150,20 +152,32 @@ static void set_up(void) {
     node = find("ggml_graph_node");
     op_name = find("ggml_op_name");
     rows_of = find("ggml_nrows");
+    buffer_name = find("ggml_backend_buffer_name");
+    backend_name = find("ggml_backend_name");
     read_curve(&target.costs, "STAGE_US");
     read_curve(&mtp.costs, "STAGE_US");
     read_curve(&drafter.costs, "DRAFTER_US");
     read_curve(&attention, "ATTENTION_US");
     rebuild_share = atof(getenv("REBUILD_SHARE"));
-    double share = is_stage ? 1 : DRAFTER_STATE_SHARE / DRAFTER_LAYER_SHARE;
-    state_us = share * atof(getenv("STATE_US"));
-    host_state_us = share * atof(getenv("HOST_STATE_US"));
+    state_us = atof(getenv("STATE_US"));
+    host_state_us = atof(getenv("HOST_STATE_US"));
     head_us = atof(getenv("HEAD_US"));
     log_file = open(getenv("PASS_LOG"), O_WRONLY | O_APPEND | O_CLOEXEC);
     device_file = open(getenv("DEVICE"), O_RDWR | O_CREAT | O_CLOEXEC, 0600);
     if (device_file < 0 || ftruncate(device_file, sizeof *device)) perror("DEVICE"), abort();
     device = mmap(NULL, sizeof *device, PROT_READ | PROT_WRITE, MAP_SHARED, device_file, 0);
 }
+
+static int lies_in(const struct tensor *tensor, const char *memory) {
+    return tensor->buffer && !strncmp(buffer_name(tensor->buffer), memory, strlen(memory));
+}
+
+static enum backend backend_of(const struct tensor *tensor) { return lies_in(tensor, LOCAL_GPU) ? LOCAL_GPU_BACKEND : CPU_BACKEND; }
+
+static int computes_target(enum backend backend) { return is_stage || backend == LOCAL_GPU_BACKEND; }
+
+/* Returns the size of a layer's recurrent state, relative to the target's. */
+static double state_share(enum backend backend) { return computes_target(backend) ? 1 : DRAFTER_STATE_SHARE / DRAFTER_LAYER_SHARE; }
 
 /* Locks the device, and lets it work until now. */
 static void lock_device(void) {
@@ -187,28 +201,33 @@ static void unlock_device(void) {
     pthread_mutex_unlock(&device_mutex);
 }
 
-static void start_pass(double seconds) {
+static void start_pass(enum backend backend, double seconds) {
     lock_device();
     int slot = 0;
     while (slot < MAX_PASSES - 1 && device->left[slot] > ROUNDING) slot++;
     device->left[slot] += seconds;
-    own_pass = device->id[slot] = ++device->last_id;
+    own_passes[backend] = device->id[slot] = ++device->last_id;
     unlock_device();
 }
 
-/* Sleeps until this process's pass has finished. A pass that another process starts meanwhile postpones that. */
-static void wait_for_pass(void) {
-    while (own_pass && !is_copying_asynchronously) {
+/* Sleeps until a backend's pass has finished. Another pass that starts meanwhile postpones that. */
+static void wait_for_pass(enum backend backend) {
+    _Atomic long *own_pass = &own_passes[backend];
+    while (*own_pass && !is_copying_asynchronously) {
         lock_device();
         double left = 0, end = device->at;
         for (int i = 0; i < MAX_PASSES; i++)
-            if (device->id[i] == own_pass) left = device->left[i];
+            if (device->id[i] == *own_pass) left = device->left[i];
         for (int i = 0; i < MAX_PASSES; i++) end += fmin(left, device->left[i]);
-        if (left <= ROUNDING) own_pass = 0;
+        if (left <= ROUNDING) *own_pass = 0;
         unlock_device();
         struct timespec until = {(time_t)end, (long)((end - (time_t)end) * 1e9)};
-        if (own_pass) clock_nanosleep(CLOCK_MONOTONIC, TIMER_ABSTIME, &until, NULL);
+        if (*own_pass) clock_nanosleep(CLOCK_MONOTONIC, TIMER_ABSTIME, &until, NULL);
     }
+}
+
+static void synchronize(void *stream) {
+    if (device) wait_for_pass(strcmp(backend_name(stream), LOCAL_GPU) ? CPU_BACKEND : LOCAL_GPU_BACKEND);
 }
 
 /* Returns the N of a tensor that is named PREFIX-N, or -1. */
@@ -231,18 +250,20 @@ static int layer_marked_by(const char *name) {
 int ggml_graph_compute(void *graph, void *plan) {
     FIND_REAL(ggml_graph_compute);
     if (!device) set_up();
-    wait_for_pass();
+    if (!node_count(graph)) return real(graph, plan);
+    enum backend backend = backend_of(node(graph, 0));
+    wait_for_pass(backend);
     double started = now(), us = 0;
     struct model *model = NULL;
     int begins_pass = 0, is_mtp = 0;
     for (int i = 0; i < node_count(graph); i++) {
         struct tensor *tensor = node(graph, i);
         if (model == &target && !strcmp(op_name(tensor->op), "FLASH_ATTN_EXT")) us += attention_us(tensor);
-        us += state_us * further_states(tensor);
+        us += state_share(backend) * state_us * further_states(tensor);
         const char *name = tensor->name;
         if (is_mtp && !strcmp(name, "result_output") && rows_of(tensor)) us += head_us;
         int layer = layer_marked_by(name);
-        if (layer >= 0) model = is_stage ? &target : &drafter;
+        if (layer >= 0) model = computes_target(backend) ? &target : &drafter;
         else if ((layer = layer_of(name, "concat_embd-")) >= 0) model = &drafter; /* the layer of an EAGLE-3 head */
         else if ((layer = layer_of(name, "mtp_eh_proj-")) >= 0) model = &mtp, is_mtp = 1;
         else continue;
@@ -257,7 +278,7 @@ int ggml_graph_compute(void *graph, void *plan) {
     }
     if (!model) return real(graph, plan);
     if (model->rows >= MIN_FREE_ROWS && !access(getenv("FREE_PREFILL"), F_OK)) us = 0;
-    start_pass(us / 1e6);
+    start_pass(backend, us / 1e6);
     int status = real(graph, plan);
     dprintf(log_file, "%.6f %d %d %d %d %.6f %.6f\n",
             started, model == &target, begins_pass, model->is_reused, model->rows, us / 1e6, now() - started);
@@ -269,7 +290,7 @@ void **ggml_backend_cpu_init(void) {
     FIND_REAL(ggml_backend_cpu_init);
     void **backend = real();
     if (backend[SYNCHRONIZE_INDEX]) fputs("device_time.c: this llama.cpp has another layout of its backends\n", stderr), abort();
-    backend[SYNCHRONIZE_INDEX] = wait_for_pass;
+    backend[SYNCHRONIZE_INDEX] = synchronize;
     return backend;
 }
 
@@ -285,9 +306,11 @@ void ggml_backend_tensor_get_async(void *backend, const void *tensor, void *data
 static void transfer(const struct tensor *tensor, size_t size) {
     if (!holds_states(tensor) || !access(getenv("FREE_PREFILL"), F_OK)) return;
     if (!device) set_up();
-    wait_for_pass();
-    start_pass(host_state_us * size / tensor->nb[1] / 1e6);
-    wait_for_pass();
+    if (lies_in(tensor, "RPC")) return; /* Its server waits. */
+    enum backend backend = backend_of(tensor);
+    wait_for_pass(backend);
+    start_pass(backend, state_share(backend) * host_state_us * size / tensor->nb[1] / 1e6);
+    wait_for_pass(backend);
 }
 
 void ggml_backend_tensor_get(const struct tensor *tensor, void *data, size_t offset, size_t size) {

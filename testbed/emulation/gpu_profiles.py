@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
+from dsd_core.decoding.choice.sampling import SamplingParams
 from testbed.emulation.internet import HOME_UPLINK, Uplink
 
 PassTimes = Mapping[int, float]
@@ -12,6 +13,10 @@ STATE_BYTES = 150 << 20
 """A hybrid's recurrent state, which is that of Qwen3.8 27B on every profile."""
 HOST_BYTES_PER_SECOND = 10e9
 """A copy between a GPU and pageable host memory."""
+USUAL_TOP_K = 20
+"""Qwen's model cards ask for it. Without a top-k, llama-server samples from the whole vocabulary, about 4 ms per token."""
+QWEN_SAMPLING = SamplingParams(temperature=1.0, top_p=0.95, top_k=USUAL_TOP_K)
+GPT_OSS_SAMPLING = SamplingParams(temperature=1.0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,6 +34,8 @@ class Profile:
     """The speed of its memory, at which it reads and writes recurrent states."""
     head_ms: float | None = None
     """A step of the target's MTP head, if it differs from the drafter's."""
+    sampling: SamplingParams = QWEN_SAMPLING
+    """How the modelled family's card says to sample."""
 
     @property
     def head_step_ms(self) -> float:
@@ -66,8 +73,15 @@ PROFILES = {
         {1: 6, 4: 6, 512: 117},
         CUDA_GRAPH_GAIN,
         bytes_per_second=230e9,
+        sampling=GPT_OSS_SAMPLING,
     ),
-    "moe-metal": Profile(2880, {1: 11.3, 2: 17, 4: 26, 8: 45, 16: 73, 32: 115, 512: 500}, BESIDE_MOE, {1: 3, 8: 15, 512: 400}),
+    "moe-metal": Profile(
+        2880,
+        {1: 11.3, 2: 17, 4: 26, 8: 45, 16: 73, 32: 115, 512: 500},
+        BESIDE_MOE,
+        {1: 3, 8: 15, 512: 400},
+        sampling=GPT_OSS_SAMPLING,
+    ),
     "moe-vulkan": Profile(
         2048, {1: 22, 2: 29, 4: 42, 8: 65, 9: 109, 32: 200, 512: 860}, BESIDE_MOE, {1: 5, 512: 950}, bytes_per_second=200e9
     ),
@@ -78,6 +92,7 @@ PROFILES = {
         BESIDE_MOE,
         {1: 2, 4: 2, 512: 117},
         CUDA_GRAPH_GAIN,
+        sampling=GPT_OSS_SAMPLING,
     ),
     "fast-moe": Profile(
         2048,
@@ -94,6 +109,16 @@ PROFILES = {
         {1: 3, 4: 3, 512: 110},
         CUDA_GRAPH_GAIN,
         head_ms=2.0,
+    ),
+    # One row reads 15.8 GB of weights at 330 GB/s. The other times are those of `fast-dense`, doubled like that one.
+    "dense-12gb": Profile(
+        5120,
+        {1: 48, 2: 50, 4: 56, 8: 68, 16: 84, 32: 112, 512: 840},
+        BESIDE_DENSE,
+        {1: 6, 4: 6, 512: 220},
+        CUDA_GRAPH_GAIN,
+        bytes_per_second=330e9,
+        head_ms=4.0,
     ),
 }
 PROFILES |= {f"{name}-x3": PROFILES[name].slowed(3) for name in ("fast-moe", "fast-dense")}

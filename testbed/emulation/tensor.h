@@ -2,10 +2,14 @@
 #include <stddef.h>
 #include <stdint.h>
 
+/* The name of the device of local_gpu.c, of its buffers and of its streams. */
+#define LOCAL_GPU "LocalGpu"
+
 enum { FLAG_OUTPUT = 2, FLAG_COMPUTE = 16 };
 
 struct tensor {
-    char type_and_buffer[16];
+    int type;
+    void *buffer;
     int64_t ne[4];
     size_t nb[4];
     int op, params[16], flags;

@@ -27,6 +27,7 @@ from testbed.emulation.device_time import Gpus, Piece
 from testbed.emulation.gpu_profiles import Profile
 from testbed.emulation.internet import Internet, Nat, Uplink, unavailable
 from testbed.emulation.wide_model import cached_pair
+from testbed.processes import JsonProcess
 from tests.benchmarks.test_real_models import QUESTIONS, lines
 from tests.tokenizer_families import TEMPLATE, build_family
 
@@ -130,6 +131,30 @@ async def test_a_client_on_a_stages_machine_knows_that_they_share_a_gpu(tmp_path
             policy = (await user.ask(random_prompt(0, 8), 8)).stats["policy"]
     assert 0 < policy["gpu_share"] < 1
     assert policy["drafter_sharing"] == 0
+
+
+LLAMA_LOOP_WITH_BACKEND = """
+import ctypes, os, runpy
+from dsd_core.backends.llama_cpp.native.library import find
+library = ctypes.CDLL(str(find()), ctypes.RTLD_GLOBAL)
+if "GGML_BACKEND_PATH" in os.environ:
+    assert library.ggml_backend_load(os.environb[b"GGML_BACKEND_PATH"])
+runpy.run_module("benchmarks.baselines.llama_loop", run_name="__main__")
+"""
+
+
+@pytest.mark.parametrize(("has_local_gpu", "pass_seconds"), [(True, 0.020), (False, 0.003)])
+async def test_llama_cpp_computes_the_target_on_the_local_gpu_and_a_drafter_beside_it(tmp_path, has_local_gpu, pass_seconds):
+    pair = cached_pair(tmp_path, PROFILE.width, 2)
+    with emulated_machines(Gpus(PROFILE, 2, drafter_layers=2), 1, Uplink()) as machines:
+        [machine] = machines.all
+        launcher = *machine.launcher, *(machine.with_local_gpu() if has_local_gpu else ())
+        async with JsonProcess(*launcher, sys.executable, "-c", LLAMA_LOOP_WITH_BACKEND, pair.target, 1, 1) as loop:
+            tpot_seconds = await loop.ask(["decode", [1], 4, 1])
+        pieces = machines.log.since(0)
+    assert {piece.is_stage for piece in pieces} == {has_local_gpu}
+    assert [piece.device_seconds for piece in pieces] == pytest.approx([pass_seconds] * len(pieces))
+    assert tpot_seconds > pass_seconds
 
 
 def test_only_stages_get_cpu_tags_of_their_own():

@@ -1,4 +1,4 @@
-"""Draw the README's chart from the results in BENCHMARKS.md, which are the table under "DSD against RPC".
+"""Draw the README's chart from the results in BENCHMARKS.md, which are the main table under "DSD against RPC".
 
     python -m benchmarks chart [--out FILE]
 """
@@ -17,9 +17,11 @@ if TYPE_CHECKING:
 
 ROOT = Path(__file__).parents[1]
 PAGE, CHART = ROOT / "BENCHMARKS.md", ROOT / "docs/speed.svg"
-HEADING = "## DSD against RPC"
+HEADER = "| one answer at a time |"
+GAMING = "Emulated gaming PCs on a LAN, random weights"
 PANELS = {
-    "emulated `fast-moe`": "Emulated gaming GPUs with Qwen3.6 35B's times, random weights",
+    "emulated `dense-12gb`": GAMING,
+    "emulated `fast-moe`": GAMING,
     "emulated `dense`": "Emulated GPUs with a 70B's times, random weights",
     "real": "Real weights and computation, on two CPU cores",
 }
@@ -34,11 +36,14 @@ class Row:
     computation: str
     rpc_tpot_ms: float
     dsd_tpot_ms: float
+    is_tie: bool
 
     @property
     def label(self) -> str:
         """DSD's tokens per second, and its speed over RPC."""
-        return f"{1000 / self.dsd_tpot_ms:.1f} ({self.rpc_tpot_ms / self.dsd_tpot_ms:.1f} times RPC)"
+        speed = self.rpc_tpot_ms / self.dsd_tpot_ms
+        decimals = 2 if speed < 2 else 1
+        return f"{1000 / self.dsd_tpot_ms:.1f} ({speed:.{decimals}f} times RPC{': a tie' * self.is_tie})"
 
 
 async def main(arguments: Sequence[str] | None = None) -> None:
@@ -50,12 +55,12 @@ async def main(arguments: Sequence[str] | None = None) -> None:
 
 
 def read_rows(page: str) -> list[Row]:
-    """Return the rows of the first table below HEADING."""
-    lines = dropwhile(lambda line: not line.startswith("|"), page.partition(HEADING)[2].splitlines())
+    """Return the rows of the table that begins with HEADER."""
+    lines = dropwhile(lambda line: not line.startswith(HEADER), page.splitlines())
     rows = []
     for line in list(takewhile(bool, lines))[2:]:
-        setting, computation, rpc, dsd, *_ = (cell.strip(" *") for cell in line.split("|")[1:])
-        rows.append(Row(setting, computation, float(rpc.replace(",", "")), float(dsd)))
+        setting, computation, rpc, dsd, speed, *_ = (cell.strip(" *") for cell in line.split("|")[1:])
+        rows.append(Row(setting, computation, float(rpc.replace(",", "")), float(dsd), is_tie="a tie" in speed))
     return rows
 
 
@@ -63,7 +68,7 @@ def draw(rows: Sequence[Row], path: Path) -> None:
     from matplotlib import rc_context
     from matplotlib.figure import Figure
 
-    panels = {title: [row for row in rows if row.computation == name] for name, title in PANELS.items()}
+    panels = {title: [row for row in rows if PANELS[row.computation] == title] for title in PANELS.values()}
     figure = Figure(figsize=(9.5, 1.6 + INCHES_PER_ROW * len(rows)), layout="constrained")
     all_axes = figure.subplots(len(panels), sharex=True, height_ratios=[len(each) for each in panels.values()])
     for axes, (title, shown) in zip(all_axes, panels.items(), strict=True):

@@ -29,6 +29,8 @@ POLL_SECONDS = 0.05
 CONTEXT_TOKENS = 4096
 OPENMP = {"GOMP_SPINCOUNT": "100000"}
 """As for DSD's workers. By default an idle server's threads would spin on the cores that the next server needs."""
+REJECTION_SAMPLING = "--spec-draft-sampling", "probabilistic"
+"""Above temperature 0, this gets more drafts accepted than the default, which drafts greedily."""
 PLAIN_STEPS = re.compile(r" eval time = +[0-9.]+ ms / +([0-9]+) runs")
 SPECULATIVE_END = re.compile(r"decoded +[0-9]+ tokens")
 DRAFT_START, DRAFT_END = b"\x1b[36m", b"\x1b[37m"
@@ -111,6 +113,7 @@ class RpcClient:
             name, arguments = SPECULATIVE_CLIENT, [*arguments, "--predict", str(new_tokens + drafts.length), "--color", "on"]
             arguments += ["--spec-type", "draft-simple", "-md", str(drafter), "-ngld", "0", "-devd", "none"]
             arguments += ["--spec-draft-n-max", str(drafts.length), "--spec-draft-p-min", str(drafts.min_probability)]
+            arguments += REJECTION_SAMPLING if temperature else ()
         printed, log = await self._run(name, arguments, on_loaded)
         counted = (SPECULATIVE_END if drafts else PLAIN_STEPS).search(log)
         if counted is None:

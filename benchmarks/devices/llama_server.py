@@ -17,7 +17,7 @@ from statistics import fmean, median
 
 import numpy as np
 
-from benchmarks.baselines.llama_rpc import rpc_option, rpc_server, tensor_split
+from benchmarks.baselines.llama_rpc import REJECTION_SAMPLING, rpc_option, rpc_server, tensor_split
 from benchmarks.devices import rpc
 from benchmarks.devices.agent_models import ACCEPTANCE, TARGET_CONTEXT, TARGET_LAYERS
 from benchmarks.devices.agent_runs import Contender, Work
@@ -134,10 +134,8 @@ class LlamaServer:
         ]  # fmt: skip
         if self.drafts:
             drafter = "draft-simple", "-md", models.drafter, "-ngld", 0, "-devd", "none"
-            command += [
-                "--spec-type", *(["draft-mtp"] if self.uses_head else drafter), "--spec-draft-n-max", self.drafts,
-                "--spec-draft-sampling", "probabilistic",
-            ]  # fmt: skip
+            source = ["draft-mtp"] if self.uses_head else drafter
+            command += ["--spec-type", *source, "--spec-draft-n-max", self.drafts, *REJECTION_SAMPLING]
         # It does not end with its stdin.
         whole = *launcher, *ENDS_WITH_PARENT, *map(str, command), *self.options
         async with self.machines.all[0].run("llama-server", *whole) as program:

@@ -15,6 +15,7 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
+from benchmarks.baselines.llama_rpc import REJECTION_SAMPLING
 from benchmarks.devices.machines import Program
 from benchmarks.overhead.two_hosts import two_machines
 from benchmarks.two_machines.requests import Server, fetch
@@ -157,6 +158,7 @@ class Rival:
         if self.drafts in ("model", "both"):
             options += ["--spec-type", "draft-simple", "-md", drafter, "-ngld", 0, "-devd", "none"]
             options += ["--spec-draft-n-max", self.length, "--spec-draft-p-min", MIN_DRAFT_PROBABILITY]
+            options += REJECTION_SAMPLING
         return options
 
 

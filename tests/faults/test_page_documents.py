@@ -18,6 +18,7 @@ pytestmark = pytest.mark.faults("web")
 __all__ = ["browser", "client", "page", "served_gateway"]
 
 FROZEN = Path(__file__).parents[1] / "stored_formats" / "documents" / "browser.json"
+RELEASED = Path(__file__).parents[1] / "stored_formats" / "51a1bf0e" / "browser.json"
 STORE = """new Promise((done) => {
     const request = indexedDB.open('dsd', 1);
     request.onupgradeneeded = () => request.result.createObjectStore('images');
@@ -88,6 +89,17 @@ async def test_a_message_waits_for_its_files_and_is_not_sent_without_one(page, s
     may_finish.set()
     await page.until("requests.length")
     assert await page.evaluate("requests[0].messages[0].content") == f"{SHOWN}\nSum it up."
+
+
+async def test_a_conversation_that_0_9_0_stored_opens_with_its_documents(page):
+    frozen = json.loads(RELEASED.read_text("utf-8"))
+    [conversation] = (key.removeprefix("dsd.conversation.") for key in frozen["localStorage"])
+    await page.evaluate(STORE % json.dumps(frozen["indexedDB"]))
+    await page.evaluate(f"Object.assign(localStorage, {json.dumps(frozen['localStorage'])}); location.hash = '{conversation}'")
+    await until_text(page, ".assistant .content", "Hello")
+    assert await page.texts(".document :is(b, .hint)") == ["my notes.txt", "Text", "a.pdf", "PDF, 1 page"]
+    files = "[File: my notes.txt]\nSea.\n[End of file]\n[File: a.pdf]\n[Page 1]\nSand.\n[End of file]"
+    assert await start(page, "Sure?") == [f"{files}\nWhy?", "Sure?"]
 
 
 async def test_a_conversation_stored_with_documents_opens_and_a_lost_one_becomes_a_note(page):

@@ -41,6 +41,8 @@ def home(tmp_path, monkeypatch):
         ("4ee3588", "eagle3", 1, True),
         ("6cc9b577", "mtp", 2, True),
         ("6cc9b577", "eagle3", 1, True),
+        ("51a1bf0e", "mtp", 2, True),
+        ("51a1bf0e", "eagle3", 1, True),
     ],
     indirect=["released"],
 )

@@ -1,6 +1,7 @@
-"""A hybrid's stages of 0.7.0 and 0.8.0, which had fewer checkpoints: their stored prefixes, and a pipeline with today's."""
+"""Stages of earlier releases, which keep other checkpoints: their stored prefixes, and a pipeline with today's."""
 
 from contextlib import ExitStack
+from random import Random
 
 import numpy as np
 import pytest
@@ -11,25 +12,42 @@ from tests.faults.gguf.test_disk_prefixes import TEXT
 from tests.releases import ROOT, node, released  # noqa: F401  # a fixture
 
 
+async def ask(model, sources, folder, prompt, **options):
+    """Start a stage with a disk cache from each source, ask once, and stop them."""
+    with ExitStack() as nodes:
+        addresses = []
+        for number, (source, layers) in enumerate(zip(sources, model.halves, strict=True)):
+            flags = "--model", str(model), "--layers", f"{layers.start}:{layers.stop}", "--prefix-cache-disk", "1"
+            addresses.append(nodes.enter_context(node(source, folder / f"node-{number}", *flags)))
+        async with Client(addresses, str(model), str(model), data_dir=folder / "client", audit=None) as client:
+            return await client.generate(prompt, max_new_tokens=24, logprobs=1, speculation="blocking", lookahead=3, **options)
+
+
 @pytest.mark.usefixtures("wheel")  # A stored prefix is valid only for the library that has computed it.
-@pytest.mark.parametrize("released", ["4234d094", "6cc9b577"], indirect=True)
+@pytest.mark.parametrize("released", ["4234d094", "6cc9b577", "51a1bf0e"], indirect=True)
 @pytest.mark.parametrize(("family", "upgraded"), [("qwen35", 0), ("deepseek4", 1)])
 @pytest.mark.rotating
 async def test_an_upgraded_stage_continues_from_its_disk_beside_an_old_one(family, upgraded, released, tmp_path):  # noqa: F811
-    async def ask(sources, prompt):
-        with ExitStack() as nodes:
-            addresses = []
-            for number, (source, layers) in enumerate(zip(sources, model.halves, strict=True)):
-                options = "--model", str(model), "--layers", f"{layers.start}:{layers.stop}", "--prefix-cache-disk", "1"
-                addresses.append(nodes.enter_context(node(source, tmp_path / f"node-{number}", *options)))
-            async with Client(addresses, str(model), str(model), data_dir=tmp_path / "client", audit=None) as client:
-                return await client.generate(prompt, max_new_tokens=24, logprobs=1, speculation="blocking", lookahead=3)
-
     with tiny_hybrid(family, tmp_path) as model:
-        await ask([released] * 2, TEXT[:600])
-        result = await ask([ROOT if number == upgraded else released for number in range(2)], TEXT)
+        await ask(model, [released] * 2, tmp_path, TEXT[:600])
+        result = await ask(model, [ROOT if number == upgraded else released for number in range(2)], tmp_path, TEXT)
         assert result.stats.cached_tokens == 576
         assert np.median(model.log_prob_errors(TEXT, result)) < 0.02
+
+
+@pytest.mark.usefixtures("wheel")
+@pytest.mark.parametrize("released", ["51a1bf0e"], indirect=True)
+@pytest.mark.parametrize(("family", "first_chat_tokens"), [("qwen35-long", 1500), ("gemma3-long", 5500)])
+async def test_upgraded_stages_restore_a_system_prompts_checkpoint(family, first_chat_tokens, released, tmp_path):  # noqa: F811
+    """The first chat is so long that only the checkpoint in `dsd-prefix-3` leads back to the system prompt."""
+    system = TEXT[:600]
+    first, second = [*system, *Random(0).choices(range(32, 127), k=first_chat_tokens)], [*system, *[1] * 200]
+    with tiny_hybrid(family, tmp_path) as model:
+        await ask(model, [released] * 2, tmp_path, first, boundaries=[600])
+        assert any(path.read_bytes().startswith(b"dsd-prefix-3") for path in tmp_path.rglob("*.prefix"))
+        result = await ask(model, [ROOT] * 2, tmp_path, second, boundaries=[600])
+        assert result.stats.cached_tokens == 600
+        assert np.median(model.log_prob_errors(second, result)) < 0.02
 
 
 @pytest.mark.parametrize("released", ["6cc9b577"], indirect=True)

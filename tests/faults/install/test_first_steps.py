@@ -1,0 +1,62 @@
+"""The README's first steps as they are printed: the installer, `dsd up` on two PCs of a LAN, and a call to real SmolLM2."""
+
+import json
+import shutil
+import subprocess
+
+import pytest
+from huggingface_hub import constants
+
+from testbed.machines import user
+from tests.documents.test_documents import HTTP_CALL, blocks
+from tests.faults.home.machines import lan
+from tests.faults.nat.programs import ROOT, SECONDS
+
+__all__ = ["lan"]
+
+
+@pytest.fixture
+def installed(tmp_path):
+    """The folder with the commands of a real install. The clone is this checkout, so that uncommitted changes count."""
+    if missing := [tool for tool in ("uv", "curl") if not shutil.which(tool)]:
+        pytest.skip(f"{' and '.join(missing)} not found")
+    commands = [line.partition("#")[0].strip() for line in blocks("README.md", "sh")[0].splitlines()]
+    assert commands == ["git clone URL dsd && cd dsd", "sh install.sh"]
+    home = tmp_path / "installed"
+    home.mkdir()
+    user.install(home)
+    yield home / ".local/bin"
+    shutil.rmtree(home)
+
+
+def new_pc(lan, name, programs):
+    """Return a PC without any setting of DSD. Its LAN does not reach the hub, so it finds the model in the tests' cache."""
+    pc = lan.machine(name)
+    pc.program = [programs / "dsd"]
+    kept = {name: value for name, value in user.user_environment(pc.directory).items() if not name.startswith(("DSD_", "HF_"))}
+    own = {"DSD_NAME": name, "BROWSER": pc.environment["BROWSER"], "HF_HUB_OFFLINE": "1", "no_proxy": "127.0.0.1"}
+    pc.environment = kept | own | {"HF_HOME": constants.HF_HOME}
+    return pc
+
+
+def test_two_pcs_answer_with_smollm2_after_the_readmes_first_commands(smollm2, lan, installed):
+    founding, joining = blocks("README.md", "console")[0].splitlines()
+    [(place, call)] = HTTP_CALL.findall((ROOT / "README.md").read_text("utf-8"))
+    assert place == "choices[0].message.content"
+    first, second = (new_pc(lan, name, installed) for name in ("first", "second"))
+
+    founder = first.up(*founding.removeprefix("first$ dsd up ").split())
+    member = second.up(*joining.removeprefix("second$ dsd up ").replace("CODE", founder.code).split())
+    for up in (founder, member):
+        up.wait_for("^serving: .*(?i:smollm2)")
+        up.wait_for("^ready: ")
+        up.wait_for("^page: http://127.0.0.1:4180$")
+    assert first.peers() == ["first", "second"]
+
+    for pc in (first, second):
+        assert len(pc.opened_pages) == 1
+        with pc.start("bash", "-c", call, stdout=subprocess.PIPE) as curl:
+            response = json.loads(curl.communicate(timeout=SECONDS)[0])
+        print(f"{pc.directory.name}: {response}")
+        assert "smollm2" in response["model"].lower()
+        assert "Paris" in response["choices"][0]["message"]["content"]

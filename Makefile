@@ -1,5 +1,5 @@
-# Targets: demo, quick, test, check, bench, changed, faults, faults-GROUP, night, slice, versions, proto, flags, clean.
-# Each installs what it needs.
+# Targets: demo, quick, test, check, bench, changed, faults, faults-GROUP, night, slice, release, durations, versions, proto,
+# flags, clean. Each installs what it needs.
 
 PYTHON ?= python3
 BIN := .venv/bin
@@ -10,7 +10,7 @@ PROTOC := .venv-protoc/.installed
 # Always cache bytecode: the tests start about 150 processes.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: demo quick test check types style lint proto proto-check flags bench changed faults night slice versions clean
+.PHONY: demo quick test check types style lint proto proto-check flags bench changed faults night slice release durations versions clean
 
 demo: $(INSTALLED)
 	@$(BIN)/dsd-client demo
@@ -51,8 +51,8 @@ GROUPS := core simulation grammars sessions commands failover load audits gguf d
 FAULTS := $(addprefix faults-,$(GROUPS))
 .PHONY: $(FAULTS)
 
-# The long tests. A call continues where the last one for the same source has stopped. MINUTES=5 limits its time, ONLY=PATH
-# selects files, and AGAIN=1 forgets their results first.
+# The long tests. A call continues where the last one has stopped, and repeats only what an edit has touched. MINUTES=5 limits
+# its time, ONLY=PATH selects files, and AGAIN=1 forgets their passes first.
 SIZE = faults
 RUNNER = $(BIN)/python -m tests.runner --size $(SIZE) $(if $(MINUTES),--minutes $(MINUTES)) $(if $(AGAIN),--again)
 BUILD_LLAMA = $(BIN)/python -m tests.default_library
@@ -77,6 +77,15 @@ changed: $(INSTALLED) $(FETCHED)
 slice: MINUTES = 5
 slice: $(INSTALLED) $(FETCHED)
 	@$(RUNNER) --slice $(TREE)
+
+# The last check of a release, on its final commit. tests/runner/release.py has the list.
+release: test
+	@$(BUILD_LLAMA) $(GROUPS)
+	@$(RUNNER) --release
+
+# Copies the times of this version's `make faults` and `make release` into tests/runner/durations.json; commit it.
+durations: $(INSTALLED)
+	@$(RUNNER) --save-durations
 
 # Test the pinned dependencies, then the newest. torch stays pinned, because its newest build pulls in CUDA.
 END_TO_END = -m pytest --numprocesses 2 --dist loadfile tests/end_to_end

@@ -1,15 +1,17 @@
 """Print the fault groups that a change touches: `python -m tests.changed [BASE]`. `make changed` runs them.
 
-The change is everything since this branch left BASE, with the files that are not committed yet.
+The change is everything since this branch left BASE, with the files that are not committed yet. `make faults` uses the same
+rules to decide which passes outlast an edit.
 """
 
-import re
 import subprocess
 import sys
 from collections.abc import Iterable
+from functools import cached_property
 from pathlib import Path
 
-from tests.tiers import GROUPS, groups_of, groups_of_folder
+from tests.dependencies import SUPPORT_FOLDERS, tests_using
+from tests.tiers import GROUPS, groups_of
 
 ROOT = Path(__file__).parents[1]
 EVERY_GROUP = " ".join(GROUPS)
@@ -76,9 +78,8 @@ TOUCHED = {
     "testbed/emulation/virtual_gpu/": "depth",
     "testbed/emulation/wine.py": "windows",
     "testbed/simulation/": "simulation sessions",
-    "tests/conftest.py": EVERY_GROUP,
     "tests/zygote": EVERY_GROUP,
-    "tests/runner/": "commands",
+    "tests/faults/windows/smoke/": "windows",
     "docs/": "commands",
     "docs/CLUB.md": "nat",
     "docs/HTTP.md": "commands differential",
@@ -98,31 +99,38 @@ TOUCHED = {
     "pyproject.toml": "install commands",
 }
 """The groups that are likeliest to notice a fault, by the start of its file's path. The longest match counts. No table can be
-complete, so a release runs every group."""
+complete, so each version runs every group once."""
+
+
+class Change:
+    """Changed paths. They touch the groups that the table names for them, and the test files that use one of them."""
+
+    def __init__(self, paths: Iterable[str], root: Path = ROOT) -> None:
+        self._paths, self._root = list(paths), root
+
+    @cached_property
+    def groups(self) -> set[str]:
+        starts = (max((start for start in TOUCHED if path.startswith(start)), key=len, default=None) for path in self._paths)
+        return {group for start in starts if start for group in TOUCHED[start].split()}
+
+    @cached_property
+    def test_files(self) -> set[Path]:
+        return tests_using([Path(path) for path in self._paths if path.startswith(SUPPORT_FOLDERS)], self._root)
+
+    @property
+    def has_product_code(self) -> bool:
+        """Whether it changes more than tests and pages. That may repair a test in any group, whatever the table says."""
+        return any(not path.startswith("tests/") and not path.endswith(".md") for path in self._paths)
+
+    def touches(self, file_or_folder: str, group: str) -> bool:
+        return group in self.groups or any(test.is_relative_to(file_or_folder) for test in self.test_files)
 
 
 def touched_groups(paths: Iterable[str]) -> list[str]:
     """Return the groups to run for changed files, in the order of `make faults`."""
-    touched: set[str] = set()
-    for path in paths:
-        if start := max((start for start in TOUCHED if path.startswith(start)), key=len, default=None):
-            touched.update(TOUCHED[start].split())
-        elif path.startswith("tests/"):
-            touched.update(groups_of_folder(ROOT / path))
-            if path.endswith(".py"):
-                touched.update(group for test in tests_using(ROOT / path) for group in groups_of(test))
+    change = Change(paths)
+    touched = change.groups.union(*(groups_of(ROOT / test) for test in change.test_files))
     return [group for group in GROUPS if group in touched]
-
-
-def tests_using(module: Path) -> list[Path]:
-    """Return a test file itself, the tests below a conftest.py, or those that import any other module."""
-    if module.name.startswith("test_"):
-        return [module] if module.exists() else []
-    if module.name == "conftest.py":
-        return list(module.parent.rglob("test_*.py"))
-    package = re.escape(".".join(module.parent.relative_to(ROOT).parts))
-    imports = re.compile(rf"{package}(\.| import .*\b){re.escape(module.stem)}\b")
-    return [test for test in (ROOT / "tests").rglob("test_*.py") if imports.search(test.read_text("utf-8"))]
 
 
 def changed_files(base: str, repository: Path = ROOT) -> list[str]:

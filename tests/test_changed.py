@@ -4,7 +4,7 @@ import subprocess
 
 import pytest
 
-from tests.changed import EVERY_GROUP, ROOT, TOUCHED, changed_files, touched_groups
+from tests.changed import EVERY_GROUP, ROOT, TOUCHED, Change, changed_files, touched_groups
 from tests.tiers import GROUPS
 
 
@@ -24,6 +24,23 @@ from tests.tiers import GROUPS
 )
 def test_a_path_selects_its_groups(paths, groups):
     assert touched_groups(paths) == groups
+
+
+@pytest.mark.parametrize(
+    ("path", "user", "bystander"),
+    [
+        ("tests/faults/nat/enter.py", "faults/nat/test_club.py", "faults/test_failover.py"),
+        ("tests/faults/nat/test_club.py", "faults/nat/test_club_recipes.py", "faults/nat/test_status.py"),
+        ("tests/virtual_gpu.py", "faults/depth/test_failover.py", "faults/test_failover.py"),
+        ("tests/releases.py", "core/membership/test_released_members.py", "faults/test_failover.py"),
+        ("tests/stored_formats/51a1bf0e/browser.json", "faults/test_page_documents.py", "faults/test_failover.py"),
+        ("tests/runner/durations.json", "runner/test_plan.py", "documents/test_documents.py"),
+    ],
+)
+@pytest.mark.sampled("core")
+def test_a_support_file_touches_only_the_tests_that_use_it(path, user, bystander):
+    change = Change([path])
+    assert (change.touches(f"tests/{user}", "core"), change.touches(f"tests/{bystander}", "core")) == (True, False)
 
 
 def test_the_table_names_existing_paths_and_reaches_every_group():

@@ -94,6 +94,7 @@ def pytest_configure(config):
     config.addinivalue_line("markers", "waits: mostly sleeps, so it runs beside the tests that compute")
     config.addinivalue_line("markers", "wall_time: asserts a bound on real time, so it runs alone")
     config.addinivalue_line("markers", "rotating: `make faults` runs a third of its cases, and `make night` all")
+    config.addinivalue_line("markers", "no_retry: a timeout may mean a leak or lost data, so it gets no second try")
     config.addinivalue_line("markers", "every_case: does not rotate, although its file does")
 
 

@@ -21,6 +21,7 @@ import pytest
 
 from tests import linux, zygote
 from tests.runner.jobs import Job
+from tests.runner.timeouts import is_timeout
 from tests.tiers import NOT_APPLICABLE
 
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
@@ -59,9 +60,18 @@ class Progress:
         if not report.passed:
             self._note(report.nodeid or self._call.job.file, *_outcome(report))
 
+    @pytest.hookimpl(wrapper=True)
+    def pytest_runtest_makereport(self, item, call):
+        report = yield
+        may_retry = call.excinfo is not None and not item.get_closest_marker("no_retry")
+        report.has_timed_out = may_retry and is_timeout(call.excinfo.value, item.config.rootpath)
+        return report
+
     def pytest_runtest_logreport(self, report):
-        has_failed = self._outcomes.get(report.nodeid, ("",))[0] == "failed"
-        if not report.passed and not has_failed:
+        earlier = self._outcomes.get(report.nodeid, ("",))[0]
+        # A teardown that finds a leak takes away the second try of a test that has timed out.
+        is_news = report.failed if earlier == "timed_out" else not report.passed
+        if is_news and earlier != "failed":
             self._outcomes[report.nodeid] = _outcome(report)
             if report.failed:  # The job may be cut off in this test's teardown, and the next call must not retry it.
                 self._note(report.nodeid, *_outcome(report))
@@ -76,7 +86,8 @@ class Progress:
 def _outcome(report) -> tuple[str, str]:
     if report.failed:
         crash = getattr(report.longrepr, "reprcrash", None)
-        return "failed", crash.message.partition("\n")[0] if crash else str(report.longrepr).strip().rpartition("\n")[2]
+        error = crash.message.partition("\n")[0] if crash else str(report.longrepr).strip().rpartition("\n")[2]
+        return "timed_out" if getattr(report, "has_timed_out", False) else "failed", error
     if hasattr(report, "wasxfail"):
         return "not_applicable", f"it is expected to fail: {report.wasxfail}"
     reason = report.longrepr[2].removeprefix("Skipped: ")
@@ -129,7 +140,7 @@ def _run_pytest(call: PytestCall) -> NoReturn:
     if call.is_warm:
         zygote.prepare_for_long_tests()
     job, code = call.job, pytest.ExitCode.INTERNAL_ERROR
-    selection = [job.file, f"--tier={job.group}", "-m", job.lane.value, "--allow-skips"]
+    selection = [job.file, f"--tier={job.group}", "-m", job.lane.value, "-k", job.keywords, "--allow-skips"]
     preloaded_plugins = "-Wignore:Module already imported:pytest.PytestAssertRewriteWarning"
     try:
         code = pytest.main([*selection, preloaded_plugins, *call.options], plugins=[Progress(call)])

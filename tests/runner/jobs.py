@@ -3,6 +3,7 @@
 import hashlib
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
+from enum import StrEnum
 from pathlib import Path
 
 from tests.tiers import Lane, groups_of, lanes_of
@@ -26,6 +27,15 @@ LARGE_DOWNLOADS = (
 """The files that fetch more from the hub than `make test` does. No slice has them."""
 
 
+class Kind(StrEnum):
+    """The target of make that a run serves. Each has a record of its own, since each runs other cases or builds."""
+
+    FAULTS = "faults"
+    NIGHT = "night"
+    SLICE = "slice"
+    RELEASE = "release"
+
+
 @dataclass(frozen=True)
 class Job:
     """One run of pytest, for those tests of a file that are in one group and one lane."""
@@ -35,6 +45,8 @@ class Job:
     lane: Lane
     shard: int = 0
     shards: int = 1
+    keywords: str = ""
+    """An expression for `pytest -k`, with which the release list takes only some tests of a file."""
 
     @property
     def name(self) -> str:

@@ -1,4 +1,4 @@
-"""The results of the long tests for one source tree, which pytest's cache keeps from call to call."""
+"""The results of the long tests for one version, which pytest's cache keeps from call to call, and which edits they outlast."""
 
 import fcntl
 import hashlib
@@ -7,11 +7,14 @@ import os
 import shutil
 import subprocess
 import tempfile
-from dataclasses import asdict, dataclass, field
+import tomllib
+from dataclasses import asdict, dataclass, field, replace
 from enum import StrEnum
 from pathlib import Path
 
-from tests.runner.jobs import Job
+from tests.changed import Change
+from tests.runner import durations
+from tests.runner.jobs import Job, Kind
 
 FOLDER = ".pytest_cache/d/faults"
 KEPT_RECORDS = 10
@@ -36,6 +39,10 @@ class Result:
     passed: list[str] = field(default_factory=list)
     failed: dict[str, str] = field(default_factory=dict)
     """The error of each test. A failure outside any test stands under the file's name."""
+    timed_out: dict[str, str] = field(default_factory=dict)
+    """The error of each test that awaits its second try. Until then it counts as failed."""
+    flaky: dict[str, str] = field(default_factory=dict)
+    """The first error of each test that has passed only on its second try."""
     skipped: dict[str, str] = field(default_factory=dict)
     """What each test has lacked. The next call tries these again."""
     not_applicable: dict[str, str] = field(default_factory=dict)
@@ -46,10 +53,14 @@ class Result:
     """The CPU time of pytest and of all its descendants."""
     cut_off_seconds: float = 0.0
     """How long its next test had run when a call's time was up."""
+    tree: str = ""
+    """The source tree for which this result holds."""
+    earlier_failures: dict[str, dict[str, str]] = field(default_factory=dict)
+    """What `failed` held before each repair, by the tree. It counts again if the repair is taken back."""
 
     @property
     def status(self) -> Status:
-        if self.failed:
+        if self.failed or self.timed_out:
             return Status.FAILED
         if not self.is_finished:
             return Status.UNFINISHED
@@ -57,19 +68,27 @@ class Result:
 
     @property
     def settled_tests(self) -> set[str]:
-        """The tests that never run again for this tree. A failed one is among them, so that no retry can hide it."""
+        """The tests that do not run again until an edit. A failed one is among them, so that no retry can hide it."""
         return {*self.passed, *self.failed, *self.not_applicable}
+
+    @property
+    def awaits_retry(self) -> bool:
+        return self.is_finished and bool(self.timed_out) and not self.failed
 
 
 class Record:
-    """A folder with a result and a log for each job. A slice has its own, since it may run the wheel in place of 1.0."""
+    """A folder with a result and a log for each job, as they hold for the source tree `tree`."""
 
-    def __init__(self, root: Path, tree: str, *, is_slice: bool = False) -> None:
+    def __init__(self, root: Path, tree: str, kind: Kind = Kind.FAULTS) -> None:
+        self._root, self._tree, self._kind = root, tree, kind
+        self._changes: dict[str, Change | None] = {tree: Change([], root)}
+        self.version = tomllib.loads((root / "pyproject.toml").read_text())["project"]["version"]
         settings = sorted((name, value) for name, value in os.environ.items() if name.startswith(SELECTING_VARIABLES))
-        if is_slice:
-            settings.append(("slice", ""))
-        self.folder = root / FOLDER / "trees" / f"{tree[:12]}-{hashlib.sha256(repr(settings).encode()).hexdigest()[:6]}"
-        self._durations = root / FOLDER / f"seconds-{os.environ['DSD_TEST_SIZE']}"
+        selection = hashlib.sha256(repr(settings).encode()).hexdigest()[:6]
+        self.folder = root / FOLDER / "records" / f"{self.version}-{kind}-{selection}"
+        self._durations = root / FOLDER / f"seconds-{kind}"
+        committed = durations.read(root)
+        self._committed_times = committed[Kind.RELEASE] | committed.get(kind, committed[Kind.FAULTS])
         for folder in (self.folder, self._durations):
             folder.mkdir(parents=True, exist_ok=True)
         os.utime(self.folder)
@@ -88,22 +107,65 @@ class Record:
         return self.folder / f"{job.name}.{suffix}"
 
     def result(self, job: Job) -> Result:
+        """Return what still holds of a job's results, after the edits since it ran."""
         file = self.file(job, "json")
-        return Result(**json.loads(file.read_text())) if file.exists() else Result()
+        stored = Result(**json.loads(file.read_text())) if file.exists() else Result(tree=self._tree)
+        if stored.failed and not self._may_be_repaired(job, stored.tree):
+            return stored
+        failures = stored.earlier_failures | ({stored.tree: stored.failed} if stored.failed else {})
+        for tree, failed in failures.items():
+            if not self._may_be_repaired(job, tree):
+                return Result(failed=failed, is_finished=True, tree=tree, earlier_failures=failures)
+        if stored.failed or self.is_outdated(job, stored.tree):
+            return Result(tree=self._tree, earlier_failures=failures)
+        return replace(stored, tree=self._tree)
+
+    def is_outdated(self, job: Job, tree: str) -> bool:
+        """Return whether a pass on another tree says nothing of this one. Only `make faults` keeps any across an edit."""
+        if self._kind is not Kind.FAULTS:
+            return tree != self._tree
+        change = self._change_since(tree)
+        return change is None or change.touches(job.file, job.group)
+
+    def _may_be_repaired(self, job: Job, tree: str) -> bool:
+        change = self._change_since(tree)
+        return change is None or change.has_product_code or change.touches(job.file, job.group)
+
+    def _change_since(self, tree: str) -> Change | None:
+        """Return None if git has pruned that tree."""
+        if tree not in self._changes:
+            try:
+                paths = git(self._root, "diff-tree", "-r", "-z", "--name-only", tree, self._tree).split("\0")[:-1]
+                self._changes[tree] = Change(paths, self._root)
+            except subprocess.CalledProcessError:
+                self._changes[tree] = None
+        return self._changes[tree]
 
     def save(self, job: Job, result: Result) -> None:
-        _write(self.file(job, "json"), json.dumps(asdict(result), indent=1))
+        _write(self.file(job, "json"), json.dumps(asdict(replace(result, tree=result.tree or self._tree)), indent=1))
         if result.status is Status.PASSED:
             _write(self._durations / job.name, str(result.wall_seconds))
 
-    def forget(self, job: Job) -> None:
-        for suffix in ("json", "log"):
-            self.file(job, suffix).unlink(missing_ok=True)
+    def forget_passes(self, job: Job) -> None:
+        """Let a job start anew, unless it has failed."""
+        result = self.result(job)
+        if result.status is not Status.FAILED:
+            self.save(job, Result(earlier_failures=result.earlier_failures))
 
     def usual_seconds(self, job: Job) -> float | None:
-        """Return the wall time of the job's latest pass, on any tree."""
+        """Return the wall time of the job's latest pass on this machine, or else the committed one."""
         file = self._durations / job.name
-        return float(file.read_text()) if file.exists() else None
+        return float(file.read_text()) if file.exists() else self._committed_times.get(job.name, {}).get("wall_seconds")
+
+    def times(self, jobs: list[Job]) -> durations.Times:
+        """Return the times of the jobs that have passed at their first try, on any tree of this version."""
+        files = {job: self.file(job, "json") for job in jobs}
+        results = {job: Result(**json.loads(file.read_text())) for job, file in files.items() if file.exists()}
+        return {
+            job.name: {"wall_seconds": round(result.wall_seconds, 1), "cpu_seconds": round(result.cpu_seconds, 1)}
+            for job, result in results.items()
+            if result.status is Status.PASSED and not result.flaky
+        }
 
 
 def _write(file: Path, text: str) -> None:

@@ -14,7 +14,8 @@ Results = Mapping[Job, Result]
 
 
 def job_line(job: Job, result: Result) -> str:
-    return f"{result.status:<10} {_times([result])}  {job.file} ({job.group}, {len(result.passed)} passed)"
+    status = "timed out" if result.awaits_retry else result.status
+    return f"{status:<10} {_times([result])}  {job.file} ({job.group}, {len(result.passed)} passed)"
 
 
 def file_statuses(results: Results) -> dict[str, Status]:
@@ -22,7 +23,7 @@ def file_statuses(results: Results) -> dict[str, Status]:
 
 
 def summary(results: Results) -> Iterator[str]:
-    """Yield the slowest files, the times, the skips and the failures."""
+    """Yield the slowest files, the times, the skips, the repaired and flaky tests, and the failures."""
     by_file = _by_file(results)
     wall_seconds = {file: sum(result.wall_seconds for result in own) for file, own in by_file.items()}
     yield "Slowest files:"
@@ -33,18 +34,34 @@ def summary(results: Results) -> Iterator[str]:
     yield from _reasons("Not applicable", {job: result.not_applicable for job, result in results.items()})
     yield from _reasons("Skipped, which is no pass", {job: result.skipped for job, result in results.items()})
     for result in results.values():
+        earlier = {test: error for failed in result.earlier_failures.values() for test, error in failed.items()}
+        if result.status is Status.PASSED:
+            yield from (f"REPAIRED {test} - {error}" for test, error in earlier.items())
+    for result in results.values():
+        yield from (f"FLAKY {test} - {error}" for test, error in result.flaky.items())
+    for result in results.values():
         yield from (f"FAILED {test} - {error}" for test, error in result.failed.items())
+        yield from (f"FAILED {test} - {error} (it has had no second try)" for test, error in result.timed_out.items())
 
 
 def closing_line(results: Results) -> str:
     counts = Counter(file_statuses(results).values())
     skipped = f", {counts[Status.SKIPPED]} skipped" if counts[Status.SKIPPED] else ""
-    return f"{counts[Status.PASSED]} of {counts.total()} files passed, {counts[Status.FAILED]} failed{skipped}"
+    flaky_files = {job.file for job, result in results.items() if result.flaky}
+    flaky = f", {len(flaky_files)} flaky" if flaky_files else ""
+    return f"{counts[Status.PASSED]} of {counts.total()} files passed, {counts[Status.FAILED]} failed{skipped}{flaky}"
+
+
+def completeness_line(version: str, results: Results) -> str:
+    """Say whether every file of `make faults` has a pass that still holds."""
+    is_complete = all(result.status is Status.PASSED for result in results.values())
+    state = "complete" if is_complete else "NOT complete"
+    return f"The record of make faults for {version} is {state}: {closing_line(results)}"
 
 
 def pytest_line(results: Results, seconds: float) -> str:
     """Return the counts of tests in the form of pytest's last line, which CI services read."""
-    failed = sum(len(result.failed) for result in results.values())
+    failed = sum(len(result.failed) + len(result.timed_out) for result in results.values())
     passed = sum(len(result.passed) for result in results.values())
     skipped = sum(len(result.skipped) + len(result.not_applicable) for result in results.values())
     counts = [f"{failed} failed"] * bool(failed) + [f"{passed} passed"] + [f"{skipped} skipped"] * bool(skipped)

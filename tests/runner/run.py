@@ -40,6 +40,8 @@ class Settings:
     is_warm: bool
     options: list[str]
     """Further options of pytest."""
+    is_strict: bool = False
+    """Whether every test must run. A test that is not applicable then counts as skipped, and so does a job without tests."""
 
 
 def open_jobs(jobs: Sequence[Job], record: Record) -> list[Job]:
@@ -65,7 +67,9 @@ class RunningJob:
         self.job = job
         self._record = record
         self._hang_seconds = settings.hang_seconds
+        self._is_strict = settings.is_strict
         self._result = record.result(job)
+        self._is_retry = self._result.awaits_retry
         self._temporary = Path(tempfile.mkdtemp(prefix="dsd-faults-"))
         self._outcomes = record.file(job, "outcomes")
         self._outcomes.write_text("")
@@ -75,6 +79,8 @@ class RunningJob:
         # pytest prints the stacks of a test that hangs, shortly before the job is ended.
         options = [f"--basetemp={self._temporary}", f"--override-ini=faulthandler_timeout={0.9 * settings.hang_seconds}"]
         log, settled = record.file(job, "log"), self._result.settled_tests
+        if not self._is_retry:
+            settled |= set(self._result.timed_out)
         call = job_process.PytestCall(job, options + settings.options, settled, log, self._outcomes, settings.is_warm)
         self._keeper = job_process.start(call)
 
@@ -116,25 +122,43 @@ class RunningJob:
         for test, (outcome, reason) in latest.items():
             if outcome == job_process.SELECTED:
                 unended.append(test)
-                continue
-            result.skipped.pop(test, None)
-            if outcome == "passed":
-                result.passed.append(test)
             else:
-                getattr(result, outcome)[test] = reason
+                self._note(test, outcome, reason)
         if self._interrupted_at is None and not result.failed:
-            is_skipped_whole = self.job.file in result.skipped | result.not_applicable
-            if unended:
-                result.failed[self.job.file] = f"pytest has ended with exit code {exit_code} before the end of {unended[0]}"
-            elif exit_code not in CLEAN_EXITS and not is_skipped_whole:
-                result.failed[self.job.file] = f"pytest has ended with exit code {exit_code}"
+            self._check_exit(exit_code, unended)
         result.wall_seconds += time.monotonic() - self._began_at
         result.cpu_seconds += cpu_seconds
         self._record.save(self.job, result)
         self._outcomes.unlink()
-        if not result.failed:  # A failure's message may name logs in there.
+        if result.status is not Status.FAILED:  # A failure's message may name logs in there.
             shutil.rmtree(self._temporary, ignore_errors=True)
         return result
+
+    def _note(self, test: str, outcome: str, reason: str) -> None:
+        result = self._result
+        result.skipped.pop(test, None)
+        if outcome == "passed":
+            result.passed.append(test)
+            if test in result.timed_out:
+                result.flaky[test] = result.timed_out.pop(test)
+        elif test in result.timed_out:
+            result.failed[test] = f"{result.timed_out.pop(test)}, and on its second try: {reason}"
+        elif outcome == "not_applicable" and self._is_strict:
+            result.skipped[test] = reason
+        else:
+            getattr(result, outcome)[test] = reason
+
+    def _check_exit(self, exit_code: int, unended: list[str]) -> None:
+        """Note what no test has reported: that pytest has crashed, or has found nothing to run."""
+        result, file = self._result, self.job.file
+        is_skipped_whole = file in result.skipped | result.not_applicable
+        has_only_timed_out = exit_code == pytest.ExitCode.TESTS_FAILED and bool(result.timed_out)
+        if unended:
+            result.failed[file] = f"pytest has ended with exit code {exit_code} before the end of {unended[0]}"
+        elif exit_code not in CLEAN_EXITS and not is_skipped_whole and not has_only_timed_out:
+            result.failed[file] = f"pytest has ended with exit code {exit_code}"
+        elif self._is_strict and result.status is Status.PASSED and not result.passed:
+            result.skipped[file] = "no test is selected"
 
 
 class IdleSample:
@@ -159,6 +183,13 @@ def _idle_seconds() -> float:
 
 
 def run(jobs: Sequence[Job], record: Record, settings: Settings, on_end: Callable[[Job, Result], None]) -> bool:
+    """Run the open jobs, and then the tests that have timed out, a file at a time. Return whether the run was interrupted."""
+    if _run_together(open_jobs(jobs, record), record, settings, on_end):
+        return True
+    return any(_run_together([job], record, settings, on_end) for job in jobs if record.result(job).awaits_retry)
+
+
+def _run_together(jobs: Sequence[Job], record: Record, settings: Settings, on_end: Callable[[Job, Result], None]) -> bool:
     """Start each job, in this order, as soon as it fits. Return whether Ctrl-C or SIGTERM has ended the run."""
     deadline = settings.deadline
 

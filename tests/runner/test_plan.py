@@ -1,17 +1,22 @@
 """Which jobs there are, in which order they start, and which run together."""
 
+import shutil
+from dataclasses import replace
+
 import pytest
 
-from tests.runner import report
-from tests.runner.jobs import LARGE_DOWNLOADS, MAX_SLEEPERS, SHARDS, SLICE_JOBS, Job, find_jobs, slice_of
+from tests.runner import durations, release, report
+from tests.runner.jobs import LARGE_DOWNLOADS, MAX_SLEEPERS, SHARDS, SLICE_JOBS, Job, Kind, find_jobs, slice_of
 from tests.runner.record import Record, Result
 from tests.runner.run import in_order, open_jobs
 from tests.runner.tools import NEEDS, missing_tools
 from tests.tiers import GROUPS, TESTS, Lane
 
+pytestmark = pytest.mark.quick
+
 COMPUTING, SLEEPER, TIMED = (Job("tests/test_a.py", "core", lane) for lane in Lane)
 FULL_SIZE, WINE, ROUTERS = (Job("tests/test_b.py", group, Lane.COMPUTING) for group in ("depth", "windows", "nat"))
-PASSED = Result(passed=["one"], is_finished=True)
+PASSED = Result(passed=["one"], is_finished=True, tree="a tree")
 SKIPPED = Result(passed=["one"], skipped={"two": "there is no nginx"}, is_finished=True)
 
 
@@ -21,8 +26,8 @@ def jobs():
 
 
 @pytest.fixture
-def record(tmp_path, monkeypatch):
-    monkeypatch.setenv("DSD_TEST_SIZE", "faults")
+def record(tmp_path):
+    (tmp_path / "pyproject.toml").write_text('[project]\nversion = "1.0.0"')
     return Record(tmp_path, "a tree")
 
 
@@ -69,6 +74,45 @@ def test_the_longest_job_starts_first_unless_time_is_limited_and_timed_ones_come
     assert in_order(jobs, record, has_deadline=True) == [COMPUTING, FULL_SIZE, ROUTERS, TIMED]
 
 
+def test_committed_times_order_the_jobs_until_this_machine_has_its_own(record, tmp_path):
+    jobs = [COMPUTING, ROUTERS, SLEEPER]
+    (tmp_path / "tests").mkdir()
+    for job, seconds in zip(jobs, (5, 100, 20), strict=True):
+        record.save(job, Result(is_finished=True, wall_seconds=seconds, cpu_seconds=1))
+    durations.update(tmp_path, Kind.FAULTS, jobs, record.times(jobs))
+    shutil.rmtree(tmp_path / ".pytest_cache")
+    fresh = Record(tmp_path, "a tree")
+    assert in_order(jobs, fresh, has_deadline=False) == [ROUTERS, SLEEPER, COMPUTING]
+    fresh.save(COMPUTING, Result(is_finished=True, wall_seconds=500))
+    assert in_order(jobs, fresh, has_deadline=False) == [COMPUTING, ROUTERS, SLEEPER]
+
+
+def test_only_a_pass_at_the_first_try_gives_a_time(record):
+    record.save(COMPUTING, Result(passed=["one"], is_finished=True, wall_seconds=2.04, cpu_seconds=1))
+    record.save(SLEEPER, Result(passed=["one"], flaky={"one": "TimeoutError"}, is_finished=True, wall_seconds=120))
+    record.save(TIMED, SKIPPED)
+    assert record.times([COMPUTING, SLEEPER, TIMED, ROUTERS]) == {COMPUTING.name: {"wall_seconds": 2.0, "cpu_seconds": 1}}
+
+
+def test_the_release_list_names_existing_jobs(jobs):
+    assert all(release.LIST.values())
+    assert len({job.name for job in release.JOBS}) == len(release.JOBS)
+    for job in release.JOBS:
+        is_folder_of_quick_tests = job.group == "test" and any((TESTS.parent / job.file).glob("test_*.py"))
+        assert is_folder_of_quick_tests or replace(job, keywords="") in jobs, job
+
+
+def test_the_release_list_fits_its_budget_by_the_committed_times():
+    times = durations.read(TESTS.parent)[Kind.RELEASE]
+    assert [job.name for job in release.JOBS if job.name not in times] == []
+    wall_seconds = {job: times[job.name]["wall_seconds"] for job in release.JOBS}
+    assert durations.longest_run_seconds(wall_seconds) <= release.BUDGET_SECONDS
+
+
+def test_a_runs_bound_shares_jobs_between_two_cores_except_the_longest_and_those_that_run_alone():
+    assert durations.longest_run_seconds({COMPUTING: 10, ROUTERS: 100, FULL_SIZE: 30, TIMED: 7}) == 20 + 100 + 7
+
+
 def test_a_skipped_job_is_tried_again_after_the_others_and_a_failed_one_is_not(record):
     record.save(COMPUTING, SKIPPED)
     record.save(SLEEPER, Result(failed={"one": "assert False"}, is_finished=True))
@@ -81,7 +125,7 @@ def test_another_build_or_selection_of_tests_has_a_record_of_its_own(record, tmp
     record.save(COMPUTING, PASSED)
     assert Record(tmp_path, "a tree").result(COMPUTING) == PASSED
     monkeypatch.setenv(variable, "another")
-    assert Record(tmp_path, "a tree").result(COMPUTING) == Result()
+    assert Record(tmp_path, "a tree").result(COMPUTING) == Result(tree="a tree")
 
 
 def test_a_file_passes_only_if_all_its_jobs_do():

@@ -1,29 +1,14 @@
 """The runner's command, on tiny suites of its own."""
 
-import os
 import re
 import signal
-import subprocess
 import sys
-from textwrap import dedent
 
-import psutil
 import pytest
 
-from testbed.processes import spawn
 from tests.faults.nat.programs import wait_until
-from tests.tiers import TESTS
+from tests.runner.suite import PASSES, Suite
 
-HEADER = """
-import os, pathlib, subprocess, time, pytest
-pytestmark = pytest.mark.faults("commands")
-
-@pytest.fixture(autouse=True)
-def noted(request):
-    with open("ran", "a") as file:
-        print(request.node.name, file=file)
-"""
-PASSES = "def test_passes(): pass"
 WAITS_FOR_A_FILE = """
 def test_first(): pass
 
@@ -36,43 +21,6 @@ long = pytest.mark.faults("commands")
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="not applicable: only Linux finds what a job leaves behind")
 
 
-class Suite:
-    def __init__(self, root, **files):
-        self.root = root
-        (root / "tests").mkdir()
-        (root / ".gitignore").write_text("/*\n!/tests\n__pycache__\n")
-        (root / "pytest.ini").write_text("[pytest]\naddopts = -p tests.tiers\n")
-        for name, source in files.items():
-            self.write(name, source)
-        identity = "-c", "user.name=test", "-c", "user.email=test@example.org"
-        for command in (["init"], ["add", "."], ["commit", "--message", "Add tests"]):
-            subprocess.run(["git", *identity, *command], cwd=root, check=True, capture_output=True)
-
-    def write(self, name, source):
-        (self.root / "tests" / f"test_{name}.py").write_text(HEADER + dedent(source))
-
-    def start(self, *arguments):
-        variables = {"PYTHONPATH": str(TESTS.parent), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_ADDOPTS": ""}
-        environment = os.environ | variables | {"TMPDIR": str(self.root)}
-        command = [sys.executable, "-m", "tests.runner", "--cold", *arguments]
-        return spawn(command, cwd=self.root, env=environment, stdout=subprocess.PIPE, text=True)
-
-    def run(self, *arguments):
-        """Return the exit code and the last line."""
-        (self.root / "ran").write_text("")
-        with self.start(*arguments) as process:
-            self.output = process.communicate(timeout=120)[0]
-        return process.returncode, self.output.splitlines()[-1]
-
-    @property
-    def ran(self):
-        return sorted((self.root / "ran").read_text().split())
-
-    @property
-    def has_left_a_process(self):
-        return psutil.pid_exists(int((self.root / "pid").read_text()))
-
-
 def test_a_run_lists_passes_failures_and_skips(tmp_path):
     suite = Suite(tmp_path, a=PASSES, b="def test_fails(): assert 1 == 2", c="def test_skips(): pytest.skip('no nginx')")
     assert suite.run() == (1, "1 of 3 files passed, 1 failed, 1 skipped")
@@ -81,16 +29,17 @@ def test_a_run_lists_passes_failures_and_skips(tmp_path):
 
 
 @long
-def test_a_second_call_repeats_only_skips_until_the_source_changes(tmp_path):
+def test_a_second_call_repeats_only_skips(tmp_path):
     needs_tool = "def test_needs_tool(): os.path.exists('tool') or pytest.skip('no tool')"
-    suite = Suite(tmp_path, a=f"{PASSES}\n{needs_tool}", b="def test_flaky(): assert os.path.exists('tool')")
+    suite = Suite(tmp_path, a=f"{PASSES}\n{needs_tool}", b="def test_fails(): assert os.path.exists('tool')")
     assert suite.run("tests/test_a.py") == (1, "0 of 1 files passed, 0 failed, 1 skipped")
     assert suite.run() == (1, "0 of 2 files passed, 1 failed, 1 skipped")
     (tmp_path / "tool").touch()
     assert (suite.run(), suite.ran) == ((1, "1 of 2 files passed, 1 failed"), ["test_needs_tool"])
-    assert (suite.run("--again", "tests/test_b.py"), suite.ran) == ((0, "1 of 1 files passed, 0 failed"), ["test_flaky"])
+    assert suite.run("--again", "tests/test_a.py") == (0, "1 of 1 files passed, 0 failed")
+    assert suite.ran == ["test_needs_tool", "test_passes"]
     suite.write("c", "def test_without_gpu(): pytest.skip('not applicable: no GPU')")
-    assert (suite.run(), len(suite.ran)) == ((0, "3 of 3 files passed, 0 failed"), 4)
+    assert (suite.run(), suite.ran) == ((1, "2 of 3 files passed, 1 failed"), ["test_without_gpu"])
     assert "no GPU: tests/test_c.py (1)" in suite.output
 
 

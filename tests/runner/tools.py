@@ -18,13 +18,15 @@ NEEDS = {
     "differential": "micromamba unshare",
     "web": "chromium nginx caddy",
     "benchmarks": f"{NAMESPACES} cc bwrap",
-    "install": "root npm uv pwsh c++ micromamba libvulkan1",
+    "install": f"{NAMESPACES} curl npm uv pwsh c++ micromamba libvulkan1",
     "windows": f"{NAMESPACES} micromamba wine x86_64-w64-mingw32-gcc",
     "home": f"{NAMESPACES} chromium nginx",
     "weights": f"{NAMESPACES} chromium",
     "images": "chromium",
     "week": NAMESPACES,
 }
+RELEASE_NEEDS = f"{NAMESPACES} curl c++ uv pwsh"
+"""The release list needs less than its groups do."""
 DEBIAN_PACKAGES = {
     "ip": "iproute2", "nft": "nftables", "sysctl": "procps", "cc": "gcc", "c++": "g++", "miniupnpd": "miniupnpd-nftables",
     "nginx": "nginx-light", "bwrap": "bubblewrap", "unshare": "util-linux",
@@ -46,6 +48,10 @@ def missing_tools(groups: Iterable[str]) -> list[str]:
         for tool in NEEDS.get(group, "").split():
             users[tool].append(group)
     return [f"{tool}, for {', '.join(users[tool])}: {_remedy(tool)}" for tool in users if not _is_there(tool)]
+
+
+def missing_for_release() -> list[str]:
+    return [f"{tool}: {_remedy(tool)}" for tool in RELEASE_NEEDS.split() if not _is_there(tool)]
 
 
 def _is_there(tool: str) -> bool:

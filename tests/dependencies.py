@@ -3,6 +3,7 @@
 import re
 from collections import defaultdict
 from collections.abc import Collection, Iterator
+from functools import cache
 from pathlib import Path
 
 SUPPORT_FOLDERS = ("tests/", "testbed/", "benchmarks/")
@@ -21,12 +22,7 @@ def tests_using(paths: Collection[Path], root: Path) -> set[Path]:
     """Return the test files that depend on one of `paths`, which may be deleted. All paths are relative to `root`."""
     if not paths:
         return set()
-    modules = [file.relative_to(root) for folder in SUPPORT_FOLDERS for file in (root / folder).rglob("*.py")]
-    users = defaultdict(set)
-    for module in modules:
-        for used in _used_by(module, (root / module).read_text("utf-8")):
-            users[used].add(module)
-
+    modules, users = _modules_and_users(root)
     reached, pending = set(), list(paths)
     for path in paths:
         is_support_file = path.parts[0] == "tests" and not _is_test(path) and path.suffix != ".md"
@@ -38,6 +34,17 @@ def tests_using(paths: Collection[Path], root: Path) -> set[Path]:
             reached.add(path)
             pending += users[path]
     return {path for path in reached.intersection(modules) if _is_test(path)}
+
+
+@cache
+def _modules_and_users(root: Path) -> tuple[list[Path], defaultdict[Path, set[Path]]]:
+    """Return all modules, and those that use each path directly. Reading them takes a second."""
+    modules = [file.relative_to(root) for folder in SUPPORT_FOLDERS for file in (root / folder).rglob("*.py")]
+    users = defaultdict(set)
+    for module in modules:
+        for used in _used_by(module, (root / module).read_text("utf-8")):
+            users[used].add(module)
+    return modules, users
 
 
 def _is_test(path: Path) -> bool:

@@ -37,7 +37,6 @@ def test_a_path_selects_its_groups(paths, groups):
         ("tests/runner/durations.json", "runner/test_plan.py", "documents/test_documents.py"),
     ],
 )
-@pytest.mark.sampled("core")
 def test_a_support_file_touches_only_the_tests_that_use_it(path, user, bystander):
     change = Change([path])
     assert (change.touches(f"tests/{user}", "core"), change.touches(f"tests/{bystander}", "core")) == (True, False)

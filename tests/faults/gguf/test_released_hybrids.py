@@ -12,13 +12,13 @@ from tests.faults.gguf.test_disk_prefixes import TEXT
 from tests.releases import ROOT, node, released  # noqa: F401  # a fixture
 
 
-async def ask(model, sources, folder, prompt, **options):
+async def ask(model, sources, folder, prompt, *more_flags, **options):
     """Start a stage with a disk cache from each source, ask once, and stop them."""
     with ExitStack() as nodes:
         addresses = []
         for number, (source, layers) in enumerate(zip(sources, model.halves, strict=True)):
             flags = "--model", str(model), "--layers", f"{layers.start}:{layers.stop}", "--prefix-cache-disk", "1"
-            addresses.append(nodes.enter_context(node(source, folder / f"node-{number}", *flags)))
+            addresses.append(nodes.enter_context(node(source, folder / f"node-{number}", *flags, *more_flags)))
         async with Client(addresses, str(model), str(model), data_dir=folder / "client", audit=None) as client:
             return await client.generate(prompt, max_new_tokens=24, logprobs=1, speculation="blocking", lookahead=3, **options)
 
@@ -43,9 +43,9 @@ async def test_upgraded_stages_restore_a_system_prompts_checkpoint(family, first
     system = TEXT[:600]
     first, second = [*system, *Random(0).choices(range(32, 127), k=first_chat_tokens)], [*system, *[1] * 200]
     with tiny_hybrid(family, tmp_path) as model:
-        await ask(model, [released] * 2, tmp_path, first, boundaries=[600])
+        await ask(model, [released] * 2, tmp_path, first, "--context-length=8192", boundaries=[600])
         assert any(path.read_bytes().startswith(b"dsd-prefix-3") for path in tmp_path.rglob("*.prefix"))
-        result = await ask(model, [ROOT] * 2, tmp_path, second, boundaries=[600])
+        result = await ask(model, [ROOT] * 2, tmp_path, second, "--context-length=8192", boundaries=[600])
         assert result.stats.cached_tokens == 600
         assert np.median(model.log_prob_errors(second, result)) < 0.02
 

@@ -9,7 +9,13 @@ from tests.runner.jobs import CORES, Job, Kind
 FILE = "tests/runner/durations.json"
 
 Times = dict[str, dict[str, float]]
-"""The `wall_seconds` and `cpu_seconds` of each job, by its name."""
+"""The `wall_seconds` and `cpu_seconds` of each job, by its name. A wall time from an overloaded machine is left out."""
+
+
+def seconds_of(times: Times, job: Job) -> float | None:
+    """Return a job's wall time, or else its CPU time, or None if it was never measured."""
+    own = times.get(job.name, {})
+    return own.get("wall_seconds", own.get("cpu_seconds"))
 
 
 def read(root: Path) -> dict[Kind, Times]:

@@ -155,7 +155,7 @@ class Record:
     def usual_seconds(self, job: Job) -> float | None:
         """Return the wall time of the job's latest pass on this machine, or else the committed one."""
         file = self._durations / job.name
-        return float(file.read_text()) if file.exists() else self._committed_times.get(job.name, {}).get("wall_seconds")
+        return float(file.read_text()) if file.exists() else durations.seconds_of(self._committed_times, job)
 
     def times(self, jobs: list[Job]) -> durations.Times:
         """Return the times of the jobs that have passed at their first try, on any tree of this version."""

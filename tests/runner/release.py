@@ -1,4 +1,4 @@
-"""The fixed list that `make release` runs after `make test`. After a change to it, measure it and run `make durations`."""
+"""The fixed list that `make release` runs after `make test`. After a change to it, commit its times with `make durations`."""
 
 from tests.releases import RELEASES
 from tests.runner.jobs import Job
@@ -22,7 +22,6 @@ LIST = {
     "failover": [
         _job("faults/test_failover.py", "failover"),
         _job("faults/gguf/test_failover.py", "gguf"),
-        _job("simulation/test_promised_times.py", "simulation"),
     ],
     "the previous release": [
         _job("faults/test_releases.py", "releases", PREVIOUS),

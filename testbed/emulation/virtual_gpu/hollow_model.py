@@ -3,14 +3,14 @@
 A file takes under 10 MB. It belongs on a tmpfs, where reading a hole fills no page cache.
 """
 
-import os
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 import numpy as np
 
-from dsd_core.gguf.format import TensorShape, Value, encode, lay_out
+from dsd_core.gguf.format import TensorShape, Value, encode
+from testbed.emulation.virtual_gpu.hollow_file import HollowFile
 from testbed.emulation.virtual_gpu.vocabulary import GPT_OSS, LLAMA3, MINIMAX, QWEN3, QWEN35, Vocabulary
 
 F32, Q8_0, Q4_K, Q6_K, MXFP4 = 0, 8, 12, 14, 39
@@ -43,17 +43,13 @@ class HollowModel:
     """The entry of MODELS that stands for the drafter which DSD would download."""
 
     def write(self, path: Path) -> Path:
+        return HollowFile.of(self.metadata(path.stem), self.tensors(), is_drafter=self.is_drafter).write(path)
+
+    def metadata(self, name: str) -> dict[str, bytes]:
+        """Return the encoded metadata of a file whose model is called `name`."""
         values = {f"{self.architecture}.{key}": value for key, value in self._hyperparameters().items()}
-        values |= {"general.architecture": self.architecture, "general.name": path.stem, **self.vocabulary.metadata()}
-        layout = lay_out({key: encode(value) for key, value in values.items()}, self._tensors())
-        with path.open("wb") as file:
-            file.write(layout.header)
-            if self.is_drafter:
-                file.seek(layout.tensors["blk.0.attn_norm.weight"].start)
-                file.write(b"drafter")
-            file.truncate(layout.nbytes)
-        os.utime(path, (0, 0))  # DSD keeps no hashes of a file that has just been written.
-        return path
+        values |= {"general.architecture": self.architecture, "general.name": name}
+        return {key: encode(value) for key, value in (values | self.vocabulary.metadata()).items()}
 
     def _hyperparameters(self) -> dict[str, Value]:
         values: dict[str, Value] = {
@@ -86,7 +82,7 @@ class HollowModel:
             values["nextn_predict_layers"] = self.mtp_layers
         return {**values, **self.settings}
 
-    def _tensors(self) -> dict[str, TensorShape]:
+    def tensors(self) -> dict[str, TensorShape]:
         (low, high), table = self.types, (self.width, self.vocabulary.size)
         tensors = {"token_embd.weight": TensorShape(high if self.is_drafter else low, table)}
         tensors["output_norm.weight"] = _floats(self.width)

@@ -37,6 +37,11 @@ MAX_VOCABULARY_DIFFERENCE = 0.01
 """The fraction of tokens that may differ between a head and its model. Fine-tunes rename reserved tokens."""
 BOUNDED_WINDOWS, MIN_BOUNDED_CELLS = 7, 8192
 """The KV cache of a head with sliding layers: a window for each of six conversations, and one for their rollbacks."""
+MTP_PASS_ROWS = 256
+"""The most rows of an MTP layer's pass. A mixture reads most of its experts in each pass of a prefill, so 64 rows take 2.6 times
+as long on a virtual GPU. Twice as many would save a third more, and double the attention mask, which grows with the context."""
+OWN_MODEL_PASS_ROWS = 64
+"""The same for the other heads. They have an encoder, so llama.cpp reserves logits for every row."""
 EMBEDDING, TOKENS = "token_embd.weight", "tokenizer.ggml.tokens"
 MASK_TOKEN = "tokenizer.ggml.mask_token_id"
 
@@ -64,6 +69,10 @@ class HeadFile:
     """The values that follow the residual streams in a tap."""
     cells: int = 0
     """The fixed size of its KV cache in tokens, or 0 if that is as large as the target's."""
+
+    @property
+    def pass_rows(self) -> int:
+        return MTP_PASS_ROWS if self.kind == MTP else OWN_MODEL_PASS_ROWS
 
     @property
     def fixed_cache_bytes(self) -> int:

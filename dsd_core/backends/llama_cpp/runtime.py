@@ -20,7 +20,6 @@ from dsd_core.backends.llama_cpp.recurrent.span import RecurrentSpan
 from dsd_core.backends.llama_cpp.self_test import check_rollback, check_state_reset
 from dsd_core.backends.llama_cpp.sliding_window import WindowedSpan
 from dsd_core.backends.llama_cpp.span import MIN_CELLS, LlamaSpan
-from dsd_core.backends.llama_cpp.worker.head_context import MAX_HEAD_ROWS
 from dsd_core.errors import DsdError, OutOfCapacity, UnsupportedModel, UsageError
 from dsd_core.gguf import span_files, span_links
 from dsd_core.gguf.cuts import Cut, Cutter
@@ -148,7 +147,8 @@ class GgufRuntime:
         *layers, last = parts.layers
         layers.append(replace(last, token_bytes=last.token_bytes + self.head.file.bytes_per_target_cell))
         ends = replace(parts.cpu_ends, last=parts.cpu_ends.last + self.head.own_bytes)
-        gpu_head, scratch = parts.gpu_head + self.head.own_bytes, parts.scratch_token_bytes + MASK_BYTES * MAX_HEAD_ROWS
+        gpu_head = parts.gpu_head + self.head.own_bytes
+        scratch = parts.scratch_token_bytes + (MASK_BYTES + parts.bias_bytes) * self.head.file.pass_rows
         return replace(parts, layers=tuple(layers), cpu_ends=ends, gpu_head=gpu_head, scratch_token_bytes=scratch)
 
     def planner(self) -> MemoryPlanner | None:

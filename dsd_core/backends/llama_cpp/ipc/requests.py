@@ -57,6 +57,8 @@ class LoadWeights(Request):
     """The file with the draft head, if there is one."""
     head_cells: int = 0
     """The fixed size of the head's KV cache, if it has one."""
+    head_rows: int = 0
+    """The most rows of the head's passes."""
     taps_last_layer: bool = False
     yarn: tuple[float, int] | None = None
 
@@ -77,6 +79,7 @@ class LoadWeights(Request):
             deterministic=deterministic,
             head=str(file.head.path or file.path) if file.head else None,
             head_cells=file.head.cells if file.head else 0,
+            head_rows=file.head.pass_rows if file.head else 0,
             taps_last_layer=file.head is not None and file.num_layers in file.head.layers,
             yarn=file.yarn,
         )

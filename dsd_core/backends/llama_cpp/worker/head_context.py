@@ -29,8 +29,6 @@ ForwardPass = Callable[[Hashable, Callable[[], Any]], Any]
 SET_STATES, GET_STATES = "llama_set_embeddings_nextn", "llama_get_embeddings_nextn"
 MTP_CONTEXT = 1
 """The llama_context_type that runs a model's MTP layer instead of its decoder layers."""
-MAX_HEAD_ROWS = 64
-"""Maximum rows per pass. A head's graph may reserve logits for every row."""
 DRAFT_CELLS = 256
 """Cells beyond the size of the target's KV cache, for draft steps."""
 
@@ -53,13 +51,13 @@ class HeadLogits(NamedTuple):
 class _HeadBatch:
     """The columns of a llama_batch of consecutive positions in one sequence, allocated once."""
 
-    def __init__(self) -> None:
+    def __init__(self, max_rows: int) -> None:
         self._sequence = C.c_int32()
-        self._tokens = (C.c_int32 * MAX_HEAD_ROWS)()
-        self._positions = (C.c_int32 * (4 * MAX_HEAD_ROWS))()
-        self._counts = (C.c_int32 * MAX_HEAD_ROWS)(*[1] * MAX_HEAD_ROWS)
-        self._sequences = (C.c_void_p * MAX_HEAD_ROWS)(*[C.addressof(self._sequence)] * MAX_HEAD_ROWS)
-        self._marks = {outputs: (C.c_int8 * MAX_HEAD_ROWS)(*[outputs] * MAX_HEAD_ROWS) for outputs in (False, True)}
+        self._tokens = (C.c_int32 * max_rows)()
+        self._positions = (C.c_int32 * (4 * max_rows))()
+        self._counts = (C.c_int32 * max_rows)(*[1] * max_rows)
+        self._sequences = (C.c_void_p * max_rows)(*[C.addressof(self._sequence)] * max_rows)
+        self._marks = {outputs: (C.c_int8 * max_rows)(*[outputs] * max_rows) for outputs in (False, True)}
 
     def filled(self, sequence: int, start: int, tokens: Sequence[int], states: Array | None, *, outputs: bool) -> Batch:
         """Return a batch of tokens, of states [rows, width], or of both. It is valid until the next call."""
@@ -93,7 +91,8 @@ class HeadContext:
     def __init__(self, library: Library, model: int, request: LoadWeights, forward_pass: ForwardPass) -> None:
         require_head_support(library)
         self._forward_pass = forward_pass
-        self._batch = _HeadBatch()
+        self.max_rows = request.head_rows
+        self._batch = _HeadBatch(self.max_rows)
         self._calls = library.calls
         self._model = model
         self._is_mtp = request.head == request.path
@@ -117,11 +116,12 @@ class HeadContext:
         params = self._calls.llama_context_default_params()
         params.n_ctx = self._fixed_cells or cells + DRAFT_CELLS
         params.n_seq_max, params.kv_unified = self.cells.num_sequences, True
-        params.n_batch = params.n_ubatch = max(MAX_HEAD_ROWS, params.n_seq_max)
+        params.n_batch = params.n_ubatch = max(self.max_rows, params.n_seq_max)
         params.n_threads = params.n_threads_batch = threads
         params.ctx_other = target
         if self._is_mtp:
             params.ctx_type = MTP_CONTEXT
+            params.n_outputs_max = params.n_seq_max  # One row has logits, but llama.cpp demands one for each sequence.
             set_yarn(params, self._yarn)  # An MTP layer is one of the model's.
         if self._taps_last_layer:  # That layer is otherwise computed only for the rows with logits.
             getattr(self._calls, SET_STATES)(target, True, False)

@@ -8,7 +8,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dsd_core.backends.llama_cpp.heads.bfloat16 import from_bfloat16
-from dsd_core.backends.llama_cpp.worker.head_context import MAX_HEAD_ROWS, HeadContext, HeadLogits
+from dsd_core.backends.llama_cpp.worker.head_context import HeadContext, HeadLogits
 from dsd_core.decoding.images import is_image_token
 from dsd_core.gguf.head_block import Block
 
@@ -66,7 +66,7 @@ class HeadSession:
         """Add inputs with increasing positions, replacing any from the first of them on."""
         self.truncate(inputs[0].position)
         self.pending += inputs
-        while len(self.pending) > MAX_HEAD_ROWS:
+        while len(self.pending) > self._context.max_rows:
             self._decode_pending(drafts=False)
 
     def copy_from(self, source: "HeadSession", length: int) -> None:
@@ -109,7 +109,8 @@ class HeadSession:
 
     def _decode_pending(self, *, drafts: bool) -> list[HeadLogits]:
         """Decode as many pending inputs as fit in a pass."""
-        rows, self.pending = self.pending[:MAX_HEAD_ROWS], self.pending[MAX_HEAD_ROWS:]
+        count = self._context.max_rows
+        rows, self.pending = self.pending[:count], self.pending[count:]
         start, self._drafted = len(self.positions), 0
         self.positions += [row.position for row in rows]
         tokens = [0 if is_image_token(row.next_token) else row.next_token for row in rows]

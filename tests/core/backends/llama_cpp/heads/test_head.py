@@ -8,7 +8,6 @@ import pytest
 from dsd_core.backends.llama_cpp.heads.bfloat16 import MAX_TAP_MAGNITUDE, from_bfloat16, to_bfloat16
 from dsd_core.backends.llama_cpp.span import INITIAL_CELLS
 from dsd_core.backends.llama_cpp.worker.head_cells import SEQUENCES
-from dsd_core.backends.llama_cpp.worker.head_context import MAX_HEAD_ROWS
 from dsd_core.errors import PeerLost
 from dsd_core.model.interface import Taps, compute_alone
 from tests.core.backends.llama_cpp.heads.tiny_heads import (
@@ -87,10 +86,11 @@ def test_the_logits_depend_on_the_earlier_inputs(headed):
 
 
 def test_head_inputs_can_be_added_in_any_chunks_and_overwritten(headed, session):
-    head, length = headed.whole.draft_head, 2 * MAX_HEAD_ROWS + 10
+    head, rows = headed.whole.draft_head, headed.head.file.pass_rows
+    length = 2 * rows + 10
     (memory, inputs), (_, others) = session(TEXT[:length]), session(TEXT[300 : 300 + length])
     feed(head, memory, others[5:])
-    for start, stop in ((5, 6), (6, 9), (9, MAX_HEAD_ROWS + 9), (MAX_HEAD_ROWS + 9, length - 1)):
+    for start, stop in ((5, 6), (6, 9), (9, rows + 9), (rows + 9, length - 1)):
         feed(head, memory, inputs[start:stop])
         drafts = headed.best_drafts(TEXT[: stop + 1], 2) if headed.head.file.block else (51, 53)
         drafted = [all_logits(head, memory, draft) for draft in (None, *drafts)]  # the next inputs overwrite these steps
@@ -98,7 +98,7 @@ def test_head_inputs_can_be_added_in_any_chunks_and_overwritten(headed, session)
 
 
 def test_another_session_leaves_the_cells_behind_a_sliding_window_alone(headed, session):
-    head, length = headed.whole.draft_head, MAX_HEAD_ROWS - 1
+    head, length = headed.whole.draft_head, headed.head.file.pass_rows - 1
     (early, _), (memory, inputs), (late, _) = session(TEXT[:4]), session(TEXT[9 : 9 + length]), session(TEXT[:length])
     for each in (early, memory):
         all_logits(head, each)

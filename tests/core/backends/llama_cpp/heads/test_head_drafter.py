@@ -131,7 +131,7 @@ def test_a_perfect_head_drafts_the_targets_samples_and_the_codec_accepts_them(se
 
 
 def test_all_steps_of_a_block_take_one_pass():
-    context = Mock(decode=Mock(return_value=[HeadLogits(CONFIDENT)] * 3))
+    context = Mock(max_rows=64, decode=Mock(return_value=[HeadLogits(CONFIDENT)] * 3))
     head = HeadSession(context, 0, TapLayout([0], 1, 1), Block(rows=4, mask_token=0, first_draft=1))
     head.extend([HeadInput(0, bytes(2), 7)])
     assert [head.next_logits(draft) is not None for draft in (None, 5, 5, 5)] == [True, True, True, False]

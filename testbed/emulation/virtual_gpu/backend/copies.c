@@ -1,5 +1,6 @@
 /* Counts the copies between host and card, and makes up a hollow card's results. Tensors are known by llama.cpp's names.
- * Hidden states are noise, and the logits favour a token that depends on the position alone.
+ * Hidden states and logits are noise, in which the logits favour one token. Both depend on a row's position alone, so a
+ * row that is computed again in another pass gives the same.
  */
 #include "virtual_gpu.h"
 
@@ -32,11 +33,21 @@ void upload(Card *card, Tensor *tensor, const void *data, size_t offset, size_t 
     }
 }
 
-static void fill_with_noise(float *data, size_t count) {
-    static float noise[NOISE_PERIOD];
+static void fill_with_noise(float *data, size_t count, uint64_t phase) {
+    static float noise[2 * NOISE_PERIOD];
     if (!noise[0])
-        for (int i = 0; i < NOISE_PERIOD; i++) noise[i] = hash(i + 1) % 200001 / 1e5 - 1;
-    for (size_t at = 0; at < count; at += NOISE_PERIOD) memcpy(data + at, noise, sizeof(float) * fmin(count - at, NOISE_PERIOD));
+        for (int i = 0; i < 2 * NOISE_PERIOD; i++) noise[i] = hash(i % NOISE_PERIOD + 1) % 200001 / 1e5 - 1;
+    for (size_t at = 0; at < count; at += NOISE_PERIOD)
+        memcpy(data + at, noise + phase % NOISE_PERIOD, sizeof(float) * fmin(count - at, NOISE_PERIOD));
+}
+
+/* Fills `count` values of a tensor from the value `first` on. Only logits skip the rows that have no output. */
+static void fill_rows(float *data, size_t first, size_t count, size_t width, bool are_logits) {
+    for (size_t at = first, next; at < first + count; at = next) {
+        size_t row = at / width % MAX_ROWS;
+        next = fmin(at - at % width + width, first + count);
+        fill_with_noise(data + at - first, next - at, hash(positions[are_logits ? output_rows[row] : row] + 1) + at % width);
+    }
 }
 
 /* The experts of a row must exist, and differ from each other. */
@@ -60,8 +71,9 @@ void download(Card *card, const Tensor *tensor, void *data, size_t offset, size_
     } else if (tensor->type == TYPE_I32) {
         choose_experts(data, size / sizeof(int32_t), (tensor->view_src ? tensor->view_src : tensor)->ne[0]);
     } else if (tensor->type == TYPE_F32) {
-        fill_with_noise(data, size / sizeof(float));
-        if (!strcmp(tensor->name, "result_output"))
+        bool are_logits = !strcmp(tensor->name, "result_output");
+        fill_rows(data, offset / sizeof(float), size / sizeof(float), tensor->ne[0], are_logits);
+        if (are_logits)
             favour_tokens(data, offset / tensor->nb[1], size / tensor->nb[1], tensor->ne[0], card->state->acceptance);
     } else {
         memset(data, 0, size);

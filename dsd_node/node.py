@@ -354,6 +354,7 @@ class Node:
                 self._presence.measure_links(loaded),
                 watch_dropped_relays(loaded.service.channels, self._presence.records, every=1.0),
                 recalibrate_when_idle(scheduler),
+                self._loader.remove_copies(),
             ]
             watching = [tasks.create_task(job) for job in jobs]
             stop = stop_signal()

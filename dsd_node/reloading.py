@@ -109,8 +109,7 @@ class OwnerRequests:
             raise OutOfCapacity(f"{plan.second.name} does not fit beside these layers", "serve fewer, or choose a smaller one")
         if config.sizing.drafter != old.sizing.drafter:
             await asyncio.to_thread(_require_named_drafter, plan, layers)
-        if layers != self._current.layers:
-            await self._download(plan, layers)
+        await self._download(plan, layers)  # Even the same layers may now have room for their draft head.
         await self._say(Step.LOADING, "finishing the running requests, and loading the layers")
         if changes_second:
             await end_second_node(old, self._status)
@@ -138,7 +137,9 @@ class OwnerRequests:
         downloader = Downloader(partial(self._loader.download_of, plan))
         try:
             while not downloader.prepare(layers):
-                await self._say(Step.DOWNLOADING, f"getting layers {layers.start}:{layers.stop}", *downloader.progress)
+                loaded, total = downloader.progress
+                if loaded < total or layers != self._current.layers:
+                    await self._say(Step.DOWNLOADING, f"getting layers {layers.start}:{layers.stop}", loaded, total)
                 await asyncio.sleep(POLL_ROUNDS * self._current.config.round_seconds)
             self._loader.keep_downloads()
         finally:

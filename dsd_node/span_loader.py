@@ -2,6 +2,7 @@
 
 import asyncio
 import gc
+import threading
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -9,6 +10,7 @@ from typing import TypeAlias, TypeVar
 from weakref import WeakSet
 
 from dsd_core.errors import DsdError
+from dsd_core.gguf.span_copies import remove_copies
 from dsd_core.membership.record import is_same_model
 from dsd_core.model.interface import Progress, Span
 from dsd_core.retention.in_use import FileClaim, LastServed
@@ -85,6 +87,21 @@ class SpanLoader:
         if not self._current.plan.sizing.drafter:  # An earlier run may have had one.
             await asyncio.to_thread(self._last_served.note, "drafter", FileClaim())
         return span
+
+    async def remove_copies(self) -> None:
+        """Delete what earlier spans hold of the loaded one's tensors. It may rewrite gigabytes, so run it while serving."""
+        if not (spans := self._loaded.spans):
+            return
+        is_cancelled = threading.Event()
+
+        def check(written: int, total: int) -> None:
+            if is_cancelled.is_set():
+                raise LoadAbandoned
+
+        try:
+            await asyncio.to_thread(remove_copies, spans, check)
+        finally:
+            is_cancelled.set()
 
     async def _load_latest(self, mover: Mover | None) -> Span:
         if mover is None:

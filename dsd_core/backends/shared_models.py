@@ -15,9 +15,11 @@ from dsd_core.backends.llama_cpp.model import GgufModel
 from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.backends.torch_support import TorchMissing
 from dsd_core.errors import DsdError, InvalidWeights, ModelNotFound, ModelUnavailable, NoPeers, UnsupportedModel
+from dsd_core.gguf import span_files
 from dsd_core.gguf.cuts import Cutter
 from dsd_core.gguf.draft_heads import HeadPlan, plan_head
 from dsd_core.gguf.local_file import LocalFile
+from dsd_core.gguf.span_folders import note_base
 from dsd_core.gguf.weights import Weights
 from dsd_core.membership.record import ModelIdentity, is_same_model
 from dsd_core.model.interface import Model, Runtime
@@ -181,8 +183,10 @@ def with_expected_head(model: Model, runtime: Runtime, name: str | None) -> Runt
     """Like `with_any_head`, but for planning, which does not wait while the founder is hashing."""
     if not (isinstance(model, GgufModel) and isinstance(runtime, GgufRuntime)):
         return None
-    head = _expected_head(model, name, runtime.cutter)
-    return runtime.with_head(head) if head else None
+    if (head := _expected_head(model, name, runtime.cutter)) is None:
+        return None
+    note_base(head.weights, span_files.root())  # 0.9.0 has not noted it, and this start may do without the head.
+    return runtime.with_head(head)
 
 
 def make_offer(model: Model, head_name: str | None, on_chunk: Callable[[int], None], *, with_head: bool) -> Offer:

@@ -134,13 +134,19 @@ def _plan_mtp(model: Hyperparameters, head: Weights, target: Weights, cutter: Cu
             raise _mismatch(head, "model", f"its {key} differs")
     if model.architecture not in MTP_ARCHITECTURES:
         raise UnsupportedModel(f"the MTP layer of {model.architecture} models is not supported", "pass --draft-head off")
-    places = {name: place for name, place in target.places.items() if not name.startswith(f"blk.{layer}.")}
-    places |= {name: place for name, place in head.places.items() if name.startswith(f"blk.{layer}.")}
-    # With an MTP layer of the model's own, its stored spans may have other tensors under the same names.
-    weights = replace(target, places=places, base_hash="" if has_mtp_layer(target, layer) else target.source_hash)
+    weights = _with_layer_of(head, target, f"blk.{layer}.")
     with_head = cutter.for_head(_with_draft_layers(base, model), weights.tensors, draft_layers=1)
     width = base.number("embedding_length") if base.architecture in MTP_AFTER_MERGE else cutter.hidden_size
     return HeadPlan(HeadFile(MTP, (layer,), width, with_head.position_bytes[layer]), weights, with_head, head)
+
+
+def _with_layer_of(head: Weights, target: Weights, prefix: str) -> Weights:
+    """Return the target's weights, with the head's tensors in place of those whose names begin with `prefix`."""
+    places = {name: place for name, place in target.places.items() if not name.startswith(prefix)}
+    places |= {name: place for name, place in head.places.items() if name.startswith(prefix)}
+    weights = replace(target, places=places)
+    is_own_layer = weights.source_hash == target.source_hash
+    return weights if is_own_layer else replace(weights, base_hash=target.source_hash, head_prefix=prefix)
 
 
 def _with_draft_layers(base: Hyperparameters, head: Hyperparameters) -> Hyperparameters:

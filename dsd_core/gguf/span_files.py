@@ -9,6 +9,7 @@
                                       8-20-HASH.gguf          only those tensors of 8:20 that no other file had
                                       8-20-HASH.link          layers 8:20, as references to other files (`span_links.py`)
                                       name                    the model's name, for `dsd models` and `dsd rm`
+                                      base                    whose layers these are, if SOURCE has a head (`span_folders.py`)
 
 SOURCE identifies the exact files that the span was cut from: a fine-tune can share its base model's manifest.
 
@@ -26,7 +27,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
-from typing import BinaryIO
+from typing import BinaryIO, TypeAlias
 
 from huggingface_hub import constants
 
@@ -35,6 +36,7 @@ from dsd_core.errors import DsdError, InvalidWeights
 from dsd_core.gguf.cuts import SHORT_ROPE, Cut
 from dsd_core.gguf.format import StoredFile, StoredTensor, lay_out, read_header
 from dsd_core.gguf.local_file import LocalFile
+from dsd_core.gguf.span_folders import HASH_DIGITS, folders_of, note_base
 from dsd_core.gguf.weights import Place, Weights
 from dsd_core.hub.file_stamp import STAMP_RESOLUTION_SECONDS, file_stamp
 from dsd_core.retention import in_use
@@ -51,6 +53,9 @@ MAX_IDLE_BYTES = 100 << 30
 VERIFY_CHUNK_BYTES = 1 << 20
 """Bytes read at a time during verification, few enough to stay in the CPU cache while they are hashed."""
 _SUM = re.compile(r"([0-9a-f]{64})  (.+)")
+
+Stored: TypeAlias = tuple[Place, str]
+"""A tensor's place in a span file, and its checksum."""
 
 
 def root() -> Path:
@@ -73,13 +78,23 @@ def provide(
 
 
 def path_of(directory: Path, span: range, weights: Weights) -> Path:
-    return directory.with_name(f"{directory.name}-{weights.source_hash[:32]}") / f"{span.start}-{span.stop}.gguf"
+    return directory.with_name(f"{directory.name}-{weights.source_hash[:HASH_DIGITS]}") / f"{span.start}-{span.stop}.gguf"
 
 
-def cut_from(weights: Weights, directory: Path) -> list[Path]:
-    """Return the finished span files with tensors of `weights`. A model has separate directories with and without its head."""
-    patterns = (f"{directory.name.partition('-')[0]}*-{source[:32]}/*.gguf" for source in weights.source_hashes)
-    return [path for pattern in patterns for path in sorted(directory.parent.glob(pattern))]
+def variant(span: Path, key: bytes) -> Path:
+    """Return the path of a part or a link that belongs to the same layers as `span`."""
+    return span.with_stem("-".join([*span.stem.split("-")[:2], hashlib.sha256(key).hexdigest()[:12]]))
+
+
+def stored_tensors(weights: Weights, directory: Path, suffix: str = ".gguf") -> Iterator[tuple[Path, dict[str, Stored]]]:
+    """Yield the model's span files, whichever head they were stored with, each with the tensors of `weights` that it has."""
+    for folder, names in folders_of(weights, directory.parent, directory.name.partition("-")[0]):
+        for path in sorted(folder.path.glob(f"*{suffix}")):
+            try:
+                tensors = {name: stored for name, stored in tensors_in(path) if name in names}
+            except (OSError, ValueError, DsdError):  # evicted meanwhile, or damaged
+                continue
+            yield path, tensors
 
 
 def name_model(directory: Path, weights: Weights, name: str) -> None:
@@ -93,6 +108,7 @@ def name_model(directory: Path, weights: Weights, name: str) -> None:
 def provide_at(path: Path, cut: Cut, weights: Weights, progress: Callable[[int, int], None]) -> Lease:
     """Build or verify the span file `path`, and return its lease. Raises OSError too."""
     with building(path):
+        note_base(weights, path.parent.parent)
         _SpanBuilder(path, cut, weights, progress).finish()
         return serving(path)
 
@@ -135,9 +151,10 @@ def places_in(path: Path) -> dict[str, Place]:
     return {name: Place(file, tensor) for name, tensor in read_header(file).tensors.items()}
 
 
-def tensors_in(path: Path) -> Iterator[tuple[str, tuple[Place, str]]]:
-    """Yield the stored tensors of a finished span file: the name in the full model, the place and the checksum."""
-    first, checksums = int(path.stem.partition("-")[0]), _checksums_in(path.with_suffix(".sums"))
+def tensors_in(path: Path) -> Iterator[tuple[str, Stored]]:
+    """Yield the tensors that have been written to a span file, finished or not, by their names in the full model."""
+    span = path.name.partition(".")[0]
+    first, checksums = int(span.partition("-")[0]), _checksums_in(path.with_name(f"{span}.sums"))
     for name, place in places_in(path).items():
         if name in checksums and name.startswith("blk."):
             _, layer, rest = name.split(".", 2)
@@ -200,12 +217,6 @@ def _checksums_in(sums: Path) -> dict[str, str]:
     return {line[2]: line[1] for line in lines if line}
 
 
-def _cached_tensors(directory: Path, weights: Weights) -> Iterator[tuple[str, tuple[Place, str]]]:
-    for path in cut_from(weights, directory):
-        with suppress(OSError, ValueError, DsdError):  # evicted meanwhile, or damaged
-            yield from tensors_in(path)
-
-
 class _SpanBuilder:
     """Builds, resumes or repairs one span file, reusing the tensors on disk whose checksums match."""
 
@@ -238,7 +249,10 @@ class _SpanBuilder:
         self._path.with_suffix(".lock").touch()  # A read-only disk fails here, and not for its lack of space.
         self._require_disk_space(self._total - self._loaded)
         self._weights.require_intact(source for name, source in self._sources.items() if name not in verified)
-        if exists:  # corrupt, or built with a different layout
+        aside = variant(self._path, b"another layout")
+        if exists and not verified and self._sums.exists():  # Another release may have built it from the same tensors.
+            self._move_to(aside)
+        elif exists:
             os.replace(self._path, self._incomplete)
         try:
             self._write(verified)
@@ -250,6 +264,14 @@ class _SpanBuilder:
         earlier = time.time() - STAMP_RESOLUTION_SECONDS  # so that even an immediate write changes the stamp
         os.utime(self._incomplete, (earlier, earlier))
         os.replace(self._incomplete, self._path)
+        if aside.with_suffix(".lock").exists():
+            in_use.delete_spans([aside], "it has been built anew")
+
+    def _move_to(self, aside: Path) -> None:
+        """Turn the file into an unfinished one, from which tensors are copied only if they match their checksums."""
+        with building(aside):
+            os.replace(self._path, aside.with_suffix(".gguf.incomplete"))
+            os.replace(self._sums, aside.with_suffix(".sums"))
 
     def _verified_tensors(self) -> dict[str, str]:
         """Verify the tensors already on disk, and return the checksums of the intact ones by name."""
@@ -283,7 +305,7 @@ class _SpanBuilder:
 
     def _write(self, verified: Mapping[str, str]) -> None:
         """Write the missing tensors. Each checksum is recorded at once, so that an interrupted build can resume."""
-        cached = dict(_cached_tensors(self._path.parent, self._weights))
+        cached = self._tensors_elsewhere()
         self._weights.expect(source for name, source in self._sources.items() if name not in verified and source not in cached)
         if not verified:
             # It is not truncated, since another process may have it mapped.
@@ -299,7 +321,16 @@ class _SpanBuilder:
                 sums.flush()
             os.fsync(file.fileno())  # or after a power cut the stamp could vouch for data that never reached the disk
 
-    def _fill(self, file: BinaryIO, name: str, cached: tuple[Place, str] | None) -> str:
+    def _tensors_elsewhere(self) -> dict[str, Stored]:
+        """Return the tensors in the model's other span files, and in downloads that were given up for other layers."""
+        found: dict[str, Stored] = {}
+        for suffix in (".gguf.incomplete", ".gguf"):
+            for path, tensors in stored_tensors(self._weights, self._path.parent, suffix):
+                if path != self._incomplete:
+                    found |= tensors
+        return found
+
+    def _fill(self, file: BinaryIO, name: str, cached: Stored | None) -> str:
         """Write a tensor and return its checksum. An intact copy in another span saves the download or conversion."""
         if cached is not None and cached[0].tensor.nbytes == self._layout.tensors[name].nbytes:
             (place, checksum), loaded = cached, self._loaded

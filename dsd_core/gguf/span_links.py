@@ -21,6 +21,7 @@ from dsd_core.gguf.cuts import Cut
 from dsd_core.gguf.format import lay_out
 from dsd_core.gguf.linked_file import SUFFIX, LinkedFile, Reference
 from dsd_core.gguf.local_file import LocalFile
+from dsd_core.gguf.span_files import Stored
 from dsd_core.gguf.weights import Place, Weights
 from dsd_core.hub.file_stamp import file_stamp
 from dsd_core.retention.lease import Lease, close_all
@@ -43,13 +44,14 @@ def provide(
     with ExitStack() as on_failure, span_files.storage_errors(whole):
         on_failure.callback(close_all, leases)
         has_own = bool(places)
-        for path in span_files.cut_from(weights, directory):
-            places |= _borrow(path, {source: nbytes for source, nbytes in wanted.items() if source not in places}, leases)
+        for path, tensors in span_files.stored_tensors(weights, directory):
+            lacking = {name: each for name, each in tensors.items() if name not in places}
+            places |= _borrow(path, lacking, wanted, leases)
         if not has_own and sum(map(wanted.__getitem__, places)) < MIN_SHARED_FRACTION * sum(wanted.values()):
             close_all(leases)
             return span_files.provide(directory, span, cut, weights, progress)
         if missing := {name: piece for name, piece in cut.tensors.items() if piece.source and piece.source not in places}:
-            path = _variant(whole, "\n".join(missing).encode())
+            path = span_files.variant(whole, "\n".join(missing).encode())
             leases.append(span_files.provide_at(path, replace(cut, tensors=missing), weights, progress))
             stored = span_files.places_in(path)
             places |= {piece.source: stored[name] for name, piece in missing.items()}
@@ -66,16 +68,15 @@ def is_stored(directory: Path, span: range, cut: Cut, weights: Weights) -> bool:
     """Return whether `provide` would find all of the span's tensors on the disk."""
     sources = (piece.source for piece in cut.tensors.values() if piece.source)
     missing = {source for source in sources if not isinstance(weights.places[source].file, LocalFile)}
-    for path in span_files.cut_from(weights, directory):
-        with suppress(OSError, ValueError, DsdError):  # evicted meanwhile, or damaged
-            missing -= {name for name, _ in span_files.tensors_in(path)}
+    for _, tensors in span_files.stored_tensors(weights, directory):
+        missing -= tensors.keys()
     return not missing or span_files.path_of(directory, span, weights).exists()
 
 
-def _borrow(path: Path, wanted: Mapping[str, int], leases: list[Lease]) -> dict[str, Place]:
-    """Return those of the `wanted` tensors, given with their bytes, that an intact span file has, and lease it if any."""
+def _borrow(path: Path, tensors: Mapping[str, Stored], wanted: Mapping[str, int], leases: list[Lease]) -> dict[str, Place]:
+    """Return those `tensors` of an intact span file that are `wanted` with their bytes, and lease the file if any are."""
     with suppress(OSError, ValueError, DsdError):  # evicted meanwhile, or damaged
-        found = {name: stored for name, stored in span_files.tensors_in(path) if wanted.get(name) == stored[0].tensor.nbytes}
+        found = {name: stored for name, stored in tensors.items() if wanted.get(name) == stored[0].tensor.nbytes}
         if found:
             with ExitStack() as attempt:
                 lease = span_files.serving(path)
@@ -114,7 +115,7 @@ def _link(cut: Cut, places: Mapping[str, Place]) -> LinkedFile:
 
 def _write_link(whole: Path, content: bytes) -> tuple[Path, Lease]:
     """Store a linked file under a name that depends on its content, since another process may be serving the same span."""
-    path = _variant(whole, content).with_suffix(SUFFIX)
+    path = span_files.variant(whole, content).with_suffix(SUFFIX)
     if _is_read_only(path):
         path = Path(_temporary_directory().name, path.name)
     with span_files.building(path):
@@ -129,7 +130,3 @@ def _temporary_directory() -> TemporaryDirectory[str]:
     directory = TemporaryDirectory(prefix="dsd-links-")
     atexit.register(directory.cleanup)
     return directory
-
-
-def _variant(whole: Path, key: bytes) -> Path:
-    return whole.with_stem(f"{whole.stem}-{hashlib.sha256(key).hexdigest()[:12]}")

@@ -56,7 +56,9 @@ class Weights:
     files: Mapping[StoredFile, int]
     """All parts of the model in order, each with the bytes of its header. A part may hold no tensor."""
     base_hash: str = ""
-    """The `source_hash` of a model to which these weights only add an MTP layer, or ""."""
+    """The `source_hash` of a model to which these weights only add the MTP layer of another file, or ""."""
+    head_prefix: str = ""
+    """With `base_hash`, the beginning of the names of that layer's tensors."""
 
     @classmethod
     def of(cls, files: Sequence[StoredFile]) -> "Weights":

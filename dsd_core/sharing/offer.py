@@ -14,6 +14,7 @@ from dsd_core.gguf import span_files
 from dsd_core.gguf.cuts import Cut
 from dsd_core.gguf.format import StoredFile, read_header
 from dsd_core.gguf.local_file import LocalFile
+from dsd_core.gguf.span_folders import folders_of
 from dsd_core.gguf.weights import Place, Weights
 from dsd_core.sharing.hash_list import Extent, ListedFile, encode_list
 from dsd_core.sharing.hashing import hash_bytes, hash_ranges
@@ -53,7 +54,8 @@ class OwnFiles:
 def copies_in_spans(weights: Weights, cut_of: Callable[[range], Cut]) -> Iterator[tuple[tuple[str, int], Place]]:
     """Yield the entries of `Copies` for the intact span files that were cut from `weights`."""
     identities = {file: file.identity for file in {place.file for place in weights.places.values()}}
-    for path in sorted(span_files.root().glob(f"*-{weights.source_hash[:32]}/*.gguf")):
+    folders = folders_of(weights, span_files.root())
+    for path, names in ((path, names) for folder, names in folders for path in sorted(folder.path.glob("*.gguf"))):
         with suppress(OSError, ValueError, DsdError):  # evicted meanwhile, or damaged
             file, (first, end) = LocalFile.open(path), path.stem.split("-")[:2]
             if not path.with_suffix(".sums").read_bytes().endswith(f" {file.stamp}\n".encode()):
@@ -61,7 +63,7 @@ def copies_in_spans(weights: Weights, cut_of: Callable[[range], Cut]) -> Iterato
             stored = read_header(file).tensors
             for name, piece in cut_of(range(int(first), int(end))).tensors.items():
                 own = weights.places.get(piece.source)
-                if own and name in stored and stored[name].nbytes == own.tensor.nbytes:
+                if own and piece.source in names and name in stored and stored[name].nbytes == own.tensor.nbytes:
                     yield (identities[own.file], own.tensor.start), Place(file, stored[name])
 
 

@@ -18,6 +18,7 @@ from dsd_node.placement.current_model import Cause, CurrentModel, Move
 from dsd_node.placement.downloads import Downloader
 from dsd_node.placement.layer_choice import LayerChoice
 from dsd_node.placement.serving_plan import ServingPlan
+from dsd_node.placement.speed_test import measure_speed_beside, scaled_speed
 from dsd_node.serving_history import stored_layers
 from dsd_node.span_loader import SpanLoader
 from dsd_node.switching.order_book import OrderBook
@@ -175,9 +176,7 @@ class Follower:
     def _offer(self, model: OrderedModel) -> tuple[ServingPlan, Offer]:
         """Read the model's header, and work out what fits here and how fast it would be. Runs in a thread."""
         plan = self._resolve(model)
-        # A speed test would compete with the serving model for memory. Decoding takes time in proportion to the weights.
-        ratio = _layer_bytes(plan) / _layer_bytes(self._current.plan)
-        plan = replace(plan, speed=Speed(1.0, plan.runtime.head_layers()).scaled(ratio * self._choice.placement.layer_seconds))
+        plan = replace(plan, speed=self._speed_of(plan))
         offer = plan.offer()
 
         def if_it_fits(layers: range | None) -> range:
@@ -188,6 +187,13 @@ class Follower:
         answer = SwitchInfo(0, offer.reach, offer.layer_seconds, offer.head_seconds, span, profile=offer.profile)
         first_span = partial(plan.rebalancer(self._choice.peer).first_span, on_gpu=plan.runtime.device != "cpu")
         return plan, Offer(model, plan.size, answer, first_span, stored)
+
+    def _speed_of(self, plan: ServingPlan) -> Speed:
+        """Time the ordered model's layers. If the present model leaves no memory for that, it is large enough to scale from."""
+        serving, layers = self._current.plan, self._current.layers
+        # A switch on request keeps the stored split, and its request is waiting.
+        measured = None if self._loader.is_stored_only else measure_speed_beside(plan, serving, layers)
+        return measured or scaled_speed(plan, serving, self._choice.placement.layer_seconds)
 
     def _publish(self, answer: SwitchInfo) -> None:
         is_news = replace(answer, loaded_bytes=self._answer.loaded_bytes) != self._answer
@@ -205,7 +211,3 @@ def as_switch_error(error: Exception) -> DsdError:
         return error
     log.error("a change of model or settings has failed unexpectedly", exc_info=error)
     return DsdError(f"{type(error).__name__}: {error}", "the node's log has the details")
-
-
-def _layer_bytes(plan: ServingPlan) -> float:
-    return max(1, plan.weight_bytes) / len(plan.all_layers)

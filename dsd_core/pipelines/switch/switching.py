@@ -44,7 +44,7 @@ def prospective_members(records: Sequence[PeerRecord], order: Order, num_layers:
         if len(answer.reach) == num_layers and any(answer.reach):
             layer_seconds = answer.layer_seconds or DEFAULT_LAYER_SECONDS
             offer = PlacementInfo(layer_seconds, answer.head_seconds, answer.reach, profile=answer.profile)
-            # The speed is scaled from that of the present model, and is as reliable.
+            # An answer does not say how reliable its speed is, so that of the present model stands in.
             offer = replace(offer, is_provisional=record.placement.is_provisional, is_estimated=record.placement.is_estimated)
             if traffic := record.placement.traffic:  # The present model's rows still say which links are slow.
                 offer = replace(offer, traffic=replace(traffic, cache_seconds=0.0))

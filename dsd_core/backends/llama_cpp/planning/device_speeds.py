@@ -4,7 +4,8 @@ import logging
 import sys
 from collections.abc import Callable
 from dataclasses import replace
-from typing import TypeAlias
+from statistics import fmean
+from typing import NamedTuple, TypeAlias
 
 from dsd_core.backends.llama_cpp.planning.devices import CPU, INTEGRATED, Device
 from dsd_core.backends.llama_cpp.planning.machine import MachineMemory
@@ -18,8 +19,18 @@ log = logging.getLogger(__name__)
 Timer: TypeAlias = Callable[[Runtime, int, int], tuple[range, float] | None]
 """Times some blank layers that fit so many bytes, with so many rows. Returns them and their seconds per pass, or None."""
 
-_measured: dict[tuple[str, str, int], float] = {}
-"""The speeds by backend, product name and rows. Equal cards are timed once, and none again while it serves."""
+RETIMED_GROWTH = 4
+"""A device is timed again for a model whose layers are this many times as large. Small layers measure mostly overhead."""
+
+
+class _Timing(NamedTuple):
+    bytes_per_second: float
+    layer_bytes: float
+    """The weights that a token reads in an average layer of the model that was timed."""
+
+
+_measured: dict[tuple[str, str, int], _Timing] = {}
+"""The timings by backend, product name and rows, so that equal cards are timed once."""
 
 
 def with_speeds(runtime: GgufRuntime, timer: Timer) -> MachineMemory:
@@ -45,16 +56,14 @@ def with_speeds(runtime: GgufRuntime, timer: Timer) -> MachineMemory:
 
 def _speed_of(runtime: GgufRuntime, machine: MachineMemory, device: Device, timer: Timer, rows: int = 1) -> float | None:
     """Return one token's bytes of weights, divided by the seconds of a pass of `rows` rows; None if it cannot be timed."""
-    if (key := (device.backend, device.description, rows)) in _measured:
-        return _measured[key]
     alone = replace(runtime.on_devices([device]), options=replace(runtime.options, cpu_moe=False))
-    free = machine.host_free if device.kind == CPU else device.free_bytes
-    if (timed := timer(alone, sys.maxsize if free is None else without_headroom(free), rows)) is None:
-        return None
-    layers, seconds = timed
-    parts = alone.parts()
-    nbytes = sum(layer.weights + layer.experts * parts.active_share for layer in parts.layers[layers.start : layers.stop])
-    _measured[key] = nbytes / seconds
-    if rows == 1:
-        log.info("%s reads %.1f GB of weights per second", device.name, _measured[key] / 1e9)
-    return _measured[key]
+    key, parts = (device.backend, device.description, rows), alone.parts()
+    read = [layer.weights + layer.experts * parts.active_share for layer in parts.layers]
+    if key not in _measured or fmean(read) >= RETIMED_GROWTH * _measured[key].layer_bytes:
+        free = machine.host_free if device.kind == CPU else device.free_bytes
+        if timed := timer(alone, sys.maxsize if free is None else without_headroom(free), rows):
+            layers, seconds = timed
+            _measured[key] = _Timing(sum(read[layers.start : layers.stop]) / seconds, fmean(read))
+            if rows == 1:
+                log.info("%s reads %.1f GB of weights per second", device.name, _measured[key].bytes_per_second / 1e9)
+    return _measured[key].bytes_per_second if key in _measured else None

@@ -6,11 +6,11 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import TypeVar
 
-from dsd_core.backends.capabilities import head_spares_context, require_reachable_head
+from dsd_core.backends.capabilities import require_reachable_head
 from dsd_core.backends.llama_cpp.planning.dry_run import require_loadable_head
+from dsd_core.backends.memory_planning import with_workload
 from dsd_core.backends.shared_models import with_any_head, with_expected_head
 from dsd_core.errors import DsdError, InvalidSpan, InvalidWeights, ModelNotFound, OutOfCapacity, UnsupportedModel
-from dsd_core.pipelines.memory.head_room import has_room
 from dsd_node.placement.serving_plan import SESSION_POSITIONS, ServingPlan
 
 log = logging.getLogger(__name__)
@@ -29,7 +29,7 @@ def planned_for_head(plan: ServingPlan, name: str) -> ServingPlan:
         return plan
     for wanted in (None,) if name == AUTO else (name, None):
         with suppress(DsdError):
-            return replace(plan, with_head=with_expected_head(plan.source, plan.runtime, wanted))
+            return plan.expecting_head(with_expected_head(plan.source, plan.runtime, wanted))
     return plan
 
 
@@ -48,7 +48,7 @@ def load_with_head(
     try:
         if with_head := _with_head(plan, layers, name if is_named else None):
             if not is_named:
-                _require_affordable(plan, with_head, layers)
+                with_head = _affordable(plan, with_head, layers)
                 _require_at_hand(plan, with_head, layers, is_stored_only=is_stored_only)
             require_loadable_head(with_head.runtime)
             return _load_both(load, with_head, layers)
@@ -80,10 +80,14 @@ def _with_head(plan: ServingPlan, layers: range, name: str | None) -> ServingPla
     return replace(plan, runtime=runtime)
 
 
-def _require_affordable(plan: ServingPlan, with_head: ServingPlan, layers: range) -> None:
-    alone = plan.estimate(layers)
-    if alone and not has_room(alone, with_head.estimate(layers), spares_context=head_spares_context(with_head.runtime)):
+def _affordable(plan: ServingPlan, with_head: ServingPlan, layers: range) -> ServingPlan:
+    """Return `with_head` as placement has planned it. Raises OutOfCapacity if the head costs more than it gains."""
+    if not plan.fits(layers):  # The user has named layers that exceed the plan.
+        return with_head
+    planner = plan.expecting_head(with_head.runtime).stage_planner.head_planner(layers)
+    if planner is None:
         raise OutOfCapacity("its memory would cost too much context or speed", "serve fewer layers", "raise --memory")
+    return replace(with_head, runtime=with_workload(with_head.runtime, planner.workload))
 
 
 def _require_at_hand(plan: ServingPlan, with_head: ServingPlan, layers: range, *, is_stored_only: bool) -> None:

@@ -43,11 +43,6 @@ def with_head_of(runtime: Runtime, other: Runtime) -> Runtime:
     return runtime
 
 
-def head_spares_context(runtime: Runtime) -> bool:
-    """Return whether the draft head is one that 0.7.0 did not find. An upgrade must not trade a long context for it."""
-    return isinstance(runtime, GgufRuntime) and runtime.head is not None and not runtime.head.is_in_hash_list
-
-
 def require_reachable_head(runtime: Runtime) -> None:
     """Raise ModelNotFound if the runtime's draft head is on the hub, and that does not answer at once."""
     if isinstance(runtime, GgufRuntime) and runtime.head:

@@ -32,6 +32,13 @@ def planner_of(runtime: Runtime, workload: Workload, memory: int) -> MemoryPlann
     return MemoryPlanner(parts, Hardware(memory, counts_transients=False, host_name=runtime.device), workload)
 
 
+def with_workload(runtime: Runtime, workload: Workload) -> Runtime:
+    """Return a runtime that lays out its spans for another workload, if it plans its own memory."""
+    if isinstance(runtime, GgufRuntime) and runtime.machine and runtime.workload:
+        return replace(runtime, workload=workload)
+    return runtime
+
+
 def with_memory_of(runtime: Runtime, earlier: Runtime) -> Runtime:
     """Return a runtime that plans with the memory that was free for an `earlier` one, wherever that was more."""
     if not (isinstance(runtime, GgufRuntime) and isinstance(earlier, GgufRuntime)):

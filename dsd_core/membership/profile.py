@@ -29,4 +29,7 @@ class Profile:
     middle: Curve = ()
     last: Curve = ()
     valued_context: int = 0
-    """The longest context for which the machine accepts a slower split; 0 from releases that only aim at a fixed target."""
+    """The longest context for which the machine accepts a much slower split. It also tells by which rule it splits: 0.6.0 to
+    0.9.0 state 131,072, and earlier releases 0."""
+    headless_lengths: frozenset[int] = frozenset()
+    """The lengths of the last spans for which the machine lacks the memory for the model's draft head."""

@@ -8,6 +8,8 @@ from dsd_core.membership.profile import MAX_POINTS, Curve, Point, Profile
 from dsd_core.wire.v1 import peer_pb2
 
 MAX_UINT32 = 2**32 - 1
+MAX_LENGTH_BYTES = 32
+"""The size of a bit set of span lengths. A record states its reach in bytes, so no span is longer than 255 layers."""
 
 
 def profile_to_bytes(profile: Profile | None) -> bytes:
@@ -15,6 +17,8 @@ def profile_to_bytes(profile: Profile | None) -> bytes:
         return b""
     first, middle, last = map(_curve_to_wire, (profile.first, profile.middle, profile.last))
     said = peer_pb2.Profile(first=first, middle=middle, last=last, valued_context=profile.valued_context)
+    bits = sum(1 << length for length in profile.headless_lengths)
+    said.headless_lengths = bits.to_bytes((bits.bit_length() + 7) // 8, "little")
     return said.SerializeToString(deterministic=True)
 
 
@@ -24,7 +28,9 @@ def profile_from_bytes(content: bytes) -> Profile | None:
     try:
         said = peer_pb2.Profile.FromString(content)
         first, middle, last = map(_curve_from_wire, (said.first, said.middle, said.last))
-        return Profile(first, middle, last, said.valued_context)
+        bits = int.from_bytes(said.headless_lengths[:MAX_LENGTH_BYTES], "little")
+        headless = frozenset(length for length in range(bits.bit_length()) if bits >> length & 1)
+        return Profile(first, middle, last, said.valued_context, headless)
     except (DecodeError, ValueError):
         return None
 

@@ -7,26 +7,25 @@ from functools import cached_property
 from statistics import fmean
 from typing import Any, Protocol
 
-from dsd_core.backends.capabilities import head_spares_context, runtime_sending, with_head_of
+from dsd_core.backends.capabilities import runtime_sending, with_head_of
 from dsd_core.backends.find import find_pinned, find_wanted
-from dsd_core.backends.memory_planning import filling_machine, planner_of, with_memory_of
-from dsd_core.backends.siblings import NO_DRAFTER, can_give_way, drafter_size
+from dsd_core.backends.memory_planning import filling_machine, planner_of, with_memory_of, with_workload
+from dsd_core.backends.siblings import AUTO, NO_DRAFTER, DrafterSize, can_give_way, drafter_size
 from dsd_core.errors import DsdError
 from dsd_core.membership.ids import Handle, PeerId, handle_of
 from dsd_core.membership.names import clean_name
 from dsd_core.membership.orders import OrderedModel
-from dsd_core.membership.profile import Profile
 from dsd_core.membership.record import PeerRecord, PlacementInfo, Role, State, is_same_model
 from dsd_core.membership.releases import release_of, release_order
 from dsd_core.membership.traffic import Traffic
 from dsd_core.model.interface import Model, Runtime, Span
 from dsd_core.model.shape import ModelShape
 from dsd_core.network.banned_peers import BannedPeers
-from dsd_core.pipelines.memory.head_room import stated_estimate
 from dsd_core.pipelines.memory.layout import MemoryLayout
 from dsd_core.pipelines.memory.memory_plan import MemoryPlanner, Workload
 from dsd_core.pipelines.memory.model_parts import ModelSize
-from dsd_core.pipelines.memory.tiers import SpanEstimate, profile_of
+from dsd_core.pipelines.memory.stage_plan import StagePlanner
+from dsd_core.pipelines.memory.tiers import SpanEstimate
 from dsd_core.pipelines.needs import SwarmModel, held_models, ordered_model
 from dsd_core.pipelines.partition.members import SpanHolder, Speed, median_speed, members_of
 from dsd_core.pipelines.partition.rebalancing import Rebalancer
@@ -93,8 +92,22 @@ class ServingPlan:
 
     @cached_property
     def planner(self) -> MemoryPlanner:
-        workload = _workload(self.source, self.sizing, self.drafter_bytes, is_general=self.is_drafter_general)
-        return planner_of(self.runtime, workload, self.memory)
+        drafts = DrafterSize(memory=self.drafter_bytes, is_general=self.is_drafter_general)
+        # Only a runtime with a planner of its own can take a draft model's memory back.
+        sizing = replace(self.sizing, options=replace(self.sizing.options, drafter_loan=None))
+        return planner_of(self.runtime, workload_of(self.source, sizing, drafts), self.memory)
+
+    @cached_property
+    def stage_planner(self) -> StagePlanner:
+        """The planner that also decides whether a last span loads the head of `with_head`."""
+        planner = self.planner
+        head_parts = with_head_of(self.runtime, self.with_head).parts() if self.with_head else None
+        return StagePlanner(planner.parts, planner.hardware, planner.workload, head_parts)
+
+    def expecting_head(self, with_head: Runtime | None) -> "ServingPlan":
+        """Return the plan for a pipeline whose last stage may load the draft head of that runtime."""
+        runtime = with_workload(self.runtime, replace(self.planner.workload, has_head=with_head is not None))
+        return replace(self, runtime=runtime, with_head=with_head)
 
     def fits(self, span: range) -> bool:
         """Return whether the node can serve `span` in any way."""
@@ -192,27 +205,10 @@ class ServingPlan:
 
     def offer(self) -> PlacementInfo:
         """Return what a node with automatic placement advertises: its speed, the spans that fit, and what they cost."""
-        speed, (reach, profile) = self.speed or Speed(0.0), self._spans
+        speed, planner = self.speed or Speed(0.0), self.stage_planner
+        reach, profile = (planner.reach, planner.profile) if len(self.all_layers) <= MAX_REACH_LAYERS else (b"", None)
         times = speed.layer_seconds, speed.head_seconds
         return PlacementInfo(*times, reach, profile=profile, is_provisional=True, draft_layers=self.draft_layers)
-
-    @cached_property
-    def _spans(self) -> tuple[bytes, Profile | None]:
-        """The reach and the profile. They take up to a few seconds for a large model that spills."""
-        if len(self.all_layers) > MAX_REACH_LAYERS:
-            return b"", None
-        reach = bytes(len(self.planner.widest(start)) for start in self.all_layers)
-        if self.with_head is None:
-            return reach, profile_of(self.estimate, reach)
-        with_head = replace(self, runtime=with_head_of(self.runtime, self.with_head))
-        most, spares_context = self.source.shape.max_positions, head_spares_context(self.with_head)
-
-        def estimate(span: range) -> SpanEstimate | None:
-            if (alone := self.estimate(span)) is None or span.stop < len(reach):
-                return alone
-            return stated_estimate(alone, with_head.estimate(span), most, spares_context=spares_context)
-
-        return reach, profile_of(estimate, reach)
 
 
 class PeerSource(Protocol):
@@ -264,8 +260,7 @@ def plan_runtime(source: Model, runtime: Runtime, sizing: Sizing) -> ServingPlan
     """Plan the memory of a runtime that has the options of `sizing`. It may time blank layers on each device."""
     drafts = drafter_size(source, sizing.drafter) if sizing.drafter else NO_DRAFTER
     memory, drafter = sizing.options.budget, drafts.memory
-    gives_way = bool(sizing.drafter and sizing.options.drafter_loan and can_give_way(sizing.drafter))
-    workload = replace(_workload(source, sizing, drafter, is_general=drafts.is_general), drafter_gives_way=gives_way)
+    workload = workload_of(source, sizing, drafts)
     runtime, usable = filling_machine(runtime, workload, time_blank_layers)
     size = runtime.size(workload.context_length, workload.min_sessions)
     whole, bare = range(source.shape.num_layers), runtime.parts().size()
@@ -283,6 +278,18 @@ def _draft_layers(runtime: Runtime, drafter_weights: int) -> float:
     return math.ceil(4 * drafter_weights / read) / 4 if drafter_weights and runtime.device == "cpu" else 0.0
 
 
-def _workload(source: Model, sizing: Sizing, drafter: int, *, is_general: bool) -> Workload:
-    most, least = source.shape.max_positions, min(sizing.min_sessions, sizing.sessions)
-    return Workload(min(most, sizing.context_length), sizing.sessions, least, most, drafter, drafter_spares_context=is_general)
+def workload_of(source: Model, sizing: Sizing, drafts: DrafterSize) -> Workload:
+    """Return what a node plans its memory for. `drafts` is the size of the draft model that `sizing` names."""
+    most, drafter = source.shape.max_positions, sizing.drafter
+    is_named = drafter not in (None, AUTO)
+    return Workload(
+        context_length=min(most, sizing.context_length),
+        sessions=sizing.sessions,
+        min_sessions=min(sizing.min_sessions, sizing.sessions),
+        max_context=most,
+        drafter_bytes=drafts.memory,
+        drafter_gives_way=bool(drafter and sizing.options.drafter_loan and can_give_way(drafter)),
+        drafter_spares_context=drafts.is_general,
+        drafter_may_spill=is_named or sizing.second_model is None,
+        is_drafter_named=is_named,
+    )

@@ -47,6 +47,8 @@ class MemoryLayout:
     """The memory that is left free on the fastest device for a draft model, and that it never exceeds."""
     cache_beside_drafter: int = 0
     """The most bytes of KV cache that leave `reserved_bytes` free. More unload the draft model; 0 if it always stays."""
+    spilled_bytes: int = 0
+    """The weights that lie in host memory for lack of GPU memory."""
 
     @property
     def device(self) -> str:

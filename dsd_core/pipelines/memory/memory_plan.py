@@ -1,31 +1,29 @@
-"""The memory planner: how a machine serves a span. It decides what to give up, and `packing.py` does the sums.
+"""The memory planner: how a machine serves a span. It applies the objective (`objective.py`), and `packing.py` does the sums.
 
-In order of importance:
-
-1. The span fits, with the sessions that the user insists on, or else one. If need be, passes get smaller.
+1. The span fits, with the sessions and the context that the user insists on. If need be, passes get smaller.
 2. As little as possible spills from the GPUs to the host.
-3. A draft model has its memory. If it can give way, the KV cache takes that too once a long context needs it.
-   One that must spare the context has its memory only if the longest request stays as long.
-4. One request can have TARGET_CONTEXT tokens.
-5. Passes are large. If they upload weights, that comes before spare sessions. On GPUs alone, context comes first.
-6. All other memory is KV cache: for longer requests, then for the draft model's whole context, and for more sessions.
+3. A longer context and larger passes may slow the span as far as the objective allows.
+4. A draft model has its memory if it gains more than that costs. If it can give way, the KV cache takes that memory too once a
+   long context needs it.
+5. All other memory is KV cache: for longer requests, then for the draft model's whole context, and for more sessions.
 """
 
 import math
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator
+from copy import copy
 from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import combinations
 
 from dsd_core.errors import OutOfCapacity
+from dsd_core.pipelines.memory import objective
 from dsd_core.pipelines.memory.hardware import Hardware
 from dsd_core.pipelines.memory.layout import PASS_ROWS, MemoryLayout
 from dsd_core.pipelines.memory.model_parts import ModelParts
+from dsd_core.pipelines.memory.objective import AGENT_CONTEXT, TARGET_CONTEXT
 from dsd_core.pipelines.memory.packing import INITIAL_CACHE_TOKENS, Demand, Packer
 
-TARGET_CONTEXT = 32_768
-"""The tokens of one request that a node aims at. A coding agent's first prompt alone has up to half as many."""
 REQUEST_SHARE = 7 / 8
 """The share of a node's KV cache that one request may reserve, or one peer may hold beyond its quota. The rest is left to
 others: without it, a session that holds one byte could lock them all out."""
@@ -33,15 +31,6 @@ SMALL_PASS_ROWS = (256, 128, 64)
 """The pass sizes for a span that does not fit with PASS_ROWS."""
 LARGE_PASS_ROWS = (4096, 2048, 1024)
 """The pass sizes for a span whose passes may have a high fixed cost. The stage measures how many rows pay."""
-MAX_SLOWDOWN = 4 / 3
-"""The factor by which a longer context may slow the decoding of a span, by moving layers to a slower GPU or experts to the
-host. These are the usual ways to run a large model, so they must hold an agent's request."""
-MAX_CPU_SLOWDOWN = 1.1
-"""The same if layers spill to the CPU, which is slow enough already."""
-MAX_PASS_SLOWDOWN = 1.2
-"""The same for larger passes, if each pass uploads weights. They make a prefill several times faster."""
-MAX_DRAFTER_SLOWDOWN = 1.3
-"""The same for a draft model's memory. Speculation usually gains more than this."""
 DRAFTER_FACTORS = (4, 2)
 """The multiples of its least memory that a draft model gets, if as much again is spare. It then needs no window."""
 RETRY_SHARES = (0.9, 0.75, 0.5, 0.25, 0.0)
@@ -50,6 +39,8 @@ MAX_SPREAD_TOKENS = 1 << 24
 """A KV cache that fills any GPUs. Planning for the largest that fits divides the layers by the GPUs' memory."""
 CACHE_STEP = 256
 """The granularity of a KV cache, in tokens."""
+SURPLUS_STEP = 16_384
+"""The steps in which a context beyond AGENT_CONTEXT is bought with time."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,12 +60,21 @@ class Workload:
     """Whether the draft model can be unloaded while the KV cache needs its memory."""
     drafter_spares_context: bool = False
     """Whether a span rather goes without the draft model than with a shorter context."""
+    drafter_may_spill: bool = True
+    """Whether the draft model may have memory while weights spill to the host."""
+    is_drafter_named: bool = False
+    """Whether the user has asked for this draft model. It then keeps its gain beside a head."""
+    has_head: bool = False
+    """Whether the model has a draft head, on this stage or another. A draft model then gets only spare memory."""
+    kept_context: int = 0
+    """The tokens that a span keeps beside a head if they fit, whatever time they cost. The head's gain pays for that."""
 
 
 class MemoryPlanner:
     """Plans the spans of one model on one machine."""
 
     def __init__(self, parts: ModelParts, hardware: Hardware, workload: Workload) -> None:
+        self.parts = parts
         self.hardware = hardware
         self.workload = workload
         self._packer = Packer(parts)
@@ -86,7 +86,13 @@ class MemoryPlanner:
         self._least = Demand(tokens, workload.min_sessions, PASS_ROWS)
 
     def for_context(self, context_length: int) -> "MemoryPlanner":
-        return MemoryPlanner(self._packer.parts, self.hardware, replace(self.workload, context_length=context_length))
+        return MemoryPlanner(self.parts, self.hardware, replace(self.workload, context_length=context_length))
+
+    def keeping(self, context: int) -> "MemoryPlanner":
+        """Return a planner whose workload has that `kept_context`."""
+        planner = copy(self)
+        planner.workload = replace(self.workload, kept_context=context)
+        return planner
 
     @cached_property
     def allowed(self) -> list[range] | None:
@@ -100,7 +106,7 @@ class MemoryPlanner:
         if fitting := frozenset(filter(self.fits_fully, spans)) or frozenset(filter(self.fits, spans)):
             return fitting
         hardware, workload = self.hardware, self.workload
-        size = self._packer.parts.size(workload.context_length, workload.min_sessions)
+        size = self.parts.size(workload.context_length, workload.min_sessions)
         smallest = min(spans, key=lambda span: (size.span_bytes(span), len(span)))
         what = "a layer" if len(smallest) == 1 else f"the smallest part, {len(smallest)} layers,"
         usable = f"{hardware.fast_bytes} can be used"
@@ -131,14 +137,25 @@ class MemoryPlanner:
         """Return how the machine should serve the span, or None if it cannot."""
         if span in self.refused:
             return None
-        workload = self.workload
-        shared = self._beside_drafter(span) if workload.drafter_bytes else None
-        if shared and (not workload.drafter_spares_context or self.context_tokens(shared) == workload.max_context):
-            return shared
-        layout = self._fill(span, self.hardware)
-        if shared and layout and self.context_tokens(shared) >= self.context_tokens(layout):
-            return shared
-        return (self._lending(layout) if layout and workload.drafter_bytes and workload.drafter_gives_way else None) or layout
+        alone = self._fill(span, self.hardware)
+        if alone is None or not self.workload.drafter_bytes:
+            return alone
+        return self._beside_drafter(alone) or alone
+
+    def for_target(self, span: range) -> MemoryLayout | None:
+        """Return the span's layout if it aimed only at TARGET_CONTEXT, and had no draft model."""
+        layout = None if span in self.refused else self._for_target(span, self.hardware)
+        return layout and self._with_all_memory(layout, self.hardware)
+
+    def surplus_units(self, span: range) -> float:
+        """Return the layer units that the span spends of the allowance for further context and larger passes."""
+        needed = self._needed(span, self.hardware)
+        return self._with_surplus(needed, self.hardware).layer_units - needed.layer_units if needed else 0.0
+
+    def token_units(self, layout: MemoryLayout) -> float:
+        """Return a whole token's time in layer units, if the other layers are as fast as this machine's fastest memory."""
+        parts = self.parts
+        return layout.layer_units + self.num_layers - len(layout.span) + parts.lm_head_bytes / parts.read_bytes
 
     def attempts(self, span: range) -> Iterator[MemoryLayout]:
         """Yield the span's layout, and then ever smaller ones, for as long as loading runs out of memory."""
@@ -165,7 +182,7 @@ class MemoryPlanner:
         if layout.pass_rows <= PASS_ROWS:
             return 0
         mask = self._packer.mask_bytes(Demand(layout.tokens, self._least.sessions, layout.pass_rows))
-        return (layout.pass_rows - PASS_ROWS) * self._packer.parts.row_bytes + mask
+        return (layout.pass_rows - PASS_ROWS) * self.parts.row_bytes + mask
 
     def _spans(self) -> list[range]:
         return [span for ends in combinations(range(self.num_layers + 1), 2) if (span := range(*ends)) not in self.refused]
@@ -178,26 +195,94 @@ class MemoryPlanner:
         return next(filter(None, (self._packer.fastest(span, hardware, demand) for demand in demands)), None)
 
     def _fill(self, span: range, hardware: Hardware) -> MemoryLayout | None:
+        needed = self._needed(span, hardware)
+        return needed and self._with_all_memory(self._with_surplus(needed, hardware), hardware)
+
+    def _needed(self, span: range, hardware: Hardware) -> MemoryLayout | None:
+        layout = self._for_target(span, hardware)
+        return layout and self._for_agents(self._with_upload_passes(layout, hardware), hardware)
+
+    def _for_target(self, span: range, hardware: Hardware) -> MemoryLayout | None:
+        """Return the layout with TARGET_CONTEXT, or with the longest part of it that is worth its time."""
         if (layout := self._smallest(span, hardware)) is None:
             return None
-        demand = replace(self._least, pass_rows=layout.pass_rows)
-        contexts = (min(self.workload.max_context, TARGET_CONTEXT >> halvings) for halvings in range(4))
-        longer = (tokens for context in contexts if (tokens := _cache_for(context)) > demand.tokens)
-        slowdown = MAX_CPU_SLOWDOWN if layout.cpu_layers else MAX_SLOWDOWN
-        layout = self._upgrade(layout, hardware, (replace(demand, tokens=tokens) for tokens in longer), slowdown)
-        layout = self._with_context_of_slower_gpus(layout, hardware)
-        return self._with_all_memory(self._with_large_passes(layout, hardware), hardware)
+        if (kept := self._demand(layout, self.workload.kept_context)).tokens > layout.tokens:
+            layout = self._packer.fastest(span, hardware, kept) or layout
+        contexts = (TARGET_CONTEXT >> halvings for halvings in range(4))
+        longer = (demand for context in contexts if (demand := self._demand(layout, context)).tokens > layout.tokens)
+        upgraded = self._upgrade(layout, hardware, longer, objective.TARGET_SLOWDOWN * layout.layer_units)
+        return self._with_context_of_slower_gpus(upgraded, hardware)
 
-    def _beside_drafter(self, span: range) -> MemoryLayout | None:
-        """Lay out a span in the memory that the draft model leaves. Return None if it then does not fit, or is too slow."""
-        workload, rest = self.workload, self.hardware.without(self.workload.drafter_bytes)
-        alone, beside = self._smallest(span, self.hardware), self._smallest(span, rest)
-        if not (alone and beside and beside.layer_units <= MAX_DRAFTER_SLOWDOWN * alone.layer_units):
+    def _for_agents(self, layout: MemoryLayout, hardware: Hardware) -> MemoryLayout:
+        """Return the layout with AGENT_CONTEXT if that is worth its time, even if experts only then begin to spill."""
+        demand = self._demand(layout, AGENT_CONTEXT)
+        if demand.tokens <= layout.tokens:
+            return layout
+        # Stages that spill all pay for this context, each in proportion. Otherwise one stage pays for the whole pipeline.
+        base = layout.layer_units if layout.spills else self.token_units(layout)
+        limit = layout.layer_units + (objective.AGENT_SLOWDOWN - 1) * base
+        longer = self._packer.fastest(layout.span, hardware, replace(demand, pass_rows=min(demand.pass_rows, PASS_ROWS)))
+        if longer is None or bool(longer.gpus) != bool(layout.gpus):
+            return layout
+        if longer.cpu_layers and not layout.cpu_layers and len(layout.span) < self.num_layers:
+            return layout  # The split does better by moving that layer, or finds that the other stages lack the context too.
+        longer = self._with_upload_passes(longer, hardware)
+        return longer if longer.layer_units <= limit else layout
+
+    def _with_upload_passes(self, layout: MemoryLayout, hardware: Hardware) -> MemoryLayout:
+        if not layout.uploads:
+            return layout
+        sizes = (rows for rows in LARGE_PASS_ROWS if rows <= objective.UPLOAD_PASS_ROWS)
+        demands = (Demand(layout.tokens, self._least.sessions, rows) for rows in sizes)
+        return self._upgrade(layout, hardware, demands, objective.UPLOAD_SLOWDOWN * layout.layer_units)
+
+    def _with_surplus(self, needed: MemoryLayout, hardware: Hardware) -> MemoryLayout:
+        """Spend the one allowance on further context, and what is left of it on larger passes."""
+        is_whole = len(needed.span) == self.num_layers
+        limit = needed.layer_units * (objective.SURPLUS_SLOWDOWN if is_whole else 1.0)
+        contexts = range(objective.SURPLUS_CONTEXT, AGENT_CONTEXT, -SURPLUS_STEP)
+        longer = (demand for context in contexts if (demand := self._demand(needed, context)).tokens > needed.tokens)
+        layout = self._upgrade(needed, hardware, longer, limit)
+        if not layout.uploads:
+            return self._with_free_large_passes(layout, hardware)
+        sizes = (rows for rows in LARGE_PASS_ROWS if rows > layout.pass_rows)
+        return self._upgrade(layout, hardware, (Demand(layout.tokens, self._least.sessions, rows) for rows in sizes), limit)
+
+    def _demand(self, layout: MemoryLayout, context: int) -> Demand:
+        """Return the demand of a layout's passes and of `context` tokens, or as many as the model has."""
+        return Demand(_cache_for(min(self.workload.max_context, context)), self._least.sessions, layout.pass_rows)
+
+    def _beside_drafter(self, alone: MemoryLayout) -> MemoryLayout | None:
+        """Return the layout that leaves memory for the draft model, or None if that is not worth it. `alone` leaves none."""
+        workload = self.workload
+        is_spare = workload.has_head and not workload.is_drafter_named
+        may_spill = workload.drafter_may_spill and not is_spare
+        if alone.spills and not may_spill:
             return None
-        shared = self._fill(span, rest) or beside
-        if not workload.drafter_gives_way or self.context_tokens(shared) == workload.max_context:
-            return self._with_drafter(shared, workload.drafter_bytes)
-        return self._lending(self._with_all_memory(shared, self.hardware))
+        shared = self._making_room(alone, is_spare=is_spare)
+        if shared and (may_spill or not shared.spills):
+            return shared
+        return self._lending(alone) if workload.drafter_gives_way and not is_spare else None
+
+    def _making_room(self, alone: MemoryLayout, *, is_spare: bool) -> MemoryLayout | None:
+        """Lay out a span in the memory that the draft model leaves. Return None if that costs too much time or context.
+
+        With `is_spare`, it may take only the KV cache beyond AGENT_CONTEXT.
+        """
+        workload, rest = self.workload, self.hardware.without(self.workload.drafter_bytes)
+        beside, gain = self._fill(alone.span, rest), 1.0 if is_spare else objective.DRAFTER_GAIN
+        if beside is None or beside.layer_units > gain * alone.layer_units:
+            return None
+        if is_spare and self.context_tokens(beside) < min(workload.max_context, AGENT_CONTEXT):
+            return None
+        if workload.drafter_gives_way and self.context_tokens(beside) < workload.max_context:
+            shared = self._lending(self._with_all_memory(beside, self.hardware))
+        else:
+            shared = self._with_drafter(beside, workload.drafter_bytes)
+        least = self.context_tokens(alone)
+        if not workload.drafter_spares_context:
+            least = objective.context_level(least) * workload.drafter_gives_way
+        return shared if shared and self.context_tokens(shared) >= least else None
 
     def _with_drafter(self, layout: MemoryLayout, least: int) -> MemoryLayout:
         """Reserve the `least` bytes that a layout leaves to a draft model, or more if that costs the layout nothing."""
@@ -233,32 +318,30 @@ class MemoryPlanner:
         target = _cache_for(min(self.workload.max_context, TARGET_CONTEXT))
         if layout.spills or layout.tokens >= target or len(hardware.gpus) < 2:
             return layout
-        alone = self._fill(layout.span, replace(hardware, gpus=hardware.gpus[1:]))
-        if alone is None or alone.spills or alone.tokens <= layout.tokens:
+        slower = replace(hardware, gpus=hardware.gpus[1:])
+        alone = self._for_target(layout.span, slower)
+        if alone is None or alone.spills:
             return layout
-        most = Demand(min(alone.tokens, _cache_for(self.workload.max_context)), self._least.sessions, layout.pass_rows)
-        layout = self._upgrade(layout, hardware, [replace(most, tokens=min(most.tokens, target))], math.inf)
-        return self._upgrade(layout, hardware, [most], MAX_SLOWDOWN)
+        tokens = min(self._with_all_memory(alone, slower).tokens, target)
+        if tokens <= layout.tokens:
+            return layout
+        return self._upgrade(layout, hardware, [Demand(tokens, self._least.sessions, layout.pass_rows)], math.inf)
 
-    def _with_large_passes(self, layout: MemoryLayout, hardware: Hardware) -> MemoryLayout:
-        workload, parts = self.workload, self._packer.parts
-        if layout.uploads:
-            demands = (Demand(layout.tokens, self._least.sessions, rows) for rows in LARGE_PASS_ROWS)
-            return self._upgrade(layout, hardware, demands, MAX_PASS_SLOWDOWN)
+    def _with_free_large_passes(self, layout: MemoryLayout, hardware: Hardware) -> MemoryLayout:
+        """Enlarge passes that upload nothing, if that costs neither time nor context."""
+        workload, parts = self.workload, self.parts
         if not parts.row_bytes or (layout.gpus and parts.active_share == 1):
             return layout  # A GPU is saturated by PASS_ROWS rows, unless they are spread over many experts.
-        context = workload.max_context if layout.gpus else min(workload.max_context, TARGET_CONTEXT)
+        context = workload.max_context if layout.gpus else min(workload.max_context, AGENT_CONTEXT)
         tokens = max(_cache_for(context), workload.context_length * workload.sessions)
         sizes = LARGE_PASS_ROWS[1:] if layout.gpus else LARGE_PASS_ROWS
-        return self._upgrade(layout, hardware, (Demand(tokens, workload.sessions, rows) for rows in sizes), 1.0)
+        return self._upgrade(layout, hardware, (Demand(tokens, workload.sessions, rows) for rows in sizes), layout.layer_units)
 
-    def _upgrade(self, layout: MemoryLayout, hardware: Hardware, demands: Iterable[Demand], slowdown: float) -> MemoryLayout:
-        """Return the layout of the first demand that costs at most `slowdown`, and needs no further kind of spilling."""
+    def _upgrade(self, layout: MemoryLayout, hardware: Hardware, demands: Iterable[Demand], limit: float) -> MemoryLayout:
+        """Return the layout of the first demand that takes at most `limit` layer units, and no further kind of spilling."""
         for demand in demands:
             larger = self._packer.fastest(layout.span, hardware, demand)
-            if larger is None or _slowest_tier(larger) > _slowest_tier(layout):
-                continue
-            if larger.layer_units <= slowdown * layout.layer_units:
+            if larger and _slowest_tier(larger) <= _slowest_tier(layout) and larger.layer_units <= limit:
                 return larger
         return layout
 

@@ -1,6 +1,7 @@
 """A model as the memory planner sees it: the bytes of each part that can be placed on its own."""
 
 from dataclasses import dataclass
+from statistics import fmean
 
 from dsd_core.pipelines.memory.layout import PASS_ROWS
 
@@ -86,6 +87,13 @@ class ModelParts:
     """What a bias, a sparse selection or stored scores add to the mask, for each row of a pass and token of the KV cache."""
     full_masks: int = 1
     """The attention masks that span the whole KV cache. Sliding-window layers that keep all tokens add a second one."""
+    lm_head_bytes: int = 0
+    """The weights of the LM head, all of which a token reads."""
+
+    @property
+    def read_bytes(self) -> float:
+        """The weights that a token reads in a layer, on average."""
+        return max(1.0, fmean(layer.weights + layer.experts * self.active_share for layer in self.layers))
 
     def size(self, tokens: int = 0, sessions: int = 1, *, gpus: int = 0, experts_on_host: bool = False) -> ModelSize:
         """Return the bytes for `sessions` sessions of `tokens` tokens on `gpus` GPUs together, or without any on the host."""

@@ -5,7 +5,7 @@ the routed experts of one layer after another, of which a token reads few, and t
 """
 
 from bisect import bisect_left, bisect_right
-from dataclasses import astuple, dataclass
+from dataclasses import astuple, dataclass, replace
 from itertools import accumulate
 
 from dsd_core.pipelines.memory.hardware import Hardware
@@ -61,7 +61,8 @@ class Packer:
             return None
         parts, (cpu_stop, experts_stop) = self.parts, _stops(span, step)
         on_cpu, experts = self._sum(span.start, cpu_stop), self._sum(span.start, experts_stop).experts
-        spilled = on_cpu.weights + self._cache(on_cpu, demand) + experts * (not hardware.experts_on_host)
+        weights = on_cpu.weights + experts * (not hardware.experts_on_host)
+        spilled = weights + self._cache(on_cpu, demand)
         host = on_cpu.weights + experts + self._cache(on_cpu, demand)
         host += demand.pass_rows * parts.row_bytes * (host > 0)
         host += parts.host_ends.nbytes(starts=span.start == 0, ends=span.stop == len(parts.layers))
@@ -79,7 +80,8 @@ class Packer:
         used = tuple(share for share in shares if share.layers)
         counts = cpu_stop - span.start, experts_stop - span.start if experts else 0
         units = self._units(span, hardware, seconds)
-        return MemoryLayout(span, used, *counts, demand.pass_rows, demand.tokens, host, units, spills=spilled > 0)
+        layout = MemoryLayout(span, used, *counts, demand.pass_rows, demand.tokens, host, units, spills=spilled > 0)
+        return replace(layout, spilled_bytes=weights)
 
     def _pack(self, span: range, hardware: Hardware, demand: Demand, step: int) -> list[GpuShare] | None:
         """Return the share of each GPU after `step` steps of spilling, or None if they cannot hold the rest."""
@@ -120,7 +122,8 @@ class Packer:
             return None
         units = self._units(span, hardware, (held.weights + held.experts * parts.active_share) / hardware.host_bytes_per_second)
         spills = bool(hardware.gpus)
-        return MemoryLayout(span, (), len(span), 0, demand.pass_rows, demand.tokens, host, units, spills, hardware.host_name)
+        layout = MemoryLayout(span, (), len(span), 0, demand.pass_rows, demand.tokens, host, units, spills, hardware.host_name)
+        return replace(layout, spilled_bytes=(held.weights + held.experts) * spills)
 
     def _working_bytes(self, span: range, hardware: Hardware, demand: Demand) -> int:
         """Return the host memory that a span needs besides weights, activations and KV cache."""

@@ -12,11 +12,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dsd_core.membership.profile import MAX_POINTS, Curve, Point, Profile
+from dsd_core.pipelines.memory.objective import AGENT_CONTEXT, context_level
 
 TOLERANCE = 0.005
 """The relative error of interpolation below which a curve needs no further point."""
-VALUED_CONTEXT = 131_072
-"""The longest context that is worth a slower split. A coding agent's median request has nearly as many tokens."""
 
 Table = NDArray[np.float64]
 """A value for each span, shape [first layer, end layer]."""
@@ -52,7 +51,7 @@ def profile_of(estimate: Callable[[range], SpanEstimate | None], reach: bytes) -
         return [range(start, start + length) for start in starts]
 
     first = curve(lambda length: [range(length)] if length < count else [])
-    return Profile(first, curve(middle_spans), curve(lambda length: [range(count - length, count)]), VALUED_CONTEXT)
+    return Profile(first, curve(middle_spans), curve(lambda length: [range(count - length, count)]), AGENT_CONTEXT)
 
 
 @lru_cache(maxsize=32)
@@ -108,7 +107,10 @@ def _simplified(points: Sequence[Point]) -> Curve:
     kept = {0, len(points) - 1}
     while True:
         curve = tuple(points[index] for index in sorted(kept))
-        errors = np.abs(np.log(np.array(_interpolated(curve, lengths)) / exact)).max(axis=0)
+        found = np.array(_interpolated(curve, lengths))
+        errors = np.abs(np.log(found / exact)).max(axis=0)
+        # Whether a span reaches one of the objective's contexts decides the split, however narrowly it does.
+        errors += [context_level(one) != context_level(other) for one, other in zip(found[1], exact[1], strict=True)]
         if len(kept) == MAX_POINTS or errors.max() < TOLERANCE:
             return curve
         kept.add(int(errors.argmax()))

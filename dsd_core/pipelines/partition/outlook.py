@@ -7,6 +7,7 @@ pipeline and the fastest free nodes. If such a swarm has no pipeline, all its no
 from collections.abc import Hashable, Mapping, Sequence, Set
 from dataclasses import dataclass, replace
 
+from dsd_core.pipelines.partition.context_choice import MIN_CONTEXT_GAIN, target_context
 from dsd_core.pipelines.partition.disjoint import DisjointPipelines
 from dsd_core.pipelines.partition.flow import Connections
 from dsd_core.pipelines.partition.gaps import fill_gaps
@@ -14,7 +15,7 @@ from dsd_core.pipelines.partition.hops import with_traffic
 from dsd_core.pipelines.partition.members import SpanHolder, among, without_speed_noise
 from dsd_core.pipelines.partition.recent_minimum import RecentMinimum
 from dsd_core.pipelines.partition.reliability import Reliability
-from dsd_core.pipelines.partition.split_choice import MIN_CONTEXT_GAIN, choose_split, target_context
+from dsd_core.pipelines.partition.split_choice import choose_split
 from dsd_core.pipelines.partition.splits import MAX_SEARCHED, Split, SplitSearch
 
 SLOWDOWN_ROUNDS = 300.0

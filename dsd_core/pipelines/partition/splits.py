@@ -75,10 +75,13 @@ UNBOUNDED = Bounds()
 
 
 class SplitSearch:
-    """Finds splits of one model. `refused` are the spans at which it cannot be cut."""
+    """Finds splits of one model. `refused` are the spans at which it cannot be cut.
 
-    def __init__(self, num_layers: int, refused: Set[range] = frozenset()) -> None:
-        self.num_layers, self.refused = num_layers, frozenset(refused)
+    With `needs_head`, a node is the last stage only with spans for which it loads the draft head.
+    """
+
+    def __init__(self, num_layers: int, refused: Set[range] = frozenset(), *, needs_head: bool = False) -> None:
+        self.num_layers, self.refused, self.needs_head = num_layers, frozenset(refused), needs_head
         boundaries = np.arange(num_layers + 1)
         self._starts, self._stops = boundaries[:, None], boundaries[None, :]
         self._lengths = self._stops - self._starts
@@ -162,7 +165,12 @@ class SplitSearch:
         return most >= self.num_layers and self.slowest_stage(order) < math.inf
 
     def _compute(self, member: SpanHolder, context: float) -> Seconds:
-        return _compute_table(member.span, member.reach, member.speed, member.profile, context, self.num_layers, self.refused)
+        count = self.num_layers
+        table = _compute_table(member.span, member.reach, member.speed, member.profile, context, count, self.refused)
+        if not (self.needs_head and member.profile):
+            return table
+        is_headless = (self._stops == count) & np.isin(self._lengths, list(member.profile.headless_lengths))
+        return np.where(is_headless, math.inf, table)
 
     def _busy(self, member: SpanHolder, bounds: Bounds) -> Seconds:
         return self._compute(member, bounds.context) + draft_seconds(member)

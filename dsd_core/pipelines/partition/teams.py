@@ -13,13 +13,15 @@ result depends only on the members' records, so all nodes find the same.
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
+from dsd_core.pipelines.memory.objective import TARGET_SLOWDOWN
 from dsd_core.pipelines.memory.tiers import span_tables
+from dsd_core.pipelines.partition.context_choice import target_context
 from dsd_core.pipelines.partition.disjoint import DisjointPipelines, Pipeline
 from dsd_core.pipelines.partition.flow import MIN_RATE, Connections, Flow
 from dsd_core.pipelines.partition.gaps import fill_gaps
 from dsd_core.pipelines.partition.hops import LINK_NOISE
 from dsd_core.pipelines.partition.members import SpanHolder, among, round_trip
-from dsd_core.pipelines.partition.split_choice import TARGET_SLOWDOWN, prices_of, target_context
+from dsd_core.pipelines.partition.split_choice import prices_of
 from dsd_core.pipelines.partition.splits import MAX_SEARCHED, Bounds, Split, SplitSearch
 
 MIN_TEAM_GAIN = 1.15

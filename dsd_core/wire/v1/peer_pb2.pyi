@@ -368,8 +368,11 @@ class Profile(google.protobuf.message.Message):
     MIDDLE_FIELD_NUMBER: builtins.int
     LAST_FIELD_NUMBER: builtins.int
     VALUED_CONTEXT_FIELD_NUMBER: builtins.int
+    HEADLESS_LENGTHS_FIELD_NUMBER: builtins.int
     valued_context: builtins.int
-    """The longest context for which the peer accepts a slower split."""
+    """The longest context for which the peer accepts a much slower split. It also tells by which rule the peer splits."""
+    headless_lengths: builtins.bytes
+    """The last spans for which the peer lacks the memory for the model's draft head: a little-endian bit set of their lengths."""
     @property
     def first(self) -> global___Profile.Curve:
         """Spans from the first layer, between the ends, and up to the last layer."""
@@ -385,9 +388,10 @@ class Profile(google.protobuf.message.Message):
         middle: global___Profile.Curve | None = ...,
         last: global___Profile.Curve | None = ...,
         valued_context: builtins.int = ...,
+        headless_lengths: builtins.bytes = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["first", b"first", "last", b"last", "middle", b"middle"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["first", b"first", "last", b"last", "middle", b"middle", "valued_context", b"valued_context"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["first", b"first", "headless_lengths", b"headless_lengths", "last", b"last", "middle", b"middle", "valued_context", b"valued_context"]) -> None: ...
 
 global___Profile = Profile
 

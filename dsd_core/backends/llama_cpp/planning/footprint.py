@@ -114,6 +114,7 @@ class Footprint:
             scratch_token_bytes=max(cutter.position_bytes) * (self._is_cache_quantised or KV_SOURCES in model.values),
             bias_bytes=_bias_bytes(model),
             full_masks=1 + (_has_window_mask(cutter) and not any(self._windows)),
+            lm_head_bytes=head,
         )
 
     def _host_ends(self, weights: Counter[str], *, has_head: bool) -> Ends:

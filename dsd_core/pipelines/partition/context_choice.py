@@ -1,0 +1,179 @@
+"""How much time per token a split gives up for its context.
+
+All nodes of a swarm must choose the same split. So they follow the objective (`memory/objective.py`) only if every node that
+can move does, and otherwise the rule of 0.9.0 and earlier.
+"""
+
+import math
+from collections.abc import Sequence
+
+import numpy as np
+
+from dsd_core.pipelines.memory.objective import (
+    AGENT_CONTEXT,
+    AGENT_SLOWDOWN,
+    SURPLUS_SLOWDOWN,
+    TARGET_CONTEXT,
+    TARGET_SLOWDOWN,
+)
+from dsd_core.pipelines.memory.tiers import layer_units, span_tables
+from dsd_core.pipelines.partition.members import SpanHolder
+from dsd_core.pipelines.partition.splits import Bounds, Split, SplitSearch
+
+DOUBLING_SLOWDOWN = 1.25
+"""How much slower a split may be for twice the context, up to TARGET_SLOWDOWN in all."""
+MIN_TOKEN_SECONDS = 0.01
+"""The price of a needed context is a share of at least this time per token, which the hosts alone take. Otherwise a fast
+mixture would not pay one hop on a LAN for any context."""
+MIN_CONTEXT_GAIN = 1.5
+"""Nodes move for a longer context if it reaches TARGET_CONTEXT or AGENT_CONTEXT, or else is longer by this factor."""
+CONTEXT_SLACK = 1.1
+"""Contexts within this factor count as equal."""
+
+RELEASED_SURPLUS_SLOWDOWN, RELEASED_EVEN_SLOWDOWN = 1.05, 1.15
+"""What 0.9.0 and earlier give up for any longer context, and for the even split of equal machines."""
+
+
+def follows_objective(members: Sequence[SpanHolder]) -> bool:
+    """Return whether all members that can move split by the objective. Earlier releases value other contexts."""
+    return all(each.profile and each.profile.valued_context == AGENT_CONTEXT for each in members if each.reach)
+
+
+def target_context(members: Sequence[SpanHolder], wanted: int = TARGET_CONTEXT) -> float:
+    """Return the `wanted` context, or the model's own limit if that is lower. The shortest spans show that limit."""
+    profiles = (each.profile for each in members if each.profile)
+    points = (point for profile in profiles for point in (*profile.first, *profile.middle, *profile.last))
+    return min(wanted, max((point.context for point in points), default=math.inf))
+
+
+def context_choice(search: SplitSearch, members: Sequence[SpanHolder]) -> "ContextChoice":
+    """Return the rule that all of `members` follow. Each of them that can move must have a profile."""
+    return (ContextChoice if follows_objective(members) else ReleasedContextChoice)(search, members)
+
+
+class ContextChoice:
+    """Weighs context against time by the objective, for the splits of some or all of `members`."""
+
+    def __init__(self, search: SplitSearch, members: Sequence[SpanHolder]) -> None:
+        self._search = search
+        self.target = target_context(members)
+        self._agent_context = target_context(members, AGENT_CONTEXT)
+
+    def ideal(self, members: Sequence[SpanHolder], best: Split, *, in_order: bool = False) -> Split:
+        """Return the split to aim for if moving were free. `best` is the fastest."""
+        needed = self._for_target(members, best, in_order=in_order)
+        for_agents = self._search.fastest(members, Bounds(self._agent_context), in_order=in_order)
+        if for_agents and for_agents.seconds <= slowed(needed, AGENT_SLOWDOWN):
+            needed = for_agents
+        # A surplus is worth no further machine, which could stop the model.
+        stages = [each for each in members if each.peer in needed.spans]
+        limit = SURPLUS_SLOWDOWN * needed.seconds
+        longest = self._longest(stages, needed, limit, in_order=in_order)
+        return self._evened(stages, longest, limit, in_order=in_order)
+
+    def needed_context(self, members: Sequence[SpanHolder], ideal: Split) -> float:
+        """Return the context that a split must have to stand in for `ideal`."""
+        levels = (level for level in (self._agent_context, self.target) if ideal.context >= level)
+        return next(levels, ideal.context / MIN_CONTEXT_GAIN)
+
+    def firm_context(self, split: Split) -> float:
+        """Return as much of a split's context as other cuts between its stages must keep."""
+        return self._agent_context if split.context >= self._agent_context else min(split.context, self.target)
+
+    def fair_seconds(self, members: Sequence[SpanHolder], split: Split, best: Split) -> float:
+        """Return the time per token that the context of `split` is worth, given the fastest split."""
+        doublings = math.log2(self._valued_context(members, split) / self._valued_context(members, best))
+        return slowed(best, min(TARGET_SLOWDOWN, math.pow(DOUBLING_SLOWDOWN, doublings)))
+
+    def kept_contexts(self, members: Sequence[SpanHolder], best: Split, ideal: Split) -> list[tuple[float, float]]:
+        """Return contexts that a serving split keeps, each with the most time per token for which it would be chosen."""
+        for_target = self._for_target(members, best, in_order=False)
+        kept = [(self.target, TARGET_SLOWDOWN * best.seconds)] * (best.context < self.target)
+        return [*kept, (self._agent_context, slowed(for_target, AGENT_SLOWDOWN))] if best.context < self._agent_context else []
+
+    def _valued_context(self, members: Sequence[SpanHolder], split: Split) -> float:
+        """Return as much of a split's context as is priced by its doublings."""
+        return max(1, min(TARGET_CONTEXT, split.context))
+
+    def _for_target(self, members: Sequence[SpanHolder], best: Split, *, in_order: bool) -> Split:
+        """Return the fastest split with the target context if that is worth its time, or else the best of the shorter."""
+        split = self._search.fastest(members, Bounds(self.target), in_order=in_order)
+        if split and split.seconds <= TARGET_SLOWDOWN * best.seconds:
+            return split
+        return self._best_value(members, best, in_order=in_order)
+
+    def _best_value(self, members: Sequence[SpanHolder], best: Split, *, in_order: bool) -> Split:
+        """Return the split whose time is lowest for its context. `best` is the fastest."""
+        splits = [best]
+        while (context := splits[-1].context) == self._valued_context(members, splits[-1]):
+            longer = self._search.fastest(members, Bounds(CONTEXT_SLACK * context + 1), in_order=in_order)
+            if longer is None or longer.seconds > slowed(best, TARGET_SLOWDOWN):
+                break
+            splits.append(longer)
+        return min(splits, key=lambda split: split.seconds / self.fair_seconds(members, split, best))
+
+    def _longest(self, members: Sequence[SpanHolder], split: Split, limit: float, *, in_order: bool) -> Split:
+        """Return the split with the longest context that takes at most `limit` seconds per token, or else `split`."""
+        contexts = np.unique([span_tables(each.profile, self._search.num_layers)[1] for each in members])
+        longer = contexts[contexts > split.context]
+        while longer.size:
+            tried = longer[longer.size // 2]
+            found = self._search.fastest(members, Bounds(tried), in_order=in_order)
+            if found and found.seconds <= limit:
+                split, longer = found, longer[longer > found.context]
+            else:
+                longer = longer[longer < tried]
+        return split
+
+    def _evened(self, stages: Sequence[SpanHolder], split: Split, limit: float, *, in_order: bool) -> Split:
+        """Return the even split of equally fast `stages` if it is nearly as good as `split`, and else `split`.
+
+        If they spill, a lopsided split may decode a little faster, but the even one prefills up to twice as fast.
+        """
+        if len(stages) == 1 or stages[0].overlaps or len({(stage.speed, stage.gpu) for stage in stages}) > 1:
+            return split
+        context = max(split.context / CONTEXT_SLACK, self.firm_context(split))
+        layers = math.ceil(self._search.num_layers / len(stages))
+        even = self._search.fastest(stages, Bounds(context, layers=layers), in_order=in_order)
+        return even if even and even.seconds <= limit else split
+
+
+class ReleasedContextChoice(ContextChoice):
+    """The rule of 0.9.0 and earlier, which pays for each doubling of the context that all members value. Do not change it."""
+
+    def ideal(self, members: Sequence[SpanHolder], best: Split, *, in_order: bool = False) -> Split:
+        bargain = self._best_value(members, best, in_order=in_order)
+        limit = min(RELEASED_SURPLUS_SLOWDOWN * bargain.seconds, slowed(best, TARGET_SLOWDOWN))
+        longest = self._longest(members, bargain, limit, in_order=in_order)
+        stages = [each for each in members if each.peer in longest.spans]
+        even = self._evened(stages, longest, RELEASED_EVEN_SLOWDOWN * bargain.seconds, in_order=in_order)
+        return self._reaching_target(members, even, best, in_order=in_order)
+
+    def needed_context(self, members: Sequence[SpanHolder], ideal: Split) -> float:
+        return self._enough(members, ideal) if ideal.context >= self.target else ideal.context / MIN_CONTEXT_GAIN
+
+    def kept_contexts(self, members: Sequence[SpanHolder], best: Split, ideal: Split) -> list[tuple[float, float]]:
+        return [(self._enough(members, ideal), TARGET_SLOWDOWN * best.seconds)] if best.context < self.target else []
+
+    def firm_context(self, split: Split) -> float:
+        return min(split.context, self.target)
+
+    def _reaching_target(self, members: Sequence[SpanHolder], split: Split, best: Split, *, in_order: bool) -> Split:
+        """Return `split`, unless it misses the target and another reaches it that spills no more than `best`."""
+        if split.context >= self.target:
+            return split
+        profiles, count = {each.peer: each.profile for each in members}, self._search.num_layers
+        slowdown = max(layer_units(profiles[peer], span, count) / len(span) for peer, span in best.spans.items())
+        longer = self._search.fastest(members, Bounds(self.target, slowdown=1.01 * slowdown), in_order=in_order)
+        return longer if longer and longer.seconds <= TARGET_SLOWDOWN * best.seconds else split
+
+    def _enough(self, members: Sequence[SpanHolder], ideal: Split) -> float:
+        return max(self.target, self._valued_context(members, ideal) / MIN_CONTEXT_GAIN)
+
+    def _valued_context(self, members: Sequence[SpanHolder], split: Split) -> float:
+        valued = min((each.profile.valued_context if each.profile else 0 for each in members if each.reach), default=0)
+        return max(1, min(valued, split.context))
+
+
+def slowed(split: Split, factor: float) -> float:
+    return split.seconds + (factor - 1) * max(split.seconds, MIN_TOKEN_SECONDS)

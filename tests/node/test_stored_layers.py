@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+from contextlib import suppress
 from types import SimpleNamespace
 
 import grpc.aio
@@ -12,7 +13,7 @@ from dsd_client.session.lane_source import LaneSource
 from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.disk import sweeping
 from dsd_core.disk.stored_models import remove_model, root, stored_models
-from dsd_core.errors import OutOfCapacity, Refused, StorageFull, UsageError
+from dsd_core.errors import DsdError, OutOfCapacity, Refused, StorageFull, UsageError
 from dsd_core.gguf import span_files
 from dsd_core.network.status import LOADING
 from dsd_node import control, node
@@ -178,3 +179,20 @@ async def test_a_session_that_races_a_reload_is_told_to_wait(new_swarm, target):
     with pytest.raises(grpc.aio.AioRpcError, match=LOADING):
         async with open_raw([stage], capacity=16):
             pass
+
+
+@pytest.mark.faults("sessions")
+async def test_where_spans_are_copied_a_move_leaves_no_second_copy_of_a_layer(started, monkeypatch):
+    monkeypatch.setattr("dsd_core.backends.llama_cpp.runtime.can_stream", lambda: False)
+
+    def stored_layers():
+        with suppress(OSError, DsdError):  # deleted meanwhile
+            names = (name for path in stored_files() for name, _ in span_files.tensors_in(path))
+            return [name for name in names if name.endswith("attn_q.weight")]
+
+    async with started(LARGE, others=()) as swarm:
+        before = sorted(stored_layers())
+        control.ask(swarm.directory / "desktop", control.Reload(MEMORY * 2 // 3))
+        await eventually(lambda: len(swarm.loads("desktop")) == 2, seconds=60)
+        assert len(range(*swarm.last_ready("desktop")["layers"])) < len(before)
+        await eventually(lambda: (now := stored_layers()) and len(now) == len(set(now)) and set(now) >= set(before))

@@ -38,6 +38,10 @@ class CardSpec:
     """Whether the card stores its tensors and lets the CPU compute them, for small models with real weights."""
     spills: bool = False
     """Whether its driver puts what does not fit into host memory, as on Windows. It then reports 0 bytes free, and no error."""
+    product: str = "Virtual GPU"
+    """DSD takes cards of one name for equals, unless they measure very differently."""
+    foreign_bytes: int = 0
+    """What other programs, such as the desktop, take of it."""
 
 
 class _State(C.Structure):
@@ -45,6 +49,7 @@ class _State(C.Structure):
 
     _fields_ = (
         ("name", C.c_char * 16),
+        ("product", C.c_char * 32),
         *((name, C.c_int64) for name in ("kind", "total_bytes", "shared_bytes", "driver_bytes", "foreign_bytes")),
         *((name, C.c_int64) for name in ("computes", "spills")),
         *((name, C.c_double) for name in ("bandwidth", "flops", "bus_bandwidth", "acceptance", "time_scale", "busy_until")),
@@ -66,10 +71,10 @@ class Card:
     @classmethod
     def create(cls, path: Path, spec: CardSpec, index: int = 0) -> "Card":
         """Create the card that has the number `index` in its machine."""
-        state = _State(
-            f"{spec.backend}{index}".encode(), spec.kind, int(spec.gib * GIB), int(spec.shared_gib * GIB), time_scale=1
-        )
-        for name in ("driver_bytes", "computes", "spills", "bandwidth", "flops", "bus_bandwidth", "acceptance"):
+        names = f"{spec.backend}{index}".encode(), spec.product.encode()
+        state = _State(*names, spec.kind, int(spec.gib * GIB), int(spec.shared_gib * GIB), time_scale=1)
+        settings = "driver_bytes", "foreign_bytes", "computes", "spills", "bandwidth", "flops", "bus_bandwidth", "acceptance"
+        for name in settings:
             setattr(state, name, getattr(spec, name))
         path.write_bytes(bytes(state))
         path.with_name(f"{path.name}.log").write_bytes(b"")

@@ -14,11 +14,13 @@ import numpy as np
 from dsd_core.gguf.format import TensorShape, Value, encode
 from testbed.emulation.virtual_gpu.hollow_file import HollowFile
 from testbed.emulation.virtual_gpu.hollow_model import F32, MODELS, Q4_K, Q6_K, Q8_0, HollowModel
-from testbed.emulation.virtual_gpu.vocabulary import GEMMA4, QWEN3
+from testbed.emulation.virtual_gpu.vocabulary import GEMMA4, QWEN3, SMOLLM2
 
 F16, Q4_0, Q5_1, Q5_K, BF16 = 1, 2, 7, 13, 30
 QWEN_MOE, GEMMA, GPT_OSS = "Qwen3.6-35B-A3B", "gemma-4-26B-A4B-it", "gpt-oss-120b"
 GEMMA_WIDTH, GEMMA_LAYERS = 2816, 30
+SMALL_REPOSITORY = "bartowski/SmolLM2-135M-Instruct-GGUF"
+"""It stands in for the catalogue's `smollm2`, which is converted from a checkpoint with real weights."""
 
 Files = Mapping[str, HollowFile]
 Shapes = Mapping[str, tuple[int, ...]]
@@ -186,6 +188,7 @@ def _gpt_oss() -> Files:
 
 
 _QWEN_DENSE_TYPES = {"ffn_down": Q4_K, "ssm_out|attn_qkv|attn_gate": Q5_K, "alpha|beta": Q8_0}
+_SMOLLM2 = HollowModel("llama", SMOLLM2, 30, 576, 9, 3, 64, 1536, 8192, is_drafter=True, types=(Q8_0, Q8_0))
 REPOSITORIES: Mapping[str, Callable[[], Files]] = {
     f"unsloth/{QWEN_MOE}-GGUF": _qwen_moe,
     f"ggml-org/{QWEN_MOE}-GGUF": _qwen_moe_heads,
@@ -195,6 +198,7 @@ REPOSITORIES: Mapping[str, Callable[[], Files]] = {
     f"ggml-org/{GPT_OSS}-GGUF": _gpt_oss,
     "Qwen/Qwen3-8B-GGUF": partial(_one_model, "Qwen3-8B", "Q4_K_M", MODELS["Qwen3-8B"]),
     "bartowski/Llama-3.3-70B-Instruct-GGUF": partial(_one_model, "Llama-3.3-70B-Instruct", "Q4_K_M", MODELS["Llama-3.3-70B"]),
+    SMALL_REPOSITORY: partial(_one_model, "SmolLM2-135M-Instruct", "Q8_0", _SMOLLM2),
     "ggml-org/Qwen2.5-Coder-1.5B-Q8_0-GGUF": _coder,
     "unsloth/Qwen3.5-0.8B-GGUF": partial(_one_model, "Qwen3.5-0.8B", "Q8_0", MODELS["Qwen3.5-0.8B"]),
     "Qwen/Qwen3-0.6B-GGUF": partial(_one_model, "Qwen3-0.6B", "Q8_0", MODELS["Qwen3-0.6B"]),

@@ -16,6 +16,8 @@ from testbed.emulation.virtual_gpu.card import GIB, INTEGRATED, Card, CardSpec
 
 BACKEND = Path(__file__).with_name("backend")
 REPOSITORY = Path(__file__).parents[3]
+GAMING_BANDWIDTHS = {8: 220e9, 12: 330e9, 16: 400e9, 24: 700e9}
+"""About the bytes per second that typical cards achieve, by their GiB."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,11 +25,19 @@ class MachineSpec:
     cards: tuple[CardSpec, ...]
     ram_gib: float = 32
     """The host memory that is free before DSD starts."""
+    cpu_bandwidth: float | None = None
+    """If set, a node plans its memory with these bytes per second and the first card's, whatever this host can do."""
 
 
 def pc(*card_gib: float, ram_gib: float = 32) -> MachineSpec:
     """Return a PC with a CUDA card of each size."""
     return MachineSpec(tuple(map(CardSpec, card_gib)), ram_gib)
+
+
+def gaming_pc(card_gib: int) -> MachineSpec:
+    """Return a PC with 32 GB of RAM and a typical card of that size. Its desktop takes a part of both."""
+    card = CardSpec(card_gib, bandwidth=GAMING_BANDWIDTHS[card_gib], product=f"Virtual {card_gib} GB", foreign_bytes=GIB)
+    return MachineSpec((card,), ram_gib=27, cpu_bandwidth=40e9)
 
 
 def mac(gib: float) -> MachineSpec:
@@ -77,6 +87,8 @@ class Machine:
             "DSD_NO_LAN": "1",
             "DSD_NO_PORT_MAPPING": "1",
         }
+        if spec.cpu_bandwidth:
+            self.environment[host.BANDWIDTHS] = f"{spec.cpu_bandwidth} {spec.cards[0].bandwidth}"
 
     @property
     def card(self) -> Card:

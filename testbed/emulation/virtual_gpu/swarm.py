@@ -19,11 +19,12 @@ import psutil
 from dsd_core.errors import DsdError
 from dsd_core.home_files import Phase
 from dsd_launcher.home import Home
+from testbed.emulation.virtual_gpu.hollow_hub import HollowHub
 from testbed.emulation.virtual_gpu.machine import Machine
 from testbed.emulation.virtual_gpu.model_cache import cache_drafter, cache_hashes
 from testbed.emulation.virtual_gpu.rig import Rig
 from testbed.emulation.virtual_gpu.vocabulary import words
-from testbed.processes import spawn_async
+from testbed.processes import run_to_end, spawn_async
 
 START_SECONDS = REQUEST_SECONDS = 600.0
 POLL_SECONDS = 0.2
@@ -68,6 +69,11 @@ class Member:
         async with httpx.AsyncClient(base_url=self.url, timeout=REQUEST_SECONDS, trust_env=False) as http:
             return int((await http.get("/v1/models")).json()["data"][0]["max_model_len"])
 
+    async def dsd(self, *arguments: str) -> "subprocess.CompletedProcess[str]":
+        """Run a command in another terminal of this machine."""
+        command = sys.executable, "-m", "dsd_launcher", *arguments, f"--data-dir={self.home.directory}"
+        return await run_to_end(*command, stderr=subprocess.STDOUT, env=os.environ | self.machine.environment)
+
     async def kill(self) -> None:
         """End all of its processes at once, like a power cut."""
         if self.process.returncode is None:
@@ -89,15 +95,32 @@ async def dsd_up(
     for machine in machines:
         cache_drafter(rig, model, machine)
         cache_hashes(model, machine)
+    async with _running(machines, [str(model), *flags], [str(model), *flags], layers) as members:
+        yield members
+
+
+@asynccontextmanager
+async def dsd_up_from(hub: HollowHub, model: str, machines: Sequence[Machine], *flags: str) -> AsyncIterator[list[Member]]:
+    """Run `dsd up MODEL` on the first machine and `dsd up --join` on the others. They have nothing but access to `hub`."""
+    for machine in machines:
+        machine.environment |= hub.environment
+    async with _running(machines, [model, *flags], flags, ()) as members:
+        yield members
+
+
+@asynccontextmanager
+async def _running(
+    machines: Sequence[Machine], founding: Sequence[str], joining: Sequence[str], layers: Sequence[str]
+) -> AsyncIterator[list[Member]]:
     members, cleanup = list[Member](), AsyncExitStack()
     try:
         async with asyncio.timeout(START_SECONDS):
-            join: list[str] = []
+            arguments = founding
             for index, machine in enumerate(machines):
-                members.append(await _start(machine, [str(model), *join, *flags], layers[index] if layers else None, cleanup))
+                members.append(await _start(machine, arguments, layers[index] if layers else None, cleanup))
                 while not (printed := JOIN_COMMAND.search(members[0].log)):
                     await _pause(members)
-                join = [f"--join={printed[1]}@{members[0].address}"]
+                arguments = [*joining, f"--join={printed[1]}@{members[0].address}"]
             while not all(member.is_serving for member in members):
                 await _pause(members)
         yield members
@@ -133,6 +156,8 @@ class Turn:
     completion_tokens: int
     text: str
     """The reasoning and the answer."""
+    stats: dict[str, Any]
+    """The response's `dsd` object."""
 
 
 @dataclass(slots=True)
@@ -153,4 +178,5 @@ class Conversation:
         answer, usage = response.json()["choices"][0]["message"], response.json()["usage"]
         self.messages = [*messages, {"role": "assistant", "content": answer["content"] or ""}]
         text = (answer.get("reasoning_content") or "") + (answer["content"] or "")
-        return Turn(usage["prompt_tokens"], usage["prompt_tokens_details"]["cached_tokens"], usage["completion_tokens"], text)
+        cached = usage["prompt_tokens_details"]["cached_tokens"]
+        return Turn(usage["prompt_tokens"], cached, usage["completion_tokens"], text, response.json()["dsd"])

@@ -104,6 +104,7 @@ def _like_qwen(size: int, first_special: int) -> Vocabulary:
 
 QWEN3 = _like_qwen(151_936, 151_643)
 QWEN35 = _like_qwen(248_320, 248_044)
+SMOLLM2 = _like_qwen(49_152, 49_000)
 GEMMA4 = _like_qwen(262_144, 262_000)
 GPT_OSS = _like_qwen(201_088, 199_998)
 MINIMAX = _like_qwen(200_064, 200_000)

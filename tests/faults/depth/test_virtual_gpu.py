@@ -4,12 +4,14 @@ import numpy as np
 import pytest
 
 from dsd_client import Client
+from dsd_core.gguf.recurrent import MAX_SNAPSHOTS
 from dsd_core.model import host_memory
 from testbed.emulation.virtual_gpu.card import MIB, CardSpec
 from testbed.emulation.virtual_gpu.counts import Role
 from testbed.emulation.virtual_gpu.machine import MachineSpec, mac, pc, strix_halo
 from tests.core.backends.llama_cpp.recurrent.random_trees import prefill
 from tests.core.backends.llama_cpp.recurrent.tiny_hybrid import tiny_hybrid
+from tests.tiers import NOT_APPLICABLE
 from tests.virtual_gpu import Planned, span_on
 
 PROMPT = range(1000, 1300)
@@ -69,3 +71,11 @@ async def test_hollow_drafts_are_accepted(rig, new_swarm, name, role):
             await client.generate(list(PROMPT), max_new_tokens=64, speculation="blocking", lookahead=3)
     counts = machine.card.counts()
     assert len(counts.passes) < 40 < len(counts.passes_of(role))
+
+
+@pytest.mark.parametrize("layers", [range(4), range(4, 8), range(8, 12)], ids=["first", "middle", "last"])
+def test_a_hybrid_passes_the_self_test_of_rollback(rig, layers):
+    with span_on(rig.machine(pc(24)), rig.model("Qwen3.5-27B-MTP", layers=12), layers) as span:
+        if not span._worker.quirks.rolls_back_states:
+            pytest.skip(NOT_APPLICABLE + "this release of llama.cpp has no snapshots")
+        assert span.rollback_rows == MAX_SNAPSHOTS

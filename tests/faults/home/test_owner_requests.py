@@ -1,6 +1,7 @@
 """A running node applies new settings, leaves, and frees its memory while idle."""
 
 import asyncio
+import threading
 from contextlib import suppress
 from dataclasses import replace
 
@@ -71,6 +72,26 @@ async def test_settings_that_would_stop_the_model_or_do_not_load_leave_the_old_o
         monkeypatch.setattr(GgufRuntime, "load", load_unless_failing)
         assert (await ask(swarm, Reload(MEMORY + 1))).detail == "a game has taken the memory"
         assert await swarm.answer(LARGE)
+
+
+async def test_a_node_serves_on_while_it_downloads_what_new_settings_add_to_the_same_layers(started, monkeypatch):
+    has_arrived, download = threading.Event(), GgufRuntime.download
+
+    def download_slowly(runtime, layers, progress=None):
+        while not has_arrived.wait(0.01):
+            progress(1, 2)
+        return download(runtime, layers, progress)
+
+    async with started(others=()) as swarm:
+        before = await swarm.answer(SMALL)
+        monkeypatch.setattr(GgufRuntime, "download", download_slowly)
+        asking = asyncio.create_task(ask(swarm, Reload(2 * MEMORY)))
+        try:
+            await eventually(lambda: (report := control.read_report(swarm.directory / "desktop")) and report.total_bytes == 2)
+            assert await swarm.answer(SMALL) == before
+        finally:
+            has_arrived.set()
+        assert (await asking).step == Step.DONE
 
 
 async def test_with_less_memory_a_node_takes_fewer_layers_and_its_peer_the_rest(started):

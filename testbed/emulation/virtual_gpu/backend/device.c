@@ -44,7 +44,7 @@ static Stream *open_stream(Device *device, const char *options) {
 }
 
 static const char *device_name(Device *device) { return card_of(device)->state->name; }
-static const char *description(Device *device) { return "Virtual GPU"; }
+static const char *description(Device *device) { return card_of(device)->state->product; }
 static int kind(Device *device) { return card_of(device)->state->kind; }
 static BufferType *device_type(Device *device) { return &card_of(device)->device_type; }
 static BufferType *pinned_type(Device *device) { return &cards[0].pinned_type; }

@@ -18,7 +18,7 @@ typedef struct { _Atomic int64_t count, bytes; } Copies;
 
 /* The contents of a card's file, which all its processes map. card.py has the same layout, and documents the settings. */
 typedef struct {
-    char name[16];
+    char name[16], product[32];
     int64_t kind, total_bytes, shared_bytes, driver_bytes, foreign_bytes, computes, spills;
     double bandwidth, flops, bus_bandwidth, acceptance, time_scale, busy_until;
     int64_t used[MAX_PROCESSES], pinned[MAX_PROCESSES];

@@ -57,9 +57,9 @@ def _budget(plan: ServingPlan) -> int:
 
 def _unplanned_bytes(plan: ServingPlan, layers: range) -> int:
     """Return what a span leaves of the fastest device to a further process. Its KV cache may not be allocated yet."""
-    if (layout := plan.planner.layout(layers)) is None:
+    if (stage := plan.stage_planner.plan(layers)) is None:
         return 0
-    gpus = plan.planner.hardware.gpus
+    layout, gpus = stage.layout, plan.planner.hardware.gpus
     on_gpu = sum(share.nbytes for share in layout.gpus if share.name == gpus[0].name)
     planned = on_gpu + GPU_PROCESS_BYTES if gpus else layout.host_bytes
     return _budget(plan) - planned - layout.reserved_bytes

@@ -70,6 +70,7 @@ class Stats:
     seconds: float
     seconds_to_first_token: float
     tokens_per_second: float
+    """The new tokens over all `seconds`, which include the prefill."""
     bytes_sent: int
     bytes_received: int
     network_seconds: float
@@ -125,6 +126,9 @@ class Stats:
 
     cache_note: str = ""
     """The same in words, such as "the prompt changed at token 812"."""
+
+    decode_tokens_per_second: float = 0.0
+    """The speed after the first token, so without queueing and prefill; 0 if the whole completion came at once."""
 
     @property
     def verified(self) -> int:

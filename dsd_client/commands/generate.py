@@ -109,8 +109,9 @@ def summary(stats: Stats) -> str:
     coded = f", {'/'.join(stats.activations)} activations" if set(stats.activations) - {"fp32"} else ""
     readers = dict.fromkeys(each["invitation"] or f"the node at {each['address']}" for each in stats.seen_by)
     seen = f", seen by {' and '.join(readers)}" if any(each["invitation"] for each in stats.seen_by) else ""
+    decoding = f", then {stats.decode_tokens_per_second:.1f} tokens/s" if stats.decode_tokens_per_second else ""
     return (
         f"[{stats.new_tokens} tokens in {stats.seconds:.2f} s, {stats.tokens_per_second:.1f} tokens/s, "
-        f"TTFT {1000 * stats.seconds_to_first_token:.0f} ms, {stats.frames} frames{drafts}{cached}{coded}{seen}, "
-        f"seed {stats.seed}]"
+        f"TTFT {1000 * stats.seconds_to_first_token:.0f} ms{decoding}, {stats.frames} frames"
+        f"{drafts}{cached}{coded}{seen}, seed {stats.seed}]"
     )

@@ -128,7 +128,7 @@ class AnswerStream:
         answer = self._conversation.answer(prompt, max_new_tokens, self._target.end_tokens, zones, not relaxation.is_lossy)
         try:
             async for committed in answer:
-                clock.token()
+                clock.commit(len(committed))
                 self._require_grammatical(committed)
                 yield self._chunk(committed, text)
                 if text.stopped:
@@ -261,14 +261,17 @@ class _RequestMeter:
         self._now = asyncio.get_running_loop().time
         self.started = self._now() if started is None else started
         self._first: float | None = None
+        self._first_tokens = 0
+        """The tokens that came together with the first: drafts that the prefill's last pass has verified."""
         self._last = self.started
         self._counts_before = conversation.session.counts.snapshot()
         self._sent_before = conversation.bytes_sent
         self._received_before = conversation.bytes_received
 
-    def token(self) -> None:
+    def commit(self, tokens: int) -> None:
         self._last = self._now()
-        self._first = self._first or self._last
+        if self._first is None:
+            self._first, self._first_tokens = self._last, tokens
 
     def stats(self, rule: ChoiceRule, tokens: Sequence[Token], relaxed: dict[str, Any]) -> Stats:
         """Return the statistics of the completion `tokens`. The session may have committed more, past a stop string."""
@@ -276,6 +279,8 @@ class _RequestMeter:
         counts = self._conversation.session.counts.since(self._counts_before)
         conversation = self._conversation
         seconds = self._last - self.started
+        first = self._last if self._first is None else self._first
+        decoded, decode_seconds = max(0, len(tokens) - self._first_tokens), self._last - first
         return Stats(
             prompt_tokens=counts.prompt_tokens,
             cached_tokens=counts.cached_tokens,
@@ -289,8 +294,9 @@ class _RequestMeter:
             wasted=counts.wasted,
             near_ties=counts.near_ties,
             seconds=seconds,
-            seconds_to_first_token=(self._first or self._last) - self.started,
+            seconds_to_first_token=first - self.started,
             tokens_per_second=len(tokens) / seconds if seconds > 0 else 0.0,
+            decode_tokens_per_second=decoded / decode_seconds if decode_seconds > 0 else 0.0,
             bytes_sent=conversation.bytes_sent - self._sent_before,
             bytes_received=conversation.bytes_received - self._received_before,
             network_seconds=counts.network_seconds,

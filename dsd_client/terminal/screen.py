@@ -25,6 +25,8 @@ from dsd_core.decoding.events import Origin
 Show = Callable[[Chunk, Sequence[OutputPart]], None]
 """A callback that displays a chunk, given the output parts that were parsed from it."""
 
+MIN_RATE_SECONDS = 0.2
+"""How long a running completion decodes before its speed is shown. Accepted drafts arrive in bursts."""
 REFRESHES_PER_SECOND = 12.0
 """The redraw rate of a streaming completion, high enough to look smooth."""
 REASONING_STYLE = "dim italic"
@@ -144,7 +146,7 @@ class TerminalScreen:
     def answered(self, stats: Stats, peers: int) -> None:
         judged = stats.accepted + stats.rejections
         known = stats.cached_tokens, stats.prompt_tokens
-        self._console.print(_status(stats.new_tokens, stats.tokens_per_second, stats.accepted, judged, peers, known))
+        self._console.print(_status(stats.new_tokens, stats.decode_tokens_per_second, stats.accepted, judged, peers, known))
 
     def note(self, text: str) -> None:
         self._console.print(Text(colors.strip_controls(text), "dim"))
@@ -162,7 +164,8 @@ class _LiveMarkdown:
         self._text = ""
         self._printed = 0
         self._origins: Counter[Origin] = Counter()
-        self._started = time.perf_counter()
+        self._first_tokens, self._first_at = 0, 0.0
+        """The tokens of the first chunk, and when it came. The speed of decoding counts from there."""
 
     def __enter__(self) -> "_LiveMarkdown":
         self._live.start()
@@ -181,6 +184,8 @@ class _LiveMarkdown:
         self._thoughts += colors.strip_controls(reasoning_in(parts))
         self._text += colors.strip_controls(text_in(parts))
         self._origins.update(token.origin for token in chunk.tokens)
+        if not self._first_tokens:
+            self._first_tokens, self._first_at = len(chunk.tokens), time.perf_counter()
         if self._text:
             self._print_reasoning()
         self._print_up_to(settled(self._text))
@@ -204,7 +209,8 @@ class _LiveMarkdown:
     def _status(self, peers: int) -> Text:
         tokens = self._origins.total()
         accepted = self._origins[Origin.ACCEPTED] + self._origins[Origin.RELAXED]
-        rate = tokens / max(time.perf_counter() - self._started, 1e-3)
+        seconds = time.perf_counter() - self._first_at
+        rate = (tokens - self._first_tokens) / seconds if seconds >= MIN_RATE_SECONDS else 0.0
         return _status(tokens, rate, accepted, accepted + self._origins[Origin.RECOVERED], peers)
 
 
@@ -292,9 +298,10 @@ def _paint(console: Console, chunk: Chunk) -> None:
 def _status(
     tokens: int, tokens_per_second: float, accepted: int, judged: int, peers: int, known: tuple[int, int] = (0, 0)
 ) -> Text:
-    """Format a completion's statistics as one line. `known` is (cached tokens, prompt tokens)."""
+    """Format a completion's statistics as one line. A speed of 0 is unknown, and `known` is (cached tokens, prompt tokens)."""
     acceptance = [f"{accepted / judged:.0%} of drafts accepted"] if judged else []
-    fields = [f"{tokens} tokens", f"{tokens_per_second:.1f} tokens/s", *acceptance, f"{peers} peer{'s' * (peers != 1)}"]
+    speed = [f"{tokens_per_second:.1f} tokens/s"] if tokens_per_second else []
+    fields = [f"{tokens} tokens", *speed, *acceptance, f"{peers} peer{'s' * (peers != 1)}"]
     fields += [f"{known[0]} of {known[1]} prompt tokens cached"] if known[0] else []
     return Text(" · ".join(fields), "dim", no_wrap=True, overflow="ellipsis")
 

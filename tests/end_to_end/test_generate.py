@@ -38,7 +38,8 @@ def test_generate_writes_the_text_to_stdout_and_stats_to_stderr(
     answer = target.greedy(prompt, 20).token_ids
     whole = target.tokenizer.decode(prompt + answer, skip_special_tokens=True)
     assert (found.code, found.out) == (0, whole.removeprefix(PROMPT) + "\n")
-    figures = r"\[20 tokens in [\d.]+ s, [\d.]+ tokens/s, TTFT \d+ ms, \d+ frames(, \d+ of \d+ drafts accepted)?, seed \d+\]"
+    speeds = r"[\d.]+ tokens/s, TTFT \d+ ms, then [\d.]+ tokens/s"
+    figures = rf"\[20 tokens in [\d.]+ s, {speeds}, \d+ frames(, \d+ of \d+ drafts accepted)?, seed \d+\]"
     assert re.fullmatch(figures, found.err.strip())
 
 

@@ -319,4 +319,4 @@ class CompletionGroup:
 
 def _without_tokens(result: Result) -> Result:
     stats = replace(result.stats, new_tokens=0, accepted=0, recovered=0, bonus=0, rejections=0, tokens_per_second=0.0)
-    return Result((), "", FinishReason.LENGTH, stats)
+    return Result((), "", FinishReason.LENGTH, replace(stats, decode_tokens_per_second=0.0))

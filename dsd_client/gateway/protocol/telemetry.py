@@ -3,6 +3,7 @@
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from math import isfinite
+from statistics import fmean
 from typing import Any
 
 from dsd_client.gateway.protocol.events import Finished
@@ -14,17 +15,19 @@ Json = dict[str, Any]
 def telemetry(answers: Sequence[Finished]) -> Json:
     """Return a response's `dsd` object: the SDK's `Stats` and the addresses of the stages that served it.
 
-    Across several completions, counts are summed and durations take the maximum.
+    Across several completions, counts are summed and durations take the maximum. The speed of decoding is their mean.
     """
     stats = [finished.result.stats for finished in answers]
     totals = {name: _aggregate(name, [getattr(one, name) for one in stats]) for name in asdict(stats[0])}
     seconds = totals["seconds"]
     verified = sum(one.verified for one in stats)
+    speeds = [one.decode_tokens_per_second for one in stats if one.decode_tokens_per_second]
     return {
         **totals,
         **_acceptance(stats),
         **_cache_miss(stats),
         "tokens_per_second": totals["new_tokens"] / seconds if seconds > 0 else 0.0,
+        "decode_tokens_per_second": fmean(speeds) if speeds else 0.0,
         "acceptance": totals["accepted"] / verified if verified else None,
         "seen_by": list({node["peer_id"]: node for one in stats for node in one.seen_by}.values()),
         "route": list(dict.fromkeys(address for finished in answers for address in finished.route)),

@@ -6,6 +6,7 @@ import { dataUrl } from "./documents.js";
 import { streamChat } from "./gateway.js";
 
 const MAX_IMAGE_BYTES = 21 * 2 ** 20; // in base64, they leave 4 MiB of the gateway's 32 for text
+const MIN_RATE_SECONDS = 0.2; // of decoding before a running answer shows its speed, since accepted drafts arrive in bursts
 const NO_IMAGE = "[This message had an image, which is no longer shown.]";
 const NO_DOCUMENT = "[This message had a file, which is no longer shown.]";
 
@@ -57,6 +58,7 @@ async function imageUrls(keys) {
 export async function complete(turn, request, signal, onProgress) {
   const pending = []; // tokens whose text has not arrived; that of tags such as </think> never does
   const startedAt = performance.now();
+  let first = null; // the time and the tokens of the first chunk, from which the speed of decoding counts
   let tokens = 0;
   try {
     for await (const { prefill, stall, choices, dsd = {} } of streamChat({ ...request, stream: true, dsd: { tokens: true } }, signal)) {
@@ -70,9 +72,14 @@ export async function complete(turn, request, signal, onProgress) {
       if (dsd.new_tokens !== undefined) {
         const { new_tokens, tokens_per_second, seconds_to_first_token, acceptance, prompt_tokens, cached_tokens } = dsd;
         turn.stats = { new_tokens, tokens_per_second, seconds_to_first_token, acceptance, prompt_tokens, cached_tokens };
+        turn.stats.decode_tokens_per_second = dsd.decode_tokens_per_second;
         if (dsd.cache_note) turn.stats.cache_note = dsd.cache_note;
       } else if (dsd.tokens?.length) {
-        turn.stats = { new_tokens: tokens, tokens_per_second: (1000 * tokens) / (performance.now() - startedAt) };
+        const now = performance.now();
+        first ??= { at: now, tokens };
+        const decodeSeconds = (now - first.at) / 1000;
+        turn.stats = { new_tokens: tokens, tokens_per_second: (1000 * tokens) / (now - startedAt) };
+        turn.stats.decode_tokens_per_second = decodeSeconds < MIN_RATE_SECONDS ? 0 : (tokens - first.tokens) / decodeSeconds;
       }
       onProgress({ prefill, stall });
     }

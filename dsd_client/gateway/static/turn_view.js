@@ -107,11 +107,17 @@ function originSpans({ text, origins }) {
   });
 }
 
+/** Return the speed of decoding. Chats that earlier releases stored have only that of the whole request. */
+function speed({ decode_tokens_per_second: decoding, tokens_per_second: overall }) {
+  if (decoding === undefined) return overall && `${overall.toFixed(1)} tokens/s with prefill`;
+  return decoding && `${decoding.toFixed(1)} tokens/s`;
+}
+
 function statsLine(stats, ending) {
   const fields = [
     ending,
     stats.new_tokens && count(stats.new_tokens, "token"),
-    stats.tokens_per_second && `${stats.tokens_per_second.toFixed(1)} tokens/s`,
+    speed(stats),
     stats.seconds_to_first_token && `TTFT ${duration(stats.seconds_to_first_token)}`,
     typeof stats.acceptance === "number" && `${Math.round(100 * stats.acceptance)}% of drafts accepted`,
     stats.cached_tokens && count(stats.cached_tokens, "cached token"),

@@ -11,6 +11,7 @@ from dsd_core.backends.llama_cpp.planning.dry_run import require_loadable_head
 from dsd_core.backends.memory_planning import with_workload
 from dsd_core.backends.shared_models import with_any_head, with_expected_head
 from dsd_core.errors import DsdError, InvalidSpan, InvalidWeights, ModelNotFound, OutOfCapacity, UnsupportedModel
+from dsd_core.reporting.memory_advice import more_memory
 from dsd_node.placement.serving_plan import SESSION_POSITIONS, ServingPlan
 
 log = logging.getLogger(__name__)
@@ -76,8 +77,12 @@ def _with_head(plan: ServingPlan, layers: range, name: str | None) -> ServingPla
     positions = min(plan.source.shape.max_positions, SESSION_POSITIONS)
     missing = runtime.size(positions).span_bytes(layers) - plan.memory
     if missing > 0 and not replace(plan, runtime=runtime).fits(layers):  # It may spill to the host.
-        raise OutOfCapacity(f"the draft head needs {missing} more bytes of memory", "serve fewer layers", "raise --memory")
+        raise OutOfCapacity(f"the draft head needs {missing} more bytes of memory", *_remedies(plan))
     return replace(plan, runtime=runtime)
+
+
+def _remedies(plan: ServingPlan) -> tuple[str, str]:
+    return "serve fewer layers", more_memory(plan.sizing.options.budget)
 
 
 def _affordable(plan: ServingPlan, with_head: ServingPlan, layers: range) -> ServingPlan:
@@ -86,7 +91,7 @@ def _affordable(plan: ServingPlan, with_head: ServingPlan, layers: range) -> Ser
         return with_head
     planner = plan.expecting_head(with_head.runtime).stage_planner.head_planner(layers)
     if planner is None:
-        raise OutOfCapacity("its memory would cost too much context or speed", "serve fewer layers", "raise --memory")
+        raise OutOfCapacity("its memory would cost too much context or speed", *_remedies(plan))
     return replace(with_head, runtime=with_workload(with_head.runtime, planner.workload))
 
 

@@ -5,6 +5,7 @@ import math
 
 from dsd_core.errors import OutOfCapacity
 from dsd_core.model.interface import Span, tokens_within
+from dsd_core.reporting.swarm_news import AGENT_TOKENS
 from dsd_core.sizes import GIB
 from dsd_node.limits.kv_budget import KvBudget
 from dsd_node.node_config import NodeConfig
@@ -30,19 +31,20 @@ def require_usable_kv_cache(span: Span, budget: int, max_positions: int, config:
 
 
 def warn_of_short_context(span: Span, budget: int, max_positions: int, config: NodeConfig, *, is_private: bool = False) -> None:
-    """Log a warning if a KV cache of `budget` bytes limits requests to less than the model's context length.
+    """Log a warning if a KV cache of `budget` bytes limits requests to less than agents or the owner need.
 
     Only in a public swarm does a client's first request get less than its later ones.
     """
     new, known = (min(max_positions, context_length(span, budget, config, stranger=stranger)) for stranger in (True, False))
-    if (known if is_private else new) == max_positions:
+    ample = min(max_positions, max(AGENT_TOKENS, config.sizing.context_length))
+    if (known if is_private else new) >= ample:
         return
     memory = "free some memory"
     if _is_capped(span, budget, config):
         memory = f"raise --memory ({_memory_gib(span, max_positions, config)} for all)"
     layers = "serve fewer --layers" if config.layers else "raise --context-length to take fewer layers"
     whose, first = "a request", "" if is_private else f" (a client's first: {new})"
-    if known == max_positions:
+    if known >= ample:
         whose, known, first = "a client's first request", new, ""
     log.warning(
         "the KV cache holds %d tokens, so %s may use %d of the model's %d%s; for more, %s, or %s",

@@ -13,6 +13,7 @@ from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord
 from dsd_core.pipelines.partition.context_change import require_no_shorter_context
 from dsd_core.pipelines.switch.switching import can_hold
+from dsd_core.reporting.memory_advice import more_memory
 from dsd_core.sizes import format_bytes
 from dsd_node import control
 from dsd_node.control import Leave, Reload, Report, Step
@@ -126,7 +127,7 @@ class OwnerRequests:
         after = [unplaced(each) if each.peer == self._peer else each for each in before]
         if reach and can_hold(before, plan.size) and not can_hold(after, plan.size):
             shortfall = describe_shortfall(after, plan.size)
-            advice = "add a machine, or pass more --memory or a lower --context-length"
+            advice = f"add a machine, {more_memory(plan.sizing.options.budget)}, or pass a lower --context-length"
             advice += ", or a smaller model to --also" * bool(plan.second)
             raise OutOfCapacity(f"with these settings the model would not fit the swarm: {shortfall}", advice)
         if plan.sizing.context_length > self._current.config.sizing.context_length:
@@ -164,7 +165,7 @@ def _require_named_drafter(plan: ServingPlan, layers: range) -> None:
     layout = plan.planner.layout(layers)
     if layout and plan.planner.workload.drafter_bytes and not layout.reserved_bytes:
         cause = f"the model needs the {format_bytes(plan.drafter_bytes)} of memory that {name} would take"
-        raise OutOfCapacity(cause, "name a smaller drafter, or pass more --memory")
+        raise OutOfCapacity(cause, "name a smaller drafter", more_memory(plan.sizing.options.budget))
 
 
 def take_settings(config: NodeConfig) -> NodeConfig:

@@ -285,7 +285,8 @@ def _layers(facts: Facts) -> Iterator[Finding]:
     elif lost := [each.record for each in facts.swarm.members if each.record not in present and _behind(each, facts)]:
         yield Finding("layers", Level.WRONG, f"{name} is incomplete while the homes are cut off", _names(lost))
     elif missing := missing_memory(holders, model):
-        says = f"{format_bytes(missing)} too little for {name}; add a machine, raise --memory, or choose a smaller model"
+        advice = "add a machine, choose a smaller model, or raise --memory where that limit is set"
+        says = f"{format_bytes(missing)} too little for {name}; {advice}"
         yield Finding("memory", Level.WRONG, says, _names(holders))
     elif loading := [record for record in holders if record.state is State.JOINING or record.placement.next_span]:
         for record in loading:

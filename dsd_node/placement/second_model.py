@@ -16,13 +16,13 @@ from dsd_core.model_settings import split_name
 from dsd_core.pipelines.memory.layout import PASS_ROWS
 from dsd_core.pipelines.memory.memory_plan import CACHE_STEP, REQUEST_SHARE
 from dsd_core.pipelines.memory.packing import Demand, Packer
+from dsd_core.reporting.memory_advice import more_memory
 from dsd_core.sizes import format_bytes
 from dsd_node.placement.serving_plan import SecondModel, ServingPlan
 from dsd_node.sizing import SECOND_CONTEXT_TOKENS, SESSIONS
 
 GPU_PROCESS_BYTES = 384 << 20
 """About what a GPU's driver takes for each further process. A node's headroom has only enough for its draft model's."""
-TOO_LARGE = "choose a smaller one, or give this machine more --memory"
 
 
 def with_second_model(plan: ServingPlan) -> ServingPlan:
@@ -51,7 +51,7 @@ def require_second_model(plan: ServingPlan) -> None:
         raise UsageError(f"{second.name} is the swarm's own model", "name another with --also")
     if not any(map(plan.planner.widest, plan.all_layers)):
         cause = f"{second.name} needs {format_bytes(second.reserved)}, and would leave no memory for {plan.source.name}"
-        raise OutOfCapacity(cause, TOO_LARGE)
+        raise OutOfCapacity(cause, "choose a smaller one", more_memory(plan.sizing.options.budget))
 
 
 def served_name(model: str | None) -> str:
@@ -76,4 +76,4 @@ def _require_room(second: SecondModel, plan: ServingPlan) -> None:
     room = hardware.gpus[0].budget if hardware.gpus else hardware.host_budget
     if room is not None and second.reserved >= room:
         cause = f"{second.name} needs {format_bytes(second.reserved)}, and {second.device} has {format_bytes(room)}"
-        raise OutOfCapacity(cause, TOO_LARGE)
+        raise OutOfCapacity(cause, "choose a smaller one", more_memory(plan.sizing.options.budget))

@@ -35,7 +35,8 @@ POLL_ROUNDS = 0.5
 """The interval at which the request file is read, and the report is written."""
 MAX_NAMED_MACHINES = 8
 TOO_LARGE_ADVICE = (
-    "add a machine, choose a smaller model or quantisation, or run `dsd up` with more --memory or a lower --context-length"
+    "add a machine, choose a smaller model or quantisation, or run `dsd up` with a lower --context-length, "
+    "or with `--memory=` where that limit is set"
 )
 
 

@@ -44,8 +44,10 @@ def test_without_memory_an_automatic_head_is_left_out_and_a_named_one_refused(pl
     assert kind_loaded(tight, SPANS[-1], "auto") is None
     [line] = caplog.messages
     assert line.startswith("serving without the draft head: the draft head needs ")
+    assert line.endswith("serve fewer layers, or free some memory")
+    limited = replace(tight, sizing=replace(tight.sizing, options=replace(tight.sizing.options, budget=tight.memory)))
     with pytest.raises(OutOfCapacity, match="raise --memory"):
-        kind_loaded(tight, SPANS[-1], eagle3)
+        kind_loaded(limited, SPANS[-1], eagle3)
 
 
 def test_invalid_layers_are_not_blamed_on_the_head(plan, caplog):

@@ -1,6 +1,7 @@
 """A node refuses to start without a usable KV cache, and says when it limits the context length."""
 
 import re
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -54,6 +55,15 @@ def test_a_limit_that_binds_only_first_requests_is_named_as_that(caplog):
     span, budget, _, config = given(7)
     warn_of_short_context(span, budget, 14336, config)
     assert int(re.search(r"so a client's first request may use (\d+) of the model's 14336;", caplog.text)[1]) < 14336
+
+
+def test_a_context_that_suffices_for_agents_is_no_cause_for_a_warning_unless_more_was_asked_for(caplog):
+    span, budget, _, config = given(21)
+    warn_of_short_context(span, budget, 262_144, config, is_private=True)
+    assert not caplog.messages
+    asking = replace(config, sizing=replace(config.sizing, context_length=200_000))
+    warn_of_short_context(span, budget, 262_144, asking, is_private=True)
+    assert "a request may use 114688 of the model's 262144" in caplog.text
 
 
 def test_a_lack_of_free_memory_is_not_blamed_on_the_memory_option():

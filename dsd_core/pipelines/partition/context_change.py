@@ -21,5 +21,5 @@ def require_no_shorter_context(before: Sequence[SpanHolder], after: Sequence[Spa
     present, future = choice.choose([each.pinned(each.span) for each in before]), choice.choose(after)
     if present and future and math.isfinite(present.context) and future.context < min(present.context, wanted):
         change = f"from about {present.context:,.0f} to {future.context:,.0f} tokens"
-        advice = "add a machine, or give one of them more --memory"
+        advice = "add a machine, or raise --memory where that limit is set"
         raise OutOfCapacity(f"the other machines would get more layers, and the swarm's context would fall {change}", advice)

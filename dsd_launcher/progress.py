@@ -18,7 +18,7 @@ from dsd_launcher.second_model import SECOND, SecondProgress
 from dsd_launcher.transfer import Transfer, percent
 
 PERCENT_STEP = 20
-"""The terminal gets a line for each such step of a download. The state has every percent."""
+"""The terminal gets a line for each such step of a download or a load. The state has every percent."""
 PAUSE_STOPS_MODEL = "the other machines cannot hold the model, so it stops until `dsd resume`"
 STOP_CUTS_OFF = "this is the only relay, so the other homes are cut off until `dsd up`; `dsd pause` keeps them connected"
 MAX_LAN_URLS = 2
@@ -42,7 +42,8 @@ class Progress:
         self.second = SecondProgress(state, output)
         self._output = output
         self._news = SwarmNews(output.say, self._say_ready)
-        self._download, self._drafter_download = Transfer(), Transfer()
+        self._download, self._drafter_download, self._projector_download = Transfer(), Transfer(), Transfer()
+        self._shown_projector_step: int | None = None
         self._announced_drafter = ""
         self._on_page = on_page
         self._shown_step: tuple[str, int] | None = None
@@ -130,6 +131,8 @@ class Progress:
                 self._output.warn(Phase.WAITING, state.detail)
             case {"event": "loading", "layers": [first, end], "loaded_bytes": loaded, "total_bytes": total}:
                 self._on_loading(f"layers {first}:{end}", loaded, total)
+            case {"event": "reading", "layers": [first, end], "loaded_bytes": loaded, "total_bytes": total}:
+                self._on_loading(f"layers {first}:{end} from the disk", loaded, total)
             case {"event": "ready", "layers": [first, end], "model": model, "peer_id": peer_id}:
                 self.has_worked.add(NODE)
                 self.is_serving, state.peer_id, self._serving = True, peer_id, f"layers {first}:{end} of {model}"
@@ -199,6 +202,17 @@ class Progress:
                     event = {**event, "outage": outage, "is_ready": False, "missed_machine": "this machine or its relay"}
                 state.is_needed, state.outage, state.drafts = state.peer_id in needed, outage or "", _describe_drafts(drafts)
                 self._news.note(event)
+                self._on_projector(event.get("projector_download"))
+
+    def _on_projector(self, download: Message | None) -> None:
+        if download is None:
+            self._shown_projector_step = None
+            return
+        loaded, total = download["loaded_bytes"], download["total_bytes"]
+        text, step = self._projector_download.describe(loaded, total), percent(loaded, total) // PERCENT_STEP
+        if step != self._shown_projector_step:
+            self._shown_projector_step = step
+            self._output.say(f"images: fetching the projector, {text}")
 
     def _say_ready(self) -> None:
         self._output.say(f"ready: chat at {self.state.url} or with `dsd chat`; the API is at {self.state.url}/v1")

@@ -23,7 +23,7 @@ log = logging.getLogger(__name__)
 Result = TypeVar("Result")
 
 PROGRESS_SECONDS = 1.0
-"""The shortest interval between two `loading` events."""
+"""The shortest interval between two `loading` or `reading` events."""
 
 
 class LoadAbandoned(Exception):
@@ -43,6 +43,8 @@ class NodeStatus:
         """When a load last reported progress. A wake has nothing to download, so its reports do not count."""
         self.progress = (0, 0)
         """The loaded and total bytes of the span that is being loaded, or (0, 0)."""
+        self.read = (0, 0)
+        """The same for its way from the disk into memory."""
         self.fell_back_to_toy = False
         """Whether the toy model was chosen for want of another, and the user has not been warned yet."""
         self.abandoned_layers: range | None = None
@@ -78,6 +80,7 @@ class NodeStatus:
             return await (waiting.retry(attempt, self._on_failed_attempt) if self._waits else attempt())
         finally:
             self._lacks_hub, self.progress, self.waits_for = False, (0, 0), ""
+            self.read = (0, 0)
 
     def _on_failed_attempt(self, reason: Reason, message: str) -> None:
         if self.abandoned_layers is not None or self.pause:  # A load that gets nothing reports no progress either.
@@ -101,9 +104,17 @@ class NodeStatus:
         self._lacks_hub, self.progress = False, (loaded, total)
         if self.phase is not NodePhase.WAKING:
             self.downloaded_at = time.monotonic()
+        self._emit_progress("loading", layers, loaded, total)
+
+    def report_reading(self, layers: range, loaded: int, total: int) -> None:
+        """Record how many bytes of a stored span are in memory. It is called by the loading thread."""
+        self.read = loaded, total
+        self._emit_progress("reading", layers, loaded, total)
+
+    def _emit_progress(self, event: str, layers: range, loaded: int, total: int) -> None:
         if (now := time.monotonic()) >= self._reported_at + PROGRESS_SECONDS:
             self._reported_at = now
-            self._events.emit("loading", layers=[layers.start, layers.stop], loaded_bytes=loaded, total_bytes=total)
+            self._events.emit(event, layers=[layers.start, layers.stop], loaded_bytes=loaded, total_bytes=total)
 
     def report_loaded(self) -> None:
         """Warn of the toy model only now, so that a start that fails prints nothing but its error."""

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
 from dsd_core.backends.llama_cpp.drafter.client import DraftSession, DraftWorker
-from dsd_core.backends.llama_cpp.drafter.loan import GAVE_WAY, is_reclaimed
+from dsd_core.backends.llama_cpp.drafter.loan import GAVE_WAY
 from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.decoding.drafting.belief import Sharpness
 from dsd_core.decoding.drafting.contexts import Contexts, Drafter, Proposal, TimedProposals
@@ -192,7 +192,9 @@ class DraftModelSource:
 
     async def open(self, rule: ChoiceRule, capacity: int, caller: str | None = None) -> LocalDrafter | WorkerDrafter:
         """Open a session's drafter. With a `caller`, it continues that caller's cached prefix, and leaves its own."""
-        if is_reclaimed(self._loan):
+        from dsd_core.backends.llama_cpp.drafter.loading import has_given_way
+
+        if isinstance(self._span, DraftWorker) and self.runtime and has_given_way(self.runtime.device, self._loan):
             return LocalDrafter(f"ngram: {GAVE_WAY}", lambda: MultiStep(NgramGuesser()), self._thread)
         name, device = f"{self.name} and ngram", self.runtime.device if self.runtime else ""
         if isinstance(self._span, DraftWorker):

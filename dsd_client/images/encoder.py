@@ -35,6 +35,8 @@ MAX_ASPECT_RATIO, MAX_STRIP_LENGTH = 32, 4096
 """A longer strip is cut down to this length in pixels and padded. It would exceed the token limit, or abort llama.cpp."""
 SEARCH_AGAIN_SECONDS = 10.0
 """Seconds after which a model without a projector is searched again, since its owner may have copied one beside it."""
+IDLE_SECONDS = 30.0
+"""Seconds without an image after which the projector is unloaded. It reloads in a few, and may be displacing a draft model."""
 
 Value = TypeVar("Value")
 
@@ -78,6 +80,8 @@ class ImageEncoder:
         self._rows = LruCache[HiddenStates](MAX_CACHED_BYTES, lambda rows: len(rows.data))
         self._held: ImageLayout | None = None
         """The image that the projector has split last, and whose tiles it can encode."""
+        self._idle_timer: threading.Timer | None = None
+        """It runs from the end of the latest work."""
         self.encoded_tiles = 0
         """The number of tiles that have been encoded, and not taken from the cache."""
 
@@ -112,6 +116,11 @@ class ImageEncoder:
             raise UsageError("the prompt's images were read by another client", "build the prompt with this one")
         return self._projector.width
 
+    @property
+    def download(self) -> tuple[int, int] | None:
+        """The bytes so far and their total while the projector is downloaded, or else None."""
+        return self._projector.download if self._projector else None
+
     def layout(self, url: str) -> "Future[ImageLayout | str]":
         """Hash an image's URL, and return the future of its layout, or of the reason why the image is invalid."""
         key = _hash(url)
@@ -135,16 +144,40 @@ class ImageEncoder:
     def close(self) -> None:
         """Interrupt the running work and end the projector's process."""
         self._thread.shutdown(wait=False)
+        self._stop_idle_timer()
         if self._projector is not None:
             self._projector.close()
 
     def _submit(self, work: Callable[[], Value]) -> "Future[Value]":
         try:
-            return self._thread.submit(work)
+            return self._thread.submit(self._run, work)
         except RuntimeError:
             raise UsageError("the client is closed, so it reads no images", "open it again") from None
 
+    def _stop_idle_timer(self) -> None:
+        timer, self._idle_timer = self._idle_timer, None
+        if timer:
+            timer.cancel()
+
+    def _on_idle(self) -> None:
+        with suppress(RuntimeError):  # The encoder is closed.
+            self._thread.submit(self._unload, threading.current_thread())
+
     # -- on the encoder's thread ---------------------------------------------------------------------------------------
+
+    def _run(self, work: Callable[[], Value]) -> Value:
+        self._stop_idle_timer()
+        try:
+            return work()
+        finally:
+            timer = self._idle_timer = threading.Timer(IDLE_SECONDS, self._on_idle)
+            timer.daemon = True
+            timer.start()
+
+    def _unload(self, timer: threading.Thread) -> None:
+        """Unload the projector, unless other work has run since `timer` was started."""
+        if timer is self._idle_timer and self._projector is not None:
+            self._projector.unload()
 
     def _cached_layout(self, key: bytes, url: str) -> ImageLayout | str:
         if (found := self._layouts.get(key)) is None:

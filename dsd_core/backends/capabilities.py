@@ -1,6 +1,6 @@
 """Backend-specific features, for callers that otherwise know a model through `dsd_core/model/interface.py`."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from dsd_core.backends.llama_cpp.heads.source import find_head, require_reachable
 from dsd_core.backends.llama_cpp.model import GgufModel
@@ -8,7 +8,7 @@ from dsd_core.backends.llama_cpp.planning.machine import MachineMemory
 from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.backends.torch_support import has_torch
 from dsd_core.errors import UsageError
-from dsd_core.model.interface import Model, Runtime
+from dsd_core.model.interface import Model, Progress, Runtime
 from dsd_core.wire.hidden import DType
 
 
@@ -56,6 +56,11 @@ def runtime_sending(model: Model, device: str, states: DType, dtype: str = "auto
     if isinstance(model, ModelSource):
         return model.runtime(device, dtype, states)
     return model.runtime(device, states.value)
+
+
+def reporting_reads(runtime: Runtime, on_read: Progress) -> Runtime:
+    """Return a runtime that reports how stored weights get into memory. With PyTorch, the progress of `load` includes that."""
+    return replace(runtime, on_read=on_read) if isinstance(runtime, GgufRuntime) else runtime
 
 
 def compute_dtype(runtime: Runtime) -> DType:

@@ -38,8 +38,8 @@ MAX_VOCABULARY_DIFFERENCE = 0.01
 BOUNDED_WINDOWS, MIN_BOUNDED_CELLS = 7, 8192
 """The KV cache of a head with sliding layers: a window for each of six conversations, and one for their rollbacks."""
 MTP_PASS_ROWS = 256
-"""The most rows of an MTP layer's pass. A mixture reads most of its experts in each pass of a prefill, so 64 rows take 2.6 times
-as long on a virtual GPU. Twice as many would save a third more, and double the attention mask, which grows with the context."""
+"""The most rows of an MTP layer's pass. A mixture reads most of its experts in each pass of a prefill, so passes of 64 take
+2.6 times as long on a virtual GPU. More rows save little more, and enlarge the attention mask, which grows with the context."""
 OWN_MODEL_PASS_ROWS = 64
 """The same for the other heads. They have an encoder, so llama.cpp reserves logits for every row."""
 EMBEDDING, TOKENS = "token_embd.weight", "tokenizer.ggml.tokens"

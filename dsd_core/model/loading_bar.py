@@ -20,13 +20,7 @@ def loading_bar(what: str) -> Iterator[OnProgress]:
         yield lambda loaded, total: progress.update(bar, completed=loaded, total=total)
 
 
-def load_with_bar(runtime: Runtime, layers: range, what: str, on_progress: OnProgress | None = None) -> Span:
+def load_with_bar(runtime: Runtime, layers: range, what: str) -> Span:
     """Load `layers` and return the span, showing a progress bar if stderr is a terminal."""
     with loading_bar(what) as draw:
-
-        def advance(loaded: int, total: int) -> None:
-            draw(loaded, total)
-            if on_progress:
-                on_progress(loaded, total)
-
-        return runtime.load(layers, advance)
+        return runtime.load(layers, draw)

@@ -25,6 +25,10 @@ class Projector(Protocol):
     def max_tokens(self) -> int:
         """The most rows that an image should have. A model that scales every image to a fixed size may exceed it."""
 
+    @property
+    def download(self) -> tuple[int, int] | None:
+        """The bytes so far and their total while `load` puts it on the disk, or else None. Any thread may read it."""
+
     def load(self) -> str:
         """Download and load the projector unless that is done, and return a name that changes whenever its output may.
 
@@ -36,6 +40,9 @@ class Projector(Protocol):
 
     def encode(self, index: int) -> NDArray[np.float32]:
         """Return the embeddings, shape [rows, width], of the tile at `index` in the result of the latest `split`."""
+
+    def unload(self) -> None:
+        """Free its memory. The next call loads it again."""
 
     def close(self) -> None:
         """Free the projector for good, and interrupt its running call."""

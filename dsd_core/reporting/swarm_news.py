@@ -12,6 +12,7 @@ MAX_OUTAGES, STEADY_SECONDS = 3, 120.0
 """After this many outages within such a time, one line stands for all further ones, until the swarm has been steady."""
 SETTLED_SECONDS = 30.0
 """How long a state must last to be told while the swarm is unsteady."""
+UNSPLIT = "each machine holds all layers, so the model is not split; to try a split, give each less than it needs with --memory"
 
 
 class SwarmNews:
@@ -34,6 +35,7 @@ class SwarmNews:
         self._told_outage: str | None = None
         self._told_context: object = None
         self._told_draft_model: str | None = None
+        self._has_told_unsplit = False
         self._gone_since: dict[str, float] = {}
         self._told_gone: set[str] = set()
 
@@ -44,6 +46,7 @@ class SwarmNews:
     def note_new_model(self) -> None:
         """The gateway has just said that it is ready, with a model of which nothing has been told."""
         self._report, self._outage, self._told_outage, self._told_context, self._told_draft_model = {}, None, None, None, None
+        self._has_told_unsplit = False
 
     def tell(self, now: float) -> None:
         if self._report:
@@ -95,6 +98,9 @@ class SwarmNews:
         if draft_model and draft_model != self._told_draft_model:
             self._say(f"drafter: {draft_model} is in use")
         self._told_draft_model = draft_model
+        if self._report.get("whole_copies", 0) > 1 and not self._has_told_unsplit:
+            self._has_told_unsplit = True
+            self._say(f"note: {UNSPLIT}")
 
 
 def describe_context(tokens: int, longest: int, limits: Mapping[str, int]) -> str:

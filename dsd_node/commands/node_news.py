@@ -156,9 +156,10 @@ def _activity(status: NodeStatus, own: PeerRecord | None) -> str:
         return f"waiting; {' '.join(status.waits_for.split())}" if status.waits_for else "starting"
     verbs = {NodePhase.SERVING: "serving", NodePhase.UNLOADED: "idle, and has unloaded", NodePhase.LEAVING: "handing over"}
     verb = verbs.get(status.phase, "draining" if own.state is State.DRAINING else "loading")
-    span, (loaded, total) = own.holding.span, status.progress
+    span, is_reading = own.holding.span, status.read[1] > 0
+    loaded, total = status.read if is_reading else status.progress
     text = f"{verb} layers {span.start}:{span.stop} of {own.holding.model[:MAX_NAME_CHARACTERS]!r}"
-    return f"{text}, {100 * loaded // total}%" if total and verb == "loading" else text
+    return f"{text}, {100 * loaded // total}%{' in memory' * is_reading}" if total and verb == "loading" else text
 
 
 def _work(own: PeerRecord | None) -> str:

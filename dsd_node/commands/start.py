@@ -7,9 +7,10 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
+from dsd_core.backends.capabilities import reporting_reads
 from dsd_core.errors import DsdError, UsageError
 from dsd_core.model.interface import Span
-from dsd_core.model.loading_bar import load_with_bar
+from dsd_core.model.loading_bar import loading_bar
 from dsd_core.network.access.control import AccessControl
 from dsd_core.network.access.founder import PROOFS_FILE, create_swarm, saved_proof
 from dsd_core.network.access.swarm_secret import swarm_id
@@ -104,8 +105,19 @@ def _as_founder(seeds: Seeds, ends: Secure, data_dir: Path | None) -> tuple[Seed
 
 
 def _load(plan: ServingPlan, layers: range, status: NodeStatus | None = None) -> Span:
-    on_progress = partial(status.report_progress, layers) if status else None
-    span = load_with_bar(plan.runtime, layers, f"layers {layers.start}:{layers.stop}", on_progress)
+    with loading_bar(f"layers {layers.start}:{layers.stop}") as draw:
+
+        def on_download(loaded: int, total: int) -> None:
+            draw(loaded, total)
+            if status:
+                status.report_progress(layers, loaded, total)
+
+        def on_read(loaded: int, total: int) -> None:
+            draw(loaded, total)
+            if status:
+                status.report_reading(layers, loaded, total)
+
+        span = reporting_reads(plan.runtime, on_read).load(layers, on_download)
     if status:
         status.report_loaded()
     return span

@@ -222,6 +222,43 @@ async def test_an_answer_says_why_it_missed_the_prefix_cache(page):
     assert "cache miss: the prompt changed at token 12" in await page.texts(".stats span")
 
 
+async def test_an_answer_shows_the_speed_of_decoding_and_an_older_one_says_that_its_speed_has_the_prefill(page):
+    stats = {"new_tokens": 101, "tokens_per_second": 5.05, "decode_tokens_per_second": 50}
+    await exchange(page, "first", "one", {"choices": [], "dsd": stats})
+    await page.reload()
+    assert await page.texts(".stats span") == ["101\xa0tokens", "50.0 tokens/s"]
+    [saved] = await page.evaluate(f"{SAVED}.map(key => JSON.parse(localStorage.getItem(key)))")
+    assert saved["turns"][0]["stats"] == stats
+
+    older = VERSION_1.replace('{"new_tokens": 2}', '{"new_tokens": 2, "tokens_per_second": 4}')
+    await page.evaluate(f"localStorage.setItem('dsd.conversation.a1', {older!r})")
+    await page.reload()
+    await page.click("#conversations li:last-child a")
+    await page.until("document.querySelector('.user').textContent === 'hi'")
+    assert await page.texts(".stats span") == ["2\xa0tokens", "4.0 tokens/s with prefill"]
+
+
+async def test_a_running_answer_counts_its_speed_from_the_first_token(page):
+    await script_answers(page)
+    await page.evaluate("window.seconds = 0; performance.now = () => 1000 * seconds")
+    await send(page, "first")
+    for seconds, tokens in ((18, 1), (20, 100)):
+        await page.evaluate(f"window.seconds = {seconds}")
+        await stream(page, {"choices": [], "dsd": {"tokens": [{"text": "a", "origin": "bonus"}] * tokens}}, end=False)
+    await page.until("document.querySelector('.stats')?.textContent.startsWith('101')")
+    assert await page.texts(".stats span") == ["101\xa0tokens", "50.0 tokens/s"]
+
+
+async def test_the_projectors_download_is_shown_beside_the_chat(browser, client, monkeypatch):
+    async with served(client) as gateway, ready_page(browser, gateway) as page:
+        monkeypatch.setattr(type(client.images), "download", (300 << 20, 860 << 20))
+        await page.until("!document.getElementById('projector').hidden")
+        assert await page.texts("#projector") == ["Downloading the image encoder: 300 of 860\xa0MiB"]
+        await screenshot(page, "projector")
+        monkeypatch.undo()
+        await page.until("document.getElementById('projector').hidden")
+
+
 async def test_a_full_conversation_continues_after_truncation(browser, client):
     async with served(client, max_new_tokens=150) as gateway, ready_page(browser, gateway) as page:
         for _ in range(12):

@@ -10,7 +10,7 @@ from dsd_core import install_command
 from dsd_core.backends.torch_support import TorchMissing
 from dsd_core.errors import ErrorText
 from dsd_core.home_files import State
-from dsd_core.reporting.swarm_news import SETTLED_SECONDS, SwarmNews
+from dsd_core.reporting.swarm_news import SETTLED_SECONDS, UNSPLIT, SwarmNews
 from dsd_launcher import logs, progress
 from dsd_launcher.__main__ import cli
 from dsd_launcher.advice import ABSENT_FLAGS, UP_FLAGS, for_up, for_use
@@ -127,6 +127,34 @@ def test_a_page_on_all_addresses_is_shown_with_those_of_the_lan(tmp_path, monkey
     with closing(Output(tmp_path / "log", verbose=False)) as output:
         Progress(State(), output, lambda url: None).on_gateway_event({"event": "listening", "url": "http://0.0.0.0:4180"})
     assert capsys.readouterr().out == "page: http://127.0.0.1:4180, and from other devices http://192.0.2.5:4180\n"
+
+
+def test_machines_that_each_hold_the_whole_model_are_told_once_that_it_is_not_split():
+    lines = told(*((now, WELL | {"whole_copies": copies}) for now, copies in enumerate((0, 1, 2, 0, 3))))
+    assert lines[1:] == [f"note: {UNSPLIT}"]
+    assert told((0, WELL | {"whole_copies": 1}))[1:] == []
+
+
+def test_a_restart_shows_how_stored_layers_get_into_memory(tmp_path, capsys):
+    span = {"layers": [0, 23], "total_bytes": 10 << 30}
+    with closing(Output(tmp_path / "log", verbose=False)) as output:
+        shown = Progress(State(), output, print)
+        shown.on_node_event({"event": "loading", "loaded_bytes": 10 << 30, **span})
+        for gib in (1, 2, 3, 9, 10):
+            shown.on_node_event({"event": "reading", "loaded_bytes": gib << 30, **span})
+    lines = [f"loading: layers 0:23 from the disk, {percent}% of 10.0 GiB" for percent in (10, 20, 90)]
+    assert capsys.readouterr().out.splitlines() == lines
+
+
+def test_the_projectors_download_is_shown_in_steps(tmp_path, capsys):
+    report = {"event": "swarm", "needed": [], "outage": None, "drafts": {"source": None, "tokens_per_round": None}}
+    downloads = [None, *({"loaded_bytes": mib << 20, "total_bytes": 800 << 20} for mib in (8, 16, 400)), None]
+    with closing(Output(tmp_path / "log", verbose=False)) as output:
+        shown = Progress(State(), output, print)
+        for download in downloads:
+            shown.on_gateway_event(report | {"projector_download": download})
+    lines = [f"images: fetching the projector, {percent}% of 800 MiB" for percent in (1, 50)]
+    assert capsys.readouterr().out.splitlines() == lines
 
 
 def test_the_log_is_printed_and_followed_across_a_rotation(tmp_path, monkeypatch):

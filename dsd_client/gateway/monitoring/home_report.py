@@ -6,6 +6,7 @@ from typing import Any
 
 from dsd_client.gateway.gateway import Gateway
 from dsd_client.gateway.monitoring.drafts import drafts_of
+from dsd_client.gateway.monitoring.swarm_view import projector_download
 from dsd_core.cli.events import Events
 from dsd_core.errors import DsdError, Refused
 from dsd_core.home_files import Phase
@@ -71,6 +72,8 @@ class HomeReport:
             "model_context_length": shape.max_positions,
             "draft_model": client.drafter_name if client.has_draft_model else None,
             "drafts": drafts_of(client, self._gateway.metrics.recent),
+            "projector_download": projector_download(client),
+            "whole_copies": _whole_copies(listing.holders(shape)),
             **self._capacity,
         }
 
@@ -84,6 +87,12 @@ def _context_limits(records: Sequence[PeerRecord]) -> dict[str, int]:
     """Return the tokens of the longest request that each stage admits, by a description of its machine."""
     stages = (record for record in records if record.capacity.total_positions and not record.placement.is_spare)
     return {describe_machine(record): int(record.capacity.total_positions * REQUEST_SHARE) for record in stages}
+
+
+def _whole_copies(records: Sequence[PeerRecord]) -> int:
+    """Return the number of machines if each of them serves all layers, or else 0."""
+    is_unsplit = all(len(each.holding.span) == each.holding.num_layers and each.state is State.SERVING for each in records)
+    return len(records) if is_unsplit else 0
 
 
 def _needed_peers(records: tuple[PeerRecord, ...]) -> list[str]:

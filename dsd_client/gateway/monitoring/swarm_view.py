@@ -51,6 +51,11 @@ class Departed(TypedDict):
     message: str
 
 
+class Download(TypedDict):
+    loaded_bytes: int
+    total_bytes: int
+
+
 class SwarmView(TypedDict):
     """A snapshot of the swarm. `coverage` counts the peers that serve each layer; `is_covered` means that none has zero.
 
@@ -66,6 +71,7 @@ class SwarmView(TypedDict):
     next_model: str | None
     context_length: int
     takes_images: bool
+    projector_download: Download | None
     is_covered: bool
     coverage: list[int]
     peers: list[dict[str, Any]]
@@ -88,7 +94,7 @@ async def swarm_view(gateway: Gateway, wanted: str | None = None) -> SwarmView:
     router = gateway.router
     other = router.others.get(wanted or "")
     wait = wait_for(other, router.listing.records, router.listing.departed) if other else gateway.waiting
-    drafts, outage, departed = None, None, list[Departure]()
+    drafts, outage, download, departed = None, None, None, list[Departure]()
     shown: ModelIdentity | None = other or router.listing.default()
     if wait:
         model, context_length, takes_images = (wanted if other else wait.model) or "", 0, False
@@ -102,7 +108,7 @@ async def swarm_view(gateway: Gateway, wanted: str | None = None) -> SwarmView:
             if found.problem:
                 outage = describe_outage(client.target.shape, (await client.listing()).records, found.departed)
         model, peers, missing, shown = served.name, found.peers, found.missing_memory_bytes, client.target.shape
-        departed = gone_from(client.target.shape, found.departed)
+        departed, download = gone_from(client.target.shape, found.departed), projector_download(client)
         drafts = drafts_of(client, gateway.metrics.recent, has_head=any(peer.in_route and peer.draft_head for peer in peers))
     order = router.listing.order
     layers = coverage(peers)
@@ -116,6 +122,7 @@ async def swarm_view(gateway: Gateway, wanted: str | None = None) -> SwarmView:
         "next_model": advertised_name(order.proposed.name) if order and order.proposed else None,
         "context_length": context_length,
         "takes_images": takes_images,
+        "projector_download": download,
         "is_covered": not wait and bool(layers) and all(layers),
         "coverage": layers,
         "peers": [asdict(peer) for peer in peers],
@@ -136,6 +143,11 @@ async def swarm_view(gateway: Gateway, wanted: str | None = None) -> SwarmView:
         ],
         "drafts": drafts,
     }
+
+
+def projector_download(client: Client) -> Download | None:
+    download = client.images.download
+    return {"loaded_bytes": download[0], "total_bytes": download[1]} if download else None
 
 
 def load_of(gateway: Gateway) -> Load:

@@ -2,7 +2,7 @@
 
 import { drawCoverage, drawLoad, spanBar } from "./coverage.js";
 import { byId, create, update } from "./dom.js";
-import { count, draftHead, duration, layers, reachability } from "./format.js";
+import { count, draftHead, duration, layers, reachability, sizeOf } from "./format.js";
 import { facts, hardware, heading, problem, progress } from "./machines.js";
 import { showPeers } from "./pipeline.js";
 
@@ -22,6 +22,13 @@ export function drawSwarm(swarm, machine) {
   update(byId("departed"), swarm.departed.map(({ message }) => create("li", "hint", create("bdi", "", message))));
   byId("drafts").textContent = draftsText(swarm.drafts, machine?.drafter);
   update(byId("relays"), relayItems(swarm.peers));
+  drawProjector(swarm.projector_download);
+}
+
+/** The first image waits for this download, so it is shown beside the chat. */
+function drawProjector(download) {
+  byId("projector").hidden = !download;
+  if (download) byId("projector").textContent = `Downloading the image encoder: ${sizeOf(download.loaded_bytes, download.total_bytes)}`;
 }
 
 /** Return the source of drafts and their gain. `pending` says why this machine has no draft model yet. */

@@ -7,7 +7,7 @@ as the sessions' reservations grow. A Mac gets only what other programs have lef
 from abc import abstractmethod
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 
 from dsd_core.backends.llama_cpp.drafter.loan import DrafterLoan
@@ -20,6 +20,7 @@ from dsd_core.backends.llama_cpp.kv_cache.session_kv import LlamaSessionCache
 from dsd_core.backends.llama_cpp.passes.pass_limit import PassLimit
 from dsd_core.backends.llama_cpp.planning.devices import Device
 from dsd_core.backends.llama_cpp.planning.offload import Offload
+from dsd_core.backends.llama_cpp.projector.loan import projector_loan, recalled
 from dsd_core.backends.llama_cpp.shared_cache import SharedCacheSpan
 from dsd_core.backends.llama_cpp.worker import head_cells
 from dsd_core.errors import DsdError, OutOfCapacity
@@ -112,12 +113,13 @@ class ResizingSpan(SharedCacheSpan):
         """Evict prefixes or enlarge the KV cache until an allocation fits. Raises OutOfCapacity."""
         if self._allocates_ahead and self._is_shrunk and not self._kv_caches:
             self._offload.update(self.send(AskFree()).fields["free"])
-            with suppress(OutOfCapacity):
+            with suppress(OutOfCapacity), self._without_projector():
                 self._grow_for(allocation)
         for prefix in self.displaced_by(allocation):
             self._evict(prefix)
         if not self._holds(self._occupancy(allocation)):
-            self._grow_for(allocation)
+            with self._without_projector():
+                self._grow_for(allocation)
 
     def _evict_until_held(self, size: CacheSize, *, keeps_sharing: bool = True) -> None:
         """Evict the prefixes that no longer fit, because they have stopped sharing cells."""
@@ -148,9 +150,20 @@ class ResizingSpan(SharedCacheSpan):
             with self._copying(self._allocated_bytes):  # The wait is the beginning of a resize.
                 self._loan.reclaim_for(self._cache_bytes(size))
             self._offload.update(self.send(AskFree()).fields["free"])
-        if not self._fits(size, occupancy.copied_bytes):
-            self._loan.lend_beside(self._allocated_bytes)
-            raise self._refusal(allocation.tokens, size)
+        with self._without_projector():
+            if not self._fits(size, occupancy.copied_bytes):
+                self._loan.lend_beside(self._allocated_bytes)
+                raise self._refusal(allocation.tokens, size)
+
+    @contextmanager
+    def _without_projector(self) -> Iterator[None]:
+        """Keep projectors off the GPUs during the block, since they borrow whatever the KV cache has not allocated yet."""
+        with ExitStack() as recall:
+            with self._copying(self._allocated_bytes):  # The wait is the beginning of a resize.
+                had_projector = bool(self._gpus) and recall.enter_context(recalled(projector_loan()))
+            if had_projector:
+                self._offload.update(self.send(AskFree()).fields["free"])
+            yield
 
     def _refusal(self, tokens: int, size: CacheSize) -> OutOfCapacity:
         need = f"{tokens} tokens need {self.kv_bytes(tokens)} bytes, more than is left"

@@ -16,6 +16,7 @@ from dsd_core.backends.llama_cpp.planning import blank_weights
 from dsd_core.backends.llama_cpp.planning.devices import CPU, Device, choose_all, devices_in
 from dsd_core.backends.llama_cpp.planning.footprint import Footprint, require_quantisable_cache
 from dsd_core.backends.llama_cpp.planning.machine import MachineMemory
+from dsd_core.backends.llama_cpp.projector.loan import without_projectors
 from dsd_core.backends.llama_cpp.recurrent.span import RecurrentSpan
 from dsd_core.backends.llama_cpp.self_test import check_rollback, check_state_reset
 from dsd_core.backends.llama_cpp.sliding_window import WindowedSpan
@@ -72,6 +73,8 @@ class GgufRuntime:
     """What a node plans its memory for. Without one, a span goes to the selected devices whole."""
     name: str = ""
     """The model's name, under which its span files are listed."""
+    on_read: Progress | None = field(default=None, repr=False, compare=False)
+    """Gets the progress of a load from the disk into memory."""
 
     @classmethod
     def on(cls, wanted: str, shape: ModelShape, weights: Weights, cutter: Cutter) -> "GgufRuntime":
@@ -182,7 +185,8 @@ class GgufRuntime:
         """Load a span as the planner lays it out. If memory runs out, try its next smaller layout."""
         if self.workload is None:
             return self._load(layers, progress)
-        with closing(self.download(layers, progress)):  # It may take an hour, after which other memory is free.
+        # The download may take an hour, after which other memory is free.
+        with closing(self.download(layers, progress)), without_projectors(self.device):
             return self._load_planned(layers, progress)
 
     def _load_planned(self, layers: range, progress: Progress | None) -> LlamaSpan:
@@ -223,7 +227,9 @@ class GgufRuntime:
         file, claim = self._store(layers, progress)
         with ExitStack() as on_failure:
             on_failure.callback(claim.close)
-            span = _span_class(file)(file, self.device, deterministic=self.is_deterministic, options=self.options)
+            span = _span_class(file)(
+                file, self.device, deterministic=self.is_deterministic, options=self.options, on_read=self.on_read
+            )
             if not file.family.is_listed:
                 check_rollback(span, self.cutter.model.architecture)
             if isinstance(span, RecurrentSpan) and self.chosen.kind != CPU:

@@ -20,7 +20,7 @@ from dsd_core.backends.llama_cpp.drafter.loan import DrafterLoan
 from dsd_core.backends.llama_cpp.heads.drafting import BatchDrafting
 from dsd_core.backends.llama_cpp.heads.head import LlamaHead
 from dsd_core.backends.llama_cpp.heads.taps import BatchTaps
-from dsd_core.backends.llama_cpp.ipc.messages import Message, RollbackRefused
+from dsd_core.backends.llama_cpp.ipc.messages import PARTIAL, Message, RollbackRefused
 from dsd_core.backends.llama_cpp.ipc.process import WORKER_TIMEOUT_SECONDS, PassTimeout, WorkerProcess
 from dsd_core.backends.llama_cpp.ipc.requests import (
     CheckInvariance,
@@ -43,6 +43,7 @@ from dsd_core.backends.llama_cpp.passes.sampling import BatchSampling
 from dsd_core.backends.llama_cpp.passes.session_frame import SessionFrame, hidden_of, tokens_of
 from dsd_core.backends.llama_cpp.planning.devices import CPU, choose_all, devices_in
 from dsd_core.backends.llama_cpp.planning.offload import Offload
+from dsd_core.backends.llama_cpp.projector.loan import without_projectors
 from dsd_core.backends.llama_cpp.worker.context import swap_block_tokens
 from dsd_core.errors import DsdError, OutOfCapacity, PeerLost, ProtocolError, TimedOut, UnsupportedModel, UsageError
 from dsd_core.gguf.span_file import SpanFile
@@ -93,8 +94,12 @@ class LlamaSpan(ResizingSpan):
         *,
         deterministic: bool = False,
         options: MemoryOptions = DEFAULT_MEMORY_OPTIONS,
+        on_read: Callable[[int, int], None] | None = None,
     ) -> None:
-        """Start the worker and load the file. Raises UsageError, InvalidWeights, UnsupportedModel or OutOfCapacity."""
+        """Start the worker and load the file. Raises UsageError, InvalidWeights, UnsupportedModel or OutOfCapacity.
+
+        `on_read` gets the bytes of weights that are in memory so far, and their total.
+        """
         super().__init__(file)
         self.layers = file.layers
         self.starts = file.layers.start == 0
@@ -115,7 +120,9 @@ class LlamaSpan(ResizingSpan):
         self.draft_head = LlamaHead(file.head, self._ask) if file.head else None
         self._taps = BatchTaps(file)
         self._loan = DrafterLoan.of(file, options)
+        self._on_read = on_read
         self._start()
+        self._on_read = None  # The restart of a dead worker is no new load.
         self._block_tokens = swap_block_tokens(self._window)
 
     @property
@@ -190,6 +197,10 @@ class LlamaSpan(ResizingSpan):
         self._loan.lend_beside(0)
 
     def _start(self) -> None:
+        with without_projectors(self._device):
+            self._start_worker()
+
+    def _start_worker(self) -> None:
         """Start a worker, load the weights and allocate an empty KV cache."""
         self._worker = WorkerProcess.start()
         self._sampling = BatchSampling(BatchDrafting(self.draft_head, self._taps) if self.draft_head else None)
@@ -215,7 +226,7 @@ class LlamaSpan(ResizingSpan):
 
     def _load(self) -> None:
         """Load the weights onto the chosen device. Raises OutOfCapacity before reading them if they do not fit."""
-        file = self._file
+        file, on_read = self._file, self._on_read
         devices = choose_all(devices_in(self._worker.ask("devices", wanted=self._device)), self._device)
         self._offload = Offload(file, devices, self._options)
         self._gpus = [device for device in devices if device.kind != CPU]
@@ -223,7 +234,11 @@ class LlamaSpan(ResizingSpan):
             file, self._options.kv_cache_type, threads=self._threads, deterministic=self._deterministic
         )
         patience = WORKER_TIMEOUT_SECONDS + file.weight_bytes / MIN_DISK_BYTES_PER_SECOND
-        loaded = self._worker.ask(request.KIND, patience=patience, **request.to_fields(), **self._offload.request())
+        fields = replace(request, reports_progress=on_read is not None).to_fields()
+        loaded = self._worker.ask(request.KIND, patience=patience, **fields, **self._offload.request())
+        while on_read and loaded.kind == PARTIAL:
+            on_read(file.weight_bytes * loaded.fields["percent"] // 100, file.weight_bytes)
+            loaded = self._worker.follow(None)
         self._window: int = loaded.fields["window"]
         self._has_indexer: bool = loaded.fields["has_indexer"]
         self._offload.update(loaded.fields["free"])

@@ -43,6 +43,9 @@ class FakeProjector:
     def __init__(self, target):
         self.tags = [tuple(target.encode(tag, add_special_tokens=False)) for tag in "<>"]
 
+    def unload(self):
+        pass
+
     def load(self):
         return "fake"
 

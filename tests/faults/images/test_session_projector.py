@@ -9,6 +9,7 @@ import pytest
 
 from dsd_core.backends.find import find_model
 from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess
+from dsd_core.backends.llama_cpp.planning.devices import GPU
 from dsd_core.backends.llama_cpp.projector.source import find_projector, image_support, local_projector
 from dsd_core.errors import DsdError, OutOfCapacity, PeerLost, UsageError
 from dsd_core.gguf import span_files
@@ -57,6 +58,34 @@ def test_the_hub_projector_is_downloaded_at_the_first_image_and_only_once(hub, e
     assert hub.requests == []
 
 
+def test_the_download_can_be_followed_while_it_runs(monkeypatch):
+    provide, seen = span_files.provide, []
+
+    def followed(directory, span, cut, weights, progress, what):
+        def note(loaded, total):
+            progress(loaded, total)
+            seen.append(projector.download)
+
+        return provide(directory, span, cut, weights, note, what)
+
+    monkeypatch.setattr(span_files, "provide", followed)
+    with closing(find_projector(find_model(REPOSITORY))) as projector:
+        projector.load()
+    *running, last = seen
+    assert (running, last, projector.download) == (sorted(running), None, None)
+    assert 0 < running[-1][0] < running[-1][1]
+
+
+def test_an_unloaded_projector_has_no_process_and_goes_on_with_its_image(pair, expected):
+    with closing(find_projector(find_model(str(pair[0])))) as projector:
+        projector.load()
+        projector.split(PIXELS)
+        worker = projector._worker
+        projector.unload()
+        assert worker.ended
+        assert np.array_equal(projector.encode(1), expected)
+
+
 def test_mmproj_names_a_file_a_directory_or_a_file_on_the_hub(pair, tmp_path):
     model = find_model(str(shutil.copy(pair[0], tmp_path)))
     assert (find_projector(model), image_support(model).understood) == (None, None)
@@ -99,14 +128,14 @@ def test_the_cpu_takes_over_when_the_gpu_fails(pair, expected, monkeypatch, capl
     ask, on_gpu = WorkerProcess.ask, set()
 
     def with_gpu(worker, kind, *arrays, **fields):
-        if fields.get("may_use_gpu"):
+        if fields.get("gpu") is not None:
             on_gpu.add(worker)
+            fields["gpu"] = None
         if worker in on_gpu and kind == failing:
             raise error("out of memory", "advice")
         reply = ask(worker, kind, *arrays, **fields)
-        if kind == "devices":
-            return replace(reply, fields={"devices": reply.fields["devices"] * 2})
-        return replace(reply, fields={"device": "cuda"}) if worker in on_gpu and kind == "projector" else reply
+        card = ("cuda", "", GPU, 1, 8 << 30, 8 << 30)
+        return replace(reply, fields={"devices": [*reply.fields["devices"], card]}) if kind == "devices" else reply
 
     monkeypatch.setattr(WorkerProcess, "ask", with_gpu)
     assert np.array_equal(embeddings(find_projector(find_model(str(pair[0])))), expected)

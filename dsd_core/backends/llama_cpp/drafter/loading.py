@@ -1,15 +1,16 @@
 """Starts a worker process and loads a draft model into it."""
 
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
 
 from dsd_core.backends.llama_cpp.drafter.client import DraftWorker
 from dsd_core.backends.llama_cpp.drafter.loan import borrow, is_reclaimed
 from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess
+from dsd_core.backends.llama_cpp.projector.loan import drafter_loan
 from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.decoding.drafting.translation.translator import Translator
-from dsd_core.errors import PeerLost, UnsupportedModel
+from dsd_core.errors import Code, PeerLost, UnsupportedModel
 from dsd_core.hub.file_stamp import file_stamp, require_unchanged
 from dsd_core.model.compute_thread import ComputeThread
 from dsd_core.model.interface import Runtime
@@ -34,21 +35,29 @@ def start_worker(
     return worker
 
 
+def has_given_way(device: str, loan: Path | None) -> bool:
+    """Return whether the memory of a drafter on `device` is recalled, by the node of its `loan` or by a projector."""
+    return is_reclaimed(loan) or (device != "cpu" and is_reclaimed(drafter_loan()))
+
+
 def _start(
     path: Path, stamp: str, device: str, cache_bytes: int, loan: Path | None, translator: Translator | None
 ) -> WorkerProcess:
-    """Return a worker with the model loaded, or one that has ended if the node has reclaimed the `loan` of its memory."""
+    """Return a worker with the model loaded, or one that has ended if its memory is recalled."""
     require_unchanged(path, stamp)
     with ExitStack() as on_failure:
         process = WorkerProcess.start()
         on_failure.callback(process.close)
         if loan:
             borrow(loan, process)
+        if device != "cpu":
+            with suppress(OSError):  # Without a data directory, no projector can ask for its memory.
+                borrow(drafter_loan(), process)
         vocabularies = translator.arrays if translator else ()
         try:
             process.ask("drafter load", *vocabularies, path=str(path), device=device, cache_bytes=cache_bytes)
         except PeerLost as error:  # llama.cpp aborted: the file is not what it expects
-            if is_reclaimed(loan):
+            if error.code == Code.MEMORY_RECALLED:
                 return process
             raise UnsupportedModel(f"the drafter cannot be loaded: {error.cause}", "choose another") from error
         on_failure.pop_all()

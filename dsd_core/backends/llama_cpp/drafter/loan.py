@@ -26,7 +26,7 @@ RECLAIMED, BORROWED = "reclaimed.lock", "borrowed.lock"
 POLL_SECONDS = 0.2
 RETURN_SECONDS = 5.0
 """How long a node waits for its memory. If a frozen client keeps it, the KV cache takes what is free, as beside a game."""
-GAVE_WAY = "the draft model has given its memory to a long context"
+GAVE_WAY = "the draft model has given its memory to a long context or an image"
 
 
 class DrafterLoan:
@@ -86,18 +86,18 @@ def is_reclaimed(directory: Path | None) -> bool:
     return False
 
 
-def borrow(directory: Path, process: WorkerProcess) -> None:
-    """End a drafter's `process` as soon as the node reclaims its memory, or now if it has. Call it before loading."""
+def borrow(directory: Path, process: WorkerProcess, reason: str = GAVE_WAY) -> None:
+    """End `process` as soon as the lender reclaims its memory, or now if it has. Call it before loading. Raises OSError."""
     lease = Lease.take(directory / BORROWED, alone=False)
 
     def watch() -> None:
         with closing(lease):
             while not process.ended:
                 if is_reclaimed(directory):
-                    process.end(GAVE_WAY, Code.MEMORY_RECALLED)
+                    process.end(reason, Code.MEMORY_RECALLED)
                 else:
                     time.sleep(POLL_SECONDS)
 
     if is_reclaimed(directory):
-        process.end(GAVE_WAY, Code.MEMORY_RECALLED)
+        process.end(reason, Code.MEMORY_RECALLED)
     threading.Thread(target=watch, name="drafter loan", daemon=True).start()

@@ -61,6 +61,8 @@ class LoadWeights(Request):
     """The most rows of the head's passes."""
     taps_last_layer: bool = False
     yarn: tuple[float, int] | None = None
+    reports_progress: bool = False
+    """Whether PARTIAL replies come first, each with the `percent` of the weights that are in memory."""
 
     @classmethod
     def of_file(cls, file: SpanFile, kv_cache_type: str, *, threads: int, deterministic: bool) -> Self:

@@ -1,6 +1,7 @@
-"""The client's handle to a projector in a worker process, which starts at the first image and again after a crash."""
+"""The client's handle to a projector in a worker process, which starts at an image and ends when it is unloaded."""
 
 import logging
+import os
 import threading
 from collections.abc import Callable
 from contextlib import ExitStack
@@ -14,8 +15,9 @@ from dsd_core.backends.llama_cpp.ipc.messages import Message
 from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess, preferred_library
 from dsd_core.backends.llama_cpp.model import GgufModel, write_vocabulary
 from dsd_core.backends.llama_cpp.native import library
+from dsd_core.backends.llama_cpp.projector.gpu_place import GpuPlace
 from dsd_core.decoding.images import Image
-from dsd_core.errors import DsdError, PeerLost, TimedOut, UnsoundLibrary, UnsupportedModel, UsageError
+from dsd_core.errors import Code, DsdError, PeerLost, TimedOut, UnsoundLibrary, UnsupportedModel, UsageError
 from dsd_core.gguf import span_files
 from dsd_core.gguf.cuts import Cut, Piece
 from dsd_core.gguf.format import encode
@@ -32,6 +34,8 @@ MAX_DEFAULT_IMAGE_BYTES = 16 << 20
 """The most bytes of an image's 16-bit rows by default, which take 13 seconds on an uplink of 10 Mbit/s."""
 ENCODE_SECONDS = 3600.0
 """The time limit for one tile. A large encoder takes minutes on a laptop's CPU."""
+MAX_RECALLS = 3
+"""How often a KV cache may take the GPU from one call before the CPU does it."""
 ROW_BREAK = "v.token_embd.img_break"
 """The embedding that Pixtral puts between an image's rows of patches."""
 OVERVIEW_TAGS = 2
@@ -39,7 +43,7 @@ OVERVIEW_TAGS = 2
 
 
 class GgufProjector:
-    """Implements `Projector` with llama.cpp's mtmd. It runs on the emptiest GPU, and on the CPU once that has failed."""
+    """Implements `Projector` with llama.cpp's mtmd. It runs where `GpuPlace` says, and on the CPU once a GPU has failed."""
 
     def __init__(self, model: GgufModel, open_weights: Callable[[], Weights], max_tokens: int | None = None) -> None:
         """Create the handle. `open_weights` is called at the first image, and may download the file."""
@@ -49,6 +53,7 @@ class GgufProjector:
         self.path: Path | None = None
         self.limits: TokenLimits | None = None
         """The file that llama.cpp loads and its settings, from the first `load` on."""
+        self.download: tuple[int, int] | None = None
         self._model = model
         self._open_weights = open_weights
         self._request: dict[str, Any] = {}
@@ -56,6 +61,7 @@ class GgufProjector:
         self._identity = ""
         self._may_use_gpu = True
         self._is_on_gpu = False
+        self._place = GpuPlace()
         self._worker: WorkerProcess | None = None
         self._pixels = np.empty((0, 0, 3), np.uint8)
         """The latest image. A new worker must split it again before it can encode a tile."""
@@ -117,6 +123,9 @@ class GgufProjector:
             embeddings[np.isnan(embeddings).any(axis=1)] = self._row_break
         return embeddings
 
+    def unload(self) -> None:
+        self._stop()
+
     def close(self) -> None:
         with self._state:
             self._is_closed = True
@@ -125,16 +134,20 @@ class GgufProjector:
 
     def _with_worker(self, work: Callable[[WorkerProcess, bool], Any]) -> Any:
         """Call `work` with a worker and whether that is new. After a crash or a failure of the GPU, try once more."""
-        may_retry = True
+        may_retry, recalls = True, 0
         while True:
             try:
-                worker = self._worker
-                return work(self._start(), True) if worker is None else work(worker, False)
+                if (worker := self._worker) is not None:
+                    return work(worker, False)
+                return work(self._start(may_use_gpu=self._may_use_gpu and recalls < MAX_RECALLS), True)
             except (UsageError, UnsoundLibrary):
                 raise
             except DsdError as error:
                 self._stop()
                 self._require_open()
+                if error.code == Code.MEMORY_RECALLED:
+                    recalls += 1
+                    continue
                 cause = error.cause
                 if may_retry and self._is_on_gpu:
                     log.warning("the projector failed on the GPU (%s); using the CPU", cause)
@@ -145,31 +158,37 @@ class GgufProjector:
                     raise DsdError(f"the image encoder failed: {cause}", "free memory", "lower --image-max-tokens") from None
                 may_retry = False
 
-    def _start(self) -> WorkerProcess:
+    def _start(self, *, may_use_gpu: bool) -> WorkerProcess:
         """Start a worker and load the projector, with the best of the installed libraries whose mtmd is usable."""
         candidates = library.candidates()
         *others, last = dict.fromkeys((preferred_library(candidates), *candidates))
         for path in others:
             try:
-                return self._start_with(path)
+                return self._start_with(path, may_use_gpu=may_use_gpu)
             except (UnsoundLibrary, UsageError) as error:
                 log.debug("%s", error)
-        return self._start_with(last)
+        return self._start_with(last, may_use_gpu=may_use_gpu)
 
-    def _start_with(self, path: Path) -> WorkerProcess:
-        worker = WorkerProcess.start(path)
+    def _start_with(self, path: Path, *, may_use_gpu: bool) -> WorkerProcess:
         try:
-            with self._state:
-                self._require_open()
-                self._worker = worker
-            self._is_on_gpu = self._may_use_gpu and len(worker.ask("devices", wanted="cpu").fields["devices"]) > 1
-            device = worker.ask("projector", may_use_gpu=self._may_use_gpu, **self._request).fields["device"]
+            worker = self._spawn(path)
+            self._is_on_gpu = may_use_gpu and len(worker.ask("devices", wanted="cpu").fields["devices"]) > 1
+            gpu = self._place.find(worker, os.path.getsize(self._request["path"])) if self._is_on_gpu else None
+            if self._is_on_gpu and gpu is None:
+                self._stop()  # Its query has left a driver context on the GPU.
+                self._is_on_gpu, worker = False, self._spawn(path)
+            worker.ask("projector", gpu=gpu.index if gpu else None, **self._request)
         except BaseException:
-            self._worker = None
-            worker.close()
+            self._stop()
             raise
-        self._is_on_gpu = device != "cpu"
-        log.info("encoding images on %s with %s", device, self._request["name"])
+        log.info("encoding images on %s with %s", gpu.name if gpu else "cpu", self._request["name"])
+        return worker
+
+    def _spawn(self, path: Path) -> WorkerProcess:
+        worker = WorkerProcess.start(path)
+        with self._state:
+            self._worker = worker
+            self._require_open()
         return worker
 
     def _stop(self) -> None:
@@ -177,6 +196,7 @@ class GgufProjector:
             worker, self._worker = self._worker, None
         if worker is not None:
             worker.close()
+        self._place.release()
 
     def _require_open(self) -> None:
         if self._is_closed:
@@ -197,7 +217,11 @@ class GgufProjector:
             def progress(loaded: int, total: int) -> None:
                 self._require_open()
                 advance(loaded, total)
+                self.download = (loaded, total) if loaded < total else None
 
-            path, lease = span_files.provide(directory, range(0), cut, weights, progress, "the projector")
+            try:
+                path, lease = span_files.provide(directory, range(0), cut, weights, progress, "the projector")
+            finally:
+                self.download = None
         self._leases.callback(lease.close)
         return path

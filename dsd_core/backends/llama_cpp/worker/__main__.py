@@ -70,7 +70,7 @@ class _Handlers:
         self._answers = {kind: answer for offer in HANDLER_FACTORIES for kind, answer in offer(library).items()}
         heads = HeadSessions()
         self.sampler = WorkerSampler(lambda request: self._answers["compute"](request), heads, requests, reply)
-        self._answers |= context.answers(library, self.sampler.prepare, heads.attach) | heads.answers()
+        self._answers |= context.answers(library, self.sampler.prepare, heads.attach, reply) | heads.answers()
         self._answers |= {"sample": self.sampler.sample, "ready": self._describe_build, "drafter load": self._load_drafter}
         self._answers["encoder load"] = self._load_encoder
 

@@ -23,7 +23,7 @@ from typing import Any, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
-from dsd_core.backends.llama_cpp.ipc.messages import Message, RequestHandler
+from dsd_core.backends.llama_cpp.ipc.messages import PARTIAL, Message, RequestHandler
 from dsd_core.backends.llama_cpp.ipc.requests import (
     AskFree,
     CheckInvariance,
@@ -99,11 +99,17 @@ def swap_block_tokens(window: int, wanted: int = SWAP_BLOCK_TOKENS) -> int:
 
 
 def answers(
-    library: Library, during_pass: Callable[[], None] = lambda: None, on_head: Callable[[HeadContext], None] = lambda _: None
+    library: Library,
+    during_pass: Callable[[], None] = lambda: None,
+    on_head: Callable[[HeadContext], None] = lambda _: None,
+    reply: Callable[[Message], None] = lambda _: None,
 ) -> dict[str, RequestHandler]:
-    """Return a span's handlers. `during_pass` is called while a GPU computes a pass, and `on_head` once a head is loaded."""
+    """Return a span's handlers. `during_pass` is called while a GPU computes a pass, and `on_head` once a head is loaded.
+
+    `reply` sends a PARTIAL reply.
+    """
     span = _Span(library, during_pass)
-    span.on_head = on_head
+    span.on_head, span.reply = on_head, reply
     return {
         LoadWeights.KIND: span.load,
         Resize.KIND: span.resize,
@@ -139,6 +145,7 @@ class _Span:
         self._idle_head: IdleHead | None = None
         self._head: HeadContext | None = None
         self.on_head: Callable[[HeadContext], None] = lambda _: None
+        self.reply: Callable[[Message], None] = lambda _: None
 
     def load(self, message: Message) -> Message:
         request, fields = LoadWeights.of(message), message.fields
@@ -151,6 +158,8 @@ class _Span:
         self._copies = CopyBatcher(self._calls, self._gpus)
         self._fallbacks = CpuFallbacks(self._calls, self._gpus, self._device)
         self._placement = TensorPlacement(self._calls, devices, fields)
+        if request.reports_progress:
+            self._placement.on_progress = lambda percent: self.reply(Message(PARTIAL, {"percent": percent}))
         self._kv_cache_type = request.kv_cache_type
         self._cpu_moe: bool = fields["cpu_moe"]
         self._deterministic = request.deterministic

@@ -10,13 +10,10 @@ import numpy as np
 
 from dsd_core.backends.llama_cpp.ipc.messages import Message, RequestHandler
 from dsd_core.backends.llama_cpp.native.library import INSTALL, SUFFIX, Library, OnLog
-from dsd_core.backends.llama_cpp.planning import devices
 from dsd_core.backends.llama_cpp.worker.error_log import collect_errors, load_failure, on_log, reason_of
 from dsd_core.errors import DsdError, UnsoundLibrary, UnsupportedModel, UsageError
 
 P, I32, SIZE, BOOL = C.c_void_p, C.c_int32, C.c_size_t, C.c_bool
-GPU_HEADROOM_BYTES = 512 << 20
-"""The free GPU memory that a projector needs beyond its weights. Often a node on the same machine has taken nearly all."""
 NO_MMAP = 0
 """The llama_load_mode that a model without weights needs."""
 
@@ -99,7 +96,7 @@ class LoadedProjector:
         self._width = 0
 
     def load(self, request: Message) -> Message:
-        """Load the projector `path` for the model whose metadata is in `vocabulary`. The reply names the `device`."""
+        """Load the projector `path` for the model whose metadata is in `vocabulary`, onto the device `gpu` if any."""
         fields = request.fields
         self._mtmd = open_mtmd(self._library)
         model = self._model_without_weights(fields["vocabulary"])
@@ -108,16 +105,15 @@ class LoadedProjector:
         settings.use_gpu = settings.print_timings = settings.warmup = False
         settings.n_threads = fields["threads"]
         settings.image_min_tokens, settings.image_max_tokens = fields["min_tokens"], fields["max_tokens"]
-        gpu = self._gpu_for(os.path.getsize(fields["path"])) if fields["may_use_gpu"] else None
-        if gpu is not None:
-            settings.use_gpu, settings.device = True, self._library.calls.ggml_backend_dev_get(gpu.index)
+        if fields["gpu"] is not None:
+            settings.use_gpu, settings.device = True, self._library.calls.ggml_backend_dev_get(fields["gpu"])
         with collect_errors() as errors:
             self._context = self._mtmd.mtmd_init_from_file(os.fsencode(fields["path"]), model, settings)
         if not self._context:
             if any("mismatch between text model" in error for error in errors):
                 raise UnsupportedModel(f"{fields['name']} is a projector for another model", "name this model's with --mmproj")
             raise load_failure(f"load the projector {fields['name']}", errors)
-        return Message("projector", {"device": gpu.name if gpu else "cpu"})
+        return Message("done")
 
     def split(self, request: Message) -> Message:
         """Preprocess RGB pixels [height, width, 3]. Each of the reply's `chunks` is a list of tokens or describes a tile."""
@@ -157,10 +153,6 @@ class LoadedProjector:
         columns = mtmd.mtmd_image_tokens_get_decoder_pos(tile, 0, rows - 1).x + 1 if has_grid else 0
         return {"rows": rows, "columns": columns, "is_causal": not mtmd.mtmd_decode_use_non_causal(self._context, chunk)}
 
-    def _gpu_for(self, weight_bytes: int) -> devices.Device | None:
-        best = devices.choose(devices.devices_of(self._library), "auto")
-        return best if best.kind != devices.CPU and best.free_bytes >= weight_bytes + GPU_HEADROOM_BYTES else None
-
     def _model_without_weights(self, path: str) -> int:
         """Open the text model from its metadata. Unlike with `vocab_only`, mtmd can then check the width of a row."""
         calls = self._library.calls
@@ -174,6 +166,7 @@ class LoadedProjector:
         params, no_devices, leave_blank = calls.llama_model_default_params(), (P * 1)(), OnWeights(lambda *_: None)
         params.no_alloc, params.load_mode, params.n_gpu_layers = True, NO_MMAP, 0
         params.devices, params.use_extra_bufts = C.addressof(no_devices), False
+        params.load_mtp = True  # Without a file, llama.cpp aborts on a tensor that it is told to skip.
         with collect_errors() as errors:
             metadata = calls.gguf_init_from_file(os.fsencode(path), GgufSettings(True, None))
             model: int | None = metadata and calls.llama_model_init_from_user(metadata, leave_blank, None, params)

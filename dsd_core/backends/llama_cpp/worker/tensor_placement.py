@@ -7,7 +7,7 @@ They are loaded into a buffer of our own, whose pages are released at once. Rele
 import ctypes as C
 import mmap
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from dsd_core.backends.llama_cpp.native.library import OnProgress
@@ -47,6 +47,9 @@ class TensorPlacement:
         self._fields = fields
         self._holes: list[mmap.mmap] = []
         self._referenced: list[Any] = []
+        self._percent = 0
+        self.on_progress: Callable[[int], None] = lambda percent: None
+        """Is called whenever another percent of the weights has been loaded."""
 
     def apply(self, params: Any) -> None:
         """Fill in the devices, the layer split and the buffer overrides of a llama_model_params."""
@@ -61,7 +64,7 @@ class TensorPlacement:
             params.lazy_mode = LAZY_MODE_ON
         if overrides := self._overrides():
             params.tensor_buft_overrides = self._pointer((_Override * (len(overrides) + 1))(*overrides))
-        params.progress_callback = self._pointer(OnProgress(self._release_holes))
+        params.progress_callback = self._pointer(OnProgress(self._on_tensor))
 
     def _overrides(self) -> list[_Override]:
         overrides = []
@@ -103,9 +106,12 @@ class TensorPlacement:
             return None
         return self._calls.ggml_backend_cpu_buffer_from_ptr(_address(self._holes[-1]), nbytes)
 
-    def _release_holes(self, progress: float, _: None) -> bool:
+    def _on_tensor(self, progress: float, _: None) -> bool:
         for block in self._holes:
             release_pages(_address(block), len(block))
+        if (percent := int(100 * progress)) > self._percent:
+            self._percent = percent
+            self.on_progress(percent)
         return True
 
     def _pointer(self, value: Any) -> C.c_void_p:

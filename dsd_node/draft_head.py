@@ -57,7 +57,7 @@ def load_with_head(
         if is_named or isinstance(error, InvalidSpan):
             raise
         log.warning("serving without the draft head: %s", error)
-    return load(plan, layers)
+    return load(plan.expecting_head(None) if plan.with_head else plan, layers)
 
 
 def _load_both(load: Callable[[ServingPlan, range], Result], plan: ServingPlan, layers: range) -> Result:

@@ -33,6 +33,7 @@ from dsd_core.model.interface import Span
 from dsd_core.model_settings import ModelSettings
 from dsd_core.network import private_file
 from dsd_core.network.private_json import read_json, write_json
+from dsd_core.pipelines.memory.memory_plan import CACHE_STEP
 from dsd_core.pipelines.needs import SwarmModel, ordered_model
 from dsd_core.pipelines.switch.stored import MAX_STORED_MODELS, StoredSpan
 from dsd_core.retention.in_use import FileClaim, LastServed, files_of
@@ -141,6 +142,8 @@ class _Entry:
     span_files: list[str]
     source_stamps: dict[str, str]
     """The `file_stamp` of each of the model's own files, by its path."""
+    context_before_upgrade: int | None = None
+    """The span's context under 0.9.0 or earlier, until a shorter one has been announced, and then 0. Those write none."""
 
     def is_intact(self) -> bool:
         with suppress(DsdError):
@@ -196,12 +199,28 @@ def _write_stored_span(data_dir: Path, plan: ServingPlan, loaded: Span, context_
     files = shape.with_settings(ModelSettings())  # A model is listed only with its latest settings.
     earlier = ((entry, without_settings(ordered_model(entry.span.model))) for entry in _read_entries(data_dir))
     others = [entry for entry, model in earlier if not is_same_model(model, files)]
+    before_upgrade = _announce_shorter_context(data_dir, span)
     try:
         stamps = {os.path.abspath(path): file_stamp(path) for path in source_files(source)}
-        entries = [_Entry(span, source.weights_id, span_files, stamps), *others][:MAX_STORED_MODELS]
+        entries = [_Entry(span, source.weights_id, span_files, stamps, before_upgrade), *others][:MAX_STORED_MODELS]
         write_json(data_dir / SPANS_FILE, {"version": 1, "spans": [_to_json(entry) for entry in entries]})
     except DsdError as error:
         log.warning("%s", error)
+
+
+def _announce_shorter_context(data_dir: Path, span: StoredSpan) -> int:
+    """Warn once if a span has less context than before the upgrade. Return its `_Entry.context_before_upgrade`."""
+    last = next((entry for entry in _read_entries(data_dir) if is_same_model(entry.span.model, span.model)), None)
+    if last is None:
+        return 0
+    before = last.span.context_tokens if last.context_before_upgrade is None else last.context_before_upgrade
+    if span.context_tokens >= before - CACHE_STEP:
+        return before
+    log.warning(
+        "this machine now has a context of %s tokens, and had %s before the upgrade; to restore it, pass --context-length %d",
+        f"{span.context_tokens:,}", f"{before:,}", before,
+    )  # fmt: skip
+    return 0
 
 
 def _to_json(entry: _Entry) -> dict[str, object]:

@@ -114,7 +114,7 @@ class SpanLoader:
 
     async def _load_unless_moved(self, mover: Mover) -> Span | None:
         layers = self._current.layers
-        loading = asyncio.create_task(self._load_now(self._current.plan, layers))
+        loading = asyncio.create_task(self._load_now(mover.plan_to_load, layers))
         moving = asyncio.create_task(mover.next_move())
         try:
             await asyncio.wait([loading, moving], return_when=asyncio.FIRST_COMPLETED)

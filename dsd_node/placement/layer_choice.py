@@ -70,6 +70,10 @@ class LayerChoice:
         return {record.peer for record in records if record.is_paused} | self._gossiper.expelled
 
     @property
+    def has_distant_peers(self) -> bool:
+        return bool(self._traffic and self._traffic.row_seconds)
+
+    @property
     def records(self) -> list[PeerRecord]:
         """The records of all live members except this node."""
         return [record for record in self.all_records if record.peer != self.peer]

@@ -79,6 +79,11 @@ class Mover:
     def plan(self) -> ServingPlan:
         return self._current.plan
 
+    @property
+    def plan_to_load(self) -> ServingPlan:
+        """The plan for the links that the node has now."""
+        return self.plan.across_homes() if self.plan.with_head and self._choice.has_distant_peers else self.plan
+
     def _forget_plan(self) -> None:
         """Forget all that was learnt about placing an earlier plan."""
         self._rebalancer = self.plan.rebalancer(self._choice.peer)

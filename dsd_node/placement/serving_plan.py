@@ -109,6 +109,10 @@ class ServingPlan:
         runtime = with_workload(self.runtime, replace(self.planner.workload, has_head=with_head is not None))
         return replace(self, runtime=runtime, with_head=with_head)
 
+    def across_homes(self) -> "ServingPlan":
+        """Return the plan for a swarm that has distant members. Only the draft model's memory differs."""
+        return replace(self, runtime=with_workload(self.runtime, replace(self.planner.workload, is_distant=True)))
+
     def fits(self, span: range) -> bool:
         """Return whether the node can serve `span` in any way."""
         return self.planner.fits(span)

@@ -9,6 +9,7 @@ from dataclasses import replace
 
 from dsd_core.backends.find import by_precedence, find_pinned, find_wanted, with_settings
 from dsd_core.backends.shared_models import PeerModels, root_of, served_as
+from dsd_core.backends.siblings import AUTO
 from dsd_core.cli.events import Events
 from dsd_core.errors import ModelNotFound
 from dsd_core.membership.ids import PeerId
@@ -144,7 +145,11 @@ class WeightSharing:
         left = plan.summary(span)["drafter_bytes"]
         lacking, layout = 0 if left else plan.drafter_bytes, plan.layout_of(span)
         loan = str(plan.sizing.options.drafter_loan) if layout and layout.cache_beside_drafter else ""
-        self.drafter.follow(Request(plan.source, choice, device, lacking, left, loan) if choice else None)
+        is_left_to_head = lacking > 0 and choice == AUTO and plan.with_head is not None  # That is worth no warning.
+        if not choice or is_left_to_head:
+            self.drafter.follow(None)
+        else:
+            self.drafter.follow(Request(plan.source, choice, device, lacking, left, loan))
 
     def pause(self) -> None:
         """Stop following the served model. Its weights stay on offer, since the peers that take over may need them."""

@@ -2,7 +2,7 @@
 
 import pytest
 
-from benchmarks.placement import absences, clubs, distant_homes, homes, returning, settling, staying
+from benchmarks.placement import absences, by_hand, clubs, distant_homes, homes, returning, settling, staying
 from tests.faults.home.machines import MEMORY_GIB, MODEL
 from tests.scale import count
 
@@ -56,3 +56,10 @@ async def test_clubs_benchmark_reports_the_flow_and_the_repair(capsys):
     output = capsys.readouterr().out
     assert "0 of 4" in output
     assert "4 stages" in output
+
+
+async def test_by_hand_benchmark_reports_each_cell_and_the_goals(capsys):
+    await by_hand.main(["--models", "qwen3.6-35b", "--homes", "16+12"])
+    output = capsys.readouterr().out
+    assert " H; " in output.splitlines()[2]
+    assert "cells with 65,536 tokens: 1 of the 1 " in output

@@ -65,7 +65,9 @@ class Workload:
     is_drafter_named: bool = False
     """Whether the user has asked for this draft model. It then keeps its gain beside a head."""
     has_head: bool = False
-    """Whether the model has a draft head, on this stage or another. A draft model then gets only spare memory."""
+    """Whether the model has a draft head, on this stage or another. On a LAN, a draft model then gets only spare memory."""
+    is_distant: bool = False
+    """Whether the swarm has members in other homes. There a draft model keeps the pipeline full, which a head cannot."""
     kept_context: int = 0
     """The tokens that a span keeps beside a head if they fit, whatever time they cost. The head's gain pays for that."""
 
@@ -89,7 +91,7 @@ class MemoryPlanner:
         return MemoryPlanner(self.parts, self.hardware, replace(self.workload, context_length=context_length))
 
     def keeping(self, context: int) -> "MemoryPlanner":
-        """Return a planner whose workload has that `kept_context`."""
+        """Return a planner whose workload has that `kept_context`. It shares this one's sums over the layers."""
         planner = copy(self)
         planner.workload = replace(self.workload, kept_context=context)
         return planner
@@ -224,8 +226,10 @@ class MemoryPlanner:
         longer = self._packer.fastest(layout.span, hardware, replace(demand, pass_rows=min(demand.pass_rows, PASS_ROWS)))
         if longer is None or bool(longer.gpus) != bool(layout.gpus):
             return layout
-        if longer.cpu_layers and not layout.cpu_layers and len(layout.span) < self.num_layers:
-            return layout  # The split does better by moving that layer, or finds that the other stages lack the context too.
+        # A stage does better to give a layer away. A mixture's layer only seems cheap on the CPU, which attends slowly.
+        may_use_cpu = layout.cpu_layers or (len(layout.span) == self.num_layers and self.parts.active_share == 1)
+        if longer.cpu_layers and not may_use_cpu:
+            return layout
         longer = self._with_upload_passes(longer, hardware)
         return longer if longer.layer_units <= limit else layout
 
@@ -255,34 +259,40 @@ class MemoryPlanner:
     def _beside_drafter(self, alone: MemoryLayout) -> MemoryLayout | None:
         """Return the layout that leaves memory for the draft model, or None if that is not worth it. `alone` leaves none."""
         workload = self.workload
-        is_spare = workload.has_head and not workload.is_drafter_named
-        may_spill = workload.drafter_may_spill and not is_spare
-        if alone.spills and not may_spill:
+        is_beside_head = workload.has_head and not workload.is_drafter_named
+        if is_beside_head and not workload.is_distant:
+            return None if alone.spills else self._in_spare_memory(alone, AGENT_CONTEXT)
+        if alone.spills and not workload.drafter_may_spill:
             return None
-        shared = self._making_room(alone, is_spare=is_spare)
-        if shared and (may_spill or not shared.spills):
+        if shared := self._in_spare_memory(alone, TARGET_CONTEXT if workload.drafter_gives_way else AGENT_CONTEXT):
             return shared
-        return self._lending(alone) if workload.drafter_gives_way and not is_spare else None
+        shared = self._making_room(alone, objective.SURPLUS_SLOWDOWN if is_beside_head else objective.DRAFTER_GAIN)
+        if shared and (workload.drafter_may_spill or not shared.spills):
+            return shared
+        return self._lending(alone) if workload.drafter_gives_way else None
 
-    def _making_room(self, alone: MemoryLayout, *, is_spare: bool) -> MemoryLayout | None:
-        """Lay out a span in the memory that the draft model leaves. Return None if that costs too much time or context.
+    def _in_spare_memory(self, alone: MemoryLayout, context: int) -> MemoryLayout | None:
+        """Put the draft model into memory that `context` tokens leave, without slowing the span. None if there is none."""
+        rest, demand = self.hardware.without(self.workload.drafter_bytes), self._demand(alone, context)
+        beside = self._packer.like(alone, rest, replace(demand, tokens=max(demand.tokens, self._least.tokens)))
+        if beside is None or beside.layer_units > alone.layer_units:
+            return None
+        return self._sharing(self._with_all_memory(beside, rest), alone)
 
-        With `is_spare`, it may take only the KV cache beyond AGENT_CONTEXT.
-        """
-        workload, rest = self.workload, self.hardware.without(self.workload.drafter_bytes)
-        beside, gain = self._fill(alone.span, rest), 1.0 if is_spare else objective.DRAFTER_GAIN
-        if beside is None or beside.layer_units > gain * alone.layer_units:
-            return None
-        if is_spare and self.context_tokens(beside) < min(workload.max_context, AGENT_CONTEXT):
-            return None
+    def _making_room(self, alone: MemoryLayout, gain: float) -> MemoryLayout | None:
+        """Lay out a span in the memory that the draft model leaves. Return None if that slows it by more than `gain`."""
+        beside = self._fill(alone.span, self.hardware.without(self.workload.drafter_bytes))
+        return self._sharing(beside, alone) if beside and beside.layer_units <= gain * alone.layer_units else None
+
+    def _sharing(self, beside: MemoryLayout, alone: MemoryLayout) -> MemoryLayout | None:
+        """Give a draft model the memory that `beside` leaves. If it can give way, the span keeps the context of `alone`."""
+        workload, context = self.workload, self.context_tokens(alone)
         if workload.drafter_gives_way and self.context_tokens(beside) < workload.max_context:
-            shared = self._lending(self._with_all_memory(beside, self.hardware))
-        else:
-            shared = self._with_drafter(beside, workload.drafter_bytes)
-        least = self.context_tokens(alone)
-        if not workload.drafter_spares_context:
-            least = objective.context_level(least) * workload.drafter_gives_way
-        return shared if shared and self.context_tokens(shared) >= least else None
+            grown = self._with_all_memory(beside, self.hardware)
+            return self._lending(grown if self.context_tokens(grown) > context else alone)
+        if workload.drafter_spares_context and self.context_tokens(beside) < context:
+            return None
+        return self._with_drafter(beside, workload.drafter_bytes)
 
     def _with_drafter(self, layout: MemoryLayout, least: int) -> MemoryLayout:
         """Reserve the `least` bytes that a layout leaves to a draft model, or more if that costs the layout nothing."""

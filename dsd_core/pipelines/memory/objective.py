@@ -14,7 +14,8 @@ HEAD_GAIN = 1.5
 """The factor by which a draft head counts as shortening the time per token. It is between the measured gains of a mixture of
 experts and of a dense model."""
 DRAFTER_GAIN = 1.3
-"""The same for a draft model. Beside a head it counts for nothing, since the head drafts faster on a LAN."""
+"""The same for a draft model. Beside a head it counts for nothing, since the head drafts faster on a LAN.
+Between homes it may then take SURPLUS_SLOWDOWN."""
 
 TARGET_CONTEXT = 32_768
 """The tokens of one request that a node aims at first. A coding agent's first prompt alone has up to half as many."""

@@ -24,10 +24,12 @@ class StagePlanner:
     """Plans the spans of one model on one machine. `head_parts` are the model's parts with its draft head, if it has one."""
 
     def __init__(self, parts: ModelParts, hardware: Hardware, workload: Workload, head_parts: ModelParts | None = None) -> None:
-        self.parts, self.hardware = parts, hardware
-        self.workload = workload = replace(workload, has_head=head_parts is not None)
-        self._plain = MemoryPlanner(parts, hardware, workload)
-        self._with_head = MemoryPlanner(head_parts, hardware, workload) if head_parts else None
+        self.parts, self.head_parts, self.hardware = parts, head_parts, hardware
+        self.workload = replace(workload, has_head=head_parts is not None)
+        self._plain = MemoryPlanner(parts, hardware, self.workload)
+        self._with_head = MemoryPlanner(head_parts, hardware, self.workload) if head_parts else None
+        self._headless = MemoryPlanner(parts, hardware, replace(workload, has_head=False))
+        """For a last span without the head. Earlier stages cannot know of that, and always expect the head."""
         self._num_layers = len(parts.layers)
         self._plans: dict[range, StagePlan | None] = {}
 
@@ -35,7 +37,7 @@ class StagePlanner:
         """Return what the machine loads for `span`, or None if it cannot serve it."""
         if span not in self._plans:
             with_head = self.head_planner(span)
-            planner = with_head or self._plain
+            planner = with_head or (self._headless if span.stop == self._num_layers else self._plain)
             layout = planner.layout(span)
             self._plans[span] = layout and StagePlan(layout, planner.context_tokens(layout), has_head=with_head is not None)
         return self._plans[span]

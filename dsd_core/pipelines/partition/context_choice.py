@@ -5,10 +5,11 @@ can move does, and otherwise the rule of 0.9.0 and earlier.
 """
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import numpy as np
 
+from dsd_core.activations.choice import USUAL_LAN_ROUND_TRIP
 from dsd_core.pipelines.memory.objective import (
     AGENT_CONTEXT,
     AGENT_SLOWDOWN,
@@ -18,13 +19,17 @@ from dsd_core.pipelines.memory.objective import (
 )
 from dsd_core.pipelines.memory.tiers import layer_units, span_tables
 from dsd_core.pipelines.partition.members import SpanHolder
-from dsd_core.pipelines.partition.splits import Bounds, Split, SplitSearch
+from dsd_core.pipelines.partition.splits import STAGE_SECONDS, Bounds, Split, SplitSearch
 
 DOUBLING_SLOWDOWN = 1.25
-"""How much slower a split may be for twice the context, up to TARGET_SLOWDOWN in all."""
+"""How much slower a split may be for twice the context below TARGET_CONTEXT, up to TARGET_SLOWDOWN in all."""
 MIN_TOKEN_SECONDS = 0.01
-"""The price of a needed context is a share of at least this time per token, which the hosts alone take. Otherwise a fast
-mixture would not pay one hop on a LAN for any context."""
+"""These shares are of at least this time per token. Otherwise a fast mixture would not pay one hop on a LAN for any context."""
+LAN_HOP_SECONDS = 1.1 * (STAGE_SECONDS + USUAL_LAN_ROUND_TRIP)
+"""The same for AGENT_CONTEXT: a hop is always worth it, since the hosts' work on a token takes five times as long."""
+PRICE_MARGIN = 1.08
+"""The factor by which the price of a serving split's context may exceed its worth. Without it, noise around that price would
+trade context for speed and back."""
 MIN_CONTEXT_GAIN = 1.5
 """Nodes move for a longer context if it reaches TARGET_CONTEXT or AGENT_CONTEXT, or else is longer by this factor."""
 CONTEXT_SLACK = 1.1
@@ -35,8 +40,8 @@ RELEASED_SURPLUS_SLOWDOWN, RELEASED_EVEN_SLOWDOWN = 1.05, 1.15
 
 
 def follows_objective(members: Sequence[SpanHolder]) -> bool:
-    """Return whether all members that can move split by the objective. Earlier releases value other contexts."""
-    return all(each.profile and each.profile.valued_context == AGENT_CONTEXT for each in members if each.reach)
+    """Return whether all members split by the objective, or have fixed layers. Earlier releases value other contexts."""
+    return all(each.profile.valued_context == AGENT_CONTEXT if each.profile else not each.reach for each in members)
 
 
 def target_context(members: Sequence[SpanHolder], wanted: int = TARGET_CONTEXT) -> float:
@@ -44,11 +49,6 @@ def target_context(members: Sequence[SpanHolder], wanted: int = TARGET_CONTEXT) 
     profiles = (each.profile for each in members if each.profile)
     points = (point for profile in profiles for point in (*profile.first, *profile.middle, *profile.last))
     return min(wanted, max((point.context for point in points), default=math.inf))
-
-
-def context_choice(search: SplitSearch, members: Sequence[SpanHolder]) -> "ContextChoice":
-    """Return the rule that all of `members` follow. Each of them that can move must have a profile."""
-    return (ContextChoice if follows_objective(members) else ReleasedContextChoice)(search, members)
 
 
 class ContextChoice:
@@ -61,15 +61,21 @@ class ContextChoice:
 
     def ideal(self, members: Sequence[SpanHolder], best: Split, *, in_order: bool = False) -> Split:
         """Return the split to aim for if moving were free. `best` is the fastest."""
-        needed = self._for_target(members, best, in_order=in_order)
+        needed = self.for_target(members, best, in_order=in_order)
         for_agents = self._search.fastest(members, Bounds(self._agent_context), in_order=in_order)
-        if for_agents and for_agents.seconds <= slowed(needed, AGENT_SLOWDOWN):
+        if for_agents and for_agents.seconds <= _agent_seconds(needed, for_agents):
             needed = for_agents
         # A surplus is worth no further machine, which could stop the model.
         stages = [each for each in members if each.peer in needed.spans]
-        limit = SURPLUS_SLOWDOWN * needed.seconds
-        longest = self._longest(stages, needed, limit, in_order=in_order)
-        return self._evened(stages, longest, limit, in_order=in_order)
+        longest = self._longest(stages, needed, lambda split: _surplus_seconds(needed, split), in_order=in_order)
+        return self._evened(stages, longest, SURPLUS_SLOWDOWN * needed.seconds, in_order=in_order)
+
+    def for_target(self, members: Sequence[SpanHolder], best: Split, *, in_order: bool = False) -> Split:
+        """Return the fastest split with the target context if that is worth its time, or else the best of the shorter."""
+        split = self._search.fastest(members, Bounds(self.target), in_order=in_order)
+        if split and split.seconds <= TARGET_SLOWDOWN * best.seconds:
+            return split
+        return self._best_value(members, best, in_order=in_order)
 
     def needed_context(self, members: Sequence[SpanHolder], ideal: Split) -> float:
         """Return the context that a split must have to stand in for `ideal`."""
@@ -80,46 +86,47 @@ class ContextChoice:
         """Return as much of a split's context as other cuts between its stages must keep."""
         return self._agent_context if split.context >= self._agent_context else min(split.context, self.target)
 
-    def fair_seconds(self, members: Sequence[SpanHolder], split: Split, best: Split) -> float:
-        """Return the time per token that the context of `split` is worth, given the fastest split."""
-        doublings = math.log2(self._valued_context(members, split) / self._valued_context(members, best))
-        return slowed(best, min(TARGET_SLOWDOWN, math.pow(DOUBLING_SLOWDOWN, doublings)))
+    def fair_seconds(self, members: Sequence[SpanHolder], present: Split, best: Split) -> float:
+        """Return the time per token that the context of a serving split is worth. `best` is the fastest split."""
+        needed = self._search.fastest(members, Bounds(self.target)) if present.context >= self.target else None
+        if needed is None or needed.seconds > PRICE_MARGIN * _slowed(best, TARGET_SLOWDOWN):
+            return self._doubled_seconds(members, present, best)
+        if present.context >= self._agent_context:
+            for_agents = self._search.fastest(members, Bounds(self._agent_context))
+            if for_agents and for_agents.seconds <= PRICE_MARGIN * _agent_seconds(needed, for_agents):
+                needed = for_agents
+        return _surplus_seconds(needed, present)
 
-    def kept_contexts(self, members: Sequence[SpanHolder], best: Split, ideal: Split) -> list[tuple[float, float]]:
-        """Return contexts that a serving split keeps, each with the most time per token for which it would be chosen."""
-        for_target = self._for_target(members, best, in_order=False)
-        kept = [(self.target, TARGET_SLOWDOWN * best.seconds)] * (best.context < self.target)
-        return [*kept, (self._agent_context, slowed(for_target, AGENT_SLOWDOWN))] if best.context < self._agent_context else []
+    def lasting_context(self, members: Sequence[SpanHolder], best: Split, ideal: Split) -> float | None:
+        """Return a context for which a serving split may take TARGET_SLOWDOWN although `fair_seconds` is less, if any."""
+        return None
+
+    def _doubled_seconds(self, members: Sequence[SpanHolder], split: Split, best: Split) -> float:
+        doublings = math.log2(self._valued_context(members, split) / self._valued_context(members, best))
+        return _slowed(best, min(TARGET_SLOWDOWN, math.pow(DOUBLING_SLOWDOWN, doublings)))
 
     def _valued_context(self, members: Sequence[SpanHolder], split: Split) -> float:
         """Return as much of a split's context as is priced by its doublings."""
         return max(1, min(TARGET_CONTEXT, split.context))
-
-    def _for_target(self, members: Sequence[SpanHolder], best: Split, *, in_order: bool) -> Split:
-        """Return the fastest split with the target context if that is worth its time, or else the best of the shorter."""
-        split = self._search.fastest(members, Bounds(self.target), in_order=in_order)
-        if split and split.seconds <= TARGET_SLOWDOWN * best.seconds:
-            return split
-        return self._best_value(members, best, in_order=in_order)
 
     def _best_value(self, members: Sequence[SpanHolder], best: Split, *, in_order: bool) -> Split:
         """Return the split whose time is lowest for its context. `best` is the fastest."""
         splits = [best]
         while (context := splits[-1].context) == self._valued_context(members, splits[-1]):
             longer = self._search.fastest(members, Bounds(CONTEXT_SLACK * context + 1), in_order=in_order)
-            if longer is None or longer.seconds > slowed(best, TARGET_SLOWDOWN):
+            if longer is None or longer.seconds > _slowed(best, TARGET_SLOWDOWN):
                 break
             splits.append(longer)
-        return min(splits, key=lambda split: split.seconds / self.fair_seconds(members, split, best))
+        return min(splits, key=lambda split: split.seconds / self._doubled_seconds(members, split, best))
 
-    def _longest(self, members: Sequence[SpanHolder], split: Split, limit: float, *, in_order: bool) -> Split:
-        """Return the split with the longest context that takes at most `limit` seconds per token, or else `split`."""
-        contexts = np.unique([span_tables(each.profile, self._search.num_layers)[1] for each in members])
+    def _longest(self, stages: Sequence[SpanHolder], split: Split, limit: Callable[[Split], float], *, in_order: bool) -> Split:
+        """Return the split with the longest context that takes at most its `limit` of seconds per token, or else `split`."""
+        contexts = np.unique([span_tables(each.profile, self._search.num_layers)[1] for each in stages])
         longer = contexts[contexts > split.context]
         while longer.size:
             tried = longer[longer.size // 2]
-            found = self._search.fastest(members, Bounds(tried), in_order=in_order)
-            if found and found.seconds <= limit:
+            found = self._search.fastest(stages, Bounds(tried), in_order=in_order)
+            if found and found.seconds <= limit(found):
                 split, longer = found, longer[longer > found.context]
             else:
                 longer = longer[longer < tried]
@@ -143,8 +150,8 @@ class ReleasedContextChoice(ContextChoice):
 
     def ideal(self, members: Sequence[SpanHolder], best: Split, *, in_order: bool = False) -> Split:
         bargain = self._best_value(members, best, in_order=in_order)
-        limit = min(RELEASED_SURPLUS_SLOWDOWN * bargain.seconds, slowed(best, TARGET_SLOWDOWN))
-        longest = self._longest(members, bargain, limit, in_order=in_order)
+        limit = min(RELEASED_SURPLUS_SLOWDOWN * bargain.seconds, _slowed(best, TARGET_SLOWDOWN))
+        longest = self._longest(members, bargain, lambda _: limit, in_order=in_order)
         stages = [each for each in members if each.peer in longest.spans]
         even = self._evened(stages, longest, RELEASED_EVEN_SLOWDOWN * bargain.seconds, in_order=in_order)
         return self._reaching_target(members, even, best, in_order=in_order)
@@ -152,8 +159,11 @@ class ReleasedContextChoice(ContextChoice):
     def needed_context(self, members: Sequence[SpanHolder], ideal: Split) -> float:
         return self._enough(members, ideal) if ideal.context >= self.target else ideal.context / MIN_CONTEXT_GAIN
 
-    def kept_contexts(self, members: Sequence[SpanHolder], best: Split, ideal: Split) -> list[tuple[float, float]]:
-        return [(self._enough(members, ideal), TARGET_SLOWDOWN * best.seconds)] if best.context < self.target else []
+    def fair_seconds(self, members: Sequence[SpanHolder], present: Split, best: Split) -> float:
+        return self._doubled_seconds(members, present, best)
+
+    def lasting_context(self, members: Sequence[SpanHolder], best: Split, ideal: Split) -> float | None:
+        return self._enough(members, ideal) if best.context < self.target else None
 
     def firm_context(self, split: Split) -> float:
         return min(split.context, self.target)
@@ -175,5 +185,17 @@ class ReleasedContextChoice(ContextChoice):
         return max(1, min(valued, split.context))
 
 
-def slowed(split: Split, factor: float) -> float:
+def _agent_seconds(shorter: Split, split: Split) -> float:
+    """Return the time per token that AGENT_CONTEXT is worth in `split`, given the fastest split with a `shorter` context."""
+    hop = LAN_HOP_SECONDS if len(split.spans) > len(shorter.spans) else 0.0
+    return max(AGENT_SLOWDOWN * shorter.seconds, shorter.seconds + hop)
+
+
+def _surplus_seconds(needed: Split, split: Split) -> float:
+    """Return the time per token that the further context of `split` is worth. The whole allowance must double it."""
+    doublings = math.log2(split.context / needed.context) if split.context > needed.context else 0.0
+    return needed.seconds * math.pow(SURPLUS_SLOWDOWN, min(1.0, doublings))
+
+
+def _slowed(split: Split, factor: float) -> float:
     return split.seconds + (factor - 1) * max(split.seconds, MIN_TOKEN_SECONDS)

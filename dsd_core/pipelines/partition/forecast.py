@@ -7,7 +7,7 @@ from dsd_core.pipelines.memory.hardware import Hardware
 from dsd_core.pipelines.memory.model_parts import ModelParts
 from dsd_core.pipelines.memory.objective import DRAFTER_GAIN, HEAD_GAIN
 from dsd_core.pipelines.memory.stage_plan import StagePlan, StagePlanner
-from dsd_core.pipelines.partition.members import SpanHolder, Speed
+from dsd_core.pipelines.partition.members import SpanHolder, Speed, without_speed_noise
 from dsd_core.pipelines.partition.split_choice import SplitChoice
 
 LAN_ROUND_TRIP_SECONDS = 0.001
@@ -19,7 +19,9 @@ class Machine:
     planner: StagePlanner
     speed: Speed
     gpu: str = ""
-    """The name of its GPUs. Machines of one name and speed split evenly."""
+    """The name of its GPUs. Machines of one name count as equal, and split evenly."""
+    span: range = range(0)
+    """The layers that it serves already, if any. It keeps them unless a move would pay."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,14 +69,14 @@ def nominal_speed(parts: ModelParts, hardware: Hardware, head_layers: float) -> 
 
 
 def forecast(machines: Sequence[Machine], round_trip: float = LAN_ROUND_TRIP_SECONDS) -> Forecast | None:
-    """Return the fastest pipeline of machines that start together, or None if they cannot hold the model."""
+    """Return the fastest pipeline of the machines, or None if they cannot hold the model."""
     parts, by_name = machines[0].planner.parts, {machine.name: machine for machine in machines}
     links = dict.fromkeys(by_name, round_trip)
     members = []
     for name, machine in by_name.items():
-        member = SpanHolder(name, range(0), machine.speed, machine.planner.reach, is_serving=False, round_trips=links)
+        member = SpanHolder(name, machine.span, machine.speed, machine.planner.reach, bool(machine.span), round_trips=links)
         members.append(replace(member, profile=machine.planner.profile, gpu=machine.gpu))
-    if (split := SplitChoice(len(parts.layers), parts.refused).choose(members)) is None:
+    if (split := SplitChoice(len(parts.layers), parts.refused).choose(without_speed_noise(members))) is None:
         return None
     stages, seconds = [], 0.0
     for name, span in split.spans.items():

@@ -14,12 +14,12 @@ The result depends only on the members' records, so all nodes find the same.
 from collections.abc import Sequence, Set
 from functools import lru_cache
 
-from dsd_core.pipelines.memory.objective import HEAD_GAIN, context_kept_by_head
+from dsd_core.pipelines.memory.objective import HEAD_GAIN, TARGET_SLOWDOWN, context_kept_by_head
 from dsd_core.pipelines.partition.context_choice import (
     CONTEXT_SLACK,
     MIN_CONTEXT_GAIN,
     ContextChoice,
-    context_choice,
+    ReleasedContextChoice,
     follows_objective,
 )
 from dsd_core.pipelines.partition.flow import Connections
@@ -53,14 +53,19 @@ class SplitChoice:
 
     def choose(self, members: Sequence[SpanHolder], *, balances: bool = False) -> Split | None:
         """Return the split to aim for, or None if there is none. With `balances`, throughput counts too."""
+        if not follows_objective(members):
+            return self._choose(members, ReleasedContextChoice, balances=balances)
+        with_head = SplitChoice(self._num_layers, self._search.refused, needs_head=True)
+        choice = with_head if self._is_head_worth_it(members, with_head._search) else self
+        return choice._choose(members, ContextChoice, balances=balances)
+
+    def _choose(self, members: Sequence[SpanHolder], rule: type[ContextChoice], *, balances: bool) -> Split | None:
         best = self._search.fastest(members)
         if best is None:
             return None
-        if not self._search.needs_head and self._is_head_worth_it(members, best):
-            return SplitChoice(self._num_layers, self._search.refused, needs_head=True).choose(members, balances=balances)
         # Nodes of the earliest releases split by speed alone, and would not take their part of another split.
         weighs_context = all(each.profile for each in members if each.reach)
-        contexts = context_choice(self._search, members)
+        contexts = rule(self._search, members)
         ideal = contexts.ideal(members, best) if weighs_context else best
         needed = Bounds(contexts.needed_context(members, ideal) if weighs_context else 1 / MIN_CONTEXT_GAIN)
 
@@ -68,17 +73,16 @@ class SplitChoice:
         pinned = [each.pinned(each.span) for each in members]
         present = self._search.fastest(pinned, needed)
         if present and _best_case(present, best) <= max(limit, MIN_SPEEDUP * contexts.fair_seconds(members, present, best)):
-            return self._balanced(members, present, limit / BALANCED_SLOWDOWN) if balances else present
-        # Without this hysteresis, noise around the price of a context would trade it for speed and back.
-        for context, seconds in contexts.kept_contexts(members, best, ideal) if weighs_context else ():
-            long = self._search.fastest(pinned, Bounds(max(context, needed.context)))
-            if long and _best_case(long, best) <= MIN_SPEEDUP * seconds:
-                return self._balanced(members, long, seconds) if balances else long
+            return self._balanced(members, present, contexts, limit / BALANCED_SLOWDOWN) if balances else present
+        lasting = contexts.lasting_context(members, best, ideal) if weighs_context else None
+        long = self._search.fastest(pinned, Bounds(lasting)) if lasting else None
+        if long and _best_case(long, best) <= MIN_SPEEDUP * TARGET_SLOWDOWN * best.seconds:
+            return self._balanced(members, long, contexts, TARGET_SLOWDOWN * best.seconds) if balances else long
 
         prices = [prices_of(each, best.seconds, self._num_layers) for each in members]
         split = self._search.fastest(members, needed, prices) or ideal
         if present and (spares := self._spares(members, present, split)):
-            return self.choose([each for each in members if each.peer not in spares], balances=balances)
+            return self._choose([each for each in members if each.peer not in spares], rule, balances=balances)
         bounds = Bounds()
         if weighs_context:
             split = self._with_best_cuts(members, split, contexts)
@@ -86,13 +90,13 @@ class SplitChoice:
             bounds = Bounds(min(context, split.context), AGREEMENT_SLACK * split.slowest_stage_seconds)
         return self._agreed(members, split, limit, bounds, prices)
 
-    def _is_head_worth_it(self, members: Sequence[SpanHolder], best: Split) -> bool:
-        """Return whether the splits that load no draft head are to be ruled out. `best` is the fastest of all."""
-        if not (follows_objective(members) and any(each.profile and each.profile.headless_lengths for each in members)):
+    def _is_head_worth_it(self, members: Sequence[SpanHolder], with_head: SplitSearch) -> bool:
+        """Return whether to rule out the splits that load no draft head, as the search `with_head` does."""
+        may_lack_head = any(each.profile and each.profile.headless_lengths for each in members)
+        if not may_lack_head or (best := self._search.fastest(members)) is None:
             return False
-        with_head = SplitSearch(self._num_layers, self._search.refused, needs_head=True)
-        ideal = ContextChoice(self._search, members).ideal(members, best)
-        bounds = Bounds(context_kept_by_head(ideal.context))
+        context = ContextChoice(self._search, members).for_target(members, best).context
+        bounds = Bounds(context_kept_by_head(context))
         fastest, drafting = self._search.fastest(members, bounds), with_head.fastest(members, bounds)
         if fastest is None or drafting is None:
             return False
@@ -112,11 +116,11 @@ class SplitChoice:
                 seconds += (error - 1) * each.speed.seconds(split.spans[each.peer], self._num_layers, each.profile)
         return further if CLEAR_SPEEDUP * seconds > present.seconds else set()
 
-    def _balanced(self, members: Sequence[SpanHolder], split: Split, limit: float) -> Split:
+    def _balanced(self, members: Sequence[SpanHolder], split: Split, contexts: ContextChoice, limit: float) -> Split:
         """Return cuts for the stages of `split` that carry more requests and a lone one as fast, or else `split`."""
         by_peer = {each.peer: each for each in members}
         stages = [by_peer[peer] for peer in split.spans]
-        context, even = context_choice(self._search, members).firm_context(split), split
+        context, even = contexts.firm_context(split), split
         while found := self._search.fastest(stages, Bounds(context, even.slowest_stage_seconds / 1.01), in_order=True):
             if found.seconds > max(split.seconds + STAGE_SECONDS, min(limit, BALANCED_SLOWDOWN * split.seconds)):
                 break

@@ -7,8 +7,9 @@ import pytest
 
 from dsd_core.membership.profile import MAX_POINTS
 from dsd_core.pipelines.memory.hardware import Gpu, Hardware
-from dsd_core.pipelines.memory.memory_plan import TARGET_CONTEXT, MemoryPlanner, Workload
+from dsd_core.pipelines.memory.memory_plan import MemoryPlanner, Workload
 from dsd_core.pipelines.memory.model_parts import Ends, LayerParts, ModelParts, ModelSize
+from dsd_core.pipelines.memory.objective import AGENT_CONTEXT, TARGET_CONTEXT, context_level
 from dsd_core.pipelines.memory.tiers import profile_of, span_tables
 from dsd_core.pipelines.partition.members import SpanHolder, Speed
 from dsd_core.pipelines.partition.own_speed import OwnSpeed
@@ -113,12 +114,19 @@ def test_of_equally_fast_splits_the_one_with_the_longest_context_is_taken():
     assert widths(home) == {"a": 32, "b": 16}
 
 
-@pytest.mark.parametrize(("slower", "reaches_target"), [(2.0, True), (4.0, True), (20.0, False)])
-def test_some_speed_is_given_up_for_the_target_context_but_not_much(slower, reaches_target):
-    fast, slow = replace(PC, memory=40_500), replace(PC, name="b", gpu="GTX", speed=GPU.scaled(slower))
+@pytest.mark.parametrize(
+    ("memory", "slower", "level", "fast_layers"),
+    [
+        (40_500, 2.0, AGENT_CONTEXT, 29),
+        (40_500, 4.0, AGENT_CONTEXT, 30),
+        (57_000, 4.0, TARGET_CONTEXT, 48),
+        (40_500, 20.0, 0, 39),  # One layer fewer than the most more than doubles the context, for 9 %.
+    ],
+)
+def test_some_speed_is_given_up_for_a_longer_context_but_not_much(memory, slower, level, fast_layers):
+    fast, slow = replace(PC, memory=memory), replace(PC, name="b", gpu="GTX", speed=GPU.scaled(slower))
     home = home_of(fast, slow, size=SIZE, apart=0)
-    assert (context(home) >= TARGET_CONTEXT) == reaches_target
-    assert widths(home)["a"] == (34 if reaches_target else 39)  # One layer more than doubles the context, for 9 %.
+    assert (context_level(context(home)), widths(home)["a"]) == (level, fast_layers)
 
 
 @pytest.mark.parametrize("apart", [0, 60], ids=["at once", "later"])
@@ -141,6 +149,27 @@ def test_a_speed_that_wavers_around_the_price_of_the_target_context_moves_no_lay
     assert (moves(home), context(home) >= TARGET_CONTEXT) == (0, True)
 
 
+def test_a_speed_that_wavers_around_the_price_of_an_agents_context_moves_no_layers():
+    slow = replace(PC, name="b", gpu="", speed=GPU.scaled(2.4))
+    home = home_of(replace(PC, memory=57_000), slow, size=SIZE, apart=0)
+    for slower in (3.4, 2.4) * 2:
+        lie(home, "b", speed=GPU.scaled(slower))
+        home.run_quickly(600)
+    assert (moves(home), context(home) >= AGENT_CONTEXT) == (0, True)
+
+
+def test_a_surplus_of_context_is_worth_no_further_machine():
+    fast = replace(PC, memory=66_000, speed=GPU.scaled(0.5))
+    home = home_of(fast, replace(fast, name="b"), size=SIZE, apart=0)
+    assert AGENT_CONTEXT <= context(home) < 80_000
+    assert widths(home) == {"a": 48, "b": 48}
+
+
+def test_the_spans_without_a_head_survive_the_wire():
+    found = replace(profile(PC), headless_lengths=frozenset({1, 8, 27, 255}))
+    assert profile_from_bytes(profile_to_bytes(found)) == found
+
+
 def test_a_further_pipeline_gives_up_half_of_the_target_context_for_throughput():
     home = Home(SIZE)
     home.place(replace(PC, name="first", memory=99_000, speed=GPU.scaled(0.1), is_fixed_to=range(48)), range(48))
@@ -153,7 +182,7 @@ def test_a_further_pipeline_gives_up_half_of_the_target_context_for_throughput()
 def test_a_peer_that_values_no_long_context_is_not_asked_to_split_for_one():
     fast = replace(PC, memory=60_000, speed=GPU.scaled(0.1))
     new = SpanHolder("a", range(0), fast.speed, reach_of(SIZE, fast.memory), False, None, False, {"b": 0.001}, profile(fast))
-    others = (replace(new, peer="b", profile=replace(new.profile, valued_context=tokens)) for tokens in (131_072, 0))
+    others = (replace(new, peer="b", profile=replace(new.profile, valued_context=tokens)) for tokens in (AGENT_CONTEXT, 0))
     assert [len(SplitChoice(48).choose([new, other]).spans) for other in others] == [2, 1]
 
 

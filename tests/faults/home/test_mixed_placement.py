@@ -10,10 +10,11 @@ from itertools import product
 import pytest
 
 from dsd_core.pipelines.memory.model_parts import ModelSize
+from dsd_core.pipelines.memory.objective import AGENT_CONTEXT
 from dsd_core.pipelines.partition.members import Speed
-from dsd_core.pipelines.partition.rebalancing import Decision
+from dsd_core.pipelines.partition.rebalancing import Decision, Rebalancer
 from testbed.processes import spawn
-from tests.core.pipelines.rounds import Computer, Home
+from tests.core.pipelines.rounds import Computer, Home, planner_of
 from tests.releases import RELEASES, environment, released
 
 pytestmark = pytest.mark.rotating
@@ -23,6 +24,7 @@ __all__ = ["released"]
 SIZE = ModelSize((1,) * 12)
 WITHOUT_TRAFFIC = "0d49802", "5111c3e3"
 WITHOUT_VALUED_CONTEXT = *WITHOUT_TRAFFIC, "60bcc9ec"
+BEFORE_OBJECTIVE, VALUED_BEFORE_OBJECTIVE = "51a1bf0e", 131_072
 DECIDER = """
 import dataclasses, pickle, sys
 try:
@@ -30,7 +32,8 @@ try:
         from benchmarks.placement.simulation import ModelSize, planner_of
     except ImportError:
         from tests.core.pipelines.rounds import ModelSize, planner_of
-    from dsd_core.pipelines.partition.members import SpanHolder as Member, Speed
+    from dsd_core.pipelines.memory.objective import AGENT_CONTEXT
+from dsd_core.pipelines.partition.members import SpanHolder as Member, Speed
     from dsd_core.pipelines.partition.rebalancing import Rebalancer
     resources = lambda *given: [planner_of(*given)]
 except ImportError:
@@ -86,8 +89,8 @@ def join(released):
         node = home.join(replace(computer, reports_traffic=not (is_old and released.name.startswith(WITHOUT_TRAFFIC))))
         if is_old:
             node.rebalancer = ReleasedRebalancer(process, computer, trusts_new_speeds=is_early)
-        if is_old and is_early:
-            node.record = replace(node.record, profile=replace(node.record.profile, valued_context=0))
+            valued = 0 if is_early else VALUED_BEFORE_OBJECTIVE
+            node.record = replace(node.record, profile=replace(node.record.profile, valued_context=valued))
 
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
     with spawn([sys.executable, "-s", "-c", DECIDER], stop=None, cwd=released, env=environment(released), **pipes) as process:
@@ -122,3 +125,24 @@ def test_an_old_and_a_new_node_agree_on_a_first_split_whatever_their_speed_tests
         home.run(200)
         assert home.unserved_rounds == 0, (old, lucky, apart)
         assert max(node.moves for node in home.nodes.values()) <= 1, (old, lucky, apart)
+
+
+@pytest.mark.parametrize("released", [BEFORE_OBJECTIVE], indirect=True)
+@pytest.mark.parametrize("seed", range(6))
+def test_a_swarm_settles_after_each_upgrade_from_the_rule_before_the_objective(join, seed):
+    """Memory limits the context here, so the two rules want different splits."""
+    draw, home = random.Random(seed), Home(SIZE, seed)
+    for number in range(2 + seed % 2):
+        speed = Speed(draw.choice((0.001, 0.002, 0.004)))
+        join(home, Computer(f"node{number}", draw.randint(8, 14), speed, gpu=str(number), kv_bytes=5e-6), is_old=True)
+        home.run(20)
+    for node in (None, *home.nodes.values()):
+        if node:
+            node.rebalancer = Rebalancer(node.computer.name, planner_of(SIZE, node.computer.memory), node.record.span)
+            node.record = replace(node.record, profile=replace(node.record.profile, valued_context=AGENT_CONTEXT))
+        moves = {name: each.moves for name, each in home.nodes.items()}
+        home.run_quickly(1000)
+        settled, home.unserved_rounds = home.changed_at, 0
+        home.run_quickly(4000)
+        assert (home.changed_at, home.unserved_rounds) == (settled, 0)
+        assert not node or all(each.moves <= moves[name] + 1 for name, each in home.nodes.items())

@@ -12,8 +12,7 @@ from dsd_core.gguf.format import TensorShape
 from dsd_core.gguf.local_file import LocalFile
 from dsd_core.gguf.weights import Weights
 from dsd_core.model.memory_options import MemoryOptions
-from dsd_core.pipelines.memory.head_room import HEADLESS_SHARE, SPARED_CONTEXT_SHARE, has_room
-from dsd_core.pipelines.memory.memory_plan import TARGET_CONTEXT
+from dsd_core.pipelines.memory.objective import TARGET_CONTEXT
 from dsd_core.pipelines.partition.members import SpanHolder, Speed
 from dsd_core.pipelines.partition.split_choice import SplitChoice
 from dsd_core.wire.profiles import profile_from_bytes, profile_to_bytes
@@ -88,40 +87,33 @@ def split_of(plans, lead=2.0):
     return SplitChoice(LAYERS).choose(members).spans
 
 
-def outcome(plans, head, lead=2.0):
-    """Return the context of that split, and whether its head fits."""
-    contexts, has_head = [], False
-    for peer, span in split_of(plans, lead).items():
-        plan = plans[int(peer)]
-        estimate = plan.estimate(span)
-        if span.stop == LAYERS:
-            with_head = replace(plan, runtime=plan.runtime.with_head(head)).estimate(span)
-            has_head = has_room(estimate, with_head, spares_context=not head.is_in_hash_list)
-            estimate = with_head if has_head else estimate
-        contexts.append(estimate.context)
-    return min(contexts), has_head
+def outcome(plan, placed_as):
+    """Return the context of three machines with `plan`, and whether they load the head, if they split `placed_as` another."""
+    stages = [plan.stage_planner.plan(span) for span in split_of([placed_as] * 3).values()]
+    return min(stage.context for stage in stages), stages[-1].has_head
 
 
 @pytest.mark.faults("sessions")
 @pytest.mark.parametrize(("gib", "head_layers", "has_head"), [(26, 25, True), (24, 50, False)], ids=["room", "no room"])
 def test_placement_leaves_memory_for_a_head_where_model_and_context_fit(gpt_oss, tmp_path, gib, head_layers, has_head):
     plan = plan_of(gpt_oss, pc(60), Sizing(options=MemoryOptions(budget=gib * GIB)))
-    head = head_of(plan, tmp_path, head_layers)
-    planned = replace(plan, with_head=plan.runtime.with_head(head))
-    before, after = outcome([plan] * 3, head), outcome([planned] * 3, head)
+    planned = plan.expecting_head(plan.runtime.with_head(head_of(plan, tmp_path, head_layers)))
+    before, after = outcome(planned, placed_as=plan), outcome(planned, placed_as=planned)
     assert (before[0] >= TARGET_CONTEXT, before[1]) == (True, False)
-    assert (after[0] >= HEADLESS_SHARE * TARGET_CONTEXT, after[1]) == (True, has_head)
+    assert (after[0] >= TARGET_CONTEXT, after[1]) == (True, has_head)
     assert planned.offer().reach == plan.offer().reach
 
 
 @pytest.mark.faults("sessions")
-@pytest.mark.parametrize(("gib", "has_head"), [(23.2, False), (25, True), (26, True), (32, True)])
-def test_a_head_that_0_7_0_did_not_find_gets_memory_only_where_the_context_stays(gpt_oss, tmp_path, gib, has_head):
-    plan = plan_of(gpt_oss, pc(4, ("cuda", gib, 800)))
-    head = replace(head_of(plan, tmp_path), is_in_hash_list=False)
-    alone = min(plan.estimate(span).context for span in split_of([plan] * 3, lead=1.02).values())
-    context, is_loaded = outcome([replace(plan, with_head=plan.runtime.with_head(head))] * 3, head, lead=1.02)
-    assert (context >= SPARED_CONTEXT_SHARE * alone, is_loaded) == (True, has_head)
+@pytest.mark.parametrize("is_in_hash_list", [False, True], ids=["from the catalogue", "beside the model"])
+def test_a_node_loads_the_layout_that_it_has_planned_for_a_head(gpt_oss, tmp_path, monkeypatch, is_in_hash_list):
+    plan, span = plan_of(gpt_oss, pc(28, ("cuda", 23.2, 400))), range(24, LAYERS)
+    head = replace(head_of(plan, tmp_path), is_in_hash_list=is_in_hash_list)
+    monkeypatch.setattr(draft_head, "with_any_head", lambda model, runtime, _: runtime.with_head(head))
+    plan = plan.expecting_head(plan.runtime.with_head(head))
+    stage = plan.stage_planner.plan(span)
+    assert (stage.has_head, stage.context >= TARGET_CONTEXT) == (True, True)
+    assert load_with_head(lambda chosen, layers: chosen.planner.layout(layers), plan, span, "auto") == stage.layout
 
 
 @pytest.mark.parametrize(("spare_gib", "name", "is_loaded"), [(3, "auto", True), (1.6, "auto", False), (1.6, "named", True)])

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from dsd_core.pipelines.memory.memory_plan import TARGET_CONTEXT
+from dsd_core.pipelines.memory.objective import TARGET_CONTEXT
 from dsd_core.pipelines.memory.tiers import span_tables
 from dsd_core.pipelines.partition.members import SpanHolder, Speed, without_speed_noise
 from dsd_core.pipelines.partition.split_choice import SplitChoice

@@ -18,7 +18,7 @@ from dsd_core.backends.siblings import DrafterSize
 from dsd_core.errors import OutOfCapacity
 from dsd_core.model.memory_options import MemoryOptions
 from dsd_core.pipelines.memory.layout import MemoryLayout
-from dsd_core.pipelines.memory.memory_plan import TARGET_CONTEXT
+from dsd_core.pipelines.memory.objective import AGENT_CONTEXT, TARGET_CONTEXT
 from dsd_node.limits.kv_budget import KvBudget
 from dsd_node.placement import blank_timing, serving_plan
 from dsd_node.placement.serving_plan import ServingPlan, plan_runtime
@@ -132,9 +132,9 @@ def test_two_gaming_pcs_spill_less_of_gpt_oss_120b_than_one_and_keep_an_agents_c
     whole, *halves = (plan.planner.layout(span) for span in (range(36), range(18), range(18, 36)))
     assert sum(half.layer_units for half in halves) < 0.95 * whole.layer_units
     for layout in halves:
-        assert (layout.cpu_layers, layout.pass_rows) == (0, 4096)
+        assert (layout.cpu_layers, layout.pass_rows) == (0, 2048)
         assert 0 < layout.host_experts < 18
-        assert plan.planner.context_tokens(layout) >= TARGET_CONTEXT
+        assert plan.planner.context_tokens(layout) >= AGENT_CONTEXT
 
 
 def test_spare_sessions_are_given_up_before_layers_unless_the_user_names_them(tmp_path: Path) -> None:

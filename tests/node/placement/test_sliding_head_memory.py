@@ -1,7 +1,5 @@
 """What Gemma 4 26B's draft head costs it. Only headers exist, with the published dimensions."""
 
-from dataclasses import replace
-
 import numpy as np
 import pytest
 
@@ -9,7 +7,7 @@ from dsd_core.gguf.draft_heads import MASK_TOKEN, plan_head
 from dsd_core.gguf.format import TensorShape, encode, lay_out
 from dsd_core.gguf.local_file import LocalFile
 from dsd_core.gguf.weights import Weights
-from dsd_core.pipelines.memory.head_room import has_room
+from dsd_core.pipelines.memory.objective import TARGET_CONTEXT
 from tests.core.gguf.real_sizes import attention, mlp
 from tests.node.placement.home_models import Q8_0, gemma4_26b
 from tests.node.placement.test_homes import pc, plan_of
@@ -38,8 +36,9 @@ def test_the_heads_memory_does_not_grow_with_the_context(tmp_path):
 
 
 @pytest.mark.sampled("sessions")
-@pytest.mark.parametrize(("gib", "start", "has_head"), [(23.2, 0, True), (15.2, 15, True), (11.2, 18, True), (19.2, 0, False)])
-def test_the_head_is_loaded_wherever_it_leaves_an_ample_context(gib, start, has_head, tmp_path):
+@pytest.mark.parametrize(("gib", "start"), [(23.2, 0), (15.2, 15), (11.2, 18), (19.2, 0)])
+def test_the_head_comes_before_a_context_that_no_agent_needs(gib, start, tmp_path):
     plan, span = plan_of(gemma4_26b(tmp_path), pc(28, ("cuda", gib, 800))), range(start, 30)
-    with_head = replace(plan, runtime=plan.runtime.with_head(dflash_head(plan, tmp_path / "head.gguf")))
-    assert has_room(plan.estimate(span), with_head.estimate(span), spares_context=True) == has_head
+    stage = plan.expecting_head(plan.runtime.with_head(dflash_head(plan, tmp_path / "head.gguf"))).stage_planner.plan(span)
+    assert stage.has_head
+    assert TARGET_CONTEXT <= stage.context <= plan.estimate(span).context

@@ -79,7 +79,7 @@ class MachineMemory:
         devices = tuple(replace(each, free_bytes=max(each.free_bytes, free.get(each.name, 0))) for each in self.devices)
         host_free = None if self.host_free is None else max(self.host_free, other.host_free or 0)
         dedicated = {name: max(nbytes, other.dedicated.get(name, 0)) for name, nbytes in self.dedicated.items()}
-        speeds = {**self.speeds, **other.speeds}, {**self.prefill_speeds, **other.prefill_speeds}
+        speeds = {**other.speeds, **self.speeds}, {**other.prefill_speeds, **self.prefill_speeds}
         return MachineMemory(self.wanted, devices, host_free, dedicated, *speeds)
 
     def hardware(self, memory: int | None = None, *, cpu_moe: bool = False) -> Hardware:

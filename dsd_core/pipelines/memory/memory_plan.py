@@ -246,7 +246,7 @@ class MemoryPlanner:
         limit = needed.layer_units * (objective.SURPLUS_SLOWDOWN if is_whole else 1.0)
         contexts = range(objective.SURPLUS_CONTEXT, AGENT_CONTEXT, -SURPLUS_STEP)
         longer = (demand for context in contexts if (demand := self._demand(needed, context)).tokens > needed.tokens)
-        layout = self._upgrade(needed, hardware, longer, limit)
+        layout = self._upgrade(needed, _up_to_last_used(hardware, needed), longer, limit)
         if not layout.uploads:
             return self._with_free_large_passes(layout, hardware)
         sizes = (rows for rows in LARGE_PASS_ROWS if rows > layout.pass_rows)
@@ -374,6 +374,13 @@ class MemoryPlanner:
 def _slowest_tier(layout: MemoryLayout) -> int:
     """Return 0 without spilling, 1 with experts on the host, 2 with layers on the CPU, and 3 if no GPU is left in use."""
     return layout.spills * (1 + bool(layout.cpu_layers) + (not layout.gpus))
+
+
+def _up_to_last_used(hardware: Hardware, layout: MemoryLayout) -> Hardware:
+    """Leave out the GPUs behind a layout's last. A slower one would get the LM head, whose time is not planned."""
+    used = {gpu.name for gpu in layout.gpus}
+    count = max((number for number, gpu in enumerate(hardware.gpus, 1) if gpu.name in used), default=len(hardware.gpus))
+    return replace(hardware, gpus=hardware.gpus[:count])
 
 
 def _cache_for(context: int) -> int:

@@ -5,7 +5,6 @@ from dataclasses import dataclass, replace
 
 from dsd_core.pipelines.memory.hardware import Hardware
 from dsd_core.pipelines.memory.model_parts import ModelParts
-from dsd_core.pipelines.memory.objective import DRAFTER_GAIN, HEAD_GAIN
 from dsd_core.pipelines.memory.stage_plan import StagePlan, StagePlanner
 from dsd_core.pipelines.partition.members import SpanHolder, Speed, without_speed_noise
 from dsd_core.pipelines.partition.split_choice import SplitChoice
@@ -53,13 +52,6 @@ class Forecast:
     @property
     def spilled_bytes(self) -> int:
         return sum(stage.plan.layout.spilled_bytes for stage in self.stages)
-
-    @property
-    def draft_gain(self) -> float:
-        """The factor by which the objective expects drafts to shorten the time per token."""
-        if self.has_head:
-            return HEAD_GAIN
-        return DRAFTER_GAIN if self.has_drafter else 1.0
 
 
 def nominal_speed(parts: ModelParts, hardware: Hardware, head_layers: float) -> Speed:

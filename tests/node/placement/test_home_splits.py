@@ -8,6 +8,7 @@ from dsd_core.pipelines.memory.objective import TARGET_CONTEXT
 from dsd_core.pipelines.memory.tiers import span_tables
 from dsd_core.pipelines.partition.members import SpanHolder, Speed, without_speed_noise
 from dsd_core.pipelines.partition.split_choice import SplitChoice
+from dsd_core.pipelines.partition.splits import SplitSearch
 from tests.core.gguf.real_sizes import qwen3_30b_a3b
 from tests.node.placement.home_models import gpt_oss_120b, llama_70b
 from tests.node.placement.test_homes import CARD_24, GAMING_PC, pc, plan_of
@@ -31,7 +32,7 @@ def test_two_equal_machines_split_a_mixture_evenly_reach_the_target_context_and_
     assert SplitChoice(count).choose(serving).spans == split.spans
 
 
-def test_a_second_card_at_home_takes_the_layers_that_would_spill_and_a_slow_laptop_does_not(tmp_path):
+def test_a_second_card_at_home_takes_the_layers_that_would_spill_and_a_slow_laptop_only_a_few_for_the_context(tmp_path):
     plan = plan_of(llama_70b(tmp_path), pc(40, CARD_24))
     one = member("a", plan, 0.0007, "RTX 3090")
     assert plan.estimate(plan.all_layers).spills
@@ -43,4 +44,6 @@ def test_a_second_card_at_home_takes_the_layers_that_would_spill_and_a_slow_lapt
     assert len(split.spans) == 2
     assert not any(plan.estimate(span).spills for span in split.spans.values())
     laptop = SpanHolder("b", range(0), Speed(0.03), bytes([10] * 80), False, profile=one.profile)
-    assert SplitChoice(80).choose([one, laptop]).spans == {"a": range(80)}
+    assert SplitSearch(80).fastest([one, laptop]).spans == {"a": range(80)}
+    assert SplitChoice(80).choose([one, laptop]).spans == {"b": range(3), "a": range(3, 80)}
+    assert plan.estimate(range(2, 80)).context < TARGET_CONTEXT <= plan.estimate(range(3, 80)).context

@@ -9,8 +9,8 @@ from functools import partial
 from typing import TypeAlias, TypeVar
 from weakref import WeakSet
 
+from dsd_core.disk.span_copies import remove_copies
 from dsd_core.errors import DsdError
-from dsd_core.gguf.span_copies import remove_copies
 from dsd_core.membership.record import is_same_model
 from dsd_core.model.interface import Progress, Span
 from dsd_core.retention.in_use import FileClaim, LastServed

@@ -11,11 +11,11 @@ from dsd_core.backends.llama_cpp import runtime as runtime_module
 from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.backends.llama_cpp.source import find
 from dsd_core.backends.shared_models import with_expected_head
+from dsd_core.disk.span_copies import remove_copies
 from dsd_core.gguf import span_files
 from dsd_core.gguf.draft_heads import plan_head
 from dsd_core.gguf.format import encode
 from dsd_core.gguf.hub import HubFiles
-from dsd_core.gguf.span_copies import remove_copies
 from dsd_core.gguf.span_folders import BASE_FILE
 from dsd_core.gguf.weights import Weights
 from dsd_core.hub.remote_file import HubFile

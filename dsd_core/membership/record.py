@@ -11,6 +11,7 @@ from dsd_core.membership.links import Adapter
 from dsd_core.membership.nat_report import NatReport
 from dsd_core.membership.orders import SwitchInfo
 from dsd_core.membership.profile import Profile
+from dsd_core.membership.resources import Resources
 from dsd_core.membership.traffic import Traffic
 
 
@@ -135,6 +136,8 @@ class MachineInfo:
     """The name of the model that a second node is to keep loaded on this machine."""
     voucher: bytes = field(default=b"", repr=False)
     """Set on such a second node. `network.access.voucher.first_node_of` verifies it."""
+    resources: Resources | None = None
+    """What the peer would give to another model; None in a public swarm, on PyTorch, and up to 0.9.0."""
 
     @property
     def loaded_share(self) -> float:

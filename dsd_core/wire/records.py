@@ -32,6 +32,7 @@ from dsd_core.wire.links import adapters_from_bytes, adapters_to_bytes
 from dsd_core.wire.nat_report import nat_report_from_bytes, nat_report_to_bytes
 from dsd_core.wire.orders import MAX_REACH_LAYERS, one_line, settings_from_wire, switch_from_bytes, switch_to_bytes
 from dsd_core.wire.profiles import profile_from_bytes, profile_to_bytes
+from dsd_core.wire.resources import resources_from_bytes, resources_to_bytes
 from dsd_core.wire.traffic import traffic_from_bytes, traffic_to_bytes
 from dsd_core.wire.v1 import peer_pb2, stage_pb2
 
@@ -93,6 +94,7 @@ def record_to_wire(record: PeerRecord) -> peer_pb2.PeerRecord:
         peer_pb2.PeerRecord(links=adapters_to_bytes(record.adapters)),
         peer_pb2.PeerRecord(nat_report=nat_report_to_bytes(record.nat)),
         peer_pb2.PeerRecord(layout=one_line(record.machine.layout, MAX_LAYOUT_BYTES).encode()),
+        peer_pb2.PeerRecord(resources=resources_to_bytes(record.machine.resources)),
     )
     for optional in by_importance:
         # Every release refuses a larger record, and long addresses may leave no space.
@@ -381,6 +383,7 @@ def _machine(said: peer_pb2.PeerRecord) -> MachineInfo:
         layout=one_line(said.layout[:MAX_LAYOUT_BYTES].decode(errors="ignore"), MAX_LAYOUT_BYTES),
         second_model=_second_model(said.second_model[: 4 * MAX_MODEL_CHARACTERS].decode(errors="ignore")),
         voucher=said.voucher if len(said.voucher) == VOUCHER_BYTES else b"",
+        resources=resources_from_bytes(said.resources),
     )
 
 

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from dsd_core.membership.record import MachineInfo
+from dsd_core.membership.resources import Resources
 from dsd_node.membership.gossip import Gossiper
 from dsd_node.metrics import Metrics
 from dsd_node.node_config import NodeConfig
@@ -27,6 +28,7 @@ class MachineReport:
         self, config: NodeConfig, status: NodeStatus, gossiper: Gossiper, *, is_private: bool, metrics: Metrics | None = None
     ) -> None:
         self._round_seconds = config.round_seconds
+        self._is_private = is_private
         self._status = status
         self._gossiper = gossiper
         self._metrics = metrics or Metrics()
@@ -37,6 +39,10 @@ class MachineReport:
         """Report these GPUs, this memory budget, and where the parts of the loaded span lie, from now on."""
         self._machine = replace(self._machine, gpu=describe_gpus(gpus), memory_bytes=memory_bytes, layout=layout)
         self.publish()
+
+    def offer(self, resources: Resources | None) -> None:
+        """State what the node would give to another model, from the next record on. A public swarm switches to none."""
+        self._machine = replace(self._machine, resources=resources if self._is_private else None)
 
     def pair(self, second_model: str, voucher: bytes) -> None:
         """Name the model of this machine's second node from the next record on, or else show that this node is that one."""

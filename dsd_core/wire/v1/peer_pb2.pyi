@@ -154,6 +154,7 @@ class PeerRecord(google.protobuf.message.Message):
     DRAFT_LAYERS_FIELD_NUMBER: builtins.int
     SECOND_MODEL_FIELD_NUMBER: builtins.int
     VOUCHER_FIELD_NUMBER: builtins.int
+    RESOURCES_FIELD_NUMBER: builtins.int
     peer: builtins.bytes
     """The peer's public key, 32 bytes."""
     swarm: builtins.bytes
@@ -248,6 +249,8 @@ class PeerRecord(google.protobuf.message.Message):
     """The name of the model that a second node keeps loaded on the peer's machine, in UTF-8. It counts only in a private swarm."""
     voucher: builtins.bytes
     """Marks the peer as such a second node. See dsd_core/network/access/voucher.py."""
+    resources: builtins.bytes
+    """A serialised Resources. Only members of a private swarm send it."""
     @property
     def protocol_versions(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
         """The oldest and the newest version that the peer speaks; up to 0.6.0 also those in between. At most eight numbers."""
@@ -326,11 +329,108 @@ class PeerRecord(google.protobuf.message.Message):
         draft_layers: builtins.float = ...,
         second_model: builtins.bytes = ...,
         voucher: builtins.bytes = ...,
+        resources: builtins.bytes = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["capacity", b"capacity", "holding", b"holding"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["addresses", b"addresses", "bytes_to_load", b"bytes_to_load", "capacity", b"capacity", "computed_tokens", b"computed_tokens", "credential", b"credential", "draft_layers", b"draft_layers", "drafter_root", b"drafter_root", "end_bytes", b"end_bytes", "follows_orders", b"follows_orders", "gateway_drafter", b"gateway_drafter", "gpu", b"gpu", "hashed_percent", b"hashed_percent", "head_micros", b"head_micros", "holding", b"holding", "is_hashing", b"is_hashing", "is_leaving", b"is_leaving", "is_ready", b"is_ready", "is_spare", b"is_spare", "is_speed_estimated", b"is_speed_estimated", "is_speed_provisional", b"is_speed_provisional", "layer_bytes", b"layer_bytes", "layer_micros", b"layer_micros", "layout", b"layout", "links", b"links", "loaded_bytes", b"loaded_bytes", "measured_peers", b"measured_peers", "memory_bytes", b"memory_bytes", "model_bytes", b"model_bytes", "name", b"name", "nat_report", b"nat_report", "next_end_layer", b"next_end_layer", "next_first_layer", b"next_first_layer", "order", b"order", "peer", b"peer", "problem", b"problem", "profile", b"profile", "protocol_versions", b"protocol_versions", "reach", b"reach", "reachability", b"reachability", "relay_round_trip_micros", b"relay_round_trip_micros", "relays", b"relays", "release", b"release", "role", b"role", "round_trip_micros", b"round_trip_micros", "second_model", b"second_model", "sequence", b"sequence", "served_requests", b"served_requests", "shares_weights", b"shares_weights", "state", b"state", "swarm", b"swarm", "switch_info", b"switch_info", "traffic", b"traffic", "ttl_seconds", b"ttl_seconds", "voucher", b"voucher", "weights_root", b"weights_root"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["addresses", b"addresses", "bytes_to_load", b"bytes_to_load", "capacity", b"capacity", "computed_tokens", b"computed_tokens", "credential", b"credential", "draft_layers", b"draft_layers", "drafter_root", b"drafter_root", "end_bytes", b"end_bytes", "follows_orders", b"follows_orders", "gateway_drafter", b"gateway_drafter", "gpu", b"gpu", "hashed_percent", b"hashed_percent", "head_micros", b"head_micros", "holding", b"holding", "is_hashing", b"is_hashing", "is_leaving", b"is_leaving", "is_ready", b"is_ready", "is_spare", b"is_spare", "is_speed_estimated", b"is_speed_estimated", "is_speed_provisional", b"is_speed_provisional", "layer_bytes", b"layer_bytes", "layer_micros", b"layer_micros", "layout", b"layout", "links", b"links", "loaded_bytes", b"loaded_bytes", "measured_peers", b"measured_peers", "memory_bytes", b"memory_bytes", "model_bytes", b"model_bytes", "name", b"name", "nat_report", b"nat_report", "next_end_layer", b"next_end_layer", "next_first_layer", b"next_first_layer", "order", b"order", "peer", b"peer", "problem", b"problem", "profile", b"profile", "protocol_versions", b"protocol_versions", "reach", b"reach", "reachability", b"reachability", "relay_round_trip_micros", b"relay_round_trip_micros", "relays", b"relays", "release", b"release", "resources", b"resources", "role", b"role", "round_trip_micros", b"round_trip_micros", "second_model", b"second_model", "sequence", b"sequence", "served_requests", b"served_requests", "shares_weights", b"shares_weights", "state", b"state", "swarm", b"swarm", "switch_info", b"switch_info", "traffic", b"traffic", "ttl_seconds", b"ttl_seconds", "voucher", b"voucher", "weights_root", b"weights_root"]) -> None: ...
 
 global___PeerRecord = PeerRecord
+
+@typing.final
+class Resources(google.protobuf.message.Message):
+    """What a peer would give to any model. It serves only forecasts for users. See dsd_core/membership/resources.py."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    @typing.final
+    class Gpu(google.protobuf.message.Message):
+        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+        NAME_FIELD_NUMBER: builtins.int
+        BUDGET_FIELD_NUMBER: builtins.int
+        BYTES_PER_SECOND_FIELD_NUMBER: builtins.int
+        DEDICATED_FIELD_NUMBER: builtins.int
+        name: builtins.str
+        budget: builtins.int
+        bytes_per_second: builtins.int
+        """0 if it has not been measured."""
+        dedicated: builtins.int
+        """Set only for a GPU in host memory."""
+        def __init__(
+            self,
+            *,
+            name: builtins.str = ...,
+            budget: builtins.int = ...,
+            bytes_per_second: builtins.int = ...,
+            dedicated: builtins.int | None = ...,
+        ) -> None: ...
+        def HasField(self, field_name: typing.Literal["_dedicated", b"_dedicated", "dedicated", b"dedicated"]) -> builtins.bool: ...
+        def ClearField(self, field_name: typing.Literal["_dedicated", b"_dedicated", "budget", b"budget", "bytes_per_second", b"bytes_per_second", "dedicated", b"dedicated", "name", b"name"]) -> None: ...
+        def WhichOneof(self, oneof_group: typing.Literal["_dedicated", b"_dedicated"]) -> typing.Literal["dedicated"] | None: ...
+
+    GPUS_FIELD_NUMBER: builtins.int
+    HOST_BUDGET_FIELD_NUMBER: builtins.int
+    SPILL_BUDGET_FIELD_NUMBER: builtins.int
+    HOST_BYTES_PER_SECOND_FIELD_NUMBER: builtins.int
+    UNBUDGETED_BYTES_FIELD_NUMBER: builtins.int
+    SPREADS_FIELD_NUMBER: builtins.int
+    COUNTS_TRANSIENTS_FIELD_NUMBER: builtins.int
+    CONTEXT_LENGTH_FIELD_NUMBER: builtins.int
+    SESSIONS_FIELD_NUMBER: builtins.int
+    MIN_SESSIONS_FIELD_NUMBER: builtins.int
+    KV_CACHE_TYPE_FIELD_NUMBER: builtins.int
+    CPU_MOE_FIELD_NUMBER: builtins.int
+    SWA_FULL_FIELD_NUMBER: builtins.int
+    WANTS_HEAD_FIELD_NUMBER: builtins.int
+    WANTS_DRAFTER_FIELD_NUMBER: builtins.int
+    NAMED_DRAFTER_BYTES_FIELD_NUMBER: builtins.int
+    host_budget: builtins.int
+    """Either is absent if there is no such limit."""
+    spill_budget: builtins.int
+    host_bytes_per_second: builtins.int
+    unbudgeted_bytes: builtins.int
+    spreads: builtins.bool
+    counts_transients: builtins.bool
+    context_length: builtins.int
+    """The next three are never zero."""
+    sessions: builtins.int
+    min_sessions: builtins.int
+    kv_cache_type: builtins.str
+    cpu_moe: builtins.bool
+    swa_full: builtins.bool
+    wants_head: builtins.bool
+    wants_drafter: builtins.bool
+    named_drafter_bytes: builtins.int
+    @property
+    def gpus(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Resources.Gpu]: ...
+    def __init__(
+        self,
+        *,
+        gpus: collections.abc.Iterable[global___Resources.Gpu] | None = ...,
+        host_budget: builtins.int | None = ...,
+        spill_budget: builtins.int | None = ...,
+        host_bytes_per_second: builtins.int = ...,
+        unbudgeted_bytes: builtins.int = ...,
+        spreads: builtins.bool = ...,
+        counts_transients: builtins.bool = ...,
+        context_length: builtins.int = ...,
+        sessions: builtins.int = ...,
+        min_sessions: builtins.int = ...,
+        kv_cache_type: builtins.str = ...,
+        cpu_moe: builtins.bool = ...,
+        swa_full: builtins.bool = ...,
+        wants_head: builtins.bool = ...,
+        wants_drafter: builtins.bool = ...,
+        named_drafter_bytes: builtins.int = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["_host_budget", b"_host_budget", "_spill_budget", b"_spill_budget", "host_budget", b"host_budget", "spill_budget", b"spill_budget"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_host_budget", b"_host_budget", "_spill_budget", b"_spill_budget", "context_length", b"context_length", "counts_transients", b"counts_transients", "cpu_moe", b"cpu_moe", "gpus", b"gpus", "host_budget", b"host_budget", "host_bytes_per_second", b"host_bytes_per_second", "kv_cache_type", b"kv_cache_type", "min_sessions", b"min_sessions", "named_drafter_bytes", b"named_drafter_bytes", "sessions", b"sessions", "spill_budget", b"spill_budget", "spreads", b"spreads", "swa_full", b"swa_full", "unbudgeted_bytes", b"unbudgeted_bytes", "wants_drafter", b"wants_drafter", "wants_head", b"wants_head"]) -> None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: typing.Literal["_host_budget", b"_host_budget"]) -> typing.Literal["host_budget"] | None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: typing.Literal["_spill_budget", b"_spill_budget"]) -> typing.Literal["spill_budget"] | None: ...
+
+global___Resources = Resources
 
 @typing.final
 class Profile(google.protobuf.message.Message):

@@ -146,8 +146,9 @@ def up(
 def use(model: str, chat_template: str | None, yarn: str | None, data_dir: Path | None) -> None:
     """Switch all machines to MODEL. Run it on the machine that created the swarm.
 
-    The present model serves until every machine has downloaded its new layers, and stays if one cannot. Machines that were
-    started with a model of their own keep it. Ctrl-C ends only this command; to cancel a switch, use the present model.
+    It prints the plan, as `dsd plan` does. The present model serves until every machine has downloaded its new layers, and
+    stays if one cannot. Machines that were started with a model of their own keep it. Ctrl-C ends only this command; to cancel
+    a switch, use the present model.
 
     --chat-template and --yarn stay with MODEL until they are set to off.
     """
@@ -358,11 +359,11 @@ def remember(arguments: tuple[str, ...], data_dir: Path | None) -> None:
 @click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
 @DATA_DIR
 def plan(arguments: tuple[str, ...], data_dir: Path | None) -> None:
-    """Show what a model takes, without downloading it."""
+    """Show how a model would run on your machines, or on PCs that you think of buying."""
     from dsd_launcher.home import Home
     from dsd_launcher.node_commands import plan
 
-    plan(Home(data_dir), arguments)
+    plan(Home(data_dir), arguments, is_default_home=data_dir is None)
 
 
 @cli.command(context_settings=PASS_ON)

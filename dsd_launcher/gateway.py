@@ -15,14 +15,18 @@ from dsd_launcher.advice import for_use
 from dsd_launcher.home import Home, Wish
 from dsd_launcher.invitation import invitation
 from dsd_launcher.members import HomeMembers
+from dsd_launcher.model_names import model_name
 from dsd_launcher.pairing import forget_pairing, pairing_link, read_pairing
 from dsd_launcher.programs import client_drafter
 from dsd_launcher.switching import request_switch, why_no_switch
 from dsd_node.switching.requests import Report, Step, read_report
 
 if TYPE_CHECKING:
-    from dsd_client.gateway.web.controls import Choice, Choices, Invitation, Machine, Pairing, PairingLink, Switch
+    from dsd_client.gateway.web.controls import Choice, Choices, Invitation, Machine, Pairing, PairingLink, Plan, Switch
     from dsd_node.switching.choices import ModelChoice
+
+PLANNING_SECONDS = 3.0
+"""How long the picker's list may plan, since that slows this process's answers. The page plans a model when it is picked."""
 
 
 class HomeControls(HomeMembers):
@@ -68,12 +72,20 @@ class HomeControls(HomeMembers):
         forget_pairing(self._home)
 
     def models(self, records: Sequence[PeerRecord]) -> "Choices":
-        from dsd_launcher.models import sizing_of  # The page opens sooner without these.
+        from dsd_launcher.swarm_machines import running_machines  # The page opens sooner without these.
         from dsd_node.switching.choices import list_choices
 
-        setup = self._home.require_setup()
-        choices = list_choices(records, setup.seeds.anchor, sizing_of(setup))
+        anchor, machines = self._home.require_setup().seeds.anchor, running_machines(self._home, records)
+        choices = list_choices(records, anchor, machines, PLANNING_SECONDS)
         return {"choices": [_as_choice(each) for each in choices if each.is_supported], "refusal": why_no_switch(self._home)}
+
+    def plan(self, model: str, records: Sequence[PeerRecord]) -> "Plan":
+        from dsd_launcher.swarm_machines import running_machines
+        from dsd_node.forecast.wording import plan_rows
+        from dsd_node.switching.choices import plan_named
+
+        plan = plan_named(model_name(model), running_machines(self._home, records))
+        return {"model": model, "fits": plan.fits, "spills": plan.spilled_bytes > 0, "rows": plan_rows(plan)}
 
     def use(self, model: str) -> "Switch":
         return _as_switch(request_switch(self._home, model))
@@ -91,6 +103,8 @@ def _as_choice(choice: "ModelChoice") -> "Choice":
         "size_bytes": choice.size_bytes,
         "fits": choice.fits,
         "is_current": choice.is_current,
+        "spills": choice.spills,
+        "plan": choice.summary,
     }
 
 

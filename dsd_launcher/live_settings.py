@@ -16,7 +16,7 @@ from dsd_launcher.preflight import require_drafter, require_memory
 from dsd_launcher.programs import drafter_of
 from dsd_launcher.running_release import RESTART
 from dsd_launcher.saved_setup import chosen
-from dsd_launcher.second_model import LABEL
+from dsd_launcher.second_model import LABEL, PRICE_LABEL
 from dsd_launcher.switching import POLL_SECONDS, StepLines, apply_auto_switch
 from dsd_launcher.up_options import LIVE_FLAGS
 from dsd_node import control
@@ -85,6 +85,8 @@ def _change_node(home: Home, setup: Setup, previous: Setup, changed: list[str]) 
 def _wait_for_second_model(home: Home) -> None:
     """Show how the second node starts, if it does. It goes on if this is interrupted. Raises DsdError."""
     shown_at = time.monotonic()
+    if price := home.read_state().second_price:
+        show(f"{PRICE_LABEL}: {printable(price)}")
     while (state := home.read_state()).second_phase in (Phase.STARTING, Phase.LOADING) and home.is_running():
         if time.monotonic() > shown_at + PROGRESS_SECONDS:
             shown_at = time.monotonic()

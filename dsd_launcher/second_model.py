@@ -10,7 +10,7 @@ from dsd_launcher.output import Output
 from dsd_launcher.transfer import Transfer
 
 SECOND = "second node"
-LABEL = "second model"
+LABEL, PRICE_LABEL = "second model", "price of --also"
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,6 +35,7 @@ class SecondProgress:
 
     def on_reserve(self, event: Message) -> None:
         """Take an event of the first node. One without a model ends the second node."""
+        self._on_price(event.get("price", ""))
         match event:
             case {"model": model, "layers": layers, "device": device, "memory_bytes": memory}:
                 if (reserve := Reserve(model, layers, device, memory)) != self.reserve:
@@ -46,6 +47,11 @@ class SecondProgress:
             case _:
                 self.reserve = None
                 self._enter("", "")
+
+    def _on_price(self, price: str) -> None:
+        if price and price != self._state.second_price:
+            self._output.say(f"{PRICE_LABEL}: {price}")
+        self._state.second_price = price
 
     def on_event(self, event: Message) -> None:
         """Take an event of the second node."""

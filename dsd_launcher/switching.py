@@ -32,8 +32,15 @@ class StepLines:
         self._shown: tuple[str, str, int] | None = None
         self._quiet_until = time.monotonic() + QUIET_SECONDS
         self._download = Transfer()
+        self._has_shown_plan = False
+
+    def show_plan(self, report: Report) -> None:
+        if report.plan and not self._has_shown_plan:
+            self._has_shown_plan = True
+            show("\n".join(["plan:", *(f"  {printable(line)}" for line in report.plan)]))
 
     def show(self, report: Report) -> None:
+        self.show_plan(report)
         loaded, total = report.loaded_bytes, report.total_bytes
         text = f"{self._download.describe(loaded, total)}; {report.detail}" if total else report.detail
         step = (report.step, report.detail, percent(loaded, total) // PERCENT_STEP)
@@ -58,6 +65,7 @@ def use(home: Home, model: str, *, is_default_home: bool) -> None:
         raise DsdError("a later request has replaced this one", f"it asks for {report.model}")
     if report.step == Step.FAILED:
         raise ProcessFailed(printable(report.detail if plain else for_use(report.detail)), report.exit_code)
+    lines.show_plan(report)
     show(printable(report.detail))
 
 

@@ -16,6 +16,7 @@ from dsd_core.cli.settings import NodeProgram, config
 from dsd_core.model.memory_options import KV_CACHE_BITS
 from dsd_node.commands.invitation_options import invitation_commands
 from dsd_node.commands.model_options import CHAT_TEMPLATE, YARN
+from dsd_node.commands.plan_options import MACHINES, PlanningHome
 from dsd_node.commands.setup import setup
 from dsd_node.sizing import SESSION_POSITIONS, SESSIONS
 
@@ -295,19 +296,20 @@ def doctor(**given: Any) -> None:
 @_as_for_start(*SIZING, "--device", "--dtype")
 @_as_for_start("--draft-head", show_default=True, help="Draft head, as for start.")
 @_as_for_start("--json", help="Print the plan as one JSON object.")
-@cli.command()
+@cli.command(params=[MACHINES])
 @with_log_options
-def plan(**given: Any) -> None:
-    """Show what a model takes, without downloading it.
+def plan(machines: str | None, **given: Any) -> None:
+    """Show how a model would run, without downloading it.
 
-    Says whether it is supported, its memory at several context lengths, the layers that fit this machine, and how many such
-    machines hold all of it. Exits with 7 if it is not supported.
+    Says whether it is supported, and its memory at several context lengths. For the machines, it states the split, what spills
+    into RAM, the draft head, the context, the download and an estimate of the speed. Exits with 7 if it is not supported.
     """
     from dsd_node.commands.node_options import node_config
     from dsd_node.commands.plan import print_plan
 
-    node = node_config(given)
-    print_plan(node.model, node.device, node.dtype, node.memory, node.sizing, node.draft_head, as_json=node.json)
+    node, home = node_config(given), click.get_current_context().find_object(PlanningHome)
+    settings = node.model, node.device, node.dtype, node.memory, node.sizing, node.draft_head
+    print_plan(*settings, as_json=node.json, machines=machines, home=home)
     _warn_of_toy(node.model)
 
 

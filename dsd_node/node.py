@@ -341,7 +341,7 @@ class Node:
         token = presence.announce_serving(current, loaded, summary["layout"])
         print_ready(current.config, loaded.plan.source, span, presence.endpoints, self._transport.peer_id, token, summary)
         log.info("memory: %s", summary["layout"])
-        offer_memory(loaded.plan, self._status)
+        await offer_memory(current.plan, span.layers, self._status)
 
     async def _serve(self, loaded: Loaded) -> None:
         """Serve until a move, a long idle spell or a stop, and then drain. Raises DsdError if the device fails for good."""

@@ -6,6 +6,7 @@ from pathlib import Path
 
 from dsd_core.cli.stop_signals import DRAIN_SECONDS
 from dsd_core.home_files import HomeFiles
+from dsd_node.forecast.price import price_of_second_model
 from dsd_node.node_config import NodeConfig
 from dsd_node.node_status import NodeStatus
 from dsd_node.placement.serving_plan import ServingPlan
@@ -20,11 +21,12 @@ def directory_beside(first: Path) -> Path:
     return first / "second"
 
 
-def offer_memory(plan: ServingPlan, status: NodeStatus) -> None:
-    """Tell the launcher what a plan has left for the second node, or why it has left nothing."""
+async def offer_memory(plan: ServingPlan, layers: range, status: NodeStatus) -> None:
+    """Tell the launcher what a plan has left for the second node and what that costs `layers`, or why it has left nothing."""
     if second := plan.second:
+        price = await asyncio.to_thread(price_of_second_model, plan, layers)
         status.report_second_model(
-            model=second.name, layers=second.shape.num_layers, device=second.device, memory_bytes=second.memory
+            model=second.name, layers=second.shape.num_layers, device=second.device, memory_bytes=second.memory, price=price
         )
     elif plan.second_problem:
         status.report_second_model(problem=f"cannot keep {plan.sizing.second_model} loaded: {plan.second_problem}")

@@ -28,6 +28,8 @@ from dsd_core.pipelines.needs import wanted_model
 from dsd_core.tasks import first_of, in_background
 from dsd_core.wire.activations import Activations
 from dsd_core.wire.v1 import peer_pb2_grpc
+from dsd_node.draft_head import OFF
+from dsd_node.forecast.resources import resources_of
 from dsd_node.limits.quotas import Quotas
 from dsd_node.listening import bind
 from dsd_node.membership.activations_choice import ActivationsChoice
@@ -216,6 +218,7 @@ class SwarmPresence(Presence):
         self._activations = ActivationsChoice(config.activations, plan.source.shape, self.records, joins=membership.has_seeds)
         membership.gossiper.activations = self._advertised_activations
         self._report.pair(served_name(plan.sizing.second_model), self._voucher)
+        self._report.offer(resources_of(plan, wants_head=config.draft_head != OFF))
         self._report.use(plan.runtime.gpus, plan.memory)  # Peers compare their GPUs while they claim layers.
         claim = partial(self._claim, plan)
         self._traffic.begin(plan.source.shape)
@@ -275,6 +278,7 @@ class SwarmPresence(Presence):
         self._membership.model = f"{source.name}{source.shape.settings}"
         self.sharing.supply_drafter(loaded.plan, scheduler.span)
         self._report.pair(served_name(loaded.plan.sizing.second_model), self._voucher)
+        self._report.offer(resources_of(current.plan, wants_head=config.draft_head != OFF))
         self._report.use(loaded.plan.runtime.gpus, loaded.plan.memory, layout)
 
         def own_record() -> OwnRecord:
@@ -327,6 +331,7 @@ class SwarmPresence(Presence):
         self.mover = self._serving_record = None
         self._choice.withdraw()
         self.sharing.pause()
+        self._report.offer(None)
         self._report.use((), 0)
         if any(record.peer == self._peer for record in self.records()):
             await gossiper.leave()

@@ -55,6 +55,7 @@ TOUCHED = {
     "dsd_client/peers/": "sessions simulation failover nat",
     "dsd_client/session/": "sessions simulation failover audits home",
     "dsd_node/": "commands simulation failover home",
+    "dsd_node/forecast/": "commands depth",
     "dsd_node/llama_setup/": "install",
     "dsd_node/limits/": "core simulation load",
     "dsd_node/membership/": "simulation home nat releases",

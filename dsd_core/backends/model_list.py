@@ -1,4 +1,4 @@
-"""The models on this machine's disks, with their sizes and the memory that serving them takes. Only headers are read."""
+"""The models on this machine's disks, with their sizes and what drafts for them. Only headers are read."""
 
 import json
 from collections.abc import Iterator
@@ -22,9 +22,6 @@ from dsd_core.hub.file_stamp import file_stamp
 from dsd_core.hub.local_models import lm_studio_models, ollama_models
 from dsd_core.hub.repository import CONFIG, Directory, weight_files
 from dsd_core.hub.suggestions import cached_models
-from dsd_core.pipelines.memory.hardware import Hardware
-from dsd_core.pipelines.memory.memory_plan import MemoryPlanner, Workload
-from dsd_core.pipelines.memory.model_parts import ModelParts
 
 HUB_CACHE, LM_STUDIO, OLLAMA = "hub cache", "LM Studio", "Ollama"
 CONVERSION = "Q8_0"
@@ -46,16 +43,13 @@ class LocalModel:
     @property
     def is_supported(self) -> bool:
         with suppress(DsdError, OSError):
-            return self.gguf is None or _parts(self.gguf, self.stamp) is not None
+            return self.gguf is None or _is_supported(self.gguf, self.stamp)
         return False
 
-    def planner(self, memory: int, context_length: int, *, counts_transients: bool) -> MemoryPlanner | None:
-        """Return the planner of a node with `memory` bytes on a CPU, for one session; None unless llama.cpp serves it."""
+    def open(self) -> GgufModel | None:
+        """Return the model without the network, or None unless llama.cpp serves it."""
         with suppress(DsdError, OSError):
-            if self.gguf and (found := _parts(self.gguf, self.stamp)):
-                parts, longest = found
-                hardware = Hardware(memory, counts_transients=counts_transients)
-                return MemoryPlanner(parts, hardware, Workload(min(context_length, longest), 1, 1, longest))
+            return _find(self.gguf, self.stamp) if self.gguf else None
         return None
 
     def drafts(self) -> tuple[str | None, str]:
@@ -149,10 +143,8 @@ def _find(name: str, stamp: str) -> GgufModel | None:
 
 
 @lru_cache(maxsize=256)
-def _parts(name: str, stamp: str) -> tuple[ModelParts, int] | None:
-    """Return the bytes of a model's parts on a CPU, and its context length. `stamp` only keys the cache."""
-    model = _find(name, stamp)
-    if model is None:
-        return None
-    runtime = GgufRuntime(Device("cpu", "", CPU, 0, 0, 0), model.shape, model.weights, model.cutter)
-    return runtime.parts(), model.shape.max_positions
+def _is_supported(name: str, stamp: str) -> bool:
+    """Return whether a model's header opens, and gives its sizes. `stamp` only keys the cache. Raises DsdError."""
+    if (model := _find(name, stamp)) is None:
+        return False
+    return bool(GgufRuntime(Device("cpu", "", CPU, 0, 0, 0), model.shape, model.weights, model.cutter).parts().layers)

@@ -15,6 +15,13 @@ class Entry:
     """The kind of draft head that is published for it, or ""."""
     head_repository: str = ""
     """The repository of that head, if the model's own has none. Its licence must allow commercial use."""
+    disk_gigabytes: float = 0.0
+    """The part of the file that is a lookup table, which llama.cpp reads from the disk row by row."""
+
+    @property
+    def loaded_bytes(self) -> int:
+        """The weights that take memory."""
+        return int(1e9 * (self.file_gigabytes - self.disk_gigabytes))
 
 
 CATALOGUE = {
@@ -41,7 +48,9 @@ CATALOGUE = {
     "llama3.3-70b": Entry("bartowski/Llama-3.3-70B-Instruct-GGUF:Q4_K_M", 42.52, 5.4, "Llama-3.2-1B"),
     "nemotron3-super": Entry("ggml-org/Nemotron-3-Super-120B-GGUF:Q4_K", 69.91, 4.3, "Qwen3-0.6B"),
     "qwen3.5-122b": Entry("unsloth/Qwen3.5-122B-A10B-MTP-GGUF:UD-Q4_K_M", 78.26, 4.1, "Qwen3.5-0.8B", "mtp"),
-    "qwen3.8-flash-next": Entry("unsloth/Qwen3.8-Flash-Next-GGUF:UD-Q4_K_XL", 111.33, 3.4, "Qwen3.5-0.8B", "mtp"),
+    "qwen3.8-flash-next": Entry(
+        "unsloth/Qwen3.8-Flash-Next-GGUF:UD-Q4_K_XL", 111.33, 3.4, "Qwen3.5-0.8B", "mtp", disk_gigabytes=28.8
+    ),
     "minimax-m2.7": Entry("unsloth/MiniMax-M2.7-GGUF:UD-Q4_K_M", 140.0, 4.2, "Qwen3-0.6B"),
     "deepseek-v4-flash": Entry("ggml-org/DeepSeek-V4-Flash-0731-GGUF:MXFP4", 155.0, 1.6, "Qwen3-0.6B", "dspark"),
     "glm5.3-flash": Entry("ggml-org/GLM-5.3-Flash-GGUF:Q4_K", 181.37, 4.0, "Qwen3-0.6B", "mtp"),

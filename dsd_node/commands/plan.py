@@ -1,11 +1,12 @@
-"""`dsd-node plan`: whether a model is supported and what memory it takes, from its header and tokenizer alone."""
+"""`dsd-node plan`: whether a model is supported, its memory, and a swarm's plan for it, from its header and tokenizer alone."""
 
 import json
 from collections.abc import Sequence, Set
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
+from typing import Any
 
 from dsd_core.backends.capabilities import gguf_architecture, with_draft_head
-from dsd_core.backends.find import left_out
+from dsd_core.backends.find import find_pinned, find_wanted, left_out
 from dsd_core.backends.llama_cpp.planning.dry_run import require_loadable
 from dsd_core.backends.llama_cpp.projector.source import image_support
 from dsd_core.chat.generation_settings import sampling_defaults
@@ -14,12 +15,20 @@ from dsd_core.chat.template import template_source
 from dsd_core.errors import DsdError
 from dsd_core.model.interface import Model
 from dsd_core.sizes import format_bytes
+from dsd_node.commands.plan_options import PlanningHome
 from dsd_node.draft_head import AUTO, OFF
+from dsd_node.forecast.machines import SwarmMachine, parse_machines, this_machine
+from dsd_node.forecast.outline import Outline
+from dsd_node.forecast.swarm_plan import SwarmPlan, plan_swarm
+from dsd_node.forecast.wording import plan_lines
 from dsd_node.placement.serving_plan import ServingPlan, plan_serving
 from dsd_node.sizing import Sizing
 
 CONTEXT_LENGTHS = (4096, 8192, 32_768, 131_072)
 """The context lengths to list, besides the requested one and the model's maximum."""
+DEVICE_FLAGS = frozenset({"--memory", "--device"})
+"""These describe one machine, so with them the plan is not the running swarm's."""
+SIZING_FLAGS = frozenset({"--context-length", "--sessions", "--kv-cache-type", "--cpu-moe", "--swa-full"})
 UNDERSTOOD = {True: "understood", False: "not understood", None: "no format of its own"}
 
 
@@ -68,19 +77,67 @@ class Report:
     draft_head_bytes: int
     """A draft head's memory on the last stage at `context_length`. The estimates leave it out, since it is optional."""
     estimates: list[Estimate]
+    swarm: SwarmPlan
+    """The plan for the machines of `--machines`, or else of the running swarm, or else for this one alone."""
 
 
 def print_plan(
-    model: str | None, device: str, dtype: str, memory: int | None, sizing: Sizing, draft_head: str, *, as_json: bool
+    model: str | None,
+    device: str,
+    dtype: str,
+    memory: int | None,
+    sizing: Sizing,
+    draft_head: str,
+    *,
+    as_json: bool,
+    machines: str | None = None,
+    home: PlanningHome | None = None,
 ) -> None:
     """Print the report for a model. Raises UnsupportedModel, with the reason, if it cannot be served."""
-    plan = plan_serving(model, device, dtype, memory, [], sizing=sizing)
+    home = home or PlanningHome()
+    under_dsd_up = replace(sizing, drafter=AUTO if home.wants_drafter else None)
+    imagined = [] if machines is None else parse_machines(machines, under_dsd_up)
+    running = [] if home.typed_flags & DEVICE_FLAGS else home.running_machines()
+    plan = _plan_beside_own_node(model, running, sizing) or plan_serving(model, device, dtype, memory, [], sizing=sizing)
     require_loadable(plan.source, even_if_small=True)
+    running = [_with_flags(machine, sizing, home.typed_flags) for machine in running]
+    swarm = plan_swarm(plan.source, imagined or running or [this_machine(device, memory, under_dsd_up)], draft_head)
+    report = _report(plan, sizing, draft_head, swarm)
+    text = json.dumps(asdict(report)) if as_json else _format(report, is_imagined=bool(imagined), is_running=bool(running))
+    print(text, flush=True)
+
+
+def _plan_beside_own_node(model: str | None, running: Sequence[SwarmMachine], sizing: Sizing) -> ServingPlan | None:
+    """Plan for the memory that this machine's running node has had, and would free. Return None if there is no such node."""
+    if (own := next((machine for machine in running if machine.is_own), None)) is None:
+        return None
+    source = find_pinned(model, []) if model else find_wanted(None)
+    if gguf_architecture(source) is None:
+        return None
+    own = _with_flags(own, sizing, SIZING_FLAGS)
+    return Outline.of(source, OFF).plan_on(replace(own.resources, wants_drafter=False))
+
+
+def _with_flags(machine: SwarmMachine, sizing: Sizing, flags: Set[str]) -> SwarmMachine:
+    """Return a machine with the values that `sizing` has for some of SIZING_FLAGS."""
+    changes: dict[str, dict[str, Any]] = {
+        "--context-length": {"context_length": sizing.context_length},
+        "--sessions": {"sessions": sizing.sessions, "min_sessions": sizing.min_sessions},
+        "--kv-cache-type": {"kv_cache_type": sizing.options.kv_cache_type},
+        "--cpu-moe": {"cpu_moe": sizing.options.cpu_moe},
+        "--swa-full": {"swa_full": sizing.options.swa_full},
+    }
+    for flag in flags & SIZING_FLAGS:  # With other options, it may not keep its layers.
+        machine = replace(machine, resources=replace(machine.resources, **changes[flag]), holding=None)
+    return machine
+
+
+def _report(plan: ServingPlan, sizing: Sizing, draft_head: str, swarm: SwarmPlan) -> Report:
     shape, hardware = plan.source.shape, plan.planner.hardware
     lengths = {min(length, shape.max_positions) for length in (*CONTEXT_LENGTHS, sizing.context_length, shape.max_positions)}
     chosen = min(sizing.context_length, shape.max_positions)
     chat, tools, sampling = _generation(plan.source)
-    report = Report(
+    return Report(
         model=plan.source.name,
         quantisation=shape.quantisation or plan.runtime.dtype.value,
         support=_support(plan),
@@ -99,8 +156,8 @@ def print_plan(
         context_length=chosen,
         draft_head_bytes=_draft_head_bytes(plan, draft_head, chosen, sizing.sessions),
         estimates=[_estimate(plan, length, sizing.sessions) for length in sorted(lengths)],
+        swarm=swarm,
     )
-    print(json.dumps(asdict(report)) if as_json else _format(report), flush=True)
 
 
 def _support(plan: ServingPlan) -> str:
@@ -166,12 +223,20 @@ def _draft_head_bytes(plan: ServingPlan, name: str, length: int, sessions: int) 
     return with_head.span_bytes(plan.all_layers) - without.span_bytes(plan.all_layers)
 
 
-def _format(report: Report) -> str:
-    sessions = f"{report.sessions} sessions" if report.sessions > 1 else "1 session"
-    fewer = "; layers that fit need only one" if report.min_sessions < report.sessions else ""
-    spill = f", and {format_bytes(report.host_memory_bytes)} of host memory" if report.host_memory_bytes else ""
-    chosen = next(each for each in report.estimates if each.context_length == report.context_length)
-    lines = [
+def _format(report: Report, *, is_imagined: bool, is_running: bool) -> str:
+    """Return the report as text. For imagined machines, it leaves out what concerns only this one."""
+    lines = _model_lines(report)
+    if is_imagined:
+        return "\n".join([*lines, "", f"With `dsd up` on {' and '.join(report.swarm.machines)}:", *plan_lines(report.swarm)])
+    lines += [*_memory_lines(report), "", *_table(report), ""]
+    if is_running:
+        return "\n".join([*lines, "On the running swarm:", *plan_lines(report.swarm)])
+    alone = "With `dsd up` on this machine alone (--machines 16+12 plans for two PCs):"
+    return "\n".join([*lines, alone, *plan_lines(report.swarm), "", _layers_advice(report)])
+
+
+def _model_lines(report: Report) -> list[str]:
+    return [
         f"model       {report.model} ({report.quantisation}), {report.num_layers} layers",
         f"supported   {report.support}",
         f"chat        {UNDERSTOOD[report.chat.understood]}: {report.chat.detail}",
@@ -179,11 +244,23 @@ def _format(report: Report) -> str:
         f"images      {'yes' if report.images.understood else 'no'}: {report.images.detail}",
         f"sampling    {report.sampling}",
         *(f"left out    {part}" for part in report.left_out),
+    ]
+
+
+def _memory_lines(report: Report) -> list[str]:
+    sessions = f"{report.sessions} sessions" if report.sessions > 1 else "1 session"
+    fewer = "; layers that fit need only one" if report.min_sessions < report.sessions else ""
+    spill = f", and {format_bytes(report.host_memory_bytes)} of host memory" if report.host_memory_bytes else ""
+    lines = [
         f"memory      {format_bytes(report.memory_bytes)} on {report.device}{spill}",
         f"KV cache    for {sessions} at the full context length (--sessions){fewer}",
     ]
     if report.draft_head_bytes:
         lines.append(f"draft head  {format_bytes(report.draft_head_bytes)} more on the last stage")
+    return lines
+
+
+def _table(report: Report) -> list[str]:
     rows = [["context", "KV cache", "in all", "host besides", "layers that fit", "such machines"]]
     for each in report.estimates:
         layers = f"{len(range(*each.layers))} ({each.layers[0]}:{each.layers[1]})" if each.layers else "none"
@@ -192,9 +269,13 @@ def _format(report: Report) -> str:
     if not any(each.host_bytes for each in report.estimates):
         rows = [row[:3] + row[4:] for row in rows]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    table = ["   ".join(map(str.rjust, row, widths)) for row in rows]
-    here = [f"on this machine: {chosen.layout}; a request may have {chosen.request_tokens:,} tokens"] if chosen.layout else []
+    return ["   ".join(map(str.rjust, row, widths)) for row in rows]
+
+
+def _layers_advice(report: Report) -> str:
+    """Name the spans of the fewest machines like this one that hold the model."""
+    chosen = next(each for each in report.estimates if each.context_length == report.context_length)
     advice = f"--layers {', '.join(f'{start}:{stop}' for start, stop in chosen.spans)}"
     if not chosen.spans:
         advice = "a part of the model is too large for this machine; try fewer --sessions or a smaller quantisation"
-    return "\n".join([*lines, "", *table, "", *here, f"at --context-length {report.context_length}: {advice}"])
+    return f"at --context-length {report.context_length}: {advice}"

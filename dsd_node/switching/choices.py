@@ -1,26 +1,34 @@
 """The models that a swarm could switch to: its own, those on this machine, and the catalogue's."""
 
+import math
 import os
+import time
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 
-from dsd_core.backends.model_list import local_models
+from dsd_core.backends.find import find_model, with_settings, without_settings
+from dsd_core.backends.model_list import LocalModel, local_models
 from dsd_core.backends.siblings import AUTO, short_title
+from dsd_core.backends.stored_headers import open_hub_model
+from dsd_core.errors import DsdError, NoPeers
 from dsd_core.hub.catalogue import CATALOGUE, entry_in
 from dsd_core.hub.names import SHORT_NAMES, HubName
 from dsd_core.membership.recommendation import recommended_drafter
-from dsd_core.membership.record import PeerRecord, Role, State, is_same_model
+from dsd_core.membership.record import PeerRecord, is_same_model
+from dsd_core.model.interface import Model
+from dsd_core.model_settings import ModelSettings
 from dsd_core.network.access.founder import latest_order
 from dsd_core.network.access.invitation import Anchor
-from dsd_core.pipelines.needs import held_models, second_models
+from dsd_core.pipelines.needs import SwarmModel, held_models, second_models
 from dsd_core.pipelines.partition.shortfall import missing_memory
 from dsd_core.pipelines.switch.switching import holders
-from dsd_node.sizing import Sizing
-from dsd_node.switching.fit import catalogue_fit, local_fit
+from dsd_node.forecast.machines import SwarmMachine
+from dsd_node.forecast.swarm_plan import SwarmPlan, plan_swarm
+from dsd_node.forecast.wording import plan_summary
+from dsd_node.switching.fit import catalogue_fit, local_fit, surely_spills
 
 SWARM, CATALOGUED = "swarm", "catalogue"
-MAX_SPILL_BYTES = 128 << 30
-"""The host memory that a desktop may have. A GPU's node can spill layers into it, but its record states only the GPU's."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,44 +49,50 @@ class ModelChoice:
     """The short title of its automatic draft model; "" if only recall drafts for it, and None if that is unknown."""
     draft_head: str = ""
     """The kind of its automatic draft head, or "" if none is known."""
+    swarm: SwarmPlan | None = None
+    """What `dsd plan` says of it; None if its header is not stored, so that `fits` is rough."""
+    spills: bool = False
+    """Whether some of its weights are known to lie in RAM for lack of GPU memory."""
 
-
-def swarm_memory(records: Sequence[PeerRecord]) -> list[int]:
-    """Return the memory budget of each machine that would take part in a switch. Without a founder, that is any machine."""
-    firsts = (record for record in records if not record.is_second)
-    nodes = [record for record in firsts if record.role is Role.TARGET and record.state is not State.DRAINING]
-    return [record.machine.memory_bytes for record in [each for each in nodes if each.switch is not None] or nodes]
+    @property
+    def summary(self) -> str:
+        """Its plan in one line, or "" without one."""
+        return plan_summary(self.swarm) if self.swarm else ""
 
 
 def list_choices(
-    records: Sequence[PeerRecord], anchor: Anchor | None, sizing: Sizing, own_memory: int = 0
+    records: Sequence[PeerRecord], anchor: Anchor | None, machines: Sequence[SwarmMachine], seconds: float = math.inf
 ) -> list[ModelChoice]:
-    """List each model once, for a swarm with these records, or else for `own_memory` bytes. It reads the disk, not the network.
+    """List each model once, for a swarm with these records and these machines. It reads the disk, not the network.
 
-    A model fits with one session, since nodes give up spare sessions before they give up layers.
+    A plan takes about a second. After `seconds`, the fit of the remaining models stays rough.
     """
-    budgets = swarm_memory(records) if any(swarm_memory(records)) else [own_memory]
-    spill = MAX_SPILL_BYTES * sum(bool(record.machine.gpu) for record in records if not record.is_second)
-
-    def judged(fits: bool | None, size_bytes: int) -> bool | None:
-        may_spill = spill and size_bytes <= sum(budgets) + spill
-        return None if not any(budgets) or (fits is False and may_spill) else fits
-
-    choices = _served(records, anchor)
-    short_names = {entry.hub_name: name for name, entry in CATALOGUE.items()}
-    for model in local_models():
-        name, missing = short_names.get(model.name, model.name), model.missing_library() if model.is_supported else ""
-        fits = judged(model.is_supported and local_fit(model, budgets, sizing.context_length), model.size_bytes)
-        supported = model.is_supported and not missing
-        choice = ModelChoice(name, model.name, model.source, model.size_bytes, fits, False, supported, missing)
-        drafter, head = model.drafts() if supported else (None, "")
-        choices.append(replace(choice, drafter=drafter, draft_head=head))
+    deadline = time.monotonic() + seconds
+    local, switching = local_models(), [machine for machine in machines if machine.follows_switches]
+    choices = _served(records, anchor, local, machines)
+    choices += [_on_this_machine(model, switching) for model in local]
     for name, entry in CATALOGUE.items():
+        fits = catalogue_fit(entry, switching) if switching else None
+        spills = bool(switching) and fits is not False and surely_spills(entry, switching)
+        fits = None if spills and _assumes_ram(switching) else fits
         size_bytes = int(1e9 * entry.file_gigabytes)
-        fits = judged(catalogue_fit(entry, budgets, sizing.context_length), size_bytes)
-        choices.append(ModelChoice(name, entry.hub_name, CATALOGUED, size_bytes, fits))
-    choices = [_with_known_drafts(choice, choices) for choice in choices]
-    # Models of the swarm are told apart by their hashes, so two of them may have one name.
+        choices.append(ModelChoice(name, entry.hub_name, CATALOGUED, size_bytes, fits, spills=spills))
+    choices = _unique([_with_known_drafts(choice, choices) for choice in choices])
+    for index, choice in enumerate(choices):
+        if choice.source != SWARM and time.monotonic() < deadline:
+            choices[index] = _planned(choice, local, machines)
+    return choices
+
+
+def plan_named(name: str, machines: Sequence[SwarmMachine]) -> SwarmPlan:
+    """Plan any model as `dsd plan` does. Its header is fetched if it is not stored. Raises DsdError."""
+    if not machines:
+        raise NoPeers("no machine of the swarm has stated its memory yet", "try again when one serves")
+    return plan_swarm(find_model(name), machines)
+
+
+def _unique(choices: Sequence[ModelChoice]) -> list[ModelChoice]:
+    """Models of the swarm are told apart by their hashes, so two of them may have one name."""
     listed, unique = set[str](), []
     for choice in choices:
         full_name = CATALOGUE[choice.name].hub_name if choice.name in CATALOGUE else choice.name
@@ -86,6 +100,50 @@ def list_choices(
             listed.add(full_name)
             unique.append(choice)
     return unique
+
+
+def _on_this_machine(model: LocalModel, machines: Sequence[SwarmMachine]) -> ModelChoice:
+    name = next((name for name, entry in CATALOGUE.items() if entry.hub_name == model.name), model.name)
+    missing = model.missing_library() if model.is_supported else ""
+    fits = (model.is_supported and local_fit(model, machines)) if machines else None
+    is_supported = model.is_supported and not missing
+    drafter, head = model.drafts() if is_supported else (None, "")
+    return ModelChoice(name, model.name, model.source, model.size_bytes, fits, False, is_supported, missing, drafter, head)
+
+
+def _planned(choice: ModelChoice, local: Sequence[LocalModel], machines: Sequence[SwarmMachine]) -> ModelChoice:
+    """Replace the rough fit of a model by its plan, if its header is stored."""
+    source = _open(choice.title, local) if choice.is_supported and machines else None
+    if (plan := _plan(source, machines)) is None:
+        return choice
+    spills = plan.spilled_bytes > 0
+    return replace(choice, fits=None if spills and _assumes_ram(machines) else plan.fits, swarm=plan, spills=spills)
+
+
+def _assumes_ram(machines: Sequence[SwarmMachine]) -> bool:
+    return any(not machine.states_ram for machine in machines)
+
+
+def _open(name: str, local: Sequence[LocalModel], commit: str = "") -> Model | None:
+    """Open a model without the network. A hub name comes before a path, since the catalogue knows draft heads by it."""
+    copies = (model.open() for model in local if model.name == name)
+    return open_hub_model(name, commit) or next(copies, None)
+
+
+def _open_served(model: SwarmModel, local: Sequence[LocalModel]) -> Model | None:
+    name = model.names[0]
+    source = _open(SHORT_NAMES.get(name, name), local, model.revisions.get(name, ""))
+    if source is None or not is_same_model(source.shape, without_settings(model)):
+        return None
+    with suppress(DsdError):
+        return with_settings(source, ModelSettings(), [model])
+    return None
+
+
+def _plan(source: Model | None, machines: Sequence[SwarmMachine]) -> SwarmPlan | None:
+    with suppress(DsdError, OSError):  # `dsd plan` says what is wrong.
+        return plan_swarm(source, machines) if source and machines else None
+    return None
 
 
 def _with_known_drafts(choice: ModelChoice, choices: Sequence[ModelChoice]) -> ModelChoice:
@@ -101,7 +159,9 @@ def _with_known_drafts(choice: ModelChoice, choices: Sequence[ModelChoice]) -> M
     return replace(choice, drafter=drafter, draft_head=next((head for _, head in known if head), ""))
 
 
-def _served(records: Sequence[PeerRecord], anchor: Anchor | None) -> list[ModelChoice]:
+def _served(
+    records: Sequence[PeerRecord], anchor: Anchor | None, local: Sequence[LocalModel], machines: Sequence[SwarmMachine]
+) -> list[ModelChoice]:
     order, choices = latest_order(records, anchor), []
     for rank, model in enumerate([*held_models(records), *second_models(records)]):
         is_current = is_same_model(order.current, model) if order else rank == 0
@@ -112,5 +172,7 @@ def _served(records: Sequence[PeerRecord], anchor: Anchor | None) -> list[ModelC
         title = os.path.basename(name) if os.path.isabs(name) else name
         fetched = (record.sharing.drafter for record in holders(records, model) if record.sharing.drafter != AUTO)
         drafter = short_title(next(filter(None, fetched), recommended_drafter(records, model))) or None
-        choices.append(ModelChoice(name, title, SWARM, min(sizes, default=None), fits, is_current, drafter=drafter))
+        plan = _plan(_open_served(model, local), machines) if is_current else None
+        choice = ModelChoice(name, title, SWARM, min(sizes, default=None), fits, is_current, drafter=drafter)
+        choices.append(replace(choice, swarm=plan, spills=plan.spilled_bytes > 0) if plan else choice)
     return sorted(choices, key=lambda choice: not choice.is_current)

@@ -19,11 +19,15 @@ from dsd_core.network.access.founder import next_sequence, sign_order
 from dsd_core.network.identity import Identity
 from dsd_core.pipelines.switch.switch_leader import Downloads, SwitchLeader, TooLarge, Turn, machine_name
 from dsd_core.tasks import first_of, in_background
+from dsd_node.forecast.machines import machines_in
+from dsd_node.forecast.swarm_plan import plan_swarm
+from dsd_node.forecast.wording import plan_lines
 from dsd_node.placement.current_model import CurrentModel
 from dsd_node.placement.layer_choice import LayerChoice
 from dsd_node.placement.serving_plan import ServingPlan
 from dsd_node.placement.shortfall_message import describe_shortfall
 from dsd_node.serving_history import ordered_model_of
+from dsd_node.sizing import SESSION_POSITIONS
 from dsd_node.switching.demand import SwitchService
 from dsd_node.switching.follower import STEP_ROUNDS, as_switch_error
 from dsd_node.switching.order_book import OrderBook
@@ -34,10 +38,6 @@ log = logging.getLogger(__name__)
 POLL_ROUNDS = 0.5
 """The interval at which the request file is read, and the report is written."""
 MAX_NAMED_MACHINES = 8
-TOO_LARGE_ADVICE = (
-    "add a machine, choose a smaller model or quantisation, or run `dsd up` with a lower --context-length, "
-    "or with `--memory=` where that limit is set"
-)
 
 
 class Coordinator:
@@ -179,7 +179,8 @@ class Coordinator:
     def _say(self, step: Step, detail: str, loaded_bytes: int = 0, total_bytes: int = 0, exit_code: int = 0) -> None:
         assert self._report
         detail += self._caveat
-        self._report = Report(self._report.id, self._report.model, step, detail, loaded_bytes, total_bytes, exit_code)
+        progress = step, detail, loaded_bytes, total_bytes, exit_code
+        self._report = Report(self._report.id, self._report.model, *progress, plan=self._report.plan)
         if self._owners_report and self._owners_report.id == self._report.id:
             self._owners_report = self._report
 
@@ -225,6 +226,8 @@ class Coordinator:
         self._resolved = plan, self._current.plan
         if (architecture := gguf_architecture(plan.source)) and not architecture.is_listed:
             self._caveat = f" ({architecture.name} is untested, so one machine must hold all of it)"
+        if stored is None:
+            await self._report_plan(plan.source)
         async with in_background(self._report_hashing(plan)):
             new = ordered_model_of(plan, await self._root_of(plan.source))
         self._adopt_later_order()
@@ -242,6 +245,14 @@ class Coordinator:
             self._order(old, is_stored_only=earlier.is_stored_only)
             raise
         return plan
+
+    async def _report_plan(self, source: Model) -> None:
+        """Add the forecast to the reports. Only the nodes' own answers decide, so a switch goes on without one."""
+        assert self._report
+        machines = machines_in(self._choice.known_records, self._identity.peer_id)
+        with suppress(DsdError, OSError):
+            forecast = await asyncio.to_thread(plan_swarm, source, machines)
+            self._report = replace(self._report, plan=tuple(plan_lines(forecast)) if forecast.stages else ())
 
     async def _refuse_edit_of_served_file(self, name: str, plan: ServingPlan) -> None:
         """Raise UsageError for other weights with the served fingerprint, since no node would reload for them."""
@@ -278,9 +289,18 @@ class Coordinator:
                     return
                 case TooLarge(members):
                     shortfall = describe_shortfall(members, plan.size)
-                    raise OutOfCapacity(f"{name} does not fit the swarm: {shortfall}", TOO_LARGE_ADVICE)
+                    raise OutOfCapacity(f"{name} does not fit the swarm: {shortfall}", self._advice_for_more_room())
                 case DsdError() as error:
                     raise error
+
+    def _advice_for_more_room(self) -> str:
+        """Name a flag only if some machine has set it."""
+        resources = [machine.resources for machine in machines_in(self._choice.known_records)]
+        flags = ["more --memory"] * any(each.unbudgeted_bytes for each in resources)
+        flags += ["a lower --context-length"] * any(each.context_length > SESSION_POSITIONS for each in resources)
+        if not flags:
+            return "add a machine, or choose a smaller model or quantisation"
+        return f"add a machine, choose a smaller model or quantisation, or run `dsd up` with {' or '.join(flags)}"
 
     def _serving_another(self, plan: ServingPlan) -> list[PeerRecord]:
         serving = (each for each in self._choice.known_records if each.role is Role.TARGET and each.state is State.SERVING)

@@ -46,6 +46,8 @@ class Report:
     total_bytes: int = 0
     """The size of the downloads, over all machines."""
     exit_code: int = 0
+    plan: tuple[str, ...] = ()
+    """The lines in which `dsd plan` says how the swarm will run the model, once they are known."""
 
     @property
     def has_ended(self) -> bool:

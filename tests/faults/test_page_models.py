@@ -33,6 +33,12 @@ class Founder(Controls):
         choices = [dict(zip(names, row, strict=True), is_current=row is CHOICES[0]) for row in CHOICES]
         return {"choices": choices, "refusal": self.refusal}
 
+    def plan(self, model, records):
+        if model == MARKUP:
+            raise UsageError("its header is damaged")
+        rows = {"split": [f"{MARKUP}: 0:20 on cuda", "laptop: 20:36 on cuda"], "estimate": ["about 31 tokens/s"]}
+        return {"model": model, "fits": True, "spills": True, "rows": rows}
+
     def use(self, model):
         if model == "typo":
             raise UsageError("there is no model typo")
@@ -80,6 +86,31 @@ async def test_the_picker_switches_the_swarm_and_shows_progress_and_refusals(bro
         assert await page.texts("#switch-status .error") == ["the disk of laptop is full"]
         await page.click("#close-models")
         await page.until("!document.getElementById('switching').checkVisibility()")
+
+
+class Planning(Founder):
+    def models(self, records):
+        found = super().models(records)
+        for choice, plan in zip(found["choices"], ["", "0:36 on desk; nothing spills", "", ""], strict=True):
+            choice |= {"plan": plan, "spills": False}
+        return found
+
+
+async def test_the_picker_shows_the_plan_of_the_picked_model(browser, client, monkeypatch):
+    report(client, monkeypatch, DESK, LAPTOP)
+    async with served(client, controls=Planning()) as gateway, ready_page(browser, gateway) as page:
+        await open_picker(page)
+        assert await page.texts("#choices .summary") == ["0:36 on desk; nothing spills"]
+        assert await page.texts("#choices .problem") == ["too large for the swarm (rough)"]
+        await page.click("#choices li:nth-child(3) button")
+        await until_text(page, "#plan dd:last-child", "about 31 tokens/s")
+        assert await page.texts("#plan dt") == ["split", "estimate"]
+        assert (await page.texts("#plan dd div"))[0] == f"{MARKUP}: 0:20 on cuda"
+        assert await page.texts("#choices li:nth-child(3) .fits") == ["fits, spills into RAM"]
+        await assert_fits(page, "plan")
+        await page.click("#choices li:nth-child(4) button")
+        await until_text(page, "#plan-note", "No plan: its header is damaged")
+        assert await page.texts("#plan dt") == []
 
 
 async def test_a_machine_other_than_the_founder_explains_why_it_cannot_switch(browser, client):

@@ -30,10 +30,12 @@ from dsd_launcher.gateway import HomeControls
 from dsd_launcher.home import Home, Wish
 from dsd_launcher.model_names import model_name
 from dsd_launcher.saved_setup import updated
+from dsd_node.forecast.machines import machines_in, parse_machines
 from dsd_node.placement.serving_plan import plan_serving
 from dsd_node.sizing import Sizing
 from dsd_node.switching import requests
 from dsd_node.switching.choices import list_choices
+from dsd_node.switching.fit import total_budgets
 from tests.core.backends.llama_cpp.heads.tiny_heads import eagle3_for, header_only_target
 from tests.core.gguf.small_model import write_model
 from tests.core.membership.conftest import HOLDING, record_of
@@ -77,8 +79,7 @@ def listed(user, *options):
     return CliRunner().invoke(cli, ["models", f"--data-dir={user / 'home'}", *options], catch_exceptions=False).stdout
 
 
-def test_every_local_model_is_listed_with_its_size_under_a_name_that_opens_it(user, monkeypatch):
-    monkeypatch.setattr("dsd_launcher.models._own_memory", lambda setup: (0, 0))
+def test_every_local_model_is_listed_with_its_size_under_a_name_that_opens_it(user):
     before = sorted(user.glob("[.d]*/**/*"))
     models = [model for model in json.loads(listed(user, "--json"))["models"] if model["source"] != "catalogue"]
     assert [model["name"] for model in models] == LOCAL_NAMES
@@ -90,8 +91,7 @@ def test_every_local_model_is_listed_with_its_size_under_a_name_that_opens_it(us
     assert all(f"  {name} " in listed(user) for name in (*LOCAL_NAMES, *CATALOGUE))
 
 
-def test_every_catalogue_model_of_4b_or_more_has_a_draft_model(user, monkeypatch):
-    monkeypatch.setattr("dsd_launcher.models._own_memory", lambda setup: (0, 0))
+def test_every_catalogue_model_of_4b_or_more_has_a_draft_model(user):
     models = {model["name"]: model for model in json.loads(listed(user, "--json"))["models"] if model["name"] in CATALOGUE}
     assert [name for name in CATALOGUE if not models[name]["drafter"]] == ["smollm2", "qwen2.5-coder-1.5b"]
     assert {models[name]["drafter"] for name in CATALOGUE} <= {"", *(short_title(each.gguf) for each in siblings.SIBLINGS)}
@@ -128,7 +128,7 @@ def test_a_local_model_is_listed_with_the_drafter_and_head_of_its_files(user, mo
     target.without_mtp().write(folder / "beside-GGUF" / "beside-Q4_0.gguf")
     eagle3_for(target).write(folder / "beside-GGUF" / "eagle3-beside-Q8_0.gguf")
     shutil.copytree(toy_model.TARGET, user / "hf" / "hub" / "models--org--checkpoint" / "snapshots" / COMMIT)
-    drafts = {each.name: (each.drafter, each.draft_head) for each in list_choices([], None, Sizing())}
+    drafts = {each.name: (each.drafter, each.draft_head) for each in list_choices([], None, [])}
     names = "lmstudio:own-Q4_0", "lmstudio:beside-Q4_0", "org/checkpoint", "ollama:tiny:latest"
     assert [drafts[name] for name in names] == [("general", "mtp"), ("general", "eagle3"), ("general", ""), ("", "")]
 
@@ -143,7 +143,7 @@ def test_a_local_model_is_listed_with_the_drafter_and_head_of_its_files(user, mo
 )
 def test_the_swarms_model_is_listed_with_the_drafter_that_its_machines_have(user, model, fetched, drafts):
     record = record_of(Identity.ephemeral(), holding=replace(HOLDING, model=model), sharing=SharingInfo(drafter=fetched))
-    served = list_choices([record], None, Sizing())[0]
+    served = list_choices([record], None, [])[0]
     assert (served.drafter, served.draft_head) == drafts
 
 
@@ -152,11 +152,12 @@ def test_fit_counts_only_machines_that_follow_switches_and_includes_the_kv_cache
     follower = replace(follower, placement=PlacementInfo(model_bytes=123))
     pinned = record_of(Identity.ephemeral(), machine=MachineInfo(memory_bytes=100 << 30))
     records = [follower, replace(follower, peer=Identity.ephemeral().peer_id), pinned]
-    choices = {choice.name: choice for choice in list_choices(records, None, Sizing())}
+    choices = {choice.name: choice for choice in list_choices(records, None, machines_in(records))}
     assert (choices[HOLDING.model].is_current, choices[HOLDING.model].size_bytes) == (True, 123)
     assert [choices[name].fits for name in ("ollama:tiny:latest", "qwen3-8b", "gpt-oss-20b")] == [True, True, False]
-    assert not next(each for each in list_choices(records, None, Sizing(32_768)) if each.name == "qwen3-8b").fits
-    assert {choice.fits for choice in list_choices([], None, Sizing())} == {None}
+    longer = [replace(each, resources=replace(each.resources, context_length=32_768)) for each in machines_in(records)]
+    assert not next(each for each in list_choices(records, None, longer) if each.name == "qwen3-8b").fits
+    assert {choice.fits for choice in list_choices([], None, [])} == {None}
 
 
 def swarm_with(*budgets, gpu=""):
@@ -165,7 +166,7 @@ def swarm_with(*budgets, gpu=""):
 
 
 def fit_of(name, records):
-    return next(each.fits for each in list_choices(records, None, Sizing()) if each.name == name)
+    return next(each.fits for each in list_choices(records, None, machines_in(records)) if each.name == name)
 
 
 def switch_accepts(name, budgets):
@@ -193,6 +194,33 @@ def test_a_model_that_a_gpus_machine_could_spill_is_not_called_too_large(user):
     assert [fit_of(name, records) for name in ("qwen3-8b", "qwen3-coder-30b", "qwen3.5-397b")] == [True, None, False]
 
 
+def rough_fits(machines):
+    choices = list_choices([], None, parse_machines(machines, Sizing()), seconds=0)
+    return {choice.name: (choice.fits, choice.spills) for choice in choices}
+
+
+def test_the_rough_fit_counts_the_ram_that_the_machines_have(user):
+    fits = rough_fits("12+12")
+    assert [fits[name] for name in ("qwen3-8b", "qwen3.6-35b", "qwen3.5-122b")] == [(True, False), (True, True), (False, False)]
+    assert rough_fits("12/64+12/64")["qwen3.5-122b"] == (True, True)
+
+
+def test_a_lookup_table_that_stays_on_the_disk_needs_no_memory(user):
+    assert sum(total_budgets(parse_machines("12/47+12/47", Sizing()))) < 1e9 * CATALOGUE["qwen3.8-flash-next"].file_gigabytes
+    assert rough_fits("12/47+12/47")["qwen3.8-flash-next"] == (True, True)
+
+
+def test_a_local_model_is_listed_with_the_plan_that_dsd_plan_gives(user, monkeypatch):
+    monkeypatch.setenv("DSD_MEMORY", "1GB")
+    monkeypatch.setenv("DSD_DEVICE", "cpu")
+    name = "org/tiny-GGUF:Q4_0"
+    planned = CliRunner().invoke(cli, ["plan", name, "--json", f"--data-dir={user / 'home'}"], catch_exceptions=False).stdout
+    models = {model["name"]: model for model in json.loads(listed(user, "--json"))["models"]}
+    assert (models[name]["swarm"], models["qwen3-8b"]["swarm"]) == (json.loads(planned)["swarm"], None)
+    summary = r"0:\d+ on this machine; nothing spills; no head; context [\d,]+; no download; estimate: about"
+    assert re.search(rf"{name} .*\n +{summary}", listed(user))
+
+
 def test_before_the_first_up_the_fit_is_that_of_this_machine(user, monkeypatch):
     monkeypatch.setenv("DSD_MEMORY", "8GB")
     monkeypatch.setenv("DSD_DEVICE", "cpu")
@@ -205,7 +233,7 @@ def test_a_cached_checkpoint_is_listed_once_under_a_name_that_needs_no_pytorch(u
     for repository in ("HuggingFaceTB--SmolLM2-135M-Instruct", "org--other"):
         snapshot = user / "hf" / "hub" / f"models--{repository}" / "snapshots" / COMMIT
         shutil.copytree(toy_model.TARGET, snapshot, ignore=shutil.ignore_patterns("tokenizer.json"))
-    choices = [(each.name, each.source, each.is_supported) for each in list_choices([], None, Sizing())]
+    choices = [(each.name, each.source, each.is_supported) for each in list_choices([], None, [])]
     assert [each for each in choices if "smol" in each[0].lower()] == [("smollm2", "hub cache", True)]
     assert ("org/other:Q8_0", "hub cache", True) in choices
 

@@ -121,3 +121,20 @@ async def test_no_failure_of_the_second_node_ends_the_launcher(home, children, s
         await until(lambda: SECOND in children.running)
     assert "second model: the second node stopped, and starts again in 0 s: no such model" in capsys.readouterr().out
     assert children.node_runs == 1
+
+
+async def test_the_price_is_said_once_and_published_for_the_other_terminal(home, children, seconds, capsys):
+    async with supervised(home):
+        await phase(home, "serving")
+        for _ in range(2):
+            children.emit(RESERVE | {"price": "the draft model is dropped"})
+        await until(lambda: home.read_state().second_price == "the draft model is dropped")
+        children.emit({"event": "second_model"})
+        await until(lambda: not home.read_state().second_price)
+    assert capsys.readouterr().out.count("price of --also: the draft model is dropped\n") == 1
+
+
+def test_the_terminal_that_adds_a_second_model_is_told_its_price(running, monkeypatch):
+    running.publish(State("serving", release="1", second_phase="serving", second_detail="small", second_price="3 layers"))
+    script_node(running, monkeypatch, {"step": "done"})
+    assert dsd_up(running, "--also=org/small").stdout.endswith("price of --also: 3 layers\nsecond model: small\n")

@@ -13,6 +13,7 @@ let chosen = loadSettings().model ?? ""; // "" follows the swarm's default
 let swarm = null; // the last one that the gateway reported
 let hasControls = false;
 let choices = [];
+let planned = null; // the plan of the model that was picked last, or a note on why there is none yet
 let lastSwitch = null;
 let isWatched = false; // this page has seen the last switch run, so its outcome is news
 
@@ -56,12 +57,43 @@ function drawChoices() {
   const typed = byId("wanted").value.trim();
   const isListed = choices.some((choice) => choice.name === typed);
   const shown = choices.filter((choice) => isListed || `${choice.title} ${choice.name}`.toLowerCase().includes(typed.toLowerCase()));
-  const rows = shown.map(({ name, title, source, size_bytes: bytes, fits, is_current: isCurrent }) => {
-    const fit = fits !== null && create("span", fits ? "fits" : "problem", fits ? "fits" : "too large for the swarm");
-    return row(name, title, name === typed, isCurrent && "current", source, bytes && size(bytes), fit);
+  const rows = shown.map((choice) => {
+    const { name, title, source, size_bytes: bytes, is_current: isCurrent } = choice;
+    const summary = choice.plan && name !== planned?.model && create("span", "summary", choice.plan);
+    return row(name, title, name === typed, isCurrent && "current", source, bytes && size(bytes), fitOf(choice), summary);
   });
   update(byId("choices"), rows);
+  drawPlan();
 }
+
+function fitOf({ name, fits, spills, plan, is_current: isCurrent }) {
+  if (name === planned?.model && planned.rows) [fits, spills, plan] = [planned.fits, planned.spills, null];
+  if (fits === null) return null;
+  const verdict = fits ? `fits${spills ? ", spills into RAM" : ""}` : "too large for the swarm";
+  const isRough = plan === "" && !isCurrent;
+  return create("span", fits ? "fits" : "problem", isRough ? `${verdict} (rough)` : verdict);
+}
+
+function drawPlan() {
+  const isShown = planned?.model === wantedModel();
+  const rows = Object.entries((isShown && planned.rows) || {});
+  const terms = rows.flatMap(([label, texts]) => [create("dt", "", label), create("dd", "", ...texts.map((text) => create("div", "", text)))]);
+  update(byId("plan"), terms);
+  byId("plan-note").textContent = isShown && !planned.rows ? planned.note : "";
+}
+
+/** Ask how the swarm would run a model. The gateway may have to fetch the model's header for that. */
+async function loadPlan(model) {
+  if (planned?.model === model && planned.rows) return;
+  const asked = { model, note: "Planning…" };
+  planned = asked;
+  const found = await post(`${ROUTE}/plan`, { model }).catch((error) => ({ model, note: `No plan: ${error.message}` }));
+  if (planned !== asked) return; // the user has picked another model meanwhile
+  planned = found;
+  drawChoices();
+}
+
+const wantedModel = () => byId("wanted").value.trim().replace(/^"(.*)"$/, "$1"); // Windows copies a path in quotes
 
 function drawProgress() {
   const { model, state, detail, loaded_bytes, total_bytes } = (isWatched && lastSwitch) || {};
@@ -89,6 +121,7 @@ export async function refreshSwitch() {
 async function loadChoices() {
   const found = await get(`${ROUTE}/models`).catch((error) => ({ choices: [], refusal: error.message }));
   choices = found.choices;
+  if (planned?.rows) planned = null; // the machines may have changed
   byId("switch-refusal").textContent = found.refusal ?? "";
   byId("switch-fields").disabled = Boolean(found.refusal);
   drawChoices();
@@ -96,11 +129,12 @@ async function loadChoices() {
 
 async function orderSwitch(event) {
   event.preventDefault();
-  const model = byId("wanted").value.trim().replace(/^"(.*)"$/, "$1"); // Windows copies a path in quotes
+  const model = wantedModel();
   try {
     [lastSwitch, isWatched] = [await post(`${ROUTE}/use`, { model }), true];
     byId("switch-refusal").textContent = "";
     choose("");
+    loadPlan(model);
   } catch (error) {
     byId("switch-refusal").textContent = error.message;
   }
@@ -130,7 +164,10 @@ byId("served-list").addEventListener("click", ({ target }) => {
   byId("models").close();
 });
 byId("choices").addEventListener("click", ({ target }) => {
-  byId("wanted").value = target.closest("button")?.value ?? byId("wanted").value;
+  const name = target.closest("button")?.value;
+  if (!name) return;
+  byId("wanted").value = name;
+  loadPlan(name);
   drawChoices();
   byId("use").focus();
 });

@@ -67,7 +67,10 @@ class PairingLink(TypedDict):
 
 
 class Choice(TypedDict):
-    """A model that the swarm could switch to. `name` is what `use` takes, and `fits` is an estimate from the size."""
+    """A model that the swarm could switch to. `name` is what `use` takes.
+
+    `plan` is its plan in one line. That is empty until its header is stored, and `fits` and `spills` are then rough.
+    """
 
     name: str
     title: str
@@ -75,6 +78,17 @@ class Choice(TypedDict):
     size_bytes: int | None
     fits: bool | None
     is_current: bool
+    spills: NotRequired[bool]
+    plan: NotRequired[str]
+
+
+class Plan(TypedDict):
+    """What `dsd plan` says of a model on this swarm: its statements by their labels, such as "split" and "estimate"."""
+
+    model: str
+    fits: bool
+    spills: bool
+    rows: dict[str, list[str]]
 
 
 class Choices(TypedDict):
@@ -114,6 +128,8 @@ class Controls(MemberControls, Protocol):
     def unpair(self) -> None: ...
 
     def models(self, records: Sequence[PeerRecord]) -> Choices: ...
+
+    def plan(self, model: str, records: Sequence[PeerRecord]) -> Plan: ...
 
     def use(self, model: str) -> Switch: ...
 
@@ -168,6 +184,12 @@ def routes(controls: Controls, key_required: list[Any], records: Callable[[], Se
     def models() -> Choices:
         """List the models on this machine, in the swarm and in the catalogue."""
         return controls.models(records())
+
+    # A POST, because it may fetch the model's header.
+    @router.post("/plan")
+    def plan(body: UseRequest) -> Plan:
+        """Say how the swarm would run a model, without downloading its weights."""
+        return controls.plan(body.model, records())
 
     @router.post("/use")
     def use(body: UseRequest) -> Switch:

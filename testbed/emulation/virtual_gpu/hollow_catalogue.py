@@ -1,7 +1,8 @@
 """Hollow files of true size, under the names that the catalogue's models, heads, projectors and drafters have on the hub.
 
-Shapes and tensor types are the published ones, except that Qwen3.8's types are chosen to match its file's size. The
-vocabularies are generated. The DFlash and EAGLE-3 heads have only their large tensors, so they can be planned but not loaded.
+Shapes and tensor types are the published ones, except that Qwen3.8's types are chosen to match its file's size, and
+MiniMax M2.7 has the tensors of M2. The vocabularies are generated. The DFlash and EAGLE-3 heads have only their large
+tensors, so they can be planned but not loaded.
 """
 
 import re
@@ -199,6 +200,10 @@ REPOSITORIES: Mapping[str, Callable[[], Files]] = {
     "Qwen/Qwen3-8B-GGUF": partial(_one_model, "Qwen3-8B", "Q4_K_M", MODELS["Qwen3-8B"]),
     "bartowski/Llama-3.3-70B-Instruct-GGUF": partial(_one_model, "Llama-3.3-70B-Instruct", "Q4_K_M", MODELS["Llama-3.3-70B"]),
     SMALL_REPOSITORY: partial(_one_model, "SmolLM2-135M-Instruct", "Q8_0", _SMOLLM2),
+    "unsloth/Qwen3-Coder-30B-A3B-Instruct-GGUF": partial(
+        _one_model, "Qwen3-Coder-30B-A3B-Instruct", "Q4_K_M", replace(MODELS["Qwen3-30B-A3B"], context=262_144)
+    ),
+    "unsloth/MiniMax-M2.7-GGUF": partial(_one_model, "MiniMax-M2.7", "UD-Q4_K_M", MODELS["MiniMax-M2"]),
     "ggml-org/Qwen2.5-Coder-1.5B-Q8_0-GGUF": _coder,
     "unsloth/Qwen3.5-0.8B-GGUF": partial(_one_model, "Qwen3.5-0.8B", "Q8_0", MODELS["Qwen3.5-0.8B"]),
     "Qwen/Qwen3-0.6B-GGUF": partial(_one_model, "Qwen3-0.6B", "Q8_0", MODELS["Qwen3-0.6B"]),

@@ -12,12 +12,15 @@ import sys
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from tempfile import TemporaryDirectory
 from typing import Any
+from unittest.mock import patch
 from urllib.parse import unquote, urlsplit
+
+from huggingface_hub import close_session, constants
 
 from testbed.emulation.virtual_gpu.hollow_catalogue import Files, files_of
 from testbed.emulation.virtual_gpu.hollow_file import HollowFile
@@ -56,6 +59,24 @@ def hollow_hub(files_in: Callable[[str], Files] = files_of) -> Iterator[HollowHu
         finally:
             hub.shutdown()
             thread.join()
+
+
+@contextmanager
+def hub_of_this_process() -> Iterator[HollowHub]:
+    """Run a hub for the catalogue, which this process uses meanwhile. Its cache is a temporary directory."""
+    with hollow_hub() as hub, TemporaryDirectory() as home, ExitStack() as patches:
+        settings = {
+            "ENDPOINT": hub.url,
+            "HUGGINGFACE_CO_URL_TEMPLATE": hub.url + "/{repo_id}/resolve/{revision}/{filename}",
+            "HF_HOME": home,
+            "HF_HUB_CACHE": f"{home}/hub",
+            "HF_HUB_OFFLINE": False,
+        }
+        patches.enter_context(patch.multiple(constants, **settings))  # type: ignore[call-overload]
+        patches.enter_context(patch.dict(os.environ, no_proxy="127.0.0.1"))
+        patches.callback(close_session)
+        close_session()
+        yield hub
 
 
 class _Handler(BaseHTTPRequestHandler):

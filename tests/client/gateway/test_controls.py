@@ -15,6 +15,7 @@ pytestmark = pytest.mark.asyncio(loop_scope="session")
 COMMAND = "dsd up --join SECRET-CODE"
 ROUTES = [("GET", ""), ("POST", "/pause"), ("POST", "/resume"), ("POST", "/invite")]
 ROUTES += [("GET", "/models"), ("POST", "/use"), ("GET", "/switch"), ("POST", "/pair"), ("POST", "/unpair")]
+ROUTES += [("POST", "/plan")]
 MEMBER_ROUTES = [("GET", "/members"), ("POST", "/members/invite"), ("POST", "/members/revoke")]
 OWNER = {"X-DSD-Owner-Key": "owner"}
 BODY = {"model": "next", "name": "east"}
@@ -42,6 +43,9 @@ class RecordingControls:
 
     def models(self, records):
         return {"choices": [], "refusal": "SECRET"}
+
+    def plan(self, model, records):
+        return {"model": model, "fits": True, "spills": False, "rows": {"split": ["SECRET"]}}
 
     def use(self, model):
         self.wishes.append(model)
@@ -94,7 +98,9 @@ async def call_all(client, headers, *, caller="127.0.0.1", api_key=None, routes=
     ids=["curl", "own page", "key on the LAN", "key behind a proxy"],
 )
 async def test_the_controls_answer_on_loopback_or_with_a_key(client, headers, options):
-    (machine, paused, resumed, invited, models, used, switch, paired, _), wishes = await call_all(client, headers, **options)
+    responses, wishes = await call_all(client, headers, **options)
+    machine, paused, resumed, invited, models, used, switch, paired, _, planned = responses
+    assert planned.json() == {"model": "next", "fits": True, "spills": False, "rows": {"split": ["SECRET"]}}
     assert [each.json()["is_paused"] for each in (machine, paused, resumed)] == [False, True, False]
     assert wishes == [True, False, "next", "unpair"]
     assert (models.json()["choices"], used.json()["state"], switch.json()) == ([], "checking", None)

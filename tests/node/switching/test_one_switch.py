@@ -16,5 +16,6 @@ async def test_two_nodes_switch_to_a_model_that_needs_both(started, monkeypatch)
             await survey_until(client, lambda found: [peer.state for peer in found.peers] == ["serving"] * 2)
         report = await swarm.use(LARGE)
         assert (report.step, report.detail) == (Step.DONE, f"the swarm serves {LARGE}")
+        assert sorted(line[12:].partition(":")[0] for line in report.plan[:2]) == ["desktop", "laptop"], report.plan
         assert len(await swarm.answer(LARGE)) == 8
         assert swarm.loads("desktop")[:2] == swarm.loads("laptop")[:2] == [SMALL, LARGE]

@@ -1,0 +1,73 @@
+"""The machines that `dsd plan`, `dsd models` and the page plan for: those of the running swarm, or else this one."""
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+
+from dsd_client.peers.swarm import Swarm
+from dsd_core.cli import command
+from dsd_core.errors import DsdError
+from dsd_core.fetched_drafter import needs_fetching
+from dsd_core.home_files import Setup
+from dsd_core.membership.record import PeerRecord
+from dsd_core.network.joining.last_swarm import LastSwarm
+from dsd_core.network.seeds import Seeds
+from dsd_core.network.transport import transport
+from dsd_core.sizes import GIB, parse_gib
+from dsd_launcher.home import Home
+from dsd_launcher.programs import drafter_of
+from dsd_launcher.saved_setup import chosen
+from dsd_launcher.switching import plain_node
+from dsd_node.__main__ import cli as node_cli
+from dsd_node.forecast.machines import SwarmMachine, machines_in, this_machine
+from dsd_node.sizing import DEFAULT_SIZING
+
+SWARM_SECONDS = 5.0
+"""How long the swarm gets to answer. A plan for this machine alone is of use without it."""
+TRUE_WORDS = ("1", "true", "t", "yes", "y", "on")
+"""What click reads as a flag that is set."""
+
+
+def seeds_of(home: Home, *, is_default_home: bool) -> Seeds:
+    if home.read_setup():
+        return LastSwarm(home.client_dir).seeds(home.client_options()["join"])
+    return LastSwarm(plain_node(home, is_default_home=is_default_home)).seeds(())
+
+
+def ask_for_records(seeds: Seeds) -> Sequence[PeerRecord]:
+    """Return the records of the swarm's nodes, or none if no node answers in time."""
+    return command.run(_records(seeds)) if seeds.peers or seeds.code else []
+
+
+def running_machines(home: Home, records: Sequence[PeerRecord]) -> list[SwarmMachine]:
+    return machines_in(records, home.read_state().peer_id)
+
+
+def own_machine(setup: Setup | None) -> SwarmMachine:
+    """Describe the node that `dsd up` would start here with its saved options."""
+    saved = partial(chosen, setup or Setup(()), node_cli)
+    gib, length = parse_gib(saved("memory") or ""), saved("context-length") or ""
+    machine = this_machine(saved("device") or "auto", None if gib is None else int(gib * GIB), DEFAULT_SIZING)
+    resources = replace(
+        machine.resources,
+        context_length=int(length) if length.isdecimal() else DEFAULT_SIZING.context_length,
+        kv_cache_type=(saved("kv-cache-type") or "f16").lower(),
+        cpu_moe=(saved("cpu-moe") or "").lower() in TRUE_WORDS,
+        swa_full=(saved("swa-full") or "").lower() in TRUE_WORDS,
+        wants_head=saved("draft-head") != "off",
+        wants_drafter=needs_fetching(drafter_of(setup or Setup(()))),
+    )
+    return replace(machine, resources=resources)
+
+
+async def _records(seeds: Seeds) -> Sequence[PeerRecord]:
+    swarm = Swarm(seeds, transport(None, insecure_loopback=False, secret=seeds.secret, invitation=seeds.invitation))
+    try:
+        with suppress(DsdError, TimeoutError):
+            async with asyncio.timeout(SWARM_SECONDS):
+                return (await swarm.roster.list_nodes()).alive
+        return []
+    finally:
+        await swarm.close()

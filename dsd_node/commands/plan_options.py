@@ -1,0 +1,35 @@
+"""The option `--machines` of `plan`, and what `dsd plan` tells that command about its home. This module imports quickly."""
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+import click
+
+if TYPE_CHECKING:
+    from dsd_node.forecast.machines import SwarmMachine
+
+
+class _PerCall(click.Option):
+    """An option that neither config.toml nor the environment may set."""
+
+    is_per_call = True
+
+
+MACHINES = _PerCall(
+    ["--machines"],
+    metavar="GB+GB",
+    help="Plan for PCs with GPUs of these sizes, such as 16+12. 24/64 is a PC with 64 GB of RAM, mac32 a Mac of 32 GB, and "
+    "halo128 a Strix Halo. [default: the running swarm of dsd up, or else this machine]",
+)
+
+
+@dataclass(frozen=True, slots=True)
+class PlanningHome:
+    """The `obj` of click's context under `dsd plan`."""
+
+    running_machines: "Callable[[], Sequence[SwarmMachine]]" = tuple
+    """Asks the swarm for its machines."""
+    typed_flags: frozenset[str] = frozenset()
+    """The flags on the command line. They apply to all machines, whereas a saved option is only this one's."""
+    wants_drafter: bool = True

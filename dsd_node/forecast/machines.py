@@ -1,0 +1,155 @@
+"""The machines that a forecast is for: those of a swarm's records, this one alone, or PCs that `--machines` describes."""
+
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+
+from dsd_core.backends.llama_cpp.planning.devices import CPU, GPU, INTEGRATED, Device
+from dsd_core.backends.llama_cpp.planning.machine import MachineMemory
+from dsd_core.errors import DsdError, UsageError
+from dsd_core.membership.record import Holding, PeerRecord, Role, State
+from dsd_core.membership.resources import Resources
+from dsd_core.model.host_memory import usable_bytes, without_headroom
+from dsd_core.pipelines.memory.hardware import Gpu, Hardware
+from dsd_core.pipelines.partition.splits import MAX_SEARCHED
+from dsd_core.pipelines.switch.switch_leader import machine_name
+from dsd_core.sizes import GIB
+from dsd_node.forecast.resources import DESKTOP_BYTES, DRIVER_BYTES, resources_for
+from dsd_node.sizing import DEFAULT_SIZING, Sizing
+
+USUAL_RAM_GIB, TAKEN_RAM_GIB = 32, 5
+"""The RAM of a PC that states none, and what its other programs take."""
+MIN_CARD_GIB, MAX_CARD_GIB, MIN_RAM_GIB, MAX_RAM_GIB = 2, 256, 8, 4096
+THIS_MACHINE = "this machine"
+MACHINES_ADVICE = "write each PC's GPU memory in GB, as in 16+12; 24/64 is a PC with 64 GB of RAM, and mac32 a Mac"
+_SIZE = r"([0-9]{1,4}(?:\.[0-9]{1,2})?) ?(?:gi?b?)?"
+
+
+@dataclass(frozen=True, slots=True)
+class SwarmMachine:
+    name: str
+    resources: Resources
+    gpu: str = ""
+    """The name of its GPUs. Machines of one name count as equal."""
+    assumed_memory: str = ""
+    """What is assumed of its memory, for display; "" if all of it is known."""
+    states_ram: bool = True
+    """False for a node with a GPU that says nothing of its RAM, as up to 0.9.0."""
+    holding: Holding | None = None
+    """The layers that it has in the swarm's fastest pipeline."""
+    follows_switches: bool = True
+    has_second_model: bool = False
+    has_distant_peers: bool = False
+    stated_bytes: int = 0
+    """The `memory_bytes` of its record."""
+    is_own: bool = False
+    """Whether it is this machine, whose disk can be asked for stored layers."""
+    round_trips: Mapping[str, float] = field(default_factory=dict, hash=False)
+    """The measured seconds to other machines, by their names."""
+
+
+def machines_in(records: Sequence[PeerRecord], own_peer: str | None = None) -> list[SwarmMachine]:
+    """Describe the nodes that serve layers and state their memory. Without a founder, any of them counts for another model."""
+    targets = (record for record in records if record.role is Role.TARGET and record.state is not State.DRAINING)
+    nodes = sorted((each for each in targets if each.machine.memory_bytes and not each.is_second), key=lambda each: each.peer)
+    names = dict(zip((record.handle for record in nodes), _distinct(list(map(machine_name, nodes))), strict=True))
+    has_founder = any(record.switch is not None for record in nodes)
+    return [
+        SwarmMachine(
+            name=names[record.handle],
+            resources=record.machine.resources or _assumed_resources(record),
+            gpu=record.machine.gpu,
+            assumed_memory=f"{USUAL_RAM_GIB} GB of RAM" * (not _states_ram(record)),
+            states_ram=_states_ram(record),
+            holding=None if record.placement.is_spare else record.holding,
+            follows_switches=record.switch is not None or not has_founder,
+            has_second_model=bool(record.second_model),
+            has_distant_peers=bool(record.placement.traffic and record.placement.traffic.row_seconds),
+            stated_bytes=record.machine.memory_bytes,
+            is_own=record.peer == own_peer,
+            round_trips={names[handle]: seconds for handle, seconds in record.round_trips.items() if handle in names},
+        )
+        for record in nodes
+    ]
+
+
+def this_machine(device: str, memory: int | None, sizing: Sizing) -> SwarmMachine:
+    """Describe a node that would start here now. Nothing is timed."""
+    try:
+        machine = MachineMemory.probe(device)
+        hardware, usable = machine.hardware(memory), machine.hardware().fast_bytes
+    except DsdError:  # llama.cpp is not installed, or lacks the device
+        usable = usable_bytes()
+        hardware = Hardware(memory or usable, counts_transients=memory is None)
+    unbudgeted = max(0, (usable or 0) - (hardware.fast_bytes or 0))
+    return SwarmMachine(THIS_MACHINE, replace(resources_for(hardware, sizing), unbudgeted_bytes=unbudgeted), is_own=True)
+
+
+def parse_machines(text: str, sizing: Sizing) -> list[SwarmMachine]:
+    """Describe the machines of `--machines`, such as "16+12", "24/64+24/64" or "12+mac32". Raises UsageError."""
+    words = [word.strip() for word in text.lower().split("+")]
+    if len(words) > MAX_SEARCHED:
+        raise UsageError(f"--machines names {len(words)} machines", f"name at most {MAX_SEARCHED}")
+    machines = [_imagined(word, text, sizing) for word in words]
+    names = _distinct([machine.name for machine in machines])
+    return [replace(machine, name=name) for machine, name in zip(machines, names, strict=True)]
+
+
+def _imagined(word: str, text: str, sizing: Sizing) -> SwarmMachine:
+    if found := re.fullmatch(rf"{_SIZE}(?:/{_SIZE})?", word):
+        card = _within(found[1], MIN_CARD_GIB, MAX_CARD_GIB, "GPU memory")
+        ram = _within(found[2], MIN_RAM_GIB, MAX_RAM_GIB, "RAM") if found[2] else USUAL_RAM_GIB
+        name, machine = f"{card:g} GB PC", _pc(card, ram)
+        assumed = f"{ram:g} GB of RAM; other programs take {TAKEN_RAM_GIB} GB of RAM and 1 GB of the GPU"
+    elif found := re.fullmatch(rf"(mac|halo){_SIZE}", word):
+        ram, is_mac = _within(found[2], MIN_RAM_GIB, MAX_RAM_GIB, "memory"), found[1] == "mac"
+        name, machine = (f"{ram:g} GB Mac", _mac(ram)) if is_mac else (f"{ram:g} GB Strix Halo", _strix_halo(ram))
+        assumed = f"other programs take {TAKEN_RAM_GIB} GB of RAM"
+    else:
+        raise UsageError(f"--machines is {text[:40]!r}", MACHINES_ADVICE)
+    return SwarmMachine(name, resources_for(machine.hardware(), sizing), name, assumed)
+
+
+def _within(number: str, least: int, most: int, what: str) -> float:
+    if not least <= float(number) <= most:
+        raise UsageError(f"--machines has a machine with {number} GB of {what}", f"write {least} to {most}")
+    return float(number)
+
+
+def _pc(card_gib: float, ram_gib: float) -> MachineMemory:
+    total = int(card_gib * GIB)
+    return _machine(Device("cuda", "", GPU, 0, total, total - DESKTOP_BYTES - DRIVER_BYTES), ram_gib)
+
+
+def _mac(ram_gib: float) -> MachineMemory:
+    """Metal's working set is two thirds of a small memory, or three quarters of a large one."""
+    usable = int(GIB * ram_gib * (3 / 4 if ram_gib > 32 else 2 / 3))
+    return _machine(Device("metal", "", GPU, 0, usable, usable), ram_gib)
+
+
+def _strix_halo(ram_gib: float) -> MachineMemory:
+    """The firmware sets three quarters aside for the GPU, whose driver may borrow half of the rest."""
+    dedicated, usable = int(GIB * ram_gib * 3 / 4), int(GIB * ram_gib * 7 / 8)
+    return replace(_machine(Device("vulkan", "", INTEGRATED, 0, usable, usable), ram_gib / 4), dedicated={"vulkan": dedicated})
+
+
+def _machine(gpu: Device, ram_gib: float) -> MachineMemory:
+    return MachineMemory("auto", (gpu, Device("cpu", "", CPU, 1, 0, 0)), int(GIB * max(0, ram_gib - TAKEN_RAM_GIB)))
+
+
+def _states_ram(record: PeerRecord) -> bool:
+    return record.machine.resources is not None or not record.machine.gpu
+
+
+def _assumed_resources(record: PeerRecord) -> Resources:
+    """Describe a node that states only its budget on the GPUs, or else on the CPU."""
+    budget, sizing = record.machine.memory_bytes, replace(DEFAULT_SIZING, drafter=record.sharing.drafter or None)
+    if not record.machine.gpu:
+        return resources_for(Hardware(budget, counts_transients=False), sizing)
+    host_budget = without_headroom((USUAL_RAM_GIB - TAKEN_RAM_GIB) * GIB)
+    return resources_for(Hardware(host_budget, (Gpu("gpu", budget),)), sizing)
+
+
+def _distinct(names: Sequence[str]) -> list[str]:
+    """Number the names that occur more than once."""
+    return [f"{name} #{names[: index + 1].count(name)}" if names.count(name) > 1 else name for index, name in enumerate(names)]

@@ -1,0 +1,104 @@
+"""Converts between a node's plan and the `Resources` from which any machine can plan another model for that node."""
+
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+
+from dsd_core.backends.siblings import AUTO
+from dsd_core.backends.stated_machine import machine_of
+from dsd_core.membership.resources import MAX_GPUS, GpuResources, Resources
+from dsd_core.model.memory_options import KV_CACHE_BITS, MemoryOptions
+from dsd_core.pipelines.memory.hardware import CPU_BYTES_PER_SECOND, GPU_BYTES_PER_SECOND, Gpu, Hardware
+from dsd_core.pipelines.token_rate import ROUTING_SECONDS
+from dsd_core.sizes import GIB, MIB
+from dsd_node.placement.serving_plan import ServingPlan
+from dsd_node.sizing import Sizing
+
+CARD_SPEEDS = {8: 220e9, 12: 330e9, 16: 400e9, 24: 700e9}
+"""The bytes of weights per second that typical cards read, by their GiB. Cards between these are interpolated."""
+UNIFIED_SPEEDS = {11: 90e9, 21: 200e9}
+"""The same for GPUs in host memory, by the GiB that they may use: a Mac of 16 GB, and a larger one or a Strix Halo."""
+DESKTOP_BYTES, DRIVER_BYTES = GIB, 300 * MIB
+"""About what a desktop, and the driver of a node's process, take of a card."""
+MIN_TIMED_GPU_BYTES, MIN_TIMED_CPU_BYTES = 32 * MIB, 2 * MIB
+"""The weights that a token must read in a layer for its time to tell the device's speed. Below, overhead dominates."""
+
+
+def resources_of(plan: ServingPlan, *, wants_head: bool) -> Resources | None:
+    """Describe what the node of a plan would give to any model, or return None on PyTorch, which sees only one device."""
+    if (machine := machine_of(plan.runtime)) is None:
+        return None
+    hardware, speeds = plan.planner.hardware, dict(machine.speeds)
+    if speed := _timed_speed(plan):
+        speeds[hardware.gpus[0].name if hardware.gpus else "cpu"] = speed
+    elif hardware.gpus and plan.planner.parts.read_bytes < MIN_TIMED_GPU_BYTES:
+        speeds = {}
+    resources = resources_for(hardware, plan.sizing, speeds)
+    unbudgeted = (machine.hardware().fast_bytes or 0) - plan.reserved - (hardware.fast_bytes or 0)
+    named = plan.drafter_bytes if plan.sizing.drafter != AUTO else 0
+    return replace(resources, unbudgeted_bytes=max(0, unbudgeted), wants_head=wants_head, named_drafter_bytes=named)
+
+
+def resources_for(hardware: Hardware, sizing: Sizing, speeds: dict[str, float] | None = None) -> Resources:
+    """Describe a node with these budgets and this sizing. `speeds` are those that were measured, by device name."""
+    speeds = speeds or {}
+    gpus = (GpuResources(gpu.name, gpu.budget, int(speeds.get(gpu.name, 0)), gpu.dedicated) for gpu in hardware.gpus)
+    return Resources(
+        gpus=tuple(gpus)[:MAX_GPUS],
+        host_budget=hardware.host_budget,
+        context_length=sizing.context_length,
+        sessions=sizing.sessions,
+        min_sessions=min(sizing.min_sessions, sizing.sessions),
+        spill_budget=hardware.spill_budget,
+        host_bytes_per_second=int(speeds.get("cpu", 0)),
+        spreads=hardware.spreads,
+        counts_transients=hardware.counts_transients,
+        kv_cache_type=sizing.options.kv_cache_type,
+        cpu_moe=sizing.options.cpu_moe,
+        swa_full=sizing.options.swa_full,
+        wants_drafter=sizing.drafter is not None,
+    )
+
+
+def hardware_of(resources: Resources) -> Hardware:
+    """Return the hardware for the planner. A device that was not measured gets the speed that is typical of its size."""
+    unbudgeted = resources.unbudgeted_bytes // max(1, len(resources.gpus))
+    gpus = tuple(
+        Gpu(gpu.name, gpu.budget, gpu.bytes_per_second or _typical_speed(gpu, unbudgeted), gpu.dedicated)
+        for gpu in resources.gpus
+    )
+    host_speed = resources.host_bytes_per_second or CPU_BYTES_PER_SECOND
+    if gpus and host_speed >= gpus[0].bytes_per_second:  # As on a node, spilling must not look free.
+        host_speed = gpus[0].bytes_per_second * CPU_BYTES_PER_SECOND / GPU_BYTES_PER_SECOND
+    budgets = resources.spill_budget, resources.cpu_moe and bool(gpus), resources.spreads, resources.counts_transients
+    return Hardware(resources.host_budget, gpus, host_speed, *budgets)
+
+
+def sizing_of(resources: Resources) -> Sizing:
+    """Return the sizing of a node under `dsd up`, whose draft model gives way to a long context. Nothing is lent in fact."""
+    cache_type = resources.kv_cache_type if resources.kv_cache_type in KV_CACHE_BITS else "f16"
+    options = MemoryOptions(cache_type, resources.cpu_moe, resources.swa_full, drafter_loan=Path())
+    drafter = AUTO if resources.wants_drafter else None
+    return Sizing(resources.context_length, resources.sessions, options, resources.min_sessions, drafter)
+
+
+def _typical_speed(gpu: GpuResources, unbudgeted: int) -> float:
+    free_gib = (gpu.budget + unbudgeted) / GIB + 1  # A budget leaves 1 GiB of headroom.
+    if gpu.dedicated is not None:
+        return _interpolated(UNIFIED_SPEEDS, round(free_gib))
+    return _interpolated(CARD_SPEEDS, round(free_gib + (DESKTOP_BYTES + DRIVER_BYTES) / GIB))
+
+
+def _interpolated(speeds: dict[int, float], gib: float) -> float:
+    return float(np.interp(gib, list(speeds), list(speeds.values())))
+
+
+def _timed_speed(plan: ServingPlan) -> float | None:
+    """Return the bytes per second of the fastest device by the node's speed test, or None if that tells nothing."""
+    nbytes, is_mixture = plan.planner.parts.read_bytes, plan.planner.parts.active_share < 1
+    if plan.speed is None or nbytes < (MIN_TIMED_GPU_BYTES if plan.planner.hardware.gpus else MIN_TIMED_CPU_BYTES):
+        return None
+    seconds = plan.speed.layer_seconds
+    reading_seconds = max(seconds / 2, seconds - ROUTING_SECONDS * is_mixture)
+    return nbytes / reading_seconds if reading_seconds else None

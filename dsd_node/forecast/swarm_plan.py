@@ -1,0 +1,199 @@
+"""The one answer to what some machines would make of a model. It comes from the nodes' own planner and choice of split."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import cache
+from statistics import median
+
+from dsd_core.backends.capabilities import with_head_of
+from dsd_core.backends.stated_machine import file_bytes, head_kind_of
+from dsd_core.membership.record import is_same_model
+from dsd_core.membership.resources import Resources
+from dsd_core.model.interface import Model
+from dsd_core.pipelines.memory.stage_plan import StagePlan
+from dsd_core.pipelines.partition.forecast import LAN_ROUND_TRIP_SECONDS, Machine, forecast, nominal_speed
+from dsd_core.pipelines.partition.members import SpanHolder, Speed
+from dsd_core.pipelines.partition.splits import MAX_SEARCHED, SplitSearch
+from dsd_core.pipelines.switch.switching import can_hold
+from dsd_core.wire.orders import MAX_REACH_LAYERS
+from dsd_node.draft_head import AUTO
+from dsd_node.forecast.machines import SwarmMachine
+from dsd_node.forecast.outline import Outline, has_drafter
+from dsd_node.forecast.resources import hardware_of
+from dsd_node.forecast.speed import PlannedStage, estimate_rate
+from dsd_node.placement.serving_plan import ServingPlan
+from dsd_node.placement.shortfall_message import describe_shortfall
+
+MAX_PLANNED = 32
+"""The most machines that are planned for. Each takes some time, and a public swarm may have thousands."""
+
+
+@dataclass(frozen=True, slots=True)
+class StageReport:
+    machine: str
+    layers: tuple[int, int]
+    layout: str
+    """Where the parts of the span lie, for display."""
+    cpu_layers: int
+    """The layers that a CPU computes although the machine has a GPU."""
+    expert_layers: int
+    """The further layers whose experts lie in host memory."""
+    spilled_bytes: int
+    download_bytes: int
+    """The weights that the machine lacks. Of another machine's disk, only the layers that it serves now are known."""
+    has_drafter: bool
+
+
+@dataclass(frozen=True, slots=True)
+class SwarmPlan:
+    """The object `swarm` in the JSON of `dsd plan` and `dsd models`. The rates are estimates, for one short conversation."""
+
+    fits: bool
+    machines: list[str]
+    assumptions: list[str]
+    """What is assumed of each machine, as far as it was not measured."""
+    problem: str = ""
+    """Why there are no `stages`: what the machines lack, or that their split cannot be foreseen."""
+    stages: tuple[StageReport, ...] = ()
+    context_length: int = 0
+    draft_head: str = ""
+    """The kind of the head that the last stage loads, or ""."""
+    lacks_room_for_head: bool = False
+    has_drafter: bool = False
+    spilled_bytes: int = 0
+    """The weights in host memory for lack of GPU memory."""
+    download_bytes: int = 0
+    tokens_per_second: float | None = None
+    alone_tokens_per_second: float | None = None
+    """The rate of the best single machine; None if none holds the model."""
+    alone_machine: str = ""
+    alone_context_length: int = 0
+    alone_spilled_bytes: int = 0
+
+
+def plan_swarm(source: Model, machines: Sequence[SwarmMachine], draft_head: str = AUTO) -> SwarmPlan:
+    """Plan a model for the machines that hold it or would switch to it. Raises DsdError.
+
+    It reads the headers of the model and its draft head, and computes for up to a few seconds.
+    """
+    outline = Outline.of(source, draft_head, on_gpus=any(machine.resources.gpus for machine in machines))
+    machines = _taking_part(outline, machines)
+    plans = _plans_of(outline, machines)
+    unplanned = SwarmPlan(True, [each.name for each in machines], list(filter(None, map(_assumptions, machines))))
+    if not (machines and outline.source.shape.num_layers <= MAX_REACH_LAYERS):
+        return replace(unplanned, problem="its split cannot be foreseen")
+    members = [SpanHolder(each.name, range(0), Speed(1.0), plan.stage_planner.reach) for each, plan in plans.items()]
+    holders, size = [member for member in members if any(member.reach)], plans[machines[0]].size
+    pipeline = _present_pipeline(outline, plans)
+    if not pipeline and not (holders and can_hold(holders, size)):
+        return replace(unplanned, fits=False, problem=describe_shortfall(members, size))
+    if not (pipeline := pipeline or _new_pipeline(outline, plans)):
+        return replace(unplanned, problem=f"it needs more than {MAX_SEARCHED} machines, whose split cannot be foreseen")
+
+    stages, has_head = tuple(_report(outline, stage) for stage in pipeline), pipeline[-1].plan.has_head
+    planned = replace(
+        unplanned,
+        stages=stages,
+        context_length=min(stage.plan.context for stage in pipeline),
+        draft_head=head_kind_of(outline.with_head) if outline.with_head and has_head else "",
+        lacks_room_for_head=pipeline[-1].serving.with_head is not None and not has_head,
+        has_drafter=any(stage.has_drafter for stage in stages),
+        spilled_bytes=sum(stage.spilled_bytes for stage in stages),
+        download_bytes=sum(stage.download_bytes for stage in stages),
+        tokens_per_second=estimate_rate(pipeline),
+    )
+    return _with_best_single_machine(planned, outline, plans)
+
+
+def _taking_part(outline: Outline, machines: Sequence[SwarmMachine]) -> list[SwarmMachine]:
+    """Return the machines that count for a model, in their order. Of a large swarm, these are the largest."""
+    willing = [each for each in machines if each.follows_switches or _held_span(outline, each)]
+    largest = sorted(willing, key=lambda each: -(hardware_of(each.resources).fast_bytes or 0))[:MAX_PLANNED]
+    return [each for each in willing if each in largest]
+
+
+def _plans_of(outline: Outline, machines: Sequence[SwarmMachine]) -> dict[SwarmMachine, ServingPlan]:
+    @cache  # Equal machines share one planner, and so its work.
+    def plan_on(resources: Resources, has_second_model: bool, is_distant: bool) -> ServingPlan:
+        plan = outline.plan_on(resources, has_second_model=has_second_model)
+        return plan.across_homes() if is_distant and plan.with_head else plan
+
+    return {each: plan_on(each.resources, each.has_second_model, each.has_distant_peers) for each in machines}
+
+
+def _with_best_single_machine(planned: SwarmPlan, outline: Outline, plans: Mapping[SwarmMachine, ServingPlan]) -> SwarmPlan:
+    wholes = ((machine, plan.stage_planner.plan(plan.all_layers)) for machine, plan in plans.items())
+    stages = [_stage(outline, machine, plans[machine], whole) for machine, whole in wholes if whole]
+    if (best := max(stages, key=lambda stage: estimate_rate([stage]), default=None)) is None:
+        return planned
+    return replace(
+        planned,
+        alone_tokens_per_second=estimate_rate([best]),
+        alone_machine=best.machine.name,
+        alone_context_length=best.plan.context,
+        alone_spilled_bytes=best.plan.layout.spilled_bytes,
+    )
+
+
+def _present_pipeline(outline: Outline, plans: Mapping[SwarmMachine, ServingPlan]) -> list[PlannedStage]:
+    """Return the stages that hold the model already, or none if they form no pipeline."""
+    stages = {}
+    for machine, plan in plans.items():
+        if (span := _held_span(outline, machine)) and (held := plan.stage_planner.plan(span)):
+            stages[machine.name] = _stage(outline, machine, plan, held)
+    members = [SpanHolder(name, stage.plan.layout.span, Speed(1.0)) for name, stage in stages.items()]
+    split = SplitSearch(outline.source.shape.num_layers).fastest(members[:MAX_SEARCHED])
+    return [stages[name] for name in split.spans] if split else []
+
+
+def _new_pipeline(outline: Outline, plans: Mapping[SwarmMachine, ServingPlan]) -> list[PlannedStage]:
+    """Return the stages that the largest machines would agree on, or none if they do not suffice."""
+    able = [machine for machine, plan in plans.items() if any(plan.stage_planner.reach)]
+    largest = {each.name: each for each in sorted(able, key=lambda each: -plans[each].memory)[:MAX_SEARCHED]}
+    candidates = []
+    for name, machine in largest.items():
+        planner = plans[machine].stage_planner
+        speed = nominal_speed(planner.parts, hardware_of(machine.resources), outline.runtime.head_layers())
+        candidates.append(Machine(name, planner, speed, machine.gpu))
+    round_trips = [seconds for each in largest.values() for name, seconds in each.round_trips.items() if name in largest]
+    found = forecast(candidates, median(round_trips or [LAN_ROUND_TRIP_SECONDS]))
+    stages = ((largest[stage.machine], stage.plan) for stage in (found.stages if found else ()))
+    return [_stage(outline, machine, plans[machine], plan) for machine, plan in stages]
+
+
+def _held_span(outline: Outline, machine: SwarmMachine) -> range | None:
+    holding, shape = machine.holding, outline.source.shape
+    is_held = holding is not None and is_same_model(holding, shape) and holding.num_layers == shape.num_layers
+    return holding.span if holding and is_held else None
+
+
+def _stage(outline: Outline, machine: SwarmMachine, serving: ServingPlan, plan: StagePlan) -> PlannedStage:
+    return PlannedStage(machine, serving, plan, outline.drafts_for(machine.resources).weights * has_drafter(serving, plan))
+
+
+def _report(outline: Outline, stage: PlannedStage) -> StageReport:
+    machine, layout, span = stage.machine, stage.layout, stage.layout.span
+    runtime = outline.runtime
+    if outline.with_head and stage.plan.has_head:
+        runtime = with_head_of(runtime, outline.with_head)
+    is_stored = _held_span(outline, machine) == span or (machine.is_own and runtime.is_stored(span))
+    return StageReport(
+        machine=machine.name,
+        layers=(span.start, span.stop),
+        layout=layout.describe(),
+        cpu_layers=layout.cpu_layers * layout.spills,
+        expert_layers=max(0, layout.host_experts - layout.cpu_layers),
+        spilled_bytes=layout.spilled_bytes,
+        download_bytes=0 if is_stored else file_bytes(runtime, span),
+        has_drafter=stage.drafter_weights > 0,
+    )
+
+
+def _assumptions(machine: SwarmMachine) -> str:
+    resources, hardware = machine.resources, hardware_of(machine.resources)
+    stated = zip(resources.gpus, hardware.gpus, strict=True)
+    speeds = [f"GPU {gpu.bytes_per_second / 1e9:.0f} GB/s" for own, gpu in stated if not own.bytes_per_second]
+    if not resources.host_bytes_per_second:
+        speeds.append(f"CPU {hardware.host_bytes_per_second / 1e9:.0f} GB/s")
+    assumed = ", ".join(filter(None, [*speeds, machine.assumed_memory]))
+    return f"{machine.name}: {assumed}" if assumed else ""

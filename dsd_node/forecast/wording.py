@@ -1,0 +1,108 @@
+"""The words for a `SwarmPlan`: a few labelled lines for `dsd plan` and `dsd use`, and one line for lists of models."""
+
+from dsd_core.pipelines.memory.objective import AGENT_CONTEXT
+from dsd_core.pipelines.partition.splits import MAX_SEARCHED
+from dsd_core.sizes import format_bytes
+from dsd_node.forecast.swarm_plan import StageReport, SwarmPlan
+
+LABEL_WIDTH = 12
+TIE = 1.25
+"""The error of the estimate. A single machine within this factor of the swarm may be as fast."""
+
+
+def plan_lines(plan: SwarmPlan) -> list[str]:
+    """Return the rows of a plan as lines, each with its label in the first columns or else indented by as much."""
+    labelled = (("" if index else label, text) for label, texts in plan_rows(plan).items() for index, text in enumerate(texts))
+    return [f"{label:{LABEL_WIDTH}}{text}" for label, text in labelled]
+
+
+def plan_rows(plan: SwarmPlan) -> dict[str, list[str]]:
+    """Return the statements of a plan by their labels."""
+    rows = {"split": [plan.problem if plan.fits else f"it does not fit: {plan.problem}"]}
+    if plan.stages:
+        unused = [name for name in plan.machines if name not in {stage.machine for stage in plan.stages}]
+        rows = {
+            "split": [*(f"{stage.machine}: {stage.layout}" for stage in plan.stages), *_unused(unused)],
+            "spills": [_spills(plan)],
+            "drafts": [_drafts(plan)],
+            "context": [f"{plan.context_length:,} tokens"],
+            "download": [_download(plan)],
+            "estimate": [_speed(plan), *_verdict(plan)],
+        }
+    return rows | {"assumes": plan.assumptions[:MAX_SEARCHED]} if plan.assumptions else rows
+
+
+def plan_summary(plan: SwarmPlan) -> str:
+    if not plan.stages:
+        return plan.problem
+    split = " and ".join(f"{stage.layers[0]}:{stage.layers[1]} on {stage.machine}" for stage in plan.stages)
+    spills = f"{format_bytes(plan.spilled_bytes)} spill into RAM" if plan.spilled_bytes else "nothing spills"
+    head = f"{plan.draft_head} head" if plan.draft_head else "no head"
+    download = f"{format_bytes(plan.download_bytes)} to download" if plan.download_bytes else "no download"
+    return f"{split}; {spills}; {head}; context {plan.context_length:,}; {download}; estimate: {_speed(plan)}"
+
+
+def count_of(number: int, noun: str) -> str:
+    return f"1 {noun}" if number == 1 else f"{number} {noun}s"
+
+
+def _unused(names: list[str]) -> list[str]:
+    if len(names) > 2:
+        return [f"{len(names)} further machines: not needed"]
+    return [f"{name}: not needed" for name in names]
+
+
+def _spills(plan: SwarmPlan) -> str:
+    if not plan.spilled_bytes:
+        return "nothing"
+    on_cpu, experts = sum(each.cpu_layers for each in plan.stages), sum(each.expert_layers for each in plan.stages)
+    parts = [f"{count_of(on_cpu, 'layer')} that a CPU computes"] * (on_cpu > 0)
+    parts += [f"the experts of {count_of(experts, 'layer')}"] * (experts > 0)
+    return f"{format_bytes(plan.spilled_bytes)} into RAM: {' and '.join(parts)}"
+
+
+def _drafts(plan: SwarmPlan) -> str:
+    drafting = " and ".join(stage.machine for stage in plan.stages if stage.has_drafter)
+    sources = [f"the {plan.draft_head} head"] * bool(plan.draft_head) + [f"a draft model on {drafting}"] * bool(drafting)
+    return (", and ".join(sources) or "only recall") + "; the model's head does not fit" * plan.lacks_room_for_head
+
+
+def _download(plan: SwarmPlan) -> str:
+    def share(stage: StageReport) -> str:
+        return f"{format_bytes(stage.download_bytes)} for {stage.machine}"
+
+    fetching = [stage for stage in plan.stages if stage.download_bytes]
+    if len(fetching) < 2:
+        return share(fetching[0]) if fetching else "nothing"
+    return f"{format_bytes(plan.download_bytes)}: {', '.join(map(share, fetching))}"
+
+
+def _speed(plan: SwarmPlan) -> str:
+    assert plan.tokens_per_second is not None
+    speed = f"about {_rate(plan.tokens_per_second)} tokens/s"
+    if plan.alone_tokens_per_second is None:
+        return f"{speed}, and no machine holds it alone"
+    if [stage.machine for stage in plan.stages] == [plan.alone_machine]:
+        return f"{speed}, on one machine"
+    return f"{speed}, and {_rate(plan.alone_tokens_per_second)} on {plan.alone_machine} alone"
+
+
+def _verdict(plan: SwarmPlan) -> list[str]:
+    """Say so if the further machines add no speed."""
+    if len(plan.stages) == 1 or not _one_machine_is_as_fast(plan):
+        return []
+    spills = f" and {format_bytes(plan.alone_spilled_bytes)} in RAM" * (plan.alone_spilled_bytes > 0)
+    return [f"so that machine alone may be as fast, with a context of {plan.alone_context_length:,} tokens{spills}"]
+
+
+def one_machine_is_as_good(plan: SwarmPlan) -> bool:
+    """Return whether the best single machine may be as fast, and has as much of the context that coding agents need."""
+    return _one_machine_is_as_fast(plan) and plan.alone_context_length >= min(plan.context_length, AGENT_CONTEXT)
+
+
+def _one_machine_is_as_fast(plan: SwarmPlan) -> bool:
+    return TIE * (plan.alone_tokens_per_second or 0.0) >= (plan.tokens_per_second or 0.0) > 0
+
+
+def _rate(tokens_per_second: float) -> str:
+    return f"{tokens_per_second:.0f}" if tokens_per_second >= 3 else f"{tokens_per_second:.1f}"

@@ -1,0 +1,131 @@
+"""Plans for the catalogue's models, whose true headers come from a stand-in hub."""
+
+import json
+from dataclasses import asdict, replace
+from functools import cache
+
+import pytest
+from click.testing import CliRunner
+
+from dsd_core.backends.find import find_model
+from dsd_core.errors import UsageError
+from dsd_core.hub.catalogue import CATALOGUE
+from dsd_core.membership.record import NO_HOLDING
+from dsd_launcher.__main__ import cli
+from dsd_node.forecast.machines import parse_machines
+from dsd_node.forecast.swarm_plan import plan_swarm
+from dsd_node.forecast.wording import plan_rows
+from dsd_node.sizing import Sizing
+from dsd_node.switching.choices import list_choices, plan_named
+from testbed.emulation.virtual_gpu.hollow_hub import hub_of_this_process
+
+pytest.importorskip("xllamacpp", reason="llama.cpp is not installed")
+
+pytestmark = pytest.mark.faults("commands")
+
+model_named = cache(find_model)
+
+
+@pytest.fixture(scope="module", autouse=True)
+def hub():
+    with hub_of_this_process() as hub:
+        yield hub
+    model_named.cache_clear()
+
+
+def pcs(text, **changes):
+    machines = parse_machines(text, Sizing(drafter="auto"))
+    return [replace(machine, resources=replace(machine.resources, **changes)) for machine in machines]
+
+
+def holding(source, machines, *cuts):
+    """Return machines that serve the model, cut at these layers."""
+    shape = source.shape
+    held = replace(NO_HOLDING, manifest_hash=shape.manifest_hash, num_layers=shape.num_layers)
+    spans = map(range, (0, *cuts), (*cuts, shape.num_layers))
+    return [replace(machine, holding=replace(held, span=span)) for machine, span in zip(machines, spans, strict=True)]
+
+
+def dsd(tmp_path, *arguments):
+    return CliRunner().invoke(cli, [*arguments, f"--data-dir={tmp_path}"], catch_exceptions=False).stdout
+
+
+@pytest.mark.parametrize(
+    ("model", "cards", "cuts", "round_trip", "drafts", "measured_ms"),
+    [
+        ("qwen3.6-35b", "24+24", [20], 0.0002, False, 21.3),
+        ("qwen3.6-35b", "24+24", [20], 0.0002, True, 17.1),
+        ("qwen3.8-27b", "24+24", [32], 0.0002, True, 20.4),
+        ("qwen3.8-27b", "12+12", [35], 0.0002, True, 34.5),
+        ("llama3.3-70b", "24+24", [40], 0.0002, True, 36.0),
+        ("qwen3.6-35b", "24+24+24", [12, 28], 0.05, True, 45.0),
+        ("llama3.3-70b", "24+24+24", [27, 54], 0.05, True, 60.4),
+    ],
+)
+def test_the_estimate_is_within_a_quarter_of_the_emulated_benchmarks(model, cards, cuts, round_trip, drafts, measured_ms):
+    """The figures are those of `agent_turns` with top-k 20, which splits a model about evenly."""
+    machines = pcs(cards, wants_head=drafts, wants_drafter=drafts)
+    machines = [replace(each, round_trips={other.name: round_trip for other in machines}) for each in machines]
+    plan = plan_swarm(model_named(model), holding(model_named(model), machines, *cuts))
+    assert plan.tokens_per_second == pytest.approx(1000 / measured_ms, rel=0.25)
+
+
+def test_two_pcs_are_planned_before_they_are_bought_and_no_weights_are_fetched(tmp_path, hub):
+    report = json.loads(dsd(tmp_path, "plan", "qwen3.8-27b", "--machines", "16+12", "--json"))
+    swarm = report["swarm"]
+    assert (swarm["draft_head"], swarm["spilled_bytes"], swarm["context_length"] >= 65_536) == ("mtp", 0, True)
+    assert swarm["tokens_per_second"] > 2.5 * swarm["alone_tokens_per_second"]
+    assert swarm["download_bytes"] == pytest.approx(1e9 * CATALOGUE["qwen3.8-27b"].file_gigabytes, rel=0.06)
+    assert (report["context_length"], report["device"]) == (4096, "cpu"), "the older fields are about this machine"
+    assert hub.sent["Qwen3.8-27B-UD-Q4_K_M.gguf"] < 50e6
+
+    text = dsd(tmp_path, "plan", "qwen3.8-27b", "--machines", "16+12")
+    assert f"\ncontext     {swarm['context_length']:,} tokens\n" in text
+    assert f"\nestimate    about {swarm['tokens_per_second']:.0f} tokens/s, and " in text
+    assert "\nassumes     16 GB PC: GPU 400 GB/s, CPU 40 GB/s, 32 GB of RAM" in text
+
+
+def test_a_bad_list_of_machines_is_refused_before_the_hub_is_asked(tmp_path):
+    with pytest.raises(UsageError, match="--machines is '16,12'"):
+        dsd(tmp_path, "plan", "nobody/nothing-GGUF", "--machines", "16,12")
+
+
+def test_options_apply_to_all_imagined_machines(tmp_path):
+    options = "--machines=12+12", "--context-length=100000", "--draft-head=off", "--json"
+    swarm = json.loads(dsd(tmp_path, "plan", "qwen3.8-27b", *options))["swarm"]
+    assert (swarm["context_length"] >= 100_000, swarm["draft_head"], swarm["spilled_bytes"] > 0) == (True, "", True)
+
+
+def test_a_model_that_does_not_fit_says_what_is_lacking():
+    plan = plan_swarm(model_named("gpt-oss-120b"), pcs("8/16+8/16"))
+    assert (plan.fits, plan.stages, plan.tokens_per_second) == (False, (), None)
+    assert plan_rows(plan)["split"][0].startswith("it does not fit: its 2 machines hold 1")
+    assert plan.problem.endswith("GiB more")
+
+
+def test_a_machine_that_adds_nothing_is_left_out_and_a_tie_is_called_one():
+    alone = plan_rows(plan_swarm(model_named("qwen3.8-27b"), pcs("24+8")))
+    assert (alone["split"][1], alone["estimate"][0].endswith("on one machine")) == ("8 GB PC: not needed", True)
+    source = model_named("qwen3.6-35b")
+    tie = plan_rows(plan_swarm(source, holding(source, pcs("12+8"), 28)))
+    assert tie["estimate"][1].startswith("so that machine alone may be as fast")
+
+
+def test_the_served_model_keeps_its_split_and_needs_no_download():
+    source = model_named("qwen3.8-27b")
+    plan = plan_swarm(source, holding(source, pcs("24+24"), 20))
+    assert ([stage.layers for stage in plan.stages], plan.download_bytes) == ([(0, 20), (20, 64)], 0)
+
+
+def test_a_machine_with_its_own_model_does_not_count_for_another():
+    follower, pinned = pcs("12+24")
+    assert plan_swarm(model_named("qwen3.8-27b"), [follower, replace(pinned, follows_switches=False)]).machines == ["12 GB PC"]
+
+
+def test_the_list_has_the_plan_of_each_stored_header_and_asks_the_hub_nothing(hub):
+    machines = pcs("12+12")
+    planned, sent = plan_named("gemma4-26b", machines), hub.sent.total()
+    choices = {choice.name: choice for choice in list_choices([], None, machines)}
+    assert (asdict(choices["gemma4-26b"].swarm), planned.draft_head) == (asdict(planned), "dflash")
+    assert (choices["qwen3-8b"].swarm, choices["qwen3-8b"].fits, hub.sent.total()) == (None, True, sent)
+    assert {choice.swarm for choice in list_choices([], None, machines, seconds=0)} == {None}

@@ -32,8 +32,7 @@ try:
         from benchmarks.placement.simulation import ModelSize, planner_of
     except ImportError:
         from tests.core.pipelines.rounds import ModelSize, planner_of
-    from dsd_core.pipelines.memory.objective import AGENT_CONTEXT
-from dsd_core.pipelines.partition.members import SpanHolder as Member, Speed
+    from dsd_core.pipelines.partition.members import SpanHolder as Member, Speed
     from dsd_core.pipelines.partition.rebalancing import Rebalancer
     resources = lambda *given: [planner_of(*given)]
 except ImportError:

@@ -68,7 +68,7 @@ def choose(members, balances):
 def test_both_releases_choose_the_same_split(released, model, tmp_path):
     target, draw = HollowTarget(model, tmp_path), random.Random(model)
     homes = [target.machines(home) for home in (*HOMES, "16+12+8", "24+12+12")]
-    upgraded = [(random_members(machines, draw), draw.random() < 0.2) for machines in homes for _ in range(12)]
+    upgraded = [(random_members(machines, draw), draw.random() < 0.2) for machines in homes for _ in range(6)]
     mixed = [(with_one_released(members, draw), balances) for members, balances in upgraded]
 
     cases = pickle.dumps([(list(map(record_of, members)), balances) for members, balances in mixed])

@@ -58,7 +58,8 @@ def build_backend(folder: Path, llama_cpp: Path | None = None) -> Path:
     """Compile the virtual GPU against a library of llama.cpp, by default the pinned one, and return its library."""
     built, llama_cpp = folder / "virtual_gpu.so", llama_cpp or library.packaged_libraries()[0]
     options = "-O1", "-Wall", "-shared", "-fPIC", "-Wl,-Bsymbolic,--no-as-needed"
-    linked: list[str | Path] = [llama_cpp, *llama_cpp.parent.glob("libggml*.so"), f"-Wl,-rpath,{llama_cpp.parent}", "-lm"]
+    beside = [*llama_cpp.parent.glob("libggml*.so"), *llama_cpp.parent.glob("libmtmd.so")]
+    linked: list[str | Path] = [llama_cpp, *beside, f"-Wl,-rpath,{llama_cpp.parent}", "-lm"]
     subprocess.run(["cc", *options, *sorted(BACKEND.glob("*.c")), *linked, "-o", built], check=True)
     return built
 

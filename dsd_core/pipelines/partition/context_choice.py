@@ -6,6 +6,7 @@ can move does, and otherwise the rule of 0.9.0 and earlier.
 
 import math
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 
 import numpy as np
 
@@ -27,9 +28,6 @@ MIN_TOKEN_SECONDS = 0.01
 """These shares are of at least this time per token. Otherwise a fast mixture would not pay one hop on a LAN for any context."""
 LAN_HOP_SECONDS = 1.1 * (STAGE_SECONDS + USUAL_LAN_ROUND_TRIP)
 """The same for AGENT_CONTEXT: a hop is always worth it, since the hosts' work on a token takes five times as long."""
-PRICE_MARGIN = 1.08
-"""The factor by which the price of a serving split's context may exceed its worth. Without it, noise around that price would
-trade context for speed and back."""
 MIN_CONTEXT_GAIN = 1.5
 """Nodes move for a longer context if it reaches TARGET_CONTEXT or AGENT_CONTEXT, or else is longer by this factor."""
 CONTEXT_SLACK = 1.1
@@ -87,14 +85,16 @@ class ContextChoice:
         return self._agent_context if split.context >= self._agent_context else min(split.context, self.target)
 
     def fair_seconds(self, members: Sequence[SpanHolder], present: Split, best: Split) -> float:
-        """Return the time per token that the context of a serving split is worth. `best` is the fastest split."""
+        """Return the time per token that the context of a serving split is worth. `best` is the fastest split.
+
+        Each step of its context counts with what it costs at least, up to its price.
+        """
         needed = self._search.fastest(members, Bounds(self.target)) if present.context >= self.target else None
-        if needed is None or needed.seconds > PRICE_MARGIN * _slowed(best, TARGET_SLOWDOWN):
+        if needed is None:
             return self._doubled_seconds(members, present, best)
-        if present.context >= self._agent_context:
-            for_agents = self._search.fastest(members, Bounds(self._agent_context))
-            if for_agents and for_agents.seconds <= PRICE_MARGIN * _agent_seconds(needed, for_agents):
-                needed = for_agents
+        needed = replace(needed, seconds=min(needed.seconds, _slowed(best, TARGET_SLOWDOWN)))
+        if present.context >= self._agent_context and (longer := self._search.fastest(members, Bounds(self._agent_context))):
+            needed = replace(longer, seconds=min(longer.seconds, _agent_seconds(needed, longer)))
         return _surplus_seconds(needed, present)
 
     def lasting_context(self, members: Sequence[SpanHolder], best: Split, ideal: Split) -> float | None:

@@ -6,11 +6,12 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import TypeVar
 
-from dsd_core.backends.capabilities import head_spares_context, require_reachable_head
+from dsd_core.backends.capabilities import require_reachable_head
 from dsd_core.backends.llama_cpp.planning.dry_run import require_loadable_head
+from dsd_core.backends.memory_planning import with_workload
 from dsd_core.backends.shared_models import with_any_head, with_expected_head
 from dsd_core.errors import DsdError, InvalidSpan, InvalidWeights, ModelNotFound, OutOfCapacity, UnsupportedModel
-from dsd_core.pipelines.memory.head_room import has_room
+from dsd_core.reporting.memory_advice import more_memory
 from dsd_node.placement.serving_plan import SESSION_POSITIONS, ServingPlan
 
 log = logging.getLogger(__name__)
@@ -29,7 +30,7 @@ def planned_for_head(plan: ServingPlan, name: str) -> ServingPlan:
         return plan
     for wanted in (None,) if name == AUTO else (name, None):
         with suppress(DsdError):
-            return replace(plan, with_head=with_expected_head(plan.source, plan.runtime, wanted))
+            return plan.expecting_head(with_expected_head(plan.source, plan.runtime, wanted))
     return plan
 
 
@@ -48,7 +49,7 @@ def load_with_head(
     try:
         if with_head := _with_head(plan, layers, name if is_named else None):
             if not is_named:
-                _require_affordable(plan, with_head, layers)
+                with_head = _affordable(plan, with_head, layers)
                 _require_at_hand(plan, with_head, layers, is_stored_only=is_stored_only)
             require_loadable_head(with_head.runtime)
             return _load_both(load, with_head, layers)
@@ -56,7 +57,7 @@ def load_with_head(
         if is_named or isinstance(error, InvalidSpan):
             raise
         log.warning("serving without the draft head: %s", error)
-    return load(plan, layers)
+    return load(plan.expecting_head(None) if plan.with_head else plan, layers)
 
 
 def _load_both(load: Callable[[ServingPlan, range], Result], plan: ServingPlan, layers: range) -> Result:
@@ -76,14 +77,22 @@ def _with_head(plan: ServingPlan, layers: range, name: str | None) -> ServingPla
     positions = min(plan.source.shape.max_positions, SESSION_POSITIONS)
     missing = runtime.size(positions).span_bytes(layers) - plan.memory
     if missing > 0 and not replace(plan, runtime=runtime).fits(layers):  # It may spill to the host.
-        raise OutOfCapacity(f"the draft head needs {missing} more bytes of memory", "serve fewer layers", "raise --memory")
+        raise OutOfCapacity(f"the draft head needs {missing} more bytes of memory", *_remedies(plan))
     return replace(plan, runtime=runtime)
 
 
-def _require_affordable(plan: ServingPlan, with_head: ServingPlan, layers: range) -> None:
-    alone = plan.estimate(layers)
-    if alone and not has_room(alone, with_head.estimate(layers), spares_context=head_spares_context(with_head.runtime)):
-        raise OutOfCapacity("its memory would cost too much context or speed", "serve fewer layers", "raise --memory")
+def _remedies(plan: ServingPlan) -> tuple[str, str]:
+    return "serve fewer layers", more_memory(plan.sizing.options.budget)
+
+
+def _affordable(plan: ServingPlan, with_head: ServingPlan, layers: range) -> ServingPlan:
+    """Return `with_head` as placement has planned it. Raises OutOfCapacity if the head costs more than it gains."""
+    if not plan.fits(layers):  # The user has named layers that exceed the plan.
+        return with_head
+    planner = plan.expecting_head(with_head.runtime).stage_planner.head_planner(layers)
+    if planner is None:
+        raise OutOfCapacity("its memory would cost too much context or speed", *_remedies(plan))
+    return replace(with_head, runtime=with_workload(with_head.runtime, planner.workload))
 
 
 def _require_at_hand(plan: ServingPlan, with_head: ServingPlan, layers: range, *, is_stored_only: bool) -> None:

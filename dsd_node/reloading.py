@@ -13,6 +13,7 @@ from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord
 from dsd_core.pipelines.partition.context_change import require_no_shorter_context
 from dsd_core.pipelines.switch.switching import can_hold
+from dsd_core.reporting.memory_advice import more_memory
 from dsd_core.sizes import format_bytes
 from dsd_node import control
 from dsd_node.control import Leave, Reload, Report, Step
@@ -109,8 +110,7 @@ class OwnerRequests:
             raise OutOfCapacity(f"{plan.second.name} does not fit beside these layers", "serve fewer, or choose a smaller one")
         if config.sizing.drafter != old.sizing.drafter:
             await asyncio.to_thread(_require_named_drafter, plan, layers)
-        if layers != self._current.layers:
-            await self._download(plan, layers)
+        await self._download(plan, layers)  # Even the same layers may now have room for their draft head.
         await self._say(Step.LOADING, "finishing the running requests, and loading the layers")
         if changes_second:
             await end_second_node(old, self._status)
@@ -127,7 +127,7 @@ class OwnerRequests:
         after = [unplaced(each) if each.peer == self._peer else each for each in before]
         if reach and can_hold(before, plan.size) and not can_hold(after, plan.size):
             shortfall = describe_shortfall(after, plan.size)
-            advice = "add a machine, or pass more --memory or a lower --context-length"
+            advice = f"add a machine, {more_memory(plan.sizing.options.budget)}, or pass a lower --context-length"
             advice += ", or a smaller model to --also" * bool(plan.second)
             raise OutOfCapacity(f"with these settings the model would not fit the swarm: {shortfall}", advice)
         if plan.sizing.context_length > self._current.config.sizing.context_length:
@@ -138,7 +138,9 @@ class OwnerRequests:
         downloader = Downloader(partial(self._loader.download_of, plan))
         try:
             while not downloader.prepare(layers):
-                await self._say(Step.DOWNLOADING, f"getting layers {layers.start}:{layers.stop}", *downloader.progress)
+                loaded, total = downloader.progress
+                if loaded < total or layers != self._current.layers:
+                    await self._say(Step.DOWNLOADING, f"getting layers {layers.start}:{layers.stop}", loaded, total)
                 await asyncio.sleep(POLL_ROUNDS * self._current.config.round_seconds)
             self._loader.keep_downloads()
         finally:
@@ -163,7 +165,7 @@ def _require_named_drafter(plan: ServingPlan, layers: range) -> None:
     layout = plan.planner.layout(layers)
     if layout and plan.planner.workload.drafter_bytes and not layout.reserved_bytes:
         cause = f"the model needs the {format_bytes(plan.drafter_bytes)} of memory that {name} would take"
-        raise OutOfCapacity(cause, "name a smaller drafter, or pass more --memory")
+        raise OutOfCapacity(cause, "name a smaller drafter", more_memory(plan.sizing.options.budget))
 
 
 def take_settings(config: NodeConfig) -> NodeConfig:

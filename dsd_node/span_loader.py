@@ -2,12 +2,14 @@
 
 import asyncio
 import gc
+import threading
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from typing import TypeAlias, TypeVar
 from weakref import WeakSet
 
+from dsd_core.disk.span_copies import remove_copies
 from dsd_core.errors import DsdError
 from dsd_core.membership.record import is_same_model
 from dsd_core.model.interface import Progress, Span
@@ -86,6 +88,21 @@ class SpanLoader:
             await asyncio.to_thread(self._last_served.note, "drafter", FileClaim())
         return span
 
+    async def remove_copies(self) -> None:
+        """Delete what earlier spans hold of the loaded one's tensors. It may rewrite gigabytes, so run it while serving."""
+        if not (spans := self._loaded.spans):
+            return
+        is_cancelled = threading.Event()
+
+        def check(written: int, total: int) -> None:
+            if is_cancelled.is_set():
+                raise LoadAbandoned
+
+        try:
+            await asyncio.to_thread(remove_copies, spans, check)
+        finally:
+            is_cancelled.set()
+
     async def _load_latest(self, mover: Mover | None) -> Span:
         if mover is None:
             return await self._load_now(self._current.plan, self._current.layers)
@@ -97,7 +114,7 @@ class SpanLoader:
 
     async def _load_unless_moved(self, mover: Mover) -> Span | None:
         layers = self._current.layers
-        loading = asyncio.create_task(self._load_now(self._current.plan, layers))
+        loading = asyncio.create_task(self._load_now(mover.plan_to_load, layers))
         moving = asyncio.create_task(mover.next_move())
         try:
             await asyncio.wait([loading, moving], return_when=asyncio.FIRST_COMPLETED)

@@ -1,9 +1,12 @@
 """Measure how long a gateway takes to read a PDF, and what that does to a stream.
 
-    python -m benchmarks.serving.documents [--pages N] [--model NAME] [--tokens N] [--repeats N]
+    python -m benchmarks.serving.documents [--pages N] [--model NAME] [--tokens N] [--repeats N] [--scaling]
 
 One node with one thread serves the whole model, without speculation. While a stream runs, PDFs whose pages are full of random
 words are sent to the gateway, one after the other. No PDF is sent twice, so none comes from the cache.
+
+With --scaling there is no swarm. It times the reader alone, with the start of its process: on full pages, and on as many and
+ten times as many shorter ones, since 1,000 full pages exceed the limit of characters.
 """
 
 import argparse
@@ -16,13 +19,15 @@ from collections.abc import Iterator, Sequence
 import httpx
 
 from benchmarks.overhead.gateway import gateway
+from dsd_client.documents.pdf_process import read_pdf
 from dsd_client.emulation.local_swarm import LocalSwarm, spans
 from dsd_core.backends.find import find_model
 from dsd_core.tasks import in_background
-from testbed.pdfs import data_url, full_pages, text_pdf
+from testbed.pdfs import LINES_PER_PAGE, data_url, full_pages, text_pdf
 
 PROMPT = "The numbers from one to a thousand are: 1, 2, 3, 4, 5, 6, 7,"
 TIMEOUT_SECONDS = 120.0
+SCALE, SHORT_PAGE_LINES = 10, 19
 
 
 async def main(arguments: Sequence[str] | None = None) -> None:
@@ -31,7 +36,10 @@ async def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--model", default="smollm2")
     parser.add_argument("--tokens", type=int, default=200, help="new tokens per stream")
     parser.add_argument("--repeats", type=int, default=5, help="streams beside PDFs, which alternate with as many alone")
+    parser.add_argument("--scaling", action="store_true", help="time the reader alone, also on ten times the pages")
     given = parser.parse_args(arguments)
+    if given.scaling:
+        return await _measure_scaling(given.pages, given.repeats)
     pages = full_pages(given.pages)
     content = text_pdf(*pages)
     files = (data_url(content + b"%% copy %d\n" % number) for number in itertools.count())
@@ -54,6 +62,22 @@ async def main(arguments: Sequence[str] | None = None) -> None:
     print(f"a stream's tokens/s: {speeds[0]:.1f} alone, {speeds[1]:.1f} beside PDFs; ratio {speeds[1] / speeds[0]:.2f}")
     pauses = [1000 * max(map(max, streams)) for streams in (alone, beside)]
     print(f"its longest pause: {pauses[0]:.0f} ms alone, {pauses[1]:.0f} ms beside PDFs")
+
+
+async def _measure_scaling(pages: int, repeats: int) -> None:
+    medians = []
+    for count, lines in (pages, LINES_PER_PAGE), (pages, SHORT_PAGE_LINES), (SCALE * pages, SHORT_PAGE_LINES):
+        texts = full_pages(count, lines=lines)
+        content, seconds = text_pdf(*texts), list[float]()
+        for _ in range(repeats):
+            started = time.perf_counter()
+            document = await read_pdf(content)
+            seconds.append(time.perf_counter() - started)
+            if texts[-1] not in document.text:
+                raise RuntimeError("the text lacks the last page")
+        medians.append(statistics.median(seconds))
+        print(f"{count} pages, {sum(map(len, texts)):,} characters: {_summary(seconds)}")
+    print(f"{SCALE} times the pages: ratio {medians[2] / medians[1]:.1f}")
 
 
 async def _read(http: httpx.AsyncClient, file: str, last_page: str) -> float:

@@ -33,11 +33,17 @@ class Document:
     text: str = field(repr=False)
     pages: int | None = None
     """The number of pages of a PDF, or None for a text file."""
+    warnings: tuple[str, ...] = ()
+    """Sentences for the user about what was not read. The text has notes on the same for the model."""
 
     @property
     def shown(self) -> str:
         """The text that stands for the file in a message."""
         return f"[File: {self.name}]\n{self.text}\n[End of file]"
+
+    @property
+    def named_warnings(self) -> list[str]:
+        return [f"{self.name}: {warning}" for warning in self.warnings]
 
 
 @dataclass(frozen=True, slots=True)

@@ -73,4 +73,4 @@ def _document(code: int, output: bytes) -> Document:
     reply = json.loads(output)
     if "error" in reply:
         raise InvalidDocument(*reply["error"])
-    return Document("", reply["text"], reply["pages"])
+    return Document("", reply["text"], reply["pages"], tuple(reply["warnings"]))

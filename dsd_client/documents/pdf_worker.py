@@ -35,7 +35,7 @@ def main(max_cpu_seconds: float, max_memory_bytes: int) -> None:
     reply: dict[str, Any]
     try:
         document = extract_pdf(content)
-        reply = {"text": document.text, "pages": document.pages}
+        reply = {"text": document.text, "pages": document.pages, "warnings": document.warnings}
     except InvalidDocument as error:
         reply = {"error": [error.cause, *ErrorText.of(error).remedies]}
     sys.stdout.buffer.write(json.dumps(reply, ensure_ascii=False).encode())

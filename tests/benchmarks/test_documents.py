@@ -14,3 +14,10 @@ async def test_documents_benchmark_reads_pdfs_beside_a_stream(capsys):
     idle, _, speeds, _ = capsys.readouterr().out.splitlines()
     assert idle.startswith(f"2 pages, {sum(map(len, full_pages(2))):,} characters: median")
     assert float(speeds.rpartition("ratio ")[2]) > 0
+
+
+async def test_documents_benchmark_compares_ten_times_the_pages(capsys):
+    await documents.main(["--scaling", "--pages", "2", "--repeats", "1"])
+    *sizes, ratio = capsys.readouterr().out.splitlines()
+    assert [line.partition(",")[0] for line in sizes] == ["2 pages", "2 pages", "20 pages"]
+    assert float(ratio.rpartition("ratio ")[2]) > 0

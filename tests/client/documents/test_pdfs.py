@@ -9,7 +9,8 @@ import pytest
 from dsd_client.documents import extractor, pdf_process, pdf_text
 from dsd_client.documents.extractor import Extractor
 from dsd_client.documents.files import MAX_DOCUMENT_BYTES, Document, InvalidDocument
-from dsd_client.documents.pdf_text import SCAN_NOTE, extract_pdf
+from dsd_client.documents.omissions import Omission
+from dsd_client.documents.pdf_text import extract_pdf
 from dsd_core.errors import DsdError, Fault, OutOfCapacity
 from testbed.pdfs import LOCKED, SCAN, bomb, full_pages, pdf, text_page, text_pdf
 from tests.conftest import eventually
@@ -17,6 +18,8 @@ from tests.conftest import eventually
 GOOD = text_pdf("Café for 5 €.\nSecond line.", "", "The end.")
 GOOD_TEXT = "[Page 1]\nCafé for 5 €.\nSecond line.\n\n[Page 2]\n\n[Page 3]\nThe end."
 SCANNED = pdf([SCAN, SCAN])
+PARTLY_SCANNED = pdf([text_page("Lease"), SCAN, SCAN])
+SCAN_WARNING = "Not read on pages 2-3: scanned text or full-page pictures."
 BAD_FILES = {
     "scanned": (SCANNED, "has no text, as is usual for a scan"),
     "scanned and stamped": (pdf([SCAN + text_page("Scanned with an app")] * 2), "has no text, as is usual for a scan"),
@@ -40,8 +43,8 @@ def test_a_bad_pdf_is_refused_with_its_cause(name):
 
 def test_a_scan_among_pages_of_text_gets_a_note_and_one_with_ocr_is_read():
     recognised = "This text lies behind the picture of its page, where OCR has put it."
-    document = extract_pdf(pdf([text_page("Cover."), SCAN, SCAN + text_page(recognised)]))
-    assert document.text == f"[Page 1]\nCover.\n\n[Page 2]\n{SCAN_NOTE}\n\n[Page 3]\n{recognised}"
+    document = extract_pdf(pdf([text_page("Cover."), SCAN, SCAN + b"3 Tr " + text_page(recognised)]))
+    assert document.text == f"[Page 1]\nCover.\n\n[Page 2]\n{Omission.SCAN.note}\n\n[Page 3]\n{recognised}"
 
 
 def test_filled_form_fields_and_broken_words_are_kept():

@@ -15,7 +15,8 @@ from dsd_core.errors import DsdError
 async def with_infill_model(router: ModelRouter, request: InferenceRequest) -> InferenceRequest:
     """Name the first model with FIM tokens: a second model, the default, or another that is served. Never a stored one.
 
-    Raises NotReady while a second model is down. Each keystroke would otherwise evict a part of the default model's cache.
+    Raises NotReady while a second model that may have such tokens is down. Each keystroke would otherwise evict a part of the
+    default model's cache.
     """
     if (request.model or "").strip() or not _has_gap(request.prompt):
         return request
@@ -24,8 +25,10 @@ async def with_infill_model(router: ModelRouter, request: InferenceRequest) -> I
     for name in seconds:
         if await _infills(await router.load(ready[name], name)):
             return replace(request, model=name)
-    if absent := next((model for model in router.listing.kept if model.problem), None):
-        raise absence_of(absent)
+    for absent in (model for model in router.listing.kept if model.problem):
+        tokenizer = router.second_tokenizers.get(absent.name)
+        if tokenizer is None or await asyncio.to_thread(detect_fim_tokens, tokenizer):
+            raise absence_of(absent)
     default = router.pool.default
     is_public = router.listing.order is None  # There, a stranger's model would get the user's code.
     if default is None or is_public or await _infills(default):

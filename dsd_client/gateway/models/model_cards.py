@@ -11,7 +11,7 @@ from dsd_client.gateway.models.model_pool import MAX_LOADED_MODELS
 from dsd_client.gateway.models.served_model import ServedModel, advertised_name
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.errors import DsdError
-from dsd_core.membership.record import ModelIdentity
+from dsd_core.membership.record import ModelIdentity, State
 from dsd_core.pipelines.memory.memory_plan import REQUEST_SHARE
 from dsd_core.pipelines.needs import SwarmModel
 from dsd_core.pipelines.switch.stored import StoredModel
@@ -30,7 +30,7 @@ class ModelCard:
     context_length: int
     max_positions: int
     is_served: bool = True
-    """False for a model that is only stored, so that a request waits for a switch."""
+    """False for a model that lacks layers for now, or is only stored, so that a request waits for a switch."""
     size_bytes: int = 0
     architecture: str = ""
     quantisation: str = ""
@@ -45,6 +45,8 @@ class ModelCard:
     sampling: SamplingParams | None = None
     """The sampling of a request that sets none."""
     is_second: bool = False
+    is_loading: bool = False
+    """Whether a model that is not served is being loaded."""
 
 
 async def list_cards(gateway: Gateway) -> list[ModelCard]:
@@ -101,14 +103,22 @@ async def _describe_loaded(gateway: Gateway, model: ServedModel) -> ModelCard:
 async def _describe_other(gateway: Gateway, name: str, model: SwarmModel, *, may_load: bool) -> ModelCard:
     """Describe a model as its client does, or else as its nodes advertise it. The list never evicts a model."""
     router = gateway.router
-    holders = router.listing.holders(model)
-    if router.pool.find(model) or (may_load and router.listing.is_ready(model)):
+    holders, is_ready = router.listing.holders(model), router.listing.is_ready(model)
+    if is_ready and (may_load or router.pool.find(model)):
         with suppress(DsdError, TimeoutError):
             async with asyncio.timeout(LOAD_SECONDS):
                 return replace(await _describe_loaded(gateway, await router.load(model, name)), name=name)
     max_positions = min((record.holding.max_positions for record in holders), default=0)
     capacities = [int(record.capacity.total_positions * REQUEST_SHARE) or max_positions for record in holders]
-    return ModelCard(name, _digest(model), min([max_positions, *capacities]), max_positions, True, _size_of(gateway, model))
+    return ModelCard(
+        name=name,
+        digest=_digest(model),
+        context_length=min([max_positions, *capacities]),
+        max_positions=max_positions,
+        is_served=is_ready,
+        size_bytes=_size_of(gateway, model),
+        is_loading=not is_ready and any(record.state is State.JOINING for record in holders),
+    )
 
 
 def _describe_stored(gateway: Gateway, name: str, stored: StoredModel) -> ModelCard:

@@ -55,6 +55,8 @@ class ModelRouter:
         """Whether there is no default model, and the next one is on its way."""
         self._former: list[tuple[str, ...]] = []
         """The names of the default models that the founder has replaced, oldest first."""
+        self.second_tokenizers: dict[str, Any] = {}
+        """The tokenizer of each second model that has been loaded, by name. It tells what an absent one could do."""
         self._changed = asyncio.Event()
         self._waiting = 0
         self._has_opened = False
@@ -191,7 +193,11 @@ class ModelRouter:
         return found if isinstance(found, ServedModel) else await self.load(*found)
 
     async def load(self, model: SwarmModel, name: str) -> ServedModel:
-        return await self.pool.load(model, name, self.listing.holders(model))
+        loaded = await self.pool.load(model, name, self.listing.holders(model))
+        if model in self.listing.seconds:
+            known = self.second_tokenizers | dict.fromkeys(model.names, loaded.client.target.tokenizer)
+            self.second_tokenizers = {kept.name: known[kept.name] for kept in self.listing.kept if kept.name in known}
+        return loaded
 
     async def was_replaced(self, model: ServedModel) -> bool:
         """Return whether a request that the swarm has failed deserves another attempt, because its model is gone."""

@@ -13,7 +13,7 @@ def model_entry(card: ModelCard) -> Model:
         "max_model_len": card.context_length,  # vLLM
         "context_length": card.context_length,  # OpenRouter
         "meta": {"n_ctx": card.context_length, "n_ctx_train": card.max_positions},  # llama.cpp
-        "status": {"value": "loaded" if card.is_served else "unloaded"},  # llama.cpp's router
+        "status": {"value": "loaded" if card.is_served else "loading" if card.is_loading else "unloaded"},  # llama.cpp's router
         "type": "model",
         "display_name": card.name,
         "lifecycle": "active",

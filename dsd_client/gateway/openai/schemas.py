@@ -122,9 +122,9 @@ class Capabilities(TypedDict):
 
 
 class ModelStatus(TypedDict):
-    """A request for an "unloaded" model waits while the swarm switches to it."""
+    """A request for a stored model, which is "unloaded", waits while the swarm switches to it."""
 
-    value: Literal["loaded", "unloaded"]
+    value: Literal["loaded", "loading", "unloaded"]
 
 
 class Model(TypedDict):

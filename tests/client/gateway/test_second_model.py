@@ -1,17 +1,19 @@
 """How a gateway treats the model of a machine's second node, given peer lists."""
 
 import asyncio
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, nullcontext
 from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
 
-from dsd_client.gateway.models import model_picker, model_pool
+from dsd_client.gateway.models import model_picker, model_pool, model_router
 from dsd_client.gateway.models.infill_model import with_infill_model
+from dsd_client.gateway.models.model_cards import _describe_other
 from dsd_client.gateway.models.model_picker import ModelPicker
 from dsd_client.gateway.models.model_router import ModelRouter
 from dsd_client.gateway.models.served_model import ServedModel
+from dsd_client.gateway.openai.models import model_entry
 from dsd_client.gateway.protocol.errors import NotReady
 from dsd_client.gateway.protocol.inference import InferenceRequest, Infill, RawPrompts
 from dsd_client.peers.other_models import refusals_of_other_models
@@ -169,6 +171,29 @@ async def test_no_request_switches_to_a_second_model_that_is_down(gateway, listi
     with pytest.raises(ModelNotFound, match="kept loaded under another name"):
         await gateway.picker.find("copy")
     assert await gateway.picker.stored() == {}
+
+
+@pytest.mark.parametrize("was_loaded", [False, True])
+async def test_an_absent_second_model_that_is_known_to_lack_fim_tokens_stops_no_infill(gateway, monkeypatch, was_loaded):
+    gateway.infilling = {"big"}
+    await gateway.open(BOTH)
+    if was_loaded:
+        await gateway.picker.get("small")
+    monkeypatch.setattr(model_router, "ABSENCE_SECONDS", -1.0)
+    await gateway.router.update(WITHOUT_SECOND)
+    with nullcontext() if was_loaded else pytest.raises(NotReady):
+        assert await with_infill_model(gateway.router, GAP) is GAP
+
+
+@pytest.mark.parametrize("was_loaded", [False, True])
+@pytest.mark.parametrize("loading", [SECOND, node(SMALL)], ids=["second", "other"])
+async def test_a_model_is_listed_as_loading_until_it_takes_requests(gateway, loading, was_loaded):
+    await gateway.open(replace(BOTH, records=(FIRST, loading)))
+    if was_loaded:
+        await gateway.router.load(gateway.router.others["small"], "small")
+    await gateway.router.update(replace(BOTH, records=(FIRST, replace(loading, state=State.JOINING))))
+    card = await _describe_other(gateway, "small", gateway.router.others["small"], may_load=True)
+    assert (card.is_served, model_entry(card)["status"]) == (False, {"value": "loading"})
 
 
 async def test_an_ended_second_model_is_a_stored_one_again(gateway):

@@ -80,6 +80,8 @@ class ChatAnswer(Generic[Value_co, Result_co]):
     """
     result: Result_co = cast(Any, None)  # noqa: RUF009
     """The tokens, finish reason and statistics of the finished completion."""
+    warnings: tuple[str, ...] = ()
+    """What was not read of the messages' files."""
 
     @property
     def message(self) -> dict[str, Any]:
@@ -141,15 +143,16 @@ async def chat(
     definition = None if schema is None else definition_of(schema)
     choice, functions = read_tools(tools, tool_choice)
     turns, context = await asyncio.to_thread(read_messages, messages), client.target.shape.max_positions
+    warnings = tuple[str, ...]()
     if has_documents(turns):
-        turns = await with_document_texts(turns, client.documents, options.get("caller", ""))
+        turns, warnings = await with_document_texts(turns, client.documents, options.get("caller", ""))
     token_cache = client.token_cache(options.get("caller", ""))
     with as_usage_error("the tools, schema or template cannot be put into a prompt", "use only what JSON can hold"):
         request = await prepare_chat(client, turns, choice, definition, template, context=context, token_cache=token_cache)
     is_bounded = request.form.budget is not None and request.form.budget.tokens > 0
     if (choice.told or schema is not None or is_bounded) and options.get("grammar"):
         raise UsageError("grammar cannot be combined with a schema or tools, or with a reasoning budget", "leave out grammar")
-    reader, answer = request.reader(), ChatAnswer()
+    reader, answer = request.reader(), ChatAnswer(warnings=warnings)
     free_context = max(1, await client.context_length() - len(request.prompt))
     floor = min(MAX_NEW_TOKENS, free_context) if max_new_tokens is None else max_new_tokens
     budget = max(floor, await client.default_max_tokens(len(request.prompt))) if max_new_tokens is None else floor

@@ -19,15 +19,17 @@ def has_documents(messages: Sequence[Message]) -> bool:
 
 async def with_document_texts(
     messages: Sequence[Message], extractor: Extractor, caller: str = "", on_text: Callable[[int], None] = lambda length: None
-) -> list[Message]:
-    """Return the messages with a text part for each file. `on_text` gets the length of each, and may raise to refuse it.
+) -> tuple[list[Message], tuple[str, ...]]:
+    """Return the messages with a text part for each file, and warnings about all that was not read.
 
-    Raises InvalidRequest for an unreadable file that the user has just sent. Any other becomes a note with the cause.
+    `on_text` gets the length of each text, and may raise to refuse it. Raises InvalidRequest for an unreadable file that the
+    user has just sent. Any other becomes a note with the cause.
     """
     count = sum(len(message.documents) for message in messages)
     if count > MAX_DOCUMENTS:
         raise InvalidRequest(f"the messages have {count} files, and the limit is {MAX_DOCUMENTS}", "messages", "send fewer")
     converted, new_place, characters = list(messages), _new_user_message(messages), 0
+    warnings = list[str]()
     for place, message in enumerate(messages):
         if not message.documents or not isinstance(message.content, list):
             continue
@@ -37,17 +39,20 @@ async def with_document_texts(
                 parts.append(part)
                 continue
             try:
-                text = (await extractor.extract_inline(file, caller)).shown
+                document = await extractor.extract_inline(file, caller)
+                text = document.shown
+                warnings += document.named_warnings
             except InvalidDocument as error:
                 if place == new_place:
                     raise InvalidRequest(ErrorText.of(error), "messages") from None
                 text = media_note("a file", is_result=message.is_result, reason=error.cause)
+                warnings.append(str(error))
             characters += len(text)
             _require_total(characters)
             on_text(len(text))
             parts.append(TextPart(text=text))
         converted[place] = message.model_copy(update={"content": parts})
-    return converted
+    return converted, tuple(dict.fromkeys(warnings))
 
 
 def _new_user_message(messages: Sequence[Message]) -> int | None:

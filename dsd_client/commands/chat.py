@@ -10,14 +10,14 @@ from typing import Any
 
 from rich.console import Console
 
-from dsd_client.capacity import prompt_too_long, reduced_capacity, with_longer_context
+from dsd_client.capacity import prompt_too_long, reduced_capacity
 from dsd_client.chat.history import ChatHistory
 from dsd_client.chat.output_parser import OutputParser
 from dsd_client.chat.output_structure import OutputStructure
 from dsd_client.chat.saved_chats import SavedChat, SavedChats, as_typed
 from dsd_client.commands.chat_attachments import Attachments, NextAttachments, dragged_file_command
 from dsd_client.commands.chat_commands import HELP, NAMES, split_command
-from dsd_client.commands.chat_context import cut_answer_notice, offer_truncation
+from dsd_client.commands.chat_context import cut_answer_notice, offer_truncation, too_long_notice
 from dsd_client.commands.chat_models import absolute_name, open_client, with_model
 from dsd_client.commands.generate import summary
 from dsd_client.commands.options import GenerationOptions
@@ -297,8 +297,7 @@ class _Chat:
             self._note("[stopped]")
         except PromptTooLong as error:
             self._forget_unanswered()
-            advice = with_longer_context("use /clear, or send a shorter message", error)
-            self._fail(f"The conversation is full: {advice}." if self.history.messages else str(error), error.exit_code)
+            self._fail(too_long_notice(self.history, text, attached.documents, error), error.exit_code)
         except UsageError as error:
             self._forget_unanswered()
             self._fail(str(error))

@@ -64,6 +64,9 @@ class NextAttachments:
         self.waiting = Attachments([*self.waiting.images, *urls], [*self.waiting.documents, *documents])
         if not message or documents:  # A word of the message may have named a file, which the user should notice.
             self._note(f"Attached {', '.join(map(os.path.basename, paths))} to your {'' if message else 'next '}message.")
+        for document in documents:
+            for warning in document.named_warnings:
+                self._note(warning)
         return message
 
     def _read(self, path: str) -> Document:

@@ -1,5 +1,6 @@
 """What `dsd-client chat` says and offers when a conversation fills the context."""
 
+from collections.abc import Sequence
 from dataclasses import replace
 
 import click
@@ -7,6 +8,8 @@ import click
 from dsd_client.capacity import prompt_too_long, with_longer_context
 from dsd_client.chat.history import ChatHistory
 from dsd_client.chat.truncation import COMPLETION_DIVISOR, truncate
+from dsd_client.documents.files import Document
+from dsd_core.errors import PromptTooLong
 
 
 def cut_answer_notice(history: ChatHistory, context: int) -> str:
@@ -15,6 +18,23 @@ def cut_answer_notice(history: ChatHistory, context: int) -> str:
     advice = "start a new conversation" if has_earlier_turns else "shorten the message, or ask for a shorter answer"
     advice = with_longer_context(advice, prompt_too_long(context, context, history.target.shape.max_positions))
     return f"[The answer was cut, because the context of {context} tokens is full; {advice}.]"
+
+
+def too_long_notice(history: ChatHistory, said: str, documents: Sequence[Document], error: PromptTooLong) -> str:
+    """Return the notice for a message that did not fit after `history`. It advises /clear only if that can help."""
+    file_tokens = {document.name: len(history.target.encode(document.shown)) for document in documents}
+    tokens = len(history.target.encode(said)) + sum(file_tokens.values())
+    is_too_long_alone = error.limit is not None and tokens >= error.limit
+    if is_too_long_alone and documents:
+        sizes = ", ".join(f"{name} has {count:,}" for name, count in file_tokens.items())
+        advice = with_longer_context("attach less", error)
+        return f"The message alone exceeds the context of {error.limit:,} tokens, and {sizes}: {advice}."
+    if not history.messages:
+        return str(error)
+    if is_too_long_alone:
+        advice = with_longer_context("send a shorter one", error)
+        return f"The conversation is full with this message alone, which has {tokens:,} tokens: {advice}."
+    return f"The conversation is full: {with_longer_context('use /clear, or send a shorter message', error)}."
 
 
 def offer_truncation(history: ChatHistory, context: int, cut_tokens: int = 0) -> list[int] | None:

@@ -127,10 +127,10 @@ class Gateway:
         if not isinstance(chat, Chat) or not has_documents(chat.messages):
             return request
         try:
-            messages = await with_document_texts(chat.messages, self.documents, caller, add_request_bytes.get())
+            messages, warnings = await with_document_texts(chat.messages, self.documents, caller, add_request_bytes.get())
         except InvalidRequest as error:
             raise InvalidRequest(ErrorText.of(error), request.field_name(error.param)) from None
-        return replace(request, prompt=replace(chat, messages=messages))
+        return replace(request, prompt=replace(chat, messages=messages), warnings=warnings)
 
     # -- completions -------------------------------------------------------------------------------------------------
 

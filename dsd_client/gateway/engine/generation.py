@@ -71,6 +71,8 @@ class GenerationRequest:
     prepared_for: ServedModel | None = None
     truncated: Mapping[str, int] = field(default_factory=dict)
     """The numbers of `messages`, `images`, `files` and `tokens` that were cut from the input, where any were."""
+    warnings: Sequence[str] = ()
+    """What was not read of the request's files."""
     sender: Hashable = None
     """Who sent it. Senders take turns in the gateway's queue."""
 
@@ -224,7 +226,8 @@ class CompletionGroup:
                 is_scored = self._request.prompt_logprobs is not None
                 if choice > 0 and (is_scored or len(self._request.prompts[prompt]) >= MIN_SHARED_PREFILL):
                     await self._prefilled[prompt].wait()  # If the first choice fails instead, the whole request ends.
-                await self._events.put(replace(await self._complete_in_turn(index), truncated=self._request.truncated))
+                finished = await self._complete_in_turn(index)
+                await self._events.put(replace(finished, truncated=self._request.truncated, warnings=self._request.warnings))
         except Exception as error:  # Unexpected errors must reach the reader too, or it would wait forever.
             await self._events.put(error)
 

@@ -20,7 +20,7 @@ from dsd_client.gateway.engine.fim import detect_fim_tokens
 from dsd_client.gateway.engine.generation import GenerationRequest
 from dsd_client.gateway.engine.line_stops import LineStops
 from dsd_client.gateway.engine.long_requests import MAX_SHORT_CHARACTERS, Queues
-from dsd_client.gateway.engine.prompt_cuts import after_preceding, cut_infill, cut_preceding, cut_prompt
+from dsd_client.gateway.engine.prompt_cuts import after_preceding, cut_around_cursor, cut_infill, cut_preceding, cut_prompt
 from dsd_client.gateway.models.served_model import ServedModel
 from dsd_client.gateway.protocol.inference import MAX_BATCH, Chat, InferenceRequest, Infill, RawPrompts
 from dsd_client.prompt_length import Encode, refuse_oversized
@@ -63,7 +63,8 @@ class Preprocessor:
             try:
                 return await self._queues.run(request, job)
             except PromptTooLong as error:
-                if request.fills_context:  # The cut needs the prompt's end, so all of it is tokenized after all.
+                is_cut = request.fills_context or (isinstance(request.prompt, Infill) and request.prompt.keeps_nearest)
+                if is_cut:  # The cut needs the prompt's end, so all of it is tokenized after all.
                     return await self._queues.oversized.run(partial(job, allow_oversized=True))
                 if outage := self._client.outage_behind(error):
                     raise outage from None
@@ -182,9 +183,11 @@ class Preprocessor:
                 lambda: [fim.prompt(target, prefix, infill.suffix, infill.files, length, most) for prefix in infill.prefixes]
             )
         prompts, dropped = [prompt for prompt, _ in built], Counter(files=max(files for _, files in built))
-        if request.fills_context:
+        if infill.keeps_nearest:
+            prompts = await asyncio.to_thread(lambda: [cut_around_cursor(prompt, fim, length) for prompt, _ in built])
+        elif request.fills_context:
             prompts = await asyncio.to_thread(lambda: [cut_infill(prompt, fim, length, context) for prompt, _ in built])
-            dropped["tokens"] = sum(len(prompt) for prompt, _ in built) - sum(map(len, prompts))
+        dropped["tokens"] = sum(len(prompt) for prompt, _ in built) - sum(map(len, prompts))
         generation = await self._with_constraints(request, await self._generation(request, prompts, caller, context, dropped))
         marks = frozenset(fim.ids.values()) - target.end_tokens
         return replace(_as_infill(generation), stop=(*generation.stop, *fim.stop), marks=marks)
@@ -246,6 +249,7 @@ class Preprocessor:
             context_length=context,
             prepared_for=self._model,
             truncated=truncated,
+            warnings=request.warnings,
             stop=(*self._config.stop, *request.stop),
             options=options,
             prompt_logprobs=request.logprobs if request.prompt_logprobs else None,

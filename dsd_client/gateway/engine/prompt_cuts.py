@@ -1,6 +1,6 @@
 """Joins a prompt to the tokens of earlier turns, and cuts one that exceeds the context length."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from dsd_client.chat.history import added_prefix
@@ -13,6 +13,8 @@ HEAD_DIVISOR = 4
 """A cut keeps the first tokens, up to this fraction of its result, since they hold the system prompt and the instructions."""
 SUFFIX_DIVISOR = 4
 """The fraction of a cut infill that the suffix gets if the prefix could fill it alone, as in llama-server."""
+STEP_DIVISOR = 8
+"""A prefix loses its start in steps of this fraction of what fits, so that the next keystrokes hit the prefix cache."""
 
 
 def without_bos(tokens: Sequence[int], target: TargetModel) -> Sequence[int]:
@@ -45,13 +47,28 @@ def cut_infill(prompt: list[int], fim: FimTokens, max_tokens: int, context: int)
     """Cut an infill that does not fit the context to `max_tokens`. Its control tokens and the text around the cursor stay."""
     if len(prompt) < context:
         return prompt
+    return _cut_gap(prompt, fim, max_tokens, _without_middle)
+
+
+def cut_around_cursor(prompt: list[int], fim: FimTokens, max_tokens: int) -> list[int]:
+    """Cut an infill to at most `max_tokens`, and keep only the text nearest the cursor."""
+    return prompt if len(prompt) <= max_tokens else _cut_gap(prompt, fim, max_tokens, _without_start)
+
+
+def _cut_gap(prompt: list[int], fim: FimTokens, max_tokens: int, cut: Callable[[list[int], int], list[int]]) -> list[int]:
+    """Share `max_tokens` between the prefix and the suffix. `cut` shortens the prefix to a length."""
     first, second = sorted(prompt.index(fim.ids[name]) for name in (fim.form.prefix, fim.form.suffix))
     end, order = len(prompt) - bool(fim.form.middle), -1 if fim.form.suffix_first else 1
     prefix, suffix = [prompt[first + 1 : second], prompt[second + 1 : end]][::order]
     left = max(0, len(prefix) + len(suffix) - (len(prompt) - max_tokens))
     suffix = suffix[: max(left // SUFFIX_DIVISOR, left - len(prefix))]
-    earlier, later = [_without_middle(prefix, left - len(suffix)), suffix][::order]
+    earlier, later = [cut(prefix, left - len(suffix)), suffix][::order]
     return [*prompt[: first + 1], *earlier, prompt[second], *later, *prompt[end:]]
+
+
+def _without_start(tokens: list[int], length: int) -> list[int]:
+    excess, step = max(0, len(tokens) - length), max(1, length // STEP_DIVISOR)
+    return tokens[excess + -excess % step :]
 
 
 def _without_middle(tokens: Sequence[int], length: int) -> list[int]:

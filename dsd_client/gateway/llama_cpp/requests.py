@@ -56,5 +56,5 @@ class InfillRequest(NativeFields):
 
     def as_inference(self) -> InferenceRequest:
         files = [(file.filename, file.text) for file in self.input_extra or ()]
-        prompt = Infill([self.input_prefix + (self.prompt or "")], self.input_suffix, files)
+        prompt = Infill([self.input_prefix + (self.prompt or "")], self.input_suffix, files, keeps_nearest=True)
         return self._native(prompt, {"prompt": "input_prefix", "suffix": "input_suffix"})

@@ -60,6 +60,8 @@ class Finished:
     scores: PromptScores | None = None
     truncated: Mapping[str, int] = field(default_factory=dict)
     """The cuts made to the request's input; see `GenerationRequest.truncated`."""
+    warnings: Sequence[str] = ()
+    """What was not read of the request's files."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -46,6 +46,8 @@ class Infill:
     """The name and text of further files for context. The first ones are dropped if the prompt does not fit."""
     fallback: Chat | None = None
     """The prompt for a model without fill-in-the-middle tokens. With None, such a model refuses the request."""
+    keeps_nearest: bool = False
+    """Whether a prefix and a suffix that do not fit lose the text farthest from the gap, as in llama-server."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,6 +84,8 @@ class InferenceRequest:
     """The rule for accepting drafts, or None for the gateway's."""
     field_names: Mapping[str, str] = field(default_factory=dict)
     """The API's names for the fields that errors name, such as `messages`, where they differ."""
+    warnings: Sequence[str] = ()
+    """What was not read of the request's files."""
 
     def field_name(self, param: str | None) -> str | None:
         """Translate the `param` of an InvalidRequest to the API's name for that field, or for the one around it."""

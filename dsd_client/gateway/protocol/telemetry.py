@@ -29,6 +29,7 @@ def telemetry(answers: Sequence[Finished]) -> Json:
         "seen_by": list({node["peer_id"]: node for one in stats for node in one.seen_by}.values()),
         "route": list(dict.fromkeys(address for finished in answers for address in finished.route)),
         **({"truncated": dict(answers[0].truncated)} if answers[0].truncated else {}),
+        **({"warnings": list(answers[0].warnings)} if answers[0].warnings else {}),
     }
 
 

@@ -1,5 +1,7 @@
 """The route by which the web page turns a file into text once, instead of sending it again with every turn."""
 
+from typing import NotRequired
+
 from fastapi import APIRouter, Request
 from pydantic import Field
 from typing_extensions import TypedDict
@@ -18,11 +20,12 @@ class DocumentRequest(Body):
 
 
 class ExtractedDocument(TypedDict):
-    """`text` is what a prompt holds for the file. `pages` is null for a text file."""
+    """`text` is what a prompt holds for the file. `pages` is null for a text file. `warnings` say what was not read."""
 
     name: str
     text: str
     pages: int | None
+    warnings: NotRequired[list[str]]
 
 
 def document_routes(gateway: Gateway) -> APIRouter:
@@ -36,6 +39,9 @@ def document_routes(gateway: Gateway) -> APIRouter:
             document = await while_connected(request.receive, extraction)
         except InvalidDocument as error:
             raise InvalidRequest(ErrorText.of(error), "file_data") from None
-        return {"name": document.name, "text": document.shown, "pages": document.pages}
+        extracted: ExtractedDocument = {"name": document.name, "text": document.shown, "pages": document.pages}
+        if document.warnings:
+            extracted["warnings"] = list(document.warnings)
+        return extracted
 
     return routes

@@ -1,11 +1,16 @@
 """Which files a line of the terminal chat attaches."""
 
+from types import SimpleNamespace
+
 import pytest
 
 from dsd_client.commands.chat_attachments import Attachments, NextAttachments, dragged_file_command
+from dsd_client.commands.chat_context import too_long_notice
+from dsd_client.documents.files import Document
 from dsd_client.terminal.keyboard import ScriptKeyboard
-from dsd_core.errors import UsageError
+from dsd_core.errors import PromptTooLong, UsageError
 from testbed.pictures import picture
+from tests.client.documents.test_pdfs import PARTLY_SCANNED, SCAN_WARNING
 
 
 @pytest.fixture
@@ -51,3 +56,20 @@ def test_only_a_dragged_image_or_pdf_is_attached_without_a_command(attachments, 
     (tmp_path / "a.PDF").touch()
     lines = [f"{tmp_path / name} Why?" for name in ("a.PDF", "a.png", "b.md")] + ["a.PDF Why?"]
     assert [dragged_file_command(line, lambda: True) for line in lines] == ["/file", "/image", None, None]
+
+
+def test_the_user_is_told_what_was_not_read(attachments, notes, tmp_path):
+    (tmp_path / "lease.pdf").write_bytes(PARTLY_SCANNED)
+    attachments.add("/file", "lease.pdf", blind)
+    assert notes == ["Attached lease.pdf to your next message.", f"lease.pdf: {SCAN_WARNING}"]
+
+
+@pytest.mark.parametrize(
+    ("words", "file_words", "told", "advises_clear"),
+    [(5, 200, "a.txt has 205: attach less", False), (200, 0, "alone, which has 200 tokens", False), (5, 50, "is full", True)],
+)
+def test_a_new_conversation_is_advised_only_if_the_message_would_fit_one(words, file_words, told, advises_clear):
+    history = SimpleNamespace(messages=[{}], target=SimpleNamespace(encode=str.split))
+    documents = [Document("a.txt", "word " * file_words)] if file_words else []
+    notice = too_long_notice(history, "word " * words, documents, PromptTooLong.of(300, 100))
+    assert (told in notice, "/clear" in notice) == (True, advises_clear)

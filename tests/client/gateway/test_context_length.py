@@ -102,7 +102,7 @@ async def test_a_prompt_of_the_advertised_length_less_one_is_served(small, max_t
         ("/v1/chat/completions", {"messages": MESSAGES}),
         ("/v1/responses", {"input": LONG}),
         ("/completion", {"prompt": LONG}),
-        ("/infill", {"input_prefix": LONG, "input_suffix": LONG}),
+        ("/v1/completions", {"prompt": LONG, "suffix": LONG}),
     ],
 )
 async def test_a_longer_prompt_is_refused_with_the_limit_in_tokens(small, path, body, stream):

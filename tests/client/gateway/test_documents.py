@@ -2,6 +2,7 @@
 
 import asyncio
 import base64
+import json
 
 import pytest
 
@@ -12,7 +13,7 @@ from dsd_client.gateway.openai_responses import store as response_store
 from dsd_client.gateway.openai_responses.items import MessageItem, OutputItem
 from dsd_client.gateway.openai_responses.store import ResponseStore
 from testbed.pdfs import data_url, text_pdf
-from tests.client.documents.test_pdfs import GOOD, GOOD_TEXT, SCANNED
+from tests.client.documents.test_pdfs import GOOD, GOOD_TEXT, PARTLY_SCANNED, SCAN_WARNING, SCANNED
 from tests.client.gateway.test_histories import (
     CALL_ITEM,
     CALLED,
@@ -99,6 +100,37 @@ async def test_documents_beside_a_tool_result_are_read_and_never_end_an_agent_s_
     good = {**file(MESSAGES, GOOD), "context": "From the disk."}
     await chat(scripted, MESSAGES, HELLO, assistant(USE), user(RESULT, good, file(MESSAGES, SCANNED)))
     assert f"[tool]7[user]From the disk.\n{SHOWN}\n[This message had a file" in scripted.prompt
+
+
+async def test_every_api_and_the_sdk_say_what_was_not_read(scripted):
+    warnings = [f"a.pdf: {SCAN_WARNING}"]
+    for path in APIS:
+        assert (await chat(scripted, path, user(file(path, PARTLY_SCANNED))))["dsd"]["warnings"] == warnings
+    events = await scripted.events(CHAT, messages=[user(file(CHAT, PARTLY_SCANNED))], max_tokens=1)
+    assert [event["dsd"]["warnings"] for event in events if "warnings" in event.get("dsd", {})] == [warnings]
+    assert (await scripted.post(DOCUMENTS, file_data=data_url(PARTLY_SCANNED)))["warnings"] == [SCAN_WARNING]
+    assert list((await scripted.client.chat([user(file(CHAT, PARTLY_SCANNED))], max_new_tokens=1)).warnings) == warnings
+    [refused] = (await chat(scripted, CHAT, HELLO, *tool_turn(CHAT, file(CHAT, b"\0", "a.bin", ""))))["dsd"]["warnings"]
+    assert refused.startswith("cannot read a.bin")
+    assert "warnings" not in (await chat(scripted, CHAT, HELLO))["dsd"]
+
+
+@pytest.mark.parametrize("path", APIS)
+@pytest.mark.parametrize("name", ["a.PDF", "a.png"])
+async def test_a_text_model_is_pointed_to_pdftotext_if_a_tool_returns_a_pdf_as_images(scripted, path, name):
+    url, arguments = data_url(b"page", "image/jpeg"), {"path": name}
+    image = {
+        CHAT: {"type": "image_url", "image_url": {"url": url}},
+        RESPONSES: {"type": "input_image", "image_url": url},
+        MESSAGES: {"type": "image", "source": {"type": "base64", "media_type": "image/jpeg", "data": url.partition(",")[2]}},
+    }[path]
+    call = {
+        CHAT: calling(json.dumps(arguments), id="c"),
+        RESPONSES: {**CALL_ITEM, "arguments": json.dumps(arguments)},
+        MESSAGES: assistant({**USE, "input": arguments}),
+    }[path]
+    await chat(scripted, path, HELLO, call, tool_turn(path, image)[1])
+    assert ("reads only text" in scripted.prompt, "pdftotext" in scripted.prompt) == (True, name == "a.PDF")
 
 
 async def test_a_file_s_name_and_text_stay_text(scripted):

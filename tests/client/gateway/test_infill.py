@@ -57,6 +57,22 @@ async def test_an_editor_plugins_warm_up_caches_the_context_files_that_fit(scrip
     assert body["timings/cache_n"] >= len(scripted.client.target.encode(context))
 
 
+@pytest.mark.parametrize(("before", "after"), [(CONTEXT, 0), (0, CONTEXT), (CONTEXT, CONTEXT), (20 * CONTEXT, 20 * CONTEXT)])
+async def test_an_infill_beyond_the_context_keeps_the_text_nearest_the_cursor(scripted, before, after):
+    prefix, suffix = "far" * bool(before) + "7" * before + "def f(", "):" + "7" * after + "far" * bool(after)
+    body = await scripted.post("/infill", input_prefix=prefix, input_suffix=suffix, n_predict=4)
+    assert scripted.prompt.replace("7", "") == PROMPT
+    assert 0.8 * CONTEXT < body["tokens_evaluated"] <= CONTEXT - 4
+    assert (body["truncated"], body["dsd"]["truncated"]["tokens"] > 0) == (True, True)
+
+
+async def test_typing_in_a_cut_file_keeps_the_prompt_s_beginning(scripted):
+    code = "".join(f"v{number} = {number}\n" for number in range(CONTEXT))
+    for typed in range(4):
+        await scripted.post("/infill", input_prefix=code, prompt="7" * typed, input_suffix="", n_predict=1)
+    assert len({prompt[:100] for prompt in scripted.client.prompts[-4:]}) <= 2
+
+
 def test_the_deadline_ends_a_completion_at_a_line_end():
     times = iter([0.0, 0.5, 2.0, 3.0])
     scanner = LineStops(deadline_seconds=1.0, now=lambda: next(times)).stop_scanner(["c!"])

@@ -87,7 +87,8 @@ def _codex(endpoint: Endpoint, directory: Path) -> Settings:
 def _opencode(endpoint: Endpoint, directory: Path) -> Settings:
     model = {
         "limit": {"context": endpoint.context_length, "output": endpoint.output_tokens},
-        "modalities": {"input": ["text", "image"] if endpoint.takes_images else ["text"], "output": ["text"]},
+        # Every model takes PDFs, as their text. opencode withholds each kind of file that is not listed here.
+        "modalities": {"input": ["text", "image", "pdf"] if endpoint.takes_images else ["text", "pdf"], "output": ["text"]},
     }
     options, name = {"baseURL": f"{endpoint.url}/v1", "apiKey": endpoint.key}, f"dsd/{endpoint.model}"
     provider = {"npm": "@ai-sdk/openai-compatible", "name": "DSD", "options": options, "models": {endpoint.model: model}}

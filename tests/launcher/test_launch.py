@@ -58,6 +58,13 @@ def test_a_missing_agent_gets_its_install_command(tmp_path, monkeypatch):
         launch.launch(Home(tmp_path), "codex", [], None, None)
 
 
+@pytest.mark.parametrize(("takes_images", "inputs"), [(False, ["text", "pdf"]), (True, ["text", "image", "pdf"])])
+def test_opencode_is_told_that_every_model_takes_pdfs(tmp_path, takes_images, inputs):
+    endpoint = Endpoint("http://127.0.0.1:4180", KEY, "model", 65_536, takes_images, 65_536)
+    config = json.loads(AGENTS["opencode"].settings(endpoint, tmp_path)[1][OPENCODE_VARIABLE])
+    assert config["provider"]["dsd"]["models"]["model"]["modalities"]["input"] == inputs
+
+
 def test_opencode_keeps_the_permissions_in_the_users_own_variable(tmp_path, monkeypatch):
     endpoint = Endpoint("http://127.0.0.1:4180", KEY, "model", 65_536, False, 65_536)
     monkeypatch.setenv(OPENCODE_VARIABLE, json.dumps({"permission": {"bash": "ask"}, "model": "another"}))

@@ -20,6 +20,7 @@ from dsd_client.chat.output_parser import OutputPart, reasoning_in, text_in
 from dsd_client.results import Chunk, Stats
 from dsd_client.terminal import colors
 from dsd_client.terminal.prefill_line import PrefillLine, prefill_text, queue_text, wait_text
+from dsd_client.terminal.table_bars import parse_keeping_cells
 from dsd_core.decoding.events import Origin
 
 Show = Callable[[Chunk, Sequence[OutputPart]], None]
@@ -214,7 +215,7 @@ class _Markdown(Markdown):
     def __init__(self, text: str) -> None:
         super().__init__("")
         parser = MarkdownIt("commonmark", {"html": False}).enable(["strikethrough", "table"])
-        self.parsed = parser.parse(with_line_breaks(text))
+        self.parsed = parse_keeping_cells(parser, with_line_breaks(text))
 
 
 class _ResizableLive(Live):

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.client.documents.test_pdfs import GOOD, SCANNED
-from tests.client.gateway.chat_page import browser, next_frames, page, script_answers, send, stream
+from tests.client.documents.test_pdfs import GOOD, PARTLY_SCANNED, SCAN_WARNING, SCANNED
+from tests.client.gateway.chat_page import browser, exchange, last_messages, next_frames, page, script_answers, send, stream
 from tests.client.gateway.conftest import client, served_gateway
 from tests.client.gateway.test_documents import SCAN_CAUSE, SHOWN
 from tests.faults.images.test_page_images import STORED_KEYS, attach, drop, start
@@ -18,6 +18,7 @@ pytestmark = pytest.mark.faults("web")
 __all__ = ["browser", "client", "page", "served_gateway"]
 
 FROZEN = Path(__file__).parents[1] / "stored_formats" / "documents" / "browser.json"
+TOO_LONG = {"error": {"message": "too long", "code": "context_length_exceeded"}}
 STORE = """new Promise((done) => {
     const request = indexedDB.open('dsd', 1);
     request.onupgradeneeded = () => request.result.createObjectStore('images');
@@ -103,3 +104,43 @@ async def test_a_conversation_stored_with_documents_opens_and_a_lost_one_becomes
     await until_text(page, ".document .hint", "No longer stored")
     await page.until("document.querySelector('#ready.yes')")
     assert (await start(page, "Sure?"))[0] == "[This message had a file, which is no longer shown.]"
+
+
+async def test_unread_pages_are_reported_on_attaching_and_stay_beside_the_message(page, tmp_path):
+    await attach(page, written(tmp_path / "lease.pdf", PARTLY_SCANNED))
+    await until_text(page, "#notice", f"lease.pdf: {SCAN_WARNING}")
+    assert await page.texts("#attachments .hint") == ["PDF, 3 pages, partly unread"]
+    await assert_fits(page, "documents-unread")
+    await exchange(page, "Sum it up.", "A lease.")
+    await page.reload()
+    await until_text(page, ".turn .unread", f"lease.pdf: {SCAN_WARNING}")
+    await assert_fits(page, "documents-unread-sent")
+
+
+@pytest.mark.parametrize("name", ["book.txt", "Your message"])
+async def test_a_file_or_paste_that_alone_exceeds_the_context_is_named_and_costs_no_turn(page, client, tmp_path, name):
+    text = "7" * 2 * await client.context_length()
+    tokens = len(client.target.encode(f"[File: {name}]\n{text}\n[End of file]" if name == "book.txt" else text))
+    await exchange(page, "I am Ada.", "Hello.")
+    if name == "book.txt":
+        await attach(page, written(tmp_path / name, text.encode()))
+        await until_text(page, "#attachments .hint", "Text")
+    await exchange(page, "Sum it up." if name == "book.txt" else text, TOO_LONG)
+    for _ in range(2):
+        await page.until(f"document.querySelector('.error')?.textContent.startsWith('{name} has {tokens:,} tokens')")
+        assert await page.texts(".truncate") == []
+        await page.reload()
+    await page.until("document.querySelector('#ready.yes')")
+    await exchange(page, "Who am I?", "Ada.")
+    assert [content for _, content in await last_messages(page)] == ["I am Ada.", "Hello.", "Who am I?"]
+
+
+async def test_one_accepted_offer_forgets_as_many_turns_as_the_message_needs(page, client):
+    fifth = "7" * (await client.context_length() // 5)
+    for _ in range(4):
+        await exchange(page, fifth, "Yes.")
+    await exchange(page, fifth * 3, TOO_LONG)
+    assert await page.texts(".truncate") == ["Forget its oldest 3 turns and ask again"]
+    await page.click(".truncate")
+    await page.until("requests.length === 6")
+    assert [content for _, content in await last_messages(page)] == [fifth, "Yes.", fifth * 3]

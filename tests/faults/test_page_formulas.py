@@ -53,6 +53,11 @@ CASES = {
     "Thus: $$\na\n$$\n\nAnd: $$\nb\n$$": ("Thus: ⟦⟧And: ⟦⟧", ["a", "b"]),
     r"$$a$$ and \[ b \], too": ("⟦⟧ and ⟦⟧, too", ["a", "b"]),
     "| $a$ | $5 |\n|-|-|\n| $6 | $7 |": ("⟨⟩ $5 $6 $7", ["a"]),
+    "| a | b |\n|-|-|\n| $P(A|B)$ | 0.35 |": ("a b ⟨⟩ 0.35", ["P(A|B)"]),
+    "| $|x|$ | b |\n|-|-|\n| \\(a | b\\) | $$|y|$$ |": ("⟨⟩ b ⟨⟩ ⟦⟧", ["|x|", "a | b", "|y|"]),
+    "> a | b\n> -|-\n> $\\|x\\|$ | $P(A\\|B)$": ("a b ⟨⟩ ⟨⟩", [r"\|x\|", "P(A|B)"]),
+    "| a | b |\n|-|-|\n|$5|6$|\n| `c|d` | e | f |": ("a b $5 6$ c|d e | f", []),
+    "```\n| a | b |\n|-|-|\n| $c|d$ | e |\n```": ("Copy| a | b | |-|-| | $c|d$ | e |", []),
     r"$\nosuch{*a*}$": (r"$\nosuch{*a*}$", []),
 }
 ANSWER = r"""The roots of $ax^2 + bx + c = 0$ cost $5 and $10, and `$HOME` stays. With \(\vec{v} \in \mathbb{R}^n\):

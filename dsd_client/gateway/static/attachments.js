@@ -1,6 +1,6 @@
 // The images and documents of the message that is being written: attached, pasted or dropped.
 
-import { documentCard, extractDocument } from "./documents.js";
+import { documentCard, extractDocument, warningsOf } from "./documents.js";
 import { button, byId, create, picture } from "./dom.js";
 
 export const MAX_IMAGES = 16; // the gateway's limit for a prompt
@@ -56,13 +56,16 @@ function remove(attachment) {
 
 function attach(files) {
   const complaints = new Set();
+  const complain = (sentences = []) => {
+    for (const sentence of sentences) byId("notice").textContent = [...complaints.add(sentence)].join("\n");
+  };
   byId("notice").textContent = "";
   for (const file of files) {
     const isImage = file.type.startsWith("image/") && file.type !== "image/svg+xml";
     const read = isImage ? () => attachImage(file) : queueDocument(file);
-    reading = reading.then(read).catch((error) => {
+    reading = reading.then(read).then(complain, (error) => {
       failures++;
-      if (error.name !== "AbortError") byId("notice").textContent = [...complaints.add(error.message)].join("\n");
+      if (error.name !== "AbortError") complain([error.message]);
     });
   }
 }
@@ -75,7 +78,7 @@ async function attachImage(file) {
   show([...attached, { image }]);
 }
 
-/** Show a document's card at once, and return the function that reads it. */
+/** Show a document's card at once, and return the function that reads it and returns its warnings. */
 function queueDocument(file) {
   const pending = { document: { name: file.name }, controller: new AbortController() };
   const { signal } = pending.controller;
@@ -84,6 +87,7 @@ function queueDocument(file) {
     try {
       const document = await extractDocument(file, signal);
       show(attached.map((each) => (each === pending ? { document } : each)));
+      return warningsOf(document);
     } catch (error) {
       signal.throwIfAborted();
       remove(pending);

@@ -4,6 +4,7 @@ import { saveAttachment } from "./attachment_store.js";
 import { takeAttachments, whenAttached } from "./attachments.js";
 import { complete, messagesOf, newTurn } from "./completion.js";
 import { byId } from "./dom.js";
+import { findRemedy } from "./full_context.js";
 import { drawHistory } from "./history.js";
 import { modelField } from "./models.js";
 import { showRoute } from "./pipeline.js";
@@ -22,10 +23,12 @@ let isWaiting = false; // the gateway has not found its swarm yet
 let conversation = null;
 let views = []; // one for each turn
 let running = null; // the running completion: its AbortController, and the turn that it replaces
+let remedies = new WeakMap(); // by turn: what `findRemedy` has found for one that filled the context
 
 export function setContextLength(tokens) {
   if (tokens === contextLength) return; // a redraw at every poll would take the focus from the turn's buttons
   contextLength = tokens;
+  remedies = new WeakMap();
   drawLastTurn();
 }
 
@@ -80,12 +83,25 @@ function drawLastTurn(progress) {
   const turn = conversation.turns.at(-1);
   showRoute(turn?.route ?? [], running !== null);
   if (!turn) return;
-  const { error, stats } = turn;
-  const isFull = error?.code === "context_length_exceeded" || stats.prompt_tokens + stats.new_tokens >= contextLength;
-  const canTruncate = isFull && conversation.firstTurn < conversation.turns.length - 1;
   if (running) views.at(-1).drawRunning(progress);
-  else views.at(-1).drawEnded({ regenerate, isFull, truncate: canTruncate && truncate });
+  else drawEnded(turn);
   follow();
+}
+
+function drawEnded(turn) {
+  const isFull = fillsContext(turn);
+  if (isFull && !remedies.has(turn) && contextLength < Infinity) diagnose(turn).then(() => drawLastTurn());
+  const { firstTurn, tooLong } = remedies.get(turn) ?? {};
+  const offer = firstTurn && { turns: firstTurn - conversation.firstTurn, accept: () => truncate(firstTurn) };
+  views.at(-1).drawEnded({ regenerate, isFull, tooLong, offer });
+}
+
+const fillsContext = ({ error, stats }) => error?.code === "context_length_exceeded" || stats.prompt_tokens + stats.new_tokens >= contextLength;
+
+/** Find the remedy for the last turn. */
+async function diagnose(turn, signal) {
+  const found = remedies.set(turn, {}); // a changed context length replaces the map, and so discards this result
+  found.set(turn, await findRemedy({ ...conversation, turns: [...conversation.turns] }, signal));
 }
 
 function setRunning(completion) {
@@ -114,6 +130,7 @@ async function generate(input, replaced) {
     frame = requestAnimationFrame(() => drawLastTurn(progress));
   });
   cancelAnimationFrame(frame);
+  if (running?.controller === controller && fillsContext(turn)) await diagnose(turn, controller.signal);
   if (running?.controller === controller) stop();
 }
 
@@ -134,9 +151,9 @@ function regenerate() {
   generate(replaced, replaced);
 }
 
-/** Leave the older half of the turns out of the context, and regenerate. They stay on the page. */
-function truncate() {
-  conversation.firstTurn += Math.ceil((conversation.turns.length - 1 - conversation.firstTurn) / 2);
+/** Leave the turns before `firstTurn` out of the context, and regenerate. They stay on the page. */
+function truncate(firstTurn) {
+  conversation.firstTurn = firstTurn;
   regenerate();
 }
 
@@ -163,7 +180,7 @@ byId("composer").addEventListener("submit", async (event) => {
   if (!isComplete || running || isWaiting) return;
   const [prompt, attached] = [message.value.trim(), takeAttachments()];
   const images = attached.images.map(keep);
-  const documents = attached.documents.map(({ name, pages, blob }) => ({ key: keep(blob), name, pages }));
+  const documents = attached.documents.map(({ blob, ...described }) => ({ key: keep(blob), ...described }));
   if (!prompt && !images.length && !documents.length) return;
   message.value = "";
   fitMessageField();

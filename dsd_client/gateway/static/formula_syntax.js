@@ -29,17 +29,24 @@ function findCloser(text, closer, start, end) {
 // -- within a paragraph ------------------------------------------------------------------------------------------------------
 
 function inlineFormula(state, isSilent) {
-  const { src: text, pos: start } = state;
+  const found = formulaAt(state.src, state.pos, state.posMax);
+  if (!found) return false;
+  const { content, ...meta } = found;
+  if (!isSilent) addToken(state, content, meta);
+  state.pos += meta.source.length;
+  return true;
+}
+
+/** Return the `content`, `source` and `isDisplay` of the formula that starts at `start` and ends by `limit`, or null. */
+export function formulaAt(text, start, limit) {
   const opener = Object.keys(CLOSERS).find((each) => text.startsWith(each, start));
-  if (!opener) return false;
-  const closerAt = findCloser(text, CLOSERS[opener], start + opener.length, state.posMax);
-  if (closerAt < 0) return false;
+  if (!opener) return null;
+  const closerAt = findCloser(text, CLOSERS[opener], start + opener.length, limit);
+  if (closerAt < 0) return null;
   const end = closerAt + opener.length;
   const content = text.slice(start + opener.length, closerAt);
-  if (!isFormula(opener, content, text.slice(Math.max(0, start - 2), start), text.slice(end, end + 2))) return false;
-  if (!isSilent) addToken(state, content, { source: text.slice(start, end), isDisplay: DISPLAY_OPENERS.includes(opener) });
-  state.pos = end;
-  return true;
+  if (!isFormula(opener, content, text.slice(Math.max(0, start - 2), start), text.slice(end, end + 2))) return null;
+  return { content, source: text.slice(start, end), isDisplay: DISPLAY_OPENERS.includes(opener) };
 }
 
 /** `before` and `after` are the two characters on each side of the delimiters. */

@@ -1,12 +1,13 @@
 // Displays one turn: the user's message, and the answer with its reasoning, statistics and buttons.
 
 import { loadAttachment } from "./attachment_store.js";
-import { documentCard } from "./documents.js";
+import { documentCard, warningsOf } from "./documents.js";
 import { button, copyButton, create, picture, update } from "./dom.js";
 import { count, duration } from "./format.js";
 import { renderMarkdown } from "./markdown.js";
 
 const ORIGINS = new Set(["accepted", "relaxed", "recovered", "bonus"]);
+const FULL = "This conversation is full: it has reached the context length.";
 const CUT_BY_CONTEXT = "The answer was cut, because the context is full. Shorten the message, or ask for a shorter answer.";
 const ENDINGS = { stopped: "Stopped", length: "Reached the token limit" };
 
@@ -24,7 +25,8 @@ export class TurnView {
     this.status = create("div", "status");
     const answer = create("div", "assistant", this.details, this.content, this.status);
     const question = turn.prompt && create("div", "user", turn.prompt);
-    this.element = create("li", "turn", thumbnails(turn.images), documentCards(turn.documents), question, answer);
+    const warnings = (turn.documents ?? []).flatMap(warningsOf).map((warning) => create("p", "unread", warning));
+    this.element = create("li", "turn", thumbnails(turn.images), documentCards(turn.documents), ...warnings, question, answer);
   }
 
   /** Draw a running turn. `prefill` is its progress, if the gateway reports any, and `stall` why it has stopped. */
@@ -47,12 +49,16 @@ export class TurnView {
     }
   }
 
-  /** Draw a turn that has ended. Only the last turn has `regenerate` and `isFull`, and `truncate` if it can drop turns. */
-  drawEnded({ regenerate, isFull, truncate } = {}) {
+  /**
+   * Draw a turn that has ended. Only the last turn has `regenerate` and `isFull`. If the context is full, `tooLong` may say
+   * that this turn alone exceeds it, or `offer` has the number of `turns` whose loss would help, and the function to `accept` that.
+   */
+  drawEnded({ regenerate, isFull, tooLong, offer } = {}) {
     const { content, error, finish, stats } = this.turn;
     this.drawOutputs();
     this.content.ariaBusy = "false";
-    const problem = truncate ? fullNotice(error) : (error?.message ?? (isFull && finish === "length" && CUT_BY_CONTEXT));
+    const cause = offer ? FULL : tooLong;
+    const problem = cause ? withLongerContext(cause, error) : (error?.message ?? (isFull && finish === "length" && CUT_BY_CONTEXT));
     const actions = create(
       "div",
       "actions",
@@ -60,7 +66,7 @@ export class TurnView {
       regenerate && button("quiet regenerate", "again", content.text ? "Regenerate" : "Try again", regenerate),
       statsLine(stats, !problem && ENDINGS[finish]),
     );
-    const remedy = truncate && button("truncate", null, "Forget its first half and ask again", truncate);
+    const remedy = offer && button("truncate", null, `Forget its oldest ${offer.turns > 1 ? `${offer.turns} turns` : "turn"} and ask again`, offer.accept);
     this.status.replaceChildren(...(problem ? [create("div", "error", create("p", "", problem), remedy)] : []), actions);
   }
 
@@ -121,7 +127,7 @@ function statsLine(stats, ending) {
 }
 
 /** The swarm's context may be shorter than the model's. The gateway's refusal then names the setting that would fit. */
-function fullNotice(error) {
+function withLongerContext(cause, error) {
   const remedy = error?.longerContext;
-  return `This conversation is full: it has reached the context length.${remedy ? ` For a longer one, ${remedy}.` : ""}`;
+  return remedy ? `${cause} For a longer context, ${remedy}.` : cause;
 }

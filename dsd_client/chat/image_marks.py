@@ -20,8 +20,6 @@ FIRST_MARK = 0xD900
 MARK = re.compile(f"([{chr(FIRST_MARK)}-{chr(FIRST_MARK + MAX_IMAGES - 1)}])")
 DROPPED_TOGETHER = MAX_IMAGES // 2
 """The number of old images that become notes at a time. One at a time would defeat the prefix cache in every turn."""
-PAGES_AS_IMAGES = "this model reads only text, so run `pdftotext -layout FILE -` to read a PDF"
-"""The reason for the note if an agent has asked for a PDF. Claude Code sends the pages of a long one as images."""
 
 Message = Mapping[str, Any]
 
@@ -52,16 +50,13 @@ class ImageMarks:
             return quote(messages), []
         outcomes = self._outcomes(messages)
         marked, images = list[Message](), list[PromptImage]()
-        blind_reason = ""
         for message in messages:
-            if message["role"] == "assistant":
-                blind_reason = PAGES_AS_IMAGES if _asks_for_pdf(message) else ""
             content, start = "", 0
             for image in message.get("images", ()):
                 content += quote(message["content"][start : image["at"]])
                 start, outcome = image["at"], next(outcomes)
                 if isinstance(outcome, str):
-                    note = media_note("an image", is_result=image.get("is_result", False), reason=outcome or blind_reason)
+                    note = media_note("an image", is_result=image.get("is_result", False), reason=outcome)
                     content += "\n" * (content[-1:] not in ("", "\n")) + quote(note) + "\n" * (start < len(message["content"]))
                 else:
                     content += chr(FIRST_MARK + len(images))
@@ -85,11 +80,6 @@ class ImageMarks:
             if is_current and isinstance(layout, str):
                 raise InvalidImage(layout)
             yield cause_of(layout) if isinstance(layout, str) else PromptImage(layout, url)
-
-
-def _asks_for_pdf(message: Message) -> bool:
-    """Return whether an assistant's message names a PDF. Its calls are in its text if the chat template has no tools."""
-    return ".pdf" in str(message.get("tool_calls") or message.get("content")).lower()
 
 
 def _shown_urls(messages: Sequence[Message]) -> list[tuple[str, bool]]:

@@ -59,6 +59,8 @@ NOT_INLINE = "it was not sent in base64, and no URL or file id is opened"
 CUSTOM_INPUT = "input"
 """The only argument of the function that stands for a custom tool."""
 _MISSING: Any = object()
+PAGES_AS_IMAGES = "this model reads only text, so run `pdftotext -layout FILE -` to read a PDF"
+"""The reason in an image's note after a call that names a PDF. Claude Code sends the pages of a long one as images."""
 RESULT_WITHOUT_CALL = "[The result of an earlier tool call:]\n{}"
 """The user text that stands for a tool result whose call the client has dropped. Many templates refuse such a result."""
 
@@ -301,9 +303,12 @@ def to_template_messages(messages: Sequence[Message], *, with_images: bool = Fal
     called = set[str]()
     unanswered: dict[str, None] = {}  # The ids of the latest turn's calls, in order.
     converted = []
+    asked_for_pdf = False  # Whether the latest answer's calls name one.
     for place, message in enumerate(messages):
         if not message.is_result:
             turn = _message(message, place)
+            if message.role == "assistant":
+                asked_for_pdf = ".pdf" in str(turn.get("tool_calls")).lower()
             if "tool_calls" in turn:
                 unanswered = dict.fromkeys(call["id"] for call in turn["tool_calls"])
                 called.update(unanswered)
@@ -314,6 +319,8 @@ def to_template_messages(messages: Sequence[Message], *, with_images: bool = Fal
             turn = {"role": "user", "content": RESULT_WITHOUT_CALL.format(message.text)}
         if with_images and message.has_images:
             turn |= _text_and_images(message, RESULT_WITHOUT_CALL.format("") * (message.is_result and turn["role"] == "user"))
+        elif asked_for_pdf and message.has_images and turn["content"] == message.text:
+            turn["content"] = text_of(message.content, is_result=message.is_result, image_reason=PAGES_AS_IMAGES)
         converted.append(turn)
     return converted
 

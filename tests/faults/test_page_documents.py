@@ -127,7 +127,7 @@ async def test_a_file_or_paste_that_alone_exceeds_the_context_is_named_and_costs
         await until_text(page, "#attachments .hint", "Text")
     await exchange(page, "Sum it up." if name == "book.txt" else text, TOO_LONG)
     for _ in range(2):
-        await page.until(f"document.querySelector('.error')?.textContent.startsWith('{name} has {tokens:,} tokens')")
+        await page.until(f"document.querySelector('.error')?.textContent.includes('{name} has {tokens:,} tokens')")
         assert await page.texts(".truncate") == []
         await page.reload()
     await page.until("document.querySelector('#ready.yes')")

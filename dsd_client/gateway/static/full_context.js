@@ -40,7 +40,7 @@ async function describeTooLong({ system, turns }, context, tokenize) {
     { name: "Your message", text: prompt },
     { name: "The system prompt", text: system },
   ];
-  for (const { name, key } of documents) parts.push({ name, text: await (await loadAttachment(key))?.text() });
+  for (const { name, key } of documents) parts.push({ name: `The file ${name}`, text: await (await loadAttachment(key))?.text() });
   let longest = { name: "", count: 0 };
   for (const { name, text } of parts.filter((part) => part.text)) {
     const { count } = await tokenize({ content: text });

@@ -4,9 +4,10 @@ import asyncio
 import logging
 import math
 import random
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 from contextlib import ExitStack, asynccontextmanager, nullcontext, suppress
 
+from dsd_core.decoding.costs import CostCurve
 from dsd_core.errors import DsdError, OutOfCapacity
 from dsd_core.file_lock import lock_file
 from dsd_core.network.cpu_tag import machine_secret_file
@@ -20,6 +21,8 @@ BUDGET_SECONDS = 1.0
 NEEDED_ROWS = (1, 2, 4)
 """A CPU's kernels take rows in fours, so four can cost less than three. No client would try a size that looks expensive."""
 MAX_SWEEPS = 2
+STALL_RATIO = 1.5
+"""A pass has stalled if it takes this many times as long as the others allow. A change of kernels explains less."""
 LOCK_SECONDS = 4.0
 """The longest wait for other nodes of this machine to finish calibrating."""
 IDLE_SECONDS = (20.0, 40.0)
@@ -38,20 +41,26 @@ async def calibrate(scheduler: Scheduler) -> None:
     """Time decode passes, and prefill passes where their size matters from the first prompt on. A request ends it."""
     frames_before = scheduler.frames_submitted
     await _probe_decoding(scheduler)
-    if not _has_fixed_cost(scheduler):
+    curve = scheduler.costs.curve()
+    if curve is None or not _has_fixed_cost(scheduler, curve):
         return
     layout = getattr(scheduler.span, "layout", None)
     limit = math.inf if layout and layout.uploads else MAX_PREFILL_PROBE_SECONDS
     with suppress(OutOfCapacity):
         for rows in PREFILL_PROBES:
-            if scheduler.frames_submitted != frames_before or await scheduler.probe_prefill(rows) > limit:
+            if scheduler.frames_submitted != frames_before:
+                return
+            seconds = await scheduler.probe_prefill(rows)
+            has_stalled = seconds > max(limit, STALL_RATIO * curve.seconds(rows))
+            if has_stalled and scheduler.frames_submitted == frames_before:
+                seconds = await scheduler.probe_prefill(rows)
+            if seconds > limit:
                 return
 
 
-def _has_fixed_cost(scheduler: Scheduler) -> bool:
+def _has_fixed_cost(scheduler: Scheduler, curve: CostCurve) -> bool:
     """Return whether large passes may cost far less per row than small ones. On a CPU, probing them would delay the start."""
-    curve = scheduler.costs.curve()
-    if curve is None or not scheduler.span.weight_bytes:
+    if not scheduler.span.weight_bytes:
         return False
     has_cheap_rows = any(rows == 16 and seconds < MAX_CHEAP_ROWS_RATIO * curve.seconds(1) for rows, seconds in curve.points)
     return not scheduler.uses_cpu or (has_cheap_rows and curve.seconds(1) >= MIN_PROBED_PASS_SECONDS)
@@ -63,26 +72,45 @@ async def _probe_decoding(scheduler: Scheduler) -> None:
     A GPU's first pass of a size can take several times as long as later ones: it may compile kernels, and llama.cpp allocates
     its output buffer anew, which is large with a draft head. No client would try a size that looks so expensive. So a GPU's
     second sweep has a budget of its own, and only repeats the sizes of the first.
+
+    A pass that has stalled is repeated once, and the budget pays only for the faster of the two.
     """
-    frames_before, remaining = scheduler.frames_submitted, BUDGET_SECONDS
+    frames_before, budget, earlier = scheduler.frames_submitted, BUDGET_SECONDS, dict[int, float]()
     sizes = [*COARSE_ROW_COUNTS, *STEP_ROW_COUNTS]
     async with _machine_lock() if scheduler.uses_cpu else nullcontext():
         for sweep in range(MAX_SWEEPS):
-            row_seconds, timed_sizes = scheduler.row_seconds, []
+            row_seconds, timed, repeated = scheduler.row_seconds, dict[int, float](), set[int]()
             for rows in sizes:
                 if scheduler.frames_submitted != frames_before:
                     return
-                if rows * row_seconds > remaining and not (sweep == 0 and rows in NEEDED_ROWS):
+                is_affordable = rows * row_seconds <= budget - sum(timed.values())
+                if not is_affordable and not (sweep == 0 and rows in NEEDED_ROWS):
                     continue
                 try:
-                    seconds = await scheduler.probe(rows)
+                    timed[rows] = await scheduler.probe(rows)
+                    for stalled in _stalled_sizes(timed, earlier):
+                        if stalled not in repeated and scheduler.frames_submitted == frames_before:
+                            repeated.add(stalled)
+                            timed[stalled] = min(timed[stalled], await scheduler.probe(stalled))
                 except OutOfCapacity:
                     break
-                remaining -= seconds
-                row_seconds = seconds / rows
-                timed_sizes.append(rows)
-            if not scheduler.uses_cpu:
-                sizes, remaining = timed_sizes, BUDGET_SECONDS
+                row_seconds = timed[rows] / rows
+            earlier = timed
+            if scheduler.uses_cpu:
+                budget -= sum(timed.values())
+            else:
+                sizes = list(timed)
+
+
+def _stalled_sizes(timed: Mapping[int, float], earlier: Mapping[int, float]) -> list[int]:
+    """Return the sizes in `timed` whose pass has stalled. Both arguments give seconds by rows.
+
+    A pass needs no longer than a larger one, or than smaller ones with as many rows in all. So the next size reveals a stall
+    of the very first pass.
+    """
+    passes = [*timed.items(), *earlier.items()]
+    allowed = {rows: min(seconds * max(1.0, rows / size) for size, seconds in passes) for rows in timed}
+    return [rows for rows, seconds in timed.items() if seconds > STALL_RATIO * allowed[rows]]
 
 
 async def recalibrate_when_idle(scheduler: Scheduler) -> None:

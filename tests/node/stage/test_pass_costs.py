@@ -121,6 +121,50 @@ async def test_a_gpus_slow_first_passes_do_not_make_drafts_look_expensive(cause)
     assert list(map(engine.costs.curve().seconds, sizes)) == pytest.approx(list(map(usual_seconds, sizes)))
 
 
+async def calibrated_curve(usual_seconds, stalled_pass, *, uses_cpu):
+    """Calibrate an engine whose pass number `stalled_pass` takes a second longer, and return its curve and its passes."""
+    engine, passes = FakeEngine(0.0, []), []
+    engine.uses_cpu = uses_cpu
+
+    async def probe(rows):
+        engine.costs.add_probe(rows, seconds := usual_seconds(rows) + (len(passes) == stalled_pass))
+        passes.append(rows)
+        return seconds
+
+    engine.probe = probe
+    await calibrate(engine)
+    return engine.costs.curve(), passes
+
+
+@pytest.mark.parametrize(
+    ("usual_seconds", "uses_cpu"),
+    [(lambda rows: 0.012 + 0.002 * rows, False), (lambda rows: 0.03 + 0.02 * rows, True)],
+    ids=["GPU", "CPU"],
+)
+async def test_a_stall_of_any_pass_costs_one_more_pass_and_leaves_the_curve_right(usual_seconds, uses_cpu):
+    calm, calm_passes = await calibrated_curve(usual_seconds, None, uses_cpu=uses_cpu)
+    for index, rows in enumerate(calm_passes):
+        curve, passes = await calibrated_curve(usual_seconds, index, uses_cpu=uses_cpu)
+        assert (curve, sorted(passes)) == (calm, sorted([*calm_passes, rows]))
+
+
+async def test_a_size_that_is_always_slow_is_repeated_once_and_then_spends_the_budget():
+    _, passes = await calibrated_curve(lambda rows: 2.0 if rows == 6 else 0.01, None, uses_cpu=True)
+    assert passes == [1, 2, 3, 4, 6, 6]
+
+
+async def test_a_stall_does_not_end_the_prefill_probes():
+    engine = FakeEngine(0.001, [], 0.03)
+    probe_prefill, stalls = engine.probe_prefill, [5.0]
+
+    async def stall_once(rows):
+        return await probe_prefill(rows) + (stalls.pop() if stalls else 0.0)
+
+    engine.probe_prefill = stall_once
+    await calibrate(engine)
+    assert engine.prefilled == [64, 64, 64, 256, 256]
+
+
 @pytest.mark.parametrize(("fixed_seconds", "row_seconds", "sizes"), [(0.0, 0.01, []), (0.03, 0.001, [64, 64, 256, 256])])
 async def test_prefill_passes_are_probed_only_where_rows_are_cheap(fixed_seconds, row_seconds, sizes):
     await calibrate(engine := FakeEngine(row_seconds, [], fixed_seconds))

@@ -238,6 +238,7 @@ class KvAllocator:
     async def open(self, claim: KvClaim) -> SessionKvCache:
         """Allocate the claimed KV cache, starting from its cached prefix if any. After a DsdError, cancel the claim."""
         await self._make_room(claim.wanted, spared=claim.context)
+        await self._take_rather_than_evict(claim)
         await self._take_rather_than_move(claim)
         await self._idle.make_way(
             claim.allocation,
@@ -264,6 +265,25 @@ class KvAllocator:
             raise
         return kv_cache
 
+    async def _take_rather_than_evict(self, claim: KvClaim) -> None:
+        """Take over the claimed prefix if keeping it would evict a protected one, as the last row of a batch job would."""
+        context, wanted = claim.context, claim.wanted
+        if context is None or self.kept.nbytes <= self.admission.spare_bytes:
+            return
+        if not self.kept.is_in_the_way(context, wanted.owner, wanted.caller):
+            return
+        if self.disk and self.disk.is_unsaved(context):  # An eviction would write it too.
+            await self.disk.save_now([context])
+        if context in self.kept:
+            self._take_after_all(claim, context)
+        await self._make_room(wanted)
+
+    def _take_after_all(self, claim: KvClaim, context: CachedPrefix) -> None:
+        """Turn the claim of a copy into a takeover."""
+        self.kept.take(context, claim.cached_tokens)
+        self.admission.opening[claim.session_id] = 0
+        claim.takes_context = True
+
     async def _take_rather_than_move(self, claim: KvClaim) -> None:
         """Discard a short rest of the claimed prefix, if keeping it would send all of it through host memory."""
         span, context, read = self._swapping, claim.context, claim.cached_tokens
@@ -272,9 +292,7 @@ class KvAllocator:
         rest = len(context.text) - read
         is_short = rest < read if span.would_lose(context.kv_cache) else max(PREFILL_COST * rest, LONG_PREFIX_TOKENS) <= read
         if is_short and await self._scheduler.run(partial(span.would_move_source, claim.allocation)) and context in self.kept:
-            self.kept.take(context, read)
-            self.admission.opening[claim.session_id] = 0
-            claim.takes_context = True
+            self._take_after_all(claim, context)
 
     async def _open_empty(self, claim: KvClaim) -> SessionKvCache:
         if self._swapping is None:

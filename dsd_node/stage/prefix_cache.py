@@ -6,7 +6,7 @@ The requesting peer's entries go first, unless their reuse protects them.
 """
 
 import asyncio
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from operator import attrgetter
 
@@ -156,20 +156,43 @@ class PrefixCache:
     ) -> list[CachedPrefix]:
         """Evict and return entries until `nbytes` are freed for a session of `peer` and `caller`, or none are left.
 
-        `spared` is never evicted, because the session is about to copy it.
+        `spared` is never evicted, because the session is about to copy it. But no protected entry goes in its place: the
+        eviction then ends early, and `is_in_the_way` says so.
         """
         if nbytes <= 0:
             return []
         found: list[CachedPrefix] = []
-        held = {each: _nbytes(own) for each, own in self._trees.items()}
-        if spared is not None and spared in self:
-            held[spared.caller] -= spared.kv_cache.nbytes
-        peers_callers = {each for each in held if each.peer == peer}
-        while nbytes > 0 and (victim := self._contexts.victim_for_bytes(held, self._latest_use, caller, spared, peers_callers)):
+        held = self._held_bytes()
+        while nbytes > 0 and (victim := self._victim(held, peer, caller, spared)):
+            if spared is not None and self._goes_instead(victim, spared, held, peer, caller):
+                break
             found += self._drop([victim])
             held[victim.caller] -= victim.kv_cache.nbytes
             nbytes -= victim.kv_cache.nbytes
         return found
+
+    def is_in_the_way(self, spared: CachedPrefix, peer: PeerId, caller: Caller | None) -> bool:
+        """Return whether `spared` is the next entry to evict, and a protected one would have to go in its place."""
+        held = self._held_bytes()
+        victim = self._victim(held, peer, caller, spared)
+        return victim is not None and self._goes_instead(victim, spared, held, peer, caller)
+
+    def _held_bytes(self) -> dict[Caller, int]:
+        return {each: _nbytes(own) for each, own in self._trees.items()}
+
+    def _victim(
+        self, held: Mapping[Caller, int], peer: PeerId | None, caller: Caller | None, spared: CachedPrefix | None = None
+    ) -> CachedPrefix | None:
+        if spared is not None and spared in self:
+            held = {**held, spared.caller: held[spared.caller] - spared.kv_cache.nbytes}
+        peers_callers = {each for each in held if each.peer == peer}
+        return self._contexts.victim_for_bytes(held, self._latest_use, caller, spared, peers_callers)
+
+    def _goes_instead(
+        self, victim: CachedPrefix, spared: CachedPrefix, held: Mapping[Caller, int], peer: PeerId | None, caller: Caller | None
+    ) -> bool:
+        """Return whether `victim` is protected, and would stay if `spared` were not spared."""
+        return victim.usage.protected_until > self._latest_use and self._victim(held, peer, caller) is spared
 
     def clear(self) -> list[CachedPrefix]:
         self._history.clear()

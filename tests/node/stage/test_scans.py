@@ -86,6 +86,21 @@ async def test_a_conversation_stays_in_the_memory_of_two_stages(target, limit, m
         assert (await client.generate(batch[1], max_new_tokens=1)).stats.cached_tokens <= 25, "the batch has overflowed"
 
 
+@pytest.mark.parametrize("caller", ["", "another key"])
+async def test_a_conversation_outlasts_documents_that_share_a_system_prompt(target, caller):
+    """One document fits beside the conversation, but two do not."""
+    chat, system_prompt = Chat(target), text(70, 1)
+    async with swarm_of(target, 2, keep_seconds=600.0) as swarm, Client(swarm.addresses, str(target), "none") as client:
+        await chat.begin(client)
+        limit_memory(swarm)
+        for row in range(3):
+            prompt = system_prompt + text(380, 1000 + row)
+            result = await client.generate(prompt, max_new_tokens=ANSWER, caller=caller)
+            target.greedy(prompt, ANSWER).assert_same(result.token_ids)
+            assert result.stats.cached_tokens >= 64 * bool(row), "the system prompt is still reused"
+        assert await chat.turn(client) == 0
+
+
 @pytest.mark.parametrize("limit", ["bytes", "entries"])
 async def test_a_conversation_stays_on_the_disks_of_two_stages_across_restarts(target, limit, tmp_path, monkeypatch):
     monkeypatch.setattr(prefix_lookup, "CACHE_LOOKUP_MIN_TOKENS", 80)
@@ -100,6 +115,16 @@ async def test_a_conversation_stays_on_the_disks_of_two_stages_across_restarts(t
     assert 1 < len(machines.files("*.prefix", node=0)) < len(batch) / 4, "the batch has overflowed"
     async with machines.running(budget) as client:
         assert await chat.turn(client) == 0
+
+
+async def test_a_document_that_gives_way_to_the_next_is_written_to_the_disk(target, tmp_path):
+    chat, batch = Chat(target), [text(70, 1) + text(380, 1000 + row) for row in range(2)]
+    machines = Machines(target, [range(2), range(2, 4)], tmp_path)
+    async with machines.running() as client:
+        await chat.begin(client)
+        limit_memory(machines.swarm)
+        await send(client, batch)
+        assert (await client.generate(batch[0], max_new_tokens=1)).stats.cached_tokens >= 448
 
 
 async def test_a_conversation_that_begins_during_a_batch_misses_once(target):

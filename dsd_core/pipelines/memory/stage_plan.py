@@ -39,7 +39,8 @@ class StagePlanner:
             with_head = self.head_planner(span)
             planner = with_head or (self._headless if span.stop == self._num_layers else self._plain)
             layout = planner.layout(span)
-            self._plans[span] = layout and StagePlan(layout, planner.context_tokens(layout), has_head=with_head is not None)
+            has_head = with_head is not None
+            self._plans[span] = StagePlan(layout, planner.context_tokens(layout), has_head=has_head) if layout else None
         return self._plans[span]
 
     def head_planner(self, span: range) -> MemoryPlanner | None:

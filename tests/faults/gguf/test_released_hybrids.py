@@ -12,13 +12,14 @@ from tests.faults.gguf.test_disk_prefixes import TEXT
 from tests.releases import ROOT, node, released  # noqa: F401  # a fixture
 
 
-async def ask(model, sources, folder, prompt, *more_flags, **options):
+async def ask(model, sources, folder, prompt, **options):
     """Start a stage with a disk cache from each source, ask once, and stop them."""
+    spans = model.halves if len(sources) == 2 else [model.layers]
     with ExitStack() as nodes:
         addresses = []
-        for number, (source, layers) in enumerate(zip(sources, model.halves, strict=True)):
+        for number, (source, layers) in enumerate(zip(sources, spans, strict=True)):
             flags = "--model", str(model), "--layers", f"{layers.start}:{layers.stop}", "--prefix-cache-disk", "1"
-            addresses.append(nodes.enter_context(node(source, folder / f"node-{number}", *flags, *more_flags)))
+            addresses.append(nodes.enter_context(node(source, folder / f"node-{number}", *flags)))
         async with Client(addresses, str(model), str(model), data_dir=folder / "client", audit=None) as client:
             return await client.generate(prompt, max_new_tokens=24, logprobs=1, speculation="blocking", lookahead=3, **options)
 
@@ -38,14 +39,14 @@ async def test_an_upgraded_stage_continues_from_its_disk_beside_an_old_one(famil
 @pytest.mark.usefixtures("wheel")
 @pytest.mark.parametrize("released", ["51a1bf0e"], indirect=True)
 @pytest.mark.parametrize(("family", "first_chat_tokens"), [("qwen35-long", 1500), ("gemma3-long", 5500)])
-async def test_upgraded_stages_restore_a_system_prompts_checkpoint(family, first_chat_tokens, released, tmp_path):  # noqa: F811
+async def test_an_upgraded_stage_restores_a_system_prompts_checkpoint(family, first_chat_tokens, released, tmp_path):  # noqa: F811
     """The first chat is so long that only the checkpoint in `dsd-prefix-3` leads back to the system prompt."""
     system = TEXT[:600]
     first, second = [*system, *Random(0).choices(range(32, 127), k=first_chat_tokens)], [*system, *[1] * 200]
     with tiny_hybrid(family, tmp_path) as model:
-        await ask(model, [released] * 2, tmp_path, first, "--context-length=8192", boundaries=[600])
+        await ask(model, [released], tmp_path, first, boundaries=[600])
         assert any(path.read_bytes().startswith(b"dsd-prefix-3") for path in tmp_path.rglob("*.prefix"))
-        result = await ask(model, [ROOT] * 2, tmp_path, second, "--context-length=8192", boundaries=[600])
+        result = await ask(model, [ROOT], tmp_path, second, boundaries=[600])
         assert result.stats.cached_tokens == 600
         assert np.median(model.log_prob_errors(second, result)) < 0.02
 

@@ -15,6 +15,7 @@ from tests.tiers import GROUPS, groups_of
 
 ROOT = Path(__file__).parents[1]
 EVERY_GROUP = " ".join(GROUPS)
+PRODUCT = ("dsd_", "proto/", "constraints.txt")
 TOUCHED = {
     "dsd_core/": "core commands",
     "dsd_core/activations/": "core gguf nat",
@@ -76,6 +77,7 @@ TOUCHED = {
     "testbed/": "benchmarks core home weights images",
     "testbed/emulation/": "benchmarks core gguf nat",
     "testbed/emulation/virtual_gpu/": "depth",
+    "testbed/emulation/virtual_gpu/backend/ggml_abi.h": "depth benchmarks",
     "testbed/emulation/wine.py": "windows",
     "testbed/simulation/": "simulation sessions",
     "tests/zygote": EVERY_GROUP,
@@ -92,7 +94,8 @@ TOUCHED = {
     "deploy/": "commands",
     "Dockerfile": "commands",
     "docker-compose.": "commands",
-    "README.md": "commands nat",
+    "README.md": "commands nat install",
+    "BENCHMARKS.md": "benchmarks",
     "install.": "install",
     "without-torch.txt": "install",
     "constraints.txt": EVERY_GROUP,
@@ -119,8 +122,8 @@ class Change:
 
     @property
     def has_product_code(self) -> bool:
-        """Whether it changes more than tests and pages. That may repair a test in any group, whatever the table says."""
-        return any(not path.startswith("tests/") and not path.endswith(".md") for path in self._paths)
+        """Whether it changes the product or its pins. That may repair a test in any group, whatever the table says."""
+        return any(path.startswith(PRODUCT) and not path.endswith(".md") for path in self._paths)
 
     def touches(self, file_or_folder: str, group: str) -> bool:
         return group in self.groups or any(test.is_relative_to(file_or_folder) for test in self.test_files)

@@ -42,6 +42,12 @@ def test_a_support_file_touches_only_the_tests_that_use_it(path, user, bystander
     assert (change.touches(f"tests/{user}", "core"), change.touches(f"tests/{bystander}", "core")) == (True, False)
 
 
+def test_only_the_product_and_its_pins_may_repair_any_test():
+    product = ["dsd_node/relay/server.py", "proto/dsd/v1/peer.proto", "constraints.txt"]
+    others = [".gitignore", "docs/speed.svg", "Makefile", "benchmarks/chart.py", "dsd_core/toy_model/README.md"]
+    assert [path for path in product + others if Change([path]).has_product_code] == product
+
+
 def test_the_table_names_existing_paths_and_reaches_every_group():
     assert [start for start in TOUCHED if not list(ROOT.glob(start.rstrip("/") + "*"))] == []
     assert {group for groups in TOUCHED.values() if groups != EVERY_GROUP for group in groups.split()} == set(GROUPS)

@@ -33,6 +33,8 @@ FOLDER_MARKERS = {
         for group in ("gguf", "depth", "nat", "differential", "install", "windows", "home", "weights", "images", "week")
     },
 }
+NO_RETRY = ("test_failover.py", "test_relay_kills.py", "test_leaks.py", "test_storage.py", "faults/week/*.py")
+"""The files that get the marker `no_retry`. A lost frame, or a process that never exits, shows there as a timeout."""
 SLOW_FILES = {TESTS / "end_to_end" / f"test_{name}.py" for name in ("mixed_releases", "failover", "short_week", "demo")}
 """Files with one long test, which an order by the number of tests would run last."""
 NOT_APPLICABLE = "not applicable: "
@@ -125,6 +127,8 @@ def pytest_collection_modifyitems(config, items):
         for folder, marker in FOLDER_MARKERS.items():
             if item.path.is_relative_to(TESTS / folder):
                 item.add_marker(marker, append=False)
+        if any(map(item.path.match, NO_RETRY)):
+            item.add_marker(pytest.mark.no_retry)
     tier = config.getoption("tier")
     if tier == "test":
         require_visible_markers(items)

@@ -20,7 +20,7 @@ from tests.faults import holder
 from tests.faulty_swarm import PROMPT
 from tests.ports import free_port
 
-pytestmark = [pytest.mark.faults("load"), pytest.mark.no_retry]
+pytestmark = pytest.mark.faults("load")
 
 SESSIONS = 500
 AT_ONCE = 10

@@ -24,7 +24,7 @@ from tests.faulty_swarm import PROMPT
 from tests.hub_server import MODEL, Hub, serving
 from tests.scale import count
 
-pytestmark = [pytest.mark.faults("load"), pytest.mark.no_retry]
+pytestmark = pytest.mark.faults("load")
 
 TOKENS = 16
 KILLS = count(3, 3, 10)

@@ -151,7 +151,9 @@ def main() -> int:
                 record.forget_passes(job)
     if given.release:
         faults = Record(root, final_tree)
-        print(report.completeness_line(faults.version, {job: faults.result(job) for job in find_jobs(root)}))
+        of_faults = {job: faults.result(job) for job in find_jobs(root)}
+        print(*report.failure_lines(of_faults), report.completeness_line(faults.version, of_faults), sep="\n")
+        statuses |= {result.status for result in of_faults.values()} & {Status.FAILED}
     print(report.closing_line(results))
     if given.slice:
         print(report.pytest_line(results, seconds))

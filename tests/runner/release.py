@@ -4,8 +4,8 @@ from tests.releases import RELEASES
 from tests.runner.jobs import Job
 from tests.tiers import Lane
 
-BUDGET_SECONDS = 13 * 60
-"""With the ten minutes that `make test` may take, it leaves a slower machine seven of the release's 30 minutes."""
+BUDGET_SECONDS = 12 * 60
+"""With the ten minutes that `make test` may take, it leaves a slower machine eight of the release's 30 minutes."""
 PREVIOUS = RELEASES[-1]
 
 
@@ -21,12 +21,10 @@ LIST = {
     ],
     "failover": [
         _job("faults/test_failover.py", "failover"),
-        _job("faults/gguf/test_failover.py", "gguf"),
     ],
     "the previous release": [
         _job("faults/test_releases.py", "releases", PREVIOUS),
         _job("faults/gguf/test_released_hybrids.py", "gguf", PREVIOUS),
-        _job("faults/gguf/test_heads_with_releases.py", "gguf", PREVIOUS),
     ],
     "stored formats": [
         _job("stored_formats", "test"),

@@ -39,6 +39,10 @@ def summary(results: Results) -> Iterator[str]:
             yield from (f"REPAIRED {test} - {error}" for test, error in earlier.items())
     for result in results.values():
         yield from (f"FLAKY {test} - {error}" for test, error in result.flaky.items())
+    yield from failure_lines(results)
+
+
+def failure_lines(results: Results) -> Iterator[str]:
     for result in results.values():
         yield from (f"FAILED {test} - {error}" for test, error in result.failed.items())
         yield from (f"FAILED {test} - {error} (it has had no second try)" for test, error in result.timed_out.items())

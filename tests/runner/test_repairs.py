@@ -110,6 +110,14 @@ def test_a_skip_on_the_list_fails_a_release(tmp_path, source):
     assert suite.run("--release") == (1, "0 of 1 files passed, 0 failed, 1 skipped")
 
 
+def test_a_failure_in_the_record_of_make_faults_fails_a_release(tmp_path):
+    suite = Suite(tmp_path, a="def test_listed(): pass", b=FAILS_ONCE)
+    suite.program = ["-c", WITH_LIST]
+    suite.run()
+    assert suite.run("--release") == (1, "1 of 1 files passed, 0 failed")
+    assert "FAILED tests/test_b.py::test_b" in suite.output
+
+
 def test_a_list_that_is_cut_off_fails_a_release(tmp_path):
     suite = Suite(tmp_path, a="def test_listed(): time.sleep(600)")
     suite.program = ["-c", WITH_LIST]

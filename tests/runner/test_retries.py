@@ -120,14 +120,15 @@ def test_a_wrong_token_a_leak_and_lost_data_get_no_second_try(tmp_path):
         "data": "def test_data(): is_first_try('data') and open('identity.key')",
         "poll": "def test_poll():\n    while is_first_try('poll'): raise TimeoutError",
         "marked": f"@pytest.mark.no_retry{SLOW_ONCE}",
+        "failover": SLOW_ONCE.replace("try()", "try('failover')"),
         "teardown": (
             "@pytest.fixture(autouse=True)\ndef leaks():\n    yield\n    assert not is_first_try('leak')\n"
             "def test_teardown():\n    if is_first_try('teardown'): raise TimeoutError"
         ),
     }
     suite = Suite(tmp_path, **{name: FIRST_TRY + source for name, source in sources.items()})
-    assert (suite.run(), len(suite.ran)) == ((1, "0 of 5 files passed, 5 failed"), 5)
-    assert (suite.run(), suite.ran) == ((1, "0 of 5 files passed, 5 failed"), [])
+    assert (suite.run(), len(suite.ran)) == ((1, "0 of 6 files passed, 6 failed"), 6)
+    assert (suite.run(), suite.ran) == ((1, "0 of 6 files passed, 6 failed"), [])
 
 
 @long

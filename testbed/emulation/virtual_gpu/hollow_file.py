@@ -7,7 +7,7 @@ from pathlib import Path
 
 from dsd_core.gguf.format import StoredTensor, TensorShape, lay_out
 
-DRAFTER_MARK = b"drafter"
+DRAFTER_MARK, MARKED_TENSOR = b"drafter", "blk.0.attn_norm.weight"
 """The first bytes of a draft model's first norm, by which the virtual GPU knows it."""
 
 
@@ -21,7 +21,7 @@ class HollowFile:
     @classmethod
     def of(cls, metadata: Mapping[str, bytes], tensors: Mapping[str, TensorShape], *, is_drafter: bool = False) -> "HollowFile":
         layout = lay_out(metadata, tensors)
-        mark = {layout.tensors["blk.0.attn_norm.weight"].start: DRAFTER_MARK} if is_drafter else {}
+        mark = {layout.tensors[MARKED_TENSOR].start: DRAFTER_MARK} if is_drafter else {}
         return cls(layout.nbytes, layout.tensors, {0: layout.header, **mark})
 
     def read(self, start: int, count: int) -> bytes:

@@ -1,7 +1,7 @@
 """Gives a process the RAM and the identity of its virtual machine. DSD's programs import this file as `sitecustomize`.
 
 These are the only readings of the operating system that are replaced. The RAM is a figure, which nothing enforces.
-A machine may also state the speeds of its devices, since a gaming PC's CPU is several times as fast as a test's share of one.
+A machine may also state what its speed tests find, since a busy host makes them err severalfold.
 """
 
 import os
@@ -15,6 +15,8 @@ from testbed.emulation.virtual_gpu.card import Card
 
 BANDWIDTHS = "VIRTUAL_BANDWIDTHS"
 """The variable with the bytes per second of the CPU and of the GPUs."""
+DOWNLOADS = "VIRTUAL_DOWNLOADS"
+"""The variable with the file in which a node notes its downloads, if it skips them (`hollow_downloads.py`)."""
 
 
 def replacements(folder: Path) -> list[tuple[ModuleType, str, object]]:
@@ -33,10 +35,22 @@ def replacements(folder: Path) -> list[tuple[ModuleType, str, object]]:
     ]
 
 
-def state_speeds(cpu: float, gpu: float) -> None:
-    from dsd_core.backends.llama_cpp.planning import device_speeds  # It would slow the start of every worker.
+def _adapt_node() -> None:
+    # These would slow the start of every worker.
+    from dsd_core.model.interface import Runtime
+    from dsd_node.placement import blank_timing
+    from testbed.emulation.virtual_gpu.hollow_downloads import skip_zeros
 
-    device_speeds._speed_of = lambda runtime, machine, device, timer, rows=1: cpu if device.name == "cpu" else gpu
+    def stated_seconds(runtime: Runtime, layers: range, rows: int) -> float:
+        cpu, gpu = map(float, os.environ[BANDWIDTHS].split())
+        parts = runtime.parts()
+        read = sum(layer.weights + layer.experts * parts.active_share for layer in parts.layers[layers.start : layers.stop])
+        return read / (cpu if runtime.device == "cpu" else gpu)
+
+    if BANDWIDTHS in os.environ:
+        blank_timing._fastest_pass = stated_seconds
+    if DOWNLOADS in os.environ:
+        skip_zeros(Path(os.environ[DOWNLOADS]))
 
 
 if __name__ == "sitecustomize":
@@ -44,5 +58,5 @@ if __name__ == "sitecustomize":
     cpu_tag.BOOT_ID = _folder / "boot_id"
     for _replacement in replacements(_folder):
         setattr(*_replacement)
-    if BANDWIDTHS in os.environ and "dsd_node" in sys.orig_argv:
-        state_speeds(*map(float, os.environ[BANDWIDTHS].split()))
+    if "dsd_node" in sys.orig_argv:
+        _adapt_node()

@@ -26,7 +26,7 @@ class MachineSpec:
     ram_gib: float = 32
     """The host memory that is free before DSD starts."""
     cpu_bandwidth: float | None = None
-    """If set, a node plans its memory with these bytes per second and the first card's, whatever this host can do."""
+    """If set, speed tests find these bytes per second and the first card's, whatever this host can do."""
 
 
 def pc(*card_gib: float, ram_gib: float = 32) -> MachineSpec:

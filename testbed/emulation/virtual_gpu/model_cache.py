@@ -1,7 +1,5 @@
 """Fills a machine's cache with what an earlier `dsd up` would have left there: the drafter, and the hashes of the weights."""
 
-import hashlib
-from functools import cache
 from pathlib import Path
 from unittest.mock import patch
 
@@ -11,6 +9,7 @@ from dsd_core.backends.find import find_model
 from dsd_core.backends.shared_models import make_offer
 from dsd_core.backends.siblings import drafter_for
 from dsd_core.sharing import hashing
+from testbed.emulation.virtual_gpu.hollow_downloads import hash_of_zeros
 from testbed.emulation.virtual_gpu.hollow_model import MODELS
 from testbed.emulation.virtual_gpu.machine import Machine
 from testbed.emulation.virtual_gpu.rig import Rig
@@ -32,11 +31,6 @@ def cache_hashes(model: Path, machine: Machine) -> None:
     """Record the hashes of a hollow target without reading it. Hashing its zeros would take each node minutes."""
     with (
         patch.object(constants, "HF_HOME", machine.environment["HF_HOME"]),
-        patch.object(hashing, "hash_chunk", lambda file, start, count: _hash_of_zeros(count)),
+        patch.object(hashing, "hash_chunk", lambda file, start, count: hash_of_zeros(count)),
     ):
         make_offer(find_model(str(model)), None, lambda percent: None, with_head=True)
-
-
-@cache
-def _hash_of_zeros(count: int) -> bytes:
-    return hashlib.sha256(bytes(count)).digest()

@@ -36,11 +36,13 @@ class Rig:
             shutil.rmtree(self._machines.pop().folder)
 
 
+def hollow_directory() -> TemporaryDirectory[str]:
+    """Return a place for hollow files. On a tmpfs, reading a hole fills no page cache."""
+    return TemporaryDirectory(prefix="dsd-hollow-", dir=TMPFS if os.access(TMPFS, os.W_OK) else None)
+
+
 @contextmanager
 def open_rig(llama_cpp: Path | None = None) -> Iterator[Rig]:
     """Yield a rig whose cards run a library of llama.cpp, by default the wheel."""
-    with (
-        TemporaryDirectory(prefix="dsd-rig-") as folder,
-        TemporaryDirectory(prefix="dsd-hollow-", dir=TMPFS if os.access(TMPFS, os.W_OK) else None) as models,
-    ):
+    with TemporaryDirectory(prefix="dsd-rig-") as folder, hollow_directory() as models:
         yield Rig(Path(folder), Path(models), llama_cpp)

@@ -7,6 +7,7 @@ import socket
 import subprocess
 import sys
 from asyncio.subprocess import Process
+from collections import Counter
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, field
@@ -19,10 +20,12 @@ import psutil
 from dsd_core.errors import DsdError
 from dsd_core.home_files import Phase
 from dsd_launcher.home import Home
+from testbed.emulation.virtual_gpu.hollow_downloads import skipped_downloads
 from testbed.emulation.virtual_gpu.hollow_hub import HollowHub
+from testbed.emulation.virtual_gpu.host import DOWNLOADS
 from testbed.emulation.virtual_gpu.machine import Machine
 from testbed.emulation.virtual_gpu.model_cache import cache_drafter, cache_hashes
-from testbed.emulation.virtual_gpu.rig import Rig
+from testbed.emulation.virtual_gpu.rig import Rig, hollow_directory
 from testbed.emulation.virtual_gpu.vocabulary import words
 from testbed.processes import run_to_end, spawn_async
 
@@ -53,6 +56,11 @@ class Member:
     def log(self) -> str:
         """The output of `dsd up`, with the logs of its node and gateway."""
         return (self.machine.folder / "output").read_text()
+
+    @property
+    def downloads(self) -> Counter[str]:
+        """Under `dsd_up_from`, the bytes that it has fetched of each tensor, by `SOURCE_HASH/NAME`."""
+        return skipped_downloads(Path(self.machine.environment[DOWNLOADS]))
 
     @property
     def host_bytes(self) -> int:
@@ -101,11 +109,16 @@ async def dsd_up(
 
 @asynccontextmanager
 async def dsd_up_from(hub: HollowHub, model: str, machines: Sequence[Machine], *flags: str) -> AsyncIterator[list[Member]]:
-    """Run `dsd up MODEL` on the first machine and `dsd up --join` on the others. They have nothing but access to `hub`."""
-    for machine in machines:
-        machine.environment |= hub.environment
-    async with _running(machines, [model, *flags], flags, ()) as members:
-        yield members
+    """Run `dsd up MODEL` on the first machine and `dsd up --join` on the others. They have nothing but access to `hub`.
+
+    They read headers from it, and only note their downloads of tensors. Their span files are holes on a tmpfs.
+    """
+    with hollow_directory() as caches:
+        for index, machine in enumerate(machines):
+            cache = {"HF_HOME": f"{caches}/{index}", "HF_HUB_CACHE": f"{caches}/{index}/hub"}
+            machine.environment |= hub.environment | cache | {DOWNLOADS: str(machine.folder / "downloads")}
+        async with _running(machines, [model, *flags], flags, ()) as members:
+            yield members
 
 
 @asynccontextmanager

@@ -1,7 +1,7 @@
 """Gives a process the RAM and the identity of its virtual machine. DSD's programs import this file as `sitecustomize`.
 
 These are the only readings of the operating system that are replaced. The RAM is a figure, which nothing enforces.
-A machine may also state what its speed tests find, since a busy host makes them err severalfold.
+A machine may also state its speeds, since a busy host makes their measurement err severalfold.
 """
 
 import os
@@ -38,6 +38,7 @@ def replacements(folder: Path) -> list[tuple[ModuleType, str, object]]:
 def _adapt_node() -> None:
     # These would slow the start of every worker.
     from dsd_core.model.interface import Runtime
+    from dsd_core.pipelines.partition.own_speed import OwnSpeed
     from dsd_node.placement import blank_timing
     from testbed.emulation.virtual_gpu.hollow_downloads import skip_zeros
 
@@ -49,6 +50,7 @@ def _adapt_node() -> None:
 
     if BANDWIDTHS in os.environ:
         blank_timing._fastest_pass = stated_seconds
+        OwnSpeed._fit = lambda self, span, seconds: None  # type: ignore[method-assign]  # Real passes time this host.
     if DOWNLOADS in os.environ:
         skip_zeros(Path(os.environ[DOWNLOADS]))
 

@@ -26,7 +26,7 @@ class MachineSpec:
     ram_gib: float = 32
     """The host memory that is free before DSD starts."""
     cpu_bandwidth: float | None = None
-    """If set, speed tests find these bytes per second and the first card's, whatever this host can do."""
+    """If set, its nodes plan with these bytes per second and the first card's, whatever they would measure on this host."""
 
 
 def pc(*card_gib: float, ram_gib: float = 32) -> MachineSpec:

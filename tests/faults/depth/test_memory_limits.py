@@ -12,7 +12,7 @@ from testbed.emulation.virtual_gpu.card import MIB
 from testbed.emulation.virtual_gpu.machine import mac, pc, strix_halo
 from testbed.emulation.virtual_gpu.placement import placement_of
 from testbed.emulation.virtual_gpu.swarm import Conversation, dsd_up
-from tests.virtual_gpu import Planned
+from tests.virtual_gpu import Planned, span_on
 
 pytestmark = pytest.mark.rotating
 
@@ -97,3 +97,8 @@ async def test_a_next_turn_near_the_planned_context_stays_on_the_gpus(rig, spec)
         for counts in (card.counts() for card in machine.cards):
             assert 200 < counts.rows < 500
             assert (counts.up.kv.nbytes, counts.failed_allocations) == (0, [])
+
+
+def test_a_later_stage_of_a_hybrid_can_reserve_its_planned_cache_since_its_saved_inputs_lie_on_the_host(rig):
+    with span_on(rig.machine(pc(5, ram_gib=60)), rig.model("Qwen3.5-27B", 12), range(4, 12), context=4096) as span:
+        assert span.free_bytes() == pytest.approx(span.kv_bytes(span.layout.tokens), rel=0.05)

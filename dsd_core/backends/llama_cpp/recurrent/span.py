@@ -92,6 +92,13 @@ class RecurrentSpan(StateSizingSpan):
     def kv_bytes(self, tokens: int) -> int:
         return super().kv_bytes(tokens) + self._input_bytes(tokens)
 
+    def free_bytes(self) -> int | None:
+        """A reservation includes the saved inputs, but those lie in host memory, and take nothing of a GPU's."""
+        free = super().free_bytes()
+        if free is None or self._is_in_host or not self._file.position_bytes:
+            return free
+        return free + self._input_bytes(max(0, free - self.kv_bytes(0)) // self._file.position_bytes)
+
     def replay(self, kv_cache: SessionKvCache, row: int, rows: int) -> None:
         own = require_open(kv_cache)
         tree = state_tree(own.branches)

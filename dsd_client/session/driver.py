@@ -83,8 +83,10 @@ class Conversation:
     ) -> None:
         self.session = session
         self.finish_reason: FinishReason | None = None
+        self.stages = link.stages
+        """The stages of the current or most recent leading lane."""
         self.route = link.route
-        """The stage addresses of the current or most recent leading lane."""
+        """Their addresses."""
         self.activations = link.activations
         """The format of the hidden states on each of that lane's hops."""
         self.heard: dict[LaneId, tuple[Stage, ...]] = {}
@@ -310,7 +312,8 @@ class Conversation:
             if event.lane not in self.heard and (link := self._links.get(event.lane)):
                 self.heard[event.lane] = tuple(link.stages)
         if (leading := self.session.leading) in self._links:
-            self.route, self.activations = self._links[leading].route, self._links[leading].activations
+            link = self._links[leading]
+            self.stages, self.route, self.activations = link.stages, link.route, link.activations
         return actions
 
     def _on_timer(self) -> None:

@@ -124,9 +124,8 @@ class SessionOpener:
             if drafter is not None:
                 await drafter.close()
             raise
-        pipeline = warm_start_key(given, link.stages, guide)
         cold = partial(cold_state, given, link.stages, draft_share(drafts, self.target))
-        learnt = self.warm_starts.take(pipeline, given["caller"], cold)
+        learnt = self.warm_starts.take(warm_start_key(given, link.stages, guide), given["caller"], cold)
         sessions = max(self.swarm.load.of(stage, 1).running for stage in link.stages)
         learnt.estimates.expected_sessions = sessions if sessions >= MIN_CROWD else 0
         session = new_session(
@@ -136,17 +135,16 @@ class SessionOpener:
         )  # fmt: skip
         if images and drafter is not None:
             drafter = BlindDrafter(drafter, self.target.tokenizer)
+        conversation = Conversation(session, link, source, drafter, auditor=self.auditor, on_prefill=given["on_prefill"])
         try:
-            async with Conversation(
-                session, link, source, drafter, auditor=self.auditor, on_prefill=given["on_prefill"]
-            ) as conversation:
+            async with conversation:
                 traced = Traced(self.target.name, given["speculation"])
                 yield AnswerStream(
                     conversation, self.target, rule, relaxation, given["logprobs"], traced, self.auditor, called_at, kept,
                     matcher, schema, given["boundaries"],
                 )  # fmt: skip
-        finally:
-            self.warm_starts.give_back(pipeline, given["caller"], learnt)
+        finally:  # After a failover, the estimates describe the last pipeline.
+            self.warm_starts.give_back(warm_start_key(given, conversation.stages, guide), given["caller"], learnt)
 
     async def compile_constraint(self, schema: Schema | None, grammar: str | None) -> Grammar | None:
         if schema is not None:

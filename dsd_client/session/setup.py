@@ -93,8 +93,12 @@ def branch_slack(given: ConversationOptions, drafts: DrafterSource | None) -> in
 
 
 def warm_start_key(given: ConversationOptions, stages: Sequence[Stage], guide: Guide | None) -> PipelineKey:
-    """Return the key under which a caller's conversations share warm-start state."""
-    return (*names_of(stages), given["speculation"], given["candidates"], given["head_drafts"], guide is not None)
+    """Return the key under which a caller's conversations share warm-start state.
+
+    With several lanes, the estimates mix the times of several pipelines.
+    """
+    settings = given["speculation"], given["candidates"], given["head_drafts"], _lanes(given), guide is not None
+    return (*names_of(stages), *(stage.span for stage in stages), *settings)
 
 
 def draft_share(drafts: DrafterSource | None, target: TargetModel) -> float:

@@ -7,7 +7,7 @@ from dsd_core.decoding.lookahead.estimates import Estimates
 from dsd_core.decoding.lookahead.streaming import WarmState
 
 PipelineKey = tuple[Hashable, ...]
-"""A cache key made of a pipeline's stages and the speculation settings."""
+"""A cache key made of a pipeline's stages, their spans and the speculation settings."""
 
 MAX_PIPELINES = 16
 """The maximum number of pipelines whose timings are kept between conversations."""
@@ -38,6 +38,9 @@ class WarmStartCache:
         return state
 
     def give_back(self, pipeline: PipelineKey, caller: str, state: WarmState) -> None:
+        """Store a state under the pipeline that it describes, which after a failover is not the one that it was taken for."""
+        for outdated in [key for key, estimates in self._of_stages.items() if estimates is state.estimates]:
+            del self._of_stages[outdated]
         self._of_callers.setdefault((pipeline, caller), deque(maxlen=MAX_CONCURRENT_STATES)).append(state)
         self._of_callers.move_to_end((pipeline, caller))
         if state.estimates.known:

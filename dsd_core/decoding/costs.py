@@ -1,13 +1,16 @@
 """Cost curves: how long a forward pass takes, by its number of rows. Nodes advertise them, and clients plan with them."""
 
 from bisect import bisect_left
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import pairwise
 
 from dsd_core.decoding.frames import ComputeTime
 
 MAX_POINTS, MAX_PASS_SECONDS = 32, 3600.0
 """The limits of a valid curve, far beyond what a node measures."""
+CLEAR_CHANGE = 1.5
+"""The ratio from which two advertised times differ clearly. A node's curve moves by less with its load and its contexts."""
+COMPARED_ROWS = (1, 2, 4, 8, 16)
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,6 +86,25 @@ class PipelineCosts:
     def transfer_seconds(self, rows: int) -> float:
         """Predict the time that a frame spends being transmitted, over all links and without their latency."""
         return rows * sum(self.link_row_seconds)
+
+    def differs_from(self, other: "PipelineCosts") -> bool:
+        """Return whether the devices are of another kind, or a stage's pass or a round trip takes clearly another time."""
+        if self._without_times() != other._without_times():
+            return True
+        pairs = zip(self._compared_seconds(), other._compared_seconds(), strict=True)
+        return any(max(pair) > CLEAR_CHANGE * min(pair) for pair in pairs)
+
+    def _without_times(self) -> tuple[object, ...]:
+        has_curves = [curve is not None for curve in self.stages]
+        return has_curves, replace(self, stages=(), network_seconds=None, link_row_seconds=(), tapped_link_row_seconds=())
+
+    def _compared_seconds(self) -> list[float]:
+        """Return each stage's pass and the round trip, for frames of several sizes."""
+        seconds: list[float] = []
+        for rows in COMPARED_ROWS if any(self.stages) else ():
+            passes = [curve.seconds(rows) for curve in self.stages if curve]
+            seconds += [*passes, sum(passes) + self.transfer_seconds(rows) + (self.network_seconds or 0.0)]
+        return seconds
 
     def with_transfer(self, time: ComputeTime, rows: int, round_trip: float) -> ComputeTime:
         """Count slow links as stages of a frame's `time`: like a stage, a link is busy for longer with every row.

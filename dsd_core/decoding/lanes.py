@@ -58,6 +58,11 @@ class Lanes:
         """The number of lanes that need no replacement."""
         return sum(not lane.is_leaving for lane in self._lanes.values())
 
+    @property
+    def has_replicas(self) -> bool:
+        """Whether several lanes may serve at once. A lane that stands by, or replaces another, is no replica."""
+        return self._serving > 1 and self.staying > 1
+
     def get(self, lane: LaneId) -> Lane | None:
         return self._lanes.get(lane)
 

@@ -422,6 +422,7 @@ class Session:
             draft_after=guided if self.config.asks_drafter else self._builder.add_lookups,
             asks=self.config.asks_drafter,
             builder=self._builder,
+            has_replicas=self._lanes.has_replicas,
         )
         for move in self._policy.moves(view):
             match move:

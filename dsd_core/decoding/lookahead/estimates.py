@@ -86,6 +86,8 @@ class Estimates:
     _latest_rows: tuple[int, int] = (0, 0)
     """The rows of the latest two frames' passes."""
     _retry: Retry = field(default_factory=Retry)
+    are_trials_outdated: bool = False
+    """Set when clearly other costs replace measured ones, until what was tried and judged on those is forgotten too."""
 
     def begin_request(self, *, has_drafter: bool) -> None:
         """Doubt the bad news that would keep its own correction from being measured."""
@@ -100,6 +102,14 @@ class Estimates:
             self.draft_request = LowQuantile(min(self.draft_request.seconds, self._assumed_draft_seconds))
             if self.drafter_slowness > 1:
                 self.drafter.start_over()
+
+    def adopt(self, costs: PipelineCosts, *, is_other_pipeline: bool) -> None:
+        """Start over from the costs that the leading lane advertises, unless passes were measured under much the same."""
+        if self.target.passes and costs.differs_from(self.costs):
+            self.are_trials_outdated, self._retry = True, Retry()
+        elif self.target.passes and not is_other_pipeline:
+            return
+        self.assume(costs)
 
     def assume(self, costs: PipelineCosts) -> None:
         """Start over from what a pipeline advertises. A stage without a curve counts as the average of the others."""
@@ -289,7 +299,8 @@ class Estimates:
                 self.target = CostModel(lambda rows: one * (1 + ROW_SHARE * (rows - 1)), shared=self._shared)
                 self._slowest_share = share
         if is_usual:
-            if time.sharing.decoding < 2 or seconds - total < self._network.seconds:  # A wait for others is no latency.
+            is_alone = time.sharing.decoding < 2 and not frames
+            if is_alone or seconds - total < self._network.seconds:  # A wait for other frames, even its own, is no latency.
                 self._network.add(seconds - total)
             self._slowest_share += SMOOTHING * (share - self._slowest_share)
             frames *= 1 - self._slowest_share  # Only other stages compete.

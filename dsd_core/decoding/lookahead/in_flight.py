@@ -114,13 +114,13 @@ class InFlight:
         self._now = self._frame_seconds = self._draft_seconds = 0.0
 
     def observe(self, view: View) -> None:
-        """Advance the clock, and adopt the advertised costs on a cold start or after a failover."""
+        """Advance the clock, and adopt the advertised costs for the first lane and after a failover."""
         self._advance(view.now)
         self.is_drafting = view.drafting
         if view.lanes != self._lanes and self._leading not in [lane.id for lane in view.lanes]:
             self.settle(view)
-            if self._leading is not None or not self.estimates.target.passes:
-                self.estimates.assume(self.advertised.get(view.lanes[0].id, UNKNOWN_COSTS))
+            costs = self.advertised.get(view.lanes[0].id, UNKNOWN_COSTS)
+            self.estimates.adopt(costs, is_other_pipeline=self._leading is not None)
             self._leading = view.lanes[0].id
         self._lanes = view.lanes
 

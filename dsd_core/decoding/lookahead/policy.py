@@ -40,6 +40,8 @@ class View:
     builder: DraftBuilder | None = None
     head: HeadPlan | None = None
     """The plan for a draft head, while that is the only source of drafts."""
+    has_replicas: bool = False
+    """Further lanes serve, or would if the policy had a use for them."""
     tip_sent: bool = field(init=False)
     """Whether the leading lane had been sent the tip before this step."""
     deepest: int = field(init=False)

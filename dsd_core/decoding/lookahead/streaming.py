@@ -54,6 +54,13 @@ class WarmState:
     source: SourceChoice = field(default_factory=SourceChoice)
     replicas: ReplicaAccount = field(default_factory=ReplicaAccount)
 
+    def forget_outdated_trials(self) -> None:
+        """Let everything be tried anew if the costs have changed. What lost on a CPU may win on a GPU."""
+        if self.estimates.are_trials_outdated:
+            self.estimates.are_trials_outdated = False
+            self.guard = SlowdownGuard(engagements=self.guard.engagements)
+            self.head, self.source, self.replicas = HeadDepth(), SourceChoice(), ReplicaAccount()
+
 
 class Streaming(Lookahead):
     """`streaming`. The draft tree grows best-first by joint probability, with at most `candidates` children per token. A frame
@@ -61,7 +68,7 @@ class Streaming(Lookahead):
 
     def __init__(self, candidates: int = CANDIDATES, lookahead: int | None = None, state: WarmState | None = None) -> None:
         state = state or WarmState()
-        self._estimates, self._guard, self._replicas = state.estimates, state.guard, state.replicas
+        self._state, self._estimates = state, state.estimates
         self._fallback = OneAtATime(None, state.estimates, lookahead or MAX_ROWS, candidates)
         self._planner = self._fallback.planner
         self._in_flight = self._planner.in_flight
@@ -70,9 +77,8 @@ class Streaming(Lookahead):
         self._candidates = candidates
         self._lookahead = lookahead
         self._is_pipelined = self._has_committed = False
-        self._lanes_opened = 0
-        self._replicas_serve = False
-        """Whether several lanes served in the latest step."""
+        self._has_replicas = self._replicas_serve = False
+        """Whether the session had replicas in the latest step, and whether several lanes served."""
         self._rival = self._planner.blocking
         """The rounds that pipelining has to beat."""
         self._head_rows: int | None = None
@@ -90,8 +96,8 @@ class Streaming(Lookahead):
         self.wake_at, self._leaving = None, 0
         self._leaves = self._leaves if view.drafting else []
         if view.is_prompt and not view.tip_sent:
-            self._guard.begin_request()
-            self._replicas.begin_request()
+            self._state.guard.begin_request()
+            self._state.replicas.begin_request()
         self._fallback.observe(view)
         self._choose_mode(view)
         if policy := self._other_policy(view):
@@ -113,21 +119,23 @@ class Streaming(Lookahead):
 
     def settle(self, view: View) -> None:
         self._fallback.settle(view)
+        self._state.forget_outdated_trials()
         if view.is_prompt or not self._is_pipelined or (view.drafting and self._planner.is_prefilling):
-            self._guard.pause()
+            self._state.guard.pause()
         elif self._has_committed:
-            self._guard.charge(view.now, self._rival.round_seconds)
+            self._state.guard.charge(view.now, self._rival.round_seconds)
         self._has_committed = False
         self._predict(view)
 
     def _choose_mode(self, view: View) -> None:
         """Choose between pipelining and one frame at a time, and whether replicas take part."""
         self._predict(view)
-        self.uses_replicas = self._replicas.pays and not self._guard.engaged
+        self.uses_replicas = self._state.replicas.pays and not self._state.guard.engaged
         self._replicas_serve = self.uses_replicas and len(view.lanes) > 1
         # Drafts that gain nothing on several lanes would only block the tip on one.
-        drafts_are_useless = self._lanes_opened > 1 and not self._replicas.pays
-        pays_on_one_lane = self._pays and not self._guard.engaged and not drafts_are_useless
+        self._has_replicas = view.has_replicas
+        drafts_are_useless = view.has_replicas and not self._state.replicas.pays
+        pays_on_one_lane = self._pays and not self._state.guard.engaged and not drafts_are_useless
         self._is_pipelined = self._replicas_serve or pays_on_one_lane
 
     def _predict(self, view: View) -> None:
@@ -271,7 +279,6 @@ class Streaming(Lookahead):
 
     def on_lane_opened(self, lane: LaneId, costs: PipelineCosts) -> None:
         self._fallback.on_lane_opened(lane, costs)
-        self._lanes_opened += 1
 
     def on_drafted(self, levels: int, seconds: float, host_seconds: float) -> None:
         self._fallback.on_drafted(levels, seconds, host_seconds, branches=len(self._leaves) or self._idle.take_branches())
@@ -283,11 +290,11 @@ class Streaming(Lookahead):
         self._fallback.on_committed(candidates, choice)
         self._has_committed = True
         is_right = any(draft.rank == 0 and draft.token == choice for draft in candidates)
-        self._guard.credit(self._rival.lookahead, is_right=is_right)
+        self._state.guard.credit(self._rival.lookahead, is_right=is_right)
         # A token without drafts says nothing about replicas that are still catching up.
-        if self._lanes_opened > 1 and (candidates or self._replicas_serve or not self._replicas.pays):
+        if self._has_replicas and (candidates or self._replicas_serve or not self._state.replicas.pays):
             had_right_draft = any(draft.token == choice for draft in candidates)
-            self._replicas.on_committed(self._planner.measured, had_right_draft=had_right_draft)
+            self._state.replicas.on_committed(self._planner.measured, had_right_draft=had_right_draft)
 
     def drafter_note(self) -> str:
         return self._fallback.drafter_note()
@@ -310,5 +317,5 @@ class Streaming(Lookahead):
             "new_graph_seconds": measured.new_graph_seconds,
             "threshold": self._planner.plan.threshold,
             "frame_nodes": self._frame_rows,
-            "guard_engagements": self._guard.engagements,
+            "guard_engagements": self._state.guard.engagements,
         }

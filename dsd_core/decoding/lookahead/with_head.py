@@ -42,7 +42,7 @@ class WithHead(Lookahead):
         self, policy: Lookahead, state: WarmState, candidates: int = MAX_HEAD_CANDIDATES, fixed_depth: int | None = None
     ) -> None:
         self._policy = policy
-        self._estimates, self._depth, self._choice = state.estimates, state.head, state.source
+        self._state, self._estimates, self._depth, self._choice = state, state.estimates, state.head, state.source
         self._candidates = candidates
         self._fixed_depth = fixed_depth and min(fixed_depth, MAX_HEAD_DEPTH)
         self._costs: dict[LaneId, HeadCosts] = {}
@@ -104,6 +104,10 @@ class WithHead(Lookahead):
 
     def settle(self, view: View) -> None:
         self._policy.settle(view)
+        self._state.forget_outdated_trials()
+        if self._depth is not self._state.head:
+            self._depth, self._choice = self._state.head, self._state.source
+            self._replanning.expire()
         self._head_seconds = 0.0
         costs = self._costs.get(view.lanes[0].id)
         if costs is None:

@@ -48,6 +48,14 @@ def test_other_callers_get_the_timings_but_not_the_acceptance_rates() -> None:
     assert of_bob.reliability.belief(draft) == 0.5 < of_alice.reliability.belief(draft)
 
 
+def test_timings_that_a_failover_has_replaced_are_filed_only_under_the_new_pipeline() -> None:
+    cache, spare = WarmStartCache(), ("127.0.0.1:2", "streaming")
+    lucky_session(cache, "alice")
+    cache.give_back(spare, "alice", cache.take(PIPELINE, "alice", WarmState))
+    assert not cache.take(PIPELINE, "bob", WarmState).estimates.known
+    assert cache.take(spare, "bob", WarmState).estimates.known
+
+
 def test_the_cache_is_bounded() -> None:
     cache = WarmStartCache()
     for number in range(MAX_PIPELINES + MAX_WARM_STARTS):

@@ -8,7 +8,7 @@ from dsd_core.decoding.lookahead.one_at_a_time import OneAtATime
 from dsd_core.decoding.lookahead.policy import Plain
 from dsd_core.decoding.lookahead.streaming import Streaming, WarmState
 from dsd_core.decoding.tree import TreeToken
-from testbed.emulation.cpu_world import COMPUTE_BOUND, MEMORY_BOUND, REAL_PAIR, STAGES, CpuWorld, Machines, curve
+from testbed.emulation.cpu_world import COMPUTE_BOUND, GPU_LIKE, MEMORY_BOUND, REAL_PAIR, STAGES, CpuWorld, Machines, curve
 from testbed.emulation.crowd import Crowd
 from testbed.emulation.virtual_time import Acceptance, acceptance
 
@@ -91,6 +91,15 @@ def test_drafts_follow_a_short_prefill_if_that_saves_more_than_it_can_cost(delay
 def test_measurements_overrule_what_is_advertised_about_cores(shared):
     world = answered(Streaming(), 10, 96, shared=shared, stages_share_cores=not shared, drafter_stage=None if shared else 0)
     assert (world.session.report()["stage_sharing"] > 0.4) is shared, world.session.report()
+
+
+def test_the_guard_notices_frames_that_queue_for_a_host_which_nobody_reports():
+    machines, state = Machines(GPU_LIKE, draft=2, shared=True, hop=5), WarmState()
+    for _ in range(2):
+        CpuWorld(Streaming(state=state), acceptance(0.8), 1, machines, stages_share_cores=False, drafter_stage=None).answer()
+    latency = state.estimates.round_trip(1) - state.estimates.target.seconds(1)
+    assert latency == pytest.approx(4 * 0.001 + 3 * 0.005, rel=0.1), "four links and three hops"
+    assert state.guard.engagements
 
 
 def test_a_cost_curve_is_interpolated_and_extended():

@@ -108,3 +108,11 @@ def test_a_slow_first_draft_step_is_forgotten_at_once():
     for seconds in (0.02, 0.004):
         estimates.on_drafted(1, seconds)
     assert estimates.draft_seconds == pytest.approx(0.004, rel=0.05)
+
+
+def test_a_queue_behind_the_sessions_own_frames_is_no_latency():
+    estimates = advertised()
+    for frames, round_trip in ((2.0, 0.072), (0.0, 0.122)):
+        for _ in range(64):
+            estimates.on_answered(1, 0.122, ComputeTime(0.022, 0.0055), is_usual=True, frames=frames)
+        assert estimates.round_trip(1) == pytest.approx(round_trip, rel=0.02)

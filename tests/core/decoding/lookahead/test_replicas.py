@@ -173,3 +173,42 @@ def test_a_standby_lane_stays_warm_while_the_replicas_rest():
     world.run(TOKENS)
     assert {lane for tokens, lane, _ in world.sent if 32 <= tokens < 100} == {0, 1}
     assert world.rows(1, since=100)[0] <= 16
+
+
+class OnePipeline(World):
+    """Only one lane is open at a time. If it `fails`, another takes its place after four tokens."""
+
+    def __init__(self, *, fails=False, lanes=1):
+        costs = PipelineCosts((CostCurve(((1, 0.027), (8, 0.111))),) * 3, 0.004)
+        super().__init__(Streaming(), Cell(3, 1, 2, 15, 12), text(*[(40, 0), (20, 0.95)] * 3), lanes=lanes, costs=costs)
+        self._fails, self._is_open = fails, False
+
+    def _open(self, lane):
+        if not self._is_open:
+            super()._open(lane)
+        self._is_open = True
+
+    def _advance(self):
+        super()._advance()
+        if self._fails and len(self.committed) > 4:
+            self._fails = self._is_open = False
+            self._step(LaneLost(0))
+
+    def seconds_after_the_start(self):
+        self.run(120)
+        return self.committed_at[-1] - self.committed_at[19]
+
+
+@pytest.mark.parametrize("lanes", [1, 2])
+def test_a_session_without_replicas_uses_bursts_of_right_drafts_after_a_failover(lanes):
+    after_failover = OnePipeline(fails=True, lanes=lanes).seconds_after_the_start()
+    assert after_failover == pytest.approx(OnePipeline().seconds_after_the_start(), rel=0.02)
+
+
+def test_a_standby_lane_is_no_replica(monkeypatch):
+    charged = []
+    monkeypatch.setattr(ReplicaAccount, "on_committed", lambda *given, **options: charged.append(options))
+    Replicas(Streaming(), FAST, USELESS, 1, standby=1).run(16)
+    assert not charged
+    Replicas(Streaming(), FAST, USELESS, 2).run(16)
+    assert charged

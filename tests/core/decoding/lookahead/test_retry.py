@@ -57,7 +57,7 @@ SETTINGS = {
 def answer_frames(estimates, rows, count, *, slowdown=1.0, wait=0.0, others=0, **beside):
     """Report frames that took `slowdown` times as long as is expected now."""
     seconds, trip = slowdown * estimates.target.seconds(rows), estimates.round_trip(rows) - estimates.target.seconds(rows)
-    share = estimates.measurements().bottleneck_share
+    share = estimates._slowest_share  # All stages slow down alike.
     for _ in range(count):
         time = ComputeTime(seconds, share * seconds, others)
         estimates.on_answered(rows, seconds + trip + wait, time, is_usual=True, **beside)

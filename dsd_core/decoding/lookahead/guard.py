@@ -21,13 +21,13 @@ class SlowdownGuard:
     engaged: bool = False
     engagements: int = 0
     _: KW_ONLY
-    _backoff: int = MIN_FALLBACK_TOKENS
-    _engaged_tokens: int = 0
+    _fallback: Retry = field(default_factory=lambda: Retry(MIN_FALLBACK_TOKENS, MAX_FALLBACK_TOKENS, MIN_FALLBACK_TOKENS))
     _rounds_ahead: float = 0.0
     _accepted: int = 0
     """Drafts accepted in the current round of blocking speculation."""
     _last: float | None = None
     _retry: Retry = field(default_factory=Retry)
+    """Decides which requests end a fallback early."""
 
     def begin_request(self) -> None:
         """End the fallback of an earlier request, unless that has failed lately. A guard that starts engaged stays so."""
@@ -44,9 +44,10 @@ class SlowdownGuard:
         self._accepted = self._accepted + 1 if is_right and self._accepted < lookahead else 0
         self._retry.on_committed(was_useful=not self.engaged)
         if self.engaged:
-            self._engaged_tokens += 1
-            if self._engaged_tokens >= self._backoff:
-                self.engaged, self._backoff = False, min(2 * self._backoff, MAX_FALLBACK_TOKENS)
+            self._fallback.on_committed()
+            if self._fallback.is_over:
+                self.engaged = False
+                self._fallback.back_off()
         elif self._last is not None and not self._accepted:
             self._rounds_ahead += 1
 
@@ -56,7 +57,9 @@ class SlowdownGuard:
             self._rounds_ahead -= min((now - self._last) / round_seconds, MAX_DEFICIT)
         self._last = now
         if self._rounds_ahead >= MAX_CREDIT:
-            self._rounds_ahead, self._backoff = MAX_CREDIT, MIN_FALLBACK_TOKENS
+            self._rounds_ahead = MAX_CREDIT
+            self._fallback.restart(MIN_FALLBACK_TOKENS)
         elif self._rounds_ahead < -MAX_DEFICIT:
-            self.engaged, self._engaged_tokens, self._rounds_ahead = True, 0, 0.0
+            self.engaged, self._rounds_ahead = True, 0.0
+            self._fallback.restart()
             self.engagements += 1

@@ -27,8 +27,9 @@ class HeadDepth:
         self.hits = HitRate(PRIOR_ACCEPTANCE, PRIOR_WEIGHT, memory=128)
         self.step = LowQuantile()
         """The seconds of one pass of the head for one session."""
-        self._pause, self._tokens = MIN_PAUSE_TOKENS, 0
+        self._probe = Retry(MIN_PAUSE_TOKENS, MAX_PAUSE_TOKENS, MIN_PAUSE_TOKENS)
         self._retry = Retry()
+        """Decides which requests give a useless head a new start."""
 
     def begin_request(self) -> None:
         """Let the next few drafts decide the depth, unless the head has lately been tried in vain."""
@@ -41,14 +42,17 @@ class HeadDepth:
     @property
     def asked(self) -> int:
         """The depth to ask for: the best one, or 1 during a probe."""
-        return self.best or int(self._tokens >= self._pause)
+        return self.best or int(self._probe.is_over)
 
     def on_committed(self) -> None:
         self._retry.on_committed(was_useful=self.best > 0)
-        self._tokens += 1
-        if self._tokens >= self._pause + PROBE_TOKENS:
-            pause = self._pause // 2 if self.best else self._pause * 2
-            self._pause, self._tokens = min(max(pause, MIN_PAUSE_TOKENS), MAX_PAUSE_TOKENS), 0
+        self._probe.on_committed()
+        if self._probe.tokens < self._probe.pause + PROBE_TOKENS:
+            return
+        if self.best:
+            self._probe.restart(max(self._probe.pause // 2, MIN_PAUSE_TOKENS))
+        else:
+            self._probe.back_off()
 
     def replan(self, measured: Measurements, costs: HeadCosts) -> HeadPlan:
         plan = plan_head(replace(measured, acceptance=min(self.hits.value, MAX_CONFIDENCE)), costs, self.best)

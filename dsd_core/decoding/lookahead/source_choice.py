@@ -15,6 +15,7 @@ from math import log, sqrt
 
 from dsd_core.decoding.drafting.belief import HitRate
 from dsd_core.decoding.lookahead.reliability import PRIOR_ACCEPTANCE
+from dsd_core.decoding.lookahead.retry import Retry
 
 MIN_LEAD = 1.05
 """How many times as fast as the head the model must be. It also costs a prefill in every request."""
@@ -54,13 +55,13 @@ class SourceChoice:
         self._tried_hits = PRIOR_ACCEPTANCE
         """That rate when the trial ended. The head's is from then too, if it has rested since."""
         self._winner: Source | None = None
-        self._tokens = self._pause = 0
-        """The tokens since `source` changed, and how many must pass before a trial."""
+        self._retry = Retry(MIN_PAUSE_TOKENS, MAX_PAUSE_TOKENS)
+        """It restarts whenever `source` changes, so it also counts the tokens of a trial."""
         self._timed_tokens, self._seconds = 0, 0.0
 
     def on_committed(self, tokens: int, seconds: float | None) -> None:
         """Record tokens and the time that they took, which is None if they had to do without the model's drafts."""
-        self._tokens += tokens
+        self._retry.on_committed(tokens)
         if seconds is not None:
             self._timed_tokens += tokens
             self._seconds += seconds
@@ -72,16 +73,16 @@ class SourceChoice:
 
     def review(self, head_seconds: float, head_hits: float, model_seconds: Callable[[float], float]) -> None:
         """Begin or end a trial. `model_seconds` predicts the model's time per token from its hit rate."""
-        break_even = head_seconds / MIN_LEAD
+        break_even, retry = head_seconds / MIN_LEAD, self._retry
         self.model_hits.prior = _assumed_hits(head_hits)
         match self.source:
             case Source.BOTH:
                 self._judge(break_even, model_seconds(self.model_hits.value))
-            case Source.HEAD if self._tokens >= self._pause:
-                hoped = self.model_hits.prior + MAX_OPTIMISM * min(self._tokens / MAX_PAUSE_TOKENS, 1.0)
-                if log(break_even / model_seconds(hoped)) * sqrt(1 + self._tokens) > COST_NOISE:
+            case Source.HEAD if retry.is_over:
+                hoped = self.model_hits.prior + MAX_OPTIMISM * min(retry.tokens / MAX_PAUSE_TOKENS, 1.0)
+                if log(break_even / model_seconds(hoped)) * sqrt(1 + retry.tokens) > COST_NOISE:
                     self._begin_trial()
-            case Source.MODEL if self._tokens >= self._pause or model_seconds(self._tried_hits) > head_seconds:
+            case Source.MODEL if retry.is_over or model_seconds(self._tried_hits) > head_seconds:
                 self._begin_trial()
 
     def review_in_group(self, head_seconds: float, head_hits: float, model_seconds: Callable[[float], float]) -> None:
@@ -94,21 +95,22 @@ class SourceChoice:
     def _begin_trial(self) -> None:
         self.source = Source.BOTH
         self.model_hits.forget(0.0)
-        self._tokens, self._timed_tokens, self._seconds = 0, 0, 0.0
+        self._retry.restart()
+        self._timed_tokens, self._seconds = 0, 0.0
 
     def _judge(self, break_even: float, predicted_seconds: float) -> None:
         """End the trial once its result is clear. The model has to win by both the prediction and the clock."""
         measured_seconds = (self._seconds + PRIOR_TOKENS * predicted_seconds) / (self._timed_tokens + PRIOR_TOKENS)
         lead = log(break_even / max(predicted_seconds, measured_seconds / TRIAL_SLOWDOWN))
         noise = TOKEN_NOISE if self._winner else FIRST_TOKEN_NOISE
-        if self._tokens < TRIAL_TOKENS and abs(lead) * sqrt(self._tokens) < noise:
+        if self._retry.tokens < TRIAL_TOKENS and abs(lead) * sqrt(self._retry.tokens) < noise:
             return
         self.source, self._tried_hits = Source.MODEL if lead > 0 else Source.HEAD, self.model_hits.value
         if self.source is self._winner:
-            self._pause = min(max(2 * self._pause, MIN_PAUSE_TOKENS), MAX_PAUSE_TOKENS)
+            self._retry.back_off()
         else:
-            self._pause = MIN_PAUSE_TOKENS if self._winner else FIRST_PAUSE_TOKENS
-        self._winner, self._tokens = self.source, 0
+            self._retry.restart(MIN_PAUSE_TOKENS if self._winner else FIRST_PAUSE_TOKENS)
+        self._winner = self.source
 
 
 def _assumed_hits(head_hits: float) -> float:

@@ -193,3 +193,13 @@ def test_trials_that_fail_become_rarer_until_one_succeeds():
     pauses = [64 * (later - earlier) for earlier, later in pairwise(failed)]
     assert pauses == [64, MIN_PAUSE_TOKENS, 2 * MIN_PAUSE_TOKENS, MAX_PAUSE_TOKENS, MAX_PAUSE_TOKENS]
     assert trials(retry, 4, was_useful=True) == [1, 2, 3]
+
+
+def test_a_pause_doubles_between_its_limits_and_can_be_repeated():
+    retry, pauses = Retry(shortest=10, longest=35), []
+    for begin in (*[retry.back_off] * 4, lambda: retry.restart(3), retry.restart, retry.back_off):
+        begin()
+        while not retry.is_over:
+            retry.on_committed()
+        pauses.append(retry.tokens)
+    assert pauses == [10, 20, 35, 35, 3, 3, 10]

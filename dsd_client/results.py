@@ -117,6 +117,15 @@ class Stats:
     drafter_note: str = ""
     """Why the drafter was asked for few of the tokens or none, or "" if it drafted most of them."""
 
+    schedule: str = field(default="", kw_only=True)
+    """How most tokens after the first were decoded: "plain", "rounds", "idle drafting", "taking turns" or "pipelined trees"."""
+
+    schedule_reason: str = field(default="", kw_only=True)
+    """Why that schedule was chosen, in words."""
+
+    predicted_tokens_per_second: float = field(default=0.0, kw_only=True)
+    """The speed after the first token that the policy predicted; 0 without speculation, and with a fixed draft length."""
+
     cache_miss: str = ""
     """Why much of the caller's earlier text was prefilled again: "prompt_changed", "evicted" or "pipeline_moved"; else ""."""
 

@@ -67,6 +67,7 @@ SETTINGS = {
     "rows said to be free": Setting(OWN, {"stages": (curve(40, 40, 40, 40, 40),) * STAGES}),
     "costs far too high": Setting(SHARED, {"stages": (curve(4e3, 4e4, 1e5, 2e5, 1e6),) * STAGES}),
     "cores said to be shared": Setting(OWN, {"stages_share_cores": True, "drafter_stage": 0}),
+    "shared host, not said": Setting(replace(GPU, shared=True, hop=5), {"stages_share_cores": False, "drafter_stage": None}),
     "large drafter": Setting(replace(SHARED, draft=48), draft_share=0.5),
     "thin stages": Setting(Machines(curve(1.8, 2.8, 4.8, 9, 34), draft=1.5, shared=True, hop=0.8)),
     "one node, wrong drafter": Setting(Machines(curve(5.25, 5.5, 6, 7, 13, stages=1), 2, stages=1), is_drafter_wrong=True),
@@ -90,7 +91,7 @@ class Mechanism:
 
 ON_OWN = ("own CPUs", "GPU-like", "own CPUs, noise")
 ON_SHARED = ("shared CPU", "shared CPU, noise", "thin stages")
-FALSE_COSTS = ("rows said to be free", "costs far too high", "cores said to be shared")
+FALSE_COSTS = ("rows said to be free", "costs far too high", "cores said to be shared", "shared host, not said")
 WRONG = ("one node, wrong drafter",)
 LYING = ("overconfident drafter", "confident, wrong drafter")
 MECHANISMS = {
@@ -102,11 +103,11 @@ MECHANISMS = {
     "hop costs": Mechanism("estimates.HOP_SECONDS", 0.0, ON_SHARED),
     "run-ahead": Mechanism("estimates.PipelineCosts.runs_ahead", False, WRONG),
     "other sessions": Mechanism("estimates.MAX_OTHER_SESSIONS", 0, ("four sessions",)),
-    "floor": Mechanism("plan.HARM_WEIGHT", 0.0, ON_SHARED),
+    "floor": Mechanism("plan.HARM_WEIGHT", 0.0, (*ON_SHARED, "shared host, not said")),
     "hold": Mechanism("plan.HOLD_WEIGHT", math.inf, ON_SHARED),
     "due verdicts": Mechanism("in_flight.StageQueue.next_due", lambda *_: math.inf, ON_OWN),
     "abandon": Mechanism("in_flight.StageQueue.abandon", lambda *_: None, ON_OWN),
-    "branch steps": Mechanism("streaming.MAX_STEP_BRANCHES", 1, ("GPU-like",)),
+    "branch steps": Mechanism("pipelined_trees.MAX_STEP_BRANCHES", 1, ("GPU-like",)),
     "prefill gate": Mechanism("planner.PROBE_SHARE", 1e9, ("large drafter",)),
 }
 

@@ -3,6 +3,7 @@
 import secrets
 import statistics
 import time
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any
@@ -127,6 +128,12 @@ class Figure:
 
     drafts: Mapping[str, Mapping[str, float]] = field(default_factory=dict)
     """The tokens per frame and the first-choice hit rate of each draft source."""
+
+    schedule: str = ""
+    """The `Stats.schedule` of the most tokens, which was chosen for `schedule_reason`."""
+    schedule_reason: str = ""
+    predicted_ms_per_token: float = 0.0
+    """The TPOT that the policy predicted for all completions together; 0 if it made no prediction."""
 
     @property
     def name(self) -> str:
@@ -266,6 +273,7 @@ def _figure(mode: Mode, repeats: Sequence[Sequence[Answer]], texts: Sequence[tup
     after_the_first = max(1, tokens - len(stats))
     accepted, rejections = sum(s.accepted for s in stats), sum(s.rejections for s in stats)
     verified = sum(s.verified for s in stats)
+    schedule, schedule_reason = _main_schedule(stats)
     return Figure(
         mode=mode.name,
         ms_per_token=statistics.median(times),
@@ -287,7 +295,26 @@ def _figure(mode: Mode, repeats: Sequence[Sequence[Answer]], texts: Sequence[tup
         traversals_per_token=sum(s.frames for s in stats) / after_the_first,
         network_ms_per_token=1e3 * sum(s.network_seconds for s in stats) / after_the_first,
         drafts=_by_kind(stats),
+        schedule=schedule,
+        schedule_reason=schedule_reason,
+        predicted_ms_per_token=_predicted_ms_per_token([answer for answers in repeats for answer in answers]),
     )
+
+
+def _main_schedule(stats: Sequence[Stats]) -> tuple[str, str]:
+    """Return the schedule of the most tokens with its reason, or two empty strings."""
+    tokens = Counter[tuple[str, str]]()
+    for one in stats:
+        if one.schedule:
+            tokens[one.schedule, one.schedule_reason] += one.new_tokens
+    return max(tokens, key=tokens.__getitem__, default=("", ""))
+
+
+def _predicted_ms_per_token(answers: Sequence[Answer]) -> float:
+    """Return the predicted TPOT in ms, with the weights of `_ms_per_token`."""
+    predicted = [answer for answer in answers if answer.stats.predicted_tokens_per_second]
+    seconds = sum(answer.tokens / answer.stats.predicted_tokens_per_second for answer in predicted)
+    return 1e3 * seconds / max(1, sum(answer.tokens for answer in predicted))
 
 
 def _by_kind(stats: Sequence[Stats]) -> dict[str, dict[str, float]]:

@@ -2,8 +2,8 @@
 
 from collections.abc import Iterable, Sequence
 
-from dsd_client.bench.comparison import OFF, Comparison
-from dsd_client.bench.report import times
+from dsd_client.bench.comparison import OFF, STREAMING, Comparison
+from dsd_client.bench.report import schedule_line, times
 from dsd_client.bench.swarm_facts import CLIENT, LinkFacts, MachineFacts, SwarmFacts, public_drafter_name
 from dsd_client.bench.timed_run import Ending, Prefill, TimedRun
 from dsd_client.results import Stats
@@ -104,9 +104,11 @@ def _cuts(run: TimedRun) -> str:
 
 def render_brief(run: TimedRun) -> str:
     """Return only the main figures, in a table that fits a terminal."""
-    rows = [(row[0].partition(" (")[0], *row[1:BRIEF_COLUMNS]) for row in _speed_rows(run, run.compare(list(run.paired)))]
+    comparison = run.compare(list(run.paired))
+    rows = [(row[0].partition(" (")[0], *row[1:BRIEF_COLUMNS]) for row in _speed_rows(run, comparison)]
     table = _table(SPEED_HEADER[:BRIEF_COLUMNS], rows) if rows else "No completion was measured."
-    return "\n\n".join(filter(None, (_cuts(run), table, _prefill(run.prefill))))
+    schedule = schedule_line(default) if (default := comparison.figures.get(STREAMING.name)) else ""
+    return "\n\n".join(filter(None, (_cuts(run), table, schedule, _prefill(run.prefill))))
 
 
 def _speed_rows(run: TimedRun, comparison: Comparison) -> list[Sequence[str]]:
@@ -141,8 +143,23 @@ def _speed(run: TimedRun, comparison: Comparison) -> list[str]:
         "Same text compares the output with the first mode's; rounding, which depends on the batch size, can change it. "
         "Graphs reused is the share of the last stage's passes for which llama.cpp built no new graph.",
         _plot(comparison),
+        *_schedules(comparison),
         "TPOT in ms by prompt, each run once:",
         _table(("prompt", "prompt tokens", "new tokens", *comparison.figures), by_prompt),
+    ]
+
+
+def _schedules(comparison: Comparison) -> list[str]:
+    rows = [
+        (name, figure.schedule, figure.schedule_reason, _tpot(figure.predicted_ms_per_token), _tpot(figure.ms_per_token))
+        for name, figure in comparison.figures.items()
+        if figure.predicted_ms_per_token
+    ]
+    if not rows:
+        return []
+    return [
+        "The schedule that the client chose for most tokens, and the TPOT that it predicted from the costs that it knew:",
+        _table(("mode", "schedule", "reason", "predicted TPOT (ms)", "measured TPOT (ms)"), rows),
     ]
 
 

@@ -10,7 +10,7 @@ from typing import Any
 from rich import box
 from rich.table import Column, Table
 
-from dsd_client.bench.comparison import BLOCKING, OFF, Comparison
+from dsd_client.bench.comparison import BLOCKING, OFF, Comparison, Figure
 from dsd_core.errors import UsageError
 from dsd_core.install_command import install_command
 
@@ -38,7 +38,7 @@ class ComparisonReport:
             for name in comparison.figures:
                 table.add_row(*_row(comparison, name))
             table.add_section()
-        table.caption = "\n".join(_draft_caption(cell, comparison) for cell, comparison in self.cells.items()) or None
+        table.caption = "\n".join(_caption(cell, comparison) for cell, comparison in self.cells.items()) or None
         return table
 
     def as_json(self) -> dict[str, Any]:
@@ -116,13 +116,22 @@ def _row(comparison: Comparison, name: str) -> Sequence[str]:
     )
 
 
-def _draft_caption(cell: str, comparison: Comparison) -> str:
-    """Format a caption with the tokens per frame and the first-choice hit rate of each draft source in each mode."""
+def schedule_line(figure: Figure) -> str:
+    """Describe a mode's schedule, with the predicted and the measured TPOT. Return "" if nothing was predicted."""
+    if not figure.predicted_ms_per_token:
+        return ""
+    tpots = f"{figure.predicted_ms_per_token:.1f} ms per token predicted, {figure.ms_per_token:.1f} measured"
+    return f"{figure.name}: {figure.schedule}, because {figure.schedule_reason}; {tpots}"
+
+
+def _caption(cell: str, comparison: Comparison) -> str:
+    """Format a caption with each mode's schedule, and the tokens per frame and first-choice hit rate of its draft sources."""
     lines = [
         f"{figure.name}: {kind} {each['tokens_per_frame']:.2f} tokens per frame, first-choice hit rate {each['right']:.0%}"
         for figure in comparison.figures.values()
         for kind, each in figure.drafts.items()
     ]
+    lines += filter(None, map(schedule_line, comparison.figures.values()))
     return "\n".join([cell, *lines] if cell and lines else lines)
 
 

@@ -241,6 +241,14 @@ class AnswerStream:
         return Token(committed.token, text, committed.origin, own, top[: self._logprobs], committed.drift)
 
 
+def _schedule(counts: Counts) -> dict[str, Any]:
+    """Return the fields of `Stats` that describe the schedule."""
+    if (choice := counts.main_choice()) is None:
+        return {}
+    speed = 1 / choice.token_seconds if choice.token_seconds > 0 else 0.0
+    return {"schedule": choice.schedule.value, "schedule_reason": choice.reason.value, "predicted_tokens_per_second": speed}
+
+
 def _by_kind(counts: Counts) -> dict[str, dict[str, float]]:
     return {
         kind.value: {
@@ -303,6 +311,7 @@ class _RequestMeter:
             drafts=_by_kind(counts),
             activations=tuple(each.value for each in conversation.activations),
             seen_by=conversation.seen_by,
+            **_schedule(counts),
             **relaxed,
         )
 

@@ -6,6 +6,7 @@ from copy import copy
 from dataclasses import dataclass, field
 
 from dsd_core.decoding.events import DraftKind
+from dsd_core.decoding.lookahead.schedule import Choice, Reason, Schedule
 from dsd_core.decoding.tree import TreeToken
 
 
@@ -34,6 +35,11 @@ class Counts:
     brought: Counter[DraftKind] = field(default_factory=Counter)
     """Committed drafts of any rank by draft source."""
 
+    scheduled: Counter[tuple[Schedule, Reason]] = field(default_factory=Counter)
+    """The tokens after each request's first, by the schedule under which they were committed."""
+    predicted_seconds: float = 0.0
+    """The time that was predicted for those tokens."""
+
     def snapshot(self) -> "Counts":
         return Counts(**{name: copy(getattr(self, name)) for name in self.__slots__})
 
@@ -41,6 +47,18 @@ class Counts:
         """Return the counts since the snapshot `before`. Prompt and cached tokens are those of the latest request."""
         changes = {name: getattr(self, name) - getattr(before, name) for name in self.__slots__}
         return Counts(**changes | {"prompt_tokens": self.prompt_tokens, "cached_tokens": self.cached_tokens})
+
+    def follow(self, choice: Choice) -> None:
+        """Record a token that was committed under this choice of schedule."""
+        self.scheduled[choice.schedule, choice.reason] += 1
+        self.predicted_seconds += choice.token_seconds
+
+    def main_choice(self) -> Choice | None:
+        """Return the schedule and the reason of the most tokens, with the mean time that was predicted for all tokens."""
+        if not self.scheduled:
+            return None
+        [((schedule, reason), _)] = self.scheduled.most_common(1)
+        return Choice(schedule, self.predicted_seconds / self.scheduled.total(), reason)
 
     def decide(self, drafts: Sequence[TreeToken], committed: TreeToken) -> None:
         """Record which of the drafts for one position, if any, was committed."""

@@ -383,6 +383,8 @@ class Session:
             self.counts.wasted += self._lanes.refute(self.tree.drafts(beside=committed.id))
         self.tree.commit(committed)
         self.counts.near_ties += verdict.margin < self.config.near_tie_nats
+        if completion.begun:
+            self.counts.follow(self._policy.choice)
         completion.remaining -= 1
         completion.begun = True
         completion.emitted.append(CommittedToken(committed.token, origin, verdict, tip.judge, drift, kl_bound))

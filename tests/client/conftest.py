@@ -12,8 +12,8 @@ import pytest_asyncio
 from dsd_client import Client
 from dsd_client.peers import stage
 from dsd_core.decoding.costs import PipelineCosts
+from dsd_core.decoding.lookahead import schedule
 from dsd_core.decoding.lookahead.estimates import Estimates
-from dsd_core.decoding.lookahead.streaming import Streaming
 from tests.conftest import InProcessSwarm, TinyModel
 
 PROMPT = "question: how many shells does mia have? answer: the quick"
@@ -52,7 +52,7 @@ def far(monkeypatch: pytest.MonkeyPatch) -> None:
     # Whether drafts pay with tiny models depends on the machine's load, which must not decide what a test covers.
     monkeypatch.setattr(Estimates, "_shared", (False, False))
     monkeypatch.setattr(PipelineCosts, "runs_ahead", False)
-    monkeypatch.setattr(Streaming, "_pipelining_pays", lambda policy, view: True)
+    monkeypatch.setattr(schedule, "_reason_for_rounds", lambda plans, situation: None)
 
 
 @pytest.fixture

@@ -56,7 +56,7 @@ def origins(tokens: Sequence[Token]) -> Json:
     return {"tokens": [{"id": token.id, "text": token.text, "origin": token.origin.value} for token in tokens]}
 
 
-_NOT_SUMMED = {"seed", "lanes"}
+_NOT_SUMMED = {"seed", "lanes", "predicted_tokens_per_second"}
 """Statistics that are taken from a request's first completion instead of being summed."""
 _SUMS = {"drift_nats"}
 """Floating-point statistics that are summed over a request's completions instead of taking the maximum."""

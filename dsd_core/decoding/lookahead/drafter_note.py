@@ -5,8 +5,9 @@ from dataclasses import dataclass, replace
 
 from dsd_core.decoding.events import DraftKind
 from dsd_core.decoding.lookahead.estimates import Estimates
-from dsd_core.decoding.lookahead.plan import Measurements, best_blocking, best_turn
+from dsd_core.decoding.lookahead.plan import Measurements, make_plans
 from dsd_core.decoding.lookahead.reliability import PRIOR_ACCEPTANCE
+from dsd_core.decoding.lookahead.schedule import Situation, choose_schedule
 from dsd_core.decoding.tree import TreeToken
 
 MIN_TOKENS, MIN_DRAFTED_SHARE = 8, 0.5
@@ -38,22 +39,22 @@ class DrafterUse:
             return ""
         if self.drafted + self.spared >= MIN_DRAFTED_SHARE * self.tokens:
             return "lookup or the draft head drafted most tokens"
-        measured = estimates.in_groups(estimates.measurements())
+        measured = estimates.measurements()
         typical = replace(measured, acceptance=max(measured.acceptance, PRIOR_ACCEPTANCE))
-        if not _pays(replace(typical, draft_seconds=0.0)):
+        if not _pays(estimates, replace(typical, draft_seconds=0.0)):
             return "verifying drafts would cost these stages more time than it saves"
-        if _pays(measured) or not estimates.drafter.passes:
+        if _pays(estimates, measured) or not estimates.drafter.passes:
             if self.is_prefill_refused:
                 return "its prefill would have taken longer than its drafts save"
             return "its drafts came too late, or had already lost as much time as a request may stake"
-        if _pays(typical):
+        if _pays(estimates, typical):
             return f"only {measured.acceptance:.0%} of its drafts were right"
-        step, token = 1000 * measured.draft_seconds, 1000 * measured.plain_seconds
+        step, token = 1000 * measured.draft_seconds, 1000 * estimates.in_groups(measured).plain_seconds
         return f"a draft step takes {step:.1f} ms, and a token of plain decoding {token:.1f} ms"
 
 
-def _pays(measured: Measurements) -> bool:
-    seconds = best_blocking(measured).token_seconds
-    if not measured.groups:
-        seconds = min(seconds, best_turn(measured)[0])
-    return MIN_SPEEDUP * seconds < measured.plain_seconds
+def _pays(estimates: Estimates, measured: Measurements) -> bool:
+    """Return whether the schedule for these measurements is predicted to beat plain decoding."""
+    plans = make_plans(measured, estimates.in_groups(measured), drafts_on_gpu=estimates.costs.drafts_on_gpu)
+    choice = choose_schedule(plans, Situation(estimates.costs))
+    return MIN_SPEEDUP * choice.token_seconds < plans.grouped.plain_seconds

@@ -36,19 +36,6 @@ class IdleDrafting(Lookahead):
         self._max_rows = max_rows
         self._branches = 1
 
-    def applies(self, view: View) -> bool:
-        """Whether a draft model shares a stage's GPU, and its drafts pay."""
-        shares_gpu = self._estimates.shares_device and self._estimates.costs.drafts_on_gpu
-        pays = shares_gpu and view.asks and self._planner.rounds.lookahead > 0
-        if not pays or not view.is_prompt:
-            return pays and not self._planner.grouped.groups  # Another group's pass fills the idle time.
-        # The GPU of a later stage is idle when the prompt leaves, and so its drafter prefills at once.
-        return self._estimates.costs.drafter_stage == 0 and len(view.lanes) == 1
-
-    def awaits_prefill(self, view: View) -> bool:
-        """Whether the drafter's GPU has yet to finish its stage's part of the prompt."""
-        return view.is_prompt and self.applies(view) and (not view.tip_sent or view.now < self._prefilled_at(view))
-
     def _prefilled_at(self, view: View) -> float:
         return self._planner.in_flight.stages[view.lanes[0].id].free_at
 

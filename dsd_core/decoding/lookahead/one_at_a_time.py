@@ -1,4 +1,4 @@
-"""`blocking`, and the fallback of `streaming`: draft, send the tip and its drafts as one frame, and wait for the verdicts
+"""`blocking`, and the rounds of `streaming`: draft, send the tip and its drafts as one frame, and wait for the verdicts
 (Leviathan et al., arXiv 2211.17192).
 
 A frame of n rows takes L(n) seconds and is expected to commit 1 + sum of P(x) tokens, over its drafts x. Unless the length is
@@ -18,6 +18,7 @@ from dsd_core.decoding.lookahead.loss_limit import LossLimit
 from dsd_core.decoding.lookahead.plan import Measurements
 from dsd_core.decoding.lookahead.planner import Planner
 from dsd_core.decoding.lookahead.policy import Lookahead, Move, Propose, Verify, View
+from dsd_core.decoding.lookahead.schedule import Choice, Reason, Schedule
 from dsd_core.decoding.tree import TreeToken
 
 FIRST_DRAFTS = 4
@@ -64,6 +65,9 @@ class OneAtATime(Lookahead):
 
     def moves(self, view: View) -> Sequence[Move]:
         self.observe(view)
+        rounds = view.head.rounds if view.head else self.planner.blocking
+        seconds = rounds.token_seconds if self._length is None else 0.0  # No plan describes a fixed length.
+        self.choice = Choice(Schedule.ROUNDS, seconds, Reason.BLOCKING)
         return self.round_moves(view)
 
     def round_moves(self, view: View) -> Sequence[Move]:

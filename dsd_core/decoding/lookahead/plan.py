@@ -14,6 +14,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
+from typing import NamedTuple
 
 from dsd_core.decoding.lookahead.cost_model import MAX_ROWS
 
@@ -109,11 +110,14 @@ class Measurements:
         busiest = max(self.bottleneck_share * compute, self.device_share * compute + UNSEEN_DRAFT_SHARE * drafting, drafting)
         return max(alone, self.groups * busiest)
 
+    @property
+    def has_dear_rows(self) -> bool:
+        return len(self.curve) > 1 and self.curve[1] > DEAR_ROWS * self.curve[0]
+
     @cached_property
     def takes_turns(self) -> bool:
         """Whether a tree in flight would often delay passes: by its draft steps, or without a drafter by its dear rows."""
-        has_dear_rows = len(self.curve) > 1 and self.curve[1] > DEAR_ROWS * self.curve[0]
-        share = self.device_share if self.draft_seconds else self.bottleneck_share * has_dear_rows
+        share = self.device_share if self.draft_seconds else self.bottleneck_share * self.has_dear_rows
         return share * self.curve[0] > BUSY_DEVICE_SHARE * self.round_trip_seconds
 
     @cached_property
@@ -256,3 +260,25 @@ def best_blocking(measured: Measurements, *, drafts_ahead: bool = False) -> Best
             cost = (seconds - measured.round_seconds(0.0, measured.request_seconds)) / k
         best = BestBlocking(k, seconds, token_seconds, min(cost / (p * token_seconds), 1.0), drafting)
     return best
+
+
+class Plans(NamedTuple):
+    """The best plan for each kind of schedule, with the measurements that it is made from."""
+
+    measured: Measurements
+    """The measurements for frames in flight."""
+    grouped: Measurements
+    """Those for rounds, which differ for a hybrid, and beside sessions to form groups with."""
+    pipelined: Plan
+    blocking: BestBlocking
+    rounds: BestBlocking
+    """Like `blocking`, but with the drafts that an idle GPU makes ahead."""
+
+
+def make_plans(alone: Measurements, in_groups: Measurements, *, drafts_on_gpu: bool) -> Plans:
+    """Plan for a session with these costs if its frames travel `alone`, and if they share passes with other sessions."""
+    measured, grouped = alone.with_graphs(is_steady=False), in_groups.with_graphs(is_steady=True)
+    blocking = best_blocking(grouped)
+    foresees = measured.device_share and drafts_on_gpu and not grouped.groups
+    rounds = best_blocking(grouped, drafts_ahead=True) if foresees else blocking
+    return Plans(measured, grouped, plan(measured), blocking, rounds)

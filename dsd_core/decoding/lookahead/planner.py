@@ -9,7 +9,7 @@ from dsd_core.decoding.lookahead.drafter_note import DrafterUse
 from dsd_core.decoding.lookahead.drafter_prefill import MAX_CATCH_UP, DrafterPrefill
 from dsd_core.decoding.lookahead.estimates import Estimates
 from dsd_core.decoding.lookahead.in_flight import InFlight
-from dsd_core.decoding.lookahead.plan import Plan, best_blocking, best_turn, plan
+from dsd_core.decoding.lookahead.plan import Plan, Plans, best_blocking, best_turn, make_plans
 from dsd_core.decoding.lookahead.policy import View
 from dsd_core.decoding.lookahead.replanning import Replanning
 from dsd_core.decoding.tree import TreeToken
@@ -46,6 +46,7 @@ class Planner:
         """The steady size of a hybrid's rounds with the draft model, and the running mean of the best size."""
         self._replan(has_drafter=True)
         self.plan = Plan(threshold=1.0, first_threshold=0.0, frame_rows=1)  # Until costs are known, send the tip alone.
+        self.plans = self.plans._replace(pipelined=self.plan)
 
     def observe(self, view: View) -> None:
         """Advance the clock. Plan at once up to the first token, while costs are new, and for another source of drafts."""
@@ -74,13 +75,9 @@ class Planner:
     def _replan(self, *, has_drafter: bool) -> None:
         self._has_drafter = has_drafter
         measured = self.estimates.measurements(has_drafter=has_drafter)
-        self.measured = measured.with_graphs(is_steady=False)
-        self.grouped = self.estimates.in_groups(measured).with_graphs(is_steady=True)
-        """The measurements for rounds, which differ from `measured` for a hybrid, and beside sessions to form groups with."""
-        self.plan, self.blocking = plan(self.measured), best_blocking(self.grouped)
-        foresees = self.measured.device_share and not self.stalls_target and not self.grouped.groups
-        self.rounds = best_blocking(self.grouped, drafts_ahead=True) if foresees else self.blocking
-        """Like `blocking`, but with the drafts that an idle GPU makes ahead."""
+        drafts_on_gpu = self.estimates.costs.drafts_on_gpu
+        self.plans: Plans = make_plans(measured, self.estimates.in_groups(measured), drafts_on_gpu=drafts_on_gpu)
+        self.measured, self.grouped, self.plan, self.blocking, self.rounds = self.plans
         self._keep_steady()
         self.optimistic, self._hopeful = self.blocking, self.measured
         if has_drafter and (not self.blocking.lookahead or self.stalls_target):
@@ -104,6 +101,12 @@ class Planner:
     def stalls_target(self) -> bool:
         """Whether the drafter's prefill keeps a stage waiting. A GPU is done with it in a few passes' time."""
         return self.estimates.shares_device and not self.estimates.costs.drafts_on_gpu
+
+    def has_device_prefilled(self, view: View) -> bool:
+        """Whether the first stage shares the drafter's device, and is done with the prompt."""
+        if self.estimates.costs.drafts_on_gpu:
+            return view.tip_sent and view.now >= self.in_flight.stages[view.lanes[0].id].free_at
+        return self.is_idle_during_prefill(view)
 
     def is_idle_during_prefill(self, view: View) -> bool:
         """Whether the drafter's cores are done with the prompt while a later stage is not, judging by its progress."""

@@ -12,6 +12,7 @@ from dsd_core.decoding.frames import ComputeTime, HeadDrafts
 from dsd_core.decoding.ids import LaneId, TokenId, TreeTokenId
 from dsd_core.decoding.lane import Lane
 from dsd_core.decoding.lookahead.head_plan import HeadPlan
+from dsd_core.decoding.lookahead.schedule import Choice, Reason, Schedule
 from dsd_core.decoding.tree import TokenTree, TreeToken
 
 
@@ -121,6 +122,8 @@ class Lookahead:
     """When to call `moves` again if no event comes first."""
     uses_replicas: bool = True
     """False while only the leading lane is to serve. The other replicas then rest, and get no frames."""
+    choice: Choice = Choice(Schedule.PLAIN, 0.0, Reason.OFF)
+    """The schedule of the latest moves."""
 
     def moves(self, view: View) -> Sequence[Move]:
         raise NotImplementedError

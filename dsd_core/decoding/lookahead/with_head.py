@@ -15,10 +15,11 @@ from dsd_core.decoding.events import DraftKind
 from dsd_core.decoding.frames import MAX_HEAD_CANDIDATES, MAX_HEAD_DEPTH, ComputeTime, HeadDrafts
 from dsd_core.decoding.ids import LaneId, TokenId, TreeTokenId
 from dsd_core.decoding.lookahead.head_plan import HeadCosts
-from dsd_core.decoding.lookahead.plan import Measurements, best_blocking, best_turn, plan
+from dsd_core.decoding.lookahead.plan import Measurements, make_plans
 from dsd_core.decoding.lookahead.policy import Lookahead, Move, View
 from dsd_core.decoding.lookahead.reliability import MAX_CONFIDENCE, PRIOR_ACCEPTANCE
 from dsd_core.decoding.lookahead.replanning import Replanning
+from dsd_core.decoding.lookahead.schedule import Situation, choose_schedule
 from dsd_core.decoding.lookahead.source_choice import Source
 from dsd_core.decoding.lookahead.streaming import WarmState
 from dsd_core.decoding.tree import TreeToken
@@ -29,8 +30,6 @@ MAX_SILENT_TOKENS = 2 * MAX_HEAD_DEPTH
 """The tokens in a row without the drafts that were asked for, after which each counts as a miss."""
 SETTLING_TOKENS = 12
 """A request keeps the last one's plan for so many tokens. Its estimates have just been doubted, and its graphs are new."""
-TREE_SPEEDUP = 1.25
-"""What the draft model's second choices in flight add to the predicted speed of pipelining, in simulation."""
 HEAD_STEP_SHARE = 0.5
 """A head's step as a share of the draft model's, until both are measured. A head has one layer, but the whole output matrix."""
 
@@ -74,7 +73,7 @@ class WithHead(Lookahead):
         if self._arrived is not None:
             self._add_drafts(view, *self._arrived)
         moves = self._policy.moves(view)
-        self.wake_at, self.uses_replicas = self._policy.wake_at, self._policy.uses_replicas
+        self.wake_at, self.uses_replicas, self.choice = self._policy.wake_at, self._policy.uses_replicas, self._policy.choice
         if view.is_prompt and self._depth.plan is None and self._estimates.known and view.lanes[0].id in self._costs:
             self.wake_at = view.now  # The first plan may call for the model's prefill.
         return moves
@@ -132,11 +131,12 @@ class WithHead(Lookahead):
 
     def _replan(self, view: View, costs: HeadCosts) -> None:
         estimates, step = self._estimates, self._depth.step.seconds
-        measured = estimates.in_groups(estimates.measurements())
-        step = step or HEAD_STEP_SHARE * measured.draft_seconds
+        alone = estimates.measurements()
+        step = step or HEAD_STEP_SHARE * alone.draft_seconds
         if not estimates.drafter.passes:
-            assumed = step / HEAD_STEP_SHARE if self._depth.best else measured.draft_seconds
-            measured = replace(measured, draft_seconds=assumed, request_seconds=measured.frame_host_seconds)
+            assumed = step / HEAD_STEP_SHARE if self._depth.best else alone.draft_seconds
+            alone = replace(alone, draft_seconds=assumed, request_seconds=alone.frame_host_seconds)
+        measured = estimates.in_groups(alone)
         planned = self._depth.replan(measured, replace(costs, step_seconds=step * estimates.group_size))
         if not self._has_model:
             return
@@ -144,18 +144,14 @@ class WithHead(Lookahead):
             self._choice.try_once()
         hits = self._depth.hits.value if planned.depth else max(self._depth.hits.value, PRIOR_ACCEPTANCE)
         review = self._choice.review_in_group if measured.groups else self._choice.review
-        review(planned.token_seconds, hits, partial(self._model_seconds, measured))
+        review(planned.token_seconds, hits, partial(self._model_seconds, alone, measured))
 
-    def _model_seconds(self, measured: Measurements, hits: float) -> float:
+    def _model_seconds(self, alone: Measurements, in_groups: Measurements, hits: float) -> float:
         """Predict the time per token with the draft model alone."""
-        measured, costs = replace(measured, acceptance=min(hits, MAX_CONFIDENCE)), self._estimates.costs
-        if measured.groups:
-            return best_blocking(measured).token_seconds
-        foresees = measured.device_share > 0 and costs.drafts_on_gpu and not costs.prefers_chains
-        steady, in_flight = measured.with_graphs(is_steady=True), measured.with_graphs(is_steady=False)
-        pipelined = best_turn(in_flight)[0] if in_flight.takes_turns else plan(in_flight).token_seconds
-        pipelined /= 1.0 if costs.prefers_chains or in_flight.takes_turns else TREE_SPEEDUP
-        return min(pipelined, best_blocking(steady, drafts_ahead=foresees).token_seconds)
+        costs, acceptance = self._estimates.costs, min(hits, MAX_CONFIDENCE)
+        alone, in_groups = replace(alone, acceptance=acceptance), replace(in_groups, acceptance=acceptance)
+        plans = make_plans(alone, in_groups, drafts_on_gpu=costs.drafts_on_gpu)
+        return choose_schedule(plans, Situation(costs, has_second_choices=self._candidates > 1)).token_seconds
 
     def _follow_plan(self, view: View) -> None:
         """Set the source and the depth of the next frames."""

@@ -36,6 +36,14 @@ def test_ms_per_token_is_weighted_by_tokens_and_is_the_median_of_the_repeats() -
     assert figure.same_text
 
 
+def test_the_schedule_of_the_most_tokens_is_shown_with_the_predicted_and_the_measured_time() -> None:
+    short = answer(0.1, (1, 2), schedule="plain", schedule_reason="of this", predicted_tokens_per_second=10.0)
+    long = answer(0.3, (1, 2, 3, 4), schedule="rounds", schedule_reason="of that", predicted_tokens_per_second=20.0)
+    figure = comparison._figure(Mode("a", {}), [[short, long]], [(1, 2), (1, 2, 3, 4)])
+    table = ComparisonReport("name", "title", {"": Comparison({"a": figure})}).table()
+    assert table.caption == "a: rounds, because of that; 62.5 ms per token predicted, 100.0 measured"
+
+
 def test_waste_and_acceptance_are_counted_over_all_answers() -> None:
     answers = [answer(1, (1, 2, 3, 4), accepted=3, rejections=1, wasted=6), answer(1, (1, 2, 3, 4), bonus=4, wasted=2)]
     figure = comparison._figure(OFF, [answers], [(1, 2, 3, 4)] * 2)

@@ -390,6 +390,14 @@ def test_the_countdown_runs_to_the_end_of_the_whole_run_without_being_told(monke
     assert shown == [f"{seconds} s left at most: prompt 1 of 6, off" for seconds in (230, 205, 0)]
 
 
+def test_both_reports_show_the_schedule_and_its_prediction_beside_the_measured_time(measure, monkeypatch):
+    chosen = {"schedule": "rounds", "schedule_reason": "it is fast", "predicted_tokens_per_second": 50.0}
+    monkeypatch.setitem(globals(), "STATS", replace(STATS, **chosen))
+    run, _ = measure(lambda mode, _: (0.5, 0.025))
+    assert "streaming: rounds, because it is fast; 20.0 ms per token predicted, 25.0 measured" in render_brief(run)
+    assert "| streaming | rounds | it is fast | 20.0 | 25.0 |" in render(facts(), run)
+
+
 def test_a_terminal_gets_the_speed_table_and_a_pipe_the_whole_report(measure, tmp_path, capsys, monkeypatch):
     run, _ = measure(lambda mode, _: (0.5, 0.1 if mode == "off" else 0.025))
     _publish("the whole report", render_brief(run), tmp_path)

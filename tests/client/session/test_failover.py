@@ -13,8 +13,8 @@ from dsd_client import Client, Result
 from dsd_client.session.lane_source import LaneSource
 from dsd_client.session.output_stream import AnswerStream
 from dsd_core.address import Address
+from dsd_core.decoding.lookahead import schedule
 from dsd_core.decoding.lookahead.replica_account import ReplicaAccount
-from dsd_core.decoding.lookahead.streaming import Streaming
 from dsd_core.errors import NoPeers, OutOfCapacity, PeerLost, PromptTooLong, Refused
 from dsd_core.membership.ids import PeerId
 from dsd_core.pipelines.failover import sweep
@@ -285,7 +285,8 @@ async def test_a_resting_replica_whose_session_was_preempted_is_reopened_and_tak
     new_swarm: InProcessSwarm, target: TinyModel, drafter: TinyModel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(ReplicaAccount, "pays", False)
-    monkeypatch.setattr(Streaming, "_pipelining_pays", lambda *_: False)  # A slowed node reports no time, and would be flooded.
+    # A slowed node reports no time, and would be flooded.
+    monkeypatch.setattr(schedule, "_reason_for_rounds", lambda *_: schedule.Reason.FASTEST)
     for _ in range(2):
         slow_down(await new_swarm.start(target, range(LAYERS)), seconds=0.5)
     idle_seconds: list[float] = []

@@ -9,7 +9,7 @@ import pytest
 
 from dsd_core.decoding.costs import CostCurve, PipelineCosts
 from dsd_core.decoding.events import LaneDraining, LaneLost
-from dsd_core.decoding.lookahead import planner
+from dsd_core.decoding.lookahead import plan
 from dsd_core.decoding.lookahead.policy import Plain
 from dsd_core.decoding.lookahead.replica_account import ReplicaAccount
 from dsd_core.decoding.lookahead.streaming import Streaming, WarmState
@@ -112,8 +112,8 @@ def test_no_wrong_draft_blocks_the_last_lane_after_a_late_verdict_while_the_repl
 
 @pytest.mark.parametrize("lanes", [1, 7])
 def test_a_node_that_runs_ahead_does_not_make_the_client_plan_for_every_token(lanes, monkeypatch):
-    plans, plan = [], planner.plan
-    monkeypatch.setattr(planner, "plan", lambda measured: plans.append(measured) or plan(measured))
+    plans, make_plan = [], plan.plan
+    monkeypatch.setattr(plan, "plan", lambda measured: plans.append(measured) or make_plan(measured))
     Replicas(Streaming(), SLOW, GOOD, lanes).run(TOKENS)
     assert len(plans) < TOKENS / 6
 

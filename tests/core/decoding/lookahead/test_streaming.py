@@ -275,7 +275,7 @@ def test_streaming_beats_blocking_despite_noise(weather: Weather) -> None:
 def test_the_guard_falls_back_from_a_flooding_plan(monkeypatch: pytest.MonkeyPatch) -> None:
     """Unpaced frames of one row flood the stages, so blocking takes over."""
     monkeypatch.setattr("dsd_core.decoding.lookahead.estimates.Estimates.service", lambda estimates, rows: 0.0)
-    monkeypatch.setattr("dsd_core.decoding.lookahead.planner.plan", lambda measured: Plan(0.01, 0.003, frame_rows=1))
+    monkeypatch.setattr("dsd_core.decoding.lookahead.plan.plan", lambda measured: Plan(0.01, 0.003, frame_rows=1))
     spoilt = run(ALONE, 0.7, candidates=1, tokens=300)
     assert spoilt.session.report()["guard_engagements"] >= 1
     assert spoilt.milliseconds < plain(ALONE)

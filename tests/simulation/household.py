@@ -53,6 +53,7 @@ class Household:
         self.model = MODELS[0]
         """The model that had a pipeline last."""
         self.users: list[Any] = []
+        self.pace: Any = None
         self.leaving: list[Machine] = []
         self.paused: list[Machine] = []
         self.backup = b""

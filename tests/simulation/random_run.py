@@ -15,6 +15,7 @@ from testbed.simulation.world import Violation, World, simulate
 from tests.simulation.absence_mix import take_absences
 from tests.simulation.household import Household
 from tests.simulation.invariants import Invariants
+from tests.simulation.pace import Pace
 from tests.simulation.steps import WEIGHTS, Step, chat, repair, tick, wait
 from tests.simulation.users import User
 
@@ -33,6 +34,7 @@ MIXES = {
     "caching": ("next_turn",),
     "revoked_nodes": ("revoke_stage",),
     "revoked_guests": ("intrude",),
+    "speed": ("fault_in_answer", "fall_back_in_answer"),
     "absences": (ABSENCE,),
 }
 """Kinds of step that test one promise within a few steps. Among all kinds, its case would be rare."""
@@ -58,7 +60,7 @@ def run_seed(seed: int, steps: int, kinds: Collection[str] = ()) -> Outcome:
 
     async def in_household(world: World) -> None:
         home = Household(world, Random(seed), is_private=bool(kinds))
-        outcome.counts = home.counts
+        outcome.counts, home.pace = home.counts, Pace(home)
         invariants = Invariants(home)
         await home.start()
         home.users += [
@@ -67,6 +69,8 @@ def run_seed(seed: int, steps: int, kinds: Collection[str] = ()) -> Outcome:
             User(home, "wary", home.machines[: max(2, len(home.machines) - 1)], drafter="none"),
         ]
         async with in_background(invariants.watch()):
+            if not kinds:
+                await home.pace.check(home.users[0])
             for number in range(steps):
                 if number % STEPS_PER_MIX == 0:
                     mix = _choose_mix(home.random, kinds)
@@ -75,6 +79,8 @@ def run_seed(seed: int, steps: int, kinds: Collection[str] = ()) -> Outcome:
                 await invariants.check_books()
                 await asyncio.sleep(home.random.choice(PAUSES))
             await _recover(home, invariants)
+            if not kinds:
+                await _check_final_pace(home)
         home.counts["moves"] = sum(machine.moves for machine in home.machines)
         home.counts["unloads"] = sum(event["event"] == "unloaded" for machine in home.machines for event in machine.events)
 
@@ -104,6 +110,15 @@ async def _take_step(home: Household, mix: dict[Step, float], number: int) -> st
         if (affected := await step(home, random.choice(home.users), random.choice(home.machines))) is not None:
             log.info("step %d: %s %s", number + 1, step.__name__, affected)
             return step.__name__
+
+
+async def _check_final_pace(home: Household) -> None:
+    """Time the owner's request at the machines' first speeds."""
+    if any(machine.slowdown != 1.0 for machine in home.machines):
+        for machine in home.machines:
+            machine.slowdown = 1.0
+        home.changes += 1
+    await home.pace.check(home.users[0])
 
 
 async def _recover(home: Household, invariants: Invariants) -> None:

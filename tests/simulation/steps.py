@@ -11,7 +11,7 @@ from dsd_core.errors import DsdError
 from dsd_core.network.access.control import saved_revocations
 from dsd_core.network.joining.last_swarm import LastSwarm
 from dsd_node import control
-from testbed.simulation.machine import Machine
+from testbed.simulation.machine import Computer, Machine
 from tests.simulation.household import INTRUDER, MEMORIES, MODELS, Household
 from tests.simulation.invariants import CLEANUP_SECONDS, DAY, REVOCATION_SECONDS
 from tests.simulation.users import User
@@ -23,6 +23,7 @@ LONG_SECONDS = 3600.0
 """How long a step waits for requests. An invariant notices one that stands still much sooner."""
 QUIET_SECONDS = 900.0
 """Longer than any request waits for an absent machine."""
+CPU_ROW_SHARE = 0.9
 
 
 def step(weight: float) -> Callable[[Step], Step]:
@@ -53,6 +54,19 @@ async def chat(home, user, machine):
 async def stand_by(home, user, machine):
     """Ask for an answer with a standby lane, whether or not there is a second pipeline."""
     return _ask(user, 0.1, 40, continues=True, standby=1)
+
+
+@step(2)
+async def lanes(home, user, machine):
+    """Ask for an answer on two lanes, whether or not there are replicas."""
+    return _ask(user, 0.1, 40, continues=True, lanes=2)
+
+
+@step(2)
+async def time_answer(home, user, machine):
+    if home.pace.can_measure:
+        await home.pace.check(home.users[0])
+        return home.users[0]
 
 
 @step(3)
@@ -299,6 +313,58 @@ async def break_link(home, user, machine):
         network.break_links([*network.broken_links, (machine, other)])
         home.note_fault()
         return f"{machine} and {other}"
+
+
+@step(0.3)
+async def fault_in_answer(home, user, machine):
+    """Interrupt an answer by a fault of one of its stages, and repair that."""
+
+    async def fail_and_repair(stage: Machine, answer: asyncio.Task) -> None:
+        await home.random.choice((kill, freeze, partition, hang))(home, user, stage)
+        await asyncio.wait([answer], timeout=home.random.uniform(1.0, 15.0))
+        await repair(home, user, stage)
+
+    return await _interrupt_between_timed_answers(home, fail_and_repair)
+
+
+@step(0.3)
+async def fall_back_in_answer(home, user, machine):
+    """Restart a stage of an answer with dear rows, as on its CPU. After the answer, it restarts as it was."""
+
+    async def restart(stage: Machine, computer: Computer) -> None:
+        await kill(home, user, stage)
+        stage.computer = computer
+        await repair(home, user, stage)
+
+    async def fall_back(stage: Machine, answer: asyncio.Task) -> None:
+        usual = stage.computer
+        await restart(stage, replace(usual, row_share=CPU_ROW_SHARE, gpu=""))
+        await asyncio.wait([answer])
+        await restart(stage, usual)
+
+    return await _interrupt_between_timed_answers(home, fall_back)
+
+
+async def _interrupt_between_timed_answers(
+    home: Household, interrupt: Callable[[Machine, asyncio.Task], Awaitable[None]]
+) -> Machine | str | None:
+    """Time the owner's request, `interrupt` a stage of a later answer, and time the request again."""
+    owner, stage = home.users[0], ""
+    if any(each.tasks for each in home.users) or home.healthy != home.machines:
+        return None
+    await _time_answer_when_calm(home, owner)
+    answer = owner.tasks.start(owner.ask(0.05, 100))
+    await home.world.until(lambda: answer.done() or any(request.received for request in owner.requests), LONG_SECONDS)
+    if stages := [each for request in owner.requests for each in request.route]:
+        await interrupt(stage := home.random.choice(stages), answer)
+    await asyncio.wait([answer])
+    await _time_answer_when_calm(home, owner)
+    return stage
+
+
+async def _time_answer_when_calm(home: Household, owner: User) -> None:
+    await home.world.until(lambda: home.pace.can_measure or home.healthy != home.machines, LONG_SECONDS)
+    await time_answer(home, owner, home.founder)
 
 
 @step(0.3)

@@ -11,6 +11,7 @@ from random import Random
 import pytest
 
 from dsd_client import Client
+from dsd_core.decoding.costs import PipelineCosts
 from dsd_core.errors import Refused
 from dsd_core.network.access.control import AccessControl
 from dsd_core.pipelines.absence import patience_seconds
@@ -78,6 +79,11 @@ def test_an_earlier_fault_does_not_excuse_a_switch_that_does_not_drain(monkeypat
     monkeypatch.setattr("dsd_node.node.SWITCH_DRAIN_SECONDS", 0.0)
     with pytest.raises(Violation, match="broke off"):
         simulate(scenario, TWO_STAGES)
+
+
+def test_a_client_that_keeps_the_costs_of_a_fault_is_noticed(monkeypatch):
+    monkeypatch.setattr(PipelineCosts, "differs_from", lambda costs, other: False)
+    assert "times as long as before" in first_violation("speed")
 
 
 def test_a_stage_that_never_preempts_is_noticed(monkeypatch):

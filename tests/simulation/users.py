@@ -6,7 +6,7 @@ import time
 from collections.abc import AsyncIterator, Iterator
 from contextlib import aclosing, contextmanager
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
 from dsd_client.client import Client
 from dsd_core.errors import DsdError, PromptTooLong
@@ -26,6 +26,15 @@ BRIDGED_OUTAGE_SECONDS = 30.0
 """An answer that has begun must outlast any outage of this length, awaited or not: half of the client's timeout."""
 NEWS_SECONDS = 20.0
 """How long after a change a new request may fail, because its client or the nodes have not heard of it."""
+TIMED_TEXT, TIMED_TOKENS = [*LETTERS, *LETTERS], 48
+"""The request by which speeds are compared. After this text, n-gram lookup is often right."""
+
+
+class Timed(NamedTuple):
+    stages: tuple
+    """The name, the model, the layers and the present speed of each machine that has served an answer."""
+    seconds: float
+    """The time from its first token to its last."""
 
 
 @dataclass(eq=False)
@@ -99,7 +108,7 @@ class User:
                 request.task.cancel()
 
     async def ask(
-        self, share: float, new_tokens: int, *, continues: bool = False, reads: int | None = None, standby: int = 0
+        self, share: float, new_tokens: int, *, continues: bool = False, reads: int | None = None, **options: Any
     ) -> None:
         """Send a prompt of `share` of the context, or add that much to the last text. Leave after `reads` tokens."""
         home = self._home
@@ -108,7 +117,7 @@ class User:
             new_tokens = min(new_tokens, context // 2)
             prompt = (self._history if continues else [self.mark]) + self._text(int(share * context))
             prompt = prompt[: context - new_tokens]
-            chunks = client.stream(prompt, max_new_tokens=new_tokens, on_queue=self._on_queue, standby=standby)
+            chunks = client.stream(prompt, max_new_tokens=new_tokens, on_queue=self._on_queue, **options)
             cost = TurnCost(home.world.rows_of(request.model), prompt + request.model.answer(prompt, new_tokens))
             calm, history = self._calm_state(), self._history
             text = await self._read(request, prompt, new_tokens, chunks, reads)
@@ -120,6 +129,21 @@ class User:
             self._history = text if 2 * len(text) < context else [self.mark]
             is_cached = calm and calm == self._calm_state() and reads is None
             self._cached_in = (home.requests + 1, *calm[1:]) if is_cached else None
+
+    async def time_answer(self) -> Timed | None:
+        """Time the standard request. Return None if it does not fit, has failed with an excuse, or has changed its stages."""
+        with self._request() as request:
+            client, context = await self._connect(request)
+            prompt = [self.mark, *TIMED_TEXT]
+            if len(prompt) + TIMED_TOKENS > context:
+                return None
+            async with client.question(prompt, max_new_tokens=TIMED_TOKENS) as (chunks, answers):
+                await self._read(request, prompt, TIMED_TOKENS, chunks)
+                stats = answers.result.stats
+            if self._route and not stats.reroutes:
+                stages = tuple((each.name, load.model.name, load.layers, each.slowdown) for each, load in self._route.items())
+                return Timed(stages, stats.seconds - stats.seconds_to_first_token)
+        return None
 
     async def converse(self, share: float) -> None:
         """Keep a session open that takes `share` of the context, and is idle between its turns."""

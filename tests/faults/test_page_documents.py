@@ -111,7 +111,8 @@ async def test_unread_pages_are_reported_on_attaching_and_stay_beside_the_messag
     await until_text(page, "#notice", f"lease.pdf: {SCAN_WARNING}")
     assert await page.texts("#attachments .hint") == ["PDF, 3 pages, partly unread"]
     await assert_fits(page, "documents-unread")
-    await exchange(page, "Sum it up.", "A lease.")
+    await start(page, "Sum it up.")
+    await stream(page, "A lease.")
     await page.reload()
     await until_text(page, ".turn .unread", f"lease.pdf: {SCAN_WARNING}")
     await assert_fits(page, "documents-unread-sent")
@@ -125,7 +126,8 @@ async def test_a_file_or_paste_that_alone_exceeds_the_context_is_named_and_costs
     if name == "book.txt":
         await attach(page, written(tmp_path / name, text.encode()))
         await until_text(page, "#attachments .hint", "Text")
-    await exchange(page, "Sum it up." if name == "book.txt" else text, TOO_LONG)
+    await start(page, "Sum it up." if name == "book.txt" else text)
+    await stream(page, TOO_LONG)
     for _ in range(2):
         await page.until(f"document.querySelector('.error')?.textContent.includes('{name} has {tokens:,} tokens')")
         assert await page.texts(".truncate") == []

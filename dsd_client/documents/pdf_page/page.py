@@ -24,12 +24,16 @@ MAX_STAMP_CHARACTERS = 50
 """A scan with up to this much visible text, such as a scanner app's name or a page number, has no content."""
 MAX_SCAN_CHARACTERS = 200
 """With more visible text, a full-page picture is a background or an illustration."""
+MIN_COVERED_WORDS = 5
+"""Fewer words under a picture are a page number or a heading that it covers, and not its text."""
 MIN_DRAWING_SEGMENTS = 200
 """The segments of a chart's curves, or of a few words that are drawn as outlines."""
 TICK_BOX_EMS = 0.6, 1.6
 """The sides of a tick box, in sizes of its label's font. Bullets are smaller."""
 MAX_TICK_BOX_ASPECT = 1.2
 MAX_LABEL_DISTANCE_EMS = 3.0
+MIN_ICONS = 2
+"""A single small picture beside text is taken for a logo."""
 UNKNOWN_RUN = re.compile(f"{UNKNOWN}(?: ?{UNKNOWN})+")
 
 
@@ -85,22 +89,35 @@ def _unread_graphics(lines: list[Line], graphics: Graphics, annotations: Annotat
     segments = sum(count for box, count in graphics.shapes if not _is_bullet_or_box(box, lines))
     has_drawing = segments >= MIN_DRAWING_SEGMENTS or len(graphics.paths) >= MAX_PATHS or annotations.has_drawings
     is_only_drawn = not lines and bool(unread or graphics.shapes)
-    boxes = (path for path in graphics.paths if _is_tick_box(path, lines))
-    has_ticks = any(not any(box.overlaps(entry.box) for entry in annotations.entries) for box in boxes)
+    has_ticks = _has_printed_ticks(lines, graphics.paths, unread, annotations)
     return [Omission.PICTURE] * (has_picture or has_drawing or is_only_drawn) + [Omission.TICKS] * has_ticks
+
+
+def _has_printed_ticks(lines: list[Line], paths: list[Box], pictures: list[Box], annotations: Annotations) -> bool:
+    """Return whether a page has tick boxes beside labels, or icons in a table's cells, that are no form fields."""
+
+    def is_printed(box: Box) -> bool:
+        return not any(box.overlaps(entry.box) for entry in annotations.entries)
+
+    boxes = [path for path in paths if _is_tick_box(path, lines) and is_printed(path)]
+    icons = [box for box in paths + pictures if _is_icon(box, lines) and is_printed(box)]
+    return bool(boxes) or len(icons) >= MIN_ICONS
 
 
 def _has_ocr(picture: Box, is_on_top: bool, lines: list[Line]) -> bool:
     """Return whether a picture has a text layer. OCR programs make that invisible, or draw the picture over it."""
     spans = (span for line in lines if picture.bottom < line.baseline < picture.top for span in line.spans)
-    hidden = (span for span in spans if is_on_top or span.style is Style.INVISIBLE)
-    return any(picture.left <= span.left and span.right <= picture.right for span in hidden)
+    within = [span for span in spans if picture.left <= span.left and span.right <= picture.right]
+    return any(span.style is Style.INVISIBLE for span in within) or (is_on_top and len(within) >= MIN_COVERED_WORDS)
+
+
+def _level(box: Box, lines: list[Line]) -> list[Line]:
+    return [line for line in lines if box.bottom - line.size / 2 <= line.baseline <= box.top]
 
 
 def _labels(box: Box, lines: list[Line]) -> list[Line]:
     """Return the lines that run through a box or close beside it."""
-    level = (line for line in lines if box.bottom - line.size / 2 <= line.baseline <= box.top)
-    return [line for line in level if line.distance_to(box.left, box.right) < MAX_LABEL_DISTANCE_EMS * line.size]
+    return [line for line in _level(box, lines) if line.distance_to(box.left, box.right) < MAX_LABEL_DISTANCE_EMS * line.size]
 
 
 def _is_in_line(picture: Box, lines: list[Line]) -> bool:
@@ -120,3 +137,10 @@ def _is_bullet_or_box(box: Box, lines: list[Line]) -> bool:
 def _is_tick_box(box: Box, lines: list[Line]) -> bool:
     smallest, largest = TICK_BOX_EMS
     return _is_square(box) and any(smallest * line.size <= box.width <= largest * line.size for line in _labels(box, lines))
+
+
+def _is_icon(box: Box, lines: list[Line]) -> bool:
+    """Return whether a box of a tick's size follows the text of its row. Bullets stand before theirs."""
+    smallest, largest = TICK_BOX_EMS
+    rows = _level(box, lines) if _is_square(box) else []
+    return any(row.left < box.left and smallest * row.size <= box.width <= largest * row.size for row in rows)

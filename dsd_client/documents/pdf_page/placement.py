@@ -14,6 +14,8 @@ MIN_PROSE_EMS = 8.0
 MAX_LEADING_EMS = 2.1
 """The distance of a paragraph's lines, up to double spacing."""
 MIN_COLUMN_LINES = 3
+MIN_FULL_LINE_EMS = 16.0
+"""Two lines of this width beside each other are columns of prose, even if the second column has only that line."""
 MAX_LABEL_RISE_EMS = 2.0
 """How far above its field a label may stand."""
 MAX_RULE_POINTS = 2.0
@@ -33,11 +35,21 @@ def join_rows(lines: list[Line]) -> list[Line]:
         hosts.append(_line_beside(line, earlier))
         insort(earlier, line, key=_baseline)
     pairs = list(zip(lines, hosts, strict=True))
-    if sum(id(line) in in_paragraph and id(host) in in_paragraph for line, host in pairs) >= MIN_COLUMN_LINES:
-        return lines  # What stands beside a column of prose belongs to the other column.
+    heights = [line.baseline for line, host in pairs if id(line) in in_paragraph and id(host) in in_paragraph]
+    columns = (min(heights), max(heights)) if len(heights) >= MIN_COLUMN_LINES else None
+
+    def is_other_column(line: Line, host: Line) -> bool:
+        if id(line) in in_paragraph:
+            return True
+        if id(host) in in_paragraph:
+            return columns is not None or (_is_full(line) and _is_full(host))
+        # Headings in columns stay apart. Further away, as below an invoice's two addresses, rows are joined again.
+        reach = MIN_COLUMN_LINES * MAX_LEADING_EMS * line.size
+        return columns is not None and columns[0] - reach <= line.baseline <= columns[1] + reach
+
     rows = dict[int, Line]()
     for line, host in pairs:
-        row = line if host is None or id(line) in in_paragraph else rows[id(host)]
+        row = line if host is None or is_other_column(line, host) else rows[id(host)]
         rows[id(line)] = row
         if row is not line:
             row.insert(line.spans)
@@ -49,7 +61,15 @@ def _is_paragraph(upper: Line, lower: Line) -> bool:
     is_next = SAME_ROW_EMS * upper.size < upper.baseline - lower.baseline <= MAX_LEADING_EMS * upper.size
     if not (is_wide and is_next and upper.distance_to(lower.left, lower.right) < 0):
         return False
-    return all(after.left - before.right < MAX_LEADING_EMS * upper.size for before, after in pairwise(upper.spans))
+    return _is_unbroken(upper)
+
+
+def _is_full(line: Line) -> bool:
+    return line.right - line.left >= MIN_FULL_LINE_EMS * line.size and _is_unbroken(line)
+
+
+def _is_unbroken(line: Line) -> bool:
+    return all(after.left - before.right < MAX_LEADING_EMS * line.size for before, after in pairwise(line.spans))
 
 
 def _line_beside(line: Line, earlier: list[Line]) -> Line | None:

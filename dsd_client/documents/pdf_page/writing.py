@@ -14,6 +14,8 @@ CELL_GAP_EMS = {Gap.NONE: 2.0, Gap.SPACE: 2.0, Gap.JUMP: 0.9}
 MIN_SPACE_SHARE = 0.1
 """If this share of a page's gaps has a space character, a gap without one is more than a gap between words."""
 NEARBY_LINES = 3
+JUSTIFIED_TOLERANCE_EMS = 0.1
+"""The most by which the gaps of a justified line differ, and the edges of two such lines."""
 CELL_SEPARATION = 2
 MIN_COLUMN_EMS = 0.3
 """The least width that one character of the output stands for."""
@@ -70,9 +72,13 @@ def _split_cells(lines: list[Line]) -> list[list[list[Span]]]:
     """Return each line's cells. In a tight table, a gap parts cells if it has no space and goes on in a nearby line."""
     gaps = Counter(span.gap for line in lines for span in line.spans[1:])
     has_spaces = gaps[Gap.SPACE] >= MIN_SPACE_SHARE * (gaps[Gap.SPACE] + gaps[Gap.JUMP])
-    jumps = [_jumps(line) if has_spaces else [] for line in lines]
+    justified = {id(line) for pair in pairwise(lines) if _are_justified(*pair) for line in pair}
+    jumps = [_jumps(line) if has_spaces and id(line) not in justified else [] for line in lines]
     rows = []
     for index, line in enumerate(lines):
+        if id(line) in justified:
+            rows.append([line.spans])
+            continue
         neighbours = jumps[max(0, index - NEARBY_LINES) : index] + jumps[index + 1 : index + 1 + NEARBY_LINES]
         cells, nearby = [[line.spans[0]]], [jump for each in neighbours for jump in each]
         for before, span in pairwise(line.spans):
@@ -85,6 +91,21 @@ def _split_cells(lines: list[Line]) -> list[list[list[Span]]]:
             cells[-1].append(span)
         rows.append(cells)
     return rows
+
+
+def _are_justified(upper: Line, lower: Line) -> bool:
+    """Return whether two lines are justified prose. PDFium reports LibreOffice's stretched spaces as gaps without a space."""
+    tolerance = JUSTIFIED_TOLERANCE_EMS * upper.size
+    if abs(upper.left - lower.left) > tolerance or abs(upper.right - lower.right) > tolerance:
+        return False
+    # In a table of equally wide numbers, the gaps are even too, but they lie below each other.
+    is_grid = all(abs(above.left - below.left) <= tolerance for above, below in zip(upper.spans, lower.spans, strict=False))
+    return not is_grid and _is_evenly_spaced(upper) and _is_evenly_spaced(lower)
+
+
+def _is_evenly_spaced(line: Line) -> bool:
+    gaps = [(span.left - before.right) / line.size for before, span in pairwise(line.spans) if span.gap is not Gap.NONE]
+    return len(gaps) > 1 and max(gaps) - min(gaps) <= JUSTIFIED_TOLERANCE_EMS and max(gaps) < CELL_GAP_EMS[Gap.SPACE]
 
 
 def _jumps(line: Line) -> list[tuple[float, float]]:

@@ -121,6 +121,28 @@ def test_columns_of_prose_stay_apart_and_are_not_indented():
     assert extract_pdf(pdf([content])).text.splitlines()[1:] == left + right
 
 
+def test_a_second_column_of_one_line_follows_the_first():
+    prose = ["The board met on Tuesday to discuss the well-", "known problem of silting, which has troubled"]
+    last = "fishermen since the breakwater was extended."
+    content = placed(50, 750, prose[0]) + placed(50, 736, prose[1]) + placed(320, 750, last)
+    assert lines(content) == [*prose, last]
+
+
+def test_values_join_their_labels_below_two_addresses():
+    address = [f"Line {number} of a long postal address" for number in range(4)]
+    addresses = b"".join(placed(x, 800 - 14 * y, line) for x in (72, 320) for y, line in enumerate(address))
+    labels = placed(72, 600, "Wages") + placed(72, 576, "Interest") + placed(72, 552, "Dividends")
+    values = placed(200, 600, "41200") + placed(200, 552, "310")
+    assert lines(addresses + labels + values) == [*address, *address, "Wages 41200", "Interest", "Dividends 310"]
+
+
+def test_justified_prose_is_not_taken_for_a_table():
+    prose = ["one two six ten", "xis net eno owt", "ten one two six", "eno xis owt net"]  # The same letters are equally wide.
+    stretched = (b"[(%b)] TJ T* " % line.encode().replace(b" ", b") -950 (") for line in prose)
+    content = placed(72, 780, "A heading with spaces in it") + b"BT /Font 12 Tf 14 TL 72 750 Td %bET " % b"".join(stretched)
+    assert extract_pdf(pdf([content])).text.splitlines()[2:] == prose
+
+
 def test_no_word_is_lost_or_repeated_wherever_it_stands():
     for seed in range(50):
         chance, words = random.Random(seed), [f"w{number}x" for number in range(40)]
@@ -174,6 +196,25 @@ def test_the_model_and_the_user_are_told_what_was_not_read(content, omissions):
     document = extract_pdf(pdf([content]))
     assert [each for each in Omission if each.note in document.text] == omissions
     assert document.warnings == tuple(f"Not read on page 1: {each.subject}." for each in omissions)
+
+
+@pytest.mark.parametrize(
+    ("content", "omissions"),
+    [
+        (LABELS + picture(11, 11, 300, 749) + picture(11, 11, 400, 725), [Omission.TICKS]),
+        (LABELS + b"300 755 m 304 750 l 311 760 l S 400 731 m 404 726 l 411 736 l S", [Omission.TICKS]),
+        (LABELS + picture(11, 11, 55, 749) + picture(11, 11, 55, 725), []),
+        (LABELS + picture(11, 11, 500, 749), []),
+    ],
+    ids=["pictures", "strokes", "bullets", "logo"],
+)
+def test_icons_in_a_table_s_cells_are_reported(content, omissions):
+    assert extract_pdf(pdf([content])).warnings == warnings_for({each: [1] for each in omissions})
+
+
+def test_a_page_number_under_a_scan_is_not_taken_for_its_text():
+    document = extract_pdf(pdf([LABELS, placed(290, 30, "Page 2 of 2") + SCAN]))
+    assert (document.text.endswith(Omission.SCAN.note), document.warnings) == (True, warnings_for({Omission.SCAN: [2]}))
 
 
 def test_embedded_files_and_xfa_forms_are_reported():

@@ -27,7 +27,7 @@ async def with_infill_model(router: ModelRouter, request: InferenceRequest) -> I
             return replace(request, model=name)
     for absent in (model for model in router.listing.kept if model.problem):
         tokenizer = router.second_tokenizers.get(absent.name)
-        if tokenizer is None or await asyncio.to_thread(detect_fim_tokens, tokenizer):
+        if tokenizer is None or await asyncio.to_thread(detect_fim_tokens, tokenizer) is not None:
             raise absence_of(absent)
     default = router.pool.default
     is_public = router.listing.order is None  # There, a stranger's model would get the user's code.

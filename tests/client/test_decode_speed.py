@@ -30,6 +30,7 @@ STATS = replace(STATS, decode_tokens_per_second=50.0)
 async def test_only_the_speed_of_decoding_leaves_out_the_prefill(commits, decoding):
     conversation = MagicMock()
     conversation.session.counts.since().frames = 1
+    conversation.session.counts.since().main_choice.return_value = None
     meter = _RequestMeter(conversation, started=0.0)
     meter._now = iter(commits).__next__
     for tokens in commits.values():

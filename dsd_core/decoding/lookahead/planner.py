@@ -9,7 +9,7 @@ from dsd_core.decoding.lookahead.drafter_note import DrafterUse
 from dsd_core.decoding.lookahead.drafter_prefill import MAX_CATCH_UP, DrafterPrefill
 from dsd_core.decoding.lookahead.estimates import Estimates
 from dsd_core.decoding.lookahead.in_flight import InFlight
-from dsd_core.decoding.lookahead.plan import Plan, Plans, best_blocking, best_turn, make_plans
+from dsd_core.decoding.lookahead.plan import Measurements, Plan, Plans, best_blocking, best_turn, make_plans
 from dsd_core.decoding.lookahead.policy import View
 from dsd_core.decoding.lookahead.replanning import Replanning
 from dsd_core.decoding.tree import TreeToken
@@ -44,6 +44,8 @@ class Planner:
         self._starts_cold = not estimates.target.passes
         self.chain_rows, self._mean_rows = 1, 1.0
         """The steady size of a hybrid's rounds with the draft model, and the running mean of the best size."""
+        self.plans: Plans
+        self.measured: Measurements
         self._replan(has_drafter=True)
         self.plan = Plan(threshold=1.0, first_threshold=0.0, frame_rows=1)  # Until costs are known, send the tip alone.
         self.plans = self.plans._replace(pipelined=self.plan)
@@ -76,7 +78,7 @@ class Planner:
         self._has_drafter = has_drafter
         measured = self.estimates.measurements(has_drafter=has_drafter)
         drafts_on_gpu = self.estimates.costs.drafts_on_gpu
-        self.plans: Plans = make_plans(measured, self.estimates.in_groups(measured), drafts_on_gpu=drafts_on_gpu)
+        self.plans = make_plans(measured, self.estimates.in_groups(measured), drafts_on_gpu=drafts_on_gpu)
         self.measured, self.grouped, self.plan, self.blocking, self.rounds = self.plans
         self._keep_steady()
         self.optimistic, self._hopeful = self.blocking, self.measured

@@ -222,7 +222,8 @@ def test_a_flag_alias_does_not_rename_the_setting(file: Path, monkeypatch: pytes
 
 def config_of(command: str, *arguments: str):
     with node_cli.commands[command].make_context(command, list(arguments)) as context:
-        return node_config({key: context.params[key] for key in context.params.keys() - {"verbose", "quiet", "log_format"}})
+        not_of_a_node = {"verbose", "quiet", "log_format", "machines"}
+        return node_config({key: context.params[key] for key in context.params.keys() - not_of_a_node})
 
 
 def test_config_show_gives_a_number_of_sessions_and_only_the_default_yields_to_layers(file: Path) -> None:

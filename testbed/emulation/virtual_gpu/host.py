@@ -8,6 +8,7 @@ import os
 import sys
 from pathlib import Path
 from types import ModuleType
+from typing import Any
 
 from dsd_core.model import host_memory
 from dsd_core.network import cpu_tag
@@ -15,6 +16,8 @@ from testbed.emulation.virtual_gpu.card import Card
 
 BANDWIDTHS = "VIRTUAL_BANDWIDTHS"
 """The variable with the bytes per second of the CPU and of the GPUs."""
+LAN_ROUND_TRIP_SECONDS = 0.001
+"""The longest round trip that a node with such speeds measures."""
 DOWNLOADS = "VIRTUAL_DOWNLOADS"
 """The variable with the file in which a node notes its downloads, if it skips them (`hollow_downloads.py`)."""
 
@@ -37,8 +40,10 @@ def replacements(folder: Path) -> list[tuple[ModuleType, str, object]]:
 
 def _adapt_node() -> None:
     # These would slow the start of every worker.
+    from dsd_core.activations import choice
     from dsd_core.model.interface import Runtime
     from dsd_core.pipelines.partition.own_speed import OwnSpeed
+    from dsd_core.pipelines.routes.round_trips import RoundTrips
     from dsd_node.placement import blank_timing
     from testbed.emulation.virtual_gpu.hollow_downloads import skip_zeros
 
@@ -48,7 +53,13 @@ def _adapt_node() -> None:
         read = sum(layer.weights + layer.experts * parts.active_share for layer in parts.layers[layers.start : layers.stop])
         return read / (cpu if runtime.device == "cpu" else gpu)
 
+    def add_round_trip(trips: RoundTrips, peer: Any, seconds: float) -> None:
+        add(trips, peer, min(seconds, LAN_ROUND_TRIP_SECONDS))
+
+    add = RoundTrips.add
     if BANDWIDTHS in os.environ:
+        # On a busy host, nodes would take the loopback for a link between homes.
+        RoundTrips.add, choice.MIN_LAN_BANDWIDTH = add_round_trip, 0  # type: ignore[method-assign, assignment]
         blank_timing._fastest_pass = stated_seconds
         OwnSpeed._fit = lambda self, span, seconds: None  # type: ignore[method-assign]  # Real passes time this host.
     if DOWNLOADS in os.environ:

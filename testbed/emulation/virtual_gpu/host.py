@@ -53,7 +53,7 @@ def _adapt_node() -> None:
         read = sum(layer.weights + layer.experts * parts.active_share for layer in parts.layers[layers.start : layers.stop])
         return read / (cpu if runtime.device == "cpu" else gpu)
 
-    def add_round_trip(trips: RoundTrips, peer: Any, seconds: float) -> None:
+    def add_round_trip(trips: RoundTrips[Any], peer: Any, seconds: float) -> None:
         add(trips, peer, min(seconds, LAN_ROUND_TRIP_SECONDS))
 
     add = RoundTrips.add

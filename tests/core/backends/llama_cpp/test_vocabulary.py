@@ -219,10 +219,11 @@ def test_a_stuck_long_text_does_not_block_a_short_one_and_is_interrupted_by_clos
     ours, theirs = qwen
     long = "the fox " * MAX_SHARED_BYTES
     ours.encode(long)
-    os.kill(ours._process._spare.pid, signal.SIGSTOP)
+    stopped = ours._process._spare
+    os.kill(stopped.pid, signal.SIGSTOP)
     with ThreadPoolExecutor(1) as thread:
         stuck = thread.submit(ours.encode, long)
-        while ours._process._spare is not None:
+        while not stopped._lock.locked():  # Before its request has begun, `close` would only make it start another worker.
             time.sleep(0.001)
         assert ours.encode("the fox") == theirs.encode("the fox")
         assert not stuck.done()

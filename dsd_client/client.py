@@ -202,7 +202,7 @@ class Client:
         opened(self)
         cleanup.callback(closed, self)
         models = await cleanup.enter_async_context(AsyncExitStack())  # Requests use them until the connections have closed.
-        thread = cleanup.enter_context(closing(ComputeThread("drafter")))
+        thread = models.enter_context(closing(ComputeThread("drafter")))  # Its job may wait for a worker until that is closed.
         swarm = self._swarm = self._choice.connect()
         cleanup.push_async_callback(swarm.close)
         prefixes = PrefixIndex.load(self._choice.data_dir) if self._keeps else None

@@ -64,13 +64,13 @@ def source(twin):
 def requests(source, monkeypatch):
     """The requests that the worker gets, with those of a batch one by one."""
     sent, process = [], source._span.process
-    send = process.send
+    send = process._send
 
-    def record(message):
+    def record(message, patience):
         sent.extend(Message(message.kind, fields) for fields in message.fields.get("requests", [message.fields]))
-        send(message)
+        send(message, patience)
 
-    monkeypatch.setattr(process, "send", record)
+    monkeypatch.setattr(process, "_send", record)
     return sent
 
 
@@ -125,8 +125,8 @@ async def test_a_group_is_drafted_for_in_one_message_and_gets_the_same_drafts_as
     for each in (*alone, *group):
         await each.propose(REQUESTS[0], steps=1, candidates=1)
     expected = [await each.propose(asked, steps=3, candidates=2) for each, asked in zip(alone, REQUESTS[1:3], strict=True)]
-    sent, send = [], source._span.process.send
-    monkeypatch.setattr(source._span.process, "send", lambda message: (sent.append(message), send(message)))
+    sent, send = [], source._span.process._send
+    monkeypatch.setattr(source._span.process, "_send", lambda *request: (sent.append(request), send(*request)))
     source._span._queue._pass_seconds = 60.0
     pairs = zip(group, [replace(asked, group_size=2) for asked in REQUESTS[1:3]], strict=True)
     drafted = await asyncio.gather(*(each.propose(asked, steps=3, candidates=2) for each, asked in pairs))

@@ -1,7 +1,6 @@
 """The client's side of a draft model that runs in a worker process. `server.py` describes the requests."""
 
 import asyncio
-import sys
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -82,21 +81,7 @@ class DraftWorker:
     def _send(self, process: "WorkerProcess", request: Message) -> asyncio.Future[Message]:
         if process is not self.process or self._is_closed:
             raise PeerLost("llama.cpp ended, and the drafter's KV cache with it", "open the session again")
-        if sys.platform == "win32":  # Its event loop cannot wait for an anonymous pipe.
-            return self._thread.submit(lambda: process.ask(request.kind, **request.fields))
-        loop, reply_fd = asyncio.get_running_loop(), process.reply_fd
-        reply: asyncio.Future[Message] = loop.create_future()
-
-        def receive() -> None:
-            loop.remove_reader(reply_fd)
-            try:
-                reply.set_result(process.receive())
-            except DsdError as error:
-                reply.set_exception(error)
-
-        process.send(request)
-        loop.add_reader(reply_fd, receive)
-        return reply
+        return self._thread.submit(lambda: process.ask(request.kind, **request.fields), mostly_waits=True)
 
     def _restart(self) -> None:
         if self.process.ended:  # Another session may have asked first.

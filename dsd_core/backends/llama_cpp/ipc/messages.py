@@ -11,7 +11,7 @@ import struct
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
-from typing import Any, BinaryIO
+from typing import Any, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
@@ -38,6 +38,18 @@ class Message:
     arrays: Sequence[NDArray[Any]] = ()
 
 
+class Reader(Protocol):
+    """A stream whose reads are short only at its end."""
+
+    def read(self, size: int, /) -> bytes: ...
+    def readinto(self, array: Any, /) -> int: ...
+
+
+class Writer(Protocol):
+    def write(self, content: Any, /) -> object: ...
+    def flush(self) -> None: ...
+
+
 class RollbackRefused(DsdError):
     """llama.cpp has no snapshot for one of a pass's operations. Neither the later ones nor the rows have been computed."""
 
@@ -46,16 +58,16 @@ RequestHandler = Callable[[Message], Message]
 """A request handler in the worker. A DsdError is re-raised in the parent; any other exception ends the worker."""
 
 
-def write(stream: BinaryIO, message: Message) -> None:
+def write(stream: Writer, message: Message) -> None:
     layout = _encode_layout(message.kind, tuple([(array.dtype, array.shape) for array in message.arrays]))
     fields = _encode_fields(message.fields).encode() if message.fields else b""
     stream.write(_LENGTHS.pack(len(layout), len(fields)) + layout + fields)
     for array in message.arrays:
-        stream.write(np.ascontiguousarray(array))  # type: ignore[call-overload]
+        stream.write(np.ascontiguousarray(array))
     stream.flush()
 
 
-def read(stream: BinaryIO) -> Message | None:
+def read(stream: Reader) -> Message | None:
     """Read one message, or return None if the stream ends before or within it."""
     try:
         layout_bytes, field_bytes = _LENGTHS.unpack(stream.read(_LENGTHS.size))
@@ -66,7 +78,7 @@ def read(stream: BinaryIO) -> Message | None:
     arrays = []
     for dtype, shape in layout:
         array = np.empty(shape, dtype)
-        if stream.readinto(array) < array.nbytes:  # type: ignore[attr-defined]
+        if stream.readinto(array) < array.nbytes:
             return None
         arrays.append(array)
     return Message(kind, fields, arrays)

@@ -8,7 +8,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, suppress
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import Any, ClassVar
 
@@ -16,12 +16,14 @@ from numpy.typing import NDArray
 
 from dsd_core.backends.llama_cpp.ipc import piped_process
 from dsd_core.backends.llama_cpp.ipc.messages import PARTIAL, Message, RequestHandler, copy_of, error_of, read, write
+from dsd_core.backends.llama_cpp.ipc.pipes import ReplyPipe, RequestPipe
 from dsd_core.backends.llama_cpp.ipc.watchdog import Watchdog
 from dsd_core.backends.llama_cpp.ipc.worker_warnings import WARNING_MARK, log_warning
 from dsd_core.backends.llama_cpp.native import library
 from dsd_core.backends.llama_cpp.planning.devices import CPU, Device, devices_in
 from dsd_core.errors import Code, DsdError, PeerLost, TimedOut
 from dsd_core.gguf.quirks import NO_QUIRKS, Quirks
+from dsd_core.model.loop_job import in_thread
 
 WORKER_MODULE = "dsd_core.backends.llama_cpp.worker"
 WORKER_TIMEOUT_SECONDS = 600.0
@@ -77,7 +79,10 @@ class PassTimeout:
 
 
 class WorkerProcess:
-    """A thread-safe handle to a llama.cpp worker process. Requests run one at a time."""
+    """A thread-safe handle to a llama.cpp worker process. Requests run one at a time.
+
+    A job on the event loop (`loop_job.py`) may make requests too: it is suspended wherever a thread would block.
+    """
 
     own_handler: ClassVar[Callable[[Iterator[Message]], RequestHandler] | None] = None
     """Set in a worker that hosts a span itself (`drafter/server.py`). It makes a handler, given the sequels to come."""
@@ -90,6 +95,8 @@ class WorkerProcess:
         """The name of the loaded llama.cpp build, for display."""
         defaults = {SPIN_VARIABLE: SPIN, "GGML_NO_BACKTRACE": "1", **environment}
         self._process = piped_process.spawn(WORKER_MODULE, str(path), stderr=subprocess.PIPE, defaults=defaults)
+        self._requests = RequestPipe(self._process.stdin)  # type: ignore[arg-type]
+        self._replies = ReplyPipe(self._process.stdout)  # type: ignore[arg-type]
         self._watchdog = Watchdog(self._process.kill)
         self._lock = threading.Lock()
         self._is_followed = False
@@ -129,7 +136,8 @@ class WorkerProcess:
         reply, the caller must `follow` the request to its end, and all other requests wait.
         """
         request, patience = Message(kind, fields, arrays), WORKER_TIMEOUT_SECONDS if patience is None else patience
-        self._lock.acquire()
+        if not self._lock.acquire(blocking=False):
+            in_thread(self._lock.acquire)
         self._patience = patience
         return self._continue(request, patience, sequel)
 
@@ -144,28 +152,12 @@ class WorkerProcess:
             self._is_followed = False
             self._lock.release()
 
-    def send(self, request: Message) -> None:
-        """Send a request without waiting. The only caller of this worker must `receive` the reply before it sends another."""
-        self._send(request, WORKER_TIMEOUT_SECONDS)
-
-    def receive(self) -> Message:
-        """Return the reply to the request that was sent. It raises like `ask`, and blocks until `reply_fd` is readable."""
-        return self._receive(WORKER_TIMEOUT_SECONDS)
-
-    @property
-    def reply_fd(self) -> int:
-        """The pipe on which replies arrive. Raises PeerLost once the worker has been closed."""
-        try:
-            return self._process.stdout.fileno()  # type: ignore[union-attr]
-        except ValueError:
-            raise self._lost(WORKER_TIMEOUT_SECONDS) from None
-
     def end(self, reason: str, code: Code | None = None) -> None:
         """Kill the worker from any thread, and wait until its memory is free. Its caller gets PeerLost with `reason`."""
         self._stderr_tail.append(reason)
         self._end_code = code
         self._process.kill()
-        self._process.wait()
+        in_thread(self._process.wait)
 
     def close(self) -> None:
         """Kill the worker, even during a request. Closing twice is harmless."""
@@ -199,18 +191,18 @@ class WorkerProcess:
         self._watchdog.start(patience)
         if request is not None:
             with suppress(OSError, ValueError):  # The pipe is broken or closed, which reading the reply reports.
-                write(self._process.stdin, request)  # type: ignore[arg-type]
+                write(self._requests, request)
 
     def _receive(self, patience: float) -> Message:
         reply = None
         try:
-            reply = read(self._process.stdout)  # type: ignore[arg-type]
+            reply = read(self._replies)
         except (OSError, ValueError):
             pass  # A pipe is broken, or was closed by another thread.
         finally:
             self._watchdog.stop()
         if reply is None:
-            raise self._lost(patience)
+            raise in_thread(partial(self._lost, patience))
         return _checked(reply)
 
     def _take_ready(self, ready: Message) -> None:

@@ -117,11 +117,8 @@ class Inbox:
         self._account(entry, +1)
         _wake(self._consumer)
 
-    async def first(self) -> InboundFrame:
-        """Wait for a frame, and return the oldest one whole. It stays queued."""
-        while not self._entries:
-            self._consumer = asyncio.Future()
-            await self._consumer
+    def first(self) -> InboundFrame:
+        """Return the oldest frame whole. It stays queued."""
         return self._entries[0].arrived
 
     def peek(self, max_rows: int) -> InboundFrame:

@@ -36,6 +36,7 @@ from dsd_node.stage.chunk_sizes import MIN_BUDGET_ROWS
 from dsd_node.stage.compression import decode_hidden
 from dsd_node.stage.downstream import Downstream
 from dsd_node.stage.frame_images import read_embeddings
+from dsd_node.stage.frame_stream import FrameStream
 from dsd_node.stage.inbox import InboundFrame, Inbox
 from dsd_node.stage.outbox import Outbox, Outgoing
 from dsd_node.stage.prefill_queue import PrefillBacklog
@@ -134,6 +135,8 @@ class ServedSession:
         self._replay = Replay(scheduler, kv_cache, KEEPALIVE_SECONDS, options)
         self._is_recurrent = isinstance(scheduler.span, ReplayingSpan)
         self._inbox = Inbox(scheduler.queued_bytes)
+        self._reading = asyncio.Lock()
+        self._is_computing = False
         self.pieces = Reassembly()
         """The frames that come over a striped link."""
         self._outbox: Outbox | None = None
@@ -153,7 +156,8 @@ class ServedSession:
 
     async def serve(self, requests: AsyncIterator[stage_pb2.StreamFramesRequest], first: stage_pb2.StreamFramesRequest) -> None:
         """Process the attached stream's frames until it ends. If the session ends first, raise the reason."""
-        jobs = [self._read(requests, first), self._compute(), self.until_closed()]
+        stream = FrameStream(requests, first, self.pieces, self._on_piece)
+        jobs = [self._work(stream), self._work(stream), stream.until_end_of_pieces(), self.until_closed()]
         if self._downstream is not None:
             jobs += [self._downstream.watch(), self._downstream.watch_writes(), self._downstream.watch_link()]
             jobs.append(self._follow(self._downstream))
@@ -281,17 +285,20 @@ class ServedSession:
 
     # -- in ------------------------------------------------------------------------------------------------------------
 
-    async def _read(self, requests: AsyncIterator[stage_pb2.StreamFramesRequest], first: stage_pb2.StreamFramesRequest) -> None:
-        request: stage_pb2.StreamFramesRequest | None = first
-        while request is not None and not request.continues_in_pieces:
-            await self._accept(request.frame)
-            request = await anext(requests, None)
-        if request is not None:
-            await first_of(self._read_pieces(), _expect_end(requests))
+    async def _work(self, stream: FrameStream) -> None:
+        """Read frames until one finds the session idle, and then compute. Two such tasks take turns, until the stream ends.
 
-    async def _read_pieces(self) -> None:
+        So a frame stays in the task that has received it, and the other task takes over the reading during its pass.
+        """
         while True:
-            await self._accept(await self.pieces.next_frame(self._on_piece))
+            async with self._reading:
+                while self._is_computing or not self._inbox:
+                    if (message := await stream.next_frame()) is None:
+                        return
+                    await self._accept(message)
+                self._is_computing = True
+            await self._compute_queued()
+            self._is_computing = False
 
     def _on_piece(self) -> None:
         """Count a part of a frame as progress. On a slow link the whole may take a minute."""
@@ -353,9 +360,9 @@ class ServedSession:
 
     # -- out -----------------------------------------------------------------------------------------------------------
 
-    async def _compute(self) -> None:
-        while True:
-            arrived, rows = await self._inbox.first(), 0
+    async def _compute_queued(self) -> None:
+        while self._inbox:
+            arrived, rows = self._inbox.first(), 0
             if arrived.is_waiting:
                 await self._send_keepalive(arrived, arrived.replay_to)
                 await self._restore_state(arrived, arrived.replay_to)
@@ -487,11 +494,6 @@ class ServedSession:
             message.drafts.CopyFrom(head_drafts_to_wire(drafts))
         await self._verdicts.put(message)
         await asyncio.sleep(0)  # The stream writes it before this task tidies up.
-
-
-async def _expect_end(requests: AsyncIterator[stage_pb2.StreamFramesRequest]) -> None:
-    if await anext(requests, None) is not None:
-        raise ProtocolError("a frame came on the session's stream after it had announced pieces")
 
 
 def session_ended() -> PeerLost:

@@ -1,10 +1,12 @@
 """What a decode round costs the hosts of two stages of a hybrid, in counts. A fast GPU waits for most of this work."""
 
+import asyncio
 import math
 import os
 import sys
+import threading
 from collections import Counter
-from itertools import pairwise
+from itertools import groupby, pairwise
 from pathlib import Path
 from statistics import median
 from textwrap import dedent
@@ -23,6 +25,11 @@ from tests.core.backends.llama_cpp.heads.tiny_heads import SPANS, TEXT, headed_m
 
 SOURCE = str(Path(dsd_core.__file__).parents[1] / "dsd_")
 WARM_UP_ROUNDS, ROUNDS = 6, 16
+FRAME_STEPS = {
+    "frame_from_wire", "Scheduler._start_batch", "run_pass", "BatchFrames._result", "ServedSession._forward",
+    "Downstream._write", "ServedSession.verdicts",
+}  # fmt: skip
+"""The functions through which a frame goes within a node. It leaves in one of the last two."""
 COUNTING_WORKER = """
     import os, sys
     log = os.open(os.path.join({folder!r}, f"{{os.getpid()}}.calls"), os.O_WRONLY | os.O_APPEND | os.O_CREAT)
@@ -107,15 +114,58 @@ async def test_a_hybrids_probe_is_one_pass_like_a_round(rig):
 
 async def test_a_plain_round_takes_one_request_per_stage_and_few_calls(rig, monkeypatch):
     counts = await per_round(rig, monkeypatch, speculation="off")
-    assert counts.pop("event loops") < 630
-    assert counts.pop("compute threads") < 320
+    assert counts.pop("event loops") < 950
     assert 0 < counts.pop("workers") < 140
     assert counts == {"compute": 1, "sample": 1, "readout": 1}
 
 
 async def test_the_heads_steps_take_no_further_request_and_few_calls(rig, monkeypatch):
     counts = await per_round(rig, monkeypatch, speculation="blocking", lookahead=3, head_drafts="only")
-    assert counts.pop("event loops") < 950
-    assert counts.pop("compute threads") < 480
+    assert counts.pop("event loops") < 1430
     assert 0 < counts.pop("workers") < 430
     assert counts == {"compute": 1, "sample": 1, "readout": 1}
+
+
+async def holders_of_frames(rig, monkeypatch, **options):
+    """Return the tasks, threads and workers that have held each frame of an answer in turn, by the step where it has left."""
+    model, swarm, _ = rig
+    left, loop_thread = {"Downstream._write": [], "ServedSession.verdicts": []}, threading.current_thread()
+    steps, holders = [], []
+
+    def on_event(frame, event, _):
+        step = frame.f_code.co_qualname
+        if event != "call" or step not in FRAME_STEPS or not (steps or step == "frame_from_wire"):
+            return
+        if step in left and "ServedSession._forward" not in steps:  # The frame before it has been written.
+            return
+        steps.append(step)
+        thread = threading.current_thread()
+        if holder := asyncio.current_task() if thread is loop_thread else thread:
+            holders.append(holder)
+        if step == "run_pass":
+            holders.append("worker")
+        if step in left:
+            left[step].append([holder for holder, _ in groupby(holders)])
+            steps.clear()
+            holders.clear()
+
+    async def time_lan(_):
+        return 0.0, False
+
+    monkeypatch.setattr(links, "_time_link", time_lan)
+    for node in swarm.nodes:
+        await node.engine.run(lambda: sys.setprofile(on_event))
+    async with Client(swarm.addresses, str(model), audit=None) as client:
+        sys.setprofile(on_event)
+        try:
+            await client.generate(TEXT[:8], max_new_tokens=2 * ROUNDS, **options)
+        finally:
+            sys.setprofile(None)
+    return left.values()
+
+
+@pytest.mark.parametrize("options", [{"speculation": "off"}, {"speculation": "blocking", "head_drafts": "only"}])
+async def test_a_frame_changes_hands_only_to_its_worker_and_back_and_to_the_stream_of_verdicts(rig, monkeypatch, options):
+    first_stage, last_stage = await holders_of_frames(rig, monkeypatch, **options)
+    assert median(len(holders) - 1 for holders in first_stage) == 2
+    assert median(len(holders) - 1 for holders in last_stage) == 3

@@ -48,9 +48,9 @@ async def test_a_full_inbox_blocks_the_sender_and_keeps_frame_order(nbytes, room
         await asyncio.sleep(0.01)
         assert not bringing.done()
         for number in range(room + 1):
-            assert (await inbox.first()).at == number
+            assert inbox.first().at == number
             assert inbox.consume(0) == 1
-        await bringing
+            await bringing
 
 
 @pytest.mark.parametrize("rows", [16, 512])

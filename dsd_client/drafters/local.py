@@ -203,7 +203,7 @@ class DraftModelSource:
         return LocalDrafter(name, lambda: self.make(rule, capacity, caller), self._thread, device)
 
     def close(self) -> None:
-        """Unload the model, once the compute thread has ended."""
+        """Unload the model. No session may be using it."""
         self._span.close()
 
     def make(self, rule: ChoiceRule, capacity: int, caller: str | None = None) -> Drafter:

@@ -75,7 +75,7 @@ class ComputeThread:
         self._jobs.put(job)
 
     def _start_on_loop(self, job: "_Job") -> None:
-        if self._runner is None:
+        if self._runner is None or self._runner.loop is not job.result.get_loop():
             self._runner = LoopRunner(self._to_thread)
         self._held = []
         self._runner.start(partial(self._do_and_release, job))

@@ -12,6 +12,7 @@ import sys
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
+from functools import partial
 from typing import NoReturn, TypeVar, TypeVarTuple
 
 from greenlet import getcurrent, greenlet
@@ -27,11 +28,12 @@ POLL_MILLISECONDS = 1000
 
 
 class LoopRunner(greenlet):
-    """Runs one job at a time on the thread of an event loop. It is reused, since each new greenlet maps memory for a stack."""
+    """Runs one job at a time on the running event loop. It is reused, since each new greenlet maps memory for a stack."""
 
     def __init__(self, to_thread: Callable[[Job], None]) -> None:
         """`to_thread` starts a function on a thread that is otherwise idle while a job runs."""
         super().__init__(_run_jobs)
+        self.loop = asyncio.get_running_loop()
         self.to_thread = to_thread
         self.may_suspend = True
 
@@ -54,14 +56,24 @@ def until_ready(descriptor: int, *, to_write: bool = False) -> None:
     runner = _current_runner()
     if runner is None:
         return _poll(descriptor, to_write=to_write)
-    loop = asyncio.get_running_loop()
-    add, remove = (loop.add_writer, loop.remove_writer) if to_write else (loop.add_reader, loop.remove_reader)
-    watched = os.dup(descriptor)  # The loop would never report a descriptor that is closed meanwhile.
     try:
-        add(watched, runner.resume)
+        watched = os.dup(descriptor)  # The loop would never report a descriptor that is closed meanwhile.
+    except OSError:  # The process has no descriptor left.
+        return in_thread(partial(_poll, descriptor, to_write=to_write))
+    loop = runner.loop
+    add, remove = (loop.add_writer, loop.remove_writer) if to_write else (loop.add_reader, loop.remove_reader)
+
+    def on_ready() -> None:
+        remove(watched)
+        # This callback runs within libuv's poll, whose events lie on a part of the C stack that the greenlet would replace.
+        loop.call_soon(runner.resume)
+
+    try:
+        add(watched, on_ready)
         _suspend()
     finally:
-        remove(watched)
+        if not runner.may_suspend:
+            remove(watched)
         os.close(watched)
 
 
@@ -70,7 +82,7 @@ def in_thread(work: Callable[[], Result]) -> Result:
     runner = _current_runner()
     if runner is None:
         return work()
-    loop, outcome = asyncio.get_running_loop(), Future[Result]()
+    outcome = Future[Result]()
 
     def run() -> None:
         try:
@@ -78,7 +90,7 @@ def in_thread(work: Callable[[], Result]) -> Result:
         except BaseException as error:  # every error is forwarded to the job
             outcome.set_exception(error)
         with suppress(RuntimeError):  # The loop is closed: nobody waits any more.
-            loop.call_soon_threadsafe(runner.resume)
+            runner.loop.call_soon_threadsafe(runner.resume)
 
     runner.to_thread(run)
     _suspend()

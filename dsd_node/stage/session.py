@@ -291,12 +291,13 @@ class ServedSession:
         So a frame stays in the task that has received it, and the other task takes over the reading during its pass.
         """
         while True:
-            async with self._reading:
-                while self._is_computing or not self._inbox:
-                    if (message := await stream.next_frame()) is None:
-                        return
-                    await self._accept(message)
-                self._is_computing = True
+            await self._reading.acquire()  # After an error it stays locked, so that no further frame is read.
+            while self._is_computing or not self._inbox:
+                if (message := await stream.next_frame()) is None:
+                    return
+                await self._accept(message)
+            self._is_computing = True
+            self._reading.release()
             await self._compute_queued()
             self._is_computing = False
 

@@ -1,11 +1,16 @@
 """Jobs of the compute thread that run on the event loop, and are suspended while they wait."""
 
 import asyncio
+import errno
 import gc
 import os
+import subprocess
+import sys
 import threading
 import weakref
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from textwrap import dedent
 
 import pytest
 
@@ -122,3 +127,50 @@ async def test_a_finished_job_is_garbage_collected(thread):
     del work
     gc.collect()
     assert reference() is None
+
+
+async def test_a_job_still_waits_if_the_process_has_no_descriptor_left(thread, pipe, monkeypatch):
+    def refuse(_):
+        raise OSError(errno.EMFILE, "Too many open files")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "dup", refuse)
+        result = thread.submit(pipe.read, mostly_waits=True)
+    os.write(pipe.sink, b"reply")
+    assert await result == b"reply"
+
+
+def test_jobs_may_come_from_one_event_loop_after_another(thread):
+    async def place():
+        return await thread.submit(where, mostly_waits=True)
+
+    with ThreadPoolExecutor(1, "other") as other:
+        assert [asyncio.run(place()), other.submit(asyncio.run, place()).result()] == [where(), "other_0"]
+
+
+def test_a_job_with_a_deep_c_stack_does_not_crash_uvloop():
+    program = """
+        import asyncio, os, uvloop
+        from dsd_core.model.compute_thread import ComputeThread
+        from dsd_core.model.loop_job import until_ready
+
+        def nested(depth, then):
+            return next(map(nested, [depth - 1], [then])) if depth else then()
+
+        async def main():
+            (source, sink), thread = os.pipe(), ComputeThread("jobs")
+
+            def wait():
+                asyncio.get_running_loop().call_later(0.001, os.write, sink, b"x")
+                until_ready(source)
+                return os.read(source, 1)
+
+            def job():
+                return b"".join(nested(depth, wait) for depth in (0, 40, 0, 100, 0))
+
+            for _ in range(10):
+                assert await thread.submit(job, mostly_waits=True) == b"xxxxx"
+
+        uvloop.run(main())
+    """
+    assert subprocess.run([sys.executable, "-c", dedent(program)], timeout=10 * PATIENCE).returncode == 0

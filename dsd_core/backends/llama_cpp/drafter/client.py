@@ -73,8 +73,6 @@ class DraftWorker:
     async def revive(self) -> RequestQueue:
         """Return the queue of the worker's process, after replacing a dead one. Raises what loading raises."""
         if self.process.ended and not self._is_closed:
-            with suppress(DsdError):  # Its pipe may be closed only once no reply is awaited.
-                await self._queue.ask("drafter close", {"session": None})
             await self._thread.submit(self._restart)
         return self._queue
 

@@ -13,7 +13,7 @@ Fields = dict[str, Any]
 
 PROPOSE = "drafter propose"
 MAX_BATCH_SESSIONS, MAX_BATCH_TOKENS = 16, 1024
-"""The sessions and the committed tokens of one message. It then fits the pipe's buffer, so that sending never blocks."""
+"""The sessions and the committed tokens of one message. They bound the wait of the requests behind it."""
 ALONE = 0
 """The group size of a request that shares no message, as when it prefills."""
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from dsd_core.backends.llama_cpp.heads.source import head_kind
 from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess
-from dsd_core.backends.llama_cpp.native.library import needs_1_0
+from dsd_core.backends.llama_cpp.native.library import too_old_for
 from dsd_core.backends.llama_cpp.planning.devices import CPU, Device
 from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.backends.llama_cpp.source import GgufModel, find
@@ -17,6 +17,7 @@ from dsd_core.backends.siblings import choose_among_known, drafter_for, short_ti
 from dsd_core.backends.torch_support import has_torch
 from dsd_core.errors import DsdError
 from dsd_core.gguf.choice import matching, models_among, part_names_of, quantisation
+from dsd_core.gguf.llama_version import ANY_VERSION, LlamaVersion
 from dsd_core.hub.cache import download_directory
 from dsd_core.hub.file_stamp import file_stamp
 from dsd_core.hub.local_models import lm_studio_models, ollama_models
@@ -115,10 +116,13 @@ def _gguf_model(name: str, source: str, path: Path) -> LocalModel | None:
 
 @lru_cache(maxsize=256)
 def _missing_library(name: str, stamp: str) -> str:
-    if (model := _find(name, stamp)) is None or not model.cutter.needs_1_0:
+    if (model := _find(name, stamp)) is None:
+        return ""
+    feature, needed = model.cutter.newest_feature
+    if needed == ANY_VERSION:
         return ""
     with closing(WorkerProcess.start()) as worker:
-        return "" if worker.quirks.has_1_0_architectures else str(needs_1_0(model.cutter.needs_1_0))
+        return str(too_old_for(feature, needed)) if LlamaVersion.of(worker.build) < needed else ""
 
 
 @lru_cache(maxsize=256)

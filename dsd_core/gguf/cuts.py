@@ -19,6 +19,8 @@ from dsd_core.errors import InvalidSpan
 from dsd_core.gguf.families import Family, family_of
 from dsd_core.gguf.format import TENSOR_TYPES, TYPES_SINCE_1_0, TensorShape, Value, damaged, encode
 from dsd_core.gguf.hyperparameters import Hyperparameters
+from dsd_core.gguf.llama_version import V1_0, LlamaVersion
+from dsd_core.gguf.looped_layers import repeated_layers, with_repeats
 from dsd_core.gguf.quirks import NO_QUIRKS, Quirks
 from dsd_core.gguf.recurrent import (
     COMPRESS_RATIOS,
@@ -95,6 +97,7 @@ class Cutter:
         self._attends = attention_layers(model, tensors)
         self._indexers = _indexer_layers(model)
         self._sources: list[int] = earliest_sources(model).tolist()
+        self.repeated = repeated_layers(model)
         self.quirks = quirks
         self.serves_head = False
         self.draft_layers = 0
@@ -115,11 +118,10 @@ class Cutter:
         return "output.weight" not in self.tensors
 
     @property
-    def needs_1_0(self) -> str:
-        """The model's architecture or tensor type that llama.cpp has only since 1.0, or ""."""
-        if self.family.needs_1_0:
-            return self.model.architecture
-        return next((TENSOR_TYPES[each.type].name for each in self.tensors.values() if each.type in TYPES_SINCE_1_0), "")
+    def newest_feature(self) -> tuple[str, LlamaVersion]:
+        """The model's architecture or tensor type that llama.cpp gained last, and the first version that has it."""
+        types = [(TENSOR_TYPES[each.type].name, V1_0) for each in self.tensors.values() if each.type in TYPES_SINCE_1_0]
+        return max([(self.model.architecture, self.family.min_version), *types], key=lambda feature: feature[1])
 
     @property
     def is_recurrent(self) -> bool:
@@ -147,14 +149,24 @@ class Cutter:
         if KV_SOURCES in self.model.values:  # Each sequence has a window of uncompressed keys in every layer.
             cells = self.model.number(WINDOW) + WINDOW_SPARE_CELLS
             return [cells * self.model.number("attention.key_length") * ELEMENT_BYTES] * self.model.stored_layers
-        states = state_bytes(self.model, self._recurrent, max(self.position_bytes) // ELEMENT_BYTES)
+        states = state_bytes(self.model, self._recurrent, self.widest_position_bytes // ELEMENT_BYTES)
+        states = with_repeats(states, self.repeated)
         # The worker adds a sliding window of cells for each state.
         window = self.model.number(WINDOW) if self.is_recurrent and self.slides is not None else 0
         return [state + window * nbytes for state, nbytes in zip(states, self.position_bytes, strict=True)]
 
     @cached_property
     def position_bytes(self) -> list[int]:
-        """KV cache bytes per token for each layer, shape [stored_layers]."""
+        """KV cache bytes per token for each layer, shape [stored_layers]. The last includes those of repeated layers."""
+        return with_repeats(self._own_position_bytes, self.repeated)
+
+    @property
+    def widest_position_bytes(self) -> int:
+        """The most KV cache bytes per token that one run of a layer reads."""
+        return max(self._own_position_bytes)
+
+    @cached_property
+    def _own_position_bytes(self) -> list[int]:
         # Sparse attention also caches its indexer's key. An indexer that pools keys stores up to three vectors per token.
         vectors = 3 if self.is_recurrent and self.family.shares_cells else 1
         indexer = vectors * self.model.number("attention.indexer.key_length", 0) * ELEMENT_BYTES
@@ -334,14 +346,10 @@ class Cutter:
         return Piece(tensor.type, shape, name if is_read else "")
 
     def _omits_rope_factors(self, span: range) -> bool:
-        """Return whether a span must omit Gemma 4's RoPE factors. Only global layers use them, and llama.cpp rejects unused
-        tensors.
-        """
-        return (
-            self.model.architecture == "gemma4"
-            and self.slides is not None
-            and bool(self.slides[span.start : span.stop].all())
-        )
+        """Return whether a span must omit RoPE factors that only global layers use. llama.cpp rejects unused tensors."""
+        if self.model.architecture not in ("gemma4", "lfm3") or self.slides is None:
+            return False
+        return bool((self.slides | self._recurrent)[span.start : span.stop].all())
 
 
 @lru_cache(maxsize=1)

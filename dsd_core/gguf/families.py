@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 
 from dsd_core.errors import UnsupportedModel
 from dsd_core.gguf.hyperparameters import Hyperparameters
+from dsd_core.gguf.llama_version import ANY_VERSION, V1_0, LlamaVersion
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,8 +67,8 @@ class Family:
     """Whether the KV cache can be kept in append-only order, and batches of every size attend in that order."""
     shares_cells: bool = True
     """Whether sequences share one pool of KV cells. Otherwise llama.cpp gives each a full-size cache of its own."""
-    needs_1_0: bool = False
-    """Whether llama.cpp has the architecture only since 1.0, and so not in the pinned wheel."""
+    min_version: LlamaVersion = ANY_VERSION
+    """The first version of llama.cpp that has the architecture."""
     is_listed: bool = True
     """Whether the architecture has been tested. Any other is served unchanged and unsplit, after a self-test."""
     vision: Vision | None = None
@@ -127,13 +128,14 @@ FAMILIES: Mapping[str, Family] = {
     "deepseek4": Family(entry="hc_init", exit="h_nextn", layer_output="l_last-{last}", is_recurrent=True, shares_cells=False),
     "deepseek41": Family(
         entry="hc_init", merged_streams=("hc_attn_pre-0", "hc_out"), is_recurrent=True, shares_cells=False,
-        can_be_deterministic=False, needs_1_0=True,
+        can_be_deterministic=False, min_version=V1_0,
     ),
     # Each layer attends to the outputs of all earlier blocks of layers, for which a span's graph has no inputs.
-    "inkling2": Family(never=lambda _: True, is_recurrent=True, needs_1_0=True),
-    "mistral-large4": Family(entry="embd", needs_1_0=True),
-    "flint": Family(can_be_global="long window", needs_1_0=True),
-    "kolibri1": Family(needs_1_0=True),
+    **dict.fromkeys(("inkling2", "inkling2_loop"), Family(never=lambda _: True, is_recurrent=True, min_version=V1_0)),
+    "lfm3": Family(entry="model.embed_tokens", is_recurrent=True, min_version=V1_0),
+    "mistral-large4": Family(entry="embd", min_version=V1_0),
+    "flint": Family(can_be_global="long window", min_version=V1_0),
+    "kolibri1": Family(min_version=V1_0),
 }  # fmt: skip
 
 VISION: Mapping[str, Vision] = {
@@ -145,7 +147,7 @@ VISION: Mapping[str, Vision] = {
 
 WITHOUT_KV_ROWS = frozenset((
     "deepseek2", "deepseek32", "deepseek4", "deepseek41", "glm-dsa", "glm5-next", "minimax-m3", "mistral4", "mistral-large4",
-    "hy_v4", "kimi-linear", "bailingmoe3", "qwen4exp", "inkling2", "mamba", "mamba2",
+    "hy_v4", "kimi-linear", "bailingmoe3", "qwen4exp", "inkling2", "inkling2_loop", "mamba", "mamba2",
 ))  # fmt: skip
 """The architectures whose graphs cannot limit attention to the KV cells of a pass's own sequences."""
 
@@ -159,12 +161,12 @@ ANOTHER_HYBRID = "choose another hybrid, as with `dsd-node start --model qwen3.5
 def family_of(model: Hyperparameters) -> Family:
     """Return the splitting rules for a model. Raises UnsupportedModel if it cannot be served even whole."""
     name = model.architecture
+    if name in DRAFT_HEADS or model.values.get("attention.causal") is False:
+        raise UnsupportedModel(f"{name} does not generate text token by token on its own", "choose a causal language model")
     if name in VISION:
         return replace(FAMILIES[name], vision=replace(VISION[name], deepstack_layers=model.number("n_deepstack_layers", 0)))
     if name in FAMILIES:
         return FAMILIES[name]
     if any(key.startswith(RECURRENT) for key in model.values):
         raise UnsupportedModel(f"{name} keeps a recurrent state whose rollback is untested", ANOTHER_HYBRID)
-    if name in DRAFT_HEADS or model.values.get("attention.causal") is False:
-        raise UnsupportedModel(f"{name} does not generate text token by token on its own", "choose a causal language model")
     return UNLISTED

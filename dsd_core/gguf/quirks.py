@@ -13,7 +13,6 @@ class Quirks:
     """Whether it is as old as build 9222, which aborts if every layer of a span slides, derives a hybrid's recurrent layers
     from their index, and has other names for some graph tensors.
     """
-    has_1_0_architectures: bool = False
     rolls_back_states: bool = False
     """Whether it rolls recurrent states back as `recurrent/pool.py` describes. Earlier releases compute wrong logits."""
 

@@ -54,7 +54,7 @@ def state_bytes(model: Hyperparameters, recurrent: NDArray[np.bool_], kv_element
     history = model.number("ssm.conv_kernel", 4) - 1
     if taps := model.number("shortconv.l_cache", 0):
         channels = model.number("embedding_length")
-        if model.architecture == "inkling2":  # It convolves keys, values, and the outputs of attention and of the MLP.
+        if model.architecture.startswith("inkling2"):  # It convolves keys, values, and the outputs of attention and the MLP.
             channels = 2 * channels + kv_elements
         elements = (taps - 1) * channels
     elif head_dim := model.number("kda.head_dim", 0):

@@ -45,6 +45,8 @@ class SpanFile:
     """Names of the tensors that are neither offloaded nor repacked, because the span skips the LM head."""
     stored_layers: int = 0
     """The layers that llama.cpp counts in the file, MTP layers included; 0 if they are just the span's."""
+    repeated_layers: int = 0
+    """The further runs of looped layers, which llama.cpp counts as layers after the stored ones."""
     lazy_bytes: int = 0
     """The bytes of lookup tables that llama.cpp reads from the disk row by row. They are not part of `weight_bytes`."""
     head: HeadFile | None = None

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess
-from dsd_core.backends.llama_cpp.native.library import needs_1_0
+from dsd_core.backends.llama_cpp.native.library import too_old_for
 from dsd_core.backends.llama_cpp.native.linked_stream import can_stream
 from dsd_core.backends.llama_cpp.planning import blank_weights
 from dsd_core.backends.llama_cpp.planning.devices import CPU, Device, choose_all, devices_in
@@ -25,6 +25,7 @@ from dsd_core.errors import DsdError, OutOfCapacity, UnsupportedModel, UsageErro
 from dsd_core.gguf import span_files, span_links
 from dsd_core.gguf.cuts import Cut, Cutter
 from dsd_core.gguf.draft_heads import HeadPlan
+from dsd_core.gguf.llama_version import LlamaVersion
 from dsd_core.gguf.span_file import SpanFile
 from dsd_core.gguf.weights import Weights
 from dsd_core.model.interface import Progress
@@ -81,8 +82,9 @@ class GgufRuntime:
         """Create a runtime on the device `wanted`. Raises UsageError if llama.cpp is not installed or lacks that device."""
         with closing(WorkerProcess.start()) as worker:
             devices = devices_in(worker.ask("devices", wanted=wanted))
-        if cutter.needs_1_0 and not worker.quirks.has_1_0_architectures:
-            raise needs_1_0(cutter.needs_1_0)
+        feature, needed = cutter.newest_feature
+        if LlamaVersion.of(worker.build) < needed:
+            raise too_old_for(feature, needed)
         chosen = choose_all(devices, wanted)
         # On Vulkan, build 9222 gave wrong logits in every session of a hybrid but the first.
         if cutter.is_recurrent and worker.quirks.is_early and chosen[0].kind != CPU:
@@ -306,6 +308,7 @@ class GgufRuntime:
             family=self.cutter.family,
             yarn=self.shape.settings.yarn_for(self.cutter.model.architecture, self.cutter.model.number("context_length")),
             stored_layers=len({name.split(".")[1] for name in cut.tensors if name.startswith("blk.")}),
+            repeated_layers=len(self.cutter.repeated),
         )
         return self._footprint.describe(span_file, cut)
 

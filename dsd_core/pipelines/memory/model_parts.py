@@ -89,6 +89,8 @@ class ModelParts:
     """The attention masks that span the whole KV cache. Sliding-window layers that keep all tokens add a second one."""
     lm_head_bytes: int = 0
     """The weights of the LM head, all of which a token reads."""
+    inseparable_layers: int = 1
+    """The number of final layers that must lie on one device, apart from their experts."""
 
     @property
     def read_bytes(self) -> float:

@@ -40,7 +40,7 @@ class Packer:
     def fastest(self, span: range, hardware: Hardware, demand: Demand) -> MemoryLayout | None:
         """Return the layout that spills least, or None if the span does not fit in any way."""
         if hardware.gpus:
-            steps = range(len(span) * hardware.experts_on_host, 2 * len(span))
+            steps = range(len(span) * hardware.experts_on_host, 2 * len(span) - self.parts.inseparable_layers + 1)
             fewest = steps.start
             if self._pack(span, hardware, demand, fewest) is None:  # No spill is a case apart: it needs no upload buffer.
                 fewest += bisect_left(steps, True, 1, key=lambda step: self._pack(span, hardware, demand, step) is not None)
@@ -99,6 +99,8 @@ class Packer:
         shares = []
         for gpu in hardware.gpus:
             count = bisect_right(range(start + 1, span.stop + 1), gpu.budget, key=nbytes)
+            if start + count < span.stop:
+                count = min(count, max(0, span.stop - parts.inseparable_layers - start))
             used = nbytes(start + count) if count else 0
             limit = self._cache_limit(self._sum(start, start + count), demand, gpu.budget - used)
             shares.append(GpuShare(gpu.name, count, used, limit))

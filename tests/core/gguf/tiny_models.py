@@ -240,6 +240,16 @@ INKLING2 = {
     **under("attention", log_scale_floor=16, log_scale_alpha=0.1), **under("activation", situ_beta=4.0, situ_linear_beta=25.0),
     "attn_res.block_size": 2, "vocab_size_unpadded": VOCABULARY,
 }  # fmt: skip
+INKLING2_LOOP = {
+    **INKLING2, **under("loop", start=2, end=6, count=3, gate_rank=8, varying=True), PATTERN: slides(8, 3),
+    KV_HEADS: by_layer(2, 2, 1), "attention.head_count": by_layer(4, 4, 2), "rope.dimension_count": 0,
+    **under("attention", key_length=32, value_length=32, key_length_swa=16, value_length_swa=16),
+    "expert_weights_scale": 1.5, "final_logit_softcapping": 30.0,
+}  # fmt: skip
+LFM3 = {
+    **WINDOWED, **WIDE, "shortconv.l_cache": 3, KV_HEADS: by_layer(0, 2, 0, 2, 2, 0, 0, 2, 0, 2, layers=10),
+    PATTERN: by_layer(0, 1, 0, 0, 1, 0, 0, 1, 0, 0, layers=10) > 0,
+}  # fmt: skip
 MISTRAL_LARGE4 = {
     **LATENT, **INDEXER, INDEXERS: by_layer(1, 0, 1, 1, 1, 1, 1, 1) > 0, "final_logit_softcapping": 30.0,
     **under("attention", rope_pattern=by_layer(1, 1, 0, 1, 0, 1, 0, 0), kv_source_map=by_layer(0, 1, 2, 3, 2, 5, 6, 6)),
@@ -248,15 +258,25 @@ SINCE_1_0: Mapping[str, Tiny] = {
     # llama.cpp merges the streams with another kernel at a span's end than inside it.
     "deepseek41": replace(hybrid(DEEPSEEK41, 10), without="rope_f", deviation=0.005),
     "inkling2": hybrid(INKLING2, 6),
+    "inkling2_loop": hybrid(INKLING2_LOOP),
+    "lfm3": hybrid(LFM3, 10),
     "mistral-large4": replace(hybrid(MISTRAL_LARGE4), without="rope_factors"),
     "flint": hybrid({**SHARED, **WINDOWED, PATTERN: slides(8, 4, 3), "attention.rope_pattern": by_layer(0, *[1] * 6, 0) > 0}),
     "kolibri1": hybrid({**ROUTED, **WINDOWED, PATTERN: by_layer(0, 1, 1, 1, 1, layers=6) > 0}, 6),
 }
 """Families that the pinned llama.cpp lacks."""
 UNLISTED: Mapping[str, Tiny] = {"olmo": Tiny(), "smallthinker": Tiny({**EXPERTS, "expert_gating_func": 1})}
+LARGE = {
+    "embedding_length": 1024, "context_length": 16_384,
+    **under("attention", sliding_window=512, key_length=128, value_length=128, key_length_swa=128, value_length_swa=128),
+}  # fmt: skip
+LARGE_EXPERTS = {"expert_count": 32, "expert_feed_forward_length": 512}
 VARIANTS: Mapping[str, Tiny] = {
     "gemma3-long": Tiny({"attention.sliding_window": 1024, PATTERN: slides(3, 3), "context_length": 8192}, 3, "gemma3"),
     "inkling2-long": hybrid({**INKLING2, "attention.sliding_window": 3072, PATTERN: slides(2, 2), KV_HEADS: 1}, 2, "inkling2"),
+    "inkling2_loop-large": hybrid({**INKLING2_LOOP, **LARGE, **LARGE_EXPERTS}, architecture="inkling2_loop"),
+    "lfm3-large": hybrid({**LFM3, **LARGE, "feed_forward_length": 7680}, 10, "lfm3"),
+    "lfm3-tied": replace(hybrid(LFM3, 10, "lfm3"), without=r"bias|post_\w+_norm|^output.weight"),
     "qwen3moe-fp8": Tiny(EXPERTS, architecture="qwen3moe", is_fp8=True),
     "qwen3moe-wide": Tiny({**EXPERTS, **WIDE}, architecture="qwen3moe"),
     "qwen35-wide": hybrid({**QWEN35, **WIDE}, architecture="qwen35"),
@@ -268,14 +288,17 @@ VARIANTS: Mapping[str, Tiny] = {
 ALL = {**TINY, **SLOW, **SINCE_1_0, **UNLISTED, **VARIANTS}
 
 
-def write(name: str, path: Path, *, chat: bool = False) -> Path:
-    """Write a family's model in a subprocess. With `chat` it has a tokenizer, and greedy answers are endless printable text."""
-    command = [sys.executable, "-m", "tests.core.gguf.tiny_models", name, str(path), *["chat"] * chat]
+def write(name: str, path: Path, *, chat: bool = False, hollow: bool = False) -> Path:
+    """Write a family's model in a subprocess. With `chat` it has a tokenizer, and greedy answers are endless printable text.
+
+    A `hollow` model has holes for weights, which suffices for the virtual GPU.
+    """
+    command = [sys.executable, "-m", "tests.core.gguf.tiny_models", name, str(path), *["chat"] * chat, *["hollow"] * hollow]
     subprocess.run(command, cwd=Path(__file__).resolve().parents[3], check=True)
     return path
 
 
-def make(library: Library, name: str, path: Path, *, chat: bool = False) -> None:
+def make(library: Library, name: str, path: Path, *, chat: bool = False, hollow: bool = False) -> None:
     """Write a family's model. Only in a process that may end: the library's asserts end it."""
     tiny = ALL[name]
     architecture = tiny.architecture or name
@@ -305,7 +328,7 @@ def make(library: Library, name: str, path: Path, *, chat: bool = False) -> None
     random = np.random.default_rng(0)
     with path.open("wb") as file:
         file.write(layout.header)
-        for tensor, place in layout.tensors.items():
+        for tensor, place in () if hollow else layout.tensors.items():
             file.seek(place.start)
             weights = _weights(tensor, place.shape, random, gain=1.0 if name in SLOW or name in SINCE_1_0 else 1.5)
             if architecture == "gemma4" and "attn_q_norm" in tensor:  # its attention is unscaled, and would amplify rounding
@@ -334,4 +357,4 @@ def _weights(name: str, shape: tuple[int, ...], random: np.random.Generator, gai
 
 if __name__ == "__main__":
     errors = OnLog(lambda level, text, _: os.write(2, text) if level == 4 else None)
-    make(open_library(find(), errors), sys.argv[1], Path(sys.argv[2]), chat="chat" in sys.argv[3:])
+    make(open_library(find(), errors), sys.argv[1], Path(sys.argv[2]), **dict.fromkeys(sys.argv[3:], True))

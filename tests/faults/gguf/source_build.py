@@ -14,6 +14,7 @@ import pytest
 
 from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess
 from dsd_core.backends.llama_cpp.native import library
+from dsd_core.gguf.llama_version import V1_0, LlamaVersion
 from tests.faults.builds import built_once
 
 PIP = sys.executable, "-m", "pip", "--quiet", "--disable-pip-version-check"
@@ -32,7 +33,7 @@ cmake_language(DEFER CALL target_compile_options llama PRIVATE -O1)
 def library_1_0() -> Path:
     """Return the library in use if it is 1.0, and otherwise the compiled one."""
     with closing(WorkerProcess.start(library.find())) as worker:
-        return library.find() if worker.quirks.has_1_0_architectures else compiled_library()
+        return library.find() if LlamaVersion.of(worker.build) >= V1_0 else compiled_library()
 
 
 def compiled_library() -> Path:

@@ -4,7 +4,8 @@ import re
 import subprocess
 import sys
 from collections import Counter
-from contextlib import closing
+from contextlib import ExitStack, closing
+from itertools import pairwise
 
 import numpy as np
 import pytest
@@ -33,7 +34,10 @@ from tests.releases import ROOT
 
 pytestmark = pytest.mark.rotating
 
-CUTS = {"deepseek41": [3, 6], "inkling2": [], "mistral-large4": [2, 5], "flint": [2, 3, 4, 5, 6], "kolibri1": [2, 3, 4]}
+CUTS = {
+    "deepseek41": [3, 6], "inkling2": [], "inkling2_loop": [], "lfm3": [2, 3, 4, 5, 6, 7], "mistral-large4": [2, 5],
+    "flint": [2, 3, 4, 5, 6], "kolibri1": [2, 3, 4],
+}  # fmt: skip
 ALL_TOKENS = MemoryOptions(swa_full=True)
 ALLOCATE = """
 import sys
@@ -71,7 +75,18 @@ def python(*arguments):
 def test_exactly_the_cuts_that_match_the_whole_model_are_allowed(family):
     printed = python("-m", "tests.core.gguf.try_cuts", family).stdout
     assert printed.endswith(f"matching: {CUTS[family]}\nallowed by DSD: {CUTS[family]}\n"), printed
-    assert ("at once: matches" in printed) == bool(CUTS[family])
+    # A span of LFM3 needs two kinds of layer, so it cannot be cut everywhere at once.
+    assert ("at once: matches" in printed) == (bool(CUTS[family]) and family != "lfm3")
+
+
+@pytest.mark.parametrize("family", ["lfm3", "lfm3-tied"])
+def test_middle_spans_of_lfm3_are_exact_with_and_without_a_global_layer(family, tmp_path):
+    with tiny_hybrid(family, tmp_path) as model, ExitStack() as stack:
+        runtime = model.runtime().deterministic()
+        whole = stack.enter_context(closing(runtime.load(model.layers)))
+        for borders in ((0, 2, 5, 10), (0, 4, 6, 10)):
+            chain = [stack.enter_context(closing(runtime.load(range(*ends)))) for ends in pairwise(borders)]
+            assert logit_errors(chain, whole, rounds=4).max() == 0
 
 
 def test_fp8_weights_and_their_scales_are_cut_like_any_others():

@@ -11,6 +11,7 @@ from huggingface_hub import constants
 from dsd_core.backends.llama_cpp.native import library
 from dsd_core.backends.llama_cpp.source import find
 from dsd_core.errors import UnsupportedModel
+from dsd_core.gguf.llama_version import V1_0
 from testbed.machines.homes import free_port, printed, up
 from tests.core.gguf import real_sizes
 from tests.core.gguf.hub import REPOSITORY, Handler, serving
@@ -103,6 +104,6 @@ def test_a_compiled_library_only_needs_its_variable(version, is_1_0, tmp_path, m
     (installed := tmp_path / f"llama_cpp_python-{version}.dist-info").mkdir()
     (installed / "METADATA").write_text(f"Name: llama_cpp_python\nVersion: {version}\n")
     monkeypatch.syspath_prepend(tmp_path)
-    advice = library.needs_1_0("deepseek41").remedy
+    advice = library.too_old_for("deepseek41", V1_0).remedy
     assert ("dsd setup" in advice) != is_1_0
     assert bool(re.search(r"set DSD_LLAMA_LIBRARY=\S+ for every DSD command", advice)) == is_1_0

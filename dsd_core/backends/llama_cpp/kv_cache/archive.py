@@ -54,7 +54,8 @@ class Archived:
 def estimated_bytes(file: SpanFile, part: str, tokens: int) -> int:
     """Return the size of a block that is still to be serialised."""
     cell_bytes = 0 if part == STATE else tokens * (file.position_bytes + CELL_METADATA_BYTES)
-    return cell_bytes + (0 if part == CELLS else file.state_bytes) + LAYER_METADATA_BYTES * len(file.layers)
+    layers = len(file.layers) + file.repeated_layers
+    return cell_bytes + (0 if part == CELLS else file.state_bytes) + LAYER_METADATA_BYTES * layers
 
 
 def archived_cells(file: SpanFile, kv_cache: LlamaSessionCache, line: Sequence[int], block_tokens: int) -> Archived | None:

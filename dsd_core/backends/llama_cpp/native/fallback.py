@@ -2,6 +2,7 @@
 
 from dsd_core.backends.llama_cpp.native.layouts import RELEASES
 from dsd_core.gguf.families import FAMILIES, UNLISTED, WITHOUT_KV_ROWS
+from dsd_core.gguf.llama_version import V1_0, LlamaVersion
 
 REPLAY = "a hybrid computes its accepted tokens again after each rejected draft"
 SHARED_CELLS = "concurrent long conversations slow each other down"
@@ -10,7 +11,7 @@ REMEDY = "`dsd setup` installs 1.0, or says why it cannot"
 
 def is_fallback(build: str) -> bool:
     """Return whether a `Library.build` names a release before 1.0. It may be any text of a peer's."""
-    releases = (release for release in RELEASES if not release.quirks.has_1_0_architectures)
+    releases = (release for release in RELEASES if LlamaVersion.of(release.llama) < V1_0)
     return any(build.split()[:2] == ["llama.cpp", release.llama] for release in releases)
 
 
@@ -19,7 +20,7 @@ def fallback_cost(architecture: str) -> str:
     if not architecture:
         return f"the newest architectures do not load, {REPLAY}, and {SHARED_CELLS}"
     family = FAMILIES.get(architecture, UNLISTED)
-    if family.needs_1_0:
+    if family.min_version >= V1_0:
         return "this model does not load"
     costs = [REPLAY] if family.is_recurrent else []
     if architecture not in WITHOUT_KV_ROWS:

@@ -153,7 +153,7 @@ RELEASES = (
         "1.0.0-dev",
         "1.0.0",
         _context_params(after_yarn=(), after_types=(_MOE_CACHE, ("moe_cache_cpu_share", C.c_float))),
-        quirks=Quirks(has_1_0_architectures=True, rolls_back_states=True),
+        quirks=Quirks(rolls_back_states=True),
     ),
 )
 

@@ -24,6 +24,7 @@ from dsd_core.backends.llama_cpp.native.cpu_kernels import disable_amx
 from dsd_core.backends.llama_cpp.native.installed_build import LIBRARY_NAME, SETUP, leased_library, read_record
 from dsd_core.backends.llama_cpp.native.layouts import CONTEXT_DEFAULTS, MODEL_DEFAULTS, RELEASES, Batch, Release
 from dsd_core.errors import UnsupportedModel, UsageError
+from dsd_core.gguf.llama_version import LlamaVersion
 from dsd_core.install_command import install_command
 
 VARIABLE = "DSD_LLAMA_LIBRARY"
@@ -187,15 +188,15 @@ def packaged_libraries() -> list[Path]:
     return paths
 
 
-def needs_1_0(architecture: str) -> UnsupportedModel:
-    """Return the error for an architecture that the loaded library is too old for."""
+def too_old_for(feature: str, needed: LlamaVersion) -> UnsupportedModel:
+    """Return the error for an architecture or tensor type that the loaded library is too old for."""
     name, version = SOURCE_PACKAGE.split("==")
     if version in (installed.version for installed in importlib.metadata.distributions(name=name)):
         advice = f"set {VARIABLE}={sysconfig.get_path('platlib') / SOURCE_LIBRARY} for every DSD command, and restart"
     else:
         unset = f"unset {VARIABLE}, " if os.environ.get(VARIABLE) else ""
         advice = f"{unset}run {SETUP} --no-wheel, and restart"
-    return UnsupportedModel(f"{architecture} models need llama.cpp 1.0", advice)
+    return UnsupportedModel(f"{feature} models need llama.cpp {needed}", advice)
 
 
 def _unloadable(path: Path, error: str) -> UsageError:

@@ -105,16 +105,17 @@ class Footprint:
             window_tokens=max_window_tokens(max(self._windows)) if any(self._windows) else 0,
             common_bytes=weights[""] + self._blas_bytes(),
             row_bytes=self._row_bytes(),
-            upload_bytes=UPLOADED_TENSORS * largest,
+            upload_bytes=0 if cutter.repeated else UPLOADED_TENSORS * largest,
             input_bytes=4 * cutter.hidden_size,
             max_saved_inputs=None if cutter.is_recurrent else MAX_SAVED_INPUTS,
             refused=cutter.refused,
             # Flash attention expands a quantised cache to 16 bits, one layer at a time. A GPU also mirrors the compressed keys
             # that its layers share with another device.
-            scratch_token_bytes=max(cutter.position_bytes) * (self._is_cache_quantised or KV_SOURCES in model.values),
+            scratch_token_bytes=cutter.widest_position_bytes * (self._is_cache_quantised or KV_SOURCES in model.values),
             bias_bytes=_bias_bytes(model),
             full_masks=1 + (_has_window_mask(cutter) and not any(self._windows)),
             lm_head_bytes=head,
+            inseparable_layers=cutter.num_layers - min(cutter.repeated, default=cutter.num_layers - 1),
         )
 
     def _host_ends(self, weights: Counter[str], *, has_head: bool) -> Ends:

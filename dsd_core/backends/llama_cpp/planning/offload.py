@@ -76,15 +76,16 @@ class Offload:
             "host_experts": self._host_experts,
             "cpu_layers": self._cpu_layers if self._layers else 0,
             "pinned_layers": self._pinned_layers(),
-            "cpu_moe": bool(self._layers and (self._cpu_layers or self._host_experts)),
+            # The GPU would keep the uploaded weights of all looped layers until their last run.
+            "cpu_moe": bool(self._layers and (self._cpu_layers or self._host_experts)) and not file.repeated_layers,
             "pass_rows": self._pass_rows,
         }
         if not self._layers:
             return fields
-        # llama.cpp counts MTP layers and the LM head as further layers. The half keeps each border clear of rounding.
+        # llama.cpp counts MTP and repeated layers and the LM head as further layers. The half keeps borders clear of rounding.
         split = [float(len(layers)) for layers in self._layers.values()]
         split[0] -= 0.5
-        split[-1] += 1.5 + max(0, file.stored_layers - len(file.layers))
+        split[-1] += 1.5 + max(0, file.stored_layers - len(file.layers)) + file.repeated_layers
         return fields | {"tensor_split": split} | ({"gpu_layers": round(sum(split))} if self._cpu_layers else {})
 
     def update(self, free_bytes: Sequence[int]) -> None:

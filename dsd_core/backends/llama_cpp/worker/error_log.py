@@ -9,9 +9,10 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
 from dsd_core.backends.llama_cpp.ipc.worker_warnings import WARNING_MARK
-from dsd_core.backends.llama_cpp.native.library import OnLog, needs_1_0
+from dsd_core.backends.llama_cpp.native.library import OnLog, too_old_for
 from dsd_core.errors import DsdError, InvalidWeights, OutOfCapacity, UnsupportedModel
 from dsd_core.gguf.families import FAMILIES, UNLISTED
+from dsd_core.gguf.llama_version import ANY_VERSION
 
 WARNING, ERROR, CONTINUED = 3, 4, 5
 """Values of ggml_log_level. Levels below WARNING log every tensor; CONTINUED inherits the previous line's level."""
@@ -119,7 +120,9 @@ def reason_of(errors: Sequence[str]) -> str:
 def outdated_library(errors: Sequence[str]) -> UnsupportedModel | None:
     """Return the error that says what to install, if a load has failed on an architecture of a later release."""
     unknown = re.search(r"unknown model architecture: '(.*)'", reason_of(errors))
-    return needs_1_0(unknown[1]) if unknown and FAMILIES.get(unknown[1], UNLISTED).needs_1_0 else None
+    architecture = unknown[1] if unknown else ""
+    needed = FAMILIES.get(architecture, UNLISTED).min_version
+    return too_old_for(architecture, needed) if needed > ANY_VERSION else None
 
 
 def load_failure(what: str, errors: Sequence[str]) -> DsdError:

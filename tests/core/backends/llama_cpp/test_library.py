@@ -93,7 +93,7 @@ def test_releases_are_recognised_by_version_and_unknown_ones_are_refused() -> No
     assert library._release_of(Claims("0.6.0-dev", "0.26.0")).ggml == "0.26.0"  # type: ignore[arg-type]
     for llama, ggml in (("0.5.0-dev", "0.25.3"), ("1.0.0-dev", "1.0.0")):  # llama-cpp-python 0.3.36 and 0.3.38
         assert library._release_of(Claims(llama, ggml)).llama == llama  # type: ignore[arg-type]
-    assert library._release_of(Claims("1.0.0", "1.0.0")).quirks.has_1_0_architectures  # type: ignore[arg-type]
+    assert library._release_of(Claims("1.0.0", "1.0.0")).llama == "1.0.0-dev"  # type: ignore[arg-type]
     with pytest.raises(UsageError, match=r"llama\.cpp 7\.0\.0 with ggml 7\.1\.0 is not a supported release"):
         library._release_of(Claims("7.0.0", "7.1.0"))  # type: ignore[arg-type]
 

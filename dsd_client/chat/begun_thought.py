@@ -26,7 +26,7 @@ def begun_thought(tokenizer: Any, message: Mapping[str, Any]) -> str | None:
 
 def with_open_reasoning(prompt: str, tags: ReasoningTags) -> str:
     """End a new turn's prompt with the opening tag, in place of any open or empty block that the template has written."""
-    for tag in (tags.opens,) if tags.content else (tags.closes, tags.opens):  # gpt-oss starts a turn with its closing tags.
+    for tag in (tags.opens,) if tags.starts_message else (tags.closes, tags.opens):
         before, found, rest = prompt.rpartition(tag.rstrip())
         prompt = before if found and not rest.strip() else prompt
     return prompt + tags.opens

@@ -54,9 +54,14 @@ class OutputFormat:
         return self.thoughts == GPT_OSS_REASONING
 
     @property
+    def text_closes(self) -> str:
+        """The tag that follows the content, or ""."""
+        return self.thoughts.content_closes if self.thoughts else ""
+
+    @property
     def tags(self) -> frozenset[str]:
         """The tags within all delimiters that may be single tokens."""
-        texts = [self.text, *((self.thoughts.opens, self.thoughts.closes) if self.thoughts else ())]
+        texts = [self.text, self.text_closes, *((self.thoughts.opens, self.thoughts.closes) if self.thoughts else ())]
         texts += self.calls.tags if self.calls else ()
         return frozenset(TAG.findall(" ".join([*texts, "<|constrain|>"] if self.is_harmony else texts)))
 
@@ -81,8 +86,9 @@ class OutputFormat:
         """Return the format of a completion of `prompt`, which may already have opened or closed the reasoning."""
         if self.thoughts is None:
             return self
-        # gpt-oss and Muse start every turn with the same tags that end their reasoning.
-        if not self.text and prompt.rstrip().endswith(self.thoughts.closes):
+        if self.text_closes and prompt.endswith(self.text):
+            return replace(self, text="", is_closed=True)
+        if not self.thoughts.starts_message and prompt.rstrip().endswith(self.thoughts.closes):
             return replace(self, is_closed=True)
         return replace(self, is_thinking=prompt.rstrip().endswith(self.thoughts.opens.rstrip()))
 

@@ -5,15 +5,24 @@ from dataclasses import replace
 from typing import Any
 
 from dsd_client.chat.harmony_parser import HarmonyParser
+from dsd_client.chat.inkling_parser import InklingParser
+from dsd_client.chat.message_parser import MessageParser
 from dsd_client.chat.output_format import OutputFormat
 from dsd_client.chat.output_parts import OutputPart, ReasoningDelta
 from dsd_client.chat.spelled_tags import SpelledTags, unmarked
 from dsd_client.chat.tools.parser import ToolCallFragment, ToolCallParser
 from dsd_client.detokenizer import overlap
 from dsd_client.results import Token
+from dsd_core.chat.reasoning_formats import GPT_OSS_REASONING, INKLING_REASONING, ReasoningTags
 from dsd_core.chat.tool_formats import NAMESPACE
 
 __all__ = ["OutputParser", "OutputPart", "ReasoningDelta", "reasoning_in", "text_in"]
+
+MESSAGE_PARSERS: Mapping[ReasoningTags | None, type[MessageParser]] = {
+    GPT_OSS_REASONING: HarmonyParser,
+    INKLING_REASONING: InklingParser,
+}
+"""The parsers of the formats whose messages come in any order, by their reasoning tags."""
 
 
 def text_in(parts: Sequence[OutputPart]) -> str:
@@ -29,9 +38,9 @@ class OutputParser:
 
     def __init__(self, form: OutputFormat, tools: Mapping[str, Any] | None = None) -> None:
         self.thinking_tokens = 0
-        self._parser: HarmonyParser | _TagParser
-        if form.is_harmony:
-            self._parser = HarmonyParser((tools or ()) if form.calls else None, is_thinking=form.is_thinking)
+        self._parser: MessageParser | _TagParser
+        if parser := MESSAGE_PARSERS.get(form.thoughts):
+            self._parser = parser((tools or ()) if form.calls else None, is_thinking=form.is_thinking)
         else:
             self._parser = _TagParser(form, tools)
         # The grammar lets NAMESPACE be spelled out: see `TaggedRules.closing`.
@@ -113,8 +122,7 @@ class _TagParser:
         parts: list[OutputPart] = []
         while self._may_reason and (thought := self._next_reasoning()) is not None:
             parts += [ReasoningDelta(thought)] if thought else []
-        if not self._may_reason and self._buffer:
-            rest, self._buffer = self._buffer, ""
+        if not self._may_reason and (rest := self._take_content()):
             parts += self._calls.push(rest) if self._calls else [rest]
         return parts
 
@@ -129,6 +137,14 @@ class _TagParser:
             parts += self._calls.push(rest)
             rest = self._calls.flush()
         return [*parts, *([rest] if rest else [])]
+
+    def _take_content(self) -> str:
+        """Consume the buffer up to the possible start of the content's closing tag, and return it without that tag."""
+        closes = self._form.text_closes
+        *closed, rest = self._buffer.split(closes) if closes else [self._buffer]
+        certain = len(rest) - overlap(rest, closes)
+        self._buffer = rest[certain:]
+        return "".join(closed) + rest[:certain]
 
     def _is_cut_header(self, rest: str) -> bool:
         """Test whether the completion ended before the first text of a message or of the content."""
@@ -156,10 +172,11 @@ class _TagParser:
         return None
 
     def _read_reasoning(self, closes: str) -> str | None:
-        """Consume reasoning up to the tag `closes` or a call, dropping the newlines at both ends of the block."""
+        """Consume reasoning up to the tag `closes`, a call or enclosed content, without the newlines at both ends."""
         if not self._emitted_reasoning:
             self._buffer = self._buffer.lstrip("\n")
-        reasoning, ends = self._buffer, list(filter(None, (closes, self._form.early_call_tag)))
+        content_opens = self._form.text if self._form.text_closes else ""
+        reasoning, ends = self._buffer, list(filter(None, (closes, self._form.early_call_tag, content_opens)))
         if found := [at for end in ends if (at := reasoning.find(end)) >= 0]:
             self.is_thinking, self._emitted_reasoning, self._had_reasoning = False, False, True
             self._buffer = reasoning[min(found) :].removeprefix(closes)

@@ -181,7 +181,7 @@ def _require_continuable(last: Message, *, is_constrained: bool) -> None:
 
 async def _grammar_of_answer(client: TextGenerator, form: OutputFormat, answer: Schema) -> str:
     try:
-        if form.is_plain or form.is_closed:
+        if form.is_plain or (form.is_closed and not form.text):
             grammar = await asyncio.to_thread(schema_grammar, answer)
         else:
             grammar = await asyncio.to_thread(completion_grammar, form, tag_ids(client.target.tokenizer), answer=answer)

@@ -7,7 +7,7 @@ from typing import Any
 
 import tokenizers
 
-from dsd_core.backends.llama_cpp.tokenizer.chat_template import render
+from dsd_core.chat.sandbox import render
 
 
 class EmbeddedTokenizer:

@@ -8,6 +8,8 @@ from typing import Any
 from dsd_core.errors import DsdError, UsageError
 
 USER, ASSISTANT = "User", "Assistant"
+INKLING_AUTHOR = "<|message_model|>"
+"""The tag that starts each of Inkling's messages."""
 NO_TEMPLATE = (
     "%s has no chat template, so a chat is a plain User:/Assistant: transcript; "
     "give one with --chat-template FILE of `dsd use`, `dsd up` or `dsd-node start`"
@@ -43,16 +45,27 @@ def apply_template(
     # Templates read reasoning under either name.
     named = [{**each, "thinking": each["reasoning_content"]} if each.get("reasoning_content") else each for each in messages]
     try:
-        return _rendered(tokenizer, named, variables)
+        text = _rendered(tokenizer, named, variables)
     except UsageError as error:
         if "tools" in variables or "'NoneType' object is not iterable" not in str(error):
             raise
-    return _rendered(tokenizer, named, {**variables, "tools": []})  # Hermes' templates loop over the tools unguarded.
+        text = _rendered(tokenizer, named, {**variables, "tools": []})  # Hermes' templates loop over the tools unguarded.
+    if INKLING_AUTHOR in source and variables.get("add_generation_prompt"):  # Inkling 2 leaves this certain token to the model.
+        return text.removesuffix(INKLING_AUTHOR) + INKLING_AUTHOR
+    return text
 
 
 def _rendered(tokenizer: Any, messages: Sequence[Mapping[str, Any]], variables: Mapping[str, Any]) -> str:
+    from jinja2.exceptions import SecurityError  # Nodes need no Jinja.
+
+    from dsd_core.chat.sandbox import render
+
     try:
-        return str(tokenizer.apply_chat_template(messages, tokenize=False, **variables))
+        try:
+            return str(tokenizer.apply_chat_template(messages, tokenize=False, **variables))
+        except SecurityError:  # Only transformers raises it. Its sandbox lets no template change even its own lists.
+            template = tokenizer.get_chat_template(tools=variables.get("tools"))
+            return render(template, messages, **{**tokenizer.special_tokens_map, **variables})
     except DsdError:
         raise
     except Exception as error:  # Foreign code may raise anything.

@@ -4,11 +4,14 @@
 """
 
 import json
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import astuple, dataclass, field, replace
 from functools import lru_cache
 from typing import Any
 
+from dsd_core.chat.python_calls import Pythonic
+from dsd_core.chat.reasoning_formats import INKLING_END
 from dsd_core.chat.template import apply_template, template_source
 from dsd_core.errors import DsdError
 
@@ -88,6 +91,15 @@ class CallId:
 
 
 @dataclass(frozen=True, slots=True)
+class LeadingId:
+    """An id that a model writes before a function's name, up to `closes`. It is skipped too."""
+
+    pattern: str
+    closes: str
+    example: str
+
+
+@dataclass(frozen=True, slots=True)
 class Variants:
     """Other spellings of a CallFormat's delimiters that its models are reported to write.
 
@@ -112,7 +124,7 @@ class CallFormat:
     closes: str
     tag: str = ""
     """The tag that starts a tool call anywhere in a completion. If it is empty, a call must be the whole completion."""
-    arguments: Keyed | Braced | Nested | None = None
+    arguments: Keyed | Braced | Nested | Pythonic | None = None
     first: str = ""
     between: str = "\n"
     last: str = ""
@@ -125,6 +137,9 @@ class CallFormat:
     is_name_last: bool = False
     """Whether a call is OPENS arguments NAMED name CLOSES."""
     variants: Variants = Variants()
+    leading_id: LeadingId | None = None
+    ends_turn: bool = False
+    """Whether nothing may follow the calls. In Apertus' turns their results do, which the model would otherwise invent."""
 
     def spellings(self, *delimiters: str) -> list[str]:
         """Return every spelling of the named delimiters in a row, the template's own first."""
@@ -151,7 +166,8 @@ class CallFormat:
         if self.is_name_last:
             return f"{self.first}{self.opens}{arguments}{self.named}{name}{self.closes}{self.last}"
         call_id = self.call_id.opens + self.call_id.example if self.call_id else ""
-        return f"{self.first}{self.opens}{name}{call_id}{self.before_arguments(name)}{arguments}{self.closes}{self.last}"
+        opens = self.opens + (self.leading_id.example + self.leading_id.closes if self.leading_id else "")
+        return f"{self.first}{opens}{name}{call_id}{self.before_arguments(name)}{arguments}{self.closes}{self.last}"
 
     def example(self, name: str, arguments: Mapping[str, Any]) -> str:
         """Serialise `arguments` and format one tool call as the chat template would."""
@@ -336,11 +352,37 @@ GRANITE_3_1 = CallFormat(
     '{"arguments": ', ', "name": "', '"}', tag="<tool_call>", first="<tool_call>[", between=", ", last="]", is_name_last=True
 )
 """The format that Granite 3.1 writes nevertheless."""
+NEMOTRON = replace(PHI, tag="<TOOLCALL>", first="<TOOLCALL>[", last="]</TOOLCALL>")
+"""The tool call format of Nemotron Nano 2."""
+APERTUS = CallFormat(
+    '{"', '": ', "}", tag="<|tools_prefix|>", first="<|tools_prefix|>[", between=", ", last="]<|tools_suffix|>", ends_turn=True
+)
+COHERE = CallFormat(
+    '{"tool_call_id": "',
+    '", "parameters": ',
+    "}",
+    tag="<|START_ACTION|>",
+    first="<|START_ACTION|>[\n    ",
+    between=",\n    ",
+    last="\n]<|END_ACTION|>",
+    leading_id=LeadingId("[0-9]{1,6}", '", "tool_name": "', "0"),
+)
+"""The tool call format of Cohere2MoE and Command R7B."""
+LFM = CallFormat(
+    "", "(", ")", "<|tool_call_start|>", Pythonic(), first="<|tool_call_start|>[", between=", ", last="]<|tool_call_end|>"
+)
+"""The tool call format of LFM2 and 2.5."""
+SINGLE_QUOTED_LFM = replace(LFM, arguments=Pythonic("'"))
+INKLING = CallFormat(
+    '<|content_invoke_tool_json|>{"name":"', '","args":', "}" + INKLING_END, tag="<|content_invoke_tool_json|>", between=""
+)
+"""The calls of Inkling and Inkling 2, without the header of the message that each of them is."""
 
 TEMPLATES = {
     **{form: form for form in (TAGGED, WHOLE, FUNCTIONS, GLM, CLOSE_GLM, GEMMA, MISTRAL, DEEPSEEK, FENCED_DEEPSEEK)},
     **{form: form for form in (MISTRAL_WITH_ID, PHI, DSML, DSML_V4, DSML_V4_1, KIMI, SEED, MUSE, HY3)},
     **{form: form for form in (MINIMAX, MINIMAX_M3, GRANITE, GRANITE_3_1)},
+    **{form: form for form in (NEMOTRON, APERTUS, COHERE, LFM, SINGLE_QUOTED_LFM, INKLING)},
     CallFormat(" to=functions.", "<|channel|>commentary json<|message|>", "<|call|>"): GPT_OSS,
     CallFormat('[TOOL_CALLS] [{"name": "', '", "arguments": ', ', "id": "call00001"}]'): MISTRAL_LIST,
     CallFormat('[TOOL_CALLS][{"name": "', '", "arguments": ', ', "id": "call00001"}]'): MISTRAL_NEMO,
@@ -348,6 +390,7 @@ TEMPLATES = {
 """Maps the format in which a chat template renders past tool calls to the format in which its model generates them."""
 
 PROBE, PROBE_ARGUMENTS, PROBE_RESULT = "look_up_shells", {"owner_of_shells": "mia"}, "forty shells"
+UNESCAPED_PROBE = r"mia\shells"
 PROBE_TOOL = {
     "type": "function",
     "function": {
@@ -389,12 +432,14 @@ def detect_tool_format(tokenizer: Any) -> NativeToolFormat | None:
     call_id = f"functions.{PROBE}:0" if KIMI.tag in source else "call00001"
     for wants_text in (False, True) if source else ():
         text = _rendered(tokenizer, _probe(wants_text, call_id))
-        found = next((form for written, form in TEMPLATES.items() if written.example(PROBE, PROBE_ARGUMENTS) in text), None)
+        found = next((form for written, form in TEMPLATES.items() if _has_probe(text, written)), None)
         if found:
             describes = PROBE in _rendered(tokenizer, _probe(wants_text)[:1])
             return NativeToolFormat(_with_literals(tokenizer, found), describes, writes=True, wants_text=wants_text)
     if FENCED_DEEPSEEK.tag in source and "```json" in source:  # R1's own template leaves a list of calls unclosed.
         return NativeToolFormat(FENCED_DEEPSEEK, describes=False, writes=False)
+    if re.search(r"List of tools: (<\|tool_list_start\|>)?\[", source):  # LFM's earlier templates omit past calls.
+        return NativeToolFormat(LFM, describes=True, writes=False)
     return NativeToolFormat(TAGGED, describes=True, writes=False) if source and _asks_for_tags(tokenizer) else None
 
 
@@ -403,8 +448,17 @@ def renders_tools(tokenizer: Any) -> bool:
     return any(PROBE in _rendered(tokenizer, _probe(wants_text)[:turns]) for wants_text in (False, True) for turns in (1, 2))
 
 
+def _has_probe(text: str, form: CallFormat) -> bool:
+    """Test whether `text` has the probe call in `form`. Inkling's templates write JSON without spaces."""
+    compact = form.written(PROBE, json.dumps(PROBE_ARGUMENTS, separators=(",", ":")))
+    return form.example(PROBE, PROBE_ARGUMENTS) in text or (form is INKLING and compact in text)
+
+
 def _with_literals(tokenizer: Any, form: CallFormat) -> CallFormat:
-    """Return `form`, with a note if the template writes a null argument as `None`."""
+    """Return `form`, with a note if the template writes a null argument as `None`, or a Python string without escapes."""
+    if isinstance(form.arguments, Pythonic):
+        rendered = _rendered(tokenizer, _probe(wants_text=False, values=dict.fromkeys(PROBE_ARGUMENTS, UNESCAPED_PROBE)))
+        return replace(form, arguments=replace(form.arguments, is_verbatim=UNESCAPED_PROBE in rendered))
     if not isinstance(keyed := form.arguments, Keyed):
         return form
     rendered = _rendered(tokenizer, _probe(wants_text=False, values=dict.fromkeys(PROBE_ARGUMENTS)))

@@ -128,7 +128,7 @@ class JsonSyntax:
             return None
         comma, rest = self._sign(","), ""
         if most > len(items):
-            rest = f"({comma} {items[-1]}){_repeats(max(0, least - len(items)), most - len(items))}"
+            rest = f"({comma} {items[-1]}){repeats(max(0, least - len(items)), most - len(items))}"
         for index, item in reversed(list(enumerate(items))):
             sequence = f"{comma if index else ''} {item} {rest}"
             rest = sequence if index < least else f"{self._rules.rule(sequence)}?"
@@ -191,7 +191,7 @@ class JsonSyntax:
         if case.all_of("pattern") or case.all_of("format"):
             return self._rules.schema({"type": "string", "allOf": _only(case, ("pattern", "format", "minLength", "maxLength"))})
         least, most = case.size("Length")
-        return self._in_quotes(f"/{CHARACTER}{_repeats(least, most)}/")
+        return self._in_quotes(f"/{CHARACTER}{repeats(least, most)}/")
 
     def _spellings(self, texts: Sequence[str]) -> str:
         written = [json.dumps(text, ensure_ascii=escaped)[1:-1] for text in texts for escaped in (False, self._flexible)]
@@ -210,5 +210,5 @@ def _only(case: Case, keywords: Sequence[str]) -> list[dict[str, Any]]:
     return [{keyword: part[keyword] for keyword in keywords if keyword in part} for part in case.parts]
 
 
-def _repeats(least: int, most: float) -> str:
+def repeats(least: int, most: float) -> str:
     return f"{{{least},{'' if most > MAX_REPEATS else most}}}"

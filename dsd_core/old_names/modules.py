@@ -108,7 +108,7 @@ MODULES: Final = {
     "dsd_core.gguf.source": "dsd_core.backends.llama_cpp.source",
     "dsd_core.llama": "dsd_core.backends.llama_cpp",
     "dsd_core.llama.branches": "dsd_core.backends.llama_cpp.kv_cache.branches",
-    "dsd_core.llama.chat_template": "dsd_core.backends.llama_cpp.tokenizer.chat_template",
+    "dsd_core.llama.chat_template": "dsd_core.chat.sandbox",
     "dsd_core.llama.context": "dsd_core.backends.llama_cpp.worker.context",
     "dsd_core.llama.devices": "dsd_core.backends.llama_cpp.planning.devices",
     "dsd_core.llama.layouts": "dsd_core.backends.llama_cpp.native.layouts",

@@ -16,6 +16,7 @@ from dsd_client.chat.output_structure import OutputStructure
 from dsd_client.chat.tools.grammar import completion_grammar
 from dsd_client.detokenizer import Detokenizer
 from dsd_core.chat import tool_formats as formats
+from dsd_core.chat.python_calls import Pythonic
 from dsd_core.chat.tool_formats import QUOTE, TEMPLATES, Braced, Keyed, Nested
 from dsd_core.decoding.choice.target import Grammar
 from dsd_core.errors import UsageError
@@ -60,6 +61,7 @@ class Constrained:
         """Sample tokens from the masks, with a taste for closing what is open. Return None at the token limit."""
         keyed = self.form.arguments if self.form and isinstance(self.form.arguments, Keyed) else None
         endings = [*'"]}:', QUOTE, *([keyed.named, keyed.closes, self.form.closes] if keyed else [])]
+        endings += "'=)" if self.form and isinstance(self.form.arguments, Pythonic) else ""
         endings, path = [tokens_of(self.tokenizer, ending) for ending in endings], []
         while self.end not in (allowed := allowed_ids(self.matcher, np.array(path, np.int64))):
             closed = path + chance.choice(endings)
@@ -73,7 +75,7 @@ class Constrained:
 
 def written_call(form, arguments, chance):
     """Write a call as an unconstrained model might: members in their given order, JSON in one of the usual styles."""
-    if isinstance(form.arguments, Keyed):
+    if isinstance(form.arguments, Keyed | Pythonic):
         return form.example("go", arguments)
     if isinstance(form.arguments, Nested):
         return form.example("go", with_nulls_spelled(arguments))

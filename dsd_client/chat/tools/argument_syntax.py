@@ -99,12 +99,12 @@ class TaggedRules(Rules):
         return isinstance(next(iter(tokens_in(text, self._vocabulary)), ""), int)
 
 
-def _with_python(terminal: str) -> str:
+def with_python(terminal: str) -> str:
     """Add Python's words to the alternatives of a terminal of booleans or null."""
     return " | ".join([terminal, *(quoted(word) for word, value in PYTHON_LITERALS.items() if quoted(value) in terminal)])
 
 
-class _BareKeys(JsonSyntax):
+class BareKeys(JsonSyntax):
     """A syntax whose keys have neither quotes nor escapes. Undeclared ones match KEY."""
 
     KEY: str
@@ -120,15 +120,20 @@ class _BareKeys(JsonSyntax):
         excluded = [f"~({'|'.join(map(quoted, declared))})"] if declared else []
         return self._rules.terminal(" & ".join([f"/{self.KEY}/", *limits, *excluded]))
 
+    def _bare_members(self, cases: Sequence[Case]) -> str | None:
+        """Return the rule of an object's members without braces around them."""
+        options = [members or '""' for members in map(self._members, cases) if members is not None]
+        return self._rules.rule(" | ".join(options)) if options else None
 
-class BracedSyntax(_BareKeys):
+
+class BracedSyntax(BareKeys):
     """JSON with bare keys, and with strings between QUOTE tokens. Models also slip into JSON's own spaces and quotes."""
 
     KEY = r'[^{}\[\],:<"\x00-\x20][^{}\[\],:<"\x00-\x1F]*'
 
     def scalar(self, case: Case, kind: str) -> str | None:
         terminal = super().scalar(case, kind)
-        return terminal and _with_python(terminal)
+        return terminal and with_python(terminal)
 
     def _sign(self, sign: str) -> str:
         return self._rules.terminal(f'{quoted(sign)} " "?') if sign in ",:" and not self._forced else quoted(sign)
@@ -138,7 +143,7 @@ class BracedSyntax(_BareKeys):
         return own if self._forced else f"{own} | {super()._string(case)}"
 
 
-class KeyedSyntax(_BareKeys):
+class KeyedSyntax(BareKeys):
     """The syntax that puts each argument between tags: a string verbatim, any other value as JSON."""
 
     KEY = r'[^<>"\x00-\x20][^<>"\x00-\x1F]*'
@@ -149,8 +154,7 @@ class KeyedSyntax(_BareKeys):
         self._json = JsonSyntax(rules, flexible=True, forced=forced)
 
     def _root(self, cases: Sequence[Case]) -> str | None:
-        options = [members or '""' for members in map(self._members, cases) if members is not None]
-        return self._rules.rule(" | ".join(options)) if options else None
+        return self._bare_members(cases)
 
     def _sign(self, sign: str) -> str:
         return ""
@@ -185,7 +189,7 @@ class KeyedSyntax(_BareKeys):
 
     def _other_kind(self, case: Case, kind: str) -> str | None:
         if kind in ("boolean", "null") and (terminal := self._json.scalar(case, kind)):
-            return self._rules.terminal(_with_python(terminal))
+            return self._rules.terminal(with_python(terminal))
         return self._json.of_kind(case, kind)
 
     def _untyped(self, text: str, others: Sequence[tuple[Case, str]]) -> tuple[str, list[tuple[Case, str]]]:
@@ -197,13 +201,13 @@ class KeyedSyntax(_BareKeys):
         scalars = [self._json.scalar(*each) for each in others if each not in nested]
         if None in scalars:
             raise UsageError("this model's call format cannot enforce multipleOf where a string is allowed too", "leave it out")
-        words = [_with_python(each) if self._form.writes_python else each for each in scalars if each]
+        words = [with_python(each) if self._form.writes_python else each for each in scalars if each]
         text = " | ".join([text, *words])
         openers = "".join(r"\[" if kind == "array" else "{" for _, kind in nested)
         return f"({text}) & /([^{openers}]{ANYTHING})?/" if nested else text, nested
 
 
-class NestedSyntax(_BareKeys):
+class NestedSyntax(BareKeys):
     """The syntax with an XML element for each member and item. A value's rule ends with its closing tag's NAMESPACE."""
 
     KEY = r"[^<>\/\x00-\x20][^<>\x00-\x1F]*"

@@ -8,7 +8,9 @@ from typing import Protocol
 from dsd_client.chat.spelled_tags import unmarked
 from dsd_client.chat.tools.argument_schema import ArgumentSchema, as_json, escaped, may_be_string, must_be_string
 from dsd_client.chat.tools.nested_arguments import NestedArguments
+from dsd_client.chat.tools.python_arguments import PythonArguments
 from dsd_client.detokenizer import overlap
+from dsd_core.chat.python_calls import Pythonic
 from dsd_core.chat.tool_formats import PYTHON_LITERALS, QUOTE, Braced, CallFormat, Keyed, Nested
 from dsd_core.grammar.cases import Case
 
@@ -31,6 +33,8 @@ def argument_parser(form: CallFormat, schema: ArgumentSchema) -> Arguments:
             return BracedArguments()
         case Nested():
             return NestedArguments(schema)
+        case Pythonic():
+            return PythonArguments()
         case _:
             return JsonObject()
 

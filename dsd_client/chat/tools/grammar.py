@@ -6,10 +6,17 @@ from dataclasses import replace
 from dsd_client.chat.output_format import TAG, OutputFormat
 from dsd_client.chat.tools.argument_syntax import NEWLINE, BracedSyntax, KeyedSyntax, NestedSyntax, TaggedRules
 from dsd_client.chat.tools.harmony_grammar import harmony_grammar
+from dsd_client.chat.tools.inkling_grammar import inkling_grammar
+from dsd_client.chat.tools.python_syntax import KeywordSyntax
+from dsd_core.chat.python_calls import Pythonic
+from dsd_core.chat.reasoning_formats import GPT_OSS_REASONING, INKLING_REASONING
 from dsd_core.chat.tool_formats import CallFormat, Keyed, Nested, Variants
 from dsd_core.grammar.json_syntax import JsonSyntax
 from dsd_core.grammar.schema import Schema
 from dsd_core.grammar.strings import ANYTHING, quoted
+
+MESSAGE_GRAMMARS = {GPT_OSS_REASONING: harmony_grammar, INKLING_REASONING: inkling_grammar}
+"""The grammars of the formats whose messages come in any order, by their reasoning tags."""
 
 
 def completion_grammar(
@@ -27,9 +34,10 @@ def completion_grammar(
     Unless a call is `required`, a completion without calls must match the JSON schema `answer`, if one is given.
     A required call must be spelled as the template does; otherwise the format's `Variants` pass too.
     """
-    if form.is_harmony:
+    if form.thoughts in MESSAGE_GRAMMARS:
+        grammar = MESSAGE_GRAMMARS[form.thoughts]
         callable_tools = tools if tools and form.calls else {}
-        return harmony_grammar(form, vocabulary, callable_tools, required=required, parallel=parallel, answer=answer)
+        return grammar(form, vocabulary, callable_tools, required=required, parallel=parallel, answer=answer)
     rules, early_calls = _Rules(form, vocabulary, forced=required), ""
     is_free, body = answer is None and not required, "TEXT?"
     if tools and form.calls:
@@ -39,18 +47,18 @@ def completion_grammar(
         body = rules.free(calls, parallel) if is_free else rules.calls(calls, parallel)
         early_calls = rules.early_calls(calls, parallel) if form.thoughts and form.early_call_tag else ""
     if answer is not None and not required:
-        content = f"{rules.literal(form.text)} {JsonSyntax(rules, flexible=False).document(answer)}"
+        content = rules.content(JsonSyntax(rules, flexible=False).document(answer))
         body = f"{body} | {content}" if tools else content
     elif form.text and not tools:
-        body = f"{rules.literal(form.text)} {body}"
+        body = rules.content(body)
     rules.add("start", rules.after_reasoning(body, early_calls, is_free=is_free))
     return rules.joined()
 
 
 def no_call_grammar(form: OutputFormat, vocabulary: Mapping[str, int], calls: CallFormat) -> str:
     """Return a grammar for reasoning and free text in which no tool call of the format `calls` can start."""
-    if form.is_harmony:
-        return harmony_grammar(form, vocabulary, {})
+    if form.thoughts in MESSAGE_GRAMMARS:
+        return MESSAGE_GRAMMARS[form.thoughts](form, vocabulary, {})
     rules = _Rules(form, vocabulary)
     rules.add("start", rules.after_reasoning(rules.without_calls(calls), is_free=True))
     return rules.joined()
@@ -86,6 +94,11 @@ class _Rules(TaggedRules):
         early = f" | {'' if form.budget else blocks} {opens} {early_calls}" if early_calls else ""
         return f"{closed} ({body}){early}"
 
+    def content(self, body: str) -> str:
+        """Return the rule of the content `body` with the tags around it."""
+        closes = self._form.text_closes
+        return f"{self.literal(self._form.text)} {body}" + (f" {self.literal(closes)}?" if closes else "")
+
     def calls(self, form: CallFormat, parallel: bool) -> str:
         """Return the rule for one tool call, or for one or more if `parallel` is set and the format allows it."""
         return f"{self.any_of(form.spellings('first', 'opens'))} {self._from_name(form, parallel)}"
@@ -98,13 +111,16 @@ class _Rules(TaggedRules):
 
     def free(self, form: CallFormat, parallel: bool) -> str:
         """Return the rule for free text in which the format's tag starts a constrained tool call."""
-        if not form.tag:
+        if not form.tag or self._form.text_closes:
             calls = self.calls(form, parallel)
-            other = f"{self.literal(self._form.text)} TEXT?" if self._form.text else f"{self._text_unlike_a_call(form)}?"
+            has_tags = self._form.text or self._form.text_closes
+            other = self.content("TEXT?") if has_tags else f"{self._text_unlike_a_call(form)}?"
             if form.is_message:
                 other += f" ({self.literal(form.between)} {calls})?"
             return f"{calls} | {other}"
         opened = self.rule(" | ".join(f"{self.until(tag)} {self._rest_of_opening(form, tag)}" for tag in form.spellings("tag")))
+        if form.ends_turn:
+            return f"{opened} {self._from_name(form, parallel)} | TEXT?"
         if form.first:
             # Text after the list is free only if it cannot spell the tag of another.
             after = "TEXT?" if all(map(self._is_token, form.spellings("tag"))) else r"/\n{1,2}/?"
@@ -125,7 +141,7 @@ class _Rules(TaggedRules):
             # Banning only the whole of DSML's tags would let the token within them reach the content.
             banned = " | ".join(map(quoted, [*form.spellings("tag"), *TAG.findall(form.tag)[:1]]))
             text += f" & ~(/{ANYTHING}/ ({banned}) /{ANYTHING}/)"
-        return f"{self.literal(self._form.text)} {self.terminal(text)}?"
+        return self.content(f"{self.terminal(text)}?")
 
     def add_call(self, form: CallFormat, tools: Mapping[str, Schema]) -> None:
         """Define the rule `call` for a call of any of `tools`, from the end of its opening delimiter on."""
@@ -139,7 +155,8 @@ class _Rules(TaggedRules):
                 continue
             named = self.literal(form.before_arguments(name)) if form.renamed else self.any_of(form.spellings("named"))
             calls.append(f"{quoted(name)} {call_id} {named} {document} {gap}{closes}")
-        self.add("call", " | ".join(calls))
+        leading_id = f"/{form.leading_id.pattern}/ {quoted(form.leading_id.closes)} " if form.leading_id else ""
+        self.add("call", f"{leading_id}({' | '.join(calls)})")
 
     def _from_name(self, form: CallFormat, parallel: bool) -> str:
         """Return the rule for the calls that follow the opening delimiter of the first one."""
@@ -165,4 +182,6 @@ class _Rules(TaggedRules):
             return KeyedSyntax(self, form.arguments, forced=self._forced)
         if isinstance(form.arguments, Nested):
             return NestedSyntax(self, forced=self._forced)
+        if isinstance(form.arguments, Pythonic):
+            return KeywordSyntax(self, forced=self._forced)
         return BracedSyntax(self, forced=self._forced)

@@ -70,9 +70,10 @@ class ToolCallParser:
         """The number of tool calls started so far."""
         self._form = form
         call_id = f"(?:{re.escape(form.call_id.opens)}{form.call_id.pattern})?" if form.call_id else ""
+        leading_id = form.leading_id.pattern + re.escape(form.leading_id.closes) if form.leading_id else ""
         renamed = f"(?P=name){re.escape(form.renamed)}" if form.renamed else ""
         name, named = f"(?P<name>{NAME.pattern})", f"(?:{'|'.join(map(re.escape, form.spellings('named')))})"
-        self._header = re.compile(named + name if form.is_name_last else name + call_id + named + renamed)
+        self._header = re.compile(named + name if form.is_name_last else leading_id + name + call_id + named + renamed)
         self._tools = tools or {}
         self._buffer = ""
         self._emitted_text = False
@@ -102,9 +103,12 @@ class ToolCallParser:
     def flush(self) -> str:
         """Return the text that was held back as the possible start of a call, once the completion has ended.
 
-        A call that was truncated before its name is dropped.
+        A call that was truncated before its name is dropped. One that has its closing tag but no valid name stays text.
         """
         rest, self._buffer = self._buffer, ""
+        closing = self._form.last or self._form.closes
+        if "<" in closing and closing in rest and not (self._arguments or self._is_closing):
+            return rest
         tags = self._form.spellings("tag") if self._form.tag else list(self._form.variants.first)
         if self._form.is_message:
             tags = [_first_tag(self._form.between) if self._follows_message else self._form.opens]

@@ -4,6 +4,7 @@ import json
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+from dsd_core.chat.python_calls import Pythonic
 from dsd_core.chat.tool_formats import TAGGED, CallFormat, NativeToolFormat
 
 Message = Mapping[str, Any]
@@ -32,6 +33,8 @@ def inline_tools(
         turns = [_with_arguments(message, _as_json) for message in turns]
     elif not own.writes:
         turns = [_with_written_calls(message, own.calls) for message in turns]
+    elif isinstance(pythonic := own.calls.arguments, Pythonic):
+        turns = [_with_arguments(message, lambda arguments: pythonic.for_template(_by_name(arguments))) for message in turns]
     elif own.calls.arguments:
         turns = [_with_arguments(message, _by_name) for message in turns]
     if tools and not (own and own.describes):

@@ -20,6 +20,7 @@ from dsd_core.chat.tool_formats import detect_tool_format
 from dsd_core.decoding.choice.target import Grammar
 from dsd_core.grammar.matcher import Matcher
 from dsd_core.grammar.vocabulary import read_vocabulary
+from tests.client.chat.family_turns import Model
 from tests.client.chat.test_call_formats import TOOLS
 from tests.conftest import build_tokenizer
 from tests.faults.clients.published_templates import LLAMA_CPP, TRL, published_templates
@@ -114,3 +115,42 @@ def test_the_reasoning_switch_reaches_the_template_of_minimax_m3(sources, enable
     tokenizer, variables = tokenizer_with(sources["MiniMax-M3"]), reasoning_variables(enabled, None)
     prompt = apply_template(tokenizer, [{"role": "user", "content": "Hi"}], add_generation_prompt=True, **variables)
     assert prompt.endswith(ending)
+
+
+INKLING = ["<|message_model|>", "<|content_thinking|>", "<|content_text|>", "<|content_invoke_tool_json|>", "<|end_message|>"]
+LFM = ["<think>", "</think>", "<|tool_call_start|>", "<|tool_call_end|>"]
+COHERE = [f"<|{side}_{part}|>" for side in ("START", "END") for part in ("THINKING", "TEXT", "RESPONSE", "ACTION")]
+KIMI = [f"<|tool_call{tag}|>" for tag in ("s_section_begin", "s_section_end", "_begin", "_argument_begin", "_end")]
+TURNS = {
+    "thinkingmachines-Inkling": (INKLING, "<|message_model|>", "<|content_model_end_sampling|>", True),
+    "thinkingmachines-Inkling-2-Small": (INKLING, "<|message_model|>", "<|content_model_end_sampling|>", True),
+    **dict.fromkeys(("LFM2.5-8B-A1B", "LFM2.5-VL"), (LFM, "assistant\n", "<|im_end|>", True)),
+    **dict.fromkeys(("LFM2.5-Instruct", "LFM2-8B-A1B"), (LFM, "assistant\n", "<|im_end|>", False)),
+    "LFM3": (THINK_AND_CALL, "assistant\n", "<|im_end|>", True),
+    "Cohere2MoE": (COHERE, "<|CHATBOT_TOKEN|>", "<|END_OF_TURN_TOKEN|>", True),
+    "CohereForAI-c4ai-command-r7b-12-2024-tool_use": (COHERE, "<|CHATBOT_TOKEN|>", "<|END_OF_TURN_TOKEN|>", True),
+    "NVIDIA-Nemotron-Nano-v2": (["<think>", "</think>"], "Assistant\n", "\n<SPECIAL_12>", False),
+    "Apertus-8B-Instruct": (["<|tools_prefix|>", "<|tools_suffix|>"], "<|assistant_start|>", "[forty", False),
+    "Kimi-K2-Instruct": (KIMI, "assistant<|im_middle|>", "<|im_end|>", False),
+    "Kimi-K2-Thinking": ([*KIMI, "<think>", "</think>"], "assistant<|im_middle|>", "<|im_end|>", True),
+}
+"""For each template, its tags that are tokens, the texts before and after a turn, and whether that has the reasoning."""
+
+
+@pytest.mark.parametrize("name", TURNS)
+def test_calls_in_the_history_are_rendered_as_the_model_must_write_them(sources, name):
+    tags, opens, closes, has_reasoning = TURNS[name]
+    model, calls = Model(sources[name], tags), [("count", {"most": 3, "of": "it's \"a\\b\""}), ("count_all", {})]
+    called = [{"id": tool, "type": "function", "function": {"name": tool, "arguments": each}} for tool, each in calls]
+    results = [{"role": "tool", "tool_call_id": tool, "content": "forty shells"} for tool, _ in calls]
+    _, prompt = model.history({"role": "assistant", "reasoning_content": "Hm.", "content": "", "tool_calls": called}, *results)
+    text = model.tokenizer.decode(prompt)
+    assert text.count("forty shells") == 2
+    tokens = model.tokens(text.rpartition("Hi")[2].partition(opens)[2].partition(closes)[0])
+
+    form = replace(model.form(), is_thinking=False, is_closed=False)
+    assert chat_support(model.tokenizer).understood
+    assert model.admits(tokens, form=form), model.tokenizer.decode(tokens)
+    reasoning, content, read = model.read(tokens, form)
+    assert (content, read) == ("", calls)
+    assert reasoning == "Hm." * has_reasoning

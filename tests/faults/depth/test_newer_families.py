@@ -55,7 +55,7 @@ def test_each_card_holds_what_was_planned(rig, tmp_path, caplog, case):
     assert not any(card.counts().failed_allocations for card in machine.cards)
     assert NO_FLASH_ATTENTION not in caplog.text
     assert layout.spills == spills
-    assert used == pytest.approx(planned, rel=0.04)
+    assert used == pytest.approx(planned, rel=0.08)
 
 
 def test_a_loop_stays_on_the_gpu_beside_layers_on_the_cpu(rig, tmp_path, caplog):

@@ -5,8 +5,8 @@ from contextlib import closing
 import pytest
 
 from dsd_core.backends.llama_cpp.tokenizer import template_process
-from dsd_core.backends.llama_cpp.tokenizer.chat_template import render
 from dsd_core.backends.llama_cpp.tokenizer.template_process import TemplateProcess
+from dsd_core.chat.sandbox import render
 from dsd_core.errors import UnsupportedModel, UsageError
 from tests.core.backends.llama_cpp.heads.tiny_heads import header_only_target
 from tests.core.sharing.machines import sharing_swarm

@@ -129,7 +129,7 @@ def _checked(template: str) -> str:
 
 
 def _probe(template: str) -> str:
-    from dsd_core.backends.llama_cpp.tokenizer.chat_template import render  # Most models need no Jinja to be opened.
+    from dsd_core.chat.sandbox import render  # Most models need no Jinja to be opened.
 
     messages = [{"role": role, "content": f"probe-{role}"} for role in ("system", "user")]
     return render(template, messages, add_generation_prompt=True, bos_token="", eos_token="")

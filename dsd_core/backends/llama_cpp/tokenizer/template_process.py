@@ -17,7 +17,7 @@ from typing import Any
 import psutil
 
 from dsd_core.backends.llama_cpp.ipc import piped_process
-from dsd_core.backends.llama_cpp.tokenizer.chat_template import Message, render
+from dsd_core.chat.sandbox import Message, render
 from dsd_core.errors import DsdError, UnsupportedModel, UsageError
 
 MAX_CPU_SECONDS = 5.0
@@ -46,7 +46,7 @@ class TemplateProcess:
         self._is_refused = False
 
     def render(self, template: str, messages: Sequence[Message], **options: Any) -> str:
-        """Like `chat_template.render`. Also raises UnsupportedModel if the template exceeds a limit."""
+        """Like `sandbox.render`. Also raises UnsupportedModel if the template exceeds a limit."""
         request = _encode({"template": template, "messages": messages, "options": options})
         with self._turn:
             reply = None if self._is_refused else self._exchange(request)

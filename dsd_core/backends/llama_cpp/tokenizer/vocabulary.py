@@ -10,11 +10,11 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from dsd_core.backends.llama_cpp.tokenizer.chat_template import render
 from dsd_core.backends.llama_cpp.tokenizer.template_process import TemplateProcess
 from dsd_core.backends.llama_cpp.tokenizer.token_table import TokenTable
 from dsd_core.backends.llama_cpp.tokenizer.vocabulary_process import VocabularyProcess
 from dsd_core.backends.llama_cpp.worker.loaded_vocabulary import unpack
+from dsd_core.chat.sandbox import render
 from dsd_core.errors import UsageError
 
 MODEL, PRE_TOKENIZER = "tokenizer.ggml.model", "tokenizer.ggml.pre"

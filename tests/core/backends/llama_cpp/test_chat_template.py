@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from transformers import PreTrainedTokenizerFast
 
-from dsd_core.backends.llama_cpp.tokenizer.chat_template import render
+from dsd_core.chat.sandbox import render
 from dsd_core.errors import UnsupportedModel, UsageError
 
 SMOLLM2 = """\

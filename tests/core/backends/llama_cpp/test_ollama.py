@@ -12,7 +12,7 @@ from huggingface_hub import constants
 from dsd_core.backends.find import find_model
 from dsd_core.backends.llama_cpp.ollama.go_template import to_jinja
 from dsd_core.backends.llama_cpp.projector.source import local_projector
-from dsd_core.backends.llama_cpp.tokenizer.chat_template import render
+from dsd_core.chat.sandbox import render
 from dsd_core.errors import DsdError, ModelNotFound, UnsupportedModel
 from dsd_core.gguf.format import TensorShape, decode, encode, lay_out
 from dsd_core.hub import ollama

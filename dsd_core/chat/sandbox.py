@@ -9,6 +9,7 @@ from copy import deepcopy
 from datetime import datetime
 from functools import lru_cache
 from traceback import walk_tb
+from types import BuiltinMethodType
 from typing import Any, NoReturn
 
 from jinja2 import Template, TemplateError, TemplateSyntaxError, nodes
@@ -99,6 +100,11 @@ class Sandbox(ImmutableSandboxedEnvironment):
         if type(obj) in (str, LoopContext, PlainNamespace):  # None of jinja2's slow tests of types applies to these.
             return not attr.startswith("_")
         return super().is_safe_attribute(obj, attr, value)
+
+    def is_safe_callable(self, obj: Any) -> bool:
+        """Also bound a list whose `append` a template has kept in a variable."""
+        owner = obj.__self__ if isinstance(obj, BuiltinMethodType) else None
+        return not (type(owner) is list and len(owner) >= MAX_RANGE) and super().is_safe_callable(obj)
 
 
 class AssignableMessage(dict[str, Any], Namespace):

@@ -15,7 +15,7 @@ from dsd_client.chat.rendering import Ending
 from dsd_client.chat.tools.grammar import completion_grammar
 from dsd_client.target_model import TargetModel
 from dsd_client.token_bytes import partial_tokens, token_bytes
-from dsd_core.chat.reasoning_formats import REASONING_TAGS
+from dsd_core.chat.reasoning_formats import INKLING_REASONING, REASONING_TAGS
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.grammar.vocabulary import read_vocabulary
 from dsd_core.model.shape import ModelShape
@@ -55,7 +55,8 @@ def test_the_prompt_has_one_open_block_whatever_the_template_writes(new_turn, la
 def test_the_rest_of_the_thought_is_reasoning_in_every_format(tags):
     target = model(tags)
     prompt, form = continued(target, content=f"{tags.opens}First:")
-    assert target.tokenizer.decode(prompt) == f"[user]Why?[assistant]{tags.opens}First:"
+    author = "<|message_model|>" if tags is INKLING_REASONING else ""
+    assert target.tokenizer.decode(prompt) == f"[user]Why?[assistant]{author}{tags.opens}First:"
     parser = OutputParser(form)
     parts = [*parser.push(f"\nthe moon.{tags.closes}{tags.content}At seven."), *parser.flush()]
     assert (reasoning_in(parts), text_in(parts)) == ("\nthe moon.", "At seven.")

@@ -37,11 +37,16 @@ class CardSpec:
     computes: bool = False
     """Whether the card stores its tensors and lets the CPU compute them, for small models with real weights."""
     spills: bool = False
-    """Whether its driver puts what does not fit into host memory, as on Windows. It then reports 0 bytes free, and no error."""
+    """Whether its driver puts what does not fit into host memory, as on Windows. It then reports no error."""
     product: str = "Virtual GPU"
     """DSD takes cards of one name for equals, unless they measure very differently."""
     foreign_bytes: int = 0
     """What other programs, such as the desktop, take of it."""
+
+    @property
+    def counts_one_process(self) -> bool:
+        """Whether llama.cpp's free memory ignores all other processes, as on Windows and Macs."""
+        return self.spills or self.backend == "MTL"
 
 
 class _State(C.Structure):
@@ -50,8 +55,10 @@ class _State(C.Structure):
     _fields_ = (
         ("name", C.c_char * 16),
         ("product", C.c_char * 32),
+        ("bus_id", C.c_char * 16),
         *((name, C.c_int64) for name in ("kind", "total_bytes", "shared_bytes", "driver_bytes", "foreign_bytes")),
-        *((name, C.c_int64) for name in ("computes", "spills")),
+        *((name, C.c_int64) for name in ("computes", "spills", "counts_one_process")),
+        *((name, C.c_int64) for name in ("graphs_until_failure", "replays_stale_graphs")),
         *((name, C.c_double) for name in ("bandwidth", "flops", "bus_bandwidth", "acceptance", "time_scale", "busy_until")),
         *((name, C.c_int64 * MAX_PROCESSES) for name in ("used", "pinned")),
         *((name, C.c_int64 * 2 * CONTENTS) for name in ("up", "down")),
@@ -71,14 +78,26 @@ class Card:
     @classmethod
     def create(cls, path: Path, spec: CardSpec, index: int = 0) -> "Card":
         """Create the card that has the number `index` in its machine."""
-        names = f"{spec.backend}{index}".encode(), spec.product.encode()
+        names = f"{spec.backend}{index}".encode(), spec.product.encode(), f"0000:{index + 1:02x}:00.0".encode()
         state = _State(*names, spec.kind, int(spec.gib * GIB), int(spec.shared_gib * GIB), time_scale=1)
         settings = "driver_bytes", "foreign_bytes", "computes", "spills", "bandwidth", "flops", "bus_bandwidth", "acceptance"
-        for name in settings:
+        for name in (*settings, "counts_one_process"):
             setattr(state, name, getattr(spec, name))
         path.write_bytes(bytes(state))
         path.with_name(f"{path.name}.log").write_bytes(b"")
         return cls(path)
+
+    @property
+    def backend(self) -> str:
+        return str(self._state.name.decode().rstrip("0123456789"))
+
+    @property
+    def bus_id(self) -> bytes:
+        return bytes(self._state.bus_id)
+
+    @property
+    def spills(self) -> bool:
+        return bool(self._state.spills)
 
     @property
     def total_bytes(self) -> int:
@@ -97,6 +116,18 @@ class Card:
     def set_time_scale(self, factor: float) -> None:
         """Make all work take `factor` times its modelled time. With 0 nothing waits, but DSD then measures only the host."""
         self._state.time_scale = factor
+
+    def fail_graph(self, number: int) -> None:
+        """Let the graph with this number, counted from 1 and from now, compute nothing and fail as on Metal. 0 lets none."""
+        self._state.graphs_until_failure = number
+
+    @property
+    def has_pending_failure(self) -> bool:
+        return bool(self._state.graphs_until_failure)
+
+    def replay_stale_graphs(self) -> None:
+        """Let each graph that CUDA would replay keep the results of its previous run."""
+        self._state.replays_stale_graphs = True
 
     @contextmanager
     def filled(self, leaving: int = 0) -> Iterator[None]:

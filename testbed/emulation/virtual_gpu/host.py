@@ -1,10 +1,13 @@
 """Gives a process the RAM and the identity of its virtual machine. DSD's programs import this file as `sitecustomize`.
 
-These are the only readings of the operating system that are replaced. The RAM is a figure, which nothing enforces.
+A machine with a spilling card is WSL. Beside `system_tools.py`, these are the only readings of the operating system that are
+replaced. The RAM is a figure, which nothing enforces.
 A machine may also state its speeds, since a busy host makes their measurement err severalfold.
 """
 
 import os
+import platform
+import runpy
 import sys
 from pathlib import Path
 from types import ModuleType
@@ -20,6 +23,8 @@ LAN_ROUND_TRIP_SECONDS = 0.001
 """The longest round trip that a node with such speeds measures."""
 DOWNLOADS = "VIRTUAL_DOWNLOADS"
 """The variable with the file in which a node notes its downloads, if it skips them (`hollow_downloads.py`)."""
+WORKER_PATCH = "worker_patch.py"
+"""The file in a machine's folder that its llama.cpp workers run first, if it exists."""
 
 
 def replacements(folder: Path) -> list[tuple[ModuleType, str, object]]:
@@ -31,7 +36,9 @@ def replacements(folder: Path) -> list[tuple[ModuleType, str, object]]:
     def available_bytes() -> int:
         return max(0, total_bytes() - sum(Card(path).host_bytes for path in folder.glob("*.card")))
 
+    is_wsl = any(Card(path).spills for path in folder.glob("*.card"))
     return [
+        *[(platform, "release", lambda: "6.6.87.2-microsoft-standard-WSL2")] * is_wsl,
         (host_memory, "total_bytes", total_bytes),
         (host_memory, "_available_in_machine", available_bytes),
         (host_memory, "bytes_left", lambda *cgroups: None),
@@ -73,3 +80,5 @@ if __name__ == "sitecustomize":
         setattr(*_replacement)
     if "dsd_node" in sys.orig_argv:
         _adapt_node()
+    if "dsd_core.backends.llama_cpp.worker" in sys.orig_argv and (_folder / WORKER_PATCH).exists():
+        runpy.run_path(str(_folder / WORKER_PATCH))

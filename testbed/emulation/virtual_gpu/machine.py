@@ -2,6 +2,7 @@
 
 import os
 import subprocess
+import sys
 import uuid
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
@@ -11,7 +12,7 @@ from unittest.mock import patch
 
 from dsd_core.backends.llama_cpp.native import library
 from dsd_core.gguf import span_files
-from testbed.emulation.virtual_gpu import host
+from testbed.emulation.virtual_gpu import host, system_tools
 from testbed.emulation.virtual_gpu.card import GIB, INTEGRATED, Card, CardSpec
 
 BACKEND = Path(__file__).with_name("backend")
@@ -72,6 +73,9 @@ class Machine:
         self.hub_cache = folder / "cache" / "hub"
         (folder / "site").mkdir(parents=True)
         (folder / "site" / "sitecustomize.py").symlink_to(host.__file__)
+        (folder / "site" / "pynvml.py").symlink_to(system_tools.__file__)
+        (folder / "site" / "ioreg").write_text(f'#!/bin/sh\nexec "{sys.executable}" -S -m {system_tools.__name__}\n')
+        (folder / "site" / "ioreg").chmod(0o755)
         (folder / "boot_id").write_text(str(uuid.uuid4()))
         self.set_ram(int(spec.ram_gib * GIB))
         self.cards = [Card.create(folder / f"{index}.card", card, index) for index, card in enumerate(spec.cards)]
@@ -80,6 +84,7 @@ class Machine:
             "VIRTUAL_GPU_CARDS": ":".join(str(card.path) for card in self.cards),
             "VIRTUAL_MACHINE": str(folder),
             "PYTHONPATH": f"{folder / 'site'}:{REPOSITORY}",
+            "PATH": f"{folder / 'site'}:{os.environ['PATH']}",
             "XDG_DATA_HOME": str(folder / "data"),
             "XDG_CONFIG_HOME": str(folder / "config"),
             "HF_HOME": str(self.hub_cache.parent),
@@ -96,6 +101,10 @@ class Machine:
         """The machine's only card."""
         (card,) = self.cards
         return card
+
+    def patch_workers(self, code: str) -> None:
+        """Run Python code at the start of each llama.cpp worker on this machine, from now on."""
+        (self.folder / host.WORKER_PATCH).write_text(code)
 
     def set_ram(self, nbytes: int) -> None:
         """Change the host memory that other programs leave to DSD."""

@@ -9,7 +9,11 @@ static Card cards[MAX_CARDS];
 static size_t card_count;
 
 static const char *stream_name(Stream *stream) { return card_of(stream->device)->state->name; }
-static void synchronize(Stream *stream) { wait_for(card_of(stream->device)); }
+
+static void synchronize(Stream *stream) {
+    wait_for(card_of(stream->device));
+    report_failure(stream);
+}
 
 static void set_async(Stream *stream, Tensor *tensor, const void *data, size_t offset, size_t size) {
     upload(card_of(stream->device), tensor, data, offset, size);
@@ -61,13 +65,15 @@ static bool offloads_op(Device *device, const Tensor *node) {
 static void memory(Device *device, size_t *left, size_t *total) {
     Card *card = card_of(device);
     take_memory(card, 0); /* Even a query creates the driver's context. */
-    *left = fmax(0, free_bytes(card));
+    int64_t own_free = card->state->total_bytes - card->state->used[card->slot];
+    *left = card->state->counts_one_process ? fmax(0, own_free) : fmax(0, free_bytes(card));
     *total = card->state->total_bytes;
 }
 
 static void properties(Device *device, Properties *found) {
     *found = (Properties){
-        device_name(device), description(device), .kind = kind(device), .is_async = true, .has_pinned_memory = true, .has_events = true};
+        device_name(device), description(device), .kind = kind(device), .bus_id = card_of(device)->state->bus_id,
+        .is_async = true, .has_pinned_memory = true, .has_events = true};
     memory(device, &found->free_bytes, &found->total_bytes);
 }
 

@@ -6,7 +6,7 @@
 #include <stddef.h>
 #include <stdint.h>
 
-enum { API_VERSION = 3, SUCCESS = 0, OP_NONE = 0, TYPE_F32 = 0, TYPE_I32 = 26 };
+enum { API_VERSION = 3, SUCCESS = 0, FAILED = -1, LOG_ERROR = 4, OP_NONE = 0, TYPE_F32 = 0, TYPE_I32 = 26 };
 
 typedef struct Buffer Buffer;
 typedef struct BufferType BufferType;
@@ -108,6 +108,7 @@ struct Registry {
     void *find_function, *context;
 };
 
+void ggml_log_internal(int level, const char *format, ...);
 void ggml_backend_register(Registry *);
 Buffer *ggml_backend_buffer_init(BufferType *, BufferCalls, void *context, size_t size);
 Stream *ggml_backend_cpu_init(void);

@@ -1,7 +1,7 @@
 /* Logs each graph, and keeps the card busy for its roofline time: the slower of reading its operands and of its arithmetic. */
 #include "virtual_gpu.h"
 
-enum { MAX_PROBES = 8 };
+enum { MAX_PROBES = 8, FIRST_REPLAY = 2 /* CUDA replays a graph from its third equal run on. */ };
 static const double KERNEL_LAUNCH_SECONDS = 1e-6;
 
 static double seconds_of(const Tensor *node, const CardState *card) {
@@ -32,11 +32,21 @@ static SeenGraph *previous_run(StreamState *stream, const Tensor *first) {
     return seen;
 }
 
+/* Like Metal, a wait only logs the failure of the latest graph, and forgets that of an earlier one. Later graphs are refused. */
+void report_failure(Stream *stream) {
+    StreamState *state = stream->context;
+    if (!state->last_graph_failed) return;
+    ggml_log_internal(LOG_ERROR, "ggml_metal_synchronize: error: command buffer 0 failed with status 5\n");
+    ggml_log_internal(LOG_ERROR, "error: Insufficient Memory (00000008:kIOGPUCommandBufferCallbackErrorOutOfMemory)\n");
+    state->has_error = true;
+}
+
 int compute_graph(Stream *stream, Graph *graph) {
     Card *card = card_of(stream->device);
     StreamState *state = stream->context;
     Tensor **nodes = ggml_graph_nodes(graph);
     int count = ggml_graph_n_nodes(graph);
+    if (state->has_error) return FAILED;
     if (!count) return SUCCESS;
 
     uint64_t shape = count;
@@ -59,5 +69,8 @@ int compute_graph(Stream *stream, Graph *graph) {
     dprintf(card->log, "graph %d %d %ld %ld %ld %d %d %.0f\n",
             getpid(), role, rows, logits, cells, seen->repeats, has_known_id, seconds * 1e9);
     occupy(card, seconds);
+    state->last_graph_failed = card->state->graphs_until_failure > 0 && !--card->state->graphs_until_failure;
+    bool is_stale = card->state->replays_stale_graphs && seen->repeats >= FIRST_REPLAY;
+    if (state->last_graph_failed || is_stale) return SUCCESS;
     return card->state->computes ? ggml_backend_graph_compute(state->cpu, graph) : SUCCESS;
 }

@@ -18,8 +18,9 @@ typedef struct { _Atomic int64_t count, bytes; } Copies;
 
 /* The contents of a card's file, which all its processes map. card.py has the same layout, and documents the settings. */
 typedef struct {
-    char name[16], product[32];
-    int64_t kind, total_bytes, shared_bytes, driver_bytes, foreign_bytes, computes, spills;
+    char name[16], product[32], bus_id[16];
+    int64_t kind, total_bytes, shared_bytes, driver_bytes, foreign_bytes, computes, spills, counts_one_process;
+    _Atomic int64_t graphs_until_failure, replays_stale_graphs;
     double bandwidth, flops, bus_bandwidth, acceptance, time_scale, busy_until;
     int64_t used[MAX_PROCESSES], pinned[MAX_PROCESSES];
     Copies up[CONTENTS], down[CONTENTS];
@@ -36,7 +37,7 @@ typedef struct {
 } Card;
 
 typedef struct { const Tensor *first; uint64_t id, shape; int repeats; } SeenGraph;
-typedef struct { SeenGraph seen[MAX_GRAPHS]; Stream *cpu; bool is_head; } StreamState;
+typedef struct { SeenGraph seen[MAX_GRAPHS]; Stream *cpu; bool is_head, last_graph_failed, has_error; } StreamState;
 
 static inline Card *card_of(Device *device) { return device->context; }
 
@@ -65,3 +66,4 @@ void download(Card *, const Tensor *, void *data, size_t offset, size_t size);
 
 /* graphs.c */
 int compute_graph(Stream *, Graph *);
+void report_failure(Stream *);

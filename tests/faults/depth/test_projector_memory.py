@@ -1,6 +1,7 @@
 """The projector of a model's true size shares a card with a span and a draft model, and never costs the KV cache memory."""
 
 from contextlib import ExitStack, closing
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -94,6 +95,17 @@ def test_the_draft_model_lends_its_memory_until_the_projector_is_unloaded(machin
         drafter._restart()
         assert not drafter.process.ended
     assert not machine.card.counts().failed_allocations
+
+
+def test_an_image_whose_pass_fails_silently_is_encoded_again_on_the_cpu(machine, projector, monkeypatch, caplog):
+    projector.load()
+    projector.split(PIXELS)
+    machine.card.fail_graph(1)
+    monkeypatch.setattr(projector, "_start", Mock(side_effect=InterruptedError))  # The CPU would take minutes.
+    with pytest.raises(InterruptedError):
+        projector.encode(1)
+    projector._start.assert_called_once_with(may_use_gpu=False)
+    assert "the GPU failed a pass" in caplog.text
 
 
 def test_the_draft_model_stays_if_both_fit(machine, drafter, projector):

@@ -56,9 +56,9 @@ class BatchFrames:
         raise PassTooLarge(ErrorText.of(error), can_shrink, [self.running[tree].kv_cache for tree in damaged]) from None
 
     def close(self) -> None:
-        """Discard the frames that are left over."""
+        """Discard the frames that are left over. A dead worker has closed their sessions, and a hybrid's inputs are gone."""
         for frame in self._frames:
-            if isinstance(frame, SessionFrame):
+            if isinstance(frame, SessionFrame) and not frame.kv_cache.closed:
                 self._discard(frame)
         self._taps.clear()
         self._sampling.clear()

@@ -34,6 +34,7 @@ from dsd_core.backends.llama_cpp.planning import devices
 from dsd_core.backends.llama_cpp.worker import context, dry_run, error_log, loaded_vocabulary, mtmd
 from dsd_core.backends.llama_cpp.worker.head_sessions import HeadSessions
 from dsd_core.backends.llama_cpp.worker.sampler import WorkerSampler
+from dsd_core.backends.llama_cpp.worker.silent_failures import end_on_callback_errors
 from dsd_core.errors import DsdError
 
 PIPE_BYTES = 512 << 10
@@ -129,6 +130,7 @@ def _widen_pipes() -> None:
 
 
 def main() -> None:
+    end_on_callback_errors()
     _widen_pipes()
     # Redirect the library's prints to stderr, so that they cannot corrupt the replies.
     replies = os.fdopen(os.dup(1), "wb", buffering=1 << 16)

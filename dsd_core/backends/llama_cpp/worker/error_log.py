@@ -10,6 +10,7 @@ from contextlib import contextmanager
 
 from dsd_core.backends.llama_cpp.ipc.worker_warnings import WARNING_MARK
 from dsd_core.backends.llama_cpp.native.library import OnLog, needs_1_0
+from dsd_core.backends.llama_cpp.worker.silent_failures import end_if_pass_failed
 from dsd_core.errors import DsdError, InvalidWeights, OutOfCapacity, UnsupportedModel
 from dsd_core.gguf.families import FAMILIES, UNLISTED
 
@@ -60,6 +61,7 @@ class _Log:
             os.write(2, b"%s%s\n" % (WARNING_MARK.encode(), b" ".join(text.split())))
         if not self._is_error:
             return
+        end_if_pass_failed(text)
         os.write(2, text)
         self.first_error = self.first_error or text.decode(errors="replace")
         if self.collected is not None:

@@ -69,7 +69,7 @@ class KvCache:
         """Serialise all cells, for `restore` on this cache or its successor."""
         state = np.empty(self._calls.llama_state_get_size(self._context), np.uint8)
         with self.batching():
-            self._calls.llama_state_get_data(self._context, state.ctypes.data, state.nbytes)
+            _require_saved(self._calls.llama_state_get_data(self._context, state.ctypes.data, state.nbytes))
         return state
 
     def restore(self, state: State) -> None:
@@ -79,9 +79,15 @@ class KvCache:
     def save_sequence(self, sequence: int, flags: int = 0) -> State:
         nbytes = self._calls.llama_state_seq_get_size_ext(self._context, sequence, flags)
         state = np.frombuffer(private_block(nbytes), np.uint8)
-        self._calls.llama_state_seq_get_data_ext(self._context, state.ctypes.data, nbytes, sequence, flags)
+        _require_saved(self._calls.llama_state_seq_get_data_ext(self._context, state.ctypes.data, nbytes, sequence, flags))
         return state
 
     def restore_sequence(self, sequence: int, state: State, flags: int = 0) -> bool:
         """Load saved cells into an empty sequence. Returns False if they do not fit."""
         return bool(self._calls.llama_state_seq_set_data_ext(self._context, state.ctypes.data, state.nbytes, sequence, flags))
+
+
+def _require_saved(nbytes: int) -> None:
+    """llama.cpp returns 0 if a copy from the device has failed. The rest of the state would be taken for cells."""
+    if not nbytes:
+        raise RuntimeError("the KV cache could not be copied from its device")

@@ -104,4 +104,5 @@ def restore_states(cache: KvCache, saved: Sequence[State], request: RestoreState
     if not cache.write(0 if blocks else cells, restore_anchor):
         raise MemoryError("the KV cache has no free cells for a saved session")
     for state, (sequence, _) in zip(saved[blocks + 1 :], checkpoints, strict=True):
-        cache.restore_sequence(sequence, state, PARTIAL_ONLY)
+        if not cache.restore_sequence(sequence, state, PARTIAL_ONLY):
+            raise MemoryError("a recurrent state could not be restored")

@@ -247,7 +247,9 @@ class ResizingSpan(SharedCacheSpan):
                 break
             with suppress(OutOfCapacity), self._pass_limit.keeping(min_rows):
                 return self._rebuild(size)
-            size = replace(size, cells=needed.cells + (size.cells - needed.cells) * 3 // 4 // CELL_STEP * CELL_STEP)
+            self._offload.update(self.send(AskFree()).fields["free"])  # Or a game has started since it was asked.
+            fewer = needed.cells + (size.cells - needed.cells) * 3 // 4 // CELL_STEP * CELL_STEP
+            size = replace(size, cells=min(fewer, self._ample(needed, occupancy.copied_bytes).cells))
         self._rebuild(needed)
 
     def _ample(self, needed: CacheSize, copied_bytes: int) -> CacheSize:

@@ -43,7 +43,6 @@ CPP_NAMES = {
 }
 """The Itanium names under which releases before 1.0 export what are now C functions."""
 MSVC_NAMES = {
-    "_ZNK13llama_context9get_schedEv": "?get_sched@llama_context@@QEBAPEAUggml_backend_sched@@XZ",
     "_Z26llama_set_embeddings_nextnP13llama_contextbb": "?llama_set_embeddings_nextn@@YAXPEAUllama_context@@_N1@Z",
     "_Z26llama_get_embeddings_nextnP13llama_context": "?llama_get_embeddings_nextn@@YAPEAMPEAUllama_context@@@Z",
 }

@@ -3,13 +3,14 @@
 import ctypes as C
 import re
 from collections.abc import Sequence
-from dataclasses import astuple, dataclass
+from dataclasses import astuple, dataclass, replace
 
 from dsd_core.backends.llama_cpp.ipc.messages import Message, RequestHandler
 from dsd_core.backends.llama_cpp.native import backend_libraries
 from dsd_core.backends.llama_cpp.native.cpu_kernels import describe_kernels
 from dsd_core.backends.llama_cpp.native.installed_build import SETUP
 from dsd_core.backends.llama_cpp.native.library import Library
+from dsd_core.backends.llama_cpp.planning.other_processes import MetalMemory, free_on_windows, is_windows_driver
 from dsd_core.backends.llama_cpp.worker import error_log
 from dsd_core.errors import UsageError
 
@@ -23,6 +24,8 @@ MAX_DEVICE_BYTES = 1 << 44
 """More memory than any device has."""
 MAX_FREE_SHARE = 1.05
 """A driver may count free and total memory from different heaps, so the former can be slightly larger."""
+
+_metal_memory = MetalMemory()
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,10 +58,11 @@ class Device:
         return self.kind != GPU or self.backend == "metal"
 
 
-def devices_of(library: Library, wanted: str = "all") -> list[Device]:
+def devices_of(library: Library, wanted: str = "all", *, in_pass: bool = False) -> list[Device]:
     """Return the CPUs and GPUs that can run a model, in llama.cpp's order.
 
     Memory is queried only for the devices that `wanted` may select, since a query leaves a driver context on the GPU.
+    `in_pass` leaves out the readings that are too slow for a forward pass.
     """
     calls = library.calls
     found = []
@@ -72,8 +76,20 @@ def devices_of(library: Library, wanted: str = "all") -> list[Device]:
                 calls.ggml_backend_dev_memory(handle, C.byref(free), C.byref(total))
             description = calls.ggml_backend_dev_description(handle).decode(errors="replace")
             uses_blas = kind == CPU and has_accelerator(library)
-            found.append(Device(name, description, kind, index, total.value, free.value, uses_blas))
+            device = Device(name, description, kind, index, total.value, free.value, uses_blas)
+            found.append(replace(device, free_bytes=_free_beside_others(library, device, in_pass=in_pass)))
     return found
+
+
+def _free_beside_others(library: Library, device: Device, *, in_pass: bool) -> int:
+    """Return a device's free bytes, with all processes counted as far as the system tells."""
+    if device.kind != GPU or not device.has_plausible_memory:
+        return device.free_bytes
+    if device.backend == "metal":
+        return _metal_memory.free_bytes(device.total_bytes, device.free_bytes, in_pass=in_pass)
+    if is_windows_driver():
+        return free_on_windows(library.calls, library.calls.ggml_backend_dev_get(device.index), device.free_bytes)
+    return device.free_bytes
 
 
 def accelerators(library: Library) -> list[int]:

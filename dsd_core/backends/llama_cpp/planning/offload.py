@@ -114,7 +114,7 @@ class Offload:
     def displaces_programs(self, nbytes: int, allocated: int) -> bool:
         """Return whether a KV cache that grows to `nbytes` would push other programs into swap, although it `fits`.
 
-        Metal wires its buffers, and its free memory counts only this process.
+        Metal wires its buffers, and its free memory counts only what is on the GPU.
         """
         available = None if self.counts_host else available_bytes()
         return available is not None and nbytes - allocated > without_headroom(available)

@@ -11,7 +11,7 @@ llama.cpp rounds differently in three cases, and quantised activations amplify o
 """
 
 import ctypes as C
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from dsd_core.backends.llama_cpp.worker.kv_cache import KvCache, State
@@ -20,19 +20,14 @@ from dsd_core.errors import UsageError
 COMPACTION_INTERVAL = 1024
 """Cells written between compactions. A compaction copies the KV cache a few times; every row reads its context anyway."""
 
-_GET_SCHEDULER = "_ZNK13llama_context9get_schedEv"
-"""The mangled name of llama_context::get_sched(). The C API offers no way to reach a context's ggml backends."""
-
 _SIGNATURES: dict[str, tuple[Any, ...]] = {
-    _GET_SCHEDULER: (C.c_void_p, C.c_void_p),
-    "ggml_backend_sched_get_n_backends": (C.c_int, C.c_void_p),
-    "ggml_backend_sched_get_backend": (C.c_void_p, C.c_void_p, C.c_int),
+    "ggml_backend_name": (C.c_char_p, C.c_void_p),
     "ggml_backend_reg_by_name": (C.c_void_p, C.c_char_p),
     "ggml_backend_reg_get_proc_address": (C.c_void_p, C.c_void_p, C.c_char_p),
 }
 
 
-def use_reference_kernels(calls: Any, context: int) -> None:
+def use_reference_kernels(calls: Any, backends: Iterable[int]) -> None:
     """Switch a context's CPU backend to the kernels that compute each row alone. Raises UsageError if this build cannot."""
     try:
         calls.declare(_SIGNATURES)
@@ -42,8 +37,7 @@ def use_reference_kernels(calls: Any, context: int) -> None:
         switch = None
     if switch is None:
         raise UsageError("this build of llama.cpp does not export its reference kernels", "leave --deterministic out")
-    scheduler = getattr(calls, _GET_SCHEDULER)(context)
-    cpu = calls.ggml_backend_sched_get_backend(scheduler, calls.ggml_backend_sched_get_n_backends(scheduler) - 1)
+    (cpu,) = (backend for backend in backends if calls.ggml_backend_name(backend) == b"CPU")
     C.CFUNCTYPE(None, C.c_void_p, C.c_bool)(switch)(cpu, True)
 
 

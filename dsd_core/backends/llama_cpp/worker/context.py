@@ -322,10 +322,12 @@ class _Span:
         """Return whether the span runs on GPUs, and each has so many bytes for a buffer that only adds speed."""
         if not self._gpus:
             return False
-        return all(gpu.has_plausible_memory and gpu.free_bytes - nbytes >= MIN_FREE_BYTES for gpu in self._query_gpus())
+        gpus = self._query_gpus(in_pass=True)
+        return all(gpu.has_plausible_memory and gpu.free_bytes - nbytes >= MIN_FREE_BYTES for gpu in gpus)
 
-    def _query_gpus(self) -> list[Device]:
-        return [device for device in choose_all(devices_of(self._library, self._device), self._device) if device.kind != CPU]
+    def _query_gpus(self, *, in_pass: bool = False) -> list[Device]:
+        devices = devices_of(self._library, self._device, in_pass=in_pass)
+        return [device for device in choose_all(devices, self._device) if device.kind != CPU]
 
     def _has_spilled(self) -> bool:
         """Return whether an allocation has overfilled a card, and log that as its failure.
@@ -403,7 +405,7 @@ class _Span:
         self._usual_tensors: tuple[Sequence[str], PassTensors] | None = None
         """The taps and the tensor accesses of the latest pass without images."""
         if self._deterministic:
-            use_reference_kernels(self._calls, self._context)
+            use_reference_kernels(self._calls, self._runner.backends)
         if not self._shares_cells:
             self._cache = SeparateCaches(self._calls, self._context)
         elif self._deterministic:

@@ -1,0 +1,85 @@
+"""Subtracts other processes from a GPU's free memory, where llama.cpp's figure counts only the process that asks.
+
+That is so on Windows and WSL, whose driver lets each process allocate the whole card, and on Metal.
+"""
+
+import ctypes as C
+import platform
+import plistlib
+import subprocess
+from contextlib import suppress
+from functools import cache
+from importlib import import_module
+from typing import Any
+from xml.parsers.expat import ExpatError
+
+FULL_CARD_BYTES = 128 << 20
+"""With less free memory, a card on Windows counts as full. Its driver pages to system memory before the last byte is taken."""
+IOREG = ("ioreg", "-a", "-r", "-d", "1", "-c", "IOAccelerator")
+IOREG_SECONDS = 5.0
+
+
+class _DeviceProperties(C.Structure):
+    """The public struct ggml_backend_dev_props. `spare` takes its capabilities, and what a later release may append."""
+
+    _fields_ = (
+        *(("name", C.c_char_p), ("description", C.c_char_p), ("memory_free", C.c_size_t), ("memory_total", C.c_size_t)),
+        *(("type", C.c_int), ("device_id", C.c_char_p), ("spare", C.c_void_p * 16)),
+    )
+
+
+def is_windows_driver() -> bool:
+    return platform.system() == "Windows" or "microsoft" in platform.release().lower()
+
+
+def free_on_windows(calls: Any, device: int, own_free: int) -> int:
+    """Return a discrete card's free bytes. Only NVIDIA's tell more than `own_free`, llama.cpp's figure."""
+    if (nvml := _nvml()) is None or (bus_id := _bus_id(calls, device)) is None:
+        return own_free
+    try:
+        free: int = nvml.nvmlDeviceGetMemoryInfo(nvml.nvmlDeviceGetHandleByPciBusId(bus_id)).free
+    except nvml.NVMLError:  # It is another maker's card.
+        return own_free
+    return min(own_free, free) if free >= FULL_CARD_BYTES else 0
+
+
+class MetalMemory:
+    """Metal's working set, which all processes share."""
+
+    def __init__(self) -> None:
+        self._of_others = 0
+
+    def free_bytes(self, total: int, own_free: int, *, in_pass: bool) -> int:
+        """Return the free bytes. A reading starts a program, so `in_pass` takes the other processes to be unchanged."""
+        if not in_pass:
+            self._of_others = max(0, _metal_bytes_in_use() - (total - own_free))
+        return max(0, own_free - self._of_others)
+
+
+def _metal_bytes_in_use() -> int:
+    """Return the memory that all processes have resident on Apple's GPU, or 0 if the system does not tell."""
+    with suppress(OSError, subprocess.SubprocessError, ValueError, ExpatError, LookupError):
+        listed = subprocess.run(IOREG, stdin=subprocess.DEVNULL, capture_output=True, timeout=IOREG_SECONDS, check=True)
+        return int(plistlib.loads(listed.stdout)[0]["PerformanceStatistics"]["In use system memory"])
+    return 0
+
+
+@cache
+def _nvml() -> Any:
+    """Return NVIDIA's management library, or None without its package or its driver."""
+    with suppress(ImportError):
+        nvml = import_module("pynvml")
+        with suppress(nvml.NVMLError):
+            nvml.nvmlInit()
+            return nvml
+    return None
+
+
+@cache
+def _bus_id(calls: Any, device: int) -> bytes | None:
+    """Return a device's PCI address, such as 0000:01:00.0. NVML numbers the cards differently from CUDA and Vulkan."""
+    calls.declare({"ggml_backend_dev_get_props": (None, C.c_void_p, C.POINTER(_DeviceProperties))})
+    properties = _DeviceProperties()
+    calls.ggml_backend_dev_get_props(device, properties)
+    bus_id: bytes | None = properties.device_id
+    return bus_id

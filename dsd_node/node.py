@@ -520,7 +520,7 @@ def _plan(
     if config.data_dir and config.json and config.wait:  # Only then does a gateway learn of its drafter from this node.
         sizing = replace(sizing, options=replace(sizing.options, drafter_loan=config.data_dir.absolute() / "drafter"))
     plan = plan_serving(model, config.device, config.dtype, config.memory, records, pin, sizing, peers, states)
-    require_loadable(plan.source)
+    require_loadable(plan.source, sizing.options)
     if config.role is Role.TARGET:
         warn_about_model(plan.source, config)
         plan = planned_for_head(plan, config.draft_head)

@@ -15,6 +15,8 @@ class MemoryOptions:
     """The options of the llama.cpp backend that trade speed or precision for memory."""
 
     kv_cache_type: str = "f16"
+    rotates_kv: bool = field(default=True, kw_only=True)
+    """Whether llama.cpp may rotate keys and values before it quantises them, which loses less precision."""
     cpu_moe: bool = False
     """Whether the experts of a mixture stay in host memory when the layers run on a GPU."""
     swa_full: bool = False

@@ -99,7 +99,7 @@ def print_plan(
     imagined = [] if machines is None else parse_machines(machines, under_dsd_up)
     running = [] if home.typed_flags & DEVICE_FLAGS else home.running_machines()
     plan = _plan_beside_own_node(model, running, sizing) or plan_serving(model, device, dtype, memory, [], sizing=sizing)
-    require_loadable(plan.source, even_if_small=True)
+    require_loadable(plan.source, sizing.options, even_if_small=True)
     running = [_with_flags(machine, sizing, home.typed_flags) for machine in running]
     swarm = plan_swarm(plan.source, imagined or running or [this_machine(device, memory, under_dsd_up)], draft_head)
     report = _report(plan, sizing, draft_head, swarm)

@@ -15,6 +15,7 @@ from dsd_core.backends.llama_cpp.native.linked_stream import can_stream
 from dsd_core.backends.llama_cpp.planning import blank_weights
 from dsd_core.backends.llama_cpp.planning.devices import CPU, Device, choose_all, devices_in
 from dsd_core.backends.llama_cpp.planning.footprint import Footprint, require_quantisable_cache
+from dsd_core.backends.llama_cpp.planning.hollow_loads import runnable_options
 from dsd_core.backends.llama_cpp.planning.machine import MachineMemory
 from dsd_core.backends.llama_cpp.projector.loan import without_projectors
 from dsd_core.backends.llama_cpp.recurrent.span import RecurrentSpan
@@ -75,6 +76,8 @@ class GgufRuntime:
     """The model's name, under which its span files are listed."""
     on_read: Progress | None = field(default=None, repr=False, compare=False)
     """Gets the progress of a load from the disk into memory."""
+    span_root: Path | None = None
+    """The directory for the span files of a temporary model, which do not belong in the shared cache."""
 
     @classmethod
     def on(cls, wanted: str, shape: ModelShape, weights: Weights, cutter: Cutter) -> "GgufRuntime":
@@ -179,7 +182,8 @@ class GgufRuntime:
 
     @property
     def _span_directory(self) -> Path:
-        return span_files.root() / (self.shape.files_hash + (f"-{self.head.file.kind}" if self.head else ""))
+        root = self.span_root or span_files.root()
+        return root / (self.shape.files_hash + (f"-{self.head.file.kind}" if self.head else ""))
 
     def load(self, layers: range, progress: Progress | None = None) -> LlamaSpan:
         """Load a span as the planner lays it out. If memory runs out, try its next smaller layout."""
@@ -224,11 +228,12 @@ class GgufRuntime:
         return replace(self.on_devices(devices), options=replace(self.options, layout=layout, pass_rows=layout.pass_rows))
 
     def _load(self, layers: range, progress: Progress | None) -> LlamaSpan:
+        options = self._runnable_options(layers)
         file, claim = self._store(layers, progress)
         with ExitStack() as on_failure:
             on_failure.callback(claim.close)
             span = _span_class(file)(
-                file, self.device, deterministic=self.is_deterministic, options=self.options, on_read=self.on_read
+                file, self.device, deterministic=self.is_deterministic, options=options, on_read=self.on_read
             )
             if not file.family.is_listed:
                 check_rollback(span, self.cutter.model.architecture)
@@ -240,7 +245,11 @@ class GgufRuntime:
         return span
 
     def download(self, layers: range, progress: Progress | None = None) -> FileClaim:
+        self._runnable_options(layers)  # A span that cannot run is refused first.
         return self._store(layers, progress)[1]
+
+    def _runnable_options(self, layers: range) -> MemoryOptions:
+        return runnable_options(self.cutter.cut(layers), f"layers {layers.start}:{layers.stop}", self.options)
 
     def _store(self, layers: range, progress: Progress | None) -> tuple[SpanFile, FileClaim]:
         """Put a span on the disk, the last one with its draft head."""
@@ -260,7 +269,7 @@ class GgufRuntime:
             cleanup.callback(shutil.rmtree, path.parent, ignore_errors=True)
             blank_weights.write_blank(path, cut)
             file = self._describe(layers, cut, path)
-            span = _span_class(file)(file, self.chosen.name, options=self.options)
+            span = _span_class(file)(file, self.chosen.name, options=self._runnable_options(layers))
             span.on_close = cleanup.pop_all().close
         return span
 

@@ -42,6 +42,7 @@ from dsd_core.backends.llama_cpp.passes.profiling import ask_graph_counts, ask_p
 from dsd_core.backends.llama_cpp.passes.sampling import BatchSampling
 from dsd_core.backends.llama_cpp.passes.session_frame import SessionFrame, hidden_of, tokens_of
 from dsd_core.backends.llama_cpp.planning.devices import CPU, choose_all, devices_in
+from dsd_core.backends.llama_cpp.planning.hollow_loads import kv_environment, kv_remedies
 from dsd_core.backends.llama_cpp.planning.offload import Offload
 from dsd_core.backends.llama_cpp.projector.loan import without_projectors
 from dsd_core.backends.llama_cpp.worker.context import swap_block_tokens
@@ -173,7 +174,8 @@ class LlamaSpan(ResizingSpan):
         """Prepare for a prefix cache on disk, whose blocks are smaller. No prefix may have been swapped out yet."""
         self._block_tokens = swap_block_tokens(self._window, BLOCK_TOKENS)
         layout = (type(self).__name__, self._worker.build, self._options.kv_cache_type, self._deterministic, self._block_tokens)
-        return LlamaArchive(self, f"{layout} {self._device} {self._file.entry}", lambda: self._worker)
+        rotation = "" if self._options.rotates_kv else " unrotated"
+        return LlamaArchive(self, f"{layout} {self._device} {self._file.entry}{rotation}", lambda: self._worker)
 
     def use_few_cores(self) -> None:
         self._threads = max(1, min(self._threads, self.weight_bytes // MIN_BYTES_PER_THREAD))
@@ -202,7 +204,7 @@ class LlamaSpan(ResizingSpan):
 
     def _start_worker(self) -> None:
         """Start a worker, load the weights and allocate an empty KV cache."""
-        self._worker = WorkerProcess.start()
+        self._worker = WorkerProcess.start(environment=kv_environment(self._options))
         self._sampling = BatchSampling(BatchDrafting(self.draft_head, self._taps) if self.draft_head else None)
         try:
             self._load()
@@ -219,7 +221,8 @@ class LlamaSpan(ResizingSpan):
         except PeerLost as error:  # llama.cpp aborted: the file is not what it expects
             self._worker.close()
             what, layers = error.cause, f"{self.layers.start}:{self.layers.stop}"
-            raise UnsupportedModel(f"layers {layers} cannot be served: {what}", "choose others") from error
+            remedies = *kv_remedies(self._options), "choose others"
+            raise UnsupportedModel(f"layers {layers} cannot be served: {what}", *remedies) from error
         except BaseException:
             self._worker.close()
             raise

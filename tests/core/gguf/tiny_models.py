@@ -73,6 +73,8 @@ class Tiny:
     """Of scores, where a span is not equal to the whole model bit for bit."""
     is_fp8: bool = False
     """Whether matrices are stored as F8_E4M3, with their scales."""
+    fuses_qkv: bool = False
+    """Whether one matrix gives queries, keys and values. The library names only the separate ones."""
 
 
 TINY: Mapping[str, Tiny] = {
@@ -99,8 +101,8 @@ TINY: Mapping[str, Tiny] = {
     "gemma4": Tiny(GEMMA4, layers=8, without="bias"),
     "gemma4-moe": Tiny({**GEMMA4, **EXPERTS}, layers=8, architecture="gemma4", without="bias"),
     "phi2": Tiny(without="rope_f"),
-    "phi3": Tiny({"attention.sliding_window": WINDOW}, without="bias|rope_f"),
-    "phi3-long": Tiny({"rope.scaling.original_context_length": 64}, architecture="phi3", without="bias|rope_freqs"),
+    "phi3": Tiny({"attention.sliding_window": WINDOW}, without="bias|rope_f", fuses_qkv=True),
+    "phi3-long": Tiny({"rope.scaling.original_context_length": 64}, 5, "phi3", "bias|rope_freqs", fuses_qkv=True),
     "gpt-oss": Tiny({**EXPERTS, **WINDOWED}, without="rope_f"),
     "glm4": Tiny(),
     "glm4moe": Tiny(SHARED),
@@ -254,6 +256,8 @@ SINCE_1_0: Mapping[str, Tiny] = {
 }
 """Families that the pinned llama.cpp lacks."""
 UNLISTED: Mapping[str, Tiny] = {"olmo": Tiny(), "smallthinker": Tiny({**EXPERTS, "expert_gating_func": 1})}
+PHI4 = {"embedding_length": 128, "rope.dimension_count": 64}
+PHI4 |= under("attention", key_length=64, value_length=64, head_count=2, head_count_kv=1)
 VARIANTS: Mapping[str, Tiny] = {
     "gemma3-long": Tiny({"attention.sliding_window": 1024, PATTERN: slides(3, 3), "context_length": 8192}, 3, "gemma3"),
     "inkling2-long": hybrid({**INKLING2, "attention.sliding_window": 3072, PATTERN: slides(2, 2), KV_HEADS: 1}, 2, "inkling2"),
@@ -261,6 +265,7 @@ VARIANTS: Mapping[str, Tiny] = {
     "qwen3moe-wide": Tiny({**EXPERTS, **WIDE}, architecture="qwen3moe"),
     "qwen35-wide": hybrid({**QWEN35, **WIDE}, architecture="qwen35"),
     "qwen35-long": hybrid({**QWEN35, "full_attention_interval": 2, "context_length": 32_768}, 4, "qwen35"),
+    "phi4": Tiny(PHI4, 40, "phi3", "bias|rope_f", fuses_qkv=True),
     "qwen3-1024": Tiny({"embedding_length": 1024}, 6, "qwen3"),
     "qwen35-1024": hybrid({**QWEN35, "embedding_length": 1024, "full_attention_interval": 2}, 6, "qwen35"),
 }
@@ -297,6 +302,9 @@ def make(library: Library, name: str, path: Path, *, chat: bool = False) -> None
     shapes = {
         tensor: shape for tensor, shape in shapes.items() if not re.search(rf"{tiny.without}|(?<!gate_inp\.)scale$", tensor)
     }
+    for layer in range(tiny.layers) if tiny.fuses_qkv else ():
+        separate = [shapes.pop(f"blk.{layer}.attn_{part}.weight") for part in "qkv"]
+        shapes[f"blk.{layer}.attn_qkv.weight"] = separate[0][0], sum(rows for _, rows in separate)
     tensors = {tensor: TensorShape(I32 if "tid2eid" in tensor else F32, shape) for tensor, shape in shapes.items()}
     for tensor, shape in shapes.items() if tiny.is_fp8 else ():
         if len(shape) > 1 and not re.search("gate_inp|token_embd", tensor):

@@ -1,36 +1,28 @@
 """Decides from a model's header, before any weight is downloaded, whether llama.cpp loads it (`worker/dry_run.py`)."""
 
-import logging
-import tempfile
-from collections.abc import Iterator
-from contextlib import closing, contextmanager, suppress
-from dataclasses import dataclass
-from pathlib import Path
+from contextlib import suppress
 
-from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess
 from dsd_core.backends.llama_cpp.model import GgufModel
-from dsd_core.backends.llama_cpp.planning.blank_weights import write_hollow
+from dsd_core.backends.llama_cpp.planning.hollow_loads import hollow_loads
 from dsd_core.backends.llama_cpp.runtime import GgufRuntime
-from dsd_core.errors import InvalidWeights, PeerLost, StorageFull, UnsupportedModel
-from dsd_core.gguf.cuts import Cut, Cutter
+from dsd_core.errors import InvalidWeights, UnsupportedModel
+from dsd_core.gguf.cuts import Cutter
 from dsd_core.gguf.families import ANOTHER_HYBRID
 from dsd_core.model.interface import Model, Runtime
-
-log = logging.getLogger(__name__)
+from dsd_core.model.memory_options import DEFAULT_MEMORY_OPTIONS, MemoryOptions
 
 SMALL_MODEL_BYTES = 1 << 30
 """Up to this size, little is lost if a model fails only when it is loaded."""
-DRY_RUN_SECONDS = 60.0
 
 
-def require_loadable(model: Model, *, even_if_small: bool = False) -> None:
+def require_loadable(model: Model, options: MemoryOptions = DEFAULT_MEMORY_OPTIONS, *, even_if_small: bool = False) -> None:
     """Load all layers of a GGUF model without weights, a few at a time. Raises UnsupportedModel or InvalidWeights."""
     if not isinstance(model, GgufModel):
         return
     is_small = sum(file.size for file in model.weights.files) <= SMALL_MODEL_BYTES
     if is_small and model.cutter.family.is_listed and not even_if_small:
         return
-    with _dry_runs(model.name) as run:
+    with hollow_loads(model.name, options) as run:
         cutter = model.cutter.with_quirks(run.worker.quirks)
         for layers in _shortest_spans(cutter):
             has_state = run.load(cutter.cut(layers), f"layers {layers.start}:{layers.stop} of {model.name}")
@@ -49,39 +41,9 @@ def require_loadable_head(runtime: Runtime) -> None:
         return
     if plan.source.are_local and plan.weights.are_local:
         return
-    with _dry_runs(str(plan.source.file)) as run:
+    with hollow_loads(str(plan.source.file)) as run:
         cut = plan.own[0] if plan.own else plan.cutter.cut(_shortest_spans(plan.cutter)[-1])
         run.load(cut, f"the draft head in {plan.source.file}", only="tensors")
-
-
-@dataclass(frozen=True, slots=True)
-class _DryRun:
-    worker: WorkerProcess
-    directory: Path
-
-    def load(self, cut: Cut, name: str, only: str = "") -> bool:
-        """Load a span file without weights, and return whether it has recurrent layers."""
-        write_hollow(self.directory / "blank.gguf", cut)
-        return self.load_file(self.directory / "blank.gguf", name, only)
-
-    def load_file(self, path: Path, name: str, only: str) -> bool:
-        reply = self.worker.ask("dry run", patience=DRY_RUN_SECONDS, path=str(path), name=name, only=only)
-        return bool(reply.fields["has_state"])
-
-
-@contextmanager
-def _dry_runs(name: str) -> Iterator[_DryRun]:
-    try:
-        with (
-            tempfile.TemporaryDirectory(prefix="dsd-", ignore_cleanup_errors=True) as directory,
-            closing(WorkerProcess.start()) as worker,
-        ):
-            try:
-                yield _DryRun(worker, Path(directory))
-            except (OSError, StorageFull) as error:  # A file system without holes may have no space for a blank file.
-                log.info("%s cannot be checked before it is loaded: %s", name, error)
-    except PeerLost as error:  # a failed assertion
-        raise UnsupportedModel(f"{name} cannot be loaded: {error.cause}", "choose another model, or update DSD") from None
 
 
 def _shortest_spans(cutter: Cutter) -> list[range]:

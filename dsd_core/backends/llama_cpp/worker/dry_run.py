@@ -2,6 +2,7 @@
 
     dry run     path: llama.cpp checks the architecture, the hyperparameters and each tensor's shape, and builds the graph
                 name: the model's name for errors. only: "vocabulary", or "tensors" without a graph, MTP layers included
+                kv_cache_type: that of the graph
                 -> has_state: whether the model is recurrent or hybrid
 """
 
@@ -11,7 +12,9 @@ from functools import partial
 
 from dsd_core.backends.llama_cpp.ipc.messages import Message, RequestHandler
 from dsd_core.backends.llama_cpp.native.library import Library
+from dsd_core.backends.llama_cpp.worker.context import GGML_TYPES
 from dsd_core.backends.llama_cpp.worker.error_log import collect_errors, load_failure
+from dsd_core.backends.llama_cpp.worker.fused_ops import create_context
 
 CELLS, ROWS = 256, 8
 """The size of the context. Nothing is allocated for it either."""
@@ -35,8 +38,10 @@ def _dry_run(library: Library, request: Message) -> Message:
         if not fields["only"]:
             settings = calls.llama_context_default_params()
             settings.n_ctx, settings.n_batch, settings.n_ubatch, settings.n_threads = CELLS, ROWS, ROWS, 1
+            settings.kv_unified, settings.op_offload = True, False
+            settings.type_k = settings.type_v = GGML_TYPES[fields["kv_cache_type"]]
             with collect_errors() as errors:
-                context = calls.llama_init_from_model(model, settings)
+                context = create_context(calls, model, settings)
             if context is None:
                 raise load_failure(f"run {fields['name']}", errors)
             calls.llama_free(context)

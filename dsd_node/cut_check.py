@@ -8,13 +8,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dsd_core.model.interface import Output, Runtime, Span, TreeRows, compute_alone
+from dsd_core.model.output_error import TOLERANCE, relative_error, values_of
 from dsd_core.pipelines.memory.model_parts import ModelSize
 from dsd_core.wire.hidden import DType, HiddenStates
 
 MAX_WHOLE_BYTES = 2 << 30
 """A model up to this size is checked whole. Of a larger one, only the fewest layers that can be split are loaded."""
-TOLERANCE = 0.2
-"""The relative error that rounding can explain. A GPU may fuse other operations at a cut; a wrong cut is off by about 1."""
 MIXTURE_TEXTS = 3
 """How many texts a mixture may try. Rounding can give a row another expert, which moves it as far as a wrong cut would."""
 
@@ -73,13 +72,7 @@ def run_spans(runtime: Runtime, spans: Sequence[range], text: int = 0) -> NDArra
                 tokens, asked = (nodes * 97 + text) % span.vocab_size, range(len(ids) * span.ends)
                 rows = TreeRows(memory, nodes, np.array(parents), depths, freed, tokens, hidden, asked)
                 outputs[number] = compute_alone(span, rows)
-    return np.concatenate([_values(output) for output in outputs])
-
-
-def relative_error(found: NDArray[np.float32], expected: NDArray[np.float32]) -> float:
-    """Return the largest RMS error of a row, relative to that row's standard deviation."""
-    errors = np.sqrt(np.square(found - expected).mean(axis=1))
-    return float((errors / np.maximum(expected.std(axis=1), 1e-30)).max())
+    return np.concatenate([values_of(output) for output in outputs])
 
 
 def _noise(rows: int, span: Span, text: int) -> HiddenStates:
@@ -87,12 +80,3 @@ def _noise(rows: int, span: Span, text: int) -> HiddenStates:
     values = np.random.default_rng(rows + 100 * text).standard_normal((rows, width), np.float32)
     stored = (values.view(np.uint32) >> 16).astype(np.uint16) if dtype is DType.BFLOAT16 else values.astype(dtype.value)
     return HiddenStates(dtype, rows, width, stored.tobytes())
-
-
-def _values(output: Output) -> NDArray[np.float32]:
-    if (hidden := output.hidden) is None:
-        assert output.scores is not None, "the last span returns logits"
-        return output.scores
-    if hidden.dtype is DType.BFLOAT16:
-        return (np.frombuffer(hidden.data, np.uint16).astype(np.uint32) << 16).view(np.float32).reshape(hidden.rows, -1)
-    return np.frombuffer(hidden.data, hidden.dtype.value).astype(np.float32).reshape(hidden.rows, -1)

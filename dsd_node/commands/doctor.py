@@ -15,10 +15,10 @@ from dsd_core import toy_model
 from dsd_core.address import Address
 from dsd_core.backends.capabilities import gguf_architecture
 from dsd_core.backends.find import find_model
+from dsd_core.backends.llama_cpp.gpu_check.serving_check import SAMPLE_GGUF
 from dsd_core.backends.llama_cpp.ipc.process import gpus_of, preferred_library
 from dsd_core.backends.llama_cpp.native import library
 from dsd_core.backends.llama_cpp.native.fallback import fallback_note
-from dsd_core.backends.llama_cpp.native.installed_build import SETUP
 from dsd_core.decoding.choice.audit import MIXTURE
 from dsd_core.errors import AddressInUse, DsdError, Fault, InvalidSpan
 from dsd_core.hub.repository import one_line
@@ -26,6 +26,7 @@ from dsd_core.install_command import install_command
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import Reachability
 from dsd_core.model.interface import Runtime
+from dsd_core.model.output_error import TOLERANCE
 from dsd_core.network.access.founder import founders_invitation
 from dsd_core.network.channels import SERVER_OPTIONS
 from dsd_core.network.joining.first_contact import one_address_each
@@ -40,10 +41,10 @@ from dsd_core.wire.v1 import peer_pb2
 from dsd_node.commands.findings import Finding, Level, check_fallback, has_no_errors, print_findings, print_json
 from dsd_node.commands.libraries import require_sound_libraries
 from dsd_node.commands.status import findings_of
-from dsd_node.cut_check import TOLERANCE, choose_cut, cut_error
+from dsd_node.cut_check import choose_cut, cut_error
 from dsd_node.listening import bind
 from dsd_node.llama_setup.build_status import kernels_in_use, outdated_build, unused_cpu_build, unused_gpu
-from dsd_node.llama_setup.self_test import SAMPLE_GGUF, compare_with_cpu
+from dsd_node.llama_setup.self_test import compare_with_cpu
 from dsd_node.membership.swarm_membership import find_seeds
 from dsd_node.node_config import NodeConfig, parse_layers
 from dsd_node.placement.serving_plan import ServingPlan, plan_serving
@@ -137,7 +138,7 @@ def check_gpu(device: str) -> list[Finding]:
     except DsdError as error:
         return _warnings("llama.cpp", str(error)) + _warnings("GPU", unused_gpu())
     if outcome.is_faulty:
-        finding = Finding("GPU", Level.WRONG, f"{outcome.says}; update the driver and run {SETUP}, or use --device cpu")
+        finding = Finding("GPU", Level.WRONG, f"{outcome.says}; {outcome.remedy}")
     else:
         finding = Finding("GPU", Level.OK if outcome.passed else Level.WARNING, outcome.says)
     return [finding, *_warnings("llama.cpp", outdated_build()), *check_sysmem_fallback()]

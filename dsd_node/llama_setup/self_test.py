@@ -1,4 +1,4 @@
-"""The self-test of a GPU: the toy model, split into three spans there, must agree with the whole model on the CPU.
+"""The self-test of a GPU: what a node does there while it serves must agree with the CPU (`gpu_check/`).
 
 `doctor` runs it on the library in use. `setup` runs this module as a child process, on a library that is not yet in use.
 """
@@ -9,25 +9,17 @@ import os
 import subprocess
 import sys
 from collections.abc import Callable, Mapping
-from contextlib import closing
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-import numpy as np
-
 import dsd_node
-from dsd_core import toy_model
-from dsd_core.backends.find import find_model
+from dsd_core.backends.llama_cpp.gpu_check.serving_check import DeviceFault, check_serving
 from dsd_core.backends.llama_cpp.ipc.process import gpus_of, preferred_library
 from dsd_core.backends.llama_cpp.native import library
-from dsd_core.errors import DsdError, PeerLost
-from dsd_core.model.interface import Runtime, TreeRows, compute_alone
-from dsd_node.cut_check import TOLERANCE, relative_error, run_spans
+from dsd_core.backends.llama_cpp.native.installed_build import SETUP
+from dsd_core.errors import DsdError, ErrorText, PeerLost
 from dsd_node.llama_setup.build_status import NO_DEVICE, load_error
 
-SAMPLE_GGUF = f"{toy_model.TARGET_NAME}:Q8_0"
-"""A model that tests a llama.cpp device without a download."""
-BATCH_ROWS = (1, 1, 2, 64)
 TIMEOUT_SECONDS = 900.0
 """A driver may take minutes to compile a build's kernels on first use."""
 
@@ -40,6 +32,8 @@ class Outcome:
     """Whether the GPU computed wrong results or crashed, as opposed to being absent or full."""
     speedup: float = math.inf
     """The speed relative to the wheel. It is infinite if no wheel works on the same kind of device."""
+    remedy: str = ""
+    """What to do about a faulty GPU."""
 
 
 def compare_with_cpu(device: str) -> Outcome:
@@ -49,27 +43,15 @@ def compare_with_cpu(device: str) -> Outcome:
         return Outcome(False, load_error(path) or NO_DEVICE)
     listed = ", ".join(f"{gpu.name} is {gpu.description}" for gpu in gpus)
     try:
-        model = find_model(SAMPLE_GGUF)
-        runtime, layers = model.runtime(device), range(model.shape.num_layers)
-        if device == "auto" and runtime.device == "cpu":  # Its driver misreports its memory.
-            runtime = model.runtime(gpus[0].name)
-        found = run_spans(runtime, [layers[:2], layers[2:-2], layers[-2:]])
-        error = relative_error(found, run_spans(model.runtime("cpu"), [layers]))
-        _run_growing_batches(runtime, layers)
-    except DsdError as failure:
+        tested, error = check_serving(device, fallback=gpus[0].name)
+    except DeviceFault as fault:
+        remedy = ", or ".join((f"update the driver and run {SETUP}", *(ErrorText.of(fault).remedies or ["use --device cpu"])))
+        return Outcome(False, f"{listed}; in the self-test, {fault.cause}", is_faulty=True, remedy=remedy)
+    except DsdError as failure:  # A crash here is one of the CPU's reference, so the build itself is broken.
         has_crashed = any(isinstance(each, PeerLost) for each in (failure, failure.__cause__))
-        return Outcome(False, f"{listed}; the self-test did not finish: {failure.cause}", is_faulty=has_crashed)
-    says = f"{listed}; three spans of {SAMPLE_GGUF} on {runtime.device} differ from the whole on the CPU by {error:.1%}"
-    return Outcome(error <= TOLERANCE, says, is_faulty=not error <= TOLERANCE)  # NaN is wrong too
-
-
-def _run_growing_batches(runtime: Runtime, layers: range) -> None:
-    """Run passes like those of a starting node. A driver may crash only when its buffers grow, or in one size's kernels."""
-    with closing(runtime.load(layers)) as span:
-        for rows in BATCH_ROWS:
-            places = np.arange(rows, dtype=np.int64)
-            with closing(span.reserve(rows)) as memory:
-                compute_alone(span, TreeRows(memory, places + 1, places, places, (), places, None, range(rows)))
+        says = f"{listed}; the self-test did not finish: {failure.cause}"
+        return Outcome(False, says, is_faulty=has_crashed, remedy=f"run {SETUP} for another build")
+    return Outcome(True, f"{listed}; the self-test on {tested} differs from the CPU by at most {error:.1%}")
 
 
 def run_in_child(path: Path, module: str = __name__, variables: Mapping[str, str] = {}) -> Outcome:

@@ -24,7 +24,8 @@ from dsd_core.backends.llama_cpp.planning.random_model import LAYERS, write_rand
 from dsd_core.errors import DsdError
 from dsd_core.model.cpu_cores import THREADS_VARIABLE
 from dsd_core.model.interface import Model, Span, TreeRows, compute_alone
-from dsd_node.cut_check import TOLERANCE, relative_error, run_spans
+from dsd_core.model.output_error import TOLERANCE, relative_error
+from dsd_node.cut_check import run_spans
 from dsd_node.llama_setup import self_test
 from dsd_node.llama_setup.build_status import kernels_in_use
 from dsd_node.llama_setup.self_test import Outcome

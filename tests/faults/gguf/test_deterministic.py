@@ -1,9 +1,14 @@
 """Nodes with --deterministic give identical tokens and logprobs: SmolLM2 in real processes, with no allowance for ties."""
 
 import asyncio
+import os
+from contextlib import closing
 
 from dsd_client import Client
 from dsd_client.emulation.local_swarm import LocalSwarm
+from dsd_core.backends.find import find_model
+from dsd_core.backends.llama_cpp.gpu_check.serving_check import SAMPLE_GGUF
+from tests.core.backends.llama_cpp.recurrent.random_trees import prefill
 
 PROMPT = "The fisherman went to the sea, and the sea was calm. The fisherman cast his net, and the net was empty. " * 3
 NEW = 24
@@ -39,3 +44,24 @@ async def test_logprobs_are_bit_identical_across_modes_prefix_cache_batching_and
                     next(node for node in swarm.nodes[1:] if node.address in chunk.route).process.kill()
             assert routes[-1] != routes[4]
             assert bits(answers.result) == expected
+
+
+WITHOUT_CPP_SYMBOLS = """
+from dsd_core.backends.llama_cpp.native import library
+
+def find_c_function(calls, name, find=library._Calls._find):
+    if name.startswith("_Z"):
+        raise AttributeError(f"it has no {name}")
+    return find(calls, name)
+
+library._Calls._find = find_c_function
+"""
+
+
+def test_a_library_that_exports_no_cpp_symbols_is_batch_invariant(tmp_path, monkeypatch):
+    """llama.cpp's release archives export only its C API."""
+    (tmp_path / "sitecustomize.py").write_text(WITHOUT_CPP_SYMBOLS)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+    with closing(find_model(SAMPLE_GGUF).runtime("cpu").deterministic().load(range(8))) as span:
+        tokens = range(100, 180)  # From 64 rows on, the usual attention kernel rounds differently.
+        assert prefill(span, tokens, 80)[:9].tobytes() == prefill(span, tokens[:9], 9).tobytes()

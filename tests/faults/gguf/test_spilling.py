@@ -7,7 +7,8 @@ import pytest
 from dsd_core.backends.find import find_model
 from dsd_core.backends.llama_cpp.native import library
 from dsd_core.backends.llama_cpp.planning import device_speeds
-from dsd_node.cut_check import TOLERANCE, relative_error, run_spans
+from dsd_core.model.output_error import TOLERANCE, relative_error
+from dsd_node.cut_check import run_spans
 from dsd_node.placement import serving_plan
 from tests.faults.gguf.test_real_families import GRANITE
 from tests.faults.software_gpu import driver_environment, vulkan_libraries

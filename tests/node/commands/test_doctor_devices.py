@@ -3,12 +3,15 @@
 import re
 import sys
 from dataclasses import replace
+from fnmatch import fnmatch
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
 
+from dsd_core.backends.llama_cpp.gpu_check.serving_check import DeviceFault
 from dsd_core.backends.llama_cpp.native import library
 from dsd_core.backends.llama_cpp.native.fallback import fallback_note
 from dsd_core.errors import OutOfCapacity, PeerLost
@@ -65,21 +68,22 @@ def test_a_library_that_does_not_load_is_shown_with_the_loaders_message(monkeypa
 
 
 @pytest.mark.parametrize(
-    ("result", "level"), [(1.0, "ok"), (2.0, "wrong"), (np.nan, "wrong"), (PeerLost(), "wrong"), (OutOfCapacity(""), "warning")]
+    ("failure", "level", "ending"),
+    [
+        (None, "ok", "by at most 3.0%"),
+        (DeviceFault("sampling failed"), "wrong", "sampling failed; update the driver and run * setup, or use --device cpu"),
+        (DeviceFault("it is wrong", "pass --draft-head off"), "wrong", "setup, or pass --draft-head off"),
+        (PeerLost("llama.cpp ended"), "wrong", "llama.cpp ended; run * setup for another build"),
+        (OutOfCapacity("it is full"), "warning", "did not finish: it is full"),
+    ],
 )
-def test_a_gpu_is_faulty_if_it_disagrees_or_crashes_but_not_if_it_is_full(result, level, monkeypatch):
-    def run_spans(runtime, spans):
-        if isinstance(result, Exception):
-            raise result
-        return np.eye(3) * (1.0 if runtime.device == "cpu" else result)
-
-    model = SimpleNamespace(runtime=lambda device: SimpleNamespace(device=device), shape=SimpleNamespace(num_layers=8))
+def test_a_gpu_is_faulty_if_it_disagrees_or_crashes_but_not_if_it_is_full(failure, level, ending, monkeypatch):
     for module in (doctor, self_test):
         monkeypatch.setattr(module, "gpus_of", lambda path: [SimpleNamespace(name="cuda", description="a card")])
-    monkeypatch.setattr(self_test, "find_model", lambda name: model)
-    monkeypatch.setattr(self_test, "run_spans", run_spans)
-    monkeypatch.setattr(self_test, "_run_growing_batches", lambda runtime, layers: None)
-    assert [finding.level for finding in doctor.check_gpu("auto")] == [level]
+    monkeypatch.setattr(self_test, "check_serving", Mock(return_value=("cuda", 0.03), side_effect=failure))
+    [finding] = doctor.check_gpu("auto")
+    assert finding.level == level
+    assert fnmatch(finding.says, f"*{ending}")
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,195 @@
+"""Runs `serving_script.py` on a device, with the toy model and a random hybrid, and compares each part with the CPU."""
+
+import tempfile
+from collections.abc import Iterator, Sequence
+from contextlib import closing, contextmanager, suppress
+from dataclasses import dataclass, replace
+from itertools import islice
+from pathlib import Path
+from random import Random
+
+import numpy as np
+from tokenizers import Tokenizer
+
+from dsd_core import toy_model
+from dsd_core.backends.find import find_model
+from dsd_core.backends.llama_cpp.gpu_check.random_hybrid import write_random_hybrid
+from dsd_core.backends.llama_cpp.gpu_check.serving_script import TEXT_TOKENS, Part, Result, Results, ServingScript, Text
+from dsd_core.backends.llama_cpp.heads.source import find_head
+from dsd_core.backends.llama_cpp.runtime import GgufRuntime
+from dsd_core.backends.llama_cpp.source import GgufModel
+from dsd_core.backends.llama_cpp.span import LlamaSpan
+from dsd_core.errors import DsdError, OutOfCapacity, StorageFull, UnsupportedModel
+from dsd_core.gguf.draft_heads import HeadPlan
+from dsd_core.model.interface import Output, Taps, TreeRows, compute_alone
+from dsd_core.model.output_error import TOLERANCE, relative_error, values_of
+from dsd_core.toy_model.word_problems import DataSplit, problems
+
+SAMPLE_GGUF = f"{toy_model.TARGET_NAME}:Q8_0"
+"""A model that tests a llama.cpp device without a download."""
+HYBRID_PARTS = (Part.PREFILL, Part.DECODE, Part.ROLLBACK, Part.SESSIONS, Part.SWAP)
+PROBLEMS_PER_TEXT = 4
+
+
+class DeviceFault(DsdError):
+    """The device has crashed, or computed wrong results."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Reference:
+    """The CPU's results for a whole model."""
+
+    texts: Sequence[Text]
+    prefills: Sequence[Output]
+    """The logits and taps of each text, from a single frame."""
+    tapped_layers: tuple[int, ...]
+    with_head: Sequence[Result]
+
+
+def check_serving(device: str, fallback: str) -> tuple[str, float]:
+    """Return the name of the tested device and its largest error. Raises DeviceFault, or another DsdError if it cannot tell.
+
+    `fallback` is the GPU to test if `auto` chooses none, because its driver misreports its memory.
+    """
+    toy = _find(SAMPLE_GGUF)
+    runtime, layers, texts = toy.runtime(device), range(toy.shape.num_layers), _texts()
+    if device == "auto" and runtime.device == "cpu":
+        runtime = toy.runtime(fallback)
+    assert runtime.machine is not None, "a runtime knows its machine"
+    cpu, head = runtime.machine.cpu, _toy_head(toy, runtime)
+    reference = _reference((runtime.with_head(head) if head else runtime).on_devices([cpu]), texts)
+    *earlier, last = layers[:2], layers[2:-2], layers[-2:]
+    upstream: Results = {}
+    for span in earlier:
+        upstream = _run(runtime, span, list(Part), reference, upstream)
+    results = _run(runtime, last, [part for part in Part if part is not Part.HEAD], reference, upstream)
+    errors = [_largest_error(results, reference)]
+
+    if not runtime.cutter.quirks.is_early:  # Such a release serves no hybrid on a GPU.
+        with tempfile.TemporaryDirectory(prefix="dsd-", ignore_cleanup_errors=True) as folder:
+            errors.append(_check_hybrid(runtime, Path(folder), texts))
+
+    if head:  # It comes last, so that a fault here means that all else works.
+        try:
+            results = _run(runtime.with_head(head), last, [Part.HEAD], reference, upstream)
+            errors.append(_largest_error(results, reference))
+        except DeviceFault as fault:
+            raise DeviceFault(fault.cause, "pass --draft-head off") from fault
+    return runtime.device, max(errors)
+
+
+def _find(name: str) -> GgufModel:
+    model = find_model(name)
+    assert isinstance(model, GgufModel), "it is a GGUF model"
+    return model
+
+
+def _texts() -> list[Text]:
+    """Return word problems, on which the toy model and its head are sure enough that a fault changes their predictions."""
+    tokenizer = Tokenizer.from_file(str(toy_model.TARGET / "tokenizer.json"))
+    solved = (f"{problem.prompt} {problem.solution}\n\n" for problem in problems(Random(0), DataSplit.TRAIN))
+    return [np.array(tokenizer.encode("".join(islice(solved, PROBLEMS_PER_TEXT))).ids[:TEXT_TOKENS]) for _ in range(2)]
+
+
+def _toy_head(toy: GgufModel, runtime: GgufRuntime) -> HeadPlan | None:
+    with suppress(UnsupportedModel):  # This build of llama.cpp runs no heads.
+        return find_head(toy_model.HEAD_NAME, toy, runtime.cutter)
+    return None
+
+
+def _check_hybrid(toy: GgufRuntime, folder: Path, texts: Sequence[Text]) -> float:
+    """Test a hybrid on the devices of `toy`. Unlike the toy's, its second span gets its input in the middle of the graph."""
+    assert toy.machine is not None, "a runtime knows its machine"
+    write_random_hybrid(folder / "hybrid.gguf", toy.shape.vocab_size)
+    model = _find(str(folder / "hybrid.gguf"))
+    cutter, layers = model.cutter.with_quirks(toy.cutter.quirks), range(model.shape.num_layers)
+    runtime = replace(toy, shape=model.shape, weights=model.weights, cutter=cutter, span_root=folder)
+    reference = _reference(runtime.on_devices([toy.machine.cpu]), texts)
+    try:
+        upstream = _run(runtime, layers[:2], HYBRID_PARTS, reference, {})
+        return _largest_error(_run(runtime, layers[2:], HYBRID_PARTS, reference, upstream), reference)
+    except DeviceFault as fault:
+        raise DeviceFault(f"with a hybrid model, {fault.cause}") from fault
+
+
+def _reference(cpu: GgufRuntime, texts: Sequence[Text]) -> _Reference:
+    with closing(cpu.load(range(cpu.shape.num_layers))) as span:
+        span.use_few_cores()
+        tapped = span.draft_head.layers if span.draft_head else ()
+        prefills = [_prefill(span, text, tapped) for text in texts]
+        with_head = ServingScript(span, texts, tapped, {}).run(Part.HEAD) if span.draft_head else []
+    return _Reference(texts, prefills, tapped, with_head)
+
+
+def _prefill(span: LlamaSpan, text: Text, tapped_layers: tuple[int, ...]) -> Output:
+    places = np.arange(len(text))
+    with closing(span.reserve(len(text))) as kv_cache:
+        rows = TreeRows(kv_cache, places + 1, places, places, (), text, None, range(len(text)), Taps(tapped_layers))
+        return compute_alone(span, rows)
+
+
+def _run(runtime: GgufRuntime, layers: range, parts: Sequence[Part], reference: _Reference, upstream: Results) -> Results:
+    """Load a span and run parts of the script on it. One span at a time needs the least of a GPU that is nearly full."""
+    with _blaming("the load of the draft head" if runtime.head else "the load of a span"):
+        span = runtime.load(layers)
+    with closing(span):
+        script, results = ServingScript(span, reference.texts, reference.tapped_layers, upstream), {}
+        for part in parts:
+            with _blaming(part.value):
+                results[part] = script.run(part)
+    return results
+
+
+@contextmanager
+def _blaming(step: str) -> Iterator[None]:
+    """Turn an error into a DeviceFault that names the step, unless the machine is only short of memory or disk."""
+    try:
+        yield
+    except (OutOfCapacity, StorageFull):
+        raise
+    except DsdError as error:
+        raise DeviceFault(f"{step} failed: {error.cause}") from error
+
+
+def _largest_error(results: Results, reference: _Reference) -> float:
+    """Return the largest error of a last span's results. Raises DeviceFault for the first part that is wrong."""
+    largest = 0.0
+    for part, frames in results.items():
+        errors = [_output_error(frame, reference) for frame in frames]
+        if part is Part.HEAD:
+            errors += map(_draft_error, frames, reference.with_head)
+        error = float(np.max(errors))
+        if not error <= TOLERANCE:  # NaN is wrong too
+            raise DeviceFault(f"the results of {part.value} differ from the CPU's by {error:.0%}")
+        largest = max(largest, error)
+    return largest
+
+
+def _output_error(frame: Result, reference: _Reference) -> float:
+    """Return the error of a frame's logits or choices, and of its taps, relative to their standard deviation."""
+    prefill = reference.prefills[frame.text]
+    assert prefill.scores is not None, "a whole model returns logits"
+    output, logits = frame.output, prefill.scores[frame.positions]
+    if output.samples is not None:  # A near tie may go either way.
+        chosen = logits[np.arange(len(logits)), [verdict.choice for verdict in output.samples]]
+        return float(((logits.max(axis=1) - chosen) / logits.std(axis=1)).max())
+    errors = [relative_error(values_of(output), logits)]
+    if output.taps is not None:
+        found, expected = (values_of(Output(each.taps, None)) for each in (output, prefill))
+        width = found.shape[1] // len(reference.tapped_layers)  # Each layer's states have a scale of their own.
+        errors.append(relative_error(found.reshape(-1, width), expected[frame.positions].reshape(-1, width)))
+    return float(np.max(errors))
+
+
+def _draft_error(frame: Result, expected: Result) -> float:
+    """Return the largest difference in the head's confidence in a token, up to the first position at which the paths part."""
+    choices = {verdict.choice for each in (frame, expected) for verdict in (each.output.samples or ())[-1:]}
+    if len(choices) > 1:  # After a near tie, the heads continue different tokens.
+        return 0.0
+    found_steps, expected_steps = (each.drafts[0].steps if each.drafts else () for each in (frame, expected))
+    largest = float(bool(found_steps) != bool(expected_steps))
+    for found, wanted in zip(map(dict, found_steps), map(dict, expected_steps), strict=False):
+        largest = max(largest, *(abs(found.get(token, 0.0) - wanted.get(token, 0.0)) for token in found | wanted))
+        if next(iter(found)) != next(iter(wanted)):
+            break
+    return largest

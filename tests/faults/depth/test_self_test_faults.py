@@ -1,0 +1,115 @@
+"""The self-test of a GPU notices a fault in each part of serving, on the virtual GPU with real weights."""
+
+import pytest
+
+from dsd_core.backends.llama_cpp.gpu_check.serving_check import SAMPLE_GGUF
+from dsd_node.commands import doctor
+from dsd_node.llama_setup.self_test import compare_with_cpu
+from testbed.emulation.virtual_gpu.card import CardSpec
+from testbed.emulation.virtual_gpu.machine import MachineSpec
+
+ON_GPU = """
+import os
+import numpy as np
+from dsd_core.backends.llama_cpp.worker import context, graph_outputs, head_context, kv_cache, pass_tensors, sampler
+
+def crash(*_, **__):
+    os.abort()
+
+def load(span, message, load=context._Span.load):
+    reply = load(span, message)
+    if span._gpus:
+        {fault}
+    return reply
+
+context._Span.load = load
+"""
+LOSE_STATES = "kv_cache.KvCache.restore_sequence = lambda *_: True"
+FAULTS = {
+    "large pass": (
+        "span._tensors = lambda *a, f=span._tensors: f(*a) if span._passes != 4 else crash()",
+        "a prefill failed: llama.cpp ended",
+    ),
+    "entry": ("pass_tensors.PassTensors._upload = lambda *_: None", "with a hybrid model, the results of a prefill"),
+    "NaN": ("span._logits = lambda rows, f=span._logits: f(rows) * np.nan", "a prefill"),
+    "rollback": ("kv_cache.KvCache.copy = lambda *_: None", "a rollback of drafts"),
+    "two sessions": (
+        "span._logits = lambda rows, f=span._logits: np.roll(f(rows), rows == 25, axis=0)",
+        "two sessions in one pass",
+    ),
+    "swap": (LOSE_STATES, "a swap of the KV cache"),
+    "sampling": (
+        "sampler.Sampler.sample = lambda own, row, logits, *a, f=sampler.Sampler.sample: f(own, row, -logits, *a)",
+        "results of sampling differ",
+    ),
+    "tap outputs": ("graph_outputs.GraphOutputs.choose = crash", "the taps for a draft head failed"),
+    "taps": (
+        "span._decode = lambda *a, f=span._decode: [each * (not number) for number, each in enumerate(f(*a))]",
+        "results of the taps for a draft head differ",
+    ),
+    "hybrid": (f"if span._is_recurrent: {LOSE_STATES}", "with a hybrid model"),
+}
+HEAD_FAULTS = {
+    "crash": ("head_context.HeadContext.decode = crash", "the load of the draft head failed"),
+    "wrong input": (
+        "head_context.HeadContext._fuse = lambda own, taps, f=head_context.HeadContext._fuse: -f(own, taps)",
+        "results of the draft head differ",
+    ),
+}
+
+
+@pytest.fixture
+def machine(rig):
+    machine = rig.machine(MachineSpec((CardSpec(4, computes=True),)))
+    machine.card.set_time_scale(0)
+    with machine.entered():
+        yield machine
+
+
+def assert_noticed(cause, remedy):
+    finding = doctor.check_gpu("auto")[0]
+    print(finding.says)
+    assert finding.level == "wrong"
+    assert cause in finding.says
+    assert finding.says.endswith(remedy)
+    assert "\n" not in finding.says
+
+
+def test_a_sound_gpu_passes_after_it_has_restored_cells_and_states(machine):
+    outcome = compare_with_cpu("auto")
+    assert outcome.passed, outcome.says
+    counts = machine.card.counts()
+    assert counts.up.kv.nbytes
+    assert counts.up.states.nbytes
+    assert {path.read_text().strip() for path in (machine.folder / "spans").glob("*/name")} == {SAMPLE_GGUF}
+
+
+@pytest.mark.rotating
+@pytest.mark.parametrize("name", FAULTS)
+def test_a_broken_part_is_named(machine, name):
+    fault, cause = FAULTS[name]
+    machine.patch_workers(ON_GPU.format(fault=fault))
+    assert_noticed(cause, "use --device cpu")
+
+
+@pytest.mark.parametrize("name", HEAD_FAULTS)
+def test_a_broken_head_is_blamed_only_once_all_else_has_passed(machine, name):
+    fault, cause = HEAD_FAULTS[name]
+    machine.patch_workers(ON_GPU.format(fault=fault))
+    assert_noticed(cause, "pass --draft-head off")
+
+
+def test_a_stale_replayed_graph_is_noticed(machine):
+    machine.card.replay_stale_graphs()
+    assert_noticed("repeated decode passes differ", "use --device cpu")
+
+
+def test_a_failed_metal_pass_is_noticed(machine):
+    machine.card.fail_graph(3)
+    assert_noticed("the GPU failed a pass", "use --device cpu")
+
+
+def test_the_cpu_passes_beside_a_gpu_with_all_these_faults(machine):
+    machine.patch_workers(ON_GPU.format(fault="\n        ".join(fault for fault, _ in (FAULTS | HEAD_FAULTS).values())))
+    machine.card.replay_stale_graphs()
+    assert compare_with_cpu("cpu").passed

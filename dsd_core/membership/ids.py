@@ -19,6 +19,8 @@ _HANDLE_CHARACTERS = 16
 """The length of a handle in base32 characters, at five bits each."""
 _CACHED_KEYS = 1024
 """Routing and opening a request need its stages' keys many times, and base32 is decoded in Python."""
+_CACHED_HANDLES = 8192
+"""A node needs the handle of every member several times a second. This is twice as many members as it keeps."""
 
 _PEER_ID_PATTERN = re.compile(r"[a-z2-7]{52}")
 _FIELD = 2**255 - 19
@@ -58,6 +60,7 @@ def public_bytes_of(peer: PeerId) -> bytes:
     return base64.b32decode(parse_peer_id(peer).upper() + "====")
 
 
+@lru_cache(maxsize=_CACHED_HANDLES)
 def handle_of(peer: PeerId) -> Handle:
     return Handle(base64.b32decode(peer[:_HANDLE_CHARACTERS].upper()))
 

@@ -16,6 +16,8 @@ from dsd_core.pipelines.memory.objective import AGENT_CONTEXT, context_level
 
 TOLERANCE = 0.005
 """The relative error of interpolation below which a curve needs no further point."""
+CACHED_SPANS = 8192
+"""Placement prices the span of every member in every round. Keeping all their tables would take 100 kB for each."""
 
 Table = NDArray[np.float64]
 """A value for each span, shape [first layer, end layer]."""
@@ -65,6 +67,7 @@ def span_tables(profile: Profile | None, num_layers: int) -> tuple[Table, Table]
     return values[kinds, 0, lengths], values[kinds, 1, lengths]
 
 
+@lru_cache(maxsize=CACHED_SPANS)
 def layer_units(profile: Profile | None, span: range, num_layers: int) -> float:
     """Return one token's time in `span`, in layers of the machine's fastest memory."""
     return float(span_tables(profile, num_layers)[0][span.start, span.stop]) if profile and span else len(span)

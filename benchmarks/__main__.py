@@ -31,6 +31,7 @@ MODULES = {
     "chart": "benchmarks.chart",
     "eviction": "benchmarks.eviction.replay",
     **{name: f"benchmarks.{group}.{name}" for group, names in GROUPS.items() for name in names},
+    "public_swarm": "benchmarks.public_swarm.command",
     "by_hand": "benchmarks.placement.by_hand",
     "documents": "benchmarks.serving.documents",
     "second_model": "benchmarks.serving.second_model",

@@ -81,13 +81,17 @@ def backoff(longest: float = MAX_PAUSE_SECONDS) -> Iterator[float]:
         pause = min(2 * pause, longest)
 
 
-async def retry(attempt: Callable[[], Awaitable[Result]], on_wait: Callable[[Reason, str], None]) -> Result:
-    """Repeat `attempt` with backoff until it succeeds, and pass each cause to `on_wait`. A permanent error is raised."""
+async def retry(
+    attempt: Callable[[], Awaitable[Result]],
+    on_wait: Callable[[Reason, str], None],
+    errors: tuple[type[DsdError], ...] = (DsdError,),
+) -> Result:
+    """Repeat `attempt` with backoff after `errors`, and pass each cause to `on_wait`. A permanent error is raised."""
     pauses = backoff()
     while True:
         try:
             return await attempt()
-        except DsdError as error:
+        except errors as error:
             reason = reason_to_wait(error)
             if reason is None:
                 raise

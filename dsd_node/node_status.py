@@ -10,6 +10,7 @@ from typing import TypeVar
 from dsd_core import waiting
 from dsd_core.address import Address
 from dsd_core.cli.events import Events
+from dsd_core.errors import DsdError
 from dsd_core.membership.departures import Departure
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord
@@ -74,10 +75,10 @@ class NodeStatus:
         """The Reason why this node is of no use to its swarm, or "" if none is known."""
         return self.pause or self._problem or (Reason.HUB if self._lacks_hub else "")
 
-    async def retry(self, attempt: Callable[[], Awaitable[Result]]) -> Result:
-        """Run one step of the start. With --wait, repeat it while it fails for a reason that may pass."""
+    async def retry(self, attempt: Callable[[], Awaitable[Result]], always_after: tuple[type[DsdError], ...] = ()) -> Result:
+        """Run one step of the start. Repeat it after these errors, and with --wait after any whose reason may pass."""
         try:
-            return await (waiting.retry(attempt, self._on_failed_attempt) if self._waits else attempt())
+            return await waiting.retry(attempt, self._on_failed_attempt, (DsdError,) if self._waits else always_after)
         finally:
             self._lacks_hub, self.progress, self.waits_for = False, (0, 0), ""
             self.read = (0, 0)

@@ -53,7 +53,7 @@ from dsd_node.placement.speed_test import measure_speed
 from dsd_node.placement.traffic_report import TrafficReport
 from dsd_node.presence import Presence
 from dsd_node.reachability.address_watch import watch_address
-from dsd_node.reachability.monitor import ReachabilityMonitor
+from dsd_node.reachability.monitor import ReachabilityMonitor, RelaysFull
 from dsd_node.reachability.system_firewall import watch_local_network
 from dsd_node.relay.server import Relay
 from dsd_node.rpc.interceptor import Admission
@@ -182,7 +182,7 @@ class SwarmPresence(Presence):
                 self._status.report_sole_relay(is_sole=was_sole)
 
     async def require_reachable(self) -> None:
-        await self._status.retry(self._reachability.require_reachable)
+        await self._status.retry(self._reachability.require_reachable, always_after=(RelaysFull,))
 
     # -- choose --------------------------------------------------------------------------------------------------------
 

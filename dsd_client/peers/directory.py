@@ -37,6 +37,8 @@ class Directory:
 
         Each has the time at which its list was replaced, since an idle client may have got that list long before.
         """
+        self._drawn: Set[PeerId] | None = None
+        """The peers of the last list that are not there for their nearness; None if it has no others."""
         self._suspected: Mapping[PeerId, Address] = {}
         self._disputed: Set[Address] = frozenset()
         """Addresses that more than one peer claims."""
@@ -57,7 +59,12 @@ class Directory:
         self.relays = [Contact.of(record) for record in found.relays if not record.relays]
         self._remember_relays(found.relays, now)
         others = [record for record in found.alive if record.state is not State.SERVING]
-        self.serving = _by_peer(sample_per_span((record for record in found.alive if record.state is State.SERVING), kept))
+        serving = [record for record in found.alive if record.state is State.SERVING]
+        # Each half is cut down by itself, so that replicas which claim to be near displace no drawn ones.
+        drawn = sample_per_span((record for record in serving if record.peer not in found.nearby), kept)
+        nearby = sample_per_span((record for record in serving if record.peer in found.nearby), kept)
+        self.serving = _by_peer([*drawn, *nearby])
+        self._drawn = {record.peer for record in found.drawn} if found.nearby else None
         self.aside = _by_peer(sample_per_span([*others, *found.suspected]))
         self._suspected = {record.peer: record.addresses[0] for record in found.suspected}
         claims = Counter(record.addresses[0] for record in (*found.alive, *found.suspected))
@@ -111,6 +118,10 @@ class Directory:
     @property
     def records(self) -> Records:
         return {**self.aside, **self.serving}
+
+    def is_drawn(self, peer: PeerId) -> bool:
+        """Return False if a claim of nearness may be why this client knows the peer. It may have saved it as a seed since."""
+        return self._drawn is None or peer in self._drawn
 
     def is_suspected(self, peer: PeerId | Address | None) -> bool:
         """Test whether other peers report a peer as unresponsive. Callers should trust a direct response over this report."""

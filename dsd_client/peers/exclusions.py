@@ -65,6 +65,10 @@ class Exclusions:
     def __contains__(self, peer: PeerId) -> bool:
         return peer in self._banned or not self._is_admitted(peer) or not self._is_trusted(peer)
 
+    @property
+    def has_trust_list(self) -> bool:
+        return self._trusted is not None
+
     def error_for(self, peer: PeerId, address: Address) -> DsdError | None:
         """Return why a node is excluded, or None if it is not. With NotCovered, a caller may wait for other nodes."""
         if peer in self._banned:

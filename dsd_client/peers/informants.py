@@ -78,15 +78,21 @@ class PeerDiscovery:
         return self._revocations.is_revoked(self._last.informant)
 
     async def stages(
-        self, manifest_hash: str, limit: int = WHOLE, wanted: Sequence[PeerId] = (), *, to_watch: bool = False
+        self,
+        manifest_hash: str,
+        limit: int = WHOLE,
+        wanted: Sequence[PeerId] = (),
+        landmarks: Sequence[PeerId] = (),
+        *,
+        to_watch: bool = False,
     ) -> PeerList | None:
         """List the stages of a model, or of all models if `manifest_hash` is "". Return None if no queried peer knows any.
 
-        `limit` and `wanted` are those of `list_stages`. Raises NoPeers if a join code was given without a host, and no node of
-        its swarm responds, and Refused if they give no list because this client is revoked. A list `to_watch` comes from the
-        peer whose connection is cheapest to keep, if that answers soon.
+        `limit`, `wanted` and `landmarks` are those of `list_stages`. Raises NoPeers if a join code was given without a host,
+        and no node of its swarm responds, and Refused if they give no list because this client is revoked. A list `to_watch`
+        comes from the peer whose connection is cheapest to keep, if that answers soon.
         """
-        ask = partial(self._stages_at, manifest_hash=manifest_hash, limit=limit, wanted=wanted)
+        ask = partial(self._stages_at, manifest_hash=manifest_hash, limit=limit, wanted=wanted, landmarks=landmarks)
         sample = self._sample_contacts(to_watch=to_watch)
         queries: list[Query[PeerList]] = [partial(ask, contact) for contact in sample]
         if not (self._answers or self._refusals):  # The whole sample may be stale, and no list has named other peers yet.
@@ -159,11 +165,13 @@ class PeerDiscovery:
         finally:
             await cancel_all(queries)
 
-    async def _stages_at(self, contact: Contact, manifest_hash: str, limit: int, wanted: Sequence[PeerId]) -> PeerList:
+    async def _stages_at(
+        self, contact: Contact, manifest_hash: str, limit: int, wanted: Sequence[PeerId], landmarks: Sequence[PeerId]
+    ) -> PeerList:
         try:
             peer, channel = await self._dialler.dial(contact)
             with channel as used:
-                found = await list_stages(used, manifest_hash, self._swarm, limit, wanted)
+                found = await list_stages(used, manifest_hash, self._swarm, limit, wanted, landmarks)
         except DsdError as error:
             log.debug("%s", error)
             is_member = isinstance(error, Refused) and error.code not in (Code.IMPOSTOR, Code.PRIVATE_SWARM)

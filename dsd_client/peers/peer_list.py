@@ -34,6 +34,8 @@ MAX_PROBED_PEERS = MAX_CHANNELS // 2
 """The maximum number of peers probed in total. Each needs a channel, and half of the channels are left for sessions."""
 WHOLE, FOR_STATUS, FOR_ROUTING, FOR_MODELS = 0, MAX_PROBED_PEERS, WHOLE_LIST, 8
 """How many records of a large swarm to ask for: all, as many as can be probed, several pipelines, or about one."""
+MAX_NEARBY = WHOLE_LIST + WHOLE_LIST // 2
+"""The most nearby records that are read: half of a sample, and the wanted peers."""
 MAX_DRAFTERS = 32
 """The maximum number of drafters probed.
 
@@ -58,9 +60,16 @@ class PeerList:
     """The informant's version of the list; 0 from earlier releases."""
     revocations_sequence: int = 0
     informant: Contact | None = None
+    nearby: frozenset[PeerId] = frozenset()
+    """The peers of `alive` that are listed only because they are said to be near this client, or were asked for."""
 
     def __bool__(self) -> bool:
         return bool(self.alive)
+
+    @property
+    def drawn(self) -> list[PeerRecord]:
+        """The live peers that are listed wherever they claim to be."""
+        return [record for record in self.alive if record.peer not in self.nearby]
 
     def of(self, wanted: Callable[[PeerRecord], bool]) -> "PeerList":
         """Keep only the wanted nodes, and all relays."""
@@ -70,16 +79,22 @@ class PeerList:
 
 
 async def list_stages(
-    channel: grpc.aio.Channel, manifest_hash: str, swarm: bytes, limit: int = WHOLE, wanted: Sequence[PeerId] = ()
+    channel: grpc.aio.Channel,
+    manifest_hash: str,
+    swarm: bytes,
+    limit: int = WHOLE,
+    wanted: Sequence[PeerId] = (),
+    landmarks: Sequence[PeerId] = (),
 ) -> PeerList:
     """List the stages of a model that the peer behind `channel` knows, including loading and draining ones.
 
     An empty `manifest_hash` selects all models. Of a large swarm, about `limit` records are listed, with the `wanted` peers.
-    Only signatures are verified here: `require_matching_record` compares a record with the stage's own description. Raises
-    DsdError if the call fails.
+    Up to half of them are near the `landmarks`. Only signatures are verified here: `require_matching_record` compares a record
+    with the stage's own description. Raises DsdError if the call fails.
     """
     request = peer_pb2.ListPeersRequest(manifest_hash=bytes.fromhex(manifest_hash), limit=limit, role=peer_pb2.ROLE_TARGET)
     request.wanted = b"".join(map(handle_of, wanted[:MAX_WANTED]))
+    request.landmarks = b"".join(map(handle_of, landmarks))
     peers = await _list(channel, request, swarm)
     return peers.of(lambda record: record.role is Role.TARGET and manifest_hash in ("", record.holding.manifest_hash))
 
@@ -97,6 +112,7 @@ async def list_drafters(channel: grpc.aio.Channel, swarm: bytes) -> list[PeerRec
 async def _list(channel: grpc.aio.Channel, request: peer_pb2.ListPeersRequest, swarm: bytes) -> PeerList:
     with errors_of("a peer queried for its peer list"):
         answer = await peer_stub(channel).ListPeers(request, timeout=CALL_SECONDS)
+    del answer.nearby[MAX_NEARBY if request.landmarks else 0 :]
     return await asyncio.to_thread(_signed_peers, answer, swarm)
 
 
@@ -132,7 +148,10 @@ def _signed_peers(answer: peer_pb2.ListPeersResponse, swarm: bytes) -> PeerList:
         for message in answer.departed[:MAX_DEPARTURES]
         for record in _signed_records([message], swarm)
     )
-    return PeerList(alive, suspected, relays, departed, answer.omitted, answer.version, answer.revocations_sequence)
+    drawn = {record.peer for record in alive}
+    nearby = {record.peer: record for record in _signed_records(answer.nearby, swarm) if record.peer not in drawn}
+    figures = answer.omitted, answer.version, answer.revocations_sequence
+    return PeerList((*alive, *nearby.values()), suspected, relays, departed, *figures, nearby=frozenset(nearby))
 
 
 def _signed_records(messages: Sequence[peer_pb2.SignedRecord], swarm: bytes) -> tuple[PeerRecord, ...]:

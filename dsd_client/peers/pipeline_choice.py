@@ -17,6 +17,7 @@ from dsd_core.grammar import RELEASE
 from dsd_core.model.swapping import LONG_PREFIX_TOKENS
 from dsd_core.pipelines.failover.health import Route
 from dsd_core.pipelines.routes.load import ROUNDS
+from dsd_core.pipelines.routes.nearby import plausible_round_trips
 from dsd_core.pipelines.routes.routing import Links, Offer, fastest_pipeline
 from dsd_core.pipelines.routes.ways import advertised_round_trips
 from dsd_core.wire.codec import protocol_of
@@ -51,6 +52,8 @@ class RouteConstraints:
     """The images that every stage must take. Any other stage would answer without having seen them."""
     computes_in_fp32: bool = False
     """Whether every stage must say that it computes in fp32."""
+    is_audit: bool = False
+    """Whether every stage must be drawn from the whole swarm. Accomplices of a cheat could all claim to be near."""
 
     @classmethod
     def of(cls, rule: ChoiceRule, images: ImageSupport | None = None) -> "RouteConstraints":
@@ -64,6 +67,7 @@ class RouteConstraints:
 
     def allow(self, stage: Stage) -> bool:
         is_usable = not stage.description.draining and stage.can_hold(self.tokens)
+        is_usable = is_usable and (stage.is_drawn or not self.is_audit)
         is_precise = not self.computes_in_fp32 or stage.dtype is stage.compute_dtype is DType.FLOAT32
         return is_usable and is_precise and self.dtype in (None, stage.dtype) and self.are_supported_by(stage)
 
@@ -235,7 +239,10 @@ def cache_aware_pipeline(
 def links_of(stages: Sequence[Stage]) -> Links[Stage]:
     """Collect the round-trip times that this client measured to the stages, and those that they advertise between them."""
     stated = advertised_round_trips({stage: stage.record for stage in stages if stage.record is not None})
-    return _with_relays(Links({stage: stage.round_trip for stage in stages}, stated, slow_links(stages)), stages)
+    own = {stage: stage.round_trip for stage in stages}
+    if not all(stage.is_drawn for stage in stages):  # In a home, the difference between two probes is mostly noise.
+        stated = plausible_round_trips(stated, own)
+    return _with_relays(Links(own, stated, slow_links(stages)), stages)
 
 
 def _with_relays(links: Links[Stage], stages: Sequence[Stage]) -> Links[Stage]:

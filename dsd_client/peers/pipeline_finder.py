@@ -32,6 +32,7 @@ from dsd_core.network.channels import wait_for_disconnect
 from dsd_core.network.links.paths import advertised_paths
 from dsd_core.network.rpc.shared_channels import SharedChannel
 from dsd_core.pipelines.failover.timers import PROBE_WAIT_SECONDS
+from dsd_core.pipelines.routes.nearby import MAX_LANDMARKS, NEAR_SECONDS
 from dsd_core.pipelines.routes.routing import contains, traversal_seconds
 from dsd_core.pipelines.routes.ways import may_be_moving
 from dsd_core.tasks import cancel_all
@@ -170,6 +171,24 @@ class PipelineFinder:
 
     # -- probing -------------------------------------------------------------------------------------------------------
 
+    async def find_landmarks(self, model: ModelShape) -> None:
+        """Probe the candidates until a few near ones have answered, for at most PROBE_WAIT_SECONDS.
+
+        The dialler keeps the round trips. The handshakes with the other candidates go on, and the next selection uses them.
+        """
+        probes = self._probe_all(self._directory.candidates, model, awaits_stage=False)
+
+        def count_near() -> int:
+            return sum(isinstance(answer, Stage) and answer.round_trip <= NEAR_SECONDS for answer in _answers(probes).values())
+
+        try:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(PROBE_WAIT_SECONDS):
+                    while count_near() < MAX_LANDMARKS and (running := [task for task in probes.values() if not task.done()]):
+                        await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            await cancel_all(probes.values())
+
     async def answers(self, contacts: Iterable[Contact], model: ModelShape) -> dict[Contact, Stage | DsdError]:
         """Probe all contacts concurrently, and return each peer's stage description or error, relay-only peers included."""
         contacts = self._dialler.known(contacts)
@@ -216,7 +235,8 @@ class PipelineFinder:
         # The address at which this client reached the stage may be useless to the stage before it, as 127.0.0.1 is.
         if (record := self._dialler.record_of(peer)) and advertised_paths(record) != (contact.address,):
             stage = replace(stage, other_addresses=record.addresses, relays=record.relays)
-        return replace(stage, round_trip=self._dialler.measured(contact, stage.round_trip))
+        round_trip = self._dialler.measured(contact, stage.round_trip)
+        return replace(stage, round_trip=round_trip, is_drawn=self._directory.is_drawn(peer))
 
 
 def _answers(probes: "Mapping[Contact, asyncio.Task[Stage]]", otherwise: DsdError | None = None) -> Answers:

@@ -34,6 +34,7 @@ from dsd_core.network.transport import Secure, Transport
 from dsd_core.pipelines.failover.timers import POLL_SECONDS, RESELECT_SECONDS
 from dsd_core.pipelines.needs import SwarmModel, held_models
 from dsd_core.pipelines.partition.sample import sample_pipelines
+from dsd_core.pipelines.routes.nearby import choose_landmarks
 
 log = logging.getLogger(__name__)
 
@@ -154,7 +155,8 @@ class Roster:
         if (is_recent(self.looked_at) and not is_too_short) or not self.gossips:
             return False
         self._refresh_revocations(to_watch=to_watch)
-        found = await self.informants.stages(model.manifest_hash, limit, self._wanted(), to_watch=to_watch)
+        landmarks = self._landmarks() if limit == FOR_ROUTING else []
+        found = await self.informants.stages(model.manifest_hash, limit, self._wanted(), landmarks, to_watch=to_watch)
         if found is None:
             if self.informants.is_unanswered:
                 self._silence = self.informants.silence or NO_ANSWER
@@ -164,6 +166,20 @@ class Roster:
         self.looked_at = now
         await self._adopt(found.of(lambda record: is_same_model(record.holding, model)), limit, self._key)
         return True
+
+    @property
+    def seeks_nearby(self) -> bool:
+        """Whether the client asks for the nodes near it: only in a sampled public swarm, and only if it may use any node."""
+        is_sample = bool(self.listed.omitted or self.listed.nearby)
+        return is_sample and not self._seeds.swarm and not self._excluded.has_trust_list
+
+    def _landmarks(self) -> list[PeerId]:
+        """Return the nearest of the listed stages, by the probes that routing has sent them."""
+        if not self.seeks_nearby:
+            return []
+        measured = {contact.peer: seconds for contact, seconds in self._dialler.round_trips.items()}
+        usable = (peer for peer in self.directory.serving if peer in measured and peer not in self._excluded)
+        return choose_landmarks({peer: measured[peer] for peer in usable})
 
     async def widen(self, model: ModelShape) -> bool:
         """Replace a list that has no usable pipeline, and return whether that happened.
@@ -185,10 +201,10 @@ class Roster:
 
     async def _adopt(self, found: PeerList, limit: int, key: str) -> None:
         """Make `found` the known list. It is sampled here if it is whole, as are the lists of earlier releases."""
-        if len(found.alive) > limit:
+        if len(found.drawn) > limit:
             wanted = set(map(handle_of, self._wanted()))
-            alive = tuple(await asyncio.to_thread(sample_pipelines, found.alive, limit, key, wanted))
-            found = replace(found, alive=alive, omitted=found.omitted + len(found.alive) - len(alive))
+            alive = tuple(await asyncio.to_thread(sample_pipelines, found.drawn, limit, key, wanted))
+            found = replace(found, alive=alive, omitted=found.omitted + len(found.alive) - len(alive), nearby=frozenset())
         self.listed, self._listed_limit, self._silence = found, limit, None
         self.on_list(found)
         kept = self._excluded.trusted_among(found.alive) or self._used

@@ -65,6 +65,8 @@ class Stage:
     relays: tuple[Address, ...] = ()
     described_at: float = field(default=0.0, compare=False)
     """The event loop time at which the description was asked for."""
+    is_drawn: bool = True
+    """False if the client's sample of a large swarm has a nearby half, and the stage is not in the other one."""
 
     @classmethod
     async def at(

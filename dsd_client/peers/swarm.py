@@ -67,6 +67,7 @@ class Swarm:
         self.load = SwarmLoad()
         self._has_found = False
         """Whether this client has ever found a pipeline."""
+        self._locating, self._is_located = asyncio.Lock(), False
 
     async def close(self) -> None:
         self.roster.is_closed = True
@@ -245,6 +246,8 @@ class Swarm:
     async def _choose(self, model: ModelShape, wishes: RouteConstraints) -> Selection:
         self.roster.require_peers()
         refreshed = await self.roster.refresh(model)
+        if self.roster.seeks_nearby and not self._is_located:
+            await self._locate(model)
         awaits_stage = self._waiting_requests > 0
         try:
             return await self._finder.find(model, wishes, awaits_stage=awaits_stage)
@@ -255,6 +258,15 @@ class Swarm:
         finally:
             if refreshed:
                 await self.roster.save_seeds()
+
+    async def _locate(self, model: ModelShape) -> None:
+        """Replace the first sample by one with nearby nodes. The probes of each selection give the landmarks for later ones."""
+        async with self._locating:
+            if not self._is_located:
+                await self._finder.find_landmarks(model)
+                self.roster.looked_at = -math.inf
+                await self.roster.refresh(model)
+                self._is_located = True
 
     def cache_aware_pipeline(
         self, soonest: tuple[Stage, ...], known: Mapping[tuple[PeerName, ...], int], wishes: RouteConstraints, tokens: int = 0

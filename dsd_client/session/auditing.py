@@ -376,7 +376,7 @@ class Auditor:
 
 async def pipeline_without(swarm: Swarm, model: ModelShape, avoided: Pipeline, required: RouteConstraints) -> Pipeline:
     """Return a pipeline that meets `required`, using the stages in `avoided` only if necessary."""
-    return await swarm.pipeline(model, replace(required, serving=frozenset(names_of(avoided))))
+    return await swarm.pipeline(model, replace(required, serving=frozenset(names_of(avoided)), is_audit=True))
 
 
 async def _report(contradicted: Pipeline, others: Pipeline, *, is_outvoted: bool) -> None:

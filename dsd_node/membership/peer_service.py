@@ -17,7 +17,8 @@ from dsd_core.network.access.exchange import answer_exchange
 from dsd_core.network.access.swarm_secret import PROOF_KEY
 from dsd_core.network.relaying.origins import origin_of
 from dsd_core.network.tls.certificates import caller, peer_id_at
-from dsd_core.pipelines.partition.sample import MAX_WANTED, WHOLE_LIST, sample_pipelines
+from dsd_core.pipelines.partition.sample import MAX_WANTED, WHOLE_LIST, sample_halves, sample_pipelines
+from dsd_core.pipelines.routes.nearby import MAX_LANDMARKS
 from dsd_core.wire.gossip import request_from_wire, response_to_wire
 from dsd_core.wire.records import MAX_LISTED_RELAYS, ROLE_TO_WIRE, signed_to_wire
 from dsd_core.wire.v1 import peer_pb2, peer_pb2_grpc
@@ -69,7 +70,7 @@ class PeerService(peer_pb2_grpc.PeerServiceServicer):
     async def ListPeers(self, request: peer_pb2.ListPeersRequest, context: Context) -> peer_pb2.ListPeersResponse:
         alive, key, version = self._gossiper.records, caller(context), self._gossiper.list_version.number
         holders = [signed for signed in alive if _is_listed(signed, request)]
-        listed = await asyncio.to_thread(_sample, holders, request, key) if len(holders) > WHOLE_LIST else holders
+        listed, nearby = await asyncio.to_thread(_sample, holders, request, key) if len(holders) > WHOLE_LIST else (holders, [])
         suspected = [signed for signed in self._gossiper.suspected if _is_listed(signed, request)]
         gone = self._gossiper.last_records
         departed = [last for last in gone if last.signed.record.role is Role.RELAY or _is_listed(last.signed, request)]
@@ -79,10 +80,11 @@ class PeerService(peer_pb2_grpc.PeerServiceServicer):
         relays = sorted(relays, key=lambda each: (bool(each.record.relays), each.record.is_paused))[:MAX_LISTED_RELAYS]
         return peer_pb2.ListPeersResponse(
             records=[signed_to_wire(signed, 0.0) for signed in listed],
+            nearby=[signed_to_wire(signed, 0.0) for signed in nearby],
             suspected=[signed_to_wire(signed, 0.0) for signed in suspected[:MAX_RECORDS]],
             relays=[signed_to_wire(signed, 0.0) for signed in relays],
             departed=[signed_to_wire(last.signed, last.age_seconds) for last in departed],
-            omitted=len(holders) - len(listed),
+            omitted=len(holders) - len(listed) - len(nearby),
             version=version,
             revocations_sequence=self._gossiper.access.revocations.sequence,
         )
@@ -104,12 +106,23 @@ class PeerService(peer_pb2_grpc.PeerServiceServicer):
         return response
 
 
-def _sample(holders: Sequence[SignedRecord], request: peer_pb2.ListPeersRequest, key: PeerId) -> list[SignedRecord]:
-    cuts = range(0, len(request.wanted), HANDLE_BYTES)[:MAX_WANTED]
-    wanted = {Handle(request.wanted[cut : cut + HANDLE_BYTES]) for cut in cuts}
+def _sample(
+    holders: Sequence[SignedRecord], request: peer_pb2.ListPeersRequest, key: PeerId
+) -> tuple[list[SignedRecord], list[SignedRecord]]:
+    """Return the `records` and the `nearby` records of the response."""
+    wanted, landmarks = _handles(request.wanted, MAX_WANTED), _handles(request.landmarks, MAX_LANDMARKS)
     limit = min(request.limit or MAX_RECORDS, MAX_RECORDS)
-    chosen = {record.peer for record in sample_pipelines([signed.record for signed in holders], limit, key, wanted)}
-    return [signed for signed in holders if signed.record.peer in chosen][:MAX_RECORDS]
+    records, signed = [each.record for each in holders], {each.record.peer: each for each in holders}
+    if landmarks and limit <= WHOLE_LIST:  # Halving a longer list would be costly, and no client routes by one.
+        drawn, nearby = sample_halves(records, limit, key, wanted, landmarks)
+    else:
+        drawn, nearby = sample_pipelines(records, limit, key, wanted)[:MAX_RECORDS], []
+    return [signed[record.peer] for record in drawn], [signed[record.peer] for record in nearby]
+
+
+def _handles(column: bytes, most: int) -> set[Handle]:
+    cuts = range(0, len(column), HANDLE_BYTES)[:most]
+    return {Handle(column[cut : cut + HANDLE_BYTES]) for cut in cuts}
 
 
 def _is_listed(signed: SignedRecord, request: peer_pb2.ListPeersRequest) -> bool:

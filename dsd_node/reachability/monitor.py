@@ -43,6 +43,12 @@ SLEEP_SECONDS = 10.0
 """A jump of the wall clock by this much means that the machine was suspended, and that its connections are probably dead."""
 
 
+class RelaysFull(NoPeers):
+    """The node needs a relay, and all that would work are full. A slot is free again when another node leaves."""
+
+    code = NoPeers.code
+
+
 class ReachabilityMonitor:
     """Tests how peers can reach this node, arranges the best path, and publishes it through `membership`."""
 
@@ -111,7 +117,7 @@ class ReachabilityMonitor:
         return Endpoints(Reachability.RELAYED, addresses, self._relay_client.relays, self._relay_client.round_trip)
 
     async def require_reachable(self) -> Endpoints:
-        """Wait until the node is reachable, or known to be untestable. Raises NoPeers if it stays unreachable."""
+        """Wait until the node is reachable, or known to be untestable. Raises NoPeers or RelaysFull otherwise."""
         try:
             async with asyncio.timeout(TEST_ROUNDS * self._config.round_seconds):
                 await self._tested.wait()
@@ -123,7 +129,7 @@ class ReachabilityMonitor:
                 while not self._usable.is_set():
                     await self._usable.wait()
         except TimeoutError:
-            raise NoPeers(self._diagnosis()) from None
+            raise (RelaysFull if self._relay_client.awaits_slot else NoPeers)(self._diagnosis()) from None
         return self.endpoints
 
     async def run(self) -> None:
@@ -334,7 +340,8 @@ class ReachabilityMonitor:
             log.info("now %s, on %s", endpoints.describe(), endpoints.addresses[0])
 
     def _diagnosis(self) -> str:
+        problem = "every working relay of the swarm is full" if self._relay_client.awaits_slot else self._relay_client.problem
         return (
-            f"this node is unreachable: {self.obstacle}; {self._relay_client.problem}; "
+            f"this node is unreachable: {self.obstacle}; {problem}; "
             f"forward TCP port {self._bound.port} to it, or run `dsd relay` on a reachable machine"
         )

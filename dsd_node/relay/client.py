@@ -5,13 +5,14 @@ import logging
 import math
 import random
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from contextlib import ExitStack, closing, suppress
+from functools import partial
 
 from dsd_core.address import Address
-from dsd_core.errors import DsdError, PeerLost, ProtocolError, TimedOut
+from dsd_core.errors import DsdError, OutOfCapacity, PeerLost, ProtocolError, TimedOut
 from dsd_core.membership.ids import PeerId
-from dsd_core.membership.record import PeerRecord, Reachability, Role, State
+from dsd_core.membership.record import PeerRecord, Reachability, State
 from dsd_core.network.channels import settled
 from dsd_core.network.joining.first_contact import working_address
 from dsd_core.network.links.scopes import Scope, scope_of
@@ -25,10 +26,12 @@ from dsd_core.network.status import errors_of
 from dsd_core.network.tls.certificates import peer_id_at
 from dsd_core.network.tls.leaf import relayed_name
 from dsd_core.network.transport import Secure
+from dsd_core.pipelines.routes.nearby import AS_NEAR_SECONDS
 from dsd_core.tasks import TaskSet, cancel_all, first_of
 from dsd_core.wire.records import MAX_RELAYS
 from dsd_core.wire.v1 import relay_pb2
 from dsd_node.relay.limits import MAX_CONNECTIONS_PER_NODE, Slots
+from dsd_node.relay.survey import RelaySurvey, is_dedicated, ping
 
 log = logging.getLogger(__name__)
 
@@ -73,6 +76,9 @@ class RelayClient:
         """The address and round-trip time of each relay through which this node has reached itself."""
         self._backoff: dict[PeerId, tuple[float, float]] = {}
         """The time of each relay's last failure, and the seconds to wait after it."""
+        self._survey = RelaySurvey(partial(ping, transport))
+        self._full: set[PeerId] = set()
+        """The relays that had no free slot at the last attempt."""
         self.problem = "no peer of the swarm offers a relay"
         """Why the last relay failed."""
 
@@ -86,9 +92,16 @@ class RelayClient:
         """The round-trip time to the nearest working relay, in seconds."""
         return min((seconds for _, seconds in self._working.values()), default=0.0)
 
+    @property
+    def awaits_slot(self) -> bool:
+        """Whether no relay works, but one would if it were not full."""
+        return bool(self._full) and not self._working
+
     async def run(self) -> None:
         """Hold the registrations until cancelled. Callers use both, and so know of one when the other fails."""
         self._backoff.clear()
+        self._full.clear()
+        self._survey.forget()
         try:
             await first_of(*(self._keep_one_relay() for _ in range(MAX_RELAYS)))
         finally:
@@ -97,6 +110,8 @@ class RelayClient:
     async def _keep_one_relay(self) -> None:
         now = asyncio.get_running_loop().time
         while True:
+            if not self._swarm:  # A private swarm's owners have chosen its few relays, often for their bandwidth.
+                await self._survey.refresh(possible_relays(self._candidates(), self._transport.peer_id))
             relay = self._choose(now())
             if relay is None:
                 await asyncio.sleep(POLL_SECONDS)
@@ -106,6 +121,9 @@ class RelayClient:
                 await self._register(relay.addresses, relay.peer)
             except DsdError as error:
                 self.problem = str(error)
+                self._full.discard(relay.peer)
+                if isinstance(error, OutOfCapacity):
+                    self._full.add(relay.peer)
             finally:
                 self._in_use.remove(relay.peer)
                 has_worked = self._working.pop(relay.peer, None) is not None
@@ -118,7 +136,8 @@ class RelayClient:
 
     def _choose(self, now: float) -> PeerRecord | None:
         """Return the best relay that is due. Those that failed come last, so that they cannot starve the untried ones."""
-        ranked = rank_relays(self._candidates(), self._transport.peer_id, by_load=bool(self._in_use))
+        ranked = rank_relays(self._candidates(), self._transport.peer_id, self._survey.round_trips, by_load=bool(self._in_use))
+        self._full &= {relay.peer for relay in ranked}
         self._backoff = {relay.peer: self._backoff[relay.peer] for relay in ranked if relay.peer in self._backoff}
         due_at = {peer: failed_at + pause for peer, (failed_at, pause) in self._backoff.items()}
         due = [relay for relay in ranked if relay.peer not in self._in_use and due_at.get(relay.peer, now) <= now]
@@ -207,25 +226,36 @@ class RelayClient:
         return False
 
 
-def rank_relays(records: Iterable[PeerRecord], myself: PeerId, *, by_load: bool = False) -> list[PeerRecord]:
-    """Return the peers that may relay: dedicated relays first, then by reachability, then the nearest.
+def possible_relays(records: Iterable[PeerRecord], myself: PeerId) -> list[PeerRecord]:
+    """Return the other members that may relay for this node."""
+    others = (record for record in records if record.peer != myself)
+    able = [record for record in others if record.reachability in _PREFERENCE and record.state is not State.DRAINING]
+    # A relay in this node's own home would pass the check, although nobody outside can reach it.
+    return [record for record in able if scope_of(record.addresses[0].host) is Scope.INTERNET] or able
 
-    A second relay is chosen `by_load`, the number of nodes that list it. Otherwise all nodes would take the same two.
+
+def rank_relays(
+    records: Iterable[PeerRecord], myself: PeerId, pinged: Mapping[PeerId, float] = {}, *, by_load: bool = False
+) -> list[PeerRecord]:
+    """Return the peers that may relay, by the round trips that were `pinged`.
+
+    Of those that are about equally near, dedicated relays come first, then the best reachable, then the nearest. A second
+    relay is chosen `by_load`, the number of nodes that list it. Otherwise all nodes would take the same two.
     """
     by_peer = {record.peer: record for record in records}
     round_trips = own.round_trips if (own := by_peer.pop(myself, None)) else {}
-    able = [record for record in by_peer.values() if record.reachability in _PREFERENCE and record.state is not State.DRAINING]
-    # A relay in this node's own home would pass the check, although nobody outside can reach it.
-    able = [record for record in able if scope_of(record.addresses[0].host) is Scope.INTERNET] or able
+    able = possible_relays(by_peer.values(), myself)
     listed = Counter(relay.host for record in by_peer.values() for relay in record.relays)
+    near_seconds = min(pinged.values(), default=0.0) + AS_NEAR_SECONDS
     random.shuffle(able)
     return sorted(
         able,
         key=lambda record: (
-            record.role is not Role.RELAY or record.is_paused,
+            max(pinged.get(record.peer, math.inf), near_seconds),
+            not is_dedicated(record),
             record.reachability is Reachability.UNTESTED,
             sum(listed[address.host] for address in record.addresses) if by_load else 0,
             _PREFERENCE.index(record.reachability),
-            round_trips.get(record.handle, math.inf),
+            round_trips.get(record.handle, pinged.get(record.peer, math.inf)),
         ),
     )

@@ -1,7 +1,8 @@
 """The part of a large swarm that one client needs to know: a few whole pipelines.
 
 The sample depends on the client's key by rendezvous hashing. Clients therefore spread over the whole swarm, and each one
-keeps seeing the nodes that have cached its prefixes, whichever member it asks.
+keeps seeing the nodes that have cached its prefixes, whichever member it asks. A client that names landmarks gets half of its
+sample from the nodes near them.
 """
 
 import hashlib
@@ -12,6 +13,7 @@ from dsd_core.membership.ids import Handle
 from dsd_core.membership.record import PeerRecord, Role, State
 from dsd_core.pipelines.partition.disjoint import DisjointPipelines
 from dsd_core.pipelines.partition.members import SpanHolder, members_of
+from dsd_core.pipelines.routes.nearby import records_near
 
 WHOLE_LIST = 32
 """Up to this many records are never sampled."""
@@ -19,6 +21,8 @@ MAX_WANTED = 64
 """The most peers that a client may ask for by name."""
 MAX_MODELS = 4
 """So many of the most widespread models have a pipeline in even the smallest sample."""
+AUDIT_PIPELINES = 3
+"""The pipelines without a common node that an audit needs: the audited one, one that checks it, and one that decides."""
 
 
 def sample_pipelines(
@@ -30,14 +34,50 @@ def sample_pipelines(
     """
     if len(records) <= max(limit, WHOLE_LIST):
         return list(records)
+    return _draw_pipelines(records, limit, key, wanted)
+
+
+def sample_halves(
+    records: Sequence[PeerRecord], limit: int, key: str, wanted: Set[Handle], landmarks: Set[Handle]
+) -> tuple[list[PeerRecord], list[PeerRecord]]:
+    """Return a sample in two parts without a common record: pipelines drawn from all `records`, and nearby ones.
+
+    The drawn part is at least half of `limit`, and more if audits need that or few nodes are near. The `wanted` peers come on
+    top of the nearby part, since a false claim of nearness may have made them wanted.
+    """
+    usual = sample_pipelines(records, limit, key)
+    if len(usual) == len(records):
+        return usual, []
+    near = _draw_pipelines(records_near(records, landmarks), limit // 2, key)
+    drawn = _enough_for_audits(usual, max(limit // 2, limit - len(near)), key)
+    added = wanted | {record.handle for record in near}
+    nearby = added - {record.handle for record in drawn}
+    return drawn, [record for record in records if record.handle in nearby]
+
+
+def _enough_for_audits(sample: list[PeerRecord], least: int, key: str) -> list[PeerRecord]:
+    """Return the smallest part of `sample` that suffices for audits, drawn with a limit of `least` or more."""
+    for limit in range(least, len(sample)):
+        drawn = _draw_pipelines(sample, limit, key)
+        if any(len(layout.pipelines) >= AUDIT_PIPELINES for layout in _layouts(drawn)):
+            return drawn
+    return sample
+
+
+def _layouts(records: Sequence[PeerRecord]) -> list[DisjointPipelines]:
+    """Return the pipelines of each model. The most widespread model is first."""
     models: defaultdict[object, list[PeerRecord]] = defaultdict(list)
     for record in records:
         holding = record.holding
         if record.role is Role.TARGET and record.state is not State.DRAINING:
             models[holding.manifest_hash, holding.fingerprint, holding.dtype, holding.num_layers].append(record)
+    by_size = sorted(models.values(), key=len, reverse=True)
+    return [DisjointPipelines.of(members_of(holders), holders[0].holding.num_layers) for holders in by_size]
+
+
+def _draw_pipelines(records: Sequence[PeerRecord], limit: int, key: str, wanted: Set[Handle] = frozenset()) -> list[PeerRecord]:
     fastest, pipelines = list[list[str]](), dict[str, list[str]]()
-    for holders in sorted(models.values(), key=len, reverse=True):
-        layout = DisjointPipelines.of(members_of(holders), holders[0].holding.num_layers)
+    for layout in _layouts(records):
         fastest += map(_peers, layout.pipelines[:1])
         pipelines |= _pipeline_of_each(layout)
 

@@ -994,6 +994,7 @@ class ListPeersRequest(google.protobuf.message.Message):
     LIMIT_FIELD_NUMBER: builtins.int
     WANTED_FIELD_NUMBER: builtins.int
     ROLE_FIELD_NUMBER: builtins.int
+    LANDMARKS_FIELD_NUMBER: builtins.int
     manifest_hash: builtins.bytes
     """Selects the peers of one model; empty selects all."""
     limit: builtins.int
@@ -1004,6 +1005,10 @@ class ListPeersRequest(google.protobuf.message.Message):
     """At most 64 peers that the sample must include: the first 10 bytes of each key, concatenated."""
     role: global___Role.ValueType
     """Selects the peers of one role."""
+    landmarks: builtins.bytes
+    """At most four members that the caller has measured to be near it, in the form of `wanted`. They ask for `nearby` in place of
+    half of the sample. Peers up to 0.9.0 ignore them. See dsd_core/pipelines/routes/nearby.py.
+    """
     def __init__(
         self,
         *,
@@ -1011,8 +1016,9 @@ class ListPeersRequest(google.protobuf.message.Message):
         limit: builtins.int = ...,
         wanted: builtins.bytes = ...,
         role: global___Role.ValueType = ...,
+        landmarks: builtins.bytes = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["limit", b"limit", "manifest_hash", b"manifest_hash", "role", b"role", "wanted", b"wanted"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["landmarks", b"landmarks", "limit", b"limit", "manifest_hash", b"manifest_hash", "role", b"role", "wanted", b"wanted"]) -> None: ...
 
 global___ListPeersRequest = ListPeersRequest
 
@@ -1025,10 +1031,11 @@ class ListPeersResponse(google.protobuf.message.Message):
     RELAYS_FIELD_NUMBER: builtins.int
     DEPARTED_FIELD_NUMBER: builtins.int
     OMITTED_FIELD_NUMBER: builtins.int
+    NEARBY_FIELD_NUMBER: builtins.int
     VERSION_FIELD_NUMBER: builtins.int
     REVOCATIONS_SEQUENCE_FIELD_NUMBER: builtins.int
     omitted: builtins.int
-    """How many matching live peers `records` leaves out."""
+    """How many matching live peers `records` and `nearby` leave out."""
     version: builtins.int
     """For AwaitChange, which peers that send no version lack."""
     revocations_sequence: builtins.int
@@ -1049,6 +1056,10 @@ class ListPeersResponse(google.protobuf.message.Message):
     def departed(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___SignedRecord]:
         """The last records of the peers that have recently left or failed. `age_millis` is the time since then."""
 
+    @property
+    def nearby(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___SignedRecord]:
+        """For a request with landmarks: pipelines near them, and the wanted peers. No claim of nearness gets a peer into `records`."""
+
     def __init__(
         self,
         *,
@@ -1057,10 +1068,11 @@ class ListPeersResponse(google.protobuf.message.Message):
         relays: collections.abc.Iterable[global___SignedRecord] | None = ...,
         departed: collections.abc.Iterable[global___SignedRecord] | None = ...,
         omitted: builtins.int = ...,
+        nearby: collections.abc.Iterable[global___SignedRecord] | None = ...,
         version: builtins.int = ...,
         revocations_sequence: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["departed", b"departed", "omitted", b"omitted", "records", b"records", "relays", b"relays", "revocations_sequence", b"revocations_sequence", "suspected", b"suspected", "version", b"version"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["departed", b"departed", "nearby", b"nearby", "omitted", b"omitted", "records", b"records", "relays", b"relays", "revocations_sequence", b"revocations_sequence", "suspected", b"suspected", "version", b"version"]) -> None: ...
 
 global___ListPeersResponse = ListPeersResponse
 

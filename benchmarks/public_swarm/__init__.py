@@ -1,0 +1,1 @@
+"""A public swarm of volunteers on three continents."""

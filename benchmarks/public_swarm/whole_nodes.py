@@ -17,7 +17,7 @@ from testbed.simulation.machine import Computer
 from testbed.simulation.model import SMALL
 from testbed.simulation.world import World
 
-NARROW = replace(SMALL, num_layers=LAYERS, layer_bytes=1 << 20, hidden_size=8)
+NARROW = replace(SMALL, num_layers=LAYERS, layer_bytes=1 << 20)
 UPLINK_BYTES_PER_SECOND = 1e5
 """A faster uplink would make the nodes' probes of their bandwidth costly to simulate."""
 NEW_TOKENS = 8

@@ -88,6 +88,17 @@ def test_an_unreachable_node_or_relay_exits_with_a_remedy(internet, programs):
         assert remedy in last_line
 
 
+@pytest.mark.waits
+def test_a_node_that_finds_every_relay_full_says_so_and_waits_for_a_slot(internet, programs):
+    relay = programs.relay(internet.public_host(), "--relay", "1")
+    first = programs.node(internet.home().host(), "--join", relay.ready["join"], *MODEL)
+    assert first.ready["reachability"] == "relayed"
+    second = programs.node(internet.home().host(), "--join", relay.ready["join"], *MODEL)
+    wait_until(lambda: "every working relay of the swarm is full" in second.log)
+    first.end(signal.SIGTERM)
+    assert second.ready["relays"] == [relay.ready["address"]]
+
+
 def test_two_nodes_in_one_home_talk_directly(internet, programs):
     home, relay = internet.home(), programs.relay(internet.public_host())
     first = programs.node(home.host(), "--join", relay.ready["join"], *MODEL, "--layers", "0:4")

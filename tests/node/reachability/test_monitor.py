@@ -32,6 +32,7 @@ class Home:
         self.forwarded, self.mapped, self.asked = set(), {}, []
         self.is_honest, self.has_relay, self.failure, self.conflicts = True, True, None, 0
         self.relays, self.round_trip, self.problem = (), 0.0, "no relay"
+        self.awaits_slot = False
 
     async def dial_back(self, address, peer, port):
         self.asked.append(address)
@@ -149,6 +150,15 @@ async def test_without_a_path_the_node_is_not_ready(home, failure, cause):
     async with watching(port_mapping=False) as node:
         with pytest.raises(NoPeers, match=cause):
             await node.require_reachable()
+
+
+@simulated
+async def test_full_relays_are_named_as_the_cause(home):
+    home.has_relay, home.awaits_slot = False, True
+    async with watching(port_mapping=False) as node:
+        with pytest.raises(monitor.RelaysFull, match="every working relay of the swarm is full") as raised:
+            await node.require_reachable()
+    assert (raised.value.code, raised.value.exit_code) == (NoPeers.code, NoPeers.exit_code)
 
 
 @simulated

@@ -1,6 +1,6 @@
 """The same volunteers as whole nodes on the virtual clock, which measure, gossip, list and compute by themselves.
 
-The virtual network has no NAT and no detours, and the model is so narrow that its rows take no time to send. The simplified
+The virtual network has no NAT and no detours, and the model is so narrow that its rows and LM head take no time. The simplified
 swarm that it is compared with gets the same conditions.
 """
 
@@ -17,7 +17,7 @@ from testbed.simulation.machine import Computer
 from testbed.simulation.model import SMALL
 from testbed.simulation.world import World
 
-NARROW = replace(SMALL, num_layers=LAYERS, layer_bytes=1 << 20)
+NARROW = replace(SMALL, num_layers=LAYERS, layer_bytes=1 << 20, end_bytes=1024)
 UPLINK_BYTES_PER_SECOND = 1e5
 """A faster uplink would make the nodes' probes of their bandwidth costly to simulate."""
 NEW_TOKENS = 8

@@ -1,4 +1,4 @@
-"""The benchmark of a public swarm, at a size that is just sampled."""
+"""The benchmark of a public swarm, at a small size."""
 
 import pytest
 
@@ -9,7 +9,7 @@ pytestmark = pytest.mark.faults("benchmarks")
 
 
 async def test_public_swarm_benchmark_agrees_with_whole_nodes_and_ends_with_the_mean_ratio(capsys):
-    await command.main(["--sizes", "60", "--seeds", "0", "--clients", "10", "--idle-among", "40", "--whole-nodes", "14"])
+    await command.main(["--sizes", "100", "--seeds", "0", "--clients", "20", "--idle-among", "40", "--whole-nodes", "14"])
     printed = capsys.readouterr().out
     (_, *ratios), (_, *token_ms), (_, _, ratio, without_nearby, _, far, without_pings) = rows_of(printed)
     for simplified, whole in (ratios, token_ms):

@@ -4,6 +4,7 @@ import asyncio
 import time
 from collections.abc import Collection
 from contextlib import suppress
+from dataclasses import replace
 
 from dsd_client.peers.contact import Contact, PeerName
 from dsd_client.peers.dialler import Dialler
@@ -84,6 +85,11 @@ class KnownStages:
         records = *(each.record for each in listed.departed), *listed.suspected, *listed.alive, *listed.relays
         self.health.step(Listed(listed.alive, departed, records), now)
         self._left = {name: record for name, record in self._left.items() if name in self.health.stages}
+
+    @property
+    def listed(self) -> PeerList:
+        """The latest peer list, without its departures if those may be over."""
+        return replace(self._roster.listed, departed=()) if self.health.has_lost_list else self._roster.listed
 
     def present(self) -> list[Stage]:
         """Return the usable stages that answered their latest probe."""

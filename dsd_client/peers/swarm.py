@@ -203,7 +203,7 @@ class Swarm:
         if isinstance(error, Refused):  # It may be this client that is refused, whichever machine has left.
             await self.roster.revocations.explain_silence()
         self.roster.revocations.require_admitted()  # To a revoked client, all machines seem silent.
-        name_outage(error, model, self.roster.listed, self.roster.informants.silence, has_code=self._seeds.code is not None)
+        name_outage(error, model, self.stages.listed, self.roster.informants.silence, has_code=self._seeds.code is not None)
         if self.roster.gossips:
             advise_joining(error, self._seeds, self.roster.listed)
 

@@ -70,7 +70,7 @@ class RequestWait:
         return NoRoute(error, self._shortfall(wishes), self._swarm.dialler.relay_failed_at >= began, self._swarm.is_new)
 
     def _shortfall(self, wishes: RouteConstraints) -> Shortfall:
-        unsuited, listed = self._swarm.stages.unsuited, self._swarm.roster.listed
+        unsuited, listed = self._swarm.stages.unsuited, self._swarm.stages.listed
         outage = describe_outage(self._model, listed.alive, listed.departed)
         return Shortfall(unsuited(wishes), unsuited(RouteConstraints(tokens=wishes.tokens)), outage)
 
@@ -107,7 +107,8 @@ class RequestWait:
             listing = await self._swarm.roster.listing_of(self._model)
         except DsdError:
             return None
-        if outage := self._swarm.roster.informants.silence or describe_outage(self._model, listing.records, listing.departed):
+        departed = self._swarm.stages.listed.departed
+        if outage := self._swarm.roster.informants.silence or describe_outage(self._model, listing.records, departed):
             return outage
         wait = wait_for(model, listing.records) if (model := listing.held(self._model)) else None
         return wait.message if wait else None

@@ -163,6 +163,9 @@ class StageHealth:
     def doubt_absence(self, at: float) -> None:
         """Forget why and when it left, since it may have been back until `at`."""
         self.status, self.since = Status.SILENT, at
+        self.forget_departure()
+
+    def forget_departure(self) -> None:
         self.left_at, self.departure = math.inf, ""
         self.is_paused = False
 
@@ -199,6 +202,8 @@ class PeerHealth:
         self.stages: dict[Name, StageHealth] = {}
         self.has_answered = False
         """Whether any pipeline has ever delivered a token to this client."""
+        self.has_lost_list = False
+        """Whether the latest peer list dates from before a time without probes, so that its departures may be over."""
         self._strikes: list[Strike] = []
         self._hangs: dict[tuple[str, Route], Hang] = {}
         """The hangs by caller and suspects. They outlast their strikes."""
@@ -265,9 +270,12 @@ class PeerHealth:
         A list that omits a machine may come from a node that has just restarted. But the machine may also be gone for good,
         so that counts only once. So it does in a swarm that never gives a list.
         """
-        has_lost_list = -math.inf < self._listed_at < watched_since - UNWATCHED_SECONDS
+        self.has_lost_list = -math.inf < self._listed_at < watched_since - UNWATCHED_SECONDS
+        if self.has_lost_list:
+            for stage in self.stages.values():  # A stage that has not been probed since it left still counts as serving.
+                stage.forget_departure()
         for stage in self.absent().values():
-            if has_lost_list:
+            if self.has_lost_list:
                 stage.doubt_absence(watched_since)
             elif not (stage.is_listed or stage.was_doubted):
                 stage.doubt_absence(watched_since)
@@ -303,7 +311,7 @@ class PeerHealth:
 
     def _take_list(self, listed: Listed, now: float) -> None:
         self._alive = listed.alive
-        self._listed_at = now
+        self._listed_at, self.has_lost_list = now, False
         for name, left in listed.departed.items():
             stage = self.stages.setdefault(name, StageHealth(Status.SILENT, left.span, left.machine, left.at))
             if stage.served_at == -math.inf:

@@ -69,6 +69,21 @@ def test_an_unwatched_absence_is_dated_anew_unless_a_list_confirms_it(listed, aw
     assert found == awaited
 
 
+@pytest.mark.parametrize("is_probed", [True, False], ids=["probed while paused", "only listed as paused"])
+def test_a_pause_in_an_old_list_does_not_explain_a_later_silence(is_probed):
+    health = PeerHealth()
+    probe(health, 0.0, Status.SERVING)
+    health.step(departed(1.0), 2.0)
+    health.stages[DESK].is_paused = True
+    if is_probed:
+        probe(health, 2.0, Status.WITHDRAWN)
+    probe(health, DAY, Status.SILENT)
+    assert health.awaited(DAY)[DESK].text == "desk does not answer"
+    assert health.has_lost_list
+    health.step(departed(DAY), DAY)
+    assert not health.has_lost_list
+
+
 def test_an_absence_that_was_dated_anew_ends_after_ten_minutes_of_probes_without_a_list():
     health, now = after_a_departure(), DAY
     while probe(health, now, Status.SILENT) or health.awaited(now):

@@ -6,6 +6,7 @@ Sessions, their policies, the forming of groups and the growth of drafts are the
 import heapq
 import itertools
 import math
+import random
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
@@ -25,6 +26,9 @@ from testbed.emulation.gpu_profiles import ATTENTION_CELLS, PassTimes, Profile
 from testbed.emulation.run_ahead import RunAhead
 from testbed.emulation.virtual_time import RIGHT, Acceptance, Cell, World
 
+BUSY_SLOWDOWN, SPELL_SECONDS = 3.0, 0.5
+"""How other programs disturb the host: by how much, and for how long at a time."""
+
 
 @dataclass(frozen=True)
 class HostWork:
@@ -40,12 +44,27 @@ class HostWork:
     head_step: float = 0.7
     new_graph: float = 0.0
     """What a stage spends on building a graph for a pass that differs from the one before."""
+    draft_graph: float = 0.0
+    """The same for the draft model."""
+    row: float = 0.0
+    """What each further row adds to a stage's work around a pass: its coding, its mask and its logits."""
+    unprobed_hop: float = 0.0
+    """The part of `hop` that only a frame takes, so that the latency which a client knows beforehand lacks it."""
+    jitter: float = 0.0
+    """The share of each time that is random, with an exponential distribution."""
+    busy_share: float = 0.0
+    """The share of the time in which other programs make host work `BUSY_SLOWDOWN` times as slow. The means include that."""
 
 
 FREE_HOST = HostWork(0.05, 0.0, 0.01, 0.0, 0.0, 0.0, 0.0)
 """Only the wire's time is left."""
 SLOW_HOST = HostWork(hop=2.0, around_pass=2.0, draft_request=2.0, new_graph=3.0)
 """The test bed's cores with a model of 48 layers and an agent's grammar: 10 ms per round of two stages."""
+RACE_HOST = HostWork(
+    hop=2.7, around_pass=2.5, draft_request=2.5, draft_level=1.3, draft_branch=0.5, head_step=1.8, new_graph=2.0, row=0.5,
+    draft_graph=1.3, unprobed_hop=2.2, jitter=0.4, busy_share=0.15,
+)  # fmt: skip
+"""Fitted to the agents' turns of BENCHMARKS.md: 13 ms per plain round of two stages, and 3 ms more for each draft of a head."""
 
 
 @dataclass(frozen=True)
@@ -66,6 +85,8 @@ class Gpus:
     """Whether the stages run llama.cpp 1.0, whose passes attend only to their own sessions' cells."""
     forms_groups: bool = True
     """False for the stages of earlier releases."""
+    seed: int = 0
+    """The seed of the host's jitter."""
 
     def attention(self, rows: int) -> float:
         """Return the ms in which so many rows attend to one session's KV cache, in the whole model."""
@@ -89,11 +110,24 @@ class Rig:
 
     def __init__(self, gpus: Gpus, new_stage: "Callable[[Rig, int], SimulatedStage] | None" = None) -> None:
         self.gpus, self.now = gpus, 0.0
+        self._chance = random.Random(gpus.seed)
+        self._is_busy: dict[int, bool] = {}
+        """Whether the host is busy in each spell so far. It does not depend on what the sessions do."""
         self.sessions: list[GpuWorld] = []
         self.stages = [(new_stage or SimulatedStage)(self, number) for number in range(len(gpus.shares))]
         self.drafter = SimulatedDrafter(self)
         self._agenda: list[tuple[float, int, Callable[[], None]]] = []
         self._order = itertools.count()
+
+    def jittered(self, host_time: float) -> float:
+        """Draw the duration of host work whose mean is `host_time`."""
+        host, spell = self.gpus.host, int(self.now / SPELL_SECONDS)
+        if not (host.jitter or host.busy_share):
+            return host_time
+        if spell not in self._is_busy:
+            self._is_busy[spell] = random.Random(f"{self.gpus.seed} {spell}").random() < host.busy_share
+        slowdown = (BUSY_SLOWDOWN if self._is_busy[spell] else 1.0) / (1 + host.busy_share * (BUSY_SLOWDOWN - 1))
+        return host_time * slowdown * (1 + host.jitter * (self._chance.expovariate(1.0) - 1))
 
     def call_in(self, seconds: float, happen: Callable[[], None]) -> None:
         self.call_at(self.now + seconds, happen)
@@ -177,7 +211,7 @@ class SimulatedStage:
             return self._deliver(batch, rig.now, 0.0)
         frames = [frame for _, frame, _ in batch if frame.nodes]
         self.batches.append([len(frame.nodes) for frame in frames])
-        host = rig.gpus.host.around_pass
+        host = rig.jittered(rig.gpus.host.around_pass + rig.gpus.host.row * (rows - 1))
         ms = self._layers_ms([(each, frame) for each, frame, _ in batch]) + host
         ms += self._share * rig.gpus.attention_of_pass(frames, len(rig.sessions))
         if len(rig.stages) == len(rig.sessions) == 1:
@@ -185,7 +219,9 @@ class SimulatedStage:
         self.gpu.run(max(0.0, ms - host), partial(rig.call_in, host / 1000, partial(self._deliver, batch, rig.now, ms / 1000)))
 
     def _layers_ms(self, batch: Sequence[tuple["GpuWorld", Frame]]) -> float:
-        return self.model.next_pass_ms(sum(len(frame.nodes) for _, frame in batch))
+        """Each leaf of a frame is a sequence of llama.cpp, whose graph depends on their number."""
+        leaves = sum(len({row.id for row in frame.nodes} - {row.parent for row in frame.nodes}) for _, frame in batch)
+        return self.model.next_pass_ms(sum(len(frame.nodes) for _, frame in batch), leaves)
 
     def advertise(self, costs: PipelineCosts) -> PipelineCosts:
         """Add what this stage says of itself besides its curve."""
@@ -226,8 +262,12 @@ class SimulatedDrafter:
     def __init__(self, rig: Rig) -> None:
         self._rig, at = rig, rig.gpus.drafter_at
         self._gpu = Cores(1, rig) if at is None else rig.stages[at].gpu
-        self.model = _Model(rig.gpus.profile.drafter, 1.0, rig.gpus.profile.rebuild_share)
+        self.model = _Model(rig.gpus.profile.drafter, 1.0, rig.gpus.profile.rebuild_share, rig.gpus.host.draft_graph)
         self.sessions = 0
+        self.unread = 0
+        """The tokens that it prefills before its next drafts."""
+        self.is_hybrid = False
+        """A hybrid copies its state at each step, to take the draft back later, and so never keeps its graph."""
         self._waiting: dict[Growth, Callable[[float], None]] = {}
         self._is_busy = False
 
@@ -251,9 +291,10 @@ class SimulatedDrafter:
             rows = sum(len(request.contexts.tails) for request in growing)
             for request in growing:
                 request.add_level()
-            seconds = (host.draft_level + host.draft_branch * rows) / 1000
+            seconds = rig.jittered(host.draft_level + host.draft_branch * rows) / 1000
             end = partial(end_level, growing, self._gpu.next_turn())
-            self._gpu.run(self.model.next_pass_ms(rows), partial(rig.call_in, seconds, end))
+            shape = object() if self.is_hybrid else None
+            self._gpu.run(self.model.next_pass_ms(rows, shape), partial(rig.call_in, seconds, end))
 
         def end_level(growing: Sequence[Growth], began: float) -> None:
             for request in growing:
@@ -266,7 +307,12 @@ class SimulatedDrafter:
             self._is_busy = False
             self._dispatch()
 
-        rig.call_in(host.draft_request / 2000, partial(level, list(batch)))
+        begin = partial(rig.call_in, rig.jittered(host.draft_request) / 2000, partial(level, list(batch)))
+        unread, self.unread = self.unread, 0
+        if unread:
+            self._gpu.run(1000 * self.model.curve.seconds(unread), begin)
+        else:
+            begin()
 
 
 class GpuWorld(World):
@@ -277,7 +323,7 @@ class GpuWorld(World):
         stages, delay = len(rig.stages), rig.gpus.delay + rig.gpus.host.hop
         costs = PipelineCosts(
             tuple(stage.advertised for stage in rig.stages),
-            (stages + 1) * delay / 1000,
+            (stages + 1) * (delay - rig.gpus.host.unprobed_hop) / 1000,
             link_row_seconds=(rig.gpus.link_row / 1000,) * (stages - 1) if rig.gpus.link_row else (),
             drafter_stage=rig.gpus.drafter_at,
             on_gpus=True,
@@ -324,6 +370,9 @@ class GpuWorld(World):
     def leave(self, number: int, frame: Frame, time: ComputeTime, head_seconds: float) -> None:
         """Pass a computed frame on. The head works for another `head_seconds` on the sessions of its pass."""
         self._leave(LaneId(0), number, frame, time)
+
+    def _delay(self) -> float:
+        return self.rig.gpus.delay + self.rig.jittered(self.rig.gpus.host.hop)
 
     def _advance(self) -> None:
         self.rig.advance()

@@ -6,6 +6,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from dsd_core.decoding.costs import CostCurve, PipelineCosts
+from dsd_core.decoding.drafting.contexts import CANDIDATES
 from dsd_core.decoding.events import HeadDrafted, LaneEvent, VerdictsArrived
 from dsd_core.decoding.frames import ComputeTime, Frame, HeadDrafts, Verdict
 from dsd_core.decoding.ids import ROOT, LaneId, TokenId
@@ -100,16 +101,29 @@ class HeadWorld(World):
 
 
 class GpuHeadWorld(GpuWorld):
-    """A default client on a rig. `head` and `drafter` are the hit rates of those sources, or None for one that is absent."""
+    """A default client on a rig. `head` and `drafter` are the hit rates of those sources, or None for one that is absent.
 
-    def __init__(self, rig: Rig, head: float | None, drafter: float | None, state: WarmState, *, seed: int = 1) -> None:
-        policy = WithHead(Streaming(state=state), state)
-        super().__init__(policy, acceptance(drafter or 0.5, seed=seed), rig)
+    The answer begins at the position `start` of the text that `seed` draws.
+    """
+
+    def __init__(
+        self,
+        rig: Rig,
+        head: float | None,
+        drafter: float | None,
+        state: WarmState,
+        *,
+        seed: int = 1,
+        start: int = 0,
+        candidates: int = CANDIDATES,
+    ) -> None:
+        policy = WithHead(Streaming(candidates, state=state), state, candidates)
+        super().__init__(policy, acceptance(drafter or 0.5, seed=seed).beginning_at(start), rig)
         costs = self._advertised_costs
         self._advertised_costs = replace(costs, has_head=head is not None, tapped_link_row_seconds=costs.link_row_seconds)
         self.session = Session(policy, replace(self.session.config, asks_drafter=drafter is not None))
         self._head = Head(head or 0.5, rig.gpus.profile.head_step_ms + rig.gpus.host.head_step, fade=1.0)
-        self._of_head = acceptance(self._head.right, seed=seed)
+        self._of_head = acceptance(self._head.right, seed=seed).beginning_at(start)
         self._confirmed = 0
         self._results: deque[tuple[tuple[Verdict, ...], HeadDrafts]] = deque()
 
@@ -120,7 +134,8 @@ class GpuHeadWorld(GpuWorld):
         depth = (frame.head_depth or 0) if confirmed else 0
         steps = tuple(self._head.candidates(self._of_head, self._confirmed, step) for step in range(depth))
         self._results.append((verdicts, HeadDrafts(confirmed[-1] if steps else ROOT, steps, 0.0)))
-        return depth * self._head.step / 1000
+        host_ms = depth * self.rig.gpus.host.head_step
+        return (depth * self._head.step + self.rig.jittered(host_ms) - host_ms) / 1000
 
     def leave(self, number: int, frame: Frame, time: ComputeTime, head_seconds: float) -> None:
         if number + 1 < len(self.rig.stages):

@@ -61,4 +61,6 @@ class HybridStage(SimulatedStage):
 
 
 def hybrid_rig(gpus: Gpus, sequences: int, snapshots: int) -> Rig:
-    return Rig(gpus, partial(HybridStage, sequences=sequences, snapshots=snapshots))
+    rig = Rig(gpus, partial(HybridStage, sequences=sequences, snapshots=snapshots))
+    rig.drafter.is_hybrid = True
+    return rig

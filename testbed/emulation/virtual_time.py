@@ -95,6 +95,9 @@ class Acceptance:
     def rate(self) -> float:
         return sum(rank == 1 for rank in self.ranks) / len(self.ranks)
 
+    def beginning_at(self, position: int) -> "Acceptance":
+        return replace(self, ranks=self.ranks[position:], beliefs=self.beliefs[position:])
+
 
 @cache
 def acceptance(mean: float, *, tokens: int = 2000, seed: int = 1) -> Acceptance:

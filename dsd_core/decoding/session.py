@@ -411,7 +411,8 @@ class Session:
             return actions
         if lanes != self._serving:
             self._serve_with(lanes)
-        guided = self._builder.add_guided if self._guide else None
+        sources = self._policy.sources(lanes[0].id, has_drafter=self.config.asks_drafter)
+        guided = self._builder.add_guided if self._guide and sources.asks_drafter else None
         view = self._unsettled = View(
             tree=self.tree,
             lanes=lanes,
@@ -421,8 +422,9 @@ class Session:
             now=now,
             capacity=self._capacity,
             chunk=self.config.chunk,
-            draft_after=guided if self.config.asks_drafter else self._builder.add_lookups,
-            asks=self.config.asks_drafter,
+            draft_after=self._builder.add_lookups if sources.looks_up else guided,
+            asks=sources.asks_drafter,
+            head=sources.head,
             builder=self._builder,
             has_replicas=self._lanes.has_replicas,
         )

@@ -5,6 +5,7 @@ Under every policy, tokens commit in order, and drafts are sent behind the commi
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from dsd_core.decoding.costs import PipelineCosts
 from dsd_core.decoding.drafting.builder import DraftBuilder
@@ -14,6 +15,18 @@ from dsd_core.decoding.lane import Lane
 from dsd_core.decoding.lookahead.head_plan import HeadPlan
 from dsd_core.decoding.lookahead.schedule import Choice, Reason, Schedule
 from dsd_core.decoding.tree import TokenTree, TreeToken
+
+
+class Sources(NamedTuple):
+    """The sources of drafts that a policy uses in a step. The session builds the `View` from them."""
+
+    asks_drafter: bool
+    looks_up: bool
+    """Whether the draft cache and n-gram lookup add drafts of their own. A drafter merges them into its drafts instead."""
+    head: HeadPlan | None = None
+
+
+DRAFTER, LOOKUPS = Sources(asks_drafter=True, looks_up=False), Sources(asks_drafter=False, looks_up=True)
 
 
 @dataclass(slots=True)
@@ -124,6 +137,10 @@ class Lookahead:
     """False while only the leading lane is to serve. The other replicas then rest, and get no frames."""
     choice: Choice = Choice(Schedule.PLAIN, 0.0, Reason.OFF)
     """The schedule of the latest moves."""
+
+    def sources(self, lane: LaneId, *, has_drafter: bool) -> Sources:
+        """Return the sources for the next `moves`, in which `lane` leads."""
+        return DRAFTER if has_drafter else LOOKUPS
 
     def moves(self, view: View) -> Sequence[Move]:
         raise NotImplementedError

@@ -16,7 +16,7 @@ from dsd_core.decoding.frames import MAX_HEAD_CANDIDATES, MAX_HEAD_DEPTH, Comput
 from dsd_core.decoding.ids import LaneId, TokenId, TreeTokenId
 from dsd_core.decoding.lookahead.head_plan import HeadCosts
 from dsd_core.decoding.lookahead.plan import Measurements, make_plans
-from dsd_core.decoding.lookahead.policy import Lookahead, Move, View
+from dsd_core.decoding.lookahead.policy import DRAFTER, LOOKUPS, Lookahead, Move, Sources, View
 from dsd_core.decoding.lookahead.reliability import MAX_CONFIDENCE, PRIOR_ACCEPTANCE
 from dsd_core.decoding.lookahead.replanning import Replanning
 from dsd_core.decoding.lookahead.schedule import Situation, choose_schedule
@@ -47,7 +47,6 @@ class WithHead(Lookahead):
         self._costs: dict[LaneId, HeadCosts] = {}
         """What the head of each lane that has one advertises."""
         self._replanning = Replanning()
-        self._source = Source.HEAD
         self._asked = 0
         """The depth that the next frames ask for."""
         self._has_model = self._is_copying = False
@@ -63,13 +62,18 @@ class WithHead(Lookahead):
         self._is_model_ready = False
         """Whether the draft model has finished its prefill of this request."""
 
+    def sources(self, lane: LaneId, *, has_drafter: bool) -> Sources:
+        self._has_model = has_drafter
+        is_models_turn = lane not in self._costs or self._choice.source is not Source.HEAD
+        if has_drafter and is_models_turn:
+            return DRAFTER
+        if lane in self._costs and self._depth.best and not self._is_copying:
+            return Sources(asks_drafter=False, looks_up=False, head=self._depth.plan)
+        return LOOKUPS
+
     def moves(self, view: View) -> Sequence[Move]:
         if view.is_prompt and not view.tip_sent:
             self._begin_request(view)
-        if view.lanes[0].id in self._costs and self._source is Source.HEAD and view.builder is not None:
-            view.asks, view.draft_after = False, view.builder.add_lookups
-            if self._depth.best and not self._is_copying:
-                view.head, view.draft_after = self._depth.plan, None
         if self._arrived is not None:
             self._add_drafts(view, *self._arrived)
         moves = self._policy.moves(view)
@@ -81,7 +85,7 @@ class WithHead(Lookahead):
     def _begin_request(self, view: View) -> None:
         self._depth.begin_request()
         self._replanning.expire()
-        self._has_model, self._is_model_ready = view.asks, False
+        self._is_model_ready = False
         self._added, self._new_tokens = None, 0
         self._prompt_end = view.tree.tip.position
         self._plans_from = self._prompt_end + (SETTLING_TOKENS if self._depth.step.seconds else 0)
@@ -154,12 +158,12 @@ class WithHead(Lookahead):
         return choose_schedule(plans, Situation(costs, has_second_choices=self._candidates > 1)).token_seconds
 
     def _follow_plan(self, view: View) -> None:
-        """Set the source and the depth of the next frames."""
+        """Set the depth of the next frames."""
         depth, sharing = self._depth.asked, self._estimates.sharing
-        self._source = self._choice.source if self._has_model else Source.HEAD
-        if self._source is Source.MODEL:
+        source = self._choice.source if self._has_model else Source.HEAD
+        if source is Source.MODEL:
             depth = int(view.is_prompt)  # The head reads the prompt, or it would lose the next trial.
-        elif self._source is Source.BOTH and (self._is_model_ready or view.is_prompt):
+        elif source is Source.BOTH and (self._is_model_ready or view.is_prompt):
             depth = min(depth, 1)
         elif self._depth.best and sharing.decoding > 1 and (sharing.wants_chains or self._estimates.costs.prefers_chains):
             depth = min(max(sharing.usual_rows - 1, 1), MAX_HEAD_DEPTH)

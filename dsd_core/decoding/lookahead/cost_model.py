@@ -40,6 +40,8 @@ REVERSION = 0.01
 """How far a GPU's curve returns to its advertised shape per pass. Frames of a steady size would never correct the others."""
 REPLAY_SMOOTHING = 1 / 4
 """The weight of the latest pass in the share of replayed graphs that the curve assumes."""
+RARE_SHARE = 0.2
+"""Passes that replay their graph are rare below this share, and so are those that do not."""
 SURPRISE, MAX_UNDOUBTED_PASSES = 0.25, 1024
 """The change of a log time or an exponent that is measured again from the prior, and the passes after which all of it is."""
 
@@ -116,8 +118,11 @@ class CostModel:
     def doubt(self) -> None:
         """Start over if the passes have brought a surprise that has not been checked. Call this between requests.
 
-        A plan avoids the sizes and the concurrency that seem dear, and would never find out that they are not.
+        A plan avoids the sizes and the concurrency that seem dear, and would never find out that they are not. Likewise,
+        a plan that takes new graphs to be cheap replays none, and would never find out what that saves.
         """
+        if self.replayed_share < RARE_SHARE and self._state[-3] < self._first_state[-3]:
+            self._forget_graph_price()
         if self._confirmed is None:
             self._confirmed = self._state.copy() if self.passes else None
             return
@@ -125,6 +130,11 @@ class CostModel:
         change = np.abs(self._state - expected)
         if max(*change[: SIZES.index(FIRST_ROWS) + 1], *change[-2:]) > SURPRISE:
             self.start_over()
+
+    def _forget_graph_price(self) -> None:
+        self._state[-3], self._covariance = self._first_state[-3], self._covariance.copy()
+        self._covariance[-3, :] = self._covariance[:, -3] = self._first_covariance[-3]
+        self._predict()
 
     def seconds(self, rows: int) -> float:
         return self.curve[rows - 1] if rows <= MAX_ROWS else self.curve[-1] * rows / MAX_ROWS
@@ -142,16 +152,22 @@ class CostModel:
         frames: float = 0.0,
         drafts: float = 0.0,
         *,
-        is_replayed: bool = False,
+        is_replayed: bool | None = False,
         is_crowded: bool = False,
     ) -> None:
         """Learn from a pass during which, on average, so many other `frames` and `drafts` were being computed.
 
-        In a pipeline that `is_crowded`, other sessions' drafts may have run beside it too.
+        In a pipeline that `is_crowded`, other sessions' drafts may have run beside it too. `is_replayed` is None for the
+        second pass of a shape, which saves an unknown part of a new graph's price.
         """
         self.passes[min(rows, MAX_ROWS + 1)] += 1
+        if is_replayed is None and self._graph_weights[0]:
+            return
+        is_replayed = bool(is_replayed)
+        is_rare = bool(self._graph_weights[0]) and abs(is_replayed - self.replayed_share) > 1 - RARE_SHARE
+        is_routine = seconds < FAST_SECONDS and self.passes[rows] > STRIDE and self.passes[rows] % STRIDE
         self.replayed_share += REPLAY_SMOOTHING * (is_replayed - self.replayed_share)
-        if rows > MAX_ROWS or (seconds < FAST_SECONDS and self.passes[rows] > STRIDE and self.passes[rows] % STRIDE):
+        if rows > MAX_ROWS or (is_routine and not is_rare):
             return
         context = self._log_depth, self._log_depth * log(rows), is_replayed * self._graph_weights[rows - 1]
         features = np.append(_WEIGHTS[rows - 1], (*context, log1p(frames), log1p(drafts)))

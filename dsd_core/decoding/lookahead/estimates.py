@@ -83,8 +83,10 @@ class Estimates:
     expected_sessions: int = 0
     """The sessions that crowded the pipeline when this one opened. It halves with each verdict, as those report the truth."""
     frame_size: FrameSize = field(default_factory=FrameSize)
-    _latest_rows: tuple[int, int] = (0, 0)
-    """The rows of the latest two frames' passes."""
+    _latest_shape: tuple[int, int] | None = None
+    """The rows and the leaves of the latest frame's passes, on which their graphs depend."""
+    _repeats: int = 0
+    """How many frames in a row have kept the graphs of the frame before."""
     _retry: Retry = field(default_factory=Retry)
     are_trials_outdated: bool = False
     """Set when clearly other costs replace measured ones, until what was tried and judged on those is forgotten too."""
@@ -281,20 +283,27 @@ class Estimates:
         self.undrafted += 1
 
     def on_answered(
-        self, rows: int, seconds: float, time: ComputeTime, *, is_usual: bool, frames: float = 0.0, drafts: float = 0.0
+        self,
+        rows: int,
+        seconds: float,
+        time: ComputeTime,
+        *,
+        is_usual: bool,
+        leaves: int = 1,
+        frames: float = 0.0,
+        drafts: float = 0.0,
     ) -> None:
-        """Record a frame of so many rows with a round trip of `seconds`, during which on average so many other `frames` and
-        `drafts` were being computed. A prefill is not usual: it uses other kernels, and serves only as a first guess."""
+        """Record a frame of so many rows and `leaves` with a round trip of `seconds`, during which on average so many other
+        `frames` and `drafts` were being computed.
+
+        A prefill is not usual: it uses other kernels, and serves only as a first guess.
+        """
         total = max(time.total, MIN_SECONDS)
         share = max(time.slowest, MIN_SECONDS) / total
         self._other_sessions += SMOOTHING * (min(time.other_sessions, MAX_OTHER_SESSIONS) - self._other_sessions)
         self.sharing, rows = time.sharing, rows + time.sharing.other_rows
         self.expected_sessions //= 2
-        is_replayed, self._latest_rows = self._latest_rows == (rows, rows), (self._latest_rows[1], rows)
-        sessions, groups = self._division()
-        is_replayed &= sessions == 1 or rows * groups == sessions * time.sharing.usual_rows
-        if self.costs.prefers_chains:  # A hybrid's graph also depends on its sequences, and most frames get new ones.
-            is_replayed &= not frames and groups == 1 and rows <= sessions * (1 + self.costs.rollback_rows)
+        is_replayed = self._note_shape(rows, leaves, is_alone=not frames)
         if not self.known:
             self.known, self._network.seconds = True, max(0.0, seconds - total)
             if not any(self.costs.stages):
@@ -307,4 +316,14 @@ class Estimates:
                 self._network.add(seconds - total)
             self._slowest_share += SMOOTHING * (share - self._slowest_share)
             frames *= 1 - self._slowest_share  # Only other stages compete.
-            self.target.add(rows, total, frames, drafts, is_replayed=is_replayed, is_crowded=sessions > 1)
+            self.target.add(rows, total, frames, drafts, is_replayed=is_replayed, is_crowded=self._division()[0] > 1)
+
+    def _note_shape(self, rows: int, leaves: int, *, is_alone: bool) -> bool | None:
+        """Return whether passes of this shape have replayed their graphs, as `CostModel.add` takes it."""
+        sessions, groups = self._division()
+        is_kept, self._latest_shape = self._latest_shape == (rows, leaves), (rows, leaves)
+        is_kept &= sessions == 1 or rows * groups == sessions * self.sharing.usual_rows
+        if self.costs.prefers_chains:  # A hybrid's graph also depends on its sequences, and most frames get new ones.
+            is_kept &= is_alone and groups == 1 and rows <= sessions * (1 + self.costs.rollback_rows)
+        self._repeats = self._repeats + 1 if is_kept else 0
+        return None if self._repeats == 1 else is_kept

@@ -14,8 +14,9 @@ from dsd_core.decoding.lookahead.draft_queue import DraftQueue, Prospect
 from dsd_core.decoding.lookahead.one_at_a_time import OneAtATime
 from dsd_core.decoding.lookahead.policy import Lookahead, Move, Propose, View
 
-MIN_PROBABILITY = 0.01
-"""A less likely token is not drafted after, even by an idle GPU. Each branch costs the CPU a row of logits."""
+MIN_PROBABILITY = 0.04
+"""A less likely token is not drafted after, even by an idle GPU. Each branch costs the CPU a row of logits at every level.
+Simulated, twice this halves those rows, but makes a token take 2 to 3 % longer."""
 MAX_BRANCH_SHARE = 0.15
 """The most that a branch is taken to add to a step. A higher estimate would never be corrected, since no branch would pay."""
 MAX_IDLE_LEVELS = 3

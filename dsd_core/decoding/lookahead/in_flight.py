@@ -34,6 +34,7 @@ class Passage:
     """The share of its round trip during which it is being computed; 0 once it is refuted."""
     work_before: tuple[float, float] = (0.0, 0.0)
     """The frame-seconds and drafter-seconds that had accumulated when it was sent."""
+    leaves: int = 1
     start: float = 0.0
 
 
@@ -143,7 +144,8 @@ class InFlight:
         service, trip = estimates.service(len(rows)), estimates.round_trip(len(rows))
         last = frozenset(split_into_frames(rows, 1 + len(missing), view.chunk)[-1])
         load, work = estimates.target.seconds(len(rows)) / trip, (self._frame_seconds, self._draft_seconds)
-        stage.send(passage := Passage(last, view.now, service, trip - service, is_usual, load, work))
+        leaves = len(last.difference([token.parent for token in missing])) if is_usual else 1
+        stage.send(passage := Passage(last, view.now, service, trip - service, is_usual, load, work, leaves))
         if view.asks and estimates.shares_device:
             start = max(view.now, self.device_free_at) if estimates.leads_on_cores else passage.start
             self.device_free_at = start + estimates.device_turn(len(rows))[1]
@@ -168,7 +170,9 @@ class InFlight:
         drafts = (work[1] - passage.work_before[1]) / seconds
         costs = self.advertised.get(lane, UNKNOWN_COSTS)
         time = costs.with_transfer(time, len(passage.rows) + time.sharing.other_rows, seconds)
-        self.estimates.on_answered(len(passage.rows), seconds, time, is_usual=passage.is_usual, frames=frames, drafts=drafts)
+        self.estimates.on_answered(
+            len(passage.rows), seconds, time, is_usual=passage.is_usual, leaves=passage.leaves, frames=frames, drafts=drafts
+        )
 
     def device_idle(self, lane: LaneId, now: float) -> tuple[float, float]:
         """Predict the next span of time, before the lane's last verdicts, in which the drafter's device is idle."""

@@ -29,6 +29,8 @@ TRIAL_SLOWDOWN = 1.05
 """How many times as long the model takes beside the head as alone, in simulation."""
 COST_NOISE = 0.4
 """Like `TOKEN_NOISE`, for the predicted lead with which a trial begins. The first estimates of costs are rough."""
+LEAD_TOKENS = 128
+"""The recent tokens over which that lead is averaged. It peaks whenever the host is busy, or the head misses a few times."""
 PRIOR_TOKENS = 8
 """The tokens that a trial's priors count as: the predicted speed, and a hit rate like the head's."""
 MIN_PAUSE_TOKENS, MAX_PAUSE_TOKENS = 1024, 8192
@@ -58,6 +60,8 @@ class SourceChoice:
         self._retry = Retry(MIN_PAUSE_TOKENS, MAX_PAUSE_TOKENS)
         """It restarts whenever `source` changes, so it also counts the tokens of a trial."""
         self._timed_tokens, self._seconds = 0, 0.0
+        self._mean_lead, self._averaged_tokens = 0.0, 0
+        """The mean logarithm of the model's predicted lead, and the tokens of this pause that have gone into it."""
 
     def on_committed(self, tokens: int, seconds: float | None) -> None:
         """Record tokens and the time that they took, which is None if they had to do without the model's drafts."""
@@ -78,12 +82,15 @@ class SourceChoice:
         match self.source:
             case Source.BOTH:
                 self._judge(break_even, model_seconds(self.model_hits.value))
-            case Source.HEAD if retry.is_over:
+            case Source.HEAD if retry.tokens + LEAD_TOKENS >= retry.pause:
                 hoped = self.model_hits.prior + MAX_OPTIMISM * min(retry.tokens / MAX_PAUSE_TOKENS, 1.0)
-                if log(break_even / model_seconds(hoped)) * sqrt(1 + retry.tokens) > COST_NOISE:
+                self._average_lead(log(break_even / model_seconds(hoped)))
+                if retry.is_over and self._mean_lead * sqrt(1 + retry.tokens) > COST_NOISE:
                     self._begin_trial()
-            case Source.MODEL if retry.is_over or model_seconds(self._tried_hits) > head_seconds:
-                self._begin_trial()
+            case Source.MODEL:
+                self._average_lead(log(head_seconds / model_seconds(self._tried_hits)))
+                if retry.is_over or self._mean_lead < 0:
+                    self._begin_trial()
 
     def review_in_group(self, head_seconds: float, head_hits: float, model_seconds: Callable[[float], float]) -> None:
         """Choose by the predictions alone, on which the sessions of a group mostly agree."""
@@ -92,8 +99,14 @@ class SourceChoice:
         lead = head_seconds / model_seconds(self._tried_hits)
         self.source = Source.MODEL if lead > (1.0 if self.source is Source.MODEL else GROUP_LEAD) else Source.HEAD
 
+    def _average_lead(self, lead: float) -> None:
+        tokens = self._retry.tokens
+        weight = min((tokens - self._averaged_tokens) / min(tokens, LEAD_TOKENS), 1.0) if tokens else 1.0
+        self._mean_lead += weight * (lead - self._mean_lead)
+        self._averaged_tokens = tokens
+
     def _begin_trial(self) -> None:
-        self.source = Source.BOTH
+        self.source, self._averaged_tokens = Source.BOTH, 0
         self.model_hits.forget(0.0)
         self._retry.restart()
         self._timed_tokens, self._seconds = 0, 0.0

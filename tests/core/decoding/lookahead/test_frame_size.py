@@ -4,7 +4,10 @@ import random
 
 import pytest
 
+from dsd_core.decoding.costs import CostCurve, PipelineCosts
+from dsd_core.decoding.frames import ComputeTime
 from dsd_core.decoding.lookahead.cost_model import CostModel
+from dsd_core.decoding.lookahead.estimates import Estimates
 from dsd_core.decoding.lookahead.frame_size import FrameSize
 from dsd_core.decoding.lookahead.streaming import Streaming
 from testbed.emulation.gpu_profiles import PROFILES
@@ -52,8 +55,37 @@ def test_the_cost_of_rows_is_predicted_for_each_conversations_depth():
 
 
 @pytest.mark.faults("core")
-@pytest.mark.parametrize("profile", ["dense", "host"])
-def test_most_passes_of_a_lone_session_replay_their_graph(profile):
-    world = GpuWorld(Streaming(), acceptance(0.76), Gpus(PROFILES[profile]))
+def test_most_passes_of_a_lone_session_replay_their_graph_where_rows_are_dear():
+    world = GpuWorld(Streaming(), acceptance(0.76), Gpus(PROFILES["host"]))
     world.run(300)
     assert all(stage.model.replays > 0.6 * stage.model.passes for stage in world.rig.stages)
+
+
+def test_a_tree_with_other_leaves_counts_as_a_new_graph():
+    curve = CostCurve(((1, 0.02), (8, 0.03)))
+    estimates = Estimates()
+    estimates.assume(PipelineCosts((curve, curve), 0.002, on_gpus=True))
+    for frame in range(30):
+        estimates.on_answered(6, 0.06, ComputeTime(0.055, 0.028), is_usual=True, leaves=2 + frame % 2)
+    assert estimates.target.replayed_share == 0
+
+
+def test_the_second_pass_of_a_shape_does_not_lower_the_price_of_a_new_graph():
+    curve, price = CostCurve(((1, 0.03), (8, 0.037))), 0.012
+    estimates = Estimates()
+    estimates.assume(PipelineCosts((curve, curve), 0.002, on_gpus=True))
+    for frame in range(400):
+        rows = 3 + frame // 5 % 2
+        seconds = 2 * curve.seconds(rows) - price * (frame % 5 > 0)
+        estimates.on_answered(rows, seconds + 0.002, ComputeTime(seconds, seconds / 2), is_usual=True)
+    assert estimates.target.new_graph_seconds == pytest.approx(price, rel=0.2)
+
+
+def test_a_low_price_of_new_graphs_is_doubted_once_none_is_replayed():
+    model = CostModel(pass_seconds, advertised=True, on_gpus=True)
+    assumed = model.new_graph_seconds
+    for is_replayed in [True, False] * 50 + [False] * 20:
+        model.add(4, pass_seconds(4), is_replayed=is_replayed)
+    assert model.new_graph_seconds < assumed / 2
+    model.doubt()
+    assert model.new_graph_seconds == pytest.approx(assumed, rel=0.1)

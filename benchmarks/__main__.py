@@ -14,7 +14,7 @@ from dsd_core.cli.command import INTERRUPTED, TERMINATED, cancelled_by_sigterm
 GROUPS = {
     "embeddings": ("embeddings",),
     "overhead": ("row_coding", "torch_paths", "thin", "relay", "hub_start", "installed_size", "windows", "chat_start"),
-    "speculation": ("ablation", "planner", "simulated"),
+    "speculation": ("ablation", "planner", "simulated", "overlap"),
     "placement": ("homes", "settling", "staying", "returning", "distant_homes", "clubs", "peer_lists", "what_fits", "absences"),
     "papers": ("law", "table1", "communication"),
     "acceptance": ("margins", "activations", "rotated_error"),

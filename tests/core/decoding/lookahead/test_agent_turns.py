@@ -1,0 +1,59 @@
+"""The default policy over an agent's turns in virtual time, on hosts as slow and as unsteady as the test bed's."""
+
+from dataclasses import replace
+from functools import cache
+
+import pytest
+
+from benchmarks.speculation.overlap import limit
+from testbed.emulation.gpu_profiles import PROFILES
+from testbed.emulation.gpu_world import FREE_HOST, RACE_HOST, Gpus
+from testbed.emulation.simulated_turns import take_turns
+
+pytestmark = pytest.mark.faults("core")
+
+SEEDS = range(1, 11)
+
+
+def on(profile, **setting):
+    return Gpus(PROFILES[profile], **{"host": RACE_HOST} | setting)
+
+
+@cache
+def llama(depth, candidates=4):
+    return take_turns(on("dense", depth=depth, has_kv_rows=True), is_hybrid=False, head=None, turns=6, candidates=candidates)
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("profile", ["fast-moe", "fast-dense", "dense-12gb"])
+def test_the_default_keeps_up_with_its_better_source(profile, seed):
+    default, head, model = (
+        take_turns(on(profile), is_hybrid=True, seed=seed, turns=4, **absent).tpot
+        for absent in ({}, {"model": None}, {"head": None})
+    )
+    assert min(head, model) / default >= 0.97
+
+
+@pytest.mark.parametrize("seed", [1, 2, 3, 7])
+def test_a_busy_spell_of_the_host_starts_no_trial_of_a_slower_draft_model(seed):
+    slow_hops = replace(RACE_HOST, hop=3.6, unprobed_hop=3.1, around_pass=1.2, head_step=0.7, row=1.0)
+    assert take_turns(on("fast-moe", host=slow_hops), is_hybrid=True, seed=seed).drafter_rows_per_token == 0
+
+
+@pytest.mark.parametrize("depth", [1400, 94_000])
+def test_trees_beat_chains_although_they_lose_their_graphs(depth):
+    trees, chains = llama(depth), llama(depth, candidates=1)
+    assert trees.replayed_share < 0.2
+    assert chains.tpot / trees.tpot > 1.05
+
+
+@pytest.mark.parametrize(("depth", "most"), [(1400, 8), (94_000, 9)])
+def test_an_idle_gpu_drafts_few_rows_per_token(depth, most):
+    assert llama(depth).drafter_rows_per_token < most
+
+
+@pytest.mark.parametrize("host", [FREE_HOST, RACE_HOST], ids=["no host time", "test bed"])
+@pytest.mark.parametrize("profile", ["fast-dense", "dense-12gb"])
+def test_new_graphs_take_much_of_what_a_further_frame_could_gain_a_hybrid(profile, host):
+    gpus = on(profile, host=host)
+    assert 1 < limit(gpus, keeps_graphs=False) < 1.15 < limit(gpus, keeps_graphs=True)

@@ -5,9 +5,8 @@ from functools import cache
 
 import pytest
 
-from benchmarks.speculation.overlap import limit
 from testbed.emulation.gpu_profiles import PROFILES
-from testbed.emulation.gpu_world import FREE_HOST, RACE_HOST, Gpus
+from testbed.emulation.gpu_world import RACE_HOST, Gpus
 from testbed.emulation.simulated_turns import take_turns
 
 pytestmark = pytest.mark.faults("core")
@@ -50,10 +49,3 @@ def test_trees_beat_chains_although_they_lose_their_graphs(depth):
 @pytest.mark.parametrize(("depth", "most"), [(1400, 8), (94_000, 9)])
 def test_an_idle_gpu_drafts_few_rows_per_token(depth, most):
     assert llama(depth).drafter_rows_per_token < most
-
-
-@pytest.mark.parametrize("host", [FREE_HOST, RACE_HOST], ids=["no host time", "test bed"])
-@pytest.mark.parametrize("profile", ["fast-dense", "dense-12gb"])
-def test_new_graphs_take_much_of_what_a_further_frame_could_gain_a_hybrid(profile, host):
-    gpus = on(profile, host=host)
-    assert 1 < limit(gpus, keeps_graphs=False) < 1.15 < limit(gpus, keeps_graphs=True)

@@ -18,7 +18,8 @@ import numpy as np
 from dsd_core.backends.llama_cpp.ipc.messages import Message
 from dsd_core.backends.llama_cpp.ipc.worker_warnings import ROUTINE
 from dsd_core.backends.llama_cpp.native import library
-from dsd_core.backends.llama_cpp.native.layouts import Graph, Tensor
+from dsd_core.backends.llama_cpp.native.layouts import Tensor
+from dsd_core.backends.llama_cpp.native.private_abi import Graph
 from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.backends.llama_cpp.source import find
 from dsd_core.backends.llama_cpp.worker import cpu_fallbacks, error_log, graph_runner

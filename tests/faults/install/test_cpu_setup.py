@@ -10,6 +10,7 @@ import pytest
 
 from dsd_core.backends.llama_cpp.native.installed_build import RELEASE_TAGS
 from dsd_node.llama_setup.hardware import gpu_vendors
+from tests.core.backends.llama_cpp.test_layout_check import OTHER_LAYOUTS
 from tests.core.backends.llama_cpp.test_library_choice import compiled
 from tests.core.gguf.small_model import METADATA, write_model
 from tests.faults.gguf.source_build import library_1_0
@@ -100,6 +101,14 @@ def test_a_node_uses_the_build_until_it_no_longer_loads(machine, libraries, tmp_
         assert ["the wheel is in use" in line and "file too short" in line for line in warnings] == [True]
     [(level, says)] = findings(machine, "libraries")
     assert (level, "xllamacpp" in says) == ("warning", True)
+
+
+def test_a_build_with_another_layout_is_refused_and_the_wheel_stays(machine, built, libraries, tmp_path):
+    moved = compiled(tmp_path / "moved", OTHER_LAYOUTS["graph_compute"][1], built, "-Wl,-rpath,$ORIGIN")
+    machine.server.archives = {CPU: tar_of(libraries | {"libllama.so": moved.read_bytes()}, compression=0)}
+    line = machine.setup().splitlines()[-1]
+    assert line.endswith("another layout of ggml_backend, which is not a supported release. The wheel stays in use.")
+    assert [path.name for path in machine.builds.iterdir()] == ["setup.lock"]
 
 
 @pytest.mark.parametrize("fault", FAULTS)

@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 
 from dsd_core.backends.llama_cpp.native.layouts import Batch, Tensor
 from dsd_core.backends.llama_cpp.native.library import P
+from dsd_core.backends.llama_cpp.native.private_abi import CustomOperation, CustomParams
 from dsd_core.backends.llama_cpp.worker.batch import memory_at
 from dsd_core.backends.llama_cpp.worker.graph_runner import GraphRunner, GraphSplit
 from dsd_core.gguf.conversion.numbers import F16, F32
@@ -28,7 +29,6 @@ TEST_ROWS, TEST_MARGIN = 256, 1.2
 ALL_THREADS = -1
 """GGML_N_TASKS_MAX."""
 
-_Operation = C.CFUNCTYPE(None, P, C.c_int, C.c_int, P)
 _SIGNATURES: dict[str, tuple[Any, ...]] = {
     "ggml_backend_buffer_is_host": (C.c_bool, P),
     "ggml_backend_is_cpu": (C.c_bool, P),
@@ -36,12 +36,6 @@ _SIGNATURES: dict[str, tuple[Any, ...]] = {
     "ggml_get_data": (P, P),
     "ggml_is_contiguous": (C.c_bool, P),
 }
-
-
-class _CustomParams(C.Structure):
-    """The struct ggml_custom_op_params."""
-
-    _fields_ = (("fun", _Operation), ("n_tasks", C.c_int), ("userdata", P))
 
 
 class Blas:
@@ -53,7 +47,7 @@ class Blas:
         self._mul_mat, self._custom = (
             next(number for number in count() if calls.ggml_op_name(number) == name) for name in (b"MUL_MAT", b"CUSTOM")
         )
-        self._params = _CustomParams(_Operation(self._multiply), ALL_THREADS, None)
+        self._params = CustomParams(CustomOperation(self._multiply), ALL_THREADS, None)
         self._operands: dict[int, tuple[int, NDArray[np.float32], NDArray[np.float32]]] = {}
         """For each product's node: the address of its weights [out, in], its input [rows, in] and its output [rows, out]."""
         self._backends: list[int] = []

@@ -29,18 +29,6 @@ class Batch(C.Structure):
     )
 
 
-class Graph(C.Structure):
-    """The ggml_cgraph struct. It is the same in all supported releases."""
-
-    _fields_ = (
-        *((name, C.c_int32) for name in ("size", "n_nodes", "n_leafs")),
-        *((name, C.c_void_p) for name in ("nodes", "grads", "grad_accs", "leafs", "use_counts")),
-        ("visited_hash_set", C.c_void_p * 3),
-        ("order", C.c_int32),
-        ("uid", C.c_uint64),
-    )
-
-
 class Tensor(C.Structure):
     """The beginning of the ggml_tensor struct. It is the same in all supported releases."""
 

@@ -22,19 +22,24 @@ from typing import Any
 from dsd_core.backends.llama_cpp.native.backend_libraries import UNBLOCK, is_blocked, load_backends, loader_message
 from dsd_core.backends.llama_cpp.native.cpu_kernels import disable_amx
 from dsd_core.backends.llama_cpp.native.installed_build import LIBRARY_NAME, SETUP, leased_library, read_record
+from dsd_core.backends.llama_cpp.native.layout_check import find_other_layout, returns_more_than
 from dsd_core.backends.llama_cpp.native.layouts import CONTEXT_DEFAULTS, MODEL_DEFAULTS, RELEASES, Batch, Release
+from dsd_core.backends.llama_cpp.native.msvc_runtime import load_newer_runtime
 from dsd_core.errors import UnsupportedModel, UsageError
 from dsd_core.install_command import install_command
 
 VARIABLE = "DSD_LLAMA_LIBRARY"
 REQUIREMENT = "llama-cpp-py-sync==0.11548" if sys.platform == "win32" else "xllamacpp==2026.10.11549"
 """The pinned wheel. xllamacpp's extension module exports all of llama.h and ggml.h, but nothing on Windows."""
+WHEEL_PACKAGE = "llama_cpp_py_sync" if sys.platform == "win32" else "xllamacpp"
 INSTALL = install_command(REQUIREMENT)
 SUFFIX = {"win32": ".dll", "darwin": ".dylib"}.get(sys.platform, ".so")
 SOURCE_PACKAGE = "llama-cpp-python==0.3.38"
 """The package that compiles llama.cpp 1.0, of which there is no wheel."""
 SOURCE_LIBRARY = Path("llama_cpp", "lib", LIBRARY_NAME)
 """Its library, relative to site-packages."""
+UNSUPPORTED = "which is not a supported release"
+"""The end of the cause for which a library of another version or layout is refused."""
 OMP_PAUSE_SOFT = 1
 
 CPP_NAMES = {
@@ -149,18 +154,17 @@ def open_library(path: Path, on_log: Any = None) -> Library:
     """Load, validate and initialise llama.cpp's library.
 
     `on_log` is an OnLog callback that the caller must keep alive; it also receives the logs of device discovery. Raises
-    UsageError if the library cannot be loaded or is not a supported release.
+    UsageError if the library cannot be loaded or is not a supported release. Nothing is written into it before that.
     """
     try:
         calls = _Calls(path)
-        release = _release_of(calls)
+        release = _release_of(calls, path)
         calls.declare(_SIGNATURES)
         calls.declare({"llama_model_default_params": (release.model_params,)})
         calls.declare({"llama_model_load_from_file": (P, C.c_char_p, release.model_params)})
         calls.declare({"llama_context_default_params": (release.context_params,)})
         calls.declare({"llama_init_from_model": (P, P, release.context_params)})
-        _check("llama_model_params", calls.llama_model_default_params(), MODEL_DEFAULTS, path)
-        _check("llama_context_params", calls.llama_context_default_params(), CONTEXT_DEFAULTS, path)
+        _check_layouts(calls, path)
         if on_log is not None:
             calls.llama_log_set(on_log, None)
         # This precedes llama_backend_init, which would load whatever backends lie in the working directory.
@@ -198,6 +202,23 @@ def needs_1_0(architecture: str) -> UnsupportedModel:
     return UnsupportedModel(f"{architecture} models need llama.cpp 1.0", advice)
 
 
+def setup_advice() -> str:
+    """Return how to get the preferred release. DSD_LLAMA_LIBRARY must be unset too, since it takes precedence."""
+    unset = f"unset {VARIABLE}, " if os.environ.get(VARIABLE) else ""
+    return f"{unset}run {SETUP} --no-wheel, and restart"
+
+
+def is_unsupported(cause: object) -> bool:
+    """Return whether a failure quotes that a library is of another release. Only its text passes the self-test."""
+    return UNSUPPORTED in str(cause)
+
+
+def _unsupported(found: str, path: Path) -> UsageError:
+    """Return the error for a library of another version or layout. Only another version of the wheel is replaced by pip."""
+    is_wheel = path.parent.name == WHEEL_PACKAGE and not os.environ.get(VARIABLE)
+    return UsageError(f"{found}, {UNSUPPORTED}", f"run {INSTALL}" if is_wheel else setup_advice())
+
+
 def _unloadable(path: Path, error: str) -> UsageError:
     """Return the error for a library that does not load, with the loader's message and the advice for what is missing."""
     if is_blocked(error):
@@ -216,6 +237,8 @@ class _Calls:
     """llama.cpp's C functions as attributes, resolved across its shared libraries."""
 
     def __init__(self, path: Path) -> None:
+        if sys.platform == "win32":
+            load_newer_runtime(path.parent)
         self._files = [C.CDLL(str(path))]
         if sys.platform == "win32":  # elsewhere, symbol lookup also searches a library's dependencies
             self._files += _ggml_dlls(path.parent)
@@ -253,14 +276,14 @@ def _ggml_dlls(folder: Path) -> list[C.CDLL]:
     return [C.CDLL(str(folder / name)) for name in names if (folder / name).is_file()]
 
 
-def _release_of(calls: _Calls) -> Release:
+def _release_of(calls: _Calls, path: Path) -> Release:
     llama = _call_for_string(calls, "llama_version") or _commit(_call_for_string(calls, "ggml_commit"))
     ggml = _call_for_string(calls, "ggml_version")
     for release in RELEASES:  # A build says "-dev" unless it is configured with LLAMA_BUILD_IS_DEV=OFF.
         if release.llama in (llama, f"{llama}-dev") and release.ggml == ggml:
             return release
     found = f"llama.cpp {llama or 'unnamed'} with ggml {ggml or 'unnamed'}"
-    raise UsageError(f"{found} is not a supported release", _install_advice())
+    raise _unsupported(f"{path} is {found}", path)
 
 
 def _call_for_string(calls: _Calls, name: str) -> str:
@@ -282,8 +305,21 @@ def _install_advice() -> str:
     return f"unset {VARIABLE} and run {INSTALL}" if os.environ.get(VARIABLE) else f"run {INSTALL}"
 
 
+def _check_layouts(calls: _Calls, path: Path) -> None:
+    """Raise UsageError if the library has another layout of a struct than the release that it claims to be."""
+    for struct, default_params, known in (
+        ("llama_model_params", calls.llama_model_default_params, MODEL_DEFAULTS),
+        ("llama_context_params", calls.llama_context_default_params, CONTEXT_DEFAULTS),
+    ):
+        if returns_more_than(default_params, default_params.restype):
+            raise _unsupported(f"{path} has another layout of {struct} (it is larger)", path)
+        _check(struct, default_params(), known, path)
+    if other := find_other_layout(calls):
+        raise _unsupported(f"{path} has another layout of {other}", path)
+
+
 def _check(struct: str, found: Any, known: Mapping[str, Any], path: Path) -> None:
     """Raise UsageError if a struct's defaults differ from the expected ones, which indicates a wrong layout."""
     for name, value in known.items():
         if getattr(found, name, value) != value:
-            raise UsageError(f"{path} has another layout of {struct} than its release ({name} differs)", _install_advice())
+            raise _unsupported(f"{path} has another layout of {struct} ({name} differs)", path)

@@ -16,13 +16,10 @@ from typing import Any
 
 import numpy as np
 
+from dsd_core.backends.llama_cpp.native.private_abi import ALLOC_BUFFER, GET_BASE, GET_TENSOR, POINTER_BYTES, SET_TENSOR
 from dsd_core.backends.llama_cpp.worker.batch import memory_at
-from dsd_core.backends.llama_cpp.worker.graph_runner import POINTER_BYTES, P, replaced
+from dsd_core.backends.llama_cpp.worker.graph_runner import P, replaced
 
-ALLOC_BUFFER = 1
-"""A pointer index in the struct ggml_backend_buffer_type."""
-GET_BASE, SET_TENSOR, GET_TENSOR = 1, 4, 5
-"""Pointer indices in the struct ggml_backend_buffer. CUDA and Metal know their buffers by `free_buffer`, so it stays."""
 COMPUTE_USAGE = 2
 """The ggml_backend_buffer_usage of a buffer that llama.cpp may replace at any time."""
 MAX_GAP_BYTES = 64 << 10

@@ -9,10 +9,8 @@ from collections.abc import Callable
 from typing import Any
 
 from dsd_core.backends.llama_cpp.native.library import Library
+from dsd_core.backends.llama_cpp.native.private_abi import DEVICE_REGISTRY, SUPPORTS_OP
 from dsd_core.backends.llama_cpp.planning.devices import accelerators, has_accelerator
-
-SUPPORTS_OP, BACKEND = 9, 15
-"""Pointer indices in the struct ggml_backend_device: of `supports_op`, and of `reg`, which follows the functions."""
 
 SupportsOp = C.CFUNCTYPE(C.c_bool, C.c_void_p, C.c_void_p)
 _SIGNATURES: dict[str, tuple[Any, ...]] = {
@@ -38,8 +36,8 @@ def restrict_blas(library: Library, max_features: int) -> None:
     unwanted = set()
     for device in accelerators(library):
         backend = calls.ggml_backend_dev_backend_reg(device)
-        pointers = (C.c_void_p * (BACKEND + 1)).from_address(device)
-        if max_features and pointers[BACKEND] == backend and (supports_op := pointers[SUPPORTS_OP]):
+        pointers = (C.c_void_p * (DEVICE_REGISTRY + 1)).from_address(device)
+        if max_features and pointers[DEVICE_REGISTRY] == backend and (supports_op := pointers[SUPPORTS_OP]):
             _callbacks.append(_restricted(calls, SupportsOp(supports_op), max_features))
             pointers[SUPPORTS_OP] = C.cast(_callbacks[-1], C.c_void_p)
         else:

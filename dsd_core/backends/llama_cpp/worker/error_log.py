@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
 from dsd_core.backends.llama_cpp.ipc.worker_warnings import WARNING_MARK
-from dsd_core.backends.llama_cpp.native.library import OnLog, needs_1_0
+from dsd_core.backends.llama_cpp.native.library import OnLog, needs_1_0, setup_advice
 from dsd_core.errors import DsdError, InvalidWeights, OutOfCapacity, UnsupportedModel
 from dsd_core.gguf.families import FAMILIES, UNLISTED
 
@@ -19,12 +19,14 @@ WARNING, ERROR, CONTINUED = 3, 4, 5
 MAX_REASON_CHARACTERS = 300
 """The longest reason that is quoted. It may contain any string of the file."""
 
+_NEWER_LIBRARY = f"update DSD, {setup_advice()}"
+"""A newer llama.cpp alone would be refused."""
 _NO_MEMORY = r"(failed|unable) to allocate|out ?of ?\w* ?memory|insufficient memory|bad.alloc"
 _GPU = r"cuda|rocm|vulkan|vk::|metal|mtl|sycl"
 
 CAUSES: tuple[tuple[str, type[DsdError], str], ...] = (
     (r"unknown (model architecture|pre-tokenizer|tokenizer)|unsupported model architecture|invalid ggml type",
-     UnsupportedModel, "choose another model, or update DSD and llama.cpp"),
+     UnsupportedModel, f"choose another model, or {_NEWER_LIBRARY}"),
     (r"missing tensor|tensor '.*' (not found|has wrong shape)|wrong number of tensors|key not found",
      InvalidWeights, "the file does not match this release of llama.cpp, so choose another file of the model"),
     (r"corrupted or incomplete|invalid magic|failed to read|end of file",
@@ -131,4 +133,4 @@ def load_failure(what: str, errors: Sequence[str]) -> DsdError:
         for pattern, kind, advice in CAUSES:
             if re.search(pattern, error, re.IGNORECASE):
                 return kind(message, advice)
-    return InvalidWeights(message, "choose another file of the model, or update DSD and llama.cpp")
+    return InvalidWeights(message, f"choose another file of the model, or {_NEWER_LIBRARY}")

@@ -16,12 +16,10 @@ from contextlib import ExitStack
 from typing import Any
 
 from dsd_core.backends.llama_cpp.native.library import metadata_of
+from dsd_core.backends.llama_cpp.native.private_abi import OFFLOAD_OP
 from dsd_core.backends.llama_cpp.worker.error_log import watch_log
 from dsd_core.backends.llama_cpp.worker.graph_runner import P, known_devices, replaced
 from dsd_core.gguf.families import WITHOUT_KV_ROWS
-
-OFFLOAD_OP = 11
-"""The pointer index of the optional `offload_op` in the struct ggml_backend_device."""
 
 _PROBES_BEGIN = re.compile(rb"worst-case: n_tokens = +(\d+)")
 _GRAPH_BEGINS = re.compile(rb"reserving a graph for ubatch with n_tokens = +(\d+)")

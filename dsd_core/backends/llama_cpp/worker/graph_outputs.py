@@ -10,7 +10,8 @@ from contextlib import suppress
 from typing import Any
 
 from dsd_core.backends.llama_cpp.native.layouts import Tensor
-from dsd_core.backends.llama_cpp.worker.graph_runner import GRAPH_OPTIMIZE, Optimize, P, wrap
+from dsd_core.backends.llama_cpp.native.private_abi import GRAPH_OPTIMIZE
+from dsd_core.backends.llama_cpp.worker.graph_runner import Optimize, P, wrap
 
 FLAG_OUTPUT = 2
 """The ggml_tensor_flag of a tensor that is neither fused away nor overwritten."""

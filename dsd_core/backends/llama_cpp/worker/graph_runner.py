@@ -17,15 +17,19 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from dsd_core.backends.llama_cpp.native.layouts import Batch, Graph, Tensor
-from dsd_core.backends.llama_cpp.native.library import INSTALL
+from dsd_core.backends.llama_cpp.native.layouts import Batch, Tensor
+from dsd_core.backends.llama_cpp.native.library import setup_advice
+from dsd_core.backends.llama_cpp.native.private_abi import (
+    BACKEND_DEVICE,
+    DEVICE_REGISTRY,
+    GRAPH_COMPUTE,
+    INIT_BACKEND,
+    POINTER_BYTES,
+    Graph,
+)
 from dsd_core.backends.llama_cpp.worker.batch import memory_at
 from dsd_core.errors import UnsupportedModel
 
-INIT_BACKEND, DEVICE_REGISTRY = 5, 15
-"""Pointer indices in the struct ggml_backend_device: of `init_backend`, and of `reg`, which follows the functions."""
-GRAPH_COMPUTE, GRAPH_OPTIMIZE, BACKEND_DEVICE = 13, 16, 17
-"""Pointer indices in the struct ggml_backend: of two functions, and of `device`, which follows the functions."""
 SUCCESS, FAILED = 0, -1
 """Values of ggml_status."""
 COMPUTE_FLAG = 16
@@ -40,7 +44,6 @@ _piece_ids = count(1 << 63)
 """Ids for graphs, apart from ggml's own. CUDA replays a graph whose id it knows without comparing its nodes."""
 
 P = C.c_void_p
-POINTER_BYTES = C.sizeof(P)
 _InitBackend = C.CFUNCTYPE(P, P, P)
 _GraphCompute = C.CFUNCTYPE(C.c_int, P, P)
 Optimize = C.CFUNCTYPE(None, P, P, P)
@@ -277,4 +280,4 @@ def _array_at(address: int, length: int, dtype: type[np.generic]) -> NDArray[Any
 
 
 def _unknown_layout() -> UnsupportedModel:
-    return UnsupportedModel("this llama.cpp has another layout of its backends than its release", f"run {INSTALL}")
+    return UnsupportedModel("this llama.cpp has another layout of its backends than its release", setup_advice())

@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 
 from dsd_core.backends.llama_cpp.ipc.requests import LoadWeights
 from dsd_core.backends.llama_cpp.native.layouts import Batch, set_yarn
-from dsd_core.backends.llama_cpp.native.library import INSTALL, Library
+from dsd_core.backends.llama_cpp.native.library import Library, setup_advice
 from dsd_core.backends.llama_cpp.worker.batch import address_of, memory_at
 from dsd_core.backends.llama_cpp.worker.fused_ops import create_context
 from dsd_core.backends.llama_cpp.worker.head_cells import SCRATCH, HeadCells
@@ -82,7 +82,7 @@ def require_head_support(library: Library) -> None:
     try:
         library.calls.declare(signatures)
     except AttributeError:
-        raise UnsupportedModel("this build of llama.cpp does not export the calls for draft heads", f"run {INSTALL}") from None
+        raise UnsupportedModel("this build of llama.cpp does not export the calls for draft heads", setup_advice()) from None
 
 
 class HeadContext:

@@ -15,20 +15,21 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any
 
-from dsd_core.backends.llama_cpp.native.layouts import Graph, Tensor
+from dsd_core.backends.llama_cpp.native.layouts import Tensor
+from dsd_core.backends.llama_cpp.native.private_abi import (
+    ALLOC_BUFFER,
+    BUFFER_WORDS,
+    GET_TENSOR_ASYNC,
+    GRAPH_OPTIMIZE,
+    POINTER_BYTES,
+    SPLIT_INPUTS,
+    Graph,
+)
 from dsd_core.backends.llama_cpp.worker.batch import address_of
 from dsd_core.backends.llama_cpp.worker.graph_outputs import mark_as_output
-from dsd_core.backends.llama_cpp.worker.graph_runner import GRAPH_OPTIMIZE, POINTER_BYTES, Optimize, P, replaced, wrap
+from dsd_core.backends.llama_cpp.worker.graph_runner import Optimize, P, replaced, wrap
 from dsd_core.model.host_memory import private_block, release_pages
 
-GET_TENSOR_ASYNC = 4
-"""A pointer index in the struct ggml_backend."""
-ALLOC_BUFFER = 1
-"""A pointer index in the struct ggml_backend_buffer_type."""
-BUFFER_WORDS = 32
-"""The words of the struct ggml_backend_buffer that are searched for its size, whose place differs between releases."""
-SPLIT_INPUTS = -8
-"""The offset in bytes of `n_inputs` from `graph` in the struct ggml_backend_sched_split."""
 MAX_SOURCES = 10
 """The most operands of a graph node."""
 OP_NONE = 0

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 
 from dsd_core.backends.llama_cpp.ipc.messages import Message, RequestHandler
-from dsd_core.backends.llama_cpp.native.library import INSTALL, SUFFIX, Library, OnLog
+from dsd_core.backends.llama_cpp.native.library import SUFFIX, Library, OnLog, setup_advice
 from dsd_core.backends.llama_cpp.worker.error_log import collect_errors, load_failure, on_log, reason_of
 from dsd_core.errors import DsdError, UnsoundLibrary, UnsupportedModel, UsageError
 
@@ -81,7 +81,7 @@ def open_mtmd(library: Library) -> Any:
         if all(getattr(settings, name) == value for name, value in DEFAULTS.items()):
             mtmd.mtmd_log_set(on_log, None)
             return mtmd
-    raise UnsoundLibrary(f"{library.path} cannot encode images: its mtmd is missing or of another release", f"run {INSTALL}")
+    raise UnsoundLibrary(f"{library.path} cannot encode images: its mtmd is missing or of another release", setup_advice())
 
 
 class LoadedProjector:

@@ -21,7 +21,7 @@ from numpy.typing import NDArray
 
 from dsd_core.backends.llama_cpp.ipc.requests import LoadWeights
 from dsd_core.backends.llama_cpp.native.layouts import Tensor
-from dsd_core.backends.llama_cpp.native.library import INSTALL
+from dsd_core.backends.llama_cpp.native.library import setup_advice
 from dsd_core.backends.llama_cpp.worker.batch import address_of
 from dsd_core.backends.llama_cpp.worker.graph_runner import GraphSplit
 from dsd_core.errors import UnsupportedModel
@@ -136,9 +136,7 @@ class PassTensors:
         self._calls.llama_synchronize(context)
         if unseen:
             name = min(unseen).decode()
-            raise UnsupportedModel(
-                f"this llama.cpp has no graph tensor {name} to cut at", f"serve all layers, or run {INSTALL}"
-            )
+            raise UnsupportedModel(f"this llama.cpp has no graph tensor {name} to cut at", "serve all layers", setup_advice())
         for access, tensor, rows in self._unread:
             self._download(access, tensor, rows)
         del self._inputs, self._results  # Those of a prefill are large.

@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from dsd_core.backends.llama_cpp.native.library import OnProgress
+from dsd_core.backends.llama_cpp.native.private_abi import ALLOC_BUFFER, BUFFER_TYPE_POINTERS, GET_NAME
 from dsd_core.backends.llama_cpp.planning.devices import CPU, Device
 from dsd_core.model.host_memory import private_block, release_pages
 
@@ -19,9 +20,6 @@ EXPERTS = r"\.ffn_(up|down|gate|gate_up)_(ch)?exps"
 
 LAZY_MODE_ON = 2
 """The llama_lazy_mode in which large lookup tables are read from the disk."""
-
-BUFFER_TYPE_POINTERS = 16
-"""An upper bound on the size of ggml_backend_buffer_type. In all releases it starts with `get_name` and `alloc_buffer`."""
 
 _GetName = C.CFUNCTYPE(C.c_void_p, C.c_void_p)
 _Allocate = C.CFUNCTYPE(C.c_void_p, C.c_void_p, C.c_size_t)
@@ -71,7 +69,7 @@ class TensorPlacement:
         if holes := self._fields.get("holes"):
             # Buffers are filled in the order of their names, so the holes are gone before the weights arrive.
             absent = self._host_buffer_type(b"ABSENT")
-            absent[1] = self._pointer(_Allocate(self._allocate_holes))
+            absent[ALLOC_BUFFER] = self._pointer(_Allocate(self._allocate_holes))
             overrides.append(_Override(_any_of(holes), self._pointer(absent)))
         plain = self._pointer(self._host_buffer_type(b"CPU_PLAIN"))
         if on_host := self._fields.get("on_host"):
@@ -96,7 +94,7 @@ class TensorPlacement:
         buffer_type = (C.c_void_p * BUFFER_TYPE_POINTERS)()
         C.memmove(buffer_type, self._calls.ggml_backend_cpu_buffer_type(), C.sizeof(buffer_type))
         text = C.create_string_buffer(name)
-        buffer_type[0] = self._pointer(_GetName(lambda _: C.addressof(text)))
+        buffer_type[GET_NAME] = self._pointer(_GetName(lambda _: C.addressof(text)))
         return buffer_type
 
     def _allocate_holes(self, _: int, nbytes: int) -> Any:

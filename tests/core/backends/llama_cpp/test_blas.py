@@ -8,8 +8,9 @@ import pytest
 
 from dsd_core.backends.llama_cpp.native.layouts import RELEASES
 from dsd_core.backends.llama_cpp.native.library import Library
+from dsd_core.backends.llama_cpp.native.private_abi import DEVICE_REGISTRY, SUPPORTS_OP
 from dsd_core.backends.llama_cpp.planning.devices import ACCELERATOR
-from dsd_core.backends.llama_cpp.worker.blas import BACKEND, SUPPORTS_OP, SupportsOp, restrict_blas
+from dsd_core.backends.llama_cpp.worker.blas import SupportsOp, restrict_blas
 
 REGISTRY = 0xB1A5
 MLP, LM_HEAD, DECODE = 1, 2, 3
@@ -21,8 +22,8 @@ class Blas:
     def __init__(self):
         self.unloaded = []
         self._supports_op = SupportsOp(lambda device, tensor: SHAPES[tensor][0] >= 32)
-        self.device = (C.c_void_p * (BACKEND + 1))()
-        self.device[SUPPORTS_OP], self.device[BACKEND] = C.cast(self._supports_op, C.c_void_p), REGISTRY
+        self.device = (C.c_void_p * (DEVICE_REGISTRY + 1))()
+        self.device[SUPPORTS_OP], self.device[DEVICE_REGISTRY] = C.cast(self._supports_op, C.c_void_p), REGISTRY
         calls = SimpleNamespace(
             declare=lambda signatures: None,
             ggml_backend_dev_count=lambda: 1,
@@ -49,7 +50,7 @@ def test_restricted_blas_computes_the_layers_but_not_the_lm_head():
 @pytest.mark.parametrize(("max_features", "registry"), [(0, REGISTRY), (12_288, 1)], ids=["unwanted", "unknown layout"])
 def test_blas_is_unloaded_if_it_is_not_restricted(max_features, registry):
     blas = Blas()
-    blas.device[BACKEND] = registry
+    blas.device[DEVICE_REGISTRY] = registry
     before = bytes(blas.device)
     restrict_blas(blas.library, max_features)
     assert (blas.unloaded, bytes(blas.device)) == ([REGISTRY], before)

@@ -68,10 +68,10 @@ def test_windows_finds_msvc_names_and_leaves_gpu_backends_to_ggml(monkeypatch: p
 def test_a_library_that_is_not_llama_cpp_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     name = ctypes.util.find_library("m") or ctypes.util.find_library("c")
     monkeypatch.delenv(library.VARIABLE, raising=False)
-    with pytest.raises(UsageError, match=r"is not a supported release; run .*pip install"):
+    with pytest.raises(UsageError, match=r"is not a supported release; run dsd setup --no-wheel"):
         library.open_library(Path(str(name)))
     monkeypatch.setenv(library.VARIABLE, str(name))
-    with pytest.raises(UsageError, match=r"is not a supported release; unset DSD_LLAMA_LIBRARY and run .*pip install"):
+    with pytest.raises(UsageError, match=r"is not a supported release; unset DSD_LLAMA_LIBRARY, run dsd setup --no-wheel"):
         library.open_library(Path(str(name)))
 
 
@@ -90,17 +90,17 @@ class Claims:
 
 
 def test_releases_are_recognised_by_version_and_unknown_ones_are_refused() -> None:
-    assert library._release_of(Claims("0.6.0-dev", "0.26.0")).ggml == "0.26.0"  # type: ignore[arg-type]
+    assert library._release_of(Claims("0.6.0-dev", "0.26.0"), Path()).ggml == "0.26.0"  # type: ignore[arg-type]
     for llama, ggml in (("0.5.0-dev", "0.25.3"), ("1.0.0-dev", "1.0.0")):  # llama-cpp-python 0.3.36 and 0.3.38
-        assert library._release_of(Claims(llama, ggml)).llama == llama  # type: ignore[arg-type]
-    assert library._release_of(Claims("1.0.0", "1.0.0")).quirks.has_1_0_architectures  # type: ignore[arg-type]
-    with pytest.raises(UsageError, match=r"llama\.cpp 7\.0\.0 with ggml 7\.1\.0 is not a supported release"):
-        library._release_of(Claims("7.0.0", "7.1.0"))  # type: ignore[arg-type]
+        assert library._release_of(Claims(llama, ggml), Path()).llama == llama  # type: ignore[arg-type]
+    assert library._release_of(Claims("1.0.0", "1.0.0"), Path()).quirks.has_1_0_architectures  # type: ignore[arg-type]
+    with pytest.raises(UsageError, match=r"llama\.cpp 7\.0\.0 with ggml 7\.1\.0, which is not a supported release"):
+        library._release_of(Claims("7.0.0", "7.1.0"), Path())  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("commit", ["3c585b3", "3c585b3ab", "3c585b3" + "0" * 33])
 def test_releases_without_a_version_are_known_by_their_commit(commit: str) -> None:
-    found = library._release_of(Claims(None, "0.12.0", commit))  # type: ignore[arg-type]
+    found = library._release_of(Claims(None, "0.12.0", commit), Path())  # type: ignore[arg-type]
     assert "n_outputs_max" not in dir(found.context_params)
 
 
@@ -108,8 +108,8 @@ def test_releases_without_a_version_are_known_by_their_commit(commit: str) -> No
     ("ggml", "commit"), [("0.12.0", "unknown"), ("0.12.0", "3c585b3-dirty"), ("0.12.0", "3c585"), ("0.12.1", "3c585b3")]
 )
 def test_a_near_match_of_a_known_commit_is_refused(ggml: str, commit: str) -> None:
-    with pytest.raises(UsageError, match=f"llama.cpp {commit} with ggml {ggml} is not a supported release"):
-        library._release_of(Claims(None, ggml, commit))  # type: ignore[arg-type]
+    with pytest.raises(UsageError, match=f"llama.cpp {commit} with ggml {ggml}, which is not a supported release"):
+        library._release_of(Claims(None, ggml, commit), Path())  # type: ignore[arg-type]
 
 
 def test_a_shifted_struct_layout_is_detected() -> None:

@@ -81,5 +81,5 @@ def test_a_known_release_with_another_layout_is_refused(tmp_path: Path, installe
     source = """typedef struct { int inserted, n_ctx, rest[30]; } params;
     params llama_context_default_params(void) { return (params) {0, 512}; }"""
     patched = compiled(tmp_path / "libllama.so", source, installed, f"-Wl,-rpath,{installed.parent}")
-    with pytest.raises(UsageError, match=r"^\S+ has another layout of llama_context_params .*; .*pip install .*xllamacpp\S+$"):
+    with pytest.raises(UsageError, match=r"^\S+ has another layout of llama_context_params .*; .*run dsd setup --no-wheel"):
         WorkerProcess.start(patched)

@@ -4,7 +4,6 @@ import click
 
 from dsd_core.cli.log_options import with_log_options
 
-RELEASES = "https://api.github.com/repos/ggml-org/llama.cpp/releases/tags"
 MIRROR_HELP = "A mirror that answers URL/TAG like GitHub's release API. [default: GitHub]"
 
 
@@ -17,9 +16,9 @@ MIRROR_HELP = "A mirror that answers URL/TAG like GitHub's release API. [default
 @click.option("--no-wheel", is_flag=True, help="Use the build even if the wheel is faster. The newest models need it.")
 @click.option("-y", "--yes", is_flag=True, help="Download without asking. Without a terminal, only large builds need this.")
 @click.option("--dry-run", is_flag=True, help="Show what would be downloaded, and change nothing.")
-@click.option("--releases", default=RELEASES, metavar="URL", help=MIRROR_HELP)
+@click.option("--releases", metavar="URL", help=MIRROR_HELP)
 @with_log_options
-def setup(backend: str | None, yes: bool, dry_run: bool, releases: str, no_wheel: bool = False) -> None:
+def setup(backend: str | None, yes: bool, dry_run: bool, releases: str | None, no_wheel: bool = False) -> None:
     """Install the llama.cpp build for this machine's GPU or CPU.
 
     It is checked against its published SHA-256, and used only if it passes a self-test and is at most a tenth slower than the

@@ -21,7 +21,12 @@ MAX_RELEASE_BYTES = 8 << 20
 
 def fetch_assets(url: str) -> dict[str, Asset]:
     """Return the files of the release that `url` describes, by name. Raises NotPublished or DownloadFailed."""
-    return parse_assets(b"".join(_chunks(url, MAX_RELEASE_BYTES)))
+    return parse_assets(fetch(url, MAX_RELEASE_BYTES))
+
+
+def fetch(url: str, max_bytes: int, token: str = "") -> bytes:
+    """Return a response's body. A redirect to another host drops `token`. Raises NotPublished or DownloadFailed."""
+    return b"".join(_chunks(url, max_bytes, token))
 
 
 def download(asset: Asset, path: Path, advance: Callable[[int], None]) -> None:
@@ -41,9 +46,11 @@ def download(asset: Asset, path: Path, advance: Callable[[int], None]) -> None:
         raise DownloadFailed(f"{asset.name} does not match its published SHA-256", "try again, or from another network")
 
 
-def _chunks(url: str, max_bytes: int) -> Iterator[bytes]:
+def _chunks(url: str, max_bytes: int, token: str = "") -> Iterator[bytes]:
     """Yield a response's body. Every network error becomes DownloadFailed, so that the caller's OSError is the disk's."""
     headers = {"User-Agent": "dsd", "Accept-Encoding": "identity"}
+    if token:
+        headers["Authorization"] = f"Bearer {token}"
     try:
         with (
             client(_require_https, truststore.SSLContext(ssl.PROTOCOL_TLS_CLIENT)) as http,

@@ -32,7 +32,7 @@ from dsd_node.llama_setup.errors import (
     NotPublished,
     Unattended,
 )
-from dsd_node.llama_setup.release import Asset, Target, choose_archives
+from dsd_node.llama_setup.release import GITHUB_API, Asset, Target, choose_archives, locked_assets
 
 DISK_FACTOR = 3
 """The disk space that an archive and its content take together, relative to the archive."""
@@ -51,13 +51,13 @@ CUDA_WHEEL_INDEX = "https://xorbitsai.github.io/xllamacpp/whl/cu128"
 class Setup:
     """One run of `dsd-node setup`. `choice` is `--backend`, or None for that of the last run.
 
-    With `no_wheel`, a build that works is installed even if the wheel is faster.
+    `releases` is a mirror, or None for GitHub. With `no_wheel`, a build that works is installed even if the wheel is faster.
     """
 
-    def __init__(self, choice: str | None, releases: str, *, yes: bool, dry_run: bool, no_wheel: bool = False) -> None:
+    def __init__(self, choice: str | None, releases: str | None, *, yes: bool, dry_run: bool, no_wheel: bool = False) -> None:
         self._record = installed_build.read_record()
         self._choice = choice or self._record.choice
-        self._releases = releases.rstrip("/")
+        self._releases = (releases or GITHUB_API).rstrip("/")
         self._yes = yes
         self._dry_run = dry_run
         self._no_wheel = no_wheel
@@ -160,6 +160,8 @@ class Setup:
                     advice = "choose another --backend, or update DSD"
                 elif is_blocked(error):
                     advice = UNBLOCK
+                elif library.is_unsupported(error):
+                    advice = "leave --releases out, or update DSD"
                 elif backends[-1] == "rocm":
                     advice = f"install the ROCm version in the archive's name, or run {SETUP} --backend auto"
                 raise BuildUnusable(f"the {backends[-1]} build cannot be used: {error}", advice) from None
@@ -213,15 +215,22 @@ class Setup:
             click.echo(f"It stays in use, because {RELEASE_TAGS[0]} cannot be installed: {error}.")
 
     def _fetch(self, tag: str, backend: str, target: Target, cuda: hardware.CudaDriver | None) -> None:
-        if tag not in self._listings:  # GitHub allows few requests an hour.
-            self._listings[tag] = fetch_assets(f"{self._releases}/{tag}")
-        assets = choose_archives(self._listings[tag], tag, target, backend, cuda)
+        assets = self._choose(tag, backend, target, cuda)
         click.echo(f"The {backend} build of llama.cpp {tag} goes into {installed_build.root()}. It needs these downloads:")
         for asset in assets:
             click.echo(f"  {asset.size / 1e6:4.0f} MB  {asset.url}")
         if not self._dry_run:
             self._require_consent(sum(asset.size for asset in assets))
             self._install(tag, backend, assets)
+
+    def _choose(self, tag: str, backend: str, target: Target, cuda: hardware.CudaDriver | None) -> list[Asset]:
+        """Return a build's archives. GitHub's API allows few requests an hour, so it is asked only for what is not locked."""
+        if self._releases == GITHUB_API:
+            with suppress(NotPublished):
+                return choose_archives(locked_assets(tag), tag, target, backend, cuda)
+        if tag not in self._listings:
+            self._listings[tag] = fetch_assets(f"{self._releases}/{tag}")
+        return choose_archives(self._listings[tag], tag, target, backend, cuda)
 
     def _retest(self, path: Path, backend: str, *, is_latest: bool = True) -> self_test.Outcome:
         """Test a library that is already installed, and report the outcome."""
@@ -362,7 +371,7 @@ def _download_with_bar(asset: Asset, path: Path) -> None:
 
 
 def _copy_msvc_runtime(directory: Path) -> None:
-    """Add Microsoft's C++ runtime from the Windows wheel. The archives lack it, and so does a fresh Windows."""
+    """Add Microsoft's C++ runtime from the Windows wheel. The archives lack it. A worker prefers a newer one of the system."""
     for package in library.packaged_libraries()[:1]:
         for dll in (*package.parent.glob("msvcp140*.dll"), *package.parent.glob("vcruntime140*.dll")):
             if not (directory / dll.name).exists():

@@ -14,10 +14,13 @@ import sys
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+from dsd_core.backends.llama_cpp.native.release_lock import LOCK
 from dsd_core.errors import UsageError
 from dsd_node.llama_setup.errors import BuildUnusable, DownloadFailed, NotPublished
 from dsd_node.llama_setup.hardware import CudaDriver, Version
 
+GITHUB_API = "https://api.github.com/repos/ggml-org/llama.cpp/releases/tags"
+GITHUB_DOWNLOADS = "https://github.com/ggml-org/llama.cpp/releases/download"
 SYSTEMS = {"linux": "ubuntu", "win32": "win", "darwin": "macos"}
 PROCESSORS = {"x86_64": "x64", "amd64": "x64", "aarch64": "arm64", "arm64": "arm64"}
 
@@ -60,6 +63,12 @@ class Target:
     @property
     def has_rocm(self) -> bool:
         return self.processor == "x64"
+
+
+def locked_assets(tag: str) -> dict[str, Asset]:
+    """Return the archives of a release that the lock file has, by name. Their downloads need no request to GitHub's API."""
+    archives = LOCK.archives if tag == LOCK.tag else {}
+    return {name: Asset(name, f"{GITHUB_DOWNLOADS}/{tag}/{name}", **archive) for name, archive in archives.items()}
 
 
 def parse_assets(reply: bytes) -> dict[str, Asset]:

@@ -62,6 +62,9 @@ class ReleaseServer(ThreadingHTTPServer):
         self.url = self.storage_url = f"https://127.0.0.1:{self.server_port}"
         self.environment = {"DSD_RELEASES": f"{self.url}/tags", "SSL_CERT_FILE": str(certificate), "no_proxy": "*"}
         self.archives = {}
+        self.source = b""
+        self.listed = []
+        """The tags for which the API has been asked."""
         self.in_transit = lambda body: body
         """Changes an archive after its Content-Length was sent."""
         self.status = 200
@@ -78,15 +81,21 @@ class ReleaseServer(ThreadingHTTPServer):
                 "browser_download_url": f"{self.url}/download/{name}",
             }
             for name, body in self.archives.items()
-            if tag in name
+            if tag in name or name.startswith("cudart-llama-bin-win")
         ]
-        return json.dumps({"tag_name": tag, "assets": assets}).encode()
+        return json.dumps({"tag_name": tag, "assets": assets, "tarball_url": f"{self.url}/source/{tag}"}).encode()
 
 
 class _Handler(BaseHTTPRequestHandler):
     def do_GET(self):
-        server, (_, route, name) = self.server, self.path.split("/")
-        body = b"" if route == "download" else server.listing(name) if route == "tags" else server.archives[name]
+        server, (_, route, *_, name) = self.server, self.path.split("/")
+        if route == "tags":
+            server.listed.append(name)
+            body = server.listing(name)
+        elif route == "storage":
+            body = server.archives[name]
+        else:
+            body = server.source if route == "source" else b""
         self.send_response(404 if name in server.missing else 302 if route == "download" else server.status)
         self.send_header("Location", f"{server.storage_url}/storage/{name}")
         self.send_header("Content-Length", str(len(body)))

@@ -4,6 +4,7 @@ tests/faults/install/test_setup.py runs real ones.
 """
 
 import errno
+import hashlib
 import logging
 import os
 import re
@@ -84,6 +85,40 @@ def test_other_vendors_get_vulkan(vendor, server, machine):
     machine.vendors = [vendor]
     setup("--yes")
     assert (server.downloads, read_record().library.read_text()) == ([VULKAN], "vulkan")
+
+
+@pytest.fixture
+def github(server, monkeypatch):
+    """The server in GitHub's place, and a lock file that has only its Vulkan archive."""
+    body = server.archives[VULKAN]
+    locked = {VULKAN: {"size": len(body), "sha256": hashlib.sha256(body).hexdigest()}}
+    monkeypatch.setattr(release, "LOCK", replace(release.LOCK, archives=locked))
+    monkeypatch.setattr(release, "GITHUB_DOWNLOADS", f"{server.url}/download")
+    monkeypatch.setattr(install, "GITHUB_API", f"{server.url}/tags")
+    return server
+
+
+def test_a_locked_archive_needs_no_request_to_the_api_and_another_one_does(github):
+    CliRunner().invoke(command.setup, ["--backend", "vulkan"], catch_exceptions=False)
+    assert (github.listed, github.downloads, read_record().backend) == ([], [VULKAN], "vulkan")
+    CliRunner().invoke(command.setup, ["--backend", "cuda"], catch_exceptions=False)
+    assert (github.listed, read_record().backend) == ([TAG], "cuda")
+
+
+def test_an_archive_that_github_has_replaced_since_it_was_locked_is_refused(github):
+    github.archives[VULKAN] = github.archives[VULKAN][::-1]
+    with pytest.raises(DownloadFailed, match="does not match its published SHA-256"):
+        setup("--backend", "vulkan")
+    assert read_record() == Record()
+
+
+def test_a_build_with_another_layout_leaves_the_working_one_and_is_not_blamed_on_the_driver(server, machine):
+    setup("--backend", "vulkan")
+    before = files()
+    machine.outcomes["cuda"] = Outcome(False, f"it has another layout of ggml_backend, {library.UNSUPPORTED}")
+    with pytest.raises(BuildUnusable, match=r"; leave --releases out, or update DSD$"):
+        setup("--backend", "cuda")
+    assert files() == before
 
 
 @pytest.fixture

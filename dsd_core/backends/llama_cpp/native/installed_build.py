@@ -14,15 +14,16 @@ from functools import cache
 from pathlib import Path
 
 from dsd_core import atomic_file, data_dirs
+from dsd_core.backends.llama_cpp.native.release_lock import LOCK
 from dsd_core.retention.deletion import Kind, delete_folder
 from dsd_core.retention.lease import Lease
 
 SETUP = "dsd setup"
-RELEASE_TAGS = ("b12651", "b11550", "b11552", "b11554")
+RELEASE_TAGS = (LOCK.tag, "b11550", "b11552", "b11554")
 """The llama.cpp releases whose archives `setup` installs, the preferred one first.
 
-The first is llama.cpp 1.0, at the commit of `library.SOURCE_PACKAGE`. The others follow the pinned wheel closely: llama.cpp
-publishes a tag's archives only if all of its builds succeed, and the wheel's own tag has none.
+The first is the lock file's. The others follow the pinned wheel closely: llama.cpp publishes a tag's archives only if all of
+its builds succeed, and the wheel's own tag has none.
 """
 LIBRARY_NAME = {"win32": "llama.dll", "darwin": "libllama.dylib"}.get(sys.platform, "libllama.so")
 RECORD_NAME, LOCK_NAME = "installed.json", "in-use.lock"

@@ -2,18 +2,24 @@
 
 import json
 import random
-import runpy
+import re
+import tomllib
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
+from dsd_core.backends.llama_cpp.native import release_lock
+from dsd_core.backends.llama_cpp.native.release_lock import LOCK
 from dsd_core.errors import UsageError
 from dsd_node.llama_setup import hardware, release
 from dsd_node.llama_setup.errors import BuildUnusable, DownloadFailed
 from dsd_node.llama_setup.hardware import CudaDriver
-from dsd_node.llama_setup.release import Asset, Target, choose_archives, parse_assets
+from dsd_node.llama_setup.release import Asset, Target, choose_archives, locked_assets, parse_assets
+from tests.upstream.archives import BUILDS as OFFERED_BUILDS
+from tests.upstream.archives import lock_conflicts, missing_builds
 
 BUILDS = (
     "ubuntu-x64.tar.gz", "ubuntu-vulkan-x64.tar.gz", "ubuntu-vulkan-arm64.tar.gz", "macos-arm64.tar.gz", "win-cpu-x64.zip",
@@ -102,13 +108,36 @@ def test_a_build_that_is_missing_unverifiable_or_too_new_is_refused():
 
 
 def test_the_scheduled_check_names_each_build_that_a_release_lacks():
-    problems = runpy.run_path(str(Path(__file__).parents[3] / ".github" / "check_gpu_builds.py"))["problems"]
-    assert problems(ASSETS, "b1") == []
+    assert missing_builds(ASSETS, "b1") == []
     gone = "cudart-llama-bin-win-cuda-12.4-x64.zip", "llama-b1-bin-ubuntu-rocm-10.0-x64.tar.gz"
-    assert problems({name: asset for name, asset in ASSETS.items() if name not in gone}, "b1") == [
+    assert missing_builds({name: asset for name, asset in ASSETS.items() if name not in gone}, "b1") == [
         "llama.cpp b1 has no llama-b1-bin-ubuntu-rocm-*-x64.tar.gz",
         f"llama.cpp b1 has no {gone[0]}",
     ]
+
+
+def test_the_lock_file_has_every_build_for_a_pc_or_a_mac_but_rocm():
+    assets = locked_assets(LOCK.tag)
+    for target in (LINUX, Target("win", "x64"), Target("macos", "arm64")):
+        for backend, driver in (build for build in OFFERED_BUILDS[target] if build[0] != "rocm"):
+            for asset in choose_archives(assets, LOCK.tag, target, backend, driver):
+                assert asset.url == f"https://github.com/ggml-org/llama.cpp/releases/download/{LOCK.tag}/{asset.name}"
+    assert all(re.fullmatch("[0-9a-f]{64}", asset.sha256) for asset in assets.values())
+    assert locked_assets("b1") == {}
+
+
+def test_the_lock_file_is_shipped_in_the_wheel():
+    root = Path(__file__).parents[3]
+    patterns = tomllib.loads((root / "pyproject.toml").read_text())["tool"]["setuptools"]["package-data"]["dsd_core"]
+    assert release_lock.PATH in [path for pattern in patterns for path in (root / "dsd_core").glob(pattern)]
+
+
+def test_the_scheduled_check_names_a_locked_archive_that_was_published_otherwise():
+    assets = locked_assets(LOCK.tag)
+    assert lock_conflicts(assets, LOCK.tag) == []
+    name = min(assets)
+    assets[name] = replace(assets[name], sha256="0" * 64)
+    assert lock_conflicts(assets, LOCK.tag) == [f"the published {name} is not the one in the lock file"]
 
 
 def test_any_reply_is_parsed_or_refused_with_a_typed_error():

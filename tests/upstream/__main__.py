@@ -1,0 +1,143 @@
+"""`make llama`: prints what a release of llama.cpp breaks, and writes the lock file if it breaks nothing.
+
+It exits with 1 after a failure of the release, and with 2 if it cannot check it.
+"""
+
+import argparse
+import json
+import os
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+
+from dsd_core.backends.llama_cpp.native import library, release_lock
+from dsd_core.backends.llama_cpp.native.layouts import RELEASES
+from dsd_core.errors import DsdError, UsageError
+from dsd_core.gguf.families import FAMILIES
+from tests.core.gguf.tiny_models import ALL
+from tests.releases import ROOT
+from tests.upstream.archives import PublishedRelease, download_library, lock_conflicts, missing_builds
+from tests.upstream.probes import layout_failures
+from tests.upstream.source import Source, architecture_of
+
+LAYOUTS = "dsd_core/backends/llama_cpp/native/layouts.py"
+ADMIT_RELEASE = """
+from dataclasses import replace
+from dsd_core.backends.llama_cpp.native import layouts
+layouts.RELEASES += (replace(layouts.RELEASES[-1], llama={!r}, ggml={!r}),)
+"""
+"""A `sitecustomize` module. The product has no switch that lets a worker load an unlisted release."""
+
+
+class Report:
+    """Prints each failure as soon as it is known."""
+
+    def __init__(self) -> None:
+        self.failures = 0
+
+    def add(self, subject: str, failures: Iterable[str]) -> None:
+        for failure in failures:
+            self.failures += 1
+            print(f"FAILED {subject}: {failure}", flush=True)
+
+
+def check(options: argparse.Namespace, work: Path) -> bool:
+    """Run all checks, the cheapest first, and return whether the release has passed."""
+    published = PublishedRelease(options.tag) if options.tag else None
+    source = Source(options.source or published.download_source(work / "source"))
+    print("Checking llama.cpp {} with ggml {}.".format(*source.versions), flush=True)
+    new = sorted(set(source.architectures) - set(release_lock.read_lock(options.lock).architectures))
+    print(f"New architectures: {', '.join(new) or 'none'}", flush=True)
+
+    report = Report()
+    if published:
+        report.add("archives", missing_builds(published.assets, published.tag))
+        report.add("archives", lock_conflicts(published.assets, published.tag))
+    report.add("names", source.missing_names())
+    report.add("layout", wrong_layouts := layout_failures(source))
+    if wrong_layouts:
+        print(f"Failures: {report.failures}. No library was loaded, because DSD would corrupt its memory.")
+        return False
+
+    families = options.families or [name for name in ALL if architecture_of(name) in FAMILIES]
+    families = [name for name in families if architecture_of(name) in source.architectures]
+    for subject, failures in run_library(_library(options, published, source, work), source, families, work):
+        report.add(subject, failures)
+    if report.failures:
+        print(f"Failures: {report.failures}. The lock file is unchanged.")
+        return False
+
+    print(f"Nothing breaks. Tiny models that were cut, reused their graphs and rolled back: {len(families)}.")
+    if reason := _why_not_locked(options, source):
+        print(f"The lock file is unchanged, because {reason}.")
+    else:
+        published.write_lock(options.lock, source.architectures)
+        print(f"Wrote {published.tag} into {options.lock}. Commit it after `make faults` has passed on this release.")
+    return True
+
+
+def run_library(path: Path, source: Source, families: list[str], work: Path) -> Iterator[tuple[str, list[str]]]:
+    """Yield the subject and the failures of each check in `library_checks.py`."""
+    print(f"Running {path} ...", flush=True)
+    (folder := work / "models").mkdir()
+    if source.listed_release is None:
+        (folder / "sitecustomize.py").write_text(ADMIT_RELEASE.format(*source.versions))
+    environment = {library.VARIABLE: str(path), "PYTHONPATH": f"{folder}{os.pathsep}{ROOT}", "HF_HOME": str(folder)}
+    environment |= {"OMP_NUM_THREADS": "1", "GGML_NO_BACKTRACE": "1"}
+    command = [sys.executable, "-m", "tests.upstream.library_checks", folder, *families]
+    with subprocess.Popen(command, cwd=ROOT, env=os.environ | environment, stdout=subprocess.PIPE) as process:
+        for subject, found in map(json.loads, process.stdout):
+            if subject != "version":
+                yield subject, found
+            elif tuple(found) != source.versions:
+                process.kill()
+                raise UsageError(f"{path} is llama.cpp {found[0]} with ggml {found[1]}", "name a build of this source")
+    if process.returncode:
+        yield "library", [f"its checks ended with exit code {process.returncode}"]
+
+
+def _library(options: argparse.Namespace, published: PublishedRelease | None, source: Source, work: Path) -> Path:
+    if options.library:
+        return options.library.absolute()
+    if published:
+        return download_library(published.assets, published.tag, work / "archive")
+    print("Compiling it, which takes some minutes. LIBRARY=FILE names a finished build.", flush=True)
+    (work / "build").mkdir()
+    return source.build(work / "build")
+
+
+def _why_not_locked(options: argparse.Namespace, source: Source) -> str:
+    """Return why a pass does not show that users may get the tag's archives, or "" if it does."""
+    if source.listed_release is None:
+        row = "{!r} with ggml {!r}".format(*source.versions)
+        return f"RELEASES in {LAYOUTS} lacks {row}; add it like the last one, and run this again"
+    if source.listed_release is not RELEASES[-1]:
+        return "this release is older than the preferred one"
+    if options.source or options.library or options.families:
+        return "only a run with nothing but TAG tests the archives that users get"
+    return ""
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="make llama", description=__doc__)
+    parser.add_argument("--tag", help="a release on GitHub, whose source and CPU archive are downloaded")
+    parser.add_argument("--source", type=Path, help="a folder with the source, which is compiled")
+    parser.add_argument("--library", type=Path, help="a finished build of that source")
+    parser.add_argument("--families", nargs="+", choices=ALL, metavar="FAMILY", help="run only these tiny models")
+    parser.add_argument("--lock", type=Path, default=release_lock.PATH, help="the lock file to compare with and to write")
+    options = parser.parse_args()
+    try:
+        if not (options.tag or options.source):
+            raise UsageError("no release is named", f"run make llama TAG={release_lock.LOCK.tag}, or make llama SOURCE=FOLDER")
+        if options.library and not options.library.is_file():
+            raise UsageError(f"{options.library} is not a file", "name the library itself, such as build/bin/libllama.so")
+        with tempfile.TemporaryDirectory(prefix="dsd-llama-") as work:
+            sys.exit(0 if check(options, Path(work)) else 1)
+    except DsdError as error:
+        parser.exit(2, f"error: {error}\n")
+
+
+if __name__ == "__main__":
+    main()

@@ -26,6 +26,11 @@ jobs:
     container:
       image: python:3.11-bookworm
       options: --privileged --init --shm-size 2g
+      volumes: # The runner's toolchains that no test uses.
+        - /usr/local/lib/android:/unused/android
+        - /usr/local/.ghcup:/unused/haskell
+        - /usr/share/dotnet:/unused/dotnet
+        - /usr/share/swift:/unused/swift
     env:
       PIP_FIND_LINKS: https://download.pytorch.org/whl/cpu/torch/ # The default build of torch brings gigabytes of CUDA.
     steps:
@@ -44,6 +49,9 @@ jobs:
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
           apt-get update
           DEBIAN_FRONTEND=noninteractive apt-get install --yes bubblewrap caddy chromium iproute2 miniupnpd-nftables nftables nginx-light procps tmux
+      - name: Free disk space
+        if: matrix.group == 'depth' # It needs 30 GB, and a runner promises 14.
+        run: find /unused -mindepth 2 -delete && df -h .
       - name: Install Wine
         if: matrix.group == 'windows'
         run: DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends gcc-mingw-w64-x86-64-win32 wine wine64

@@ -50,3 +50,17 @@ def test_up_serves_pauses_resumes_and_exits_with_its_console(swarm, folder):
         assert resumed.wait() == 0 or IS_WINDOWS  # Windows may kill the virtual environment's launcher first.
         eventually(lambda: have_ended(descendants), 30)
         assert "Traceback" not in resumed.log
+
+
+def test_a_second_model_is_served_beside_the_first_and_ends_with_it(folder):
+    """Only a private swarm has a second node. DSD_NO_LAN keeps this one from using mDNS."""
+    home, second = ["--data-dir", folder / "home"], "dsd-embedded-drafter:F16"
+    ports = ["--listen", f"127.0.0.1:{free_port()}", "--port", "0"]
+    with Program("-m", "dsd_launcher", "up", MODEL, "--also", second, "--no-browser", *home, *ports) as up:
+        up.wait_for("with a context of")
+        eventually(lambda: f"also: {second} runs on" in run("-m", "dsd_launcher", "status", *home).stdout.decode())
+        descendants = up.descendants
+        up.send("ctrl-c")
+        assert up.wait() == 130
+        eventually(lambda: have_ended(descendants), 30)
+        assert "Traceback" not in up.log

@@ -74,7 +74,7 @@ class Source:
                 yield f"{folder} no longer logs {line!r}"
 
     def build(self, directory: Path) -> Path:
-        """Compile the library for the CPU, unoptimised but for its kernels, and return its path. Raises UsageError if that fails."""
+        """Compile the library, unoptimised but for its CPU kernels, and return its path. Raises UsageError if that fails."""
         if not shutil.which("cmake"):
             raise UsageError("compiling llama.cpp needs cmake", "install it, or name a build of this source with LIBRARY=FILE")
         settings = directory / "optimise_kernels.cmake"

@@ -22,8 +22,16 @@ def called_functions() -> dict[str, int]:
         tables = (node for node in ast.walk(ast.parse(file.read_text("utf-8"))) if isinstance(node, ast.Dict))
         for key, signature in (entry for table in tables for entry in zip(table.keys, table.values, strict=True)):
             if isinstance(signature, ast.Tuple) and FUNCTION_NAME.fullmatch(name := _value_of(key, module)):
-                found[name] = len(signature.elts) - 1  # The first is the result's type.
+                found[name] = sum(map(_count_of, signature.elts)) - 1  # The first is the result's type.
     return found
+
+
+def _count_of(types: ast.expr) -> int:
+    """Return how many types an element of a signature stands for. It is a single one, or repeats some, as in `*[P] * 2`."""
+    match types:
+        case ast.Starred(ast.BinOp(ast.List(repeated), ast.Mult(), ast.Constant(times))):
+            return len(repeated) * times
+    return 1
 
 
 def _value_of(key: ast.expr | None, module: str) -> str:

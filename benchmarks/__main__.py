@@ -34,6 +34,7 @@ MODULES = {
     "by_hand": "benchmarks.placement.by_hand",
     "documents": "benchmarks.serving.documents",
     "second_model": "benchmarks.serving.second_model",
+    "expert_cache": "benchmarks.serving.expert_cache",
     "many_users": "benchmarks.serving.many_users",
     "weights": "benchmarks.weights.transfer",
     "storage": "benchmarks.weights.storage",
@@ -42,7 +43,7 @@ MODULES = {
 NEED_INPUT_FILES = ("real_models", "two_machines", "record", "fit_ranking", "translation", "weights", "storage")
 NEED_TOOLS = (
     "devices", "embeddings", "many_users", "installed_size", "windows", "hub_start", "rotated_error", "what_fits", "timeline",
-    "batch", "chart",
+    "batch", "chart", "expert_cache",
 )  # fmt: skip
 
 

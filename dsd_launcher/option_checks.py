@@ -9,7 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from dsd_core.address import Address
-from dsd_core.cli.option_types import require_whole_list
+from dsd_core.cli.option_types import OFF_SIZES, require_whole_list
 from dsd_core.errors import UsageError, without_codes
 from dsd_core.sizes import parse_gib
 
@@ -46,6 +46,18 @@ def memory(flag: str, value: str) -> str:
     if (gib := parse_gib(value)) is None:
         raise _invalid(flag, value, "write a size such as 8, 8GB or 512MB")
     return f"{gib:.12g}"
+
+
+def memory_or_off(flag: str, value: str) -> str:
+    """`off` is saved as 0, so that it overrides config.toml."""
+    return "0" if value.strip().lower() in OFF_SIZES else memory(flag, value)
+
+
+def share(flag: str, value: str) -> str:
+    with suppress(ValueError):
+        if 0 <= (number := float(value)) <= 1:
+            return f"{number:g}"
+    raise _invalid(flag, value, "write a number from 0 to 1, such as 0.95")
 
 
 def disk_space(flag: str, value: str) -> str:

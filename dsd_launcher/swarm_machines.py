@@ -55,6 +55,7 @@ def own_machine(setup: Setup | None) -> SwarmMachine:
         context_length=int(length) if length.isdecimal() else DEFAULT_SIZING.context_length,
         kv_cache_type=(saved("kv-cache-type") or "f16").lower(),
         cpu_moe=(saved("cpu-moe") or "").lower() in TRUE_WORDS,
+        expert_cache_bytes=int(GIB * (parse_gib(saved("expert-cache") or "") or 0)),
         swa_full=(saved("swa-full") or "").lower() in TRUE_WORDS,
         wants_head=saved("draft-head") != "off",
         wants_drafter=needs_fetching(drafter_of(setup or Setup(()))),

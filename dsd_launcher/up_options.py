@@ -59,6 +59,14 @@ UP_OPTIONS = (
         checks.tokens, is_limit=False, is_live=True, is_backed_up=True, is_reported=True,
     ),
     SavedOption(
+        "expert-cache", "GIB|off", "GPU memory that caches the busiest experts in RAM. CUDA only. [default: off]",
+        checks.memory_or_off, is_limit=False, is_reported=True,
+    ),
+    SavedOption(
+        "expert-cache-cpu-share", "SHARE", "Share of that cache's misses that the CPU computes. [default: 0]",
+        checks.share, is_limit=False, is_reported=True,
+    ),
+    SavedOption(
         "drafter", "MODEL|none", "Draft model for speculation. [default: auto, a small one that suits it]",
         checks.drafter, is_limit=True, goes_to="launcher", is_live=True, is_reported=True,
     ),

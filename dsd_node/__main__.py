@@ -11,7 +11,7 @@ import click
 
 from dsd_core.cli.grouped_help import GroupedCommand
 from dsd_core.cli.log_options import with_log_options
-from dsd_core.cli.option_types import MEMORY, MODEL_NAME, MODEL_NAMES, UserPath
+from dsd_core.cli.option_types import MEMORY, MEMORY_OR_OFF, MODEL_NAME, MODEL_NAMES, UserPath
 from dsd_core.cli.settings import NodeProgram, config
 from dsd_core.model.memory_options import KV_CACHE_BITS
 from dsd_node.commands.invitation_options import invitation_commands
@@ -32,7 +32,10 @@ DEVICE_HELP = (
 )
 JOIN_HELP = "The swarm to join: HOST[:PORT] of a node, a join code as CODE[@HOST], or a join token. [default: the last swarm]"
 LISTEN_DEFAULT = "[default: 0.0.0.0:4100 if --join has a code or names another machine, or else 127.0.0.1:4100]"
-SIZING = ("--memory", "--context-length", "--sessions", "--kv-cache-type", "--cpu-moe", "--swa-full", "--reserve-for-drafter")
+SIZING = (
+    "--memory", "--context-length", "--sessions", "--kv-cache-type", "--cpu-moe", "--expert-cache", "--swa-full",
+    "--reserve-for-drafter",
+)  # fmt: skip
 DTYPES = click.Choice(["auto", "fp32", "bf16", "fp16"])
 
 
@@ -87,6 +90,20 @@ cli.command_class = GroupedCommand
     help="q8_0 nearly halves the KV cache. GGUF only.",
 )
 @click.option("--cpu-moe", is_flag=True, help="Keep a mixture's experts in host memory, not on the GPU. GGUF only.")
+@click.option(
+    "--expert-cache",
+    type=MEMORY_OR_OFF,
+    metavar="GIB|off",
+    help="GPU memory that caches the busiest experts of a mixture that spills. It takes as much more RAM. CUDA only. "
+    "[default: off]",
+)
+@click.option(
+    "--expert-cache-cpu-share",
+    type=click.FloatRange(0, 1),
+    default=0.0,
+    metavar="SHARE",
+    help="Share of that cache's misses that the CPU computes. The others are uploaded. [default: 0]",
+)
 @click.option("--swa-full", is_flag=True, help="Keep all tokens in sliding-window layers, for more prefix cache hits.")
 @click.option("--reserve-for-drafter", metavar="auto|NAME", hidden=True, help="Leave memory free for this draft model.")
 @click.option("--reserve-for-model", metavar="NAME", hidden=True, help="Leave memory free for a second node with this model.")

@@ -2,9 +2,12 @@
 
 import logging
 
+from dsd_core.backends.capabilities import gguf_architecture
 from dsd_core.backends.model_files import lacks_template
 from dsd_core.chat.template import NO_TEMPLATE
+from dsd_core.model.expert_cache import WITHOUT_CACHE
 from dsd_core.model.interface import Model
+from dsd_core.pipelines.memory.expert_cache import NEEDS_CUDA
 from dsd_node.node_config import NodeConfig
 from dsd_node.sizing import DEFAULT_SIZING
 
@@ -12,9 +15,11 @@ log = logging.getLogger(__name__)
 
 
 def warn_about_model(model: Model, config: NodeConfig) -> None:
-    """Warn of a missing chat template, and of a context length that the model lacks. It reads only files that are here."""
+    """Warn of a missing chat template, and of options that the model cannot follow. It reads only files that are here."""
     if lacks_template(model):
         log.warning(NO_TEMPLATE, model.name)
+    if config.sizing.options.expert_cache_bytes and gguf_architecture(model) is None:
+        log.warning(WITHOUT_CACHE, NEEDS_CUDA)
     wanted, limit = config.sizing.context_length, model.shape.max_positions
     if wanted > limit and (config.names_context_length or wanted != DEFAULT_SIZING.context_length):
         cause = f"--context-length {wanted} exceeds the {limit} tokens of {model.name}, which remain the limit"

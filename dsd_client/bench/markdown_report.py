@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Sequence
 
+from dsd_client.bench import expert_cache
 from dsd_client.bench.comparison import OFF, STREAMING, Comparison
 from dsd_client.bench.report import schedule_line, times
 from dsd_client.bench.swarm_facts import CLIENT, LinkFacts, MachineFacts, SwarmFacts, public_drafter_name
@@ -46,6 +47,7 @@ def render(facts: SwarmFacts, run: TimedRun) -> str:
         _cuts(run),
         *(_speed(run, comparison) if comparison.figures else ["No completion was measured."]),
         _prefill(run.prefill),
+        *(["## Expert cache", _expert_caches(run), expert_cache.LEGEND] if run.expert_caches else []),
         "## An agent's turn",
         *_deep_turns(run.deep_turns.timed),
         "## Hardware",
@@ -108,7 +110,7 @@ def render_brief(run: TimedRun) -> str:
     rows = [(row[0].partition(" (")[0], *row[1:BRIEF_COLUMNS]) for row in _speed_rows(run, comparison)]
     table = _table(SPEED_HEADER[:BRIEF_COLUMNS], rows) if rows else "No completion was measured."
     schedule = schedule_line(default) if (default := comparison.figures.get(STREAMING.name)) else ""
-    return "\n\n".join(filter(None, (_cuts(run), table, schedule, _prefill(run.prefill))))
+    return "\n\n".join(filter(None, (_cuts(run), table, schedule, _prefill(run.prefill), _expert_caches(run))))
 
 
 def _speed_rows(run: TimedRun, comparison: Comparison) -> list[Sequence[str]]:
@@ -170,6 +172,10 @@ def _prefill(prefill: Prefill | None) -> str:
         return f"A prefill of {prefill.tokens} tokens did not finish in {prefill.seconds:.0f} s."
     speed = prefill.tokens / prefill.seconds
     return f"A prefill of {prefill.tokens} tokens took {prefill.seconds:.2f} s: {speed:.0f} tokens/s."
+
+
+def _expert_caches(run: TimedRun) -> str:
+    return _table(expert_cache.HEADER, expert_cache.table_rows(run.expert_caches, UNKNOWN)) if run.expert_caches else ""
 
 
 def _deep_turns(turns: Sequence[Stats]) -> list[str]:

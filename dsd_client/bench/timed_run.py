@@ -16,7 +16,7 @@ from dsd_client.conversation_options import ConversationOptions
 from dsd_client.results import Result
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.errors import DsdError
-from dsd_core.wire.profile import GraphCounts
+from dsd_core.wire.profile import ExpertCacheStats, GraphCounts
 
 PROMPTS = {
     "explain": "Explain why the days are longer in summer than in winter, for a curious twelve-year-old.",
@@ -102,6 +102,8 @@ class TimedRun:
     has_changed_route: bool = False
     count_graphs: Callable[[], Awaitable[GraphCounts]] | None = None
     """Reads the last stage's counts."""
+    expert_caches: dict[int, ExpertCacheStats] = field(default_factory=dict)
+    """The expert caches during the turns, by the number of their stage."""
     prefill: Prefill | None = None
     deep_turns: DeepTurns = field(default_factory=DeepTurns)
 

@@ -15,6 +15,7 @@ from rich.markdown import Markdown
 from rich.text import Text
 
 from dsd_client.bench.comparison import HEAD_MODES, MODES
+from dsd_client.bench.expert_cache import measuring_expert_caches
 from dsd_client.bench.markdown_report import render, render_brief
 from dsd_client.bench.report import require_writable_directory, unwritable
 from dsd_client.bench.stage_profile import graph_counts
@@ -75,7 +76,8 @@ async def bench_report(options: GenerationOptions, directory: Path, max_prompts:
             run.modes = (*MODES, *HEAD_MODES)
         try:
             seconds_left = deadline - asyncio.get_running_loop().time()
-            await run.measure(client, deadline - PREFILL_SHARE * seconds_left, countdown.say)
+            async with measuring_expert_caches(stages, run.expert_caches):
+                await run.measure(client, deadline - PREFILL_SHARE * seconds_left, countdown.say)
             if run.ending is not Ending.FAILURE:
                 await run.measure_prefill(client, deadline, countdown.say)
             if run.prefill and run.prefill.is_finished:

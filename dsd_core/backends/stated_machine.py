@@ -38,6 +38,11 @@ def machine_of(runtime: Runtime) -> MachineMemory | None:
     return runtime.machine if isinstance(runtime, GgufRuntime) else None
 
 
+def has_llama_cpp_1_0(runtime: Runtime) -> bool:
+    """Return whether this machine's library is of that release, whichever machine the runtime plans for."""
+    return isinstance(runtime, GgufRuntime) and runtime.cutter.quirks.has_1_0_architectures
+
+
 def head_kind_of(runtime: Runtime) -> str:
     return runtime.head.file.kind if isinstance(runtime, GgufRuntime) and runtime.head else ""
 

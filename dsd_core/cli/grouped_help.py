@@ -16,7 +16,7 @@ GROUPS = {
     "Images": "--mmproj --image-max-tokens",
     "Hardware": (
         "--device --dtype --deterministic --no-deterministic --memory --context-length --sessions --kv-cache-type --cpu-moe "
-        "--swa-full --idle-unload --prefix-cache-disk"
+        "--expert-cache --expert-cache-cpu-share --swa-full --idle-unload --prefix-cache-disk"
     ),
     "HTTP server": (
         "--host --port --api-key --api-keys --status-page --alias --embedding-model --cors-origin --concurrency --queue"

@@ -12,6 +12,7 @@ from dsd_core.sizes import parse_gib
 MODEL_NAME = "ID|DIR|FILE"
 """The placeholder for a model name in help texts."""
 MODEL_NAMES = "A Hugging Face model id (optionally with a quantisation such as :Q8_0), a directory or a GGUF file."
+OFF_SIZES = ("0", "0.0", "off")
 
 
 class UserPath(click.ParamType[Path | None]):
@@ -59,7 +60,14 @@ class Memory(click.ParamType[float]):
         return gib
 
 
-MEMORY = Memory()
+class MemoryOrOff(Memory):
+    """The same for an option that 0 or `off` turns off."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
+        return 0.0 if str(value).strip().lower() in OFF_SIZES else super().convert(value, param, ctx)
+
+
+MEMORY, MEMORY_OR_OFF = Memory(), MemoryOrOff()
 STRIPPED_STRING = StrippedString()
 
 

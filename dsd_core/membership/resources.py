@@ -38,3 +38,4 @@ class Resources:
     wants_drafter: bool = True
     named_drafter_bytes: int = 0
     """The memory of a draft model that the owner has named; 0 for the automatic one."""
+    expert_cache_bytes: int = 0

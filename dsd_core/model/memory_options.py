@@ -19,6 +19,10 @@ class MemoryOptions:
     """Whether the experts of a mixture stay in host memory when the layers run on a GPU."""
     swa_full: bool = False
     """Whether sliding-window layers keep every token, so that a cached prefix can be reused at any length."""
+    expert_cache_bytes: int = field(default=0, kw_only=True)
+    """The GPU memory that should cache the busiest of the experts in host memory; 0 for static placement."""
+    expert_cache_cpu_share: float = field(default=0.0, kw_only=True)
+    """The share of that cache's misses that the CPU computes. The others are uploaded."""
     budget: int | None = field(default=None, compare=False)
     """The device bytes for weights and KV cache beyond which nothing is allocated ahead of need."""
     reserved: int = field(default=0, compare=False, kw_only=True)
@@ -35,6 +39,8 @@ class MemoryOptions:
     def __post_init__(self) -> None:
         if self.kv_cache_type not in KV_CACHE_BITS:
             raise UsageError(f"there is no KV cache type {self.kv_cache_type[:100]!r}", f"use {' or '.join(KV_CACHE_BITS)}")
+        if not 0 <= self.expert_cache_cpu_share <= 1:
+            raise UsageError(f"--expert-cache-cpu-share is {self.expert_cache_cpu_share:g}", "write a number from 0 to 1")
 
 
 DEFAULT_MEMORY_OPTIONS = MemoryOptions()

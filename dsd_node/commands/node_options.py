@@ -27,7 +27,7 @@ CONVERSIONS: dict[str, Callable[[Any], object]] = {
     "hours": lambda text: Hours.parse(text) if text else None,
     "recommend_drafter": lambda name: name and expand_short_name(strip_hub_url(name)),
     **dict.fromkeys(("announce", "metrics"), lambda text: Address.parse(text) if text else None),
-    **dict.fromkeys(("memory", "prefix_cache_disk_bytes"), lambda gib: int(gib * GIB)),
+    **dict.fromkeys(("memory", "prefix_cache_disk_bytes", "expert_cache"), lambda gib: int(gib * GIB)),
     **dict.fromkeys(("keep_seconds", "idle_unload_seconds"), lambda minutes: 60 * minutes),
     **dict.fromkeys(("lan", "port_mapping"), operator.not_),
 }
@@ -52,7 +52,13 @@ def node_config(given: Mapping[str, Any]) -> NodeConfig:
         source_of, default = click.get_current_context().get_parameter_source, click.core.ParameterSource.DEFAULT
         min_sessions = 1 if source_of("sessions") is default else given["sessions"]
         fields["names_context_length"] = source_of("context_length") is not default
-        options = MemoryOptions(take("kv_cache_type"), take("cpu_moe"), take("swa_full"))
+        options = MemoryOptions(
+            take("kv_cache_type"),
+            take("cpu_moe"),
+            take("swa_full"),
+            expert_cache_bytes=take("expert_cache", None) or 0,
+            expert_cache_cpu_share=take("expert_cache_cpu_share", 0.0),
+        )
         others = take("reserve_for_drafter"), take("reserve_for_model", None)
         fields["sizing"] = Sizing(take("context_length"), take("sessions"), options, min_sessions, *others)
     config = NodeConfig(**fields)

@@ -17,6 +17,7 @@ from dsd_core.model.interface import Model
 from dsd_core.sizes import format_bytes
 from dsd_node.commands.plan_options import PlanningHome
 from dsd_node.draft_head import AUTO, OFF
+from dsd_node.forecast.expert_cache import expected_cache
 from dsd_node.forecast.machines import SwarmMachine, parse_machines, this_machine
 from dsd_node.forecast.outline import Outline
 from dsd_node.forecast.swarm_plan import SwarmPlan, plan_swarm
@@ -28,7 +29,7 @@ CONTEXT_LENGTHS = (4096, 8192, 32_768, 131_072)
 """The context lengths to list, besides the requested one and the model's maximum."""
 DEVICE_FLAGS = frozenset({"--memory", "--device"})
 """These describe one machine, so with them the plan is not the running swarm's."""
-SIZING_FLAGS = frozenset({"--context-length", "--sessions", "--kv-cache-type", "--cpu-moe", "--swa-full"})
+SIZING_FLAGS = frozenset({"--context-length", "--sessions", "--kv-cache-type", "--cpu-moe", "--expert-cache", "--swa-full"})
 UNDERSTOOD = {True: "understood", False: "not understood", None: "no format of its own"}
 
 
@@ -125,6 +126,7 @@ def _with_flags(machine: SwarmMachine, sizing: Sizing, flags: Set[str]) -> Swarm
         "--sessions": {"sessions": sizing.sessions, "min_sessions": sizing.min_sessions},
         "--kv-cache-type": {"kv_cache_type": sizing.options.kv_cache_type},
         "--cpu-moe": {"cpu_moe": sizing.options.cpu_moe},
+        "--expert-cache": {"expert_cache_bytes": sizing.options.expert_cache_bytes},
         "--swa-full": {"swa_full": sizing.options.swa_full},
     }
     for flag in flags & SIZING_FLAGS:  # With other options, it may not keep its layers.
@@ -197,7 +199,7 @@ def _estimate(plan: ServingPlan, length: int, sessions: int) -> Estimate:
         layers=(widest.start, widest.stop) if widest else None,
         machines=len(pipeline) or None,
         spans=[(span.start, span.stop) for span in pipeline],
-        layout=layout.describe() if layout else "",
+        layout=expected_cache(plan, layout, is_own=True).layout.describe() if layout else "",
         request_tokens=planner.context_tokens(layout) if layout else 0,
     )
 

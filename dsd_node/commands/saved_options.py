@@ -40,7 +40,7 @@ LIMITS = (
 OF_NETWORK = ("listen", "announce", "relay-port")
 OF_MODEL = (
     "model", "layers", "role", "context-length", "sessions", "kv-cache-type", "cpu-moe", "swa-full", "dtype", "deterministic",
-    "draft-head",
+    "draft-head", "expert-cache", "expert-cache-cpu-share",
 )  # fmt: skip
 SAVED = (*LIMITS, *OF_NETWORK, *OF_MODEL)
 OF_SWARM = ("join", "private")

@@ -6,7 +6,7 @@ from pathlib import Path
 import numpy as np
 
 from dsd_core.backends.siblings import AUTO
-from dsd_core.backends.stated_machine import machine_of
+from dsd_core.backends.stated_machine import has_llama_cpp_1_0, machine_of
 from dsd_core.membership.resources import MAX_GPUS, GpuResources, Resources
 from dsd_core.model.memory_options import KV_CACHE_BITS, MemoryOptions
 from dsd_core.pipelines.memory.hardware import CPU_BYTES_PER_SECOND, GPU_BYTES_PER_SECOND, Gpu, Hardware
@@ -35,6 +35,8 @@ def resources_of(plan: ServingPlan, *, wants_head: bool) -> Resources | None:
     elif hardware.gpus and plan.planner.parts.read_bytes < MIN_TIMED_GPU_BYTES:
         speeds = {}
     resources = resources_for(hardware, plan.sizing, speeds)
+    if not has_llama_cpp_1_0(plan.runtime):
+        resources = replace(resources, expert_cache_bytes=0)
     unbudgeted = (machine.hardware().fast_bytes or 0) - plan.reserved - (hardware.fast_bytes or 0)
     named = plan.drafter_bytes if plan.sizing.drafter != AUTO else 0
     return replace(resources, unbudgeted_bytes=max(0, unbudgeted), wants_head=wants_head, named_drafter_bytes=named)
@@ -58,6 +60,7 @@ def resources_for(hardware: Hardware, sizing: Sizing, speeds: dict[str, float] |
         cpu_moe=sizing.options.cpu_moe,
         swa_full=sizing.options.swa_full,
         wants_drafter=sizing.drafter is not None,
+        expert_cache_bytes=sizing.options.expert_cache_bytes,
     )
 
 
@@ -79,6 +82,7 @@ def sizing_of(resources: Resources) -> Sizing:
     """Return the sizing of a node under `dsd up`, whose draft model gives way to a long context. Nothing is lent in fact."""
     cache_type = resources.kv_cache_type if resources.kv_cache_type in KV_CACHE_BITS else "f16"
     options = MemoryOptions(cache_type, resources.cpu_moe, resources.swa_full, drafter_loan=Path())
+    options = replace(options, expert_cache_bytes=resources.expert_cache_bytes)
     drafter = AUTO if resources.wants_drafter else None
     return Sizing(resources.context_length, resources.sessions, options, resources.min_sessions, drafter)
 

@@ -17,6 +17,7 @@ from dsd_core.pipelines.partition.splits import MAX_SEARCHED, SplitSearch
 from dsd_core.pipelines.switch.switching import can_hold
 from dsd_core.wire.orders import MAX_REACH_LAYERS
 from dsd_node.draft_head import AUTO
+from dsd_node.forecast.expert_cache import expected_cache
 from dsd_node.forecast.machines import SwarmMachine
 from dsd_node.forecast.outline import Outline, has_drafter
 from dsd_node.forecast.resources import hardware_of
@@ -42,6 +43,9 @@ class StageReport:
     download_bytes: int
     """The weights that the machine lacks. Of another machine's disk, only the layers that it serves now are known."""
     has_drafter: bool
+    expert_cache_bytes: int = 0
+    expert_cache_problem: str = ""
+    """Why it has no expert cache, although one is asked for."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -172,7 +176,8 @@ def _stage(outline: Outline, machine: SwarmMachine, serving: ServingPlan, plan: 
 
 
 def _report(outline: Outline, stage: PlannedStage) -> StageReport:
-    machine, layout, span = stage.machine, stage.layout, stage.layout.span
+    cache = expected_cache(stage.serving, stage.layout, is_own=stage.machine.is_own)
+    machine, layout, span = stage.machine, cache.layout, stage.layout.span
     runtime = outline.runtime
     if outline.with_head and stage.plan.has_head:
         runtime = with_head_of(runtime, outline.with_head)
@@ -186,6 +191,8 @@ def _report(outline: Outline, stage: PlannedStage) -> StageReport:
         spilled_bytes=layout.spilled_bytes,
         download_bytes=0 if is_stored else file_bytes(runtime, span),
         has_drafter=stage.drafter_weights > 0,
+        expert_cache_bytes=layout.expert_cache_bytes,
+        expert_cache_problem=cache.problem,
     )
 
 

@@ -24,6 +24,7 @@ def plan_rows(plan: SwarmPlan) -> dict[str, list[str]]:
         rows = {
             "split": [*(f"{stage.machine}: {stage.layout}" for stage in plan.stages), *_unused(unused)],
             "spills": [_spills(plan)],
+            **_expert_caches(plan),
             "drafts": [_drafts(plan)],
             "context": [f"{plan.context_length:,} tokens"],
             "download": [_download(plan)],
@@ -59,6 +60,17 @@ def _spills(plan: SwarmPlan) -> str:
     parts = [f"{count_of(on_cpu, 'layer')} that a CPU computes"] * (on_cpu > 0)
     parts += [f"the experts of {count_of(experts, 'layer')}"] * (experts > 0)
     return f"{format_bytes(plan.spilled_bytes)} into RAM: {' and '.join(parts)}"
+
+
+def _expert_caches(plan: SwarmPlan) -> dict[str, list[str]]:
+    """Return the row of `--expert-cache`, if a machine has that option."""
+    lines = []
+    for stage in plan.stages:
+        if stage.expert_cache_bytes:
+            lines.append(f"{stage.machine}: a cache of {format_bytes(stage.expert_cache_bytes)}, which the estimate leaves out")
+        elif stage.expert_cache_problem:
+            lines.append(f"{stage.machine}: no cache: {stage.expert_cache_problem}")
+    return {"experts": lines} if lines else {}
 
 
 def _drafts(plan: SwarmPlan) -> str:

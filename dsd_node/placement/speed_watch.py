@@ -20,7 +20,9 @@ class SpeedWatch:
         if (curve := costs.curve()) is None:
             return
         if costs.request_passes < RECENT_PASSES:
-            self._own.estimate(layers, curve.seconds(1))
+            # Probes run without the expert cache, and are then slower than the static placement that the speed test stands for.
+            if not (costs.has_expert_cache and self._own.speed.layer_seconds):
+                self._own.estimate(layers, curve.seconds(1))
         elif costs.request_passes != self._passes:
             self._own.observe(layers, curve.seconds(1))
         self._passes = costs.request_passes

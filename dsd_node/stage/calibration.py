@@ -10,6 +10,7 @@ from contextlib import ExitStack, asynccontextmanager, nullcontext, suppress
 from dsd_core.decoding.costs import CostCurve
 from dsd_core.errors import DsdError, OutOfCapacity
 from dsd_core.file_lock import lock_file
+from dsd_core.model.expert_cache import expert_cache_of
 from dsd_core.network.cpu_tag import machine_secret_file
 from dsd_node.stage.pass_costs import COARSE_ROW_COUNTS, STEP_ROW_COUNTS
 from dsd_node.stage.scheduler import Scheduler
@@ -38,7 +39,18 @@ MAX_CHEAP_ROWS_RATIO = 4.0
 
 
 async def calibrate(scheduler: Scheduler) -> None:
-    """Time decode passes, and prefill passes where their size matters from the first prompt on. A request ends it."""
+    """Time decode passes, and prefill passes where their size matters from the first prompt on. A request ends it.
+
+    An expert cache is off meanwhile. Repeated rows would always hit it, and random ones would miss more than real text.
+    """
+    if (cache := expert_cache_of(scheduler.span)) is None:
+        return await _probe(scheduler)
+    await scheduler.run(lambda: cache.enable(False))
+    await _probe(scheduler)
+    return await scheduler.run(lambda: cache.enable(True))
+
+
+async def _probe(scheduler: Scheduler) -> None:
     frames_before = scheduler.frames_submitted
     await _probe_decoding(scheduler)
     curve = scheduler.costs.curve()
@@ -115,6 +127,8 @@ def _stalled_sizes(timed: Mapping[int, float], earlier: Mapping[int, float]) -> 
 
 async def recalibrate_when_idle(scheduler: Scheduler) -> None:
     """Calibrate once more, because other nodes may have been loading their weights the first time."""
+    if scheduler.costs.has_expert_cache:  # It would be emptied, and a request that arrives meanwhile would go without it.
+        return
     frames_before = None
     while frames_before != scheduler.frames_submitted:
         frames_before = scheduler.frames_submitted

@@ -24,7 +24,9 @@ MAX_BATCH_PENALTY = 1.25
 class PassCosts:
     """The cost of decode passes by row count. Interference only ever adds time, so low samples are trusted over high ones."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, has_expert_cache: bool = False) -> None:
+        self.has_expert_cache = has_expert_cache
+        """Whether real passes use an expert cache. Probes never do, so they then give only the shape of the curve."""
         self._probed: dict[int, float] = {}
         self._confirmed: set[int] = set()
         """The sizes whose fastest probe was repeated. Such a pass may really cost more than a larger one."""
@@ -50,7 +52,8 @@ class PassCosts:
         self._recent.append((rows, seconds))
         self._curve = None
         self._typical_seconds = _lower_quartile([seconds for _, seconds in self._recent])
-        if rows > 1 and rows in self._probed:
+        # With an expert cache, the fastest pass ever is one without a miss.
+        if rows > 1 and rows in self._probed and not self.has_expert_cache:
             self.add_probe(rows, seconds)
 
     @property

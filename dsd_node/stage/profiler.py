@@ -2,15 +2,19 @@
 
 import asyncio
 import math
+from dataclasses import replace
 
+from dsd_core.model.expert_cache import expert_cache_of
 from dsd_core.model.profile import ProfiledSpan
-from dsd_core.wire.profile import GraphCounts, PlainTimes
+from dsd_core.wire.profile import ExpertCacheStats, GraphCounts, PlainTimes
 from dsd_node.stage.scheduler import Scheduler
 
 REPEAT_SECONDS = 600.0
 """How long one timing answers all callers, so that peers cannot keep the stage busy with it."""
 MAX_PASS_SECONDS = 0.4
 """A span with a slower decode pass is not timed. Even the fewest passes would make a new session wait for many seconds."""
+COUNT_PAUSE_FACTOR, MIN_COUNT_PAUSE_SECONDS = 10, 1.0
+"""The next count of an expert cache waits so many times as long as the last took, so that peers cannot keep a stage busy."""
 
 
 class Profiler:
@@ -19,7 +23,7 @@ class Profiler:
     def __init__(self, scheduler: Scheduler) -> None:
         self._scheduler = scheduler
         self._plain: PlainTimes | None = None
-        self._timed_at = -math.inf
+        self._timed_at = self._counts_from = -math.inf
 
     async def graph_counts(self) -> GraphCounts:
         span = self._scheduler.span
@@ -33,3 +37,17 @@ class Profiler:
             self._timed_at = now
             self._plain = await self._scheduler.run(span.time_plain_passes)
         return self._plain
+
+    async def expert_cache(self, *, is_idle: bool) -> ExpertCacheStats | None:
+        """Describe the span's expert cache, if it has one. Counting empties it, so only a stage that `is_idle` does that."""
+        cache, clock = expert_cache_of(self._scheduler.span), asyncio.get_running_loop().time
+        if cache is None:
+            return None
+        if not is_idle or (began := clock()) < self._counts_from:
+            return cache.stats()
+        self._counts_from = math.inf
+        try:
+            await self._scheduler.run(cache.collect_counts)
+        finally:
+            self._counts_from = clock() + max(MIN_COUNT_PAUSE_SECONDS, COUNT_PAUSE_FACTOR * (clock() - began))
+        return replace(cache.stats(), is_current=True)

@@ -21,6 +21,7 @@ from dsd_core.decoding.stage_tree import StageTree
 from dsd_core.errors import Code, Refused
 from dsd_core.grammar.matcher import Matcher
 from dsd_core.model.compute_thread import ComputeThread
+from dsd_core.model.expert_cache import expert_cache_of
 from dsd_core.model.interface import SessionKvCache, Span, Taps, max_pass_rows
 from dsd_core.model.replay import ReplayingSpan
 from dsd_core.model.swapping import SwappingSpan
@@ -92,7 +93,7 @@ class Scheduler:
         self.device = device
         self.uses_cpu = device == "cpu" and span.weight_bytes > 0
         """Whether its passes compete for this machine's cores. An emulated span has no weights, and sleeps."""
-        self.costs = PassCosts()
+        self.costs = PassCosts(has_expert_cache=expert_cache_of(span) is not None)
         self.frames_submitted = 0
         self.prefill_costs = PrefillCosts()
         self.on_long_wait: Callable[[], None] = lambda: None
@@ -219,7 +220,7 @@ class Scheduler:
         if asyncio.get_running_loop().time() - self._computed_at >= unless_within and not is_occupied:
             seconds = await self.run(lambda: check_span(self.span))
             self._computed_at = asyncio.get_running_loop().time()
-            if seconds is not None:
+            if seconds is not None and not self.costs.has_expert_cache:  # Its one row would only ever hit the cache.
                 self.costs.add_pass(1, seconds)
 
     async def probe(self, rows: int) -> float:

@@ -4,7 +4,7 @@ import logging
 import re
 import shutil
 import tempfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -21,15 +21,17 @@ from dsd_core.backends.llama_cpp.recurrent.span import RecurrentSpan
 from dsd_core.backends.llama_cpp.self_test import check_rollback, check_state_reset
 from dsd_core.backends.llama_cpp.sliding_window import WindowedSpan
 from dsd_core.backends.llama_cpp.span import MIN_CELLS, LlamaSpan
-from dsd_core.errors import DsdError, OutOfCapacity, UnsupportedModel, UsageError
+from dsd_core.errors import DsdError, OutOfCapacity, PeerLost, UnsupportedModel, UsageError
 from dsd_core.gguf import span_files, span_links
 from dsd_core.gguf.cuts import Cut, Cutter
 from dsd_core.gguf.draft_heads import HeadPlan
 from dsd_core.gguf.span_file import SpanFile
 from dsd_core.gguf.weights import Weights
+from dsd_core.model.expert_cache import WITHOUT_CACHE
 from dsd_core.model.interface import Progress
 from dsd_core.model.memory_options import DEFAULT_MEMORY_OPTIONS, MemoryOptions
 from dsd_core.model.shape import ModelShape
+from dsd_core.pipelines.memory.expert_cache import NEEDS_1_0, plan_expert_cache
 from dsd_core.pipelines.memory.hardware import Hardware
 from dsd_core.pipelines.memory.layout import MemoryLayout
 from dsd_core.pipelines.memory.memory_plan import MemoryPlanner, Workload
@@ -190,9 +192,14 @@ class GgufRuntime:
             return self._load_planned(layers, progress)
 
     def _load_planned(self, layers: range, progress: Progress | None) -> LlamaSpan:
-        attempts = self._attempts(layers)
+        planner = self._planner_now(layers)
+        attempts = planner.attempts(layers)
         if (layout := next(attempts, None)) is None:
+            if self.options.expert_cache_bytes:
+                log.warning(WITHOUT_CACHE, "these layers exceed the memory plan")
             return self._load(layers, progress)  # Offload says what is missing.
+        if self.options.expert_cache_bytes and (span := self._load_with_expert_cache(planner, layout, progress)):
+            return span
         while True:
             try:
                 return self._laid_out(layout)._load(layers, progress)
@@ -202,8 +209,26 @@ class GgufRuntime:
                 cause = error.cause
                 log.warning("%s; trying a smaller plan: %s, passes of %d rows", cause, layout.describe(), layout.pass_rows)
 
-    def _attempts(self, layers: range) -> Iterator[MemoryLayout]:
-        """Return the layouts to try, for the memory that is free now."""
+    def _load_with_expert_cache(
+        self, planner: MemoryPlanner, static: MemoryLayout, progress: Progress | None
+    ) -> LlamaSpan | None:
+        """Load a layout with the cache of `--expert-cache`. If that is not possible, log why and return None."""
+        plan = plan_expert_cache(planner, static, self.options.expert_cache_bytes)
+        if plan.problem or not self.cutter.quirks.has_1_0_architectures:
+            log.warning(WITHOUT_CACHE, plan.problem or NEEDS_1_0)
+            return None
+        try:
+            span = self._laid_out(plan.layout)._load(static.span, progress)
+        except (OutOfCapacity, UnsupportedModel, PeerLost) as error:  # The second is also an abort of llama.cpp.
+            log.warning(WITHOUT_CACHE, error.cause)
+            return None
+        if span.expert_cache and span.expert_cache.problem:  # It has said why. The static layout has more experts on the GPU.
+            span.close()
+            return None
+        return span
+
+    def _planner_now(self, layers: range) -> MemoryPlanner:
+        """Return the planner for the memory that is free now."""
         assert self.machine is not None
         assert self.workload is not None
         before, workload = self.machine, self.workload
@@ -215,7 +240,7 @@ class GgufRuntime:
         planner = MemoryPlanner(self.parts(), hardware, workload)
         if not planner.fits(layers):  # Layers that the user has named are served with whatever KV cache is left.
             planner = MemoryPlanner(self.parts(), hardware, replace(workload, context_length=MIN_CELLS, min_sessions=1))
-        return planner.attempts(layers)
+        return planner
 
     def _laid_out(self, layout: MemoryLayout) -> "GgufRuntime":
         assert self.machine is not None

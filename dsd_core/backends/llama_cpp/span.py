@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 
 from dsd_core.backends.llama_cpp.cache_sizing import ResizingSpan
 from dsd_core.backends.llama_cpp.drafter.loan import DrafterLoan
+from dsd_core.backends.llama_cpp.expert_cache import SpanExpertCache
 from dsd_core.backends.llama_cpp.heads.drafting import BatchDrafting
 from dsd_core.backends.llama_cpp.heads.head import LlamaHead
 from dsd_core.backends.llama_cpp.heads.taps import BatchTaps
@@ -107,6 +108,8 @@ class LlamaSpan(ResizingSpan):
         self.hidden_size = file.hidden_size
         self.vocab_size = file.vocab_size
         self.weight_bytes = file.weight_bytes - file.host_weight_bytes
+        if options.layout:
+            self.weight_bytes += options.layout.expert_cache_bytes
         self.states = DType.FLOAT32
         self.image_support = image_support(file)
         self._stamp = file_stamp(file.path)
@@ -120,6 +123,7 @@ class LlamaSpan(ResizingSpan):
         self.draft_head = LlamaHead(file.head, self._ask) if file.head else None
         self._taps = BatchTaps(file)
         self._loan = DrafterLoan.of(file, options)
+        self.expert_cache = SpanExpertCache.of(options, self._clean)
         self._on_read = on_read
         self._start()
         self._on_read = None  # The restart of a dead worker is no new load.
@@ -360,7 +364,10 @@ class LlamaSpan(ResizingSpan):
     def _resize(self, size: CacheSize, *, empty: bool = False, windows: int | None = None) -> None:
         rows, min_rows = self._pass_limit.rows, self._pass_limit.min_rows
         request = Resize(cells=size.cells, sequences=size.sequences, empty=empty, windows=windows, rows=rows, min_rows=min_rows)
-        reply = self.send(replace(request, snapshots=size.snapshots))
+        experts = self.expert_cache
+        reply = self.send(replace(request, snapshots=size.snapshots, with_expert_cache=bool(experts and experts.is_enabled)))
+        if experts:
+            experts.on_resize(reply.fields["expert_cache"])
         size = replace(size, snapshots=reply.fields["snapshots"])
         self._size, self._allocated_bytes = size, self._cache_bytes(size)
         self._loan.lend_beside(self._allocated_bytes)

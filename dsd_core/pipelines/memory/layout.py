@@ -49,6 +49,10 @@ class MemoryLayout:
     """The most bytes of KV cache that leave `reserved_bytes` free. More unload the draft model; 0 if it always stays."""
     spilled_bytes: int = 0
     """The weights that lie in host memory for lack of GPU memory."""
+    expert_cache_bytes: int = 0
+    """The part of the GPU's share that caches experts from host memory (`expert_cache.py`)."""
+    cached_expert_bytes: int = 0
+    """The experts that compete for that cache."""
 
     @property
     def device(self) -> str:
@@ -79,4 +83,5 @@ class MemoryLayout:
             on_gpus.append(f"{start}:{start + gpu.layers} on {gpu.name} ({format_bytes(gpu.nbytes)})")
             start += gpu.layers
         host = [f"{' and '.join(on_host)} ({format_bytes(self.host_bytes)})"] if on_host else []
-        return ", ".join([*on_gpus, *host])
+        cache = [f"{format_bytes(self.expert_cache_bytes)} of the GPU as expert cache"] if self.expert_cache_bytes else []
+        return ", ".join([*on_gpus, *host, *cache])

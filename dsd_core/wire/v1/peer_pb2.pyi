@@ -384,6 +384,7 @@ class Resources(google.protobuf.message.Message):
     WANTS_HEAD_FIELD_NUMBER: builtins.int
     WANTS_DRAFTER_FIELD_NUMBER: builtins.int
     NAMED_DRAFTER_BYTES_FIELD_NUMBER: builtins.int
+    EXPERT_CACHE_BYTES_FIELD_NUMBER: builtins.int
     host_budget: builtins.int
     """Either is absent if there is no such limit."""
     spill_budget: builtins.int
@@ -401,6 +402,7 @@ class Resources(google.protobuf.message.Message):
     wants_head: builtins.bool
     wants_drafter: builtins.bool
     named_drafter_bytes: builtins.int
+    expert_cache_bytes: builtins.int
     @property
     def gpus(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Resources.Gpu]: ...
     def __init__(
@@ -422,9 +424,10 @@ class Resources(google.protobuf.message.Message):
         wants_head: builtins.bool = ...,
         wants_drafter: builtins.bool = ...,
         named_drafter_bytes: builtins.int = ...,
+        expert_cache_bytes: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_host_budget", b"_host_budget", "_spill_budget", b"_spill_budget", "host_budget", b"host_budget", "spill_budget", b"spill_budget"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_host_budget", b"_host_budget", "_spill_budget", b"_spill_budget", "context_length", b"context_length", "counts_transients", b"counts_transients", "cpu_moe", b"cpu_moe", "gpus", b"gpus", "host_budget", b"host_budget", "host_bytes_per_second", b"host_bytes_per_second", "kv_cache_type", b"kv_cache_type", "min_sessions", b"min_sessions", "named_drafter_bytes", b"named_drafter_bytes", "sessions", b"sessions", "spill_budget", b"spill_budget", "spreads", b"spreads", "swa_full", b"swa_full", "unbudgeted_bytes", b"unbudgeted_bytes", "wants_drafter", b"wants_drafter", "wants_head", b"wants_head"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_host_budget", b"_host_budget", "_spill_budget", b"_spill_budget", "context_length", b"context_length", "counts_transients", b"counts_transients", "cpu_moe", b"cpu_moe", "expert_cache_bytes", b"expert_cache_bytes", "gpus", b"gpus", "host_budget", b"host_budget", "host_bytes_per_second", b"host_bytes_per_second", "kv_cache_type", b"kv_cache_type", "min_sessions", b"min_sessions", "named_drafter_bytes", b"named_drafter_bytes", "sessions", b"sessions", "spill_budget", b"spill_budget", "spreads", b"spreads", "swa_full", b"swa_full", "unbudgeted_bytes", b"unbudgeted_bytes", "wants_drafter", b"wants_drafter", "wants_head", b"wants_head"]) -> None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_host_budget", b"_host_budget"]) -> typing.Literal["host_budget"] | None: ...
     @typing.overload

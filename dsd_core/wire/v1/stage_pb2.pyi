@@ -1054,14 +1054,18 @@ class ProfileRequest(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     TIMES_PLAIN_PASSES_FIELD_NUMBER: builtins.int
+    COUNTS_EXPERT_CACHE_FIELD_NUMBER: builtins.int
     times_plain_passes: builtins.bool
     """Asks the last stage to time llama.cpp alone. It does so only while no session is open, and repeats that result for a while."""
+    counts_expert_cache: builtins.bool
+    """Asks for current counts of the expert cache. That empties it, so the stage does so only while no session is open."""
     def __init__(
         self,
         *,
         times_plain_passes: builtins.bool = ...,
+        counts_expert_cache: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["times_plain_passes", b"times_plain_passes"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["counts_expert_cache", b"counts_expert_cache", "times_plain_passes", b"times_plain_passes"]) -> None: ...
 
 global___ProfileRequest = ProfileRequest
 
@@ -1074,6 +1078,7 @@ class ProfileResponse(google.protobuf.message.Message):
     PLAIN_ROWS_FIELD_NUMBER: builtins.int
     PLAIN_MICROS_FIELD_NUMBER: builtins.int
     NEW_GRAPH_MICROS_FIELD_NUMBER: builtins.int
+    EXPERT_CACHE_FIELD_NUMBER: builtins.int
     passes: builtins.int
     """The forward passes since the backend started, and those of them that reused the graph of the pass before."""
     reused_graphs: builtins.int
@@ -1085,6 +1090,10 @@ class ProfileResponse(google.protobuf.message.Message):
 
     @property
     def plain_micros(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
+    @property
+    def expert_cache(self) -> global___ExpertCacheStats:
+        """Absent unless it was asked for, and the stage's span was loaded with one."""
+
     def __init__(
         self,
         *,
@@ -1093,10 +1102,50 @@ class ProfileResponse(google.protobuf.message.Message):
         plain_rows: collections.abc.Iterable[builtins.int] | None = ...,
         plain_micros: collections.abc.Iterable[builtins.int] | None = ...,
         new_graph_micros: builtins.int = ...,
+        expert_cache: global___ExpertCacheStats | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["new_graph_micros", b"new_graph_micros", "passes", b"passes", "plain_micros", b"plain_micros", "plain_rows", b"plain_rows", "reused_graphs", b"reused_graphs"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["expert_cache", b"expert_cache"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["expert_cache", b"expert_cache", "new_graph_micros", b"new_graph_micros", "passes", b"passes", "plain_micros", b"plain_micros", "plain_rows", b"plain_rows", "reused_graphs", b"reused_graphs"]) -> None: ...
 
 global___ProfileResponse = ProfileResponse
+
+@typing.final
+class ExpertCacheStats(google.protobuf.message.Message):
+    """A GPU cache of the experts that lie in host memory. See dsd_core/wire/profile.py."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    NBYTES_FIELD_NUMBER: builtins.int
+    EXPERT_BYTES_FIELD_NUMBER: builtins.int
+    CPU_SHARE_FIELD_NUMBER: builtins.int
+    UPLOAD_BYTES_PER_SECOND_FIELD_NUMBER: builtins.int
+    HITS_FIELD_NUMBER: builtins.int
+    MISSES_FIELD_NUMBER: builtins.int
+    UPLOADED_BYTES_FIELD_NUMBER: builtins.int
+    IS_CURRENT_FIELD_NUMBER: builtins.int
+    nbytes: builtins.int
+    expert_bytes: builtins.int
+    cpu_share: builtins.float
+    upload_bytes_per_second: builtins.int
+    hits: builtins.int
+    misses: builtins.int
+    uploaded_bytes: builtins.int
+    is_current: builtins.bool
+    def __init__(
+        self,
+        *,
+        nbytes: builtins.int = ...,
+        expert_bytes: builtins.int = ...,
+        cpu_share: builtins.float = ...,
+        upload_bytes_per_second: builtins.int = ...,
+        hits: builtins.int = ...,
+        misses: builtins.int = ...,
+        uploaded_bytes: builtins.int = ...,
+        is_current: builtins.bool = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["cpu_share", b"cpu_share", "expert_bytes", b"expert_bytes", "hits", b"hits", "is_current", b"is_current", "misses", b"misses", "nbytes", b"nbytes", "upload_bytes_per_second", b"upload_bytes_per_second", "uploaded_bytes", b"uploaded_bytes"]) -> None: ...
+
+global___ExpertCacheStats = ExpertCacheStats
 
 @typing.final
 class Frame(google.protobuf.message.Message):

@@ -108,6 +108,15 @@ async def dsd_up(
 
 
 @asynccontextmanager
+async def dsd_up_computing(
+    model: Path, machines: Sequence[Machine], *flags: str, layers: Sequence[str] = ()
+) -> AsyncIterator[list[Member]]:
+    """Do the same with a model that has real weights, on cards that compute. Nothing is cached beforehand."""
+    async with _running(machines, [str(model), *flags], [str(model), *flags], layers) as members:
+        yield members
+
+
+@asynccontextmanager
 async def dsd_up_from(hub: HollowHub, model: str, machines: Sequence[Machine], *flags: str) -> AsyncIterator[list[Member]]:
     """Run `dsd up MODEL` on the first machine and `dsd up --join` on the others. They have nothing but access to `hub`.
 

@@ -106,6 +106,8 @@ class Resize(Request):
     min_rows: int = TILE_ROWS
     snapshots: int = 0
     """The earlier recurrent states that each sequence keeps of its latest pass."""
+    with_expert_cache: bool = True
+    """Whether the context gets the expert cache, if the span has one. The reply then has `expert_cache`."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -42,6 +42,8 @@ class Offload:
     def __init__(self, file: SpanFile, devices: Sequence[Device], options: MemoryOptions) -> None:
         self._file = file
         self._pass_rows = options.pass_rows
+        self._expert_cache_bytes = options.layout.expert_cache_bytes if options.layout else 0
+        self._cpu_share = options.expert_cache_cpu_share
         self._device_name = devices[0].name
         gpus, layout = [device for device in devices if device.kind != CPU], options.layout
         weights = file.layer_weight_bytes or (file.weight_bytes,)
@@ -81,6 +83,8 @@ class Offload:
         }
         if not self._layers:
             return fields
+        if self._expert_cache_bytes:
+            fields |= {"expert_cache_bytes": self._expert_cache_bytes, "expert_cache_cpu_share": self._cpu_share}
         # llama.cpp counts MTP layers and the LM head as further layers. The half keeps each border clear of rounding.
         split = [float(len(layers)) for layers in self._layers.values()]
         split[0] -= 0.5

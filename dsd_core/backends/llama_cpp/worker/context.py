@@ -46,6 +46,7 @@ from dsd_core.backends.llama_cpp.worker.blas import restrict_blas
 from dsd_core.backends.llama_cpp.worker.cpu_fallbacks import CpuFallbacks
 from dsd_core.backends.llama_cpp.worker.cpu_turns import CpuTurns, queue_directory
 from dsd_core.backends.llama_cpp.worker.error_log import collect_errors, load_failure, log_error, reason_of, watch_log
+from dsd_core.backends.llama_cpp.worker.expert_cache import ExpertCache
 from dsd_core.backends.llama_cpp.worker.fused_ops import KV_ROWS_ENABLED, create_context
 from dsd_core.backends.llama_cpp.worker.graph_outputs import GraphOutputs
 from dsd_core.backends.llama_cpp.worker.graph_runner import GraphRunner
@@ -174,6 +175,7 @@ class _Span:
             model = self._model if self._has_mtp else self._load_model(Path(request.head), self._head_placement)
             self._head = HeadContext(self._library, model, request, self._forward_pass)
             self.on_head(self._head)
+        self._expert_cache = ExpertCache(self._calls, self._gpus, fields)
         self._is_recurrent = request.recurrent
         self._shares_cells = request.shares_cells
         has_state = self._calls.llama_model_is_recurrent(self._model) or self._calls.llama_model_is_hybrid(self._model)
@@ -191,6 +193,7 @@ class _Span:
         request = Resize.of(message)
         cells, sequences = request.cells, request.sequences
         size = cells, sequences, request.windows, request.snapshots
+        self._expert_cache.is_wanted = request.with_expert_cache
         had_one = self._context is not None
         state = self._cache.save() if had_one and not request.empty else None
         self._drop()
@@ -208,7 +211,7 @@ class _Span:
             raise load_failure("create the draft head's context", errors)
         self._size = size
         self._put_state(state)
-        limits = {"rows": self._rows, "asked": max(sequences, MIN_LOGIT_ROWS), "snapshots": 0}
+        limits = {"rows": self._rows, "asked": max(sequences, MIN_LOGIT_ROWS), "snapshots": 0, **self._expert_cache.report()}
         if request.snapshots:
             self._calls.declare({"llama_n_rs_seq": (C.c_uint32, C.c_void_p)})
             limits["snapshots"] = self._calls.llama_n_rs_seq(self._context)
@@ -359,6 +362,9 @@ class _Span:
 
     def _open_largest(self, size: tuple[int, int, int | None, int], rows: int, min_rows: int) -> bool:
         """Create a context for the largest pass that fits, from `rows` down to `min_rows`. Return False if none does."""
+        return self._expert_cache.open(partial(self._open_halving, size, rows, min_rows))
+
+    def _open_halving(self, size: tuple[int, int, int | None, int], rows: int, min_rows: int) -> bool:
         # A context that is no larger than the last one is kept even on a full card, since sessions would lose their KV cache.
         grows = any((new or 0) > (old or 0) for new, old in zip(size, self._size, strict=True))
         while not self._open(*size, rows) or ((grows or rows > self._rows) and self._has_spilled()):
@@ -381,6 +387,7 @@ class _Span:
         params.n_batch = params.n_ubatch = rows
         params.n_rs_seq = snapshots
         set_yarn(params, self._yarn)
+        self._expert_cache.apply(params)
         # llama.cpp allocates logits for this many rows, and for at least one row per sequence.
         params.n_outputs_max = params.n_outputs_max_per_seq = max(sequences, MIN_LOGIT_ROWS if self._ends else rows)
         params.swa_full = self._shares_cells
@@ -443,7 +450,8 @@ class _Span:
             self._head.close()
         if self._context is not None:
             self._reused_graphs += reused_graphs(self._calls, self._context)
-            self._calls.llama_free(self._context)
+            with self._expert_cache.counting():
+                self._calls.llama_free(self._context)
             self._context = None
 
     def _put_state(self, state: State | None) -> None:

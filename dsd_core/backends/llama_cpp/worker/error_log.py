@@ -89,13 +89,13 @@ def first_error() -> str:
 
 @contextmanager
 def collect_errors() -> Iterator[list[str]]:
-    """Collect the errors that llama.cpp logs inside the `with` block."""
+    """Collect the errors that llama.cpp logs inside the `with` block. An enclosing block does not get them."""
     errors: list[str] = []
-    _log.collected = errors
+    enclosing, _log.collected = _log.collected, errors
     try:
         yield errors
     finally:
-        _log.collected = None
+        _log.collected = enclosing
 
 
 @contextmanager

@@ -51,11 +51,15 @@ static BufferType *pinned_type(Device *device) { return &cards[0].pinned_type; }
 static bool supports_op(Device *device, const Tensor *node) { return true; }
 static bool supports_type(Device *device, BufferType *type) { return type == device_type(device); }
 
-/* For enough rows, llama.cpp's GPU backends compute a layer in host memory too, whose weights are uploaded for each pass. */
+/* For enough rows, llama.cpp's GPU backends compute a layer in host memory too, whose weights are uploaded for each pass.
+ * CUDA takes another number of rows from the same variable.
+ */
 static bool offloads_op(Device *device, const Tensor *node) {
+    const char *stated = getenv("GGML_OP_OFFLOAD_MIN_BATCH");
+    int min_rows = stated ? atoi(stated) : MIN_OFFLOAD_ROWS;
     if (is_op(node, "GET_ROWS")) return false;
-    if (is_op(node, "MUL_MAT_ID") || is_op(node, "ROPE")) return node->ne[2] >= MIN_OFFLOAD_ROWS;
-    return (is_op(node, "MUL_MAT") ? node->ne[1] : ggml_nrows(node)) >= MIN_OFFLOAD_ROWS;
+    if (is_op(node, "MUL_MAT_ID") || is_op(node, "ROPE")) return node->ne[2] >= min_rows;
+    return (is_op(node, "MUL_MAT") ? node->ne[1] : ggml_nrows(node)) >= min_rows;
 }
 
 static void memory(Device *device, size_t *left, size_t *total) {

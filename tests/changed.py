@@ -75,6 +75,7 @@ TOUCHED = {
     "dsd_training/": "gguf",
     "proto/": "core sessions releases",
     "benchmarks/": "benchmarks",
+    "benchmarks/serving/expert_cache.py": "depth",
     "testbed/": "benchmarks core home weights images",
     "testbed/emulation/": "benchmarks core gguf nat",
     "testbed/emulation/virtual_gpu/": "depth",

@@ -10,7 +10,7 @@ from dsd_client.peers.stage import Stage
 from dsd_core.sizes import GIB, format_bytes
 from dsd_core.wire.profile import ExpertCacheStats
 
-ATTEMPTS, RETRY_SECONDS = 4, 0.5
+ATTEMPTS, RETRY_SECONDS = 10, 0.5
 """A stage counts only while it is idle, and the run's last session may still be closing."""
 HEADER = "stage", "cache", "share of experts in RAM", "CPU share", "upload rate (GiB/s)", "hit rate", "uploaded"
 LEGEND = (
@@ -27,8 +27,9 @@ async def measuring_expert_caches(stages: Sequence[Stage], found: dict[int, Expe
     before = {number: stats for number, stats in enumerate(readings, 1) if stats}
     found |= {number: between(stats, None) for number, stats in before.items()}
     yield
-    readings = await asyncio.gather(*(_read(stages[number - 1]) for number in before))
-    found |= {number: between(before[number], after) for number, after in zip(before, readings, strict=True)}
+    counted = [number for number, stats in before.items() if stats.is_current]
+    readings = await asyncio.gather(*(_read(stages[number - 1]) for number in counted))
+    found |= {number: between(before[number], after) for number, after in zip(counted, readings, strict=True)}
 
 
 async def _read(stage: Stage) -> ExpertCacheStats | None:

@@ -14,7 +14,9 @@ REPEAT_SECONDS = 600.0
 MAX_PASS_SECONDS = 0.4
 """A span with a slower decode pass is not timed. Even the fewest passes would make a new session wait for many seconds."""
 COUNT_PAUSE_FACTOR, MIN_COUNT_PAUSE_SECONDS = 10, 1.0
-"""The next count of an expert cache waits so many times as long as the last took, so that peers cannot keep a stage busy."""
+"""A count of an expert cache is followed by a pause of so many times its length, so that peers cannot keep a stage busy."""
+COUNTS_IN_A_ROW = 2
+"""So many such pauses may overlap, since a benchmark counts before and after its run."""
 
 
 class Profiler:
@@ -23,7 +25,8 @@ class Profiler:
     def __init__(self, scheduler: Scheduler) -> None:
         self._scheduler = scheduler
         self._plain: PlainTimes | None = None
-        self._timed_at = self._counts_from = -math.inf
+        self._timed_at = -math.inf
+        self._pause_ends = [-math.inf] * COUNTS_IN_A_ROW
 
     async def graph_counts(self) -> GraphCounts:
         span = self._scheduler.span
@@ -43,11 +46,13 @@ class Profiler:
         cache, clock = expert_cache_of(self._scheduler.span), asyncio.get_running_loop().time
         if cache is None:
             return None
-        if not is_idle or (began := clock()) < self._counts_from:
+        began = clock()
+        slot = next((index for index, end in enumerate(self._pause_ends) if end <= began), None)
+        if not is_idle or slot is None:
             return cache.stats()
-        self._counts_from = math.inf
+        self._pause_ends[slot] = math.inf
         try:
             await self._scheduler.run(cache.collect_counts)
         finally:
-            self._counts_from = clock() + max(MIN_COUNT_PAUSE_SECONDS, COUNT_PAUSE_FACTOR * (clock() - began))
+            self._pause_ends[slot] = clock() + max(MIN_COUNT_PAUSE_SECONDS, COUNT_PAUSE_FACTOR * (clock() - began))
         return replace(cache.stats(), is_current=True)

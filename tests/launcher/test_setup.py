@@ -156,6 +156,8 @@ INVALID_VALUES = {
     "port": ["http", "65536"],
     "api-key": ["cl\u00e9"],
     "deterministic": ["yes"],
+    "expert-cache": ["auto", "-1", "nan"],
+    "expert-cache-cpu-share": ["95%", "1.5", "nan"],
 }
 """Any text is a name."""
 

@@ -12,6 +12,7 @@ from tests.core.membership.conftest import record_of
 
 GPUS = GpuResources("cuda", 15 << 30, 400_000_000_000), GpuResources("vulkan:1", 8 << 30, dedicated=0)
 RESOURCES = Resources(GPUS, 26 << 30, 4096, 4, spill_budget=0, kv_cache_type="q8_0", cpu_moe=True, wants_head=False)
+RESOURCES = replace(RESOURCES, expert_cache_bytes=4 << 30)
 
 
 def test_a_record_carries_its_resources_and_one_of_an_earlier_release_has_none():

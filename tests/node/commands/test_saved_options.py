@@ -134,6 +134,18 @@ def test_a_json_log_gets_the_volunteers_lines_as_records(start, caplog):
     assert "options: --name 100%s, as at the last start" in caplog.text
 
 
+def test_the_expert_cache_is_off_until_it_is_asked_for_and_stays_until_it_is_turned_off(start):
+    def cache_of(*arguments):
+        options = start(*arguments).sizing.options
+        return options.expert_cache_bytes, options.expert_cache_cpu_share
+
+    assert cache_of() == (0, 0.0)
+    assert cache_of("--expert-cache", "512MB", "--expert-cache-cpu-share", "0.95") == cache_of() == (512 << 20, 0.95)
+    assert cache_of("--expert-cache", "off") == cache_of() == (0, 0.95)
+    with pytest.raises(UsageError, match="--expert-cache-cpu-share is nan"):
+        start("--expert-cache-cpu-share", "nan")
+
+
 def test_every_option_declares_whether_it_is_saved():
     flags = [key_of(option) for option in cli.commands["start"].params]
     assert sorted(flags) == sorted((*SAVED, *OF_SWARM, *IN_MODEL_NAME, *NOT_SAVED))
@@ -145,7 +157,7 @@ VALUES = {
     "upload-limit": "5", "no-port-mapping": True, "no-lan": True, "activations": "fp32", "listen": "127.0.0.1:4100",
     "announce": "home.example.org:4100", "relay-port": "5100", "model": "smollm2", "layers": "0:3", "role": "target",
     "context-length": "512", "sessions": "1", "kv-cache-type": "q8_0", "cpu-moe": True, "swa-full": True, "dtype": "fp32",
-    "deterministic": True, "draft-head": "off",
+    "deterministic": True, "draft-head": "off", "expert-cache": "4", "expert-cache-cpu-share": "0.95",
 }  # fmt: skip
 ENDINGS = {
     "a stop": ("loaded", None),

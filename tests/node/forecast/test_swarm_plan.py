@@ -129,3 +129,15 @@ def test_the_list_has_the_plan_of_each_stored_header_and_asks_the_hub_nothing(hu
     assert (asdict(choices["gemma4-26b"].swarm), planned.draft_head) == (asdict(planned), "dflash")
     assert (choices["qwen3-8b"].swarm, choices["qwen3-8b"].fits, hub.sent.total()) == (None, True, sent)
     assert {choice.swarm for choice in list_choices([], None, machines, seconds=0)} == {None}
+
+
+def test_an_expert_cache_changes_neither_split_nor_context_and_the_plan_says_where_ram_is_short():
+    source = model_named("gpt-oss-120b")
+    static, cached = (plan_swarm(source, pcs("16/64+16/64", expert_cache_bytes=nbytes)) for nbytes in (0, 4 << 30))
+    assert "experts" not in plan_rows(static)
+    assert [stage.layers for stage in cached.stages] == [stage.layers for stage in static.stages]
+    assert (cached.context_length, cached.tokens_per_second) == (static.context_length, static.tokens_per_second)
+    assert cached.spilled_bytes >= static.spilled_bytes + (8 << 30)
+    assert all(line.endswith(", 4.0 GiB of the GPU as expert cache") for line in plan_rows(cached)["split"])
+    short = plan_rows(plan_swarm(source, pcs("16+16", expert_cache_bytes=4 << 30)))["experts"]
+    assert ["no cache: it needs 4.7 GiB more host memory" in line for line in short] == [True, True]

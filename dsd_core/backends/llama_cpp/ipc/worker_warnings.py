@@ -12,7 +12,7 @@ ROUTINE = re.compile(
     r"n_ctx_(per_)?seq|full-size SWA cache|unused tensor|embeddings required|find a memory slot"
     r"|control-looking token|special_eo[gstm]_id|EOG|not using mmap|mmap enabled|dummy tokens"
     r"|Flash Attention over K/V rows|running DENSE attention|not compatible with Grok|Phi SWA"
-    r"|correctly on grounding tasks|llama\.cpp/issues/16842"
+    r"|correctly on grounding tasks|llama\.cpp/issues/16842|MoE cache budget"
 )
 """What DSD causes on purpose, what nearly every published file causes, and what a backend or an architecture always lacks."""
 ADVISES_FLAG = re.compile(r"\s--[a-z]")

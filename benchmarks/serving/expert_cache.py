@@ -20,9 +20,10 @@ from rich.table import Table
 
 from benchmarks.option_types import positive
 from benchmarks.real_models.model_files import model_file
+from dsd_core.backends.find import find_model
 from dsd_core.backends.llama_cpp.native import library
-from dsd_core.backends.llama_cpp.source import find
 from dsd_core.backends.siblings import NO_DRAFTER
+from dsd_core.backends.stated_machine import has_llama_cpp_1_0
 from dsd_core.errors import DsdError
 from dsd_core.pipelines.memory.hardware import CPU_BYTES_PER_SECOND, Gpu, Hardware
 from dsd_core.pipelines.memory.memory_plan import MemoryPlanner
@@ -95,7 +96,7 @@ async def main(arguments: Sequence[str]) -> None:
 
 async def compare(rig: Rig, model: Path, questions: Sequence[str], tokens: int, drafter: str) -> tuple[ChatCounts, ChatCounts]:
     """Return the counts of one chat without the cache, and with it."""
-    if not find(str(model)).runtime("cpu").cutter.quirks.has_1_0_architectures:
+    if not has_llama_cpp_1_0(find_model(str(model)).runtime("cpu")):
         raise DsdError("the expert cache needs llama.cpp 1.0", "run `dsd setup --no-wheel`", f"set {library.VARIABLE}")
     stages, counts = plan_stages(rig, model), []
     for has_cache in (False, True):
@@ -109,7 +110,7 @@ async def compare(rig: Rig, model: Path, questions: Sequence[str], tokens: int, 
 
 def plan_stages(rig: Rig, model: Path) -> list[Stage]:
     """Halve the model, and find each half's budget."""
-    source = find(str(model))
+    source = find_model(str(model))
     with rig.machine(PC).entered():
         parts = source.runtime("auto").parts()
     workload, count = workload_of(source, DEFAULT_SIZING, NO_DRAFTER), source.shape.num_layers

@@ -14,6 +14,7 @@ from dsd_core.backends.shared_models import PeerModels
 from dsd_core.chat.template import apply_template
 from dsd_core.errors import ModelNotFound, UnsupportedModel, UsageError
 from dsd_core.membership.record import is_same_model
+from dsd_core.model.memory_options import MemoryOptions
 from dsd_core.model_settings import MAX_TEMPLATE_BYTES, ModelSettings, split_name, store_template
 from dsd_core.pipelines.needs import SwarmModel
 from dsd_core.wire.orders import settings_from_wire
@@ -21,6 +22,7 @@ from dsd_launcher.saved_setup import updated
 from dsd_node.commands.model_options import name_with_options
 from dsd_node.model_warnings import warn_about_model
 from dsd_node.node_config import NodeConfig
+from dsd_node.sizing import Sizing
 from tests.core.gguf.small_model import write_model
 
 
@@ -147,6 +149,13 @@ def test_a_given_template_replaces_the_models_also_with_tools(target, suffix):
     prompt = apply_template(tokenizer, [{"role": "user", "content": "tide"}], [{"name": "moon"}])
     tokenizer.close()
     assert prompt == f"tide moon{tokenizer.decode([0])}"
+
+
+def test_a_node_says_that_a_safetensors_model_has_no_expert_cache(target, caplog):
+    sizing = Sizing(options=MemoryOptions(expert_cache_bytes=1 << 30))
+    warn_about_model(find_model(str(target)), NodeConfig(None, None, Address("127.0.0.1", 0), sizing=sizing))
+    (line,) = caplog.messages
+    assert line.startswith("serving without the expert cache: it needs a GGUF model")
 
 
 def test_a_node_warns_of_a_missing_template_and_of_a_context_length_beyond_the_models(tmp_path, caplog):

@@ -51,4 +51,5 @@ class SpanExpertCache:
 
     def stats(self) -> ExpertCacheStats:
         nbytes = 0 if self.problem else self._nbytes
-        return ExpertCacheStats(nbytes, self._expert_bytes, self._cpu_share, round(self._upload_speed), **self._counts)
+        counts = self._counts["hits"], self._counts["misses"], self._counts["uploaded_bytes"]
+        return ExpertCacheStats(nbytes, self._expert_bytes, self._cpu_share, round(self._upload_speed), *counts)

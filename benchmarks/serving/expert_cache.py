@@ -1,10 +1,11 @@
 """Count the bytes of experts that a chat reads from RAM, with llama.cpp's expert cache and with static placement.
 
-    python -m benchmarks expert_cache [--models DIR] [--turns N] [--tokens N] [--drafter recall]
+    python -m benchmarks expert_cache [--models DIR] [--turns N] [--tokens N] [--cpu-share SHARE] [--drafter recall]
 
 `dsd up` serves the real Granite mixture on two virtual GPUs, each of which has memory for a third of its experts. The cache
-then gets just that memory. The cards take over even one-row passes from the CPU, so every expert that is read from RAM is an
-upload, which they count. They compute on the CPU, so nothing is timed. It needs Linux, a C compiler and llama.cpp 1.0.
+then gets just that memory. The cards count their uploads, and llama.cpp the misses that the CPU computes. With static
+placement, the cards take over even one-row passes from the CPU, so that they count every expert that is read. They
+compute on the CPU, so nothing is timed. It needs Linux, a C compiler and llama.cpp 1.0.
 """
 
 import argparse
@@ -20,14 +21,17 @@ from rich.table import Table
 
 from benchmarks.option_types import positive
 from benchmarks.real_models.model_files import model_file
-from dsd_core.backends.find import find_model
+from dsd_client.bench.expert_cache import measuring_expert_caches
+from dsd_client.client import Client
 from dsd_core.backends.llama_cpp.native import library
+from dsd_core.backends.llama_cpp.source import find
 from dsd_core.backends.siblings import NO_DRAFTER
 from dsd_core.backends.stated_machine import has_llama_cpp_1_0
 from dsd_core.errors import DsdError
 from dsd_core.pipelines.memory.hardware import CPU_BYTES_PER_SECOND, Gpu, Hardware
 from dsd_core.pipelines.memory.memory_plan import MemoryPlanner
 from dsd_core.sizes import GIB, MIB
+from dsd_core.wire.profile import ExpertCacheStats
 from dsd_node.placement.serving_plan import workload_of
 from dsd_node.sizing import DEFAULT_SIZING
 from testbed.emulation.virtual_gpu.card import CardSpec
@@ -56,6 +60,17 @@ class Stage:
     """The GPU budget with which static placement keeps a third of the layers' experts on the card."""
     resident_bytes: int
     """The size of that third."""
+    expert_bytes: int
+    """The average size of one expert."""
+
+
+@dataclass(frozen=True, slots=True)
+class Chat:
+    model: Path
+    questions: Sequence[str]
+    tokens: int
+    """The most tokens of each answer."""
+    drafter: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,6 +85,8 @@ class ChatCounts:
     expert_bytes: int
     gpu_bytes: int
     """The peak of the cards' memory."""
+    hits: int
+    misses: int
 
     @property
     def bytes_per_token(self) -> float:
@@ -83,34 +100,25 @@ async def main(arguments: Sequence[str]) -> None:
     add("--target", type=Path, metavar="FILE", help="another mixture, as a GGUF file")
     add("--turns", type=positive, default=len(QUESTIONS), metavar="N", help="at most %(default)s")
     add("--tokens", type=positive, default=96, metavar="N", help="of each answer, at most (%(default)s)")
+    add("--cpu-share", type=float, default=0.0, metavar="SHARE", help="of the cache's misses (%(default)s)")
     add("--drafter", default="none", metavar="NAME", help="as for dsd up; drafts depend on the host's speed (%(default)s)")
     given = parser.parse_args(arguments)
     model = (given.target or model_file(given.models, MODEL, PUBLISHER)).resolve()
     with open_rig(library.find()) as rig:
-        static, cached = await compare(rig, model, QUESTIONS[: given.turns], given.tokens, given.drafter)
+        chat, stages = Chat(model, QUESTIONS[: given.turns], given.tokens, given.drafter), plan_stages(rig, model)
+        static = await count_chat(rig, chat, stages, None)
+        cached = await count_chat(rig, chat, stages, given.cpu_share)
     Console().print(table_of(static, cached))
     print(f"same answers: {'yes' if static.answers == cached.answers else 'no'}")
     ratio = cached.bytes_per_token / static.bytes_per_token
     print(f"bytes of experts read from RAM per token, cached over static: {ratio:.2f}")
 
 
-async def compare(rig: Rig, model: Path, questions: Sequence[str], tokens: int, drafter: str) -> tuple[ChatCounts, ChatCounts]:
-    """Return the counts of one chat without the cache, and with it."""
-    if not has_llama_cpp_1_0(find_model(str(model)).runtime("cpu")):
-        raise DsdError("the expert cache needs llama.cpp 1.0", "run `dsd setup --no-wheel`", f"set {library.VARIABLE}")
-    stages, counts = plan_stages(rig, model), []
-    for has_cache in (False, True):
-        machines = [machine_for(rig, stage, has_cache=has_cache) for stage in stages]
-        counts.append(await _chat(model, machines, stages, questions, tokens, drafter))
-        rig.remove_machines()
-        for stage in stages:
-            _require_layout(counts[-1].layouts, stage, has_cache=has_cache)
-    return counts[0], counts[1]
-
-
 def plan_stages(rig: Rig, model: Path) -> list[Stage]:
     """Halve the model, and find each half's budget."""
-    source = find_model(str(model))
+    source = find(str(model))
+    if source is None or not has_llama_cpp_1_0(source.runtime("cpu")):
+        raise DsdError("the expert cache needs a GGUF file and llama.cpp 1.0", "run `dsd setup`", f"set {library.VARIABLE}")
     with rig.machine(PC).entered():
         parts = source.runtime("auto").parts()
     workload, count = workload_of(source, DEFAULT_SIZING, NO_DRAFTER), source.shape.num_layers
@@ -127,21 +135,16 @@ def plan_stages(rig: Rig, model: Path) -> list[Stage]:
         suitable = next((list(run) for suits, run in groupby(budgets, holds_a_third) if suits), None)
         if suitable is None:
             raise DsdError(f"no budget holds a third of the experts of {model.name}", "choose a small mixture of experts")
-        return Stage(layers, suitable[len(suitable) // 2], sum(experts[_static_host_layers(layers) :]))
+        one_expert = sum(experts) // (len(layers) * source.cutter.model.number("expert_count"))
+        return Stage(layers, suitable[len(suitable) // 2], sum(experts[_static_host_layers(layers) :]), one_expert)
 
     return [stage_of(range(count // 2)), stage_of(range(count // 2, count))]
 
 
-def machine_for(rig: Rig, stage: Stage, *, has_cache: bool) -> Machine:
+def machine_for(rig: Rig, stage: Stage) -> Machine:
     machine = rig.machine(PC)
     machine.card.set_time_scale(0)
-    machine.environment |= {
-        "DSD_DEVICE": "cuda,cpu",
-        "DSD_MEMORY": str(stage.memory / GIB),
-        "DSD_EXPERT_CACHE": str(stage.resident_bytes / GIB) if has_cache else "off",
-        "DSD_SHARE_WEIGHTS": "false",
-        "GGML_OP_OFFLOAD_MIN_BATCH": "1",
-    }
+    machine.environment |= {"DSD_DEVICE": "cuda,cpu", "DSD_MEMORY": str(stage.memory / GIB), "DSD_SHARE_WEIGHTS": "false"}
     return machine
 
 
@@ -156,30 +159,50 @@ def _require_layout(layouts: Sequence[str], stage: Stage, *, has_cache: bool) ->
         raise DsdError(f"the nodes have loaded {' and '.join(layouts)}, and not the {expected}", "see their logs")
 
 
-async def _chat(
-    model: Path, machines: Sequence[Machine], stages: Sequence[Stage], questions: Sequence[str], tokens: int, drafter: str
-) -> ChatCounts:
-    flags, layers = (f"--drafter={drafter}", "--prefix-cache-disk=0"), [f"{s.layers.start}:{s.layers.stop}" for s in stages]
-    cards, messages, answers, generated = [machine.card for machine in machines], [], [], 0
+async def count_chat(rig: Rig, chat: Chat, stages: Sequence[Stage], cpu_share: float | None) -> ChatCounts:
+    """Serve a chat with caches of that CPU share, or for None with static placement."""
+    machines = [machine_for(rig, stage) for stage in stages]
+    for machine, stage in zip(machines, stages, strict=True):
+        cache = {"DSD_EXPERT_CACHE": str(stage.resident_bytes / GIB), "DSD_EXPERT_CACHE_CPU_SHARE": str(cpu_share)}
+        machine.environment |= {"DSD_EXPERT_CACHE": "off", "GGML_OP_OFFLOAD_MIN_BATCH": "1"} if cpu_share is None else cache
+    flags = f"--drafter={chat.drafter}", "--prefix-cache-disk=0"
+    layers = [f"{stage.layers.start}:{stage.layers.stop}" for stage in stages]
+    cards, caches = [machine.card for machine in machines], dict[int, ExpertCacheStats]()
     async with (
-        dsd_up_computing(model, machines, *flags, layers=layers) as members,
+        dsd_up_computing(chat.model, machines, *flags, layers=layers) as members,
         httpx.AsyncClient(base_url=members[0].url, timeout=REQUEST_SECONDS, trust_env=False) as http,
+        Client(members[0].home.client_options()["join"], chat.model, "none", data_dir=members[0].home.client_dir) as client,
     ):
         placement = await placement_of(members)
+        for stage in stages:
+            _require_layout(placement.layouts, stage, has_cache=cpu_share is not None)
         # Beside a cached conversation, nodes run no synthetic passes, which would be counted too.
         await _answer(http, [{"role": "user", "content": "Hello."}], 1)
-        for card in cards:
-            card.reset_counts()
-        for question in questions:
-            messages.append({"role": "user", "content": question})
-            answer, count = await _answer(http, messages, tokens)
-            messages.append({"role": "assistant", "content": answer})
-            answers.append(answer)
-            generated += count
-            print(f"turn {len(answers)}: {count} tokens", file=sys.stderr)
-        uploaded = sum(card.counts().up.weights.nbytes for card in cards)
-        peak = sum(card.total_bytes - card.counts().min_free_bytes for card in cards)
-    return ChatCounts(placement.layouts, placement.context, answers, generated, uploaded, peak)
+        async with measuring_expert_caches(await client._opener.pipeline(), caches):
+            for card in cards:
+                card.reset_counts()
+            answers, tokens = await _converse(http, chat)
+            counts = [card.counts() for card in cards]
+    if cpu_share is not None and sum(stats.is_current for stats in caches.values()) < len(stages):
+        raise DsdError("a stage has not counted its cache's misses", "see its log")
+    uploaded = sum(each.up.weights.nbytes for each in counts)
+    on_cpu = sum(stats.misses * stages[number - 1].expert_bytes - stats.uploaded_bytes for number, stats in caches.items())
+    peak = sum(card.total_bytes - each.min_free_bytes for card, each in zip(cards, counts, strict=True))
+    hits, misses = sum(stats.hits for stats in caches.values()), sum(stats.misses for stats in caches.values())
+    return ChatCounts(placement.layouts, placement.context, answers, tokens, uploaded + on_cpu, peak, hits, misses)
+
+
+async def _converse(http: httpx.AsyncClient, chat: Chat) -> tuple[list[str], int]:
+    """Return the answers, and their tokens."""
+    messages, answers, tokens = [], [], 0
+    for question in chat.questions:
+        messages.append({"role": "user", "content": question})
+        answer, count = await _answer(http, messages, chat.tokens)
+        messages.append({"role": "assistant", "content": answer})
+        answers.append(answer)
+        tokens += count
+        print(f"turn {len(answers)}: {count} tokens", file=sys.stderr)
+    return answers, tokens
 
 
 async def _answer(http: httpx.AsyncClient, messages: Sequence[dict[str, str]], tokens: int) -> tuple[str, int]:
@@ -196,5 +219,6 @@ def table_of(static: ChatCounts, cached: ChatCounts) -> Table:
     table.add_row("context, tokens", *(f"{each.context:,}" for each in both))
     table.add_row("GPU memory of both, MiB", *(f"{each.gpu_bytes / MIB:,.0f}" for each in both))
     table.add_row("tokens of the answers", *(str(each.tokens) for each in both))
+    table.add_row("hits and misses", "-", f"{cached.hits:,} and {cached.misses:,}")
     table.add_row("experts from RAM, MiB per token", *(f"{each.bytes_per_token / MIB:,.1f}" for each in both))
     return table

@@ -32,8 +32,7 @@ async def test_a_chat_on_two_nodes_has_the_same_answers_and_context_with_the_cac
 
 async def test_dsd_bench_reports_the_cache_of_the_stage_that_has_one_and_dsd_plan_shows_it(model, rig, tmp_path):
     stages = expert_cache.plan_stages(rig, model)
-    machines = [expert_cache.machine_for(rig, stage, has_cache=False) for stage in stages]
-    del machines[0].environment["GGML_OP_OFFLOAD_MIN_BATCH"]
+    machines = [expert_cache.machine_for(rig, stage) for stage in stages]
     machines[1].environment["DSD_MEMORY"] = "1"
     flags = "--drafter=none", f"--expert-cache={stages[0].resident_bytes / 2**20}MB", "--expert-cache-cpu-share=0.5"
     async with dsd_up_computing(model, machines, *flags, layers=["0:3", "3:6"]) as (cached, unspilled):

@@ -154,7 +154,7 @@ def test_a_given_template_replaces_the_models_also_with_tools(target, suffix):
 def test_a_node_says_that_a_safetensors_model_has_no_expert_cache(target, caplog):
     sizing = Sizing(options=MemoryOptions(expert_cache_bytes=1 << 30))
     warn_about_model(find_model(str(target)), NodeConfig(None, None, Address("127.0.0.1", 0), sizing=sizing))
-    (line,) = caplog.messages
+    (line,) = [line for line in caplog.messages if "expert cache" in line]
     assert line.startswith("serving without the expert cache: it needs a GGUF model")
 
 

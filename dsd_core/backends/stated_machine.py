@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 from dsd_core.backends.llama_cpp.planning.devices import CPU, GPU, INTEGRATED, Device
 from dsd_core.backends.llama_cpp.planning.machine import MachineMemory
 from dsd_core.backends.llama_cpp.runtime import GgufRuntime
+from dsd_core.gguf.llama_version import V1_0, LlamaVersion
 from dsd_core.model.interface import Runtime
 from dsd_core.model.memory_options import MemoryOptions
 from dsd_core.pipelines.memory.hardware import Hardware
@@ -36,6 +37,11 @@ def runtime_on(runtime: Runtime, hardware: Hardware, options: MemoryOptions, wor
 def machine_of(runtime: Runtime) -> MachineMemory | None:
     """Return the memory and the measured speeds that a runtime was planned with, or None on PyTorch."""
     return runtime.machine if isinstance(runtime, GgufRuntime) else None
+
+
+def has_llama_cpp_1_0(runtime: Runtime) -> bool:
+    """Return whether this machine's library is of that release, whichever machine the runtime plans for."""
+    return isinstance(runtime, GgufRuntime) and LlamaVersion.of(runtime.build) >= V1_0
 
 
 def head_kind_of(runtime: Runtime) -> str:

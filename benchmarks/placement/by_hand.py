@@ -6,7 +6,7 @@ A cell gives each machine's layers, those with experts in RAM (E) or on the CPU 
 for a draft model. Then come the milliseconds per token of DSD and by hand, the context by hand, and the ratio of the times.
 
 By hand tries every cut, with the head and without a draft model. It has 65,536 tokens where they cost at most a fifth more time
-than 32,768, and passes of 2,048 rows where experts are in RAM.
+than 32,768, both with passes of 512 rows. It then takes passes of 2,048 rows where experts are in RAM.
 
 Nothing runs: the times are the planner's, for model files of true size. They leave out drafts and the hosts' work, so compare
 only ratios. Cards read 220, 330, 400 and 700 GB/s by size, the Mac 90 and CPUs 40, and a hop takes 2 ms. A PC has 27 GiB of

@@ -53,7 +53,7 @@ class ByHand:
     seconds: float
     """The time per token; infinite if the model does not fit in this way."""
     context: int
-    """AGENT_CONTEXT where that costs at most AGENT_SLOWDOWN, and else TARGET_CONTEXT."""
+    """AGENT_CONTEXT where that costs at most AGENT_SLOWDOWN with the usual passes, and else TARGET_CONTEXT."""
 
 
 class HollowTarget:
@@ -88,24 +88,26 @@ class HollowTarget:
         return forecast(self.machines(home, sizing))
 
     def by_hand(self, home: str) -> ByHand:
-        short, long = (self._fastest_by_hand(home.split("+"), context) for context in (TARGET_CONTEXT, AGENT_CONTEXT))
-        return ByHand(long, AGENT_CONTEXT) if long <= AGENT_SLOWDOWN * short < math.inf else ByHand(short, TARGET_CONTEXT)
+        cards = home.split("+")
+        short, long = (self._fastest_by_hand(cards, context, PASS_ROWS) for context in (TARGET_CONTEXT, AGENT_CONTEXT))
+        due = AGENT_CONTEXT if long <= AGENT_SLOWDOWN * short < math.inf else TARGET_CONTEXT
+        return ByHand(self._fastest_by_hand(cards, due, UPLOAD_PASS_ROWS), due)
 
-    def _fastest_by_hand(self, cards: Sequence[str], context: int) -> float:
+    def _fastest_by_hand(self, cards: Sequence[str], context: int, upload_rows: int) -> float:
         """Try each card alone, and every cut between each two."""
         layers = range(self._model.shape.num_layers)
-        seconds = {card: self._seconds_by_hand(card, context) for card in cards}
+        seconds = {card: self._seconds_by_hand(card, context, upload_rows) for card in cards}
         ways = [seconds[card][layers] for card in cards]
         for first, last in permutations(cards, 2):
             ways += [seconds[first][layers[:cut]] + HOP_SECONDS + seconds[last][layers[cut:]] for cut in layers[1:]]
         return min(ways)
 
-    def _seconds_by_hand(self, card: str, context: int) -> dict[range, float]:
-        """Return a token's time in each span at an end of the model. Passes are large wherever they upload experts."""
+    def _seconds_by_hand(self, card: str, context: int, upload_rows: int) -> dict[range, float]:
+        """Return a token's time in each span at an end of the model. Passes that upload experts have `upload_rows` rows."""
         machine, layers = self.machine(card), range(self._model.shape.num_layers)
         assert machine.planner.head_parts is not None
         plain, with_head = Packer(machine.planner.parts), Packer(machine.planner.head_parts)
-        demands = [Demand(math.ceil(context / REQUEST_SHARE), 1, rows) for rows in (PASS_ROWS, UPLOAD_PASS_ROWS)]
+        demands = [Demand(math.ceil(context / REQUEST_SHARE), 1, rows) for rows in (PASS_ROWS, upload_rows)]
 
         def seconds(span: range) -> float:
             is_last = span.stop == len(layers)

@@ -202,7 +202,7 @@ class MemoryPlanner:
 
     def _needed(self, span: range, hardware: Hardware) -> MemoryLayout | None:
         layout = self._for_target(span, hardware)
-        return layout and self._for_agents(self._with_upload_passes(layout, hardware), hardware)
+        return layout and self._with_upload_passes(self._for_agents(layout, hardware), hardware)
 
     def _for_target(self, span: range, hardware: Hardware) -> MemoryLayout | None:
         """Return the layout with TARGET_CONTEXT, or with the longest part of it that is worth its time."""
@@ -223,14 +223,13 @@ class MemoryPlanner:
         # Stages that spill all pay for this context, each in proportion. Otherwise one stage pays for the whole pipeline.
         base = layout.layer_units if layout.spills else self.token_units(layout)
         limit = layout.layer_units + (objective.AGENT_SLOWDOWN - 1) * base
-        longer = self._packer.fastest(layout.span, hardware, replace(demand, pass_rows=min(demand.pass_rows, PASS_ROWS)))
+        longer = self._packer.fastest(layout.span, hardware, demand)
         if longer is None or bool(longer.gpus) != bool(layout.gpus):
             return layout
         # A stage does better to give a layer away. A mixture's layer only seems cheap on the CPU, which attends slowly.
         may_use_cpu = layout.cpu_layers or (len(layout.span) == self.num_layers and self.parts.active_share == 1)
         if longer.cpu_layers and not may_use_cpu:
             return layout
-        longer = self._with_upload_passes(longer, hardware)
         return longer if longer.layer_units <= limit else layout
 
     def _with_upload_passes(self, layout: MemoryLayout, hardware: Hardware) -> MemoryLayout:
@@ -266,7 +265,7 @@ class MemoryPlanner:
             return None
         if shared := self._in_spare_memory(alone, TARGET_CONTEXT if workload.drafter_gives_way else AGENT_CONTEXT):
             return shared
-        shared = self._making_room(alone, objective.SURPLUS_SLOWDOWN if is_beside_head else objective.DRAFTER_GAIN)
+        shared = self._in_reserved_memory(alone, objective.SURPLUS_SLOWDOWN if is_beside_head else objective.DRAFTER_GAIN)
         if shared and (workload.drafter_may_spill or not shared.spills):
             return shared
         return self._lending(alone) if workload.drafter_gives_way else None
@@ -279,7 +278,7 @@ class MemoryPlanner:
             return None
         return self._sharing(self._with_all_memory(beside, rest), alone)
 
-    def _making_room(self, alone: MemoryLayout, gain: float) -> MemoryLayout | None:
+    def _in_reserved_memory(self, alone: MemoryLayout, gain: float) -> MemoryLayout | None:
         """Lay out a span in the memory that the draft model leaves. Return None if that slows it by more than `gain`."""
         beside = self._fill(alone.span, self.hardware.without(self.workload.drafter_bytes))
         return self._sharing(beside, alone) if beside and beside.layer_units <= gain * alone.layer_units else None

@@ -27,7 +27,7 @@ from dsd_node.sizing import DEFAULT_SIZING
 SWARM_SECONDS = 5.0
 """How long the swarm gets to answer. A plan for this machine alone is of use without it."""
 TRUE_WORDS = ("1", "true", "t", "yes", "y", "on")
-"""What click reads as a flag that is set."""
+"""The values that click reads as a flag that is set."""
 
 
 def seeds_of(home: Home, *, is_default_home: bool) -> Seeds:

@@ -2,7 +2,6 @@
 
 import logging
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import replace
 from typing import TypeVar
 
@@ -29,8 +28,11 @@ def planned_for_head(plan: ServingPlan, name: str) -> ServingPlan:
     if name == OFF:
         return plan
     for wanted in (None,) if name == AUTO else (name, None):
-        with suppress(DsdError):
-            return plan.expecting_head(with_expected_head(plan.source, plan.runtime, wanted))
+        try:
+            return plan.expecting_head(with_expected_head(plan.source, plan.runtime, wanted, is_patient=True))
+        except DsdError as error:
+            if wanted is None and isinstance(error, ModelNotFound):
+                log.warning("the layers are split without the draft head until this node restarts: %s", error)
     return plan
 
 
@@ -47,10 +49,12 @@ def load_with_head(
             log.warning("--draft-head is unused here, because only the stage with the model's last layer runs a head")
         return load(plan, layers)
     try:
-        if with_head := _with_head(plan, layers, name if is_named else None):
+        # Stored layers do not wait a second time for a hub that has failed while the head was planned.
+        is_patient = not is_stored_only and (plan.with_head is not None or not plan.runtime.is_stored(layers))
+        if with_head := _with_head(plan, layers, name if is_named else None, is_patient=is_patient):
             if not is_named:
                 with_head = _affordable(plan, with_head, layers)
-                _require_at_hand(plan, with_head, layers, is_stored_only=is_stored_only)
+                _require_at_hand(plan, with_head, layers, is_stored_only=is_stored_only, is_patient=is_patient)
             require_loadable_head(with_head.runtime)
             return _load_both(load, with_head, layers)
     except DsdError as error:
@@ -68,9 +72,9 @@ def _load_both(load: Callable[[ServingPlan, range], Result], plan: ServingPlan, 
         raise type(error)(f"with the draft head, {error.cause}", "choose another head", "pass --draft-head off") from error
 
 
-def _with_head(plan: ServingPlan, layers: range, name: str | None) -> ServingPlan | None:
+def _with_head(plan: ServingPlan, layers: range, name: str | None, *, is_patient: bool) -> ServingPlan | None:
     """Return the plan with the head `name`, or without a name the model's own. Return None if the model has none."""
-    runtime = with_any_head(plan.source, plan.runtime, name)
+    runtime = with_any_head(plan.source, plan.runtime, name, is_patient=is_patient)
     if runtime is None:
         return None
     # A head never costs the swarm a layer, but it may take the KV cache of all sessions but one.
@@ -95,10 +99,12 @@ def _affordable(plan: ServingPlan, with_head: ServingPlan, layers: range) -> Ser
     return replace(with_head, runtime=with_workload(with_head.runtime, planner.workload))
 
 
-def _require_at_hand(plan: ServingPlan, with_head: ServingPlan, layers: range, *, is_stored_only: bool) -> None:
+def _require_at_hand(
+    plan: ServingPlan, with_head: ServingPlan, layers: range, *, is_stored_only: bool, is_patient: bool
+) -> None:
     """Raise ModelNotFound if layers that could be served now would have to wait for a head that cannot be downloaded."""
     if with_head.runtime.is_stored(layers) or not plan.runtime.is_stored(layers):
         return
     if is_stored_only:
         raise ModelNotFound("it is not on the disk, and a switch on request downloads nothing", "restart the node")
-    require_reachable_head(with_head.runtime)
+    require_reachable_head(with_head.runtime, is_patient=is_patient)

@@ -66,6 +66,7 @@ from dsd_node.stage.pass_costs import PassCosts
 from dsd_node.stage.scheduler import Scheduler
 from dsd_node.swarm_presence import SwarmPresence
 from dsd_node.unloaded_stage import UnloadedStage
+from dsd_node.upgraded_context import announce_price_of_head, contexts_of_other_stages
 
 __all__ = ["Load", "Loaded", "Node"]
 
@@ -335,7 +336,7 @@ class Node:
     async def _announce(self, loaded: Loaded) -> None:
         presence, current = self._presence, self._current
         await presence.require_reachable()
-        await asyncio.to_thread(self._remember, loaded)
+        await asyncio.to_thread(self._remember, loaded, presence.records())
         span, summary = loaded.scheduler.span, loaded.plan.summary(loaded.scheduler.span)
         summary["context_tokens"] = self._context_tokens(loaded)
         token = presence.announce_serving(current, loaded, summary["layout"])
@@ -437,11 +438,15 @@ class Node:
         granted = context_length(loaded.scheduler.span, self._quotas.total_bytes, self._current.config, stranger=False)
         return min(granted, loaded.plan.source.shape.max_positions)
 
-    def _remember(self, loaded: Loaded) -> None:
+    def _remember(self, loaded: Loaded, records: Sequence[PeerRecord]) -> None:
         """Save what the node serves, so that a restart serves the same. Runs in a thread."""
         data_dir, source = self._config.data_dir, self._current.plan.source
+        plan, span = loaded.plan, loaded.scheduler.span
         if self._presence.mover:
-            write_placed_span(data_dir, loaded.plan, loaded.scheduler.span, self._context_tokens(loaded))
+            others = contexts_of_other_stages(plan, span.layers, records)
+            write_placed_span(data_dir, plan, span, self._context_tokens(loaded), others)
+        elif self._config.draft_head == AUTO and self._status.phase is not NodePhase.WAKING:
+            announce_price_of_head(plan, span.layers)
         if self._status.phase is NodePhase.MOVING or self._current.has_switched:
             write_pin(data_dir, source.name, source.revision)
 

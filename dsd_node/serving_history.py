@@ -13,6 +13,7 @@ import logging
 import os
 import re
 import time
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
@@ -33,12 +34,12 @@ from dsd_core.model.interface import Span
 from dsd_core.model_settings import ModelSettings
 from dsd_core.network import private_file
 from dsd_core.network.private_json import read_json, write_json
-from dsd_core.pipelines.memory.memory_plan import CACHE_STEP
 from dsd_core.pipelines.needs import SwarmModel, ordered_model
 from dsd_core.pipelines.switch.stored import MAX_STORED_MODELS, StoredSpan
 from dsd_core.retention.in_use import FileClaim, LastServed, files_of
 from dsd_core.wire.stored_spans import span_from_wire, stored_to_wire
 from dsd_node.placement.serving_plan import ServingPlan
+from dsd_node.upgraded_context import UpgradeWatch
 
 log = logging.getLogger(__name__)
 
@@ -53,11 +54,13 @@ def open_last_served(data_dir: Path | None, peer: PeerId, port: int) -> LastServ
     return last_served(peer if data_dir else f"port {port}", data_dir)
 
 
-def write_placed_span(data_dir: Path | None, plan: ServingPlan, span: Span, context_tokens: int) -> None:
-    """Note the span that a node with automatic placement has just loaded."""
+def write_placed_span(
+    data_dir: Path | None, plan: ServingPlan, span: Span, context_tokens: int, other_contexts: Sequence[int] = ()
+) -> None:
+    """Note the span that a node with automatic placement has just loaded. `other_contexts` are those of the other stages."""
     if data_dir:
         _write_last_layers(data_dir, plan.source.shape.files_hash, span.layers)
-        _write_stored_span(data_dir, plan, span, context_tokens)
+        _write_stored_span(data_dir, plan, span, context_tokens, other_contexts)
 
 
 def _write(path: Path, text: str) -> None:
@@ -142,8 +145,8 @@ class _Entry:
     span_files: list[str]
     source_stamps: dict[str, str]
     """The `file_stamp` of each of the model's own files, by its path."""
-    context_before_upgrade: int | None = None
-    """The span's context under 0.9.0 or earlier, until a shorter one has been announced, and then 0. Those write none."""
+    upgrade: UpgradeWatch | None = None
+    """None if 0.9.0 or an earlier release has written the entry."""
 
     def is_intact(self) -> bool:
         with suppress(DsdError):
@@ -182,7 +185,9 @@ def ordered_model_of(plan: ServingPlan, root: str) -> OrderedModel:
     return OrderedModel(source.name, shape.manifest_hash, shape.fingerprint, revision, dtype, root, str(shape.settings))
 
 
-def _write_stored_span(data_dir: Path, plan: ServingPlan, loaded: Span, context_tokens: int) -> None:
+def _write_stored_span(
+    data_dir: Path, plan: ServingPlan, loaded: Span, context_tokens: int, other_contexts: Sequence[int]
+) -> None:
     source, shape = plan.source, plan.source.shape
     span = StoredSpan(
         model=ordered_model_of(plan, ""),
@@ -199,28 +204,22 @@ def _write_stored_span(data_dir: Path, plan: ServingPlan, loaded: Span, context_
     files = shape.with_settings(ModelSettings())  # A model is listed only with its latest settings.
     earlier = ((entry, without_settings(ordered_model(entry.span.model))) for entry in _read_entries(data_dir))
     others = [entry for entry, model in earlier if not is_same_model(model, files)]
-    before_upgrade = _announce_shorter_context(data_dir, span)
+    upgrade = _watch_upgrade(data_dir, span, other_contexts)
     try:
         stamps = {os.path.abspath(path): file_stamp(path) for path in source_files(source)}
-        entries = [_Entry(span, source.weights_id, span_files, stamps, before_upgrade), *others][:MAX_STORED_MODELS]
+        entries = [_Entry(span, source.weights_id, span_files, stamps, upgrade), *others][:MAX_STORED_MODELS]
         write_json(data_dir / SPANS_FILE, {"version": 1, "spans": [_to_json(entry) for entry in entries]})
     except DsdError as error:
         log.warning("%s", error)
 
 
-def _announce_shorter_context(data_dir: Path, span: StoredSpan) -> int:
-    """Warn once if a span has less context than before the upgrade. Return its `_Entry.context_before_upgrade`."""
+def _watch_upgrade(data_dir: Path, span: StoredSpan, other_contexts: Sequence[int]) -> UpgradeWatch:
+    """Announce a context that is shorter than before the upgrade, and return the watch to store with the span."""
     last = next((entry for entry in _read_entries(data_dir) if is_same_model(entry.span.model, span.model)), None)
     if last is None:
-        return 0
-    before = last.span.context_tokens if last.context_before_upgrade is None else last.context_before_upgrade
-    if span.context_tokens >= before - CACHE_STEP:
-        return before
-    log.warning(
-        "this machine now has a context of %s tokens, and had %s before the upgrade; to restore it, pass --context-length %d",
-        f"{span.context_tokens:,}", f"{before:,}", before,
-    )  # fmt: skip
-    return 0
+        return UpgradeWatch()
+    watch = last.upgrade or UpgradeWatch.begin(last.span.context_tokens, other_contexts, span.loaded_at)
+    return watch.after_load(span.context_tokens, other_contexts, span.loaded_at)
 
 
 def _to_json(entry: _Entry) -> dict[str, object]:

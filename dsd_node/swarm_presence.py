@@ -49,6 +49,7 @@ from dsd_node.placement.model_choice import choose_model
 from dsd_node.placement.moves import Mover
 from dsd_node.placement.second_model import served_name
 from dsd_node.placement.serving_plan import ServingPlan
+from dsd_node.placement.shortfall_message import warn_of_shortfall_before_download
 from dsd_node.placement.speed_test import measure_speed
 from dsd_node.placement.traffic_report import TrafficReport
 from dsd_node.presence import Presence
@@ -230,6 +231,7 @@ class SwarmPresence(Presence):
             if plan.last_layers is None and is_alone and self._seeds.secret:
                 self._traffic.use.presume_user()
             layers = await self._choice.settle(plan, claim)
+            await asyncio.to_thread(warn_of_shortfall_before_download, plan, layers, self.records())
         membership.model = f"{plan.source.name}{plan.source.shape.settings}"
         self._choice.announce(partial(claim, layers), **plan.sizes())
         return plan, layers

@@ -26,13 +26,13 @@ def gguf_architecture(model: Model) -> GgufArchitecture | None:
     return GgufArchitecture(model.cutter.model.architecture, model.cutter.family.is_listed)
 
 
-def with_draft_head(model: Model, runtime: Runtime, name: str | None) -> Runtime | None:
+def with_draft_head(model: Model, runtime: Runtime, name: str | None, *, is_patient: bool = False) -> Runtime | None:
     """Return a runtime whose last span has the head `name`, or without a name the model's own. None if it has none."""
     if not isinstance(model, GgufModel) or not isinstance(runtime, GgufRuntime):
         if name is not None:
             raise UsageError(f"draft heads need a GGUF model, and {model.name} is not one", "leave --draft-head out")
         return None
-    head = find_head(name, model, runtime.cutter)
+    head = find_head(name, model, runtime.cutter, is_patient=is_patient)
     return None if head is None else runtime.with_head(head)
 
 
@@ -43,10 +43,10 @@ def with_head_of(runtime: Runtime, other: Runtime) -> Runtime:
     return runtime
 
 
-def require_reachable_head(runtime: Runtime) -> None:
-    """Raise ModelNotFound if the runtime's draft head is on the hub, and that does not answer at once."""
+def require_reachable_head(runtime: Runtime, *, is_patient: bool) -> None:
+    """Raise ModelNotFound if the runtime's draft head is on the hub, and that does not answer."""
     if isinstance(runtime, GgufRuntime) and runtime.head:
-        require_reachable(runtime.head)
+        require_reachable(runtime.head, is_patient=is_patient)
 
 
 def runtime_sending(model: Model, device: str, states: DType, dtype: str = "auto") -> Runtime:

@@ -19,7 +19,7 @@ from dsd_core.gguf import span_files
 from dsd_core.gguf.cuts import Cutter
 from dsd_core.gguf.draft_heads import HeadPlan, plan_head
 from dsd_core.gguf.local_file import LocalFile
-from dsd_core.gguf.span_folders import note_base
+from dsd_core.gguf.span_folders import note_sources
 from dsd_core.gguf.weights import Weights
 from dsd_core.membership.record import ModelIdentity, is_same_model
 from dsd_core.model.interface import Model, Runtime
@@ -170,22 +170,22 @@ def require_same_weights(own: Model, founders: GgufModel, on_progress: Callable[
         )
 
 
-def with_any_head(model: Model, runtime: Runtime, name: str | None) -> Runtime | None:
+def with_any_head(model: Model, runtime: Runtime, name: str | None, *, is_patient: bool = False) -> Runtime | None:
     """Like `with_draft_head`, but without a name the founder's head comes before the model's own."""
     if name is None and isinstance(model, GgufModel) and isinstance(runtime, GgufRuntime):
         head = _founders_head(model, waits=True)
         if head is not None:
             return runtime.with_head(plan_head(head, model.weights, runtime.cutter))
-    return with_draft_head(model, runtime, name)
+    return with_draft_head(model, runtime, name, is_patient=is_patient)
 
 
-def with_expected_head(model: Model, runtime: Runtime, name: str | None) -> Runtime | None:
+def with_expected_head(model: Model, runtime: Runtime, name: str | None, *, is_patient: bool = False) -> Runtime | None:
     """Like `with_any_head`, but for planning, which does not wait while the founder is hashing."""
     if not (isinstance(model, GgufModel) and isinstance(runtime, GgufRuntime)):
         return None
-    if (head := _expected_head(model, name, runtime.cutter)) is None:
+    if (head := _expected_head(model, name, runtime.cutter, is_patient=is_patient)) is None:
         return None
-    note_base(head.weights, span_files.root())  # 0.9.0 has not noted it, and this start may do without the head.
+    note_sources(head.weights, span_files.root())  # 0.9.0 has not noted it, and this start may do without the head.
     return runtime.with_head(head)
 
 
@@ -212,12 +212,12 @@ def make_offer(model: Model, head_name: str | None, on_chunk: Callable[[int], No
     return hash_and_offer(groups, copies, on_chunk)
 
 
-def _expected_head(model: GgufModel, name: str | None, cutter: Cutter) -> HeadPlan | None:
+def _expected_head(model: GgufModel, name: str | None, cutter: Cutter, *, is_patient: bool = False) -> HeadPlan | None:
     """Return the head that this node would load with the last span, whether or not it serves that. Raises DsdError."""
     # It must not wait for a peer's hashing: two nodes that have joined each other would both wait.
     if name is None and (head := _founders_head(model, waits=False)):
         return plan_head(head, model.weights, cutter)
-    return find_head(name, model, cutter)
+    return find_head(name, model, cutter, is_patient=is_patient)
 
 
 def _head_plan(model: GgufModel, name: str | None) -> HeadPlan | None:

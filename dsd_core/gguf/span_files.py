@@ -10,6 +10,7 @@
                                       8-20-HASH.link          layers 8:20, as references to other files (`span_links.py`)
                                       name                    the model's name, for `dsd models` and `dsd rm`
                                       base                    whose layers these are, if SOURCE has a head (`span_folders.py`)
+                                      origin                  the hub's SOURCE, if these layers came from peers
 
 SOURCE identifies the exact files that the span was cut from: a fine-tune can share its base model's manifest.
 
@@ -36,7 +37,7 @@ from dsd_core.errors import DsdError, InvalidWeights
 from dsd_core.gguf.cuts import SHORT_ROPE, Cut
 from dsd_core.gguf.format import StoredFile, StoredTensor, lay_out, read_header
 from dsd_core.gguf.local_file import LocalFile
-from dsd_core.gguf.span_folders import HASH_DIGITS, folders_of, note_base
+from dsd_core.gguf.span_folders import HASH_DIGITS, folders_of, note_sources
 from dsd_core.gguf.weights import Place, Weights
 from dsd_core.hub.file_stamp import STAMP_RESOLUTION_SECONDS, file_stamp
 from dsd_core.retention import in_use
@@ -108,7 +109,7 @@ def name_model(directory: Path, weights: Weights, name: str) -> None:
 def provide_at(path: Path, cut: Cut, weights: Weights, progress: Callable[[int, int], None]) -> Lease:
     """Build or verify the span file `path`, and return its lease. Raises OSError too."""
     with building(path):
-        note_base(weights, path.parent.parent)
+        note_sources(weights, path.parent.parent)
         _SpanBuilder(path, cut, weights, progress).finish()
         return serving(path)
 

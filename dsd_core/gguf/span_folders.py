@@ -1,7 +1,8 @@
 """Which files the tensors in a folder of spans come from, so that every span of a model finds them.
 
 A folder's name ends with the hash of all its source files. With an MTP layer from another file that is not the model's own
-hash, so the folder also has a file `base`: the model's hash, a space, and the prefix of that layer's tensor names.
+hash, so the folder also has a file `base`: the model's hash, a space, and the prefix of that layer's tensor names. A folder
+of tensors from peers has the file `origin`, with the hash that their model has on the hub.
 """
 
 from collections.abc import Iterator
@@ -13,7 +14,7 @@ from dsd_core import atomic_file
 from dsd_core.gguf.weights import Weights
 
 HASH_DIGITS = 32
-BASE_FILE = "base"
+BASE_FILE, ORIGIN_FILE = "base", "origin"
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,6 +34,13 @@ class SpanFolder:
                 return cls(path, source, base, head_prefix)
         return cls(path, source, source)
 
+    @property
+    def origin(self) -> str:
+        """The hash of the hub's file of which the model is a peer's copy, or ""."""
+        with suppress(OSError, ValueError):  # missing or damaged
+            return (self.path / ORIGIN_FILE).read_text("ascii").removesuffix("\n")
+        return ""
+
     def source_of(self, tensor: str) -> str:
         """Return the hash of the files that a tensor comes from, given its name in the full model."""
         return self.source if self.head_prefix and tensor.startswith(self.head_prefix) else self.base
@@ -44,16 +52,19 @@ def folders_of(weights: Weights, root: Path, prefix: str = "") -> Iterator[tuple
     for folder in map(SpanFolder.read, sorted(root.glob(f"{prefix}*-*"))):
         if folder.source == own:
             yield folder, frozenset(weights.places)
-        elif folder.base in (own, *others):
+        elif not {folder.base, folder.origin}.isdisjoint((own, *others)):
             heads = tuple(filter(None, (folder.head_prefix, weights.head_prefix)))
             yield folder, frozenset(name for name in weights.places if not name.startswith(heads))
 
 
-def note_base(weights: Weights, root: Path) -> None:
-    """Say whose layers the folders of a model with another file's MTP layer hold. A failure only keeps them from reuse."""
-    if not weights.base_hash:
+def note_sources(weights: Weights, root: Path) -> None:
+    """Say whose layers the folders of `weights` hold, if their names do not. A failure only keeps them from reuse."""
+    if not (weights.base_hash or weights.origin):
         return
-    for path in root.glob(f"*-{weights.source_hash[:HASH_DIGITS]}"):
-        if not SpanFolder.read(path).head_prefix:
-            with suppress(OSError):
-                atomic_file.replace(path / BASE_FILE, f"{weights.base_hash[:HASH_DIGITS]} {weights.head_prefix}\n".encode())
+    for folder in map(SpanFolder.read, root.glob(f"*-{weights.source_hash[:HASH_DIGITS]}")):
+        with suppress(OSError):
+            if weights.base_hash and not folder.head_prefix:
+                base = f"{weights.base_hash[:HASH_DIGITS]} {weights.head_prefix}\n"
+                atomic_file.replace(folder.path / BASE_FILE, base.encode())
+            if weights.origin and not folder.origin:  # Only after `base`, which keeps another file's MTP layer apart.
+                atomic_file.replace(folder.path / ORIGIN_FILE, f"{weights.origin[:HASH_DIGITS]}\n".encode())

@@ -125,8 +125,12 @@ class Weights:
     @property
     def source_hashes(self) -> list[str]:
         """The hashes under which these tensors may be stored. A peer's copy of one file on the hub also has the original's."""
-        origin = self.file.origin if len(self.files) == 1 and isinstance(self.file, CopiesAnother) else ""
-        return list(dict.fromkeys(filter(None, (self.source_hash, self.base_hash, origin))))
+        return list(dict.fromkeys(filter(None, (self.source_hash, self.base_hash, self.origin))))
+
+    @property
+    def origin(self) -> str:
+        """The `source_hash` of the one file on the hub of which the model is a peer's copy, or ""."""
+        return self.file.origin if len(self.files) == 1 and isinstance(self.file, CopiesAnother) else ""
 
     @property
     def are_local(self) -> bool:

@@ -25,7 +25,7 @@ FALLBACK_SECONDS = 10.0
 MIN_LOOKUP_SECONDS = 30.0
 """Timeout of a lookup without a cached fallback, unless HF_HUB_DOWNLOAD_TIMEOUT is longer: a mirror can be slow to start."""
 OPTIONAL_SECONDS = 3.0
-"""Timeout of a lookup for a file that a model can do without, such as a draft head. The model waits that long."""
+"""Timeout of a lookup for an optional file, such as a draft head, by a caller that cannot wait for the usual retries."""
 MAX_HISTORY_PAGES = 20
 """Pages of a branch's history that are searched for a commit."""
 
@@ -71,17 +71,20 @@ class Listing:
                 return cached
 
     @classmethod
-    def find_optional(cls, repository_id: str) -> Self:
-        """Like `find` for the main branch, but the cache answers first, and the hub gets a single, short attempt."""
-        if cached := cls.remembered(repository_id, "main"):
-            return cached
-        with hub_errors(repository_id, "the list of files"):
-            return cls._request(repository_id, "main", OPTIONAL_SECONDS)
+    def find_optional(cls, repository_id: str, *, is_patient: bool = False) -> Self:
+        """Like `find` for the main branch, but the cache answers first. Unless `is_patient`, the hub gets one short attempt."""
+        return cls.remembered(repository_id, "main") or cls._ask(repository_id, "main", is_patient=is_patient)
 
-    def require_hub(self) -> None:
-        """Raise ModelNotFound unless the hub answers at once. A download would retry for over a minute."""
-        with hub_errors(self.repository_id, "the list of files"):
-            self._request(self.repository_id, self.commit, OPTIONAL_SECONDS)
+    def require_hub(self, *, is_patient: bool = False) -> None:
+        """Raise ModelNotFound unless the hub answers, at once or after the usual retries. A download would retry for longer."""
+        self._ask(self.repository_id, self.commit, is_patient=is_patient)
+
+    @classmethod
+    def _ask(cls, repository_id: str, revision: str, *, is_patient: bool) -> Self:
+        with hub_errors(repository_id, "the list of files"):
+            if is_patient:
+                return cls._request_with_retries(repository_id, revision)
+            return cls._request(repository_id, revision, OPTIONAL_SECONDS)
 
     @classmethod
     def _request_with_retries(cls, repository_id: str, revision: str) -> Self:

@@ -59,8 +59,8 @@ class HubFile:
         """Whether its first bytes are cached."""
         return self._beginning.is_file()
 
-    def require_hub(self) -> None:
-        self._files.require_hub()
+    def require_hub(self, *, is_patient: bool = False) -> None:
+        self._files.require_hub(is_patient=is_patient)
 
     def forget_beginning(self) -> None:
         """Drop the cached first bytes, so that they are downloaded again."""

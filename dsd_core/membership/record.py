@@ -137,7 +137,7 @@ class MachineInfo:
     voucher: bytes = field(default=b"", repr=False)
     """Set on such a second node. `network.access.voucher.first_node_of` verifies it."""
     resources: Resources | None = None
-    """What the peer would give to another model; None in a public swarm, on PyTorch, and up to 0.9.0."""
+    """The memory and speeds that the peer has for another model; None in a public swarm, on PyTorch, and up to 0.9.0."""
 
     @property
     def loaded_share(self) -> float:

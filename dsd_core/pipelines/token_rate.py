@@ -12,12 +12,12 @@ from dataclasses import dataclass
 CLIENT_SECONDS, NODE_SECONDS, DRAFT_SECONDS = 0.0026, 0.0047, 0.0028
 """The hosts' time per round, in which no device computes: that of the client, of each stage, and of each draft."""
 ROUTING_SECONDS = 0.00008
-"""What a layer of a mixture of experts takes beyond reading its weights. It runs many small kernels."""
+"""The time that a layer of a mixture of experts takes beyond reading its weights. It runs many small kernels."""
 DENSE_ROW_SHARE, COSTLY_ROW_SHARE = 0.05, 0.4
-"""What each further row adds to a pass of one row. A GPU reads a dense layer's weights once for all rows, whereas further
-rows read other experts, and a CPU is limited by its arithmetic."""
+"""The share of a one-row pass that each further row adds. A GPU reads a dense layer's weights once for all rows, whereas
+further rows read other experts, and a CPU is limited by its arithmetic."""
 HEAD_STEP_SECONDS, DRAFTER_STEP_SECONDS = 0.0004, 0.002
-"""What a step of a draft head, and of a draft model with its many layers, takes beyond reading its weights."""
+"""The time that a step of a draft head, and of a draft model with its many layers, takes beyond reading its weights."""
 ACCEPTANCE = 0.75
 """The share of drafts that are accepted. Code has more, and chat fewer."""
 MAX_DRAFTS = 6

@@ -25,7 +25,7 @@ _SPAN_FILE = r"\d+-\d+(-[0-9a-f]{12})?\.(gguf|gguf\.incomplete|sums|link|lock|se
 class Kind(Enum):
     """A kind of stored file or folder. Its value matches the end of the paths that DSD gives to them."""
 
-    SPAN = rf"({_SPAN_FOLDER})/({_SPAN_FILE}|name|base|{_DRAFT})"
+    SPAN = rf"({_SPAN_FOLDER})/({_SPAN_FILE}|name|base|origin|{_DRAFT})"
     SPAN_FOLDER = _SPAN_FOLDER
     LAST_SERVED = r"last-served/[0-9a-f]{32}\.json"
     SMALL_CACHE = (

@@ -20,7 +20,7 @@ from dsd_node.draft_head import AUTO, OFF
 from dsd_node.forecast.machines import SwarmMachine, parse_machines, this_machine
 from dsd_node.forecast.outline import Outline
 from dsd_node.forecast.swarm_plan import SwarmPlan, plan_swarm
-from dsd_node.forecast.wording import plan_lines
+from dsd_node.forecast.wording import LABEL_WIDTH, plan_lines, projector_place
 from dsd_node.placement.serving_plan import ServingPlan, plan_serving
 from dsd_node.sizing import Sizing
 
@@ -97,7 +97,7 @@ def print_plan(
     home = home or PlanningHome()
     under_dsd_up = replace(sizing, drafter=AUTO if home.wants_drafter else None)
     imagined = [] if machines is None else parse_machines(machines, under_dsd_up)
-    running = [] if home.typed_flags & DEVICE_FLAGS else home.running_machines()
+    running = [] if imagined or home.typed_flags & DEVICE_FLAGS else home.running_machines()
     plan = _plan_beside_own_node(model, running, sizing) or plan_serving(model, device, dtype, memory, [], sizing=sizing)
     require_loadable(plan.source, even_if_small=True)
     running = [_with_flags(machine, sizing, home.typed_flags) for machine in running]
@@ -227,12 +227,19 @@ def _format(report: Report, *, is_imagined: bool, is_running: bool) -> str:
     """Return the report as text. For imagined machines, it leaves out what concerns only this one."""
     lines = _model_lines(report)
     if is_imagined:
-        return "\n".join([*lines, "", f"With `dsd up` on {' and '.join(report.swarm.machines)}:", *plan_lines(report.swarm)])
+        return "\n".join([*lines, "", f"With `dsd up` on {' and '.join(report.swarm.machines)}:", *_swarm_lines(report)])
     lines += [*_memory_lines(report), "", *_table(report), ""]
     if is_running:
-        return "\n".join([*lines, "On the running swarm:", *plan_lines(report.swarm)])
+        return "\n".join([*lines, "On the running swarm:", *_swarm_lines(report)])
     alone = "With `dsd up` on this machine alone (--machines 16+12 plans for two PCs):"
-    return "\n".join([*lines, alone, *plan_lines(report.swarm), "", _layers_advice(report)])
+    return "\n".join([*lines, alone, *_swarm_lines(report), "", _layers_advice(report)])
+
+
+def _swarm_lines(report: Report) -> list[str]:
+    lines = plan_lines(report.swarm)
+    if report.images.understood and report.swarm.stages:
+        lines.append(f"{'projector':{LABEL_WIDTH}}{projector_place(report.swarm)}")
+    return lines
 
 
 def _model_lines(report: Report) -> list[str]:

@@ -1,1 +1,1 @@
-"""What some machines would make of a model, for `dsd plan`, `dsd models`, `dsd use` and the page. Start at `swarm_plan.py`."""
+"""The plan of a model for some machines, for `dsd plan`, `dsd models`, `dsd use` and the page. Start at `swarm_plan.py`."""

@@ -32,7 +32,7 @@ class SwarmMachine:
     gpu: str = ""
     """The name of its GPUs. Machines of one name count as equal."""
     assumed_memory: str = ""
-    """What is assumed of its memory, for display; "" if all of it is known."""
+    """The assumptions about its memory, for display; "" if all of it is known."""
     states_ram: bool = True
     """False for a node with a GPU that says nothing of its RAM, as up to 0.9.0."""
     holding: Holding | None = None

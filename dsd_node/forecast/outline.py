@@ -1,6 +1,5 @@
-"""What planning needs of a model's header, and the plan that a node on a stated machine would make of it."""
+"""The parts of a model's header that planning needs, and the plan that a node on a stated machine would make of it."""
 
-from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
 from dsd_core.backends.capabilities import gguf_architecture
@@ -24,18 +23,26 @@ class Outline:
     with_head: Runtime | None = field(repr=False)
     drafts: DrafterSize
     """The size of its automatic draft model."""
+    head_problem: str = ""
+    """The reason why its automatic head could not be read, or ""."""
 
     @classmethod
-    def of(cls, source: Model, draft_head: str = AUTO, *, on_gpus: bool = True) -> "Outline":
-        """Read the headers of a model and of the head that `--draft-head` selects. Raises DsdError."""
+    def of(cls, source: Model, draft_head: str = AUTO, *, on_gpus: bool = True, is_patient: bool = True) -> "Outline":
+        """Read the headers of a model and of the head that `--draft-head` selects. Raises DsdError.
+
+        Unless `is_patient`, the hub gets one short attempt for the head.
+        """
         is_gguf = gguf_architecture(source) is not None
         runtime, with_head = source.runtime("cpu", "bf16" if on_gpus and not is_gguf else "auto"), None
+        head_problem = ""
         if draft_head == AUTO:
-            with suppress(DsdError):  # A node then serves without one.
-                with_head = with_expected_head(source, runtime, None)
+            try:
+                with_head = with_expected_head(source, runtime, None, is_patient=is_patient)
+            except DsdError as error:  # A node then serves without one.
+                head_problem = error.cause
         elif draft_head != OFF:
             with_head = with_expected_head(source, runtime, draft_head)
-        return cls(source, runtime, with_head, drafter_size(source, AUTO))
+        return cls(source, runtime, with_head, drafter_size(source, AUTO), head_problem)
 
     def drafts_for(self, resources: Resources) -> DrafterSize:
         if named := resources.named_drafter_bytes:

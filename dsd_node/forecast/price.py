@@ -1,4 +1,4 @@
-"""What the second model of `dsd up --also` costs the first on its machine."""
+"""The price that the first model pays on its machine for the second model of `dsd up --also`."""
 
 from dataclasses import replace
 
@@ -43,8 +43,8 @@ def _spilled_layers(before: StagePlan, after: StagePlan) -> str:
 
 
 def _context(before: StagePlan, after: StagePlan) -> str:
-    if after.context == before.context:
-        return f"this machine's context stays at {after.context:,} tokens"
+    if after.context >= before.context:  # Further spilling frees whole layers, which can leave more to the KV cache.
+        return f"this machine keeps its context of {before.context:,} tokens"
     return f"this machine's context goes from {before.context:,} to {after.context:,} tokens"
 
 

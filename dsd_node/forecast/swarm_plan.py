@@ -51,14 +51,16 @@ class SwarmPlan:
     fits: bool
     machines: list[str]
     assumptions: list[str]
-    """What is assumed of each machine, as far as it was not measured."""
+    """The assumed figures of each machine, as far as it was not measured."""
     problem: str = ""
     """Why there are no `stages`: what the machines lack, or that their split cannot be foreseen."""
     stages: tuple[StageReport, ...] = ()
     context_length: int = 0
     draft_head: str = ""
     """The kind of the head that the last stage loads, or ""."""
-    lacks_room_for_head: bool = False
+    lacks_memory_for_head: bool = False
+    head_problem: str = ""
+    """The reason why the model's head could not be read, so that the plan is without it; or ""."""
     has_drafter: bool = False
     spilled_bytes: int = 0
     """The weights in host memory for lack of GPU memory."""
@@ -71,12 +73,16 @@ class SwarmPlan:
     alone_spilled_bytes: int = 0
 
 
-def plan_swarm(source: Model, machines: Sequence[SwarmMachine], draft_head: str = AUTO) -> SwarmPlan:
+def plan_swarm(
+    source: Model, machines: Sequence[SwarmMachine], draft_head: str = AUTO, *, is_patient: bool = True
+) -> SwarmPlan:
     """Plan a model for the machines that hold it or would switch to it. Raises DsdError.
 
-    It reads the headers of the model and its draft head, and computes for up to a few seconds.
+    It reads the headers of the model and its draft head, and computes for up to a few seconds. Unless `is_patient`, the hub
+    gets one short attempt for the head.
     """
-    outline = Outline.of(source, draft_head, on_gpus=any(machine.resources.gpus for machine in machines))
+    on_gpus = any(machine.resources.gpus for machine in machines)
+    outline = Outline.of(source, draft_head, on_gpus=on_gpus, is_patient=is_patient)
     machines = _taking_part(outline, machines)
     plans = _plans_of(outline, machines)
     unplanned = SwarmPlan(True, [each.name for each in machines], list(filter(None, map(_assumptions, machines))))
@@ -90,13 +96,17 @@ def plan_swarm(source: Model, machines: Sequence[SwarmMachine], draft_head: str 
     if not (pipeline := pipeline or _new_pipeline(outline, plans)):
         return replace(unplanned, problem=f"it needs more than {MAX_SEARCHED} machines, whose split cannot be foreseen")
 
-    stages, has_head = tuple(_report(outline, stage) for stage in pipeline), pipeline[-1].plan.has_head
+    has_head = pipeline[-1].plan.has_head
+    if not has_head:
+        pipeline = [*(_without_head(outline, stage) for stage in pipeline[:-1]), pipeline[-1]]
+    stages = tuple(_report(outline, stage) for stage in pipeline)
     planned = replace(
         unplanned,
         stages=stages,
         context_length=min(stage.plan.context for stage in pipeline),
         draft_head=head_kind_of(outline.with_head) if outline.with_head and has_head else "",
-        lacks_room_for_head=pipeline[-1].serving.with_head is not None and not has_head,
+        lacks_memory_for_head=pipeline[-1].serving.with_head is not None and not has_head,
+        head_problem=outline.head_problem,
         has_drafter=any(stage.has_drafter for stage in stages),
         spilled_bytes=sum(stage.spilled_bytes for stage in stages),
         download_bytes=sum(stage.download_bytes for stage in stages),
@@ -169,6 +179,14 @@ def _held_span(outline: Outline, machine: SwarmMachine) -> range | None:
 
 def _stage(outline: Outline, machine: SwarmMachine, serving: ServingPlan, plan: StagePlan) -> PlannedStage:
     return PlannedStage(machine, serving, plan, outline.drafts_for(machine.resources).weights * has_drafter(serving, plan))
+
+
+def _without_head(outline: Outline, stage: PlannedStage) -> PlannedStage:
+    """Plan an earlier stage as a node does once it knows that the last one loads no head."""
+    if stage.serving.with_head is None:
+        return stage
+    serving = stage.serving.expecting_head(None)
+    return _stage(outline, stage.machine, serving, serving.stage_planner.plan(stage.layout.span) or stage.plan)
 
 
 def _report(outline: Outline, stage: PlannedStage) -> StageReport:

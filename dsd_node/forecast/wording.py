@@ -37,9 +37,16 @@ def plan_summary(plan: SwarmPlan) -> str:
         return plan.problem
     split = " and ".join(f"{stage.layers[0]}:{stage.layers[1]} on {stage.machine}" for stage in plan.stages)
     spills = f"{format_bytes(plan.spilled_bytes)} spill into RAM" if plan.spilled_bytes else "nothing spills"
-    head = f"{plan.draft_head} head" if plan.draft_head else "no head"
+    head = f"{plan.draft_head} head" if plan.draft_head else "its head is unknown" if plan.head_problem else "no head"
     download = f"{format_bytes(plan.download_bytes)} to download" if plan.download_bytes else "no download"
     return f"{split}; {spills}; {head}; context {plan.context_length:,}; {download}; estimate: {_speed(plan)}"
+
+
+def projector_place(plan: SwarmPlan) -> str:
+    """Say where a gateway encodes images once the KV caches have taken their memory."""
+    lenders = " and ".join(stage.machine for stage in plan.stages if stage.has_drafter)
+    on_cpu = "on the CPU if the KV cache has filled the GPU; a lower --memory leaves it a place"
+    return f"in the draft model's memory on {lenders}, or else {on_cpu}" if lenders else on_cpu
 
 
 def count_of(number: int, noun: str) -> str:
@@ -58,13 +65,17 @@ def _spills(plan: SwarmPlan) -> str:
     on_cpu, experts = sum(each.cpu_layers for each in plan.stages), sum(each.expert_layers for each in plan.stages)
     parts = [f"{count_of(on_cpu, 'layer')} that a CPU computes"] * (on_cpu > 0)
     parts += [f"the experts of {count_of(experts, 'layer')}"] * (experts > 0)
-    return f"{format_bytes(plan.spilled_bytes)} into RAM: {' and '.join(parts)}"
+    weights = f"{format_bytes(plan.spilled_bytes)} of weights into RAM: {' and '.join(parts)}"
+    return f"{weights}; the split's host memory also counts buffers"
 
 
 def _drafts(plan: SwarmPlan) -> str:
     drafting = " and ".join(stage.machine for stage in plan.stages if stage.has_drafter)
     sources = [f"the {plan.draft_head} head"] * bool(plan.draft_head) + [f"a draft model on {drafting}"] * bool(drafting)
-    return (", and ".join(sources) or "only recall") + "; the model's head does not fit" * plan.lacks_room_for_head
+    drafts = ", and ".join(sources) or "only recall"
+    if plan.head_problem:
+        return f"{drafts}; the model's head is left out of this plan, because {plan.head_problem}"
+    return f"{drafts}; the model's head does not fit" if plan.lacks_memory_for_head else drafts
 
 
 def _download(plan: SwarmPlan) -> str:

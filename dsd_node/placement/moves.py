@@ -20,6 +20,7 @@ from dsd_core.tasks import first_of
 from dsd_node.membership.own_record import OwnRecord
 from dsd_node.placement.current_model import Cause, CurrentModel, Move
 from dsd_node.placement.downloads import Downloader, Fetch
+from dsd_node.placement.last_stage import expects_head
 from dsd_node.placement.layer_choice import LayerChoice
 from dsd_node.placement.serving_plan import ServingPlan
 from dsd_node.placement.speed_watch import SpeedWatch
@@ -81,8 +82,13 @@ class Mover:
 
     @property
     def plan_to_load(self) -> ServingPlan:
-        """The plan for the links that the node has now."""
-        return self.plan.across_homes() if self.plan.with_head and self._choice.has_distant_peers else self.plan
+        """The plan for the last stage and the links that the swarm has now. Only the draft model's memory differs."""
+        if self.plan.with_head is None:
+            return self.plan
+        is_last = self._current.layers.stop == len(self.plan.all_layers)
+        if not is_last and not expects_head(self.plan, self._choice.known_records):
+            return self.plan.expecting_head(None)
+        return self.plan.across_homes() if self._choice.has_distant_peers else self.plan
 
     def _forget_plan(self) -> None:
         """Forget all that was learnt about placing an earlier plan."""

@@ -25,6 +25,7 @@ from dsd_core.sharing.peer_weights import PeerWeights
 from dsd_core.tasks import in_background
 from dsd_core.wire.v1 import weights_pb2_grpc
 from dsd_node.node_config import NodeConfig
+from dsd_node.placement.last_stage import expects_head
 from dsd_node.placement.serving_plan import ServingPlan
 from dsd_node.rpc.late_services import LateServices
 from dsd_node.serving_history import read_root, served_before, write_root
@@ -56,7 +57,7 @@ class WeightSharing:
         is_wanted = seeds.secret is not None if config.share_weights is None else config.share_weights
         self._is_on = is_wanted and config.role is Role.TARGET
         self._data_dir, self._seeds, self._joins = config.data_dir, seeds, bool(config.join)
-        self._is_busy = is_busy
+        self._records, self._is_busy = records, is_busy
         self.is_outdated: Callable[[], bool] = lambda: False
         """Whether the founder may have replaced the weights that this node has from it. Set if the node then renews them."""
         self._was_busy, self._checked_at = False, -math.inf
@@ -145,7 +146,7 @@ class WeightSharing:
         left = plan.summary(span)["drafter_bytes"]
         lacking, layout = 0 if left else plan.drafter_bytes, plan.layout_of(span)
         loan = str(plan.sizing.options.drafter_loan) if layout and layout.cache_beside_drafter else ""
-        is_left_to_head = lacking > 0 and choice == AUTO and plan.with_head is not None  # That is worth no warning.
+        is_left_to_head = lacking > 0 and choice == AUTO and expects_head(plan, self._records())  # That is worth no warning.
         if not choice or is_left_to_head:
             self.drafter.follow(None)
         else:

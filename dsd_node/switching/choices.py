@@ -50,7 +50,7 @@ class ModelChoice:
     draft_head: str = ""
     """The kind of its automatic draft head, or "" if none is known."""
     swarm: SwarmPlan | None = None
-    """What `dsd plan` says of it; None if its header is not stored, so that `fits` is rough."""
+    """Its plan, as in `dsd plan`; None if its header is not stored, so that `fits` is rough."""
     spills: bool = False
     """Whether some of its weights are known to lie in RAM for lack of GPU memory."""
 
@@ -63,9 +63,10 @@ class ModelChoice:
 def list_choices(
     records: Sequence[PeerRecord], anchor: Anchor | None, machines: Sequence[SwarmMachine], seconds: float = math.inf
 ) -> list[ModelChoice]:
-    """List each model once, for a swarm with these records and these machines. It reads the disk, not the network.
+    """List each model once, for a swarm with these records and these machines. It fetches no model's header.
 
-    A plan takes about a second. After `seconds`, the fit of the remaining models stays rough.
+    A plan takes about a second, and may ask the hub briefly for a draft head that is not stored.
+    After `seconds`, the fit of the remaining models stays rough.
     """
     deadline = time.monotonic() + seconds
     local, switching = local_models(), [machine for machine in machines if machine.follows_switches]
@@ -142,7 +143,7 @@ def _open_served(model: SwarmModel, local: Sequence[LocalModel]) -> Model | None
 
 def _plan(source: Model | None, machines: Sequence[SwarmMachine]) -> SwarmPlan | None:
     with suppress(DsdError, OSError):  # `dsd plan` says what is wrong.
-        return plan_swarm(source, machines) if source and machines else None
+        return plan_swarm(source, machines, is_patient=False) if source and machines else None
     return None
 
 

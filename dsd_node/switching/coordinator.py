@@ -289,11 +289,11 @@ class Coordinator:
                     return
                 case TooLarge(members):
                     shortfall = describe_shortfall(members, plan.size)
-                    raise OutOfCapacity(f"{name} does not fit the swarm: {shortfall}", self._advice_for_more_room())
+                    raise OutOfCapacity(f"{name} does not fit the swarm: {shortfall}", self._advice_for_more_memory())
                 case DsdError() as error:
                     raise error
 
-    def _advice_for_more_room(self) -> str:
+    def _advice_for_more_memory(self) -> str:
         """Name a flag only if some machine has set it."""
         resources = [machine.resources for machine in machines_in(self._choice.known_records)]
         flags = ["more --memory"] * any(each.unbudgeted_bytes for each in resources)

@@ -111,6 +111,28 @@ def test_without_the_hub_a_stored_span_serves_after_one_attempt(hub, fetched, ou
     assert line.startswith("serving without the draft head: ")
 
 
+@pytest.mark.parametrize("trouble", ["slow", "busy"])
+def test_a_node_waits_for_the_head_as_for_any_file(hub, kind, trouble, monkeypatch, caplog):
+    plan = plan_of(REPOSITORY)
+    monkeypatch.setattr("dsd_core.hub.errors.PAUSES", (0.0, 0.0))
+    if trouble == "slow":
+        monkeypatch.setattr(listing, "OPTIONAL_SECONDS", 1e-9)
+    hub.refusals = [(503, {})] * 2 * (trouble == "busy")
+    plan = planned_for_head(plan, "auto")
+    hub.refusals = [(503, {})] * 2 * (trouble == "busy")
+    assert head_stored(plan) == plan.with_head.head.file.kind == kind.split()[0]
+    assert not caplog.messages
+
+
+def test_a_head_that_cannot_be_planned_is_reported(hub, monkeypatch, caplog):
+    plan = plan_of(REPOSITORY)
+    monkeypatch.setattr("dsd_core.hub.errors.PAUSES", (0.0, 0.0))
+    hub.status, hub.lookups = 503, []
+    assert (planned_for_head(plan, "auto").with_head, len(hub.lookups)) == (None, 3)
+    [line] = caplog.messages
+    assert line.startswith("the layers are split without the draft head until this node restarts: the hub did not answer")
+
+
 def test_a_head_whose_download_breaks_is_left_out(hub, fetched, monkeypatch, caplog):
     plan = planned_for_head(plan_of(REPOSITORY), "auto")
     monkeypatch.setattr("dsd_core.hub.errors.PAUSES", ())

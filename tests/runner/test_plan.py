@@ -106,9 +106,8 @@ def test_the_release_list_fits_its_budget_by_the_committed_times():
     times = durations.read(TESTS.parent)[Kind.RELEASE]
     measured = {job: durations.seconds_of(times, job) for job in release.JOBS if job.name in times}
     assert durations.longest_run_seconds(measured) <= release.BUDGET_SECONDS
-    if unmeasured := [job.file for job in release.JOBS if job not in measured]:
-        # A failure would stop `make release` before it could measure them.
-        pytest.skip(f"no time is committed for {', '.join(unmeasured)}; run make durations after make release")
+    unmeasured = [job.file for job in release.JOBS if job not in measured]
+    assert not unmeasured, "run python -m tests.runner --release, and then make durations"
 
 
 def test_a_runs_bound_shares_jobs_between_two_cores_except_the_longest_and_those_that_run_alone():

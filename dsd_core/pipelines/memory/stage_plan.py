@@ -1,4 +1,4 @@
-"""What a machine loads for a span, with or without the model's draft head, and how it describes all its spans to placement."""
+"""A machine's plan for a span, with or without the model's draft head, and the profile of all its spans for placement."""
 
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -29,7 +29,7 @@ class StagePlanner:
         self._plain = MemoryPlanner(parts, hardware, self.workload)
         self._with_head = MemoryPlanner(head_parts, hardware, self.workload) if head_parts else None
         self._headless = MemoryPlanner(parts, hardware, replace(workload, has_head=False))
-        """For a last span without the head. Earlier stages cannot know of that, and always expect the head."""
+        """For a last span without the head. Earlier stages expect the head until they see the last one's claim."""
         self._num_layers = len(parts.layers)
         self._plans: dict[range, StagePlan | None] = {}
 

@@ -34,7 +34,7 @@ CONTEXT_SLACK = 1.1
 """Contexts within this factor count as equal."""
 
 RELEASED_SURPLUS_SLOWDOWN, RELEASED_EVEN_SLOWDOWN = 1.05, 1.15
-"""What 0.9.0 and earlier give up for any longer context, and for the even split of equal machines."""
+"""The slowdowns that 0.9.0 and earlier accept for any longer context, and for the even split of equal machines."""
 
 
 def follows_objective(members: Sequence[SpanHolder]) -> bool:

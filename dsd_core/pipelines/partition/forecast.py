@@ -1,4 +1,4 @@
-"""What some machines would agree on for a model, before any of them has loaded it: the split, and each stage's plan."""
+"""The split and the stages' plans that some machines would agree on for a model, before any of them has loaded it."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

@@ -150,7 +150,7 @@ def test_layers_that_an_earlier_release_stored_with_the_head_are_found_once_it_i
     disk.serve(with_head)
     [note] = span_files.root().glob(f"*/{BASE_FILE}")
     note.unlink()
-    monkeypatch.setattr("dsd_core.backends.shared_models.find_head", lambda *_: with_head.head)
+    monkeypatch.setattr("dsd_core.backends.shared_models.find_head", lambda *_, **__: with_head.head)
     with_expected_head(find(f"{REPOSITORY}:Q4_0"), disk.runtime(), None)
     assert disk.serve(disk.runtime()) == 0
 
@@ -162,6 +162,23 @@ def test_peers_are_offered_the_layers_that_were_stored_with_a_head_but_not_the_h
     offered = {start for (_, start), _ in copies_in_spans(own.weights, own.cutter.cut)}
     layers = {name.split(".")[1] for name, place in own.weights.places.items() if place.tensor.start in offered}
     assert layers == {*map(str, LAST), "weight"}
+
+
+@pytest.mark.faults("weights")
+@pytest.mark.parametrize("head", [None, "tiny-F16"])
+def test_layers_from_a_peer_serve_the_same_model_from_the_hub(disk, head, monkeypatch):
+    origin = disk.runtime().weights.source_hash
+    with monkeypatch.context() as from_peers:
+        identity = HubFile.identity.fget
+        from_peers.setattr(HubFile, "identity", property(lambda file: f"peers {identity(file)}"))
+        from_peers.setattr(HubFile, "origin", origin, raising=False)
+        disk.serve(disk.runtime(head))
+    assert disk.serve(disk.runtime()) == 0
+    embedding = TABLE_BYTES * (head is None)
+    assert disk.serve(disk.runtime("other-F16")) == MTP_BYTES + embedding
+    assert disk.serve(disk.runtime(model="Q8_0")) > len(LAST) * LAYER_BYTES
+    span_files.remove_stale(-1)
+    assert not list(span_files.root().iterdir())
 
 
 @pytest.mark.faults("weights")

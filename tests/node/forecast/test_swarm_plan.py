@@ -3,18 +3,22 @@
 import json
 from dataclasses import asdict, replace
 from functools import cache
+from unittest.mock import Mock
 
 import pytest
 from click.testing import CliRunner
 
 from dsd_core.backends.find import find_model
-from dsd_core.errors import UsageError
+from dsd_core.errors import ModelUnavailable, UsageError
 from dsd_core.hub.catalogue import CATALOGUE
 from dsd_core.membership.record import NO_HOLDING
+from dsd_core.pipelines.memory.objective import AGENT_SLOWDOWN, TARGET_CONTEXT
 from dsd_launcher.__main__ import cli
+from dsd_node.commands.plan import print_plan
+from dsd_node.commands.plan_options import PlanningHome
 from dsd_node.forecast.machines import parse_machines
 from dsd_node.forecast.swarm_plan import plan_swarm
-from dsd_node.forecast.wording import plan_rows
+from dsd_node.forecast.wording import plan_rows, plan_summary
 from dsd_node.sizing import Sizing
 from dsd_node.switching.choices import list_choices, plan_named
 from testbed.emulation.virtual_gpu.hollow_hub import hub_of_this_process
@@ -109,6 +113,35 @@ def test_a_machine_that_adds_nothing_is_left_out_and_a_tie_is_called_one():
     source = model_named("qwen3.6-35b")
     tie = plan_rows(plan_swarm(source, holding(source, pcs("12+8"), 28)))
     assert tie["estimate"][1].startswith("so that machine alone may be as fast")
+
+
+@pytest.mark.parametrize("model", ["qwen3-8b", "qwen3-coder-30b"])
+def test_a_split_is_slower_than_one_machine_only_for_a_context_that_is_due_at_that_price(model):
+    """Qwen3 8B misses 32,768 tokens on one card. The estimate counts the hosts' time, which the objective leaves out."""
+    plan = plan_swarm(model_named(model), pcs("12+12"))
+    allowed = AGENT_SLOWDOWN if plan.alone_context_length < TARGET_CONTEXT <= plan.context_length else 1.0
+    assert (len(plan.stages), plan.alone_tokens_per_second <= allowed * plan.tokens_per_second) == (2, True)
+
+
+def test_a_head_that_cannot_be_read_is_reported(monkeypatch):
+    error = ModelUnavailable("the hub did not answer", "try again")
+    monkeypatch.setattr("dsd_node.forecast.outline.with_expected_head", Mock(side_effect=error))
+    plan = plan_swarm(model_named("qwen3.6-35b"), pcs("24"))
+    assert plan_rows(plan)["drafts"][0].endswith("head is left out of this plan, because the hub did not answer")
+    assert "its head is unknown" in plan_summary(plan)
+
+
+def test_an_earlier_stage_gets_its_draft_model_if_the_last_one_loads_no_head():
+    source, (first, last) = model_named("qwen3.6-35b"), pcs("12+12")
+    headless = replace(last, resources=replace(last.resources, wants_head=False))
+    plans = (plan_swarm(source, holding(source, [first, each], 20)) for each in (last, headless))
+    assert [(plan.draft_head, plan.stages[0].has_drafter) for plan in plans] == [("mtp", False), ("", True)]
+
+
+def test_imagined_machines_ask_no_swarm_and_the_projector_has_a_stated_place(capsys):
+    home = PlanningHome(running_machines=Mock(side_effect=AssertionError("the swarm is asked")))
+    print_plan("qwen3.6-35b", "auto", "auto", None, Sizing(), "auto", as_json=False, machines="16+12", home=home)
+    assert "\nprojector   on the CPU if the KV cache has filled the GPU" in capsys.readouterr().out
 
 
 def test_the_served_model_keeps_its_split_and_needs_no_download():

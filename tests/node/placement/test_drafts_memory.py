@@ -109,7 +109,7 @@ def test_placement_leaves_memory_for_a_head_where_model_and_context_fit(gpt_oss,
 def test_a_node_loads_the_layout_that_it_has_planned_for_a_head(gpt_oss, tmp_path, monkeypatch, is_in_hash_list):
     plan, span = plan_of(gpt_oss, pc(28, ("cuda", 23.2, 400))), range(24, LAYERS)
     head = replace(head_of(plan, tmp_path), is_in_hash_list=is_in_hash_list)
-    monkeypatch.setattr(draft_head, "with_any_head", lambda model, runtime, _: runtime.with_head(head))
+    monkeypatch.setattr(draft_head, "with_any_head", lambda model, runtime, name, **_: runtime.with_head(head))
     plan = plan.expecting_head(plan.runtime.with_head(head))
     stage = plan.stage_planner.plan(span)
     assert (stage.has_head, stage.context >= TARGET_CONTEXT) == (True, True)
@@ -121,5 +121,6 @@ def test_only_a_named_head_may_take_most_of_the_context(gpt_oss, tmp_path, monke
     span, ample = range(24, LAYERS), plan_of(gpt_oss, pc(60))
     budget = ample.size.span_bytes(span) + int(spare_gib * GIB)
     plan = plan_of(gpt_oss, pc(60), Sizing(options=MemoryOptions(budget=budget)))
-    monkeypatch.setattr(draft_head, "with_any_head", lambda model, runtime, _: runtime.with_head(head_of(plan, tmp_path)))
+    head = head_of(plan, tmp_path)
+    monkeypatch.setattr(draft_head, "with_any_head", lambda model, runtime, name, **_: runtime.with_head(head))
     assert load_with_head(lambda chosen, _: chosen.runtime.head is not None, plan, span, name) == is_loaded

@@ -1,4 +1,4 @@
-"""What the objective plans for gaming PCs and the catalogue's models. Only the headers of the models exist."""
+"""The objective's plans for gaming PCs and the catalogue's models. Only the headers of the models exist."""
 
 import math
 from dataclasses import replace
@@ -59,6 +59,37 @@ def test_machines_that_serve_their_plan_keep_it_although_their_speeds_waver(targ
     for factor in (0.9, 1.0, 1.1):
         first, second = (replace(each, span=spans.get(each.name, range(0))) for each in machines)
         assert spans_of(forecast([replace(first, speed=first.speed.scaled(factor)), second])) == spans, factor
+
+
+@pytest.mark.faults("core")
+def test_large_passes_are_not_charged_to_the_context(target):
+    """With passes of 512 rows, 65,536 tokens cost Gemma less than a fifth; with passes of 2,048 rows they cost more."""
+    found = target("gemma4-26b").forecast("12+12")
+    assert target("gemma4-26b").by_hand("12+12").context == AGENT_CONTEXT <= found.context
+    assert {stage.plan.layout.pass_rows for stage in found.stages if stage.plan.layout.uploads} == {UPLOAD_PASS_ROWS}
+
+
+def test_a_span_that_just_fits_a_card_without_a_desktop_spills_for_an_agents_context(target):
+    planner = target(HEADLINE).machine("12").planner
+    hardware = planner.hardware.with_budgets([planner.hardware.gpus[0].budget + GIB])
+    assert StagePlanner(planner.parts, hardware, planner.workload, planner.head_parts).plan(range(20)).context >= AGENT_CONTEXT
+
+
+@pytest.mark.faults("core")
+@pytest.mark.parametrize("round_trip", [0.0002, 0.003, 0.012, 0.06])
+def test_no_round_trip_costs_the_headline_model_its_head_or_an_agents_context(target, round_trip):
+    found = forecast(target(HEADLINE).machines("16+12"), round_trip)
+    assert (found.has_head, found.context >= AGENT_CONTEXT) == (True, True)
+
+
+@pytest.mark.faults("core")
+def test_a_split_that_was_planned_without_the_head_keeps_an_agents_context_with_it(target):
+    """A node finds the head only when it loads, if the hub was away while it planned."""
+    large, small = target(HEADLINE).machines("16+12")
+    unaware = replace(large, planner=StagePlanner(large.planner.parts, large.planner.hardware, large.planner.workload))
+    span = spans_of(forecast([unaware, small]))[large.name]
+    assert span == range(17, 40)
+    assert (large.planner.plan(span).has_head, large.planner.plan(span).context >= AGENT_CONTEXT) == (True, True)
 
 
 def test_a_serving_split_without_the_head_moves_to_one_with_it(target):

@@ -33,9 +33,10 @@ HEAD_QUANTISATION = "Q8_0"
 UNQUANTISED = ("BF16", "F16", "FP16", "F32")
 
 
-def find_head(name: str | None, model: GgufModel, cutter: Cutter) -> HeadPlan | None:
+def find_head(name: str | None, model: GgufModel, cutter: Cutter, *, is_patient: bool = False) -> HeadPlan | None:
     """Return the head `name` or, without a name, the model's own if it has one.
 
+    The hub gets the usual retries for an automatic head only if `is_patient`.
     Raises ModelNotFound, InvalidWeights or UnsupportedModel.
     """
     is_in_hash_list = True
@@ -44,7 +45,7 @@ def find_head(name: str | None, model: GgufModel, cutter: Cutter) -> HeadPlan | 
     elif has_mtp_layer(model.weights, cutter.num_layers):
         head = model.weights
     else:
-        files, is_in_hash_list = _published(model)
+        files, is_in_hash_list = _published(model, is_patient=is_patient)
         if not files:
             return None
         head = Weights.of(files)
@@ -58,16 +59,16 @@ def head_kind(model: GgufModel) -> str:
     """Return the kind of head that a local model has in its file or beside it, or "". The head is not checked."""
     if has_mtp_layer(model.weights, model.shape.num_layers):
         return MTP
-    files, _ = _published(model)
+    files, _ = _published(model, is_patient=False)
     return _kind(files[0].path.name) if files and isinstance(files[0], LocalFile) else ""
 
 
-def require_reachable(plan: HeadPlan) -> None:
-    """Raise ModelNotFound if a head's file is on the hub, and that does not answer at once."""
+def require_reachable(plan: HeadPlan, *, is_patient: bool) -> None:
+    """Raise ModelNotFound if a head's file is on the hub, and that does not answer."""
     from dsd_core.hub.remote_file import HubFile
 
     if isinstance(file := plan.source.file, HubFile):
-        file.require_hub()
+        file.require_hub(is_patient=is_patient)
 
 
 def _named(name: str) -> Sequence[StoredFile]:
@@ -122,32 +123,33 @@ def _title(name: str) -> str:
     return (stem.rpartition(quantisation(name))[0] or stem).rstrip("-._").lower()
 
 
-def _published(model: GgufModel) -> tuple[Sequence[StoredFile], bool]:
+def _published(model: GgufModel, *, is_patient: bool) -> tuple[Sequence[StoredFile], bool]:
     """Open the head that is published for a model, if there is one. Also return `HeadPlan.is_in_hash_list`.
 
     MTP comes first, since it needs no taps. Releases before 0.8.0 found neither EAGLE-3 files nor the catalogue's heads, so
     those come last and stay out of the hash list: a stored model keeps its head and its root.
     """
     kinds = (MTP, DSPARK, DFLASH) if model.architecture in MTP_ARCHITECTURES else (DSPARK, DFLASH)
-    if files := _beside(model, kinds):
+    if files := _beside(model, kinds, is_patient=is_patient):
         return files, True
-    return _beside(model, (EAGLE3,)) or _in_catalogue(model), False
+    return _beside(model, (EAGLE3,), is_patient=is_patient) or _in_catalogue(model, is_patient=is_patient), False
 
 
-def _beside(model: GgufModel, kinds: Sequence[str]) -> Sequence[StoredFile]:
+def _beside(model: GgufModel, kinds: Sequence[str], *, is_patient: bool) -> Sequence[StoredFile]:
     """Open a head in the model's hub repository or its directory, if there is one."""
     if hub := _hub_name(model):
         from dsd_core.gguf.hub import HubFiles
 
         listing = HubFiles.find(hub.repository_id, model.revision)
         own = next(iter(matching(listing.sizes, hub.quantisation)), "")
-        return _open(listing, head_file_for(own, listing.sizes, kinds, partial(_is_stored, listing, model)))
+        chosen = head_file_for(own, listing.sizes, kinds, partial(_is_stored, listing, model))
+        return _open(listing, chosen, is_patient=is_patient)
     file = model.weights.file
     found = (_in_directory(path, kinds) for path in (link_chain(file.path) if isinstance(file, LocalFile) else ()))
     return next(filter(None, found), [])
 
 
-def _in_catalogue(model: GgufModel) -> Sequence[StoredFile]:
+def _in_catalogue(model: GgufModel, *, is_patient: bool) -> Sequence[StoredFile]:
     """Open the head in the repository that the catalogue names for a hub model, if it names one. Raises ModelNotFound."""
     hub = _hub_name(model)
     entry = hub and entry_in(hub.repository_id)
@@ -156,25 +158,25 @@ def _in_catalogue(model: GgufModel) -> Sequence[StoredFile]:
 
     from dsd_core.gguf.hub import HubFiles
 
-    listing = HubFiles.find_optional(entry.head_repository)
+    listing = HubFiles.find_optional(entry.head_repository, is_patient=is_patient)
     copy = next(iter(matching(listing.sizes, hub.quantisation) or matching(listing.sizes, "")), "")
     like_copy = f"{_title(copy)}-{HEAD_QUANTISATION}.gguf"
     chosen = head_file_for(like_copy, listing.sizes, (entry.head,), partial(_is_stored, listing, model))
     # A repository may have an MTP layer only inside its copies of the model, of which no other tensor is downloaded.
-    return _open(listing, chosen or (copy if entry.head == MTP else None))
+    return _open(listing, chosen or (copy if entry.head == MTP else None), is_patient=is_patient)
 
 
 def _hub_name(model: GgufModel) -> HubName | None:
     return HubName.parse(expand_short_name(model.name)) if model.revision else None
 
 
-def _open(listing: "HubFiles", name: str | None) -> Sequence[StoredFile]:
-    """Open the parts of an automatic head. If the hub is needed for its header and is away, fail without retries."""
+def _open(listing: "HubFiles", name: str | None, *, is_patient: bool) -> Sequence[StoredFile]:
+    """Open the parts of an automatic head. If the hub is needed for its header and is away, fail before a download would."""
     from dsd_core.hub.remote_file import HubFile
 
     files = [listing.open(part) for part in part_names_of(name)] if name else []
     if any(isinstance(file, HubFile) and not file.has_beginning for file in files):
-        listing.require_hub()
+        listing.require_hub(is_patient=is_patient)
     return files
 
 

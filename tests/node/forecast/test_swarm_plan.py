@@ -160,5 +160,5 @@ def test_the_list_has_the_plan_of_each_stored_header_and_asks_the_hub_nothing(hu
     planned, sent = plan_named("gemma4-26b", machines), hub.sent.total()
     choices = {choice.name: choice for choice in list_choices([], None, machines)}
     assert (asdict(choices["gemma4-26b"].swarm), planned.draft_head) == (asdict(planned), "dflash")
-    assert (choices["qwen3-8b"].swarm, choices["qwen3-8b"].fits, hub.sent.total()) == (None, True, sent)
+    assert (choices["qwen3.5-4b"].swarm, choices["qwen3.5-4b"].fits, hub.sent.total()) == (None, True, sent)
     assert {choice.swarm for choice in list_choices([], None, machines, seconds=0)} == {None}

@@ -45,6 +45,7 @@ def _adapt_node() -> None:
     from dsd_core.pipelines.partition.own_speed import OwnSpeed
     from dsd_core.pipelines.routes.round_trips import RoundTrips
     from dsd_node.placement import blank_timing
+    from dsd_node.stage import calibration
     from testbed.emulation.virtual_gpu.hollow_downloads import skip_zeros
 
     def stated_seconds(runtime: Runtime, layers: range, rows: int) -> float:
@@ -62,6 +63,7 @@ def _adapt_node() -> None:
         RoundTrips.add, choice.MIN_LAN_BANDWIDTH = add_round_trip, 0  # type: ignore[method-assign, assignment]
         blank_timing._fastest_pass = stated_seconds
         OwnSpeed._fit = lambda self, span, seconds: None  # type: ignore[method-assign]  # Real passes time this host.
+        calibration.IDLE_SECONDS = (86_400.0, 86_400.0)  # A second calibration would add its rows to the counts of a test.
     if DOWNLOADS in os.environ:
         skip_zeros(Path(os.environ[DOWNLOADS]))
 

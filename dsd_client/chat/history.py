@@ -11,7 +11,7 @@ from dsd_client.chat.begun_thought import begun_thought, with_open_reasoning
 from dsd_client.chat.boundaries import find_boundaries
 from dsd_client.chat.control_tokens import ControlTokens
 from dsd_client.chat.image_marks import ImageMarks, encode_marked, images_in
-from dsd_client.chat.output_format import OutputFormat, detect_reasoning_format, tag_ids
+from dsd_client.chat.output_format import OutputFormat, detect_reasoning_format
 from dsd_client.chat.output_parser import OutputParser, OutputPart, reasoning_in, text_in
 from dsd_client.chat.prompt_encoder import PromptEncoder
 from dsd_client.chat.reasoning_effort import EFFORT, SWITCH
@@ -125,7 +125,7 @@ class ChatHistory:
             form = detect_reasoning_format(self.target.tokenizer)
             return replace(form, is_thinking=True, continues_reasoning=bool(thought.strip()))
         if self.ending is Ending.CONTINUED:
-            return OutputFormat(token_ids=tag_ids(self.target.tokenizer))
+            return detect_reasoning_format(self.target.tokenizer).within_content()
         return detect_reasoning_format(self.target.tokenizer).after(self._text[-END:])
 
     def add_completion(self, text: str, token_ids: list[int]) -> None:

@@ -26,13 +26,13 @@ class MessageParser(ABC):
     END: str
     """The tag that ends a message."""
 
-    def __init__(self, tools: Collection[str] | None, *, is_thinking: bool) -> None:
+    def __init__(self, tools: Collection[str] | None, *, is_thinking: bool, in_content: bool = False) -> None:
         self.calls = 0
         self.held = ""
         self._tools = tools
-        self._part = MessagePart.REASONING if is_thinking else MessagePart.HEADER
+        self._part = MessagePart.REASONING if is_thinking else MessagePart.CONTENT if in_content else MessagePart.HEADER
         self._arguments = JsonObject()
-        self._has_content = False
+        self._has_content = in_content
 
     @property
     def is_thinking(self) -> bool:

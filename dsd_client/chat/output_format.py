@@ -7,7 +7,7 @@ from functools import lru_cache
 from typing import Any
 
 from dsd_client.detokenizer import special_ids
-from dsd_core.chat.reasoning_formats import GPT_OSS_REASONING, ReasoningTags, detect_reasoning_tags
+from dsd_core.chat.reasoning_formats import GPT_OSS_REASONING, INKLING_REASONING, ReasoningTags, detect_reasoning_tags
 from dsd_core.chat.tool_formats import NAMESPACE, CallFormat
 
 TAG = re.compile(rf"{re.escape(NAMESPACE)}|｜DSML｜|<(?!/?｜DSML｜)[^<>\s]+>|\[/?[A-Z_]+\]")
@@ -47,6 +47,8 @@ class OutputFormat:
     """The model's `tag_ids`. Where a tag is a token, its spelling in other tokens is only text."""
     continues_reasoning: bool = False
     """Whether the prompt ends within the text of the caller's own reasoning."""
+    continues_content: bool = False
+    """Whether the prompt ends within a message of content, after which further messages may come."""
 
     @property
     def is_harmony(self) -> bool:
@@ -87,10 +89,18 @@ class OutputFormat:
         if self.thoughts is None:
             return self
         if self.text_closes and prompt.endswith(self.text):
-            return replace(self, text="", is_closed=True)
+            return self.within_content()
         if not self.thoughts.starts_message and prompt.rstrip().endswith(self.thoughts.closes):
             return replace(self, is_closed=True)
         return replace(self, is_thinking=prompt.rstrip().endswith(self.thoughts.opens.rstrip()))
+
+    def within_content(self) -> "OutputFormat":
+        """Return the format of a completion whose prompt has opened the content. In most formats, no tag ends that."""
+        if self.text_closes:
+            return replace(self, text="", is_closed=True)
+        if self.thoughts == INKLING_REASONING:
+            return replace(self, continues_content=True)
+        return OutputFormat(token_ids=self.token_ids)
 
     def marks(self, tokenizer: Any) -> frozenset[int]:
         """Return the ids of the special tokens that delimit the parts of a completion, which detokenization must not skip."""

@@ -40,7 +40,8 @@ class OutputParser:
         self.thinking_tokens = 0
         self._parser: MessageParser | _TagParser
         if parser := MESSAGE_PARSERS.get(form.thoughts):
-            self._parser = parser((tools or ()) if form.calls else None, is_thinking=form.is_thinking)
+            names = (tools or ()) if form.calls else None
+            self._parser = parser(names, is_thinking=form.is_thinking, in_content=form.continues_content)
         else:
             self._parser = _TagParser(form, tools)
         # The grammar lets NAMESPACE be spelled out: see `TaggedRules.closing`.

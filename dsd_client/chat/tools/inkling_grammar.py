@@ -40,7 +40,8 @@ def inkling_grammar(
 
     first = reasoning if form.is_thinking else f"({thought})?" if form.budget else ""
     messages = f"({' | '.join(before)})*" if before else ""
-    rules.add("start", f"{first} {messages} ({' | '.join(endings)})")
+    turn = f"{first} {messages} ({' | '.join(endings)})"
+    rules.add("start", f"TEXT? ({end} | {rules.literal(NEXT)} {turn})?" if form.continues_content else turn)
     return rules.joined()
 
 

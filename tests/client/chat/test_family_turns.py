@@ -7,6 +7,7 @@ import pytest
 
 from dsd_client.chat.output_format import OutputFormat, tag_ids
 from dsd_client.chat.reasoning_budget import with_budget
+from dsd_client.chat.rendering import Ending
 from dsd_client.chat.tools.grammar import completion_grammar, no_call_grammar
 from dsd_core.chat import tool_formats as forms
 from dsd_core.chat.support import chat_support
@@ -151,6 +152,24 @@ def test_a_prompt_may_open_the_content_of_cohere():
     model = Model(replace(FAMILIES["Cohere2MoE"], prompt_ends="<|START_TEXT|>").template)
     assert model.admits(tokens := model.tokens("7<|END_TEXT|>"))
     assert model.read(tokens) == ("", "7", [])
+
+
+@pytest.mark.parametrize(
+    ("name", "rest", "calls"),
+    [
+        ("Cohere2MoE", "<|END_TEXT|>", []),
+        ("Inkling 2", "<|end_message|>", []),
+        ("Inkling 2", f"<|end_message|><|message_model|>count_all{forms.INKLING.written('count_all', '{}')}", CALLS[1:]),
+    ],
+)
+def test_a_continued_message_may_end_with_its_tag_while_tools_are_offered(name, rest, calls):
+    model = model_of(name)
+    history, _ = model.history({"role": "assistant", "content": "It"}, ending=Ending.CONTINUED)
+    form, tokens = replace(history.output_format, calls=FAMILIES[name].calls), model.tokens(f" rains.{rest}")
+    assert model.admits(tokens, form=form)
+    assert model.read(tokens, form) == ("", " rains.", calls)
+    without_calls = no_call_grammar(history.output_format, tag_ids(model.tokenizer), form.calls)
+    assert model.admits(tokens, without_calls) == (not calls)
 
 
 def test_apertus_cannot_invent_results_and_may_end_with_its_closing_tag():

@@ -24,6 +24,7 @@ TOUCHED = {
     "dsd_core/backends/llama_cpp/native/": "gguf install windows",
     "dsd_core/backends/llama_cpp/projector/": "images",
     "dsd_core/backends/pytorch/": "core sessions audits",
+    "dsd_core/backends/template_fallback.py": "core agents",
     "dsd_core/chat/": "core sessions agents",
     "dsd_core/chat/sandbox.py": "core sessions agents gguf weights",
     "dsd_core/cli/": "commands home windows",

@@ -56,16 +56,8 @@ def apply_template(
 
 
 def _rendered(tokenizer: Any, messages: Sequence[Mapping[str, Any]], variables: Mapping[str, Any]) -> str:
-    from jinja2.exceptions import SecurityError  # Nodes need no Jinja.
-
-    from dsd_core.chat.sandbox import render
-
     try:
-        try:
-            return str(tokenizer.apply_chat_template(messages, tokenize=False, **variables))
-        except SecurityError:  # Only transformers raises it. Its sandbox lets no template change even its own lists.
-            template = tokenizer.get_chat_template(tools=variables.get("tools"))
-            return render(template, messages, **{**tokenizer.special_tokens_map, **variables})
+        return str(tokenizer.apply_chat_template(messages, tokenize=False, **variables))
     except DsdError:
         raise
     except Exception as error:  # Foreign code may raise anything.

@@ -62,8 +62,9 @@ class ModelSource(StoredModel):
     def tokenizer(self) -> "PreTrainedTokenizerBase":
         """Load the model's tokenizer with transformers. Raises ModelNotFound if it has no usable one."""
         from dsd_core.backends.given_template import use_template  # Nodes need no Jinja.
+        from dsd_core.backends.template_fallback import with_template_fallback
 
-        return use_template(load_tokenizer(self), self.settings.template)
+        return use_template(with_template_fallback(load_tokenizer(self)), self.settings.template)
 
     def generation_settings(self) -> Mapping[str, Any]:
         """Return the settings of generation_config.json, taking `eos_token_id` from the decoder's config if it is absent."""

@@ -12,6 +12,7 @@ from dsd_client.chat.output_format import TAG, tag_ids
 from dsd_client.chat.output_parser import OutputParser
 from dsd_client.chat.tools.grammar import completion_grammar
 from dsd_client.detokenizer import Detokenizer
+from dsd_core.backends.template_fallback import with_template_fallback
 from dsd_core.chat import tool_formats as forms
 from dsd_core.decoding.choice.target import Grammar
 from dsd_core.grammar.matcher import Matcher
@@ -119,7 +120,7 @@ class Model:
 
     def __init__(self, template, tags=None):
         self.target = target_with(template)
-        self.tokenizer = self.target.tokenizer
+        self.tokenizer = with_template_fallback(self.target.tokenizer)
         self.tokenizer.add_tokens(sorted(set(tags or TAG.findall(template))), special_tokens=True)
         self.vocabulary = read_vocabulary(self.tokenizer, len(self.tokenizer))
 

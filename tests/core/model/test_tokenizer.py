@@ -1,5 +1,7 @@
 """The tokenizer comes from where the model comes from, and never with code."""
 
+from contextlib import closing
+from copy import deepcopy
 from pathlib import Path
 
 import pytest
@@ -8,9 +10,12 @@ from transformers import AutoTokenizer, PreTrainedTokenizerFast
 
 from dsd_core.backends.pytorch.model import resolve
 from dsd_core.backends.pytorch.tokenizer import load_tokenizer
-from dsd_core.errors import ModelNotFound
+from dsd_core.chat.template import apply_template
+from dsd_core.errors import ModelNotFound, UnsupportedModel
+from tests.conftest import build_tokenizer
 from tests.core.backends.pytorch.conftest import MakeTiny, Tiny
 from tests.core.backends.pytorch.test_model import change_config
+from tests.core.chat.test_sandbox import APPENDS, LONG_PROMPT, MESSAGES, QUEUE, TOOLS
 
 
 @pytest.fixture
@@ -29,6 +34,23 @@ def test_a_tokenizer_loads_from_a_directory_with_space_cleanup_disabled(director
     tokenizer = load_tokenizer(resolve(str(directory)))
     assert tokenizer("so it goes").input_ids == [0, 1, 2]
     assert (theirs.decode([1, 3]), tokenizer.decode([1, 3])) == ("it?", "it ?"), "no token changes another's text"
+
+
+@pytest.mark.faults("core")
+def test_a_template_that_transformers_refuses_may_change_its_lists_within_the_limits(directory: Path) -> None:
+    build_tokenizer().save_pretrained(directory)
+    with closing(resolve(str(directory)).tokenizer()) as tokenizer:
+        tokenizer.chat_template = QUEUE
+        assert apply_template(tokenizer, MESSAGES) == f"x['y']{tokenizer.eos_token}"
+
+        messages, tools = deepcopy(MESSAGES), deepcopy(TOOLS)
+        tokenizer.chat_template = {"default": "", "tool_use": "{{ messages[0].tool_calls.pop().id }}{{ tools.pop().name }}"}
+        assert apply_template(tokenizer, messages, tools) == "yf"
+        assert (messages, tools) == (MESSAGES, TOOLS)
+
+        tokenizer.chat_template = APPENDS + LONG_PROMPT
+        with pytest.raises(UnsupportedModel, match="the model's chat template makes a prompt of"):
+            apply_template(tokenizer, MESSAGES)
 
 
 def test_a_model_without_a_tokenizer_is_refused(directory: Path) -> None:

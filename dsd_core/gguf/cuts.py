@@ -151,9 +151,13 @@ class Cutter:
             return [cells * self.model.number("attention.key_length") * ELEMENT_BYTES] * self.model.stored_layers
         states = state_bytes(self.model, self._recurrent, self.widest_position_bytes // ELEMENT_BYTES)
         states = with_repeats(states, self.repeated)
-        # The worker adds a sliding window of cells for each state.
-        window = self.model.number(WINDOW) if self.is_recurrent and self.slides is not None else 0
-        return [state + window * nbytes for state, nbytes in zip(states, self.position_bytes, strict=True)]
+        return [state + self.state_cells * nbytes for state, nbytes in zip(states, self.position_bytes, strict=True)]
+
+    @property
+    def state_cells(self) -> int:
+        """The KV cells that the worker adds for each recurrent state: a sliding window, if the model has one."""
+        has_window = self.is_recurrent and self.slides is not None
+        return self.model.number(WINDOW) if has_window else 0
 
     @cached_property
     def position_bytes(self) -> list[int]:

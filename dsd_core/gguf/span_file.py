@@ -47,6 +47,8 @@ class SpanFile:
     """The layers that llama.cpp counts in the file, MTP layers included; 0 if they are just the span's."""
     repeated_layers: int = 0
     """The further runs of looped layers, which llama.cpp counts as layers after the stored ones."""
+    inseparable_layers: int = 1
+    """The number of final layers that must lie on one device."""
     lazy_bytes: int = 0
     """The bytes of lookup tables that llama.cpp reads from the disk row by row. They are not part of `weight_bytes`."""
     head: HeadFile | None = None

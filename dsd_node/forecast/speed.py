@@ -55,12 +55,14 @@ def _pass_of(stage: PlannedStage) -> StagePass:
     reads: list[tuple[GpuShare | None, float]] = []
     for index, (layer, device) in enumerate(zip(layers, devices, strict=True)):
         experts_device = None if index < layout.host_experts else device
-        reads += [(device, layer.weights), (experts_device, layer.experts * parts.active_share)]
+        runs = parts.runs(layout.span[index])
+        reads += [(device, layer.weights), (experts_device, layer.experts * parts.active_share)] * runs
     if layout.span.stop == len(parts.layers):
         reads.append((devices[-1], stage.serving.runtime.head_layers() * _layer_bytes(stage)))
     gpu_seconds = sum(nbytes / stage.speed_of(device) for device, nbytes in reads if device)
     cpu_seconds = sum(nbytes for device, nbytes in reads if device is None) / stage.speed_of(None)
-    return StagePass(gpu_seconds, cpu_seconds, routed_layers=sum(layer.experts > 0 for layer in layers))
+    routed_layers = sum(parts.runs(layer) for layer in layout.span if parts.layers[layer].experts)
+    return StagePass(gpu_seconds, cpu_seconds, routed_layers)
 
 
 def _head_step(stage: PlannedStage) -> float:

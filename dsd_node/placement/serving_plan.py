@@ -4,7 +4,6 @@ import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from statistics import fmean
 from typing import Any, Protocol
 
 from dsd_core.backends.capabilities import runtime_sending, with_head_of
@@ -277,8 +276,7 @@ def plan_runtime(source: Model, runtime: Runtime, sizing: Sizing) -> ServingPlan
 
 def _draft_layers(runtime: Runtime, drafter_weights: int) -> float:
     """Return `PlacementInfo.draft_layers`. The time of one row follows the bytes of weights that it reads."""
-    parts = runtime.parts()
-    read = fmean(layer.weights + layer.experts * parts.active_share for layer in parts.layers)
+    read = runtime.parts().read_bytes
     return math.ceil(4 * drafter_weights / read) / 4 if drafter_weights and runtime.device == "cpu" else 0.0
 
 

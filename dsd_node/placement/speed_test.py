@@ -1,7 +1,6 @@
 """The speed test by which a node learns, before it claims or downloads any layer, how fast it would compute them."""
 
 import logging
-from statistics import fmean
 
 from dsd_core.errors import DsdError
 from dsd_core.pipelines.partition.members import Speed
@@ -67,5 +66,4 @@ def _unplanned_bytes(plan: ServingPlan, layers: range) -> int:
 
 def _read_bytes(plan: ServingPlan) -> float:
     """Return the bytes of weights that a token reads in an average layer."""
-    parts = plan.runtime.parts()
-    return max(1.0, fmean(layer.weights + layer.experts * parts.active_share for layer in parts.layers))
+    return plan.runtime.parts().read_bytes

@@ -89,13 +89,25 @@ class ModelParts:
     """The attention masks that span the whole KV cache. Sliding-window layers that keep all tokens add a second one."""
     lm_head_bytes: int = 0
     """The weights of the LM head, all of which a token reads."""
-    inseparable_layers: int = 1
-    """The number of final layers that must lie on one device, apart from their experts."""
+    state_cells: int = 0
+    """The KV cells that the recurrent states of a session add for their sliding windows. Masks span them too."""
+    repeated: tuple[int, ...] = ()
+    """The layer of each further run, if a token passes some layers several times."""
+
+    @property
+    def inseparable_layers(self) -> int:
+        """The number of final layers that must lie on one device, apart from their experts."""
+        return len(self.layers) - min(self.repeated) if self.repeated else 1
+
+    def runs(self, layer: int) -> int:
+        """Return how often a token passes a layer, and reads its weights."""
+        return 1 + self.repeated.count(layer)
 
     @property
     def read_bytes(self) -> float:
         """The weights that a token reads in a layer, on average."""
-        return max(1.0, fmean(layer.weights + layer.experts * self.active_share for layer in self.layers))
+        once = [layer.weights + layer.experts * self.active_share for layer in self.layers]
+        return max(1.0, fmean(nbytes * self.runs(layer) for layer, nbytes in enumerate(once)))
 
     def size(self, tokens: int = 0, sessions: int = 1, *, gpus: int = 0, experts_on_host: bool = False) -> ModelSize:
         """Return the bytes for `sessions` sessions of `tokens` tokens on `gpus` GPUs together, or without any on the host."""

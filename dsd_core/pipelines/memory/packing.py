@@ -36,6 +36,8 @@ class Packer:
     def __init__(self, parts: ModelParts) -> None:
         self.parts = parts
         self._sums = [[0, *accumulate(column)] for column in zip(*map(astuple, parts.layers), strict=True)]
+        reads = ((one.weights * parts.runs(layer), one.experts * parts.runs(layer)) for layer, one in enumerate(parts.layers))
+        self._read_sums = [[0, *accumulate(column)] for column in zip(*reads, strict=True)]
 
     def fastest(self, span: range, hardware: Hardware, demand: Demand) -> MemoryLayout | None:
         """Return the layout that spills least, or None if the span does not fit in any way."""
@@ -71,11 +73,12 @@ class Packer:
         if _exceeds(host + unified, hardware.host_budget) or _exceeds(spilled, hardware.spill_budget):
             return None
 
-        seconds, start = (on_cpu.weights + experts * parts.active_share) / hardware.host_bytes_per_second, cpu_stop
+        on_host = self._read(span.start, cpu_stop).weights + self._read(span.start, experts_stop).experts * parts.active_share
+        seconds, start = on_host / hardware.host_bytes_per_second, cpu_stop
         for gpu, share in zip(hardware.gpus, shares, strict=True):
             stop = start + share.layers
-            resident_experts = self._sum(min(stop, max(start, experts_stop)), stop).experts
-            seconds += (self._sum(start, stop).weights + resident_experts * parts.active_share) / gpu.bytes_per_second
+            resident_experts = self._read(min(stop, max(start, experts_stop)), stop).experts
+            seconds += (self._read(start, stop).weights + resident_experts * parts.active_share) / gpu.bytes_per_second
             start = stop
         used = tuple(share for share in shares if share.layers)
         counts = cpu_stop - span.start, experts_stop - span.start if experts else 0
@@ -122,7 +125,8 @@ class Packer:
         host = nbytes + self._working_bytes(span, hardware, demand)
         if _exceeds(host, hardware.host_budget) or (hardware.gpus and _exceeds(nbytes, hardware.spill_budget)):
             return None
-        units = self._units(span, hardware, (held.weights + held.experts * parts.active_share) / hardware.host_bytes_per_second)
+        read = self._read(span.start, span.stop)
+        units = self._units(span, hardware, (read.weights + read.experts * parts.active_share) / hardware.host_bytes_per_second)
         spills = bool(hardware.gpus)
         layout = MemoryLayout(span, (), len(span), 0, demand.pass_rows, demand.tokens, host, units, spills, hardware.host_name)
         return replace(layout, spilled_bytes=(held.weights + held.experts) * spills)
@@ -144,19 +148,24 @@ class Packer:
     def mask_bytes(self, demand: Demand) -> int:
         parts = self.parts
         in_windows = min(demand.tokens, demand.sessions * parts.window_tokens + demand.pass_rows) * (parts.window_tokens > 0)
-        masks = MASK_BYTES * (parts.full_masks * demand.tokens + in_windows)
-        return demand.pass_rows * (masks + parts.bias_bytes * (demand.tokens + in_windows))
+        cells = demand.tokens + demand.sessions * parts.state_cells * (demand.tokens > 0)
+        masks = MASK_BYTES * (parts.full_masks * cells + in_windows)
+        return demand.pass_rows * (masks + parts.bias_bytes * (cells + in_windows))
 
     def _units(self, span: range, hardware: Hardware, seconds: float) -> float:
         """Convert a span's seconds per token to multiples of one of its layers on the fastest device."""
-        held, host = self._sum(span.start, span.stop), hardware.host_bytes_per_second
+        read, host = self._read(span.start, span.stop), hardware.host_bytes_per_second
         fastest = hardware.gpus[0].bytes_per_second if hardware.gpus else host
         experts_speed = host if hardware.experts_on_host else fastest
-        unspilled = held.weights / fastest + held.experts * self.parts.active_share / experts_speed
+        unspilled = read.weights / fastest + read.experts * self.parts.active_share / experts_speed
         return len(span) * max(1.0, round(seconds / unspilled, 6)) if unspilled else float(len(span))
 
     def _sum(self, start: int, stop: int) -> LayerParts:
         return LayerParts(*[sums[stop] - sums[start] for sums in self._sums])
+
+    def _read(self, start: int, stop: int) -> LayerParts:
+        """Return the weights and experts of some layers, each counted as often as it runs."""
+        return LayerParts(*[sums[stop] - sums[start] for sums in self._read_sums])
 
     def _cache(self, layers: LayerParts, demand: Demand) -> int:
         return self.parts.cache_bytes(layers, demand.tokens, demand.sessions, demand.pass_rows)

@@ -3,6 +3,7 @@
 import pytest
 
 from dsd_core.backends.llama_cpp.native.layouts import RELEASES
+from dsd_core.backends.llama_cpp.planning.blank_weights import head_layers
 from dsd_core.errors import InvalidWeights, UnsupportedModel
 from dsd_core.gguf.cuts import Cutter
 from dsd_core.gguf.families import FAMILIES
@@ -15,7 +16,7 @@ from tests.core.gguf.tiny_models import BASE, F8, F32, INKLING2_LOOP, LFM3, SINC
 def cutter_of(architecture, settings, layers=8, tensor_type=F32):
     model = Hyperparameters(architecture, {**BASE, "block_count": layers, **settings}, {}, "model.gguf")
     names = [f"blk.{layer}.{name}.weight" for layer in range(layers) for name in ("attn_output", "attn_post_conv")]
-    return Cutter(model, dict.fromkeys(names, TensorShape(tensor_type, (32, 32))))
+    return Cutter(model, dict.fromkeys([*names, "token_embd.weight"], TensorShape(tensor_type, (32, 32))))
 
 
 def test_versions_compare_by_their_numbers():
@@ -42,6 +43,11 @@ def test_the_caches_of_further_runs_lie_with_the_last_layer():
     for of_loop, own in ((looped.position_bytes, once.position_bytes), (looped.state_bytes, once.state_bytes)):
         assert of_loop == [*own[:-1], own[-1] + 2 * sum(own[2:6])]
     assert looped.widest_position_bytes == max(once.position_bytes)
+
+
+def test_the_lm_head_is_a_smaller_share_of_a_pass_with_further_runs():
+    cutters = [cutter_of("inkling2_loop", {**INKLING2_LOOP, "loop.count": runs}) for runs in (1, 3)]
+    assert list(map(head_layers, cutters)) == [1 / 2, 1 / 4]
 
 
 @pytest.mark.parametrize("damage", [{"loop.count": 0}, {"loop.count": 2**32 - 1}, {"loop.end": 9}, {"loop.start": 6}])

@@ -6,6 +6,7 @@ from dataclasses import replace
 from dsd_core.pipelines.memory.hardware import Gpu, Hardware
 from dsd_core.pipelines.memory.memory_plan import MemoryPlanner, Workload
 from dsd_core.pipelines.memory.model_parts import Ends, LayerParts, ModelParts
+from dsd_core.pipelines.memory.packing import Demand, Packer
 
 MB = 1 << 20
 
@@ -43,6 +44,18 @@ def test_every_layout_has_each_layer_once_and_keeps_within_every_budget():
             assert not (layout.spills and hardware.spill_budget == 0), seed
             spilled += layout.spills
     assert spilled > 20
+
+
+def test_a_looped_layer_costs_time_for_each_run():
+    once = ModelParts((LayerParts(10 * MB, 160 * MB),) * 4, Ends(), active_share=1 / 16)
+    looped = replace(once, repeated=(2, 2, 2, 2))
+    assert (once.read_bytes, looped.read_bytes) == (20 * MB, 40 * MB)
+
+    hardware = Hardware(4000 * MB, (Gpu("gpu", 250 * MB, 1e12),), host_bytes_per_second=1e11)
+    layouts = [Packer(parts).fastest(range(4), hardware, Demand(0, 1, 1)) for parts in (once, looped)]
+    assert [layout.host_experts for layout in layouts] == [3, 3]
+    # Of 8 and 16 equal reads, 3 and 7 take ten times as long.
+    assert [layout.layer_units for layout in layouts] == [4 * (5 + 30) / 8, 4 * (9 + 70) / 16]
 
 
 def test_a_gpu_never_shrinks_what_a_machine_can_serve():

@@ -8,6 +8,7 @@ import pytest
 from dsd_core.backends.llama_cpp.kv_cache.occupancy import CacheSize
 from dsd_core.gguf.recurrent import STATES_PER_SESSION
 from dsd_core.model.interface import compute_alone
+from dsd_core.pipelines.memory.packing import Demand, Packer
 from testbed.emulation.virtual_gpu.card import MIB, CardSpec
 from testbed.emulation.virtual_gpu.machine import pc
 from tests.core.backends.llama_cpp.heads.tiny_heads import chain_rows
@@ -16,7 +17,7 @@ from tests.core.backends.llama_cpp.recurrent.tiny_hybrid import tiny_hybrid
 from tests.core.gguf.tiny_models import write
 from tests.faults.depth.test_graphs import COMPUTING, beside_cpu_layers
 from tests.tiers import NOT_APPLICABLE
-from tests.virtual_gpu import span_on
+from tests.virtual_gpu import Planned, span_on
 
 CONTEXT = 16_384
 CASES = {
@@ -44,7 +45,7 @@ def test_each_card_holds_what_was_planned(rig, tmp_path, caplog, case):
     for card in machine.cards:
         card.set_time_scale(0)
     with span_on(machine, model, layers, CONTEXT) as span:
-        layout = span.layout
+        layout, parts = span.layout, Planned(model).runtime().parts()
         span._resize(CacheSize(layout.tokens, STATES_PER_SESSION))  # By itself, the cache would grow into spare memory.
         with closing(span.reserve(CONTEXT)) as kv_cache:
             if span.starts:
@@ -55,7 +56,13 @@ def test_each_card_holds_what_was_planned(rig, tmp_path, caplog, case):
     assert not any(card.counts().failed_allocations for card in machine.cards)
     assert NO_FLASH_ATTENTION not in caplog.text
     assert layout.spills == spills
-    assert used == pytest.approx(planned, rel=0.08)
+    assert all(np.less_equal(used, 1.04 * np.array(planned)))
+
+    # The plan gives each card the largest compute buffer. One with only sliding layers needs no mask for global ones.
+    buffers = [card.counts().allocations[-1].nbytes for card in machine.cards]
+    largest = Packer(parts).mask_bytes(Demand(layout.tokens, 1, layout.pass_rows)) + layout.pass_rows * parts.row_bytes
+    assert largest < 1.6 * min(buffers)
+    assert np.subtract(used, buffers) == pytest.approx(np.subtract(planned, largest), rel=0.04)
 
 
 def test_a_loop_stays_on_the_gpu_beside_layers_on_the_cpu(rig, tmp_path, caplog):

@@ -169,7 +169,7 @@ def test_the_planned_memory_is_what_llama_cpp_allocates(model):
     further_checkpoints = reserved_states(is_in_host=True) - STATES_PER_SESSION  # They lie outside llama.cpp's buffers.
     planned -= further_checkpoints * sum(model.source.cutter.state_bytes[: len(parts.layers)])
     assert planned == pytest.approx(allocated["KV"] + allocated["RS"], rel=0.005)
-    masks = Packer(parts).mask_bytes(Demand(tokens, 1, rows))
+    masks = Packer(parts).mask_bytes(Demand(tokens - parts.state_cells, 1, rows))
     if parts.bias_bytes:
         assert allocated["compute"] <= masks < 1.5 * allocated["compute"]
     else:  # Plain masks are so small that the activations matter, which are an estimate.

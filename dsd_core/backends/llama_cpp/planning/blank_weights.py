@@ -3,6 +3,7 @@
 import math
 import re
 import sys
+from collections import defaultdict
 from pathlib import Path
 
 import numpy as np
@@ -46,5 +47,9 @@ def head_layers(cutter: Cutter) -> float:
     tensors = cutter.tensors
     experts, used = (int(cutter.model.by_layer(key, 0).max()) for key in ("expert_count", "expert_used_count"))
     active = used / experts if experts and used else 1.0
-    in_layers = (each.nbytes * (active if re.search(EXPERTS, name) else 1) for name, each in tensors.items() if "blk." in name)
-    return tensors["token_embd.weight" if cutter.is_tied else "output.weight"].nbytes * cutter.num_layers / sum(in_layers)
+    reads = defaultdict[int, float](float)
+    for name, tensor in tensors.items():
+        if layer := re.search(r"blk\.(\d+)", name):
+            reads[int(layer[1])] += tensor.nbytes * (active if re.search(EXPERTS, name) else 1)
+    in_layers = sum(reads.values()) + sum(reads[layer] for layer in cutter.repeated)
+    return tensors["token_embd.weight" if cutter.is_tied else "output.weight"].nbytes * cutter.num_layers / in_layers

@@ -39,7 +39,10 @@ LAZY_ARCHITECTURES = ("gemma4", "qwen4exp", "deepseek41")
 MIN_LAZY_BYTES = 4 << 30
 """llama.cpp's own threshold for that. A smaller table is faster in memory."""
 RELATIVE_BIAS, BIAS_BYTES = "attention.relative_length", 12
-"""The key of models that bias attention by distance, and their compute buffer for each head, row and cached token."""
+"""The key of models that bias attention by distance, and their compute buffer for each head, row and cached token. Two
+float32 copies of the bias are live at once, and gaps in llama.cpp's allocator may take as much as another."""
+DISTANCE_BYTES = 8
+"""Such a model's int32 distances for each row and cached token, for its global and for its sliding layers."""
 SELECTION_BYTES = {
     "deepseek41": 22, "mistral-large4": 6, "deepseek32": 4, "glm-dsa": 4, "hy_v4": 4, "glm5-next": 14, "qwen4exp": 11,
 }  # fmt: skip
@@ -115,7 +118,8 @@ class Footprint:
             bias_bytes=_bias_bytes(model),
             full_masks=1 + (_has_window_mask(cutter) and not any(self._windows)),
             lm_head_bytes=head,
-            inseparable_layers=cutter.num_layers - min(cutter.repeated, default=cutter.num_layers - 1),
+            state_cells=reserved_states(is_in_host=is_in_host) * cutter.state_cells * cutter.family.shares_cells,
+            repeated=tuple(cutter.repeated),
         )
 
     def _host_ends(self, weights: Counter[str], *, has_head: bool) -> Ends:
@@ -171,6 +175,7 @@ class Footprint:
             window_position_bytes=sum(self._position_bytes[layer] for layer in layers if self._windows[layer]),
             layer_weight_bytes=tuple(in_layers),
             layer_cache_bytes=tuple(parts.cache_bytes(parts.layers[layer], tokens, 1, rows) for layer in layers),
+            inseparable_layers=parts.inseparable_layers,
             host_weight_bytes=host_bytes,
             holes=tuple(holes),
             on_host=tuple(on_host),
@@ -210,7 +215,7 @@ def _has_window_mask(cutter: Cutter) -> bool:
 def _bias_bytes(model: Hyperparameters) -> int:
     heads = int(model.by_layer("attention.head_count", 0).max())
     if RELATIVE_BIAS in model.values:
-        return BIAS_BYTES * heads
+        return BIAS_BYTES * heads + DISTANCE_BYTES
     if model.architecture == "grok":  # Without flash attention, each head's scores are stored, and the mask too is float32.
         return 4 * heads + 2
     return SELECTION_BYTES.get(model.architecture, 0)

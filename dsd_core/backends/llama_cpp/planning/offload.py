@@ -20,8 +20,12 @@ MAX_PINNED_SHARE = 0.4
 (llama.cpp's pull request 29213)."""
 
 
-def split_layers(layer_bytes: Sequence[int], free_bytes: Sequence[int]) -> list[range]:
-    """Give each device consecutive layers, possibly none, so that the fullest device is as empty as possible."""
+def split_layers(layer_bytes: Sequence[int], free_bytes: Sequence[int], inseparable: int = 1) -> list[range]:
+    """Give each device consecutive layers, possibly none, so that the fullest device is as empty as possible.
+
+    The last `inseparable` layers stay together: the first of them counts for all.
+    """
+    layer_bytes = [*layer_bytes[:-inseparable], sum(layer_bytes[-inseparable:]), *[0] * (inseparable - 1)]
 
     def borders(fill: float) -> list[int]:
         found = [0]
@@ -50,7 +54,7 @@ class Offload:
             split = [range(*ends) for ends in pairwise(accumulate([layout.cpu_layers, *(gpu.layers for gpu in layout.gpus)]))]
         else:
             self._cpu_layers, self._host_experts = 0 if gpus else len(weights), len(weights) * (options.cpu_moe and bool(gpus))
-            split = split_layers(weights, [gpu.free_bytes for gpu in gpus]) if gpus else []
+            split = split_layers(weights, [gpu.free_bytes for gpu in gpus], file.inseparable_layers) if gpus else []
         self._layers = {gpu: layers for gpu, layers in zip(gpus, split, strict=True) if layers}
         self._free = {gpu: gpu.free_bytes for gpu in self._layers}
         self._planned = {gpu.name: gpu.cache_limit for gpu in layout.gpus} if layout else {}

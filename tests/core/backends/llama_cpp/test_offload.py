@@ -55,7 +55,7 @@ def test_llama_cpp_puts_each_layer_where_it_was_planned(free: tuple[int, ...], e
     assert "".join(map(str, places)) == expected + expected[-1]
 
 
-@pytest.mark.parametrize(("free", "split"), [((500, 500), [1.5, 9.5]), ((900, 300), [11.0]), ((100, 900), [0.5, 10.5])])
+@pytest.mark.parametrize(("free", "split"), [((500, 500), [1.5, 9.5]), ((900, 300), [11.0]), ((200, 900), [0.5, 10.5])])
 def test_a_loop_stays_on_one_gpu_without_a_memory_plan(free: tuple[int, ...], split: list[float]) -> None:
     looped = replace(FILE, repeated_layers=4, inseparable_layers=4)
     devices = [device(f"cuda:{number}", nbytes) for number, nbytes in enumerate(free)]

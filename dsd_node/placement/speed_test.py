@@ -1,7 +1,6 @@
 """The speed test by which a node learns, before it claims or downloads any layer, how fast it would compute them."""
 
 import logging
-from statistics import fmean
 
 from dsd_core.errors import DsdError
 from dsd_core.pipelines.partition.members import Speed
@@ -77,5 +76,4 @@ def _stored_bytes(plan: ServingPlan) -> float:
 
 def _read_bytes(plan: ServingPlan) -> float:
     """Return the bytes of weights that a token reads in an average layer."""
-    parts = plan.runtime.parts()
-    return max(1.0, fmean(layer.weights + layer.experts * parts.active_share for layer in parts.layers))
+    return plan.runtime.parts().read_bytes

@@ -45,6 +45,13 @@ def test_without_the_systems_tool_llama_cpps_figure_stands(rig, spec):
         assert free_bytes() == [8 * GIB - driver_bytes]
 
 
+def test_a_worker_that_uses_metal_never_forks(rig):
+    machine = rig.machine(mac(12))
+    machine.patch_workers("import os, subprocess\nsubprocess._fork_exec = os.fork = lambda *_: os.abort()")
+    with machine.entered(), machine.card.filled(leaving=5 * GIB):
+        assert free_bytes()[0] <= 5 * GIB
+
+
 def test_each_card_is_found_by_its_address_and_one_that_nvml_lacks_keeps_its_figure(rig):
     taken = {"CUDA": 1, "Vulkan": 3, "ROCm": 2}
     cards = [CardSpec(8, backend, spills=True, driver_bytes=0, foreign_bytes=gib * GIB) for backend, gib in taken.items()]

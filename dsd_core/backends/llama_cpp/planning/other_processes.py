@@ -6,6 +6,7 @@ That is so on Windows and WSL, whose driver lets each process allocate the whole
 import ctypes as C
 import platform
 import plistlib
+import shutil
 import subprocess
 from contextlib import suppress
 from functools import cache
@@ -15,7 +16,7 @@ from xml.parsers.expat import ExpatError
 
 FULL_CARD_BYTES = 128 << 20
 """With less free memory, a card on Windows counts as full. Its driver pages to system memory before the last byte is taken."""
-IOREG = ("ioreg", "-a", "-r", "-d", "1", "-c", "IOAccelerator")
+IOREG_ARGUMENTS = ("-a", "-r", "-d", "1", "-c", "IOAccelerator")
 IOREG_SECONDS = 5.0
 
 
@@ -58,8 +59,13 @@ class MetalMemory:
 
 def _metal_bytes_in_use() -> int:
     """Return the memory that all processes have resident on Apple's GPU, or 0 if the system does not tell."""
+    command = [shutil.which("ioreg") or "/usr/sbin/ioreg", *IOREG_ARGUMENTS]
     with suppress(OSError, subprocess.SubprocessError, ValueError, ExpatError, LookupError):
-        listed = subprocess.run(IOREG, stdin=subprocess.DEVNULL, capture_output=True, timeout=IOREG_SECONDS, check=True)
+        # Python uses posix_spawn only with a full path and without close_fds. A fork of a process that uses Metal can hang
+        # before any timeout applies (Ollama's issue 17057).
+        listed = subprocess.run(
+            command, stdin=subprocess.DEVNULL, capture_output=True, close_fds=False, timeout=IOREG_SECONDS, check=True
+        )
         return int(plistlib.loads(listed.stdout)[0]["PerformanceStatistics"]["In use system memory"])
     return 0
 

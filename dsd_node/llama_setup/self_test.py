@@ -9,15 +9,15 @@ import os
 import subprocess
 import sys
 from collections.abc import Callable, Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
 import dsd_node
-from dsd_core.backends.llama_cpp.gpu_check.serving_check import DeviceFault, check_serving
+from dsd_core.backends.llama_cpp.gpu_check.serving_check import DeviceFault, HeadFault, check_serving
 from dsd_core.backends.llama_cpp.ipc.process import gpus_of, preferred_library
 from dsd_core.backends.llama_cpp.native import library
 from dsd_core.backends.llama_cpp.native.installed_build import SETUP
-from dsd_core.errors import DsdError, ErrorText, PeerLost
+from dsd_core.errors import DsdError, PeerLost
 from dsd_node.llama_setup.build_status import NO_DEVICE, load_error
 
 TIMEOUT_SECONDS = 900.0
@@ -27,6 +27,7 @@ TIMEOUT_SECONDS = 900.0
 @dataclass(frozen=True, slots=True)
 class Outcome:
     passed: bool
+    """Whether nodes can use the build. That is so even if its draft heads are faulty, since they are optional."""
     says: str
     is_faulty: bool = False
     """Whether the GPU computed wrong results or crashed, as opposed to being absent or full."""
@@ -45,13 +46,22 @@ def compare_with_cpu(device: str) -> Outcome:
     try:
         tested, error = check_serving(device, fallback=gpus[0].name)
     except DeviceFault as fault:
-        remedy = ", or ".join((f"update the driver and run {SETUP}", *(ErrorText.of(fault).remedies or ["use --device cpu"])))
-        return Outcome(False, f"{listed}; in the self-test, {fault.cause}", is_faulty=True, remedy=remedy)
+        is_usable = isinstance(fault, HeadFault)
+        remedy = f"update the driver and run {SETUP}, or {'pass --draft-head off' if is_usable else 'use --device cpu'}"
+        return Outcome(is_usable, f"{listed}; in the self-test, {fault.cause}", is_faulty=True, remedy=remedy)
     except DsdError as failure:  # A crash here is one of the CPU's reference, so the build itself is broken.
         has_crashed = any(isinstance(each, PeerLost) for each in (failure, failure.__cause__))
         says = f"{listed}; the self-test did not finish: {failure.cause}"
         return Outcome(False, says, is_faulty=has_crashed, remedy=f"run {SETUP} for another build")
     return Outcome(True, f"{listed}; the self-test on {tested} differs from the CPU by at most {error:.1%}")
+
+
+def judge_build() -> Outcome:
+    """Run the self-test for `setup`, which has advice of its own only for a build that it rejects."""
+    outcome = compare_with_cpu("auto")
+    if outcome.passed and outcome.is_faulty:
+        return replace(outcome, says=f"{outcome.says}; {outcome.remedy}")
+    return outcome
 
 
 def run_in_child(path: Path, module: str = __name__, variables: Mapping[str, str] = {}) -> Outcome:
@@ -79,4 +89,4 @@ def report(test: Callable[[], Outcome]) -> None:
 
 
 if __name__ == "__main__":
-    report(lambda: compare_with_cpu("auto"))
+    report(judge_build)

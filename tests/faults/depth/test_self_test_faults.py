@@ -1,7 +1,11 @@
 """The self-test of a GPU notices a fault in each part of serving, on the virtual GPU with real weights."""
 
+import errno
+from unittest.mock import Mock
+
 import pytest
 
+from dsd_core.backends.llama_cpp.gpu_check import serving_check
 from dsd_core.backends.llama_cpp.gpu_check.serving_check import SAMPLE_GGUF
 from dsd_node.commands import doctor
 from dsd_node.llama_setup.self_test import compare_with_cpu
@@ -107,6 +111,13 @@ def test_a_stale_replayed_graph_is_noticed(machine):
 def test_a_failed_metal_pass_is_noticed(machine):
     machine.card.fail_graph(3)
     assert_noticed("the GPU failed a pass", "use --device cpu")
+
+
+def test_a_full_temporary_directory_is_one_line_and_no_fault_of_the_gpu(machine, monkeypatch):
+    monkeypatch.setattr(serving_check, "write_random_hybrid", Mock(side_effect=OSError(errno.ENOSPC, "No space left")))
+    finding = doctor.check_gpu("auto")[0]
+    assert finding.level == "warning"
+    assert finding.says.endswith("a temporary model cannot be written (No space left)")
 
 
 def test_the_cpu_passes_beside_a_gpu_with_all_these_faults(machine):

@@ -11,7 +11,7 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 
-from dsd_core.backends.llama_cpp.gpu_check.serving_check import DeviceFault
+from dsd_core.backends.llama_cpp.gpu_check.serving_check import DeviceFault, HeadFault
 from dsd_core.backends.llama_cpp.native import library
 from dsd_core.backends.llama_cpp.native.fallback import fallback_note
 from dsd_core.errors import OutOfCapacity, PeerLost
@@ -72,7 +72,7 @@ def test_a_library_that_does_not_load_is_shown_with_the_loaders_message(monkeypa
     [
         (None, "ok", "by at most 3.0%"),
         (DeviceFault("sampling failed"), "wrong", "sampling failed; update the driver and run * setup, or use --device cpu"),
-        (DeviceFault("it is wrong", "pass --draft-head off"), "wrong", "setup, or pass --draft-head off"),
+        (HeadFault("it is wrong"), "wrong", "setup, or pass --draft-head off"),
         (PeerLost("llama.cpp ended"), "wrong", "llama.cpp ended; run * setup for another build"),
         (OutOfCapacity("it is full"), "warning", "did not finish: it is full"),
     ],
@@ -84,6 +84,14 @@ def test_a_gpu_is_faulty_if_it_disagrees_or_crashes_but_not_if_it_is_full(failur
     [finding] = doctor.check_gpu("auto")
     assert finding.level == level
     assert fnmatch(finding.says, f"*{ending}")
+
+
+@pytest.mark.parametrize(("fault", "is_kept"), [(HeadFault, True), (DeviceFault, False)])
+def test_setup_keeps_a_build_whose_only_fault_is_the_draft_head_and_names_the_flag(fault, is_kept, monkeypatch):
+    monkeypatch.setattr(self_test, "gpus_of", lambda path: [SimpleNamespace(name="cuda", description="a card")])
+    monkeypatch.setattr(self_test, "check_serving", Mock(side_effect=fault("it is wrong")))
+    outcome = self_test.judge_build()
+    assert outcome.passed == outcome.says.endswith("pass --draft-head off") == is_kept
 
 
 @pytest.mark.parametrize(

@@ -2,7 +2,7 @@
 
 import tempfile
 from collections.abc import Iterator, Sequence
-from contextlib import closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, replace
 from itertools import islice
 from pathlib import Path
@@ -33,6 +33,10 @@ PROBLEMS_PER_TEXT = 4
 
 class DeviceFault(DsdError):
     """The device has crashed, or computed wrong results."""
+
+
+class HeadFault(DeviceFault):
+    """The device runs no draft head correctly, but all else works."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,15 +70,15 @@ def check_serving(device: str, fallback: str) -> tuple[str, float]:
     errors = [_largest_error(results, reference)]
 
     if not runtime.cutter.quirks.is_early:  # Such a release serves no hybrid on a GPU.
-        with tempfile.TemporaryDirectory(prefix="dsd-", ignore_cleanup_errors=True) as folder:
-            errors.append(_check_hybrid(runtime, Path(folder), texts))
+        with _temporary_hybrid(toy.shape.vocab_size) as path:
+            errors.append(_check_hybrid(runtime, path, texts))
 
     if head:  # It comes last, so that a fault here means that all else works.
         try:
             results = _run(runtime.with_head(head), last, [Part.HEAD], reference, upstream)
             errors.append(_largest_error(results, reference))
         except DeviceFault as fault:
-            raise DeviceFault(fault.cause, "pass --draft-head off") from fault
+            raise HeadFault(fault.cause) from fault
     return runtime.device, max(errors)
 
 
@@ -97,13 +101,24 @@ def _toy_head(toy: GgufModel, runtime: GgufRuntime) -> HeadPlan | None:
     return None
 
 
-def _check_hybrid(toy: GgufRuntime, folder: Path, texts: Sequence[Text]) -> float:
+@contextmanager
+def _temporary_hybrid(vocab_size: int) -> Iterator[Path]:
+    """Yield the file of a random hybrid, in a directory of its own. Raises StorageFull."""
+    with ExitStack() as cleanup:
+        try:
+            folder = cleanup.enter_context(tempfile.TemporaryDirectory(prefix="dsd-", ignore_cleanup_errors=True))
+            write_random_hybrid(path := Path(folder, "hybrid.gguf"), vocab_size)
+        except OSError as error:
+            raise StorageFull(f"a temporary model cannot be written ({error.strerror})", "free disk space") from error
+        yield path
+
+
+def _check_hybrid(toy: GgufRuntime, path: Path, texts: Sequence[Text]) -> float:
     """Test a hybrid on the devices of `toy`. Unlike the toy's, its second span gets its input in the middle of the graph."""
     assert toy.machine is not None, "a runtime knows its machine"
-    write_random_hybrid(folder / "hybrid.gguf", toy.shape.vocab_size)
-    model = _find(str(folder / "hybrid.gguf"))
+    model = _find(str(path))
     cutter, layers = model.cutter.with_quirks(toy.cutter.quirks), range(model.shape.num_layers)
-    runtime = replace(toy, shape=model.shape, weights=model.weights, cutter=cutter, span_root=folder)
+    runtime = replace(toy, shape=model.shape, weights=model.weights, cutter=cutter, span_root=path.parent)
     reference = _reference(runtime.on_devices([toy.machine.cpu]), texts)
     try:
         upstream = _run(runtime, layers[:2], HYBRID_PARTS, reference, {})

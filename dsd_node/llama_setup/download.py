@@ -10,7 +10,7 @@ from typing import Any
 import truststore
 
 from dsd_core.hub.http import NetworkError, Obstacle, client, httpx
-from dsd_node.llama_setup.errors import DownloadFailed, NotPublished
+from dsd_node.llama_setup.errors import DownloadFailed, NotPublished, WrongContent
 from dsd_node.llama_setup.release import Asset, parse_assets
 
 TIMEOUT_SECONDS = 30.0
@@ -41,9 +41,9 @@ def download(asset: Asset, path: Path, advance: Callable[[int], None]) -> None:
             size += file.write(chunk)
             advance(len(chunk))
     if size < asset.size:
-        raise DownloadFailed(f"{asset.name} ended after {size} of {asset.size} bytes", "try again")
+        raise WrongContent(f"{asset.name} ended after {size} of {asset.size} bytes", "try again")
     if digest.hexdigest() != asset.sha256:
-        raise DownloadFailed(f"{asset.name} does not match its published SHA-256", "try again, or from another network")
+        raise WrongContent(f"{asset.name} does not match its published SHA-256", "try again, or from another network")
 
 
 def _chunks(url: str, max_bytes: int, token: str = "") -> Iterator[bytes]:
@@ -65,7 +65,7 @@ def _chunks(url: str, max_bytes: int, token: str = "") -> Iterator[bytes]:
             with suppress(httpx.RemoteProtocolError):  # The callers notice a body that ends too soon.
                 for chunk in response.iter_raw():
                     if (max_bytes := max_bytes - len(chunk)) < 0:
-                        raise DownloadFailed(f"{url} is larger than expected", "try again, or from another network")
+                        raise WrongContent(f"{url} is larger than expected", "try again, or from another network")
                     yield chunk
     except Obstacle as error:
         raise DownloadFailed(error.args[0].after(f"cannot download {url}")) from None

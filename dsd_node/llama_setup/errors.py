@@ -7,6 +7,10 @@ class DownloadFailed(DsdError):
     """A release's list of archives, or an archive, is unreachable, damaged or unsafe."""
 
 
+class WrongContent(DownloadFailed):
+    """A download has another size or checksum than expected."""
+
+
 class BuildUnusable(DsdError):
     """A backend has no build that works on this machine, though another backend may. The message is only the cause."""
 

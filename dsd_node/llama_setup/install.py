@@ -31,6 +31,7 @@ from dsd_node.llama_setup.errors import (
     GlibcTooOld,
     NotPublished,
     Unattended,
+    WrongContent,
 )
 from dsd_node.llama_setup.release import GITHUB_API, Asset, Target, choose_archives, locked_assets
 
@@ -46,17 +47,20 @@ CUDA_ARCHIVE_GLIBC, CUDA_WHEEL_GLIBC = (2, 38), (2, 35)
 """The oldest glibc for llama.cpp's CUDA archives, built on Ubuntu 24.04, and for the wheel's CUDA build, built on 22.04."""
 CUDA_WHEEL_INDEX = "https://xorbitsai.github.io/xllamacpp/whl/cu128"
 """The index that xllamacpp's README names for CUDA 12.8, which supports more GPUs and drivers than CUDA 13."""
+COMPILE = 'compile llama.cpp, as "Compiling llama.cpp" in docs/GPUS.md describes'
 
 
 class Setup:
     """One run of `dsd-node setup`. `choice` is `--backend`, or None for that of the last run.
 
-    `releases` is a mirror, or None for GitHub. With `no_wheel`, a build that works is installed even if the wheel is faster.
+    `releases` is an API that lists the archives, or None for the lock file and then GitHub's. With `no_wheel`, a build that
+    works is installed even if the wheel is faster.
     """
 
     def __init__(self, choice: str | None, releases: str | None, *, yes: bool, dry_run: bool, no_wheel: bool = False) -> None:
         self._record = installed_build.read_record()
         self._choice = choice or self._record.choice
+        self._uses_lock = not releases
         self._releases = (releases or GITHUB_API).rstrip("/")
         self._yes = yes
         self._dry_run = dry_run
@@ -76,9 +80,17 @@ class Setup:
                 raise
             raise DownloadFailed(ErrorText.of(error).after("the wheel stays in use")) from None
         if self._no_wheel and not self._dry_run and self._record.tag != RELEASE_TAGS[0]:
-            raise BuildUnusable(f"llama.cpp {RELEASE_TAGS[0]} is not installed", "choose another --backend, or compile it")
+            raise BuildUnusable(f"llama.cpp {RELEASE_TAGS[0]} is not installed", self._remedy_without_release())
         if not library.packaged_libraries() and not installed_build.read_record().library:
             click.echo(f"GGUF models need llama.cpp; run {library.INSTALL}")
+
+    def _remedy_without_release(self) -> str:
+        """Return how to get the preferred release, after a run that has ended without it and without an error."""
+        if sys.platform != "darwin":
+            return "choose another --backend, or compile it"
+        if not hardware.gpu_vendors():  # An Intel Mac has no archive that DSD installs.
+            return COMPILE
+        return f"run `{SETUP} --backend metal --no-wheel`, whose build also serves nodes with `--device cpu`"
 
     def _use_choice(self) -> None:
         if self._choice == "cpu":
@@ -219,13 +231,21 @@ class Setup:
         click.echo(f"The {backend} build of llama.cpp {tag} goes into {installed_build.root()}. It needs these downloads:")
         for asset in assets:
             click.echo(f"  {asset.size / 1e6:4.0f} MB  {asset.url}")
-        if not self._dry_run:
-            self._require_consent(sum(asset.size for asset in assets))
+        if self._dry_run:
+            return
+        self._require_consent(sum(asset.size for asset in assets))
+        try:
             self._install(tag, backend, assets)
+        except WrongContent as error:
+            if assets[0] not in locked_assets(tag).values():
+                raise
+            # No retry helps if the lock file is wrong, or if the archive has been published again.
+            unlocked = f"trust GitHub's checksum instead of DSD's by adding `--releases {GITHUB_API}`"
+            raise WrongContent(error.cause, *ErrorText.of(error).remedies, unlocked) from None
 
     def _choose(self, tag: str, backend: str, target: Target, cuda: hardware.CudaDriver | None) -> list[Asset]:
         """Return a build's archives. GitHub's API allows few requests an hour, so it is asked only for what is not locked."""
-        if self._releases == GITHUB_API:
+        if self._uses_lock:
             with suppress(NotPublished):
                 return choose_archives(locked_assets(tag), tag, target, backend, cuda)
         if tag not in self._listings:
@@ -332,7 +352,7 @@ def _require_glibc_for_cuda() -> None:
     if glibc is None or glibc >= CUDA_ARCHIVE_GLIBC:
         return
     needed, present = (".".join(map(str, version)) for version in (CUDA_ARCHIVE_GLIBC, glibc))
-    remedies = ['compile llama.cpp, as "Compiling llama.cpp" in docs/GPUS.md describes']
+    remedies = [COMPILE]
     if glibc >= CUDA_WHEEL_GLIBC:
         wheel = install_command("--force-reinstall", "--no-deps", "--index-url", CUDA_WHEEL_INDEX, library.REQUIREMENT)
         remedies.insert(0, f"install the wheel's CUDA build with `{wheel}` and run `{SETUP} --backend auto`")

@@ -105,11 +105,33 @@ def test_a_locked_archive_needs_no_request_to_the_api_and_another_one_does(githu
     assert (github.listed, read_record().backend) == ([TAG], "cuda")
 
 
-def test_an_archive_that_github_has_replaced_since_it_was_locked_is_refused(github):
-    github.archives[VULKAN] = github.archives[VULKAN][::-1]
-    with pytest.raises(DownloadFailed, match="does not match its published SHA-256"):
-        setup("--backend", "vulkan")
+@pytest.mark.parametrize(
+    ("wrong", "cause"),
+    [({"sha256": "0" * 64}, "does not match"), ({"size": 9}, "is larger than expected"), ({"size": 9999}, "ended after")],
+)
+def test_an_archive_that_differs_from_the_lock_file_is_refused_with_a_remedy_that_works(wrong, cause, github):
+    release.LOCK.archives[VULKAN].update(wrong)
+    with pytest.raises(DownloadFailed, match=cause) as refusal:
+        CliRunner().invoke(command.setup, ["--backend", "vulkan"], catch_exceptions=False)
     assert read_record() == Record()
+    advised = str(refusal.value).split("`")[1].split()
+    CliRunner().invoke(command.setup, ["--backend", "vulkan", *advised], catch_exceptions=False)
+    assert (github.listed, read_record().backend) == ([TAG], "vulkan")
+
+
+def test_a_mac_that_has_chosen_the_cpu_is_told_how_to_get_the_preferred_release(server, machine, monkeypatch):
+    for module in (install, release):
+        monkeypatch.setattr(module, "sys", SimpleNamespace(platform="darwin", stdin=None))
+    machine.vendors = []
+    with pytest.raises(BuildUnusable, match=r"is not installed; compile llama\.cpp, as "):
+        setup("--no-wheel")
+
+    monkeypatch.setattr(release.platform, "machine", lambda: "arm64")
+    machine.vendors, server.archives = ["Apple"], {METAL: tar_of({"libllama.so": b"metal"})}
+    with pytest.raises(BuildUnusable) as refusal:
+        setup("--backend", "cpu", "--no-wheel")
+    setup(*str(refusal.value).split("`")[1].removeprefix("dsd setup").split())
+    assert (read_record().tag, read_record().backend) == (TAG, "metal")
 
 
 def test_a_build_with_another_layout_leaves_the_working_one_and_is_not_blamed_on_the_driver(server, machine):

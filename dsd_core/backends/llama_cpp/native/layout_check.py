@@ -5,13 +5,13 @@ returns. No public function uses `graph_optimize` or a split's `n_inputs`, so on
 """
 
 import ctypes as C
-import platform
+import sysconfig
 from collections.abc import Iterator
 from functools import partial
 from typing import Any
 
 from dsd_core.backends.llama_cpp.native import private_abi as abi
-from dsd_core.backends.llama_cpp.native.layouts import Struct, Tensor
+from dsd_core.backends.llama_cpp.native.layouts import F32, InitParams, Struct, Tensor
 
 DECOY_SLOTS = 64
 """More than twice the pointers of the largest struct."""
@@ -19,17 +19,10 @@ POOL_BYTES, POOL_ALIGNMENT = 16 << 10, 16
 """Enough for two small tensors and their graph, aligned as ggml requires."""
 MAX_GROWTH_BYTES = 4 << 10
 """The space that is left for the fields that a release appends to a struct."""
-F32, F32_BYTES = 0, 4
+F32_BYTES = 4
 
 P, SIZE = C.c_void_p, C.c_size_t
 _Recorder = C.CFUNCTYPE(P)
-
-
-class InitParams(C.Structure):
-    """The ggml_init_params struct."""
-
-    _fields_ = (("mem_size", SIZE), ("mem_buffer", P), ("no_alloc", C.c_bool))
-
 
 _SIGNATURES: dict[str, tuple[Any, ...]] = {
     "ggml_init": (P, InitParams),
@@ -82,7 +75,8 @@ def returns_more_than(function: Any, struct: Struct) -> bool:
 
     There, a large result is written to an address that is passed like a first argument. Arm has another register for it.
     """
-    if platform.machine().lower() not in ("x86_64", "amd64"):
+    # On Windows, `platform.machine()` would start a shell or query WMI in every worker.
+    if not sysconfig.get_platform().endswith(("x86_64", "amd64")):
         return False
     unwritten = b"\xa5" * MAX_GROWTH_BYTES
     result = C.create_string_buffer(bytes(C.sizeof(struct)) + unwritten)

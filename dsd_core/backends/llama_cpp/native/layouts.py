@@ -14,6 +14,9 @@ from dsd_core.gguf.quirks import NO_QUIRKS, Quirks
 Field = tuple[str, Any]
 Struct = type[C.Structure]
 
+F32 = 0
+"""A value of ggml_type."""
+
 
 class Batch(C.Structure):
     """The llama_batch struct, which holds the rows of one forward pass. It is the same in all supported releases."""
@@ -45,6 +48,12 @@ class Tensor(C.Structure):
         ("view_offs", C.c_size_t),
         ("data", C.c_void_p),
     )
+
+
+class InitParams(C.Structure):
+    """The ggml_init_params struct. It is the same in all supported releases."""
+
+    _fields_ = (("mem_size", C.c_size_t), ("mem_buffer", C.c_void_p), ("no_alloc", C.c_bool))
 
 
 def _model_params(*, before_gpu: tuple[Field, ...], after_vocabulary: tuple[Field, ...], last: tuple[Field, ...]) -> Struct:

@@ -197,8 +197,7 @@ def too_old_for(feature: str, needed: LlamaVersion) -> UnsupportedModel:
     if version in (installed.version for installed in importlib.metadata.distributions(name=name)):
         advice = f"set {VARIABLE}={sysconfig.get_path('platlib') / SOURCE_LIBRARY} for every DSD command, and restart"
     else:
-        unset = f"unset {VARIABLE}, " if os.environ.get(VARIABLE) else ""
-        advice = f"{unset}run {SETUP} --no-wheel, and restart"
+        advice = setup_advice()
     return UnsupportedModel(f"{feature} models need llama.cpp {needed}", advice)
 
 

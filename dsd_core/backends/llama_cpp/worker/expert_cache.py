@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
+from dsd_core.backends.llama_cpp.native.layouts import F32, InitParams
 from dsd_core.backends.llama_cpp.worker.error_log import collect_errors, reason_of, watch_log
 from dsd_core.sizes import MIB
 
@@ -19,20 +20,11 @@ COUNTS = re.compile(rb"llama_moe_cache: .* hits = (\d+), misses = (\d+) .* uploa
 """One such line counts the passes of up to 8 rows, and another those of up to 32. Larger ones only read the cache."""
 TIMED_BYTES, TIMED_UPLOADS = 32 * MIB, 3
 """An upload of this size takes a millisecond on the fastest link, which is long beside the call."""
-F32 = 0
-"""A value of ggml_type."""
 
 P, SIZE = C.c_void_p, C.c_size_t
 
-
-class _InitParams(C.Structure):
-    """The ggml_init_params struct."""
-
-    _fields_ = (("mem_size", SIZE), ("mem_buffer", P), ("no_alloc", C.c_bool))
-
-
 _SIGNATURES: dict[str, tuple[Any, ...]] = {
-    "ggml_init": (P, _InitParams),
+    "ggml_init": (P, InitParams),
     "ggml_free": (None, P),
     "ggml_tensor_overhead": (SIZE,),
     "ggml_new_tensor_1d": (P, P, C.c_int, C.c_int64),
@@ -98,7 +90,7 @@ def _time_upload(calls: Any, gpu: int) -> float:
     """Return the bytes per second from pinned memory, where the experts lie, to a GPU; 0 if there is no memory to time it."""
     calls.declare(_SIGNATURES)
     with ExitStack() as cleanup, collect_errors():
-        context = calls.ggml_init(_InitParams(calls.ggml_tensor_overhead(), None, True))
+        context = calls.ggml_init(InitParams(calls.ggml_tensor_overhead(), None, True))
         cleanup.callback(calls.ggml_free, context)
         tensor = calls.ggml_new_tensor_1d(context, F32, TIMED_BYTES // 4)
         on_gpu = calls.ggml_backend_alloc_ctx_tensors_from_buft(context, calls.ggml_backend_dev_buffer_type(gpu))

@@ -16,7 +16,7 @@ from dsd_core.backends.llama_cpp.native import library, release_lock
 from dsd_core.backends.llama_cpp.native.layouts import RELEASES
 from dsd_core.errors import DsdError, UsageError
 from dsd_core.gguf.families import FAMILIES
-from tests.core.gguf.tiny_models import ALL
+from tests.core.gguf.tiny_models import ALL, LARGE
 from tests.releases import ROOT
 from tests.upstream.archives import PublishedRelease, download_library, lock_conflicts, missing_builds
 from tests.upstream.probes import layout_failures
@@ -61,7 +61,7 @@ def check(options: argparse.Namespace, work: Path) -> bool:
         print(f"Failures: {report.failures}. No library was loaded, because DSD would corrupt its memory.")
         return False
 
-    families = options.families or [name for name in ALL if architecture_of(name) in FAMILIES]
+    families = options.families or [name for name in ALL if architecture_of(name) in FAMILIES and _is_tiny(name)]
     families = [name for name in families if architecture_of(name) in source.architectures]
     for subject, failures in run_library(_library(options, published, source, work), source, families, work):
         report.add(subject, failures)
@@ -98,6 +98,11 @@ def run_library(path: Path, source: Source, families: list[str], work: Path) -> 
         yield "library", [f"its checks ended with exit code {process.returncode}"]
 
 
+def _is_tiny(name: str) -> bool:
+    """Return False for the variants that are made for memory plans. They have up to a gigabyte of weights."""
+    return ALL[name].settings.get("embedding_length", 0) < LARGE["embedding_length"]
+
+
 def _library(options: argparse.Namespace, published: PublishedRelease | None, source: Source, work: Path) -> Path:
     if options.library:
         return options.library.absolute()
@@ -120,11 +125,15 @@ def _why_not_locked(options: argparse.Namespace, source: Source) -> str:
     return ""
 
 
+def _path(text: str) -> Path:
+    return Path(text).expanduser()  # zsh leaves the tilde in SOURCE=~/llama.cpp.
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(prog="make llama", description=__doc__)
     parser.add_argument("--tag", help="a release on GitHub, whose source and CPU archive are downloaded")
-    parser.add_argument("--source", type=Path, help="a folder with the source, which is compiled")
-    parser.add_argument("--library", type=Path, help="a finished build of that source")
+    parser.add_argument("--source", type=_path, help="a folder with the source, which is compiled")
+    parser.add_argument("--library", type=_path, help="a finished build of that source")
     parser.add_argument("--families", nargs="+", choices=ALL, metavar="FAMILY", help="run only these tiny models")
     parser.add_argument("--lock", type=Path, default=release_lock.PATH, help="the lock file to compare with and to write")
     options = parser.parse_args()

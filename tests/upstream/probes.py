@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from dsd_core.backends.llama_cpp.embeddings import blas
-from dsd_core.backends.llama_cpp.native import layout_check, layouts, private_abi
-from dsd_core.backends.llama_cpp.planning import devices
+from dsd_core.backends.llama_cpp.native import layouts, private_abi
+from dsd_core.backends.llama_cpp.planning import devices, other_processes
 from dsd_core.backends.llama_cpp.tokenizer import token_table
 from dsd_core.backends.llama_cpp.worker import (
     batched_copies,
@@ -47,6 +47,7 @@ CONSTANTS = {
     "GGML_TENSOR_FLAG_COMPUTE": graph_runner.COMPUTE_FLAG,
     "GGML_TENSOR_FLAG_OUTPUT": graph_outputs.FLAG_OUTPUT,
     "GGML_BACKEND_BUFFER_USAGE_COMPUTE": batched_copies.COMPUTE_USAGE,
+    "GGML_TYPE_F32": layouts.F32,
     "GGML_OP_NONE": idle_head.OP_NONE,
     "GGML_MAX_SRC": idle_head.MAX_SOURCES,
     "GGML_N_TASKS_MAX": blas.ALL_THREADS,
@@ -168,7 +169,8 @@ def _public_probes(release: layouts.Release) -> Iterator[Probe]:
     yield from _struct("llama_model_kv_override", loaded_vocabulary.Override, {"value": "val_i64", "rest": None})
     yield from _struct("llama_perf_context_data", plain_passes._PerfData, {"times": None, "padding": None}, is_padded=True)
     yield from _fields("ggml_tensor", layouts.Tensor, {})
-    yield from _struct("ggml_init_params", layout_check.InitParams)
+    yield from _struct("ggml_init_params", layouts.InitParams)
+    yield from _struct("ggml_backend_dev_props", other_processes._DeviceProperties, {"spare": None}, is_padded=True)
     yield from _struct("gguf_init_params", mtmd.GgufSettings)
     yield from _struct("mtmd_context_params", mtmd.Settings, {"spare": None}, is_padded=True)
     yield from _struct("mtmd_input_text", mtmd.InputText)

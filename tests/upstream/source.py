@@ -10,17 +10,27 @@ from pathlib import Path
 
 from dsd_core.backends.llama_cpp.native.installed_build import LIBRARY_NAME
 from dsd_core.backends.llama_cpp.native.layouts import RELEASES, Release
+from dsd_core.backends.llama_cpp.worker import expert_cache, silent_failures
 from dsd_core.backends.llama_cpp.worker.idle_head import LOGITS
+from dsd_core.backends.llama_cpp.worker.pass_tensors import POSITIONS
 from dsd_core.errors import UsageError
 from dsd_core.gguf.families import FAMILIES
+from dsd_core.gguf.llama_version import ANY_VERSION, V1_0, LlamaVersion
 from tests.core.gguf.tiny_models import ALL
 
 PARTS = ("COMMON", "TESTS", "TOOLS", "EXAMPLES", "SERVER", "APP")
 """The parts of llama.cpp that the checks do not load."""
 CMAKE_SETTINGS = "cmake_language(DEFER CALL target_compile_options ggml-cpu PRIVATE -O2)"
 """Unoptimised kernels would round a row differently depending on its place in the batch."""
-GPU_LOG_LINES = {"ggml/src/ggml-metal": "command buffer %d failed with status %d"}
-"""The lines by which a backend reports a failed pass. No CPU prints them, so they are looked for in the source."""
+GPU_LOG_LINES = (
+    ("ggml/src/ggml-metal", "GGML_LOG_ERROR", silent_failures.FAILED_COMMAND_BUFFER, ANY_VERSION),
+    ("src", "LLAMA_LOG_INFO", expert_cache.COUNTS, V1_0),
+)
+"""The lines that DSD reads and no CPU prints: their folder, their macro, DSD's pattern, and the first version with them."""
+CONVERSION = re.compile(r"%[-\d.]*[lz]*[a-z]")
+"""A placeholder of printf."""
+FROM_FIRST_ERROR = re.compile(r"^.*\berror\b(?s:.*)", re.IGNORECASE | re.MULTILINE)
+"""A build's output without the warnings that precede its first error."""
 
 
 def architecture_of(tiny_model: str) -> str:
@@ -63,15 +73,16 @@ class Source:
         if missing := sorted(FAMILIES.keys() - self.architectures):
             yield f"these architectures are missing: {', '.join(missing)}"
         code = self._code_in("src")
-        names = {LOGITS.decode()}
+        names = {LOGITS.decode(), POSITIONS.decode()}
         for family in (family for name, family in FAMILIES.items() if name not in missing):
             names |= {family.entry, family.exit, family.layer_output, *(family.merged_streams or ())}
         for stem in sorted({name.partition("-")[0] for name in names if name}):  # llama.cpp appends the layer's index.
             if f'"{stem}"' not in code:
                 yield f"no graph tensor is named {stem}"
-        for folder, line in GPU_LOG_LINES.items():
-            if line not in self._code_in(folder):
-                yield f"{folder} no longer logs {line!r}"
+        for folder, macro, pattern, since in GPU_LOG_LINES:
+            is_used = LlamaVersion.of(self.release.llama) >= since
+            if is_used and not any(map(pattern.search, self._log_lines(folder, macro))):
+                yield f"no {macro} in {folder} matches {pattern.pattern.decode()}"
 
     def build(self, directory: Path) -> Path:
         """Compile the library, unoptimised but for its CPU kernels, and return its path. Raises UsageError if that fails."""
@@ -86,9 +97,15 @@ class Source:
         for arguments in (configure, ["--build", directory, "--target", "llama", "--parallel", str(os.cpu_count())]):
             done = subprocess.run(["cmake", *arguments], capture_output=True, text=True, errors="replace")
             if done.returncode:
-                reason = " ".join(done.stderr.split())[:300]
+                first_error = FROM_FIRST_ERROR.search(done.stderr)
+                reason = " ".join((first_error[0] if first_error else done.stderr).split())[:300]
                 raise UsageError(f"llama.cpp does not compile ({reason})", "name a build of this source with LIBRARY=FILE")
         return directory / "bin" / LIBRARY_NAME
+
+    def _log_lines(self, folder: str, macro: str) -> list[bytes]:
+        """Return an example of each line that a macro logs, with 1 for every value."""
+        formats = re.findall(rf'{macro}\(\s*"(.*?)"', self._code_in(folder))
+        return [CONVERSION.sub("1", text.replace("%%", "")).encode() for text in formats]
 
     def _code_in(self, folder: str) -> str:
         files = (file for file in (self.root / folder).rglob("*") if file.suffix in (".cpp", ".m"))

@@ -2,18 +2,27 @@
 
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
+from dsd_core.backends import llama_cpp
+from dsd_core.backends.llama_cpp.native import linked_stream
+from dsd_core.backends.llama_cpp.native.layouts import RELEASES
 from dsd_core.backends.llama_cpp.native.release_lock import LOCK, PATH, read_lock
+from dsd_core.backends.llama_cpp.worker.expert_cache import COUNTS
+from dsd_core.backends.llama_cpp.worker.silent_failures import FAILED_COMMAND_BUFFER
+from dsd_core.errors import UsageError
 from tests.core.backends.llama_cpp.test_layout_check import wrapping
 from tests.faults.gguf.source_build import library_1_0, llama_source
 from tests.node.llama_setup.release_server import release_server, tar_of
 from tests.node.llama_setup.test_release import NAMES
 from tests.releases import ROOT
+from tests.upstream import probes
 from tests.upstream.probes import layout_failures
 from tests.upstream.source import Source
 
@@ -112,7 +121,11 @@ def test_each_kind_of_change_to_the_headers_is_named(source):
     change(source, "ggml/include/ggml.h", "#define GGML_MAX_SRC            10", "#define GGML_MAX_SRC 12")
     change(source, "include/llama.h", "llama_synchronize(struct", "llama_synchronize(int timeout, struct")
     change(source, "include/llama.h", " llama_encode(", " llama_run_encoder(")
+    change(source, "include/llama.h", " moe_cache_cpu_share;", " moe_cache_host_share;")
+    change(source, "ggml/include/ggml-backend.h", "const char * device_id;", "size_t inserted; const char * device_id;")
     assert set(layout_failures(Source(source))) == {
+        "llama_context_params.moe_cache_cpu_share is gone",
+        "the offset of ggml_backend_dev_props.device_id is 48, and DSD assumes 40",
         "the slot of ggml_backend.iface.graph_compute is 12, and DSD assumes 13",
         "ggml_backend_device.iface.offload_op is gone",
         "the offset of ggml_backend_sched_split.n_inputs from graph is -24, and DSD assumes -8",
@@ -126,14 +139,35 @@ def test_each_kind_of_change_to_the_headers_is_named(source):
     }
 
 
+def test_every_struct_that_dsd_declares_is_probed(monkeypatch):
+    probed = {linked_stream._CookieFunctions}  # It is the C library's.
+    monkeypatch.setattr(probes, "_fields", lambda struct, layout, members: probed.add(layout) or ())
+    probes.all_probes(RELEASES[-1])
+    files = Path(llama_cpp.__file__).parent.rglob("*.py")
+    declared = {(file.stem, name) for file in files for name in re.findall(r"class (\w+)\(.*Structure\)", file.read_text())}
+    assert ("private_abi", "Graph") in declared
+    assert declared - {(layout.__module__.rpartition(".")[2], layout.__name__) for layout in probed} == set()
+
+
+@pytest.mark.skipif(not shutil.which("cmake"), reason="needs cmake")
+def test_a_failed_compilation_is_reported_by_its_error_and_not_by_earlier_warnings(source, tmp_path):
+    warning = "long " * 100
+    script = f'cmake_minimum_required(VERSION 3.14)\nmessage(WARNING "{warning}")\nmessage(FATAL_ERROR "no toolkit")'
+    (source / "CMakeLists.txt").write_text(script)
+    with pytest.raises(UsageError, match=r"does not compile \(CMake Error .* no toolkit"):
+        Source(source).build(tmp_path)
+
+
 def test_a_renamed_tensor_architecture_and_log_line_are_named(source):
     for file in (source / "src").rglob("*.cpp"):
         file.write_text(file.read_text().replace('"result_output"', '"logits"').replace('"qwen3moe"', '"qwen3_moe"'))
-    change(source, "ggml/src/ggml-metal/ggml-metal-context.m", "failed with status", "has the status")
+    change(source, "ggml/src/ggml-metal/ggml-metal-context.m", 'ERROR("%s: error: command', 'WARN("%s: error: command')
+    change(source, "src/llama-moe-cache.cpp", "uploaded = %.2f MiB", "uploaded = %.2f GiB")
     assert list(Source(source).missing_names()) == [
         "these architectures are missing: qwen3moe",
         "no graph tensor is named result_output",
-        "ggml/src/ggml-metal no longer logs 'command buffer %d failed with status %d'",
+        f"no GGML_LOG_ERROR in ggml/src/ggml-metal matches {FAILED_COMMAND_BUFFER.pattern.decode()}",
+        f"no LLAMA_LOG_INFO in src matches {COUNTS.pattern.decode()}",
     ]
 
 

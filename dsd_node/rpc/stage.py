@@ -273,9 +273,11 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         return stage_pb2.CheckProgressResponse(advancing=session.is_advancing, idle_seconds=session.idle_seconds)
 
     async def Profile(self, request: stage_pb2.ProfileRequest, context: Context) -> stage_pb2.ProfileResponse:
-        is_idle = self.sessions.state is State.SERVING and not (self.sessions.running or self._admission.opening)
-        plain = await self._profiler.plain_times(is_idle=is_idle) if request.times_plain_passes else None
-        experts = await self._profiler.expert_cache(is_idle=is_idle) if request.counts_expert_cache else None
+        def is_idle() -> bool:  # A session may open during either measurement.
+            return self.sessions.state is State.SERVING and not (self.sessions.running or self._admission.opening)
+
+        plain = await self._profiler.plain_times(is_idle=is_idle()) if request.times_plain_passes else None
+        experts = await self._profiler.expert_cache(is_idle=is_idle()) if request.counts_expert_cache else None
         return profile_to_wire(await self._profiler.graph_counts(), plain, experts)
 
     async def trim_heap(self, *, every: float = 1.0) -> None:

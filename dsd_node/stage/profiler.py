@@ -2,6 +2,7 @@
 
 import asyncio
 import math
+from collections import deque
 from dataclasses import replace
 
 from dsd_core.model.expert_cache import expert_cache_of
@@ -13,10 +14,8 @@ REPEAT_SECONDS = 600.0
 """How long one timing answers all callers, so that peers cannot keep the stage busy with it."""
 MAX_PASS_SECONDS = 0.4
 """A span with a slower decode pass is not timed. Even the fewest passes would make a new session wait for many seconds."""
-COUNT_PAUSE_FACTOR, MIN_COUNT_PAUSE_SECONDS = 10, 1.0
-"""A count of an expert cache is followed by a pause of so many times its length, so that peers cannot keep a stage busy."""
-COUNTS_IN_A_ROW = 2
-"""So many such pauses may overlap, since a benchmark counts before and after its run."""
+MAX_CACHE_COUNTS = 4
+"""How often peers may have an expert cache counted within REPEAT_SECONDS. Each count empties it, and a benchmark needs two."""
 
 
 class Profiler:
@@ -26,7 +25,7 @@ class Profiler:
         self._scheduler = scheduler
         self._plain: PlainTimes | None = None
         self._timed_at = -math.inf
-        self._pause_ends = [-math.inf] * COUNTS_IN_A_ROW
+        self._counted_at = deque([-math.inf] * MAX_CACHE_COUNTS, maxlen=MAX_CACHE_COUNTS)
 
     async def graph_counts(self) -> GraphCounts:
         span = self._scheduler.span
@@ -43,16 +42,11 @@ class Profiler:
 
     async def expert_cache(self, *, is_idle: bool) -> ExpertCacheStats | None:
         """Describe the span's expert cache, if it has one. Counting empties it, so only a stage that `is_idle` does that."""
-        cache, clock = expert_cache_of(self._scheduler.span), asyncio.get_running_loop().time
+        cache, now = expert_cache_of(self._scheduler.span), asyncio.get_running_loop().time()
         if cache is None:
             return None
-        began = clock()
-        slot = next((index for index, end in enumerate(self._pause_ends) if end <= began), None)
-        if not is_idle or slot is None:
+        if not is_idle or now - self._counted_at[0] < REPEAT_SECONDS:
             return cache.stats()
-        self._pause_ends[slot] = math.inf
-        try:
-            await self._scheduler.run(cache.collect_counts)
-        finally:
-            self._pause_ends[slot] = clock() + max(MIN_COUNT_PAUSE_SECONDS, COUNT_PAUSE_FACTOR * (clock() - began))
+        self._counted_at.append(now)
+        await self._scheduler.run(cache.collect_counts)
         return replace(cache.stats(), is_current=True)

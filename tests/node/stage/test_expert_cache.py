@@ -7,10 +7,12 @@ from types import SimpleNamespace
 import pytest
 
 from dsd_client.bench.expert_cache import between, table_rows
+from dsd_core.membership.record import State
 from dsd_core.sizes import GIB
 from dsd_core.wire.profile import ExpertCacheStats, GraphCounts, expert_cache_from_wire, profile_to_wire
 from dsd_core.wire.v1 import stage_pb2
 from dsd_node.placement.speed_watch import SpeedWatch
+from dsd_node.rpc.stage import StageService
 from dsd_node.stage import profiler
 from dsd_node.stage.pass_costs import RECENT_PASSES, PassCosts
 
@@ -61,13 +63,27 @@ def profiler_of(cache):
 
 
 async def test_peers_can_empty_the_cache_neither_during_a_session_nor_again_and_again(monkeypatch):
-    monkeypatch.setattr(profiler, "MIN_COUNT_PAUSE_SECONDS", 3600.0)
     asked = profiler_of(cache := CountedCache())
     assert not (await asked.expert_cache(is_idle=False)).is_current
     answers = await asyncio.gather(*(asked.expert_cache(is_idle=True) for _ in range(20)))
     answers.append(await asked.expert_cache(is_idle=True))
-    assert sum(stats.is_current for stats in answers) == cache.collections == 2
+    assert sum(stats.is_current for stats in answers) == cache.collections == 4
+    monkeypatch.setattr(profiler, "REPEAT_SECONDS", 0.0)
+    assert (await asked.expert_cache(is_idle=True)).is_current
     assert await profiler_of(None).expert_cache(is_idle=True) is None
+
+
+async def test_a_session_that_opens_while_plain_passes_are_timed_keeps_the_cache():
+    sessions, cache = SimpleNamespace(state=State.SERVING, running=[]), CountedCache()
+    service = SimpleNamespace(sessions=sessions, _admission=SimpleNamespace(opening=0), _profiler=profiler_of(cache))
+
+    async def open_session(is_idle):
+        sessions.running.append("a session")
+
+    service._profiler.plain_times = open_session
+    request = stage_pb2.ProfileRequest(times_plain_passes=True, counts_expert_cache=True)
+    reply = await StageService.Profile(service, request, None)
+    assert (reply.expert_cache.nbytes, reply.expert_cache.is_current, cache.collections) == (STATS.nbytes, False, 0)
 
 
 def test_the_stats_cross_the_wire_and_an_older_or_lying_stage_has_none():

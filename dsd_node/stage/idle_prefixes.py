@@ -68,6 +68,8 @@ class IdlePrefixes:
         self._requests += 1
         if not isinstance(span := self._scheduler.span, SwappingSpan):
             return
+        if self._scheduler.costs.has_expert_cache:  # A probe would time its row's hits and misses, and not the idle cells.
+            return
         min_cells = max(MIN_IDLE_CELLS, MIN_IDLE_RATIO * (allocation.tokens + running_tokens))
         async with self._making_way:
             prefixes = span.slowing_prefixes()

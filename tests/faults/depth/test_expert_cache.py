@@ -14,9 +14,10 @@ from dsd_core.backends.llama_cpp.source import find
 from dsd_core.gguf.llama_version import V1_0, LlamaVersion
 from dsd_core.model.interface import TreeRows, compute_alone
 from dsd_core.model.memory_options import MemoryOptions
+from dsd_core.model.swapping import Allocation
 from dsd_core.pipelines.memory.layout import GpuShare, MemoryLayout
 from dsd_core.sizes import GIB, MIB
-from dsd_node.stage import calibration
+from dsd_node.stage import calibration, idle_prefixes
 from dsd_node.stage.scheduler import Scheduler
 from dsd_node.stage.synthetic_pass import time_synthetic_pass
 from testbed.emulation.virtual_gpu.card import CardSpec
@@ -159,6 +160,21 @@ async def test_neither_calibration_nor_health_checks_put_a_cache_hit_into_the_co
         assert scheduler.costs.curve() is curve
         stats = await asyncio.to_thread(counted, span)
         assert (stats.hits, stats.misses) == (7 * 8, 8), "the cache is on again, and a health check only hits it"
+
+
+async def test_no_repeated_row_prices_a_swap_of_idle_prefixes(machine, mixture):
+    machine.environment["LLAMA_KV_ROWS_DISABLE"] = "1"
+    runtime, text = mixture("qwen3moe", "Q4_0").runtime("auto"), np.resize(TEXT, idle_prefixes.MIN_IDLE_CELLS + 100)
+    with machine.entered(), load(runtime, WHOLE) as span, closing(Scheduler(span, "cuda")) as scheduler:
+        prefix = span.reserve(len(text))
+        prefill(span, text, memory=prefix)
+        span.keep(prefix, range(1, len(text) + 1))
+        assert span.slowing_prefixes() == [prefix]
+        scheduler.costs.add_probe(1, 1e-6)
+        before = span.graph_counts().passes
+        await idle_prefixes.IdlePrefixes(scheduler).make_way(Allocation(13), max_passes=100, running_tokens=0, spare_bytes=0)
+        assert span.graph_counts().passes == before
+        assert span.is_resident(prefix)
 
 
 def test_a_context_without_memory_for_the_cache_keeps_its_session_and_gets_the_cache_back_later(machine, mixture, caplog):

@@ -22,6 +22,7 @@ from rich.table import Table
 from benchmarks.option_types import positive
 from benchmarks.real_models.model_files import model_file
 from dsd_client.bench.expert_cache import measuring_expert_caches
+from dsd_client.bench.stage_profile import graph_counts
 from dsd_client.client import Client
 from dsd_core.backends.llama_cpp.native import library
 from dsd_core.backends.llama_cpp.source import find
@@ -82,6 +83,8 @@ class ChatCounts:
     answers: Sequence[str]
     tokens: int
     """The tokens of the answers."""
+    passes: int
+    """The first stage's forward passes. The host's speed decides how prompts are cut, and each piece reads most experts."""
     expert_bytes: int
     gpu_bytes: int
     """The peak of the cards' memory."""
@@ -109,6 +112,8 @@ async def main(arguments: Sequence[str]) -> None:
         static = await count_chat(rig, chat, stages, None)
         cached = await count_chat(rig, chat, stages, given.cpu_share)
     Console().print(table_of(static, cached))
+    if static.passes != cached.passes:
+        print("the prompts were cut differently, which favours the side with fewer passes; run it again on an idle host")
     print(f"same answers: {'yes' if static.answers == cached.answers else 'no'}")
     ratio = cached.bytes_per_token / static.bytes_per_token
     print(f"bytes of experts read from RAM per token, cached over static: {ratio:.2f}")
@@ -178,18 +183,21 @@ async def count_chat(rig: Rig, chat: Chat, stages: Sequence[Stage], cpu_share: f
             _require_layout(placement.layouts, stage, has_cache=cpu_share is not None)
         # Beside a cached conversation, nodes run no synthetic passes, which would be counted too.
         await _answer(http, [{"role": "user", "content": "Hello."}], 1)
-        async with measuring_expert_caches(await client._opener.pipeline(), caches):
+        pipeline = await client._opener.pipeline()
+        async with measuring_expert_caches(pipeline, caches):
+            before = await graph_counts(pipeline[0])
             for card in cards:
                 card.reset_counts()
             answers, tokens = await _converse(http, chat)
             counts = [card.counts() for card in cards]
+            passes = (await graph_counts(pipeline[0])).passes - before.passes
     if cpu_share is not None and sum(stats.is_current for stats in caches.values()) < len(stages):
         raise DsdError("a stage has not counted its cache's misses", "see its log")
     uploaded = sum(each.up.weights.nbytes for each in counts)
     on_cpu = sum(stats.misses * stages[number - 1].expert_bytes - stats.uploaded_bytes for number, stats in caches.items())
     peak = sum(card.total_bytes - each.min_free_bytes for card, each in zip(cards, counts, strict=True))
     hits, misses = sum(stats.hits for stats in caches.values()), sum(stats.misses for stats in caches.values())
-    return ChatCounts(placement.layouts, placement.context, answers, tokens, uploaded + on_cpu, peak, hits, misses)
+    return ChatCounts(placement.layouts, placement.context, answers, tokens, passes, uploaded + on_cpu, peak, hits, misses)
 
 
 async def _converse(http: httpx.AsyncClient, chat: Chat) -> tuple[list[str], int]:
@@ -219,6 +227,7 @@ def table_of(static: ChatCounts, cached: ChatCounts) -> Table:
     table.add_row("context, tokens", *(f"{each.context:,}" for each in both))
     table.add_row("GPU memory of both, MiB", *(f"{each.gpu_bytes / MIB:,.0f}" for each in both))
     table.add_row("tokens of the answers", *(str(each.tokens) for each in both))
+    table.add_row("forward passes", *(str(each.passes) for each in both))
     table.add_row("hits and misses", "-", f"{cached.hits:,} and {cached.misses:,}")
     table.add_row("experts from RAM, MiB per token", *(f"{each.bytes_per_token / MIB:,.1f}" for each in both))
     return table

@@ -26,6 +26,9 @@ async def test_a_chat_on_two_nodes_has_the_same_answers_and_context_with_the_cac
     printed = capsys.readouterr().out
     assert re.search(r"context, tokens\W+([\d,]+)\W+\1\W", printed)
     assert re.search(r"tokens of the answers\W+48\W+48\W", printed)
+    static, cached = map(int, re.search(r"forward passes\W+(\d+)\W+(\d+)\W", printed).groups())
+    assert min(static, cached) >= 48
+    assert ("cut differently" in printed) == (static != cached)
     *_, answers, ratio = printed.splitlines()
     assert answers == "same answers: yes"
     assert re.fullmatch(r"bytes of experts read from RAM per token, cached over static: \d\.\d\d", ratio)

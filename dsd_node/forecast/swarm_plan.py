@@ -150,12 +150,12 @@ def _with_best_single_machine(planned: SwarmPlan, outline: Outline, plans: Mappi
 
 
 def _present_pipeline(outline: Outline, plans: Mapping[SwarmMachine, ServingPlan]) -> list[PlannedStage]:
-    """Return the stages that hold the model already, or none if they form no pipeline."""
-    stages = {}
+    """Return the fastest pipeline of the stages that hold the model already, or none if they form none."""
+    stages, members = {}, []
     for machine, plan in plans.items():
         if (span := _held_span(outline, machine)) and (held := plan.stage_planner.plan(span)):
             stages[machine.name] = _stage(outline, machine, plan, held)
-    members = [SpanHolder(name, stage.plan.layout.span, Speed(1.0)) for name, stage in stages.items()]
+            members.append(SpanHolder(machine.name, span, _speed(outline, machine, plan)))
     split = SplitSearch(outline.source.shape.num_layers).fastest(members[:MAX_SEARCHED])
     return [stages[name] for name in split.spans] if split else []
 
@@ -166,13 +166,16 @@ def _new_pipeline(outline: Outline, plans: Mapping[SwarmMachine, ServingPlan]) -
     largest = {each.name: each for each in sorted(able, key=lambda each: -plans[each].memory)[:MAX_SEARCHED]}
     candidates = []
     for name, machine in largest.items():
-        planner = plans[machine].stage_planner
-        speed = nominal_speed(planner.parts, hardware_of(machine.resources), outline.runtime.head_layers())
-        candidates.append(Machine(name, planner, speed, machine.gpu))
+        plan = plans[machine]
+        candidates.append(Machine(name, plan.stage_planner, _speed(outline, machine, plan), machine.gpu))
     round_trips = [seconds for each in largest.values() for name, seconds in each.round_trips.items() if name in largest]
     found = forecast(candidates, median(round_trips or [LAN_ROUND_TRIP_SECONDS]))
     stages = ((largest[stage.machine], stage.plan) for stage in (found.stages if found else ()))
     return [_stage(outline, machine, plans[machine], plan) for machine, plan in stages]
+
+
+def _speed(outline: Outline, machine: SwarmMachine, plan: ServingPlan) -> Speed:
+    return nominal_speed(plan.stage_planner.parts, hardware_of(machine.resources), outline.runtime.head_layers())
 
 
 def _held_span(outline: Outline, machine: SwarmMachine) -> range | None:

@@ -150,6 +150,13 @@ def test_the_served_model_keeps_its_split_and_needs_no_download():
     assert ([stage.layers for stage in plan.stages], plan.download_bytes) == ([(0, 20), (20, 64)], 0)
 
 
+@pytest.mark.parametrize("cards", ["12+24", "24+12"])
+def test_of_two_machines_that_hold_all_layers_the_faster_one_is_planned(cards):
+    source = model_named("qwen3-8b")
+    plan = plan_swarm(source, [holding(source, [machine])[0] for machine in pcs(cards)])
+    assert ([stage.machine for stage in plan.stages], plan.tokens_per_second) == (["24 GB PC"], plan.alone_tokens_per_second)
+
+
 def test_a_machine_with_its_own_model_does_not_count_for_another():
     follower, pinned = pcs("12+24")
     assert plan_swarm(model_named("qwen3.8-27b"), [follower, replace(pinned, follows_switches=False)]).machines == ["12 GB PC"]

@@ -70,6 +70,15 @@ def test_a_much_later_change_is_not_blamed_on_the_upgrade(load, caplog):
     assert not caplog.messages
 
 
+def test_a_watch_is_read_as_it_was_first_stored(load, tmp_path, caplog):
+    load(39_000)
+    stored = json.loads((tmp_path / SPANS_FILE).read_text())
+    stored["spans"][0]["upgrade"] = {"context": 39_000, "until": 1_800_604_800}
+    (tmp_path / SPANS_FILE).write_text(json.dumps(stored))
+    load(20_000)
+    assert caplog.messages == [WARNING]
+
+
 def test_nothing_is_announced_without_an_upgrade(load, caplog):
     load(39_000)
     load(20_000)

@@ -38,7 +38,7 @@ class Directory:
         Each has the time at which its list was replaced, since an idle client may have got that list long before.
         """
         self._drawn: Set[PeerId] | None = None
-        """The peers of the last list that are not there for their nearness; None if it has no others."""
+        """The peers of the last list that are not there for their nearness. It is None while nearness has chosen nobody."""
         self._suspected: Mapping[PeerId, Address] = {}
         self._disputed: Set[Address] = frozenset()
         """Addresses that more than one peer claims."""
@@ -64,7 +64,8 @@ class Directory:
         drawn = sample_per_span((record for record in serving if record.peer not in found.nearby), kept)
         nearby = sample_per_span((record for record in serving if record.peer in found.nearby), kept)
         self.serving = _by_peer([*drawn, *nearby])
-        self._drawn = {record.peer for record in found.drawn} if found.nearby else None
+        knows_nearby = found.nearby or (found.omitted and self._drawn is not None)  # Those of earlier lists may be probed.
+        self._drawn = {record.peer for record in found.drawn} if knows_nearby else None
         self.aside = _by_peer(sample_per_span([*others, *found.suspected]))
         self._suspected = {record.peer: record.addresses[0] for record in found.suspected}
         claims = Counter(record.addresses[0] for record in (*found.alive, *found.suspected))
@@ -102,6 +103,17 @@ class Directory:
         return [*self.named, *map(Contact.of, self.serving.values())]
 
     @property
+    def informants(self) -> list[Contact]:
+        """The contacts to ask for a peer list. A node that lies about its place could list only its accomplices."""
+        drawn = (record for record in self.serving.values() if self.is_drawn(record.peer))
+        return [*self.named, *map(Contact.of, drawn), *self.recent_relays]
+
+    @property
+    def nearby(self) -> list[Contact]:
+        """The serving peers that are listed only for their nearness."""
+        return [Contact.of(record) for record in self.serving.values() if not self.is_drawn(record.peer)]
+
+    @property
     def on_this_machine(self) -> list[Contact]:
         """The seed peers at loopback addresses, such as the node beside the gateway of `dsd up`."""
         return [seed for seed in self.named if seed.address.is_loopback]
@@ -120,7 +132,7 @@ class Directory:
         return {**self.aside, **self.serving}
 
     def is_drawn(self, peer: PeerId) -> bool:
-        """Return False if a claim of nearness may be why this client knows the peer. It may have saved it as a seed since."""
+        """Return False if a claim of nearness may be why this client knows the peer."""
         return self._drawn is None or peer in self._drawn
 
     def is_suspected(self, peer: PeerId | Address | None) -> bool:
@@ -131,17 +143,22 @@ class Directory:
         """Return the serving peers and dedicated relays to save as seeds for the next run.
 
         These are the contacts in `answered` and, at an address where no peer responded, the seed peer or the only peer claiming
-        it. A relayed peer is no seed unless it was named, because its address works only in its own network.
+        it. A relayed peer is no seed unless it was named, because its address works only in its own network. Neither is a
+        nearby one, because seeds are asked for lists.
 
         Each is followed by the peer's other addresses, or preceded by them if only they have responded.
         """
         held = {contact.address for contact in answered}
         named = {contact.address for contact in self.named if contact.peer}
         given = {contact.address for contact in self.named}
-        diallable = [record for record in self.serving.values() if not record.relays or given & set(record.addresses)]
+        suitable = [
+            record
+            for record in self.serving.values()
+            if given & set(record.addresses) or (not record.relays and self.is_drawn(record.peer))
+        ]
         records = {**self.serving, **{peer: record for peer, (record, _) in self._relays_heard.items()}}
         seeds: list[Contact] = []
-        for contact in (*map(Contact.of, diallable), *self.relays):
+        for contact in (*map(Contact.of, suitable), *self.relays):
             reached = [each for each in answered if each.peer == contact.peer and not each.address.is_loopback]
             is_free = contact.address not in held and (contact in self.named or contact.address not in named | self._disputed)
             if contact.peer and (contact in answered or is_free):

@@ -229,7 +229,7 @@ class PeerDiscovery:
             return await DrafterPeer.at(contact.address, channel, peer)
 
     def _sample_contacts(self, *, to_watch: bool = False) -> list[Contact]:
-        listed = self._dialler.known([*self._directory.candidates, *self._directory.recent_relays])
+        listed = self._dialler.known(self._directory.informants)
         admitted = [contact for contact in listed if not self._revocations.is_revoked(contact)]
         known = self._revocations.members() if self.is_misled else admitted
         random.shuffle(known)
@@ -244,13 +244,14 @@ class PeerDiscovery:
         if all(self._dialler.needs_relay(contact.peer) for contact in sample):  # One dead relay may cut all of them off.
             sample += [contact for contact in known if not self._dialler.needs_relay(contact.peer)][:QUERY_FANOUT]
         if self.is_unanswered:  # A peer that was loading may be the only one to know the others' new addresses.
-            sample += self._sample_late_contacts(besides=sample)
+            sample += self._sample_spare_contacts(self._directory.late_candidates, besides=sample)
+            sample += self._sample_spare_contacts(self._directory.nearby, besides=sample)
         return sample
 
-    def _sample_late_contacts(self, besides: Sequence[Contact]) -> list[Contact]:
-        """Return a few of the peers that are not listed as serving."""
-        late = dict.fromkeys(self._dialler.known(self._directory.late_candidates))
-        unasked = [contact for contact in late if contact not in besides and not self._revocations.is_revoked(contact)]
+    def _sample_spare_contacts(self, contacts: Sequence[Contact], besides: Sequence[Contact]) -> list[Contact]:
+        """Return a few of the `contacts`, which are asked only when the usual ones are silent."""
+        spare = self._dialler.known(contacts)
+        unasked = [contact for contact in spare if contact not in besides and not self._revocations.is_revoked(contact)]
         return random.sample(unasked, min(len(unasked), QUERY_FANOUT))
 
 

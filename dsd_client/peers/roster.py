@@ -75,8 +75,8 @@ class Roster:
         """The last list of a model's peers, and the size that was asked for."""
         self.on_list: Callable[[PeerList], None] = lambda _: None
         self._silence: str | None = None
-        self._used: dict[PeerId, None] = {}
-        """The stages of this client's pipelines, the latest last. They may have cached its prefixes."""
+        self._used: dict[PeerId, bool] = {}
+        """The stages of this client's pipelines, the latest last, and whether each was drawn. They may have its prefixes."""
         self.is_closed = False
         self._order: Order | None = None
         """The founder's latest order that any peer list has shown. A peer that lags behind may pass on an older one."""
@@ -205,13 +205,18 @@ class Roster:
             wanted = set(map(handle_of, self._wanted()))
             alive = tuple(await asyncio.to_thread(sample_pipelines, found.drawn, limit, key, wanted))
             found = replace(found, alive=alive, omitted=found.omitted + len(found.alive) - len(alive), nearby=frozenset())
+        if found.omitted and not found.nearby:  # A sample without halves does not tell the wanted peers from the drawn ones.
+            used_nearby = {peer for peer, was_drawn in self._used.items() if not was_drawn}
+            found = replace(found, nearby=frozenset(record.peer for record in found.alive if record.peer in used_nearby))
         self.listed, self._listed_limit, self._silence = found, limit, None
         self.on_list(found)
         kept = self._excluded.trusted_among(found.alive) or self._used
         self.directory.update_from(found, asyncio.get_running_loop().time(), kept)
 
     def note_used(self, peers: Sequence[PeerId]) -> None:
-        self._used = dict.fromkeys([*(peer for peer in self._used if peer not in peers), *peers][-MAX_USED:])
+        earlier = [(peer, was_drawn) for peer, was_drawn in self._used.items() if peer not in peers]
+        latest = [(peer, self.directory.is_drawn(peer)) for peer in peers]
+        self._used = dict([*earlier, *latest][-MAX_USED:])
 
     def _wanted(self) -> list[PeerId]:
         """Return the peers that every sample should have: the founder, the one that the user joined, and recent stages."""

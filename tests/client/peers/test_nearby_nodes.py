@@ -6,7 +6,7 @@ import time
 import pytest
 
 from dsd_client.peers.peer_list import FOR_ROUTING, MAX_NEARBY, list_stages
-from dsd_client.peers.pipeline_choice import ANY
+from dsd_client.peers.pipeline_choice import ANY, RouteConstraints
 from dsd_client.peers.roster import PEER_CACHE_SECONDS
 from dsd_client.session.auditing import pipeline_without
 from dsd_core.membership.ids import HANDLE_BYTES
@@ -81,6 +81,59 @@ async def test_auditors_are_drawn_from_the_whole_swarm_even_after_nearby_nodes_w
             assert {stage.peer for stage in auditors} <= usual_sample(swarm) - client.roster.listed.nearby
             assert {stage.peer for stage in auditors} - {stage.peer for stage in heard}
             heard += auditors
+
+
+@simulated
+async def test_nearby_nodes_are_not_asked_for_lists_while_others_answer_nor_saved_as_seeds(world):
+    swarm = Continents(world)
+    for _ in range(24):
+        swarm.add_liar(layer=1)
+    async with swarm.client() as client:
+        await client.pipeline(MODEL)
+        roster = client.roster
+        nearby = roster.listed.nearby - {swarm.abroad[0].peer}
+        asked = {contact.peer for _ in range(50) for contact in roster.informants._sample_contacts()}
+        saved = {contact.peer for contact in roster.directory.seeds_to_save(client.dialler.answered)}
+    assert nearby
+    assert asked
+    assert saved
+    assert not (asked | saved) & nearby
+
+
+@simulated
+async def test_nearby_nodes_give_the_list_once_all_others_are_gone(world):
+    swarm = Continents(world)
+    async with swarm.client() as client:
+        await client.pipeline(MODEL)
+        nearby = client.roster.listed.nearby - {swarm.abroad[0].peer}
+        for member in swarm.members:
+            member.process.is_frozen = member.peer not in nearby
+        await asyncio.sleep(PEER_CACHE_SECONDS)
+        assert not await client.roster.refresh(MODEL)
+        assert any([await client.roster.refresh(MODEL) for _ in range(3)])
+        assert client.roster.listed.informant.peer in nearby
+
+
+@pytest.mark.parametrize("cause", ["an older member", "a status", "a wider sample"])
+@simulated
+async def test_a_node_that_was_used_for_its_nearness_is_no_auditor_in_a_list_without_halves(world, monkeypatch, cause):
+    monkeypatch.setattr("dsd_client.peers.roster.FOR_STATUS", FOR_ROUTING + 1)  # This swarm is then too large to list whole.
+    swarm = Continents(world)
+    async with swarm.client() as client:
+        await client.pipeline(MODEL)
+        used = [peer for peer in client.roster.listed.nearby if peer != swarm.abroad[0].peer]
+        client.roster.note_used(used)
+        await asyncio.sleep(PEER_CACHE_SECONDS)
+        if cause == "an older member":
+            swarm.as_read = lambda request: peer_pb2.ListPeersRequest(limit=request.limit, wanted=request.wanted)
+        elif cause == "a status":
+            await client.roster.refresh(MODEL, FOR_ROUTING + 1)
+        else:
+            await client.roster.widen(MODEL)
+        await client.context_length(MODEL)
+        known = [stage for stage in client.stages.present() if stage.peer in used]
+        assert known
+        assert not any(map(RouteConstraints(is_audit=True).allow, known))
 
 
 @simulated

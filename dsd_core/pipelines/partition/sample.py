@@ -57,7 +57,7 @@ def sample_halves(
 
 def _enough_for_audits(sample: list[PeerRecord], least: int, key: str) -> list[PeerRecord]:
     """Return the smallest part of `sample` that suffices for audits, drawn with a limit of `least` or more."""
-    for limit in range(least, len(sample)):
+    for limit in range(least, min(len(sample), WHOLE_LIST)):  # Only its fastest pipelines make a sample longer.
         drawn = _draw_pipelines(sample, limit, key)
         if any(len(layout.pipelines) >= AUDIT_PIPELINES for layout in _layouts(drawn)):
             return drawn

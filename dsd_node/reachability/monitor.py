@@ -340,8 +340,7 @@ class ReachabilityMonitor:
             log.info("now %s, on %s", endpoints.describe(), endpoints.addresses[0])
 
     def _diagnosis(self) -> str:
-        problem = "every working relay of the swarm is full" if self._relay_client.awaits_slot else self._relay_client.problem
         return (
-            f"this node is unreachable: {self.obstacle}; {problem}; "
+            f"this node is unreachable: {self.obstacle}; {self._relay_client.problem}; "
             f"forward TCP port {self._bound.port} to it, or run `dsd relay` on a reachable machine"
         )

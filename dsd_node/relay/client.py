@@ -77,9 +77,9 @@ class RelayClient:
         self._backoff: dict[PeerId, tuple[float, float]] = {}
         """The time of each relay's last failure, and the seconds to wait after it."""
         self._survey = RelaySurvey(partial(ping, transport))
-        self._full: set[PeerId] = set()
-        """The relays that had no free slot at the last attempt."""
-        self.problem = "no peer of the swarm offers a relay"
+        self._full: dict[PeerId, str] = {}
+        """The relays that had no free slot at the last attempt, each with the limit that it named."""
+        self._failure = "no peer of the swarm offers a relay"
         """Why the last relay failed."""
 
     @property
@@ -96,6 +96,13 @@ class RelayClient:
     def awaits_slot(self) -> bool:
         """Whether no relay works, but one would if it were not full."""
         return bool(self._full) and not self._working
+
+    @property
+    def problem(self) -> str:
+        """Why the node lacks a relay."""
+        if self.awaits_slot:  # The limit may be the one per host, which no other volunteer's departure lifts.
+            return f"every working relay of the swarm is full ({min(self._full.values())})"
+        return self._failure
 
     async def run(self) -> None:
         """Hold the registrations until cancelled. Callers use both, and so know of one when the other fails."""
@@ -120,24 +127,24 @@ class RelayClient:
             try:
                 await self._register(relay.addresses, relay.peer)
             except DsdError as error:
-                self.problem = str(error)
-                self._full.discard(relay.peer)
+                self._failure = str(error)
+                self._full.pop(relay.peer, None)
                 if isinstance(error, OutOfCapacity):
-                    self._full.add(relay.peer)
+                    self._full[relay.peer] = error.cause
             finally:
                 self._in_use.remove(relay.peer)
                 has_worked = self._working.pop(relay.peer, None) is not None
             _, pause = self._backoff.get(relay.peer, (0.0, 0.0))
             pause = FIRST_RETRY_SECONDS if has_worked or not pause else min(1.5 * pause, MAX_RETRY_SECONDS)
             self._backoff[relay.peer] = now(), pause
-            log.log(logging.WARNING if has_worked else logging.DEBUG, "looking for another relay: %s", self.problem)
+            log.log(logging.WARNING if has_worked else logging.DEBUG, "looking for another relay: %s", self._failure)
             if has_worked:
                 self._on_change()
 
     def _choose(self, now: float) -> PeerRecord | None:
         """Return the best relay that is due. Those that failed come last, so that they cannot starve the untried ones."""
         ranked = rank_relays(self._candidates(), self._transport.peer_id, self._survey.round_trips, by_load=bool(self._in_use))
-        self._full &= {relay.peer for relay in ranked}
+        self._full = {relay.peer: self._full[relay.peer] for relay in ranked if relay.peer in self._full}
         self._backoff = {relay.peer: self._backoff[relay.peer] for relay in ranked if relay.peer in self._backoff}
         due_at = {peer: failed_at + pause for peer, (failed_at, pause) in self._backoff.items()}
         due = [relay for relay in ranked if relay.peer not in self._in_use and due_at.get(relay.peer, now) <= now]

@@ -153,8 +153,8 @@ async def test_without_a_path_the_node_is_not_ready(home, failure, cause):
 
 
 @simulated
-async def test_full_relays_are_named_as_the_cause(home):
-    home.has_relay, home.awaits_slot = False, True
+async def test_full_relays_raise_an_error_of_their_own_with_the_usual_exit_code(home):
+    home.has_relay, home.awaits_slot, home.problem = False, True, "every working relay of the swarm is full"
     async with watching(port_mapping=False) as node:
         with pytest.raises(monitor.RelaysFull, match="every working relay of the swarm is full") as raised:
             await node.require_reachable()

@@ -107,12 +107,13 @@ async def test_pings_are_bounded_in_count_and_time_and_go_only_to_members_that_m
 
 
 @simulated
-async def test_a_node_that_finds_every_relay_full_takes_the_first_free_slot(world):
+async def test_a_node_that_finds_every_relay_full_names_the_limit_and_takes_the_first_free_slot(world):
     node = Node(swarm := Continents(world, at_home=3, abroad=0))
-    node.refusals = dict.fromkeys(swarm.members, OutOfCapacity("full"))
+    node.refusals = dict.fromkeys(swarm.members, OutOfCapacity("8 nodes from one host", "use another relay"))
     async with node.running():
         await asyncio.sleep(MAX_RETRY_SECONDS)
         assert node.client.awaits_slot
+        assert node.client.problem == "every working relay of the swarm is full (8 nodes from one host)"
         del node.refusals[swarm.members[1]]
         await asyncio.sleep(MAX_RETRY_SECONDS + PING_SECONDS)
         assert (node.registered, node.client.awaits_slot) == ([swarm.members[1]], False)

@@ -27,7 +27,7 @@ def plan_rows(plan: SwarmPlan) -> dict[str, list[str]]:
             **_expert_caches(plan),
             "drafts": [_drafts(plan)],
             "context": [f"{plan.context_length:,} tokens"],
-            "download": [_download(plan)],
+            "download": [_download(plan), *_downloads_of_spares(plan, unused)],
             "estimate": [_speed(plan), *_verdict(plan)],
         }
     return rows | {"assumes": plan.assumptions[:MAX_SEARCHED]} if plan.assumptions else rows
@@ -98,6 +98,12 @@ def _download(plan: SwarmPlan) -> str:
     if len(fetching) < 2:
         return share(fetching[0]) if fetching else "nothing"
     return f"{format_bytes(plan.download_bytes)}: {', '.join(map(share, fetching))}"
+
+
+def _downloads_of_spares(plan: SwarmPlan, unused: list[str]) -> list[str]:
+    if not (unused and plan.download_bytes):
+        return []
+    return ["a machine that is not needed may download layers too, to serve further requests"]
 
 
 def _speed(plan: SwarmPlan) -> str:

@@ -110,6 +110,7 @@ def test_a_model_that_does_not_fit_says_what_is_lacking():
 def test_a_machine_that_adds_nothing_is_left_out_and_a_tie_is_called_one():
     alone = plan_rows(plan_swarm(model_named("qwen3.8-27b"), pcs("24+8")))
     assert (alone["split"][1], alone["estimate"][0].endswith("on one machine")) == ("8 GB PC: not needed", True)
+    assert alone["download"][1].startswith("a machine that is not needed may download layers too")
     source = model_named("qwen3.6-35b")
     tie = plan_rows(plan_swarm(source, holding(source, pcs("12+8"), 28)))
     assert tie["estimate"][1].startswith("so that machine alone may be as fast")

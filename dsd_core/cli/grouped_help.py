@@ -15,9 +15,10 @@ GROUPS = {
     ),
     "Images": "--mmproj --image-max-tokens",
     "Hardware": (
-        "--device --dtype --deterministic --no-deterministic --memory --context-length --sessions --kv-cache-type --cpu-moe "
-        "--expert-cache --expert-cache-cpu-share --swa-full --idle-unload --prefix-cache-disk"
+        "--device --dtype --deterministic --no-deterministic --memory --context-length --sessions --kv-cache-type "
+        "--swa-full --idle-unload --prefix-cache-disk"
     ),
+    "Mixtures of experts": "--cpu-moe --expert-cache --expert-cache-cpu-share",
     "HTTP server": (
         "--host --port --api-key --api-keys --status-page --alias --embedding-model --cors-origin --concurrency --queue"
     ),

@@ -95,6 +95,7 @@ def github(server, monkeypatch):
     monkeypatch.setattr(release, "LOCK", replace(release.LOCK, archives=locked))
     monkeypatch.setattr(release, "GITHUB_DOWNLOADS", f"{server.url}/download")
     monkeypatch.setattr(install, "GITHUB_API", f"{server.url}/tags")
+    monkeypatch.delenv("DSD_RELEASES")  # A mirror is trusted instead of the lock file.
     return server
 
 

@@ -55,7 +55,7 @@ class NodeStatus:
         self.pausing = asyncio.Event()
         """Set while there is a `pause`."""
         self.waits_for = ""
-        """What the current step of the start waits for."""
+        """The reason why the current step of the start waits."""
         self.fallback = ""
         """The `fallback_note` for the node's build and model."""
         self.has_loaded = False

@@ -53,7 +53,7 @@ SYMMETRIC_SHARE = 0.15
 CPU_SHARE, CPU = 0.1, (24, 50)
 """The share of machines without a GPU, and their memory in GiB and bandwidth in GB/s."""
 ROW_SHARE, PREFILL_ROW_SECONDS = 0.045, 0.0008
-"""What each further row adds to a pass, and the time of a prompt's row in a stage."""
+"""The time that each further row adds to a pass, and that of a prompt's row in a stage."""
 
 
 @dataclass(eq=False)

@@ -76,7 +76,7 @@ class Chat:
 
 @dataclass(frozen=True, slots=True)
 class ChatCounts:
-    """What both cards have done for one chat, prompts included."""
+    """The work of both cards for one chat, prompts included."""
 
     layouts: Sequence[str]
     context: int

@@ -34,7 +34,7 @@ class Outcome:
     speedup: float = math.inf
     """The speed relative to the wheel. It is infinite if no wheel works on the same kind of device."""
     remedy: str = ""
-    """What to do about a faulty GPU."""
+    """The advice for a faulty GPU."""
 
 
 def compare_with_cpu(device: str) -> Outcome:

@@ -47,7 +47,7 @@ class HostWork:
     draft_graph: float = 0.0
     """The same for the draft model."""
     row: float = 0.0
-    """What each further row adds to a stage's work around a pass: its coding, its mask and its logits."""
+    """The time that each further row adds to a stage's work around a pass: its coding, its mask and its logits."""
     unprobed_hop: float = 0.0
     """The part of `hop` that only a frame takes, so that the latency which a client knows beforehand lacks it."""
     jitter: float = 0.0

@@ -52,7 +52,7 @@ class Source:
 
     @cached_property
     def versions(self) -> tuple[str, str]:
-        """What `llama_version()` and `ggml_version()` return in its archives."""
+        """The results of `llama_version()` and `ggml_version()` in its archives."""
         return f"{self._version('CMakeLists.txt', 'LLAMA')}-dev", self._version("ggml/CMakeLists.txt", "GGML")
 
     @property

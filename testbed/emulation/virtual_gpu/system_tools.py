@@ -9,7 +9,7 @@ from types import SimpleNamespace
 from testbed.emulation.virtual_gpu.card import MIB, Card
 
 UNUSED_BYTES = 50 * MIB
-"""What an overfilled card still has free."""
+"""The bytes that an overfilled card still has free."""
 
 
 class NVMLError(Exception):

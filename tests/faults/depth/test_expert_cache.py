@@ -33,7 +33,7 @@ WHOLE, HALVES = range(8), (range(4), range(4, 8))
 SHARES = (0.0, 0.95)
 TEXT = np.random.default_rng(0).integers(90, size=30)
 LARGE_LAYERS = range(12)
-"""Of Qwen3-30B-A3B. Their experts take 4.2 GiB, of which a card of 5 GiB holds less than half."""
+"""Layers of Qwen3-30B-A3B. Their experts take 4.2 GiB, of which a card of 5 GiB holds less than half."""
 
 
 @pytest.fixture(scope="module")

@@ -14,6 +14,7 @@ UNESCAPED = r"[^{quote}\\\x00-\x08\x0B-\x1F\x7F]"
 ESCAPE = rf"""\\["'\\\/bfnrt]|{UNICODE_ESCAPE}"""
 PLAIN_TEXT = f"""/{UNESCAPED.format(quote="'")}*/"""
 """The text between single quotes that needs no escapes."""
+ANY_TEXT = f"""/({UNESCAPED.format(quote="'")}|{ESCAPE})*/"""
 
 
 class KeywordSyntax(BareKeys):
@@ -45,8 +46,9 @@ class _LiteralSyntax(JsonSyntax):
 
     def _other_key(self, declared: Sequence[str], limits: Sequence[str]) -> str:
         excluded = [f"~({'|'.join(map(quoted, declared))})"] if declared else []
-        plain = " & ".join([PLAIN_TEXT, *limits, *excluded])
-        return self._rules.terminal(f"""{super()._other_key(declared, limits)} | "'" ({plain}) "'" """)
+        # An escape could spell a declared name, or evade a limit.
+        text = " & ".join([PLAIN_TEXT, *limits, *excluded]) if declared or limits else ANY_TEXT
+        return self._rules.terminal(f"""{super()._other_key(declared, limits)} | "'" ({text}) "'" """)
 
     def _string(self, case: Case) -> str:
         if case.choices is not None:

@@ -6,6 +6,10 @@ The reference is the checkpoint in fp32 on PyTorch. Each variant is the same wit
 quantised file, which needs `llama-quantize` on PATH, runs on llama.cpp. `--weights BF16` is the checkpoint itself, computed in
 bf16 on PyTorch. The error is the mean KL divergence from the reference, in nats, over prose and code in equal parts. The
 defaults take about half an hour on one core.
+
+The text is this checkout's docs/TRUST.md and dsd_core/decoding/session.py, so the input changes with the checkout. Quantisation
+errs more on that prose than on GSM8K. With SmolLM2 in bf16, `rot8` moves the gap between two likely tokens by at most 0.33
+nats, which is within its audit tolerance of 0.5.
 """
 
 import argparse

@@ -6,6 +6,7 @@ The times of GPUs and links are multiplied by --slowdown, so that the real compu
 divided by it. That shrinks DSD's own overhead too. Each mode has one client for all prompts, which starts cold. Several modes
 run at once, each on machines of its own, since they mostly sleep; `CPU overrun` shows whether this machine kept up. Times are
 geometric means. With the mode `off`, a further table gives each dataset's speed-up, as the DSD paper does.
+Its intervals treat plain decoding's TPOT as exact.
 """
 
 import argparse

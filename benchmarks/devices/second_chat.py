@@ -6,6 +6,10 @@
 The second request is another chat with the same system prompt, or another question after the same document in one message.
 The published files are llama.cpp's models/ggml-vocab-qwen2.gguf and models/templates/Qwen3.5-4B.jinja. The machines are
 emulated, and the weights random. llama-server runs on one machine with its defaults, and is only counted.
+
+The counts are the prompt tokens that a server does not report as cached. llama-server keeps a checkpoint 516 tokens before a
+prompt's end, and DSD one within its last fifth. So llama-server prefills less if the question is longer than that fifth, but
+shorter than 516 tokens.
 """
 
 import argparse

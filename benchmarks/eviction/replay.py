@@ -5,6 +5,9 @@
 The requests are synthetic (`traces.py`), and no model runs. The cache holds one prefix for each conversation, in full even if
 it shares its beginning. A figure is the cost of all prefill, over that with an unlimited cache; deep tokens cost more. MQ is
 the rule that stages and clients use, with their history of prompts.
+
+A batch runs for the middle half of the time, and its own prefill is not counted. Only MQ has a history of evicted prompts. SLRU
+protects 80 % of the cache, and Marconi's two terms have equal weight, which its paper tunes.
 """
 
 import argparse

@@ -5,7 +5,7 @@
     law          p max(t_d, tau) + (1 - p) L for one candidate; L is plain TPOT, p the measured acceptance rate
     simulated    the real session and policy in virtual time, with the same rejections and the same L
 
-Gaps over 15 % are marked.
+t_d is the time of a draft step, and tau that of the slowest stage. Gaps over 15 % are marked.
 """
 
 import asyncio

@@ -7,7 +7,8 @@ over `--lanes` single-node replicas of the target, on loopback without delay.
 
 Speculative inference (SI) is accounted in two ways. "Clean" counts bonus and correction tokens, at the best k. "As charged"
 follows the authors' simulator code: each rejection costs another target forward pass, and only accepted drafts count as
-tokens, also for DSI.
+tokens, also for DSI. The paper's own Proposition 1 allows speed-ups of 1.19 to 1.43. Compare ranges, since single rows
+differ from the published ones by up to 0.6.
 
 The controls check the paper's Theorem 1, that DSI is never slower than plain decoding. `useless` is a drafter that is confident
 and always wrong. `slow` is mostly right, but slower than the target, which the theorem does not even cover. With neither

@@ -5,6 +5,17 @@
 `week` lets a week's blips, sleeps, reboots and power cuts happen to three homes, and skips most of the calm between them.
 `brief` and `long` take one stage away beside a spare. `volunteers` is a public swarm whose members come and go. The
 nodes and the client are real, and their machines, the network and the clock are simulated.
+
+The KV cache is in q8_0. Uplinks carry 20 Mbit/s, downloads 100 Mbit/s, and disks 500 MB/s. A turn adds 300 tokens and gets 24,
+without drafts or audits. The better choice in hindsight counts no time for noticing and reconnecting. After a power cut in an
+answer, a conversation is found only in whole blocks of 128 tokens. One within seconds of a turn also loses that turn.
+
+In `week`, one turn meets each absence and another follows it. Only the 60 s after an absence and the 390 s before the next are
+computed, and the clock jumps over the rest, so caches and records age as in a true week. Placement counts only the computed
+time, which is long enough that no machine seems to flap. `--calm-seconds inf` skips nothing.
+
+In `volunteers`, half of the machines leave without notice, and each newcomer downloads its layers. Agents take a turn a minute.
+`--speed-up` shortens stays and downloads alike. A virtual second takes up to 0.5 s of CPU time.
 """
 
 import argparse

@@ -11,6 +11,14 @@ tokenizer is translated, as a client would do it; the replay does not charge its
 
 The models' outputs are saved under --out, so the same command resumes. With --live, real nodes answer on emulated homes, and
 the same texts are replayed; delete live.json there after changing the rule. Intervals are at 95 %, bootstrapped over prompts.
+Granite's template puts the date into each prompt, so its runs resume only on the same day. `llama-quantize` must be on PATH.
+
+The rule applies its full tolerance to the drafts that would likely be in flight. `blocking` would not send all of them, so its
+KL divergence is overstated. For that divergence, every eighth position is decided again with 1,024 draws of sampling noise,
+without n-gram lookup. It comes on top of the quantisation's, for which F16 scores the same positions of the first answers.
+There, tokens beyond the 64 likeliest count as one, which can only lower the figure.
+
+The rule was tuned on the first 20 prompts of MT-Bench and of GSM8K, which are left out, and on none of the prose prompts.
 """
 
 import argparse

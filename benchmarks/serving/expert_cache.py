@@ -6,6 +6,8 @@
 then gets just that memory. The cards count their uploads, and llama.cpp the misses that the CPU computes. With static
 placement, the cards take over even one-row passes from the CPU, so that they count every expert that is read. They
 compute on the CPU, so nothing is timed. It needs Linux, a C compiler and llama.cpp 1.0.
+
+Prompts count too. A slow host may cut them in two, which reads more, so compare only sides with equally many passes.
 """
 
 import argparse

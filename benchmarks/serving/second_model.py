@@ -4,6 +4,7 @@
 
 Three `dsd up` run on loopback: one for each model alone, and one for both. They take turns, with one request at a time.
 Each request adds a line to a text that its model has cached, as an agent's turn or a keystroke does.
+Requests that overlap would share the device.
 """
 
 import argparse

@@ -1,4 +1,4 @@
-"""The README's start on two PCs, at full size: a small model, a second PC, a switch to a large model, and a chat."""
+"""A start on two PCs, at full size: a small model, a second PC, a switch to a large mixture of experts, and a chat."""
 
 import asyncio
 import json
@@ -49,7 +49,7 @@ def rollbacks(passes):
     return sum(earlier.position + 1 < later.position < earlier.position + earlier.rows for earlier, later in pairwise(passes))
 
 
-async def test_two_gaming_pcs_serve_the_headline_model_with_its_head_and_an_agents_context(rig, default_library):
+async def test_two_gaming_pcs_serve_a_large_mixture_with_its_head_and_an_agents_context(rig, default_library):
     if default_library is None:
         pytest.skip(NOT_APPLICABLE + "only llama.cpp 1.0 rolls a hybrid back")
     machines = [rig.machine(gaming_pc(gib)) for gib in (16, 12)]

@@ -19,6 +19,7 @@ __all__ = ["browser", "client", "page", "served_gateway"]
 
 FROZEN = Path(__file__).parents[1] / "stored_formats" / "documents" / "browser.json"
 RELEASED = Path(__file__).parents[1] / "stored_formats" / "51a1bf0e" / "browser.json"
+WITH_WARNINGS = Path(__file__).parents[1] / "stored_formats" / "new_in_0_10" / "browser.json"
 TOO_LONG = {"error": {"message": "too long", "code": "context_length_exceeded"}}
 STORE = """new Promise((done) => {
     const request = indexedDB.open('dsd', 1);
@@ -101,6 +102,14 @@ async def test_a_conversation_that_0_9_0_stored_opens_with_its_documents(page):
     assert await page.texts(".document :is(b, .hint)") == ["my notes.txt", "Text", "a.pdf", "PDF, 1 page"]
     files = "[File: my notes.txt]\nSea.\n[End of file]\n[File: a.pdf]\n[Page 1]\nSand.\n[End of file]"
     assert await start(page, "Sure?") == [f"{files}\nWhy?", "Sure?"]
+
+
+async def test_a_stored_conversation_keeps_its_warnings_and_its_speed_of_decoding(page):
+    frozen = json.loads(WITH_WARNINGS.read_text("utf-8"))
+    await page.evaluate(STORE % json.dumps(frozen["indexedDB"]))
+    await page.evaluate(f"Object.assign(localStorage, {json.dumps(frozen['localStorage'])}); location.hash = 'a1'")
+    await until_text(page, ".turn .unread", "a.pdf: Not read on page 2: scanned text or full-page pictures.")
+    assert "50.0 tokens/s" in await page.texts(".stats span")
 
 
 async def test_a_conversation_stored_with_documents_opens_and_a_lost_one_becomes_a_note(page):

@@ -13,7 +13,7 @@ from dsd_core.pipelines.partition.forecast import forecast
 from dsd_core.sizes import GIB
 from testbed.placement.gaming_homes import HOMES, MODELS, UP, HollowTarget, token_seconds
 
-HEADLINE = "qwen3.6-35b"
+MIXTURE = "qwen3.6-35b"
 
 
 @pytest.fixture(scope="module")
@@ -26,8 +26,8 @@ def spans_of(found):
 
 
 @pytest.mark.parametrize(("home", "machines"), [("16+12", 2), ("24+8", 1)])
-def test_the_headline_model_gets_its_head_and_an_agents_context(target, home, machines):
-    found = target(HEADLINE).forecast(home)
+def test_a_large_mixture_gets_its_head_and_an_agents_context(target, home, machines):
+    found = target(MIXTURE).forecast(home)
     assert found.has_head
     assert found.context >= AGENT_CONTEXT
     assert len(found.stages) == machines, "one PC is faster on 24+8, and a surplus of context is worth no second"
@@ -70,22 +70,22 @@ def test_large_passes_are_not_charged_to_the_context(target):
 
 
 def test_a_span_that_just_fits_a_card_without_a_desktop_spills_for_an_agents_context(target):
-    planner = target(HEADLINE).machine("12").planner
+    planner = target(MIXTURE).machine("12").planner
     hardware = planner.hardware.with_budgets([planner.hardware.gpus[0].budget + GIB])
     assert StagePlanner(planner.parts, hardware, planner.workload, planner.head_parts).plan(range(20)).context >= AGENT_CONTEXT
 
 
 @pytest.mark.faults("core")
 @pytest.mark.parametrize("round_trip", [0.0002, 0.003, 0.012, 0.06])
-def test_no_round_trip_costs_the_headline_model_its_head_or_an_agents_context(target, round_trip):
-    found = forecast(target(HEADLINE).machines("16+12"), round_trip)
+def test_no_round_trip_costs_a_large_mixture_its_head_or_an_agents_context(target, round_trip):
+    found = forecast(target(MIXTURE).machines("16+12"), round_trip)
     assert (found.has_head, found.context >= AGENT_CONTEXT) == (True, True)
 
 
 @pytest.mark.faults("core")
 def test_a_split_that_was_planned_without_the_head_keeps_an_agents_context_with_it(target):
     """A node finds the head only when it loads, if the hub was away while it planned."""
-    large, small = target(HEADLINE).machines("16+12")
+    large, small = target(MIXTURE).machines("16+12")
     unaware = replace(large, planner=StagePlanner(large.planner.parts, large.planner.hardware, large.planner.workload))
     span = spans_of(forecast([unaware, small]))[large.name]
     assert span == range(17, 40)
@@ -93,7 +93,7 @@ def test_a_split_that_was_planned_without_the_head_keeps_an_agents_context_with_
 
 
 def test_a_serving_split_without_the_head_moves_to_one_with_it(target):
-    large, small = target(HEADLINE).machines("16+12")
+    large, small = target(MIXTURE).machines("16+12")
     tight = replace(small.planner.hardware, spill_budget=0)
     workload, head_parts = small.planner.workload, small.planner.head_parts
     small = replace(small, planner=StagePlanner(small.planner.parts, tight, workload, head_parts))
@@ -105,7 +105,7 @@ def test_a_serving_split_without_the_head_moves_to_one_with_it(target):
 @pytest.mark.sampled("core")
 @pytest.mark.parametrize("card", ["16", "12", "24"])
 def test_beside_a_head_a_draft_model_costs_no_span_time_or_context(target, card):
-    beside, alone = (target(HEADLINE).machine(card, replace(UP, drafter=name)).planner for name in ("auto", None))
+    beside, alone = (target(MIXTURE).machine(card, replace(UP, drafter=name)).planner for name in ("auto", None))
     with_drafter = 0
     for span in (range(*ends) for cut in range(4, 40, 4) for ends in ((0, cut), (cut, 40))):
         shared, own = beside.plan(span), alone.plan(span)
@@ -117,7 +117,7 @@ def test_beside_a_head_a_draft_model_costs_no_span_time_or_context(target, card)
 
 
 def test_a_draft_model_beside_a_head_may_take_the_allowance_between_homes_and_its_own_gain_if_named(target):
-    planner, span = target(HEADLINE).machine("12").planner, range(30)
+    planner, span = target(MIXTURE).machine("12").planner, range(30)
 
     def layout(**changes):
         return MemoryPlanner(planner.parts, planner.hardware, replace(planner.workload, **changes)).layout(span)
@@ -130,7 +130,7 @@ def test_a_draft_model_beside_a_head_may_take_the_allowance_between_homes_and_it
 
 def test_with_a_second_model_the_draft_model_gives_way_before_weights_spill(target):
     def layouts(sizing):
-        planner = target(HEADLINE).machine("12", sizing).planner
+        planner = target(MIXTURE).machine("12", sizing).planner
         headless = MemoryPlanner(planner.parts, planner.hardware, replace(planner.workload, has_head=False))
         return [headless.layout(range(stop)) for stop in range(4, 30, 3)]
 
@@ -146,5 +146,5 @@ def test_with_a_second_model_the_draft_model_gives_way_before_weights_spill(targ
 @pytest.mark.sampled("core")
 @pytest.mark.parametrize(("home", "before_upgrade"), [("16+12", 108_448), ("24+8", 195_392), ("12+12", 97_728)])
 def test_a_context_that_the_user_asks_for_stands(target, home, before_upgrade):
-    assert target(HEADLINE).forecast(home).context < before_upgrade
-    assert target(HEADLINE).forecast(home, replace(UP, context_length=before_upgrade)).context >= before_upgrade
+    assert target(MIXTURE).forecast(home).context < before_upgrade
+    assert target(MIXTURE).forecast(home, replace(UP, context_length=before_upgrade)).context >= before_upgrade

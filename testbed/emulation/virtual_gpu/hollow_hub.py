@@ -1,4 +1,4 @@
-"""A stand-in hub on the loopback address. It serves the files of `hollow_catalogue.py` from memory, and counts what it sends.
+"""A stand-in hub, by default on loopback. It serves the files of `hollow_catalogue.py` from memory, and counts what it sends.
 
     python -m testbed.emulation.virtual_gpu.hollow_hub COMMAND...      runs a command with HF_ENDPOINT set to such a hub
 """
@@ -7,6 +7,7 @@ import hashlib
 import json
 import os
 import re
+import socket
 import subprocess
 import sys
 import threading
@@ -31,10 +32,15 @@ PIECE_BYTES = 1 << 20
 class HollowHub(ThreadingHTTPServer):
     request_queue_size = 64  # Samples are requested in parallel.
 
-    def __init__(self, files_in: Callable[[str], Files]) -> None:
-        super().__init__(("127.0.0.1", 0), _Handler)
+    def __init__(self, files_in: Callable[[str], Files], listener: socket.socket | None = None) -> None:
+        super().__init__(("127.0.0.1", 0), _Handler, bind_and_activate=listener is None)
+        if listener is not None:
+            self.socket.close()
+            self.socket = listener
+            self.server_activate()
         self.files_in = files_in
-        self.url = f"http://127.0.0.1:{self.server_address[1]}"
+        self._ip, port = self.socket.getsockname()
+        self.url = f"http://{self._ip}:{port}"
         self.sent = Counter[str]()
         """The bytes that it has sent of each file, by the file's name."""
         self.lock = threading.Lock()
@@ -42,16 +48,19 @@ class HollowHub(ThreadingHTTPServer):
     @property
     def environment(self) -> dict[str, str]:
         """The variables that make a new process use this hub."""
-        return {"HF_ENDPOINT": self.url, "HF_HUB_OFFLINE": "0", "HF_HUB_DISABLE_XET": "1", "no_proxy": "127.0.0.1"}
+        return {"HF_ENDPOINT": self.url, "HF_HUB_OFFLINE": "0", "HF_HUB_DISABLE_XET": "1", "no_proxy": f"127.0.0.1,{self._ip}"}
 
     def handle_error(self, *_: Any) -> None:
         """A reader may hang up at any time."""
 
 
 @contextmanager
-def hollow_hub(files_in: Callable[[str], Files] = files_of) -> Iterator[HollowHub]:
-    """Run a hub in a thread. `files_in` returns a repository's files, by default the catalogue's."""
-    with HollowHub(files_in) as hub:
+def hollow_hub(files_in: Callable[[str], Files] = files_of, listener: socket.socket | None = None) -> Iterator[HollowHub]:
+    """Run a hub in a thread. `files_in` returns a repository's files, by default the catalogue's.
+
+    `listener` is a bound socket to serve on and to close, such as one in a network namespace.
+    """
+    with HollowHub(files_in, listener) as hub:
         thread = threading.Thread(target=hub.serve_forever, kwargs={"poll_interval": 0.01})
         thread.start()
         try:

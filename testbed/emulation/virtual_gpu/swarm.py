@@ -124,10 +124,15 @@ async def dsd_up_from(hub: HollowHub, model: str, machines: Sequence[Machine], *
     """
     with hollow_directory() as caches:
         for index, machine in enumerate(machines):
-            cache = {"HF_HOME": f"{caches}/{index}", "HF_HUB_CACHE": f"{caches}/{index}/hub"}
-            machine.environment |= hub.environment | cache | {DOWNLOADS: str(machine.folder / "downloads")}
+            connect_to_hub(machine, hub, Path(caches, str(index)))
         async with _running(machines, [model, *flags], flags, ()) as members:
             yield members
+
+
+def connect_to_hub(machine: Machine, hub: HollowHub, cache: Path) -> None:
+    """Let a machine read headers from `hub`, only note its downloads of tensors, and keep its files in `cache`."""
+    places = {"HF_HOME": str(cache), "HF_HUB_CACHE": str(cache / "hub"), DOWNLOADS: str(machine.folder / "downloads")}
+    machine.environment |= hub.environment | places
 
 
 @asynccontextmanager

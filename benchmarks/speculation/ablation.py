@@ -2,8 +2,8 @@
 
     python -m benchmarks ablation [--parts simulated,live] [--mechanisms A,B] [--seeds N]
 
-simulated   cold clients in virtual time: own, shared and GPU-like machines, with noise and with false costs. Each figure is a
-            geometric mean over acceptance rates and seeds
+simulated   clients in virtual time: own, shared and GPU-like machines, with noise, with false costs and after bad spells. Each
+            figure is a geometric mean over acceptance rates and seeds
 live        the thin pair (emulation/thin_model.py) on three nodes of this machine, behind emulated links
 
 Each of these stays in the controller only if some figure is above 1.03, or if it keeps a guarantee of docs/DESIGN.md.
@@ -30,7 +30,7 @@ from dsd_client import Client, SamplingParams
 from dsd_client.session.warm_start import WarmStartCache
 from dsd_core.decoding.lookahead.estimates import DRAFT_SHARE, Estimates
 from dsd_core.decoding.lookahead.streaming import Streaming, WarmState
-from testbed.emulation.cpu_world import GPU_LIKE, REAL_PAIR, ROUGH, STAGES, CpuWorld, Machines, curve
+from testbed.emulation.cpu_world import GPU_LIKE, MEMORY_BOUND, REAL_PAIR, ROUGH, STAGES, CpuWorld, Machines, curve
 from testbed.emulation.crowd import Crowd
 from testbed.emulation.linked_swarm import linked_swarm
 from testbed.emulation.thin_model import QWEN_VOCAB_SIZE, write_pair
@@ -40,6 +40,8 @@ from testbed.workload import WIDTH, numbers
 ACCEPTANCE_RATES = (0.6, 0.8)
 TEXT_TOKENS = 200
 """The part of a long simulated text that each seed gets."""
+LONG_ANSWER_TOKENS = 600
+"""The length of an answer whose drafts begin badly. The drafter is then dropped, and there is time to find it again."""
 LIVE_PROMPT = list(range(300, 308))
 """Token ids above the thin pair's control and byte tokens."""
 
@@ -55,9 +57,14 @@ class Setting:
     """The confidence that the drafter always claims, instead of a calibrated one."""
     draft_share: float = DRAFT_SHARE
     sessions: int = 1
+    earlier: Machines | None = None
+    """The true costs during an earlier request of the same client, which is not timed. Without one, the client is cold."""
+    wrong_tokens: int = 0
+    """The tokens at the start of a long answer for which all drafts are wrong."""
 
 
 OWN, SHARED, GPU = Machines(), Machines(REAL_PAIR, draft=17, shared=True), Machines(GPU_LIKE, draft=2)
+ONE_NODE = Machines(curve(5.25, 5.5, 6, 7, 13, stages=1), 2, stages=1)
 SETTINGS = {
     "own CPUs": Setting(OWN),
     "shared CPU": Setting(SHARED),
@@ -70,10 +77,15 @@ SETTINGS = {
     "shared host, not said": Setting(replace(GPU, shared=True, hop=5), {"stages_share_cores": False, "drafter_stage": None}),
     "large drafter": Setting(replace(SHARED, draft=48), draft_share=0.5),
     "thin stages": Setting(Machines(curve(1.8, 2.8, 4.8, 9, 34), draft=1.5, shared=True, hop=0.8)),
-    "one node, wrong drafter": Setting(Machines(curve(5.25, 5.5, 6, 7, 13, stages=1), 2, stages=1), is_drafter_wrong=True),
+    "one node, wrong drafter": Setting(ONE_NODE, is_drafter_wrong=True),
     "overconfident drafter": Setting(OWN, confidence=0.99),
     "confident, wrong drafter": Setting(SHARED, is_drafter_wrong=True, confidence=0.99),
     "four sessions": Setting(OWN, sessions=4),
+    "one node, drafts turn good": Setting(ONE_NODE, wrong_tokens=100),
+    "shared CPU, drafts turn good": Setting(Machines(MEMORY_BOUND, shared=True), wrong_tokens=100),
+    "own CPUs, after a shared spell": Setting(OWN, earlier=replace(OWN, shared=True)),
+    "shared CPU, after dear rows": Setting(Machines(MEMORY_BOUND, shared=True), earlier=SHARED),
+    "shared CPU, noise, warm": Setting(replace(SHARED, weather=ROUGH), earlier=replace(SHARED, weather=ROUGH)),
 }
 
 
@@ -94,6 +106,8 @@ ON_SHARED = ("shared CPU", "shared CPU, noise", "thin stages")
 FALSE_COSTS = ("rows said to be free", "costs far too high", "cores said to be shared", "shared host, not said")
 WRONG = ("one node, wrong drafter",)
 LYING = ("overconfident drafter", "confident, wrong drafter")
+RECOVERING = ("one node, drafts turn good", "shared CPU, drafts turn good")
+WARM = ("own CPUs, after a shared spell", "shared CPU, after dear rows", "shared CPU, noise, warm")
 MECHANISMS = {
     "guard": Mechanism("guard.MAX_DEFICIT", math.inf, (*FALSE_COSTS, "shared CPU, noise")),
     "outliers": Mechanism("cost_model.OUTLIER", math.inf, ("costs far too high", "own CPUs, noise", "shared CPU, noise")),
@@ -109,6 +123,8 @@ MECHANISMS = {
     "abandon": Mechanism("in_flight.StageQueue.abandon", lambda *_: None, ON_OWN),
     "branch steps": Mechanism("pipelined_trees.MAX_STEP_BRANCHES", 1, ("GPU-like",)),
     "prefill gate": Mechanism("planner.PROBE_SHARE", 1e9, ("large drafter",)),
+    "probe": Mechanism("one_at_a_time.PROBE_AFTER", sys.maxsize, (*RECOVERING, *WRONG)),
+    "doubt": Mechanism("cost_model.CostModel.doubt", lambda _: None, WARM),
 }
 
 
@@ -154,13 +170,27 @@ def _tpot(setting: Setting, delay: float, seeds: int, tokens: int) -> float:
         if setting.sessions > 1:
             worlds += Crowd(texts[: setting.sessions], delay, setting.machines).answer(tokens)
             continue
-        for seed, text in enumerate(texts):
-            policy = Streaming(state=WarmState(Estimates(setting.draft_share)))
-            worlds.append(CpuWorld(policy, text, delay, setting.machines, seed, **setting.advertised).answer(tokens))
+        worlds += [_answer(setting, text, delay, seed, tokens) for seed, text in enumerate(texts)]
     return geometric_mean(world.tpot() for world in worlds)
 
 
+def _answer(setting: Setting, text: Acceptance, delay: float, seed: int, tokens: int) -> CpuWorld:
+    state, machines = WarmState(Estimates(setting.draft_share)), setting.machines
+    if setting.earlier is not None:
+        usual = {
+            "stages": (machines.real,) * machines.stages,
+            "stages_share_cores": machines.shared,
+            "drafter_stage": 0 if machines.shared else None,
+        }
+        CpuWorld(Streaming(state=state), text, delay, setting.earlier, seed, **usual).answer(tokens)
+    world = CpuWorld(Streaming(state=state), text, delay, machines, seed, **setting.advertised)
+    return world.answer(LONG_ANSWER_TOKENS if setting.wrong_tokens else tokens)
+
+
 def _text(setting: Setting, rate: float, seed: int) -> Acceptance:
+    if setting.wrong_tokens:
+        whole = acceptance(rate, seed=1 + seed)
+        return replace(whole, ranks=[0] * setting.wrong_tokens + list(whole.ranks[setting.wrong_tokens :]))
     whole = acceptance(rate, seed=1 + seed // 10)
     part = slice(seed % 10 * TEXT_TOKENS, (seed % 10 + 1) * TEXT_TOKENS)
     ranks = [0] * TEXT_TOKENS if setting.is_drafter_wrong else whole.ranks[part]

@@ -25,6 +25,7 @@ from dsd_client.session.lane_link import LaneLink
 from dsd_client.session.lane_source import LaneRequest, LaneSource
 from dsd_client.session.tracing import RequestTrace
 from dsd_core.decoding.choice.zones import Zones
+from dsd_core.decoding.costs import PipelineCosts
 from dsd_core.decoding.drafting.contexts import Contexts, compute_seconds
 from dsd_core.decoding.events import (
     Action,
@@ -37,6 +38,7 @@ from dsd_core.decoding.events import (
     Finish,
     FinishReason,
     HeadDrafted,
+    LaneDescribed,
     LaneDraining,
     LaneLost,
     LaneOpened,
@@ -49,6 +51,7 @@ from dsd_core.decoding.events import (
     Tick,
     VerdictsArrived,
 )
+from dsd_core.decoding.frames import HeadInfo
 from dsd_core.decoding.ids import LaneId, TokenId, TreeTokenId
 from dsd_core.decoding.prefix import packed
 from dsd_core.decoding.session import Session
@@ -339,8 +342,7 @@ class Conversation:
         self._start(self._watch_exclusions, link)
         if link.lane in self._source.races:
             self._start(self._race, link)
-        if self.session.config.lanes + self.session.config.standby == 1:
-            self._start(self._replan, link)
+        self._start(self._recheck, link)
 
     async def _listen(self, link: LaneLink) -> None:
         try:
@@ -368,11 +370,13 @@ class Conversation:
             self._close(link.lane)
             self._on_event(LaneLost(link.lane))
 
-    async def _replan(self, link: LaneLink) -> None:
-        """Check periodically for a significantly faster pipeline, and migrate the session's only lane once it responds."""
+    async def _recheck(self, link: LaneLink) -> None:
+        """Refresh a lane's advertised costs periodically, and migrate the session's only lane to a much faster pipeline."""
+        may_migrate = self.session.config.lanes + self.session.config.standby == 1
         await asyncio.sleep(RECHECK_SECONDS)
         while link.lane in self._links:
-            if await self._source.has_faster_pipeline(link, len(self.session.tree.tokens)):
+            self._on_event(LaneDescribed(link.lane, self._costs(await self._source.remeasure(link), link.head)))
+            if may_migrate and await self._source.has_faster_pipeline(link, len(self.session.tree.tokens)):
                 return self._on_event(LaneDraining(link.lane))
             await asyncio.sleep(RECHECK_SECONDS)
 
@@ -399,13 +403,15 @@ class Conversation:
 
     def _opened(self, link: LaneLink) -> LaneOpened:
         is_short = link.capacity < self.session.config.capacity
-        drafts_locally = self._drafter is not None and self._drafter.is_local and self._drafter.name != "ngram"
-        device = self._drafter.device if self._drafter is not None else ""
-        costs = pipeline_costs(link.stages, drafts_locally=drafts_locally, drafter_device=device)
-        costs = with_head_costs(costs, link.stages, link.head)
+        costs = self._costs(link.stages, link.head)
         # Images may take long to reach the first stage, which says nothing meanwhile.
         sends_keepalives = have_queues(link.stages) and not self.images
         return LaneOpened(link.lane, *link.held, link.capacity if is_short else None, costs, sends_keepalives)
+
+    def _costs(self, stages: Sequence[Stage], head: HeadInfo | None) -> PipelineCosts:
+        drafts_locally = self._drafter is not None and self._drafter.is_local and self._drafter.name != "ngram"
+        device = self._drafter.device if self._drafter is not None else ""
+        return with_head_costs(pipeline_costs(stages, drafts_locally=drafts_locally, drafter_device=device), stages, head)
 
     def _lose(self, lane: LaneId, error: DsdError) -> None:
         """Close a failed lane."""

@@ -117,6 +117,14 @@ class LaneOpened:
 
 
 @dataclass(frozen=True, slots=True)
+class LaneDescribed:
+    """The stages of an open lane have advertised their costs again. One may have calibrated itself anew since it opened."""
+
+    lane: LaneId
+    costs: PipelineCosts
+
+
+@dataclass(frozen=True, slots=True)
 class LaneLost:
     """A lane has failed, and everything sent to it is lost."""
 
@@ -182,7 +190,7 @@ class Tick:
 
 LaneEvent = VerdictsArrived | HeadDrafted | LaneDraining | LaneWaiting | LanePrefilled
 """What an open lane reports."""
-Event = Ask | Drafted | LaneOpened | LaneEvent | LaneLost | Stop | Tick
+Event = Ask | Drafted | LaneOpened | LaneDescribed | LaneEvent | LaneLost | Stop | Tick
 
 # -- actions -----------------------------------------------------------------------------------------------------------
 

@@ -40,6 +40,7 @@ from dsd_core.decoding.events import (
     Finish,
     FinishReason,
     HeadDrafted,
+    LaneDescribed,
     LaneDraining,
     LaneLost,
     LaneOpened,
@@ -202,7 +203,10 @@ class Session:
                 self._lanes.opened(event)
                 if event.costs.prefers_chains:
                     self._chain_lanes.add(event.lane)
-                self._policy.on_lane_opened(event.lane, event.costs)
+                self._policy.on_advertised(event.lane, event.costs)
+            case LaneDescribed():
+                self._policy.on_advertised(event.lane, event.costs)
+                return []
             case LaneLost():
                 self._lanes.lost(event.lane)
                 if self._guide is not None and self.answering:  # If the grammar is at fault, every lane would fail.

@@ -1,6 +1,7 @@
 """A running client is as fast on a pipeline as if it had never met other stages there."""
 
 import asyncio
+from dataclasses import replace
 from functools import partial
 
 import pytest
@@ -71,4 +72,27 @@ async def restart_on_a_gpu(world, is_control):
 @pytest.mark.parametrize("scenario", [failover_to_a_cpu, restart_on_a_gpu])
 def test_a_cpus_costs_do_not_slow_later_requests_on_gpus(scenario):
     seconds, control_seconds = (simulate(partial(scenario, is_control=is_control)) for is_control in (False, True))
+    assert seconds == pytest.approx(control_seconds, rel=0.1)
+
+
+async def recalibration(world, options, is_control):
+    """Other programs make a stage's rows look dear as it starts. It calibrates again once it is idle."""
+    await start(world, "a", "0:2", GPU)
+    node = await start(world, "b", "2:4", GPU if is_control else replace(GPU, row_share=0.9))
+    node.computer = GPU
+    await world.until_served()
+    async with world.client(drafter="ngram", audit=None) as client, client.conversation(positions=1000, **options) as answers:
+        seconds = []
+        for number in range(3):
+            prompt = list(b"%d " % number + b"abcdefghijklmnopqrstuvwxyz" * 2)
+            async for _ in answers.ask(prompt, max_new_tokens=TOKENS):
+                pass
+            seconds.append(answers.result.stats.seconds - answers.result.stats.seconds_to_first_token)
+            await asyncio.sleep(0 if number else 120)
+        return sum(seconds[1:])
+
+
+@pytest.mark.parametrize("options", [{}, {"standby": 1}], ids=["one lane", "standby"])
+def test_an_open_conversation_follows_a_stages_recalibration(options):
+    seconds, control_seconds = (simulate(partial(recalibration, options=options, is_control=each)) for each in (False, True))
     assert seconds == pytest.approx(control_seconds, rel=0.1)

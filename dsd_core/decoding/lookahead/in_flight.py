@@ -107,6 +107,8 @@ class InFlight:
         self.device_free_at = 0.0
         """When the first stage will be done with the frames sent so far, if it shares cores with the drafter."""
         self._leading: LaneId | None = None
+        self._adopted = UNKNOWN_COSTS
+        """What the leading lane advertised when the estimates were last compared with that."""
         self._lanes: tuple[Lane, ...] = ()
         self._timings: list[Callable[[], None]] = []
         """The calls that report answered frames to `estimates`."""
@@ -115,15 +117,21 @@ class InFlight:
         self._now = self._frame_seconds = self._draft_seconds = 0.0
 
     def observe(self, view: View) -> None:
-        """Advance the clock, and adopt the advertised costs for the first lane and after a failover."""
+        """Advance the clock, and adopt the advertised costs for the first lane, after a failover, and between requests."""
         self._advance(view.now)
         self.is_drafting = view.drafting
         if view.lanes != self._lanes and self._leading not in [lane.id for lane in view.lanes]:
-            self.settle(view)
-            costs = self.advertised.get(view.lanes[0].id, UNKNOWN_COSTS)
-            self.estimates.adopt(costs, is_other_pipeline=self._leading is not None)
-            self._leading = view.lanes[0].id
+            self._adopt(view, view.lanes[0].id)
+        elif view.is_prompt and not view.tip_sent and self._leading is not None:
+            self._adopt(view, self._leading)
         self._lanes = view.lanes
+
+    def _adopt(self, view: View, lane: LaneId) -> None:
+        costs = self.advertised.get(lane, UNKNOWN_COSTS)
+        if lane != self._leading or costs != self._adopted:
+            self.settle(view)
+            self.estimates.adopt(costs, is_other_pipeline=self._leading not in (None, lane))
+            self._leading, self._adopted = lane, costs
 
     def settle(self, view: View) -> None:
         """Let the estimates learn from the frames that have been answered."""

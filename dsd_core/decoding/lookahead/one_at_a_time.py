@@ -223,7 +223,7 @@ class OneAtATime(Lookahead):
             self._prices.append(measured.round_seconds(MIN_GAIN_RATIO * measured.extra(rows), drafting))
         return self._prices[:most]
 
-    def on_lane_opened(self, lane: LaneId, costs: PipelineCosts) -> None:
+    def on_advertised(self, lane: LaneId, costs: PipelineCosts) -> None:
         self.planner.in_flight.advertised[lane] = costs
 
     def on_drafted(self, levels: int, seconds: float, host_seconds: float, *, branches: int = 1) -> None:

@@ -155,8 +155,8 @@ class Lookahead:
     def on_head_drafts(self, after: TreeToken | None, drafts: HeadDrafts) -> None:
         """A head drafted after the choice at `after` (None for a forgotten one). Any verdicts that waited are reported next."""
 
-    def on_lane_opened(self, lane: LaneId, costs: PipelineCosts) -> None:
-        """A lane has opened on a pipeline that advertises `costs`."""
+    def on_advertised(self, lane: LaneId, costs: PipelineCosts) -> None:
+        """A lane's pipeline advertises `costs`: as the lane opens, and again from time to time."""
 
     def on_drafted(self, levels: int, seconds: float, host_seconds: float) -> None:
         """The drafter computed `levels` tokens deep for `seconds`, and the request took `host_seconds` besides.

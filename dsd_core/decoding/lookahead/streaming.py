@@ -115,8 +115,8 @@ class Streaming(Lookahead):
             self._chosen_for, self._next_choice = (plans, situation), choose_schedule(plans, situation)
             self._rival = view.head.rounds if view.head else plans.blocking
 
-    def on_lane_opened(self, lane: LaneId, costs: PipelineCosts) -> None:
-        self._rounds.on_lane_opened(lane, costs)
+    def on_advertised(self, lane: LaneId, costs: PipelineCosts) -> None:
+        self._rounds.on_advertised(lane, costs)
 
     def on_drafted(self, levels: int, seconds: float, host_seconds: float) -> None:
         branches = self._trees.branches or self._idle.take_branches()

@@ -174,11 +174,11 @@ class WithHead(Lookahead):
             return None
         return 0 if rows_to_tip * self._costs[lane].tap_seconds > MAX_PREFILL_TAP_SECONDS else self._asked
 
-    def on_lane_opened(self, lane: LaneId, costs: PipelineCosts) -> None:
+    def on_advertised(self, lane: LaneId, costs: PipelineCosts) -> None:
         if costs.has_head:
             self._costs[lane] = HeadCosts(0.0, costs.tap_seconds, costs.head_drafts_blocks)
             costs = replace(costs, link_row_seconds=costs.tapped_link_row_seconds)
-        self._policy.on_lane_opened(lane, costs)
+        self._policy.on_advertised(lane, costs)
 
     def on_head_drafts(self, after: TreeToken | None, drafts: HeadDrafts) -> None:
         self._head_seconds = drafts.seconds

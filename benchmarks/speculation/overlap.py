@@ -29,7 +29,7 @@ from dsd_core.decoding.lookahead.plan import Measurements
 from dsd_core.gguf.recurrent import MAX_SNAPSHOTS
 from testbed.emulation.gpu_profiles import PROFILES, STATE_BYTES
 from testbed.emulation.gpu_world import FREE_HOST, RACE_HOST, Gpus, curve_of
-from testbed.emulation.simulated_turns import HITS, take_turns
+from testbed.emulation.simulated_turns import HITS, MAX_TURNS, take_turns
 from testbed.emulation.virtual_time import acceptance
 from testbed.workload import WIDTH
 
@@ -43,10 +43,12 @@ async def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     add = parser.add_argument
     add("--profiles", type=list_of(str), default="dense-12gb,fast-dense", metavar="NAME,...", help="(%(default)s)")
-    add("--turns", type=positive, default=4, metavar="N", help="of 128 tokens each, up to 14 (%(default)s)")
+    add("--turns", type=positive, default=4, metavar="N", help=f"of 128 tokens each, up to {MAX_TURNS} (%(default)s)")
     given = parser.parse_args(arguments)
     if unknown := set(given.profiles) - PROFILES.keys():
         parser.error(f"there is no profile {min(unknown)}; choose from {', '.join(PROFILES)}")
+    if given.turns > MAX_TURNS:
+        parser.error(f"the simulated text is too short for {given.turns} turns; ask for at most {MAX_TURNS}")
     columns = "profile", "host time", "rounds, ms", "the default", "pipelined", "limit", "limit without new graphs"
     table = Table(*columns, title="A hybrid with its head on two GPUs, simulated")
     for name, host in product(given.profiles, HOSTS):

@@ -14,6 +14,8 @@ from testbed.emulation.hybrid_world import hybrid_rig
 HITS = 0.75
 """How often the first candidate of the test bed's draft model, or of its head, is right."""
 TURNS, ANSWER_TOKENS = 8, 128
+MAX_TURNS = 14
+"""The turns that a simulated text has tokens for."""
 FIRST_PROMPT_TOKENS, RESULT_TOKENS = 1400, 140
 """The first prompt, and what each turn adds to it. Only the draft model's prefill takes time, since it may delay an answer."""
 HYBRID_SEQUENCES = 7
@@ -65,7 +67,7 @@ def take_turns(
     turns: int = TURNS,
     candidates: int = CANDIDATES,
 ) -> Turns:
-    """Answer up to 14 `turns`. `head` and `model` are the hit rates of those sources, or None for one that is absent."""
+    """Answer up to `MAX_TURNS` turns. `head` and `model` are the hit rates of those sources, or None for an absent one."""
     state, unread = WarmState(), FIRST_PROMPT_TOKENS
     rigs, tpots = list[Rig](), list[float]()
     for turn in range(turns):

@@ -5,9 +5,11 @@ from functools import cache
 
 import pytest
 
+from dsd_core.decoding.lookahead.one_at_a_time import OneAtATime
 from testbed.emulation.gpu_profiles import PROFILES
-from testbed.emulation.gpu_world import RACE_HOST, Gpus
-from testbed.emulation.simulated_turns import take_turns
+from testbed.emulation.gpu_world import RACE_HOST, Gpus, GpuWorld, Rig
+from testbed.emulation.simulated_turns import ANSWER_TOKENS, HITS, Turns, take_turns
+from testbed.emulation.virtual_time import acceptance
 
 pytestmark = pytest.mark.faults("core")
 
@@ -40,10 +42,18 @@ def test_a_busy_spell_of_the_host_starts_no_trial_of_a_slower_draft_model(seed):
 
 
 @pytest.mark.parametrize("depth", [1400, 94_000])
-def test_trees_beat_chains_although_they_lose_their_graphs(depth):
-    trees, chains = llama(depth), llama(depth, candidates=1)
-    assert trees.replayed_share < 0.2
-    assert chains.tpot / trees.tpot > 1.05
+def test_trees_beat_chains_of_the_same_schedule(depth):
+    assert llama(depth, candidates=1).tpot / llama(depth).tpot > 1.05
+
+
+@pytest.mark.parametrize("depth", [1400, 94_000])
+def test_trees_beat_a_fixed_chain_that_replays_its_graphs(depth):
+    rigs = [Rig(on("dense", depth=depth, has_kv_rows=True, seed=100 + turn)) for turn in range(len(llama(depth).rigs))]
+    for turn, rig in enumerate(rigs):
+        GpuWorld(OneAtATime(4), acceptance(HITS, seed=1).beginning_at(turn * ANSWER_TOKENS), rig)
+    chains = Turns(rigs, [rig.answer(ANSWER_TOKENS) for rig in rigs])
+    assert chains.replayed_share > 0.6
+    assert chains.tpot / llama(depth).tpot > 1.03
 
 
 @pytest.mark.parametrize(("depth", "most"), [(1400, 8), (94_000, 9)])

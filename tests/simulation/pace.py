@@ -2,7 +2,7 @@
 
 import logging
 import time
-from statistics import fmean
+from statistics import median
 
 from tests.simulation.household import Household
 from tests.simulation.users import NEWS_SECONDS, User
@@ -10,8 +10,9 @@ from tests.simulation.users import NEWS_SECONDS, User
 log = logging.getLogger("pace")
 
 TOLERANCE = 1.1
-FIRST_ANSWERS, MAX_ANSWERS = 2, 3
-"""The answers whose mean is the earlier time, and those that a client may need to return to it."""
+ANSWERS = 3
+"""The answers whose median is the earlier time, and those that a client may need to return to it. One of the first answers
+on new stages may take a third longer, as their costs are corrected. In a mean, it would hide a lasting loss of a quarter."""
 
 
 class Pace:
@@ -32,7 +33,7 @@ class Pace:
         """Time the request. Note that time for new stages, and otherwise compare it with the earlier one."""
         home, times = self._home, list[float]()
         stages = None
-        while len(times) < MAX_ANSWERS:
+        while len(times) < ANSWERS:
             timed = await user.tasks.start(user.time_answer())
             if timed is None or stages not in (None, timed.stages):
                 return
@@ -40,8 +41,8 @@ class Pace:
             times.append(timed.seconds)
             earlier = self._earlier.get(stages)
             log.info("%s takes %.3f s, and took %s", stages, timed.seconds, earlier)
-            if earlier is None and len(times) == FIRST_ANSWERS:
-                self._earlier[stages] = fmean(times)
+            if earlier is None and len(times) == ANSWERS:
+                self._earlier[stages] = median(times)
                 return
             if earlier is not None and timed.seconds <= TOLERANCE * earlier:
                 home.counts["requests that had to be as fast as before"] += 1

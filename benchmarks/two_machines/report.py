@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from operator import attrgetter, truediv
 from statistics import geometric_mean, median
 
 from rich.console import Console
@@ -73,17 +74,19 @@ def _kinds(results: Sequence[Result]) -> list[str]:
 
 
 def _print_against_rpc(decoded: Sequence[Result]) -> None:
-    """Print the geometric means of the requests' TPOT, on DSD and on RPC's best single setting, and how sure their ratio is."""
-    tpots_ms = {(each.system, each.task): 1000 * each.timing.tpot for each in decoded}
-    rivals = sorted({system for system, _ in tpots_ms if system.startswith("RPC")})
-    tasks = [task for system, task in tpots_ms if system == DSD and all((rival, task) in tpots_ms for rival in rivals)]
+    """Print the geometric means of the requests' TPOT and TTFT, on DSD and on RPC's best single setting, with their ratios."""
+    timings = {(each.system, each.task): each.timing for each in decoded}
+    rivals = sorted({system for system, _ in timings if system.startswith("RPC")})
+    tasks = [task for system, task in timings if system == DSD and all((rival, task) in timings for rival in rivals)]
     if not (rivals and tasks):
         return
-    means = {system: geometric_mean(tpots_ms[system, task] for task in tasks) for system in (DSD, *rivals)}
-    best = min(rivals, key=means.__getitem__)
-    speed, low, high = mean_ratio([tpots_ms[best, task] / tpots_ms[DSD, task] for task in tasks])
-    times = f"{means[DSD]:.1f} ms, and {means[best]:.1f} with {best}"
-    print(f"Over all requests, DSD's TPOT is {times}: {speed:.2f} times the speed (95 %: {low:.2f} to {high:.2f}).")
+    best = min(rivals, key=lambda rival: geometric_mean(timings[rival, task].tpot for task in tasks))
+    for name, seconds_of in (("TPOT", attrgetter("tpot")), ("TTFT", attrgetter("ttft"))):
+        own_ms = [1000 * seconds_of(timings[DSD, task]) for task in tasks]
+        rival_ms = [1000 * seconds_of(timings[best, task]) for task in tasks]
+        speed, low, high = mean_ratio(list(map(truediv, rival_ms, own_ms)))
+        times = f"{geometric_mean(own_ms):.1f} ms, and {geometric_mean(rival_ms):.1f} with {best}"
+        print(f"Over all requests, DSD's {name} is {times}: {speed:.2f} times the speed (95 %: {low:.2f} to {high:.2f}).")
 
 
 def _print_against_plain(results: Sequence[Result]) -> None:

@@ -6,7 +6,7 @@ import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import count
 
 import psutil
@@ -60,13 +60,17 @@ class Contender:
             for agent in self.agents:
                 await asyncio.to_thread(agent.prefill, self.server.machine)
 
-    async def keep_depth(self) -> None:
-        """Start the conversations again if they have grown too much since the first timed run."""
+    async def keep_depth(self, work: Work) -> None:
+        """Start the conversations again if they have grown too much since the first timed run.
+
+        One untimed turn follows. It branches off the old conversation, for which a hybrid replays from a checkpoint.
+        """
         first, last = self.runs[0].turns[0].prompt_tokens, self.runs[-1].turns[0].prompt_tokens
         if last - first > max(MIN_GROWTH_TOKENS, GROWTH_SHARE * first):
             for agent in self.agents:
                 agent.rewind()
             await self.fill(is_free=first > MAX_PAID_DEPTH)
+            await self.run(replace(work, turns=1))
 
     async def run(self, work: Work) -> Run:
         async def take_turns(agent: Agent) -> list[Turn]:
@@ -111,7 +115,7 @@ async def alternate(contenders: Sequence[Contender], work: Work, length: Length,
             return
         for contender in reversed(contenders) if number % 2 else contenders:
             if contender.runs:
-                await contender.keep_depth()
+                await contender.keep_depth(work)
             tried = []
             for _ in range(attempts):
                 tried.append(run := await contender.run(work))

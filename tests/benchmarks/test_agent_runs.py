@@ -81,11 +81,14 @@ def test_a_race_has_its_runs_and_then_ends_when_it_is_sure_or_out_of_time():
 @pytest.mark.parametrize(("first", "last", "starts_again"), [(1400, 2800, False), (1400, 3000, True), (94_000, 99_000, False)])
 async def test_a_long_race_stays_near_its_depth(monkeypatch, first, last, starts_again):
     monkeypatch.setattr(Contender, "fill", fill := AsyncMock())
+    monkeypatch.setattr(Contender, "run", untimed_turn := AsyncMock())
     agent = Agent(0, 10, 1, QWEN_SAMPLING)
     at_start = list(agent.messages)
     agent.read_code(100)
-    await Contender("DSD", SERVER, [agent], [run_of(15, first), run_of(15, last)]).keep_depth()
-    assert (agent.messages == at_start) == fill.called == starts_again
+    contender = Contender("DSD", SERVER, [agent], [run_of(15, first), run_of(15, last)])
+    await contender.keep_depth(Work(1, 1, 1))
+    assert (agent.messages == at_start) == fill.called == untimed_turn.called == starts_again
+    assert len(contender.runs) == 2
 
 
 async def test_programs_alternate_and_a_run_with_steal_is_repeated():

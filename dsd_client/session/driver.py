@@ -373,9 +373,11 @@ class Conversation:
     async def _recheck(self, link: LaneLink) -> None:
         """Refresh a lane's advertised costs periodically, and migrate the session's only lane to a much faster pipeline."""
         may_migrate = self.session.config.lanes + self.session.config.standby == 1
+        stages: Sequence[Stage] = link.stages
         await asyncio.sleep(RECHECK_SECONDS)
         while link.lane in self._links:
-            self._on_event(LaneDescribed(link.lane, self._costs(await self._source.remeasure(link), link.head)))
+            stages = await self._source.remeasure(stages)
+            self._on_event(LaneDescribed(link.lane, self._costs(stages, link.head)))
             if may_migrate and await self._source.has_faster_pipeline(link, len(self.session.tree.tokens)):
                 return self._on_event(LaneDraining(link.lane))
             await asyncio.sleep(RECHECK_SECONDS)

@@ -379,10 +379,10 @@ class LaneSource:
         tokens = self._reserved_tokens(text)
         return have_queues(stages) and any(self._swarm.load.of(stage, tokens).is_full for stage in stages)
 
-    async def remeasure(self, link: LaneLink) -> list[Stage]:
+    async def remeasure(self, stages: Sequence[Stage]) -> list[Stage]:
         """Probe a lane's stages, which routing does not wait for. One that is silent, or has moved, keeps its description."""
-        probed = await self._swarm.remeasure(link.stages, times=1)
-        return [new if new.span == old.span else old for old, new in zip(link.stages, probed, strict=True)]
+        probed = await self._swarm.remeasure(stages, times=1)
+        return [new if new.span == old.span else old for old, new in zip(stages, probed, strict=True)]
 
     async def has_faster_pipeline(self, link: LaneLink, tokens: int = 0) -> bool:
         """Return whether another pipeline is now enough faster than that of `link` to justify prefilling `tokens` there."""

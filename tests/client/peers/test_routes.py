@@ -132,7 +132,7 @@ async def test_a_long_conversation_stays_where_it_is_cached(target: TinyModel, n
         one.delay, other.delay = FAR, 0.0
         for _ in range(2 * RTT_SAMPLES):
             peers.invalidate_pipelines()
-            await source.remeasure(lane)
+            await source.remeasure(lane.stages)
             if await source.has_faster_pipeline(lane, tokens=10):
                 break
         else:

@@ -108,7 +108,7 @@ class InFlight:
         """When the first stage will be done with the frames sent so far, if it shares cores with the drafter."""
         self._leading: LaneId | None = None
         self._adopted = UNKNOWN_COSTS
-        """What the leading lane advertised when the estimates were last compared with that."""
+        """The costs that the leading lane advertised when `estimates` last adopted any."""
         self._lanes: tuple[Lane, ...] = ()
         self._timings: list[Callable[[], None]] = []
         """The calls that report answered frames to `estimates`."""

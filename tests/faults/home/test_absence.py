@@ -217,8 +217,9 @@ def test_without_a_spare_requests_wait_for_an_outage_and_for_a_restart(start):
     assert any(line.startswith(": waiting: b (layers 6:12)") for line in chat.comments)
 
 
-@pytest.mark.waits
+@pytest.mark.wall_time
 def test_an_outage_moves_no_layers_to_a_machine_that_has_a_shorter_context(start):
+    """The nodes time their layers. On a busy host one may seem four times as slow, and is then rightly left out."""
     swarm = start([None, None], ("--memory", "13MB", "--context-length", "8000"))
     first, last = swarm.nodes
     first.end(signal.SIGTERM)
@@ -226,9 +227,11 @@ def test_an_outage_moves_no_layers_to_a_machine_that_has_a_shorter_context(start
     first.restart()
     swarm.wait_until_ready()
     chat = Chat(swarm)
-    route, moves = chat.route, first.log.count("moving from layers")
+    assert len(chat.route) == 2
+    moves = first.log.count("moving from layers")
     chat.during_answer(lambda: blip(last, 50))
-    assert (chat.turn(8) < DEPTH / 4, len(route), first.log.count("moving from layers")) == (True, 2, moves)
+    assert chat.turn(8) < DEPTH / 4
+    assert first.log.count("moving from layers") == moves
 
 
 def test_a_turn_waits_for_dsd_down_and_up_even_if_its_own_machine_restarts_meanwhile(lan):

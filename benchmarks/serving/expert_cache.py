@@ -7,7 +7,8 @@ then gets just that memory. The cards count their uploads, and llama.cpp the mis
 placement, the cards take over even one-row passes from the CPU, so that they count every expert that is read. They
 compute on the CPU, so nothing is timed. It needs Linux, a C compiler and llama.cpp 1.0.
 
-Prompts count too. A slow host may cut them in two, which reads more, so compare only sides with equally many passes.
+Prompts count too. A slow host may cut them in two, which reads more and rounds differently, so compare the counts and the
+answers only of sides with equally many passes.
 """
 
 import argparse
@@ -115,7 +116,7 @@ async def main(arguments: Sequence[str]) -> None:
         cached = await count_chat(rig, chat, stages, given.cpu_share)
     Console().print(table_of(static, cached))
     if static.passes != cached.passes:
-        print("the prompts were cut differently, which favours the side with fewer passes; run it again on an idle host")
+        print("the prompts were cut differently, which distorts the ratio and may change the answers; use an idle host")
     print(f"same answers: {'yes' if static.answers == cached.answers else 'no'}")
     ratio = cached.bytes_per_token / static.bytes_per_token
     print(f"bytes of experts read from RAM per token, cached over static: {ratio:.2f}")

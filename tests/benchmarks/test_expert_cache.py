@@ -21,7 +21,9 @@ def model(tmp_path_factory, session_rig):
     return path
 
 
+@pytest.mark.wall_time
 async def test_a_chat_on_two_nodes_has_the_same_answers_and_context_with_the_cache(model, capsys):
+    """A busy host splits the prompts into other passes. Their rounding changes this model's answer, also without a cache."""
     await expert_cache.main(["--target", str(model), "--turns", "2", "--tokens", "24"])
     printed = capsys.readouterr().out
     assert re.search(r"context, tokens\W+([\d,]+)\W+\1\W", printed)

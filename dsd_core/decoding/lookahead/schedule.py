@@ -76,6 +76,9 @@ class Situation(NamedTuple):
     has_replicas: bool = False
     replicas_pay: bool = True
     is_guard_engaged: bool = False
+    is_trial: bool = False
+    """The prediction is for a trial against a head, and credits second choices even where rows are dear. The drafter has to
+    win by the clock too, and without that credit a run of the head's hits often ends the trial of a faster drafter."""
 
 
 def choose_schedule(plans: Plans, situation: Situation) -> Choice:
@@ -130,7 +133,8 @@ def _pipelined(plans: Plans, situation: Situation, reason: Reason) -> Choice:
         return Choice(Schedule.TREES, situation.head.token_seconds, reason)
     if plans.measured.takes_turns and situation.serving_lanes == 1:
         return Choice(Schedule.TURNS, _turn_seconds(plans.measured, situation), reason)
-    speedup = TREE_SPEEDUP if _has_branches(situation) and not plans.measured.has_dear_rows else 1.0
+    credits_branches = situation.is_trial or not plans.measured.has_dear_rows
+    speedup = TREE_SPEEDUP if _has_branches(situation) and credits_branches else 1.0
     return Choice(Schedule.TREES, plans.pipelined.token_seconds / speedup, reason)
 
 

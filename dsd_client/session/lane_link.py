@@ -126,6 +126,7 @@ class LaneLink:
         self._session_id = session_id or new_session_id(time.time())
         self._vocab_size = stages[0].description.vocab_size
         self._keeping = keeping
+        self._is_scoring = bool(rule.scored_tokens)
         requests = [_request(stages, index, self._session_id, rule, capacity, keeping) for index in range(len(stages))]
         self._framer = ImageFramer(images) if images else None
         if follows_links(stages):
@@ -270,7 +271,7 @@ class LaneLink:
             session_id=self._session_id if first else b"", frame=frame_to_wire(frame, NO_TIME)
         )
         self._queued_rows -= len(frame.nodes)
-        if frame.nodes and not frame.nodes[-1].wants_verdict:
+        if frame.nodes and (self._is_scoring or not frame.nodes[-1].wants_verdict):
             request.frame.later_rows = request.frame.ready_rows = self._queued_rows
         if image_rows is not None:
             request.frame.image_rows.CopyFrom(await asyncio.to_thread(compress, image_rows, image_format(self.stages)))

@@ -62,8 +62,9 @@ class PrefillBacklog:
         self.is_complete = frame.nodes[-1].wants_verdict
 
     def is_prefill(self, frame: Frame) -> bool:
-        """Return whether `frame`, the oldest of the backlog, is part of a prompt."""
-        return self.rows > MAX_DECODE_ROWS or not all(row.wants_verdict for row in frame.nodes)
+        """Return whether `frame`, the oldest of the backlog, is part of a prompt. A scored one wants all its verdicts."""
+        is_long = self.rows + self.announced_rows > MAX_DECODE_ROWS
+        return is_long or not all(row.wants_verdict for row in frame.nodes)
 
     @property
     def is_short(self) -> bool:

@@ -108,6 +108,13 @@ def test_a_prompt_that_is_sent_as_drafts_counts_as_prefill():
     assert kinds == [False, False, True]
 
 
+@pytest.mark.parametrize(("announced_rows", "is_prefill"), [(0, False), (1, True)])
+def test_the_first_frame_of_a_scored_prompt_is_a_prefill_before_the_next_has_been_read(announced_rows, is_prefill):
+    backlog, scored = PrefillBacklog("caller"), frame_of(MAX_DECODE_ROWS, all_asked=True)
+    backlog.add(scored, 0.0, announced_rows)
+    assert backlog.is_prefill(scored) == is_prefill
+
+
 def test_the_owners_prompt_is_prefilled_before_a_shorter_one():
     queue = PrefillQueue()
     for name, rows in (("guest", 100), ("owner", 2000)):

@@ -287,8 +287,9 @@ async def test_live_answers_are_compared_with_their_replay_and_are_saved(tmp_pat
 
 
 async def test_big_moe_compares_a_node_with_llama_cpp_and_with_its_plan(tmp_path, capsys):
-    sizes = "--layers 2 --experts 8 --vocabulary 512 --tokens 32 --repeats 1 --memory 0.4"
+    sizes = "--layers 2 --experts 8 --vocabulary 512 --tokens 32 --repeats 1 --memory 0.5"
     await big_moe.main([*sizes.split(), "--models", str(tmp_path)])
     figures = {name: float(figure) for name, figure in rows_of(capsys.readouterr().out)}
     assert min(figures.values()) > 0
+    assert figures["rows of the largest pass"] > 512, "--memory covers the attention mask only for a large pass"
     assert figures["the worker's peak, MiB"] < 1.1 * figures["planned peak, MiB"]

@@ -121,7 +121,8 @@ def test_a_terminal_chat_answers_and_handles_slash_commands(terminal: Terminal) 
     assert len(first.strip("\r\n> ")) > 3
     terminal.type("/stats")
     stats = terminal.read_until("\n> ")
-    [tokens, seconds, ttft, frames] = re.search(r"\[(\d+) tokens in (\S+) s, .* TTFT (\d+) ms, (\d+) frames", stats).groups()
+    line = r"\[(\d+) tokens in (\S+) s, .* TTFT (\d+) ms(?:, then \S+ tokens/s)?, (\d+) frames"
+    [tokens, seconds, ttft, frames] = re.search(line, stats).groups()
     assert 0 < int(ttft) <= 1000 * float(seconds) + 10  # Both are rounded.
     assert 0 < int(tokens) <= 25
     assert int(frames) > 0

@@ -1,5 +1,6 @@
 """Sessions whose format of hidden states follows the links, on a small Q8_0 model. The links' bandwidths are made up."""
 
+import re
 from dataclasses import dataclass, replace
 
 import numpy as np
@@ -99,8 +100,10 @@ async def test_one_stage_keeps_the_whole_pipeline_uncompressed(nodes, sent, monk
 
 @pytest.mark.faults("sessions")
 @pytest.mark.parametrize("damage", ["an infinity", "a short row"])
-async def test_a_damaged_row_on_a_compressed_hop_gives_a_typed_error_and_no_token(nodes, monkeypatch, damage):
+async def test_a_damaged_row_on_a_compressed_hop_gives_a_typed_error_and_no_token(nodes, monkeypatch, caplog, damage):
+    """One attempt may miss the cause: gRPC overwrites a stream's status if a write fails at the same moment."""
     compress = compression.compress
+    caplog.set_level("DEBUG", "dsd_client.session.lane_source")
 
     def damaged(hidden, activations):
         if damage == "an infinity":
@@ -111,8 +114,11 @@ async def test_a_damaged_row_on_a_compressed_hop_gives_a_typed_error_and_no_toke
 
     with monkeypatch.context() as patched:
         patched.setattr(compression, "compress", damaged)
-        with pytest.raises(DsdError, match=r"hidden states (hold NaN|have \d+ bytes)"):
+        cause = r"hidden states (hold NaN|have \d+ bytes)"
+        with pytest.raises(DsdError, match=f"{cause}|in the middle of a message") as raised:
             await ask(nodes, timeout=1)
+    attempts = [record.getMessage() for record in caplog.records if record.name.startswith("dsd_client.")]
+    assert any(re.search(cause, reported) for reported in (*attempts, str(raised.value)))
     assert len((await ask(nodes)).tokens) == 8
 
 

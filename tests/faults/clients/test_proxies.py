@@ -121,7 +121,8 @@ async def test_a_conversation_of_the_released_page_opens_under_the_sub_path(brow
         await new.until(IS_READY)
         await new.click("#conversations a")
         await new.until("document.querySelector('.user')")
-        assert await new.texts(".user, .content, .stats span") == turn
+        relabelled = [f"{text} with prefill" if text.endswith(" tokens/s") else text for text in turn]
+        assert await new.texts(".user, .content, .stats span") == relabelled
         assert turn[0] == "hello"
 
 

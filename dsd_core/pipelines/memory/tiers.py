@@ -107,6 +107,7 @@ def _simplified(points: Sequence[Point]) -> Curve:
         return tuple(points)
     lengths = np.array([point.length for point in points])
     exact = np.array([[point.layer_units for point in points], [point.context for point in points]])
+    is_unspilled = exact[0] <= lengths
     kept = {0, len(points) - 1}
     while True:
         curve = tuple(points[index] for index in sorted(kept))
@@ -114,6 +115,8 @@ def _simplified(points: Sequence[Point]) -> Curve:
         errors = np.abs(np.log(found / exact)).max(axis=0)
         # Whether a span reaches one of the objective's contexts decides the split, however narrowly it does.
         errors += [context_level(one) != context_level(other) for one, other in zip(found[1], exact[1], strict=True)]
+        # So does whether it spills. The uneven figures of long spans, which few splits use, could otherwise take all points.
+        errors += is_unspilled & (found[0] > (1 + TOLERANCE) * lengths)
         if len(kept) == MAX_POINTS or errors.max() < TOLERANCE:
             return curve
         kept.add(int(errors.argmax()))

@@ -10,7 +10,7 @@ from dsd_core.pipelines.memory.hardware import Gpu, Hardware
 from dsd_core.pipelines.memory.memory_plan import MemoryPlanner, Workload
 from dsd_core.pipelines.memory.model_parts import Ends, LayerParts, ModelParts, ModelSize
 from dsd_core.pipelines.memory.objective import AGENT_CONTEXT, TARGET_CONTEXT, context_level
-from dsd_core.pipelines.memory.tiers import profile_of, span_tables
+from dsd_core.pipelines.memory.tiers import SpanEstimate, profile_of, span_tables
 from dsd_core.pipelines.partition.members import SpanHolder, Speed
 from dsd_core.pipelines.partition.own_speed import OwnSpeed
 from dsd_core.pipelines.partition.placement import Resources, choose_span
@@ -48,6 +48,21 @@ def test_a_short_profile_gives_the_time_and_context_of_every_span():
         exact = computer.estimate(size, span)
         assert units[span.start, span.stop] == pytest.approx(exact.layer_units, rel=0.03), span
         assert contexts[span.start, span.stop] == pytest.approx(exact.context, rel=0.03), span
+
+
+def test_uneven_figures_of_long_spans_make_no_span_seem_to_spill():
+    """As on a 16 GB card with a mixture: 27 layers spill for a long context, 28 do without it, and long spans alternate."""
+
+    def estimate(span):
+        length = len(span)
+        if length <= 27:
+            return SpanEstimate(44.0 if length == 27 else length, AGENT_CONTEXT)
+        if length <= 37:
+            return SpanEstimate(length, TARGET_CONTEXT)
+        return SpanEstimate(3.0 * length, TARGET_CONTEXT // 2 if length % 2 else TARGET_CONTEXT)
+
+    units, _ = span_tables(profile_of(estimate, bytes([48] * 48)), 48)
+    assert list(units[0, 1:27]) == pytest.approx(range(1, 27), rel=0.01)
 
 
 @pytest.mark.parametrize("true_factor", [5, 15], ids=["as planned", "slower than planned"])

@@ -16,6 +16,8 @@ from dsd_core.pipelines.memory.objective import AGENT_CONTEXT, context_level
 
 TOLERANCE = 0.005
 """The relative error of interpolation below which a curve needs no further point."""
+MAX_SPILL_POINTS = MAX_POINTS // 2
+"""The points that go first to where spilling begins or ends. The uneven figures of long spans could otherwise take them all."""
 CACHED_SPANS = 8192
 """Placement prices the span of every member in every round. Keeping all their tables would take 100 kB for each."""
 
@@ -102,21 +104,25 @@ def _interpolated(curve: Sequence[Point], lengths: NDArray[np.int_]) -> tuple[Ta
 
 
 def _simplified(points: Sequence[Point]) -> Curve:
-    """Keep the first and the last point, and add the one that interpolation misses most until it misses none."""
+    """Keep the ends and the points at which spilling changes. Then add the worst interpolated one, until none is off."""
     if len(points) <= 2:
         return tuple(points)
     lengths = np.array([point.length for point in points])
     exact = np.array([[point.layer_units for point in points], [point.context for point in points]])
-    is_unspilled = exact[0] <= lengths
-    kept = {0, len(points) - 1}
+    kept = {0, len(points) - 1, *_around_spilling(points)[:MAX_SPILL_POINTS]}
     while True:
         curve = tuple(points[index] for index in sorted(kept))
         found = np.array(_interpolated(curve, lengths))
         errors = np.abs(np.log(found / exact)).max(axis=0)
         # Whether a span reaches one of the objective's contexts decides the split, however narrowly it does.
         errors += [context_level(one) != context_level(other) for one, other in zip(found[1], exact[1], strict=True)]
-        # So does whether it spills. The uneven figures of long spans, which few splits use, could otherwise take all points.
-        errors += is_unspilled & (found[0] > (1 + TOLERANCE) * lengths)
         if len(kept) == MAX_POINTS or errors.max() < TOLERANCE:
             return curve
         kept.add(int(errors.argmax()))
+
+
+def _around_spilling(points: Sequence[Point]) -> list[int]:
+    """Return the indices, in order, of the neighbouring points of which just one spills."""
+    spills = [point.layer_units > point.length for point in points]
+    changes = [index for index, (before, after) in enumerate(pairwise(spills)) if before != after]
+    return sorted({*changes, *(index + 1 for index in changes)})

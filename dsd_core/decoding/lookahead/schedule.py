@@ -16,7 +16,8 @@ GROUP_LOAD, GROUP_FRAME_ROWS = 0.5, 4
 """Sessions travel in groups if frames of so many rows would occupy the bottleneck for this share of a round trip. Pipelined
 frames would then mostly displace each other."""
 TREE_SPEEDUP = 1.25
-"""What second choices in flight add to the predicted speed of pipelining where rows are cheap, in simulation."""
+"""What second choices in flight add to the predicted speed of pipelining where rows are cheap, in simulation.
+A trial counts on it for any rows."""
 
 
 class Schedule(StrEnum):

@@ -155,7 +155,7 @@ class WithHead(Lookahead):
         costs, acceptance = self._estimates.costs, min(hits, MAX_CONFIDENCE)
         alone, in_groups = replace(alone, acceptance=acceptance), replace(in_groups, acceptance=acceptance)
         plans = make_plans(alone, in_groups, drafts_on_gpu=costs.drafts_on_gpu)
-        situation = Situation(costs, has_second_choices=self._candidates > 1, is_trial=True)
+        situation = Situation(costs, has_second_choices=self._candidates > 1, is_trial=not in_groups.groups)
         return choose_schedule(plans, situation).token_seconds
 
     def _follow_plan(self, view: View) -> None:

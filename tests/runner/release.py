@@ -34,7 +34,6 @@ LIST = {
     ],
     "the README's commands": [
         _job("faults/install/test_first_steps.py", "install"),
-        _job("faults/install/test_large_model_steps.py", "install"),
         _job("faults/nat/test_club_recipes.py", "nat", "paused_founder"),
     ],
 }

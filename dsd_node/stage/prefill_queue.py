@@ -43,8 +43,7 @@ class PrefillBacklog:
     received_rows: int = 0
     """The rows of the current prompt that have arrived."""
     announced_rows: int = 0
-    """The rows that its sender says are still to come. They mark a prefill and size its passes, but do not rank it:
-    a peer may lie."""
+    """The rows that its sender says are still to come. They size its passes, but do not rank it: a peer may lie."""
     is_owners: bool = False
     """Whether the session's client is on the node's own machine or LAN."""
     keep_alive: Callable[[], None] = lambda: None
@@ -70,7 +69,7 @@ class PrefillBacklog:
     @property
     def is_short(self) -> bool:
         """Whether so little of the prompt is left that its session counts as decoding."""
-        return self.is_complete and self.rows + self.announced_rows <= MAX_DECODE_ROWS
+        return self.is_complete and self.rows <= MAX_DECODE_ROWS
 
     @property
     def client_timeout(self) -> float:

@@ -113,7 +113,6 @@ def test_the_first_frame_of_a_scored_prompt_is_a_prefill_before_the_next_has_bee
     backlog, scored = PrefillBacklog("caller"), frame_of(MAX_DECODE_ROWS, all_asked=True)
     backlog.add(scored, 0.0, announced_rows)
     assert backlog.is_prefill(scored) == is_prefill
-    assert backlog.is_short != is_prefill
 
 
 def test_the_owners_prompt_is_prefilled_before_a_shorter_one():

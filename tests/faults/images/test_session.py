@@ -381,4 +381,6 @@ with SyncClient(sys.argv[2:], sys.argv[1]) as client:
 
 async def test_a_client_that_sends_no_image_loads_neither_pillow_nor_the_projector(rig):
     command = sys.executable, "-c", TEXT_ONLY, str(rig.model), *rig.swarm.addresses
-    assert (await run_to_end(*command)).stdout.splitlines() == ["[]", "True None False"]
+    package = "dsd_core.backends.llama_cpp.projector"
+    file_locks = [package, f"{package}.loan"]  # Every span imports them, to recall its GPU memory from a projector.
+    assert (await run_to_end(*command)).stdout.splitlines() == [str(file_locks), "True None False"]

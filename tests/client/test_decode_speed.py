@@ -52,10 +52,10 @@ def test_the_chat_shows_the_speed_of_decoding_while_it_answers_and_afterwards(mo
     console = Console(file=io.StringIO(), width=80, _environ={})
     terminal, running = screen.TerminalScreen(console), []
     with terminal.answering() as show:
-        for clock.now, tokens in ((18.0, 1), (20.0, 100)):
+        for clock.now, tokens in ((18.0, 1), (18.1, 24), (20.0, 76)):
             show(Chunk((TOKEN,) * tokens, ()), [])
             running.append(terminal._answer._status(2).plain)
     terminal.answered(STATS, 2)
-    assert running == ["1 tokens · 2 peers", "101 tokens · 50.0 tokens/s · 2 peers"]
+    assert running == ["1 tokens · 2 peers", "25 tokens · 2 peers", "101 tokens · 50.0 tokens/s · 2 peers"]
     assert console.file.getvalue().splitlines()[-1] == running[-1]
     assert "TTFT 18000 ms, then 50.0 tokens/s" in summary(STATS)

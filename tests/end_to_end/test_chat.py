@@ -201,7 +201,9 @@ def test_a_full_featured_terminal_supports_paste_colours_saving_and_history(good
     terminal.press("\x1b[200~hello\r\nthere\x1b[201~")  # pasted: two lines, and not yet sent
     terminal.read_until("there")
     terminal.press("\r")
-    terminal.read_until(r"25 tokens · [\d.]+ tokens/s · .*2 peers(?s:.*)25 tokens · [\d.]+ tokens/s · .*2 peers")
+    running = r"25 tokens · .*2 peers"  # It has no speed if the answer ends within MIN_RATE_SECONDS.
+    final = r"25 tokens · [\d.]+ tokens/s · .*2 peers"
+    terminal.read_until(f"{running}(?s:.*){final}")
     terminal.read_until(READY)
 
     terminal.press("/colors\r")

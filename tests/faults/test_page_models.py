@@ -1,5 +1,6 @@
 """The web page's model picker in Chromium."""
 
+import threading
 from dataclasses import replace
 
 import pytest
@@ -7,10 +8,22 @@ import pytest
 from dsd_client.gateway.models.served_model import ServedModel
 from dsd_client.peers.swarm_listing import SwarmListing
 from dsd_core.errors import UsageError
+from tests.client.gateway.browser import SECONDS
 from tests.client.gateway.chat_page import browser, exchange, ready_page
 from tests.client.gateway.conftest import client, served
 from tests.faults.test_page import plain_texts
-from tests.faults.test_page_machines import DESK, GIB, LAPTOP, MODEL, Controls, assert_fits, is_visible, report, until_text
+from tests.faults.test_page_machines import (
+    DESK,
+    GIB,
+    LAPTOP,
+    MODEL,
+    SCREENS,
+    Controls,
+    assert_fits,
+    is_visible,
+    report,
+    until_text,
+)
 
 pytestmark = pytest.mark.faults("web")
 
@@ -111,6 +124,33 @@ async def test_the_picker_shows_the_plan_of_the_picked_model(browser, client, mo
         await page.click("#choices li:nth-child(4) button")
         await until_text(page, "#plan-note", "No plan: its header is damaged")
         assert await page.texts("#plan dt") == []
+
+
+class SlowPlanning(Founder):
+    def __init__(self):
+        super().__init__()
+        self.may_answer = threading.Event()
+
+    def plan(self, model, records):
+        assert self.may_answer.wait(SECONDS)
+        return super().plan(model, records)
+
+
+@pytest.mark.parametrize("screen", SCREENS)
+async def test_the_switch_button_stays_in_place_when_the_plan_arrives(browser, client, monkeypatch, screen):
+    report(client, monkeypatch, DESK, LAPTOP)
+    founder = SlowPlanning()
+    position = "document.getElementById('use').getBoundingClientRect().top"
+    width, height, _ = SCREENS[screen]
+    async with served(client, controls=founder) as gateway, ready_page(browser, gateway) as page:
+        await page.resize(width, height)
+        await open_picker(page)
+        await page.click("#choices li:nth-child(2) button")
+        await until_text(page, "#plan-note", "Planning…")
+        before = await page.evaluate(position)
+        founder.may_answer.set()
+        await until_text(page, "#plan dd:last-child", "about 31 tokens/s")
+        assert await page.evaluate(position) == before
 
 
 async def test_a_machine_other_than_the_founder_explains_why_it_cannot_switch(browser, client):

@@ -63,7 +63,7 @@ async def test_settings_that_would_stop_the_model_or_do_not_load_leave_the_old_o
 
     async with started(LARGE) as swarm:
         await swarm.answer(LARGE)
-        swarm.forget_earlier_loads()
+        await swarm.forget_earlier_loads()
         refusal = await ask(swarm, Reload(MEMORY // 3))
         assert refusal.exit_code == OutOfCapacity.exit_code
         assert "of the 8 layers, and the " in refusal.detail
@@ -137,7 +137,7 @@ async def test_idle_nodes_unload_keep_their_places_and_reload_for_the_next_reque
     others = running_workers()
     async with started(LARGE) as swarm, Client([swarm.token], LARGE, "none") as client:
         before = await swarm.answer(LARGE)
-        swarm.forget_earlier_loads()
+        await swarm.forget_earlier_loads()
         layers = [ready["layers"] for ready in swarm.nodes.ready]
         for machine in ("desktop", "laptop"):
             await ask(swarm, Reload(MEMORY, {}, idle_unload_seconds=3.0), machine)

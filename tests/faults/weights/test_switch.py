@@ -38,7 +38,7 @@ __all__ = ["started"]
 async def test_all_nodes_switch_and_switching_back_downloads_nothing(started, monkeypatch):
     async with started(LARGE) as swarm:
         before = await swarm.answer(LARGE)
-        swarm.forget_earlier_loads()
+        await swarm.forget_earlier_loads()
         assert (await swarm.use(SMALL)).step == Step.DONE
         assert await swarm.answer(SMALL)
         built = []

@@ -3,6 +3,7 @@
 import asyncio
 from contextlib import asynccontextmanager
 from dataclasses import replace
+from itertools import pairwise
 
 import pytest
 
@@ -63,8 +64,14 @@ class Swarm:
         self.nodes._count()
         return next(ready for ready in reversed(self.nodes.ready) if ready["peer_id"] == self._peers[name])
 
-    def forget_earlier_loads(self):
-        """Count from the present spans on. The first machine loads again when it shares a model with the second."""
+    async def forget_earlier_loads(self):
+        """Count from the final split on. The first machine loads again when it shares a model with the second."""
+
+        def is_split():
+            spans = sorted(self.last_ready(name)["layers"] for name in self._peers)
+            return all(end == start for (_, end), (start, _) in pairwise(spans))
+
+        await eventually(is_split, seconds=60)
         self.nodes.ready[:] = map(self.last_ready, self._peers)
 
     @property

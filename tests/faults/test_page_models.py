@@ -131,26 +131,37 @@ class SlowPlanning(Founder):
         super().__init__()
         self.may_answer = threading.Event()
 
+    def models(self, records):
+        """Return a list as long as a real one."""
+        found = super().models(records)
+        found["choices"] += [found["choices"][2] | {"name": f"model-{number}"} for number in range(20)]
+        return found
+
     def plan(self, model, records):
         assert self.may_answer.wait(SECONDS)
         return super().plan(model, records)
 
 
+async def box_of(page, selector):
+    return await page.evaluate(f"document.querySelector({selector!r}).getBoundingClientRect().toJSON()")
+
+
 @pytest.mark.parametrize("screen", SCREENS)
-async def test_the_switch_button_stays_in_place_when_the_plan_arrives(browser, client, monkeypatch, screen):
+async def test_a_late_plan_is_in_view_and_does_not_move_the_switch_button(browser, client, monkeypatch, screen):
     report(client, monkeypatch, DESK, LAPTOP)
     founder = SlowPlanning()
-    position = "document.getElementById('use').getBoundingClientRect().top"
     width, height, _ = SCREENS[screen]
     async with served(client, controls=founder) as gateway, ready_page(browser, gateway) as page:
         await page.resize(width, height)
         await open_picker(page)
         await page.click("#choices li:nth-child(2) button")
         await until_text(page, "#plan-note", "Planning…")
-        before = await page.evaluate(position)
+        button = await box_of(page, "#use")
         founder.may_answer.set()
         await until_text(page, "#plan dd:last-child", "about 31 tokens/s")
-        assert await page.evaluate(position) == before
+        assert await box_of(page, "#use") == button
+        dialog, plan = await box_of(page, "#models"), await box_of(page, "#plan")
+        assert dialog["top"] < plan["top"] < plan["bottom"] < button["top"] < button["bottom"] < dialog["bottom"]
 
 
 async def test_a_machine_other_than_the_founder_explains_why_it_cannot_switch(browser, client):

@@ -29,6 +29,8 @@ __all__ = ["light_install"]
 
 OPTIONS = "--memory=1", "--drafter=recall"
 CODER = "coder.gguf"
+NEXT_LIST_SECONDS = 3 * STEADY_POLL_SECONDS
+"""A gateway has a new peer list after one poll. Two more allow for a busy host."""
 
 
 def write_coder(path):
@@ -81,7 +83,7 @@ async def until_status(http, model, status):
 async def refusal_after_stop(http, model):
     """Return why `model` is refused. A second node leaves before its machine's first, and one peer list may fall between."""
     message = (await until_status(http, model, 503))[1]["message"]
-    deadline = time.monotonic() + 3 * STEADY_POLL_SECONDS
+    deadline = time.monotonic() + NEXT_LIST_SECONDS
     while "has not loaded it" in message and time.monotonic() < deadline:
         await asyncio.sleep(0.1)
         message = (await until_status(http, model, 503))[1]["message"]

@@ -65,7 +65,7 @@ class Swarm:
         return next(ready for ready in reversed(self.nodes.ready) if ready["peer_id"] == self._peers[name])
 
     async def forget_earlier_loads(self):
-        """Count from the final split on. The first machine loads again when it shares a model with the second."""
+        """Wait for the final split, and count from there. The first machine loads again to share a model with the second."""
 
         def is_split():
             spans = sorted(self.last_ready(name)["layers"] for name in self._peers)

@@ -20,6 +20,7 @@ def windows_pc(lan, wine):
     """A machine with a Wine prefix of its own, since Wine's server opens the sockets of all programs in a prefix."""
     pc = lan.machine("windows")
     prefix = pc.directory / "prefix"
+    wine.stop()  # The server saves a new prefix's registry late. A copy without it has no network adapters.
     shutil.copytree(wine.environment["WINEPREFIX"], prefix, symlinks=True)
     pc.environment = wine.environment | {"WINEPREFIX": str(prefix), "DSD_MEMORY": MEMORY_GIB, "DSD_NAME": "windows"}
     pc.program = [*THROUGH_A_PIPE, *wine.python, "-m", "dsd_launcher"]

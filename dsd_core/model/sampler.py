@@ -10,6 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dsd_core.decoding.choice.history import HistoryLike
+from dsd_core.decoding.choice.one_scan import scanned_verdict
 from dsd_core.decoding.choice.target import ChoiceRule, verdict
 from dsd_core.decoding.choice.token_mask import MaskedLogits, TokenMask
 from dsd_core.decoding.drafting.shortlist import Shortlist, shortlist
@@ -28,10 +29,23 @@ class Sampler:
     """The tokens of the context that a drafter's window leaves out. Its noise must be that of the target's position."""
 
     def sample(
-        self, row: int, logits: NDArray[np.float32], position: int, history: HistoryLike, mask: TokenMask | None
+        self,
+        row: int,
+        logits: NDArray[np.float32],
+        position: int,
+        history: HistoryLike,
+        mask: TokenMask | None,
+        check_range: Callable[[NDArray[np.float32]], None] | None = None,
     ) -> Verdict | Shortlist:
-        """Reduce the logits [vocab] of the tree token `row`, which predict the token at `position`. Raises ProtocolError."""
+        """Reduce the logits [vocab] of the tree token `row`, which predict the token at `position`. Raises ProtocolError.
+
+        `check_range` sees the logits first, unless they are known to be free of NaN and overflows.
+        """
         rule = self.rule
+        if self.draft_vocab_size is None and (found := scanned_verdict(TreeTokenId(row), logits, rule, position, mask)):
+            return found
+        if check_range is not None:
+            check_range(logits)
         if self.draft_vocab_size is not None:
             place = {"position": position + self.skipped, "choice_index": rule.choice_index, "answer_at": rule.answer_at}
             return shortlist(logits[: self.draft_vocab_size], rule.params, history=history, ids=None, **place)

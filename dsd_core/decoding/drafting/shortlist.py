@@ -13,7 +13,10 @@ from numpy.typing import NDArray
 from dsd_core.decoding.choice.coupling import gumbel_noise, indices_of_best
 from dsd_core.decoding.choice.filters import at_least, kept_tokens
 from dsd_core.decoding.choice.history import HistoryLike
+from dsd_core.decoding.choice.one_scan import Ranked, best_logits, covers, filtered_heights, perturbed
 from dsd_core.decoding.choice.sampling import MIN_TEMPERATURE, SamplingParams, adjusted
+from dsd_core.decoding.choice.target import ChoiceRule
+from dsd_core.decoding.ids import TokenId
 
 SHORTLIST_TOKENS = 64
 """The usual length of a shortlist. Its first few tokens are drafted, and the others calibrate their confidences."""
@@ -74,7 +77,23 @@ def shortlist(
     if tokens.size == 1:
         return Shortlist(tokens, np.zeros(1, np.float32))
     assert params.seed is not None, "whoever opens a session draws its seed"
-    perturbed = (shaped[places].astype(np.float64) - highest) / temperature
-    perturbed += gumbel_noise(params.seed, choice_index, position, tokens)
-    best = indices_of_best(perturbed, count)
-    return Shortlist(tokens[best], perturbed[best].astype(np.float32))
+    scores = (shaped[places].astype(np.float64) - highest) / temperature
+    scores += gumbel_noise(params.seed, choice_index, position, tokens)
+    best = indices_of_best(scores, count)
+    return Shortlist(tokens[best], scores[best].astype(np.float32))
+
+
+def scanned_shortlist(
+    logits: NDArray[np.float32], rule: ChoiceRule, position: int, count: int, ids: NDArray[np.int64] | None = None
+) -> Ranked:
+    """Return the tokens and negated scores of `shortlist` after one scan of the logits, or none if only that can tell."""
+    params = rule.params
+    if not covers(params) or not (best := best_logits(logits, params.top_k if params.temperature else count)):
+        return []
+    if ids is not None:
+        best = [(value, TokenId(ids.item(place))) for value, place in best]
+    if params.temperature == 0:
+        return best[:count]
+    border = best[0][0] + MAX_GAP_NATS * max(params.temperature, 1.0)
+    heights = filtered_heights([each for each in best if each[0] <= border], params)
+    return perturbed(heights, rule, position)[:count]

@@ -47,7 +47,8 @@ class LlamaHead:
         self._ask("head open", layout=layout, block=file.block and asdict(file.block))
         taps = to_bfloat16(np.ones(len(self.layers) * file.tap_width, np.float32)).tobytes()
         self.extend(trial, [HeadInput(position, taps, 0) for position in range(2)])
-        if self.next_logits(trial, None) is None:
+        logits = self.next_logits(trial, None)
+        if logits is None or not np.isfinite(logits.values.max()):
             raise UnsupportedModel("a trial draft gave no finite logits", "choose another head", "pass --draft-head off")
         self._ask("head release", closed=[trial], idle=[])
 

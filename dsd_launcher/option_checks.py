@@ -12,10 +12,12 @@ from dsd_core.address import Address
 from dsd_core.cli.option_types import OFF_SIZES, require_whole_list
 from dsd_core.errors import UsageError, without_codes
 from dsd_core.sizes import parse_gib
+from dsd_core.token_counts import HOW_TO_WRITE, parse_tokens
 
 Check = Callable[[str, str], str]
 """Takes a flag without its dashes, and a value that is not empty."""
 MAX_DISK_GIB = 1 << 20
+MAX_TOKENS = 10**9
 
 
 def _invalid(flag: str, value: str, remedy: str) -> UsageError:
@@ -71,9 +73,10 @@ def devices(flag: str, value: str) -> str:
 
 
 def tokens(flag: str, value: str) -> str:
-    if not (value.isdecimal() and 0 < len(value.lstrip("0")) < 10):
-        raise _invalid(flag, value, "write a number of tokens, such as 32768")
-    return value
+    """It is saved in plain digits, which earlier releases read too."""
+    if not 0 < (count := parse_tokens(value) or 0) < MAX_TOKENS:
+        raise _invalid(flag, value, HOW_TO_WRITE)
+    return str(count)
 
 
 def minutes(flag: str, value: str) -> str:

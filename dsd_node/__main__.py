@@ -11,7 +11,7 @@ import click
 
 from dsd_core.cli.grouped_help import GroupedCommand
 from dsd_core.cli.log_options import with_log_options
-from dsd_core.cli.option_types import MEMORY, MEMORY_OR_OFF, MODEL_NAME, MODEL_NAMES, UserPath
+from dsd_core.cli.option_types import MEMORY, MEMORY_OR_OFF, MODEL_NAME, MODEL_NAMES, TokenCount, UserPath
 from dsd_core.cli.settings import NodeProgram, config
 from dsd_core.model.memory_options import KV_CACHE_BITS
 from dsd_node.commands.invitation_options import invitation_commands
@@ -69,7 +69,7 @@ cli.command_class = GroupedCommand
 @click.option("--memory", type=MEMORY, metavar="GIB", help=MEMORY_HELP)
 @click.option(
     "--context-length",
-    type=click.IntRange(1),
+    type=TokenCount(1),
     default=SESSION_POSITIONS,
     show_default=True,
     metavar="TOKENS",

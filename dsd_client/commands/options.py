@@ -19,7 +19,7 @@ from dsd_client.conversation_options import (
 )
 from dsd_core import data_dirs
 from dsd_core.cli.log_options import with_log_options
-from dsd_core.cli.option_types import MODEL_NAME, MODEL_NAMES, UnsplitString, UserPath, whole_lists
+from dsd_core.cli.option_types import MODEL_NAME, MODEL_NAMES, TokenCount, UnsplitString, UserPath, whole_lists
 from dsd_core.decoding.choice.acceptance import MODES
 
 Command = TypeVar("Command", bound=Callable[..., Any])
@@ -212,7 +212,7 @@ _ANSWER_OPTIONS = [
     ),
     click.option(
         "--max-new-tokens",
-        type=int,
+        type=TokenCount(),
         metavar="N",
         help=f"Maximum number of tokens to generate. [default: {MAX_NEW_TOKENS}; no limit in a chat]",
     ),
@@ -282,7 +282,7 @@ _IMAGE_OPTIONS = [
     ),
     click.option(
         "--image-max-tokens",
-        type=click.IntRange(MIN_IMAGE_TOKENS),
+        type=TokenCount(MIN_IMAGE_TOKENS),
         metavar="N",
         help="Maximum number of tokens per image. More shows finer detail, but takes longer to encode and upload. "
         f"[default: {IMAGE_MAX_TOKENS}, or fewer for very wide models]",

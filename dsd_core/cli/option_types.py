@@ -8,6 +8,7 @@ import click
 
 from dsd_core.errors import UsageError
 from dsd_core.sizes import parse_gib
+from dsd_core.token_counts import HOW_TO_WRITE, parse_tokens
 
 MODEL_NAME = "ID|DIR|FILE"
 """The placeholder for a model name in help texts."""
@@ -65,6 +66,24 @@ class MemoryOrOff(Memory):
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
         return 0.0 if str(value).strip().lower() in OFF_SIZES else super().convert(value, param, ctx)
+
+
+class TokenCount(click.ParamType[int]):
+    """A number of tokens, which may be written as DSD prints it."""
+
+    name = "integer"
+
+    def __init__(self, least: int | None = None) -> None:
+        self._range = click.IntRange(least)
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
+        try:
+            tokens = int(value)
+        except (ValueError, OverflowError):
+            if (parsed := parse_tokens(str(value))) is None:
+                self.fail(f"{str(value)[:40]!r} is not a count; {HOW_TO_WRITE}", param, ctx)
+            tokens = parsed
+        return self._range.convert(tokens, param, ctx)
 
 
 MEMORY, MEMORY_OR_OFF = Memory(), MemoryOrOff()

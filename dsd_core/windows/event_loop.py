@@ -11,9 +11,8 @@ from typing import Any
 
 assert sys.platform == "win32"
 
-from dsd_core.windows.kernel import Handle, kernel32  # noqa: E402
+from dsd_core.windows.kernel import disable_power_throttling  # noqa: E402
 
-PROCESS_POWER_THROTTLING, IGNORE_TIMER_RESOLUTION = 4, 4
 ERROR_NETNAME_DELETED = 64
 
 
@@ -27,9 +26,7 @@ class EventLoop(asyncio.ProactorEventLoop):
             signal.set_wakeup_fd(signal.set_wakeup_fd(-1), warn_on_full_buffer=False)
         self._clock_resolution = time.get_clock_info("perf_counter").resolution
         ctypes.WinDLL("winmm").timeBeginPeriod(1)
-        # Windows 11 would ignore that while the window is minimised. The fields are version, policies and their state.
-        throttling = (ctypes.c_uint32 * 3)(1, IGNORE_TIMER_RESOLUTION, 0)
-        kernel32.SetProcessInformation(Handle(-1), PROCESS_POWER_THROTTLING, throttling, ctypes.sizeof(throttling))
+        disable_power_throttling()
 
     def time(self) -> float:
         return time.perf_counter()

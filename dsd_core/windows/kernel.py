@@ -20,6 +20,7 @@ FILE_END_OF_FILE_INFO, FILE_NAME_INFO = 6, 2
 FSCTL_SET_SPARSE = 0x900C4
 JOB_OBJECT_EXTENDED_LIMIT_INFORMATION, JOB_OBJECT_LIMIT_KILL_ON_JOB_CLOSE = 9, 0x2000
 LOCKFILE_FAIL_IMMEDIATELY, LOCKFILE_EXCLUSIVE_LOCK = 1, 2
+PROCESS_POWER_THROTTLING, EXECUTION_SPEED, IGNORE_TIMER_RESOLUTION = 4, 1, 4
 PROCESS_TERMINATE, PROCESS_SET_QUOTA, PROCESS_QUERY_LIMITED_INFORMATION = 1, 0x100, 0x1000
 SEM_FAILCRITICALERRORS, SEM_NOGPFAULTERRORBOX = 1, 2
 
@@ -117,6 +118,14 @@ def kill_at_exit(pid: int) -> None:
         require(kernel32.AssignProcessToJobObject(_own_job(), process))
     finally:
         kernel32.CloseHandle(process)
+
+
+def disable_power_throttling() -> None:
+    """Keep this process on fast cores (no EcoQoS) and its timers fine, although its window is minimised or it has none."""
+    # Windows 10 knows only the first policy, and refuses a call with both. Each call replaces the one before.
+    for policies in (EXECUTION_SPEED, EXECUTION_SPEED | IGNORE_TIMER_RESOLUTION):
+        state = (ctypes.c_uint32 * 3)(1, policies, 0)  # the version, the policies to set, and which of them are on
+        kernel32.SetProcessInformation(Handle(-1), PROCESS_POWER_THROTTLING, state, sizeof(state))
 
 
 def disable_error_dialogs() -> None:

@@ -3,6 +3,7 @@
 from contextlib import closing
 
 import numpy as np
+import psutil
 import pytest
 
 from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess
@@ -10,7 +11,7 @@ from dsd_core.backends.llama_cpp.ipc.requests import AskFree
 from dsd_core.backends.llama_cpp.planning.machine import MachineMemory
 from dsd_core.backends.llama_cpp.projector.gpu_place import GpuPlace
 from dsd_core.model.interface import Taps, TreeRows, compute_alone
-from testbed.emulation.virtual_gpu.card import GIB, CardSpec
+from testbed.emulation.virtual_gpu.card import GIB, MIB, CardSpec
 from testbed.emulation.virtual_gpu.machine import MachineSpec, mac
 from tests.virtual_gpu import span_on
 
@@ -43,6 +44,29 @@ def test_without_the_systems_tool_llama_cpps_figure_stands(rig, spec):
         (machine.folder / "site" / "pynvml.py").write_text("raise ImportError")
         (machine.folder / "site" / "ioreg").write_text("#!/bin/sh\necho '<plist><array><dict>'")
         assert free_bytes() == [8 * GIB - driver_bytes]
+
+
+def test_a_card_on_windows_counts_as_full_at_the_figures_at_which_one_has_paged(rig):
+    machine = rig.machine(MachineSpec((CardSpec(8, spills=True, driver_bytes=0),)))
+    for free_mib, counted_mib in (500, 0), (580, 0), (700, 700):
+        with machine.entered(), machine.card.filled(leaving=free_mib * MIB):
+            assert free_bytes() == [counted_mib * MIB]
+
+
+def test_a_small_card_on_windows_holds_its_whole_context_without_paging(rig):
+    machine = rig.machine(MachineSpec((CardSpec(3, spills=True),)))
+    model = rig.model("Qwen3-8B", layers=8)
+    with span_on(machine, model, range(4), context=4096) as span, closing(span.reserve(span.layout.tokens)):
+        assert machine.card.free_bytes > 600 * MIB
+    with machine.entered():
+        assert free_bytes()[0] - MachineMemory.probe("auto").hardware().fast_bytes == 768 * MIB
+
+
+def test_metal_keeps_an_idle_workers_buffers_resident_for_weeks(rig):
+    machine = rig.machine(mac(12))
+    with machine.entered(), closing(WorkerProcess.start()) as worker:
+        seconds = int(psutil.Process(worker.pid).environ()["GGML_METAL_RESIDENCY_KEEP_ALIVE_S"])
+    assert 14 * 86_400 < seconds < 2**31 // 200, "llama.cpp counts 200 steps a second in an int"
 
 
 def test_a_worker_that_uses_metal_never_forks(rig):

@@ -21,6 +21,7 @@ from dsd_core.backends.llama_cpp.ipc.watchdog import Watchdog
 from dsd_core.backends.llama_cpp.ipc.worker_warnings import WARNING_MARK, log_warning
 from dsd_core.backends.llama_cpp.native import library
 from dsd_core.backends.llama_cpp.planning.devices import CPU, Device, devices_in
+from dsd_core.backends.llama_cpp.planning.other_processes import METAL_RESIDENCY
 from dsd_core.errors import Code, DsdError, PeerLost, TimedOut
 from dsd_core.gguf.quirks import NO_QUIRKS, Quirks
 from dsd_core.model.loop_job import in_thread
@@ -93,7 +94,7 @@ class WorkerProcess:
         """The quirks of the loaded llama.cpp release."""
         self.build = ""
         """The name of the loaded llama.cpp build, for display."""
-        defaults = {SPIN_VARIABLE: SPIN, "GGML_NO_BACKTRACE": "1", **environment}
+        defaults = {SPIN_VARIABLE: SPIN, "GGML_NO_BACKTRACE": "1", **METAL_RESIDENCY, **environment}
         self._process = piped_process.spawn(WORKER_MODULE, str(path), stderr=subprocess.PIPE, defaults=defaults)
         self._requests = RequestPipe(self._process.stdin)  # type: ignore[arg-type]
         self._replies = ReplyPipe(self._process.stdout)  # type: ignore[arg-type]

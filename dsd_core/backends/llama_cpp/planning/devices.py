@@ -10,7 +10,12 @@ from dsd_core.backends.llama_cpp.native import backend_libraries
 from dsd_core.backends.llama_cpp.native.cpu_kernels import describe_kernels
 from dsd_core.backends.llama_cpp.native.installed_build import SETUP
 from dsd_core.backends.llama_cpp.native.library import Library
-from dsd_core.backends.llama_cpp.planning.other_processes import MetalMemory, free_on_windows, is_windows_driver
+from dsd_core.backends.llama_cpp.planning.other_processes import (
+    KEPT_FREE_BYTES,
+    MetalMemory,
+    free_on_windows,
+    is_windows_driver,
+)
 from dsd_core.backends.llama_cpp.worker import error_log
 from dsd_core.errors import UsageError
 
@@ -42,6 +47,8 @@ class Device:
     """Free device memory in bytes at the time of listing. For a CPU, llama.cpp reports the total instead."""
     uses_blas: bool = False
     """Whether this is a CPU that a BLAS backend assists."""
+    kept_free_bytes: int = 0
+    """The part of `free_bytes` that must stay free, or the driver pages to system memory."""
 
     @property
     def backend(self) -> str:
@@ -76,7 +83,8 @@ def devices_of(library: Library, wanted: str = "all", *, in_pass: bool = False) 
                 calls.ggml_backend_dev_memory(handle, C.byref(free), C.byref(total))
             description = calls.ggml_backend_dev_description(handle).decode(errors="replace")
             uses_blas = kind == CPU and has_accelerator(library)
-            device = Device(name, description, kind, index, total.value, free.value, uses_blas)
+            kept_free = KEPT_FREE_BYTES if kind == GPU and is_windows_driver() else 0
+            device = Device(name, description, kind, index, total.value, free.value, uses_blas, kept_free)
             found.append(replace(device, free_bytes=_free_beside_others(library, device, in_pass=in_pass)))
     return found
 

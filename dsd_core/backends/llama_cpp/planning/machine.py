@@ -94,7 +94,7 @@ class MachineMemory:
 
         if host_speed >= (fastest := self._speed(devices[0])):  # Spilling would look free, and empty the GPUs.
             host_speed = fastest * CPU_BYTES_PER_SECOND / GPU_BYTES_PER_SECOND
-        budgets = [without_headroom(gpu.free_bytes) if gpu.has_plausible_memory else host or 0 for gpu in devices]
+        budgets = [_usable_bytes(gpu) if gpu.has_plausible_memory else host or 0 for gpu in devices]
         spill = None if self.wanted == "auto" or lists_cpu(self.wanted) else 0
         if memory is not None:
             budgets = [max(0, min(budget, memory - sum(budgets[:index]))) for index, budget in enumerate(budgets)]
@@ -122,6 +122,10 @@ class MachineMemory:
     def _speed(self, gpu: Device) -> float:
         measured = [speed for name, speed in self.speeds.items() if name != "cpu"]
         return self.speeds.get(gpu.name, min(measured, default=GPU_BYTES_PER_SECOND))
+
+
+def _usable_bytes(gpu: Device) -> int:
+    return max(0, min(without_headroom(gpu.free_bytes), gpu.free_bytes - gpu.kept_free_bytes))
 
 
 def pages_out(gpus: Sequence[Device]) -> bool:

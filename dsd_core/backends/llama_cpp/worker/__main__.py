@@ -139,6 +139,7 @@ def main() -> None:
         from dsd_core.windows import kernel
 
         kernel.disable_error_dialogs()
+        kernel.disable_power_throttling()
     else:
         threading.Thread(target=_end_with_input, name="end of input", daemon=True).start()
     serve(Path(sys.argv[1]), _requests_from(io.BufferedReader(io.FileIO(0), 1 << 16)), replies)

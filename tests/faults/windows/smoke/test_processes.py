@@ -4,6 +4,7 @@ import asyncio
 import socket
 import statistics
 import subprocess
+import sys
 from contextlib import closing
 
 import psutil
@@ -145,6 +146,24 @@ def test_the_event_loop_clock_resolves_less_than_a_millisecond():
         return statistics.median([tick async for tick in ticks()])
 
     assert run_in_loop(median_tick()) < 5e-4
+
+
+@windows_only
+def test_the_event_loop_opts_out_of_ecoqos_and_of_coarse_timers(monkeypatch):
+    from dsd_core.windows import kernel
+
+    calls = []
+    monkeypatch.setattr(kernel.kernel32, "SetProcessInformation", lambda _, kind, state, size: calls.append((kind, *state)))
+    new_event_loop().close()
+    assert calls == [(4, 1, 0b001, 0), (4, 1, 0b101, 0)]
+
+
+@windows_only
+def test_a_worker_opts_out_of_ecoqos():
+    code = BUSY_WORKER.replace('(print("busy", flush=True), time.sleep(600))', "None").replace(
+        "worker.main()", "from dsd_core.windows import kernel\nkernel.disable_power_throttling = lambda: exit(7)\nworker.main()"
+    )
+    assert subprocess.run([sys.executable, "-c", code, "library"], stdin=subprocess.DEVNULL, check=False).returncode == 7
 
 
 @windows_only

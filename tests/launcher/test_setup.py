@@ -118,7 +118,7 @@ def test_a_refused_model_is_rolled_back_but_the_code_and_the_limits_stay():
         (["up", "--join", "attic"], "CODE@HOST"),
         (["up", "--new", "--join", CODE], "leave out one"),
         (["up", "smollm2", "--memory", "lots"], "such as 8, 8GB"),
-        (["up", "smollm2", "--context-length", "32k"], "such as 32768"),
+        (["up", "smollm2", "--context-length", "32kB"], "such as 32768"),
         (["logs"], "no log yet"),
         (["ps"], "`dsd status` shows"),
         (["chat"], "in no swarm yet"),

@@ -11,10 +11,9 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import NoReturn
-from unittest.mock import patch
 
 from tests import linux
 
@@ -37,21 +36,10 @@ class Order:
     cores: list[int]
 
 
-def preload(modules: Sequence[str]) -> None:
-    if "dsd_core.network" in modules:
-        _import_grpc_as_commands_do()
+def preload(modules: Iterable[str]) -> None:
     for module in modules:
         importlib.import_module(module)
     gc.freeze()  # The copies then neither scan the modules' objects, nor copy their pages for it.
-
-
-def _import_grpc_as_commands_do() -> None:
-    """gRPC chooses its threads at its import. The fork handlers stay, since some tests fork the SDK."""
-    from dsd_core.cli.command import ONE_POLLING_THREAD
-
-    importlib.import_module("dsd_core.network")
-    with patch.dict(os.environ, ONE_POLLING_THREAD):
-        importlib.import_module("grpc")
 
 
 def serve(orders: socket.socket) -> Order:

@@ -25,14 +25,9 @@ INTERRUPTED = 130
 TERMINATED = stop_signals.TERMINATED
 MIN_KEY_CHARACTERS = 8
 """A shorter API key, such as "none", may be a word of the message itself."""
-_WITHOUT_FORK_HANDLERS = {"GRPC_ENABLE_FORK_SUPPORT": "0"}
+_OWN_VARIABLES = {} if "GRPC_ENABLE_FORK_SUPPORT" in os.environ else {"GRPC_ENABLE_FORK_SUPPORT": "0"}
 """On macOS every child process is forked, and gRPC's fork handlers can abort it before its exec. No command needs them, but
 a program that imports the SDK may."""
-ONE_POLLING_THREAD = {"GRPC_EXPERIMENTS": "-event_engine_client,-event_engine_listener"} if sys.platform == "linux" else {}
-"""gRPC's thread that waits for completions then reads the sockets itself. By default, a thread pool passes each message on.
-Only Linux has been measured. gRPC reads this variable at its import, and ignores names that it does not know."""
-_GRPC_VARIABLES = _WITHOUT_FORK_HANDLERS | ONE_POLLING_THREAD
-_OWN_VARIABLES = {name: value for name, value in _GRPC_VARIABLES.items() if name not in os.environ}
 
 
 def main(command: click.Command, program: str, *, terminated: int = TERMINATED) -> NoReturn:

@@ -4,12 +4,10 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
-from functools import partial
 from typing import Any, cast
 from unittest import mock
 
 from dsd_core.model.interface import Output, Progress, Runtime, Span, TreeRows
-from dsd_core.model.loop_job import in_thread
 from dsd_node.placement.serving_plan import ServingPlan, plan_serving
 
 EMULATED = "emulated:"
@@ -61,7 +59,7 @@ class SlowRuntime:
         def compute_slowly(batch: Sequence[TreeRows]) -> Iterator[Sequence[Output | Exception]]:
             due = time.perf_counter() + seconds
             for outputs in compute(batch):  # Each group is a pass of its own.
-                in_thread(partial(time.sleep, max(0.0, due - time.perf_counter())))
+                time.sleep(max(0.0, due - time.perf_counter()))
                 yield outputs
                 due = time.perf_counter() + seconds
 

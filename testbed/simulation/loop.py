@@ -206,7 +206,7 @@ class VirtualComputeThread:
         self._jobs: deque[tuple[Callable[[], Any], asyncio.Future]] = deque()
         self._is_closed = False
 
-    def submit(self, work: Callable[[], Any], *, mostly_waits: bool = False) -> asyncio.Future:
+    def submit(self, work: Callable[[], Any]) -> asyncio.Future:
         result = asyncio.get_running_loop().create_future()
         if self._is_closed:
             result.cancel()

@@ -114,14 +114,14 @@ async def test_a_hybrids_probe_is_one_pass_like_a_round(rig):
 
 async def test_a_plain_round_takes_one_request_per_stage_and_few_calls(rig, monkeypatch):
     counts = await per_round(rig, monkeypatch, speculation="off")
-    assert counts.pop("event loops") < 950
+    assert counts.pop("event loops") + counts.pop("compute threads") < 950
     assert 0 < counts.pop("workers") < 140
     assert counts == {"compute": 1, "sample": 1, "readout": 1}
 
 
 async def test_the_heads_steps_take_no_further_request_and_few_calls(rig, monkeypatch):
     counts = await per_round(rig, monkeypatch, speculation="blocking", lookahead=3, head_drafts="only")
-    assert counts.pop("event loops") < 1430
+    assert counts.pop("event loops") + counts.pop("compute threads") < 1430
     assert 0 < counts.pop("workers") < 430
     assert counts == {"compute": 1, "sample": 1, "readout": 1}
 
@@ -165,7 +165,7 @@ async def holders_of_frames(rig, monkeypatch, **options):
 
 
 @pytest.mark.parametrize("options", [{"speculation": "off"}, {"speculation": "blocking", "head_drafts": "only"}])
-async def test_a_frame_changes_hands_only_to_its_worker_and_back_and_to_the_stream_of_verdicts(rig, monkeypatch, options):
+async def test_a_frame_changes_hands_only_on_its_way_to_the_worker_and_back_and_to_the_verdicts(rig, monkeypatch, options):
     first_stage, last_stage = await holders_of_frames(rig, monkeypatch, **options)
-    assert median(len(holders) - 1 for holders in first_stage) == 2
-    assert median(len(holders) - 1 for holders in last_stage) == 3
+    assert median(len(holders) - 1 for holders in first_stage) == 4
+    assert median(len(holders) - 1 for holders in last_stage) == 5

@@ -1,10 +1,9 @@
-"""A GGUF draft model drafts inside its worker process, and the event loop asks it directly."""
+"""A GGUF draft model drafts inside its worker process, and takes one request per proposal."""
 
 import asyncio
 import os
 import signal
 import sys
-import threading
 import time
 from contextlib import closing
 from dataclasses import replace
@@ -96,14 +95,13 @@ async def test_the_worker_drafts_what_the_same_model_drafts_through_its_span(twi
             await drafter.close()
 
 
-async def test_several_levels_take_one_request_and_no_thread_or_further_process(source, requests):
+async def test_several_levels_take_one_request_and_no_further_process(source, requests):
     drafter = await source.open(GREEDY, 100)
     await drafter.propose(Contexts(TRUNK, ((),)), steps=1, candidates=1)
     requests.clear()
     [[branch]] = await drafter.propose(Contexts((*TRUNK, 3), ((),)), steps=6, candidates=1)
     assert len(branch) == 6
     assert [request.fields["added"] for request in requests] == [(3,)]
-    assert "worker drafter" not in [thread.name for thread in threading.enumerate()]
     assert psutil.Process(source._span.process.pid).children() == []
     await drafter.close()
 

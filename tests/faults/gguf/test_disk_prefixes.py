@@ -8,7 +8,6 @@ import numpy as np
 import pytest
 
 from dsd_core.backends.llama_cpp.span import LlamaSpan
-from dsd_core.model.loop_job import in_thread
 from dsd_core.tasks import cancel_all
 from dsd_node.stage.calibration import calibrate
 from dsd_node.stage.disk import cache
@@ -84,7 +83,7 @@ async def power_cut_in_a_prefill(machines, prompt, monkeypatch):
     run = LlamaSpan._run
 
     def slow(span, planned, frames):
-        in_thread(lambda: time.sleep(0.4 * bool(planned.rows)))
+        time.sleep(0.4 * bool(planned.rows))
         run(span, planned, frames)
 
     async with machines.running() as client:

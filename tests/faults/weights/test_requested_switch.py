@@ -17,7 +17,6 @@ from dsd_core.backends.llama_cpp.span import LlamaSpan
 from dsd_core.errors import OutOfCapacity, UsageError
 from dsd_core.gguf.format import read_header
 from dsd_core.gguf.local_file import LocalFile
-from dsd_core.model.loop_job import in_thread
 from dsd_core.network.http_server import listen
 from dsd_core.tasks import in_background
 from dsd_node.switching.requests import Step, allow_auto_switch
@@ -81,7 +80,7 @@ async def test_a_running_request_finishes_first_and_a_newcomer_downloads_nothing
         monkeypatch.setattr(GgufRuntime, "download", lambda *given: (downloads.append(given[1]), download(*given))[1])
         async with gateway_of(swarm) as http:
             with monkeypatch.context() as slow:
-                slow.setattr(LlamaSpan, "compute", lambda *given: (in_thread(lambda: time.sleep(0.1)), compute(*given))[1])
+                slow.setattr(LlamaSpan, "compute", lambda *given: (time.sleep(0.1), compute(*given))[1])
                 body = {"model": SMALL, "prompt": "the", "max_tokens": 50, "stream": True, "logit_bias": {"50": 100}}
                 async with http.stream("POST", "/v1/completions", json=body) as running:
                     switching = asyncio.create_task(answering(http, OTHER))
@@ -98,7 +97,7 @@ async def test_a_stream_that_is_queued_when_the_swarm_switches_gets_its_model_ba
     async with started(OTHER, others=()) as swarm:
         assert (await swarm.use(SMALL)).step == Step.DONE
         compute = LlamaSpan.compute
-        monkeypatch.setattr(LlamaSpan, "compute", lambda *given: (in_thread(lambda: time.sleep(0.1)), compute(*given))[1])
+        monkeypatch.setattr(LlamaSpan, "compute", lambda *given: (time.sleep(0.1), compute(*given))[1])
         body = {"model": SMALL, "prompt": "the", "stream": True, "logit_bias": {"50": 100}}
         async with gateway_of(swarm, admission=AdmissionConfig(running=1)) as http, AsyncExitStack() as streams:
             long = http.stream("POST", "/v1/completions", json=body | {"max_tokens": 3000})

@@ -6,7 +6,6 @@ import threading
 import time
 from contextlib import AsyncExitStack
 from dataclasses import replace
-from functools import partial
 from unittest.mock import Mock
 
 import pytest
@@ -18,7 +17,6 @@ from dsd_core.backends.llama_cpp.span import LlamaSpan
 from dsd_core.errors import ModelNotFound, OutOfCapacity, StorageFull
 from dsd_core.gguf import span_files
 from dsd_core.membership.orders import SwitchInfo
-from dsd_core.model.loop_job import in_thread
 from dsd_core.network.access.founder import sign_order, verified_order
 from dsd_core.network.identity import Identity
 from dsd_core.network.joining.join_token import JoinToken
@@ -60,8 +58,7 @@ async def test_the_old_model_serves_during_the_download_and_a_running_request_fi
             await eventually(lambda: swarm.report and swarm.report.step == Step.DOWNLOADING)
             expected = await swarm.answer(LARGE, 40)
             may_compute, compute = threading.Event(), LlamaSpan.compute
-            delay = partial(in_thread, partial(may_compute.wait, 0.1))
-            monkeypatch.setattr(LlamaSpan, "compute", lambda *given: (delay(), compute(*given))[1])
+            monkeypatch.setattr(LlamaSpan, "compute", lambda *given: (may_compute.wait(0.1), compute(*given))[1])
             running = asyncio.create_task(client.generate(PROMPT, max_new_tokens=40))
             await asyncio.sleep(1)
         finally:

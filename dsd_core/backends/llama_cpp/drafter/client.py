@@ -79,7 +79,7 @@ class DraftWorker:
     def _send(self, process: "WorkerProcess", request: Message) -> asyncio.Future[Message]:
         if process is not self.process or self._is_closed:
             raise PeerLost("llama.cpp ended, and the drafter's KV cache with it", "open the session again")
-        return self._thread.submit(lambda: process.ask(request.kind, **request.fields), mostly_waits=True)
+        return self._thread.submit(lambda: process.ask(request.kind, **request.fields))
 
     def _restart(self) -> None:
         if self.process.ended:  # Another session may have asked first.

@@ -3,7 +3,6 @@
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
 from typing import Any
 
 from numpy.typing import NDArray
@@ -18,7 +17,6 @@ from dsd_core.decoding.frames import HeadDrafts
 from dsd_core.decoding.ids import ROOT
 from dsd_core.errors import UsageError
 from dsd_core.model.interface import TreeRows
-from dsd_core.model.loop_job import in_thread
 from dsd_core.model.sampler import SampleRequest
 
 
@@ -65,7 +63,7 @@ class BatchDrafting:
         """Wait for the drafts of the latest pass, and deliver them. `follow` is that of `WorkerProcess`."""
         reply = follow(None)
         while reply.kind == PARTIAL:
-            reply = follow(in_thread(partial(self._mask, **reply.fields)))
+            reply = follow(self._mask(**reply.fields))
         for session, after, steps in reply.fields["drafts"]:
             candidates = tuple([tuple(map(tuple, step)) for step in steps])
             self._complete[session].request.on_drafts(HeadDrafts(after, candidates, reply.fields["seconds"]))

@@ -11,7 +11,7 @@ import struct
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
-from typing import Any, Protocol
+from typing import Any, BinaryIO
 
 import numpy as np
 from numpy.typing import NDArray
@@ -38,18 +38,6 @@ class Message:
     arrays: Sequence[NDArray[Any]] = ()
 
 
-class Reader(Protocol):
-    """A stream whose reads are short only at its end."""
-
-    def read(self, size: int, /) -> bytes: ...
-    def readinto(self, array: Any, /) -> int: ...
-
-
-class Writer(Protocol):
-    def write(self, content: Any, /) -> object: ...
-    def flush(self) -> None: ...
-
-
 class RollbackRefused(DsdError):
     """llama.cpp has no snapshot for one of a pass's operations. Neither the later ones nor the rows have been computed."""
 
@@ -58,16 +46,16 @@ RequestHandler = Callable[[Message], Message]
 """A request handler in the worker. A DsdError is re-raised in the parent; any other exception ends the worker."""
 
 
-def write(stream: Writer, message: Message) -> None:
+def write(stream: BinaryIO, message: Message) -> None:
     layout = _encode_layout(message.kind, tuple([(array.dtype, array.shape) for array in message.arrays]))
     fields = _encode_fields(message.fields).encode() if message.fields else b""
     stream.write(_LENGTHS.pack(len(layout), len(fields)) + layout + fields)
     for array in message.arrays:
-        stream.write(np.ascontiguousarray(array))
+        stream.write(np.ascontiguousarray(array))  # type: ignore[call-overload]
     stream.flush()
 
 
-def read(stream: Reader) -> Message | None:
+def read(stream: BinaryIO) -> Message | None:
     """Read one message, or return None if the stream ends before or within it."""
     try:
         layout_bytes, field_bytes = _LENGTHS.unpack(stream.read(_LENGTHS.size))
@@ -78,7 +66,7 @@ def read(stream: Reader) -> Message | None:
     arrays = []
     for dtype, shape in layout:
         array = np.empty(shape, dtype)
-        if stream.readinto(array) < array.nbytes:
+        if stream.readinto(array) < array.nbytes:  # type: ignore[attr-defined]
             return None
         arrays.append(array)
     return Message(kind, fields, arrays)

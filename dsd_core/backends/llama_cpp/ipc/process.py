@@ -8,15 +8,14 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, suppress
-from functools import cache, partial
+from functools import cache
 from pathlib import Path
-from typing import Any, ClassVar
+from typing import Any, BinaryIO, ClassVar, cast
 
 from numpy.typing import NDArray
 
 from dsd_core.backends.llama_cpp.ipc import piped_process
 from dsd_core.backends.llama_cpp.ipc.messages import PARTIAL, Message, RequestHandler, copy_of, error_of, read, write
-from dsd_core.backends.llama_cpp.ipc.pipes import ReplyPipe, RequestPipe
 from dsd_core.backends.llama_cpp.ipc.watchdog import Watchdog
 from dsd_core.backends.llama_cpp.ipc.worker_warnings import WARNING_MARK, log_warning
 from dsd_core.backends.llama_cpp.native import library
@@ -24,7 +23,6 @@ from dsd_core.backends.llama_cpp.planning.devices import CPU, Device, devices_in
 from dsd_core.backends.llama_cpp.planning.other_processes import METAL_RESIDENCY
 from dsd_core.errors import Code, DsdError, PeerLost, TimedOut
 from dsd_core.gguf.quirks import NO_QUIRKS, Quirks
-from dsd_core.model.loop_job import in_thread
 
 WORKER_MODULE = "dsd_core.backends.llama_cpp.worker"
 WORKER_TIMEOUT_SECONDS = 600.0
@@ -80,10 +78,7 @@ class PassTimeout:
 
 
 class WorkerProcess:
-    """A thread-safe handle to a llama.cpp worker process. Requests run one at a time.
-
-    A job on the event loop (`loop_job.py`) may make requests too: it is suspended wherever a thread would block.
-    """
+    """A thread-safe handle to a llama.cpp worker process. Requests run one at a time."""
 
     own_handler: ClassVar[Callable[[Iterator[Message]], RequestHandler] | None] = None
     """Set in a worker that hosts a span itself (`drafter/server.py`). It makes a handler, given the sequels to come."""
@@ -96,8 +91,7 @@ class WorkerProcess:
         """The name of the loaded llama.cpp build, for display."""
         defaults = {SPIN_VARIABLE: SPIN, "GGML_NO_BACKTRACE": "1", **METAL_RESIDENCY, **environment}
         self._process = piped_process.spawn(WORKER_MODULE, str(path), stderr=subprocess.PIPE, defaults=defaults)
-        self._requests = RequestPipe(self._process.stdin)  # type: ignore[arg-type]
-        self._replies = ReplyPipe(self._process.stdout)  # type: ignore[arg-type]
+        self._requests, self._replies = cast(BinaryIO, self._process.stdin), cast(BinaryIO, self._process.stdout)
         self._watchdog = Watchdog(self._process.kill)
         self._lock = threading.Lock()
         self._is_followed = False
@@ -137,8 +131,7 @@ class WorkerProcess:
         reply, the caller must `follow` the request to its end, and all other requests wait.
         """
         request, patience = Message(kind, fields, arrays), WORKER_TIMEOUT_SECONDS if patience is None else patience
-        if not self._lock.acquire(blocking=False):
-            in_thread(self._lock.acquire)
+        self._lock.acquire()
         self._patience = patience
         return self._continue(request, patience, sequel)
 
@@ -158,7 +151,7 @@ class WorkerProcess:
         self._stderr_tail.append(reason)
         self._end_code = code
         self._process.kill()
-        in_thread(self._process.wait)
+        self._process.wait()
 
     def close(self) -> None:
         """Kill the worker, even during a request. Closing twice is harmless."""
@@ -203,7 +196,7 @@ class WorkerProcess:
         finally:
             self._watchdog.stop()
         if reply is None:
-            raise in_thread(partial(self._lost, patience))
+            raise self._lost(patience)
         return _checked(reply)
 
     def _take_ready(self, ready: Message) -> None:

@@ -3,7 +3,6 @@
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, field
-from functools import partial
 from itertools import count
 from typing import Any
 
@@ -18,7 +17,6 @@ from dsd_core.decoding.frames import Candidate, Verdict
 from dsd_core.decoding.ids import ROOT, TokenId, TreeTokenId
 from dsd_core.errors import DsdError, UsageError
 from dsd_core.model.interface import Output, SessionKvCache, TreeRows
-from dsd_core.model.loop_job import in_thread
 from dsd_core.model.sampler import Sampler, SampleRequest
 
 
@@ -74,11 +72,6 @@ class BatchSampling:
 
     def readout(self, rows: Sequence[Row]) -> Message:
         """Return what the worker needs at the end of a pass of `rows`. Call this while it computes them."""
-        if any(frame.request.grammar_mask for frame in self._frames.values()):  # A mask may take milliseconds.
-            return in_thread(partial(self._readout, rows))
-        return self._readout(rows)
-
-    def _readout(self, rows: Sequence[Row]) -> Message:
         fields = self._session_changes()
         plan: list[int] = []
         masks: dict[bytes, int] = {}

@@ -17,7 +17,6 @@ function, which may keep state between requests, and add it to the tuple:
 """
 
 import gc
-import io
 import os
 import select
 import sys
@@ -27,8 +26,9 @@ from contextlib import suppress
 from dataclasses import asdict
 from functools import partial
 from pathlib import Path
+from typing import BinaryIO
 
-from dsd_core.backends.llama_cpp.ipc.messages import Message, Reader, RequestHandler, Writer, error_fields, read, write
+from dsd_core.backends.llama_cpp.ipc.messages import Message, RequestHandler, error_fields, read, write
 from dsd_core.backends.llama_cpp.native.library import Library, open_library
 from dsd_core.backends.llama_cpp.planning import devices
 from dsd_core.backends.llama_cpp.worker import context, dry_run, error_log, loaded_vocabulary, mtmd
@@ -47,7 +47,7 @@ HANDLER_FACTORIES: tuple[Callable[[Library], dict[str, RequestHandler]], ...] = 
 )
 
 
-def serve(path: Path, requests: Iterator[Message], replies: Writer) -> None:
+def serve(path: Path, requests: Iterator[Message], replies: BinaryIO) -> None:
     """Load the library, send `ready`, and handle requests until the input ends."""
     try:
         library = open_library(path, error_log.on_log)
@@ -105,7 +105,7 @@ def _refusal(error: DsdError) -> Message:
     return Message("error", error_fields(error))
 
 
-def _requests_from(stream: Reader) -> Iterator[Message]:
+def _requests_from(stream: BinaryIO) -> Iterator[Message]:
     while message := read(stream):
         yield message
 
@@ -142,7 +142,7 @@ def main() -> None:
         kernel.disable_power_throttling()
     else:
         threading.Thread(target=_end_with_input, name="end of input", daemon=True).start()
-    serve(Path(sys.argv[1]), _requests_from(io.BufferedReader(io.FileIO(0), 1 << 16)), replies)
+    serve(Path(sys.argv[1]), _requests_from(os.fdopen(0, "rb", buffering=1 << 16)), replies)
 
 
 if __name__ == "__main__":

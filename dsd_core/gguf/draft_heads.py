@@ -9,10 +9,11 @@ from pathlib import Path
 
 import numpy as np
 
+from dsd_core.decoding.drafting.vocabulary_ranges import TokenRange, ranges_for
 from dsd_core.decoding.frames import MAX_HEAD_DEPTH
 from dsd_core.errors import UnsupportedModel
 from dsd_core.gguf.cuts import DRAFT_LAYERS, PATTERN, WINDOW, Cut, Cutter, Piece, position_bytes
-from dsd_core.gguf.format import damaged, decode, encode
+from dsd_core.gguf.format import Value, damaged, decode, encode
 from dsd_core.gguf.head_block import Block
 from dsd_core.gguf.hyperparameters import Hyperparameters
 from dsd_core.gguf.weights import Weights
@@ -44,6 +45,8 @@ OWN_MODEL_PASS_ROWS = 64
 """The same for the other heads. They have an encoder, so llama.cpp reserves logits for every row."""
 EMBEDDING, TOKENS = "token_embd.weight", "tokenizer.ggml.tokens"
 MASK_TOKEN = "tokenizer.ggml.mask_token_id"
+TOKEN_TYPES, CONTROL_TYPES = "tokenizer.ggml.token_type", (3, 4)
+"""llama.cpp's types for the tokens of a chat format: control tokens, and user-defined ones such as `<think>`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,6 +72,8 @@ class HeadFile:
     """The values that follow the residual streams in a tap."""
     cells: int = 0
     """The fixed size of its KV cache in tokens, or 0 if that is as large as the target's."""
+    ranges: tuple[TokenRange, ...] = ()
+    """The ranges of the vocabulary to which its logits may be trimmed."""
 
     @property
     def pass_rows(self) -> int:
@@ -137,7 +142,16 @@ def _plan_mtp(model: Hyperparameters, head: Weights, target: Weights, cutter: Cu
     weights = _with_layer_of(head, target, f"blk.{layer}.")
     with_head = cutter.for_head(_with_draft_layers(base, model), weights.tensors, draft_layers=1)
     width = base.number("embedding_length") if base.architecture in MTP_AFTER_MERGE else cutter.hidden_size
-    return HeadPlan(HeadFile(MTP, (layer,), width, with_head.position_bytes[layer]), weights, with_head, head)
+    file = HeadFile(MTP, (layer,), width, with_head.position_bytes[layer], ranges=_token_ranges(target))
+    return HeadPlan(file, weights, with_head, head)
+
+
+def _token_ranges(target: Weights) -> tuple[TokenRange, ...]:
+    """Return the ranges of a model's vocabulary, or none if its file does not say which tokens are control tokens."""
+    types = _tokenizer_array(target, TOKEN_TYPES)
+    if not isinstance(types, np.ndarray):
+        return ()
+    return ranges_for(_vocab_size(target), np.isin(types, CONTROL_TYPES).nonzero()[0].tolist())
 
 
 def _with_layer_of(head: Weights, target: Weights, prefix: str) -> Weights:
@@ -243,9 +257,13 @@ def _vocab_size(weights: Weights) -> int:
 
 def _tokens(weights: Weights) -> list[str]:
     """Return the tokens of a file's vocabulary, or none if it has no tokenizer."""
-    place = weights.header.places.get(TOKENS)
-    tokens = decode(weights.file.beginning(place.stop)[place.start :]) if place else []
+    tokens = _tokenizer_array(weights, TOKENS)
     return tokens if isinstance(tokens, list) else []
+
+
+def _tokenizer_array(weights: Weights, key: str) -> Value | None:
+    place = weights.header.places.get(key)
+    return decode(weights.file.beginning(place.stop)[place.start :]) if place else None
 
 
 def _mismatch(head: Weights, what: str, detail: str) -> UnsupportedModel:

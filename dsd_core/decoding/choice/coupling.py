@@ -8,7 +8,7 @@ Only ids cross the wire, no residual is ever sampled, and repeating a request gi
 """
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any
@@ -204,8 +204,20 @@ def gumbel_noise(seed: int, choice_index: int, position: int, tokens: NDArray[np
     Logarithms are taken in float64 and rounded: float32 logarithms differ between libraries in a third of all values.
     """
     if tokens.size <= MAX_LISTED_TOKENS:
-        return np.array(list(map(noise(seed, choice_index, position), tokens.tolist())), np.float32)
+        return np.array(listed_noise(seed, choice_index, position, tokens.tolist()), np.float32)
     return _gumbel(_random_bits(seed, choice_index, position, tokens))
+
+
+def listed_noise(seed: int, choice_index: int, position: int, tokens: Iterable[int]) -> list[float]:
+    """Return the Gumbel noise of a few tokens as float64. The loop repeats `_mix`, since a call costs as much as its work."""
+    key, noises = _key(seed, choice_index, position) + _GOLDEN, []
+    for token in tokens:
+        hashed = (token * _GOLDEN + key) & _MASK
+        for shift, factor in _MIX_ROUNDS:
+            hashed = ((hashed ^ (hashed >> shift)) * factor) & _MASK
+        bits = (hashed ^ (hashed >> 31)) >> 12
+        noises.append(-math.log(-math.log((bits + 0.5) * 2.0**-52)))
+    return noises
 
 
 def _random_bits(seed: int, choice_index: int, position: int, tokens: NDArray[np.int64]) -> NDArray[np.uint64]:

@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from dsd_core.decoding.choice.coupling import noise
+from dsd_core.decoding.choice.coupling import listed_noise
 from dsd_core.decoding.choice.sampling import MIN_TEMPERATURE, SamplingParams
 from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.decoding.choice.token_mask import TokenMask
@@ -126,5 +126,5 @@ def filtered_heights(best: Ranked, params: SamplingParams) -> dict[TokenId, floa
 def perturbed(heights: dict[TokenId, float], rule: ChoiceRule, position: int) -> Ranked:
     """Add the noise of `position` to the result of `filtered_heights`."""
     assert rule.params.seed is not None, "whoever opens a session draws its seed"
-    noises = array("f", map(noise(rule.params.seed, rule.choice_index, position), heights))  # rounded as in `gumbel_noise`
+    noises = array("f", listed_noise(rule.params.seed, rule.choice_index, position, heights))  # rounded as in `gumbel_noise`
     return sorted([(-height - added, token) for (token, height), added in zip(heights.items(), noises, strict=True)])

@@ -46,7 +46,7 @@ def allows_most(mask: TokenMask, vocab_size: int) -> bool:
 
 def are_allowed(mask: TokenMask, tokens: NDArray[np.int64]) -> NDArray[np.bool_]:
     """Return for each of the vocabulary's `tokens` whether the mask allows it."""
-    return np.asarray(mask[tokens >> 3] >> (tokens & 7) & 1, np.bool_)
+    return np.unpackbits(mask, bitorder="little").view(np.bool_)[tokens]
 
 
 @lru_cache(maxsize=CACHED_MASKS)

@@ -20,7 +20,7 @@ def drafts_of_two_sessions(model):
         for session in (100, 101, 100):
             taps = to_bfloat16(random.standard_normal((200, width), np.float32))
             head.extend(session, [HeadInput(start + row, each.tobytes(), 40) for row, each in enumerate(taps)])
-            found.append(head.next_logits(session, None).values.copy())
+            found.append(head.step([(session, None)])[0].values)
         head._ask("head release", closed=[], idle=[100])
     return np.array(found)
 

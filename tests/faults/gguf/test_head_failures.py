@@ -11,16 +11,16 @@ from tests.core.backends.llama_cpp.heads.tiny_heads import SPANS, TEXT, headed_m
 
 FAILING_WORKER = """
     import os, pathlib, time
-    from dsd_core.backends.llama_cpp.worker.head_drafter import HeadDrafter
-    draft, fuse = HeadDrafter.draft, pathlib.Path({fuse!r})
+    from dsd_core.backends.llama_cpp.worker.head_drafter import Chain
+    extend, fuse = Chain.extend, pathlib.Path({fuse!r})
 
-    def draft_or_fail(drafter, after, *others):
-        if after.position > 15 and fuse.exists():
+    def extend_or_fail(chain, logits):
+        if chain.after.position > 15 and fuse.exists():
             fuse.unlink()
             {failure}
-        return draft(drafter, after, *others)
+        return extend(chain, logits)
 
-    HeadDrafter.draft = draft_or_fail
+    Chain.extend = extend_or_fail
 """
 ALWAYS_DRAFTS = {"speculation": "blocking", "lookahead": 3, "head_drafts": "only"}
 FAILURES = {"dies": "os._exit(1)", "hangs": "time.sleep(3600)"}

@@ -1,4 +1,4 @@
-"""`tests/core/backends/llama_cpp/heads/test_head.py` on every family with an MTP layer, and with the other heads."""
+"""`test_head.py` and `test_trimmed_steps.py` of `tests/core/backends/llama_cpp/heads/` with every kind of head."""
 
 from contextlib import closing
 from dataclasses import replace
@@ -10,6 +10,7 @@ from dsd_core.backends.llama_cpp.heads.bfloat16 import from_bfloat16
 from dsd_core.gguf.draft_heads import FINAL_TAP_ARCHITECTURES, MTP_ARCHITECTURES
 from dsd_core.model.interface import Taps, compute_alone
 from tests.core.backends.llama_cpp.heads.test_head import *  # noqa: F403
+from tests.core.backends.llama_cpp.heads.test_trimmed_steps import *  # noqa: F403
 from tests.core.backends.llama_cpp.heads.tiny_heads import (
     LAYERS,
     SPANS,

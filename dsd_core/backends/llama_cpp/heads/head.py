@@ -1,6 +1,7 @@
 """The parent's handle to a draft head in the worker process (`worker/head_sessions.py`)."""
 
 import itertools
+import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass
@@ -8,14 +9,25 @@ from dataclasses import asdict, dataclass
 import numpy as np
 
 from dsd_core.backends.llama_cpp.heads.bfloat16 import to_bfloat16
+from dsd_core.backends.llama_cpp.heads.step_check import step_fault
 from dsd_core.backends.llama_cpp.ipc.messages import Message
 from dsd_core.backends.llama_cpp.kv_cache.session_kv import LlamaSessionCache
 from dsd_core.backends.llama_cpp.worker.head_context import HeadLogits
 from dsd_core.backends.llama_cpp.worker.head_session import HeadInput, TapLayout
+from dsd_core.decoding.drafting.vocabulary_ranges import TokenRange
 from dsd_core.decoding.frames import HeadInfo
-from dsd_core.errors import DsdError, UnsupportedModel
+from dsd_core.errors import DsdError, PeerLost, UnsupportedModel
 from dsd_core.gguf.draft_heads import HeadFile
 from dsd_core.model.interface import SessionKvCache
+
+log = logging.getLogger(__name__)
+
+TRIAL_ROWS = 2
+PLAIN_STEPS = "it drafts for one session at a time and over the whole vocabulary, which is slower"
+
+
+class StepCheckCrashed(UnsupportedModel):
+    """The check of a head's batched and trimmed steps has ended the worker. The next one runs plain steps."""
 
 
 @dataclass(slots=True)
@@ -38,19 +50,54 @@ class LlamaHead:
         self._ask = ask
         self._sessions: dict[SessionKvCache, _Session] = {}
         self._ids = itertools.count()
+        self.step_fault: str | None = None
+        """What is wrong with its batched or trimmed steps on this device, or "". It is None until they are checked."""
 
     def start(self) -> None:
-        """Describe the head to a new worker, and draft once. Raises UnsupportedModel or PeerLost if llama.cpp cannot."""
-        file, trial = self._file, next(self._ids)
-        order = [self.layers.index(layer) for layer in file.layers]
-        layout = TapLayout(order, file.streams, (file.tap_width - file.unread_width) // file.streams)
-        self._ask("head open", layout=layout, block=file.block and asdict(file.block))
-        taps = to_bfloat16(np.ones(len(self.layers) * file.tap_width, np.float32)).tobytes()
-        self.extend(trial, [HeadInput(position, taps, 0) for position in range(2)])
-        logits = self.next_logits(trial, None)
+        """Describe the head to a new worker, and draft once. The first time, also check its batched and trimmed steps.
+
+        Raises UnsupportedModel or PeerLost if llama.cpp cannot draft, and StepCheckCrashed if it needs another worker.
+        """
+        self._open()
+        logits = self._try_steps([0], 1, None)[0][0]
         if logits is None or not np.isfinite(logits.values.max()):
             raise UnsupportedModel("a trial draft gave no finite logits", "choose another head", "pass --draft-head off")
-        self._ask("head release", closed=[trial], idle=[])
+        if self.step_fault is not None or self._file.block:
+            return
+        try:
+            self.step_fault = step_fault(self._try_steps, self._file.ranges)
+        except PeerLost as error:
+            self.step_fault = f"its batched or trimmed steps failed ({error.cause})"
+            raise StepCheckCrashed(self.step_fault) from error
+        finally:
+            if self.step_fault:
+                log.warning("in the draft head's self-test, %s; %s", self.step_fault, PLAIN_STEPS)
+        self._open()
+
+    @property
+    def is_batched(self) -> bool:
+        """Whether the sessions of a pass share their steps."""
+        return self.step_fault == ""
+
+    def _open(self) -> None:
+        file = self._file
+        order = [self.layers.index(layer) for layer in file.layers]
+        layout = TapLayout(order, file.streams, (file.tap_width - file.unread_width) // file.streams)
+        block, ranges = file.block and asdict(file.block), file.ranges if self.is_batched else ()
+        self._ask("head open", layout=layout, block=block, ranges=ranges, is_batched=self.is_batched)
+
+    def _try_steps(self, sessions: Sequence[int], steps: int, kept: TokenRange | None) -> list[list[HeadLogits | None]]:
+        """Return the logits of new sessions' steps, for inputs that depend on their numbers alone."""
+        ids, width = [next(self._ids) for _ in sessions], len(self.layers) * self._file.tap_width
+        for session_id, number in zip(ids, sessions, strict=True):
+            states = np.random.default_rng(number).standard_normal((TRIAL_ROWS + number, width), np.float32)
+            self.extend(session_id, [HeadInput(at, taps.tobytes(), number) for at, taps in enumerate(to_bfloat16(states))])
+        found: list[list[HeadLogits | None]] = []
+        for draft in (None, *range(1, steps)):
+            has_failed = bool(found) and any(logits is None for logits in found[-1])
+            found.append(found[-1] if has_failed else self.step([(session_id, draft) for session_id in ids], kept))
+        self._ask("head release", closed=ids, idle=[])
+        return found
 
     def id_of(self, kv_cache: SessionKvCache) -> int:
         """Return the id of the head's session for one of the span's."""
@@ -76,10 +123,11 @@ class LlamaHead:
         rows = np.frombuffer(b"".join(taps), np.uint8).reshape(len(inputs), -1)
         self._ask("head extend", rows, session=session_id, positions=positions, tokens=tokens)
 
-    def next_logits(self, session_id: int, draft: int | None) -> HeadLogits | None:
-        """Run `HeadSession.next_logits` without a pass of the target, to check the head."""
-        arrays = self._ask("head step", session=session_id, draft=draft).arrays
-        return HeadLogits(*arrays) if arrays else None
+    def step(self, steps: Sequence[tuple[int, int | None]], kept: TokenRange | None = None) -> list[HeadLogits | None]:
+        """Run `HeadSession.step_together` on sessions and their drafts without a pass of the target, to check the head."""
+        reply = self._ask("head step", steps=steps, kept=kept)
+        arrays = map(np.array, reply.arrays)
+        return [HeadLogits(*itertools.islice(arrays, length)) if length else None for length in reply.fields["lengths"]]
 
     def copy(self, source: SessionKvCache, target: SessionKvCache, length: int) -> None:
         if original := self._sessions.get(source):

@@ -8,7 +8,7 @@ computes, and ggml finds the tensors by name, once for each graph that llama.cpp
 import ctypes as C
 import math
 import sys
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Hashable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from itertools import count
@@ -65,6 +65,14 @@ class FoundTensor(NamedTuple):
     """Whether it is a node, and its split computes nothing before it."""
 
 
+class Replacement(NamedTuple):
+    """Graph nodes that stand in for one of llama.cpp's."""
+
+    nodes: list[int]
+    memory: object
+    """What holds their descriptions."""
+
+
 class GraphSplit:
     """The nodes that one device computes in a row, and how far the current pass has got. It lasts as long as its graph."""
 
@@ -81,6 +89,8 @@ class GraphSplit:
         """Those of `_names` that it has."""
         self._pieces = {(0, self._length): self._graph}
         """The graph of each range of nodes that has been launched."""
+        self._variants: dict[Hashable, tuple[Graph, object]] = {}
+        """The graphs of `finish_replacing`, with the memory that they point to."""
         self._done = 0
         self._status = SUCCESS
         self._is_vulkan: bool = calls.ggml_backend_name(backend).startswith(b"Vulkan")
@@ -144,6 +154,16 @@ class GraphSplit:
     def finish(self) -> None:
         """Start the remaining nodes without waiting for them. If this is not called, they are skipped."""
         self.launch(self._length)
+
+    def finish_replacing(self, place: int, key: Hashable, build: Callable[[], Replacement]) -> None:
+        """Start the whole split, with other nodes instead of the one at `place`. They are built once for each `key`."""
+        if key not in self._variants:
+            nodes, replacement = self.nodes.tolist(), build()
+            nodes[place : place + 1] = replacement.nodes
+            variant, pointers = Graph.from_buffer_copy(self._graph), (P * len(nodes))(*nodes)
+            variant.nodes, variant.n_nodes, variant.uid = C.addressof(pointers), len(nodes), next(_piece_ids)
+            self._variants[key] = variant, (pointers, replacement)
+        self._status, self._done = self._compute(self._backend, C.addressof(self._variants[key][0])), self._length
 
     def _cut(self, start: int, stop: int) -> Graph:
         piece = self._pieces[start, stop] = Graph.from_buffer_copy(self._graph)

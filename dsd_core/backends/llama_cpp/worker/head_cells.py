@@ -84,6 +84,11 @@ class HeadCells:
             return None
         return own.sequence
 
+    def sequence_of(self, session: int) -> int | None:
+        """Return a session's sequence, or None if it is not in the KV cache."""
+        resident = self._resident.get(session)
+        return None if resident is None else resident.sequence
+
     def pin(self, sequence: int, start: int) -> None:
         """Protect the cells that a sequence has just gained, from position `start` on."""
         if self._window:

@@ -6,8 +6,8 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 
-from dsd_core.backends.llama_cpp.worker.head_context import HeadLogits
-from dsd_core.backends.llama_cpp.worker.head_drafter import MAX_TAPPED_ROWS, HeadDrafter, TappedRow
+from dsd_core.backends.llama_cpp.worker.head_context import HeadLogits, HeadOutput
+from dsd_core.backends.llama_cpp.worker.head_drafter import MAX_TAPPED_ROWS, Chain, HeadDrafter, TappedRow, draft_together
 from dsd_core.backends.llama_cpp.worker.head_session import HeadInput, HeadSession, TapLayout
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.decoding.choice.target import ChoiceRule, verdict
@@ -36,8 +36,9 @@ class RecordingHead:
         self.truncate(inputs[0].position)
         self.inputs += inputs
 
-    def next_logits(self, draft):
-        return None if self._logits is None else HeadLogits(self._logits)
+    @staticmethod
+    def step_together(steps, kept):
+        return [None if head._logits is None else HeadLogits(head._logits) for head, _ in steps]
 
 
 class LastStage:
@@ -63,7 +64,8 @@ class LastStage:
         after = self.drafter.advance(tapped, placement.freed, keep)
         if after not in tapped or after.choice is None:
             return HeadDrafts(0, (), 0.0)
-        return HeadDrafts(after.id, self.drafter.draft(after, depth, *self.tree.paths([after.id])), 0.0)
+        draft_together([chain := Chain(self.drafter, after, depth, *self.tree.paths([after.id]))], None)
+        return HeadDrafts(after.id, chain.steps, 0.0)
 
     @property
     def fed(self):
@@ -131,10 +133,11 @@ def test_a_perfect_head_drafts_the_targets_samples_and_the_codec_accepts_them(se
 
 
 def test_all_steps_of_a_block_take_one_pass():
-    context = Mock(max_rows=64, decode=Mock(return_value=[HeadLogits(CONFIDENT)] * 3))
+    context = Mock(max_rows=64, decode=Mock(return_value=[HeadOutput([HeadLogits(CONFIDENT)] * 3)]))
     head = HeadSession(context, 0, TapLayout([0], 1, 1), Block(rows=4, mask_token=0, first_draft=1))
     head.extend([HeadInput(0, bytes(2), 7)])
-    assert [head.next_logits(draft) is not None for draft in (None, 5, 5, 5)] == [True, True, True, False]
+    found = [head.step_together([(head, draft)], None)[0] for draft in (None, 5, 5, 5)]
+    assert [logits is not None for logits in found] == [True, True, True, False]
     assert context.decode.call_count == 1
 
 

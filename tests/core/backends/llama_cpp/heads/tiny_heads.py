@@ -253,7 +253,7 @@ def feed(head, kv_cache, inputs):
 
 def next_logits(head, kv_cache, draft, mask):
     """Return a head's next finite logits with their ids, or None if it cannot draft."""
-    if (logits := head.next_logits(head.id_of(kv_cache), draft)) is None:
+    if (logits := head.step([(head.id_of(kv_cache), draft)])[0]) is None:
         return None
     values, tokens = logits if mask is None else logits.within(mask)
     tokens = np.arange(len(values)) if tokens is None else tokens

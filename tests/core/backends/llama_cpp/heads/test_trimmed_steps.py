@@ -1,0 +1,97 @@
+"""A head's trimmed and batched steps, on llama.cpp. `tests/faults/gguf/test_head_families.py` runs it on all families."""
+
+from contextlib import ExitStack, closing
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from dsd_core.decoding.choice.history import History
+from dsd_core.decoding.choice.sampling import SamplingParams
+from dsd_core.decoding.choice.target import ChoiceRule
+from dsd_core.decoding.drafting.vocabulary_ranges import TokenRange
+from dsd_core.model.interface import Taps
+from dsd_core.model.sampler import Sampler, SampleRequest
+from tests.core.backends.llama_cpp.heads.tiny_heads import LAYERS, TEXT, chain_rows, feed, headed_model, inputs_of
+
+NARROW, WIDE = RANGES = TokenRange(128, 256, 260), TokenRange(192, 256, 260)
+ROUNDING = 0.05
+GREEDY = Sampler(ChoiceRule(SamplingParams()))
+
+
+@pytest.fixture(scope="module")
+def headed(tmp_path_factory):
+    with headed_model("mtp-qwen35", tmp_path_factory.mktemp("headed")) as model:
+        yield model
+
+
+@pytest.fixture(scope="module")
+def trimmed(headed):
+    """The unsplit model, whose head has ranges although its vocabulary is tiny."""
+    if headed.head.file.kind != "mtp":
+        pytest.skip("not applicable: only MTP heads are trimmed")
+    head = replace(headed.head, file=replace(headed.head.file, ranges=RANGES))
+    with closing(headed.runtime().with_head(head).load(range(LAYERS))) as span:
+        yield span
+
+
+def steps_of(span, texts, ranges):
+    """Return the logits of sessions that have read `texts`, and then draft together with one of `ranges` in each step."""
+    head = span.draft_head
+    with ExitStack() as stack:
+        memories = [stack.enter_context(closing(span.reserve(len(text)))) for text in texts]
+        for memory, text in zip(memories, texts, strict=True):
+            feed(head, memory, inputs_of(span, memory, text))
+        ids = list(map(head.id_of, memories))
+        return [head.step([(each, 50 + step if step else None) for each in ids], kept) for step, kept in enumerate(ranges)]
+
+
+def drafts_after(span, texts, masks=None):
+    """Return the head's drafts after one pass over `texts`. A session may have a grammar that always allows its mask."""
+    found = [[] for _ in texts]
+    with ExitStack() as stack:
+        batch = []
+        for text, drafts, mask in zip(texts, found, masks or [None] * len(texts), strict=True):
+            rows = chain_rows(stack.enter_context(closing(span.reserve(len(text)))), text, Taps(span.draft_head.layers))
+            grammar = None if mask is None else lambda _, mask=mask: mask
+            rows.sampling = SampleRequest(GREEDY, [History.of(np.array(text))], grammar, head_depth=3, on_drafts=drafts.append)
+            rows.keep = len(text)
+            batch.append(rows)
+        assert not [output for finished in span.compute(batch) for output in finished if isinstance(output, Exception)]
+    return [drafts for (drafts,) in found]
+
+
+def candidates(drafts):
+    return [[token for token, _ in step] for step in drafts.steps]
+
+
+def test_the_check_at_the_load_passes(headed):
+    assert headed.whole.draft_head.step_fault == (None if headed.head.file.block else "")
+
+
+def test_trimmed_logits_equal_the_whole_ones_while_the_range_changes(trimmed):
+    assert trimmed.draft_head.step_fault == ""
+    ranges = NARROW, NARROW, WIDE, None, NARROW
+    whole = steps_of(trimmed, [TEXT[:9]], [None] * len(ranges))
+    for (found,), (expected,), kept in zip(steps_of(trimmed, [TEXT[:9]], ranges), whole, ranges, strict=True):
+        if kept is not None:
+            assert found.tokens.tolist() == [*range(kept.stop), *range(256, 260)]
+            assert found.values == pytest.approx(expected.values[found.tokens], abs=1e-5)
+
+
+@pytest.mark.parametrize("kept", [None, NARROW])
+def test_sessions_in_one_step_get_the_logits_of_their_own_steps(trimmed, kept):
+    texts = TEXT[:2], TEXT[10:210], TEXT[300:305], TEXT[400:600]  # Their inputs do not fit into one pass.
+    together = steps_of(trimmed, texts, [kept] * 3)
+    for index, text in enumerate(texts):
+        for step, (alone,) in zip(together, steps_of(trimmed, [text], [kept] * 3), strict=True):
+            assert step[index].values == pytest.approx(alone.values, abs=ROUNDING)
+
+
+def test_a_grammar_that_allows_nothing_in_the_range_ends_only_its_own_drafts(trimmed):
+    outside = np.packbits(np.arange(260) == 200, bitorder="little")
+    texts = TEXT[:100], TEXT[100:200]
+    starved, other = drafts_after(trimmed, texts, [outside, None])
+    assert not starved.steps
+    assert other.steps
+    assert candidates(other)[0][0] == candidates(drafts_after(trimmed, texts[1:])[0])[0][0]

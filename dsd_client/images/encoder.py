@@ -5,10 +5,10 @@ import hashlib
 import math
 import threading
 import time
-from collections import OrderedDict
-from collections.abc import Callable, Sequence
+from collections import Counter, OrderedDict
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Generic, TypeVar
 
@@ -82,6 +82,12 @@ class ImageEncoder:
         """The image that the projector has split last, and whose tiles it can encode."""
         self._idle_timer: threading.Timer | None = None
         """It runs from the end of the latest work."""
+        self._waiting = Counter[bytes]()
+        """The number of callers that wait for each tile, by its digest."""
+        self._running: bytes | None = None
+        self._is_interrupted = False
+        self._interrupting = threading.Lock()
+        """It guards the digest of the tile that is being encoded, and whether that has been interrupted."""
         self.encoded_tiles = 0
         """The number of tiles that have been encoded, and not taken from the cache."""
 
@@ -121,6 +127,11 @@ class ImageEncoder:
         """The bytes so far and their total while the projector is downloaded, or else None."""
         return self._projector.download if self._projector else None
 
+    @property
+    def slowness(self) -> str:
+        """Why the CPU encodes images, and what helps; "" if a GPU does, or none has been read yet."""
+        return self._projector.slowness if self._projector else ""
+
     def layout(self, url: str) -> "Future[ImageLayout | str]":
         """Hash an image's URL, and return the future of its layout, or of the reason why the image is invalid."""
         key = _hash(url)
@@ -131,13 +142,13 @@ class ImageEncoder:
         return known
 
     async def encode(self, tiles: Sequence[Tile], on_encode: Callable[[int, int], None] | None) -> list[HiddenStates]:
-        """Return each tile's embeddings. A tile that is finished stays cached if the caller is cancelled."""
+        """Return each tile's embeddings. Cancelling ends the encoding, but finished tiles stay cached."""
         rows = {tile.digest: cached for tile in tiles if (cached := self._rows.get(tile.digest))}
         missing = list({tile.digest: tile for tile in tiles if tile.digest not in rows}.values())
         report = on_encode if on_encode and missing else lambda done, total: None
         for done, tile in enumerate(missing):
             report(done, len(missing))
-            rows[tile.digest] = await asyncio.wrap_future(self._submit(partial(self._cached_rows, tile)))
+            rows[tile.digest] = await self._rows_of(tile)
         report(len(missing), len(missing))
         return [rows[tile.digest] for tile in tiles]
 
@@ -147,6 +158,21 @@ class ImageEncoder:
         self._stop_idle_timer()
         if self._projector is not None:
             self._projector.close()
+
+    async def _rows_of(self, tile: Tile) -> HiddenStates:
+        self._waiting[tile.digest] += 1
+        try:
+            return await asyncio.wrap_future(self._submit(partial(self._cached_rows, tile)))
+        finally:
+            self._waiting -= Counter([tile.digest])
+            if self._running == tile.digest:  # The caller was cancelled. Ending a process takes too long for the event loop.
+                threading.Thread(target=self._interrupt_unless_wanted, name="image interruption", daemon=True).start()
+
+    def _interrupt_unless_wanted(self) -> None:
+        with self._interrupting:
+            if self._projector and self._running and not self._waiting[self._running]:
+                self._is_interrupted = True
+                self._projector.interrupt()
 
     def _submit(self, work: Callable[[], Value]) -> "Future[Value]":
         try:
@@ -219,9 +245,23 @@ class ImageEncoder:
 
     def _cached_rows(self, tile: Tile) -> HiddenStates:
         if (rows := self._rows.get(tile.digest)) is None:
-            rows = self._encode(tile)
+            with self._interruptible(tile):
+                rows = self._encode(tile)
             self._rows.put(tile.digest, rows)
         return rows
+
+    @contextmanager
+    def _interruptible(self, tile: Tile) -> Iterator[None]:
+        assert self._projector is not None
+        self._running = tile.digest
+        try:
+            self._interrupt_unless_wanted()  # Its caller may have left just before.
+            yield
+        finally:
+            with self._interrupting:
+                was_interrupted, self._running, self._is_interrupted = self._is_interrupted, None, False
+            if was_interrupted:
+                self._projector.unload()
 
     def _encode(self, tile: Tile) -> HiddenStates:
         layout, url = tile.image.layout, tile.image.url

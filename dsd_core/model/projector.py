@@ -15,7 +15,7 @@ ImageChunk = tuple[int, ...] | Image
 
 
 class Projector(Protocol):
-    """A projector that has been found, and loads at first use. Its methods block, and only `close` is thread-safe."""
+    """A projector that has been found, and loads at first use. Its methods block, and few are thread-safe."""
 
     @property
     def width(self) -> int:
@@ -29,6 +29,10 @@ class Projector(Protocol):
     def download(self) -> tuple[int, int] | None:
         """The bytes so far and their total while `load` puts it on the disk, or else None. Any thread may read it."""
 
+    @property
+    def slowness(self) -> str:
+        """Why its latest load went to the CPU, and what helps; "" on a GPU. Any thread may read it."""
+
     def load(self) -> str:
         """Download and load the projector unless that is done, and return a name that changes whenever its output may.
 
@@ -41,8 +45,11 @@ class Projector(Protocol):
     def encode(self, index: int) -> NDArray[np.float32]:
         """Return the embeddings, shape [rows, width], of the tile at `index` in the result of the latest `split`."""
 
+    def interrupt(self) -> None:
+        """Make the running call, and all others until the next `unload`, raise DsdError. It is thread-safe."""
+
     def unload(self) -> None:
         """Free its memory. The next call loads it again."""
 
     def close(self) -> None:
-        """Free the projector for good, and interrupt its running call."""
+        """Free the projector for good, and interrupt its running call. It is thread-safe."""

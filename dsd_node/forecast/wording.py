@@ -46,8 +46,8 @@ def plan_summary(plan: SwarmPlan) -> str:
 def projector_place(plan: SwarmPlan) -> str:
     """Say where a gateway encodes images once the KV caches have taken their memory."""
     lenders = " and ".join(stage.machine for stage in plan.stages if stage.has_drafter)
-    on_cpu = "on the CPU if the KV cache has filled the GPU; a lower --memory leaves it a place"
-    return f"in the draft model's memory on {lenders}, or else {on_cpu}" if lenders else on_cpu
+    in_drafters = f", in the draft model's on {lenders}" * bool(lenders)
+    return f"in the GPU memory that the KV cache leaves{in_drafters}, or else on the CPU"
 
 
 def count_of(number: int, noun: str) -> str:

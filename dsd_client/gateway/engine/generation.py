@@ -126,6 +126,9 @@ class CompletionGroup:
         self._reported_at: float | None = None
         self._is_opened = False
         self._is_refused = False
+        self._is_encoding = self._has_explained_encoding = False
+        self._slow_encoding = ""
+        """Why the CPU has encoded the request's images, if it has."""
         self._positions: dict[int, int] = {}
         """The position of each completion that waits in a queue."""
         self._turns: dict[int, Turn] = {}
@@ -184,13 +187,21 @@ class CompletionGroup:
             patience = UNOPENED_SECONDS if self._is_refused and not self._is_opened else KEEP_ALIVE_SECONDS
             if (left := self._silent_since + patience - now()) <= 0:
                 self.note_write()
-                event = IdleEvent()
+                event = self._keep_alive()
                 break
             with suppress(TimeoutError):
                 async with asyncio.timeout(min(left, KEEP_ALIVE_SECONDS)):
                     event = await self._events.get()
         self._is_opened = True
         return event
+
+    def _keep_alive(self) -> IdleEvent | Stalled:
+        """Say why a stream is silent, if the CPU encodes its images and it gets no events of that."""
+        slowness = self._client.images.slowness if self._is_encoding else ""
+        if not slowness or self._request.reports_encoding:
+            return IdleEvent()
+        self._has_explained_encoding = True
+        return Stalled(slowness)
 
     def _report_prefill(self, done: int, total: int) -> None:
         now, before = asyncio.get_running_loop().time(), self._reported_at
@@ -199,8 +210,13 @@ class CompletionGroup:
             self._events.put_nowait(Started() if before is None else Prefilling(done, total))
 
     def _report_encoding(self, done: int, total: int) -> None:
-        if self._request.reports_encoding and not self._events.full():
-            self._events.put_nowait(Encoding(done, total))
+        self._is_encoding, self._slow_encoding = done < total, self._client.images.slowness
+        if self._events.full():
+            return
+        if self._request.reports_encoding:
+            self._events.put_nowait(Encoding(done, total, self._slow_encoding))
+        elif self._has_explained_encoding and not self._is_encoding:
+            self._events.put_nowait(Stalled(None))
 
     def _report_wait(self, index: int, reason: str | None) -> None:
         was_refused, self._is_refused = self._is_refused, reason == NODES_ARE_FULL
@@ -227,7 +243,8 @@ class CompletionGroup:
                 if choice > 0 and (is_scored or len(self._request.prompts[prompt]) >= MIN_SHARED_PREFILL):
                     await self._prefilled[prompt].wait()  # If the first choice fails instead, the whole request ends.
                 finished = await self._complete_in_turn(index)
-                await self._events.put(replace(finished, truncated=self._request.truncated, warnings=self._request.warnings))
+                warnings = (*self._request.warnings, *filter(None, [self._slow_encoding]))
+                await self._events.put(replace(finished, truncated=self._request.truncated, warnings=warnings))
         except Exception as error:  # Unexpected errors must reach the reader too, or it would wait forever.
             await self._events.put(error)
 

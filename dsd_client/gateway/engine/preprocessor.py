@@ -109,8 +109,9 @@ class Preprocessor:
             return request
         with suppress(DsdError):  # The request itself reports an outage, or waits for its end.
             if await self._client.is_too_old_for(PENALTY_WINDOW_PROTOCOL):
-                log.warning("a penalty covers the whole context, not its last %d tokens; update DSD on the last stage", window)
-                return request
+                warning = f"a penalty covers the whole context, not its last {window} tokens; update DSD on the last stage"
+                log.warning("%s", warning)
+                return replace(request, warnings=(*request.warnings, warning))
         return replace(request, sampling={**request.sampling, "penalty_window": window})
 
     async def _chat(

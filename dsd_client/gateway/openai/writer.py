@@ -45,7 +45,8 @@ class ChoicesWriter:
             case Prefilling():  # A comment, because clients expect a choice in every chunk.
                 return f": prefill {event.done}/{event.total}\n\n".encode()
             case Encoding():
-                return f": encode {event.done}/{event.total}\n\n".encode()
+                note = f": {event.slowness}\n" if event.slowness else ""
+                return f": encode {event.done}/{event.total}\n{note}\n".encode()
             case Stalled():
                 return encode_stall(event.reason)
             case ChunkEvent():

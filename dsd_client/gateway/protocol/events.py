@@ -19,6 +19,8 @@ class Encoding:
 
     done: int
     total: int
+    slowness: str = ""
+    """Why the CPU encodes them, and what helps; or ""."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +63,7 @@ class Finished:
     truncated: Mapping[str, int] = field(default_factory=dict)
     """The cuts made to the request's input; see `GenerationRequest.truncated`."""
     warnings: Sequence[str] = ()
-    """What was not read of the request's files."""
+    """What was not read of the request's files, or not done as it asked."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,14 +18,14 @@ export async function post(path, body, headers, signal = AbortSignal.timeout(TIM
 }
 
 /**
- * Yield the chunks of a streamed chat completion, `{prefill: {step, done, total}}` for the progress of "encode" and "prefill", and
+ * Yield the chunks of a streamed chat completion, `{prefill: {step, done, total, note}}` for the progress of "encode" and "prefill", and
  * `{stall}` with the reason why the answer has stalled, which is "" when it goes on.
  */
 export async function* streamChat(body, signal) {
   const response = await request("v1/chat/completions", { method: "POST", body: JSON.stringify(body), signal });
   for await (const event of serverSentEvents(response.body)) {
-    const progress = /^: (encode|prefill) (\d+)\/(\d+)$/.exec(event);
-    if (progress) yield { prefill: { step: progress[1], done: Number(progress[2]), total: Number(progress[3]) } };
+    const progress = /^: (encode|prefill) (\d+)\/(\d+)(?:\n: (.*))?$/.exec(event);
+    if (progress) yield { prefill: { step: progress[1], done: Number(progress[2]), total: Number(progress[3]), note: progress[4] } };
     if (event.startsWith(": waiting: ")) yield { stall: event.slice(": waiting: ".length) };
     if (event === ": resumed") yield { stall: "" };
     if (!event.startsWith("data: ")) continue;

@@ -44,6 +44,7 @@ export class TurnView {
       const bar = Object.assign(create("progress"), { max: prefill.total, value: prefill.done });
       const [step, unit] = prefill.step === "encode" ? ["Encoding images", "tiles"] : ["Prefill", "tokens"];
       this.status.replaceChildren(create("label", "prefill", bar, `${step}: ${prefill.done} of ${prefill.total} ${unit}`));
+      if (prefill.note) this.status.append(create("p", "hint", `Slow: ${prefill.note}.`));
     } else {
       update(this.status, [create("span", "waiting", "Waiting for the first token")]);
     }

@@ -1,7 +1,9 @@
 """Images in a chat's prompt, with a projector that computes nothing."""
 
+import asyncio
 import base64
 import json
+import threading
 from types import SimpleNamespace
 
 import numpy as np
@@ -23,11 +25,11 @@ from dsd_client.images.prompt import tiles_of, without_images
 from dsd_client.target_model import TargetModel
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.decoding.images import Image
-from dsd_core.errors import UsageError
+from dsd_core.errors import DsdError, UsageError
 from dsd_core.model.projector import DEFAULT_MAX_TOKENS
 from testbed.pictures import picture
 from tests.client.chat.test_history import TEMPLATE, shape
-from tests.conftest import build_tokenizer
+from tests.conftest import build_tokenizer, eventually
 
 ROWS = 4
 PARTS_ONLY = "{% for m in messages %}[{{ m.role }}]{% for part in m.content %}{{ part.text }}{% endfor %}|{% endfor %}"
@@ -38,7 +40,7 @@ CALL = {"role": "assistant", "tool_calls": [{"id": "a", "function": {"name": "lo
 class FakeProjector:
     """Writes an image as `<`, four rows, and `>`."""
 
-    width, max_tokens = 8, 64
+    width, max_tokens, slowness = 8, 64, ""
 
     def __init__(self, target):
         self.tags = [tuple(target.encode(tag, add_special_tokens=False)) for tag in "<>"]
@@ -206,6 +208,48 @@ async def test_encoded_images_are_cached_within_a_bound(client, monkeypatch):
     assert images.encoded_tiles == 3
     await images.encode(tiles[:1], None)
     assert images.encoded_tiles == 4
+    images.close()
+
+
+class EndlessProjector(FakeProjector):
+    """Encodes until it is interrupted or may end."""
+
+    def __init__(self, target):
+        super().__init__(target)
+        self.calls, self.may_end = [], threading.Event()
+
+    def encode(self, index):
+        self.calls.append("encode")
+        self.may_end.wait(30)
+        if self.calls[-1] == "interrupt":
+            raise DsdError("interrupted")
+        return super().encode(index)
+
+    def interrupt(self):
+        self.calls.append("interrupt")
+        self.may_end.set()
+
+    def unload(self):
+        self.calls.append("unload")
+
+
+@pytest.mark.parametrize("callers", [1, 2])
+async def test_an_encoding_ends_when_its_last_caller_has_hung_up(client, callers):
+    projector = EndlessProjector(client.target)
+    client.images = images = ImageEncoder(lambda: projector)
+    _, tiles = await rendered(client, said(image_part(picture(2, (5, 8)))))
+    leaving, *staying = (asyncio.create_task(images.encode(tiles, None)) for _ in range(callers))
+    await eventually(lambda: projector.calls)
+    leaving.cancel()
+    await asyncio.wait([leaving])
+    if staying:
+        await asyncio.to_thread(images._interrupt_unless_wanted)
+        projector.may_end.set()
+        await staying[0]
+        assert projector.calls == ["encode"]
+    else:
+        await eventually(lambda: projector.calls == ["encode", "interrupt", "unload"])
+    assert len(await images.encode(tiles, None)) == 1
     images.close()
 
 

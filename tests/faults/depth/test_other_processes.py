@@ -24,14 +24,15 @@ def free_bytes():
 
 
 @SYSTEMS
-def test_a_node_beside_a_game_does_not_overfill_the_gpu_and_leaves_the_projector_to_the_cpu(rig, spec):
+def test_a_node_beside_a_game_does_not_overfill_the_gpu_nor_does_the_projector(rig, spec):
     machine, model = rig.machine(spec), rig.model("Qwen3-8B", layers=8)
     card = machine.card
     with card.filled(leaving=5 * GIB), span_on(machine, model, range(8), sessions=8) as span:
         span.preallocate(span.kv_bytes(span.layout.tokens))
         with closing(span.reserve(64)), closing(WorkerProcess.start()) as encoder:
             assert 0 < card.free_bytes < 2 * GIB
-            assert GpuPlace().find(encoder, weight_bytes=2 * GIB) is None
+            place = GpuPlace().find(encoder, weight_bytes=2 * GIB)
+            assert place is None or not place.holds_weights
 
 
 @SYSTEMS

@@ -6,6 +6,7 @@ import gc
 import io
 import json
 import subprocess
+import threading
 import tracemalloc
 
 import httpx
@@ -17,7 +18,9 @@ from PIL import Image
 
 from dsd_client import Client
 from dsd_client.emulation.local_swarm import LocalSwarm
+from dsd_client.gateway.engine import generation
 from dsd_client.images.files import MAX_IMAGES
+from dsd_core.backends.llama_cpp.projector.projector import GgufProjector
 from tests.client.gateway.conftest import served
 from tests.client.gateway.model_lists import chat_models
 from tests.client.images.test_decoding import BAD_FILES, BLUE, RED, picture, saved
@@ -182,7 +185,24 @@ async def test_a_requests_images_are_freed_without_a_garbage_collection(http, te
 
 async def test_the_page_gets_the_progress_of_encoding(http):
     body = {"messages": question(CHAT, saved(picture(left=(1, 2, 3)), "PNG")), "stream": True, "dsd": {"tokens": True}}
-    assert (await http.post(CHAT, json=body)).text.startswith(": encode 0/")
+    assert (await http.post(CHAT, json=body)).text.startswith(": encode 0/1\n: llama.cpp has no GPU on this machine, so")
+
+
+@pytest.mark.parametrize("api", APIS)
+async def test_every_api_is_told_why_the_cpu_encodes_and_what_helps(http, monkeypatch, api):
+    encode, has_waited = GgufProjector.encode, threading.Event()
+    monkeypatch.setattr(generation, "KEEP_ALIVE_SECONDS", 0.05)
+    monkeypatch.setattr(GgufProjector, "encode", lambda *given: has_waited.wait(SECONDS) and encode(*given))
+    history = question(api, saved(picture(left=(7, 7, APIS.index(api))), "PNG"))
+    body = {"input" if api == RESPONSES else "messages": history, "max_tokens": 2, "stream": True}
+    async with http.stream("POST", api, json=body) as response:
+        told = []
+        async for line in response.aiter_lines():
+            if "so the CPU encodes images" in line and "--image-max-tokens" in line:
+                told.append(line)
+                has_waited.set()
+    assert "waiting" in told[0]
+    assert '"warnings"' in told[-1]
 
 
 async def test_image_tokens_have_no_text(http):

@@ -85,6 +85,8 @@ async def test_attached_pasted_and_dropped_images_are_sent_and_survive_a_reload(
     assert (files[1:], content[3:]) == ([SMALL, dropped.read_bytes()], [{"type": "text", "text": "What differs?"}])
     await seeing.evaluate(r"answer.enqueue(': encode 1/3\n\n')")
     await until_text(seeing, ".prefill", "Encoding images: 1 of 3 tiles")
+    await seeing.evaluate(r"answer.enqueue(': encode 2/3\n: the CPU encodes <b>\n\n')")
+    await until_text(seeing, ".prefill + .hint", "Slow: the CPU encodes <b>.")
     await stream(seeing, "The first one is upright.")
     assert await seeing.texts("#attachments li") == []
 

@@ -142,7 +142,7 @@ def test_an_earlier_stage_gets_its_draft_model_if_the_last_one_loads_no_head():
 def test_imagined_machines_ask_no_swarm_and_the_projector_has_a_stated_place(capsys):
     home = PlanningHome(running_machines=Mock(side_effect=AssertionError("the swarm is asked")))
     print_plan("qwen3.6-35b", "auto", "auto", None, Sizing(), "auto", as_json=False, machines="16+12", home=home)
-    assert "\nprojector   on the CPU if the KV cache has filled the GPU" in capsys.readouterr().out
+    assert "\nprojector   in the GPU memory that the KV cache leaves, or else on the CPU" in capsys.readouterr().out
 
 
 def test_the_served_model_keeps_its_split_and_needs_no_download():

@@ -33,6 +33,7 @@ _SIGNATURES: dict[str, tuple[Any, ...]] = {
     "ggml_new_graph_custom": (P, P, SIZE, C.c_bool),
     "ggml_build_forward_expand": (None, P, P),
     "ggml_backend_dev_init": (P, P, C.c_char_p),
+    "ggml_backend_dev_buffer_type": (P, P),
     "ggml_backend_dev_supports_op": (C.c_bool, P, P),
     "ggml_backend_dev_offload_op": (C.c_bool, P, P),
     "ggml_backend_dev_backend_reg": (P, P),
@@ -128,6 +129,7 @@ def _slots(calls: Any, tensor: int) -> Iterator[tuple[str, int, int | None]]:
 
     yield "ggml_backend_device", abi.DEVICE_REGISTRY, used_by(calls.ggml_backend_dev_backend_reg, struct)
     yield "ggml_backend_device", abi.INIT_BACKEND, used_by(calls.ggml_backend_dev_init, struct, None)
+    yield "ggml_backend_device", abi.GET_BUFFER_TYPE, used_by(calls.ggml_backend_dev_buffer_type, struct)
     yield "ggml_backend_device", abi.SUPPORTS_OP, used_by(calls.ggml_backend_dev_supports_op, struct, tensor)
     yield "ggml_backend_device", abi.OFFLOAD_OP, used_by(calls.ggml_backend_dev_offload_op, struct, tensor)
     yield "ggml_backend", abi.BACKEND_DEVICE, used_by(calls.ggml_backend_get_device, struct)

@@ -18,6 +18,7 @@ def _slot(struct: str, member: str, index: int) -> int:
 
 
 INIT_BACKEND = _slot("ggml_backend_device", "iface.init_backend", 5)
+GET_BUFFER_TYPE = _slot("ggml_backend_device", "iface.get_buffer_type", 6)
 SUPPORTS_OP = _slot("ggml_backend_device", "iface.supports_op", 9)
 OFFLOAD_OP = _slot("ggml_backend_device", "iface.offload_op", 11)
 DEVICE_REGISTRY = _slot("ggml_backend_device", "reg", 15)

@@ -40,6 +40,7 @@ ROW_BREAK = "v.token_embd.img_break"
 """The embedding that Pixtral puts between an image's rows of patches."""
 OVERVIEW_TAGS = 2
 """The number of tokens that open SmolVLM's overview of an image: <fake_token_around_image><global-img>."""
+FEWER_TOKENS = "lower --image-max-tokens, as a flag or in config.toml"
 
 
 class GgufProjector:
@@ -54,12 +55,15 @@ class GgufProjector:
         self.limits: TokenLimits | None = None
         """The file that llama.cpp loads and its settings, from the first `load` on."""
         self.download: tuple[int, int] | None = None
+        self.slowness = ""
         self._model = model
         self._open_weights = open_weights
         self._request: dict[str, Any] = {}
         """The fields of the request that loads the projector, once its file is on this machine."""
         self._identity = ""
-        self._may_use_gpu = True
+        self._gpu_failure = ""
+        """The error after which the GPU is no longer used."""
+        self._has_warned = False
         self._is_on_gpu = False
         self._place = GpuPlace()
         self._worker: WorkerProcess | None = None
@@ -72,7 +76,7 @@ class GgufProjector:
         """The number of the latest image's chunks that are left out before its overview's tags."""
         self._leases = ExitStack()
         self._state = threading.Lock()
-        self._is_closed = False
+        self._is_closed = self._is_interrupted = False
 
     def load(self) -> str:
         if not self._identity:
@@ -123,8 +127,15 @@ class GgufProjector:
             embeddings[np.isnan(embeddings).any(axis=1)] = self._row_break
         return embeddings
 
+    def interrupt(self) -> None:
+        with self._state:
+            self._is_interrupted, worker = True, self._worker
+        if worker is not None:
+            worker.end("nobody waits for its image")
+
     def unload(self) -> None:
         self._stop()
+        self._is_interrupted = False
 
     def close(self) -> None:
         with self._state:
@@ -139,7 +150,7 @@ class GgufProjector:
             try:
                 if (worker := self._worker) is not None:
                     return work(worker, False)
-                return work(self._start(may_use_gpu=self._may_use_gpu and recalls < MAX_RECALLS), True)
+                return work(self._start(may_use_gpu=not self._gpu_failure and recalls < MAX_RECALLS), True)
             except (UsageError, UnsoundLibrary):
                 raise
             except DsdError as error:
@@ -151,7 +162,7 @@ class GgufProjector:
                 cause = error.cause
                 if may_retry and self._is_on_gpu:
                     log.warning("the projector failed on the GPU (%s); using the CPU", cause)
-                    self._may_use_gpu = False
+                    self._gpu_failure = cause
                 elif not isinstance(error, PeerLost | TimedOut):
                     raise
                 elif not may_retry or isinstance(error, TimedOut):
@@ -172,17 +183,37 @@ class GgufProjector:
     def _start_with(self, path: Path, *, may_use_gpu: bool) -> WorkerProcess:
         try:
             worker = self._spawn(path)
-            self._is_on_gpu = may_use_gpu and len(worker.ask("devices", wanted="cpu").fields["devices"]) > 1
-            gpu = self._place.find(worker, os.path.getsize(self._request["path"])) if self._is_on_gpu else None
-            if self._is_on_gpu and gpu is None:
+            has_gpu = len(worker.ask("devices", wanted="cpu").fields["devices"]) > 1
+            self._is_on_gpu = may_use_gpu and has_gpu
+            place = self._place.find(worker, os.path.getsize(self._request["path"])) if self._is_on_gpu else None
+            if self._is_on_gpu and place is None:
                 self._stop()  # Its query has left a driver context on the GPU.
                 self._is_on_gpu, worker = False, self._spawn(path)
-            worker.ask("projector", gpu=gpu.index if gpu else None, **self._request)
+            gpu = place.gpu if place else None
+            holds_weights = place is not None and place.holds_weights
+            worker.ask("projector", gpu=gpu.index if gpu else None, holds_weights=holds_weights, **self._request)
         except BaseException:
             self._stop()
             raise
         log.info("encoding images on %s with %s", gpu.name if gpu else "cpu", self._request["name"])
+        self.slowness = "" if gpu else self._why_on_cpu(has_gpu=has_gpu, may_use_gpu=may_use_gpu)
+        if has_gpu and self.slowness and not (self._has_warned or self._gpu_failure):
+            self._has_warned = True
+            log.warning("%s", self.slowness)
         return worker
+
+    def _why_on_cpu(self, *, has_gpu: bool, may_use_gpu: bool) -> str:
+        remedy = FEWER_TOKENS
+        if not has_gpu:
+            cause = "llama.cpp has no GPU on this machine"
+        elif self._gpu_failure:
+            cause = "the projector has failed on the GPU"
+        elif not may_use_gpu:
+            cause = "a growing KV cache keeps taking the GPU"
+        else:
+            cause = self._place.describe_shortage()
+            remedy += ", or leave it that much with a lower --memory" * bool(self._place.missing_bytes)
+        return f"{cause}, so the CPU encodes images, which can take minutes; {remedy}"
 
     def _spawn(self, path: Path) -> WorkerProcess:
         worker = WorkerProcess.start(path)
@@ -201,6 +232,8 @@ class GgufProjector:
     def _require_open(self) -> None:
         if self._is_closed:
             raise UsageError("the client was closed while it read an image", "open it again")
+        if self._is_interrupted:
+            raise DsdError("the encoding of an image was interrupted", "send it again")
 
     def _local_file(self, weights: Weights, longest_edge: int | None) -> Path:
         """Return the projector as a file that llama.cpp can load. Downloads, conversions and changed copies are cached."""

@@ -3,7 +3,7 @@
 import ctypes as C
 import os
 import sys
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import Any
 
 import numpy as np
@@ -11,6 +11,7 @@ import numpy as np
 from dsd_core.backends.llama_cpp.ipc.messages import Message, RequestHandler
 from dsd_core.backends.llama_cpp.native.library import SUFFIX, Library, OnLog, setup_advice
 from dsd_core.backends.llama_cpp.worker.error_log import collect_errors, load_failure, on_log, reason_of
+from dsd_core.backends.llama_cpp.worker.host_weights import weights_on_host
 from dsd_core.errors import DsdError, UnsoundLibrary, UnsupportedModel, UsageError
 
 P, I32, SIZE, BOOL = C.c_void_p, C.c_int32, C.c_size_t, C.c_bool
@@ -96,7 +97,10 @@ class LoadedProjector:
         self._width = 0
 
     def load(self, request: Message) -> Message:
-        """Load the projector `path` for the model whose metadata is in `vocabulary`, onto the device `gpu` if any."""
+        """Load the projector `path` for the model whose metadata is in `vocabulary`, for the device `gpu` if any.
+
+        Unless that `holds_weights`, they stay in host memory.
+        """
         fields = request.fields
         self._mtmd = open_mtmd(self._library)
         model = self._model_without_weights(fields["vocabulary"])
@@ -107,7 +111,8 @@ class LoadedProjector:
         settings.image_min_tokens, settings.image_max_tokens = fields["min_tokens"], fields["max_tokens"]
         if fields["gpu"] is not None:
             settings.use_gpu, settings.device = True, self._library.calls.ggml_backend_dev_get(fields["gpu"])
-        with collect_errors() as errors:
+        uploads = settings.use_gpu and not fields["holds_weights"]
+        with collect_errors() as errors, weights_on_host(self._library.calls, settings.device) if uploads else nullcontext():
             self._context = self._mtmd.mtmd_init_from_file(os.fsencode(fields["path"]), model, settings)
         if not self._context:
             if any("mismatch between text model" in error for error in errors):

@@ -9,10 +9,18 @@ from dsd_core.errors import UsageError, without_codes
 
 DEFAULT_PORT = 4100
 """The port that a node listens on, and that `--join` dials, unless another is given."""
+LINK_PORT_OFFSET = 10
+"""The distance from a node's port to that of its worker. Further nodes on a machine take the ports in between."""
 MAX_QUOTED = 60
 """The longest text that an error quotes. A longer one may be a damaged join token."""
 
 _ADDRESS = re.compile(r"(?:([A-Za-z0-9._-]+)|\[([0-9A-Fa-f:.]*:[0-9A-Fa-f:.]*)\]):([0-9]{1,5})")
+
+
+def link_port(node_port: int) -> int:
+    """Return the port on which a node's worker listens for its neighbour's, or 0 for any free one."""
+    port = node_port + LINK_PORT_OFFSET
+    return port if node_port and port < 1 << 16 else 0
 
 
 @dataclass(frozen=True, slots=True)

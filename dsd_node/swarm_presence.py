@@ -13,6 +13,7 @@ from dsd_core.address import Address
 from dsd_core.backends.find import pinnable
 from dsd_core.errors import DsdError
 from dsd_core.hub.names import announced_name
+from dsd_core.membership.ids import PeerId
 from dsd_core.membership.orders import OrderedModel, SwitchInfo
 from dsd_core.membership.record import PeerRecord, Role
 from dsd_core.membership.relays import sole_relay
@@ -132,6 +133,13 @@ class SwarmPresence(Presence):
     def records(self) -> list[PeerRecord]:
         return self._choice.all_records
 
+    def _is_private_member(self, peer: PeerId) -> bool:
+        """Return whether the swarm is private, and `peer` is one of its nodes that is neither revoked nor banned."""
+        access = self._transport.access
+        if not access.is_private or peer in self._banned:
+            return False
+        return any(record.peer == peer and access.admits_node(record) for record in self._choice.known_records)
+
     def activations(self) -> Activations | None:
         return fixed_format(self._activations.current() or AUTO) if self._activations else super().activations()
 
@@ -143,6 +151,7 @@ class SwarmPresence(Presence):
     # -- join ----------------------------------------------------------------------------------------------------------
 
     async def join(self, port: int, cleanup: AsyncExitStack) -> None:
+        self._port = port
         config, membership, transport = self._config, self._membership, self._transport
         relay = Relay(transport, membership.swarm, config.relay, self._metrics, membership.is_diallable)
         relay.add_to(self._late)  # type: ignore[arg-type]
@@ -278,6 +287,7 @@ class SwarmPresence(Presence):
         source, scheduler, service = loaded.plan.source, loaded.scheduler, loaded.service
         drafter = None if current.has_switched else current.config.recommend_drafter
         self._membership.model = f"{source.name}{source.shape.settings}"
+        service.worker_links.enable(self._port, self._is_private_member)
         self.sharing.supply_drafter(loaded.plan, scheduler.span)
         self._report.pair(served_name(loaded.plan.sizing.second_model), self._voucher)
         self._report.offer(resources_of(current.plan, wants_head=config.draft_head != OFF))

@@ -16,6 +16,8 @@ from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import State
 from dsd_core.model.host_memory import trim_heap
 from dsd_core.model.interface import Model, Span, tokens_within
+from dsd_core.model.worker_link import linking_worker
+from dsd_core.network.access.control import Right
 from dsd_core.network.links.paths import Paths
 from dsd_core.network.relaying.origins import origin_of
 from dsd_core.network.rpc.shared_channels import SharedChannels
@@ -46,6 +48,7 @@ from dsd_node.stage.scheduler import Scheduler
 from dsd_node.stage.session import KEEPALIVE_SECONDS, ServedSession, session_ended
 from dsd_node.stage.session_options import SessionOptions
 from dsd_node.stage.session_table import SessionTable
+from dsd_node.stage.worker_links import WorkerLinks
 from dsd_node.uplink.links import Uplink
 from dsd_node.uplink.reassembly import NO_LIMIT
 
@@ -91,6 +94,7 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         """The connections to downstream stages."""
         self.uplink = Uplink(transport, self.channels)
         self.links = BandwidthMeter(transport, self.uplink)
+        self.worker_links = WorkerLinks(linking_worker(scheduler.span), self.channels, transport.peer_id)
         self.sessions = SessionTable(scheduler, quotas, keep_seconds, disk)
         self._kv_allocator, self._admission = self.sessions.allocator, self.sessions.admission
         self._opener = SessionOpener(source, scheduler, self.sessions, self.channels, self.uplink, metrics or Metrics())
@@ -280,6 +284,9 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         experts = await self._profiler.expert_cache(is_idle=is_idle()) if request.counts_expert_cache else None
         return profile_to_wire(await self._profiler.graph_counts(), plain, experts)
 
+    async def LinkWorkers(self, request: stage_pb2.LinkWorkersRequest, context: Context) -> stage_pb2.LinkWorkersResponse:
+        return await self.worker_links.answer(request, self._transport.caller(context, Right.SERVE), origin_of(context.peer()))
+
     async def trim_heap(self, *, every: float = 1.0) -> None:
         """Return free heap memory to the operating system whenever the last session has closed. Runs until cancelled."""
         while True:
@@ -294,6 +301,7 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
             self._admission.phase = AdmissionPhase.CLOSED
         await self._promised.close()
         await self.sessions.close_all()
+        await self.worker_links.close()
         await self.uplink.close()
         await self.channels.close()
 

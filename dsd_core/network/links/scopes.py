@@ -8,6 +8,8 @@ _PRIVATE = [
     for network in ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "169.254.0.0/16", "fc00::/7", "fe80::/10")
 ]
 """The ranges of LANs, VPNs and carrier-grade NAT. `ipaddress.is_private` omits the last, which Tailscale also uses."""
+_BETWEEN_HOMES = [ip_network("100.64.0.0/10"), ip_network("fd7a:115c:a1e0::/48")]
+"""Those of carrier-grade NAT and of Tailscale."""
 
 
 class Scope(IntEnum):
@@ -27,3 +29,13 @@ def scope_of(host: str) -> Scope:
     if ip.is_loopback or ip.is_unspecified:
         return Scope.MACHINE
     return Scope.PRIVATE if any(ip in network for network in _PRIVATE) else Scope.INTERNET
+
+
+def is_on_lan(host: str) -> bool:
+    """Return whether a host is an IP address of loopback or of a LAN."""
+    try:
+        ip = ip_address(host)
+    except ValueError:
+        return False
+    is_between_homes = any(ip in network for network in _BETWEEN_HOMES)
+    return ip.is_loopback or (scope_of(host) is Scope.PRIVATE and not is_between_homes and "%" not in host)

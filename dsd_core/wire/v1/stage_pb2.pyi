@@ -76,6 +76,46 @@ DATA_TYPE_FLOAT16: DataType.ValueType  # 3
 global___DataType = DataType
 
 @typing.final
+class LinkWorkersRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    CERTIFICATE_FIELD_NUMBER: builtins.int
+    HOST_FIELD_NUMBER: builtins.int
+    certificate: builtins.str
+    """The fresh, self-signed certificate that the caller's worker will show, in PEM."""
+    host: builtins.str
+    """The IP address at which the caller has reached this stage, and which its worker will dial."""
+    def __init__(
+        self,
+        *,
+        certificate: builtins.str = ...,
+        host: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["certificate", b"certificate", "host", b"host"]) -> None: ...
+
+global___LinkWorkersRequest = LinkWorkersRequest
+
+@typing.final
+class LinkWorkersResponse(google.protobuf.message.Message):
+    """It is empty if a call in the other direction has linked the two workers meanwhile."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    CERTIFICATE_FIELD_NUMBER: builtins.int
+    PORT_FIELD_NUMBER: builtins.int
+    certificate: builtins.str
+    port: builtins.int
+    def __init__(
+        self,
+        *,
+        certificate: builtins.str = ...,
+        port: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["certificate", b"certificate", "port", b"port"]) -> None: ...
+
+global___LinkWorkersResponse = LinkWorkersResponse
+
+@typing.final
 class DescribeRequest(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 

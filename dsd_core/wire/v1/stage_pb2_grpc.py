@@ -85,6 +85,11 @@ class StageServiceStub(object):
                 request_serializer=dsd__core_dot_wire_dot_v1_dot_stage__pb2.ProfileRequest.SerializeToString,
                 response_deserializer=dsd__core_dot_wire_dot_v1_dot_stage__pb2.ProfileResponse.FromString,
                 _registered_method=True)
+        self.LinkWorkers = channel.unary_unary(
+                '/dsd.v1.StageService/LinkWorkers',
+                request_serializer=dsd__core_dot_wire_dot_v1_dot_stage__pb2.LinkWorkersRequest.SerializeToString,
+                response_deserializer=dsd__core_dot_wire_dot_v1_dot_stage__pb2.LinkWorkersResponse.FromString,
+                _registered_method=True)
 
 
 class StageServiceServicer(object):
@@ -166,6 +171,14 @@ class StageServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def LinkWorkers(self, request, context):
+        """Has this stage's worker listen, for five seconds, for a TLS connection from the caller's worker. Only for nodes of a private
+        swarm on a LAN. The link then outlives sessions.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_StageServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -218,6 +231,11 @@ def add_StageServiceServicer_to_server(servicer, server):
                     servicer.Profile,
                     request_deserializer=dsd__core_dot_wire_dot_v1_dot_stage__pb2.ProfileRequest.FromString,
                     response_serializer=dsd__core_dot_wire_dot_v1_dot_stage__pb2.ProfileResponse.SerializeToString,
+            ),
+            'LinkWorkers': grpc.unary_unary_rpc_method_handler(
+                    servicer.LinkWorkers,
+                    request_deserializer=dsd__core_dot_wire_dot_v1_dot_stage__pb2.LinkWorkersRequest.FromString,
+                    response_serializer=dsd__core_dot_wire_dot_v1_dot_stage__pb2.LinkWorkersResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -491,6 +509,33 @@ class StageService(object):
             '/dsd.v1.StageService/Profile',
             dsd__core_dot_wire_dot_v1_dot_stage__pb2.ProfileRequest.SerializeToString,
             dsd__core_dot_wire_dot_v1_dot_stage__pb2.ProfileResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def LinkWorkers(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/dsd.v1.StageService/LinkWorkers',
+            dsd__core_dot_wire_dot_v1_dot_stage__pb2.LinkWorkersRequest.SerializeToString,
+            dsd__core_dot_wire_dot_v1_dot_stage__pb2.LinkWorkersResponse.FromString,
             options,
             channel_credentials,
             insecure,

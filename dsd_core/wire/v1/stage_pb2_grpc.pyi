@@ -95,6 +95,14 @@ class StageServiceStub:
     ]
     """Measurements of the stage's backend, for benchmark reports. They are empty unless it is llama.cpp."""
 
+    LinkWorkers: grpc.UnaryUnaryMultiCallable[
+        dsd_core.wire.v1.stage_pb2.LinkWorkersRequest,
+        dsd_core.wire.v1.stage_pb2.LinkWorkersResponse,
+    ]
+    """Has this stage's worker listen, for five seconds, for a TLS connection from the caller's worker. Only for nodes of a private
+    swarm on a LAN. The link then outlives sessions.
+    """
+
 class StageServiceAsyncStub:
     """One contiguous span of a model's layers."""
 
@@ -166,6 +174,14 @@ class StageServiceAsyncStub:
         dsd_core.wire.v1.stage_pb2.ProfileResponse,
     ]
     """Measurements of the stage's backend, for benchmark reports. They are empty unless it is llama.cpp."""
+
+    LinkWorkers: grpc.aio.UnaryUnaryMultiCallable[
+        dsd_core.wire.v1.stage_pb2.LinkWorkersRequest,
+        dsd_core.wire.v1.stage_pb2.LinkWorkersResponse,
+    ]
+    """Has this stage's worker listen, for five seconds, for a TLS connection from the caller's worker. Only for nodes of a private
+    swarm on a LAN. The link then outlives sessions.
+    """
 
 class StageServiceServicer(metaclass=abc.ABCMeta):
     """One contiguous span of a model's layers."""
@@ -258,5 +274,15 @@ class StageServiceServicer(metaclass=abc.ABCMeta):
         context: _ServicerContext,
     ) -> typing.Union[dsd_core.wire.v1.stage_pb2.ProfileResponse, collections.abc.Awaitable[dsd_core.wire.v1.stage_pb2.ProfileResponse]]:
         """Measurements of the stage's backend, for benchmark reports. They are empty unless it is llama.cpp."""
+
+    @abc.abstractmethod
+    def LinkWorkers(
+        self,
+        request: dsd_core.wire.v1.stage_pb2.LinkWorkersRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[dsd_core.wire.v1.stage_pb2.LinkWorkersResponse, collections.abc.Awaitable[dsd_core.wire.v1.stage_pb2.LinkWorkersResponse]]:
+        """Has this stage's worker listen, for five seconds, for a TLS connection from the caller's worker. Only for nodes of a private
+        swarm on a LAN. The link then outlives sessions.
+        """
 
 def add_StageServiceServicer_to_server(servicer: StageServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...

@@ -21,7 +21,7 @@ SCHEMAS = {
 METHODS = {
     stage_pb2: {
         *("Describe", "OpenSession", "CloseSession", "StreamFrames", "StreamVerdicts", "StreamPrunes", "CheckProgress"),
-        *("Profile", "StreamPieces", "QueueSession"),
+        *("Profile", "StreamPieces", "QueueSession", "LinkWorkers"),
     },
     peer_pb2: {"Exchange", "Probe", "ListPeers", "AwaitChange", "DialBack", "ExchangeRevocations", "ReportAudit"},
     drafter_pb2: {"DescribeDrafter", "StreamDrafts"},

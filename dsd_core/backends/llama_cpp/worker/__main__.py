@@ -29,6 +29,8 @@ from pathlib import Path
 from typing import BinaryIO
 
 from dsd_core.backends.llama_cpp.ipc.messages import Message, RequestHandler, error_fields, read, write
+from dsd_core.backends.llama_cpp.link.control import OPEN_CONTROL, open_control
+from dsd_core.backends.llama_cpp.link.links import Links
 from dsd_core.backends.llama_cpp.native.library import Library, open_library
 from dsd_core.backends.llama_cpp.planning import devices
 from dsd_core.backends.llama_cpp.worker import context, dry_run, error_log, loaded_vocabulary, mtmd
@@ -69,6 +71,8 @@ class _Handlers:
         self._library = library
         self._reply = reply
         self._answers = {kind: answer for offer in HANDLER_FACTORIES for kind, answer in offer(library).items()}
+        self.links = Links()
+        self._answers[OPEN_CONTROL] = partial(open_control, self.links)
         heads = HeadSessions()
         self.sampler = WorkerSampler(lambda request: self._answers["compute"](request), heads, requests, reply)
         self._answers |= context.answers(library, self.sampler.prepare, heads.attach, reply) | heads.answers()

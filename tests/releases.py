@@ -14,7 +14,10 @@ import pytest
 from testbed.processes import spawn
 
 ROOT = Path(__file__).parents[1]
-RELEASES = ("4dd0394", "a4d195b", "4ee3588", "0d49802", "5111c3e3", "60bcc9ec", "187da2ea", "4234d094", "6cc9b577", "51a1bf0e")
+RELEASES = (
+    "4dd0394", "a4d195b", "4ee3588", "0d49802", "5111c3e3", "60bcc9ec", "187da2ea", "4234d094", "6cc9b577", "51a1bf0e",
+    "8752fe44",
+)  # fmt: skip
 """The released commits, oldest first."""
 PYTHON = (sys.executable, "-m")
 QUESTION = "Question: Mia has 12 shells. She finds 7 more. How many shells does Mia have?\nAnswer:"

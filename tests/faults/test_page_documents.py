@@ -19,7 +19,7 @@ __all__ = ["browser", "client", "page", "served_gateway"]
 
 FROZEN = Path(__file__).parents[1] / "stored_formats" / "documents" / "browser.json"
 RELEASED = Path(__file__).parents[1] / "stored_formats" / "51a1bf0e" / "browser.json"
-WITH_WARNINGS = Path(__file__).parents[1] / "stored_formats" / "new_in_0_10" / "browser.json"
+WITH_WARNINGS = Path(__file__).parents[1] / "stored_formats" / "8752fe44" / "browser.json"
 TOO_LONG = {"error": {"message": "too long", "code": "context_length_exceeded"}}
 STORE = """new Promise((done) => {
     const request = indexedDB.open('dsd', 1);

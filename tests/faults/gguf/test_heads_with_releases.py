@@ -43,6 +43,8 @@ def home(tmp_path, monkeypatch):
         ("6cc9b577", "eagle3", 1, True),
         ("51a1bf0e", "mtp", 2, True),
         ("51a1bf0e", "eagle3", 1, True),
+        ("8752fe44", "mtp", 2, True),
+        ("8752fe44", "eagle3", 1, True),
     ],
     indirect=["released"],
 )

@@ -88,6 +88,7 @@ def join(released):
         node = home.join(replace(computer, reports_traffic=not (is_old and released.name.startswith(WITHOUT_TRAFFIC))))
         if is_old:
             node.rebalancer = ReleasedRebalancer(process, computer, trusts_new_speeds=is_early)
+        if is_old and released.name.startswith(RELEASES[: RELEASES.index(BEFORE_OBJECTIVE) + 1]):
             valued = 0 if is_early else VALUED_BEFORE_OBJECTIVE
             node.record = replace(node.record, profile=replace(node.record.profile, valued_context=valued))
 

@@ -1,4 +1,4 @@
-"""The fields that 0.10.0 adds to a node's and a launcher's files, as first written. They are never written anew.
+"""The fields that 0.10.0 added to a node's and a launcher's files, as it wrote them.
 
 tests/faults/test_page_documents.py opens `browser.json`.
 """
@@ -13,13 +13,13 @@ from dsd_launcher.home import Home
 from dsd_node.__main__ import cli
 from dsd_node.commands.saved_options import read_options
 from dsd_node.serving_history import _watch_upgrade, read_stored_spans
-from dsd_node.switching.requests import Step, read_report
+from dsd_node.switching.requests import REPORT_FILE, Step, read_report
 from dsd_node.upgraded_context import UpgradeWatch
 from tests.stored_formats.test_187da2ea import private_copy
 
 pytestmark = pytest.mark.quick
 
-FROZEN = Path(__file__).with_name("new_in_0_10") / "home"
+FROZEN = Path(__file__).with_name("8752fe44") / "home"
 
 
 @pytest.fixture
@@ -43,6 +43,12 @@ def test_a_switch_keeps_the_lines_of_its_plan(home):
     report = read_report(home.node_dir)
     assert (report.model, report.step) == ("qwen3.8-27b", Step.DOWNLOADING)
     assert report.plan == ("spills      nothing", "context     95,584 tokens")
+
+
+def test_a_switch_that_the_node_has_yet_to_take_is_read(home):
+    (home.node_dir / REPORT_FILE).unlink()
+    report = read_report(home.node_dir)
+    assert (report.model, report.step) == ("qwen3.8-27b", Step.WAITING)
 
 
 def test_the_options_of_the_expert_cache_are_read(home):

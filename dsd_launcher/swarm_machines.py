@@ -53,7 +53,7 @@ def own_machine(setup: Setup | None) -> SwarmMachine:
     resources = replace(
         machine.resources,
         context_length=int(length) if length.isdecimal() else DEFAULT_SIZING.context_length,
-        kv_cache_type=(saved("kv-cache-type") or "f16").lower(),
+        kv_cache_type=(saved("kv-cache-type") or DEFAULT_SIZING.options.kv_setting).lower(),
         cpu_moe=(saved("cpu-moe") or "").lower() in TRUE_WORDS,
         expert_cache_bytes=int(GIB * (parse_gib(saved("expert-cache") or "") or 0)),
         swa_full=(saved("swa-full") or "").lower() in TRUE_WORDS,

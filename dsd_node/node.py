@@ -242,7 +242,7 @@ class Node:
 
     def _first_plan(self, model: str | OrderedModel | None, records: list[PeerRecord]) -> ServingPlan:
         """Plan the model that the node starts with, and pin its revision. Runs in a thread."""
-        config = self._config
+        config = self._config.for_planning(is_private=self._quotas.is_private)
         plan = with_second_model(_plan(config, model, records, self._presence.sharing))
         write_pin(config.data_dir, plan.source.name, plan.source.revision)
         self._presence.offer_weights(plan)
@@ -251,13 +251,14 @@ class Node:
 
     def _plan_switch(self, model: str | OrderedModel) -> ServingPlan:
         """Plan another model for the memory that the present one will free. Runs in a thread."""
-        plan = _plan(self._current.config, model, (), self._presence.sharing)
+        config = self._current.config.for_planning(is_private=self._quotas.is_private)
+        plan = _plan(config, model, (), self._presence.sharing)
         return with_second_model(plan.with_memory_of(self._current.first))
 
     def _replan(self, config: NodeConfig) -> ServingPlan:
         """Plan the current model with other settings. Runs in a thread."""
         old = self._current.plan
-        config = replace(config, dtype=compute_dtype(old.runtime).value)
+        config = replace(config.for_planning(is_private=self._quotas.is_private), dtype=compute_dtype(old.runtime).value)
         plan = _plan(config, old.source.name, (), _SameModel(old.source), old.runtime.dtype)
         return replace(with_second_model(plan.with_memory_of(self._current.first)), speed=old.speed, banned=old.banned)
 

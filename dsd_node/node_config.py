@@ -1,7 +1,7 @@
 """The startup configuration of a node."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from dsd_core.address import Address
@@ -97,6 +97,12 @@ class NodeConfig:
     @property
     def discovers_on_lan(self) -> bool:
         return self.lan and not self.listen.is_loopback
+
+    def for_planning(self, *, is_private: bool) -> "NodeConfig":
+        """Return the settings to plan with. The planner must not quantise a KV cache where others compare the logits."""
+        if is_private and self.role is Role.TARGET and not self.deterministic:
+            return self
+        return replace(self, sizing=replace(self.sizing, options=replace(self.sizing.options, may_quantise_kv=False)))
 
     def __post_init__(self) -> None:
         if self.recommend_drafter and self.recommend_drafter != WITHDRAWN:

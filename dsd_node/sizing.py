@@ -2,12 +2,13 @@
 
 from dataclasses import dataclass
 
-from dsd_core.model.memory_options import DEFAULT_MEMORY_OPTIONS, MemoryOptions
+from dsd_core.model.memory_options import MemoryOptions
 
 SESSIONS = 4
 SESSION_POSITIONS = 4096
 SECOND_CONTEXT_TOKENS = 8192
 """The context of a second model. Editors' autocomplete and Home Assistant ask for no more."""
+DEFAULT_OPTIONS = MemoryOptions(may_quantise_kv=True)
 
 
 @dataclass(frozen=True, slots=True)
@@ -16,7 +17,7 @@ class Sizing:
 
     context_length: int = SESSION_POSITIONS
     sessions: int = SESSIONS
-    options: MemoryOptions = DEFAULT_MEMORY_OPTIONS
+    options: MemoryOptions = DEFAULT_OPTIONS
     min_sessions: int = 1
     """The sessions that are kept even if that costs layers, or makes them spill to the host."""
     drafter: str | None = None

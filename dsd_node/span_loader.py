@@ -18,6 +18,7 @@ from dsd_core.tasks import cancel_all
 from dsd_node.draft_head import AUTO, OFF, load_with_head
 from dsd_node.node_status import LoadAbandoned, NodeStatus
 from dsd_node.placement.current_model import CurrentModel
+from dsd_node.placement.last_kv_type import load_with_last_kv_type
 from dsd_node.placement.moves import Mover
 from dsd_node.placement.serving_plan import ServingPlan
 
@@ -131,7 +132,8 @@ class SpanLoader:
             await cancel_all([loading, moving])
 
     async def _load_now(self, plan: ServingPlan, layers: range) -> Span:
-        return await self._status.retry(partial(asyncio.to_thread, self._work, self._load, plan, layers))
+        load = partial(load_with_last_kv_type, self._load, self._current.config.data_dir)
+        return await self._status.retry(partial(asyncio.to_thread, self._work, load, plan, layers))
 
     def _head_of(self, plan: ServingPlan) -> str:
         """Return the --draft-head for a plan. A named head was trained for the model that the node started with."""

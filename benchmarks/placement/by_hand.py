@@ -50,7 +50,7 @@ def _describe(found: Forecast | None, by_hand: ByHand) -> str:
     if found is None:
         return "no"
     layouts = [stage.plan.layout for stage in found.stages]
-    experts = sum(max(0, layout.host_experts - layout.cpu_layers) for layout in layouts)
+    experts = sum(max(0, layout.host_layers - layout.cpu_layers) for layout in layouts)
     on_cpu = sum(layout.cpu_layers for layout in layouts)
     words = ["+".join(str(len(layout.span)) for layout in layouts), f"E{experts}" * bool(experts), f"C{on_cpu}" * bool(on_cpu)]
     words += [f"{found.context // 1000}k", "H" * found.has_head + "D" * found.has_drafter]

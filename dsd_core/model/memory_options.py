@@ -1,6 +1,6 @@
 """A node's choices of how weights and KV cache are stored."""
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from dsd_core.errors import UsageError
@@ -8,6 +8,8 @@ from dsd_core.pipelines.memory.layout import PASS_ROWS, MemoryLayout
 
 KV_CACHE_BITS = {"f16": 16.0, "q8_0": 8.5}
 """Bits per element of each KV cache type."""
+AUTO_KV_TYPE = "auto"
+"""The value of `--kv-cache-type` that leaves the type to the memory planner."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -15,6 +17,8 @@ class MemoryOptions:
     """The options of the llama.cpp backend that trade speed or precision for memory."""
 
     kv_cache_type: str = "f16"
+    may_quantise_kv: bool = field(default=False, kw_only=True)
+    """Whether the memory planner may choose q8_0 in place of f16."""
     rotates_kv: bool = field(default=True, kw_only=True)
     """Whether llama.cpp may rotate keys and values before it quantises them, which loses less precision."""
     cpu_moe: bool = False
@@ -43,6 +47,15 @@ class MemoryOptions:
             raise UsageError(f"there is no KV cache type {self.kv_cache_type[:100]!r}", f"use {' or '.join(KV_CACHE_BITS)}")
         if not 0 <= self.expert_cache_cpu_share <= 1:
             raise UsageError(f"--expert-cache-cpu-share is {self.expert_cache_cpu_share:g}", "write a number from 0 to 1")
+
+    @property
+    def kv_setting(self) -> str:
+        """The value of `--kv-cache-type` that these options stand for."""
+        return AUTO_KV_TYPE if self.may_quantise_kv else self.kv_cache_type
+
+    def with_kv_setting(self, setting: str) -> "MemoryOptions":
+        is_automatic = setting == AUTO_KV_TYPE
+        return replace(self, kv_cache_type="f16" if is_automatic else setting, may_quantise_kv=is_automatic)
 
 
 DEFAULT_MEMORY_OPTIONS = MemoryOptions()

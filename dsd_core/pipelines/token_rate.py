@@ -21,6 +21,9 @@ HEAD_STEP_SECONDS, DRAFTER_STEP_SECONDS = 0.0004, 0.002
 ACCEPTANCE = 0.75
 """The share of drafts that are accepted. Code has more, and chat fewer."""
 MAX_DRAFTS = 6
+SHORT_CONVERSATION_TOKENS = 1024
+MAX_UNCONVERTED_ROWS = 2
+"""A pass of up to this many rows attends to a quantised KV cache as it is."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,11 +35,14 @@ class StagePass:
     """The time to read the weights that lie on GPUs, and those in host memory."""
     routed_layers: int = 0
     """How many of its layers are mixtures of experts."""
+    conversion_seconds: float = 0.0
+    """The time to convert a quantised KV cache to f16."""
 
     def seconds(self, rows: int) -> float:
         gpu_share = COSTLY_ROW_SHARE if self.routed_layers else DENSE_ROW_SHARE
         on_gpu = self.gpu_seconds + ROUTING_SECONDS * self.routed_layers
-        return on_gpu * (1 + gpu_share * (rows - 1)) + self.cpu_seconds * (1 + COSTLY_ROW_SHARE * (rows - 1))
+        conversion = self.conversion_seconds * (rows > MAX_UNCONVERTED_ROWS)
+        return on_gpu * (1 + gpu_share * (rows - 1)) + self.cpu_seconds * (1 + COSTLY_ROW_SHARE * (rows - 1)) + conversion
 
 
 def tokens_per_second(stages: Sequence[StagePass], network_seconds: float, draft_step_seconds: float | None) -> float:

@@ -53,12 +53,11 @@ def node_config(given: Mapping[str, Any]) -> NodeConfig:
         min_sessions = 1 if source_of("sessions") is default else given["sessions"]
         fields["names_context_length"] = source_of("context_length") is not default
         options = MemoryOptions(
-            take("kv_cache_type"),
-            take("cpu_moe"),
-            take("swa_full"),
+            cpu_moe=take("cpu_moe"),
+            swa_full=take("swa_full"),
             expert_cache_bytes=take("expert_cache", None) or 0,
             expert_cache_cpu_share=take("expert_cache_cpu_share", 0.0),
-        )
+        ).with_kv_setting(take("kv_cache_type"))
         others = take("reserve_for_drafter"), take("reserve_for_model", None)
         fields["sizing"] = Sizing(take("context_length"), take("sessions"), options, min_sessions, *others)
     config = NodeConfig(**fields)
@@ -73,7 +72,7 @@ def _as_second_node(config: NodeConfig) -> NodeConfig:
     return replace(
         config,
         role=Role.TARGET,
-        sizing=Sizing(SECOND_CONTEXT_TOKENS // SESSIONS, SESSIONS),
+        sizing=Sizing(SECOND_CONTEXT_TOKENS // SESSIONS, SESSIONS, MemoryOptions()),
         dtype="auto",
         draft_head="off",
         deterministic=False,

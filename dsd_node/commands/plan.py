@@ -124,7 +124,7 @@ def _with_flags(machine: SwarmMachine, sizing: Sizing, flags: Set[str]) -> Swarm
     changes: dict[str, dict[str, Any]] = {
         "--context-length": {"context_length": sizing.context_length},
         "--sessions": {"sessions": sizing.sessions, "min_sessions": sizing.min_sessions},
-        "--kv-cache-type": {"kv_cache_type": sizing.options.kv_cache_type},
+        "--kv-cache-type": {"kv_cache_type": sizing.options.kv_setting},
         "--cpu-moe": {"cpu_moe": sizing.options.cpu_moe},
         "--expert-cache": {"expert_cache_bytes": sizing.options.expert_cache_bytes},
         "--swa-full": {"swa_full": sizing.options.swa_full},

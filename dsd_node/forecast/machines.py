@@ -10,12 +10,13 @@ from dsd_core.errors import DsdError, UsageError
 from dsd_core.membership.record import Holding, PeerRecord, Role, State
 from dsd_core.membership.resources import Resources
 from dsd_core.model.host_memory import usable_bytes, without_headroom
+from dsd_core.model.memory_options import MemoryOptions
 from dsd_core.pipelines.memory.hardware import Gpu, Hardware
 from dsd_core.pipelines.partition.splits import MAX_SEARCHED
 from dsd_core.pipelines.switch.switch_leader import machine_name
 from dsd_core.sizes import GIB
 from dsd_node.forecast.resources import DESKTOP_BYTES, DRIVER_BYTES, resources_for
-from dsd_node.sizing import DEFAULT_SIZING, Sizing
+from dsd_node.sizing import Sizing
 
 USUAL_RAM_GIB, TAKEN_RAM_GIB = 32, 5
 """The RAM of a PC that states none, and what its other programs take."""
@@ -142,8 +143,8 @@ def _states_ram(record: PeerRecord) -> bool:
 
 
 def _assumed_resources(record: PeerRecord) -> Resources:
-    """Describe a node that states only its budget on the GPUs, or else on the CPU."""
-    budget, sizing = record.machine.memory_bytes, replace(DEFAULT_SIZING, drafter=record.sharing.drafter or None)
+    """Describe a node that states only its budget on the GPUs, or else on the CPU. No such node chooses a q8_0 KV cache."""
+    budget, sizing = record.machine.memory_bytes, Sizing(options=MemoryOptions(), drafter=record.sharing.drafter or None)
     if not record.machine.gpu:
         return resources_for(Hardware(budget, counts_transients=False), sizing)
     host_budget = without_headroom((USUAL_RAM_GIB - TAKEN_RAM_GIB) * GIB)

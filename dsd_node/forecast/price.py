@@ -20,6 +20,8 @@ def price_of_second_model(plan: ServingPlan, layers: range) -> str:
     if before is None or after is None:  # The owner has named layers that exceed the plan.
         return memory
     costs = [_spilled_layers(before, after), _context(before, after)]
+    if after.layout.quantises_kv and not before.layout.quantises_kv:
+        costs.append("the KV cache becomes q8_0")
     costs += _drafts("draft model", has_drafter(alone, before), has_drafter(plan, after))
     costs += _drafts("draft head", before.has_head, after.has_head)
     most, most_before = (max(len(each.planner.widest(start)) for start in plan.all_layers) for each in (plan, alone))
@@ -35,7 +37,7 @@ def _without_second_model(plan: ServingPlan) -> ServingPlan:
 
 
 def _spilled_layers(before: StagePlan, after: StagePlan) -> str:
-    old, new = (max(each.layout.cpu_layers, each.layout.host_experts) * each.layout.spills for each in (before, after))
+    old, new = (each.layout.host_layers * each.layout.spills for each in (before, after))
     more_bytes = after.layout.spilled_bytes - before.layout.spilled_bytes
     if more_bytes <= 0:
         return "no further layer spills into RAM"

@@ -8,7 +8,7 @@ import numpy as np
 from dsd_core.backends.siblings import AUTO
 from dsd_core.backends.stated_machine import has_llama_cpp_1_0, machine_of
 from dsd_core.membership.resources import MAX_GPUS, GpuResources, Resources
-from dsd_core.model.memory_options import KV_CACHE_BITS, MemoryOptions
+from dsd_core.model.memory_options import AUTO_KV_TYPE, KV_CACHE_BITS, MemoryOptions
 from dsd_core.pipelines.memory.hardware import CPU_BYTES_PER_SECOND, GPU_BYTES_PER_SECOND, Gpu, Hardware
 from dsd_core.pipelines.token_rate import ROUTING_SECONDS
 from dsd_core.sizes import GIB, MIB
@@ -56,7 +56,7 @@ def resources_for(hardware: Hardware, sizing: Sizing, speeds: dict[str, float] |
         host_bytes_per_second=int(speeds.get("cpu", 0)),
         spreads=hardware.spreads,
         counts_transients=hardware.counts_transients,
-        kv_cache_type=sizing.options.kv_cache_type,
+        kv_cache_type=sizing.options.kv_setting,
         cpu_moe=sizing.options.cpu_moe,
         swa_full=sizing.options.swa_full,
         wants_drafter=sizing.drafter is not None,
@@ -80,9 +80,9 @@ def hardware_of(resources: Resources) -> Hardware:
 
 def sizing_of(resources: Resources) -> Sizing:
     """Return the sizing of a node under `dsd up`, whose draft model gives way to a long context. Nothing is lent in fact."""
-    cache_type = resources.kv_cache_type if resources.kv_cache_type in KV_CACHE_BITS else "f16"
-    options = MemoryOptions(cache_type, resources.cpu_moe, resources.swa_full, drafter_loan=Path())
-    options = replace(options, expert_cache_bytes=resources.expert_cache_bytes)
+    kv_setting = resources.kv_cache_type if resources.kv_cache_type in (AUTO_KV_TYPE, *KV_CACHE_BITS) else "f16"
+    options = MemoryOptions(cpu_moe=resources.cpu_moe, swa_full=resources.swa_full, drafter_loan=Path())
+    options = replace(options.with_kv_setting(kv_setting), expert_cache_bytes=resources.expert_cache_bytes)
     drafter = AUTO if resources.wants_drafter else None
     return Sizing(resources.context_length, resources.sessions, options, resources.min_sessions, drafter)
 

@@ -7,7 +7,13 @@ from dsd_core.backends.stated_machine import machine_of
 from dsd_core.pipelines.memory.layout import GpuShare, MemoryLayout
 from dsd_core.pipelines.memory.stage_plan import StagePlan
 from dsd_core.pipelines.partition.forecast import LAN_ROUND_TRIP_SECONDS
-from dsd_core.pipelines.token_rate import DRAFTER_STEP_SECONDS, HEAD_STEP_SECONDS, StagePass, tokens_per_second
+from dsd_core.pipelines.token_rate import (
+    DRAFTER_STEP_SECONDS,
+    HEAD_STEP_SECONDS,
+    SHORT_CONVERSATION_TOKENS,
+    StagePass,
+    tokens_per_second,
+)
 from dsd_node.forecast.machines import SwarmMachine
 from dsd_node.forecast.resources import hardware_of
 from dsd_node.placement.serving_plan import ServingPlan
@@ -35,6 +41,12 @@ class PlannedStage:
         speeds = {each.name: each.bytes_per_second for each in hardware.gpus}
         return speeds[gpu.name] if gpu else hardware.host_bytes_per_second
 
+    def conversion_seconds(self, tokens: int) -> float:
+        """Return the time in which its GPUs convert a quantised KV cache of `tokens` tokens to f16."""
+        parts = self.serving.stage_planner.parts.of_layout(self.layout)
+        reading = (parts.attended_bytes(layers, tokens) / self.speed_of(gpu) for gpu, layers in self.layout.gpu_layers())
+        return parts.kv_conversion * sum(reading)
+
 
 def estimate_rate(pipeline: Sequence[PlannedStage]) -> float:
     """Return the tokens per second of one request, with the better of the draft head and the draft model."""
@@ -55,14 +67,15 @@ def _pass_of(stage: PlannedStage) -> StagePass:
     reads: list[tuple[GpuShare | None, float]] = []
     for index, (layer, device) in enumerate(zip(layers, devices, strict=True)):
         experts_device = None if index < layout.host_experts else device
-        runs = parts.runs(layout.span[index])
-        reads += [(device, layer.weights), (experts_device, layer.experts * parts.active_share)] * runs
+        ffn_device = None if index < layout.host_ffn else device
+        always_read = [(device, layer.weights - layer.feed_forward), (ffn_device, layer.feed_forward)]
+        reads += [*always_read, (experts_device, layer.experts * parts.active_share)] * parts.runs(layout.span[index])
     if layout.span.stop == len(parts.layers):
         reads.append((devices[-1], stage.serving.runtime.head_layers() * _layer_bytes(stage)))
     gpu_seconds = sum(nbytes / stage.speed_of(device) for device, nbytes in reads if device)
     cpu_seconds = sum(nbytes for device, nbytes in reads if device is None) / stage.speed_of(None)
     routed_layers = sum(parts.runs(layer) for layer in layout.span if parts.layers[layer].experts)
-    return StagePass(gpu_seconds, cpu_seconds, routed_layers)
+    return StagePass(gpu_seconds, cpu_seconds, routed_layers, stage.conversion_seconds(SHORT_CONVERSATION_TOKENS))
 
 
 def _head_step(stage: PlannedStage) -> float:

@@ -46,6 +46,9 @@ class StageReport:
     expert_cache_bytes: int = 0
     expert_cache_problem: str = ""
     """Why it has no expert cache, although one is asked for."""
+    ffn_layers: int = 0
+    """The layers on a GPU whose feed-forward weights lie in host memory."""
+    kv_cache_type: str = "f16"
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,6 +78,8 @@ class SwarmPlan:
     alone_machine: str = ""
     alone_context_length: int = 0
     alone_spilled_bytes: int = 0
+    kv_conversion_seconds: float = 0.0
+    """What q8_0 KV caches add to a round with drafts, in a conversation that fills the context."""
 
 
 def plan_swarm(
@@ -104,10 +109,11 @@ def plan_swarm(
     if not has_head:
         pipeline = [*(_without_head(outline, stage) for stage in pipeline[:-1]), pipeline[-1]]
     stages = tuple(_report(outline, stage) for stage in pipeline)
+    context_length = min(stage.plan.context for stage in pipeline)
     planned = replace(
         unplanned,
         stages=stages,
-        context_length=min(stage.plan.context for stage in pipeline),
+        context_length=context_length,
         draft_head=head_kind_of(outline.with_head) if outline.with_head and has_head else "",
         lacks_memory_for_head=pipeline[-1].serving.with_head is not None and not has_head,
         head_problem=outline.head_problem,
@@ -115,6 +121,7 @@ def plan_swarm(
         spilled_bytes=sum(stage.spilled_bytes for stage in stages),
         download_bytes=sum(stage.download_bytes for stage in stages),
         tokens_per_second=estimate_rate(pipeline),
+        kv_conversion_seconds=sum(stage.conversion_seconds(context_length) for stage in pipeline),
     )
     return _with_best_single_machine(planned, outline, plans)
 
@@ -214,6 +221,8 @@ def _report(outline: Outline, stage: PlannedStage) -> StageReport:
         has_drafter=stage.drafter_weights > 0,
         expert_cache_bytes=layout.expert_cache_bytes,
         expert_cache_problem=cache.problem,
+        ffn_layers=max(0, layout.host_ffn - layout.cpu_layers),
+        kv_cache_type="q8_0" if layout.quantises_kv else stage.serving.sizing.options.kv_cache_type,
     )
 
 

@@ -26,7 +26,7 @@ def plan_rows(plan: SwarmPlan) -> dict[str, list[str]]:
             "spills": [_spills(plan)],
             **_expert_caches(plan),
             "drafts": [_drafts(plan)],
-            "context": [f"{plan.context_length:,} tokens"],
+            "context": [f"{plan.context_length:,} tokens", *_quantised_caches(plan)],
             "download": [_download(plan), *_downloads_of_spares(plan, unused)],
             "estimate": [_speed(plan), *_verdict(plan)],
         }
@@ -65,9 +65,19 @@ def _spills(plan: SwarmPlan) -> str:
         return "nothing"
     on_cpu, experts = sum(each.cpu_layers for each in plan.stages), sum(each.expert_layers for each in plan.stages)
     parts = [f"{count_of(on_cpu, 'layer')} that a CPU computes"] * (on_cpu > 0)
+    ffn = sum(each.ffn_layers for each in plan.stages)
+    parts += [f"the feed-forward weights of {count_of(ffn, 'layer')}"] * (ffn > 0)
     parts += [f"the experts of {count_of(experts, 'layer')}"] * (experts > 0)
     weights = f"{format_bytes(plan.spilled_bytes)} of weights into RAM: {' and '.join(parts)}"
     return f"{weights}; the split's host memory also counts buffers"
+
+
+def _quantised_caches(plan: SwarmPlan) -> list[str]:
+    if not (names := [stage.machine for stage in plan.stages if stage.kv_cache_type == "q8_0"]):
+        return []
+    milliseconds = round(1000 * plan.kv_conversion_seconds)
+    price = f", which adds up to {milliseconds} ms to a round as the context fills" if milliseconds else ""
+    return [f"with a q8_0 KV cache on {' and '.join(names)}{price}"]
 
 
 def _expert_caches(plan: SwarmPlan) -> dict[str, list[str]]:

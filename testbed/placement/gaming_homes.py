@@ -42,7 +42,7 @@ MODELS = {
 """The file of each model, and that of its draft head unless the model's own has it."""
 HOP_SECONDS = 0.002
 MAC_BYTES_PER_SECOND, MAC_FREE_RAM_GIB = 90e9, 11
-UP = Sizing(options=MemoryOptions(drafter_loan=Path("drafter")), drafter=AUTO)
+UP = Sizing(options=MemoryOptions(may_quantise_kv=True, drafter_loan=Path("drafter")), drafter=AUTO)
 """The sizing of `dsd up` without options."""
 
 
@@ -72,7 +72,7 @@ class HollowTarget:
     def machine(self, card: str, sizing: Sizing = UP) -> Machine:
         if (card, sizing) not in self._machines:
             model, memory = self._model, _memory_of(card)
-            runtime = GgufRuntime(memory.devices[0], model.shape, model.weights, model.cutter)
+            runtime = GgufRuntime(memory.devices[0], model.shape, model.weights, model.cutter, options=sizing.options)
             hardware = memory.hardware().without(sizing.options.reserved)
             workload, parts = workload_of(model, sizing, self._drafts), runtime.parts()
             planner = StagePlanner(parts, hardware, workload, runtime.with_head(self._head).parts())
@@ -115,7 +115,7 @@ class HollowTarget:
             small, large = (packer.fastest(span, machine.planner.hardware, demand) for demand in demands)
             if small is None or span in packer.parts.refused:
                 return math.inf
-            layout = large if large and small.host_experts else small
+            layout = large if large and small.uploads else small
             return layout.layer_units * machine.speed.layer_seconds + machine.speed.head_seconds * is_last
 
         return {span: seconds(span) for cut in layers for span in (layers[: cut + 1], layers[cut:])}

@@ -4,7 +4,7 @@ import logging
 import re
 import shutil
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -14,7 +14,7 @@ from dsd_core.backends.llama_cpp.native.library import too_old_for
 from dsd_core.backends.llama_cpp.native.linked_stream import can_stream
 from dsd_core.backends.llama_cpp.planning import blank_weights
 from dsd_core.backends.llama_cpp.planning.devices import CPU, Device, choose_all, devices_in
-from dsd_core.backends.llama_cpp.planning.footprint import Footprint, require_quantisable_cache
+from dsd_core.backends.llama_cpp.planning.footprint import Footprint, require_quantisable_cache, suits_quantised_cache
 from dsd_core.backends.llama_cpp.planning.hollow_loads import runnable_options
 from dsd_core.backends.llama_cpp.planning.machine import MachineMemory
 from dsd_core.backends.llama_cpp.projector.loan import without_projectors
@@ -152,6 +152,8 @@ class GgufRuntime:
     def parts(self) -> ModelParts:
         """Return the model as the memory planner sees it, with the draft head if there is one."""
         parts = self._footprint.parts
+        if self._may_quantise_kv:
+            parts = replace(parts, quantised=self._with_kv_type("q8_0").parts())
         if self.head is None:
             return parts
         *layers, last = parts.layers
@@ -160,6 +162,15 @@ class GgufRuntime:
         gpu_head = parts.gpu_head + self.head.own_bytes
         scratch = parts.scratch_token_bytes + (MASK_BYTES + parts.bias_bytes) * self.head.file.pass_rows
         return replace(parts, layers=tuple(layers), cpu_ends=ends, gpu_head=gpu_head, scratch_token_bytes=scratch)
+
+    @property
+    def _may_quantise_kv(self) -> bool:
+        """Whether the planner chooses the KV cache's type. On a CPU nothing spills, so q8_0 would save no time."""
+        is_possible = self.cutter.family.is_listed and suits_quantised_cache(self.cutter.model)
+        return self.options.may_quantise_kv and is_possible and self.chosen.kind != CPU and not self.is_deterministic
+
+    def _with_kv_type(self, kv_cache_type: str) -> "GgufRuntime":
+        return replace(self, options=self.options.with_kv_setting(kv_cache_type))
 
     def planner(self) -> MemoryPlanner | None:
         """Return the planner for the memory that was free when the runtime was planned, or None if it is not."""
@@ -204,15 +215,28 @@ class GgufRuntime:
             if self.options.expert_cache_bytes:
                 log.warning(WITHOUT_CACHE, "these layers exceed the memory plan")
             return self._load(layers, progress)  # Offload says what is missing.
+        if not layout.quantises_kv:
+            return self._load_first_that_fits(planner, layout, attempts, progress)
+        try:
+            span = self._load_first_that_fits(planner, layout, attempts, progress)
+        except UnsupportedModel as error:
+            log.warning("%s; trying an f16 KV cache instead of q8_0", error.cause)
+            return self._with_kv_type("f16")._load_planned(layers, progress)
+        log.info("the KV cache is q8_0, since f16 would cost context or speed; --kv-cache-type f16 prevents that")
+        return span
+
+    def _load_first_that_fits(
+        self, planner: MemoryPlanner, layout: MemoryLayout, attempts: Iterator[MemoryLayout], progress: Progress | None
+    ) -> LlamaSpan:
         if self.options.expert_cache_bytes and (span := self._load_with_expert_cache(planner, layout, progress)):
             return span
         while True:
             try:
-                return self._laid_out(layout)._load(layers, progress)
+                return self._laid_out(layout)._load(layout.span, progress)
             except DsdError as error:
-                if not _is_out_of_memory(error) or (layout := next(attempts, None)) is None:
+                if not _is_out_of_memory(error) or (smaller := next(attempts, None)) is None:
                     raise
-                cause = error.cause
+                cause, layout = error.cause, smaller
                 log.warning("%s; trying a smaller plan: %s, passes of %d rows", cause, layout.describe(), layout.pass_rows)
 
     def _load_with_expert_cache(
@@ -252,7 +276,8 @@ class GgufRuntime:
         assert self.machine is not None
         named = {device.name: device for device in self.machine.devices}
         devices = [named[gpu.name] for gpu in layout.gpus] or [self.machine.cpu]
-        return replace(self.on_devices(devices), options=replace(self.options, layout=layout, pass_rows=layout.pass_rows))
+        options = self.options.with_kv_setting("q8_0" if layout.quantises_kv else self.options.kv_cache_type)
+        return replace(self.on_devices(devices), options=replace(options, layout=layout, pass_rows=layout.pass_rows))
 
     def _load(self, layers: range, progress: Progress | None) -> LlamaSpan:
         options = self._runnable_options(layers)

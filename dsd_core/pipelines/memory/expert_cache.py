@@ -90,7 +90,7 @@ def _spare_host_bytes(planner: MemoryPlanner, static: MemoryLayout) -> int | Non
 
 def _gpu_with_cache(planner: MemoryPlanner, static: MemoryLayout, growth: int) -> GpuShare:
     """Return the GPU's share with `growth` more bytes. The KV cache gives those up only beyond its planned size."""
-    (share,), parts, span = static.gpus, planner.parts, static.span
+    (share,), parts, span = static.gpus, planner.parts.of_layout(static), static.span
     layers, sessions = parts.layers[span.start + static.cpu_layers : span.stop], planner.workload.min_sessions
     planned = sum(parts.cache_bytes(layer, static.tokens, sessions, static.pass_rows) for layer in layers)
     return replace(share, nbytes=share.nbytes + growth, cache_limit=max(planned, share.cache_limit - max(0, growth)))

@@ -1,10 +1,12 @@
 """Where the parts of a span lie on one machine.
 
-layers    | on the CPU | on GPUs, with their experts on the host | wholly on GPUs | LM head
-          0        cpu_layers                               host_experts      len(span)
+layers    | on the CPU | on GPUs, with experts or feed-forward weights on the host | wholly on GPUs | LM head
+          0        cpu_layers                                                 host_layers       len(span)
 """
 
 from dataclasses import dataclass
+from enum import IntEnum
+from itertools import accumulate, pairwise
 
 from dsd_core.sizes import format_bytes
 
@@ -12,6 +14,16 @@ PASS_ROWS = 512
 """The usual rows of the largest forward pass. With all weights on the device, larger passes are no faster."""
 TILE_ROWS = 64
 """Rows of a flash attention tile on a CPU. Shorter passes use other kernels: they attend more slowly, and upload no experts."""
+
+
+class Tier(IntEnum):
+    """How far a span has spilled."""
+
+    GPUS = 0
+    HOST_WEIGHTS = 1
+    """Experts or feed-forward weights lie in host memory."""
+    CPU_LAYERS = 2
+    CPU_ONLY = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,6 +65,23 @@ class MemoryLayout:
     """The part of the GPU's share that caches experts from host memory (`expert_cache.py`)."""
     cached_expert_bytes: int = 0
     """The experts that compete for that cache."""
+    host_ffn: int = 0
+    """How many of a dense span's first layers keep their feed-forward weights in host memory."""
+    quantises_kv: bool = False
+    """Whether the planner has chosen a q8_0 KV cache (`kv_cache_type.py`)."""
+
+    @property
+    def host_layers(self) -> int:
+        """How many of the span's first layers have weights in host memory."""
+        return max(self.cpu_layers, self.host_experts, self.host_ffn)
+
+    @property
+    def tier(self) -> Tier:
+        if not self.spills:
+            return Tier.GPUS
+        if not self.gpus:
+            return Tier.CPU_ONLY
+        return Tier.CPU_LAYERS if self.cpu_layers else Tier.HOST_WEIGHTS
 
     @property
     def device(self) -> str:
@@ -62,26 +91,31 @@ class MemoryLayout:
     @property
     def uploads(self) -> bool:
         """Whether weights lie in host memory beside a GPU, which copies them for every large pass."""
-        return bool(self.gpus and (self.cpu_layers or self.host_experts))
+        return bool(self.gpus and self.host_layers)
+
+    def gpu_layers(self) -> list[tuple[GpuShare, range]]:
+        """Return each GPU's share with the layers that it has."""
+        borders = accumulate((gpu.layers for gpu in self.gpus), initial=self.span.start + self.cpu_layers)
+        return [(gpu, range(*ends)) for gpu, ends in zip(self.gpus, pairwise(borders), strict=True)]
 
     def loads_like(self, other: "MemoryLayout") -> bool:
         """Return whether both put the same weights and buffers on each device. The KV cache grows later, as far as it can."""
 
         def allocated(layout: MemoryLayout) -> tuple[object, ...]:
-            return [(gpu.name, gpu.layers) for gpu in layout.gpus], layout.cpu_layers, layout.host_experts, layout.pass_rows
+            on_host = layout.cpu_layers, layout.host_experts, layout.host_ffn
+            return [(gpu.name, gpu.layers) for gpu in layout.gpus], on_host, layout.pass_rows
 
         return allocated(self) == allocated(other)
 
     def describe(self) -> str:
         """Say what lies where, as in "0:36 on cuda (10.9 GiB), experts of 0:31 in host memory (52.1 GiB)"."""
-        first = start = self.span.start
-        start += self.cpu_layers
-        on_gpus, on_host = [], [f"{first}:{start} on {self.host_name}"] if self.cpu_layers else []
-        if self.host_experts > self.cpu_layers:
-            on_host.append(f"experts of {start}:{first + self.host_experts} in host memory")
-        for gpu in self.gpus:
-            on_gpus.append(f"{start}:{start + gpu.layers} on {gpu.name} ({format_bytes(gpu.nbytes)})")
-            start += gpu.layers
+        first, start = self.span.start, self.span.start + self.cpu_layers
+        on_gpus = [f"{own.start}:{own.stop} on {gpu.name} ({format_bytes(gpu.nbytes)})" for gpu, own in self.gpu_layers()]
+        on_host = [f"{first}:{start} on {self.host_name}"] if self.cpu_layers else []
+        if self.host_layers > self.cpu_layers:
+            weights = "feed-forward weights" if self.host_ffn else "experts"
+            on_host.append(f"{weights} of {start}:{first + self.host_layers} in host memory")
         host = [f"{' and '.join(on_host)} ({format_bytes(self.host_bytes)})"] if on_host else []
         cache = [f"{format_bytes(self.expert_cache_bytes)} of the GPU as expert cache"] if self.expert_cache_bytes else []
-        return ", ".join([*on_gpus, *host, *cache])
+        kv_cache = ["q8_0 KV cache"] if self.quantises_kv else []
+        return ", ".join([*on_gpus, *host, *cache, *kv_cache])

@@ -1,7 +1,7 @@
 """The memory planner: how a machine serves a span. It applies the objective (`objective.py`), and `packing.py` does the sums.
 
 1. The span fits, with the sessions and the context that the user insists on. If need be, passes get smaller.
-2. As little as possible spills from the GPUs to the host.
+2. As little as possible spills from the GPUs to the host. A q8_0 KV cache may avoid that (`kv_cache_type.py`).
 3. A longer context and larger passes may slow the span as far as the objective allows.
 4. A draft model has its memory if it gains more than that costs. If it can give way, the KV cache takes that memory too once a
    long context needs it.
@@ -19,7 +19,8 @@ from itertools import combinations
 from dsd_core.errors import OutOfCapacity
 from dsd_core.pipelines.memory import objective
 from dsd_core.pipelines.memory.hardware import Hardware
-from dsd_core.pipelines.memory.layout import PASS_ROWS, MemoryLayout
+from dsd_core.pipelines.memory.kv_cache_type import AMPLE_CONTEXT_FACTOR, Candidate, prefers_quantised
+from dsd_core.pipelines.memory.layout import PASS_ROWS, MemoryLayout, Tier
 from dsd_core.pipelines.memory.model_parts import ModelParts
 from dsd_core.pipelines.memory.objective import AGENT_CONTEXT, TARGET_CONTEXT
 from dsd_core.pipelines.memory.packing import INITIAL_CACHE_TOKENS, Demand, Packer
@@ -70,6 +71,8 @@ class Workload:
     """Whether the swarm has members in other homes. There a draft model keeps the pipeline full, which a head cannot."""
     kept_context: int = 0
     """The tokens that a span keeps beside a head if they fit, whatever time they cost. The head's gain pays for that."""
+    last_kv_type: str = ""
+    """The type of KV cache that the planner chose when the span was last loaded, or ""."""
 
 
 class MemoryPlanner:
@@ -86,6 +89,8 @@ class MemoryPlanner:
         if tokens > INITIAL_CACHE_TOKENS:
             tokens = max(tokens, _cache_for(workload.context_length))
         self._least = Demand(tokens, workload.min_sessions, PASS_ROWS)
+        self._quantised = MemoryPlanner(parts.quantised, hardware, workload) if parts.quantised and hardware.gpus else None
+        self._chosen: dict[range, MemoryPlanner] = {}
 
     def for_context(self, context_length: int) -> "MemoryPlanner":
         return MemoryPlanner(self.parts, self.hardware, replace(self.workload, context_length=context_length))
@@ -94,6 +99,8 @@ class MemoryPlanner:
         """Return a planner whose workload has that `kept_context`. It shares this one's sums over the layers."""
         planner = copy(self)
         planner.workload = replace(self.workload, kept_context=context)
+        planner._quantised = self._quantised and self._quantised.keeping(context)
+        planner._chosen = {}
         return planner
 
     @cached_property
@@ -139,6 +146,8 @@ class MemoryPlanner:
         """Return how the machine should serve the span, or None if it cannot."""
         if span in self.refused:
             return None
+        if (chosen := self._with_kv_type_for(span)) is not self:
+            return _as_quantised(chosen.layout(span))
         alone = self._fill(span, self.hardware)
         if alone is None or not self.workload.drafter_bytes:
             return alone
@@ -146,13 +155,17 @@ class MemoryPlanner:
 
     def for_target(self, span: range) -> MemoryLayout | None:
         """Return the span's layout if it aimed only at TARGET_CONTEXT, and had no draft model."""
-        layout = None if span in self.refused else self._for_target(span, self.hardware)
-        return layout and self._with_all_memory(layout, self.hardware)
+        if span in self.refused:
+            return None
+        if (chosen := self._with_kv_type_for(span)) is not self:
+            return _as_quantised(chosen.for_target(span))
+        return self._filled_for_target(span)
 
     def surplus_units(self, span: range) -> float:
         """Return the layer units that the span spends of the allowance for further context and larger passes."""
-        needed = self._needed(span, self.hardware)
-        return self._with_surplus(needed, self.hardware).layer_units - needed.layer_units if needed else 0.0
+        chosen = self._with_kv_type_for(span)
+        needed = chosen._needed(span, self.hardware)
+        return chosen._with_surplus(needed, self.hardware).layer_units - needed.layer_units if needed else 0.0
 
     def token_units(self, layout: MemoryLayout) -> float:
         """Return a whole token's time in layer units, if the other layers are as fast as this machine's fastest memory."""
@@ -161,6 +174,9 @@ class MemoryPlanner:
 
     def attempts(self, span: range) -> Iterator[MemoryLayout]:
         """Yield the span's layout, and then ever smaller ones, for as long as loading runs out of memory."""
+        if (chosen := self._with_kv_type_for(span)) is not self:
+            yield from (replace(layout, quantises_kv=True) for layout in chosen.attempts(span))
+            return
         if (first := self.layout(span)) is None:
             return
         yield first
@@ -190,11 +206,48 @@ class MemoryPlanner:
         return [span for ends in combinations(range(self.num_layers + 1), 2) if (span := range(*ends)) not in self.refused]
 
     def _has_memory_for(self, span: range) -> bool:
-        return self._packer.fastest(span, self.hardware, replace(self._least, pass_rows=SMALL_PASS_ROWS[-1])) is not None
+        if self._packer.fastest(span, self.hardware, replace(self._least, pass_rows=SMALL_PASS_ROWS[-1])):
+            return True
+        return self._quantised is not None and self._quantised._has_memory_for(span)
+
+    def _with_kv_type_for(self, span: range) -> "MemoryPlanner":
+        """Return this planner, or the one with a q8_0 KV cache if the span should have that."""
+        if self._quantised is None:
+            return self
+        if span not in self._chosen:
+            workload = self.workload
+            needed = min(workload.max_context, max(workload.context_length, TARGET_CONTEXT))
+            is_quantised = not self._holds_unspilled(span, needed) and prefers_quantised(
+                self._candidate(span, needed), self._quantised._candidate(span, needed), needed, workload.last_kv_type
+            )
+            self._chosen[span] = self._quantised if is_quantised else self
+        return self._chosen[span]
+
+    def _holds_unspilled(self, span: range, context: int) -> bool:
+        margin = AMPLE_CONTEXT_FACTOR if self.workload.last_kv_type == "q8_0" else 1.0
+        tokens = math.ceil(margin * max(self._least.tokens, _cache_for(context)))
+        layout = self._packer.fastest(span, self.hardware, replace(self._least, tokens=tokens))
+        return layout is not None and not layout.spills
+
+    def _candidate(self, span: range, context: int) -> Candidate | None:
+        if (layout := self._filled_for_target(span)) is None:
+            return None
+        depth_units = self._packer.depth_units(layout, self.hardware, context // 2)
+        return Candidate(self.context_tokens(layout), layout.layer_units + depth_units)
+
+    def _filled_for_target(self, span: range) -> MemoryLayout | None:
+        layout = self._for_target(span, self.hardware)
+        return layout and self._with_all_memory(layout, self.hardware)
 
     def _smallest(self, span: range, hardware: Hardware) -> MemoryLayout | None:
         demands = (replace(self._least, pass_rows=rows) for rows in (PASS_ROWS, *SMALL_PASS_ROWS))
-        return next(filter(None, (self._packer.fastest(span, hardware, demand) for demand in demands)), None)
+        layout = next(filter(None, (self._packer.fastest(span, hardware, demand) for demand in demands)), None)
+        is_long = self.workload.context_length > TARGET_CONTEXT
+        if is_long and layout and layout.pass_rows == PASS_ROWS and _spills_few_ffn(layout):
+            # The buffers of so long a context are large, and each layer that they push to the CPU slows every token.
+            halved = self._packer.fastest(span, hardware, replace(self._least, pass_rows=SMALL_PASS_ROWS[0]))
+            return halved if halved and halved.layer_units < layout.layer_units else layout
+        return layout
 
     def _fill(self, span: range, hardware: Hardware) -> MemoryLayout | None:
         needed = self._needed(span, hardware)
@@ -212,7 +265,9 @@ class MemoryPlanner:
             layout = self._packer.fastest(span, hardware, kept) or layout
         contexts = (TARGET_CONTEXT >> halvings for halvings in range(4))
         longer = (demand for context in contexts if (demand := self._demand(layout, context)).tokens > layout.tokens)
-        upgraded = self._upgrade(layout, hardware, longer, objective.TARGET_SLOWDOWN * layout.layer_units)
+        # A dense layer reads as fast on the CPU as its feed-forward weights do, so this context is worth that further tier.
+        tier = Tier.CPU_LAYERS if layout.host_ffn else None
+        upgraded = self._upgrade(layout, hardware, longer, objective.TARGET_SLOWDOWN * layout.layer_units, tier)
         return self._with_context_of_slower_gpus(upgraded, hardware)
 
     def _for_agents(self, layout: MemoryLayout, hardware: Hardware) -> MemoryLayout:
@@ -226,14 +281,14 @@ class MemoryPlanner:
         longer = self._packer.fastest(layout.span, hardware, demand)
         if longer is None or bool(longer.gpus) != bool(layout.gpus):
             return layout
-        # A stage does better to give a layer away. A mixture's layer only seems cheap on the CPU, which attends slowly.
-        may_use_cpu = layout.cpu_layers or (len(layout.span) == self.num_layers and self.parts.active_share == 1)
-        if longer.cpu_layers and not may_use_cpu:
+        if longer.cpu_layers and not layout.cpu_layers:  # They only seem cheap, since a CPU attends slowly.
+            return layout
+        if longer.host_ffn and not layout.spills and len(layout.span) < self.num_layers:  # A stage should give a layer away.
             return layout
         return longer if longer.layer_units <= limit else layout
 
     def _with_upload_passes(self, layout: MemoryLayout, hardware: Hardware) -> MemoryLayout:
-        if not layout.uploads:
+        if not _gains_from_large_passes(layout):
             return layout
         sizes = (rows for rows in LARGE_PASS_ROWS if rows <= objective.UPLOAD_PASS_ROWS)
         demands = (Demand(layout.tokens, self._least.sessions, rows) for rows in sizes)
@@ -246,7 +301,7 @@ class MemoryPlanner:
         contexts = range(objective.SURPLUS_CONTEXT, AGENT_CONTEXT, -SURPLUS_STEP)
         longer = (demand for context in contexts if (demand := self._demand(needed, context)).tokens > needed.tokens)
         layout = self._upgrade(needed, _up_to_last_used(hardware, needed), longer, limit)
-        if not layout.uploads:
+        if not _gains_from_large_passes(layout):
             return self._with_free_large_passes(layout, hardware)
         sizes = (rows for rows in LARGE_PASS_ROWS if rows > layout.pass_rows)
         return self._upgrade(layout, hardware, (Demand(layout.tokens, self._least.sessions, rows) for rows in sizes), limit)
@@ -346,11 +401,13 @@ class MemoryPlanner:
         sizes = LARGE_PASS_ROWS[1:] if layout.gpus else LARGE_PASS_ROWS
         return self._upgrade(layout, hardware, (Demand(tokens, workload.sessions, rows) for rows in sizes), layout.layer_units)
 
-    def _upgrade(self, layout: MemoryLayout, hardware: Hardware, demands: Iterable[Demand], limit: float) -> MemoryLayout:
-        """Return the layout of the first demand that takes at most `limit` layer units, and no further kind of spilling."""
+    def _upgrade(
+        self, layout: MemoryLayout, hardware: Hardware, demands: Iterable[Demand], limit: float, tier: Tier | None = None
+    ) -> MemoryLayout:
+        """Return the layout of the first demand within `limit` layer units, and within `tier` or else that of `layout`."""
         for demand in demands:
             larger = self._packer.fastest(layout.span, hardware, demand)
-            if larger and _slowest_tier(larger) <= _slowest_tier(layout) and larger.layer_units <= limit:
+            if larger and larger.tier <= (tier or layout.tier) and larger.layer_units <= limit:
                 return larger
         return layout
 
@@ -370,9 +427,17 @@ class MemoryPlanner:
         return (grown(sizes[count - 1]) if count else None) or layout
 
 
-def _slowest_tier(layout: MemoryLayout) -> int:
-    """Return 0 without spilling, 1 with experts on the host, 2 with layers on the CPU, and 3 if no GPU is left in use."""
-    return layout.spills * (1 + bool(layout.cpu_layers) + (not layout.gpus))
+def _as_quantised(layout: MemoryLayout | None) -> MemoryLayout | None:
+    return layout and replace(layout, quantises_kv=True)
+
+
+def _spills_few_ffn(layout: MemoryLayout) -> bool:
+    return 0 < layout.host_ffn < len(layout.span) / 2
+
+
+def _gains_from_large_passes(layout: MemoryLayout) -> bool:
+    """A GPU uploads a dense layer in about the time in which it computes PASS_ROWS rows of it. So a few of them cost little."""
+    return layout.uploads and not _spills_few_ffn(layout)
 
 
 def _up_to_last_used(hardware: Hardware, layout: MemoryLayout) -> Hardware:

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from statistics import fmean
 
-from dsd_core.pipelines.memory.layout import PASS_ROWS
+from dsd_core.pipelines.memory.layout import PASS_ROWS, MemoryLayout
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,6 +34,8 @@ class LayerParts:
     """The recurrent states of one session that lie with the layer."""
     host_session_bytes: int = 0
     """The checkpoints of one session, if the layer lies in a GPU's own memory."""
+    feed_forward: int = 0
+    """In a model without experts, the part of `weights` that can lie in host memory while the layer attends on a GPU."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,6 +95,20 @@ class ModelParts:
     """The KV cells that the recurrent states of a session add for their sliding windows. Masks span them too."""
     repeated: tuple[int, ...] = ()
     """The layer of each further run, if a token passes some layers several times."""
+    kv_conversion: float = 0.0
+    """The further bytes that a GPU moves in a pass for each byte of a quantised KV cache that it attends to; 0 for f16."""
+    quantised: "ModelParts | None" = None
+    """The same model with a q8_0 KV cache, if the planner may choose that."""
+
+    def of_layout(self, layout: MemoryLayout) -> "ModelParts":
+        """Return the parts with the type of KV cache that a layout has."""
+        return self.quantised if self.quantised and layout.quantises_kv else self
+
+    def attended_bytes(self, layers: range, tokens: int) -> int:
+        """Return the KV cache that a pass over `layers` reads, in a conversation of `tokens` tokens."""
+        held = self.layers[layers.start : layers.stop]
+        in_window = min(tokens, self.window_tokens)
+        return sum(layer.token_bytes * tokens + layer.window_token_bytes * in_window for layer in held)
 
     @property
     def inseparable_layers(self) -> int:

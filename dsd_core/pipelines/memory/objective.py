@@ -21,6 +21,10 @@ TARGET_CONTEXT = 32_768
 """The tokens of one request that a node aims at first. A coding agent's first prompt alone has up to half as many."""
 TARGET_SLOWDOWN = 4 / 3
 """The factor by which that may slow decoding. Most large models run only with weights in slower memory."""
+CONTEXT_SLACK = 1.1
+"""Contexts within this factor count as equal."""
+MIN_CONTEXT_GAIN = 1.5
+"""The factor by which a context below TARGET_CONTEXT must grow to be worth a move of layers, or a q8_0 KV cache."""
 
 AGENT_CONTEXT = 65_536
 """The context that coding agents need."""

@@ -1,7 +1,8 @@
 """The fastest layout of a span for a given KV cache and pass size.
 
 GPUs are filled with consecutive layers, the fastest first. What they cannot hold spills to the host one step at a time: first
-the routed experts of one layer after another, of which a token reads few, and then whole layers.
+the routed experts of one layer after another, of which a token reads few, and then whole layers. A dense model's feed-forward
+weights count here as experts that every token reads, so its attention and its KV cache are the last to leave the GPUs.
 """
 
 from bisect import bisect_left, bisect_right
@@ -35,14 +36,16 @@ class Packer:
 
     def __init__(self, parts: ModelParts) -> None:
         self.parts = parts
-        self._sums = [[0, *accumulate(column)] for column in zip(*map(astuple, parts.layers), strict=True)]
-        reads = ((one.weights * parts.runs(layer), one.experts * parts.runs(layer)) for layer, one in enumerate(parts.layers))
+        self._is_dense = any(layer.feed_forward for layer in parts.layers)
+        layers = list(map(_with_ffn_as_experts, parts.layers))
+        self._sums = [[0, *accumulate(column)] for column in zip(*map(astuple, layers), strict=True)]
+        reads = ((one.weights * parts.runs(layer), one.experts * parts.runs(layer)) for layer, one in enumerate(layers))
         self._read_sums = [[0, *accumulate(column)] for column in zip(*reads, strict=True)]
 
     def fastest(self, span: range, hardware: Hardware, demand: Demand) -> MemoryLayout | None:
         """Return the layout that spills least, or None if the span does not fit in any way."""
         if hardware.gpus:
-            steps = range(len(span) * hardware.experts_on_host, 2 * len(span) - self.parts.inseparable_layers + 1)
+            steps = range(len(span) * self._has_cpu_moe(hardware), 2 * len(span) - self.parts.inseparable_layers + 1)
             fewest = steps.start
             if self._pack(span, hardware, demand, fewest) is None:  # No spill is a case apart: it needs no upload buffer.
                 fewest += bisect_left(steps, True, 1, key=lambda step: self._pack(span, hardware, demand, step) is not None)
@@ -55,7 +58,7 @@ class Packer:
         span = layout.span
         if not layout.gpus:
             return self._on_cpu(span, hardware, demand)
-        return self.at_step(span, hardware, demand, len(span) + layout.cpu_layers if layout.cpu_layers else layout.host_experts)
+        return self.at_step(span, hardware, demand, len(span) + layout.cpu_layers if layout.cpu_layers else layout.host_layers)
 
     def at_step(self, span: range, hardware: Hardware, demand: Demand, step: int) -> MemoryLayout | None:
         """Return the layout after `step` steps of spilling, or None if a GPU or the host lacks the memory for it."""
@@ -63,7 +66,7 @@ class Packer:
             return None
         parts, (cpu_stop, experts_stop) = self.parts, _stops(span, step)
         on_cpu, experts = self._sum(span.start, cpu_stop), self._sum(span.start, experts_stop).experts
-        weights = on_cpu.weights + experts * (not hardware.experts_on_host)
+        weights = on_cpu.weights + experts * (not self._has_cpu_moe(hardware))
         spilled = weights + self._cache(on_cpu, demand)
         host = on_cpu.weights + experts + self._cache(on_cpu, demand)
         host += demand.pass_rows * parts.row_bytes * (host > 0)
@@ -81,10 +84,24 @@ class Packer:
             seconds += (self._read(start, stop).weights + resident_experts * parts.active_share) / gpu.bytes_per_second
             start = stop
         used = tuple(share for share in shares if share.layers)
-        counts = cpu_stop - span.start, experts_stop - span.start if experts else 0
+        divided_layers = experts_stop - span.start if experts else 0
+        host_experts, host_ffn = (0, divided_layers) if self._is_dense else (divided_layers, 0)
+        counts = cpu_stop - span.start, host_experts
         units = self._units(span, hardware, seconds)
         layout = MemoryLayout(span, used, *counts, demand.pass_rows, demand.tokens, host, units, spills=spilled > 0)
-        return replace(layout, spilled_bytes=weights)
+        return replace(layout, spilled_bytes=weights, host_ffn=host_ffn)
+
+    def depth_units(self, layout: MemoryLayout, hardware: Hardware, tokens: int) -> float:
+        """Return the layer units that a conversation of `tokens` tokens adds to a pass, beyond attending to f16 on a GPU."""
+        parts, speeds = self.parts, {gpu.name: gpu.bytes_per_second for gpu in hardware.gpus}
+        seconds = parts.attended_bytes(layout.span[: layout.cpu_layers], tokens) / hardware.host_bytes_per_second
+        for gpu, layers in layout.gpu_layers():
+            seconds += parts.kv_conversion * parts.attended_bytes(layers, tokens) / speeds[gpu.name]
+        unspilled = self._unspilled_seconds(layout.span, hardware)
+        return len(layout.span) * seconds / unspilled if unspilled else 0.0
+
+    def _has_cpu_moe(self, hardware: Hardware) -> bool:
+        return hardware.experts_on_host and not self._is_dense
 
     def _pack(self, span: range, hardware: Hardware, demand: Demand, step: int) -> list[GpuShare] | None:
         """Return the share of each GPU after `step` steps of spilling, or None if they cannot hold the rest."""
@@ -154,11 +171,14 @@ class Packer:
 
     def _units(self, span: range, hardware: Hardware, seconds: float) -> float:
         """Convert a span's seconds per token to multiples of one of its layers on the fastest device."""
+        unspilled = self._unspilled_seconds(span, hardware)
+        return len(span) * max(1.0, round(seconds / unspilled, 6)) if unspilled else float(len(span))
+
+    def _unspilled_seconds(self, span: range, hardware: Hardware) -> float:
         read, host = self._read(span.start, span.stop), hardware.host_bytes_per_second
         fastest = hardware.gpus[0].bytes_per_second if hardware.gpus else host
-        experts_speed = host if hardware.experts_on_host else fastest
-        unspilled = read.weights / fastest + read.experts * self.parts.active_share / experts_speed
-        return len(span) * max(1.0, round(seconds / unspilled, 6)) if unspilled else float(len(span))
+        experts_speed = host if self._has_cpu_moe(hardware) else fastest
+        return read.weights / fastest + read.experts * self.parts.active_share / experts_speed
 
     def _sum(self, start: int, stop: int) -> LayerParts:
         return LayerParts(*[sums[stop] - sums[start] for sums in self._sums])
@@ -169,6 +189,10 @@ class Packer:
 
     def _cache(self, layers: LayerParts, demand: Demand) -> int:
         return self.parts.cache_bytes(layers, demand.tokens, demand.sessions, demand.pass_rows)
+
+
+def _with_ffn_as_experts(layer: LayerParts) -> LayerParts:
+    return replace(layer, weights=layer.weights - layer.feed_forward, experts=layer.experts + layer.feed_forward)
 
 
 def _stops(span: range, step: int) -> tuple[int, int]:

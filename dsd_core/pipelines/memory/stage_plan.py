@@ -75,6 +75,8 @@ class StagePlanner:
         context, units = plan.context, plan.layout.layer_units
         if len(span) == self._num_layers:  # Or a split would look faster only because it buys no surplus.
             units -= (self.head_planner(span) or self._plain).surplus_units(span)
-        if plan.layout.spills:  # What the last spilled layer leaves over jumps up and down, which no short curve can follow.
+        # What the last spilled layer leaves over jumps up and down, which no short curve can follow. And no split should
+        # quantise a KV cache for a surplus of context.
+        if plan.layout.spills or (plan.layout.quantises_kv and context < self.workload.max_context):
             context = max(min(context, self.workload.context_length), context_level(context) or context)
         return SpanEstimate(units, context, plan.layout.spills)

@@ -14,6 +14,8 @@ from dsd_core.activations.choice import USUAL_LAN_ROUND_TRIP
 from dsd_core.pipelines.memory.objective import (
     AGENT_CONTEXT,
     AGENT_SLOWDOWN,
+    CONTEXT_SLACK,
+    MIN_CONTEXT_GAIN,
     SURPLUS_SLOWDOWN,
     TARGET_CONTEXT,
     TARGET_SLOWDOWN,
@@ -28,10 +30,6 @@ MIN_TOKEN_SECONDS = 0.01
 """These shares are of at least this time per token. Otherwise a fast mixture would not pay one hop on a LAN for any context."""
 LAN_HOP_SECONDS = 1.1 * (STAGE_SECONDS + USUAL_LAN_ROUND_TRIP)
 """The same for AGENT_CONTEXT: a hop is always worth it, since the hosts' work on a token takes five times as long."""
-MIN_CONTEXT_GAIN = 1.5
-"""Nodes move for a longer context if it reaches TARGET_CONTEXT or AGENT_CONTEXT, or else is longer by this factor."""
-CONTEXT_SLACK = 1.1
-"""Contexts within this factor count as equal."""
 
 RELEASED_SURPLUS_SLOWDOWN, RELEASED_EVEN_SLOWDOWN = 1.05, 1.15
 """The slowdowns that 0.9.0 and earlier accept for any longer context, and for the even split of equal machines."""

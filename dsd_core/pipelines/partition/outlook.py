@@ -7,7 +7,8 @@ pipeline and the fastest free nodes. If such a swarm has no pipeline, all its no
 from collections.abc import Hashable, Mapping, Sequence, Set
 from dataclasses import dataclass, replace
 
-from dsd_core.pipelines.partition.context_choice import MIN_CONTEXT_GAIN, target_context
+from dsd_core.pipelines.memory.objective import MIN_CONTEXT_GAIN
+from dsd_core.pipelines.partition.context_choice import target_context
 from dsd_core.pipelines.partition.disjoint import DisjointPipelines
 from dsd_core.pipelines.partition.flow import Connections
 from dsd_core.pipelines.partition.gaps import fill_gaps

@@ -14,10 +14,14 @@ The result depends only on the members' records, so all nodes find the same.
 from collections.abc import Sequence, Set
 from functools import lru_cache
 
-from dsd_core.pipelines.memory.objective import HEAD_GAIN, TARGET_SLOWDOWN, context_kept_by_head
-from dsd_core.pipelines.partition.context_choice import (
+from dsd_core.pipelines.memory.objective import (
     CONTEXT_SLACK,
+    HEAD_GAIN,
     MIN_CONTEXT_GAIN,
+    TARGET_SLOWDOWN,
+    context_kept_by_head,
+)
+from dsd_core.pipelines.partition.context_choice import (
     ContextChoice,
     ReleasedContextChoice,
     follows_objective,

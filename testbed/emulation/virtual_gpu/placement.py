@@ -20,7 +20,7 @@ class Placement:
     def tier(self) -> str:
         """The slowest memory that has weights."""
         text = " ".join(self.layouts)
-        return "CPU" if "on cpu" in text else "RAM" if "experts" in text else "GPU"
+        return "CPU" if "on cpu" in text else "RAM" if "in host memory" in text else "GPU"
 
     def __str__(self) -> str:
         return f"{self.tier}, {self.context // 1000}k"

@@ -37,6 +37,8 @@ INDEXED = {
 """Attention to blocks of positions that another, small one has chosen."""
 WIDE = {"attention.key_length": 32, "attention.value_length": 32, "rope.dimension_count": 32}
 """Heads that are wider together than the model."""
+LARGE_KV = {**dict.fromkeys(WIDE, 64), "attention.head_count_kv": 4, "context_length": 32_768}
+"""A KV cache that outweighs its masks."""
 SECTIONS = {"rope.dimension_sections": np.array([4, 4, 4, 0], np.int32)}
 
 
@@ -285,6 +287,8 @@ VARIANTS: Mapping[str, Tiny] = {
     "qwen3moe-wide": Tiny({**EXPERTS, **WIDE}, architecture="qwen3moe"),
     "qwen35-wide": hybrid({**QWEN35, **WIDE}, architecture="qwen35"),
     "qwen35-long": hybrid({**QWEN35, "full_attention_interval": 2, "context_length": 32_768}, 4, "qwen35"),
+    "llama-wide-long": Tiny(LARGE_KV, 8, "llama"),
+    "qwen35-wide-long": hybrid({**QWEN35, **LARGE_KV, "full_attention_interval": 2}, 16, "qwen35"),
     "phi4": Tiny(PHI4, 40, "phi3", "bias|rope_f", fuses_qkv=True),
     "qwen3-1024": Tiny({"embedding_length": 1024}, 6, "qwen3"),
     "qwen35-1024": hybrid({**QWEN35, "embedding_length": 1024, "full_attention_interval": 2}, 6, "qwen35"),

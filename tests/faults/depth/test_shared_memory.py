@@ -88,7 +88,7 @@ def test_a_load_beside_a_starting_game_ends_with_a_smaller_plan(rig, spills, mon
         with span_on(machine, rig.model("Qwen3-8B", layers=12), range(12), context=4096) as span:
             print(span.layout.describe(), caplog.messages[0])
             assert span.layout.gpus
-            assert span.layout.cpu_layers
+            assert span.layout.host_ffn
             assert machine.card.free_bytes > 0
     assert "trying a smaller plan" in caplog.messages[0]
     assert ("spill" in caplog.text, bool(machine.card.counts().failed_allocations)) == (spills, not spills)

@@ -75,10 +75,10 @@ def layouts_with_the_cpus_logits(name, device, memory, border=None):
     return runtime.layouts
 
 
-def test_a_dense_model_with_some_layers_on_the_cpu(untimed, in_float32):
+def test_a_dense_model_with_feed_forward_weights_on_the_host(untimed, in_float32):
     [layout] = layouts_with_the_cpus_logits(DENSE, "vulkan,cpu", 190 * MIB)
     assert layout.device == "vulkan"
-    assert 0 < layout.cpu_layers < 29
+    assert (layout.cpu_layers, layout.host_ffn > 0) == (0, True)
 
 
 def test_a_mixture_with_some_experts_on_the_host(untimed):
@@ -89,7 +89,7 @@ def test_a_mixture_with_some_experts_on_the_host(untimed):
 
 def test_both_stages_of_a_pipeline_spill(untimed, in_float32):
     layouts = layouts_with_the_cpus_logits(DENSE, "vulkan,cpu", 160 * MIB, border=15)
-    assert all(0 < layout.cpu_layers < 15 for layout in layouts)
+    assert all(layout.gpus and layout.host_layers for layout in layouts)
 
 
 def test_a_load_that_runs_out_of_gpu_memory_ends_on_a_smaller_plan(untimed, monkeypatch, caplog):

@@ -32,7 +32,7 @@ def test_two_equal_machines_split_a_mixture_evenly_reach_the_target_context_and_
     assert SplitChoice(count).choose(serving).spans == split.spans
 
 
-def test_a_second_card_at_home_takes_the_layers_that_would_spill_and_a_slow_laptop_only_a_few_for_the_context(tmp_path):
+def test_a_second_card_at_home_takes_the_layers_that_would_spill_and_a_slow_laptop_none(tmp_path):
     plan = plan_of(llama_70b(tmp_path), pc(40, CARD_24))
     one = member("a", plan, 0.0007, "RTX 3090")
     assert plan.estimate(plan.all_layers).spills
@@ -45,5 +45,5 @@ def test_a_second_card_at_home_takes_the_layers_that_would_spill_and_a_slow_lapt
     assert not any(plan.estimate(span).spills for span in split.spans.values())
     laptop = SpanHolder("b", range(0), Speed(0.03), bytes([10] * 80), False, profile=one.profile)
     assert SplitSearch(80).fastest([one, laptop]).spans == {"a": range(80)}
-    assert SplitChoice(80).choose([one, laptop]).spans == {"b": range(3), "a": range(3, 80)}
-    assert plan.estimate(range(2, 80)).context < TARGET_CONTEXT <= plan.estimate(range(3, 80)).context
+    assert SplitChoice(80).choose([one, laptop]).spans == {"a": range(80)}
+    assert plan.estimate(range(80)).context >= TARGET_CONTEXT

@@ -54,7 +54,7 @@ class Home:
     device: str
     """The devices that get layers."""
     spill: str = ""
-    """What goes to the host: nothing, "experts" or "layers"."""
+    """What goes to the host: nothing, "experts", "feed-forward weights" or "layers"."""
     context: int = 4096
     """The least that a request may use."""
 
@@ -62,6 +62,7 @@ class Home:
 CARD_8, CARD_12, CARD_24 = ("cuda", 7.2, 220), ("cuda", 11.2, 300), ("cuda", 23.2, 800)
 SECOND_24 = ("cuda:1", 23.6, 800)
 GAMING_PC = pc(60, CARD_12)
+WITH_F16 = Sizing(options=MemoryOptions("f16"))
 STRIX_HALO = pc(28, ("vulkan", 111, 215), cpu=100, kind=INTEGRATED, dedicated=96)
 HOMES = {
     "Qwen3-8B, 8 GB card": Home(qwen3_8b, pc(12, CARD_8), "cuda", context=8192),
@@ -72,7 +73,7 @@ HOMES = {
     "Qwen3-8B, laptop with fast graphics": Home(qwen3_8b, pc(26, ("vulkan", 16, 75), kind=INTEGRATED), "vulkan", "", 32_768),
     "Llama 70B, 64 GB Mac": Home(llama_70b, pc(45, ("metal", 48, 330)), "metal", context=16_384),
     "Llama 70B, two 24 GB cards": Home(llama_70b, pc(28, CARD_24, SECOND_24), "cuda:1,cuda", context=8192),
-    "Llama 70B, 24 GB card and 32 GB": Home(llama_70b, pc(28, CARD_24), "cuda", "layers"),
+    "Llama 70B, 24 GB card and 32 GB": Home(llama_70b, pc(28, CARD_24), "cuda", "feed-forward weights"),
     "Llama 70B, 64 GB and no GPU": Home(llama_70b, pc(60), "cpu", context=16_384),
     "Llama 70B, Strix Halo": Home(llama_70b, STRIX_HALO, "vulkan", context=TARGET_CONTEXT),
     "Qwen3-30B-A3B, 12 GB card and 64 GB": Home(qwen3_30b_a3b, GAMING_PC, "cuda", "experts", TARGET_CONTEXT),
@@ -91,7 +92,8 @@ def test_a_home_serves_the_whole_model_and_spills_only_what_it_must(home: Home, 
     plan = plan_of(home.model(tmp_path), home.machine)
     layout, hardware = plan.planner.layout(plan.all_layers), plan.planner.hardware
     assert layout.device == home.device
-    assert ("layers" if layout.spills and layout.cpu_layers else "experts" * layout.spills) == home.spill
+    spilled = "layers" if layout.cpu_layers else "feed-forward weights" if layout.host_ffn else "experts"
+    assert spilled * layout.spills == home.spill
     assert plan.planner.context_tokens(layout) >= home.context
     assert layout.cpu_layers + sum(gpu.layers for gpu in layout.gpus) == len(plan.all_layers)
     budgets = {gpu.name: gpu.budget for gpu in hardware.gpus}
@@ -121,7 +123,7 @@ def llama_cpp_has(machine: MachineMemory) -> int:
 @pytest.mark.parametrize("model", [qwen3_8b, qwen3_30b_a3b, gemma3_27b, qwen35_27b, llama_70b, gpt_oss_120b])
 def test_every_home_serves_every_model_that_llama_cpp_would_fit(model: Callable[[Path], Path], tmp_path: Path) -> None:
     path = model(tmp_path)
-    needs, plan = llama_cpp_needs(path), plan_of(path, GAMING_PC)
+    needs, plan = llama_cpp_needs(path), plan_of(path, GAMING_PC, WITH_F16)
     for name, home in HOMES.items():
         planner = plan.runtime.planned(home.machine, plan.runtime.workload).planner()
         assert planner.fits(plan.all_layers) == (needs <= llama_cpp_has(home.machine)), name
@@ -139,7 +141,7 @@ def test_two_gaming_pcs_spill_less_of_gpt_oss_120b_than_one_and_keep_an_agents_c
 
 def test_spare_sessions_are_given_up_before_layers_unless_the_user_names_them(tmp_path: Path) -> None:
     path, machine, whole = qwen3_8b(tmp_path), pc(12, CARD_8), range(36)
-    automatic, named = plan_of(path, machine), plan_of(path, machine, Sizing(min_sessions=4))
+    automatic, named = (plan_of(path, machine, replace(WITH_F16, min_sessions=count)) for count in (1, 4))
     assert not automatic.planner.fits_fully(whole)
     assert not automatic.estimate(whole).spills
     assert named.estimate(whole).spills

@@ -51,7 +51,7 @@ class Card:
             free = self.free(answer if self.per_process else None)
             devices = astuple(replace(self.machine.devices[0], free_bytes=free)), astuple(self.machine.cpu)
             fields = {"quirks": {}, "build": "", "window": 0, "has_indexer": False, "rows": 512, "asked": 64}
-            fields |= {"has_kv_rows": False, "snapshots": 0}
+            fields |= {"has_kv_rows": False, "snapshots": 0, "has_state": False}
             return Message("done", fields | {"devices": devices, "free": [free]})
 
         return answer
@@ -103,7 +103,7 @@ def test_a_game_leaves_a_request_what_is_free_and_then_one_line(per_process, tmp
 def test_the_plans_limit_admits_the_promised_context_of_sliding_layers(cards, tmp_path, monkeypatch):
     machine = pc(28, *cards)
     fields = {"quirks": {}, "build": "", "window": 1024, "has_indexer": False, "has_kv_rows": False, "rows": 512, "asked": 64}
-    fields["snapshots"] = 0
+    fields |= {"snapshots": 0, "has_state": False}
     reply = Message("done", fields | {"devices": list(map(astuple, machine.devices)), "free": [60 * GIB] * len(cards)})
     monkeypatch.setattr(WorkerProcess, "own_handler", lambda _: lambda request: reply)
     monkeypatch.setattr(MachineMemory, "probe", lambda wanted: machine)

@@ -12,7 +12,7 @@ from dsd_core.backends.llama_cpp.kv_cache.session_kv import MAX_SAVED_INPUTS
 from dsd_core.backends.llama_cpp.planning.devices import CPU, Device
 from dsd_core.backends.llama_cpp.sliding_window import max_window_tokens
 from dsd_core.backends.llama_cpp.span import INITIAL_SEQUENCES
-from dsd_core.backends.llama_cpp.worker.tensor_placement import EXPERTS
+from dsd_core.backends.llama_cpp.worker.tensor_placement import EXPERTS, FEED_FORWARD
 from dsd_core.errors import UsageError
 from dsd_core.gguf.cuts import EMBEDDING, HEAD, PER_LAYER_EMBEDDING, WINDOW, Cut, Cutter
 from dsd_core.gguf.format import TENSOR_TYPES
@@ -32,6 +32,8 @@ REPACKED_ON_ARM = (*REPACKED, "Q5_K", "Q6_K", "Q8_0", "Q1_0")
 """Those of Arm processors with dot-product instructions."""
 KV_BLOCK = 32
 """Elements per block of a quantised KV cache. A block cannot span attention heads."""
+FLASH_ATTENTION_HEAD_SIZES = frozenset({64, 96, 128, 256, 512, 576})
+"""Those with a kernel in CUDA. A quantised KV cache forces flash attention, which for other sizes would run on the CPU."""
 TYPICAL_TOKENS = 8192
 """The session length by which the KV cache is apportioned to several devices, unless it has been planned."""
 LAZY_ARCHITECTURES = ("gemma4", "qwen4exp", "deepseek41")
@@ -50,6 +52,8 @@ SELECTION_BYTES = {
 score pools of tokens for each sequence, and their figures are for the sequences of one session."""
 UPLOADED_TENSORS = 2
 """How many weight tensors from host memory a GPU's compute buffer holds at a time."""
+KV_CONVERSION = (KV_CACHE_BITS["q8_0"] + KV_CACHE_BITS["f16"]) / KV_CACHE_BITS["q8_0"]
+"""For a pass of more than two rows, CUDA reads a q8_0 KV cache and writes it as f16, and only then attends (`fattn.cu`)."""
 
 
 class Footprint:
@@ -75,9 +79,11 @@ class Footprint:
     def parts(self) -> ModelParts:
         """The model as the memory planner sees it."""
         cutter, model = self._cutter, self._cutter.model
-        weights, experts = Counter[str](), Counter[str]()
+        weights, experts, feed_forward = Counter[str](), Counter[str](), Counter[str]()
+        is_dense = not any(map(_is_expert, cutter.tensors))
         for name, tensor in cutter.tensors.items():
             (experts if _is_expert(name) else weights)[_part(name)] += tensor.nbytes
+            feed_forward[_part(name)] += tensor.nbytes * (is_dense and _is_feed_forward(name))
         weights[PER_LAYER_EMBEDDING] -= self._lazy_bytes
         is_in_host = not self._on_gpu or self._device.shares_host_memory
         layers = tuple(
@@ -88,6 +94,7 @@ class Footprint:
                 window_token_bytes=self._position_bytes[layer] if self._windows[layer] else 0,
                 session_bytes=reserved_states(is_in_host=is_in_host) * cutter.state_bytes[layer],
                 host_session_bytes=0 if is_in_host else MAX_CHECKPOINTS * cutter.state_bytes[layer],
+                feed_forward=feed_forward[f"blk.{layer}"],
             )
             for layer in range(cutter.num_layers)
         )
@@ -120,6 +127,7 @@ class Footprint:
             lm_head_bytes=head,
             state_cells=reserved_states(is_in_host=is_in_host) * cutter.state_cells * cutter.family.shares_cells,
             repeated=tuple(cutter.repeated),
+            kv_conversion=KV_CONVERSION * self._is_cache_quantised,
         )
 
     def _host_ends(self, weights: Counter[str], *, has_head: bool) -> Ends:
@@ -144,8 +152,9 @@ class Footprint:
         layers, ends = file.layers, file.layers.stop == file.num_layers
         cpu_layers = self._layout.cpu_layers if self._layout and self._on_gpu else 0
         host_experts = self._layout.host_experts if self._layout else len(layers) * self._cpu_moe
+        host_ffn = self._layout.host_ffn if self._layout else 0
         # With weights in host memory, llama.cpp uploads them for large batches, and would do so for an idle head too.
-        has_device_head = ends or bool(cpu_layers or host_experts)
+        has_device_head = ends or bool(cpu_layers or host_experts or host_ffn)
         unused = [name for name, piece in cut.tensors.items() if not piece.source]
         holes = [name for name in unused if not (has_device_head and name.startswith(HEAD))]
         on_host = [] if has_device_head else [name for name in cut.tensors if name.startswith((EMBEDDING, "output_norm."))]
@@ -155,7 +164,7 @@ class Footprint:
             if name in holes:
                 continue
             layer = int(name.split(".")[1]) if name.startswith("blk.") else math.inf
-            is_spilled = layer < (max(cpu_layers, host_experts) if _is_expert(name) else cpu_layers)
+            is_spilled = layer < max(cpu_layers, host_experts * _is_expert(name), host_ffn * _is_feed_forward(name))
             is_apart = self._on_gpu and (is_spilled or name.startswith((EMBEDDING, PER_LAYER_EMBEDDING)))
             host_bytes += piece.nbytes * is_apart
             weights[_part(name)] += piece.nbytes * (not is_apart)
@@ -225,6 +234,10 @@ def _is_expert(name: str) -> bool:
     return re.search(EXPERTS, name) is not None
 
 
+def _is_feed_forward(name: str) -> bool:
+    return re.search(FEED_FORWARD, name) is not None
+
+
 def _part(name: str) -> str:
     """Return the layer, embedding or LM head that a tensor belongs to, or "" if every span has it."""
     if name.startswith("blk."):
@@ -234,12 +247,25 @@ def _part(name: str) -> str:
 
 def require_quantisable_cache(model: Hyperparameters) -> None:
     """Raise UsageError if llama.cpp cannot quantise this model's KV cache."""
+    if problem := _why_not_quantisable(model):
+        raise UsageError(problem, "leave --kv-cache-type out")
+
+
+def suits_quantised_cache(model: Hyperparameters) -> bool:
+    """Return whether any GPU can attend to this model's KV cache in q8_0."""
+    return not _why_not_quantisable(model) and set(_head_sizes(model)) <= FLASH_ATTENTION_HEAD_SIZES
+
+
+def _head_sizes(model: Hyperparameters) -> list[int]:
     default = model.number("embedding_length") // max(1, int(model.by_layer("attention.head_count").max()))
-    widths = [model.number(f"attention.{what}_length", default) for what in ("key", "value")]
-    widths += [model.number(f"attention.{what}", 0) for what in ("key_length_swa", "value_length_swa", "indexer.key_length")]
-    if any(width % KV_BLOCK for width in widths):
-        raise UsageError(
-            f"a quantised KV cache needs a head size that is a multiple of {KV_BLOCK}", "leave --kv-cache-type out"
-        )
+    sizes = [model.number(f"attention.{what}_length", default) for what in ("key", "value")]
+    sizes += [model.number(f"attention.{what}", 0) for what in ("key_length_swa", "value_length_swa", "indexer.key_length")]
+    return list(filter(None, sizes))
+
+
+def _why_not_quantisable(model: Hyperparameters) -> str:
+    if any(size % KV_BLOCK for size in _head_sizes(model)):
+        return f"a quantised KV cache needs a head size that is a multiple of {KV_BLOCK}"
     if model.architecture == "grok":
-        raise UsageError("a quantised KV cache needs flash attention, which grok cannot use", "leave --kv-cache-type out")
+        return "a quantised KV cache needs flash attention, which grok cannot use"
+    return ""

@@ -57,11 +57,13 @@ class Offload:
         else:
             self._cpu_layers, self._host_experts = 0 if gpus else len(weights), len(weights) * (options.cpu_moe and bool(gpus))
             split = split_layers(weights, [gpu.free_bytes for gpu in gpus], file.inseparable_layers) if gpus else []
+        self._host_ffn = layout.host_ffn if layout else 0
+        self._host_layers = max(self._cpu_layers, self._host_experts, self._host_ffn)
         self._layers = {gpu: layers for gpu, layers in zip(gpus, split, strict=True) if layers}
         self._free = {gpu: gpu.free_bytes for gpu in self._layers}
         self._planned = {gpu.name: gpu.cache_limit for gpu in layout.gpus} if layout else {}
         self._cache_limit = options.cache_limit
-        self.counts_host = not pages_out(gpus) or bool(self._cpu_layers or self._host_experts)
+        self.counts_host = not pages_out(gpus) or bool(self._host_layers)
         """Whether the host's available memory is a limit. macOS instead frees memory for a span that is wholly on Metal."""
 
         on_gpus = {gpu: sum(weights[layers.start : layers.stop]) for gpu, layers in self._layers.items()}
@@ -80,10 +82,11 @@ class Offload:
             "on_host": file.on_host,
             "lazy": file.lazy_bytes > 0,
             "host_experts": self._host_experts,
+            "host_ffn": self._host_ffn,
             "cpu_layers": self._cpu_layers if self._layers else 0,
             "pinned_layers": self._pinned_layers(),
             # The GPU would keep the uploaded weights of all looped layers until their last run.
-            "cpu_moe": bool(self._layers and (self._cpu_layers or self._host_experts)) and not file.repeated_layers,
+            "cpu_moe": bool(self._layers and self._host_layers) and not file.repeated_layers,
             "pass_rows": self._pass_rows,
         }
         if not self._layers:
@@ -130,7 +133,7 @@ class Offload:
 
     def _pinned_layers(self) -> int:
         """Return how many of the first layers may have their host weights in pinned memory, which uploads faster."""
-        on_host, host = max(self._cpu_layers, self._host_experts), total_bytes()
+        on_host, host = self._host_layers, total_bytes()
         if not any(gpu.backend == "vulkan" for gpu in self._layers):
             return on_host
         return min(on_host, int(on_host * MAX_PINNED_SHARE * (host or 0) / max(1, self._file.host_weight_bytes)))

@@ -17,6 +17,8 @@ from dsd_core.model.host_memory import private_block, release_pages
 
 EXPERTS = r"\.ffn_(up|down|gate|gate_up)_(ch)?exps"
 """A pattern for the names of the routed experts' tensors."""
+FEED_FORWARD = r"\.ffn_(up|down|gate)\."
+"""The same for a dense layer's feed-forward matrices, which llama.cpp's `--n-cpu-ffn` keeps in host memory."""
 
 LAZY_MODE_ON = 2
 """The llama_lazy_mode in which large lookup tables are read from the disk."""
@@ -75,10 +77,11 @@ class TensorPlacement:
         if on_host := self._fields.get("on_host"):
             overrides.append(_Override(_any_of(on_host), plain))
         # For the CPU's own buffer type, llama.cpp substitutes the GPU's pinned one.
-        experts, pinned = self._fields.get("host_experts", 0), self._fields.get("pinned_layers", 0)
+        host_ffn, pinned = self._fields.get("host_ffn", 0), self._fields.get("pinned_layers", 0)
+        divided, spilled = (host_ffn, FEED_FORWARD) if host_ffn else (self._fields.get("host_experts", 0), EXPERTS)
         for layers, tensors, buffer_type in (
-            (range(min(experts, pinned)), EXPERTS, self._calls.ggml_backend_cpu_buffer_type()),
-            (range(pinned, experts), EXPERTS, plain),
+            (range(min(divided, pinned)), spilled, self._calls.ggml_backend_cpu_buffer_type()),
+            (range(pinned, divided), spilled, plain),
             (range(pinned, self._fields.get("cpu_layers", 0)), r"\.", plain),
         ):
             if layers:

@@ -1,0 +1,63 @@
+"""The type of KV cache that the planner last chose for each model, so that a restart can use the prefixes on the disk."""
+
+import logging
+from collections.abc import Callable
+from dataclasses import asdict, dataclass, replace
+from pathlib import Path
+from typing import Literal
+
+from dsd_core.backends.memory_planning import with_workload
+from dsd_core.errors import StorageFull, UsageError
+from dsd_core.model.interface import Span
+from dsd_core.network.private_json import read_json, write_json
+from dsd_node.placement.serving_plan import ServingPlan
+
+log = logging.getLogger(__name__)
+
+FILE = "kv-cache-types.json"
+MAX_MODELS = 32
+
+
+@dataclass(frozen=True, slots=True)
+class _Choice:
+    model: str
+    """The hash of the model's files."""
+    layers: tuple[int, int]
+    context_length: int
+    """The node's `--context-length`. With another one, or with other layers, the planner chooses anew."""
+    kv_cache_type: Literal["f16", "q8_0"] = "f16"
+
+
+@dataclass(frozen=True, slots=True)
+class _ChoicesFile:
+    version: Literal[1]
+    choices: list[_Choice]
+
+
+def load_with_last_kv_type(
+    load: Callable[[ServingPlan, range], Span], data_dir: Path | None, plan: ServingPlan, layers: range
+) -> Span:
+    """Load a span, preferring the type of KV cache that it last had, and note the type that it gets. Runs in a thread."""
+    if data_dir is None or not plan.sizing.options.may_quantise_kv or plan.planner.parts.quantised is None:
+        return load(plan, layers)
+    stored = read_json(data_dir / FILE, _ChoicesFile)
+    earlier = stored.choices if stored else []
+    plain = _Choice(plan.source.shape.files_hash, (layers.start, layers.stop), plan.sizing.context_length)
+    quantised = replace(plain, kv_cache_type="q8_0")
+    last_type = next((choice.kv_cache_type for choice in earlier if choice in (plain, quantised)), "")
+    workload = replace(plan.planner.workload, last_kv_type=last_type)
+    span = load(replace(plan, runtime=with_workload(plan.runtime, workload)), layers)
+
+    layout = plan.layout_of(span)
+    chosen = quantised if layout and layout.quantises_kv else plain
+    if chosen not in earlier:
+        others = [choice for choice in earlier if choice.model != chosen.model]
+        _write(data_dir / FILE, [chosen, *others][:MAX_MODELS])
+    return span
+
+
+def _write(path: Path, choices: list[_Choice]) -> None:
+    try:
+        write_json(path, asdict(_ChoicesFile(1, choices)))
+    except (StorageFull, UsageError) as error:
+        log.warning("%s", error)

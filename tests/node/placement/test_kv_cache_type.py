@@ -1,0 +1,80 @@
+"""When the planner chooses a q8_0 KV cache, and what a dense model spills. Only the headers of the models exist."""
+
+from dataclasses import replace
+
+import pytest
+
+from dsd_core.address import Address
+from dsd_core.membership.record import Role
+from dsd_core.pipelines.memory.objective import AGENT_CONTEXT, TARGET_CONTEXT
+from dsd_node.node_config import NodeConfig
+from dsd_node.sizing import DEFAULT_OPTIONS, Sizing
+from tests.core.gguf.real_sizes import qwen3_30b_a3b, qwen35_27b
+from tests.node.placement.home_models import llama_70b, qwen3_8b
+from tests.node.placement.test_homes import pc, plan_of
+
+
+def layout_of(model, card_gib, sizing=None):
+    """Return the layout and the context of a whole model on one card."""
+    plan = plan_of(model, pc(60, ("cuda", card_gib, 300)), sizing)
+    layout = plan.planner.layout(plan.all_layers)
+    return layout, plan.planner.context_tokens(layout)
+
+
+def test_q8_0_buys_the_target_context_in_place_of_a_spill_and_the_layout_says_so(tmp_path):
+    layout, context = layout_of(qwen3_8b(tmp_path), 9)
+    assert (layout.quantises_kv, layout.spills, context >= TARGET_CONTEXT) == (True, False, True)
+    assert layout.describe().endswith(", q8_0 KV cache")
+
+
+def test_q8_0_buys_a_longer_context_only_if_the_user_asks_for_it(tmp_path):
+    model = qwen35_27b(tmp_path)
+    usual, context = layout_of(model, 20)
+    asked, _ = layout_of(model, 20, Sizing(context + 8192))
+    assert (usual.quantises_kv, context >= TARGET_CONTEXT) == (False, True)
+    assert (asked.quantises_kv, asked.spills) == (True, False)
+
+
+def test_a_mixture_rather_spills_experts_than_pays_for_the_conversion(tmp_path):
+    layout, context = layout_of(qwen3_30b_a3b(tmp_path), 11)
+    assert (layout.quantises_kv, layout.host_experts > 0, context >= TARGET_CONTEXT) == (False, True, True)
+
+
+def test_a_type_that_the_user_has_set_stays(tmp_path):
+    layout, context = layout_of(qwen3_8b(tmp_path), 9, Sizing(options=DEFAULT_OPTIONS.with_kv_setting("f16")))
+    assert (layout.quantises_kv, context < TARGET_CONTEXT) == (False, True)
+
+
+def test_a_machine_without_a_gpu_keeps_f16(tmp_path):
+    assert plan_of(qwen3_8b(tmp_path), pc(9)).planner.parts.quantised is None
+
+
+@pytest.mark.parametrize(
+    ("changes", "is_private", "setting"),
+    [({}, True, "auto"), ({}, False, "f16"), ({"deterministic": True}, True, "f16"), ({"role": Role.DRAFTER}, True, "f16")],
+)
+def test_only_a_stage_of_a_private_swarm_that_is_not_deterministic_lets_the_planner_choose(changes, is_private, setting):
+    config = NodeConfig(None, None, Address.parse("127.0.0.1:0"), **changes)
+    assert config.for_planning(is_private=is_private).sizing.options.kv_setting == setting
+
+
+def test_a_dense_model_spills_all_feed_forward_weights_before_any_layer(tmp_path):
+    model = llama_70b(tmp_path)
+    layouts = [layout_of(model, gib)[0] for gib in (40, 24, 8)]
+    assert [(layout.cpu_layers > 0, layout.host_ffn == 80) for layout in layouts] == [
+        (False, False),
+        (False, False),
+        (True, True),
+    ]
+    assert 0 < layouts[0].host_ffn < layouts[1].host_ffn
+    assert f"feed-forward weights of 0:{layouts[0].host_ffn} in host memory" in layouts[0].describe()
+
+
+def test_no_layer_attends_on_the_cpu_for_the_context_of_agents(tmp_path):
+    layout, context = layout_of(qwen35_27b(tmp_path), 9.5)
+    assert (layout.cpu_layers, TARGET_CONTEXT <= context < AGENT_CONTEXT) == (0, True)
+
+
+def test_cpu_moe_leaves_a_dense_model_on_the_gpu(tmp_path):
+    layout, _ = layout_of(qwen3_8b(tmp_path), 12, Sizing(options=replace(DEFAULT_OPTIONS, cpu_moe=True)))
+    assert not layout.uploads

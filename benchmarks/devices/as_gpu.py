@@ -5,6 +5,7 @@ import os
 import runpy
 import sys
 
+from dsd_core.cli import command
 from dsd_core.network import cpu_tag
 
 
@@ -15,6 +16,7 @@ def _gpu_tags(salt: bytes, devices: str) -> list[bytes]:
 if __name__ == "sitecustomize":
     cpu_tag.gpu_tags = _gpu_tags
     if "dsd_node" in sys.orig_argv:  # A CPU's stage would round its prefill passes down to whole kernels.
+        os.environ.update(command._OWN_VARIABLES)  # The next line imports gRPC, before the command has configured it.
         from dsd_node.stage import scheduler
 
         scheduler.Scheduler.uses_cpu = property(lambda _: False, lambda _, __: None)  # type: ignore[assignment]

@@ -75,26 +75,31 @@ class Swarm:
 async def swarm(
     machines: Machines, model: str, *, all_options: Sequence[str] = (), last_options: Sequence[str] = ()
 ) -> AsyncIterator[Swarm]:
-    """Start nodes with equal spans, in the machines' order. They are told only their layers, and how to find each other."""
-    join = f"{machines.all[0].host.ip}:{PORT}"
-    options = [["--layers", layers, "--join", join] for layers in spans(find_model(model).shape.num_layers, len(machines.all))]
-    options[0][2:] = "--listen", f"0.0.0.0:{PORT}"
+    """Start nodes with equal spans, in the machines' order. They are told only their layers, and how to find each other.
+
+    On a LAN the swarm is private, as that of `dsd up` is.
+    """
+    join, is_private = f"{machines.all[0].host.ip}:{PORT}", machines.internet.is_lan
+    options = [["--layers", layers] for layers in spans(find_model(model).shape.num_layers, len(machines.all))]
+    options[0] += "--listen", f"0.0.0.0:{PORT}", *["--private"] * is_private
     options[-1] += last_options
     async with AsyncExitStack() as stack:
-        nodes = []
+        nodes: list[Program] = []
         for machine, own in zip(machines.all, options, strict=True):
             command = sys.executable, "-m", "dsd_node", "start", "--model", model, "--data-dir", str(machine.folder / "node")
+            own += ("--join", join) if nodes else ()
             nodes.append(await stack.enter_async_context(machine.run("node", *command, "--json", *own, *all_options)))
             if len(nodes) == 1:
-                await _ready(nodes[0])
+                ready = await _ready(nodes[0])
+                join = json.loads(ready)["join"] if is_private else join
         for node in nodes[1:]:
             await _ready(node)
         yield Swarm(machines, model, join)
 
 
-async def _ready(program: Program) -> None:
+async def _ready(program: Program) -> bytes:
     try:
         async with asyncio.timeout(START_SECONDS):
-            await program.read_line()
+            return await program.read_line()
     except TimeoutError:
         raise TimedOut(f"a {program.log.stem} was not ready after {START_SECONDS:.0f} s; this host may be overloaded") from None

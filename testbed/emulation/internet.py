@@ -27,6 +27,7 @@ from testbed.processes import spawn
 
 SOURCE = Path(__file__).with_suffix(".c")
 CLONE_NEWNET = 0x40000000
+PUBLIC_NETWORK, LAN_NETWORK = "203.0.113", "192.168.7"
 PRIVATE_IP, ROUTER_IP = "192.168.1.2", "192.168.1.1"
 ROUTER_RULES = """
 table inet router {
@@ -108,7 +109,9 @@ class Host:
 class Internet:
     """A context manager that creates hosts, and removes them on exit. `uplink` is the uplink of new hosts."""
 
-    def __init__(self, uplink: Uplink | None = None) -> None:
+    def __init__(self, uplink: Uplink | None = None, *, is_lan: bool = False) -> None:
+        """If it `is_lan`, the hosts have private addresses instead of public ones."""
+        self.is_lan = is_lan
         self._uplink = uplink or Uplink()
         self._prefix = f"dsd-{secrets.token_hex(3)}"
         self._cleanup = ExitStack()
@@ -126,7 +129,7 @@ class Internet:
     def host(self, *, nat: Nat | None = None) -> Host:
         """Create a host with a public address, or one behind a router of its own."""
         number = len(self.hosts) + 1
-        public, public_ip = self._namespace(f"{number}"), f"203.0.113.{number}"
+        public, public_ip = self._namespace(f"{number}"), f"{LAN_NETWORK if self.is_lan else PUBLIC_NETWORK}.{number}"
         (index,) = self._links.ask("add", public, public_ip)
         # The long queue of the device leaves all drops to the emulated one.
         _configure(public, f"address add {public_ip}/32 dev wan", "link set wan txqueuelen 10000 up")

@@ -32,6 +32,7 @@ SUSPECT_CHARACTERS_PER_TOKEN = 8
 """Messages with more characters than this per token of context are counted before rendering. Prose has about four."""
 RESERVED_VARIABLES = frozenset(
     {"conversation", "messages", "tools", "documents", "chat_template", "add_generation_prompt", "tokenize"}
+    | {"continue_final_message", "template", "names_line"}
 )
 """Chat template variables that callers cannot set, because the chat layer supplies them."""
 

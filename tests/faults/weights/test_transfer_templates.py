@@ -1,13 +1,17 @@
-"""A chat template from peers renders like a local one, within limits of time, memory and size."""
+"""A chat template, from peers or local, renders within limits of time, memory and size."""
 
 from contextlib import closing
 
 import pytest
 
+from dsd_core.backends.find import find_model
 from dsd_core.backends.llama_cpp.tokenizer import template_process
 from dsd_core.backends.llama_cpp.tokenizer.template_process import TemplateProcess
+from dsd_core.backends.template_fallback import with_template_fallback
 from dsd_core.chat.sandbox import render
+from dsd_core.chat.template import apply_template
 from dsd_core.errors import UnsupportedModel, UsageError
+from tests.conftest import build_tokenizer
 from tests.core.backends.llama_cpp.heads.tiny_heads import header_only_target
 from tests.core.sharing.machines import sharing_swarm
 
@@ -60,6 +64,22 @@ def test_one_long_conversation_does_not_disable_the_template(templates):
     with pytest.raises(UnsupportedModel):
         templates.render(template, MESSAGES * 1000)
     assert templates.render(template, MESSAGES) == "fine"
+
+
+@pytest.mark.parametrize("backend", ["llama.cpp", "transformers"])
+def test_a_local_template_has_the_limits_and_still_serves_other_messages(tmp_path, templates, backend):
+    template = "{% if messages[-1].content == 'Spin.' %}" + LOOP + "{% endif %}fine"
+    if backend == "llama.cpp":
+        file = header_only_target().changed({"tokenizer.chat_template": template}).write(tmp_path / "tiny.gguf")
+        tokenizer = find_model(str(file)).tokenizer()
+    else:
+        tokenizer = with_template_fallback(build_tokenizer())
+        tokenizer.chat_template = template
+    with closing(tokenizer):
+        assert apply_template(tokenizer, MESSAGES) == "fine"
+        with pytest.raises(UnsupportedModel, match=r"^the model's chat template takes more than 0\.5 s; .*--chat-template"):
+            apply_template(tokenizer, [{"role": "user", "content": "Spin."}])
+        assert apply_template(tokenizer, MESSAGES) == "fine"
 
 
 async def tokenizer_from_peers(tmp_path, settings):

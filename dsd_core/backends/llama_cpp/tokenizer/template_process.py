@@ -1,4 +1,4 @@
-"""Renders a chat template from a peer in a process of its own, which is killed when it exceeds its time or memory.
+"""Renders a chat template in a process of its own, which is killed when it exceeds its time or memory.
 
 jinja2's sandbox keeps a template from files and code, but not from `10 ** 10 ** 10`, which no thread can interrupt. Each
 request and reply is one line of JSON.
@@ -27,7 +27,9 @@ MAX_ADDED_CHARACTERS, MAX_GROWTH = 1 << 20, 8
 """A prompt may be this many characters longer than that multiple of the request."""
 MAX_ERROR_CHARACTERS = 500
 SMALL_REQUEST_BYTES = 16 << 10
-"""A template that exceeds a limit on a request this small is not run again."""
+"""A template that exceeds a limit on a request this small, and has rendered no other, is not run again."""
+OWN_TEMPLATE = "the model's chat template", "give another one with --chat-template"
+"""The title and the remedy in the errors of a template from this machine's files."""
 CHECK_SECONDS = 0.05
 ORPHAN_SECONDS = 120.0
 _TOO_MUCH_MEMORY = f"takes more than {MAX_MEMORY_BYTES >> 20} MiB of memory"
@@ -36,13 +38,17 @@ _TOO_MUCH_MEMORY = f"takes more than {MAX_MEMORY_BYTES >> 20} MiB of memory"
 class TemplateProcess:
     """A thread-safe handle. The process starts at the first rendering, and again after `close` or a kill."""
 
-    def __init__(self, title: str = "the chat template from the swarm") -> None:
+    def __init__(
+        self, title: str = "the chat template from the swarm", remedy: str = "name your own copy of the model with --model"
+    ) -> None:
         self._title = title
+        self._remedy = remedy
         self._process: subprocess.Popen[bytes] | None = None
         self._pid = 0
         """The interpreter's own process id. In a virtual environment on Windows, `_process` is only its launcher."""
         self._turn = threading.Lock()
         self._exceeded = ""
+        self._has_rendered = False
         self._is_refused = False
 
     def render(self, template: str, messages: Sequence[Message], **options: Any) -> str:
@@ -51,9 +57,11 @@ class TemplateProcess:
         with self._turn:
             reply = None if self._is_refused else self._exchange(request)
             if reply is None:
-                self._is_refused |= bool(self._exceeded) and len(request) <= SMALL_REQUEST_BYTES
+                # One caller's message must not take a template that works from all the others.
+                self._is_refused |= bool(self._exceeded) and len(request) <= SMALL_REQUEST_BYTES and not self._has_rendered
                 why = self._exceeded or "ended its process"
-                raise UnsupportedModel(f"{self._title} {why}", "name your own copy of the model with --model")
+                raise UnsupportedModel(f"{self._title} {why}", self._remedy)
+            self._has_rendered |= "text" in reply
         if "text" in reply:
             return str(reply["text"])
         raise (UsageError if reply["is_usage"] else UnsupportedModel)(reply["error"])

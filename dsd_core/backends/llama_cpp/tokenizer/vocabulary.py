@@ -10,11 +10,10 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from dsd_core.backends.llama_cpp.tokenizer.template_process import TemplateProcess
+from dsd_core.backends.llama_cpp.tokenizer.template_process import OWN_TEMPLATE, TemplateProcess
 from dsd_core.backends.llama_cpp.tokenizer.token_table import TokenTable
 from dsd_core.backends.llama_cpp.tokenizer.vocabulary_process import VocabularyProcess
 from dsd_core.backends.llama_cpp.worker.loaded_vocabulary import unpack
-from dsd_core.chat.sandbox import render
 from dsd_core.errors import UsageError
 
 MODEL, PRE_TOKENIZER = "tokenizer.ggml.model", "tokenizer.ggml.pre"
@@ -51,7 +50,7 @@ COMPOSED = frozenset({"qwen2", "qwen35", "command-r", "olmo"})
 def load_vocabulary(path: Path, *, is_from_peers: bool = False) -> "Vocabulary":
     """Load the tokenizer of a GGUF file: a whole model, its first shard, or its metadata alone.
 
-    A chat template that `is_from_peers` is rendered within limits of time and size.
+    Its chat template is rendered within limits of time and size. If it `is_from_peers`, errors say so.
 
     Raises ModelNotFound if the file has no usable tokenizer, and UsageError if llama.cpp is unavailable.
     """
@@ -87,9 +86,8 @@ class Vocabulary:
         """Start a worker and read the file's vocabulary. Callers should use `load_vocabulary`."""
         self._process = VocabularyProcess(path, KEYS)
         weakref.finalize(self, self._process.close)
-        self._templates = TemplateProcess()
+        self._templates = TemplateProcess() if is_from_peers else TemplateProcess(*OWN_TEMPLATE)
         weakref.finalize(self, self._templates.close)
-        self._render = self._templates.render if is_from_peers else render
         loaded = self._process.load()
         self._ends: Sequence[int] = loaded.fields["ends"]
         self._metadata: Mapping[str, str] = loaded.fields["metadata"]
@@ -188,7 +186,7 @@ class Vocabulary:
         template = self._metadata.get(TOOL_TEMPLATE, self.chat_template) if tools else self.chat_template
         if template is None:
             raise UsageError("the model has no chat template", "write the whole prompt yourself")
-        text = self._render(template, conversation, tools=tools, **{**self.special_tokens_map, **options})
+        text = self._templates.render(template, conversation, tools=tools, **{**self.special_tokens_map, **options})
         return self.encode(text, add_special_tokens=False) if tokenize else text
 
     def _end_tokens(self) -> list[int]:

@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from dsd_client.chat.output_format import OutputFormat
-from dsd_client.chat.output_parser import OutputParser, OutputPart, text_in
+from dsd_client.chat.output_parser import OutputParser, OutputPart, reasoning_in, text_in
 from dsd_client.chat.tools.parser import ToolCallFragment
 from dsd_client.detokenizer import StopScanner
 from dsd_client.results import Token
@@ -34,6 +34,12 @@ class OutputStructure:
         if self.schema is not None or not any(stop):
             return StopScanner(())
         return StopScanner(stop) if self.form.is_plain else _FreeTextScanner(stop, OutputParser(self.form, self.tools))
+
+    def has_only_reasoning(self, output: Sequence[Token]) -> bool:
+        """Test whether a finished output has reasoning, but neither content nor a call."""
+        reader = OutputParser(self.form, self.tools)
+        parts = [*reader.read(output), *reader.flush()]
+        return bool(reasoning_in(parts)) and not (text_in(parts).strip() or reader.calls)
 
     def validate(self, output: str | Sequence[Token]) -> None:
         """Raise UsageError unless a finished output, as its caller will read it, matches its schemas.

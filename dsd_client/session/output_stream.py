@@ -17,6 +17,7 @@ from dsd_client.session.output_zones import OutputZones
 from dsd_client.session.prefix_index import PrefixIndex
 from dsd_client.session.relaxation import Relaxation
 from dsd_client.session.tracing import Traced, begin
+from dsd_client.session.unclosed_reasoning import with_closed_reasoning
 from dsd_client.target_model import TargetModel
 from dsd_core.caller_errors import as_usage_error
 from dsd_core.decoding.choice.target import ChoiceRule
@@ -126,6 +127,9 @@ class AnswerStream:
         failure: Exception | None = None
         trace = self._conversation.trace = begin(self._traced, max_new_tokens)
         answer = self._conversation.answer(prompt, max_new_tokens, self._target.end_tokens, zones, not relaxation.is_lossy)
+        if structure.form.thoughts is not None and self._rule.grammar is None:  # A grammar demands the closing tag itself.
+            request = structure.form, prompt, self._tokens, max_new_tokens
+            answer = with_closed_reasoning(answer, self._conversation, self._target, *request)
         try:
             async for committed in answer:
                 clock.commit(len(committed))

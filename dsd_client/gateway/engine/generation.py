@@ -42,6 +42,7 @@ PROGRESS_SECONDS = 1.0
 """The shortest interval between two reports of prefill progress."""
 MIN_SHARED_PREFILL = 16
 """The shortest prompt whose further choices wait to reuse the first one's prefill. Waiting costs them a round trip."""
+NO_ANSWER = "the model ended its turn after its reasoning, without an answer; ask again, or lower the reasoning effort"
 
 
 @dataclass(frozen=True, slots=True)
@@ -243,10 +244,19 @@ class CompletionGroup:
                 if choice > 0 and (is_scored or len(self._request.prompts[prompt]) >= MIN_SHARED_PREFILL):
                     await self._prefilled[prompt].wait()  # If the first choice fails instead, the whole request ends.
                 finished = await self._complete_in_turn(index)
-                warnings = (*self._request.warnings, *filter(None, [self._slow_encoding]))
+                no_answer = NO_ANSWER if await self._lacks_answer(finished.result) else None
+                warnings = (*self._request.warnings, *filter(None, [self._slow_encoding, no_answer]))
                 await self._events.put(replace(finished, truncated=self._request.truncated, warnings=warnings))
         except Exception as error:  # Unexpected errors must reach the reader too, or it would wait forever.
             await self._events.put(error)
+
+    async def _lacks_answer(self, result: Result) -> bool:
+        """Test whether the model itself has ended a completion that has only reasoning, which would pass for a success."""
+        structure = self._request.structure
+        has_ended_itself = result.finish_reason is FinishReason.STOP and result.stop_string is None
+        if structure is None or structure.form.thoughts is None or not has_ended_itself:
+            return False
+        return await asyncio.to_thread(structure.has_only_reasoning, result.tokens)
 
     async def _complete_in_turn(self, index: int) -> Finished:
         """Run a completion. If the stages are full while others of this request run, retry once one of those has finished."""

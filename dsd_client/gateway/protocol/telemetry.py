@@ -22,6 +22,7 @@ def telemetry(answers: Sequence[Finished]) -> Json:
     seconds = totals["seconds"]
     verified = sum(one.verified for one in stats)
     speeds = [one.decode_tokens_per_second for one in stats if one.decode_tokens_per_second]
+    warnings = list(dict.fromkeys(warning for finished in answers for warning in finished.warnings))
     return {
         **totals,
         **_acceptance(stats),
@@ -32,7 +33,7 @@ def telemetry(answers: Sequence[Finished]) -> Json:
         "seen_by": list({node["peer_id"]: node for one in stats for node in one.seen_by}.values()),
         "route": list(dict.fromkeys(address for finished in answers for address in finished.route)),
         **({"truncated": dict(answers[0].truncated)} if answers[0].truncated else {}),
-        **({"warnings": list(answers[0].warnings)} if answers[0].warnings else {}),
+        **({"warnings": warnings} if warnings else {}),
     }
 
 

@@ -20,18 +20,25 @@ export function newTurn({ prompt, images, documents }) {
   return { prompt, images, documents, reasoning: output(), content: output(), finish: "stopped", error: null, stats: {}, route: [] };
 }
 
-/** Return the chat messages that precede the last turn's answer. Turns without an answer are left out. */
+const hasOutput = ({ reasoning, content }) => Boolean(reasoning.text || content.text);
+
+/** Return whether later requests leave a turn out. If the gateway has refused its message, it would refuse them too. */
+export const isLeftOut = (turn) => Boolean(turn.error) && !hasOutput(turn);
+
+/** Return the chat messages that precede the last turn's answer. The model's template decides which reasoning it keeps. */
 export async function messagesOf({ system, firstTurn, turns }) {
-  const sent = [...turns.slice(firstTurn, -1).filter((turn) => turn.content.text), turns.at(-1)];
+  const sent = [...turns.slice(firstTurn, -1).filter((turn) => !isLeftOut(turn)), turns.at(-1)];
   const urls = await imageUrls(sent.flatMap((turn) => turn.images ?? []));
   const imagePart = (key) => (urls.has(key) ? { type: "image_url", image_url: { url: urls.get(key) } } : { type: "text", text: NO_IMAGE });
   const texts = await Promise.all(sent.map(userText));
-  const messages = sent.flatMap(({ images, content }, index) => {
-    const text = texts[index];
+  const messages = sent.flatMap((turn, index) => {
+    const [{ images, reasoning, content }, text] = [turn, texts[index]];
     const parts = images?.length && [...images.map(imagePart), ...(text ? [{ type: "text", text }] : [])];
-    return [{ role: "user", content: parts || text }, { role: "assistant", content: content.text }];
+    const question = { role: "user", content: parts || text };
+    const answer = { role: "assistant", content: content.text, ...(reasoning.text && { reasoning_content: reasoning.text }) };
+    return hasOutput(turn) && turn !== sent.at(-1) ? [question, answer] : [question];
   });
-  return [...(system ? [{ role: "system", content: system }] : []), ...messages.slice(0, -1)];
+  return [...(system ? [{ role: "system", content: system }] : []), ...messages];
 }
 
 /** Return a turn's documents and prompt, joined as the gateway joins the parts of a message. */

@@ -1,6 +1,7 @@
 // Displays one turn: the user's message, and the answer with its reasoning, statistics and buttons.
 
 import { loadAttachment } from "./attachment_store.js";
+import { isLeftOut } from "./completion.js";
 import { documentCard, warningsOf } from "./documents.js";
 import { button, copyButton, create, picture, update } from "./dom.js";
 import { count, duration } from "./format.js";
@@ -10,6 +11,11 @@ const ORIGINS = new Set(["accepted", "relaxed", "recovered", "bonus"]);
 const FULL = "This conversation is full: it has reached the context length.";
 const CUT_BY_CONTEXT = "The answer was cut, because the context is full. Shorten the message, or ask for a shorter answer.";
 const ENDINGS = { stopped: "Stopped", length: "Reached the token limit" };
+const NO_ANSWER = {
+  length: "The token limit was reached during the reasoning. Raise Max tokens in the settings, or lower the reasoning.",
+  stop: "The model ended its turn without an answer. Try again, or lower the reasoning.",
+};
+const LEFT_OUT = "Later messages are sent without this one.";
 
 export class TurnView {
   /** With `showsOrigins`, the answer is unformatted text coloured by token origin. */
@@ -26,7 +32,8 @@ export class TurnView {
     const answer = create("div", "assistant", this.details, this.content, this.status);
     const question = turn.prompt && create("div", "user", turn.prompt);
     const warnings = (turn.documents ?? []).flatMap(warningsOf).map((warning) => create("p", "unread", warning));
-    this.element = create("li", "turn", thumbnails(turn.images), documentCards(turn.documents), ...warnings, question, answer);
+    this.leftOut = Object.assign(create("p", "left-out", LEFT_OUT), { hidden: true });
+    this.element = create("li", "turn", thumbnails(turn.images), documentCards(turn.documents), ...warnings, question, this.leftOut, answer);
   }
 
   /** Draw a running turn. `prefill` is its progress, if the gateway reports any, and `stall` why it has stopped. */
@@ -58,17 +65,20 @@ export class TurnView {
     const { content, error, finish, stats } = this.turn;
     this.drawOutputs();
     this.content.ariaBusy = "false";
+    this.leftOut.hidden = !isLeftOut(this.turn);
     const cause = offer ? FULL : tooLong;
     const problem = cause ? withLongerContext(cause, error) : (error?.message ?? (isFull && finish === "length" && CUT_BY_CONTEXT));
+    const lacksAnswer = this.turn.reasoning.text && !content.text.trim() && NO_ANSWER[finish];
     const actions = create(
       "div",
       "actions",
       content.text && copyButton(content.text),
       regenerate && button("quiet regenerate", "again", content.text ? "Regenerate" : "Try again", regenerate),
-      statsLine(stats, !problem && ENDINGS[finish]),
+      statsLine(stats, !problem && !lacksAnswer && ENDINGS[finish]),
     );
     const remedy = offer && button("truncate", null, `Forget its oldest ${offer.turns > 1 ? `${offer.turns} turns` : "turn"} and ask again`, offer.accept);
-    this.status.replaceChildren(...(problem ? [create("div", "error", create("p", "", problem), remedy)] : []), actions);
+    const note = problem ? create("div", "error", create("p", "", problem), remedy) : lacksAnswer && create("p", "no-answer", lacksAnswer);
+    this.status.replaceChildren(...(note ? [note] : []), actions);
   }
 
   drawOutputs() {

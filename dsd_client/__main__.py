@@ -16,6 +16,7 @@ from dsd_client.commands.options import (
     with_bench_options,
     with_generation_options,
     with_image_options,
+    with_reasoning,
     with_swarm_options,
     with_trust,
 )
@@ -90,9 +91,10 @@ def generate(prompt: str | None, logprobs: int, schema: Path | None, form: str |
     command.run(generate(options, text, logprobs, form, schema))
 
 
-@cli.command(cls=_GenerateCommand, common="--system --resume --model --temperature --max-new-tokens --trust")
+@cli.command(cls=_GenerateCommand, common="--system --resume --model --reasoning --temperature --max-new-tokens --trust")
 @with_generation_options
 @with_image_options
+@with_reasoning
 @click.option("--system", type=UnsplitString(), metavar="TEXT", help="System prompt of the conversation.")
 @click.option("--resume", is_flag=True, help="Resume the latest saved conversation; /history lists the others.")
 @click.option("--no-history", is_flag=True, help="Do not save this conversation to disk. [default: the latest 20 are saved]")
@@ -212,6 +214,7 @@ def _refuse_report_conflicts(what: str, max_new_tokens: int | None) -> None:
 @cli.command()
 @with_generation_options
 @with_image_options
+@with_reasoning
 @click.option(
     "--host",
     default="localhost",
@@ -291,8 +294,8 @@ def serve(
 ) -> None:
     """Serve an OpenAI-compatible HTTP API and a web UI.
 
-    Without --model, it serves every model of the swarm, and follows a switch. The options shared with `generate` set the
-    defaults for requests.
+    Without --model, it serves every model of the swarm, and follows a switch. --reasoning and the options shared with
+    `generate` set the defaults for requests.
     """
     options = GenerationOptions.parse(given)
     from asyncio import CancelledError

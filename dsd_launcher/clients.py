@@ -46,6 +46,8 @@ def run_client(home: Home, name: str, arguments: Sequence[str]) -> None:
             os.environ["DSD_TRUST"] = setup.options["trust"]
         if name == "chat" and "acceptance" in setup.options:
             os.environ["DSD_ACCEPTANCE"] = setup.options["acceptance"]
+        if name == "chat" and "reasoning" in setup.options:
+            os.environ["DSD_REASONING"] = setup.options["reasoning"]
         if setup.model and not (name == "chat" and setup.is_founder):  # The founder's chat follows its own switches.
             os.environ["DSD_MODEL"] = setup.model
         if state:

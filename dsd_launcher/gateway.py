@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from dsd_client import __main__ as client
+from dsd_client.chat.reasoning_setting import parse_setting
 from dsd_core.errors import UsageError
 from dsd_core.home_files import Phase
 from dsd_core.membership.record import PeerRecord
@@ -55,6 +56,12 @@ class HomeControls(HomeMembers):
 
     def drafter(self) -> str:
         return client_drafter(self._home.require_setup(), self._home.read_state().drafter)
+
+    def reasoning(self) -> str | None:
+        with suppress(UsageError):  # The next `dsd up` reports a damaged file or value. Requests go on without it.
+            if saved := self._home.require_setup().options.get("reasoning"):
+                return parse_setting(saved)
+        return None
 
     def set_paused(self, is_paused: bool) -> None:
         self._home.set_paused(is_paused)

@@ -14,7 +14,7 @@ from dsd_launcher.home import Home, Wish
 from dsd_launcher.output import printable, show
 from dsd_launcher.preflight import require_drafter, require_memory
 from dsd_launcher.programs import drafter_of
-from dsd_launcher.running_release import RESTART
+from dsd_launcher.running_release import RESTART, other_release
 from dsd_launcher.saved_setup import chosen
 from dsd_launcher.second_model import LABEL, PRICE_LABEL
 from dsd_launcher.switching import POLL_SECONDS, StepLines, apply_auto_switch
@@ -47,10 +47,16 @@ def change_settings(home: Home, setup: Setup, previous: Setup | None) -> None:
         remedy = "`dsd use MODEL` switches all machines" if setup.is_founder else "stop it with `dsd down`, and try again"
         raise UsageError("`dsd up` is already running here with another model", remedy)
     changed = [flag for flag in {**previous.options, **setup.options} if setup.options.get(flag) != previous.options.get(flag)]
-    if fixed := [f"--{flag}" for flag in changed if flag not in LIVE_FLAGS or not setup.seeds.may_serve]:
+    live_flags = LIVE_FLAGS if setup.seeds.may_serve else {"reasoning"}  # A guest has only a gateway.
+    if fixed := [f"--{flag}" for flag in changed if flag not in live_flags]:
         raise UsageError(f"{' and '.join(fixed)} cannot change while `dsd up` runs", "stop it with `dsd down`, and try again")
-    if for_node := [flag for flag in changed if flag != "auto-switch"]:
+    if "reasoning" in changed and other_release(home):
+        raise UsageError("the `dsd up` that runs here is of another release, which may not know --reasoning", RESTART)
+    if for_node := [flag for flag in changed if flag not in ("auto-switch", "reasoning")]:
         _change_node(home, setup, previous, for_node)
+    if "reasoning" in changed:  # The gateway looks it up for each request.
+        _save_options(home, setup.options, ["reasoning"])
+        show(f"applied; the default of reasoning is {setup.options.get('reasoning', 'no longer set here')}")
     if "auto-switch" in changed:  # The node looks it up for each request. It comes last, since the others may be refused.
         apply_auto_switch(home, setup)
         _save_options(home, setup.options, ["auto-switch"])

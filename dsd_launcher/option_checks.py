@@ -10,7 +10,7 @@ from pathlib import Path
 
 from dsd_core.address import Address
 from dsd_core.cli.option_types import OFF_SIZES, require_whole_list
-from dsd_core.errors import UsageError, without_codes
+from dsd_core.errors import ErrorText, UsageError, without_codes
 from dsd_core.sizes import parse_gib
 from dsd_core.token_counts import HOW_TO_WRITE, parse_tokens
 
@@ -38,6 +38,15 @@ def one_of(*choices: str) -> Check:
         return value
 
     return check
+
+
+def reasoning(flag: str, value: str) -> str:
+    from dsd_client.chat.reasoning_setting import parse_setting
+
+    try:
+        return parse_setting(value)
+    except UsageError as error:
+        raise _invalid(flag, value, *ErrorText.of(error).remedies) from None
 
 
 def any_text(flag: str, value: str) -> str:

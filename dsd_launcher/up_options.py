@@ -75,6 +75,10 @@ UP_OPTIONS = (
         checks.second_model, is_limit=False, goes_to="launcher", is_live=True,
     ),
     SavedOption(
+        "reasoning", "EFFORT", "Default of reasoning: off, low, high, ..., or tokens. [default: the model's]",
+        checks.reasoning, is_limit=False, goes_to="launcher", is_live=True, is_reported=True,
+    ),
+    SavedOption(
         "acceptance", "RULE", "adaptive or late accept near misses in prose: lossy. [default: exact]",
         checks.one_of(*SAFE_MODES), is_limit=True, goes_to="gateway",
     ),
@@ -135,7 +139,7 @@ UP_OPTIONS = (
     Option(["--service", "is_service"], is_flag=True, hidden=True),
     Option(["-v", "--verbose"], is_flag=True, help="Also print the logs of the node and the gateway."),
 )  # fmt: skip
-COMMON_UP_FLAGS = "--join --memory --context-length --also --name --announce --no-browser --new"
+COMMON_UP_FLAGS = "--join --memory --context-length --reasoning --also --name --announce --no-browser --new"
 UP_FLAGS = frozenset({"--data-dir", *(option.opts[-1] for option in UP_OPTIONS)})
 SAVED_OPTIONS = {option.flag: option for option in UP_OPTIONS if isinstance(option, SavedOption)}
 LIVE_FLAGS = frozenset(flag for flag, option in SAVED_OPTIONS.items() if option.is_live)

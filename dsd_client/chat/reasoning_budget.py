@@ -7,15 +7,12 @@ from typing import Any
 
 from dsd_client.chat.messages import InvalidRequest
 from dsd_client.chat.output_format import OutputFormat, ReasoningBudget, tokens_in
-from dsd_client.chat.reasoning_effort import EFFORT, SWITCH, has_switch
+from dsd_client.chat.reasoning_effort import BUDGET, EFFORT, SWITCH, has_switch
 from dsd_client.detokenizer import special_ids
 from dsd_client.token_bytes import partial_tokens
 from dsd_core.chat.reasoning_formats import handles_reasoning
 from dsd_core.chat.template import template_source
 from dsd_core.errors import ErrorText
-
-BUDGET = "reasoning_budget"
-"""The template variable with the most tokens of reasoning. A negative value leaves even a switch to the template."""
 
 
 def with_budget(

@@ -12,12 +12,31 @@ from dsd_core.chat.template import apply_template, template_source
 from dsd_core.errors import UsageError
 
 EFFORT, SWITCH = "reasoning_effort", "enable_thinking"
+BUDGET = "reasoning_budget"
+"""The template variable with the most tokens of reasoning. A negative value leaves even a switch to the template."""
 LEVELS = ("no_think", "none", "minimal", "low", "medium", "high", "xhigh", "max")
 """The levels of OpenAI's and Anthropic's APIs in ascending order. `no_think` is Hy3's name for `none`."""
+EFFORTS = LEVELS[2:]
+"""The levels at which a model reasons."""
 USUAL_LEVELS = ("medium", "high", "low")
 """The levels of a model whose template prints any word, as gpt-oss's does. An unnamed default is the first free one."""
 UNKNOWN_LEVEL = "qzlevelqz"
 PROBE = ({"role": "user", "content": "hello"},)
+
+
+def reasoning_variables(enabled: bool | None, effort: str | None, budget: int | None = None) -> dict[str, Any]:
+    """Return reasoning settings under the names that chat templates use. None leaves a setting to the template.
+
+    `budget` is the most tokens of reasoning. It is enforced, as is a switch that is off. A negative one is no limit.
+    """
+    variables: dict[str, Any] = {"reasoning_effort": effort} if effort else {}
+    if enabled is not None:
+        variables |= {"enable_thinking": enabled, "thinking": enabled}
+    if enabled is False:
+        variables |= {"thinking_budget": 0, "reasoning": False}  # Seed-OSS, Cohere
+    elif budget is not None and budget >= 0:
+        variables |= {"reasoning_budget": budget, "thinking_budget": budget}
+    return variables
 
 
 def with_accepted_effort(tokenizer: Any, variables: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -29,7 +48,7 @@ def with_accepted_effort(tokenizer: Any, variables: Mapping[str, Any]) -> Mappin
     effort, switch, source = variables.get(EFFORT), variables.get(SWITCH), template_source(tokenizer)
     if effort not in LEVELS and (effort is not None or switch is None):
         return variables
-    known = _known_levels(tokenizer, source)
+    known = known_levels(tokenizer, source)
     if effort is None:
         if has_switch(tokenizer) or (switch and known.isdisjoint(("no_think", "none"))):
             return variables
@@ -44,14 +63,15 @@ def with_accepted_effort(tokenizer: Any, variables: Mapping[str, Any]) -> Mappin
 @lru_cache(maxsize=8)
 def has_switch(tokenizer: Any) -> bool:
     """Test whether the template writes another prompt if reasoning is switched off."""
-    off = _prompt(tokenizer, enable_thinking=False, thinking=False, reasoning=False, thinking_budget=0)
-    return off != _prompt(tokenizer, enable_thinking=True, thinking=True, reasoning=True)
+    off = probe_prompt(tokenizer, enable_thinking=False, thinking=False, reasoning=False, thinking_budget=0)
+    return off != probe_prompt(tokenizer, enable_thinking=True, thinking=True, reasoning=True)
 
 
 @lru_cache(maxsize=8)
-def _known_levels(tokenizer: Any, source: str) -> frozenset[str]:
-    prompts = {level: _prompt(tokenizer, enable_thinking=True, reasoning_effort=level) for level in (*LEVELS, UNKNOWN_LEVEL)}
-    fallback = prompts.pop(UNKNOWN_LEVEL)
+def known_levels(tokenizer: Any, source: str) -> frozenset[str]:
+    """Return the levels that the template `source` takes as they are."""
+    prompts = {level: probe_prompt(tokenizer, enable_thinking=True, reasoning_effort=level) for level in LEVELS}
+    fallback = probe_prompt(tokenizer, enable_thinking=True, reasoning_effort=UNKNOWN_LEVEL)
     accepted = {level for level, prompt in prompts.items() if prompt is not None}
     if fallback is None:
         return frozenset(accepted)
@@ -63,7 +83,7 @@ def _known_levels(tokenizer: Any, source: str) -> frozenset[str]:
     return frozenset(distinct.union(defaults))
 
 
-def _prompt(tokenizer: Any, **variables: Any) -> str | None:
+def probe_prompt(tokenizer: Any, **variables: Any) -> str | None:
     """Render a question, or return None if the template refuses the variables."""
     try:
         return apply_template(tokenizer, PROBE, add_generation_prompt=True, **variables)

@@ -13,7 +13,8 @@ from dsd_client.chat.messages import FunctionTool, InvalidRequest, Message, has_
 from dsd_client.chat.output_format import OutputFormat, tag_ids
 from dsd_client.chat.output_parser import OutputParser
 from dsd_client.chat.output_structure import OutputStructure
-from dsd_client.chat.reasoning_budget import BUDGET, with_budget
+from dsd_client.chat.reasoning_budget import with_budget
+from dsd_client.chat.reasoning_effort import BUDGET
 from dsd_client.chat.reminders import is_tool_step
 from dsd_client.chat.rendering import Ending
 from dsd_client.chat.tools.grammar import completion_grammar, no_call_grammar
@@ -142,10 +143,10 @@ async def prepare_chat(
         prompt, boundaries = await asyncio.to_thread(_tokenize, history, None if allow_oversized else context)
     except UsageError as error:
         raise InvalidRequest(ErrorText.of(error), "messages") from None
-    form = history.output_format
+    form = await asyncio.to_thread(lambda: history.output_format)  # Detecting a format renders the template.
     grammar: str | None
     schemas: Mapping[str, Schema] = {}
-    own = detect_tool_format(target.tokenizer) if choice.told or choice.tools else None
+    own = await asyncio.to_thread(detect_tool_format, target.tokenizer) if choice.told or choice.tools else None
     calls = own.calls if own else TAGGED
     if choice.tools:
         # A model that was only told about a format muses about its tags.

@@ -1,24 +1,28 @@
 """`dsd-client chat`: a conversation in the terminal."""
 
 import sys
-import time
 from collections.abc import Sequence
 from contextlib import ExitStack
 from dataclasses import replace
-from pathlib import Path
 from typing import Any
 
 from rich.console import Console
 
 from dsd_client.capacity import prompt_too_long, reduced_capacity
 from dsd_client.chat.history import ChatHistory
+from dsd_client.chat.output_format import tag_ids
 from dsd_client.chat.output_parser import OutputParser
 from dsd_client.chat.output_structure import OutputStructure
-from dsd_client.chat.saved_chats import SavedChat, SavedChats, as_typed
+from dsd_client.chat.reasoning_budget import with_budget
+from dsd_client.chat.reasoning_setting import parse_setting, with_default
+from dsd_client.chat.saved_chats import SavedChat, SavedChats
+from dsd_client.chat.tools.grammar import completion_grammar
 from dsd_client.commands.chat_attachments import Attachments, NextAttachments, dragged_file_command
 from dsd_client.commands.chat_commands import HELP, NAMES, split_command
 from dsd_client.commands.chat_context import cut_answer_notice, offer_truncation, too_long_notice
+from dsd_client.commands.chat_files import export, list_saved, resume_latest, show_last_turn
 from dsd_client.commands.chat_models import absolute_name, open_client, with_model
+from dsd_client.commands.chat_reasoning import DEFAULT, describe_reasoning, missing_answer_notice
 from dsd_client.commands.generate import summary
 from dsd_client.commands.options import GenerationOptions
 from dsd_client.commands.prompt_text import is_typed, piped_lines
@@ -44,8 +48,6 @@ unavailable to others.
 """
 MIN_FREE_TOKENS = 2048
 """Free tokens that a session needs to be reused for a completion without a limit. Few completions are longer."""
-MAX_TITLE_CHARACTERS = 60
-"""Maximum length of a conversation's title in the `/history` list, in characters."""
 KEYS = f"{NEW_LINE_KEY} inserts a line break, and so does Enter between {QUOTES} and {QUOTES}; Ctrl-C stops generation."
 PRIVACY_NOTICE = "The operators of the nodes can read what you write."
 
@@ -67,7 +69,7 @@ def chat(
     SPINNER.stop()
     screen, keyboard = _terminal(options, keeps)
     chats = SavedChats(options.client["data_dir"], writes=keeps)
-    resumed = _latest(chats, screen, is_shown=question is None) if resume else None
+    resumed = resume_latest(chats, screen, is_shown=question is None) if resume else None
     if resumed and system is not None:
         resumed = replace(resumed, system=system)
     is_unnamed = not options.client["model"]
@@ -83,6 +85,7 @@ def chat(
             with ExitStack() as cleanup:
                 client = open_client(options, cleanup, screen.note, may_ask=may_ask)
                 history = ChatHistory(client.target, system, messages, images=client.images)
+                history.variables = with_default(client.target.tokenizer, {}, options.reasoning)
                 if resumed:
                     history.restore(resumed)
                     resumed = None
@@ -116,25 +119,6 @@ def chat(
                 before = options  # The old model is gone.
             elif resumed is None:
                 is_unnamed = False
-
-
-def _latest(chats: SavedChats, screen: Screen, *, is_shown: bool) -> SavedChat | None:
-    found = chats.latest(screen.note)
-    if found is None:
-        screen.note("There is no saved conversation to resume; starting a new one.")
-        return None
-    path, saved = found
-    chats.begin(path)
-    if is_shown:
-        _show_last_turn(saved, screen)
-    return saved
-
-
-def _show_last_turn(saved: SavedChat, screen: Screen) -> None:
-    """Show the last two messages of a saved conversation."""
-    for message in saved.messages[-2:]:
-        text = "[image] " * len(message.get("images", ())) + as_typed(message)
-        screen.note(f"> {text}" if message["role"] == "user" else f"{text}\n")
 
 
 def _terminal(options: GenerationOptions, keeps: bool) -> tuple[Screen, Keyboard]:
@@ -179,6 +163,8 @@ class _Chat:
         """Context length of the open session, in tokens."""
         self._tiles: tuple[Tile, ...] = ()
         """The images of the open session."""
+        self._grammar: str | None = None
+        """The grammar that bounds the reasoning of the open session."""
         self.may_ask = False
         """Whether a person is there to answer the offer to drop old turns."""
         self.follows_swarm = False
@@ -231,6 +217,8 @@ class _Chat:
                 self._note("Started a new conversation.")
             case "/accept", rule:
                 self._set_acceptance(rule)
+            case "/think", setting:
+                self._set_reasoning(setting)
             case "/stats", "":
                 self._note(summary(self._last_stats) if self._last_stats else "There is no completion yet.")
             case "/colors", "":
@@ -239,7 +227,7 @@ class _Chat:
             case "/save", file:
                 self._save(file)
             case "/history" | "/talks", "":
-                self._list_saved()
+                self._note(list_saved(self._saved_chats))
             case "/history" | "/talks", number:
                 return self._resume(number)
             case "/model", "":
@@ -261,6 +249,17 @@ class _Chat:
         elif rule:
             return self._fail(f"There is no such rule; write {', '.join(SAFE_MODES[:-1])} or {SAFE_MODES[-1]}.")
         self._note(f"Acceptance is {self.options.conversation['acceptance']}.")
+
+    def _set_reasoning(self, typed: str) -> None:
+        tokenizer, setting = self._client.target.tokenizer, self.options.reasoning
+        try:
+            if typed:
+                setting = None if typed.lower() == DEFAULT else parse_setting(typed)
+            self.history.variables = with_default(tokenizer, {}, setting)
+            self.options = replace(self.options, reasoning=setting)
+            self._note(describe_reasoning(tokenizer, setting))
+        except DsdError as error:
+            self._fail(f"{error}.", error.exit_code)
 
     def _attach(self, command: str, line: str) -> bool:
         """Attach the files that `line` starts with, and send any text after them. Return False if this chat should end."""
@@ -328,7 +327,11 @@ class _Chat:
                     raise
             else:
                 limit = self._max_tokens(prompt)
-                is_full = result.finish_reason is FinishReason.LENGTH and self._explain_cut(limit)
+                is_cut = result.finish_reason is FinishReason.LENGTH
+                notice = missing_answer_notice(self.history.messages[-1], is_cut=is_cut)
+                if notice and (not is_cut or limit == self.options.limit):
+                    self._note(notice)
+                is_full = is_cut and self._explain_cut(limit)
                 shorter = offer_truncation(self.history, self._positions, limit) if is_full and self.may_ask else None
                 if shorter is None:
                     return
@@ -336,10 +339,7 @@ class _Chat:
 
     def _explain_cut(self, limit: int) -> bool:
         """Say why the last answer ended at `limit` tokens, unless the user expects it. Return whether the context is full."""
-        reply = self.history.messages[-1]
         if limit == self.options.limit:
-            if "reasoning_content" in reply and not reply["content"]:
-                self._note("[The token limit was reached during reasoning; raise --max-new-tokens to get an answer.]")
             return False
         if self._positions < self._client.context_length():  # The next turn opens a larger session.
             self._note(f"[The answer was cut after {limit} tokens, because its KV cache is full; ask the model to go on.]")
@@ -349,15 +349,18 @@ class _Chat:
 
     def _complete(self, prompt: Sequence[int]) -> Result:
         """Show, save and return a completion. One that Ctrl-C interrupts is saved too."""
-        answers = self._open(prompt)
+        target = self._client.target
+        bounds = self.history.variables, target.tokenizer, target.end_tokens, target.shape.max_positions
+        form = with_budget(self.history.output_format, *bounds)
+        structure = OutputStructure(form, grammar=completion_grammar(form, tag_ids(target.tokenizer)) if form.budget else None)
+        answers = self._open(prompt, structure.grammar)
         stop = (*self.options.stop, *self.history.stop)
-        form = self.history.output_format
-        reader, marks = OutputParser(form), form.marks(self._client.target.tokenizer)
+        reader, marks = OutputParser(form), form.marks(target.tokenizer)
         peers: tuple[str, ...] = ()
         try:
             with self._screen.answering() as show:
                 limit = self._max_tokens(prompt)
-                for chunk in answers.ask(prompt, max_new_tokens=limit, stop=stop, marks=marks, structure=OutputStructure(form)):
+                for chunk in answers.ask(prompt, max_new_tokens=limit, stop=stop, marks=marks, structure=structure):
                     show(chunk, reader.read(chunk.tokens, chunk.rest))
                     peers = chunk.route
                 show(Chunk((), peers), reader.flush())
@@ -386,18 +389,6 @@ class _Chat:
         self._attachments.waiting = Attachments()
         self._saved_chats.begin()
 
-    def _list_saved(self) -> None:
-        lines: list[str] = []
-        for number, path in enumerate(self._saved_chats.files(), start=1):
-            try:
-                saved, saved_at = self._saved_chats.read(path), time.localtime(path.stat().st_mtime)
-            except (OSError, UsageError) as error:
-                lines.append(f"{number:>2}  {error}")
-                continue
-            title = f"{saved.title[:MAX_TITLE_CHARACTERS]}  ({Path(saved.model).name})"
-            lines.append(f"{number:>2}  {time.strftime('%Y-%m-%d %H:%M', saved_at)}  {title}")
-        self._note("\n".join(lines) or "There are no saved conversations yet.")
-
     def _resume(self, number: str) -> bool:
         """Resume the saved conversation with this list number. Return False if that requires switching to another model."""
         files = self._saved_chats.files()
@@ -411,7 +402,7 @@ class _Chat:
             self._fail(f"{error}.")
             return True
         self._saved_chats.begin(path)
-        _show_last_turn(saved, self._screen)
+        show_last_turn(saved, self._screen)
         if saved.model != self.model:
             self.wanted_model, self.wanted_chat = saved.model, saved
             return False
@@ -424,13 +415,9 @@ class _Chat:
         if not name:
             return self._fail("Name a file: /save FILE")
         try:
-            path = Path(name).expanduser()
-            with path.open("x", encoding="utf-8") as file:
-                file.write(self.history.as_json() if path.suffix == ".json" else self.history.as_markdown())
-        except (OSError, RuntimeError) as error:  # expanduser() raises RuntimeError for an unknown user.
-            why = error.strerror if isinstance(error, OSError) else error
-            return self._fail(f"cannot write {name}: {why}; write /save FILE, with another name")
-        self._note(f"Saved the conversation to {path}.")
+            self._note(f"Saved the conversation to {export(self.history, name)}.")
+        except UsageError as error:
+            self._fail(str(error))
 
     def _note(self, text: str) -> None:
         self._screen.note(text)
@@ -438,14 +425,14 @@ class _Chat:
     def _fail(self, reason: str, exit_code: int = UsageError.exit_code) -> None:
         self._keyboard.report_failure(reason, exit_code)
 
-    def _open(self, prompt: Sequence[int]) -> SyncAnswers:
+    def _open(self, prompt: Sequence[int], grammar: str | None) -> SyncAnswers:
         """Return the open session if the next completion fits in it, or else open a larger one.
 
         Its size is bounded by the swarm's context length. Earlier turns come from the prefix cache.
         """
-        if tiles_of(prompt) != self._tiles:  # A session's images are fixed when it opens.
+        if grammar or self._grammar or tiles_of(prompt) != self._tiles:  # Both are fixed when a session opens.
             self._close()
-            self._tiles = tiles_of(prompt)
+            self._tiles, self._grammar = tiles_of(prompt), grammar
         has_limit = self.options.limit is not None
         needed = len(prompt) + (self.options.max_new_tokens if has_limit else MIN_FREE_TOKENS)
         if self._answers is not None and needed <= self._positions:
@@ -467,6 +454,7 @@ class _Chat:
                     self._client.conversation(
                         positions=self._positions,
                         answer_at=len(prompt) if self._needs_session_per_turn else None,
+                        grammar=grammar,
                         beginning=prompt,
                         boundaries=self.history.boundaries(prompt),
                         on_prefill=self._screen.prefilling,
@@ -492,5 +480,5 @@ class _Chat:
 
     @property
     def _needs_session_per_turn(self) -> bool:
-        """Whether each completion needs a new session, because frequency and presence penalties count only its tokens."""
-        return bool(self._sampling.frequency_penalty or self._sampling.presence_penalty)
+        """Whether each completion needs a new session, because a grammar and two penalties cover only its tokens."""
+        return bool(self._grammar or self._sampling.frequency_penalty or self._sampling.presence_penalty)

@@ -12,6 +12,7 @@ COMMANDS = {
     "/history [N]": "list the saved conversations, or resume number N",
     "/talks [N]": "same as /history",
     "/model [NAME]": "show the current model, or switch to NAME",
+    "/think [EFFORT]": "show the model's reasoning efforts, or switch to off, an effort or a number of tokens",
     "/accept [RULE]": "show the acceptance rule for drafts, or switch to exact, adaptive or late",
     "/stats": "show statistics of the last completion",
     "/colors": "switch between colouring tokens by origin and rendering Markdown",

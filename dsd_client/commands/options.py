@@ -6,6 +6,7 @@ from typing import Any, TypeVar
 
 import click
 
+from dsd_client.chat.reasoning_setting import parse_setting
 from dsd_client.commands.home_swarm import with_home_swarm
 from dsd_client.commands.telemetry import with_telemetry
 from dsd_client.conversation_options import (
@@ -21,6 +22,7 @@ from dsd_core import data_dirs
 from dsd_core.cli.log_options import with_log_options
 from dsd_core.cli.option_types import MODEL_NAME, MODEL_NAMES, TokenCount, UnsplitString, UserPath, whole_lists
 from dsd_core.decoding.choice.acceptance import MODES
+from dsd_core.errors import UsageError
 
 Command = TypeVar("Command", bound=Callable[..., Any])
 
@@ -74,6 +76,25 @@ class TokenBias(click.ParamType[tuple[int, float]]):
         return int(token), click.FLOAT.convert(bias, param, ctx)
 
 
+class ReasoningSetting(click.ParamType[str]):
+    """The value of `--reasoning`."""
+
+    name = "effort"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:
+        try:
+            return parse_setting(str(value))
+        except UsageError as error:
+            self.fail(str(error), param, ctx)
+
+
+with_reasoning = click.option(
+    "--reasoning",
+    type=ReasoningSetting(),
+    metavar="off|on|EFFORT|TOKENS",
+    help="How much the model reasons. An effort, from minimal, low, medium, high and xhigh to max, becomes the model's "
+    "nearest one. A number limits the tokens of reasoning. [default: the model's]",
+)
 _DRAFTER = click.option(
     "--drafter",
     metavar=f"auto|{MODEL_NAME}|recall[:FILE]|ngram|swarm|none",
@@ -332,6 +353,8 @@ class GenerationOptions:
     limit: int | None
     """The value of `--max-new-tokens`, or None if it was not given."""
     stop: tuple[str, ...]
+    reasoning: str | None = None
+    """The value of `--reasoning`, which only chats have."""
 
     @property
     def max_new_tokens(self) -> int:
@@ -354,4 +377,5 @@ class GenerationOptions:
             sampling={name: given[name] for name in _SAMPLING if given[name] not in (None, ())},
             limit=given["max_new_tokens"],
             stop=given["stop"],
+            reasoning=given.get("reasoning"),
         )

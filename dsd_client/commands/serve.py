@@ -76,6 +76,7 @@ async def serve(
         admission=admission,
         controls=controls,
         embedding_models=embedding_models,
+        reasoning=lambda: (controls.reasoning() if controls else None) or options.reasoning,
     )
     gateway, events = Gateway(None, config, options.client), Events(as_json=as_json)
     await gateway.embedder.check_offered()

@@ -1,6 +1,6 @@
 """The settings of a gateway."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -34,6 +34,8 @@ class GatewayConfig:
     """The owner's controls of this machine, which `dsd up` supplies. With None, their routes do not exist."""
     embedding_models: Sequence[str] = ()
     """Embedding and reranking models that requests may name, besides the defaults and those on this machine's disks."""
+    reasoning: Callable[[], str | None] = field(default_factory=lambda: lambda: None)
+    """Returns the default reasoning setting, which may change while the gateway runs. It may block."""
 
     @property
     def keys(self) -> Keys:

@@ -47,7 +47,7 @@ NAMES: Final = {
     "dsd_client.commands.bench.RIVALS": "BASELINE_MODES",
     "dsd_client.commands.chat.LONG_ANSWER": "MIN_FREE_TOKENS",
     "dsd_client.commands.chat.POSITIONS": "INITIAL_CONTEXT_TOKENS",
-    "dsd_client.commands.chat.TITLE": "MAX_TITLE_CHARACTERS",
+    "dsd_client.commands.chat.TITLE": "dsd_client.commands.chat_files:MAX_TITLE_CHARACTERS",
     "dsd_client.commands.chat.WHO_CAN_READ": "PRIVACY_NOTICE",
     "dsd_client.commands.demo.MAX_NEW_TOKENS": "SHOWN_TOKENS",
     "dsd_client.commands.options.AnswerOptions": "GenerationOptions",

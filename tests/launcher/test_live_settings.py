@@ -12,6 +12,7 @@ from dsd_core.home_files import Setup, State
 from dsd_core.network.joining.join_code import JoinCode
 from dsd_launcher import clients, live_settings, preflight, up
 from dsd_launcher.__main__ import cli
+from dsd_launcher.gateway import HomeControls
 from dsd_launcher.home import Home, Wish
 from dsd_launcher.ports import Ports
 from dsd_launcher.programs import drafter_of, gateway_program, node_program
@@ -140,6 +141,26 @@ def test_acceptance_is_saved_and_reaches_the_gateway_and_the_chat(home, monkeypa
     clients.run_client(home, "chat", [])
     clients.run_client(home, "chat", ["--acceptance=exact"])
     assert asked == ["adaptive", "exact"]
+
+
+def test_the_default_of_reasoning_reaches_the_running_gateway_without_a_reload(home):
+    controls = HomeControls(home)
+    for typed, saved in (("Low", "low"), ("2,000", "2000"), ("none", "off"), ("", None)):
+        assert dsd_up(home, f"--reasoning={typed}").stdout.startswith("applied; ")
+        assert controls.reasoning() == saved
+    assert control.read_report(home.node_dir) is None
+    home.save_setup(replace(SETUP, options={"reasoning": "an effort of a later release"}))
+    assert controls.reasoning() is None
+
+
+def test_the_default_of_reasoning_reaches_the_chat_unless_its_flag_overrides_it(home, monkeypatch):
+    dsd_up(home, "--reasoning=low")
+    asked = []
+    monkeypatch.setattr(os, "environ", dict(os.environ))
+    monkeypatch.setattr(clients.client_cli.commands["chat"], "callback", lambda **given: asked.append(given["reasoning"]))
+    clients.run_client(home, "chat", [])
+    clients.run_client(home, "chat", ["--reasoning=off"])
+    assert asked == ["low", "off"]
 
 
 def test_auto_switch_changes_without_a_reload(home):

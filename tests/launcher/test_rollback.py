@@ -26,7 +26,7 @@ VALUES = {
     "auto-switch": "off", "hours": "22-7", "prefix-cache-disk": "0", "name": "attic", "upload-limit": "5",
     "listen": "127.0.0.1:4100", "announce": "home.example.org:4100", "trust": "west", "host": "localhost", "port": "4180",
     "api-key": "a-key-of-mine", "deterministic": "on", "also": "org/small", "expert-cache": "4",
-    "expert-cache-cpu-share": "0.95",
+    "expert-cache-cpu-share": "0.95", "reasoning": "low",
 }  # fmt: skip
 EARLIER = {"memory": "8", "trust": "east,west", "listen": "0.0.0.0:4100", "acceptance": "late", "port": "4181"}
 IN_SETUP = {"--model", "--join", "--new", "--chat-template", "--yarn"}
@@ -36,7 +36,7 @@ NOT_SAVED = {"--data-dir", "--no-browser", "--service", "--verbose", "--no-deter
 def test_every_option_declares_whether_it_is_saved():
     assert UP_FLAGS - {f"--{flag}" for flag in SAVED_OPTIONS} == IN_SETUP | NOT_SAVED
     no_limits = {"context-length", "announce", "port", "deterministic", "also", "expert-cache", "expert-cache-cpu-share"}
-    assert SAVED_OPTIONS.keys() - LIMIT_FLAGS == no_limits
+    assert SAVED_OPTIONS.keys() - LIMIT_FLAGS == no_limits | {"reasoning"}
 
 
 class Machine:

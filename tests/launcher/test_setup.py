@@ -156,6 +156,7 @@ INVALID_VALUES = {
     "port": ["http", "65536"],
     "api-key": ["cl\u00e9"],
     "deterministic": ["yes"],
+    "reasoning": ["lots", "-1", "1.5"],
     "expert-cache": ["auto", "-1", "nan"],
     "expert-cache-cpu-share": ["95%", "1.5", "nan"],
 }

@@ -7,11 +7,12 @@ from typing import Annotated, Any, Literal
 from pydantic import Field, StrictBool, model_validator
 
 from dsd_client.chat.messages import MISPLACED, Body, Message, Text, text_of
+from dsd_client.chat.reasoning_effort import reasoning_variables
 from dsd_client.chat.rendering import Ending
 from dsd_client.gateway.anthropic.blocks import InputMessage, ReadableBlock
 from dsd_client.gateway.anthropic.tools import MessagesToolChoice, Tool, choose_tools
 from dsd_client.gateway.protocol.extension import DsdOptions
-from dsd_client.gateway.protocol.inference import MAX_STOPS, MAX_TOOLS, Chat, InferenceRequest, reasoning_variables
+from dsd_client.gateway.protocol.inference import MAX_STOPS, MAX_TOOLS, Chat, InferenceRequest
 from dsd_client.gateway.protocol.unsupported import refuse_unsupported
 
 BILLING_LINE = re.compile(r"\Ax-anthropic-billing-header:.*\n*")

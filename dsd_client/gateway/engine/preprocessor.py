@@ -12,6 +12,7 @@ from functools import partial
 from dsd_client.capacity import prompt_too_long
 from dsd_client.chat.messages import InvalidRequest
 from dsd_client.chat.output_structure import OutputStructure
+from dsd_client.chat.reasoning_setting import with_default
 from dsd_client.chat.request import PreparedChat, ToolChoice, prepare_chat
 from dsd_client.chat.truncation import COMPLETION_DIVISOR
 from dsd_client.conversation_options import MAX_NEW_TOKENS, ConversationOptions
@@ -130,12 +131,14 @@ class Preprocessor:
     async def _render(
         self, request: InferenceRequest, chat: Chat, caller: str, context: int, allow_oversized: bool = False
     ) -> PreparedChat:
+        tokenizer, asked = self._client.target.tokenizer, chat.template_variables
+        variables = await asyncio.to_thread(lambda: with_default(tokenizer, asked, self._config.reasoning()))
         return await prepare_chat(
             self._client,
             chat.messages,
             chat.tools,
             request.schema,
-            chat.template_variables,
+            variables,
             ending=chat.ending,
             truncate_to=_truncated_length(request, context) if chat.truncate else None,
             # Truncation spaces its cuts by the swarm's context length.

@@ -7,13 +7,14 @@ from typing import Any
 
 from typing_extensions import TypedDict
 
+from dsd_client.chat.reasoning_setting import reasoning_offer
 from dsd_client.client import Client
 from dsd_client.gateway.gateway import Gateway
 from dsd_client.gateway.models.served_model import advertised_name
 from dsd_client.gateway.monitoring.drafts import Drafts, drafts_of
 from dsd_client.peers.peer_list import MAX_PROBED_PEERS
 from dsd_client.peers.peer_view import REFUSED, PeerView, Survey, coverage, listing
-from dsd_core.errors import NotCovered, cause_of
+from dsd_core.errors import DsdError, NotCovered, cause_of
 from dsd_core.membership.departures import Departure
 from dsd_core.membership.record import ModelIdentity, is_same_model
 from dsd_core.pipelines.needs import held_models, second_models
@@ -56,6 +57,15 @@ class Download(TypedDict):
     total_bytes: int
 
 
+class Reasoning(TypedDict):
+    """The settings that the model's template knows, and what holds for a request that names none."""
+
+    choices: list[str]
+    default: str | None
+    takes_budget: bool
+    default_budget: int | None
+
+
 class SwarmView(TypedDict):
     """A snapshot of the swarm. `coverage` counts the peers that serve each layer; `is_covered` means that none has zero.
 
@@ -71,6 +81,7 @@ class SwarmView(TypedDict):
     next_model: str | None
     context_length: int
     takes_images: bool
+    reasoning: Reasoning | None
     projector_download: Download | None
     is_covered: bool
     coverage: list[int]
@@ -95,6 +106,7 @@ async def swarm_view(gateway: Gateway, wanted: str | None = None) -> SwarmView:
     other = router.others.get(wanted or "")
     wait = wait_for(other, router.listing.records, router.listing.departed) if other else gateway.waiting
     drafts, outage, download, departed = None, None, None, list[Departure]()
+    reasoning: Reasoning | None = None
     shown: ModelIdentity | None = other or router.listing.default()
     if wait:
         model, context_length, takes_images = (wanted if other else wait.model) or "", 0, False
@@ -105,6 +117,7 @@ async def swarm_view(gateway: Gateway, wanted: str | None = None) -> SwarmView:
             client = served.client
             queries = first_of(client.survey(), _survey_of_outage(client)), client.context_length(), served.takes_images()
             found, context_length, takes_images = await asyncio.gather(*queries)
+            reasoning = await asyncio.to_thread(_reasoning_of, gateway, client)
             if found.problem:
                 outage = describe_outage(client.target.shape, (await client.listing()).records, found.departed)
         model, peers, missing, shown = served.name, found.peers, found.missing_memory_bytes, client.target.shape
@@ -122,6 +135,7 @@ async def swarm_view(gateway: Gateway, wanted: str | None = None) -> SwarmView:
         "next_model": advertised_name(order.proposed.name) if order and order.proposed else None,
         "context_length": context_length,
         "takes_images": takes_images,
+        "reasoning": reasoning,
         "projector_download": download,
         "is_covered": not wait and bool(layers) and all(layers),
         "coverage": layers,
@@ -142,6 +156,20 @@ async def swarm_view(gateway: Gateway, wanted: str | None = None) -> SwarmView:
             for each in departed
         ],
         "drafts": drafts,
+    }
+
+
+def _reasoning_of(gateway: Gateway, client: Client) -> Reasoning | None:
+    try:
+        offer = reasoning_offer(client.target.tokenizer)
+    except DsdError:  # A request reports a template that cannot run.
+        return None
+    setting = gateway.config.reasoning()
+    return {
+        "choices": list(offer.choices),
+        "default": offer.choice_for(setting),
+        "takes_budget": offer.takes_budget,
+        "default_budget": int(setting) if setting and setting.isdecimal() else None,
     }
 
 

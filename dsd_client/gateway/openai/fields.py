@@ -11,10 +11,11 @@ from typing import Annotated, Any, ClassVar, Literal, Self
 from pydantic import AfterValidator, Field, Strict, StrictBool, WithJsonSchema, field_validator, model_validator
 
 from dsd_client.chat.messages import Body, Message, Text
+from dsd_client.chat.reasoning_effort import reasoning_variables
 from dsd_client.chat.rendering import Ending
 from dsd_client.chat.request import ToolChoice
 from dsd_client.gateway.protocol.extension import DsdOptions
-from dsd_client.gateway.protocol.inference import MAX_STOPS, Chat, InferenceRequest, Infill, RawPrompts, reasoning_variables
+from dsd_client.gateway.protocol.inference import MAX_STOPS, Chat, InferenceRequest, Infill, RawPrompts
 from dsd_client.gateway.protocol.numbers import NumericBody
 from dsd_client.gateway.protocol.unsupported import is_reasoning_disabled, refusal, refuse_unsupported, refused
 from dsd_client.surrogates import replace_surrogates

@@ -92,18 +92,3 @@ class InferenceRequest:
         if param is None:
             return None
         return self.field_names.get(param) or self.field_names.get(param.partition(".")[0], param)
-
-
-def reasoning_variables(enabled: bool | None, effort: str | None, budget: int | None = None) -> dict[str, Any]:
-    """Return reasoning settings under the names that chat templates use. None leaves a setting to the template.
-
-    `budget` is the most tokens of reasoning. It is enforced, as is a switch that is off. A negative one is no limit.
-    """
-    variables: dict[str, Any] = {"reasoning_effort": effort} if effort else {}
-    if enabled is not None:
-        variables |= {"enable_thinking": enabled, "thinking": enabled}
-    if enabled is False:
-        variables |= {"thinking_budget": 0, "reasoning": False}  # Seed-OSS, Cohere
-    elif budget is not None and budget >= 0:
-        variables |= {"reasoning_budget": budget, "thinking_budget": budget}
-    return variables

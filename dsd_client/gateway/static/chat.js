@@ -8,6 +8,7 @@ import { findRemedy } from "./full_context.js";
 import { drawHistory } from "./history.js";
 import { modelField } from "./models.js";
 import { showRoute } from "./pipeline.js";
+import { reasoningFields } from "./reasoning.js";
 import { follow, scrollToEnd } from "./scrolling.js";
 import { sampling } from "./settings.js";
 import * as storage from "./storage.js";
@@ -124,7 +125,7 @@ async function generate(input, replaced) {
   scrollToEnd();
 
   let frame = 0; // tokens may arrive faster than the display refreshes
-  const request = { messages: await messagesOf(conversation), ...modelField(), ...sampling() };
+  const request = { messages: await messagesOf(conversation), ...modelField(), ...sampling(), ...reasoningFields() };
   await complete(turn, request, controller.signal, (progress) => {
     cancelAnimationFrame(frame);
     frame = requestAnimationFrame(() => drawLastTurn(progress));

@@ -1,9 +1,10 @@
 // Finds out what helps when a conversation has filled the context, by counting tokens. Nothing is offered on a guess.
 
 import { loadAttachment } from "./attachment_store.js";
-import { messagesOf } from "./completion.js";
+import { isLeftOut, messagesOf } from "./completion.js";
 import { post } from "./gateway.js";
 import { modelField } from "./models.js";
+import { reasoningFields } from "./reasoning.js";
 
 const ANSWER_SHARE = 1 / 8; // of the context, which forgetting turns should leave free
 const TIMEOUT_MILLISECONDS = 60000; // the largest file has half a million tokens
@@ -15,19 +16,19 @@ const TIMEOUT_MILLISECONDS = 60000; // the largest file has half a million token
 export async function findRemedy(conversation, stopped) {
   const signal = AbortSignal.any([AbortSignal.timeout(TIMEOUT_MILLISECONDS), ...(stopped ? [stopped] : [])]);
   const tokenize = (fields) => post("tokenize", { ...fields, ...modelField() }, {}, signal);
-  const countFrom = async (firstTurn) => tokenize({ messages: await messagesOf({ ...conversation, firstTurn }) });
+  const countFrom = async (firstTurn) => tokenize({ messages: await messagesOf({ ...conversation, firstTurn }), ...reasoningFields() });
   const { turns } = conversation;
   const last = turns.length - 1;
   try {
     const { count: alone, max_model_len: context } = await countFrom(last);
     if (alone >= context) return { tooLong: await describeTooLong(conversation, context, tokenize) };
-    // Turns without an answer are not sent anyway. An answer that was cut should have room for twice its length.
-    const answered = [...turns.keys()].filter((index) => index >= conversation.firstTurn && index < last && turns[index].content.text);
+    // An answer that was cut should have room for twice its length.
+    const earlier = [...turns.keys()].filter((index) => index >= conversation.firstTurn && index < last && !isLeftOut(turns[index]));
     const most = context - Math.max(ANSWER_SHARE * context, 2 * (turns[last].stats.new_tokens ?? 0));
-    for (let kept = Math.floor(answered.length / 2); kept > 0; kept = Math.floor(kept / 2)) {
-      if ((await countFrom(answered.at(-kept))).count <= most) return { firstTurn: answered.at(-kept) };
+    for (let kept = Math.floor(earlier.length / 2); kept > 0; kept = Math.floor(kept / 2)) {
+      if ((await countFrom(earlier.at(-kept))).count <= most) return { firstTurn: earlier.at(-kept) };
     }
-    return answered.length ? { firstTurn: last } : {};
+    return earlier.length ? { firstTurn: last } : {};
   } catch {
     return {};
   }

@@ -6,8 +6,9 @@ import { machine, offerControls, onMachineChange, refreshMachine } from "./contr
 import { byId } from "./dom.js";
 import { get } from "./gateway.js";
 import { markOwn } from "./machines.js";
-import { drawModels, isSwitching, preferredModel, refreshSwitch } from "./models.js";
+import { drawModels, isSwitching, modelField, preferredModel, refreshSwitch } from "./models.js";
 import "./pairing.js";
+import { offerReasoning } from "./reasoning.js";
 import { askForKey } from "./settings.js";
 import { drawSwarm, drawSwarmError } from "./swarm.js";
 import "./viewport.js";
@@ -44,6 +45,8 @@ async function refreshSwarm() {
   if (swarm.waiting) return showStatus("soon", "waiting", swarm.waiting.message);
   setContextLength(swarm.context_length);
   setTakesImages(swarm.takes_images);
+  const isDescribed = (modelField().model ?? swarm.model) === swarm.model; // a stored model is not, until it is loaded
+  offerReasoning((isDescribed && swarm.reasoning) || null);
   if (!swarm.is_covered) return showStatus("no", "not ready", swarm.outage ?? byId("coverage-text").textContent);
   if (swarm.model !== swarm.default_model) return showStatus("yes", "ready"); // the probe is of the default model
   if (byId("ready").className !== "yes") await checkReadiness(); // on an idle gateway, each check costs the swarm a token

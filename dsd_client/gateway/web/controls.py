@@ -138,6 +138,9 @@ class Controls(MemberControls, Protocol):
     def drafter(self) -> str | None:
         """Return the `drafter` that the default model's client should have now, or None to keep the present one."""
 
+    def reasoning(self) -> str | None:
+        """Return the saved default of reasoning, if there is one."""
+
 
 def routes(controls: Controls, key_required: list[Any], records: Callable[[], Sequence[PeerRecord]] = tuple) -> APIRouter:
     """Return the routes of the controls. Without the dependencies `key_required`, they answer only on this machine."""

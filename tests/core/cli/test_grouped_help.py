@@ -31,7 +31,8 @@ def test_every_option_is_listed_once_and_no_list_is_long(program, name):
 
 def test_common_options_and_a_commands_own_come_first():
     listed = sections(launcher, "chat")
-    common = ["--system", "--resume", "--model", "--temperature", "--max-new-tokens", "--trust", "--no-history", "--help"]
+    common = ["--system", "--resume", "--model", "--reasoning", "--temperature", "--max-new-tokens", "--trust"]
+    common += ["--no-history", "--help"]
     assert next(iter(listed.items())) == ("Common options", common)
     assert "--top-p" in listed["Sampling"]
     heading, flags = next(iter(sections(launcher, "up").items()))

@@ -9,10 +9,9 @@ import pytest
 from dsd_client.chat.chat_answer import ChatAnswer
 from dsd_client.chat.output_format import detect_reasoning_format, tag_ids
 from dsd_client.chat.output_parser import OutputParser
-from dsd_client.chat.reasoning_effort import with_accepted_effort
+from dsd_client.chat.reasoning_effort import reasoning_variables, with_accepted_effort
 from dsd_client.chat.tools.grammar import completion_grammar
 from dsd_client.detokenizer import Detokenizer
-from dsd_client.gateway.protocol.inference import reasoning_variables
 from dsd_core.chat.generation_settings import sampling_defaults
 from dsd_core.chat.support import chat_support, tool_support
 from dsd_core.chat.template import apply_template

@@ -1,0 +1,145 @@
+"""A gateway's default of reasoning in every API, `chat`'s /think, and a turn that ends within its reasoning."""
+
+import asyncio
+import json
+from contextlib import asynccontextmanager, contextmanager
+
+import httpx
+import pytest
+from click.testing import CliRunner
+
+from dsd_client import SamplingParams
+from dsd_client.__main__ import cli
+from dsd_client.chat.output_format import OutputFormat
+from dsd_client.chat.output_parser import OutputParser, text_in
+from dsd_client.chat.output_structure import OutputStructure
+from dsd_client.gateway.engine.generation import NO_ANSWER
+from dsd_core.chat.reasoning_formats import REASONING_TAGS
+from tests.client.gateway.conftest import served
+from tests.client.gateway.reasoner import reasoner, reasoning_swarm
+from tests.client.gateway.scripted import events_in
+
+__all__ = ["reasoner", "reasoning_swarm"]
+
+HI = [{"role": "user", "content": "Hi"}]
+CHAT = "/v1/chat/completions"
+APIS = {
+    CHAT: ({"messages": HI, "max_tokens": 1}, {"reasoning_effort": "medium"}),
+    "/v1/responses": ({"input": "Hi", "max_output_tokens": 16}, {"reasoning": {"effort": "medium"}}),
+    "/v1/messages": (
+        {"messages": HI, "max_tokens": 1, "thinking": {"type": "adaptive"}},
+        {"output_config": {"effort": "medium"}},
+    ),
+    "/api/chat": ({"messages": HI, "options": {"num_predict": 1}}, {"think": "medium"}),
+    "/api/generate": ({"prompt": "Hi", "options": {"num_predict": 1}}, {"think": "medium"}),
+}
+"""Each route's request without an effort, and its fields for one."""
+
+
+@asynccontextmanager
+async def gateway_of(client, **config):
+    async with served(client, **config) as gateway, httpx.AsyncClient(base_url=gateway.url, timeout=60) as http:
+        yield http
+
+
+@pytest.mark.sampled("sessions")
+@pytest.mark.parametrize("path", APIS)
+async def test_the_default_holds_unless_a_request_names_an_effort(reasoner, path):
+    body, own_effort = APIS[path]
+    async with gateway_of(reasoner, reasoning=lambda: "minimal") as http:
+        for fields, effort in (({}, "low"), (own_effort, "medium")):
+            (await http.post(path, json=body | fields)).raise_for_status()
+            assert reasoner.prompts[-1] == f"Effort: {effort}.[user]Hi[assistant]<think>"
+
+
+@pytest.mark.faults("sessions")
+async def test_a_changed_default_reaches_the_next_request_the_count_of_tokens_and_the_status(reasoner):
+    settings = []
+    async with gateway_of(reasoner, reasoning=lambda: settings[-1]) as http:
+        for setting, default, budget in ((None, "xhigh", None), ("off", "off", None), ("5", "xhigh", 5)):
+            settings.append(setting)
+            answer = (await http.post(CHAT, json={"messages": HI, "max_tokens": 12})).json()
+            assert reasoner.prompts[-1].endswith("</think>") == (setting == "off")
+            assert bool(answer["choices"][0]["message"]["content"]) == (setting is not None)
+            assert (await http.post("/tokenize", json={"messages": HI})).json()["tokens"] == reasoner.last_ids
+            offer = {"choices": ["off", "low", "medium", "xhigh"], "default": default, "takes_budget": True}
+            assert (await http.get("/v1/dsd/swarm")).json()["reasoning"] == offer | {"default_budget": budget}
+
+
+@pytest.mark.faults("commands")
+async def test_the_chat_follows_its_flag_and_think(reasoning_swarm, tmp_path):
+    addresses, model = reasoning_swarm
+    options = [*(f"--join={each}" for each in addresses), f"--model={model}", f"--data-dir={tmp_path}", "--drafter=none"]
+    script = "one\n/clear\n/think off\ntwo\n/clear\n/think 3\nthree\n/clear\n/think lots\n/think default\nfour\n"
+    arguments = ["chat", *options, "--max-new-tokens=8", "--reasoning=low"]
+    done = await asyncio.to_thread(CliRunner().invoke, cli, arguments, input=script)
+    assert (done.exit_code, "line 9: there is no such reasoning effort" in done.stderr) == (2, True), done.stderr
+    saved = [json.loads(file.read_bytes()) for file in tmp_path.glob("talks/*")]
+    chats = {chat["messages"][0]["content"]: chat for chat in saved}
+    assert chats["one"]["text"].startswith("Effort: low.[user]one[assistant]<think>")
+    assert chats["two"]["text"].startswith("[user]two[assistant]<think></think>")
+    assert chats["four"]["text"].startswith("Effort: xhigh.")
+    assert [bool(chats[name]["messages"][1]["content"]) for name in ("one", "two", "three")] == [False, True, True]
+    assert done.stderr.count("The token limit was reached during reasoning") == 2
+
+
+# -- an end token within the reasoning -------------------------------------------------------------------------------------
+
+
+@contextmanager
+def ending_at(client, token):
+    """Make `token` the model's only end token."""
+    own = client.target.end_tokens
+    object.__setattr__(client.target, "end_tokens", frozenset({token}))
+    try:
+        yield
+    finally:
+        object.__setattr__(client.target, "end_tokens", own)
+
+
+async def completed(client, prompt, count, **options):
+    return list((await client.generate(list(prompt), max_new_tokens=count, **options)).token_ids)
+
+
+@pytest.mark.sampled("sessions")
+@pytest.mark.parametrize("tags", dict.fromkeys(REASONING_TAGS.values()), ids=lambda tags: tags.opens)
+async def test_an_end_token_within_the_reasoning_becomes_the_closing_tag_in_every_format(reasoner, tags):
+    sampling = SamplingParams(temperature=1.0, seed=3)
+    prompt, closing = reasoner.target.encode("Hi"), reasoner.target.encode(tags.closes + tags.content)
+    *thought, end = await completed(reasoner, prompt, 4, sampling=sampling)
+    form = OutputFormat(tags, is_thinking=True, text=tags.content)
+    options = {"marks": closing, "structure": OutputStructure(form), "sampling": sampling}
+    with ending_at(reasoner, end):
+        expected = await completed(reasoner, prompt + thought + closing, 5, sampling=sampling)
+        asked = reasoner.question(prompt, max_new_tokens=len(thought + closing) + 5, **options)
+        async with asked as (chunks, answers):
+            streamed = [token async for chunk in chunks for token in chunk.tokens]
+    assert [token.id for token in streamed] == list(answers.result.token_ids) == thought + closing + expected
+    assert text_in(OutputParser(form).read(streamed))
+    assert (answers.result.stats.prompt_tokens, answers.result.stats.new_tokens) == (len(prompt), len(streamed))
+
+
+@pytest.mark.faults("sessions")
+@pytest.mark.parametrize("fields", [{}, {"presence_penalty": 1.5, "logprobs": True, "stop": ["never"]}])
+async def test_an_answer_follows_such_an_end_token_unless_the_limit_leaves_no_room(reasoner, fields):
+    body = {"messages": HI, "temperature": 1, "seed": 3, "dsd": {"tokens": True}} | fields
+    async with gateway_of(reasoner) as http:
+        uncut = (await http.post(CHAT, json=body | {"max_tokens": 4})).json()
+        with ending_at(reasoner, uncut["dsd"]["tokens"][-1]["id"]):
+            whole = (await http.post(CHAT, json=body | {"max_tokens": 9})).json()
+            stream = await http.post(CHAT, json=body | {"max_tokens": 9, "stream": True})
+            crowded = (await http.post(CHAT, json=body | {"max_tokens": 4})).json()
+    content = whole["choices"][0]["message"]["content"]
+    deltas = [choice["delta"] for event in events_in(stream.text.splitlines()) for choice in event["choices"]]
+    assert content == "".join(delta.get("content") or "" for delta in deltas) != ""
+    assert whole["usage"]["prompt_tokens"] == uncut["usage"]["prompt_tokens"]
+    assert "warnings" not in whole["dsd"]
+    assert crowded["dsd"]["warnings"] == [NO_ANSWER]
+
+
+@pytest.mark.faults("sessions")
+async def test_a_turn_that_ends_right_after_its_reasoning_has_a_warning(reasoner):
+    reasoner.script[:] = [["Hm.", reasoner.target.tokenizer.get_vocab()["</think>"]]]
+    async with gateway_of(reasoner) as http:
+        answer = (await http.post("/v1/messages", json=APIS["/v1/messages"][0] | {"max_tokens": 20})).json()
+    assert (answer["stop_reason"], answer["dsd"]["warnings"]) == ("end_turn", [NO_ANSWER])

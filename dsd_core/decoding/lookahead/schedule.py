@@ -44,6 +44,7 @@ class Reason(StrEnum):
 
     FASTEST = "it is predicted to be the fastest"
     LOOKUPS = "it is predicted to beat plain decoding, and lookups add cheap branches"
+    CONFIDENCE = "few drafts are right, and only the likely ones are sent"
     GUARD = "pipelining has proved slower, or is yet to be tried on stages of unknown speed"
     CROWD = "other sessions keep the stages busy"
     PREFILL = "the drafter's device is busy with the prompt"
@@ -94,8 +95,9 @@ def choose_schedule(plans: Plans, situation: Situation) -> Choice:
         return _in_rounds(plans, situation, Reason.USELESS_DRAFTS)
     if reason := _reason_for_rounds(plans, situation):
         return _in_rounds(plans, situation, reason)
-    has_only_lookups = not situation.has_drafter and situation.head is None and not plans.measured.takes_turns
-    return _pipelined(plans, situation, Reason.LOOKUPS if has_only_lookups else Reason.FASTEST)
+    if _is_pipelining_faster(plans, situation):
+        return _pipelined(plans, situation, Reason.FASTEST)
+    return _pipelined(plans, situation, Reason.CONFIDENCE if plans.measured.takes_turns else Reason.LOOKUPS)
 
 
 def _reason_for_rounds(plans: Plans, situation: Situation) -> Reason | None:
@@ -110,14 +112,23 @@ def _reason_for_rounds(plans: Plans, situation: Situation) -> Reason | None:
             return Reason.CROWD
         if situation.is_prompt and (situation.costs.drafts_on_gpu or not situation.has_device_prefilled):
             return Reason.PREFILL
-        # Turns follow each draft's own confidence, so a low rate is no reason to prefer plain decoding.
-        hopeful = replace(measured, acceptance=max(measured.acceptance, PRIOR_ACCEPTANCE))
-        pays = _turn_seconds(measured if plans.rounds.lookahead else hopeful, situation) < plans.rounds.token_seconds
+        if not plans.rounds.lookahead:
+            # Turns follow each draft's own confidence, so a low rate is no reason to prefer plain decoding.
+            hopeful = replace(measured, acceptance=max(measured.acceptance, PRIOR_ACCEPTANCE))
+            plans = plans._replace(measured=hopeful)
+        pays = _is_pipelining_faster(plans, situation)
     elif situation.has_drafter:
-        pays = plans.pipelined.token_seconds < plans.blocking.token_seconds
+        pays = _is_pipelining_faster(plans, situation)
     else:  # Lookups make many cheap branches, which no prediction credits.
         pays = plans.pipelined.token_seconds < measured.with_graphs(is_steady=True).plain_seconds
     return None if pays else Reason.FASTEST
+
+
+def _is_pipelining_faster(plans: Plans, situation: Situation) -> bool:
+    """Compare the very predictions that a choice reports."""
+    pipelined = _pipelined(plans, situation, Reason.FASTEST)
+    rounds = _in_rounds(plans, situation, Reason.FASTEST)
+    return pipelined.token_seconds < rounds.token_seconds
 
 
 def _in_rounds(plans: Plans, situation: Situation, reason: Reason) -> Choice:

@@ -145,9 +145,17 @@ def _pipelined(plans: Plans, situation: Situation, reason: Reason) -> Choice:
         return Choice(Schedule.TREES, situation.head.token_seconds, reason)
     if plans.measured.takes_turns and situation.serving_lanes == 1:
         return Choice(Schedule.TURNS, _turn_seconds(plans.measured, situation), reason)
+    return Choice(Schedule.TREES, plans.pipelined.token_seconds / _branch_speedup(plans, situation), reason)
+
+
+def _branch_speedup(plans: Plans, situation: Situation) -> float:
+    """Predict what second choices in flight add. That is never more than the first choices gain over plain decoding."""
     credits_branches = situation.is_trial or not plans.measured.has_dear_rows
-    speedup = TREE_SPEEDUP if _has_branches(situation) and credits_branches else 1.0
-    return Choice(Schedule.TREES, plans.pipelined.token_seconds / speedup, reason)
+    if not (credits_branches and _has_branches(situation)):
+        return 1.0
+    chain_seconds = plans.pipelined.token_seconds  # It is 0 until costs are known.
+    chain_speedup = plans.measured.plain_seconds / chain_seconds if chain_seconds else 1.0
+    return min(max(chain_speedup, 1.0), TREE_SPEEDUP)
 
 
 def _drafts_while_idle(plans: Plans, situation: Situation) -> bool:

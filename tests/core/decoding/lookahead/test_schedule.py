@@ -9,7 +9,7 @@ from dsd_core.decoding.lookahead.head_plan import HeadCosts, plan_head
 from dsd_core.decoding.lookahead.one_at_a_time import OneAtATime
 from dsd_core.decoding.lookahead.plan import Measurements, make_plans
 from dsd_core.decoding.lookahead.policy import Plain
-from dsd_core.decoding.lookahead.schedule import Reason, Schedule, Situation, choose_schedule
+from dsd_core.decoding.lookahead.schedule import Reason, Schedule, Situation, _in_rounds, _pipelined, choose_schedule
 from dsd_core.decoding.lookahead.streaming import Streaming
 from testbed.emulation.cpu_world import MEMORY_BOUND, REAL_PAIR, CpuWorld, Machines
 from testbed.emulation.gpu_profiles import PROFILES
@@ -35,6 +35,7 @@ def choose(measured, costs=ON_GPUS, groups=0, **situation):
         (LAN, {}, Schedule.IDLE_DRAFTING, Reason.FASTEST),
         (HOMES, {}, Schedule.TREES, Reason.FASTEST),
         (CPUS, {"costs": ON_CPUS}, Schedule.TURNS, Reason.FASTEST),
+        (replace(CPUS, acceptance=0.05, draft_seconds=0.008), {"costs": ON_CPUS}, Schedule.TURNS, Reason.CONFIDENCE),
         (replace(LAN, draft_seconds=0.2), {}, Schedule.PLAIN, Reason.FASTEST),
         (replace(HOMES, draft_seconds=0.0, device_share=0.0), {"has_drafter": False}, Schedule.TREES, Reason.LOOKUPS),
         (HOMES, {"is_guard_engaged": True}, Schedule.IDLE_DRAFTING, Reason.GUARD),
@@ -50,6 +51,17 @@ def choose(measured, costs=ON_GPUS, groups=0, **situation):
 def test_each_situation_gets_its_schedule_and_reason(measured, options, schedule, reason):
     choice = choose(measured, **options)
     assert (choice.schedule, choice.reason) == (schedule, reason)
+
+
+@pytest.mark.parametrize("has_second_choices", [True, False])
+@pytest.mark.parametrize(("measured", "costs"), [(LAN, ON_GPUS), (CPUS, ON_GPUS), (CPUS, ON_CPUS)])
+def test_a_schedule_that_is_called_the_fastest_has_the_lowest_prediction(measured, costs, has_second_choices):
+    situation = Situation(costs, has_second_choices=has_second_choices)
+    for milliseconds in range(0, 150, 5):
+        distant = replace(measured, network_seconds=milliseconds / 1000)
+        plans = make_plans(distant, distant, drafts_on_gpu=costs.drafts_on_gpu)
+        rivals = _in_rounds(plans, situation, Reason.FASTEST), _pipelined(plans, situation, Reason.FASTEST)
+        assert choose_schedule(plans, situation) == min(rivals, key=lambda choice: choice.token_seconds)
 
 
 def test_plain_decoding_is_predicted_to_take_a_round_trip_per_token():

@@ -6,10 +6,11 @@ blocking speculation would have needed for the very same tokens, and keeps a run
 
 from dataclasses import KW_ONLY, dataclass, field
 
-from dsd_core.decoding.lookahead.retry import Retry
+from dsd_core.decoding.lookahead.retry import MIN_PAUSE_TOKENS, Retry
 
 MIN_FALLBACK_TOKENS, MAX_FALLBACK_TOKENS = 24, 3072
-"""The shortest and the longest fallback, in tokens. Each fallback in a row is twice as long as the one before."""
+"""The first and the longest fallback, in tokens. The first is short, since noise may cause it. The second in a row has
+MIN_PAUSE_TOKENS, which outweigh the rounds that a failed trial loses, and each further one is twice as long."""
 MAX_DEFICIT, MAX_CREDIT = 3.0, 6.0
 """The rounds that pipelining may fall behind, and the most that it can save up."""
 
@@ -21,7 +22,9 @@ class SlowdownGuard:
     engaged: bool = False
     engagements: int = 0
     _: KW_ONLY
-    _fallback: Retry = field(default_factory=lambda: Retry(MIN_FALLBACK_TOKENS, MAX_FALLBACK_TOKENS, MIN_FALLBACK_TOKENS))
+    has_lost: bool = False
+    """Whether pipelining has fallen behind, and has not saved up the most rounds since."""
+    _fallback: Retry = field(default_factory=lambda: Retry(MIN_PAUSE_TOKENS, MAX_FALLBACK_TOKENS, MIN_FALLBACK_TOKENS))
     _rounds_ahead: float = 0.0
     _accepted: int = 0
     """Drafts accepted in the current round of blocking speculation."""
@@ -42,7 +45,8 @@ class SlowdownGuard:
         """Record a committed token, and credit a round if it would have ended one with `lookahead` drafts. It `is_right`
         if it was the drafter's first candidate."""
         self._accepted = self._accepted + 1 if is_right and self._accepted < lookahead else 0
-        self._retry.on_committed(was_useful=not self.engaged)
+        is_clearly_ahead = self._rounds_ahead > MAX_DEFICIT  # A trial that is merely not yet refuted has not succeeded.
+        self._retry.on_committed(was_useful=is_clearly_ahead and not self.engaged)
         if self.engaged:
             self._fallback.on_committed()
             if self._fallback.is_over:
@@ -57,9 +61,10 @@ class SlowdownGuard:
             self._rounds_ahead -= min((now - self._last) / round_seconds, MAX_DEFICIT)
         self._last = now
         if self._rounds_ahead >= MAX_CREDIT:
-            self._rounds_ahead = MAX_CREDIT
+            self._rounds_ahead, self.has_lost = MAX_CREDIT, False
             self._fallback.restart(MIN_FALLBACK_TOKENS)
         elif self._rounds_ahead < -MAX_DEFICIT:
             self.engaged, self._rounds_ahead = True, 0.0
+            self.has_lost = True
             self._fallback.restart()
             self.engagements += 1

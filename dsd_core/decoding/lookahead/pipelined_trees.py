@@ -12,6 +12,7 @@ from collections.abc import Callable, Sequence
 from dsd_core.decoding.ids import TreeTokenId
 from dsd_core.decoding.lane import Lane
 from dsd_core.decoding.lookahead.draft_queue import DraftQueue, Prospect
+from dsd_core.decoding.lookahead.in_flight import StageQueue
 from dsd_core.decoding.lookahead.planner import Planner
 from dsd_core.decoding.lookahead.policy import Lookahead, Move, Propose, Verify, View
 from dsd_core.decoding.tree import TreeToken
@@ -33,6 +34,8 @@ class PipelinedTrees(Lookahead):
         self._estimates, self._in_flight = planner.estimates, planner.in_flight
         self._candidates = candidates
         self._lookahead = lookahead
+        self.distrusts_clock = False
+        """Whether pipelining has proved slower than predicted. Frames that left by the clock alone might then only queue."""
         self._head_rows: int | None = None
         self._queue: DraftQueue | None = None
         self._lanes: tuple[Lane, ...] = ()
@@ -146,6 +149,8 @@ class PipelinedTrees(Lookahead):
         if best is None or best.probability < least or not view.has_capacity(self._leaving + 1):
             return False
         stage = self._in_flight.stages[self._soonest(view).id]
+        if self.distrusts_clock and self._is_full(stage):
+            return False
         leaves_at = stage.free_at
         # A frame that starts just before the verdict that refutes it blocks the new tip for a whole pass.
         risk = (1 - self._planner.measured.acceptance) * estimates.service(self.frame_rows)
@@ -155,6 +160,11 @@ class PipelinedTrees(Lookahead):
             self.wake_at = leaves_at
             return False
         return not self._awaits_draft(view, best)
+
+    def _is_full(self, stage: StageQueue) -> bool:
+        """Whether the awaited frames keep the bottleneck busy for a round trip, so that the next can wait for a verdict."""
+        measured = self._planner.measured
+        return stage.awaited * measured.bottleneck_share * measured.curve[0] > measured.round_trip_seconds
 
     def _frame(self, view: View, queue: DraftQueue, *, carries_tip: bool) -> Verify:
         """Fill a frame with the likeliest unsent drafts. None joins the prompt, where it would delay the first token."""

@@ -80,6 +80,7 @@ class Streaming(Lookahead):
         self.choice, self._has_replicas = self._next_choice, view.has_replicas
         self._is_pipelined = self.choice.schedule in PIPELINED
         self.uses_replicas = replicas.pays and not guard.engaged
+        self._trees.distrusts_clock = guard.has_lost
         policy = self._policies[self.choice.schedule]
         if policy is not self._trees:
             self._trees.rest(view)

@@ -1,5 +1,7 @@
 """A cold client on CPU stages in virtual time, with true and false costs. `answer` checks the text of every run."""
 
+from statistics import fmean
+
 import pytest
 
 from dsd_core.decoding.costs import CostCurve
@@ -100,6 +102,20 @@ def test_the_guard_notices_frames_that_queue_for_a_host_which_nobody_reports():
     latency = state.estimates.round_trip(1) - state.estimates.target.seconds(1)
     assert latency == pytest.approx(4 * 0.001 + 3 * 0.005, rel=0.1), "four links and three hops"
     assert state.guard.engagements
+
+
+def mean_tpot_on_a_hidden_host(policy_of, seed):
+    machines, state = Machines(GPU_LIKE, draft=2, shared=True, hop=5), WarmState()
+    texts = [acceptance(0.8, seed=100 * seed + request) for request in range(12)]
+    worlds = (CpuWorld(policy_of(state), text, 1, machines, stages_share_cores=False, drafter_stage=None) for text in texts)
+    return fmean(world.answer().tpot() for world in worlds)
+
+
+@pytest.mark.faults("core")
+def test_on_such_a_host_streaming_takes_at_most_a_fifth_longer_than_blocking():
+    streaming = sum(mean_tpot_on_a_hidden_host(lambda state: Streaming(state=state), seed) for seed in (1, 2))
+    blocking = sum(mean_tpot_on_a_hidden_host(lambda state: OneAtATime(None, state.estimates), seed) for seed in (1, 2))
+    assert streaming / blocking <= 1.2
 
 
 def test_a_cost_curve_is_interpolated_and_extended():

@@ -3,6 +3,7 @@
 from itertools import groupby
 
 from dsd_core.decoding.lookahead.guard import MIN_FALLBACK_TOKENS, SlowdownGuard
+from dsd_core.decoding.lookahead.retry import MIN_PAUSE_TOKENS
 
 
 def states(guard, token_seconds, *, right=False):
@@ -32,9 +33,19 @@ def test_one_stall_does_not_engage_the_guard():
     assert not any(states(SlowdownGuard(), [1.0, 1.0, 60.0, 0.9, 0.9]))
 
 
-def test_each_consecutive_fallback_is_twice_as_long():
-    lengths = [len(list(run)) for engaged, run in groupby(states(SlowdownGuard(), [2.0] * 300)) if engaged]
-    assert lengths[:3] == [MIN_FALLBACK_TOKENS, 2 * MIN_FALLBACK_TOKENS, 4 * MIN_FALLBACK_TOKENS]
+def test_the_first_fallback_is_short_and_later_ones_are_long_and_double():
+    lengths = [len(list(run)) for engaged, run in groupby(states(SlowdownGuard(), [2.0] * 900)) if engaged]
+    assert lengths[:3] == [MIN_FALLBACK_TOKENS, MIN_PAUSE_TOKENS, 2 * MIN_PAUSE_TOKENS]
+
+
+def test_requests_stop_ending_the_fallback_although_each_slowdown_takes_long_to_show():
+    guard, starts_engaged = SlowdownGuard(), []
+    for _ in range(4):
+        guard.begin_request()
+        guard.pause()
+        starts_engaged.append(guard.engaged)
+        states(guard, [1.1] * 50)
+    assert starts_engaged == [False, False, True, True]
 
 
 def test_a_guard_that_starts_engaged_ends_after_the_shortest_fallback():

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from operator import attrgetter
 
-from dsd_core.decoding.prefix_hashes import HashedTokens, PrefixHashes
+from dsd_core.decoding.prefix_hashes import BLOCK, HashedTokens, PrefixHashes
 from dsd_core.decoding.prefix_tree import HashedPrefixTree, Tokens
 from dsd_core.membership.ids import PeerId
 from dsd_core.model.interface import SessionKvCache
@@ -21,6 +21,8 @@ from dsd_core.prefix_cache.history import PromptHistory
 
 MAX_CACHED_PREFIXES = 256
 """The maximum number of cached prefixes on a node. Beyond it, the caller with the most entries loses one."""
+WHOLE_MATCH_ROWS = BLOCK
+"""The rows that a match of the whole prefix may cost more than another. Without it, a client may lose a round trip."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,8 +117,9 @@ class PrefixCache:
     def match(
         self, caller: Caller, beginning: PrefixHashes, open_prompts: Sequence[CachedPrefix] = ()
     ) -> tuple[CachedPrefix | None, int]:
-        """Return the caller's entry that shares the longest prefix with `beginning`, and that length in tokens.
+        """Return the caller's entry that leaves the fewest rows of `beginning` to compute, and its match in tokens.
 
+        That is the longest match, unless recurrent layers would have to replay more of it than of a shorter one.
         An entry that a session has taken over, or one of `open_prompts`, can only be copied.
         """
         found = self._best_entries(caller, beginning)
@@ -124,11 +127,12 @@ class PrefixCache:
             copyable = (each for each in (*self._taken, *open_prompts) if each.caller == caller and not each.kv_cache.closed)
             found += [(context.text.match_length(beginning), context) for context in copyable]
         found = [(usable_length(context.kv_cache, length), context) for length, context in found]
-        longest = max((length for length, _ in found), default=0)
-        if not longest:
-            return None, 0
-        matching = [context for length, context in found if length == longest]
-        return min(matching, key=lambda each: (each.replay_rows(longest), each not in self, -each.since)), longest
+
+        def preference(match: tuple[CachedPrefix, int]) -> tuple[int, int, bool, float]:
+            context, length = match
+            return _saved_rows(context, length, beginning), length, context in self, context.since
+
+        return max(((context, length) for length, context in found if length), key=preference, default=(None, 0))
 
     def take(self, context: CachedPrefix, read: int) -> None:
         """Hand an entry over to a session. Its first `read` tokens remain available for copying until `end` is called."""
@@ -199,16 +203,17 @@ class PrefixCache:
         return self._drop(list(self._contexts))
 
     def _best_entries(self, caller: Caller, beginning: PrefixHashes) -> list[tuple[int, CachedPrefix]]:
-        """Return the usable entries with the longest match, each with its length, up to the newest that needs no replay."""
-        found = []
+        """Return the usable entries that may save the most rows, with their lengths, up to the newest without a replay."""
+        found, most_saved = [], 0
         for length, contexts in self._trees[caller].matches_hashes(beginning) if caller in self._trees else ():
+            if most_saved >= length:
+                break
             for context in reversed(contexts):
                 if not context.kv_cache.closed and (usable := usable_length(context.kv_cache, length)):
                     found.append((usable, context))
+                    most_saved = max(most_saved, _saved_rows(context, usable, beginning))
                     if usable == length and not context.replay_rows(length):
                         break
-            if any(usable >= length for usable, _ in found):
-                break
         return found
 
     def _drop(self, contexts: list[CachedPrefix]) -> list[CachedPrefix]:
@@ -218,6 +223,12 @@ class PrefixCache:
             if not self._trees[context.caller]:
                 del self._trees[context.caller]
         return contexts
+
+
+def _saved_rows(context: CachedPrefix, length: int, beginning: PrefixHashes) -> int:
+    """Return the rows that a match of `length` tokens saves, with the credit for one of the whole prefix."""
+    credit = WHOLE_MATCH_ROWS if length == len(beginning) else 0
+    return length - context.replay_rows(length) + credit
 
 
 def _nbytes(contexts: Iterable[CachedPrefix]) -> int:

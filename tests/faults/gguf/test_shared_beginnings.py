@@ -136,6 +136,16 @@ async def test_a_second_question_has_most_of_its_document_cached(hybrid, tokens,
     assert count >= 0.8 * (tokens + 120)
 
 
+async def test_a_second_rewind_resumes_from_the_first_although_the_original_matches_further(hybrid, cached, tmp_path):
+    turns = []
+    async with Machines(hybrid, hybrid.halves, tmp_path).running() as client:
+        for turn in range(10):
+            turns.append("aaaa" + text(200, turn))
+            turns.append((await ask(client, chat("", *turns))).text)
+        assert await cached(client, hybrid, chat("", *turns[:8], "bbbb")) < 4 * 200, "the original has no checkpoint there"
+        assert await cached(client, hybrid, chat("", *turns[:8], "aaaakk")) > 4 * 200
+
+
 async def test_another_question_after_the_same_examples_has_them_cached(hybrid, cached, tmp_path):
     examples = [text(150, number) for number in range(6)]
     async with Machines(hybrid, hybrid.halves, tmp_path).running() as client:

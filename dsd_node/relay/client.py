@@ -43,6 +43,10 @@ CHECK_SECONDS = 20.0
 """The interval at which a node dials itself through each relay. A relay may keep the registration but not forward."""
 CALM_CHECK_SECONDS = 600.0
 """The same in a calm swarm, where each check's handshake would outweigh the gossip. A failed call ends the calm."""
+NEARER_SECONDS = 60.0
+"""The interval at which a node with a far relay tries a nearer one. After an outage, it takes whichever answers first."""
+HANDOVER_SECONDS = 120.0
+"""The least time for which a replaced relay still forwards, so that running answers end and callers learn of the new one."""
 MAX_PUNCHED, MAX_PUNCHED_PER_HOST = 256, 64
 """Limits on direct connections from callers. A stage before this one takes nine, and a client two."""
 
@@ -84,8 +88,9 @@ class RelayClient:
 
     @property
     def relays(self) -> tuple[Address, ...]:
-        """The working relays, nearest first."""
-        return tuple(address for address, _ in sorted(self._working.values(), key=lambda relay: relay[1]))
+        """The working relays, nearest first, without one that has been replaced."""
+        kept = [relay for peer, relay in self._working.items() if not self._is_replaced(peer)]
+        return tuple(address for address, _ in sorted(kept, key=lambda relay: relay[1]))
 
     @property
     def round_trip(self) -> float:
@@ -109,15 +114,18 @@ class RelayClient:
         self._backoff.clear()
         self._full.clear()
         self._survey.forget()
+        registrations = MAX_RELAYS if self._swarm else MAX_RELAYS + 1  # A far relay is left only once a nearer one works.
         try:
-            await first_of(*(self._keep_one_relay() for _ in range(MAX_RELAYS)))
+            await first_of(*(self._keep_one_relay() for _ in range(registrations)))
         finally:
             await cancel_all(self._punched)
 
     async def _keep_one_relay(self) -> None:
         now = asyncio.get_running_loop().time
         while True:
-            if not self._swarm:  # A private swarm's owners have chosen its few relays, often for their bandwidth.
+            if len(self._in_use) >= MAX_RELAYS:
+                await asyncio.sleep(NEARER_SECONDS)
+            elif not self._swarm:  # A private swarm's owners have chosen its few relays, often for their bandwidth.
                 await self._survey.refresh(possible_relays(self._candidates(), self._transport.peer_id))
             relay = self._choose(now())
             if relay is None:
@@ -125,7 +133,8 @@ class RelayClient:
                 continue
             self._in_use.add(relay.peer)
             try:
-                await self._register(relay.addresses, relay.peer)
+                await first_of(self._register(relay.addresses, relay.peer), self._until_handed_over(relay.peer))
+                continue
             except DsdError as error:
                 self._failure = str(error)
                 self._full.pop(relay.peer, None)
@@ -134,6 +143,8 @@ class RelayClient:
             finally:
                 self._in_use.remove(relay.peer)
                 has_worked = self._working.pop(relay.peer, None) is not None
+            if has_worked:  # The others have failed before this relay worked, perhaps by this node's own fault.
+                self._backoff = {peer: failure for peer, failure in self._backoff.items() if sum(failure) > now()}
             _, pause = self._backoff.get(relay.peer, (0.0, 0.0))
             pause = FIRST_RETRY_SECONDS if has_worked or not pause else min(1.5 * pause, MAX_RETRY_SECONDS)
             self._backoff[relay.peer] = now(), pause
@@ -148,7 +159,28 @@ class RelayClient:
         self._backoff = {relay.peer: self._backoff[relay.peer] for relay in ranked if relay.peer in self._backoff}
         due_at = {peer: failed_at + pause for peer, (failed_at, pause) in self._backoff.items()}
         due = [relay for relay in ranked if relay.peer not in self._in_use and due_at.get(relay.peer, now) <= now]
+        if len(self._in_use) >= MAX_RELAYS:
+            due = [relay for relay in due if self._is_clearly_nearer(relay.peer)]
         return min(due, key=lambda relay: due_at.get(relay.peer, -math.inf), default=None)
+
+    def _distance(self, peer: PeerId) -> float:
+        """Return the round-trip time to a working relay, in seconds."""
+        return self._survey.round_trips.get(peer, self._working[peer][1])
+
+    def _is_clearly_nearer(self, peer: PeerId) -> bool:
+        """Return whether a relay is worth replacing one of the working ones."""
+        farthest = max(map(self._distance, self._working), default=0.0)
+        return self._survey.round_trips.get(peer, math.inf) + AS_NEAR_SECONDS < farthest
+
+    def _is_replaced(self, peer: PeerId) -> bool:
+        return len(self._working) > MAX_RELAYS and peer == max(self._working, key=self._distance)
+
+    async def _until_handed_over(self, peer: PeerId) -> None:
+        """Return once a relay has been replaced for HANDOVER_SECONDS."""
+        was_replaced = False
+        while not (was_replaced and self._is_replaced(peer)):
+            was_replaced = self._is_replaced(peer)
+            await asyncio.sleep(HANDOVER_SECONDS)
 
     async def _register(self, addresses: tuple[Address, ...], peer: PeerId) -> None:
         """Serve one registration, and raise the DsdError that ends it. The channel's pings keep the NAT mapping open."""

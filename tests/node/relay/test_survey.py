@@ -8,11 +8,11 @@ from dataclasses import replace
 import pytest
 
 from dsd_core.address import Address
-from dsd_core.errors import OutOfCapacity, Refused
+from dsd_core.errors import OutOfCapacity, PeerLost, Refused
 from dsd_core.membership.record import Reachability, Role
 from dsd_core.network.transport import Secure
 from dsd_core.tasks import in_background
-from dsd_node.relay.client import MAX_RETRY_SECONDS, RelayClient
+from dsd_node.relay.client import HANDOVER_SECONDS, MAX_RETRY_SECONDS, NEARER_SECONDS, RelayClient
 from dsd_node.relay.survey import MAX_PINGED, PAUSE_SECONDS, PING_SECONDS
 from testbed.simulation.world import simulated
 from tests.client.peers.continents import Continents
@@ -23,6 +23,7 @@ class Node:
 
     def __init__(self, swarm):
         self.swarm, self.refusals, self.registered = swarm, {}, []
+        self.is_offline, self._dropped = False, asyncio.Event()
         self.changes = {}
         """Other values for fields of a member's record, by member."""
         self.client = RelayClient(Secure.from_data_dir(None), swarm.swarm_id, Address("127.0.0.1", 1), self.records, list)
@@ -34,11 +35,27 @@ class Node:
 
     async def _register(self, addresses, peer):
         [member] = (member for member in self.swarm.members if member.peer == peer)
+        if self.is_offline:
+            await asyncio.sleep(5)
+            raise PeerLost("the relay cannot be reached")
         if member in self.refusals:
             raise self.refusals[member]
         self.registered.append(member)
         self.client._working[peer] = addresses[0], 0.0
-        await asyncio.Event().wait()
+        await self._dropped.wait()
+        raise PeerLost("the relay ended the registration")
+
+    async def lose_connections(self, offline_seconds):
+        dropped, self._dropped, self.is_offline = self._dropped, asyncio.Event(), offline_seconds > 0
+        dropped.set()
+        await asyncio.sleep(offline_seconds)
+        self.is_offline = False
+        await asyncio.sleep(10)
+
+    @property
+    def near_relays(self):
+        assert len(self.client.relays) == 2
+        return sum(member.machine.address in self.client.relays for member in self.swarm.at_home)
 
     @asynccontextmanager
     async def running(self):
@@ -76,7 +93,35 @@ async def test_far_relays_serve_if_the_near_ones_are_full(world):
     async with node.running():
         await node.until_registered()
         assert not node.client.awaits_slot
+        await asyncio.sleep(3 * HANDOVER_SECONDS)
+        assert node.near_relays == 0
+    assert len(node.registered) == 2
     assert set(node.registered) <= set(swarm.abroad)
+
+
+@simulated
+async def test_a_node_returns_to_near_relays_after_an_outage_and_always_has_two(world):
+    node = Node(Continents(world, at_home=5, abroad=10))
+    async with node.running():
+        await node.until_registered()
+        await node.lose_connections(offline_seconds=20)
+        counts = [node.near_relays]
+        for _ in range(int(2 * (NEARER_SECONDS + 2 * HANDOVER_SECONDS) / 10)):
+            await asyncio.sleep(10)
+            counts.append(node.near_relays)
+        assert (counts[0], counts[-1], counts) == (0, 2, sorted(counts))
+        assert (len(node.client._working), len(node.registered)) == (2, 6)
+
+
+@simulated
+async def test_resets_of_its_connections_never_send_a_node_to_far_relays(world):
+    node = Node(swarm := Continents(world, at_home=5, abroad=10))
+    async with node.running():
+        await node.until_registered()
+        for _ in range(5):
+            await node.lose_connections(offline_seconds=0)
+    assert len(node.registered) == 12
+    assert set(node.registered) <= set(swarm.at_home)
 
 
 @pytest.mark.parametrize(("members", "swarm_id"), [(12, b"club"), (2, b"")], ids=["club", "no choice"])

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from dsd_core.cli.grouped_help import GroupedCommand
+from dsd_core.cli.interpreter import shorten_gil_waits
 from dsd_core.cli.log_options import with_log_options
 from dsd_core.cli.option_types import MEMORY, MEMORY_OR_OFF, MODEL_NAME, MODEL_NAMES, TokenCount, UserPath
 from dsd_core.cli.settings import NodeProgram, config
@@ -221,6 +222,7 @@ def start(**given: Any) -> None:
         from dsd_node.commands.start import serve, serve_for_volunteer  # importing torch, transformers and grpc takes seconds
 
         log_format = click.get_current_context().params["log_format"]
+        shorten_gil_waits()
         command.run(serve(node) if node.has_launcher else serve_for_volunteer(node, options, log_format))
 
 
@@ -257,6 +259,7 @@ def relay(**given: Any) -> None:
     from dsd_node.commands.node_options import node_config
     from dsd_node.commands.relay import serve_relay
 
+    shorten_gil_waits()
     command.run(serve_relay(node_config(given)))
 
 

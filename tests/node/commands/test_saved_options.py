@@ -12,6 +12,7 @@ import pytest
 from click.testing import CliRunner
 
 from dsd_core.address import Address
+from dsd_core.cli.interpreter import SWITCH_SECONDS
 from dsd_core.cli.settings import key_of
 from dsd_core.errors import AddressInUse, DsdError, InvalidSpan, Refused, StorageFull, UsageError, flags_in
 from dsd_core.membership.ids import PeerId
@@ -53,7 +54,13 @@ def start(tmp_path, monkeypatch, caplog):
     monkeypatch.setattr(start_command, "follow_node", follow_node)
     monkeypatch.setattr(start_command, "LISTEN_POLL_SECONDS", 0)
     monkeypatch.setattr("dsd_core.cli.logs.configure", lambda **_: None)
+    monkeypatch.setattr("sys.setswitchinterval", lambda seconds: setattr(run, "switch_seconds", seconds))
     return run
+
+
+def test_a_node_shortens_the_wait_for_the_gil_so_that_planning_hardly_slows_its_answers(start):
+    start()
+    assert start.switch_seconds == SWITCH_SECONDS
 
 
 def test_a_restart_without_flags_keeps_the_limits_the_name_and_the_address(start):

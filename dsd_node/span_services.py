@@ -85,6 +85,7 @@ class SpanServices:
             # LateServices implements the two server methods that this calls.
             stage_pb2_grpc.add_StageServiceServicer_to_server(service, self.late)  # type: ignore[arg-type]
         health_pb2_grpc.add_HealthServicer_to_server(health.servicer, self.late)
+        cleanup.callback(scheduler.interrupt_when_stalled)  # It runs before the steps that wait for the backend.
         gc.freeze()  # these objects are long-lived, so scanning them would only add GC pauses
         return Loaded(plan, scheduler, service, health)
 

@@ -7,11 +7,17 @@ import signal
 import pytest
 
 from dsd_client import Client
+from dsd_core.address import Address
 from dsd_core.backends.llama_cpp.ipc import process
 from dsd_core.backends.llama_cpp.span import LlamaSpan
+from dsd_core.tasks import cancel_all
+from dsd_node.commands.start import serve
+from dsd_node.node_config import NodeConfig
 from dsd_node.rpc.health import HealthService
+from dsd_node.stage.scheduler import Scheduler
 from tests.conftest import LAYERS, InProcessNode, InProcessSwarm, eventually
 from tests.core.gguf.twin import Twin
+from tests.ports import free_port
 
 PROMPT = [5, 6, 7, 40, 41]
 TOKENS = 60
@@ -118,3 +124,28 @@ async def test_all_sessions_go_on_after_the_worker_fails_in_mid_pass(new_swarm, 
     assert shared_passes
     assert worker.ended
     assert sum(result.stats.reroutes for result in results) >= 2
+
+
+@pytest.mark.faults("gguf")
+@pytest.mark.parametrize("has_session", [True, False])
+async def test_a_node_with_a_hung_worker_stops_long_before_the_watchdog_would_end_it(target, monkeypatch, has_session):
+    monkeypatch.setattr("dsd_node.node.stop_signal", asyncio.Event)
+    monkeypatch.setattr(process, "PASS_GRACE_SECONDS", 600.0)
+    address, schedulers, run = Address("127.0.0.1", free_port()), [], Scheduler.canary
+    monkeypatch.setattr(Scheduler, "canary", lambda self, **options: schedulers.append(self) or run(self, **options))
+    serving = asyncio.create_task(serve(NodeConfig(str(target), f"0:{LAYERS}", address, device="cpu")))
+    await eventually(lambda: schedulers)
+    async with Client([str(address)], str(target), "none") as client:
+        await client.generate(PROMPT, max_new_tokens=2)
+        scheduler, worker = schedulers[0], schedulers[0].span._worker
+        os.kill(worker.pid, signal.SIGSTOP)
+        job = client.generate(PROMPT[::-1], max_new_tokens=2) if has_session else scheduler.run(lambda: worker.ask("devices"))
+        hanging = asyncio.create_task(job)
+        await asyncio.sleep(0.5)
+        assert not hanging.done()
+        if has_session:
+            monkeypatch.setattr("dsd_node.stage.scheduler.STALL_SECONDS", 1.0)
+        serving.cancel()  # as a second SIGTERM does
+        await eventually(serving.done)
+        assert worker.ended
+        await cancel_all([hanging])

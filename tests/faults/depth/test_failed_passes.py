@@ -8,7 +8,7 @@ from dsd_client import Client
 from dsd_core import toy_model
 from dsd_core.backends.find import find_model
 from dsd_core.backends.llama_cpp.heads.source import find_head
-from dsd_core.errors import PeerLost
+from dsd_core.errors import PeerLost, UsageError
 from dsd_core.model.interface import TreeRows, compute_alone
 from testbed.emulation.virtual_gpu.card import CardSpec
 from testbed.emulation.virtual_gpu.machine import MachineSpec
@@ -107,3 +107,17 @@ def test_a_failed_copy_is_never_taken_for_a_saved_prefix(machine, tmp_path, patc
         with pytest.raises(PeerLost, match=message):
             span.swap_out(kv_cache)
         assert kv_cache.closed
+
+
+def test_a_card_that_has_disappeared_is_named_and_the_node_learns_that_it_cannot_serve(machine, tmp_path):
+    with span_on(machine, tiny_models.write("llama", tmp_path / "llama.gguf"), range(5), context=256) as span:
+        machine.patch_workers(
+            "from dsd_core.backends.llama_cpp.planning import devices\n"
+            "listed = devices.devices_of\n"
+            "devices.devices_of = lambda *given: [each for each in listed(*given) if each.kind == devices.CPU]"
+        )
+        span._worker.end("the card has failed")
+        assert span.failure is None
+        with pytest.raises(UsageError, match="the GPU 'metal' has disappeared; check the card and its driver") as raised:
+            span.reserve(16)
+        assert span.failure is raised.value

@@ -160,6 +160,8 @@ class NoPeers(DsdError):
 
     exit_code = 3
     fault = Fault.PEER
+    may_be_rejoined = False
+    """Whether only relays or paused machines answer, and know of no stage that has left. They may have just restarted."""
 
 
 class Refused(DsdError):

@@ -14,7 +14,7 @@ from dsd_core.network.joining.seed_records import seed_records, stale_token_mess
 from dsd_core.network.seeds import Seeds
 from dsd_core.pipelines.model_mismatch import MAX_NAME_CHARACTERS
 from dsd_core.pipelines.needs import SwarmModel
-from dsd_core.reporting.missing_machines import describe_outage
+from dsd_core.reporting.missing_machines import describe_outage, describe_vacancy
 
 log = logging.getLogger(__name__)
 
@@ -29,6 +29,19 @@ def name_outage(error: DsdError, model: ModelShape, listed: PeerList, silence: s
         return
     if isinstance(error, NotCovered):
         error.layers_to_add = None
+
+
+def name_vacancy(error: DsdError, model: ModelShape, listed: PeerList | None) -> None:
+    """Let an error name the missing layers, if a peer has answered with `listed`, which has no stage at all."""
+    if listed is None:
+        return
+    vacancy = describe_vacancy(f"layers 0:{model.num_layers}", listed.relays)
+    if isinstance(error, Refused) and error.is_loading and not listed.relays:
+        error.args = (vacancy,)  # A node refuses like this long before it has chosen any layers.
+    elif isinstance(error, NoPeers) and listed.relays:
+        outage = describe_outage(model, (), listed.departed)
+        error.args = (outage or vacancy,)
+        error.may_be_rejoined = outage is None
 
 
 def join_command(seeds: Seeds, records: Sequence[PeerRecord]) -> str | None:

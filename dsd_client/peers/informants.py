@@ -66,11 +66,17 @@ class PeerDiscovery:
         """The event loop times at which the present silence began, and at which a query last reached no peer."""
         self.silence: str | None = None
         """Names the swarm's only relay in that case."""
-        self.all_paused: PeerList | None = None
-        """An answer to the last query for stages that lists none, but some paused machine."""
+        self.without_stages: PeerList | None = None
+        """The answer to the last query for stages if it lists none. One that lists a paused machine is preferred."""
         self._last = PeerList()
         self._answers = self._refusals = 0
         self._hedge_seconds = 0.0
+
+    @property
+    def all_paused(self) -> PeerList | None:
+        """An answer to the last query for stages that lists none, but some paused machine."""
+        found = self.without_stages
+        return found if found is not None and any(record.is_paused for record in found.relays) else None
 
     @property
     def is_misled(self) -> bool:
@@ -101,7 +107,7 @@ class PeerDiscovery:
         if self._seeds.may_be_on_lan and not is_lan_off:
             queries.append(partial(self._stages_on_lan, ask, delay=HEDGE_SECONDS if queries else 0.0))
         clock = asyncio.get_running_loop().time
-        answers, refusals, began, self.all_paused = self._answers, self._refusals, clock(), None
+        answers, refusals, began, self.without_stages = self._answers, self._refusals, clock(), None
         # Saved seeds may be stale, so the first list does not wait for them one by one.
         found = await _first_answer(queries, HEDGE_SECONDS if to_watch and self._dialler.answered else self._hedge_seconds)
         if found is None:  # A revoked node lists only itself. But it may have been invited again, which its record shows.
@@ -114,7 +120,7 @@ class PeerDiscovery:
         self.unanswered_at = clock() if is_cut_off else self.unanswered_at
         self.silence = describe_silence([*self._last.alive, *self._last.relays]) if self.is_unanswered else None
         if found:
-            self._last = found
+            self._last, self.without_stages = found, None
             self._hedge_seconds = HEDGE_SECONDS * (len(found.alive) + found.omitted > WHOLE_LIST)
             # Without its record, an absent machine would count as revoked or untrusted, and nobody would wait for it.
             departed = [each.record for each in found.departed if not self._dialler.record_of(each.record.peer)]
@@ -183,8 +189,8 @@ class PeerDiscovery:
         if found or self._seeds.code:  # A node without a list may have just started, and is then worth waiting for.
             self._dialler.mark_verified(Contact(contact.address, peer))
         found = replace(found, informant=Contact(contact.address, peer))
-        if self.all_paused is None and not found and any(record.is_paused for record in found.relays):
-            self.all_paused = found
+        if self.all_paused is None and not found:
+            self.without_stages = found
         return found
 
     async def drafters(self) -> list[PeerRecord]:

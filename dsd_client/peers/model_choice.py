@@ -8,12 +8,13 @@ from contextlib import suppress
 from dsd_client.peers.swarm import Swarm
 from dsd_core.backends.find import by_precedence, find_pinned, find_wanted, pinnable, with_settings
 from dsd_core.backends.shared_models import PeerModels, served_as
-from dsd_core.errors import DsdError, ModelNotFound, UsageError
+from dsd_core.errors import DsdError, ModelNotFound, NoPeers, UsageError
 from dsd_core.membership.record import is_same_model
 from dsd_core.model.interface import Model
 from dsd_core.model_settings import split_name
 from dsd_core.pipelines.failover.timers import MODEL_LIST_SECONDS
 from dsd_core.pipelines.needs import SwarmModel
+from dsd_core.reporting.missing_machines import describe_vacancy
 from dsd_core.tasks import cancel_all
 
 log = logging.getLogger(__name__)
@@ -25,7 +26,7 @@ HASHING_WAIT_SECONDS = 120.0
 
 
 async def find_target(model: str | None, swarm: Swarm) -> Model:
-    """Return the named model, or else the one that the swarm serves, or else the embedded one.
+    """Return the named model, or else the one that the swarm serves, or else, if no peer gives a list, the embedded one.
 
     Among several served models, the founder's choice wins, and then for compatibility the embedded one. A hub model is read at
     the swarm's commit. Raise UsageError if the choice is ambiguous, and a DsdError such as ModelNotFound if the lookup fails.
@@ -44,6 +45,8 @@ async def find_target(model: str | None, swarm: Swarm) -> Model:
             "the swarm serves several models",
             f"name one of them with --model: {names}; nodes that should form one pipeline need the same model and quantisation",
         )
+    if not served and (listed := swarm.roster.informants.without_stages) is not None:
+        raise NoPeers(describe_vacancy("a model", listed.relays))
     if not served and swarm.roster.has_answered:  # Otherwise the error that follows says more.
         log.warning("no --model was given and no peer names one, so the toy model is assumed")
     return await open_served(served[0], swarm) if served else await asyncio.to_thread(find_wanted, None)

@@ -248,7 +248,8 @@ class Roster:
             if found := await self._list_models():
                 listing = self._listing(found)
                 return [*listing.served, *listing.seconds] if with_seconds else listing.served
-            if not wait or not self._dialler.answered or clock() + POLL_SECONDS > until:
+            is_reached = bool(self._dialler.answered) or self.informants.without_stages is not None
+            if not wait or not is_reached or clock() + POLL_SECONDS > until:
                 break
             if not is_logged:
                 if not self._seeds.code and isinstance(error := await self._why_unlisted(), Refused):

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from dsd_client.peers.contact import Contact, PeerName
 from dsd_client.peers.context_length import ContextLimits, UsualContext
-from dsd_client.peers.diagnosis import advise_joining, name_outage, name_successor
+from dsd_client.peers.diagnosis import advise_joining, name_outage, name_successor, name_vacancy
 from dsd_client.peers.dialler import Dialler
 from dsd_client.peers.drafter_peer import DrafterPeer
 from dsd_client.peers.exclusions import Exclusions
@@ -197,13 +197,14 @@ class Swarm:
                 if (self._has_found or is_loading) and (successor := await self.roster.successor(model)):
                     return name_successor(error, successor)
         if is_loading:
-            return
+            return name_vacancy(error, model, self.roster.informants.without_stages)
         with suppress(DsdError, TimeoutError):
             async with asyncio.timeout(PROBE_WAIT_SECONDS):  # A silent machine may have been noticed while it was probed.
                 await self.roster.refresh(model)
         if isinstance(error, Refused):  # It may be this client that is refused, whichever machine has left.
             await self.roster.revocations.explain_silence()
         self.roster.revocations.require_admitted()  # To a revoked client, all machines seem silent.
+        name_vacancy(error, model, self.roster.informants.without_stages)
         name_outage(error, model, self.stages.listed, self.roster.informants.silence, has_code=self._seeds.code is not None)
         if self.roster.gossips:
             advise_joining(error, self._seeds, self.roster.listed)

@@ -82,6 +82,23 @@ def describe_outage(model: ModelIdentity, records: Sequence[PeerRecord], departe
     return ErrorText(" and ".join(map(describe_departure, missed)), advice)
 
 
+def describe_vacancy(missing: str, relays: Sequence[PeerRecord]) -> ErrorText:
+    """Say why no node holds the `missing` layers or model, in a swarm that lists only these relays and paused machines."""
+    cause = f"no node holds {missing}"
+    if paused := sorted((each for each in relays if each.is_paused), key=machine_name)[:MAX_NAMED_MACHINES]:
+        states = (f"{machine_name(each)} is {_describe_pause(each)}" for each in paused)
+        by_owner = [machine_name(each) for each in paused if each.machine.problem != Reason.HOURS]
+        remedy = f"run `dsd resume` on {' or '.join(by_owner)}" if by_owner else "wait"
+        return ErrorText(f"{cause}: {' and '.join(states)}", remedy, "start DSD on another machine")
+    if relays:
+        return ErrorText(f"{cause}: the swarm has only relays", "start nodes with a model that join it")
+    return ErrorText(f"{cause} yet: a node answers, but is still starting or looking for its swarm", "try again in a moment")
+
+
+def _describe_pause(record: PeerRecord) -> str:
+    return "outside its --hours" if record.machine.problem == Reason.HOURS else "paused"
+
+
 def _by_layers(departure: Departure) -> tuple[int, str]:
     return departure.record.holding.span.start, machine_name(departure.record)
 

@@ -60,7 +60,10 @@ def describe_second_models(records: Sequence[PeerRecord], departed: Sequence[Dep
         if serving := [record for record in seconds if record.state is State.SERVING and record.peer not in left]:
             found[name] = _running(name, serving, is_second=True)
         else:
-            found[name] = OtherModel(name, [machine_name(first)], True, problem=_why_absent(first, left.get(first.peer)))
+            is_loading = any(record.state is State.JOINING for record in seconds)
+            stopped = None if is_loading else _second_stop(first, departed)
+            problem = _why_absent(first, left.get(first.peer), stopped)
+            found[name] = OtherModel(name, [machine_name(first)], True, problem=problem)
     return sorted(found.values(), key=lambda model: model.name)
 
 
@@ -70,8 +73,16 @@ def _running(name: str, holders: Sequence[PeerRecord], *, is_second: bool) -> Ot
     return OtherModel(name, sorted(map(machine_name, holders)), is_second, context_length or None)
 
 
-def _why_absent(first: PeerRecord, departure: Departure | None) -> str:
+def _second_stop(first: PeerRecord, departed: Sequence[Departure]) -> Departure | None:
+    """Return the announced departure of a node that held the second model of `first`."""
+    seconds = (each for each in departed if each.record.is_second and each.record.holding.model == first.second_model)
+    return next((each for each in seconds if each.is_announced), None)
+
+
+def _why_absent(first: PeerRecord, departure: Departure | None, of_second: Departure | None) -> str:
+    """Explain a second model's absence from the departures of its machine's two nodes, of which the second leaves first."""
     machine = machine_name(first)
     if departure:
         return ErrorText(f"{machine} {describe_leaving(departure)}", "wait for it, or run `dsd resume` or `dsd up` there")
-    return ErrorText(f"{machine} has not loaded it", "try again, or see `dsd status` there")
+    cause = f"its node on {machine} {describe_leaving(of_second)}" if of_second else f"{machine} has not loaded it"
+    return ErrorText(cause, "try again, or see `dsd status` there")

@@ -157,6 +157,8 @@ async def test_the_client_waits_for_a_node_to_choose_its_model(
         with caplog.at_level(logging.INFO, "dsd_client"):
             opening = asyncio.create_task(Client([node.address]).__aenter__())
             await eventually(lambda: "does not say yet which model it serves" in caplog.text)
+        with pytest.raises(Refused, match="no node holds layers 0:4 yet: a node answers, but is still starting"):
+            await ask(target, node, patience=0.1)
     finally:
         may_choose.set()
     client = await opening

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from dsd_core.errors import DsdError, Refused
+from dsd_core.errors import DsdError, NoPeers, Refused
 from dsd_core.membership.record import Role, State
 from dsd_node import control
 from dsd_node.commands.invitations import machine_label
@@ -112,3 +112,45 @@ async def test_a_pausing_node_serves_during_its_hand_over_until_the_owner_insist
     await world.until(lambda: desk.state == "paused", 10)
     await desk.stop()
     assert desk.error is None
+
+
+async def paused_alone(world, *, has_served):
+    desk = world.add("desk")
+    desk.start(SMALL)
+    if has_served:
+        await world.until_served()
+    desk.pause()
+    await assert_only_relays(world, desk, desk)
+    return desk
+
+
+@pytest.mark.parametrize(
+    ("model", "message"),
+    [
+        (None, "no node holds a model: desk is paused; run `dsd resume` on desk"),
+        (SMALL.name, r"desk \(layers 0:8\) was paused or stopped at"),
+    ],
+)
+@simulated
+async def test_a_new_client_of_a_paused_founder_names_what_is_missing(world, model, message):
+    await paused_alone(world, has_served=True)
+    with pytest.raises(NoPeers, match=message):
+        async with world.client(model=model) as client:
+            await client.generate([1, 2], max_new_tokens=4)
+
+
+@pytest.mark.parametrize("model", [None, SMALL.name])
+@simulated
+async def test_a_new_client_of_a_founder_that_starts_paused_waits_briefly_for_a_stage(world, model):
+    desk = await paused_alone(world, has_served=False)
+    asyncio.get_running_loop().call_later(1, desk.resume)
+    async with world.client(model=model) as client:
+        assert list((await client.generate([1, 2], max_new_tokens=4)).token_ids) == SMALL.answer([1, 2], 4)
+
+
+@simulated
+async def test_a_founder_that_starts_paused_has_its_layers_named_although_it_knows_of_no_departure(world):
+    await paused_alone(world, has_served=False)
+    with pytest.raises(NoPeers, match="no node holds layers 0:8: desk is paused; run `dsd resume` on desk"):
+        async with world.client(model=SMALL.name) as client:
+            await client.generate([1, 2], max_new_tokens=4)

@@ -96,7 +96,7 @@ class Waits:
                 return math.inf
             case NotCovered() | NoPeers() if is_loading:
                 return SETTLE_SECONDS  # A machine that has restarted may yet choose the missing layers.
-            case NotCovered() if failure.is_new_client:
+            case NotCovered() | NoPeers(may_be_rejoined=True) if failure.is_new_client:
                 return max(grace, DISCOVERY_WAIT_SECONDS)
             case PeerLost():
                 return max(grace, BLIP_SECONDS)

@@ -47,6 +47,7 @@ def node(model, span=range(4), swarm=b"private", **machine):
 FIRST, SECOND = node(BIG, second_model="small"), node(SMALL, voucher=bytes(96))
 ORDER = Order(FIRST.peer, b"", 1, BIG)
 BOTH, WITHOUT_SECOND = SwarmListing((FIRST, SECOND), ORDER), SwarmListing((FIRST,), ORDER, (Departure(SECOND, 0.0),))
+STOPPED_SECOND = Departure(replace(SECOND, state=State.DRAINING), 0.0)
 ENDED = replace(WITHOUT_SECOND, records=(replace(FIRST, machine=MachineInfo("desk")),))
 
 
@@ -156,6 +157,7 @@ async def test_the_second_models_client_opens_before_the_first_request(gateway):
     ("listing", "cause"),
     [
         (WITHOUT_SECOND, "desk has not loaded it"),
+        (replace(WITHOUT_SECOND, departed=(STOPPED_SECOND,)), "its node on desk was paused or stopped"),
         (replace(BOTH, records=(FIRST, replace(SECOND, state=State.JOINING))), "desk has not loaded it"),
         (SwarmListing((node(BIG),), ORDER, (Departure(FIRST, 0.0), Departure(SECOND, 0.0))), "desk stopped answering"),
     ],

@@ -75,9 +75,7 @@ def test_a_paused_founder_relays_and_after_a_power_cut_invites_and_revokes(inter
     assert "out of date" not in member.output
 
     first.up("--service").wait_for("^paused: ")
-    invitation = first.dsd("invite", "guest").stdout.split()[-1]
-    wait_until(lambda: first.dsd("status").returncode == 0)  # A new client fails at once until east has rejoined.
-    guest = programs.client(internet.home().host(), invitation)
+    guest = programs.client(internet.home().host(), first.dsd("invite", "guest").stdout.split()[-1])
     assert len(guest.complete(8)["tokens"]) == 8
 
     assert "the swarm has been told" in first.dsd("revoke", "east").stdout

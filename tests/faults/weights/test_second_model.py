@@ -4,13 +4,11 @@ import asyncio
 import json
 import os
 import signal
-import time
 from contextlib import asynccontextmanager
 
 import httpx
 import numpy as np
 
-from dsd_client.gateway.models.waiting import STEADY_POLL_SECONDS
 from dsd_core.gguf.format import TensorShape, encode, lay_out
 from dsd_core.home_files import Phase
 from dsd_launcher.home import Home
@@ -29,8 +27,6 @@ __all__ = ["light_install"]
 
 OPTIONS = "--memory=1", "--drafter=recall"
 CODER = "coder.gguf"
-NEXT_LIST_SECONDS = 3 * STEADY_POLL_SECONDS
-"""A gateway has a new peer list after one poll. Two more allow for a busy host."""
 
 
 def write_coder(path):
@@ -78,16 +74,6 @@ async def until_status(http, model, status):
             if (200 if answer == model else answer[0]) == status:
                 return answer
             await asyncio.sleep(0.3)
-
-
-async def refusal_after_stop(http, model):
-    """Return why `model` is refused. A second node leaves before its machine's first, and one peer list may fall between."""
-    message = (await until_status(http, model, 503))[1]["message"]
-    deadline = time.monotonic() + NEXT_LIST_SECONDS
-    while "has not loaded it" in message and time.monotonic() < deadline:
-        await asyncio.sleep(0.1)
-        message = (await until_status(http, model, 503))[1]["message"]
-    return message
 
 
 async def cached_tokens(http):
@@ -158,7 +144,7 @@ async def test_a_members_second_model_answers_at_every_gateway(tmp_path, monkeyp
                 assert [each["name"] for each in json.loads((await dsd(founder, "status", "--json")).stdout)["also"]] == [name]
                 assert name in (await dsd(founder, "models")).stdout
             await until_listed(far, {MODEL: "loaded"})
-            assert "laptop was paused or stopped" in await refusal_after_stop(far, name)
+            assert "laptop was paused or stopped" in (await until_status(far, name, 503))[1]["message"]
             assert (await far.post("/infill", json=editors.llama_vscode_warm_up([]))).status_code == 503
 
             async with up(member, "--also=", SMALL), gateway_of(member) as near:  # a machine with a model of its own

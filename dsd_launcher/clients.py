@@ -1,6 +1,7 @@
 """`dsd chat`, `status`, `bench` and `remember`: the commands of `dsd-client`, pointed at this machine's swarm."""
 
 import os
+import time
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -12,10 +13,13 @@ from dsd_core.membership.ids import PeerId
 from dsd_core.network.access.control import AccessControl, Right
 from dsd_core.network.seeds import Seeds
 from dsd_core.node_files import NodeState, join_token_of, running_nodes
-from dsd_launcher.home import Home
+from dsd_launcher.home import START_POLL_SECONDS, Home
 from dsd_launcher.output import printable, show
 from dsd_launcher.programs import client_drafter
 from dsd_launcher.second_model import LABEL
+
+FIRST_NEWS_SECONDS = 2.0
+"""How long a command waits for the state of a starting `dsd up`, which is published a little later than it is printed."""
 
 
 def with_report(arguments: Sequence[str]) -> list[str]:
@@ -33,6 +37,8 @@ def run_client(home: Home, name: str, arguments: Sequence[str]) -> None:
         os.environ["DSD_JOIN"] = join_token_of(*node)
     elif flags.isdisjoint(("-h", "--help", "--join")):
         setup = home.require_setup()
+        if setup.model is None:
+            _wait_for_first_news(home)
         state = home.read_state() if home.is_running() else None
         if state and state.phase == Phase.WAITING and setup.model is None and state.model is None:
             if name == "status" and "--json" not in flags:
@@ -53,6 +59,16 @@ def run_client(home: Home, name: str, arguments: Sequence[str]) -> None:
         if state:
             os.environ["DSD_DRAFTER"] = client_drafter(setup, state.drafter)
     client_cli.main([name, *arguments], prog_name="dsd", standalone_mode=False, windows_expand_args=False)
+
+
+def _wait_for_first_news(home: Home) -> None:
+    """Give a node that has only just started a moment to find its swarm's model, or to say what it waits for."""
+    deadline = time.monotonic() + FIRST_NEWS_SECONDS
+    while time.monotonic() < deadline and home.is_running():
+        state = home.read_state()
+        if state.phase != Phase.STARTING or state.model is not None:
+            return
+        time.sleep(START_POLL_SECONDS)
 
 
 def _volunteers_node(home: Home) -> tuple[Path, NodeState] | None:

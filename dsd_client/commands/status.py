@@ -49,6 +49,7 @@ async def status(
     seeds = last.seeds(join)
     connections = transport(data_dir, insecure_loopback=insecure_loopback, secret=seeds.secret, invitation=seeds.invitation)
     swarm = Swarm(seeds, connections, last, BannedPeers(data_dir), trusted_nodes(trust, seeds))
+    name = None
     try:
         name, shape = await _model_to_show(model, swarm)
         found, drafters = await asyncio.gather(survey(swarm, shape), swarm.roster.informants.drafters())
@@ -58,6 +59,9 @@ async def status(
     except DsdError as error:
         if summary and not as_json:
             Console().print(status_summary.failed_verdict(error), soft_wrap=True)
+        elif as_json and name is None and (listed := swarm.roster.informants.without_stages) is not None:
+            nothing = Survey([], error)
+            print(json.dumps(_as_json("", 0, nothing, (), listed.relays) | {"also": []}), flush=True)
         raise
     finally:
         await swarm.close()
@@ -70,7 +74,8 @@ async def status(
         _advise_joining(found.problem, seeds, records)
     others = other_models(listing.records, listing.departed, shape)
     if as_json:
-        print(json.dumps(_as_json(name, shape, found, drafters, records) | {"also": list(map(asdict, others))}), flush=True)
+        report = _as_json(name, shape.num_layers, found, drafters, records)
+        print(json.dumps(report | {"also": list(map(asdict, others))}), flush=True)
     elif summary:
         found = replace(found, departed=[*found.departed, *lost_relays])  # A machine's last entry is the one shown.
         Console().print(*status_summary.render(name, found, records, others), sep="\n", soft_wrap=True)
@@ -111,14 +116,14 @@ def _advise_joining(problem: NotCovered, seeds: Seeds, records: Sequence[PeerRec
 
 
 def _as_json(
-    name: str, shape: ModelShape, found: Survey, drafters: Sequence[PeerRecord], records: Sequence[PeerRecord]
+    name: str, num_layers: int, found: Survey, drafters: Sequence[PeerRecord], records: Sequence[PeerRecord]
 ) -> dict[str, Any]:
     relay = sole_relay(records)
     return {
         "model": name,
-        "num_layers": shape.num_layers,
+        "num_layers": num_layers,
         "covered": found.problem is None,
-        "missing_layers": [[gap.start, gap.stop] for gap in status_table.missing_layers(found, shape.num_layers)],
+        "missing_layers": [[gap.start, gap.stop] for gap in status_table.missing_layers(found, num_layers)],
         "problem": str(found.problem) if found.problem else None,
         "missing_memory_bytes": found.missing_memory_bytes,
         "context_length": found.context_length,

@@ -1,9 +1,11 @@
 """A paused node frees its memory, stays a member in the role of a relay, and serves again in the same process."""
 
 import asyncio
+import json
 
 import pytest
 
+from dsd_client.commands.status import status
 from dsd_core.errors import DsdError, NoPeers, Refused
 from dsd_core.membership.record import Role, State
 from dsd_node import control
@@ -154,3 +156,13 @@ async def test_a_founder_that_starts_paused_has_its_layers_named_although_it_kno
     with pytest.raises(NoPeers, match="no node holds layers 0:8: desk is paused; run `dsd resume` on desk"):
         async with world.client(model=SMALL.name) as client:
             await client.generate([1, 2], max_new_tokens=4)
+
+
+@simulated
+async def test_the_status_of_a_swarm_without_a_model_names_the_paused_machine_and_no_toy(world, tmp_path, capsys):
+    await paused_alone(world, has_served=False)
+    capsys.readouterr()
+    with pytest.raises(NoPeers, match="desk is paused"):
+        await status([await world.join_token()], None, tmp_path, insecure_loopback=False, as_json=True)
+    report = json.loads(capsys.readouterr().out)
+    assert (report["model"], report["covered"], report["without_layers"][0]["is_paused"]) == ("", False, True)

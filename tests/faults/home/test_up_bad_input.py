@@ -81,7 +81,6 @@ def test_without_multicast_the_message_asks_for_a_host_and_a_host_or_a_token_joi
     alone = by_host.up(*without_host)
     alone.wait_for("^waiting: .*multicast is blocked.*CODE@HOST")
     assert "serving" not in alone.output
-    wait_until(lambda: by_host.state["phase"] == "waiting")  # The state is published a poll later than the line.
     assert by_host.dsd("status").returncode == 3
     assert by_host.dsd("down").returncode == 0
     by_host.up(*with_host).wait_for("^ready: ")

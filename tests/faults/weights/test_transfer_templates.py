@@ -59,6 +59,18 @@ def test_a_template_that_exceeds_a_limit_is_killed_and_not_run_again(templates, 
         templates.render(template, MESSAGES)
 
 
+def test_ctrl_c_during_a_rendering_leaves_no_reply_for_the_next(templates, monkeypatch):
+    def interrupt():
+        raise KeyboardInterrupt
+
+    assert templates.render("first", MESSAGES) == "first"
+    monkeypatch.setattr(templates._process.stdout, "readline", interrupt)
+    with pytest.raises(KeyboardInterrupt):
+        templates.render("interrupted", MESSAGES)
+    monkeypatch.undo()
+    assert templates.render("next", MESSAGES) == "next"
+
+
 def test_one_long_conversation_does_not_disable_the_template(templates):
     template = "{% if messages | length > 1 %}" + LOOP + "{% endif %}fine"
     with pytest.raises(UnsupportedModel):

@@ -75,7 +75,7 @@ class TemplateProcess:
     def _exchange(self, request: bytes) -> dict[str, Any] | None:
         """Return the reply, or None if the process ended without one."""
         self._exceeded, line = "", b""
-        with suppress(OSError, ValueError, psutil.Error):  # a pipe is broken, or closed by another thread
+        try:
             process = self._process if self._process and self._process.poll() is None else self._start()
             assert process.stdin
             assert process.stdout
@@ -83,6 +83,11 @@ class TemplateProcess:
                 process.stdin.write(request)
                 process.stdin.flush()
                 line = process.stdout.readline()
+        except (OSError, ValueError, psutil.Error):
+            pass  # A pipe is broken, or closed by another thread.
+        except KeyboardInterrupt:
+            self.close()  # The reply would otherwise be taken for that of the next chat.
+            raise
         reply = _decode(line) if line.endswith(b"\n") else None
         if reply is None or "exceeded" in reply:
             self._exceeded = reply["exceeded"] if reply else self._exceeded

@@ -1,6 +1,7 @@
 """Nodes link their workers through `LinkWorkers`. The workers' halves run in this process."""
 
 import asyncio
+import socket
 import time
 from contextlib import AsyncExitStack
 from types import SimpleNamespace
@@ -188,6 +189,13 @@ async def test_a_worker_listens_only_on_a_lan_and_for_a_caller_there(start, orig
     with pytest.raises(Refused, match="only on a LAN"):
         await one.links.answer(request, other.id, origin)
     assert one.worker.handle._control is None
+
+
+async def test_a_container_listens_on_its_own_address_instead_of_the_one_that_was_dialled(start):
+    one, other = await start(), await start()
+    request = stage_pb2.LinkWorkersRequest(certificate=new_link_key().certificate, host="10.254.253.252")
+    reply = await one.links.answer(request, other.id, Origin("127.0.0.1"))
+    socket.create_connection(("127.0.0.1", reply.port)).close()
 
 
 @pytest.mark.parametrize("path", [RelayAddress("10.0.0.1", 1), PunchedAddress("127.0.0.1", 1), Address("203.0.113.7", 1)])

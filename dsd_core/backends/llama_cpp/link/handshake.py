@@ -49,7 +49,7 @@ def connect(address: Address, context: ssl.SSLContext) -> ssl.SSLSocket:
     try:
         plain = socket.create_connection((address.host, address.port), CONNECT_SECONDS)
     except OSError:
-        raise NoPeers(f"nothing answers at {address}", f"allow TCP port {address.port} in its firewall") from None
+        raise NoPeers(f"nothing answers at {address}", f"allow TCP port {address.port} in that machine's firewall") from None
     with ExitStack() as undo, suppress(OSError):
         connection = undo.enter_context(_secured(plain, context))
         connection.do_handshake()

@@ -29,6 +29,7 @@ class Links:
         """Called once for each link that has broken or been dropped, from any thread."""
         self._links: dict[int, _Link] = {}
         self._released = 0
+        self._is_open = threading.Lock()
         self._bell: socket.socket
         self._bell_push: socket.socket
         """A byte from the second to the first ends the main thread's `select`. They exist after `open`."""
@@ -76,8 +77,10 @@ class Links:
         return wait <= self._released
 
     def open(self) -> None:
-        """Prepare for links. Most workers never have one, and need no sockets."""
-        self._bell, self._bell_push = socket.socketpair()
+        """Prepare for links. Most workers never have one, and need no sockets. A second call waits for `close`."""
+        pair = socket.socketpair()
+        self._is_open.acquire()
+        self._bell, self._bell_push = pair
         self._bell.setblocking(False)
         self._bell_push.setblocking(False)
         if self._bell_push.family == socket.AF_INET:  # Windows makes the pair of TCP sockets.
@@ -110,6 +113,7 @@ class Links:
             self.drop(link)
         self._bell.close()
         self._bell_push.close()
+        self._is_open.release()
 
     def _ring(self) -> None:
         with suppress(OSError):  # Earlier rings fill the socket, or all links are closed.

@@ -66,7 +66,7 @@ async def test_a_listener_closes_at_its_deadline_and_the_caller_names_the_port(h
     address = await listening(server, own)
     with pytest.raises((TimedOut, PeerLost)):  # The second if it has closed before this call.
         await server.accept(1)
-    with pytest.raises(NoPeers, match=f"allow TCP port {address.port} in its firewall"):
+    with pytest.raises(NoPeers, match=f"allow TCP port {address.port} in that machine's firewall"):
         await client.connect(1, address, right)
 
 

@@ -94,7 +94,7 @@ async def test_random_bytes_give_only_the_messages_that_they_spell(pair, seed):
     assert not other.links.is_up(1)
 
 
-async def test_an_oversized_length_breaks_the_link_at_both_ends(pair, monkeypatch):
+async def test_an_oversized_length_breaks_the_link_at_both_ends(pair):
     one, other = pair
     write_raw(one, struct.pack("<I", MAX_MESSAGE_BYTES + 1))
     assert receive(other) is None
@@ -140,6 +140,15 @@ async def test_a_node_learns_that_an_idle_link_has_closed(monkeypatch):
     async with two_workers() as (one, other):
         other.hang_up()
         await eventually(lambda: not one.handle.is_up(1))
+
+
+async def test_a_worker_links_again_after_its_control_connection_has_broken(pair):
+    one, other = pair
+    one.hang_up()
+    await eventually(lambda: not one.handle.is_up(1))
+    await link(one.handle, other.handle, number=2)
+    other.links.send(2, b"again")
+    assert receive(one, number=2) == b"again"
 
 
 async def test_a_peer_that_does_not_read_breaks_the_link_instead_of_blocking(pair, monkeypatch):

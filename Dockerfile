@@ -22,5 +22,5 @@ USER dsd
 WORKDIR /home/dsd
 # Volumes mounted here inherit dsd's ownership. They hold keys and known peers, llama.cpp's GPU build, and the model cache.
 RUN mkdir -p .local/share/dsd/llama.cpp .cache/huggingface
-EXPOSE 4100 4180 9100
+EXPOSE 4100 4110 4180 9100
 CMD ["dsd-node", "start", "--listen", "0.0.0.0:4100"]

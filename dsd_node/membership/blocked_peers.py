@@ -2,7 +2,7 @@
 
 import asyncio
 
-from dsd_core.address import Address
+from dsd_core.address import Address, link_port
 from dsd_core.errors import DsdError
 from dsd_core.membership.ids import PeerId
 from dsd_core.network.tls.certificates import peer_id_at
@@ -29,7 +29,7 @@ class BlockedPeers:
         for address in self._blocked.values():
             return (
                 f"the machine at {address.host} is on this LAN, but takes no connection; "
-                f"allow TCP port {address.port} in its firewall, which `dsd doctor` checks there"
+                f"allow TCP ports {address.port} and {link_port(address.port)} in its firewall, which `dsd doctor` checks there"
             )
         return None
 

@@ -99,7 +99,7 @@ async def test_a_machine_that_answers_only_multicast_is_reported_until_it_takes_
         while not peers.problem:  # noqa: ASYNC110
             await asyncio.sleep(1)
         assert "192.0.2.2 " in peers.problem
-        assert "TCP port 4101 in its firewall" in peers.problem
+        assert "TCP ports 4101 and 4111 in its firewall" in peers.problem
         open_hosts.add("192.0.2.2")
         while peers.problem:  # noqa: ASYNC110
             await asyncio.sleep(1)

@@ -134,4 +134,4 @@ def test_a_firewall_is_suggested_if_multicast_passes_and_connections_do_not(lan)
     first = desk.up(MODEL)
     second = laptop.up(*first.invitations[0])
     for up, other in ((first, laptop), (second, desk)):
-        up.wait_for(f"the machine at {other.host.ip} is on this LAN, but takes no connection; allow TCP port 4100")
+        up.wait_for(f"the machine at {other.host.ip} is on this LAN, but takes no connection; allow TCP ports 4100 and 4110")

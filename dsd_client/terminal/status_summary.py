@@ -75,6 +75,7 @@ def _notes(found: Survey, records: Sequence[PeerRecord]) -> Iterator[str]:
     for peer in found.peers:
         if peer.problem and peer.peer_id not in departed and (peer.problem_code or peer.state != State.JOINING.value):
             yield f"{peer.name or peer.address}: {peer.problem}"
+    yield from (f"{machine_name(record)}: {record.machine.link_problem}" for record in records if record.machine.link_problem)
     is_cut_off = any(lost_relays(each, records, found.departed) for each in found.departed)
     if found.missing_memory_bytes and not is_cut_off:
         yield f"{format_bytes(found.missing_memory_bytes)} of memory is missing; add a machine that can spare that much"

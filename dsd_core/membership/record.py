@@ -138,6 +138,8 @@ class MachineInfo:
     """Set on such a second node. `network.access.voucher.first_node_of` verifies it."""
     resources: Resources | None = None
     """The memory and speeds that the peer has for another model; None in a public swarm, on PyTorch, and up to 0.9.0."""
+    link_problem: str = ""
+    """Why the peer's worker has no link to a neighbour's, and the remedy, in one line for display."""
 
     @property
     def loaded_share(self) -> float:

@@ -45,7 +45,7 @@ MAX_VERSIONS = 8
 MAX_ROUND_TRIPS = 16
 MAX_MODEL_CHARACTERS = 128
 MAX_NAME_BYTES = 4 * MAX_NAME_CHARACTERS
-MAX_LAYOUT_BYTES = 200
+MAX_LINE_BYTES = 200
 MAX_SWARM_BYTES = 64
 MAX_TTL_SECONDS = 86_400
 HASH_BYTES = 32
@@ -93,8 +93,9 @@ def record_to_wire(record: PeerRecord) -> peer_pb2.PeerRecord:
         peer_pb2.PeerRecord(traffic=traffic_to_bytes(record.placement.traffic)),
         peer_pb2.PeerRecord(links=adapters_to_bytes(record.adapters)),
         peer_pb2.PeerRecord(nat_report=nat_report_to_bytes(record.nat)),
-        peer_pb2.PeerRecord(layout=one_line(record.machine.layout, MAX_LAYOUT_BYTES).encode()),
+        peer_pb2.PeerRecord(layout=one_line(record.machine.layout, MAX_LINE_BYTES).encode()),
         peer_pb2.PeerRecord(resources=resources_to_bytes(record.machine.resources)),
+        peer_pb2.PeerRecord(link_problem=one_line(record.machine.link_problem, MAX_LINE_BYTES).encode()),
     )
     for optional in by_importance:
         # Every release refuses a larger record, and long addresses may leave no space.
@@ -380,11 +381,16 @@ def _machine(said: peer_pb2.PeerRecord) -> MachineInfo:
         problem=_name(said.problem),
         served_requests=said.served_requests,
         computed_tokens=said.computed_tokens,
-        layout=one_line(said.layout[:MAX_LAYOUT_BYTES].decode(errors="ignore"), MAX_LAYOUT_BYTES),
+        layout=_line(said.layout),
         second_model=_second_model(said.second_model[: 4 * MAX_MODEL_CHARACTERS].decode(errors="ignore")),
         voucher=said.voucher if len(said.voucher) == VOUCHER_BYTES else b"",
         resources=resources_from_bytes(said.resources),
+        link_problem=_line(said.link_problem),
     )
+
+
+def _line(said: bytes) -> str:
+    return one_line(said[:MAX_LINE_BYTES].decode(errors="ignore"), MAX_LINE_BYTES)
 
 
 def _second_model(name: str) -> str:

@@ -40,6 +40,7 @@ MIN_RETRY_SECONDS, MAX_RETRY_SECONDS = 1.0, 60.0
 """The pause after a failure, which doubles with each further one."""
 CHECK_SECONDS = 1.0
 """The interval at which the links of revoked, banned and departed peers are dropped."""
+SLOWER = "answers are slower without a link between the machines' workers"
 
 
 @dataclass(slots=True)
@@ -118,9 +119,8 @@ class WorkerLinks:
             log.debug("no link to the worker of %s: %r", paths[0], error)
             is_lasting = isinstance(error, NoPeers | ProtocolError | StorageFull)
             if is_lasting and self.link_to(peer) is None:
-                if not neighbour.problem:
-                    log.warning("answers are slower without a direct link to the next machine's llama.cpp: %s", error)
-                neighbour.problem = str(error)
+                is_news, neighbour.problem = not neighbour.problem, f"{SLOWER}: {error}"
+                log.log(logging.WARNING if is_news else logging.DEBUG, "%s", neighbour.problem)
 
     async def _call(self, worker: LinkingWorker, paths: Paths, peer: PeerId, neighbour: _Neighbour) -> None:
         if await self._is_linked_by(neighbour.listening, peer):  # If a firewall stops that call, this one may get through.

@@ -155,6 +155,7 @@ class PeerRecord(google.protobuf.message.Message):
     SECOND_MODEL_FIELD_NUMBER: builtins.int
     VOUCHER_FIELD_NUMBER: builtins.int
     RESOURCES_FIELD_NUMBER: builtins.int
+    LINK_PROBLEM_FIELD_NUMBER: builtins.int
     peer: builtins.bytes
     """The peer's public key, 32 bytes."""
     swarm: builtins.bytes
@@ -251,6 +252,8 @@ class PeerRecord(google.protobuf.message.Message):
     """Marks the peer as such a second node. See dsd_core/network/access/voucher.py."""
     resources: builtins.bytes
     """A serialised Resources. Only members of a private swarm send it."""
+    link_problem: builtins.bytes
+    """Why the peer's worker has no link to a neighbour's (`StageService.LinkWorkers`), and the remedy. UTF-8, for display only."""
     @property
     def protocol_versions(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
         """The oldest and the newest version that the peer speaks; up to 0.6.0 also those in between. At most eight numbers."""
@@ -330,9 +333,10 @@ class PeerRecord(google.protobuf.message.Message):
         second_model: builtins.bytes = ...,
         voucher: builtins.bytes = ...,
         resources: builtins.bytes = ...,
+        link_problem: builtins.bytes = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["capacity", b"capacity", "holding", b"holding"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["addresses", b"addresses", "bytes_to_load", b"bytes_to_load", "capacity", b"capacity", "computed_tokens", b"computed_tokens", "credential", b"credential", "draft_layers", b"draft_layers", "drafter_root", b"drafter_root", "end_bytes", b"end_bytes", "follows_orders", b"follows_orders", "gateway_drafter", b"gateway_drafter", "gpu", b"gpu", "hashed_percent", b"hashed_percent", "head_micros", b"head_micros", "holding", b"holding", "is_hashing", b"is_hashing", "is_leaving", b"is_leaving", "is_ready", b"is_ready", "is_spare", b"is_spare", "is_speed_estimated", b"is_speed_estimated", "is_speed_provisional", b"is_speed_provisional", "layer_bytes", b"layer_bytes", "layer_micros", b"layer_micros", "layout", b"layout", "links", b"links", "loaded_bytes", b"loaded_bytes", "measured_peers", b"measured_peers", "memory_bytes", b"memory_bytes", "model_bytes", b"model_bytes", "name", b"name", "nat_report", b"nat_report", "next_end_layer", b"next_end_layer", "next_first_layer", b"next_first_layer", "order", b"order", "peer", b"peer", "problem", b"problem", "profile", b"profile", "protocol_versions", b"protocol_versions", "reach", b"reach", "reachability", b"reachability", "relay_round_trip_micros", b"relay_round_trip_micros", "relays", b"relays", "release", b"release", "resources", b"resources", "role", b"role", "round_trip_micros", b"round_trip_micros", "second_model", b"second_model", "sequence", b"sequence", "served_requests", b"served_requests", "shares_weights", b"shares_weights", "state", b"state", "swarm", b"swarm", "switch_info", b"switch_info", "traffic", b"traffic", "ttl_seconds", b"ttl_seconds", "voucher", b"voucher", "weights_root", b"weights_root"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["addresses", b"addresses", "bytes_to_load", b"bytes_to_load", "capacity", b"capacity", "computed_tokens", b"computed_tokens", "credential", b"credential", "draft_layers", b"draft_layers", "drafter_root", b"drafter_root", "end_bytes", b"end_bytes", "follows_orders", b"follows_orders", "gateway_drafter", b"gateway_drafter", "gpu", b"gpu", "hashed_percent", b"hashed_percent", "head_micros", b"head_micros", "holding", b"holding", "is_hashing", b"is_hashing", "is_leaving", b"is_leaving", "is_ready", b"is_ready", "is_spare", b"is_spare", "is_speed_estimated", b"is_speed_estimated", "is_speed_provisional", b"is_speed_provisional", "layer_bytes", b"layer_bytes", "layer_micros", b"layer_micros", "layout", b"layout", "link_problem", b"link_problem", "links", b"links", "loaded_bytes", b"loaded_bytes", "measured_peers", b"measured_peers", "memory_bytes", b"memory_bytes", "model_bytes", b"model_bytes", "name", b"name", "nat_report", b"nat_report", "next_end_layer", b"next_end_layer", "next_first_layer", b"next_first_layer", "order", b"order", "peer", b"peer", "problem", b"problem", "profile", b"profile", "protocol_versions", b"protocol_versions", "reach", b"reach", "reachability", b"reachability", "relay_round_trip_micros", b"relay_round_trip_micros", "relays", b"relays", "release", b"release", "resources", b"resources", "role", b"role", "round_trip_micros", b"round_trip_micros", "second_model", b"second_model", "sequence", b"sequence", "served_requests", b"served_requests", "shares_weights", b"shares_weights", "state", b"state", "swarm", b"swarm", "switch_info", b"switch_info", "traffic", b"traffic", "ttl_seconds", b"ttl_seconds", "voucher", b"voucher", "weights_root", b"weights_root"]) -> None: ...
 
 global___PeerRecord = PeerRecord
 

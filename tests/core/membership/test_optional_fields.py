@@ -85,6 +85,14 @@ def test_layout_and_drafter_arrive_as_signed_and_invalid_ones_are_cleaned() -> N
     assert record_from_wire(said) == record_of(ALICE, machine=MachineInfo(layout="a b"))
 
 
+def test_a_link_problem_arrives_as_one_short_clean_line() -> None:
+    record = record_of(ALICE, machine=MachineInfo(link_problem="allow TCP port 4110"))
+    said = record_to_wire(record)
+    assert record_from_wire(said) == record
+    said.link_problem = b"a\x1b\xff" + b"b" * 999
+    assert record_from_wire(said).machine.link_problem == "a " + "b" * 197
+
+
 PROFILE = Profile((Point(1, 1.0, 8192), Point(3, 7.25, 4096)), (), (Point(2, 2.0, 512),))
 
 

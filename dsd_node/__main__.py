@@ -14,7 +14,7 @@ from dsd_core.cli.interpreter import shorten_gil_waits
 from dsd_core.cli.log_options import with_log_options
 from dsd_core.cli.option_types import MEMORY, MEMORY_OR_OFF, MODEL_NAME, MODEL_NAMES, TokenCount, UserPath
 from dsd_core.cli.settings import NodeProgram, config
-from dsd_core.model.memory_options import KV_CACHE_BITS
+from dsd_core.model.memory_options import AUTO_KV_TYPE, KV_CACHE_BITS
 from dsd_node.commands.invitation_options import invitation_commands
 from dsd_node.commands.model_options import CHAT_TEMPLATE, YARN
 from dsd_node.commands.plan_options import MACHINES, PlanningHome
@@ -85,10 +85,10 @@ cli.command_class = GroupedCommand
 )
 @click.option(
     "--kv-cache-type",
-    type=click.Choice(list(KV_CACHE_BITS), case_sensitive=False),
-    default="f16",
+    type=click.Choice([AUTO_KV_TYPE, *KV_CACHE_BITS], case_sensitive=False),
+    default=AUTO_KV_TYPE,
     show_default=True,
-    help="q8_0 nearly halves the KV cache. GGUF only.",
+    help="q8_0 nearly halves the KV cache. auto chooses it on a GPU of a private swarm, if the context needs it. GGUF only.",
 )
 @click.option("--cpu-moe", is_flag=True, help="Keep a mixture's experts in host memory, not on the GPU. GGUF only.")
 @click.option(

@@ -16,7 +16,7 @@ MAX_PAUSE_SECONDS = 10.0
 
 
 class Reason(StrEnum):
-    """Why a node or gateway is of no use yet. The values appear in JSON events and peer records."""
+    """Why a node or gateway is of no use yet, or of less. The values appear in JSON events and peer records."""
 
     ADDRESS = "address"
     PEERS = "peers"
@@ -29,6 +29,7 @@ class Reason(StrEnum):
     ANNOUNCE = "announce"
     FIREWALL = "firewall"
     LOCAL_NETWORK = "local_network"
+    GPU_MEMORY = "gpu_memory"
     HOURS = "hours"
     PAUSED = "paused"
 
@@ -46,6 +47,7 @@ _PROBLEMS: dict[str, str] = {
         "write com.apple.network.local-network AllowedWiFiLocalNetworkAddresses -array 10.0.0.0/8 172.16.0.0/12 "
         "192.168.0.0/16 224.0.0.0/4`, repeat it with Ethernet for WiFi, and restart the Mac"
     ),
+    Reason.GPU_MEMORY: "another program has its GPU's memory; once that is free, it reloads by itself when idle",
     Reason.HOURS: "its hours have ended for now",
     Reason.PAUSED: "its owner has paused it",
 }

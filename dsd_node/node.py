@@ -8,6 +8,7 @@ import time
 from collections.abc import Sequence
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, replace
+from functools import partial
 
 import grpc.aio
 
@@ -49,6 +50,7 @@ from dsd_node.phase import NodePhase
 from dsd_node.placement.current_model import Cause, CurrentModel, Move
 from dsd_node.placement.second_model import with_second_model
 from dsd_node.placement.serving_plan import PeerSource, ServingPlan, plan_serving
+from dsd_node.placement.shortage import ShortageWatch, plan_after_shortage
 from dsd_node.presence import Presence
 from dsd_node.ready_message import print_ready
 from dsd_node.relay.dropped_relays import watch_dropped_relays
@@ -253,14 +255,14 @@ class Node:
         """Plan another model for the memory that the present one will free. Runs in a thread."""
         config = self._current.config.for_planning(is_private=self._quotas.is_private)
         plan = _plan(config, model, (), self._presence.sharing)
-        return with_second_model(plan.with_memory_of(self._current.first))
+        return with_second_model(plan.with_memory_of(self._current.measured))
 
     def _replan(self, config: NodeConfig) -> ServingPlan:
         """Plan the current model with other settings. Runs in a thread."""
         old = self._current.plan
         config = replace(config.for_planning(is_private=self._quotas.is_private), dtype=compute_dtype(old.runtime).value)
         plan = _plan(config, old.source.name, (), _SameModel(old.source), old.runtime.dtype)
-        return replace(with_second_model(plan.with_memory_of(self._current.first)), speed=old.speed, banned=old.banned)
+        return replace(with_second_model(plan.with_memory_of(self._current.measured)), speed=old.speed, banned=old.banned)
 
     # -- serve ---------------------------------------------------------------------------------------------------------
 
@@ -274,6 +276,15 @@ class Node:
             gc.collect()  # The next span, or the owner, needs the memory of this one.
             if self._unloaded:
                 await self._rest(self._unloaded)
+            elif self._earlier and self._earlier.cause is Cause.MEMORY:
+                await self._plan_for_free_memory()
+
+    async def _plan_for_free_memory(self) -> None:
+        """Plan again after a shortage. Only now, without the span, can the free memory be measured."""
+        current = self._current
+        await end_second_node(current.config, self._status)
+        current.measured = await asyncio.to_thread(plan_after_shortage, current.plan, partial(self._replan, current.config))
+        self._presence.begin(current, replace(current.as_move(Cause.MEMORY), plan=current.measured))
 
     async def _load_and_serve(self) -> None:
         """Serve the current span, and unload it."""
@@ -298,7 +309,7 @@ class Node:
                 await self._announce(loaded)
             if earlier and earlier.cause is Cause.SETTINGS:
                 await self._requests.finish(None)
-            await self._serve(loaded)
+            await self._serve(loaded, earlier.cause if earlier else Cause.START)
         if self._status.phase is not NodePhase.STOPPED:
             loaded.scheduler.release_span()
 
@@ -345,7 +356,7 @@ class Node:
         log.info("memory: %s", summary["layout"])
         await offer_memory(current.plan, span.layers, self._status)
 
-    async def _serve(self, loaded: Loaded) -> None:
+    async def _serve(self, loaded: Loaded, cause: Cause) -> None:
         """Serve until a move, a long idle spell or a stop, and then drain. Raises DsdError if the device fails for good."""
         self._service, scheduler = loaded.service, loaded.scheduler
         async with asyncio.TaskGroup() as tasks:
@@ -361,7 +372,8 @@ class Node:
             watching = [tasks.create_task(job) for job in jobs]
             stop = stop_signal()
             idle = self._until_idle(loaded, was_woken=self._status.phase is NodePhase.WAKING)
-            change = await first_of(self._stay(NodePhase.SERVING, scheduler.costs, stop), idle, self._until_failed(scheduler))
+            endings = idle, self._until_failed(scheduler), self._until_memory_returns(loaded, cause)
+            change = await first_of(self._stay(NodePhase.SERVING, scheduler.costs, stop), *endings)
             if isinstance(change, DsdError):  # Peers take over afterwards: meanwhile this node could only refuse requests.
                 self._status.phase = NodePhase.LEAVING
                 await self._presence.leave()
@@ -418,6 +430,11 @@ class Node:
                 limit is not None and clock() - busy_at >= limit and (loaded.scheduler.frames_submitted or clock() > held_until)
             ):
                 return self._current.as_move(Cause.IDLE)
+
+    async def _until_memory_returns(self, loaded: Loaded, cause: Cause) -> Move:
+        watch = ShortageWatch(loaded, self._status, self._config.round_seconds, may_move=self._presence.mover is not None)
+        await watch.until_memory_returns(follows_shortage=cause is Cause.MEMORY)
+        return self._current.as_move(Cause.MEMORY)
 
     async def _rest(self, unloaded: _Unloaded) -> None:
         """Keep this node's place without a span, until a request or a move needs one."""

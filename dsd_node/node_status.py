@@ -58,6 +58,8 @@ class NodeStatus:
         """The reason why the current step of the start waits."""
         self.fallback = ""
         """The `fallback_note` for the node's build and model."""
+        self.lacks_gpu_memory = False
+        """Whether other programs hold GPU memory that the loaded span would gain from."""
         self.has_loaded = False
         """Whether the node has loaded a span since the process started."""
         self.records: Callable[[], list[PeerRecord]] = list
@@ -74,6 +76,11 @@ class NodeStatus:
     def problem(self) -> str:
         """The Reason why this node is of no use to its swarm, or "" if none is known."""
         return self.pause or self._problem or (Reason.HUB if self._lacks_hub else "")
+
+    @property
+    def stated_problem(self) -> str:
+        """The `problem`, or else the Reason why the node serves worse than it could."""
+        return self.problem or (Reason.GPU_MEMORY if self.lacks_gpu_memory else "")
 
     async def retry(self, attempt: Callable[[], Awaitable[Result]], always_after: tuple[type[DsdError], ...] = ()) -> Result:
         """Run one step of the start. Repeat it after these errors, and with --wait after any whose reason may pass."""

@@ -6,6 +6,7 @@ llama.cpp can spread a span over GPUs and the host, and its runtime has a planne
 from dataclasses import replace
 
 from dsd_core.backends.llama_cpp.planning.device_speeds import Timer, with_speeds
+from dsd_core.backends.llama_cpp.planning.machine import MachineMemory
 from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.model.interface import Runtime
 from dsd_core.pipelines.memory.hardware import Hardware
@@ -37,6 +38,11 @@ def with_workload(runtime: Runtime, workload: Workload) -> Runtime:
     if isinstance(runtime, GgufRuntime) and runtime.machine and runtime.workload:
         return replace(runtime, workload=workload)
     return runtime
+
+
+def on_machine(runtime: Runtime, machine: MachineMemory) -> Runtime:
+    """Return a runtime that plans with the memory of `machine`, if it plans its own."""
+    return runtime.planned(machine, runtime.workload) if isinstance(runtime, GgufRuntime) and runtime.workload else runtime
 
 
 def with_memory_of(runtime: Runtime, earlier: Runtime) -> Runtime:

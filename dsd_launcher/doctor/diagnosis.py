@@ -217,7 +217,8 @@ def _silent_seeds(facts: Facts) -> Iterator[Finding]:
 def _problems(facts: Facts) -> Iterator[Finding]:
     for record in facts.swarm.present:
         is_own, code = record.peer == facts.peer, record.machine.problem
-        if (says := describe_problem(code)) and not record.is_paused and not (is_own and code == Reason.ANNOUNCE):
+        has_own_check = is_own and code in (Reason.ANNOUNCE, Reason.GPU_MEMORY)
+        if (says := describe_problem(code)) and not record.is_paused and not has_own_check:
             says = facts.state.problem or says if is_own and facts.state else says
             yield Finding("node", _gravity(facts), says, machine_name(record))
 

@@ -21,6 +21,7 @@ from dsd_core.network.joining.last_swarm import LastSwarm
 from dsd_core.network.links.interfaces import local_hosts
 from dsd_core.network.seeds import Seeds
 from dsd_core.node_files import node_directories, running_nodes
+from dsd_core.waiting import Reason, describe_problem
 from dsd_launcher.doctor.facts import Facts
 from dsd_launcher.doctor.probes import probe_swarm
 from dsd_launcher.home import Home
@@ -117,6 +118,8 @@ def _check_machine(setup: Setup, listen: Address, own: PeerRecord | None, *, is_
     gpu = own.machine.gpu if own else ""
     if device != "cpu" and (problem := outdated_build() if gpu else unused_gpu()):
         found.append(Finding("GPU", Level.WARNING, problem))
+    elif own and own.machine.problem == Reason.GPU_MEMORY:
+        found.append(Finding("GPU", Level.WARNING, f"{own.machine.layout}: {describe_problem(Reason.GPU_MEMORY)}"))
     elif own and own.role is not Role.RELAY:
         found.append(Finding("GPU", Level.OK, "; ".join(filter(None, (gpu or "none is in use", own.machine.layout)))))
     return [*found, *check_sysmem_fallback()] if gpu else found

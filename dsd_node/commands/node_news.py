@@ -65,7 +65,7 @@ async def follow_node(config: NodeConfig, status: NodeStatus, say: Callable[[str
             layout = sorted(map(_place_of, records)), [each.record.peer for each in departed]
             if layout != judged_layout:
                 judged_layout, state = layout, await asyncio.to_thread(with_standing, state, own, records, departed)
-            activity, problem = _activity(status, own), describe_problem(status.problem)
+            activity, problem = _activity(status, own), describe_problem(status.stated_problem)
             state = replace(state, activity=activity, problem=problem, work=_work(own) or state.work, fallback=status.fallback)
             if own and status.phase in (NodePhase.SERVING, NodePhase.UNLOADED):  # Otherwise this node is the missing one.
                 missed = missed_machines(own.holding, records, departed)

@@ -64,7 +64,8 @@ class MachineReport:
 
     def publish(self) -> None:
         loaded, total = self._status.progress
-        self._gossiper.describe(replace(self._machine, loaded_bytes=loaded, bytes_to_load=total, problem=self._status.problem))
+        problem = self._status.stated_problem
+        self._gossiper.describe(replace(self._machine, loaded_bytes=loaded, bytes_to_load=total, problem=problem))
 
 
 def published_name(name: str | None, *, is_private: bool) -> str:

@@ -22,6 +22,8 @@ class Cause(Enum):
     """The owner has changed the memory budget or the sizing."""
     IDLE = auto()
     """The span is unloaded for lack of requests, and loaded again for the next."""
+    MEMORY = auto()
+    """Another program has returned the GPU's memory."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,7 +38,7 @@ class Move:
 
     @property
     def changes_plan(self) -> bool:
-        return self.cause in (Cause.SWITCH, Cause.SETTINGS)
+        return self.cause in (Cause.SWITCH, Cause.SETTINGS, Cause.MEMORY)
 
 
 class CurrentModel:
@@ -44,7 +46,9 @@ class CurrentModel:
 
     def __init__(self, plan: ServingPlan, layers: range, config: NodeConfig) -> None:
         self.first = plan
-        """The plan that the node started with. It saw the machine's memory before any model took a part."""
+        """The plan that the node started with."""
+        self.measured = plan
+        """The latest plan that saw the machine's memory while no model took a part."""
         self._plan, self._layers, self._config = plan, layers, config
 
     @property

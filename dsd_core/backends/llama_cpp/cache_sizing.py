@@ -171,6 +171,13 @@ class ResizingSpan(SharedCacheSpan):
 
     # -- KV cache size -------------------------------------------------------------------------------------------------
 
+    def gpu_bytes(self) -> dict[str, int]:
+        """Estimate what the span takes of each GPU now, by name: its plan, with the KV cache that is allocated. Thread-safe."""
+        if (layout := self.layout) is None:
+            return {gpu.name: (self.weight_bytes + self._allocated_bytes) // len(self._gpus) for gpu in self._gpus}
+        unallocated = self.kv_bytes(layout.tokens) - self._allocated_bytes
+        return {gpu.name: max(0, gpu.nbytes - unallocated * gpu.layers // len(layout.span)) for gpu in layout.gpus}
+
     def preallocate(self, nbytes: int) -> None:
         most = min(PREALLOCATED_CONTEXTS * self._file.max_positions, MAX_PREALLOCATED_CELLS) if self._gpus else 0
         if self.layout and any(gpu.shares_host_memory for gpu in self._gpus):  # Other programs live in the same memory.

@@ -3,6 +3,7 @@
 from typing import TypeVar
 
 from dsd_core.errors import ErrorText, Fault, OutOfCapacity, PromptTooLong
+from dsd_core.reporting.memory_advice import price_of_context
 
 TooLong = TypeVar("TooLong", bound=PromptTooLong)
 
@@ -51,7 +52,7 @@ def _offering_longer_context(error: TooLong, tokens: int, max_positions: int) ->
     if tokens > max_positions:
         return error
     length = min(max_positions, (-(-tokens // CONTEXT_STEP) + 1) * CONTEXT_STEP)
-    error.longer_context = f"run `dsd up --context-length {length}` on each machine, which may be slower or ask for more memory"
+    error.longer_context = f"run `dsd up --context-length {length}` on each machine, {price_of_context(length)}"
     error.args = (ErrorText(error.cause, error.remedy, error.longer_context),)
     return error
 

@@ -122,14 +122,24 @@ def _reload(home: Home, setup: Setup, previous: Setup, changed: list[str]) -> No
         raise ProcessFailed(f"the settings stay as they were: {printable(for_up(report.detail))}", report.exit_code)
     _save_options(home, setup.options, changed)
     time.sleep(PUBLISH_SECONDS)
-    show(f"applied; {printable(home.read_state().describe())}")
+    state = home.read_state()
+    show(f"applied; {printable(state.describe())}")
+    if "context-length" in changed and state.peer_id:
+        from dsd_launcher.context_advice import report_context  # `dsd up` needs no planner otherwise.
+
+        for line in report_context(home, _context_length(setup)):
+            show(printable(line))
+
+
+def _context_length(setup: Setup) -> int:
+    return int(chosen(setup, node_cli, "context-length") or DEFAULT_SIZING.context_length)
 
 
 def _reload_request(setup: Setup, changed: list[str]) -> control.Reload:
-    memory, length, drafter = chosen(setup, node_cli, "memory"), chosen(setup, node_cli, "context-length"), drafter_of(setup)
+    memory, drafter = chosen(setup, node_cli, "memory"), drafter_of(setup)
     gib = parse_gib(memory or "")
     sizing = {
-        "context_length": int(length) if length and length.isdecimal() else DEFAULT_SIZING.context_length,
+        "context_length": _context_length(setup),
         "drafter": drafter if needs_fetching(drafter) else None,
     }
     if "also" in changed:  # A node up to 0.8.0 refuses this field.

@@ -63,8 +63,12 @@ def own_machine(setup: Setup | None) -> SwarmMachine:
     return replace(machine, resources=resources)
 
 
+def open_swarm(seeds: Seeds) -> Swarm:
+    return Swarm(seeds, transport(None, insecure_loopback=False, secret=seeds.secret, invitation=seeds.invitation))
+
+
 async def _records(seeds: Seeds) -> Sequence[PeerRecord]:
-    swarm = Swarm(seeds, transport(None, insecure_loopback=False, secret=seeds.secret, invitation=seeds.invitation))
+    swarm = open_swarm(seeds)
     try:
         with suppress(DsdError, TimeoutError):
             async with asyncio.timeout(SWARM_SECONDS):

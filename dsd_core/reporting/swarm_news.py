@@ -4,6 +4,8 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from dsd_core.reporting.memory_advice import price_of_context
+
 AGENT_TOKENS = 32_768
 """The context length that coding agents need, and that nodes aim at."""
 ABSENCE_SECONDS = 3.0
@@ -113,5 +115,4 @@ def describe_context(tokens: int, longest: int, limits: Mapping[str, int]) -> st
         return f"{tokens:,} tokens" + (", the model's limit" if tokens >= longest else "")
     short = " and ".join(sorted(machine for machine, limit in limits.items() if limit < wanted)) or "each machine"
     advice = f"for more, add a machine, or run `dsd up --context-length {wanted}` on {short}"
-    caveat = "that is refused if the other machines have no memory for more layers"
-    return f"{tokens:,} of the model's {longest:,} tokens; {advice}; {caveat}"
+    return f"{tokens:,} of the model's {longest:,} tokens; {advice}, {price_of_context(wanted)}"

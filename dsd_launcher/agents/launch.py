@@ -38,6 +38,7 @@ def launch(home: Home, name: str, arguments: Sequence[str], url: str | None, mod
     agent = AGENTS[name]
     if (program := shutil.which(name)) is None:
         raise UsageError(f"{name} is not installed, or not on the PATH", f"run: npm install -g {agent.npm_package}")
+    is_swarms_model = url is None and model is None
     if url is None:
         url, key = _own_gateway(home)
     elif re.fullmatch(r"https?://[^\s@?#]+", url):
@@ -47,15 +48,21 @@ def launch(home: Home, name: str, arguments: Sequence[str], url: str | None, mod
     endpoint = _ask_gateway(url, key or NO_KEY, model)
     if endpoint.context_length < agent.min_context:
         problem = f"a context of {endpoint.context_length:,} tokens is too short for {name}, which needs {agent.min_context:,}"
-        advice = f"run `dsd up --context-length {agent.min_context}`, or add a machine"
-        if endpoint.max_positions < agent.min_context:
-            lengthen = f"`dsd use MODEL --yarn {math.ceil(agent.min_context / endpoint.max_positions)}`"
-            lengthen += " (times its present --yarn, if any)"
-            advice = f"the model's limit is {endpoint.max_positions:,}, so lengthen it with {lengthen}, or choose another"
-        click.echo(f"warning: {problem}; {advice}", err=True)
+        advice = _advice(home if is_swarms_model else None, endpoint, agent.min_context)
+        click.echo(f"warning: {problem}; {printable(advice)}", err=True)
     settings, environment = agent.settings(endpoint, home.directory)
     direct = ",".join(filter(None, [os.environ.get("no_proxy") or os.environ.get("NO_PROXY"), urlsplit(url).hostname]))
     _become([program, *settings, *arguments], {**users_environment(), "NO_PROXY": direct, "no_proxy": direct, **environment})
+
+
+def _advice(home: Home | None, endpoint: Endpoint, tokens: int) -> str:
+    """Say how to get a context of `tokens`. Without a `home`, the machines that serve the model are unknown."""
+    if endpoint.max_positions < tokens:
+        lengthen = f"`dsd use MODEL --yarn {math.ceil(tokens / endpoint.max_positions)}` (times its present --yarn, if any)"
+        return f"the model's limit is {endpoint.max_positions:,}, so lengthen it with {lengthen}, or choose another"
+    from dsd_launcher.context_advice import advise_context, unplanned_advice  # The planner would delay every agent's start.
+
+    return advise_context(home, tokens) if home else unplanned_advice(tokens)
 
 
 def _own_gateway(home: Home) -> tuple[str, str]:

@@ -118,12 +118,12 @@ def _downloads_of_spares(plan: SwarmPlan, unused: list[str]) -> list[str]:
 
 def _speed(plan: SwarmPlan) -> str:
     assert plan.tokens_per_second is not None
-    speed = f"about {_rate(plan.tokens_per_second)} tokens/s"
+    speed = f"about {format_rate(plan.tokens_per_second)} tokens/s"
     if plan.alone_tokens_per_second is None:
         return f"{speed}, and no machine holds it alone"
     if [stage.machine for stage in plan.stages] == [plan.alone_machine]:
         return f"{speed}, on one machine"
-    return f"{speed}, and {_rate(plan.alone_tokens_per_second)} on {plan.alone_machine} alone"
+    return f"{speed}, and {format_rate(plan.alone_tokens_per_second)} on {plan.alone_machine} alone"
 
 
 def _verdict(plan: SwarmPlan) -> list[str]:
@@ -143,5 +143,5 @@ def _one_machine_is_as_fast(plan: SwarmPlan) -> bool:
     return TIE * (plan.alone_tokens_per_second or 0.0) >= (plan.tokens_per_second or 0.0) > 0
 
 
-def _rate(tokens_per_second: float) -> str:
+def format_rate(tokens_per_second: float) -> str:
     return f"{tokens_per_second:.0f}" if tokens_per_second >= 3 else f"{tokens_per_second:.1f}"

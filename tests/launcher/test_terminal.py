@@ -119,7 +119,7 @@ def test_a_short_context_comes_with_advice_only_if_the_model_has_more(tokens, lo
 def test_the_advice_for_more_context_names_the_machines_that_limit_it():
     limits = {"desk (layers 0:8)": 19000, "laptop (layers 8:30)": 5274}
     [line] = told((0, WELL | {"context_length": 5274, "model_context_length": 8192, "context_limits": limits}))
-    assert "run `dsd up --context-length 8192` on laptop (layers 8:30); that is refused if the other machines have no" in line
+    assert "run `dsd up --context-length 8192` on laptop (layers 8:30), once `dsd plan --context-length 8192` has" in line
 
 
 def test_a_page_on_all_addresses_is_shown_with_those_of_the_lan(tmp_path, monkeypatch, capsys):

@@ -1,20 +1,27 @@
 """The README's commands up to its large model: installed programs, two network namespaces, and two virtual GPUs of 12 GB.
 
+The cards have the memory that owners of RTX 3060s report, one on Linux and one on Windows.
 The hub and the weights are stand-ins. test_first_steps.py takes the first steps with real weights.
 """
 
+import base64
 import json
 import re
 import subprocess
+from dataclasses import replace
+from functools import cache
 from pathlib import Path
 
 import pytest
 
-from testbed.emulation.virtual_gpu.hollow_catalogue import SMALL_REPOSITORY
+from testbed.emulation.virtual_gpu.card import GIB, MIB
+from testbed.emulation.virtual_gpu.hollow_catalogue import SMALL_REPOSITORY, _qwen_projector, files_of
 from testbed.emulation.virtual_gpu.hollow_hub import hollow_hub
 from testbed.emulation.virtual_gpu.machine import gaming_pc
 from testbed.emulation.virtual_gpu.rig import hollow_directory, open_rig
 from testbed.emulation.virtual_gpu.swarm import START_SECONDS, connect_to_hub
+from testbed.emulation.virtual_gpu.vocabulary import words
+from testbed.pictures import picture
 from tests.documents.test_documents import HTTP_CALL, blocks, commands_in
 from tests.faults.gguf.source_build import compiled_library
 from tests.faults.home.machines import lan
@@ -27,7 +34,17 @@ __all__ = ["installed", "lan"]
 README = (ROOT / "README.md").read_text("utf-8")
 ANSWER_TOKENS = 48
 """A hollow model never ends its answer, and the README's call sets no limit."""
-MIN_CONTEXT = 32_768
+MIN_CONTEXT, CLAUDE_CONTEXT = 32_768, 65_536
+CARDS = {
+    "first": {"gib": 11_909 * MIB / GIB},
+    "second": {"foreign_bytes": 12 * GIB - 10_268 * MIB, "spills": True},
+}
+
+
+@cache
+def with_projector(repository):
+    """The stand-in of the README's model gets a projector of the true size."""
+    return {**files_of(repository), **({"mmproj-F16.gguf": _qwen_projector(5120)} if "Qwen3.8-27B" in repository else {})}
 
 
 @pytest.fixture
@@ -43,14 +60,18 @@ def pcs(rig, lan, installed):
     hub_host = lan.machine("hub").host
     listener = socket_in(hub_host)
     listener.bind((hub_host.ip, 0))
-    with hollow_hub(listener=listener) as hub, hollow_directory() as caches:
-        created = [new_pc(lan, name, installed) for name in ("first", "second")]
+    with hollow_hub(with_projector, listener) as hub, hollow_directory() as caches:
+        created = [new_pc(lan, name, installed) for name in CARDS]
         for pc in created:
-            machine = rig.machine(gaming_pc(12))
+            spec = gaming_pc(12)
+            machine = rig.machine(replace(spec, cards=(replace(spec.cards[0], **CARDS[pc.directory.name]),)))
+            pc.card = machine.card
             connect_to_hub(machine, hub, Path(caches, pc.directory.name))
             site = machine.folder / "site"
             (site / "testbed").symlink_to(ROOT / "testbed")  # With the checkout on Python's path, it would hide the install.
             pc.environment |= machine.environment | {"PYTHONPATH": str(site), "DSD_MAX_NEW_TOKENS": str(ANSWER_TOKENS)}
+            pc.script("claude", 'echo "claude has $CLAUDE_CODE_MAX_CONTEXT_TOKENS tokens"')
+            pc.environment["PATH"] += f":{pc.directory}"
             del pc.environment["DSD_NO_LAN"], pc.environment["DSD_NO_PORT_MAPPING"]
         yield created
         for pc in created:
@@ -63,6 +84,7 @@ def run_in_another_terminal(pc, command):
     _, name, *arguments = command
     terminal = pc.up(*arguments, command=name)
     assert terminal.process.wait(START_SECONDS) == 0, terminal.output
+    return terminal.output
 
 
 def response_to(pc, curl):
@@ -94,7 +116,42 @@ def assert_split_answer(pc, model):
     return response["dsd"]
 
 
-def test_two_cards_of_12_gb_serve_the_readmes_model_with_its_head_and_a_second_model(pcs):
+def answer_to(pc, content):
+    request = {"messages": [{"role": "user", "content": content}], "max_tokens": 2}
+    (pc.directory / "request.json").write_text(json.dumps(request))
+    url = "http://127.0.0.1:4180/v1/chat/completions"
+    return response_to(pc, f"curl {url} -H 'Content-Type: application/json' -d @request.json")
+
+
+def follow_the_advice_for_claude_code(pcs):
+    by_name, launching = {pc.directory.name: pc for pc in pcs}, ["dsd", "launch", "claude"]
+    warning = run_in_another_terminal(pcs[0], launching)
+    found = re.search(r"which needs 65,536; run `(.*?)` on (.*?): the plan then has .* (\d+) tokens/s", warning)
+    assert found, warning
+    *others, last = names = found[2].split(" and ")
+    assert sorted(names) == sorted(CARDS)
+    for name in others:
+        assert f"not yet 65,536; run `{found[1]}` on {last}: " in run_in_another_terminal(by_name[name], found[1].split())
+    report = run_in_another_terminal(by_name[last], found[1].split())
+    reached = re.search(r"^context: ([\d,]+) tokens, at an estimated (\d+) tokens/s$", report, re.MULTILINE)
+    assert reached, report
+    assert int(reached[1].replace(",", "")) >= CLAUDE_CONTEXT
+    assert int(reached[2]) >= 0.9 * int(found[3]), "the price is the one that was named"
+    assert all(f"memory of {name}: " in report for name in CARDS)
+
+    wait_until(lambda: (swarm_of(pcs[0])["context_length"] or 0) >= CLAUDE_CONTEXT, START_SECONDS)
+    started = run_in_another_terminal(pcs[0], launching)
+    assert int(re.fullmatch(r"claude has (\d+) tokens\n", started)[1]) >= CLAUDE_CONTEXT
+
+
+def assert_screenshot_is_encoded_on_the_gpu(pc):
+    url = f"data:image/png;base64,{base64.b64encode(picture(0, (1920, 1080))).decode()}"
+    response = answer_to(pc, [{"type": "image_url", "image_url": {"url": url}}])
+    assert response["usage"]["prompt_tokens"] > 900
+    assert "warnings" not in response["dsd"]
+
+
+def test_two_real_cards_of_12_gb_serve_the_readmes_model_to_claude_code_and_then_a_second_model(pcs):
     first, second = pcs
     founding, joining, switching = commands_in("".join(blocks("README.md", "console")[:2]))
     [adding] = re.findall(r"`(dsd up --also .*?)`", README)
@@ -112,6 +169,13 @@ def test_two_cards_of_12_gb_serve_the_readmes_model_with_its_head_and_a_second_m
     assert swarm["context_length"] >= MIN_CONTEXT
     assert sorted(peer["name"] for peer in swarm["peers"] if peer["layout"]) == ["first", "second"]
     assert not any("on cpu" in peer["layout"] for peer in swarm["peers"])
+    assert_screenshot_is_encoded_on_the_gpu(first)
+
+    follow_the_advice_for_claude_code(pcs)
+    for pc in pcs:
+        pc.card.set_time_scale(0)
+    assert answer_to(first, words(CLAUDE_CONTEXT - 1000))["usage"]["prompt_tokens"] > CLAUDE_CONTEXT - 1000
+    assert second.card.free_bytes > 600 * MIB, "Windows would page"
 
     run_in_another_terminal(first, adding.split())
     wait_until(lambda: any(not other["problem"] for other in swarm_of(second)["also"]), START_SECONDS)

@@ -72,6 +72,8 @@ def _plan_reaching(source: Model, machines: Sequence[SwarmMachine], tokens: int)
         kept = plan_swarm(source, machines, is_patient=False)
         if kept.context_length < tokens:
             return None
+        if not kept.spilled_bytes:  # Another split would gain little, and its search takes seconds.
+            return kept
         moved = plan_swarm(source, [replace(machine, holding=None) for machine in machines], is_patient=False)
     except UsageError:  # The model cannot have a quantised KV cache.
         return None

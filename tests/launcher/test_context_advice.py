@@ -15,17 +15,14 @@ __all__ = ["hub"]
 
 pytestmark = pytest.mark.faults("commands")
 
-MODEL, TOKENS = "qwen3.8-27b", 65_536
+MODEL, CUT, TOKENS = "qwen3.8-27b", 35, 65_536
 BOTH = ("desk", "den")
 
 
 def running(cards, **changes):
-    """Return PCs that hold the model as they would split it."""
-    source = model_named(MODEL)
+    """Return PCs that serve the model."""
     machines = [replace(machine, name=name) for machine, name in zip(pcs(cards, **changes), BOTH, strict=True)]
-    stages = plan_swarm(source, machines).stages
-    ordered = [next(each for each in machines if each.name == stage.machine) for stage in stages]
-    return sorted(holding(source, ordered, stages[0].layers[1]), key=lambda each: BOTH.index(each.name))
+    return holding(model_named(MODEL), machines, CUT)
 
 
 def changed(machine, **changes):
@@ -36,7 +33,8 @@ def test_the_readmes_pcs_are_told_the_command_both_machines_and_the_price():
     source, machines = model_named(MODEL), running("12+12")
     advice = describe_remedy(source, machines, TOKENS)
     steps = "run `dsd up --context-length 65536` on desk and den"
-    found = re.fullmatch(steps + r": the plan then has ([\d,]+) tokens at (?:the same )?(\d+) tokens/s.*q8_0 KV cache", advice)
+    outcome = r"the plan then has ([\d,]+) tokens at (?:the same )?(\d+) tokens/s.*, with a q8_0 KV cache.*"
+    found = re.fullmatch(f"{steps}: {outcome}", advice)
     assert found, advice
     assert int(found[1].replace(",", "")) >= TOKENS
     assert int(found[2]) > 0.8 * plan_swarm(source, machines).tokens_per_second

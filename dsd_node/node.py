@@ -50,7 +50,6 @@ from dsd_node.phase import NodePhase
 from dsd_node.placement.current_model import Cause, CurrentModel, Move
 from dsd_node.placement.second_model import with_second_model
 from dsd_node.placement.serving_plan import PeerSource, ServingPlan, plan_serving
-from dsd_node.placement.shortage import ShortageWatch, plan_after_shortage
 from dsd_node.presence import Presence
 from dsd_node.ready_message import print_ready
 from dsd_node.relay.dropped_relays import watch_dropped_relays
@@ -61,6 +60,7 @@ from dsd_node.rpc.late_services import DRAFT_SERVICE, HEALTH_SERVICE, STAGE_SERV
 from dsd_node.rpc.stage import StageService
 from dsd_node.second_node import end_second_node, offer_memory
 from dsd_node.serving_history import open_last_served, read_pin, write_pin, write_placed_span
+from dsd_node.shortage import ShortageWatch, plan_after_shortage
 from dsd_node.span_loader import Load, SpanLoader
 from dsd_node.span_services import Loaded, SpanServices
 from dsd_node.stage.calibration import recalibrate_when_idle

@@ -8,7 +8,8 @@ from dataclasses import replace
 from dsd_core.backends.llama_cpp.planning.device_speeds import Timer, with_speeds
 from dsd_core.backends.llama_cpp.planning.machine import MachineMemory
 from dsd_core.backends.llama_cpp.runtime import GgufRuntime
-from dsd_core.model.interface import Runtime
+from dsd_core.backends.llama_cpp.span import LlamaSpan
+from dsd_core.model.interface import Runtime, Span
 from dsd_core.pipelines.memory.hardware import Hardware
 from dsd_core.pipelines.memory.memory_plan import MemoryPlanner, Workload
 
@@ -43,6 +44,11 @@ def with_workload(runtime: Runtime, workload: Workload) -> Runtime:
 def on_machine(runtime: Runtime, machine: MachineMemory) -> Runtime:
     """Return a runtime that plans with the memory of `machine`, if it plans its own."""
     return runtime.planned(machine, runtime.workload) if isinstance(runtime, GgufRuntime) and runtime.workload else runtime
+
+
+def gpu_bytes_of(span: Span) -> dict[str, int]:
+    """Estimate what a span takes of each GPU now, by name. PyTorch's does not tell."""
+    return span.gpu_bytes() if isinstance(span, LlamaSpan) else {}
 
 
 def with_memory_of(runtime: Runtime, earlier: Runtime) -> Runtime:

@@ -60,9 +60,9 @@ def _advice(home: Home | None, endpoint: Endpoint, tokens: int) -> str:
     if endpoint.max_positions < tokens:
         lengthen = f"`dsd use MODEL --yarn {math.ceil(tokens / endpoint.max_positions)}` (times its present --yarn, if any)"
         return f"the model's limit is {endpoint.max_positions:,}, so lengthen it with {lengthen}, or choose another"
-    from dsd_launcher.context_advice import advise_context, unplanned_advice  # The planner would delay every agent's start.
+    from dsd_launcher.context_advice import advise_context  # The planner would delay every agent's start.
 
-    return advise_context(home, tokens) if home else unplanned_advice(tokens)
+    return advise_context(home, tokens)
 
 
 def _own_gateway(home: Home) -> tuple[str, str]:

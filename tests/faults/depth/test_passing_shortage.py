@@ -8,7 +8,7 @@ import httpx
 
 from dsd_core.backends.find import find_model
 from dsd_core.backends.llama_cpp.planning import shared_gpus
-from dsd_node.placement import shortage
+from dsd_node import shortage
 from dsd_node.placement.serving_plan import plan_runtime
 from dsd_node.sizing import DEFAULT_SIZING
 from testbed.emulation.virtual_gpu.card import GIB, CardSpec

@@ -3,7 +3,7 @@
 import random
 
 from dsd_core.sizes import GIB
-from dsd_node.placement.shortage import MAX_PAUSE_ROUNDS, Reading, Shortage
+from dsd_node.shortage import MAX_PAUSE_ROUNDS, Reading, Shortage
 
 GAME, FREE = Reading(GIB, is_short=True, gains=False), Reading(10 * GIB, is_short=False, gains=True)
 

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from dsd_core.sizes import GIB
-from dsd_launcher.context_advice import describe_remedy
+from dsd_node.forecast.context_advice import ContextAdvisor
 from dsd_node.forecast.longer_context import Change, cheapest_remedy
 from dsd_node.forecast.swarm_plan import plan_swarm
 from tests.node.forecast.test_swarm_plan import holding, hub, model_named, pcs
@@ -23,6 +23,10 @@ def running(cards, **changes):
     """Return PCs that serve the model."""
     machines = [replace(machine, name=name) for machine, name in zip(pcs(cards, **changes), BOTH, strict=True)]
     return holding(model_named(MODEL), machines, CUT)
+
+
+def describe_remedy(source, machines, tokens):
+    return ContextAdvisor(source, machines).remedy(tokens)
 
 
 def changed(machine, **changes):

@@ -11,9 +11,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 
 from dsd_core.backends.llama_cpp.planning import shared_gpus
+from dsd_core.backends.llama_cpp.planning.devices import GPU
 from dsd_core.backends.llama_cpp.planning.machine import MachineMemory
-from dsd_core.backends.llama_cpp.span import LlamaSpan
-from dsd_core.backends.memory_planning import on_machine
+from dsd_core.backends.memory_planning import gpu_bytes_of, on_machine
 from dsd_core.backends.stated_machine import machine_of
 from dsd_core.errors import Code, DsdError
 from dsd_core.sizes import GIB, format_bytes
@@ -88,7 +88,7 @@ class ShortageWatch:
         differ from the plan's reading for ever.
         """
         planned = machine_of(self._plan.runtime)
-        if planned and isinstance(self._span, LlamaSpan) and any(each is not planned.cpu for each in planned.devices):
+        if planned and any(device.kind == GPU for device in planned.devices):
             at_plan = await asyncio.to_thread(self._judge, planned)
             try:
                 # If the planned memory would gain, some of it had gone by the time of the load.
@@ -133,8 +133,7 @@ class ShortageWatch:
 
     def _own_bytes(self) -> dict[str, int]:
         """Estimate what the span and a second node take of each GPU. A draft model may be unloaded, so it is left out."""
-        assert isinstance(self._span, LlamaSpan)
-        own = self._span.gpu_bytes()
+        own = gpu_bytes_of(self._span)
         if second := self._plan.second:
             own[second.device] = own.get(second.device, 0) + second.reserved
         return own

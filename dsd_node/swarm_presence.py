@@ -287,7 +287,9 @@ class SwarmPresence(Presence):
         source, scheduler, service = loaded.plan.source, loaded.scheduler, loaded.service
         drafter = None if current.has_switched else current.config.recommend_drafter
         self._membership.model = f"{source.name}{source.shape.settings}"
-        service.worker_links.enable(self._port, self._is_private_member)
+        links = service.worker_links
+        links.enable(self._port, self._is_private_member)
+        self._report.link_problem = lambda: links.problem
         self.sharing.supply_drafter(loaded.plan, scheduler.span)
         self._report.pair(served_name(loaded.plan.sizing.second_model), self._voucher)
         self._report.offer(resources_of(current.plan, wants_head=config.draft_head != OFF))

@@ -221,6 +221,8 @@ def _problems(facts: Facts) -> Iterator[Finding]:
         if (says := describe_problem(code)) and not record.is_paused and not has_own_check:
             says = facts.state.problem or says if is_own and facts.state else says
             yield Finding("node", _gravity(facts), says, machine_name(record))
+        if record.machine.link_problem:
+            yield Finding("path", Level.WARNING, record.machine.link_problem, machine_name(record))
 
 
 def _paths(facts: Facts) -> Iterator[Finding]:

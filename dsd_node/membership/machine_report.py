@@ -4,7 +4,7 @@ import asyncio
 import math
 import socket
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from dsd_core.membership.record import MachineInfo
@@ -34,6 +34,7 @@ class MachineReport:
         self._metrics = metrics or Metrics()
         self._counted_at = -math.inf
         self._machine = MachineInfo(published_name(config.name, is_private=is_private))
+        self.link_problem: Callable[[], str] = lambda: ""
 
     def use(self, gpus: Sequence[str], memory_bytes: int, layout: str = "") -> None:
         """Report these GPUs, this memory budget, and where the parts of the loaded span lie, from now on."""
@@ -65,7 +66,8 @@ class MachineReport:
     def publish(self) -> None:
         loaded, total = self._status.progress
         problem = self._status.stated_problem
-        self._gossiper.describe(replace(self._machine, loaded_bytes=loaded, bytes_to_load=total, problem=problem))
+        machine = replace(self._machine, link_problem=self.link_problem())
+        self._gossiper.describe(replace(machine, loaded_bytes=loaded, bytes_to_load=total, problem=problem))
 
 
 def published_name(name: str | None, *, is_private: bool) -> str:

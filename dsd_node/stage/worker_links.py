@@ -13,6 +13,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import count
+from typing import Any
 
 import grpc
 import grpc.aio
@@ -166,7 +167,8 @@ class WorkerLinks:
         port: asyncio.Future[int | DsdError] = asyncio.get_running_loop().create_future()
         hosts = request.host, _own_host_towards(origin.host)
         neighbour.listening = self._tasks.start(self._listen(worker, hosts, keys, neighbour, port))
-        await asyncio.wait([port, neighbour.listening], return_when=asyncio.FIRST_COMPLETED)
+        steps: list[asyncio.Future[Any]] = [port, neighbour.listening]
+        await asyncio.wait(steps, return_when=asyncio.FIRST_COMPLETED)
         outcome = port.result() if port.done() else TimedOut("the worker has not begun to listen")
         if isinstance(outcome, DsdError):
             raise outcome

@@ -14,6 +14,7 @@ from dsd_core.errors import DsdError
 from dsd_core.home_files import Phase, Setup, State
 from dsd_core.installed_release import installed_release
 from dsd_core.membership.record import Reachability
+from dsd_core.network.identity import Identity
 from dsd_core.network.seeds import Seeds
 from dsd_launcher.clients import _show_machine
 from dsd_launcher.doctor.diagnosis import diagnose
@@ -30,6 +31,7 @@ from dsd_node.llama_setup.build_status import fallback_in_use, kernels_in_use
 from dsd_node.llama_setup.hardware import gpu_vendors
 from dsd_node.reachability.port_mapping import router_host
 from dsd_node.reachability.system_firewall import check_system_firewall, is_local_network_denied, watch_local_network
+from dsd_node.stage.worker_links import WorkerLinks
 from testbed.simulation.loop import PROCESS
 from testbed.simulation.machine import Computer
 from testbed.simulation.model import GIB, SMALL
@@ -250,6 +252,32 @@ async def test_a_machine_that_slows_all_others_is_named(club, fault, part):
     await club.start(**{name: {"model": replace(SMALL, hidden_size=8192)} for name in LAYERS})
     await asyncio.sleep(120)
     await club.expect([club.north, club.guest], "east", f"its {part} takes")
+
+
+@slow
+@simulated
+async def test_only_a_clubs_nodes_may_link_their_workers_and_a_revoked_one_no_longer(club, world):
+    checks = {}
+    world.patches.setattr(WorkerLinks, "enable", lambda links, _, check: checks.update({PROCESS.get().machine: (links, check)}))
+    await club.start()
+    (_, is_member), south = checks[club.north], checks[club.south][0]._own_id
+    assert (is_member(south), is_member(Identity.ephemeral().peer_id)) == (True, False)
+    await club.invitations.withdraw(["south"], shared_code=False)
+    await asyncio.sleep(2)
+    assert not is_member(south)
+
+
+@slow
+@simulated
+async def test_a_missing_link_between_workers_is_named_by_the_doctor_and_the_status(club, world, capsys):
+    advice = "allow TCP port 4110"
+    world.patches.setattr(WorkerLinks, "problem", property(lambda _: advice * (PROCESS.get().machine is club.east)))
+    await club.start()
+    await asyncio.sleep(10)
+    await club.expect([club.north, club.east, club.guest], "east", advice)
+    capsys.readouterr()
+    await club.status(as_json=False, summary=True)
+    assert f"east: {advice}" in capsys.readouterr().out
 
 
 @slow

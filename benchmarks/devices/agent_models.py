@@ -12,7 +12,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import numpy as np
+from numpy.typing import NDArray
 
+from dsd_core.decoding.drafting.vocabulary_ranges import PREFIXES
 from dsd_core.gguf.conversion.numbers import F16, F32
 from dsd_core.gguf.format import TENSOR_TYPES, TensorShape, Value, decode, encode, lay_out, read_header
 from dsd_core.gguf.local_file import LocalFile
@@ -25,6 +27,7 @@ ATTENTION_INTERVAL = 4
 Q1_0 = 41
 BLOCK_VALUES, BLOCK_BYTES = TENSOR_TYPES[Q1_0].elements, TENSOR_TYPES[Q1_0].nbytes
 """The embedding has one bit per value, which keeps it small. A width is rounded up to whole blocks."""
+SCALE_BYTES = 2
 HEAD_SIZE = 8
 """Of the one attention head. The target's KV cache then has 1.5 kB per token."""
 CHANNELS, COMPUTED_LOGITS = 32, 4096
@@ -36,6 +39,10 @@ ACCEPTANCE = 0.75
 LOGIT_SCALE = 8
 WORD = re.compile("[Ġ▁]?[A-Za-z]{2,}")
 """The tokens that the models write. So an answer neither ends early nor calls a tool."""
+RARE_SHARE = 0.001
+"""The share of an answer's tokens that lie outside a trimmed head's first range, as in Python code with Qwen3.5's tokenizer."""
+SETTLING_STEPS = 8
+"""The tokens after which the frequencies in an answer no longer depend on its first."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,7 +50,8 @@ class AgentModels:
     target: Path
     drafter: Path
     heads: Path
-    """The LM heads of both and of the MTP layer, as float32 [3, CHANNELS, COMPUTED_LOGITS]."""
+    """The LM heads of both and of the MTP layer, as float32 [3, CHANNELS, COMPUTED_LOGITS], and then the token of
+    each column, as int32 [COMPUTED_LOGITS]."""
     is_hybrid: bool
 
     @property
@@ -67,8 +75,8 @@ def cached_models(folder: Path, vocabulary: Path, template: Path, width: int, *,
     architecture = "qwen35" if is_hybrid else "llama"
     folder = folder.resolve() / f"agents-{architecture}-{vocabulary.stem}-{hashlib.sha256(source.encode()).hexdigest()[:8]}"
     target = folder / f"target-{blocks * BLOCK_VALUES}.gguf"
-    models = AgentModels(target, folder / "drafter.gguf", folder / "heads.f32", is_hybrid)
-    if not models.target.exists():
+    models = AgentModels(target, folder / "drafter.gguf", folder / "heads.bin", is_hybrid)
+    if not (models.target.exists() and models.heads.exists()):
         file = LocalFile.open(vocabulary)
         places = read_header(file).places
         tokenizer = {key: file.read(at.start, len(at)) for key, at in places.items() if key.startswith("tokenizer.ggml.")}
@@ -76,8 +84,8 @@ def cached_models(folder: Path, vocabulary: Path, template: Path, width: int, *,
         tokens = decode(tokenizer["tokenizer.ggml.tokens"])
         assert isinstance(tokens, list)
         folder.mkdir(parents=True, exist_ok=True)
+        _write_heads(models.heads, tokens)
         if not models.drafter.exists():
-            _write_heads(models.heads, tokens)
             _write_model(models.drafter, tokenizer, len(tokens), _Shape(architecture, DRAFTER_LAYERS, DRAFTER_CONTEXT, 1))
         shape = _Shape(architecture, TARGET_LAYERS, TARGET_CONTEXT, blocks, mtp_layers=int(is_hybrid))
         _write_model(models.target, tokenizer, len(tokens), shape)
@@ -89,7 +97,39 @@ def _write_heads(path: Path, tokens: Sequence[str]) -> None:
     head /= np.linalg.norm(head, axis=0)
     heads = LOGIT_SCALE * np.stack([head, *(head + DRAFTER_ERROR * noise / CHANNELS**0.5 for noise in noises)])
     heads[..., [index for index, token in enumerate(tokens[:COMPUTED_LOGITS]) if not WORD.fullmatch(token)]] = 0
-    heads.tofile(path)
+    ids = np.arange(COMPUTED_LOGITS, dtype=np.int32)
+    if rare := [token for token in range(PREFIXES[0], len(tokens)) if WORD.fullmatch(tokens[token])]:
+        columns = _rare_columns(heads[0], len(tokens))[: len(rare)]
+        ids[columns] = rare[: len(columns)]
+    path.write_bytes(heads.astype(np.float32).tobytes() + ids.tobytes())
+
+
+def _rare_columns(head: NDArray[np.float32], vocab_size: int) -> list[int]:
+    """Return columns of the target's head [CHANNELS, COMPUTED_LOGITS] that together make up RARE_SHARE of an answer."""
+    successors = np.exp(token_signs(vocab_size)[:COMPUTED_LOGITS] @ head)
+    successors /= successors.sum(axis=1, keepdims=True)
+    shares = successors.mean(axis=0)
+    for _ in range(SETTLING_STEPS):
+        shares = shares @ successors
+    columns, missing = [], RARE_SHARE
+    for column, share in reversed(list(enumerate(shares.tolist()))):
+        if RARE_SHARE / 50 < share <= missing:
+            columns.append(column)
+            missing -= share
+    return columns
+
+
+def token_signs(vocab_size: int) -> NDArray[np.float32]:
+    """Return the channels of the embedding from which the logits are computed, as -1 or 1 [vocab, CHANNELS]."""
+    bits = np.unpackbits(_embedding(1, vocab_size)[0, :, SCALE_BYTES:], axis=1, count=CHANNELS, bitorder="little")
+    return 2 * bits.astype(np.float32) - 1
+
+
+def _embedding(blocks: int, vocab_size: int) -> NDArray[np.uint8]:
+    """Return the embedding [blocks, vocab, bytes], drawn block by block: a token's first channels are equal at every width."""
+    embedding = np.random.default_rng(0).integers(256, size=(blocks, vocab_size, BLOCK_BYTES), dtype=np.uint8)
+    embedding.view(np.float16)[..., 0] = 1  # a block's scale
+    return embedding
 
 
 def _hyperparameters(shape: _Shape) -> dict[str, Value]:
@@ -149,14 +189,10 @@ def _write_model(path: Path, tokenizer: Mapping[str, bytes], vocab_size: int, sh
     for layer in range(shape.layers + shape.mtp_layers):
         tensors |= _layer_tensors(shape, layer)
     layout = lay_out({**{key: encode(value) for key, value in _hyperparameters(shape).items()}, **tokenizer}, tensors)
-
-    # Block by block, so that a token's first channels are the same at every width.
-    embedding = np.random.default_rng(0).integers(256, size=(blocks, vocab_size, BLOCK_BYTES), dtype=np.uint8)
-    embedding.view(np.float16)[..., 0] = 1  # a block's scale
     unfinished = path.with_suffix(".part")
     with unfinished.open("wb") as file:
         file.write(layout.header)
         file.seek(layout.tensors["token_embd.weight"].start)
-        file.write(np.ascontiguousarray(embedding.swapaxes(0, 1)).data)
+        file.write(np.ascontiguousarray(_embedding(blocks, vocab_size).swapaxes(0, 1)).data)
         file.truncate(layout.nbytes)
     unfinished.replace(path)

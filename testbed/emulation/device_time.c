@@ -7,7 +7,7 @@
  * STAGE_US and DRAFTER_US each hold pairs of rows and their cost in one layer, in microseconds. ATTENTION_US holds the same for
  * one cell of the target's KV cache. A pass whose graph is not the previous one's adds REBUILD_SHARE of the cost of one row.
  * STATE_US is the copy of a recurrent layer's state on the GPU, of which a pass's time includes two, and HOST_STATE_US its way to
- * or from the host. HEAD_US is what the logits add to a pass of an MTP layer.
+ * or from the host. HEAD_US is what all logits add to a pass of an MTP layer, and fewer cost their share of REAL_VOCABULARY.
  * Prefill takes no time while the file FREE_PREFILL exists. Every piece of a pass is appended to PASS_LOG.
  */
 #define _GNU_SOURCE
@@ -32,6 +32,8 @@
 enum { MAX_POINTS = 16, MAX_PASSES = 16, MIN_FREE_ROWS = 16 };
 /* The granularity of a mask's columns, and minus infinity as a float16. */
 enum { CELL_STEP = 256, MASKED = 0xfc00 };
+/* The rows of the LM head of Qwen3.5 to 3.8, whose heads the profiles describe. */
+enum { REAL_VOCABULARY = 248320 };
 /* The index of the pointer `synchronize` in the struct ggml_backend. */
 enum { SYNCHRONIZE_INDEX = 8 };
 /* A pass with less than this many seconds left has finished. */
@@ -137,6 +139,12 @@ static double attention_us(const struct tensor *flash_attention) {
     int64_t cells = 0;
     for (int slice = 0; mask && slice < mask->ne[3]; slice++) cells += cells_read(mask, flash_attention->src[5], slice);
     return cells * us_of(&attention, queries->ne[1]);
+}
+
+/* Returns the share of the LM head that a product reads. It is bound by memory bandwidth. */
+static double head_share(const struct tensor *logits) {
+    const struct tensor *whole = logits->src[0]->view_source;
+    return whole ? logits->ne[0] / fmax(REAL_VOCABULARY, whole->ne[1]) : 1;
 }
 
 static int holds_states(const struct tensor *tensor) { return !strncmp(tensor->name, "cache_s_l", strlen("cache_s_l")); }
@@ -261,7 +269,7 @@ int ggml_graph_compute(void *graph, void *plan) {
         if (model == &target && !strcmp(op_name(tensor->op), "FLASH_ATTN_EXT")) us += attention_us(tensor);
         us += state_share(backend) * state_us * further_states(tensor);
         const char *name = tensor->name;
-        if (is_mtp && !strcmp(name, "result_output") && rows_of(tensor)) us += head_us;
+        if (is_mtp && !strcmp(name, "result_output") && rows_of(tensor)) us += head_us * head_share(tensor);
         int layer = layer_marked_by(name);
         if (layer >= 0) model = computes_target(backend) ? &target : &drafter;
         else if ((layer = layer_of(name, "concat_embd-")) >= 0) model = &drafter; /* the layer of an EAGLE-3 head */

@@ -14,6 +14,7 @@ struct tensor {
     size_t nb[4];
     int op, params[16], flags;
     struct tensor *src[10];
-    void *view[2];
+    struct tensor *view_source;
+    size_t view_offset;
     char *data, name[64];
 };

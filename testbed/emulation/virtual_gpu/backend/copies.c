@@ -8,6 +8,7 @@ enum { MAX_ROWS = 1 << 16, NOISE_PERIOD = 65521, FAVOURITE_LOGIT = 30 };
 enum { FIRST_WORD = 1000, WORDS = 9000 }; /* These tokens are words in all of vocabulary.py's vocabularies. */
 
 Role role = STAGE;
+struct TokenRange computed_logits;
 static int32_t positions[MAX_ROWS], output_rows[MAX_ROWS];
 
 static void count_copy(Card *card, Copies *by_content, const Tensor *tensor, size_t size) {
@@ -64,6 +65,16 @@ static void favour_tokens(float *logits, size_t first_row, size_t rows, size_t v
     }
 }
 
+/* Moves whole rows of logits to where a trimmed head's products would have left their parts. */
+static void trim(float *logits, size_t rows, size_t vocab_size) {
+    size_t stop = computed_logits.stop, tail = computed_logits.tail, rest = vocab_size - tail;
+    float *tails = malloc(sizeof(float) * rows * rest);
+    for (size_t row = 0; row < rows; row++) memcpy(tails + row * rest, logits + row * vocab_size + tail, sizeof(float) * rest);
+    for (size_t row = 0; row < rows; row++) memmove(logits + row * stop, logits + row * vocab_size, sizeof(float) * stop);
+    memcpy(logits + rows * stop, tails, sizeof(float) * rows * rest);
+    free(tails);
+}
+
 void download(Card *card, const Tensor *tensor, void *data, size_t offset, size_t size) {
     count_copy(card, card->state->down, tensor, size);
     if (card->state->computes) {
@@ -75,6 +86,7 @@ void download(Card *card, const Tensor *tensor, void *data, size_t offset, size_
         fill_rows(data, offset / sizeof(float), size / sizeof(float), tensor->ne[0], are_logits);
         if (are_logits)
             favour_tokens(data, offset / tensor->nb[1], size / tensor->nb[1], tensor->ne[0], card->state->acceptance);
+        if (are_logits && computed_logits.stop) trim(data, size / tensor->nb[1], tensor->ne[0]);
     } else {
         memset(data, 0, size);
     }

@@ -41,6 +41,14 @@ void report_failure(Stream *stream) {
     state->has_error = true;
 }
 
+/* A trimmed head multiplies by one or two views of the LM head. */
+static void note_logits(const Tensor *node) {
+    const Tensor *matrix = node->src[0];
+    if (!is_op(node, "MUL_MAT") || !matrix->view_src) computed_logits = (struct TokenRange){0};
+    else if (!matrix->view_offset) computed_logits = (struct TokenRange){node->ne[0], matrix->view_src->ne[1]};
+    else computed_logits.tail = matrix->view_offset / matrix->nb[1];
+}
+
 int compute_graph(Stream *stream, Graph *graph) {
     Card *card = card_of(stream->device);
     StreamState *state = stream->context;
@@ -59,7 +67,7 @@ int compute_graph(Stream *stream, Graph *graph) {
         if (is_op(node, "ROPE")) rows = node->ne[2];
         if (is_op(node, "FLASH_ATTN_EXT")) cells = fmax(cells, node->src[1]->ne[1]);
         if (is_op(node, "MUL_MAT") && strstr(node->src[0]->name, "nextn.eh_proj")) state->is_head = true;
-        if (node->op != OP_NONE && !strcmp(node->name, "result_output")) logits = node->ne[1];
+        if (node->op != OP_NONE && !strcmp(node->name, "result_output")) logits = node->ne[1], note_logits(node);
     }
     if (role != DRAFTER) role = state->is_head ? HEAD : STAGE;
     SeenGraph *seen = previous_run(state, nodes[0]);

@@ -61,6 +61,8 @@ void init_buffer_types(Card *);
 
 /* copies.c */
 extern Role role; /* of the model that this process ran last */
+/* The logits that this process computed last: those below `stop` for all rows, then those from `tail` on. Or zeros for all. */
+extern struct TokenRange { size_t stop, tail; } computed_logits;
 void upload(Card *, Tensor *, const void *data, size_t offset, size_t size);
 void download(Card *, const Tensor *, void *data, size_t offset, size_t size);
 

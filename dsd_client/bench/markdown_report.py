@@ -1,6 +1,8 @@
 """Formats a timed run as Markdown for a GitHub issue. The plot is a Mermaid chart, which GitHub draws from the text."""
 
+from collections import defaultdict
 from collections.abc import Iterable, Sequence
+from statistics import median
 
 from dsd_client.bench import expert_cache
 from dsd_client.bench.comparison import OFF, STREAMING, Comparison
@@ -46,6 +48,7 @@ def render(facts: SwarmFacts, run: TimedRun) -> str:
         "## Speed",
         _cuts(run),
         *(_speed(run, comparison) if comparison.figures else ["No completion was measured."]),
+        _head_step(run),
         _prefill(run.prefill),
         *(["## Expert cache", _expert_caches(run), expert_cache.LEGEND] if run.expert_caches else []),
         "## An agent's turn",
@@ -110,7 +113,7 @@ def render_brief(run: TimedRun) -> str:
     rows = [(row[0].partition(" (")[0], *row[1:BRIEF_COLUMNS]) for row in _speed_rows(run, comparison)]
     table = _table(SPEED_HEADER[:BRIEF_COLUMNS], rows) if rows else "No completion was measured."
     schedule = schedule_line(default) if (default := comparison.figures.get(STREAMING.name)) else ""
-    return "\n\n".join(filter(None, (_cuts(run), table, schedule, _prefill(run.prefill), _expert_caches(run))))
+    return "\n\n".join(filter(None, (_cuts(run), table, schedule, _head_step(run), _prefill(run.prefill), _expert_caches(run))))
 
 
 def _speed_rows(run: TimedRun, comparison: Comparison) -> list[Sequence[str]]:
@@ -172,6 +175,20 @@ def _prefill(prefill: Prefill | None) -> str:
         return f"A prefill of {prefill.tokens} tokens did not finish in {prefill.seconds:.0f} s."
     speed = prefill.tokens / prefill.seconds
     return f"A prefill of {prefill.tokens} tokens took {prefill.seconds:.2f} s: {speed:.0f} tokens/s."
+
+
+def _head_step(run: TimedRun) -> str:
+    """Describe the steps of the draft head at the end of each completion that has used it, or return ""."""
+    policies = [timing.result.stats.policy for turn in run.turns.values() for timing in turn.values()]
+    by_range = defaultdict[int, list[float]](list)
+    for policy in policies:
+        if policy.get("head_step_seconds"):
+            by_range[int(policy["head_range"])].append(policy["head_step_seconds"])
+    steps = []
+    for size, seconds in sorted(by_range.items()):
+        kept = f"{size:,} tokens of the vocabulary" if size else "the whole vocabulary"
+        steps.append(f"{1e3 * median(seconds):.1f} ms for {kept}")
+    return f"A step of the draft head takes {', and '.join(steps)}." if steps else ""
 
 
 def _expert_caches(run: TimedRun) -> str:

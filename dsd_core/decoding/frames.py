@@ -97,6 +97,10 @@ class HeadDrafts:
     """Each position's (token, confidence) pairs, best first. A step continues the best of the one before. May be empty."""
     seconds: float
     """How long draft heads worked after the frame's verdicts were sampled. It is not part of their `ComputeTime`."""
+    is_batched: bool = False
+    """Whether the sessions of a pass share the head's steps."""
+    range_size: int = 0
+    """The number of tokens whose logits a step has computed, or 0 for the whole vocabulary."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -56,6 +56,8 @@ def head_drafts_to_wire(drafts: HeadDrafts) -> stage_pb2.HeadDrafts:
         tokens=[token for step in drafts.steps for token, _ in step],
         confidences=[confidence for step in drafts.steps for _, confidence in step],
         micros=min(int(drafts.seconds * 1e6), 2**32 - 1),
+        is_batched=drafts.is_batched,
+        range_size=drafts.range_size,
     )
 
 
@@ -83,4 +85,5 @@ def head_drafts_from_wire(
     steps = tuple(tuple(islice(candidates, width)) for width in drafts.widths)
     if max(drafts.tokens, default=0) >= vocab_size or any(len(dict(step)) < len(step) for step in steps):
         raise ProtocolError(f"a head's candidates are not distinct tokens of the vocabulary of {vocab_size}")
-    return HeadDrafts(TreeTokenId(drafts.node), steps, drafts.micros / 1e6)
+    range_size = min(drafts.range_size, vocab_size)
+    return HeadDrafts(TreeTokenId(drafts.node), steps, drafts.micros / 1e6, drafts.is_batched, range_size)

@@ -27,6 +27,8 @@ class HeadDepth:
         self.hits = HitRate(PRIOR_ACCEPTANCE, PRIOR_WEIGHT, memory=128)
         self.step = LowQuantile()
         """The seconds of one pass of the head for one session."""
+        self.is_batched, self.range_size = False, 0
+        """These are as in the latest `HeadDrafts`."""
         self._probe = Retry(MIN_PAUSE_TOKENS, MAX_PAUSE_TOKENS, MIN_PAUSE_TOKENS)
         self._retry = Retry()
         """Decides which requests give a useless head a new start."""

@@ -24,12 +24,19 @@ MAX_FIRST_THRESHOLD = 0.3
 """A draft that is so likely always gets a frame."""
 HORIZON = 16
 """The tokens after a rejection whose way is worked out. Later ones are taken to follow at the same pace."""
+FURTHER_SESSION_SHARE = 0.2
+"""What each further session adds to a batched step: little on the GPU, which reads the same weights, and its own ranking."""
+
+
+def step_factor(sessions: float, *, is_batched: bool) -> float:
+    """Return the time of a head's step for so many sessions of a pass, relative to that for one."""
+    return 1 + (FURTHER_SESSION_SHARE if is_batched else 1.0) * max(0.0, sessions - 1)
 
 
 @dataclass(frozen=True, slots=True)
 class HeadCosts:
     step_seconds: float
-    """A pass of the head for all sessions of a group, which it serves one after another."""
+    """A pass of the head for all sessions of a group."""
     tap_seconds: float = 0.0
     """The time that a round without the head saves on slow links. It is advertised, and may exceed a measured round."""
     drafts_blocks: bool = False

@@ -14,7 +14,7 @@ from dsd_core.decoding.costs import PipelineCosts
 from dsd_core.decoding.events import DraftKind
 from dsd_core.decoding.frames import MAX_HEAD_CANDIDATES, MAX_HEAD_DEPTH, ComputeTime, HeadDrafts
 from dsd_core.decoding.ids import LaneId, TokenId, TreeTokenId
-from dsd_core.decoding.lookahead.head_plan import HeadCosts
+from dsd_core.decoding.lookahead.head_plan import HeadCosts, step_factor
 from dsd_core.decoding.lookahead.plan import Measurements, make_plans
 from dsd_core.decoding.lookahead.policy import DRAFTER, LOOKUPS, Lookahead, Move, Sources, View
 from dsd_core.decoding.lookahead.reliability import MAX_CONFIDENCE, PRIOR_ACCEPTANCE
@@ -128,10 +128,12 @@ class WithHead(Lookahead):
 
     def _learn_from(self, view: View, drafts: HeadDrafts, costs: HeadCosts) -> None:
         self._added, self._silent_tokens = None, 0
+        self._depth.is_batched, self._depth.range_size = drafts.is_batched, drafts.range_size
         self._unjudged = deque([step[0][0] for step in drafts.steps])
         if view.tree.tip.position > self._prompt_end + 1:  # The drafts after a prefill include the head's own prefill.
             passes = 1 if costs.drafts_blocks else len(drafts.steps)
-            self._depth.step.add(drafts.seconds / passes / max(1, self._estimates.sharing.sessions))
+            factor = step_factor(self._estimates.sharing.sessions, is_batched=drafts.is_batched)
+            self._depth.step.add(drafts.seconds / passes / factor)
 
     def _replan(self, view: View, costs: HeadCosts) -> None:
         estimates, step = self._estimates, self._depth.step.seconds
@@ -141,7 +143,8 @@ class WithHead(Lookahead):
             assumed = step / HEAD_STEP_SHARE if self._depth.best else alone.draft_seconds
             alone = replace(alone, draft_seconds=assumed, request_seconds=alone.frame_host_seconds)
         measured = estimates.in_groups(alone)
-        planned = self._depth.replan(measured, replace(costs, step_seconds=step * estimates.group_size))
+        group_step = step * step_factor(estimates.group_size, is_batched=self._depth.is_batched)
+        planned = self._depth.replan(measured, replace(costs, step_seconds=group_step))
         if not self._has_model:
             return
         if view.is_prompt and not (measured.takes_turns or measured.groups):  # The model would delay no pass.
@@ -213,5 +216,5 @@ class WithHead(Lookahead):
         return self._policy.drafter_note()
 
     def report(self) -> Mapping[str, float]:
-        depth = {"head_depth": self._asked} if self._costs else {}
-        return {**self._policy.report(), **depth}
+        head = {"head_depth": self._asked, "head_step_seconds": self._depth.step.seconds, "head_range": self._depth.range_size}
+        return {**self._policy.report(), **(head if self._costs else {})}

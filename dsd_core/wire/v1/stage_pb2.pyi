@@ -1504,10 +1504,16 @@ class HeadDrafts(google.protobuf.message.Message):
     TOKENS_FIELD_NUMBER: builtins.int
     CONFIDENCES_FIELD_NUMBER: builtins.int
     MICROS_FIELD_NUMBER: builtins.int
+    IS_BATCHED_FIELD_NUMBER: builtins.int
+    RANGE_SIZE_FIELD_NUMBER: builtins.int
     node: builtins.int
     """The tree token whose choice the drafts follow. Its verdict is in the same message, or in the one with `drafts_follow`."""
     micros: builtins.int
     """How long draft heads worked after these verdicts were sampled. It is not part of `compute_micros`."""
+    is_batched: builtins.bool
+    """Whether the sessions of a pass share the head's steps. Otherwise it drafts for one after another."""
+    range_size: builtins.int
+    """The number of tokens whose logits a step has computed, or 0 for the whole vocabulary."""
     @property
     def widths(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
         """The number of candidates, 1 to 4, of each of at most 8 steps."""
@@ -1526,8 +1532,10 @@ class HeadDrafts(google.protobuf.message.Message):
         tokens: collections.abc.Iterable[builtins.int] | None = ...,
         confidences: collections.abc.Iterable[builtins.float] | None = ...,
         micros: builtins.int = ...,
+        is_batched: builtins.bool = ...,
+        range_size: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["confidences", b"confidences", "micros", b"micros", "node", b"node", "tokens", b"tokens", "widths", b"widths"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["confidences", b"confidences", "is_batched", b"is_batched", "micros", b"micros", "node", b"node", "range_size", b"range_size", "tokens", b"tokens", "widths", b"widths"]) -> None: ...
 
 global___HeadDrafts = HeadDrafts
 

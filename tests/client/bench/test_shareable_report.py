@@ -41,7 +41,7 @@ from dsd_node.directory_lock import DirectoryLock
 
 ROUTE = ("192.0.2.7:4100",)
 ALL_MODES = [mode.name for mode in MODES]
-STATS = Stats(**dict.fromkeys(Stats.__slots__, 0) | {"drafts": {}, "drafter": "recall"})
+STATS = Stats(**dict.fromkeys(Stats.__slots__, 0) | {"drafts": {}, "policy": {}, "drafter": "recall"})
 
 
 class JumpingSelector(selectors.DefaultSelector):
@@ -396,6 +396,15 @@ def test_both_reports_show_the_schedule_and_its_prediction_beside_the_measured_t
     run, _ = measure(lambda mode, _: (0.5, 0.025))
     assert "streaming: rounds, because it is fast; 20.0 ms per token predicted, 25.0 measured" in render_brief(run)
     assert "| streaming | rounds | it is fast | 20.0 | 25.0 |" in render(facts(), run)
+
+
+@pytest.mark.parametrize(("size", "words"), [(98_816, "98,816 tokens of the vocabulary"), (0, "the whole vocabulary")])
+def test_both_reports_show_the_heads_step_and_its_range(measure, monkeypatch, size, words):
+    assert "step of the draft head" not in render_brief(measure(lambda mode, _: (0.5, 0.025))[0])
+    monkeypatch.setitem(globals(), "STATS", replace(STATS, policy={"head_step_seconds": 0.0021, "head_range": size}))
+    run, _ = measure(lambda mode, _: (0.5, 0.025))
+    for report in (render_brief(run), render(facts(), run)):
+        assert f"A step of the draft head takes 2.1 ms for {words}." in report
 
 
 def test_a_terminal_gets_the_speed_table_and_a_pipe_the_whole_report(measure, tmp_path, capsys, monkeypatch):

@@ -30,7 +30,8 @@ def some_drafts(chance):
         tokens = chance.sample(range(VOCABULARY), chance.randint(1, MAX_HEAD_CANDIDATES))
         return tuple((token, chance.randint(1, 256) / 256) for token in tokens)
 
-    return HeadDrafts(NODE, tuple(step() for _ in range(chance.randint(0, MAX_HEAD_DEPTH))), chance.randint(0, 64) / 16)
+    steps = tuple(step() for _ in range(chance.randint(0, MAX_HEAD_DEPTH)))
+    return HeadDrafts(NODE, steps, chance.randint(0, 64) / 16, chance.random() < 0.5, chance.randrange(VOCABULARY))
 
 
 def with_verdict(drafts):

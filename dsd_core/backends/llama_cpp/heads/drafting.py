@@ -64,9 +64,10 @@ class BatchDrafting:
         reply = follow(None)
         while reply.kind == PARTIAL:
             reply = follow(self._mask(**reply.fields))
+        work = reply.fields["seconds"], self._head.is_batched, reply.fields["range_size"]
         for session, after, steps in reply.fields["drafts"]:
             candidates = tuple([tuple(map(tuple, step)) for step in steps])
-            self._complete[session].request.on_drafts(HeadDrafts(after, candidates, reply.fields["seconds"]))
+            self._complete[session].request.on_drafts(HeadDrafts(after, candidates, *work))
 
     def clear(self) -> None:
         self._frames, self._complete = {}, {}

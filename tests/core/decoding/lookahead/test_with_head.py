@@ -183,3 +183,17 @@ def test_stages_that_prefer_chains_get_no_branches(sources, chains):
     assert world.run(40).milliseconds < plain(FAR) / 1.5
     parents = [row.parent for frame in world.frames for row in frame.nodes if row.id != frame.keep]
     assert (len(set(parents)) == len(parents)) == chains
+
+
+@pytest.mark.parametrize(("is_batched", "milliseconds"), [(False, 8.0), (True, 3.2)])
+def test_a_step_that_four_sessions_have_shared_counts_as_one_sessions_step(is_batched, milliseconds):
+    class Shared(HeadWorld):
+        def _step(self, event):
+            if drafts := getattr(event, "drafts", None):
+                event = replace(event, drafts=replace(drafts, is_batched=is_batched, range_size=1000))
+            if time := getattr(event, "time", None):
+                event = replace(event, time=replace(time, sharing=Sharing(sessions=4, decoding=4)))
+            super()._step(event)
+
+    report = Shared(FAR, Head(step=milliseconds), None).run(40).session.report()
+    assert (report["head_step_seconds"], report["head_range"]) == (pytest.approx(0.002), 1000)

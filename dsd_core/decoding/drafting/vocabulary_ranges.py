@@ -17,7 +17,8 @@ ALIGNMENT = 256
 """Ranges begin at multiples of this many rows, which suits repacked weights and a GPU's buffers."""
 MAX_SHARE = 0.85
 """A range with more of the vocabulary saves too little."""
-RECENT_TOKENS = 128
+RECENT_TOKENS, LATEST_TOKENS = 128, 32
+"""The two windows whose higher miss rate counts. So a range widens soon after a change of language, and narrows late."""
 MISS_COST = 1.15
 """The relative loss of speed per share of tokens outside the range, with three drafts of which three in four are accepted."""
 PRODUCT_SHARE = 0.6
@@ -84,10 +85,14 @@ class RangeChoice:
 
     def best(self, product_share: float) -> TokenRange | None:
         """Return the range with the lowest expected time per token, or None for the whole vocabulary."""
-        best, lowest, missed = None, product_share, len(self._needed)
+        best, lowest, recent = None, product_share, list(self._needed)
+        latest = recent[-LATEST_TOKENS:]
+        recent_misses, latest_misses = len(recent), len(latest)
         for index, each in enumerate(self._ranges):
-            missed -= self._needed.count(index)
-            cost = product_share * each.size / each.vocab_size + MISS_COST * missed / max(1, len(self._needed))
+            recent_misses -= recent.count(index)
+            latest_misses -= latest.count(index)
+            miss_rate = max(recent_misses / len(recent), latest_misses / len(latest)) if recent else 0.0
+            cost = product_share * each.size / each.vocab_size + MISS_COST * miss_rate
             if cost < lowest:
                 best, lowest = each, cost
         return best

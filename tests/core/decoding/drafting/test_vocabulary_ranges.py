@@ -59,7 +59,8 @@ def test_a_session_takes_the_narrowest_range_that_it_seldom_leaves(tokens, expec
 
 def test_a_change_of_language_widens_the_range_soon_and_is_forgotten_later():
     english = [ENGLISH] * RECENT_TOKENS
-    assert choice_after(english + [RUSSIAN] * 8) is None
+    assert choice_after(english + [RUSSIAN] * 2) is None
+    assert choice_after([RUSSIAN] * 1000 + english[:100]) is None
     assert choice_after([RUSSIAN] * 1000 + english) == QWEN35[0]
 
 
@@ -71,4 +72,4 @@ def test_a_head_that_takes_little_of_a_round_risks_fewer_misses():
             share.add(0.01, round_seconds, QWEN35[0])
         shares.append(share.value)
     assert shares[0] == pytest.approx(PRIOR_SAVING, rel=0.1)
-    assert [choice_after([ENGLISH] * 126 + [RUSSIAN] * 2, share) for share in shares] == [QWEN35[0], None]
+    assert [choice_after([RUSSIAN] * 2 + [ENGLISH] * 126, share) for share in shares] == [QWEN35[0], None]

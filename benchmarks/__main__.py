@@ -18,7 +18,7 @@ GROUPS = {
     "placement": ("homes", "settling", "staying", "returning", "distant_homes", "clubs", "peer_lists", "what_fits", "absences"),
     "papers": ("law", "table1", "communication"),
     "acceptance": ("margins", "activations", "rotated_error"),
-    "drafts": ("drafters", "heads", "record", "fit_ranking", "translation"),
+    "drafts": ("drafters", "heads", "trimming", "record", "fit_ranking", "translation"),
     "images": ("images",),
     "serving": ("fairness", "disk_prefixes", "streams", "prefill_passes", "memory", "big_moe", "passes", "switch", "visitors"),
 }

@@ -13,7 +13,7 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
 import dsd_node
-from dsd_core.backends.llama_cpp.gpu_check.serving_check import DeviceFault, HeadFault, check_serving
+from dsd_core.backends.llama_cpp.gpu_check.serving_check import DeviceFault, HeadFault, StepFault, check_serving
 from dsd_core.backends.llama_cpp.ipc.process import gpus_of, preferred_library
 from dsd_core.backends.llama_cpp.native import library
 from dsd_core.backends.llama_cpp.native.installed_build import SETUP
@@ -47,7 +47,8 @@ def compare_with_cpu(device: str) -> Outcome:
         tested, error = check_serving(device, fallback=gpus[0].name)
     except DeviceFault as fault:
         is_usable = isinstance(fault, HeadFault)
-        remedy = f"update the driver and run {SETUP}, or {'pass --draft-head off' if is_usable else 'use --device cpu'}"
+        way_out = "pass --draft-head off" if is_usable else "use --device cpu"
+        remedy = f"update the driver and run {SETUP}, or {'accept slower drafts' if isinstance(fault, StepFault) else way_out}"
         return Outcome(is_usable, f"{listed}; in the self-test, {fault.cause}", is_faulty=True, remedy=remedy)
     except DsdError as failure:  # A crash here is one of the CPU's reference, so the build itself is broken.
         has_crashed = any(isinstance(each, PeerLost) for each in (failure, failure.__cause__))

@@ -16,6 +16,7 @@ ON_GPU = """
 import os
 import numpy as np
 from dsd_core.backends.llama_cpp.worker import context, graph_outputs, head_context, kv_cache, pass_tensors, sampler
+from dsd_core.backends.llama_cpp.worker.trimmed_logits import TrimmedPass
 
 def crash(*_, **__):
     os.abort()
@@ -61,6 +62,15 @@ HEAD_FAULTS = {
     ),
 }
 
+STEP_FAULTS = {
+    "crash": ("TrimmedPass._products = crash", "batched or trimmed steps failed"),
+    "trimmed": ("TrimmedPass.unpack = lambda own, rows: list(rows[:, : own._kept.size])", "trimmed steps differ"),
+    "batched": (
+        "head_context.HeadContext._logits = lambda own, rows, f=head_context.HeadContext._logits: f(own, rows)[::-1]",
+        "batched steps differ",
+    ),
+}
+
 
 @pytest.fixture
 def machine(rig):
@@ -101,6 +111,13 @@ def test_a_broken_head_is_blamed_only_once_all_else_has_passed(machine, name):
     fault, cause = HEAD_FAULTS[name]
     machine.patch_workers(ON_GPU.format(fault=fault))
     assert_noticed(cause, "pass --draft-head off")
+
+
+@pytest.mark.parametrize("name", STEP_FAULTS)
+def test_wrong_batched_or_trimmed_steps_only_cost_speed(machine, name):
+    fault, cause = STEP_FAULTS[name]
+    machine.patch_workers(ON_GPU.format(fault=fault))
+    assert_noticed(cause, "or accept slower drafts")
 
 
 def test_a_stale_replayed_graph_is_noticed(machine):

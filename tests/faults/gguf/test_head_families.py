@@ -10,7 +10,12 @@ from dsd_core.backends.llama_cpp.heads.bfloat16 import from_bfloat16
 from dsd_core.gguf.draft_heads import FINAL_TAP_ARCHITECTURES, MTP_ARCHITECTURES
 from dsd_core.model.interface import Taps, compute_alone
 from tests.core.backends.llama_cpp.heads.test_head import *  # noqa: F403
-from tests.core.backends.llama_cpp.heads.test_trimmed_steps import *  # noqa: F403
+from tests.core.backends.llama_cpp.heads.test_trimmed_steps import (  # noqa: F401
+    test_sessions_in_one_step_get_the_logits_of_their_own_steps,
+    test_the_check_at_the_load_passes,
+    test_trimmed_logits_equal_the_whole_ones_while_the_range_changes,
+    trimmed,
+)
 from tests.core.backends.llama_cpp.heads.tiny_heads import (
     LAYERS,
     SPANS,

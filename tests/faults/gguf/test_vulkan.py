@@ -8,16 +8,22 @@ import logging
 import subprocess
 import sys
 from contextlib import ExitStack, closing
+from dataclasses import replace
 
 import numpy as np
 import pytest
 
+from benchmarks.drafts import trimming
 from dsd_client import Client
 from dsd_client.bench.timed_run import _chat_prompt
 from dsd_core.backends.llama_cpp.ipc import worker_warnings
 from dsd_core.backends.llama_cpp.ipc.process import gpus_of
 from dsd_core.backends.llama_cpp.native import library
+from dsd_core.backends.llama_cpp.source import find
+from dsd_core.gguf.draft_heads import plan_head
 from dsd_node.cut_check import run_spans
+from dsd_node.llama_setup.self_test import compare_with_cpu
+from testbed.emulation.virtual_gpu.hollow_model import Q4_K, Q6_K
 from testbed.processes import spawn
 from tests.core.backends.llama_cpp.heads import tiny_heads
 from tests.core.backends.llama_cpp.heads.tiny_heads import TEXT, headed_model
@@ -132,6 +138,20 @@ def test_a_head_drafts_as_on_the_cpu(case, gpu, tmp_path, monkeypatch):
         with closing(on_gpu.whole):
             found = on_gpu.head_logits(TEXT[:13], drafts)
     np.testing.assert_allclose(found, expected, atol=ROUNDING * expected.std())
+
+
+@pytest.mark.parametrize("matrix_type", [Q6_K, Q4_K])
+def test_trimmed_and_batched_steps_agree_with_plain_ones_on_a_quantised_lm_head(matrix_type, tmp_path):
+    model = replace(trimming.MODEL, width=256, ffn_width=256, heads=4, types=(Q4_K, matrix_type))
+    source = find(str(trimming.write_model(model, tmp_path / "mtp.gguf")))
+    plan = plan_head(source.weights, source.weights, source.cutter)
+    with closing(source.runtime("vulkan").with_head(plan).load(range(model.layers))) as span:
+        assert (len(plan.file.ranges), span.draft_head.step_fault) == (3, "")
+
+
+def test_the_self_test_passes():
+    outcome = compare_with_cpu("vulkan")
+    assert (outcome.passed, outcome.is_faulty) == (True, False), outcome.says
 
 
 async def test_two_healthy_nodes_answer_a_chat_like_the_cpu_and_print_no_warning(tmp_path):

@@ -1,4 +1,7 @@
-"""A tiny Qwen3.5 with random weights, for testing a device's recurrent kernels. Its heads have sizes that GPUs support."""
+"""A tiny Qwen3.5 with random weights and an MTP layer, for testing a device's recurrent kernels and a draft head's steps.
+
+Its attention heads have sizes that GPUs support.
+"""
 
 from pathlib import Path
 
@@ -21,7 +24,8 @@ Shape = tuple[int, ...]
 def write_random_hybrid(path: Path, vocab_size: int) -> None:
     settings: dict[str, Value] = {
         "vocab_size": vocab_size,
-        "block_count": LAYERS,
+        "block_count": LAYERS + 1,
+        "nextn_predict_layers": 1,
         "context_length": 4096,
         "embedding_length": WIDTH,
         "feed_forward_length": WIDTH,
@@ -43,7 +47,7 @@ def write_random_hybrid(path: Path, vocab_size: int) -> None:
     metadata |= {f"qwen35.{key}": encode(value) for key, value in settings.items()}
     shapes: dict[str, Shape] = {"token_embd.weight": (WIDTH, vocab_size), "output_norm.weight": (WIDTH,)}
     shapes["output.weight"] = WIDTH, vocab_size
-    for layer in range(LAYERS):
+    for layer in range(LAYERS + 1):
         shapes |= {f"blk.{layer}.{name}": shape for name, shape in _layer_shapes(layer).items()}
     layout = lay_out(metadata, {name: TensorShape(F32, shape) for name, shape in shapes.items()})
     random = np.random.default_rng(0)
@@ -58,7 +62,9 @@ def write_random_hybrid(path: Path, vocab_size: int) -> None:
 def _layer_shapes(layer: int) -> dict[str, Shape]:
     shapes: dict[str, Shape] = {"attn_norm.weight": (WIDTH,), "post_attention_norm.weight": (WIDTH,)}
     shapes |= {f"ffn_{name}.weight": (WIDTH, WIDTH) for name in ("gate", "up", "down")}
-    if (layer + 1) % ATTENTION_INTERVAL == 0:
+    if layer == LAYERS:
+        shapes |= {"nextn.enorm.weight": (WIDTH,), "nextn.hnorm.weight": (WIDTH,), "nextn.eh_proj.weight": (2 * WIDTH, WIDTH)}
+    if layer == LAYERS or (layer + 1) % ATTENTION_INTERVAL == 0:
         return shapes | {
             "attn_q.weight": (WIDTH, 2 * HEADS * HEAD_SIZE),  # queries and their gates
             "attn_k.weight": (WIDTH, KV_HEADS * HEAD_SIZE),

@@ -19,8 +19,9 @@ from dsd_core.backends.llama_cpp.heads.source import find_head
 from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.backends.llama_cpp.source import GgufModel
 from dsd_core.backends.llama_cpp.span import LlamaSpan
+from dsd_core.decoding.drafting.vocabulary_ranges import ALIGNMENT, TokenRange
 from dsd_core.errors import DsdError, OutOfCapacity, StorageFull, UnsupportedModel
-from dsd_core.gguf.draft_heads import HeadPlan
+from dsd_core.gguf.draft_heads import HeadPlan, plan_head
 from dsd_core.model.interface import Output, Taps, TreeRows, compute_alone
 from dsd_core.model.output_error import TOLERANCE, relative_error, values_of
 from dsd_core.toy_model.word_problems import DataSplit, problems
@@ -37,6 +38,10 @@ class DeviceFault(DsdError):
 
 class HeadFault(DeviceFault):
     """The device runs no draft head correctly, but all else works."""
+
+
+class StepFault(HeadFault):
+    """A draft head's batched or trimmed steps are wrong on the device. Nodes notice that too, and run plain steps."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,16 +74,21 @@ def check_serving(device: str, fallback: str) -> tuple[str, float]:
     results = _run(runtime, last, [part for part in Part if part is not Part.HEAD], reference, upstream)
     errors = [_largest_error(results, reference)]
 
-    if not runtime.cutter.quirks.is_early:  # Such a release serves no hybrid on a GPU.
-        with _temporary_hybrid(toy.shape.vocab_size) as path:
-            errors.append(_check_hybrid(runtime, path, texts))
+    with ExitStack() as cleanup:
+        hybrid = None
+        if not runtime.cutter.quirks.is_early:  # Such a release serves no hybrid on a GPU.
+            hybrid = _hybrid_on(runtime, cleanup.enter_context(_temporary_hybrid(toy.shape.vocab_size)))
+            errors.append(_check_hybrid(hybrid, texts))
 
-    if head:  # It comes last, so that a fault here means that all else works.
-        try:
-            results = _run(runtime.with_head(head), last, [Part.HEAD], reference, upstream)
-            errors.append(_largest_error(results, reference))
-        except DeviceFault as fault:
-            raise HeadFault(fault.cause) from fault
+        if head:  # It comes last, so that a fault here means that all else works.
+            try:
+                results = _run(runtime.with_head(head), last, [Part.HEAD], reference, upstream)
+                errors.append(_largest_error(results, reference))
+                step_fault = _step_fault(hybrid) if hybrid else ""
+            except DeviceFault as fault:
+                raise HeadFault(fault.cause) from fault
+            if step_fault:
+                raise StepFault(f"the draft head is correct, but {step_fault}")
     return runtime.device, max(errors)
 
 
@@ -113,13 +123,28 @@ def _temporary_hybrid(vocab_size: int) -> Iterator[Path]:
         yield path
 
 
-def _check_hybrid(toy: GgufRuntime, path: Path, texts: Sequence[Text]) -> float:
-    """Test a hybrid on the devices of `toy`. Unlike the toy's, its second span gets its input in the middle of the graph."""
-    assert toy.machine is not None, "a runtime knows its machine"
+def _hybrid_on(toy: GgufRuntime, path: Path) -> GgufRuntime:
+    """Return the runtime of the hybrid at `path` on the devices of `toy`."""
     model = _find(str(path))
-    cutter, layers = model.cutter.with_quirks(toy.cutter.quirks), range(model.shape.num_layers)
-    runtime = replace(toy, shape=model.shape, weights=model.weights, cutter=cutter, span_root=path.parent)
-    reference = _reference(runtime.on_devices([toy.machine.cpu]), texts)
+    cutter = model.cutter.with_quirks(toy.cutter.quirks)
+    return replace(toy, shape=model.shape, weights=model.weights, cutter=cutter, span_root=path.parent)
+
+
+def _step_fault(hybrid: GgufRuntime) -> str:
+    """Load the hybrid's MTP head, which checks its batched and trimmed steps, and return what is wrong with them, or ""."""
+    head, size = plan_head(hybrid.weights, hybrid.weights, hybrid.cutter), hybrid.shape.vocab_size
+    kept = TokenRange(ALIGNMENT, (size - 1) // ALIGNMENT * ALIGNMENT, size)  # Its vocabulary is too small to have ranges.
+    with _blaming("the load of an MTP head"):
+        span = hybrid.with_head(replace(head, file=replace(head.file, ranges=(kept,)))).load(range(hybrid.shape.num_layers))
+    with closing(span):
+        assert span.draft_head is not None, "it was loaded with one"
+        return span.draft_head.step_fault or ""
+
+
+def _check_hybrid(runtime: GgufRuntime, texts: Sequence[Text]) -> float:
+    """Test the hybrid. Unlike the toy's, its second span gets its input in the middle of the graph."""
+    assert runtime.machine is not None, "a runtime knows its machine"
+    reference, layers = _reference(runtime.on_devices([runtime.machine.cpu]), texts), range(runtime.shape.num_layers)
     try:
         upstream = _run(runtime, layers[:2], HYBRID_PARTS, reference, {})
         return _largest_error(_run(runtime, layers[2:], HYBRID_PARTS, reference, upstream), reference)

@@ -50,6 +50,7 @@ class LlamaHead:
         self._ask = ask
         self._sessions: dict[SessionKvCache, _Session] = {}
         self._ids = itertools.count()
+        self._ranges: Sequence[TokenRange] = ()
         self.step_fault: str | None = None
         """What is wrong with its batched or trimmed steps on this device, or "". It is None until they are checked."""
 
@@ -65,7 +66,8 @@ class LlamaHead:
         if self.step_fault is not None or self._file.block:
             return
         try:
-            self.step_fault = step_fault(self._try_steps, self._file.ranges)
+            self._ranges = self._usable_ranges()
+            self.step_fault = step_fault(self._try_steps, self._ranges)
         except PeerLost as error:
             self.step_fault = f"its batched or trimmed steps failed ({error.cause})"
             raise StepCheckCrashed(self.step_fault) from error
@@ -83,8 +85,14 @@ class LlamaHead:
         file = self._file
         order = [self.layers.index(layer) for layer in file.layers]
         layout = TapLayout(order, file.streams, (file.tap_width - file.unread_width) // file.streams)
-        block, ranges = file.block and asdict(file.block), file.ranges if self.is_batched else ()
+        block, ranges = file.block and asdict(file.block), self._ranges if self.is_batched else ()
         self._ask("head open", layout=layout, block=block, ranges=ranges, is_batched=self.is_batched)
+
+    def _usable_ranges(self) -> Sequence[TokenRange]:
+        """Return the file's ranges, or none if the graph computes all logits anyway, because it scales or caps them."""
+        ranges = self._file.ranges
+        trimmed = self._try_steps([0], 1, ranges[0])[0][0] if ranges else None
+        return () if trimmed is not None and trimmed.tokens is None else ranges
 
     def _try_steps(self, sessions: Sequence[int], steps: int, kept: TokenRange | None) -> list[list[HeadLogits | None]]:
         """Return the logits of new sessions' steps, for inputs that depend on their numbers alone."""
@@ -93,9 +101,10 @@ class LlamaHead:
             states = np.random.default_rng(number).standard_normal((TRIAL_ROWS + number, width), np.float32)
             self.extend(session_id, [HeadInput(at, taps.tobytes(), number) for at, taps in enumerate(to_bfloat16(states))])
         found: list[list[HeadLogits | None]] = []
-        for draft in (None, *range(1, steps)):
+        for step in range(steps):
+            drafts = [step * TRIAL_ROWS + number if step else None for number in sessions]
             has_failed = bool(found) and any(logits is None for logits in found[-1])
-            found.append(found[-1] if has_failed else self.step([(session_id, draft) for session_id in ids], kept))
+            found.append(found[-1] if has_failed else self.step(list(zip(ids, drafts, strict=True)), kept))
         self._ask("head release", closed=ids, idle=[])
         return found
 

@@ -1,5 +1,6 @@
-"""A head's trimmed and batched steps, on llama.cpp. `tests/faults/gguf/test_head_families.py` runs it on all families."""
+"""A head's trimmed and batched steps. `tests/faults/gguf/test_head_families.py` runs a part on all families."""
 
+import os
 from contextlib import ExitStack, closing
 from dataclasses import replace
 
@@ -18,6 +19,28 @@ NARROW, WIDE = RANGES = TokenRange(128, 256, 260), TokenRange(192, 256, 260)
 ROUNDING = 0.05
 GREEDY = Sampler(ChoiceRule(SamplingParams()))
 
+FAULTY_WORKER = """
+import os
+from dsd_core.backends.llama_cpp.worker.head_context import HeadContext
+from dsd_core.backends.llama_cpp.worker.trimmed_logits import TrimmedPass
+{}
+"""
+FAULTS = {
+    "trimmed steps differ": "TrimmedPass.unpack = lambda own, rows: list(rows[:, : own._kept.size])",
+    "batched steps differ": "HeadContext._logits = lambda own, rows, f=HeadContext._logits: f(own, rows)[::-1]",
+    "batched or trimmed steps failed": "TrimmedPass._products = lambda *_: os._exit(1)",
+}
+POISON = """
+import numpy as np
+def place(own, parts, cells, place=HeadContext._place):
+    for part in parts:
+        if part.tokens[-1] == 7:
+            part.states[:] = np.nan
+    return place(own, parts, cells)
+HeadContext._place = place
+"""
+"""Makes the states that come with token 7 non-finite."""
+
 
 @pytest.fixture(scope="module")
 def headed(tmp_path_factory):
@@ -28,11 +51,21 @@ def headed(tmp_path_factory):
 @pytest.fixture(scope="module")
 def trimmed(headed):
     """The unsplit model, whose head has ranges although its vocabulary is tiny."""
+    with load_trimmed(headed) as span:
+        yield span
+
+
+def load_trimmed(headed):
     if headed.head.file.kind != "mtp":
         pytest.skip("not applicable: only MTP heads are trimmed")
     head = replace(headed.head, file=replace(headed.head.file, ranges=RANGES))
-    with closing(headed.runtime().with_head(head).load(range(LAYERS))) as span:
-        yield span
+    return closing(headed.runtime().with_head(head).load(range(LAYERS)))
+
+
+@pytest.fixture
+def patch_workers(tmp_path, monkeypatch):
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+    return lambda code: (tmp_path / "sitecustomize.py").write_text(FAULTY_WORKER.format(code))
 
 
 def steps_of(span, texts, ranges):
@@ -69,8 +102,11 @@ def test_the_check_at_the_load_passes(headed):
     assert headed.whole.draft_head.step_fault == (None if headed.head.file.block else "")
 
 
-def test_trimmed_logits_equal_the_whole_ones_while_the_range_changes(trimmed):
+def test_trimmed_logits_equal_the_whole_ones_while_the_range_changes(headed, trimmed):
     assert trimmed.draft_head.step_fault == ""
+    if headed.source.cutter.model.architecture == "cohere2moe":  # It scales its logits.
+        assert drafts_after(trimmed, [TEXT[:9]])[0].range_size == 0
+        return
     ranges = NARROW, NARROW, WIDE, None, NARROW
     whole = steps_of(trimmed, [TEXT[:9]], [None] * len(ranges))
     for (found,), (expected,), kept in zip(steps_of(trimmed, [TEXT[:9]], ranges), whole, ranges, strict=True):
@@ -95,3 +131,44 @@ def test_a_grammar_that_allows_nothing_in_the_range_ends_only_its_own_drafts(tri
     assert not starved.steps
     assert other.steps
     assert candidates(other)[0][0] == candidates(drafts_after(trimmed, texts[1:])[0])[0][0]
+
+
+def test_drafts_report_their_range_which_widens_for_a_text_that_leaves_it(trimmed):
+    texts = TEXT[:100], [*TEXT[:50], *[150] * 50], [*TEXT[:50], *[230] * 50]
+    alone = [drafts_after(trimmed, [text])[0] for text in texts]
+    assert [drafts.range_size for drafts in alone] == [NARROW.size, WIDE.size, 0]
+    assert [(drafts.range_size, drafts.is_batched) for drafts in drafts_after(trimmed, texts[:2])] == [(WIDE.size, True)] * 2
+
+
+@pytest.mark.faults("gguf")
+@pytest.mark.parametrize("cause", FAULTS)
+def test_a_head_that_fails_the_check_drafts_with_plain_steps_and_says_so(headed, patch_workers, caplog, cause):
+    texts = TEXT[:100], TEXT[100:200]
+    expected = [drafts_after(headed.whole, [text])[0] for text in texts]
+    patch_workers(FAULTS[cause])
+    with load_trimmed(headed) as span:
+        found = drafts_after(span, texts)
+    assert cause in caplog.text
+    assert [(drafts.range_size, drafts.is_batched) for drafts in found] == [(0, False)] * 2
+    assert [candidates(drafts)[0][0] for drafts in found] == [candidates(drafts)[0][0] for drafts in expected]
+
+
+@pytest.mark.faults("gguf")
+@pytest.mark.parametrize("poisoned_step", [0, 1])
+def test_a_non_finite_state_ends_only_its_own_sessions_steps(headed, patch_workers, poisoned_step):
+    patch_workers(POISON)
+    texts = [TEXT[:9], [*TEXT[10:30], 8 if poisoned_step else 7], TEXT[40:45]]
+    with load_trimmed(headed) as span, ExitStack() as stack:
+        expected = steps_of(span, texts[::2], [NARROW] * 3)
+        head, ids = span.draft_head, []
+        for text in texts:
+            memory = stack.enter_context(closing(span.reserve(len(text))))
+            feed(head, memory, inputs_of(span, memory, text))
+            ids.append(head.id_of(memory))
+        for step, others in enumerate(expected):
+            drafts = [50 + step if step else None] * 2
+            steps = list(zip(ids[::2], drafts, strict=True))
+            found = head.step(steps + [(ids[1], 7 if step else None)] * (step <= poisoned_step), NARROW)
+            assert step != poisoned_step or found[-1] is None
+            for logits, wanted in zip(found, others, strict=False):
+                assert logits.values == pytest.approx(wanted.values, abs=ROUNDING)

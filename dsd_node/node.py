@@ -398,7 +398,7 @@ class Node:
         self._go_on(NodePhase.MOVING, stop)
 
     async def _until_failed(self, scheduler: Scheduler) -> DsdError:
-        """Wait until PyTorch's GPU has failed for good. Only a new process can use it again; llama.cpp's worker is one."""
+        """Wait until the GPU has disappeared, or has failed under PyTorch, which can use it again only in a new process."""
         if scheduler.device == "cpu" or not hasattr(scheduler.span, "failure"):
             await asyncio.Event().wait()
         while not (failure := getattr(scheduler.span, "failure", None)):  # noqa: ASYNC110 - the compute thread sets it

@@ -2,6 +2,7 @@
 
     a start              STARTING -> SERVING
     a move or a switch   SERVING -> DRAINING -> MOVING -> SERVING
+    a shortage's end     the same, with a new plan while MOVING
     --idle-unload        SERVING -> DRAINING -> MOVING -> UNLOADED -> WAKING -> SERVING
     a stop               SERVING or UNLOADED -> LEAVING -> STOPPED
     a pause or --hours   SERVING or UNLOADED -> LEAVING -> PAUSED -> STARTING; a load is given up

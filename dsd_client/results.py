@@ -127,6 +127,9 @@ class Stats:
     predicted_tokens_per_second: float = field(default=0.0, kw_only=True)
     """The speed after the first token that the policy predicted; 0 without speculation, and with a fixed draft length."""
 
+    late_frames: int = field(default=0, kw_only=True)
+    """Those of `frames` that travelled ahead of their inputs, which the stages' workers then supplied to each other."""
+
     cache_miss: str = ""
     """Why much of the caller's earlier text was prefilled again: "prompt_changed", "evicted" or "pipeline_moved"; else ""."""
 

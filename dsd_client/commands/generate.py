@@ -109,9 +109,10 @@ def summary(stats: Stats) -> str:
     coded = f", {'/'.join(stats.activations)} activations" if set(stats.activations) - {"fp32"} else ""
     readers = dict.fromkeys(each["invitation"] or f"the node at {each['address']}" for each in stats.seen_by)
     seen = f", seen by {' and '.join(readers)}" if any(each["invitation"] for each in stats.seen_by) else ""
+    late = f" ({stats.late_frames} sent ahead)" if stats.late_frames else ""
     decoding = f", then {stats.decode_tokens_per_second:.1f} tokens/s" if stats.decode_tokens_per_second else ""
     return (
         f"[{stats.new_tokens} tokens in {stats.seconds:.2f} s, {stats.tokens_per_second:.1f} tokens/s, "
-        f"TTFT {1000 * stats.seconds_to_first_token:.0f} ms{decoding}, {stats.frames} frames"
+        f"TTFT {1000 * stats.seconds_to_first_token:.0f} ms{decoding}, {stats.frames} frames{late}"
         f"{drafts}{cached}{coded}{seen}, seed {stats.seed}]"
     )

@@ -303,6 +303,7 @@ class _RequestMeter:
             bonus=origins[Origin.BONUS],
             rejections=origins[Origin.RECOVERED],
             frames=counts.frames,
+            late_frames=counts.late_frames,
             wasted=counts.wasted,
             near_ties=counts.near_ties,
             seconds=seconds,

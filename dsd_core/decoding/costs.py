@@ -119,7 +119,7 @@ class PipelineCosts:
             return time
         transfer = min(total, max(0.0, round_trip - time.total - (self.network_seconds or 0.0)))
         slowest = max(time.slowest, slowest * transfer / total)
-        return ComputeTime(time.total + transfer, slowest, time.other_sessions, sharing=time.sharing)
+        return ComputeTime(time.total + transfer, slowest, time.other_sessions, sharing=time.sharing, lateness=time.lateness)
 
 
 UNKNOWN_COSTS = PipelineCosts()

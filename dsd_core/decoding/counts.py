@@ -20,6 +20,8 @@ class Counts:
     drafted: int = 0
     frames: int = 0
     """The number of frames sent, excluding prefill frames."""
+    late_frames: int = 0
+    """The frames that every stage computed from late inputs."""
     wasted: int = 0
     """Draft tokens that the stages were sent and that were not committed."""
     near_ties: int = 0

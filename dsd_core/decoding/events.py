@@ -166,11 +166,13 @@ class VerdictsArrived:
     """The lowest position from which a recurrent stage recomputed committed tokens, if any did."""
     refuted: tuple[TreeTokenId, ...] = field(default=(), repr=False)
     """The frame's other rows, which were computed but not sampled (`Frame.skips_refuted`)."""
+    drafts_follow: bool = field(default=False, repr=False)
+    """Whether the lane's next event is the `HeadDrafted` of this frame."""
 
 
 @dataclass(frozen=True, slots=True)
 class HeadDrafted:
-    """A head's drafts have followed the verdicts of a frame with `defers_drafts`. Nothing ever waits for them."""
+    """A head's drafts have followed the verdicts of a frame with `defers_drafts`. Only `send_ahead.py` waits for them."""
 
     lane: LaneId
     drafts: HeadDrafts

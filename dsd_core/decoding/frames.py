@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
+from enum import IntEnum
 from typing import TypeVar
 
 from dsd_core.decoding.ids import TokenId, TreeTokenId
@@ -46,6 +47,38 @@ class Frame:
     """Whether the verdicts should leave before the head drafts. Its drafts then follow in a message of their own."""
     skips_refuted: bool = field(default=False, repr=False)
     """Whether the last stage may leave out the verdicts of drafts that its own choices refute."""
+    feeds_next: bool = field(default=False, repr=False)
+    """Whether the last stage should send its last choice and its head's drafts to the first, as the next frame's tokens."""
+    following: "FrameAhead | None" = field(default=None, repr=False)
+    """The next frame, if its inputs come late. A frame without rows may announce it."""
+
+
+@dataclass(frozen=True, slots=True)
+class FrameAhead:
+    """The shape of a frame whose inputs do not exist yet: the target's choice after `parent`, and a chain of drafts."""
+
+    parent: TreeTokenId
+    first: TreeTokenId
+    """The id of its first row, which is committed. The others have the next ids."""
+    rows: int
+    head_depth: int | None = None
+    end_tokens: tuple[TokenId, ...] = ()
+    """The choices that end the completion. They are never computed, since a recurrent state could not take them back."""
+
+    def frame(self) -> Frame:
+        """Return the frame with placeholders for its tokens."""
+        ids = [TreeTokenId(self.first + offset) for offset in range(self.rows)]
+        nodes = tuple(map(FrameRow, ids, [self.parent, *ids], [TokenId(0)] * self.rows))
+        return Frame(nodes, self.first, self.head_depth, skips_refuted=self.rows > 1, feeds_next=True)
+
+
+class Lateness(IntEnum):
+    """Says whether a frame's inputs came late. A pipeline reports the lowest value of its stages."""
+
+    IMPOSSIBLE = 0
+    POSSIBLE = 1
+    """The stage has its links to the other workers, and no other session."""
+    USED = 2
 
 
 def split_into_frames(nodes: Sequence[Node], asked: int, chunk: int) -> list[Sequence[Node]]:
@@ -134,8 +167,11 @@ class ComputeTime:
     """The seconds for which the frame occupied the links between stages, as their senders estimate it. Not part of `total`."""
     slowest_transfer: float = 0.0
     sharing: Sharing = field(default=UNSHARED, repr=False)
+    lateness: Lateness = field(default=Lateness.IMPOSSIBLE, repr=False)
 
-    def plus(self, seconds: float, other_sessions: int = 0, sharing: Sharing = UNSHARED) -> "ComputeTime":
+    def plus(
+        self, seconds: float, other_sessions: int = 0, sharing: Sharing = UNSHARED, lateness: Lateness = Lateness.IMPOSSIBLE
+    ) -> "ComputeTime":
         """Add the pass of one more stage."""
         slowest, others = max(self.slowest, seconds), max(self.other_sessions, other_sessions)
         if self.total:
@@ -143,7 +179,8 @@ class ComputeTime:
             decoding = min(self.sharing.decoding, sharing.decoding)
             wants_chains = self.sharing.wants_chains and sharing.wants_chains
             sharing = Sharing(sharing.sessions, round(other_rows), decoding, self.sharing.usual_rows, wants_chains)
-        return ComputeTime(self.total + seconds, slowest, others, self.transfer, self.slowest_transfer, sharing)
+            lateness = min(self.lateness, lateness)
+        return ComputeTime(self.total + seconds, slowest, others, self.transfer, self.slowest_transfer, sharing, lateness)
 
     def plus_transfer(self, seconds: float) -> "ComputeTime":
         if not seconds:

@@ -10,6 +10,7 @@ from dsd_core.decoding.ids import ROOT, LaneId, TokenId, TreeTokenId
 from dsd_core.decoding.images import is_image_token
 from dsd_core.decoding.prefix import common_prefix
 from dsd_core.decoding.round_clock import RoundClock
+from dsd_core.decoding.send_ahead import SendAhead
 from dsd_core.decoding.tree import TokenTree, TreeToken
 from dsd_core.errors import ProtocolError
 
@@ -35,6 +36,7 @@ class Lane:
         """Create a lane whose stages have cached the prefix `held` and use no id above `highest` (see LaneOpened)."""
         self.id = lane
         self.clock = clock
+        self.ahead = SendAhead()
         self._held = held
         self.capacity = capacity
         self._latest = ROOT
@@ -167,8 +169,15 @@ class Lane:
         return self.fed is None and not self.has_seen(tree.above_tip(enough))
 
     def has_pending_verdict(self, tree: TokenTree) -> bool:
-        """Return whether a verdict is pending from this lane, for the tip or for a catch-up frame."""
-        return self.fed is not None or self.has_seen(tree.tip.id)
+        """Return whether a verdict is pending from this lane, for the tip or for a catch-up frame, or else awaited drafts."""
+        return self.fed is not None or self.has_seen(tree.tip.id) or self.ahead.awaits_drafts
+
+    def announce(self, tip: TreeToken, max_rows: int, head_depth: int | None) -> Frame | None:
+        """Return the announcement of a frame with the tip and the awaited drafts, or None if there is to be none."""
+        parent = self.number(tip.parent)
+        if parent is None or self.has_seen(tip.id) or tip.children:  # The tip's drafts could keep the head's out of the tree.
+            return None
+        return self.ahead.announce(parent, self._next, max_rows, head_depth)
 
     def frame(
         self,
@@ -182,6 +191,7 @@ class Lane:
         skips_refuted: bool = False,
     ) -> Frame:
         """Build a frame from (tree token, wants verdict) pairs, parents first, and assign their lane-local ids."""
+        self.ahead.on_frame()
         numbered = []
         for row, wants_verdict in rows:
             number, self._next = self._next, TreeTokenId(self._next + 1)

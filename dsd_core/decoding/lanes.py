@@ -75,6 +75,7 @@ class Lanes:
         clock = RoundClock(self._round_seconds, row_seconds=row_seconds, first_timeout=first_timeout)
         lane = self._lanes[event.lane] = Lane(event.lane, clock, event.held, event.highest, event.capacity)
         lane.match_cached_prefix(self._tree)
+        lane.ahead.on_advertised(costs)
         self._opening = max(0, self._opening - 1)
 
     def lost(self, lane: LaneId) -> None:
@@ -117,6 +118,7 @@ class Lanes:
         for lane in self._lanes.values():
             lane.fed = None
             lane.refuted.clear()
+            lane.ahead.forget()
             lane.clock.forget_flights()
 
     def ranked(self) -> list[Lane]:

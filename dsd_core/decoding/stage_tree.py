@@ -7,7 +7,7 @@ Invariants:
 1. A frame's tokens are registered first, then its `keep` is applied, both at arrival; KV slots are used when it is computed.
 2. `keep` frees every token that is neither its ancestor nor its descendant. A queued token below a freed one is skipped.
 3. An unknown parent not above the highest id seen is stale, and its child is dropped; above it is a protocol error.
-4. One token may be predicted, and placed before it arrives. Any frame other than that token alone frees it.
+4. One frame may be predicted, and placed before it arrives. Any other frame frees it.
 5. A pruned token and its descendants are never placed. Pruning may precede a token's arrival, and frees nothing: `keep` does.
 6. A row has an image token exactly if its position lies in one of the session's images. A non-causal image, or its rest after a
    cached prefix, is a frame of its own.
@@ -87,7 +87,9 @@ class StageTree(CompactTree[_Row]):
         """The committed tokens as of the latest call of `paths`."""
         self._freed: list[TreeTokenId] = []
         """Freed tree tokens that had KV cache entries and have not been reported in a placement yet."""
-        self._foreseen: FrameRow | None = None
+        self._reported: tuple[TreeTokenId, ...] = ()
+        """The freed tree tokens of the latest placement."""
+        self._foreseen: tuple[FrameRow, ...] = ()
         self._pruned_early: set[TreeTokenId] = set()
         """Pruned tree tokens that have not arrived yet."""
         self.held = len(read)
@@ -109,12 +111,12 @@ class StageTree(CompactTree[_Row]):
 
         On the first stage, `embeddings` has the inputs of the frame's image tokens, shape [image rows, width].
         """
-        foreseen = self._take_foreseen(frame)
+        is_foreseen = self._take_foreseen(frame)
         for sent in frame.nodes:
             self._check_id(sent.id)
             self._highest = sent.id
-            if sent is foreseen:
-                break
+            if is_foreseen:
+                continue
             parent = self.get(sent.parent)
             if parent is not None:
                 self._add(_Row(sent.id, sent.parent, sent.token, parent.position + 1, pruned=sent.id in self._pruned_early))
@@ -148,14 +150,31 @@ class StageTree(CompactTree[_Row]):
             elif row > self._highest and len(self._pruned_early) < MAX_EARLY_PRUNES:
                 self._pruned_early.add(row)
 
-    def register_predicted(self, row: FrameRow) -> bool:
-        """Register a row that is predicted to be the whole next frame. Return False if it is invalid or does not fit."""
+    def register_predicted(self, row: FrameRow, *drafts: FrameRow) -> bool:
+        """Register a chain that is predicted to be the whole next frame. Return False if it is invalid or does not fit."""
         parent = self.get(row.parent)
-        if parent is None or row.id <= self._highest or len(self) > self.capacity:
+        if parent is None or row.id <= self._highest or len(self) + len(drafts) > self.capacity:
             return False
-        self._add(_Row(row.id, row.parent, row.token, parent.position + 1))
-        self._foreseen = row
+        self._foreseen = row, *drafts
+        for position, each in enumerate(self._foreseen, start=parent.position + 1):
+            self._add(_Row(each.id, each.parent, each.token, position))
         return True
+
+    def fill_predicted(self, frame: Frame) -> None:
+        """Replace the placeholders of the predicted frame by the tokens of `frame`, which has the same shape."""
+        self._foreseen = frame.nodes
+        for row in frame.nodes:
+            self.objects[row.id].token = row.token
+
+    def drop_predicted(self, *, was_computed: bool) -> None:
+        """Free the predicted frame. Unless it `was_computed`, its placement is undone, and the next one frees as much."""
+        rows = [self.objects[row.id] for row in self._foreseen]
+        if not was_computed and any(row.placed for row in rows):
+            self._freed += self._reported
+            for row in rows:
+                self.held -= row.placed
+                row.placed = False
+        self._free_foreseen()
 
     def place(self, frame: Frame) -> Placement:
         """Mark the live rows of a registered frame as occupying the KV cache, and return them. There may be none."""
@@ -175,6 +194,7 @@ class StageTree(CompactTree[_Row]):
         self.held += len(tree_rows)
         freed = tuple(self._freed) if tree_rows else ()  # an empty placement never reaches the backend
         del self._freed[: len(freed)]
+        self._reported = freed
         table = np.array(columns, np.int64).reshape(-1, 4).T.copy()
         images = self._place_images(frame, tree_rows) if self.images else None
         return Placement(table[0], table[1], table[2], table[3], freed, self.keep_of(frame), images)
@@ -239,15 +259,18 @@ class StageTree(CompactTree[_Row]):
         embeddings = {index: own[row.id] for index, row in enumerate(live) if row.id in own}
         return PlacedImages(self.images, embeddings, is_causal=not self.is_indivisible(frame))
 
-    def _take_foreseen(self, frame: Frame) -> FrameRow | None:
-        """Return the frame's only row if it is the predicted one. Otherwise free the prediction and return None."""
-        foreseen, self._foreseen = self._foreseen, None
-        if foreseen is None:
-            return None
-        if frame.nodes == (foreseen,):
-            return frame.nodes[0]
-        self._free(self[foreseen.id])
-        return None
+    def _take_foreseen(self, frame: Frame) -> bool:
+        """Return whether the frame is the predicted one. Otherwise free the prediction."""
+        if self._foreseen and frame.nodes == self._foreseen:
+            self._foreseen = ()
+            return True
+        self._free_foreseen()
+        return False
+
+    def _free_foreseen(self) -> None:
+        for row in self._foreseen:
+            self._free(self[row.id])
+        self._foreseen = ()
 
     def _check_id(self, row: TreeTokenId) -> None:
         if row <= self._highest:

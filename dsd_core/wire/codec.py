@@ -13,12 +13,15 @@ from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.decoding.choice.target import MAX_GRAMMAR_CHARS, ChoiceRule, Grammar
 from dsd_core.decoding.frames import (
     MAX_GROUPS,
+    MAX_HEAD_DEPTH,
     MAX_TOP_COUNT,
     MAX_VERDICT_ROWS,
     Candidate,
     ComputeTime,
     Frame,
+    FrameAhead,
     FrameRow,
+    Lateness,
     Sharing,
     Verdict,
 )
@@ -45,6 +48,13 @@ SESSION_TIME_BYTES = 6
 """Length in bytes of the timestamp (Unix milliseconds) at the start of a session id."""
 MAX_TAG_BYTES = 64
 """Maximum length of a caller tag in bytes, enough for any common HMAC."""
+
+_WIRE_LATENESS = {
+    Lateness.IMPOSSIBLE: stage_pb2.LATENESS_UNSPECIFIED,
+    Lateness.POSSIBLE: stage_pb2.LATENESS_POSSIBLE,
+    Lateness.USED: stage_pb2.LATENESS_USED,
+}
+_LATENESS = {number: lateness for lateness, number in _WIRE_LATENESS.items()}
 
 
 def session_id_from_wire(session_id: bytes) -> bytes:
@@ -90,6 +100,9 @@ def frame_to_wire(
         skips_refuted=frame.skips_refuted,
         groups=frame.groups,
         wanted_rows=frame.wanted_rows,
+        feeds_next=frame.feeds_next,
+        following=_ahead_to_wire(frame.following) if frame.following else None,
+        lateness=_WIRE_LATENESS[time.lateness],
         hidden=hidden,
         compute_micros=_micros(time.total),
         slowest_micros=_micros(time.slowest),
@@ -133,6 +146,27 @@ def frame_from_wire(message: stage_pb2.Frame, *, vocab_size: int, has_images: bo
         message.wanted_rows,
         message.defers_drafts,
         message.skips_refuted,
+        message.feeds_next,
+        _ahead_from_wire(message.following) if message.HasField("following") else None,
+    )
+
+
+def _ahead_to_wire(ahead: FrameAhead) -> stage_pb2.FrameAhead:
+    end_tokens = ahead.end_tokens[:MAX_END_TOKENS]
+    return stage_pb2.FrameAhead(
+        parent=ahead.parent, first=ahead.first, rows=ahead.rows, head_depth=ahead.head_depth, end_tokens=end_tokens
+    )
+
+
+def _ahead_from_wire(message: stage_pb2.FrameAhead) -> FrameAhead:
+    if not 1 <= message.rows <= 1 + MAX_HEAD_DEPTH or len(message.end_tokens) > MAX_END_TOKENS:
+        raise ProtocolError(f"a frame that is sent ahead has 1 to {1 + MAX_HEAD_DEPTH} rows and {MAX_END_TOKENS} end tokens")
+    return FrameAhead(
+        TreeTokenId(message.parent),
+        TreeTokenId(message.first),
+        message.rows,
+        message.head_depth if message.HasField("head_depth") else None,
+        tuple(map(TokenId, message.end_tokens[:])),
     )
 
 
@@ -144,7 +178,9 @@ def time_from_wire(message: stage_pb2.Frame | stage_pb2.StreamVerdictsResponse) 
     sharing = Sharing(
         message.pass_sessions, message.other_rows, message.decoding_sessions, message.usual_rows, message.wants_chains
     )
-    return ComputeTime(message.compute_micros / 1e6, message.slowest_micros / 1e6, message.other_sessions, *transfer, sharing)
+    seconds = message.compute_micros / 1e6, message.slowest_micros / 1e6
+    lateness = _LATENESS.get(message.lateness, Lateness.IMPOSSIBLE)
+    return ComputeTime(*seconds, message.other_sessions, *transfer, sharing, lateness)
 
 
 def verdicts_to_wire(
@@ -156,6 +192,7 @@ def verdicts_to_wire(
         margins=[verdict.margin for verdict in verdicts],
         statistics=[_statistics_to_wire(verdict, verdict.entropy) for verdict in verdicts if verdict.entropy is not None],
         scored_log_probs=[verdict.scored_log_prob for verdict in verdicts if verdict.scored_log_prob is not None],
+        lateness=_WIRE_LATENESS[time.lateness],
         compute_micros=_micros(time.total),
         slowest_micros=_micros(time.slowest),
         other_sessions=time.other_sessions,

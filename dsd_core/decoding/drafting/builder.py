@@ -53,22 +53,28 @@ class DraftBuilder:
                         self._add(parent, sibling, rank)
             parent = row
 
-    def add_head_drafts(self, steps: Sequence[Sequence[tuple[TokenId, float]]], candidates: int, *, looks_up: bool) -> None:
-        """Add up to `candidates` of each of a head's steps after the tip. A step follows the first candidate of the one before.
+    def add_head_drafts(
+        self, steps: Sequence[Sequence[tuple[TokenId, float]]], candidates: int, *, looks_up: bool
+    ) -> list[TreeToken]:
+        """Add up to `candidates` of each of a head's steps after the tip, and return the chain of its first candidates.
 
         If it `looks_up`, the drafts of lookups and the grammar compete with them.
         Otherwise they are taken as they come: within a grammar's syntax, the stage has masked them.
         """
-        parent: TreeToken | None = self._tree.tip
+        parent, chain = self._tree.tip, []
         for step in steps:
-            if parent is None or parent.position + 1 >= self.last_position:
-                return
+            if self.is_last(parent):
+                break
             if looks_up:
                 self.add_lookups(parent, [DraftedToken(*each, DraftKind.HEAD) for each in step[:candidates]])
             else:
                 for token, confidence in step[: 1 if self.chains_only else candidates]:
                     self._add(parent, DraftedToken(token, confidence, DraftKind.HEAD), len(parent.children))
-            parent = self._tree.child(parent.id, step[0][0])
+            if (first := self._tree.child(parent.id, step[0][0])) is None:
+                break
+            parent = first
+            chain.append(first)
+        return chain
 
     def is_copying(self) -> bool:
         """Return whether a lookup is nearly certain of the token after the tip."""

@@ -8,7 +8,7 @@ from math import ceil
 from statistics import fmean
 
 from dsd_core.decoding.costs import UNKNOWN_COSTS, PipelineCosts
-from dsd_core.decoding.frames import UNSHARED, ComputeTime, Sharing
+from dsd_core.decoding.frames import UNSHARED, ComputeTime, Lateness, Sharing
 from dsd_core.decoding.ids import TokenId
 from dsd_core.decoding.lookahead.cost_model import FIRST_ROWS, CostModel
 from dsd_core.decoding.lookahead.frame_size import FrameSize
@@ -33,6 +33,8 @@ HOP_SECONDS = 0.001
 """The CPU time in which a stage receives and forwards a frame. It looks like latency, but on shared cores cannot be hidden."""
 GRAPH_BUILD_SECONDS = 0.0015
 """The host time in which a hybrid's stage is assumed to build a graph, until that is measured."""
+LATE_SHARE = 0.5
+"""The share of a round's host time that late inputs are assumed to save, until that is measured."""
 MAX_OTHER_SESSIONS = 32
 """The most waiting sessions that count, so that a false report is soon forgotten."""
 SMOOTHING = 1 / 8
@@ -78,6 +80,9 @@ class Estimates:
     _advertised_slowest: float = 1.0
     _other_sessions: float = 0.0
     _network: LowQuantile = field(default_factory=LowQuantile)
+    _late_network: LowQuantile | None = None
+    """The same time besides the passes, for frames whose inputs came late."""
+    _lateness: Lateness = Lateness.IMPOSSIBLE
     sharing: Sharing = UNSHARED
     """Describes how the latest frame's passes were shared with other sessions."""
     expected_sessions: int = 0
@@ -118,6 +123,7 @@ class Estimates:
 
     def assume(self, costs: PipelineCosts) -> None:
         """Start over from what a pipeline advertises. A stage without a curve counts as the average of the others."""
+        self._late_network, self._lateness = None, Lateness.IMPOSSIBLE
         self.costs, curves = costs, [curve for curve in costs.stages if curve is not None]
         usual = fmean(curve.seconds(1) for curve in curves) if curves else 1.0
         seconds = [curve.seconds(1) if curve else usual for curve in costs.stages] or [usual]
@@ -208,6 +214,15 @@ class Estimates:
         latency = self._network.seconds if self.costs.network_seconds is None else self.costs.network_seconds
         return max(0.0, self._network.seconds - latency) / (len(self.costs.stages) + 1)
 
+    @property
+    def _late_seconds(self) -> float:
+        """What late inputs save a round, or 0 while the pipeline takes none."""
+        if self._lateness is Lateness.IMPOSSIBLE:
+            return 0.0
+        if self._late_network is None:
+            return LATE_SHARE * self._frame_host_seconds * (len(self.costs.stages) + 1)
+        return max(0.0, self._network.seconds - self._late_network.seconds)
+
     def service(self, rows: int) -> float:
         """Predict the seconds for which a frame of so many rows occupies the bottleneck, with the turns of other sessions."""
         seconds = self._bottleneck_share * (self._hop_seconds + self.target.seconds(rows))
@@ -236,6 +251,7 @@ class Estimates:
             request_seconds=self.draft_request.seconds if has_drafter else 0.0,
             frame_host_seconds=self._frame_host_seconds,
             replayed_share=self.target.replayed_share,
+            late_seconds=self._late_seconds,
         )
 
     def in_groups(self, measured: Measurements) -> Measurements:
@@ -250,7 +266,8 @@ class Estimates:
             measured = replace(measured, acceptance=max(measured.acceptance, PRIOR_ACCEPTANCE))
         replays = not sessions % groups and not (self.costs.prefers_chains and groups > 1)
         graph = replays * size * measured.new_graph_seconds  # Neither unequal groups nor a hybrid's replay a graph.
-        return replace(measured, curve=curve, other_sessions=0.0, runs_ahead=False, new_graph_seconds=graph, groups=groups)
+        measured = replace(measured, other_sessions=0.0, runs_ahead=False, late_seconds=0.0)
+        return replace(measured, curve=curve, new_graph_seconds=graph, groups=groups)
 
     @property
     def group_size(self) -> float:
@@ -303,6 +320,7 @@ class Estimates:
         self._other_sessions += SMOOTHING * (min(time.other_sessions, MAX_OTHER_SESSIONS) - self._other_sessions)
         self.sharing, rows = time.sharing, rows + time.sharing.other_rows
         self.expected_sessions //= 2
+        self._lateness = time.lateness
         is_replayed = self._note_shape(rows, leaves, is_alone=not frames)
         if not self.known:
             self.known, self._network.seconds = True, max(0.0, seconds - total)
@@ -312,7 +330,10 @@ class Estimates:
                 self._slowest_share = share
         if is_usual:
             is_alone = time.sharing.decoding < 2 and not frames
-            if is_alone or seconds - total < self._network.seconds:  # A wait for other frames, even its own, is no latency.
+            if time.lateness is Lateness.USED:
+                self._late_network = self._late_network or LowQuantile()
+                self._late_network.add(seconds - total)
+            elif is_alone or seconds - total < self._network.seconds:  # A wait for other frames, even its own, is no latency.
                 self._network.add(seconds - total)
             self._slowest_share += SMOOTHING * (share - self._slowest_share)
             frames *= 1 - self._slowest_share  # Only other stages compete.

@@ -82,9 +82,11 @@ def _best_rounds(measured: Measurements, costs: HeadCosts, present_depth: int) -
     for depth in range(1, min(MAX_HEAD_DEPTH + 1, len(measured.curve))):
         tokens += measured.acceptance**depth
         extra, drafting = measured.extra(1 + depth), costs.seconds(depth)
-        extra += measured.graph_seconds(is_steady=measured.rollback_rows is None or depth <= measured.rollback_rows)
+        is_one_pass = measured.rollback_rows is None or depth <= measured.rollback_rows
+        extra += measured.graph_seconds(is_steady=is_one_pass)
+        trip = measured.round_trip_seconds - measured.late_seconds * is_one_pass
         last_stage = measured.bottleneck_share * (measured.curve[0] + extra) + drafting
-        seconds = max(measured.round_trip_seconds + extra + drafting, measured.groups * last_stage)
+        seconds = max(trip + extra + drafting, measured.groups * last_stage)
         options.append(BestBlocking(depth, seconds, seconds / tokens, 0.0, drafting))
     return min(options, key=lambda each: each.token_seconds * (1.0 if each.lookahead == present_depth else SWITCH_GAIN))
 

@@ -78,7 +78,8 @@ class OneAtATime(Lookahead):
         if not view.asks:
             return (self.verify(view),)
         proposals = self._propose(view)
-        if (proposals or view.drafting) and not view.is_prompt and view.now < self.planner.drafts_overdue_at:
+        may_wait = not view.is_prompt and view.promised is None
+        if (proposals or view.drafting) and may_wait and view.now < self.planner.drafts_overdue_at:
             self.wake_at = self.planner.drafts_overdue_at if self._length is None else None
             return proposals
         return (self.verify(view), *proposals)
@@ -86,11 +87,31 @@ class OneAtATime(Lookahead):
     def verify(self, view: View) -> Verify:
         """Send the tip with the drafts that pay. Drafts in the prompt's frame would delay the first token."""
         drafts = self._choose(view) if (view.tree.tip.children or view.draft_after) and not view.is_prompt else ()
+        next_drafts = self._next_drafts(view, has_drafts=bool(drafts)) if view.may_send_ahead else None
+        if view.promised is not None:
+            drafts = view.promised
         self.planner.in_flight.send(view, view.lanes[0], drafts)
         if self._limits_loss:
             self._loss_limit.spend(self._stake(1 + len(drafts)), drafts)
         groups = self.planner.grouped.groups
-        return Verify(view.lanes[0].id, drafts, groups, self._wanted_rows(view, len(drafts)) if groups else 0)
+        wanted_rows = self._wanted_rows(view, len(drafts)) if groups else 0
+        return Verify(view.lanes[0].id, drafts, groups, wanted_rows, next_drafts=next_drafts)
+
+    def _next_drafts(self, view: View, *, has_drafts: bool) -> int | None:
+        """Return the drafts of a next frame whose inputs come late, or None if the client's own drafts are likely to win."""
+        if self.planner.grouped.groups:
+            return None
+        if self._length is not None:  # It takes effect only if a head drafts.
+            has_other_source = view.asks or (view.builder is not None and view.builder.is_copying())
+            return None if has_other_source else self._length
+        if view.head is None:
+            may_draft = has_drafts or self.planner.blocking.lookahead or self.planner.in_flight.is_drafting
+            return None if may_draft else 0
+        chain = view.head.rounds
+        is_tree_faster = not self._estimates.costs.prefers_chains and self._estimates.frame_size.rate * chain.token_seconds > 1
+        if is_tree_faster:
+            return None
+        return min(chain.lookahead, self._max_rows - 1) or None
 
     def _wanted_rows(self, view: View, drafts: int) -> int:
         """Return the size that this session would like the frames of its group to have."""

@@ -80,6 +80,8 @@ class Measurements:
     """A process's time for receiving and forwarding a frame. It is part of `network_seconds`."""
     replayed_share: float = 0.0
     """The share of passes that replay their graph, which `curve` assumes."""
+    late_seconds: float = 0.0
+    """What late inputs save a plain round, or a round with a chain of a head's drafts. It is part of `network_seconds`."""
 
     def graph_seconds(self, *, is_steady: bool) -> float:
         """Return what frames cost beyond `curve` if all of them replay their graphs, which is negative, or if none does."""
@@ -100,7 +102,9 @@ class Measurements:
     @property
     def plain_seconds(self) -> float:
         """The time per token without drafts. A node that runs ahead computes while its verdict and the next frame travel."""
-        return max(self.network_seconds, self.curve[0]) if self.runs_ahead else self.round_seconds(0.0, 0.0)
+        if self.runs_ahead:
+            return max(self.network_seconds, self.curve[0])
+        return self.round_seconds(0.0, 0.0) - self.late_seconds
 
     def round_seconds(self, extra: float, drafting: float) -> float:
         """Return the time of a round that drafts for so many seconds, and whose drafts add `extra` seconds to its passes."""

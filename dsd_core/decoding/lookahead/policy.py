@@ -56,6 +56,10 @@ class View:
     """The plan for a draft head, while that is the only source of drafts."""
     has_replicas: bool = False
     """Further lanes serve, or would if the policy had a use for them."""
+    may_send_ahead: bool = False
+    """Whether a `Verify` may state `next_drafts`."""
+    promised: tuple[TreeTokenId, ...] | None = None
+    """If the leading lane's next frame has been announced: its drafts. It must leave as soon as there is a new tip."""
     tip_sent: bool = field(init=False)
     """Whether the leading lane had been sent the tip before this step."""
     deepest: int = field(init=False)
@@ -123,6 +127,8 @@ class Verify:
     """See `Frame` for both."""
     is_pipelined: bool = False
     """Whether drafts may follow the next tip in a frame of their own. The verdicts then need not wait for a head."""
+    next_drafts: int | None = None
+    """If the next frame is to be sent ahead of its inputs (`send_ahead.py`): the length of its chain of a head's drafts."""
 
 
 Move = Propose | Verify
@@ -186,4 +192,4 @@ class Plain(Lookahead):
     """`off`: one token per round trip."""
 
     def moves(self, view: View) -> Sequence[Move]:
-        return () if view.tip_sent else (Verify(view.lanes[0].id),)
+        return () if view.tip_sent else (Verify(view.lanes[0].id, next_drafts=0 if view.may_send_ahead else None),)

@@ -82,6 +82,9 @@ class Streaming(Lookahead):
         self.uses_replicas = replicas.pays and not guard.engaged
         self._trees.distrusts_clock = guard.has_lost
         policy = self._policies[self.choice.schedule]
+        view.may_send_ahead &= policy is self._rounds
+        if view.promised is not None:
+            policy = self._rounds
         if policy is not self._trees:
             self._trees.rest(view)
         moves = self._rounds.round_moves(view) if policy is self._rounds else policy.moves(view)

@@ -24,6 +24,26 @@ else:
 
 DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
 
+class _Lateness:
+    ValueType = typing.NewType("ValueType", builtins.int)
+    V: typing_extensions.TypeAlias = ValueType
+
+class _LatenessEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_Lateness.ValueType], builtins.type):
+    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+    LATENESS_UNSPECIFIED: _Lateness.ValueType  # 0
+    """A worker lacks a link, or has other sessions."""
+    LATENESS_POSSIBLE: _Lateness.ValueType  # 1
+    LATENESS_USED: _Lateness.ValueType  # 2
+
+class Lateness(_Lateness, metaclass=_LatenessEnumTypeWrapper):
+    """Whether a frame's inputs came from another stage's worker, before the frame itself."""
+
+LATENESS_UNSPECIFIED: Lateness.ValueType  # 0
+"""A worker lacks a link, or has other sessions."""
+LATENESS_POSSIBLE: Lateness.ValueType  # 1
+LATENESS_USED: Lateness.ValueType  # 2
+global___Lateness = Lateness
+
 class _Activations:
     ValueType = typing.NewType("ValueType", builtins.int)
     V: typing_extensions.TypeAlias = ValueType
@@ -564,6 +584,7 @@ class OpenSessionRequest(google.protobuf.message.Message):
     FIRST_LAYER_FIELD_NUMBER: builtins.int
     END_LAYER_FIELD_NUMBER: builtins.int
     IMAGES_FIELD_NUMBER: builtins.int
+    RING_FIELD_NUMBER: builtins.int
     session_id: builtins.bytes
     """16 unique bytes: six of Unix time in milliseconds (big-endian), then random ones. When KV cache is short,
     sessions without `reserved_tokens` grow in id order.
@@ -642,6 +663,10 @@ class OpenSessionRequest(google.protobuf.message.Message):
     def images(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Image]:
         """All images of the prompt in order, including those in a cached prefix. They need protocol 6 on every stage."""
 
+    @property
+    def ring(self) -> global___Ring:
+        """Present if the caller may send frames ahead of their inputs. The stage then links its worker to its neighbours'."""
+
     def __init__(
         self,
         *,
@@ -673,11 +698,36 @@ class OpenSessionRequest(google.protobuf.message.Message):
         first_layer: builtins.int = ...,
         end_layer: builtins.int = ...,
         images: collections.abc.Iterable[global___Image] | None = ...,
+        ring: global___Ring | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["beginning", b"beginning", "sampling", b"sampling"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["activations", b"activations", "beginning", b"beginning", "boundaries", b"boundaries", "caller_tag", b"caller_tag", "capacity", b"capacity", "downstream", b"downstream", "downstream_addresses", b"downstream_addresses", "downstream_peer", b"downstream_peer", "downstream_relays", b"downstream_relays", "end_layer", b"end_layer", "first_layer", b"first_layer", "head_depth", b"head_depth", "idle_seconds", b"idle_seconds", "images", b"images", "is_tool_step", b"is_tool_step", "keep", b"keep", "keep_on_disk", b"keep_on_disk", "most_capacity", b"most_capacity", "prompt_tokens", b"prompt_tokens", "received_activations", b"received_activations", "reports_prefill", b"reports_prefill", "reserved_tokens", b"reserved_tokens", "sampling", b"sampling", "sent_activations", b"sent_activations", "session_id", b"session_id", "taps", b"taps", "upstream_peer", b"upstream_peer", "weights_id", b"weights_id"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["beginning", b"beginning", "ring", b"ring", "sampling", b"sampling"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["activations", b"activations", "beginning", b"beginning", "boundaries", b"boundaries", "caller_tag", b"caller_tag", "capacity", b"capacity", "downstream", b"downstream", "downstream_addresses", b"downstream_addresses", "downstream_peer", b"downstream_peer", "downstream_relays", b"downstream_relays", "end_layer", b"end_layer", "first_layer", b"first_layer", "head_depth", b"head_depth", "idle_seconds", b"idle_seconds", "images", b"images", "is_tool_step", b"is_tool_step", "keep", b"keep", "keep_on_disk", b"keep_on_disk", "most_capacity", b"most_capacity", "prompt_tokens", b"prompt_tokens", "received_activations", b"received_activations", "reports_prefill", b"reports_prefill", "reserved_tokens", b"reserved_tokens", "ring", b"ring", "sampling", b"sampling", "sent_activations", b"sent_activations", "session_id", b"session_id", "taps", b"taps", "upstream_peer", b"upstream_peer", "weights_id", b"weights_id"]) -> None: ...
 
 global___OpenSessionRequest = OpenSessionRequest
+
+@typing.final
+class Ring(google.protobuf.message.Message):
+    """Closes a pipeline to a ring, on which the last stage's worker sends the next tokens to the first."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    PEER_FIELD_NUMBER: builtins.int
+    ADDRESSES_FIELD_NUMBER: builtins.int
+    peer: builtins.bytes
+    """At the first stage the public key of the last, and the other way round. Empty at any other stage."""
+    @property
+    def addresses(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """At the last stage: the addresses of the first."""
+
+    def __init__(
+        self,
+        *,
+        peer: builtins.bytes = ...,
+        addresses: collections.abc.Iterable[builtins.str] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["addresses", b"addresses", "peer", b"peer"]) -> None: ...
+
+global___Ring = Ring
 
 @typing.final
 class Image(google.protobuf.message.Message):
@@ -1222,6 +1272,9 @@ class Frame(google.protobuf.message.Message):
     IMAGE_ROWS_FIELD_NUMBER: builtins.int
     LATER_ROWS_FIELD_NUMBER: builtins.int
     READY_ROWS_FIELD_NUMBER: builtins.int
+    FEEDS_NEXT_FIELD_NUMBER: builtins.int
+    FOLLOWING_FIELD_NUMBER: builtins.int
+    LATENESS_FIELD_NUMBER: builtins.int
     keep: builtins.int
     """The deepest committed tree token, which may be in this frame."""
     compute_micros: builtins.int
@@ -1270,6 +1323,10 @@ class Frame(google.protobuf.message.Message):
     those of them that the sender has ready and sends at once.
     """
     ready_rows: builtins.int
+    feeds_next: builtins.bool
+    """The last stage's worker should send its last choice and its head's first candidates to the first stage's."""
+    lateness: global___Lateness.ValueType
+    """The lowest value of the upstream stages."""
     @property
     def nodes(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
         """Tree token ids, increasing within and across frames. 0 is the root, the empty prefix."""
@@ -1297,6 +1354,10 @@ class Frame(google.protobuf.message.Message):
         """To the first stage only: the embeddings of the frame's image rows, [image rows, ImageSupport.width], of any type.
         With protocol 7 they may be in a rotated code.
         """
+
+    @property
+    def following(self) -> global___FrameAhead:
+        """The next frame, which the stage may compute from late inputs before it arrives. A frame without rows may carry it."""
 
     def __init__(
         self,
@@ -1330,9 +1391,12 @@ class Frame(google.protobuf.message.Message):
         image_rows: global___Tensor | None = ...,
         later_rows: builtins.int = ...,
         ready_rows: builtins.int | None = ...,
+        feeds_next: builtins.bool = ...,
+        following: global___FrameAhead | None = ...,
+        lateness: global___Lateness.ValueType = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_head_depth", b"_head_depth", "_ready_rows", b"_ready_rows", "_replayed_from", b"_replayed_from", "head_depth", b"head_depth", "hidden", b"hidden", "image_rows", b"image_rows", "ready_rows", b"ready_rows", "replayed_from", b"replayed_from", "taps", b"taps"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_head_depth", b"_head_depth", "_ready_rows", b"_ready_rows", "_replayed_from", b"_replayed_from", "compute_micros", b"compute_micros", "decoding_sessions", b"decoding_sessions", "defers_drafts", b"defers_drafts", "draining", b"draining", "groups", b"groups", "head_depth", b"head_depth", "hidden", b"hidden", "image_rows", b"image_rows", "keep", b"keep", "later_rows", b"later_rows", "nodes", b"nodes", "other_rows", b"other_rows", "other_sessions", b"other_sessions", "parents", b"parents", "pass_sessions", b"pass_sessions", "ready_rows", b"ready_rows", "replay_to", b"replay_to", "replayed_from", b"replayed_from", "skips_refuted", b"skips_refuted", "slowest_micros", b"slowest_micros", "slowest_transfer_micros", b"slowest_transfer_micros", "taps", b"taps", "tokens", b"tokens", "transfer_micros", b"transfer_micros", "usual_rows", b"usual_rows", "waiting", b"waiting", "wanted_rows", b"wanted_rows", "wants_chains", b"wants_chains", "wants_verdict", b"wants_verdict"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_head_depth", b"_head_depth", "_ready_rows", b"_ready_rows", "_replayed_from", b"_replayed_from", "following", b"following", "head_depth", b"head_depth", "hidden", b"hidden", "image_rows", b"image_rows", "ready_rows", b"ready_rows", "replayed_from", b"replayed_from", "taps", b"taps"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_head_depth", b"_head_depth", "_ready_rows", b"_ready_rows", "_replayed_from", b"_replayed_from", "compute_micros", b"compute_micros", "decoding_sessions", b"decoding_sessions", "defers_drafts", b"defers_drafts", "draining", b"draining", "feeds_next", b"feeds_next", "following", b"following", "groups", b"groups", "head_depth", b"head_depth", "hidden", b"hidden", "image_rows", b"image_rows", "keep", b"keep", "lateness", b"lateness", "later_rows", b"later_rows", "nodes", b"nodes", "other_rows", b"other_rows", "other_sessions", b"other_sessions", "parents", b"parents", "pass_sessions", b"pass_sessions", "ready_rows", b"ready_rows", "replay_to", b"replay_to", "replayed_from", b"replayed_from", "skips_refuted", b"skips_refuted", "slowest_micros", b"slowest_micros", "slowest_transfer_micros", b"slowest_transfer_micros", "taps", b"taps", "tokens", b"tokens", "transfer_micros", b"transfer_micros", "usual_rows", b"usual_rows", "waiting", b"waiting", "wanted_rows", b"wanted_rows", "wants_chains", b"wants_chains", "wants_verdict", b"wants_verdict"]) -> None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_head_depth", b"_head_depth"]) -> typing.Literal["head_depth"] | None: ...
     @typing.overload
@@ -1341,6 +1405,43 @@ class Frame(google.protobuf.message.Message):
     def WhichOneof(self, oneof_group: typing.Literal["_replayed_from", b"_replayed_from"]) -> typing.Literal["replayed_from"] | None: ...
 
 global___Frame = Frame
+
+@typing.final
+class FrameAhead(google.protobuf.message.Message):
+    """The shape of a frame whose inputs do not exist yet. A stage may ignore it, and uses the result only if the frame arrives with
+    the very inputs that its worker has received. So it does not affect the output.
+    """
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    PARENT_FIELD_NUMBER: builtins.int
+    FIRST_FIELD_NUMBER: builtins.int
+    ROWS_FIELD_NUMBER: builtins.int
+    HEAD_DEPTH_FIELD_NUMBER: builtins.int
+    END_TOKENS_FIELD_NUMBER: builtins.int
+    parent: builtins.int
+    """The frame is a chain of at most 9 rows below `parent`, with the ids from `first` on. Its `keep` is `first`."""
+    first: builtins.int
+    rows: builtins.int
+    head_depth: builtins.int
+    @property
+    def end_tokens(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+        """At most 64 tokens that end the completion. The frame is given up if it would begin with one."""
+
+    def __init__(
+        self,
+        *,
+        parent: builtins.int = ...,
+        first: builtins.int = ...,
+        rows: builtins.int = ...,
+        head_depth: builtins.int | None = ...,
+        end_tokens: collections.abc.Iterable[builtins.int] | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["_head_depth", b"_head_depth", "head_depth", b"head_depth"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_head_depth", b"_head_depth", "end_tokens", b"end_tokens", "first", b"first", "head_depth", b"head_depth", "parent", b"parent", "rows", b"rows"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["_head_depth", b"_head_depth"]) -> typing.Literal["head_depth"] | None: ...
+
+global___FrameAhead = FrameAhead
 
 @typing.final
 class Tensor(google.protobuf.message.Message):
@@ -1413,6 +1514,7 @@ class StreamVerdictsResponse(google.protobuf.message.Message):
     DRAFTS_FIELD_NUMBER: builtins.int
     DRAFTS_FOLLOW_FIELD_NUMBER: builtins.int
     REFUTED_FIELD_NUMBER: builtins.int
+    LATENESS_FIELD_NUMBER: builtins.int
     compute_micros: builtins.int
     slowest_micros: builtins.int
     other_sessions: builtins.int
@@ -1435,6 +1537,8 @@ class StreamVerdictsResponse(google.protobuf.message.Message):
     """The lowest position from which a stage has recomputed committed tokens since the previous verdicts."""
     drafts_follow: builtins.bool
     """Only for a frame with `defers_drafts`: before any further verdicts comes a message with only `drafts`, which may be empty."""
+    lateness: global___Lateness.ValueType
+    """As in `Frame`, over all stages. A client sends frames ahead only while it is set."""
     @property
     def nodes(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
     @property
@@ -1486,9 +1590,10 @@ class StreamVerdictsResponse(google.protobuf.message.Message):
         drafts: global___HeadDrafts | None = ...,
         drafts_follow: builtins.bool = ...,
         refuted: collections.abc.Iterable[builtins.int] | None = ...,
+        lateness: global___Lateness.ValueType = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_replayed_from", b"_replayed_from", "drafts", b"drafts", "replayed_from", b"replayed_from"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_replayed_from", b"_replayed_from", "choices", b"choices", "compute_micros", b"compute_micros", "decoding_sessions", b"decoding_sessions", "drafts", b"drafts", "drafts_follow", b"drafts_follow", "draining", b"draining", "margins", b"margins", "nodes", b"nodes", "other_rows", b"other_rows", "other_sessions", b"other_sessions", "pass_sessions", b"pass_sessions", "prefilled", b"prefilled", "refuted", b"refuted", "replayed_from", b"replayed_from", "scored_log_probs", b"scored_log_probs", "slowest_micros", b"slowest_micros", "slowest_transfer_micros", b"slowest_transfer_micros", "statistics", b"statistics", "transfer_micros", b"transfer_micros", "usual_rows", b"usual_rows", "waiting", b"waiting", "wants_chains", b"wants_chains"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_replayed_from", b"_replayed_from", "choices", b"choices", "compute_micros", b"compute_micros", "decoding_sessions", b"decoding_sessions", "drafts", b"drafts", "drafts_follow", b"drafts_follow", "draining", b"draining", "lateness", b"lateness", "margins", b"margins", "nodes", b"nodes", "other_rows", b"other_rows", "other_sessions", b"other_sessions", "pass_sessions", b"pass_sessions", "prefilled", b"prefilled", "refuted", b"refuted", "replayed_from", b"replayed_from", "scored_log_probs", b"scored_log_probs", "slowest_micros", b"slowest_micros", "slowest_transfer_micros", b"slowest_transfer_micros", "statistics", b"statistics", "transfer_micros", b"transfer_micros", "usual_rows", b"usual_rows", "waiting", b"waiting", "wants_chains", b"wants_chains"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_replayed_from", b"_replayed_from"]) -> typing.Literal["replayed_from"] | None: ...
 
 global___StreamVerdictsResponse = StreamVerdictsResponse

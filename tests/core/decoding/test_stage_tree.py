@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dsd_core.backends.pytorch.slots import SlotAllocation, TreeSlots
-from dsd_core.decoding.frames import Frame, FrameRow
+from dsd_core.decoding.frames import Frame, FrameAhead, FrameRow
 from dsd_core.decoding.stage_tree import StageTree
 from dsd_core.errors import OutOfCapacity, ProtocolError
 
@@ -344,3 +344,29 @@ def test_a_predicted_row_needs_a_known_parent_a_new_id_and_capacity() -> None:
     assert not tree.register_predicted(FrameRow(1, 0, 10))
     tree.register(frame(1, (2, 1)))
     assert not tree.register_predicted(FrameRow(3, 2, 30))
+
+
+def tree_with_frame_ahead() -> StageTree:
+    """Return a tree that has placed the placeholders 4 and 5, and with them has freed the rejected draft 3."""
+    tree, first, ahead = StageTree(8), frame(1, (1, 0), (2, 1), (3, 1)), FrameAhead(parent=2, first=4, rows=2).frame()
+    tree.register(first)
+    tree.place(first)
+    tree.register(Frame((), 2))
+    assert tree.register_predicted(*ahead.nodes)
+    assert tree.place(ahead).freed == (3,)
+    return tree
+
+
+def test_a_frame_that_was_sent_ahead_gets_its_tokens_when_it_arrives() -> None:
+    tree, arriving = tree_with_frame_ahead(), frame(4, (4, 2), (5, 4))
+    tree.fill_predicted(arriving)
+    tree.register(arriving)
+    assert (tree.line(5)[1].tolist(), tree.held) == ([10, 20, 40, 50], 4)
+
+
+@pytest.mark.parametrize(("was_computed", "freed"), [(True, (4, 5)), (False, (3,))])
+def test_after_a_void_frame_the_backend_frees_exactly_what_it_still_holds(was_computed: bool, freed: tuple[int, ...]) -> None:
+    tree, arriving = tree_with_frame_ahead(), frame(4, (4, 2), (5, 4))
+    tree.drop_predicted(was_computed=was_computed)
+    tree.register(arriving)
+    assert (tree.place(arriving).freed, tree.held) == (freed, 4)

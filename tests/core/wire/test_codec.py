@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.decoding.choice.target import MAX_GRAMMAR_CHARS, ChoiceRule, Grammar
-from dsd_core.decoding.frames import Candidate, Frame, FrameRow, Verdict
+from dsd_core.decoding.frames import NO_TIME, Candidate, Frame, FrameAhead, FrameRow, Lateness, Verdict
 from dsd_core.decoding.ids import TokenId, TreeTokenId
 from dsd_core.errors import DsdError, ProtocolError
 from dsd_core.wire.codec import (
@@ -194,6 +194,23 @@ def frame(**columns: Any) -> stage_pb2.Frame:
 def test_a_malformed_frame_is_refused(message: stage_pb2.Frame, why: str) -> None:
     with pytest.raises(ProtocolError, match=why):
         frame_from_wire(message, vocab_size=VOCABULARY)
+
+
+@pytest.mark.parametrize("ahead", [FrameAhead(3, 4, 1, None, (2, 7)), FrameAhead(3, 9, 9, 0), FrameAhead(0, 1, 4, 3)])
+def test_an_announcement_round_trips(ahead: FrameAhead) -> None:
+    announcing = Frame((), TreeTokenId(3), feeds_next=True, following=ahead)
+    assert frame_from_wire(frame_to_wire(announcing, NO_TIME), vocab_size=10) == announcing
+
+
+@pytest.mark.parametrize("fields", [{"rows": 0}, {"rows": 10}, {"rows": 1, "end_tokens": [0] * 65}])
+def test_an_announcement_beyond_the_limits_is_refused(fields: dict[str, Any]) -> None:
+    with pytest.raises(ProtocolError, match="sent ahead"):
+        frame_from_wire(stage_pb2.Frame(following=stage_pb2.FrameAhead(**fields)), vocab_size=10)
+
+
+@pytest.mark.parametrize("upstream", [stage_pb2.Frame(compute_micros=5), stage_pb2.Frame(compute_micros=5, lateness=9)])
+def test_an_older_or_newer_upstream_stage_rules_late_inputs_out(upstream: stage_pb2.Frame) -> None:
+    assert time_from_wire(upstream).plus(0.01, lateness=Lateness.POSSIBLE).lateness is Lateness.IMPOSSIBLE
 
 
 def test_a_valid_frame_is_accepted_up_to_the_row_limit() -> None:

@@ -407,6 +407,7 @@ class InProcessSwarm:
         port: int = 0,
         keep_seconds: float = 0.0,
         disk_cache: tuple[Path, int] | None = None,
+        links: bool = False,
         **options: Any,
     ) -> InProcessNode:
         source = model.source
@@ -418,6 +419,7 @@ class InProcessSwarm:
         metrics.watch(quotas, list)
         disk = await DiskPrefixCache.open(engine, source, *disk_cache) if disk_cache else None
         service = StageService(source, engine, transport, quotas, metrics, keep_seconds, disk=disk)
+        service.worker_links.enable(0, lambda _: links)
         admission = Admission(transport, quotas, BannedPeers(None), metrics)
         server = grpc.aio.server(options=SERVER_OPTIONS, interceptors=[admission])
         stage_pb2_grpc.add_StageServiceServicer_to_server(service, server)

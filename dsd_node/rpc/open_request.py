@@ -1,6 +1,7 @@
 """Validation of an OpenSession request: its options, the layers that it expects, and its neighbours in the pipeline."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
 
 from dsd_core.activations.choice import HOME_BANDWIDTH
 from dsd_core.address import Address
@@ -11,13 +12,13 @@ from dsd_core.model.images import image_support_of
 from dsd_core.model.interface import Span
 from dsd_core.network.links.paths import Paths, paths_of
 from dsd_core.network.status import LOADING
-from dsd_core.wire.activations import activations_from_wire
+from dsd_core.wire.activations import Activations, activations_from_wire
 from dsd_core.wire.codec import rule_from_wire
 from dsd_core.wire.images import images_from_wire
 from dsd_core.wire.records import MAX_ADDRESSES, MAX_RELAYS
 from dsd_core.wire.v1 import stage_pb2
 from dsd_node.stage.chunk_sizes import Route
-from dsd_node.stage.session_options import SessionOptions
+from dsd_node.stage.session_options import Ring, SessionOptions
 from dsd_node.stage.session_taps import SessionTaps
 
 MAX_IDLE_SECONDS = 1800
@@ -34,7 +35,7 @@ def session_options(
     activations = activations_from_wire(request.sent_activations or request.activations)
     unmeasured = HOME_BANDWIDTH if request.sent_activations else None  # The client has taken the link for a slow one.
     bandwidth = None if span.ends else bandwidths.get(peer_of(request.downstream_peer), unmeasured)
-    return SessionOptions(
+    options = SessionOptions(
         owner=owner,
         upstream=peer_of(request.upstream_peer) if request.upstream_peer else owner,
         rule=rule_from_wire(request.sampling) if span.ends else None,
@@ -54,6 +55,19 @@ def session_options(
         boundaries=tuple(request.boundaries[:MAX_BOUNDARIES]),
         prompt_tokens=request.prompt_tokens,
     )
+    return replace(options, ring=_ring(request, options, span)) if request.HasField("ring") else options
+
+
+def _ring(request: stage_pb2.OpenSessionRequest, options: SessionOptions, span: Span) -> Ring | None:
+    """Return a session's neighbours for late inputs, or None if its passes need more than a link carries."""
+    is_compressed = {options.activations, options.received_activations} != {Activations.FP32}
+    if is_compressed or options.images or request.taps or (span.starts and span.ends):
+        return None
+    source = peer_of(request.ring.peer) if span.starts else options.upstream
+    if (next_stage := next_stage_of(request)) is not None:
+        return Ring(request.session_id, source, next_stage[1], next_stage[0])
+    first = peer_of(request.ring.peer)
+    return Ring(request.session_id, source, first, () if first == source else _paths(request.ring.addresses))
 
 
 def require_layers(request: stage_pb2.OpenSessionRequest, layers: range) -> None:
@@ -69,11 +83,14 @@ def next_stage_of(request: stage_pb2.OpenSessionRequest) -> tuple[Paths, PeerId]
     if not request.downstream:
         return None
     peer = peer_of(request.downstream_peer)
-    if len(request.downstream_addresses) > MAX_ADDRESSES or len(request.downstream_relays) > MAX_RELAYS:
+    return _paths([request.downstream, *request.downstream_addresses], request.downstream_relays), peer
+
+
+def _paths(addresses: Sequence[str], relays: Sequence[str] = ()) -> Paths:
+    if len(addresses) > 1 + MAX_ADDRESSES or len(relays) > MAX_RELAYS:
         raise ProtocolError(f"the next stage has at most {MAX_ADDRESSES} further addresses and {MAX_RELAYS} relays")
     try:
-        addresses = map(Address.parse, [request.downstream, *request.downstream_addresses])
-        return paths_of(addresses, map(Address.parse, request.downstream_relays)), peer
+        return paths_of(map(Address.parse, addresses), map(Address.parse, relays))
     except UsageError as error:
         raise ProtocolError(ErrorText.of(error)) from None
 

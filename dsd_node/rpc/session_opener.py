@@ -24,18 +24,20 @@ from dsd_node.stage.scheduler import Scheduler
 from dsd_node.stage.session import ServedSession
 from dsd_node.stage.session_options import SessionOptions
 from dsd_node.stage.session_table import SessionTable
+from dsd_node.stage.worker_links import WorkerLinks
 from dsd_node.uplink.links import Uplink
 
 
 class SessionOpener:
     def __init__(
         self, source: Model, scheduler: Scheduler, table: SessionTable, channels: SharedChannels, uplink: Uplink,
-        metrics: Metrics,
+        metrics: Metrics, links: WorkerLinks,
     ) -> None:  # fmt: skip
         self._scheduler = scheduler
         self._table, self._kv_allocator = table, table.allocator
         self._channels, self._uplink = channels, uplink
         self._metrics = metrics
+        self._links = links
         self.grammars = Grammars(source.tokenizer, scheduler.span.vocab_size)
 
     def cached_tokens(self, wanted: KvRequest) -> int:
@@ -80,6 +82,7 @@ class SessionOpener:
             caller=wanted.caller,
             cached_tokens=claim.tokens,
             grow=partial(allocator.grow, claim, kv_cache) if wanted.max_tokens else None,
+            links=self._links,
         )
         self._table.add(session_id, session)
         return stage_pb2.OpenSessionResponse(reserved_bytes=kv_cache.nbytes, kept=claim.cached_tokens)

@@ -97,7 +97,9 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         self.worker_links = WorkerLinks(linking_worker(scheduler.span), self.channels, transport.peer_id)
         self.sessions = SessionTable(scheduler, quotas, keep_seconds, disk)
         self._kv_allocator, self._admission = self.sessions.allocator, self.sessions.admission
-        self._opener = SessionOpener(source, scheduler, self.sessions, self.channels, self.uplink, metrics or Metrics())
+        self._opener = SessionOpener(
+            source, scheduler, self.sessions, self.channels, self.uplink, metrics or Metrics(), self.worker_links
+        )
         self._early_streams = EarlyStreams()
         self._promised = PromisedSessions(self._early_streams.notify_opened)
         self._awaited_until = -math.inf

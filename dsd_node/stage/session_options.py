@@ -5,9 +5,21 @@ from dataclasses import dataclass
 from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.decoding.images import Image
 from dsd_core.membership.ids import PeerId
+from dsd_core.network.links.paths import Paths
 from dsd_core.wire.activations import Activations
 from dsd_node.stage.chunk_sizes import WHOLE_MODEL, Route
 from dsd_node.stage.session_taps import NO_TAPS, SessionTaps
+
+
+@dataclass(frozen=True, slots=True)
+class Ring:
+    """A stage's neighbours for late inputs: those in the pipeline, except that the first stage follows the last."""
+
+    session_id: bytes
+    source: PeerId
+    target: PeerId
+    target_paths: Paths
+    """Empty if it is left to the target to make the link."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -37,6 +49,8 @@ class SessionOptions:
     """The token counts at which the caller's later prompts are likely to branch off."""
     prompt_tokens: int = 0
     """The length of the first prompt, or 0 if the client has not stated it."""
+    ring: Ring | None = None
+    """Set if frames may travel ahead of their inputs."""
 
     @property
     def knows_keepalives(self) -> bool:

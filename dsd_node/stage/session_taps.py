@@ -28,17 +28,22 @@ class SessionTaps:
         head = head_of(span)
         return cls(request.head_depth, head.layers) if head and head.info.taps == layers else cls()
 
-    async def read(
-        self, frame: Frame, message: stage_pb2.Frame, span: Span, received: Activations
-    ) -> tuple[Frame, Taps | None]:
-        """Return the frame with its depth resolved, and its taps unless it is not tapped. Raises ProtocolError."""
+    def resolve(self, frame: Frame) -> tuple[Frame, Taps | None]:
+        """Return the frame with its depth resolved, and the request for its taps unless it is not tapped."""
         if not self.depth or not self.layers or frame.head_depth == 0:
             return frame, None
         if (depth := min(frame.head_depth or self.depth, MAX_HEAD_DEPTH)) != frame.head_depth:
             frame = replace(frame, head_depth=depth)
+        return frame, Taps(self.layers)
+
+    async def read(
+        self, frame: Frame, message: stage_pb2.Frame, span: Span, received: Activations
+    ) -> tuple[Frame, Taps | None]:
+        """Like `resolve`, with the taps of the earlier stages. Raises ProtocolError."""
+        frame, taps = self.resolve(frame)
         width = span.hidden_size * bisect_left(self.layers, span.layers.start)
-        if not width:
-            return frame, Taps(self.layers)
+        if taps is None or not width:
+            return frame, taps
         if not message.HasField("taps"):  # an older stage has dropped them
             return frame, None
         states = await decode_hidden(message.taps, tap_format(received), len(frame.nodes), width, TAP_DTYPE)

@@ -72,6 +72,8 @@ class NewTokens:
     """The id of the deepest committed token, if known."""
     wants_verdicts: bool = False
     """Whether the pipeline's last span returns logits for the frame. It does not for the inner chunks of a prefill."""
+    is_late: bool = False
+    """Whether the inputs may never come, so that the pass may have to be taken back."""
 
 
 class BranchTokens(CompactTree[BranchToken]):
@@ -207,9 +209,11 @@ class SessionTree:
 
     def remove(self, token: BranchToken) -> tuple[BranchToken, list[BranchToken]]:
         """Remove a token and its descendants. Return its parent, and the removed tokens from the base on."""
-        if token.id == self.highest:  # the id of a run-ahead token may be reused
+        parent, removed = self.tokens.remove(token)
+        ids = {each.id for each in removed}
+        while self.highest in ids and self.highest >= token.id:  # The ids of a frame that was computed ahead may be reused.
             self.highest -= 1
-        return self.tokens.remove(token)
+        return parent, removed
 
     def add(self, arrival: NewTokens) -> None:
         first_parent = min(arrival.parents, default=self.base.id)

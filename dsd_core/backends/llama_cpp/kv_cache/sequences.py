@@ -18,8 +18,8 @@ This module only plans. The caller must run each pass before requesting the next
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
 from heapq import heappop, heappush
 
 from dsd_core.backends.llama_cpp.kv_cache.branches import (
@@ -62,6 +62,14 @@ class Pass:
 
     operations: list[Operation]
     rows: list[Row]
+    undo: "Callable[[], list[Operation]] | None" = field(default=None, compare=False, repr=False)
+    """Returns a recurrent planner to its state before a late frame's pass, and the operations that are due all the same."""
+
+    def take_back(self) -> "Pass":
+        """Return what must run in place of the latest pass, whose late inputs have not come. Its new tokens must be freed."""
+        if self.undo is not None:
+            return Pass(self.undo(), [])
+        return Pass(self.operations, [row for row in self.rows if row.index is None])
 
 
 class Planner(ABC):

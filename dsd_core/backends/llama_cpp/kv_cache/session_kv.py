@@ -80,11 +80,11 @@ class LlamaSessionCache:
         self._image_inputs.forget_before(self.branches.number - MAX_SAVED_INPUTS)
         self._image_inputs.add(placed, self.branches.number)
 
-    def save_inputs(self, inputs: NDArray[Any]) -> None:
-        """Save the inputs of new tokens in a ring buffer for recomputation. Call this before the tokens are planned."""
+    def save_inputs(self, inputs: NDArray[Any], first_number: int) -> None:
+        """Save the inputs of new tokens in a ring buffer for recomputation. Their arrival indices begin at `first_number`."""
         if self._inputs is None:
             self._inputs = np.empty((MAX_SAVED_INPUTS, *inputs.shape[1:]), inputs.dtype)
-        start = self.branches.number % MAX_SAVED_INPUTS
+        start = first_number % MAX_SAVED_INPUTS
         end = start + len(inputs)
         if end <= MAX_SAVED_INPUTS:
             self._inputs[start:end] = inputs

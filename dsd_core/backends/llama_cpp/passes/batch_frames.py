@@ -10,6 +10,7 @@ from dsd_core.backends.llama_cpp.passes.sampling import BatchSampling
 from dsd_core.backends.llama_cpp.passes.session_frame import SessionFrame
 from dsd_core.errors import DsdError, ErrorText, OutOfCapacity, PeerLost, ProtocolError, UnsupportedModel, UsageError
 from dsd_core.model.interface import Output, SessionKvCache, TreeRows
+from dsd_core.model.late_inputs import InputsMissing
 
 Results = Sequence[Output | DsdError]
 
@@ -95,6 +96,8 @@ def with_retries(
         for results in compute(batch):
             done += len(results)
             yield results
+    except InputsMissing as error:
+        yield [error]
     except PassTooLarge as error:
         for kv_cache in error.damaged:
             kv_cache.close()

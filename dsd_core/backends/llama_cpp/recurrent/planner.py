@@ -10,7 +10,8 @@ the rounds of one session or group reuse it while their frames keep their sizes.
 reuse none.
 """
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from copy import copy
 from operator import attrgetter
 
 from dsd_core.backends.llama_cpp.kv_cache.branches import BranchToken, NewTokens, Row, SessionTree
@@ -108,18 +109,33 @@ class StatePlanner(Planner):
         trees = [state_tree(arrival.branches) for arrival in arrivals]
         for tree, arrival in zip(trees, arrivals, strict=True):
             tree.add(arrival, shares_passes=len(arrivals) > 1)
-        return self.passes(trees, rows=rows, asked=asked)
+        return self.passes(trees, rows=rows, asked=asked, is_late=any(arrival.is_late for arrival in arrivals))
 
-    def passes(self, trees: Sequence[StateTree], *, rows: int, asked: int) -> Iterator[Pass]:
-        """Yield passes until the sessions have nothing left to compute."""
+    def passes(self, trees: Sequence[StateTree], *, rows: int, asked: int, is_late: bool = False) -> Iterator[Pass]:
+        """Yield passes until the sessions have nothing left to compute. Those of a lone frame that `is_late` can be undone."""
         while runs := [run for tree in trees if (run := tree.next_run(rows, self._borrow))]:
             if len(runs) > 1:
                 runs = self._sharing(runs, min(rows, asked))
             if len(runs[0].nodes) > asked:
                 del runs[0].nodes[_rows_within(runs[0].nodes, asked) :]
+            undo = self._undo_of(runs[0]) if is_late else None
             self.pool.on_pass([run.state for run in runs])
             width = max([len(run.nodes) for run in runs])
-            yield Pass(self.take_due(), [row for run in runs for row in self._extend(run, width)])
+            yield Pass(self.take_due(), [row for run in runs for row in self._extend(run, width)], undo)
+
+    def _undo_of(self, run: Run) -> Callable[[], list[Operation]]:
+        """Return a `Pass.undo` for the next pass, which has only `run`. The state keeps the rollback that it was to use."""
+        state, before, restore_pool = run.state, copy(run.state), self.pool.before_pass()
+
+        def undo() -> list[Operation]:
+            due = restore_pool()
+            state.node, state.reach = before.node, before.reach
+            state.excess, state.is_rolled_back = before.excess, before.is_rolled_back
+            if state is not run.tree.anchor:
+                run.tree.drop_drafts([state])
+            return due
+
+        return undo
 
     def on_failed_pass(self, planned: Pass) -> set[SessionTree]:
         """Give up the states that the pass may have spoilt. All can be replayed, so no session is damaged.

@@ -140,6 +140,16 @@ class SequencePool:
         """Return the other sequences that would lose their snapshots to a pass of `states`."""
         return self._cells.displaced_by([state.sequence for state in states]) if self.snapshots else set()
 
+    def before_pass(self) -> Callable[[], list[Operation]]:
+        """Return a function that undoes the next `on_pass`, and returns the operations that were due before it."""
+        due, cells = list(self.due), self._cells.copy()
+
+        def restore() -> list[Operation]:
+            self._cells = cells
+            return due
+
+        return restore
+
     def on_pass(self, states: Sequence[State]) -> None:
         """Note a pass that extends `states`, in the order of its rows.
 

@@ -57,12 +57,12 @@ class RecurrentCache(LlamaSessionCache, ReplayingCache):
     def save_images(self, placed: PlacedImages | None) -> None:
         self.image_inputs.add(placed, self.branches.number)
 
-    def save_inputs(self, inputs: NDArray[Any]) -> None:
+    def save_inputs(self, inputs: NDArray[Any], first_number: int) -> None:
         tree = state_tree(self.branches)
         tree.checkpoints.prompt_kind = Checkpoint.STEP if self.is_tool_step else Checkpoint.PROMPT
         tree.checkpoints.prompt_tokens, tree.checkpoints.boundaries = self.prompt_tokens, self.boundaries
         for index in range(len(inputs)):  # A view would keep the whole frame alive, with its rejected drafts.
-            tree.inputs.rows[tree.number + index] = inputs[index].copy()
+            tree.inputs.rows[first_number + index] = inputs[index].copy()
 
     def saved_input(self, number: int) -> NDArray[Any]:
         return state_tree(self.branches).inputs[number]

@@ -19,6 +19,9 @@ class StateCells:
     head: int = 0
     """The cell from which llama.cpp searches for a free one."""
 
+    def copy(self) -> "StateCells":
+        return StateCells(self.size, dict(self.of_sequence), self.head)
+
     def share(self, source: int, target: int) -> None:
         self.of_sequence[target] = self.of_sequence[source]
 
@@ -31,7 +34,7 @@ class StateCells:
         """Return the other sequences whose states a pass of `sequences` would move."""
         if self._are_in_place(sequences):
             return set()
-        after = StateCells(self.size, dict(self.of_sequence), self.head)
+        after = self.copy()
         after.place(sequences)
         return {sequence for sequence, cell in self.of_sequence.items() if after.of_sequence[sequence] != cell} - {*sequences}
 

@@ -35,6 +35,7 @@ from dsd_core.backends.llama_cpp.native.library import Library, open_library
 from dsd_core.backends.llama_cpp.planning import devices
 from dsd_core.backends.llama_cpp.worker import context, dry_run, error_log, loaded_vocabulary, mtmd
 from dsd_core.backends.llama_cpp.worker.head_sessions import HeadSessions
+from dsd_core.backends.llama_cpp.worker.linked_pass import LINKED, LinkedPasses
 from dsd_core.backends.llama_cpp.worker.sampler import WorkerSampler
 from dsd_core.backends.llama_cpp.worker.silent_failures import end_on_callback_errors
 from dsd_core.errors import DsdError
@@ -78,6 +79,7 @@ class _Handlers:
         self._answers |= context.answers(library, self.sampler.prepare, heads.attach, reply) | heads.answers()
         self._answers |= {"sample": self.sampler.sample, "ready": self._describe_build, "drafter load": self._load_drafter}
         self._answers["encoder load"] = self._load_encoder
+        self._answers[LINKED] = LinkedPasses(self.links, self._answers, self.sampler.next_tokens, reply).run
 
     def handle(self, request: Message) -> Message:
         try:

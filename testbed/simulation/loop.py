@@ -199,6 +199,13 @@ class VirtualLoop(asyncio.BaseEventLoop):
             self.call_at(events[0][0], self._advance_job, events, result)
 
 
+class Blocked(Exception):
+    """Raised by a job that would wait, before it has had any effect. It starts again once `until` is done."""
+
+    def __init__(self, until: asyncio.Future) -> None:
+        self.until = until
+
+
 class VirtualComputeThread:
     """Stands in for `ComputeThread`: a job starts when the one before has taken its virtual time."""
 
@@ -235,6 +242,8 @@ class VirtualComputeThread:
             loop.run_job(work).add_done_callback(self._finish)
 
     def _finish(self, job: asyncio.Future) -> None:
+        if not job.cancelled() and isinstance(blocked := job.exception(), Blocked):
+            return blocked.until.add_done_callback(lambda _: self._start())
         _, result = self._jobs.popleft()
         if job.cancelled():
             result.cancel()

@@ -25,6 +25,7 @@ class Network:
     def __init__(self, seed: int) -> None:
         self.servers: dict[tuple[Any, int], Any] = {}
         """The listening servers, by machine and port."""
+        self.listening_workers: dict[tuple[Any, int], Any] = {}
         self.machines: dict[str, Any] = {}
         """The machines, by IP address."""
         self.sockets: dict[Socket, None] = {}

@@ -43,10 +43,12 @@ from dsd_core.network.links import local_host
 from dsd_core.network.links.interfaces import local_adapters, local_hosts
 from dsd_core.network.tls import certificates
 from dsd_core.network.tls.leaf import server_leaf
+from dsd_core.network.tls.link_keys import LinkKey, new_link_key
 from dsd_core.network.transport import Plaintext, Secure
 from dsd_core.wire.v1 import stage_pb2
 from dsd_node.commands.libraries import require_sound_libraries
 from dsd_node.llama_setup.build_status import warn_about_gpu
+from dsd_node.stage import worker_links
 from testbed.simulation.loop import PROCESS, VirtualComputeThread, VirtualLoop
 from testbed.simulation.memos import memoise
 from testbed.simulation.model import FakeModel
@@ -213,6 +215,8 @@ def _patch_network(patches: Patches, network: Network) -> None:
     patches.function(certificates, "_certificate_at", certificate_at)
     patches.function(mdns, "search", lambda seeds, introduce: asyncio.Event().wait())
     patches.function(local_host, "_can_bind", lambda host: True)
+    patches.everywhere(new_link_key, lambda: LinkKey("certificate", "key", "password"))
+    patches.function(worker_links, "_own_host_towards", lambda host: PROCESS.get().machine.host)
     patches.everywhere(local_adapters, adapters)
     patches.everywhere(local_hosts, lambda: [PROCESS.get().machine.host])
     # The machines' addresses may exist in the real LAN.

@@ -13,8 +13,10 @@ import numpy as np
 from dsd_core.errors import OutOfCapacity
 from dsd_core.model.block_files import BlockFile, read_blocks, write_blocks
 from dsd_core.model.interface import Output, TreeRows
+from dsd_core.model.late_inputs import InputsMissing
 from dsd_core.model.prefix_archive import Block, SavedPrefix, block_ranges
 from dsd_core.wire.hidden import DType, HiddenStates
+from testbed.simulation.links import FakeLinks
 
 VOCAB_SIZE = 128
 LETTERS = range(ord("a"), ord("z") + 1)
@@ -72,6 +74,7 @@ class FakeSpan:
         self.hidden_size = model.hidden_size
         self.weight_bytes = model.parts.size().span_bytes(layers)
         self.caches: dict[FakeKvCache, None] = {}
+        self.linking_worker = FakeLinks(machine) if machine.world.links_workers else None
         self._machine = machine
         self._layer_units = time_factor * (len(layers) + self.ends * model.end_bytes / model.layer_bytes)
 
@@ -106,11 +109,22 @@ class FakeSpan:
         copied.hold_only([kv_cache.paths[row] for row in line], is_prefix=False)
         return copied
 
-    def compute(self, batch: Sequence[TreeRows]) -> Iterator[list[Output]]:
+    def compute(self, batch: Sequence[TreeRows]) -> Iterator[list[Output | InputsMissing]]:
+        was_late = any(rows.late for rows in batch)
+        if was_late:
+            self._machine.world.require(len(batch) == 1, f"{self._machine.name} lets other sessions wait for late inputs")
+            try:
+                self.linking_worker.receive(batch[0])
+            except InputsMissing as missing:
+                yield [missing]
+                return
         is_synthetic = batch[0].positions[0] == 0 and batch[0].tokens[0] == 0
         count = sum(len(rows.ids) for rows in batch)
         time.sleep(self._layer_units * self._machine.layer_seconds(count, is_synthetic=is_synthetic))
-        yield [self._forward(rows) for rows in batch]
+        outputs = [self._forward(rows) for rows in batch]
+        if len(batch) == 1 and batch[0].feeds and (was_late or self.ends):
+            self._feed(batch[0], outputs[0])
+        yield outputs
 
     def open_archive(self) -> "FakeArchive":
         return FakeArchive(self, self._machine.computer.disk_bytes_per_second)
@@ -125,6 +139,12 @@ class FakeSpan:
     def _require_free(self, tokens: int) -> None:
         if self.kv_bytes(tokens) > self.free_bytes():
             raise OutOfCapacity(f"{tokens} more tokens do not fit the memory", "close sessions")
+
+    def _feed(self, rows: TreeRows, output: Output) -> None:
+        if self.ends:
+            self.linking_worker.send(rows.feeds, int(rows.ids[-1]), [int(output.scores[-1].argmax())], None)
+        else:
+            self.linking_worker.send(rows.feeds, int(rows.parents[0]), rows.tokens.tolist(), output.hidden)
 
     def _forward(self, rows: TreeRows) -> Output:
         tokens, salt = rows.tokens.tolist(), self.model.salt

@@ -62,6 +62,9 @@ class World:
         self.laptop = self.network.machines["10.0.0.1"] = Machine(self, "user", "10.0.0.1", Computer())
         self.violation: Violation | None = None
         self.max_callbacks = math.inf
+        self.links_workers = False
+        """Whether the spans that are loaded from now on can take late inputs."""
+        self.late_passes = 0
         self.patches: Patches
         self._homes = {0j: 0}
         self._rows: dict[str, RowLedger] = {}

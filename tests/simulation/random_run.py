@@ -35,6 +35,7 @@ MIXES = {
     "revoked_nodes": ("revoke_stage",),
     "revoked_guests": ("intrude",),
     "speed": ("fault_in_answer", "fall_back_in_answer"),
+    "late_inputs": ("fault_with_late_inputs",),
     "absences": (ABSENCE,),
 }
 """Kinds of step that test one promise within a few steps. Among all kinds, its case would be rare."""
@@ -59,6 +60,7 @@ def run_seed(seed: int, steps: int, kinds: Collection[str] = ()) -> Outcome:
     outcome = Outcome()
 
     async def in_household(world: World) -> None:
+        world.links_workers = True
         home = Household(world, Random(seed), is_private=bool(kinds))
         outcome.counts, home.pace = home.counts, Pace(home)
         invariants = Invariants(home)
@@ -81,6 +83,7 @@ def run_seed(seed: int, steps: int, kinds: Collection[str] = ()) -> Outcome:
             await _recover(home, invariants)
             if not kinds:
                 await _check_final_pace(home)
+        home.counts["passes with late inputs"] = world.late_passes
         home.counts["moves"] = sum(machine.moves for machine in home.machines)
         home.counts["unloads"] = sum(event["event"] == "unloaded" for machine in home.machines for event in machine.events)
 

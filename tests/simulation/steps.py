@@ -327,6 +327,23 @@ async def fault_in_answer(home, user, machine):
     return await _interrupt_between_timed_answers(home, fail_and_repair)
 
 
+@step(1)
+async def fault_with_late_inputs(home, user, machine):
+    """Once an answer without drafts has late inputs, disturb it by another request, or by a fault that is then repaired."""
+    if any(each.tasks for each in home.users) or home.healthy != home.machines:
+        return None
+    world, before = home.world, home.world.late_passes
+    answer = user.tasks.start(user.ask(0.05, 100, speculation="off"))
+    await world.until(lambda: answer.done() or world.late_passes > before, LONG_SECONDS)
+    if stages := [each for request in user.requests for each in request.route]:
+        disturb = home.random.choice((kill, freeze, partition, hang, break_link, chat, cancel))
+        await disturb(home, user, stage := home.random.choice(stages))
+        await asyncio.wait([answer], timeout=home.random.uniform(1.0, 15.0))
+        await repair(home, user, stage)
+    await asyncio.wait([answer])
+    return user
+
+
 @step(0.3)
 async def fall_back_in_answer(home, user, machine):
     """Restart a stage of an answer with dear rows, as on its CPU. After the answer, it restarts as it was."""

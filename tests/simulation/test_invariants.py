@@ -18,6 +18,7 @@ from dsd_core.pipelines.absence import patience_seconds
 from dsd_core.pipelines.failover.search import PipelineSearch
 from dsd_core.tasks import in_background
 from dsd_node.limits.admission import SessionAdmission
+from testbed.simulation.links import FakeLinks
 from testbed.simulation.span import FakeKvCache, FakeSpan
 from testbed.simulation.world import Violation, simulate
 from tests.simulation.household import MODELS, Household
@@ -39,6 +40,20 @@ def test_a_wrong_cached_prefix_on_one_stage_is_noticed(monkeypatch):
     keep = FakeSpan.keep
     monkeypatch.setattr(FakeSpan, "keep", lambda span, cache, line: keep(span, cache, line[::-1] if span.starts else line))
     assert "is not the model's" in run_seed(TWO_STAGES, 60, ["chat"]).violation
+
+
+def test_a_stage_that_keeps_a_pass_with_wrong_late_inputs_is_noticed(monkeypatch):
+    send = FakeLinks.send
+
+    def send_another_token(links, target, parent, tokens, hidden):
+        send(links, target, parent, tokens if hidden or parent % 8 else [tokens[0] ^ 1], hidden)
+
+    monkeypatch.setattr(FakeLinks, "send", send_another_token)
+    outcome = run_seed(TWO_STAGES, QUICK_STEPS, MIXES["late_inputs"])
+    assert outcome.counts["passes with late inputs"]
+    assert not outcome.violation
+    monkeypatch.setattr("dsd_node.stage.late_frames._are_equal", lambda *_: True)
+    assert "is not the model's" in first_violation("late_inputs")
 
 
 def test_a_leaked_kv_cache_is_noticed(monkeypatch):

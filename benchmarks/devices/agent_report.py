@@ -136,7 +136,7 @@ def _work(contenders: Sequence[Contender]) -> Table:
 
 
 def _counts(contenders: Sequence[Contender]) -> Table:
-    columns = "decode passes", "their rows", "replayed or padding rows, prompts included"
+    columns = "decode passes", "their rows", "replayed or padding rows, prompts included", "share of frames sent ahead"
     table = Table("", *columns, title="A stage's work per token")
     for contender in contenders:
         stage_tokens = len(contender.server.machines.all) * sum(turn.tokens for run in contender.runs for turn in run.turns)
@@ -144,5 +144,8 @@ def _counts(contenders: Sequence[Contender]) -> Table:
         decode = [count for count in rows if count <= MAX_DECODE_ROWS]
         sent = [run.sent_rows for run in contender.runs if run.sent_rows is not None]
         replayed = f"{(sum(rows) - sum(sent)) / stage_tokens:.2f}" if sent else ""
-        table.add_row(contender.name, f"{len(decode) / stage_tokens:.2f}", f"{sum(decode) / stage_tokens:.2f}", replayed)
+        turns = [turn for run in contender.runs for turn in run.turns]
+        frames = sum(turn.frames for turn in turns)
+        late = f"{sum(turn.late_frames for turn in turns) / frames:.2f}" if frames else ""
+        table.add_row(contender.name, f"{len(decode) / stage_tokens:.2f}", f"{sum(decode) / stage_tokens:.2f}", replayed, late)
     return table

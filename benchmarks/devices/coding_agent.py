@@ -44,6 +44,9 @@ class Turn:
     """The waits between the pieces of the answer."""
     first_token_at: float
     """A reading of `time.monotonic`."""
+    frames: int = 0
+    late_frames: int = 0
+    """As in DSD's statistics, or else 0."""
 
     @property
     def tpot_ms(self) -> float:
@@ -87,12 +90,14 @@ class Agent:
         streamed = {"stream": True, "stream_options": {"include_usage": True}}
         body = json.dumps({**self._fields, **streamed, "max_tokens": tokens, "seed": self._offset})
         started, times, last = time.monotonic(), list[float](), dict[str, Any]()
+        stats = dict[str, Any]()
         with request(machine, "POST", CHAT_PATH, body) as response:
             for line in response:
                 if b'"error":' in line:
                     raise DsdError(f"a turn failed: {line.decode().strip()}")
                 if line.startswith(b"data: {"):
                     last = json.loads(line.removeprefix(b"data: "))
+                    stats = last.get("dsd", stats)
                     times += [time.monotonic() for choice in last["choices"] if choice["delta"].get("content")]
         if not (usage := last.get("usage")) or len(times) < 2:
             raise DsdError("an answer was too short to time; raise --tokens")
@@ -104,6 +109,8 @@ class Agent:
             ttft_ms=1000 * (times[0] - started),
             gaps_ms=[1000 * (later - earlier) for earlier, later in pairwise(times)],
             first_token_at=times[0],
+            frames=stats.get("frames", 0),
+            late_frames=stats.get("late_frames", 0),
         )
 
     def read_code(self, tokens: int) -> None:

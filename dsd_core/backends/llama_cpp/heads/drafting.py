@@ -87,6 +87,7 @@ class BatchDrafting:
             keep=rows.keep or ROOT,
             depth=frame.request.head_depth,
             has_grammar=frame.request.grammar_mask is not None,
+            feeds_next=rows.feeds is not None,
         )
 
     def _mask(self, session: int, after: int, tokens: Sequence[int]) -> Message:

@@ -51,7 +51,7 @@ class LastStage:
     def choice(self, node):
         return int(self.tree.path(node).sum()) % 2
 
-    def compute(self, rows, keep, depth=3):
+    def compute(self, rows, keep, depth=3, is_announced=False):
         frame = Frame(tuple(FrameRow(*row) for row in rows), keep, depth)
         self.tree.register(frame)
         placement = self.tree.place(frame)
@@ -64,7 +64,8 @@ class LastStage:
         after = self.drafter.advance(tapped, placement.freed, keep)
         if after not in tapped or after.choice is None:
             return HeadDrafts(0, (), 0.0)
-        draft_together([chain := Chain(self.drafter, after, depth, *self.tree.paths([after.id]))], None)
+        chain = Chain(self.drafter, after, depth, *self.tree.paths([after.id]), is_announced=is_announced)
+        draft_together([chain], None)
         return HeadDrafts(after.id, chain.steps, 0.0)
 
     @property
@@ -139,6 +140,13 @@ def test_all_steps_of_a_block_take_one_pass():
     found = [head.step_together([(head, draft)], None)[0] for draft in (None, 5, 5, 5)]
     assert [logits is not None for logits in found] == [True, True, True, False]
     assert context.decode.call_count == 1
+
+
+def test_an_unsure_head_drafts_every_step_of_an_announced_frame():
+    def steps(**options):
+        return LastStage(np.zeros(VOCABULARY, np.float32)).compute([(1, 0, 1, True)], keep=1, **options).steps
+
+    assert len(steps()) < len(steps(is_announced=True)) == 3
 
 
 def test_an_unsure_or_failed_head_stops_early():

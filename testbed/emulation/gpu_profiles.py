@@ -124,6 +124,8 @@ PROFILES = {
 PROFILES |= {f"{name}-x3": PROFILES[name].slowed(3) for name in ("fast-moe", "fast-dense")}
 LINKS = {
     "lan": Uplink(delay_ms=0.1, mbit=1000),
+    "wifi": Uplink(delay_ms=1, mbit=155, jitter_ms=0.8),
+    "wifi-poor": Uplink(delay_ms=1.25, mbit=22, jitter_ms=2),
     "unlimited": Uplink(delay_ms=HOME_UPLINK.delay_ms),
     "home": HOME_UPLINK,
     "fibre": replace(HOME_UPLINK, mbit=100),

@@ -142,7 +142,7 @@ def test_a_head_drafts_as_on_the_cpu(case, gpu, tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("matrix_type", [Q6_K, Q4_K])
 def test_trimmed_and_batched_steps_agree_with_plain_ones_on_a_quantised_lm_head(matrix_type, tmp_path):
-    model = replace(trimming.MODEL, width=256, ffn_width=256, heads=4, types=(Q4_K, matrix_type))
+    model = replace(trimming.MODEL, layers=4, width=256, ffn_width=256, heads=4, delta_heads=16, types=(Q4_K, matrix_type))
     source = find(str(trimming.write_model(model, tmp_path / "mtp.gguf")))
     plan = plan_head(source.weights, source.weights, source.cutter)
     with closing(source.runtime("vulkan").with_head(plan).load(range(model.layers))) as span:

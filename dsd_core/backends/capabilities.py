@@ -43,6 +43,13 @@ def with_head_of(runtime: Runtime, other: Runtime) -> Runtime:
     return runtime
 
 
+def drafted_vocabulary_share(runtime: Runtime | None) -> float:
+    """Return the share of the vocabulary whose logits the runtime's draft head computes for English and code."""
+    if isinstance(runtime, GgufRuntime) and runtime.head and (ranges := runtime.head.file.ranges):
+        return ranges[0].size / ranges[0].vocab_size
+    return 1.0
+
+
 def require_reachable_head(runtime: Runtime, *, is_patient: bool) -> None:
     """Raise ModelNotFound if the runtime's draft head is on the hub, and that does not answer."""
     if isinstance(runtime, GgufRuntime) and runtime.head:

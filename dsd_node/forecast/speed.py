@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
+from dsd_core.backends.capabilities import drafted_vocabulary_share
 from dsd_core.backends.stated_machine import machine_of
 from dsd_core.pipelines.memory.layout import GpuShare, MemoryLayout
 from dsd_core.pipelines.memory.stage_plan import StagePlan
@@ -79,8 +80,9 @@ def _pass_of(stage: PlannedStage) -> StagePass:
 
 
 def _head_step(stage: PlannedStage) -> float:
-    """A step reads about one layer and the LM head."""
-    nbytes = (1 + stage.serving.runtime.head_layers()) * _layer_bytes(stage)
+    """A step reads about one layer, and the part of the LM head that English and code need."""
+    serving = stage.serving
+    nbytes = (1 + drafted_vocabulary_share(serving.with_head) * serving.runtime.head_layers()) * _layer_bytes(stage)
     return HEAD_STEP_SECONDS + nbytes / stage.speed_of(stage.layout.gpus[-1] if stage.layout.gpus else None)
 
 

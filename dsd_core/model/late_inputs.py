@@ -37,5 +37,6 @@ class LateInputs:
     """The number under which `LinkingWorker.release` ends the wait."""
     end_tokens: Sequence[int]
     """The inputs count as missing if they begin with one of these."""
-    on_arrival: "Callable[[Sequence[int], HiddenStates | None], None]"
-    """Is called within `Span.compute` with the tokens and, in a later span, the hidden states. It completes the rows."""
+    on_arrival: "Callable[[Sequence[int], HiddenStates | None, float], None]"
+    """Completes the rows. `Span.compute` calls it with the tokens, a later span's hidden states, and the `time.perf_counter`
+    at which they came."""

@@ -2,6 +2,7 @@
 
 import asyncio
 import math
+import time
 from collections import deque
 from collections.abc import Sequence
 from functools import partial
@@ -97,7 +98,7 @@ class FakeLinks:
             if len(message.tokens) < len(rows.ids) or message.tokens[0] in late.end_tokens:
                 raise InputsMissing
             self._machine.world.late_passes += 1
-            return late.on_arrival(message.tokens, message.hidden)
+            return late.on_arrival(message.tokens, message.hidden, time.perf_counter())
         if self._deadline[0] != late.wait:
             self._deadline = late.wait, loop.time() + MAX_WAIT_SECONDS
         if late.wait <= self._released or not self.is_up(late.source.link) or loop.time() >= self._deadline[1]:

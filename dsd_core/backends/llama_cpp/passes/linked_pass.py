@@ -28,10 +28,10 @@ def linked_pass(kind: str, runs: Sequence[Run], vocab_size: int) -> LinkedPass |
 
 def take_late_inputs(frame: SessionFrame, reply: Message, readout: Callable[[], Message] | None) -> Message | None:
     """Complete a frame with the inputs that its pass is computing, and return the `readout`, which depends on them."""
-    tokens, *states = reply.arrays
+    arrived_at, tokens, *states = reply.arrays
     hidden = HiddenStates(DType.FLOAT32, len(tokens), states[0].shape[1], states[0].tobytes()) if states else None
     late = frame.rows.late
     assert late is not None, "the frame has waited for its inputs"
-    late.on_arrival(tokens.tolist(), hidden)
+    late.on_arrival(tokens.tolist(), hidden, arrived_at.item())
     frame.fill(reply.arrays[-1])
     return readout() if readout else None

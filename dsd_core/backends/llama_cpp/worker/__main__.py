@@ -75,17 +75,28 @@ class _Handlers:
         self.links = Links()
         self._answers[OPEN_CONTROL] = partial(open_control, self.links)
         heads = HeadSessions()
-        self.sampler = WorkerSampler(lambda request: self._answers["compute"](request), heads, requests, reply)
-        self._answers |= context.answers(library, self.sampler.prepare, heads.attach, reply) | heads.answers()
+        self.sampler = WorkerSampler(self._compute, heads, requests, reply)
+        self._linked = LinkedPasses(self.links, self._answers, self.sampler.next_tokens, reply)
+        self._span_answers = context.answers(library, self._during_pass, heads.attach, reply)
+        self._answers |= self._span_answers | heads.answers() | {"compute": self._compute, LINKED: self._linked.run}
         self._answers |= {"sample": self.sampler.sample, "ready": self._describe_build, "drafter load": self._load_drafter}
         self._answers["encoder load"] = self._load_encoder
-        self._answers[LINKED] = LinkedPasses(self.links, self._answers, self.sampler.next_tokens, reply).run
 
     def handle(self, request: Message) -> Message:
         try:
             return self._answers[request.kind](request)
         except DsdError as error:
             return _refusal(error)
+
+    def _compute(self, request: Message) -> Message:
+        try:
+            return self._span_answers["compute"](request)
+        finally:
+            self._linked.report_inputs()  # The parent awaits them even if the pass fails before its launch.
+
+    def _during_pass(self) -> None:
+        self._linked.report_inputs()
+        self.sampler.prepare()
 
     def _describe_build(self, request: Message) -> Message:
         return Message("ready", {"quirks": asdict(self._library.release.quirks), "build": self._library.build})

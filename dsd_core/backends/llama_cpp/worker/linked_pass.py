@@ -2,7 +2,8 @@
 
     -> linked   a `compute` or `sample` request, and the fields of `LinkedPass`. The frame has the pass's last rows
     <- missing  if the inputs did not come. The request has had no effect
-    <- PARTIAL  the late inputs: tokens int32 [rows] and, in a later span, hidden states float32 [rows, width]
+    <- PARTIAL  once the pass is launched: when its inputs came, float64 [1], by `time.perf_counter`; their tokens, int32
+                [rows]; and in a later span their hidden states, float32 [rows, width]
     <- the replies to that request
 
 A message on a link is a session's id, the id of its frame's parent, a count of tokens, those as int32, and their hidden
@@ -57,6 +58,13 @@ class LinkedPasses:
         self._handlers = handlers
         self._next_tokens = next_tokens
         self._reply = reply
+        self._unreported: Message | None = None
+
+    def report_inputs(self) -> None:
+        """Send the parent the running pass's late inputs, once. Doing so before the launch would wake it too early."""
+        message, self._unreported = self._unreported, None
+        if message is not None:
+            self._reply(message)
 
     def run(self, request: Message) -> Message:
         linked = LinkedPass(*request.fields[LINKED])
@@ -68,7 +76,8 @@ class LinkedPasses:
             tokens = None if message is None else read_inputs(message, inputs, linked)
             if tokens is None:
                 return Message(MISSING)
-            self._reply(Message(PARTIAL, {}, [tokens] if inputs.ndim == 1 else [tokens, inputs]))
+            states = [inputs] if inputs.ndim == 2 else []
+            self._unreported = Message(PARTIAL, {}, [np.array([time.perf_counter()]), tokens, *states])
         result = handle(request)
         if linked.target and linked.kind == "sample":
             self._send_next_tokens(linked.target, session, result)

@@ -72,6 +72,7 @@ async def test_the_next_turn_is_cached_to_the_end_of_the_answer(rig, mode):
 @MODES
 async def test_inputs_that_differ_from_the_clients_tokens_void_the_frame_on_every_stage(rig, mode):
     """The client's fifth frame has another first token than the last stage has supplied."""
+    mode = mode | {"candidates": 1}  # With trees, the fifth ordinary frame would begin at another position.
 
     def another_token():
         frames = count()

@@ -49,7 +49,7 @@ def _steps(change: Change, tokens: int) -> list[str]:
         "lift the limit with `dsd up --memory=`": change.all_memory,
         f"run `dsd up --context-length {tokens}`": change.context_length,
     }
-    return [f"{step} on {' and '.join(names)}" for step, names in steps.items() if names]
+    return [f"{step} on {' and '.join(sorted(names))}" for step, names in steps.items() if names]
 
 
 def _outcome(remedy: Remedy, present: SwarmPlan) -> str:

@@ -70,6 +70,7 @@ def pcs(rig, lan, installed):
             site = machine.folder / "site"
             (site / "testbed").symlink_to(ROOT / "testbed")  # With the checkout on Python's path, it would hide the install.
             pc.environment |= machine.environment | {"PYTHONPATH": str(site), "DSD_MAX_NEW_TOKENS": str(ANSWER_TOKENS)}
+            machine.patch_workers(f"import sys; sys.path.insert(0, {str(site)!r})")  # The install has the real NVML.
             pc.script("claude", 'echo "claude has $CLAUDE_CODE_MAX_CONTEXT_TOKENS tokens"')
             pc.environment["PATH"] += f":{pc.directory}"
             del pc.environment["DSD_NO_LAN"], pc.environment["DSD_NO_PORT_MAPPING"]
@@ -169,13 +170,13 @@ def test_two_real_cards_of_12_gb_serve_the_readmes_model_to_claude_code_and_then
     assert swarm["context_length"] >= MIN_CONTEXT
     assert sorted(peer["name"] for peer in swarm["peers"] if peer["layout"]) == ["first", "second"]
     assert not any("on cpu" in peer["layout"] for peer in swarm["peers"])
-    assert_screenshot_is_encoded_on_the_gpu(first)
 
     follow_the_advice_for_claude_code(pcs)
     for pc in pcs:
         pc.card.set_time_scale(0)
     assert answer_to(first, words(CLAUDE_CONTEXT - 1000))["usage"]["prompt_tokens"] > CLAUDE_CONTEXT - 1000
     assert second.card.free_bytes > 600 * MIB, "Windows would page"
+    assert_screenshot_is_encoded_on_the_gpu(first)
 
     run_in_another_terminal(first, adding.split())
     wait_until(lambda: any(not other["problem"] for other in swarm_of(second)["also"]), START_SECONDS)

@@ -36,7 +36,7 @@ def changed(machine, **changes):
 def test_the_readmes_pcs_are_told_the_command_both_machines_and_the_price():
     source, machines = model_named(MODEL), running("12+12")
     advice = describe_remedy(source, machines, TOKENS)
-    steps = "run `dsd up --context-length 65536` on desk and den"
+    steps = "run `dsd up --context-length 65536` on den and desk"
     outcome = r"the plan then has ([\d,]+) tokens at (?:the same )?(\d+) tokens/s.*, with a q8_0 KV cache.*"
     found = re.fullmatch(f"{steps}: {outcome}", advice)
     assert found, advice
@@ -51,7 +51,7 @@ def test_a_machine_that_has_the_setting_is_not_named_again():
 
 def test_nodes_that_cannot_choose_a_quantised_kv_cache_are_told_to_set_it():
     advice = describe_remedy(model_named(MODEL), running("12+12", kv_cache_type="f16"), TOKENS)
-    assert advice.startswith('restart with kv-cache-type = "q8_0" under [node] in config.toml on desk and den')
+    assert advice.startswith('restart with kv-cache-type = "q8_0" under [node] in config.toml on den and desk')
 
 
 def test_a_memory_limit_is_named_if_it_is_what_costs_the_speed():

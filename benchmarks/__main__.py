@@ -17,7 +17,7 @@ GROUPS = {
     "speculation": ("ablation", "planner", "simulated", "overlap"),
     "placement": ("homes", "settling", "staying", "returning", "distant_homes", "clubs", "peer_lists", "what_fits", "absences"),
     "papers": ("law", "table1", "communication"),
-    "acceptance": ("margins", "activations", "rotated_error"),
+    "acceptance": ("margins", "activations", "rotated_error", "kv_error"),
     "drafts": ("drafters", "heads", "trimming", "record", "fit_ranking", "translation"),
     "images": ("images",),
     "serving": ("fairness", "disk_prefixes", "streams", "prefill_passes", "memory", "big_moe", "passes", "switch", "visitors"),
@@ -44,7 +44,7 @@ MODULES = {
 NEED_INPUT_FILES = ("real_models", "two_machines", "record", "fit_ranking", "translation", "weights", "storage")
 NEED_TOOLS = (
     "devices", "embeddings", "many_users", "installed_size", "windows", "hub_start", "rotated_error", "what_fits", "timeline",
-    "batch", "chart", "expert_cache",
+    "batch", "chart", "expert_cache", "kv_error",
 )  # fmt: skip
 
 

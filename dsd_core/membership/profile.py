@@ -4,6 +4,8 @@ from dataclasses import dataclass
 
 MAX_POINTS = 12
 """The most points of a curve. A record with two profiles must stay below the size that every release accepts."""
+SPLIT_RULE = 1
+"""The version of this release's rule for splits. A change to what `partition/split_choice.py` chooses needs a new one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,3 +35,5 @@ class Profile:
     0.9.0 state 131,072, and earlier releases 0."""
     headless_lengths: frozenset[int] = frozenset()
     """The lengths of the last spans for which the machine lacks the memory for the model's draft head."""
+    rule: int = 0
+    """The newest rule by which the machine can split; 0 up to 0.10.0."""

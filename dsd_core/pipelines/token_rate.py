@@ -2,20 +2,41 @@
 
     round = the stages' passes + the draft steps + the hosts' time + the network's delay
 
-A round yields one token, and each of its drafts that is accepted. The constants are fitted to the emulated GPUs of
-BENCHMARKS.md, and `tests/core/pipelines/test_token_rate.py` holds the estimate within a quarter of those figures.
+A round yields one token, and each of its drafts that is accepted. The choice of a split (`partition/splits.py`) minimises
+the same round without drafts. After a change to a constant, run `python -m benchmarks what_fits --write`.
 """
 
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-CLIENT_SECONDS, NODE_SECONDS, DRAFT_SECONDS = 0.0026, 0.0047, 0.0028
-"""The hosts' time per round, in which no device computes: that of the client, of each stage, and of each draft."""
+MEASURED_STAGES, MEASURED_DRAFTS = 2, 3
+
+
+@dataclass(frozen=True, slots=True)
+class HostTimes:
+    """The seconds per round in which no device computes, as BENCHMARKS.md measures them for MEASURED_STAGES on a LAN."""
+
+    plain_round: float
+    head_round: float
+    """With MEASURED_DRAFTS drafts of a head."""
+
+    @property
+    def per_stage(self) -> float:
+        return self.plain_round / MEASURED_STAGES
+
+    @property
+    def per_draft(self) -> float:
+        return (self.head_round - self.plain_round) / MEASURED_DRAFTS
+
+
+HOST_TIMES = HostTimes(plain_round=0.0035, head_round=0.0095)
+STAGE_SECONDS = HOST_TIMES.per_stage
+"""All nodes split by this figure. So once it has been released, another one needs a new `profile.SPLIT_RULE`."""
 ROUTING_SECONDS = 0.00008
 """The time that a layer of a mixture of experts takes beyond reading its weights. It runs many small kernels."""
-DENSE_ROW_SHARE, COSTLY_ROW_SHARE = 0.05, 0.4
-"""The share of a one-row pass that each further row adds. A GPU reads a dense layer's weights once for all rows, whereas
-further rows read other experts, and a CPU is limited by its arithmetic."""
+GPU_ROW_SHARE, CPU_ROW_SHARE, ROUTED_ROW_SHARE = 0.05, 0.17, 0.4
+"""The share of a one-row pass that each further row adds. A GPU reads a dense layer's weights once for all rows, and a CPU
+adds its arithmetic: 0.07 to 0.27 for 4 to 6 bits per weight, as niizam/klein reports. In a mixture, rows read other experts."""
 HEAD_STEP_SECONDS, DRAFTER_STEP_SECONDS = 0.0004, 0.002
 """The time that a step of a draft head, and of a draft model with its many layers, takes beyond reading its weights."""
 ACCEPTANCE = 0.75
@@ -39,21 +60,22 @@ class StagePass:
     """The time to convert a quantised KV cache to f16."""
 
     def seconds(self, rows: int) -> float:
-        gpu_share = COSTLY_ROW_SHARE if self.routed_layers else DENSE_ROW_SHARE
-        on_gpu = self.gpu_seconds + ROUTING_SECONDS * self.routed_layers
-        conversion = self.conversion_seconds * (rows > MAX_UNCONVERTED_ROWS)
-        return on_gpu * (1 + gpu_share * (rows - 1)) + self.cpu_seconds * (1 + COSTLY_ROW_SHARE * (rows - 1)) + conversion
+        gpu_share, cpu_share = (ROUTED_ROW_SHARE, ROUTED_ROW_SHARE) if self.routed_layers else (GPU_ROW_SHARE, CPU_ROW_SHARE)
+        on_gpu = (self.gpu_seconds + ROUTING_SECONDS * self.routed_layers) * (1 + gpu_share * (rows - 1))
+        on_cpu = self.cpu_seconds * (1 + cpu_share * (rows - 1))
+        return on_gpu + on_cpu + self.conversion_seconds * (rows > MAX_UNCONVERTED_ROWS)
 
 
-def tokens_per_second(stages: Sequence[StagePass], network_seconds: float, draft_step_seconds: float | None) -> float:
+def tokens_per_second(
+    stages: Sequence[StagePass], network_seconds: float, draft_step_seconds: float | None, hosts: HostTimes = HOST_TIMES
+) -> float:
     """Return the rate with the best number of drafts per round. `draft_step_seconds` is None if nothing drafts."""
 
     def rate(drafts: int) -> float:
-        passes = sum(stage.seconds(1 + drafts) for stage in stages)
-        drafting = drafts * ((draft_step_seconds or 0.0) + DRAFT_SECONDS)
-        hosts = CLIENT_SECONDS + NODE_SECONDS * len(stages)
+        passes = sum(stage.seconds(1 + drafts) + hosts.per_stage for stage in stages)
+        drafting = drafts * ((draft_step_seconds or 0.0) + hosts.per_draft)
         tokens = sum(ACCEPTANCE**depth for depth in range(1 + drafts))
-        return tokens / (passes + drafting + hosts + network_seconds)
+        return tokens / (passes + drafting + network_seconds)
 
     most_drafts = 0 if draft_step_seconds is None else MAX_DRAFTS
     return max(map(rate, range(1 + most_drafts)))

@@ -1,6 +1,5 @@
 """The words for a `SwarmPlan`: a few labelled lines for `dsd plan` and `dsd use`, and one line for lists of models."""
 
-from dsd_core.pipelines.memory.objective import AGENT_CONTEXT
 from dsd_core.pipelines.partition.splits import MAX_SEARCHED
 from dsd_core.sizes import format_bytes
 from dsd_node.forecast.swarm_plan import StageReport, SwarmPlan
@@ -128,18 +127,13 @@ def _speed(plan: SwarmPlan) -> str:
 
 def _verdict(plan: SwarmPlan) -> list[str]:
     """Say so if the further machines add no speed."""
-    if len(plan.stages) == 1 or not _one_machine_is_as_fast(plan):
+    if len(plan.stages) == 1 or not one_machine_is_as_fast(plan):
         return []
     spills = f" and {format_bytes(plan.alone_spilled_bytes)} in RAM" * (plan.alone_spilled_bytes > 0)
     return [f"so that machine alone may be as fast, with a context of {plan.alone_context_length:,} tokens{spills}"]
 
 
-def one_machine_is_as_good(plan: SwarmPlan) -> bool:
-    """Return whether the best single machine may be as fast, and has as much of the context that coding agents need."""
-    return _one_machine_is_as_fast(plan) and plan.alone_context_length >= min(plan.context_length, AGENT_CONTEXT)
-
-
-def _one_machine_is_as_fast(plan: SwarmPlan) -> bool:
+def one_machine_is_as_fast(plan: SwarmPlan) -> bool:
     return TIE * (plan.alone_tokens_per_second or 0.0) >= (plan.tokens_per_second or 0.0) > 0
 
 

@@ -19,7 +19,7 @@ MAX_MODELS = 32
 
 
 @dataclass(frozen=True, slots=True)
-class _Choice:
+class Choice:
     model: str
     """The hash of the model's files."""
     layers: tuple[int, int]
@@ -31,7 +31,7 @@ class _Choice:
 @dataclass(frozen=True, slots=True)
 class _ChoicesFile:
     version: Literal[1]
-    choices: list[_Choice]
+    choices: list[Choice]
 
 
 def load_with_last_kv_type(
@@ -40,9 +40,8 @@ def load_with_last_kv_type(
     """Load a span, preferring the type of KV cache that it last had, and note the type that it gets. Runs in a thread."""
     if data_dir is None or not plan.sizing.options.may_quantise_kv or plan.planner.parts.quantised is None:
         return load(plan, layers)
-    stored = read_json(data_dir / FILE, _ChoicesFile)
-    earlier = stored.choices if stored else []
-    plain = _Choice(plan.source.shape.files_hash, (layers.start, layers.stop), plan.sizing.context_length)
+    earlier = read_choices(data_dir)
+    plain = Choice(plan.source.shape.files_hash, (layers.start, layers.stop), plan.sizing.context_length)
     quantised = replace(plain, kv_cache_type="q8_0")
     last_type = next((choice.kv_cache_type for choice in earlier if choice in (plain, quantised)), "")
     workload = replace(plan.planner.workload, last_kv_type=last_type)
@@ -56,7 +55,13 @@ def load_with_last_kv_type(
     return span
 
 
-def _write(path: Path, choices: list[_Choice]) -> None:
+def read_choices(data_dir: Path) -> list[Choice]:
+    """Return the latest choice for each model, the newest first. They are only preferences, so a damaged file has none."""
+    stored = read_json(data_dir / FILE, _ChoicesFile)
+    return stored.choices if stored else []
+
+
+def _write(path: Path, choices: list[Choice]) -> None:
     try:
         write_json(path, asdict(_ChoicesFile(1, choices)))
     except (StorageFull, UsageError) as error:

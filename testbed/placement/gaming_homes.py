@@ -24,7 +24,8 @@ from dsd_core.pipelines.memory.memory_plan import REQUEST_SHARE
 from dsd_core.pipelines.memory.objective import AGENT_CONTEXT, AGENT_SLOWDOWN, TARGET_CONTEXT, UPLOAD_PASS_ROWS
 from dsd_core.pipelines.memory.packing import Demand, Packer
 from dsd_core.pipelines.memory.stage_plan import StagePlanner
-from dsd_core.pipelines.partition.forecast import Forecast, Machine, forecast, nominal_speed
+from dsd_core.pipelines.partition.forecast import LAN_ROUND_TRIP_SECONDS, Forecast, Machine, forecast, nominal_speed
+from dsd_core.pipelines.token_rate import STAGE_SECONDS
 from dsd_core.sizes import GIB
 from dsd_node.placement.serving_plan import workload_of
 from dsd_node.sizing import Sizing
@@ -40,7 +41,7 @@ MODELS = {
     "gpt-oss-120b": (f"ggml-org/{GPT_OSS}-GGUF/{GPT_OSS}-MXFP4.gguf", f"ggml-org/{GPT_OSS}-GGUF/eagle3-{GPT_OSS}-Q8_0.gguf"),
 }
 """The file of each model, and that of its draft head unless the model's own has it."""
-HOP_SECONDS = 0.002
+HOP_SECONDS = STAGE_SECONDS + LAN_ROUND_TRIP_SECONDS
 MAC_BYTES_PER_SECOND, MAC_FREE_RAM_GIB = 90e9, 11
 UP = Sizing(options=MemoryOptions(may_quantise_kv=True, drafter_loan=Path("drafter")), drafter=AUTO)
 """The sizing of `dsd up` without options."""

@@ -1,15 +1,13 @@
-"""The tables of machines and models in docs/SIZING.md stay what `python -m benchmarks what_fits` prints."""
-
-from pathlib import Path
+"""The planner's figures in docs/SIZING.md and README.md stay what `python -m benchmarks what_fits` prints."""
 
 import pytest
 
-from benchmarks.placement.what_fits import TABLES, main
+from benchmarks.placement.what_fits import FIGURES, REPORTS, ROOT, SIZING, TABLES, main
 from testbed.emulation.virtual_gpu.hollow_hub import hub_of_this_process
 
 pytestmark = pytest.mark.faults("depth")
 
-LINES = (Path(__file__).parents[2] / "docs/SIZING.md").read_text("utf-8").splitlines()
+LINES = (ROOT / SIZING).read_text("utf-8").splitlines()
 
 
 @pytest.mark.rotating
@@ -19,8 +17,24 @@ def test_every_row_is_what_the_plan_says(table, home):
         assert table.row(home) in LINES[LINES.index(table.heading) :]
 
 
+@pytest.mark.parametrize("passage", FIGURES, ids=["README", "example", "hosts", "reports"])
+def test_every_figure_in_the_text_is_what_the_plan_says(passage):
+    page = (ROOT / passage.page).read_text("utf-8")
+    with hub_of_this_process():
+        assert passage.updated(page) == page
+
+
+@pytest.mark.parametrize("report", REPORTS, ids=lambda report: f"{report.model}-{report.drafts}")
+def test_an_estimate_for_weights_in_ram_is_near_the_report_that_the_manual_quotes(report):
+    """The estimate assumes DDR4, whereas the reports range from a laptop to PCs that may read their RAM twice as fast."""
+    assert f"| {report.tokens_per_second}" in (ROOT / "docs/COMPARISON.md").read_text("utf-8")
+    with hub_of_this_process():
+        assert report.plan.spilled_bytes
+        assert 0.55 < report.plan.tokens_per_second / report.tokens_per_second < 1.4
+
+
 async def test_the_command_prints_the_chosen_cells(capsys):
-    await main(["--home", "16+12", "--model", "27b"])
+    await main(["--home", "15.6+11.6", "--model", "gemma"])
     *_, row = capsys.readouterr().out.splitlines()
-    assert row.startswith("| `16+12` | GPU, ")
-    assert any(line.startswith(row) for line in LINES)
+    assert row.startswith("| `15.6+11.6` | ")
+    assert any(line.startswith("| `15.6+11.6` | ") and row.split("|")[2] in line for line in LINES)

@@ -39,6 +39,7 @@ class Packer:
         self._is_dense = any(layer.feed_forward for layer in parts.layers)
         layers = list(map(_with_ffn_as_experts, parts.layers))
         self._sums = [[0, *accumulate(column)] for column in zip(*map(astuple, layers), strict=True)]
+        self._known_sums: dict[tuple[int, int], LayerParts] = {}
         reads = ((one.weights * parts.runs(layer), one.experts * parts.runs(layer)) for layer, one in enumerate(layers))
         self._read_sums = [[0, *accumulate(column)] for column in zip(*reads, strict=True)]
 
@@ -181,7 +182,9 @@ class Packer:
         return read.weights / fastest + read.experts * self.parts.active_share / experts_speed
 
     def _sum(self, start: int, stop: int) -> LayerParts:
-        return LayerParts(*[sums[stop] - sums[start] for sums in self._sums])
+        if (start, stop) not in self._known_sums:
+            self._known_sums[start, stop] = LayerParts(*[sums[stop] - sums[start] for sums in self._sums])
+        return self._known_sums[start, stop]
 
     def _read(self, start: int, stop: int) -> LayerParts:
         """Return the weights and experts of some layers, each counted as often as it runs."""

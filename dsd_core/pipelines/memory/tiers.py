@@ -11,7 +11,7 @@ from itertools import pairwise
 import numpy as np
 from numpy.typing import NDArray
 
-from dsd_core.membership.profile import MAX_POINTS, Curve, Point, Profile
+from dsd_core.membership.profile import MAX_POINTS, SPLIT_RULE, Curve, Point, Profile
 from dsd_core.pipelines.memory.objective import AGENT_CONTEXT, context_level
 
 TOLERANCE = 0.005
@@ -55,7 +55,8 @@ def profile_of(estimate: Callable[[range], SpanEstimate | None], reach: bytes) -
         return [range(start, start + length) for start in starts]
 
     first = curve(lambda length: [range(length)] if length < count else [])
-    return Profile(first, curve(middle_spans), curve(lambda length: [range(count - length, count)]), AGENT_CONTEXT)
+    last = curve(lambda length: [range(count - length, count)])
+    return Profile(first, curve(middle_spans), last, AGENT_CONTEXT, rule=SPLIT_RULE)
 
 
 @lru_cache(maxsize=32)

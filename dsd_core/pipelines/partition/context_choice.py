@@ -1,7 +1,7 @@
 """How much time per token a split gives up for its context.
 
-All nodes of a swarm must choose the same split. So they follow the objective (`memory/objective.py`) only if every node that
-can move does, and otherwise the rule of 0.9.0 and earlier.
+All nodes of a swarm must choose the same split. So they follow the newest rule that every node which can move knows: the
+objective (`memory/objective.py`), the same as 0.10.0 applies it, or the rule of 0.9.0 and earlier.
 """
 
 import math
@@ -11,6 +11,7 @@ from dataclasses import replace
 import numpy as np
 
 from dsd_core.activations.choice import USUAL_LAN_ROUND_TRIP
+from dsd_core.membership.profile import SPLIT_RULE
 from dsd_core.pipelines.memory.objective import (
     AGENT_CONTEXT,
     AGENT_SLOWDOWN,
@@ -22,14 +23,15 @@ from dsd_core.pipelines.memory.objective import (
 )
 from dsd_core.pipelines.memory.tiers import layer_units, span_tables
 from dsd_core.pipelines.partition.members import SpanHolder
-from dsd_core.pipelines.partition.splits import STAGE_SECONDS, Bounds, Split, SplitSearch
+from dsd_core.pipelines.partition.splits import RELEASED_STAGE_SECONDS, Bounds, Split, SplitSearch
+from dsd_core.pipelines.token_rate import STAGE_SECONDS
 
 DOUBLING_SLOWDOWN = 1.25
 """How much slower a split may be for twice the context below TARGET_CONTEXT, up to TARGET_SLOWDOWN in all."""
 MIN_TOKEN_SECONDS = 0.01
 """These shares are of at least this time per token. Otherwise a fast mixture would not pay one hop on a LAN for any context."""
-LAN_HOP_SECONDS = 1.1 * (STAGE_SECONDS + USUAL_LAN_ROUND_TRIP)
-"""The same for AGENT_CONTEXT: a hop is always worth it, since the hosts' work on a token takes five times as long."""
+LAN_HOP_MARGIN = 1.1
+"""AGENT_CONTEXT is always worth a further stage on a LAN, even if its hop takes this many times as long as usual."""
 
 RELEASED_SURPLUS_SLOWDOWN, RELEASED_EVEN_SLOWDOWN = 1.05, 1.15
 """The slowdowns that 0.9.0 and earlier accept for any longer context, and for the even split of equal machines."""
@@ -38,6 +40,13 @@ RELEASED_SURPLUS_SLOWDOWN, RELEASED_EVEN_SLOWDOWN = 1.05, 1.15
 def follows_objective(members: Sequence[SpanHolder]) -> bool:
     """Return whether all members split by the objective, or have fixed layers. Earlier releases value other contexts."""
     return all(each.profile.valued_context == AGENT_CONTEXT if each.profile else not each.reach for each in members)
+
+
+def rule_of(members: Sequence[SpanHolder]) -> type["ContextChoice"]:
+    if not follows_objective(members):
+        return ReleasedContextChoice
+    is_current = all(each.profile.rule >= SPLIT_RULE for each in members if each.profile)
+    return ContextChoice if is_current else StrictContextChoice
 
 
 def target_context(members: Sequence[SpanHolder], wanted: int = TARGET_CONTEXT) -> float:
@@ -50,6 +59,9 @@ def target_context(members: Sequence[SpanHolder], wanted: int = TARGET_CONTEXT) 
 class ContextChoice:
     """Weighs context against time by the objective, for the splits of some or all of `members`."""
 
+    stage_seconds = STAGE_SECONDS
+    """The hosts' time for each stage, with which to search for splits under this rule."""
+
     def __init__(self, search: SplitSearch, members: Sequence[SpanHolder]) -> None:
         self._search = search
         self.target = target_context(members)
@@ -59,7 +71,7 @@ class ContextChoice:
         """Return the split to aim for if moving were free. `best` is the fastest."""
         needed = self.for_target(members, best, in_order=in_order)
         for_agents = self._search.fastest(members, Bounds(self._agent_context), in_order=in_order)
-        if for_agents and for_agents.seconds <= _agent_seconds(needed, for_agents):
+        if for_agents and for_agents.seconds <= self._agent_seconds(needed, for_agents):
             needed = for_agents
         # A surplus is worth no further machine, which could stop the model.
         stages = [each for each in members if each.peer in needed.spans]
@@ -67,6 +79,12 @@ class ContextChoice:
         return self._evened(stages, longest, SURPLUS_SLOWDOWN * needed.seconds, in_order=in_order)
 
     def for_target(self, members: Sequence[SpanHolder], best: Split, *, in_order: bool = False) -> Split:
+        """Return the split for the target context. A split that nearly has that context takes no further machine for it."""
+        split = self._with_whole_target(members, best, in_order=in_order)
+        nearly = self._search.fastest(members, Bounds(self.target / CONTEXT_SLACK), in_order=in_order)
+        return nearly if nearly and len(nearly.spans) < len(split.spans) and nearly.seconds < split.seconds else split
+
+    def _with_whole_target(self, members: Sequence[SpanHolder], best: Split, *, in_order: bool) -> Split:
         """Return the fastest split with the target context if that is worth its time, or else the best of the shorter."""
         split = self._search.fastest(members, Bounds(self.target), in_order=in_order)
         if split and split.seconds <= TARGET_SLOWDOWN * best.seconds:
@@ -92,12 +110,17 @@ class ContextChoice:
             return self._doubled_seconds(members, present, best)
         needed = replace(needed, seconds=min(needed.seconds, _slowed(best, TARGET_SLOWDOWN)))
         if present.context >= self._agent_context and (longer := self._search.fastest(members, Bounds(self._agent_context))):
-            needed = replace(longer, seconds=min(longer.seconds, _agent_seconds(needed, longer)))
+            needed = replace(longer, seconds=min(longer.seconds, self._agent_seconds(needed, longer)))
         return _surplus_seconds(needed, present)
 
     def lasting_context(self, members: Sequence[SpanHolder], best: Split, ideal: Split) -> float | None:
         """Return a context for which a serving split may take TARGET_SLOWDOWN although `fair_seconds` is less, if any."""
         return None
+
+    def _agent_seconds(self, shorter: Split, split: Split) -> float:
+        """Return the time per token that AGENT_CONTEXT is worth in `split`, given the fastest with a `shorter` context."""
+        hop = LAN_HOP_MARGIN * (self.stage_seconds + USUAL_LAN_ROUND_TRIP) if len(split.spans) > len(shorter.spans) else 0.0
+        return max(AGENT_SLOWDOWN * shorter.seconds, shorter.seconds + hop)
 
     def _doubled_seconds(self, members: Sequence[SpanHolder], split: Split, best: Split) -> float:
         doublings = math.log2(self._valued_context(members, split) / self._valued_context(members, best))
@@ -143,7 +166,16 @@ class ContextChoice:
         return even if even and even.seconds <= limit else split
 
 
-class ReleasedContextChoice(ContextChoice):
+class StrictContextChoice(ContextChoice):
+    """The rule of 0.10.0, which takes a further machine for the last token of the target. Do not change it."""
+
+    stage_seconds = RELEASED_STAGE_SECONDS
+
+    def for_target(self, members: Sequence[SpanHolder], best: Split, *, in_order: bool = False) -> Split:
+        return self._with_whole_target(members, best, in_order=in_order)
+
+
+class ReleasedContextChoice(StrictContextChoice):
     """The rule of 0.9.0 and earlier, which pays for each doubling of the context that all members value. Do not change it."""
 
     def ideal(self, members: Sequence[SpanHolder], best: Split, *, in_order: bool = False) -> Split:
@@ -181,12 +213,6 @@ class ReleasedContextChoice(ContextChoice):
     def _valued_context(self, members: Sequence[SpanHolder], split: Split) -> float:
         valued = min((each.profile.valued_context if each.profile else 0 for each in members if each.reach), default=0)
         return max(1, min(valued, split.context))
-
-
-def _agent_seconds(shorter: Split, split: Split) -> float:
-    """Return the time per token that AGENT_CONTEXT is worth in `split`, given the fastest split with a `shorter` context."""
-    hop = LAN_HOP_SECONDS if len(split.spans) > len(shorter.spans) else 0.0
-    return max(AGENT_SLOWDOWN * shorter.seconds, shorter.seconds + hop)
 
 
 def _surplus_seconds(needed: Split, split: Split) -> float:

@@ -8,7 +8,7 @@ from collections.abc import Hashable, Mapping, Sequence, Set
 from dataclasses import dataclass, replace
 
 from dsd_core.pipelines.memory.objective import MIN_CONTEXT_GAIN
-from dsd_core.pipelines.partition.context_choice import target_context
+from dsd_core.pipelines.partition.context_choice import rule_of, target_context
 from dsd_core.pipelines.partition.disjoint import DisjointPipelines
 from dsd_core.pipelines.partition.flow import Connections
 from dsd_core.pipelines.partition.gaps import fill_gaps
@@ -155,7 +155,8 @@ class FastestPipeline:
         if len(serving) > MAX_SEARCHED:
             fastest = DisjointPipelines.of(serving, self._search.num_layers).pipelines[:1]
             return frozenset(stage.peer for pipeline in fastest for stage in pipeline)
-        split = self._search.fastest(serving)
+        search = SplitSearch(self._search.num_layers, self._search.refused, stage_seconds=rule_of(members).stage_seconds)
+        split = search.fastest(serving)
         return frozenset(split.spans if split else ())
 
     def _form_pipeline(self, members: Sequence[SpanHolder]) -> bool:

@@ -12,7 +12,7 @@ The result depends only on the members' records, so all nodes find the same.
 """
 
 from collections.abc import Sequence, Set
-from functools import lru_cache
+from functools import lru_cache, partial
 
 from dsd_core.pipelines.memory.objective import (
     CONTEXT_SLACK,
@@ -21,15 +21,11 @@ from dsd_core.pipelines.memory.objective import (
     TARGET_SLOWDOWN,
     context_kept_by_head,
 )
-from dsd_core.pipelines.partition.context_choice import (
-    ContextChoice,
-    ReleasedContextChoice,
-    follows_objective,
-)
+from dsd_core.pipelines.partition.context_choice import ContextChoice, follows_objective, rule_of
 from dsd_core.pipelines.partition.flow import Connections
 from dsd_core.pipelines.partition.hops import transfer_noise
 from dsd_core.pipelines.partition.members import ESTIMATE_ERROR, SpanHolder
-from dsd_core.pipelines.partition.splits import STAGE_SECONDS, Bounds, Prices, Split, SplitSearch
+from dsd_core.pipelines.partition.splits import TIE_SECONDS, Bounds, Prices, Split, SplitSearch
 
 MIN_SPEEDUP = 1.08
 """Serving nodes move for speed only if the ratio between the two times per token is at least this."""
@@ -51,25 +47,32 @@ RELOAD_SECONDS, LOAD_BYTES_PER_SECOND = 5.0, 500e6
 class SplitChoice:
     """Chooses splits of one model. `refused` are the spans at which it cannot be cut."""
 
-    def __init__(self, num_layers: int, refused: Set[range] = frozenset(), *, needs_head: bool = False) -> None:
-        self._num_layers = num_layers
-        self._search = SplitSearch(num_layers, refused, needs_head=needs_head)
+    def __init__(self, num_layers: int, refused: Set[range] = frozenset()) -> None:
+        self._num_layers, self._refused = num_layers, refused
 
     def choose(self, members: Sequence[SpanHolder], *, balances: bool = False) -> Split | None:
         """Return the split to aim for, or None if there is none. With `balances`, throughput counts too."""
-        if not follows_objective(members):
-            return self._choose(members, ReleasedContextChoice, balances=balances)
-        with_head = SplitChoice(self._num_layers, self._search.refused, needs_head=True)
-        choice = with_head if self._is_head_worth_it(members, with_head._search) else self
-        return choice._choose(members, ContextChoice, balances=balances)
+        rule = rule_of(members)
+        search = partial(SplitSearch, self._num_layers, self._refused, stage_seconds=rule.stage_seconds)
+        choice, with_head = _RuledChoice(search(), rule), search(needs_head=True)
+        if follows_objective(members) and choice.is_head_worth_it(members, with_head):
+            choice = _RuledChoice(with_head, rule)
+        return choice.choose(members, balances=balances)
 
-    def _choose(self, members: Sequence[SpanHolder], rule: type[ContextChoice], *, balances: bool) -> Split | None:
+
+class _RuledChoice:
+    """Chooses among the splits of `search` by one rule, which also holds for any subset of the members."""
+
+    def __init__(self, search: SplitSearch, rule: type[ContextChoice]) -> None:
+        self._num_layers, self._search, self._rule = search.num_layers, search, rule
+
+    def choose(self, members: Sequence[SpanHolder], *, balances: bool) -> Split | None:
         best = self._search.fastest(members)
         if best is None:
             return None
         # Nodes of the earliest releases split by speed alone, and would not take their part of another split.
         weighs_context = all(each.profile for each in members if each.reach)
-        contexts = rule(self._search, members)
+        contexts = self._rule(self._search, members)
         ideal = contexts.ideal(members, best) if weighs_context else best
         needed = Bounds(contexts.needed_context(members, ideal) if weighs_context else 1 / MIN_CONTEXT_GAIN)
 
@@ -86,7 +89,7 @@ class SplitChoice:
         prices = [prices_of(each, best.seconds, self._num_layers) for each in members]
         split = self._search.fastest(members, needed, prices) or ideal
         if present and (spares := self._spares(members, present, split)):
-            return self._choose([each for each in members if each.peer not in spares], rule, balances=balances)
+            return self.choose([each for each in members if each.peer not in spares], balances=balances)
         bounds = Bounds()
         if weighs_context:
             split = self._with_best_cuts(members, split, contexts)
@@ -94,12 +97,12 @@ class SplitChoice:
             bounds = Bounds(min(context, split.context), AGREEMENT_SLACK * split.slowest_stage_seconds)
         return self._agreed(members, split, limit, bounds, prices)
 
-    def _is_head_worth_it(self, members: Sequence[SpanHolder], with_head: SplitSearch) -> bool:
+    def is_head_worth_it(self, members: Sequence[SpanHolder], with_head: SplitSearch) -> bool:
         """Return whether to rule out the splits that load no draft head, as the search `with_head` does."""
         may_lack_head = any(each.profile and each.profile.headless_lengths for each in members)
         if not may_lack_head or (best := self._search.fastest(members)) is None:
             return False
-        context = ContextChoice(self._search, members).for_target(members, best).context
+        context = self._rule(self._search, members).for_target(members, best).context
         bounds = Bounds(context_kept_by_head(context))
         fastest, drafting = self._search.fastest(members, bounds), with_head.fastest(members, bounds)
         if fastest is None or drafting is None:
@@ -126,7 +129,7 @@ class SplitChoice:
         stages = [by_peer[peer] for peer in split.spans]
         context, even = contexts.firm_context(split), split
         while found := self._search.fastest(stages, Bounds(context, even.slowest_stage_seconds / 1.01), in_order=True):
-            if found.seconds > max(split.seconds + STAGE_SECONDS, min(limit, BALANCED_SLOWDOWN * split.seconds)):
+            if found.seconds > max(split.seconds + TIE_SECONDS, min(limit, BALANCED_SLOWDOWN * split.seconds)):
                 break
             even = found
         slowest = max([even.slowest_stage_seconds, *(stage.send_seconds for stage in stages[:-1])])

@@ -1,6 +1,6 @@
 """The split of a model over a few machines that gives a lone request the lowest time per token.
 
-    time per token = each stage's compute time + STAGE_SECONDS per stage + the hops (hops.py)
+    time per token = each stage's compute time + the hosts' time for each stage + the hops (hops.py)
 
 Dynamic programming over (first stage, set of stages, last stage, layer boundary) finds the exact optimum, in time exponential
 in the machines (orders.py). Where stages overlap (overlap.py), the busiest machine counts most. The search is then repeated
@@ -24,8 +24,11 @@ from dsd_core.pipelines.partition.overlap import draft_seconds, overlapped_secon
 
 MAX_SEARCHED = 8
 """The most nodes whose subsets and orders are searched. Nodes in a given order may be any number."""
-STAGE_SECONDS = 0.0005
-"""The time that a stage adds to a round besides its forward pass: decoding, scheduling and encoding the frame."""
+RELEASED_STAGE_SECONDS = 0.0005
+"""What 0.10.0 and earlier charge a stage in place of `token_rate.STAGE_SECONDS`. Repairs and the teams of a large swarm keep
+it, since they ask for no rule, and so must agree with every release."""
+TIE_SECONDS = 0.0005
+"""Times per token that differ by less count as equal."""
 EVEN_SHARE = 1e-4
 """The weight of a stage's time multiplied by its share of the layers. It only picks the most even of equally fast splits."""
 MIN_OVERLAP_GAIN = 1.08
@@ -77,11 +80,20 @@ UNBOUNDED = Bounds()
 class SplitSearch:
     """Finds splits of one model. `refused` are the spans at which it cannot be cut.
 
-    With `needs_head`, a node is the last stage only with spans for which it loads the draft head.
+    With `needs_head`, a node is the last stage only with spans for which it loads the draft head. `stage_seconds` is the
+    time that a stage adds to a round besides its forward pass.
     """
 
-    def __init__(self, num_layers: int, refused: Set[range] = frozenset(), *, needs_head: bool = False) -> None:
+    def __init__(
+        self,
+        num_layers: int,
+        refused: Set[range] = frozenset(),
+        *,
+        needs_head: bool = False,
+        stage_seconds: float = RELEASED_STAGE_SECONDS,
+    ) -> None:
         self.num_layers, self.refused, self.needs_head = num_layers, frozenset(refused), needs_head
+        self.stage_seconds = stage_seconds
         boundaries = np.arange(num_layers + 1)
         self._starts, self._stops = boundaries[:, None], boundaries[None, :]
         self._lengths = self._stops - self._starts
@@ -135,7 +147,7 @@ class SplitSearch:
     def _split_along(self, path: Path, members: Sequence[SpanHolder], network: Hops) -> Split:
         order, count, hops = [index for index, _ in path], self.num_layers, network.delays + network.transfers
         compute = [members[index].speed.seconds(span, count, members[index].profile) for index, span in path]
-        seconds = sum(compute) + STAGE_SECONDS * len(path) + hops[order[:-1], order[1:]].sum()
+        seconds = sum(compute) + self.stage_seconds * len(path) + hops[order[:-1], order[1:]].sum()
         seconds += network.closing[order[-1], order[0]]
         busiest = max(stage + draft_seconds(members[index]) for stage, index in zip(compute, order, strict=True))
         if members[0].overlaps:
@@ -192,9 +204,10 @@ class SplitSearch:
     def _stage_costs(self, member: SpanHolder, bounds: Bounds, prices: Prices) -> Seconds:
         """Return the member's cost for each span, shape [first layer, end layer]; infinite for those that it cannot serve."""
         compute = self._compute(member, bounds.context)
-        costs = compute + STAGE_SECONDS + self._change(member, prices) + EVEN_SHARE * compute * self._divisors / self.num_layers
+        unevenness = EVEN_SHARE * compute * self._divisors / self.num_layers
+        costs = compute + self.stage_seconds + self._change(member, prices) + unevenness
         if draft_seconds(member):  # Of equally fast splits, the one in which the drafter's machine comes first wins.
-            costs += STAGE_SECONDS * (self._starts > 0)
+            costs += TIE_SECONDS * (self._starts > 0)
         return np.where(self._fits(member, bounds), costs, math.inf)
 
 

@@ -476,10 +476,13 @@ class Profile(google.protobuf.message.Message):
     LAST_FIELD_NUMBER: builtins.int
     VALUED_CONTEXT_FIELD_NUMBER: builtins.int
     HEADLESS_LENGTHS_FIELD_NUMBER: builtins.int
+    RULE_FIELD_NUMBER: builtins.int
     valued_context: builtins.int
     """The longest context for which the peer accepts a much slower split. It also tells by which rule the peer splits."""
     headless_lengths: builtins.bytes
     """The last spans for which the peer lacks the memory for the model's draft head: a little-endian bit set of their lengths."""
+    rule: builtins.int
+    """The newest rule by which the peer can split; 0 up to 0.10.0. All members follow the oldest among them."""
     @property
     def first(self) -> global___Profile.Curve:
         """Spans from the first layer, between the ends, and up to the last layer."""
@@ -496,9 +499,10 @@ class Profile(google.protobuf.message.Message):
         last: global___Profile.Curve | None = ...,
         valued_context: builtins.int = ...,
         headless_lengths: builtins.bytes = ...,
+        rule: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["first", b"first", "last", b"last", "middle", b"middle"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["first", b"first", "headless_lengths", b"headless_lengths", "last", b"last", "middle", b"middle", "valued_context", b"valued_context"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["first", b"first", "headless_lengths", b"headless_lengths", "last", b"last", "middle", b"middle", "rule", b"rule", "valued_context", b"valued_context"]) -> None: ...
 
 global___Profile = Profile
 

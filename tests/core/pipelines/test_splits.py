@@ -13,6 +13,7 @@ from dsd_core.pipelines.partition.members import MIN_LAYER_SECONDS, SpanHolder, 
 from dsd_core.pipelines.partition.own_speed import MIN_SAMPLES, SLOWDOWN_SAMPLES, OwnSpeed
 from dsd_core.pipelines.partition.shortfall import missing_memory
 from dsd_core.pipelines.partition.splits import SplitSearch
+from dsd_core.pipelines.token_rate import STAGE_SECONDS
 from testbed.placement.best_split import best_seconds, true_seconds
 from testbed.placement.homes import random_home
 from tests.core.membership.conftest import HOLDING, record_of
@@ -34,7 +35,7 @@ def test_the_search_agrees_with_an_exhaustive_one(seed):
     for each in computers:
         round_trips = {other.name: each.link_seconds + other.link_seconds for other in computers if other is not each}
         members.append(SpanHolder(each.name, range(0), each.speed, reach_of(size, each.memory), round_trips=round_trips))
-    split = SplitSearch(len(size.layers)).fastest(members)
+    split = SplitSearch(len(size.layers), stage_seconds=STAGE_SECONDS).fastest(members)
     assert (split.seconds if split else math.inf) == pytest.approx(best_seconds(size, computers))
     if split:
         assert true_seconds({each.name: each for each in computers}, split.spans) == pytest.approx(split.seconds)

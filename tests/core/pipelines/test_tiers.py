@@ -165,10 +165,11 @@ def test_a_speed_that_wavers_around_the_price_of_the_target_context_moves_no_lay
 
 
 def test_a_speed_that_wavers_around_the_price_of_an_agents_context_moves_no_layers():
-    slow = replace(PC, name="b", gpu="", speed=GPU.scaled(2.4))
-    home = home_of(replace(PC, memory=57_000), slow, size=SIZE, apart=0)
+    usual = GPU.scaled(10)  # The price then hardly depends on the hosts' time for a stage.
+    slow = replace(PC, name="b", gpu="", speed=usual.scaled(2.4))
+    home = home_of(replace(PC, memory=57_000, speed=usual), slow, size=SIZE, apart=0)
     for slower in (3.4, 2.4) * 2:
-        lie(home, "b", speed=GPU.scaled(slower))
+        lie(home, "b", speed=usual.scaled(slower))
         home.run_quickly(600)
     assert (moves(home), context(home) >= AGENT_CONTEXT) == (0, True)
 
@@ -199,6 +200,15 @@ def test_a_peer_that_values_no_long_context_is_not_asked_to_split_for_one():
     new = SpanHolder("a", range(0), fast.speed, reach_of(SIZE, fast.memory), False, None, False, {"b": 0.001}, profile(fast))
     others = (replace(new, peer="b", profile=replace(new.profile, valued_context=tokens)) for tokens in (AGENT_CONTEXT, 0))
     assert [len(SplitChoice(48).choose([new, other]).spans) for other in others] == [2, 1]
+
+
+def test_a_machine_joins_for_the_last_tokens_of_the_target_context_only_beside_a_peer_of_0_10():
+    nearly = replace(PC, memory=55_700)
+    assert 0.95 * TARGET_CONTEXT < nearly.estimate(SIZE, range(48)).context < TARGET_CONTEXT
+    one = SpanHolder("a", range(0), GPU, reach_of(SIZE, nearly.memory), False, profile=profile(nearly))
+    slow = replace(one, peer="b", speed=GPU.scaled(5))
+    others = slow, replace(slow, profile=replace(slow.profile, rule=0))
+    assert [len(SplitChoice(48).choose([one, other]).spans) for other in others] == [1, 2]
 
 
 def test_a_machine_with_a_short_context_shares_its_layers_with_a_newcomer():

@@ -1,43 +1,59 @@
-"""The estimate of tokens per second, given the times of the emulated GPUs. `tests/node/forecast` begins with a header."""
+"""The estimate of tokens per second, against the figures of BENCHMARKS.md. `tests/node/forecast` begins with a header."""
+
+import re
+from pathlib import Path
 
 import pytest
 
-from dsd_core.pipelines.token_rate import ROUTING_SECONDS, StagePass, tokens_per_second
-from testbed.emulation.gpu_profiles import PROFILES
+from dsd_core.pipelines.token_rate import HOST_TIMES, HostTimes, StagePass, tokens_per_second
+from testbed.emulation.gpu_profiles import LINKS, PROFILES
 
-ROUTED_LAYERS = {"fast-moe": 40, "fast-moe-x3": 40}
-LAN, HOMES = 0.0002, 0.075
-"""A round's delay on two machines of a LAN, and between three homes."""
+BENCHMARKS = (Path(__file__).parents[3] / "BENCHMARKS.md").read_text("utf-8")
+
+
+def documented_seconds(line, column):
+    """Return DSD's milliseconds, as seconds, from the table row that begins with `line`. They follow RPC's in `column`."""
+    for table in re.findall(r"(?m)(?:^\|.*\n)+", BENCHMARKS):
+        heading, *rows = ([cell.strip() for cell in row.split("|")[1:]] for row in table.splitlines())
+        if column in heading and (found := [row for row in rows if row[0] == line]):
+            return float(found[0][heading.index(column) + 1]) / 1000
+    pytest.fail(f"BENCHMARKS.md has no row {line!r} with the column {column!r}")
+
+
+def documented_hosts():
+    column = "host per round, ms: RPC"
+    return HostTimes(documented_seconds("the same, DSD without drafts", column), documented_seconds("`dense-12gb`", column))
 
 
 @pytest.mark.parametrize(
-    ("profile", "machines", "network_seconds", "drafts", "measured_ms"),
+    ("line", "profile", "machines", "link"),
     [
-        ("fast-moe", 2, LAN, None, 21.3),
-        ("fast-moe", 2, LAN, "head", 17.1),
-        ("fast-moe-x3", 2, LAN, "head", 29.5),
-        ("fast-dense", 2, LAN, "head", 20.4),
-        ("dense", 2, LAN, "head", 34.7),
-        ("dense", 2, LAN, "drafter", 36.0),
-        ("dense", 3, HOMES, "head", 61.7),
-        ("fast-moe", 3, HOMES, "head", 45.0),
+        ("Qwen3.8 27B, two 12 GB cards", "dense-12gb", 2, "lan"),
+        ("Llama 70B, two 24 GB cards", "dense", 2, "lan"),
+        ("Qwen3.8 27B, two homes", "dense-12gb", 2, "home"),
+        ("Llama 70B, three homes", "dense", 3, "home"),
     ],
 )
-def test_the_estimate_is_within_a_quarter_of_the_emulated_benchmarks(profile, machines, network_seconds, drafts, measured_ms):
-    times, routed = PROFILES[profile], ROUTED_LAYERS.get(profile, 0) // machines
-    stage = StagePass(times.target[1] / 1000 / machines - routed * ROUTING_SECONDS, routed_layers=routed)
-    step_seconds = {None: None, "head": times.head_step_ms / 1000, "drafter": times.drafter[1] / 1000}[drafts]
-    assert tokens_per_second([stage] * machines, network_seconds, step_seconds) == pytest.approx(1000 / measured_ms, rel=0.25)
+def test_the_estimate_is_within_a_quarter_of_the_emulated_benchmarks(line, profile, machines, link):
+    times, network_seconds = PROFILES[profile], machines * LINKS[link].delay_ms / 1000
+    stages = [StagePass(times.target[1] / 1000 / machines)] * machines
+    rate = tokens_per_second(stages, network_seconds, times.head_step_ms / 1000, documented_hosts())
+    assert 1 / rate == pytest.approx(documented_seconds(line, "TPOT, ms: RPC"), rel=0.25)
 
 
-def test_each_further_stage_costs_host_time():
-    whole, half = StagePass(0.008), StagePass(0.004)
-    assert tokens_per_second([half, half], 0.0, None) < 0.85 * tokens_per_second([whole], 0.0, None)
+def test_a_plain_round_of_two_stages_takes_the_measured_host_time():
+    half = StagePass(0.004)
+    assert 1 / tokens_per_second([half, half], 0.0, None) == pytest.approx(0.008 + HOST_TIMES.plain_round)
 
 
 def test_drafts_gain_less_on_a_cpu_and_a_slow_drafter_is_not_used():
     def gain(stage, step_seconds):
         return tokens_per_second([stage], 0.0, step_seconds) / tokens_per_second([stage], 0.0, None)
 
-    on_gpu, on_cpu = StagePass(0.05), StagePass(0.0, cpu_seconds=0.05)
-    assert gain(on_gpu, 0.003) > 1.5 > gain(on_cpu, 0.003) > gain(on_gpu, 1.0) == 1
+    on_gpu, on_cpu, experts_on_cpu = StagePass(0.05), StagePass(0.0, 0.05), StagePass(0.0, 0.05, routed_layers=1)
+    assert gain(on_gpu, 0.003) > gain(on_cpu, 0.003) > gain(experts_on_cpu, 0.003) > gain(on_gpu, 1.0) == 1
+
+
+def test_a_quantised_kv_cache_is_converted_only_for_more_than_two_rows():
+    plain, quantised = StagePass(0.05), StagePass(0.05, conversion_seconds=0.01)
+    assert [quantised.seconds(rows) - plain.seconds(rows) for rows in (1, 2, 3, 7)] == pytest.approx([0, 0, 0.01, 0.01])

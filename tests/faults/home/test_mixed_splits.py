@@ -1,4 +1,4 @@
-"""Beside a node of 0.9.0, today's code chooses the split that the code of 0.9.0 chooses from the same records."""
+"""Beside an earlier node, today's code chooses the split that the earlier code chooses from the same records."""
 
 import pickle
 import random
@@ -17,6 +17,8 @@ from tests.releases import environment, released
 
 __all__ = ["released"]
 
+STATED = {BEFORE_OBJECTIVE: {"valued_context": VALUED_BEFORE_OBJECTIVE, "headless_lengths": frozenset()}, "8752fe44": {}}
+"""How the profiles of each release differ from today's, besides their rule."""
 CHOOSER = """
 import pickle, sys
 from dsd_core.pipelines.partition.members import SpanHolder, Speed
@@ -40,17 +42,17 @@ def random_members(machines, draw):
     count = len(machines[0].planner.reach)
     cut = draw.randrange(count // 4, 3 * count // 4)
     spans = draw.choice([[range(0)] * 3, [range(cut), range(cut, count), range(0)], [range(cut, count), range(cut), range(0)]])
-    members = []
+    members, scale = [], draw.choice([1.0, 1.0, 0.02])  # The hosts' time for a stage decides only among fast machines.
     for machine, span in zip(machines, spans, strict=False):
-        speed, planner = machine.speed.scaled(draw.choice([1.0, draw.uniform(0.7, 1.4)])), machine.planner
+        speed, planner = machine.speed.scaled(scale * draw.choice([1.0, draw.uniform(0.7, 1.4)])), machine.planner
         member = SpanHolder(machine.name, span, speed, planner.reach, is_serving=bool(span))
         members.append(replace(member, profile=planner.profile, gpu=machine.gpu))
     return members
 
 
-def with_one_released(members, draw):
+def with_one_released(members, draw, stated):
     old = draw.choice(members)
-    profile = replace(old.profile, valued_context=VALUED_BEFORE_OBJECTIVE, headless_lengths=frozenset())
+    profile = replace(old.profile, rule=0, **stated)
     return [replace(each, profile=profile) if each is old else each for each in members]
 
 
@@ -63,13 +65,13 @@ def choose(members, balances):
     return split and dict(split.spans)
 
 
-@pytest.mark.parametrize("released", [BEFORE_OBJECTIVE], indirect=True)
+@pytest.mark.parametrize(("released", "stated"), STATED.items(), indirect=["released"], ids=["0.9.0", "0.10.0"])
 @pytest.mark.parametrize("model", MODELS)
-def test_both_releases_choose_the_same_split(released, model, tmp_path):
+def test_both_releases_choose_the_same_split(released, stated, model, tmp_path):
     target, draw = HollowTarget(model, tmp_path), random.Random(model)
     homes = [target.machines(home) for home in (*HOMES, "16+12+8", "24+12+12")]
     upgraded = [(random_members(machines, draw), draw.random() < 0.2) for machines in homes for _ in range(6)]
-    mixed = [(with_one_released(members, draw), balances) for members, balances in upgraded]
+    mixed = [(with_one_released(members, draw, stated), balances) for members, balances in upgraded]
 
     cases = pickle.dumps([(list(map(record_of, members)), balances) for members, balances in mixed])
     command = [sys.executable, "-s", "-c", CHOOSER]

@@ -12,7 +12,9 @@ from dsd_core.backends.find import find_model
 from dsd_core.errors import ModelUnavailable, UsageError
 from dsd_core.hub.catalogue import CATALOGUE
 from dsd_core.membership.record import NO_HOLDING
-from dsd_core.pipelines.memory.objective import AGENT_SLOWDOWN, TARGET_CONTEXT
+from dsd_core.pipelines.memory.objective import AGENT_CONTEXT, TARGET_CONTEXT
+from dsd_core.pipelines.partition.forecast import LAN_ROUND_TRIP_SECONDS
+from dsd_core.pipelines.token_rate import HOST_TIMES
 from dsd_launcher.__main__ import cli
 from dsd_node.commands.plan import print_plan
 from dsd_node.commands.plan_options import PlanningHome
@@ -21,6 +23,7 @@ from dsd_node.forecast.swarm_plan import plan_swarm
 from dsd_node.forecast.wording import plan_rows, plan_summary
 from dsd_node.sizing import Sizing
 from dsd_node.switching.choices import list_choices, plan_named
+from testbed.emulation.gpu_profiles import PROFILES
 from testbed.emulation.virtual_gpu.hollow_hub import hub_of_this_process
 
 pytest.importorskip("xllamacpp", reason="llama.cpp is not installed")
@@ -55,23 +58,41 @@ def dsd(tmp_path, *arguments):
 
 
 @pytest.mark.parametrize(
-    ("model", "cards", "cuts", "round_trip", "drafts", "measured_ms"),
+    ("model", "cards", "profile", "cut"),
     [
-        ("qwen3.6-35b", "24+24", [20], 0.0002, False, 21.3),
-        ("qwen3.6-35b", "24+24", [20], 0.0002, True, 17.1),
-        ("qwen3.8-27b", "24+24", [32], 0.0002, True, 20.4),
-        ("qwen3.8-27b", "12+12", [35], 0.0002, True, 34.5),
-        ("llama3.3-70b", "24+24", [40], 0.0002, True, 36.0),
-        ("qwen3.6-35b", "24+24+24", [12, 28], 0.05, True, 45.0),
-        ("llama3.3-70b", "24+24+24", [27, 54], 0.05, True, 60.4),
+        ("qwen3.8-27b", "12+12", "dense-12gb", 35),
+        ("qwen3.8-27b", "24+24", "fast-dense", 32),
+        ("qwen3.6-35b", "24+24", "fast-moe", 20),
     ],
 )
-def test_the_estimate_is_within_a_quarter_of_the_emulated_benchmarks(model, cards, cuts, round_trip, drafts, measured_ms):
-    """The figures are those of `agent_turns` with top-k 20, which splits a model about evenly."""
-    machines = pcs(cards, wants_head=drafts, wants_drafter=drafts)
-    machines = [replace(each, round_trips={other.name: round_trip for other in machines}) for each in machines]
-    plan = plan_swarm(model_named(model), holding(model_named(model), machines, *cuts))
-    assert plan.tokens_per_second == pytest.approx(1000 / measured_ms, rel=0.25)
+def test_a_header_gives_about_the_pass_time_of_the_emulated_gpus(model, cards, profile, cut):
+    """`tests/core/pipelines/test_token_rate.py` goes on from those times to the benchmarks' speeds."""
+    machines = pcs(cards, wants_head=False, wants_drafter=False)
+    plan = plan_swarm(model_named(model), holding(model_named(model), machines, cut))
+    pass_seconds = 1 / plan.tokens_per_second - HOST_TIMES.plain_round - LAN_ROUND_TRIP_SECONDS
+    assert pass_seconds == pytest.approx(PROFILES[profile].target[1] / 1000, rel=0.15)
+
+
+def test_two_real_cards_of_12_gb_get_the_target_context_by_q8_0_and_the_plan_says_what_that_costs():
+    source = model_named("qwen3.8-27b")
+    plan = plan_swarm(source, pcs("11.6+11"))
+    assert (plan.context_length >= TARGET_CONTEXT, plan.spilled_bytes, plan.draft_head) == (True, 0, "mtp")
+    assert plan_rows(plan)["context"][1].startswith("with a q8_0 KV cache on 11.6 GB PC and 11 GB PC, which adds up to 10 ms")
+    assert plan_swarm(source, pcs("11.6+11", kv_cache_type="f16")).context_length < TARGET_CONTEXT / 2
+
+
+def test_cards_that_hold_the_target_context_in_f16_quantise_only_for_a_context_that_is_asked_for():
+    source = model_named("qwen3.8-27b")
+    usual, asked = (plan_swarm(source, pcs("11.6+11.6", context_length=tokens)) for tokens in (4096, AGENT_CONTEXT))
+    assert [{stage.kv_cache_type for stage in plan.stages} for plan in (usual, asked)] == [{"f16"}, {"q8_0"}]
+    assert asked.context_length >= AGENT_CONTEXT
+    assert asked.tokens_per_second >= 0.65 * usual.tokens_per_second
+
+
+def test_on_cards_of_12_and_8_gb_only_feed_forward_weights_spill():
+    plan = plan_swarm(model_named("qwen3.8-27b"), pcs("12+8"))
+    assert (sum(stage.cpu_layers for stage in plan.stages), plan.context_length >= TARGET_CONTEXT) == (0, True)
+    assert "of weights into RAM: the feed-forward weights of " in plan_rows(plan)["spills"][0]
 
 
 def test_two_pcs_are_planned_before_they_are_bought_and_no_weights_are_fetched(tmp_path, hub):
@@ -116,12 +137,15 @@ def test_a_machine_that_adds_nothing_is_left_out_and_a_tie_is_called_one():
     assert tie["estimate"][1].startswith("so that machine alone may be as fast")
 
 
-@pytest.mark.parametrize("model", ["qwen3-8b", "qwen3-coder-30b"])
-def test_a_split_is_slower_than_one_machine_only_for_a_context_that_is_due_at_that_price(model):
-    """Qwen3 8B misses 32,768 tokens on one card. The estimate counts the hosts' time, which the objective leaves out."""
-    plan = plan_swarm(model_named(model), pcs("12+12"))
-    allowed = AGENT_SLOWDOWN if plan.alone_context_length < TARGET_CONTEXT <= plan.context_length else 1.0
-    assert (len(plan.stages), plan.alone_tokens_per_second <= allowed * plan.tokens_per_second) == (2, True)
+@pytest.mark.parametrize(("kv_cache_type", "context"), [("auto", 40_960), ("f16", 32_512)])
+def test_no_second_machine_joins_for_the_last_few_tokens_of_the_target_context(kv_cache_type, context):
+    plan = plan_swarm(model_named("qwen3-8b"), pcs("12+mac16", kv_cache_type=kv_cache_type))
+    assert ([stage.machine for stage in plan.stages], plan.context_length) == (["12 GB PC"], context)
+
+
+def test_a_mixture_that_spills_on_one_card_is_faster_on_two():
+    plan = plan_swarm(model_named("qwen3-coder-30b"), pcs("12+12"))
+    assert (len(plan.stages), plan.alone_tokens_per_second <= plan.tokens_per_second) == (2, True)
 
 
 def test_a_head_that_cannot_be_read_is_reported(monkeypatch):

@@ -49,9 +49,10 @@ async def with_closed_reasoning(
     if not closing or tokens_left < 1:
         yield (end,)
         return
-    yield tuple(_forced(TokenId(token), end) for token in closing)
+    first, *others = (_forced(TokenId(token), end) for token in closing)
+    yield replace(first, judge=end.judge), *others  # An audit still checks that the model chose to end here.
 
-    counts = conversation.session.counts
+    counts, heard = conversation.session.counts, dict(conversation.heard)
     of_request = counts.prompt_tokens, counts.cached_tokens
     continued = [*prompt, *(token.id for token in output)]
     try:
@@ -60,6 +61,7 @@ async def with_closed_reasoning(
                 yield committed
     finally:
         counts.prompt_tokens, counts.cached_tokens = of_request
+        conversation.heard.update(heard)  # The lanes that verified the reasoning may have sent nothing since.
 
 
 def _missing_tag(target: TargetModel, form: OutputFormat, output: Sequence[Token]) -> list[int]:
@@ -73,6 +75,6 @@ def _missing_tag(target: TargetModel, form: OutputFormat, output: Sequence[Token
 
 
 def _forced(token: TokenId, end: CommittedToken) -> CommittedToken:
-    """Return a token that is certain, as under a grammar. No lane has chosen it, so no audit judges it."""
-    verdict = replace(end.verdict, choice=token, top=(Candidate(token, log_prob=0.0, score=0.0),))
+    """Return a token that is certain, as under a grammar. No lane has chosen it, so it has no judge."""
+    verdict = replace(end.verdict, top=(Candidate(token, log_prob=0.0, score=0.0),))
     return CommittedToken(token, Origin.BONUS, verdict, judge=None)

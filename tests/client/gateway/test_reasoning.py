@@ -14,6 +14,7 @@ from dsd_client.chat.output_format import OutputFormat
 from dsd_client.chat.output_parser import OutputParser, text_in
 from dsd_client.chat.output_structure import OutputStructure
 from dsd_client.gateway.engine.generation import NO_ANSWER
+from dsd_client.session.auditing import Auditor
 from dsd_core.chat.reasoning_formats import REASONING_TAGS
 from tests.client.gateway.conftest import served
 from tests.client.gateway.reasoner import reasoner, reasoning_swarm
@@ -117,6 +118,23 @@ async def test_an_end_token_within_the_reasoning_becomes_the_closing_tag_in_ever
     assert [token.id for token in streamed] == list(answers.result.token_ids) == thought + closing + expected
     assert text_in(OutputParser(form).read(streamed))
     assert (answers.result.stats.prompt_tokens, answers.result.stats.new_tokens) == (len(prompt), len(streamed))
+
+
+@pytest.mark.faults("sessions")
+async def test_the_reasoning_and_its_replaced_end_token_are_audited_even_if_no_verdict_follows(reasoner, monkeypatch):
+    sampling, tags, claims = SamplingParams(temperature=1.0, seed=3), REASONING_TAGS["<think>"], []
+    prompt, closing = reasoner.target.encode("Hi"), reasoner.target.encode(tags.closes)
+    *thought, end = await completed(reasoner, prompt, 4, sampling=sampling)
+    monkeypatch.setattr(Auditor, "submit_claim", lambda _, claim: claims.append(claim))
+    structure = OutputStructure(OutputFormat(tags, is_thinking=True))
+    with ending_at(reasoner, end):
+        async with reasoner.question(prompt, max_new_tokens=9, structure=structure, sampling=sampling) as (chunks, _):
+            while [token.id for token in (await anext(chunks)).tokens] != closing:
+                pass
+            with pytest.raises(TimeoutError):
+                async with asyncio.timeout(0):
+                    await anext(chunks)
+    assert [claim.choices for claim in claims] == [dict(enumerate([*thought, end]))]
 
 
 @pytest.mark.faults("sessions")

@@ -1,0 +1,35 @@
+"""An end token within the reasoning is replaced while a draft head and late inputs run ahead of it, also on a hybrid."""
+
+import pytest
+
+from dsd_client.chat.output_format import OutputFormat
+from dsd_client.chat.output_structure import OutputStructure
+from dsd_core.chat.reasoning_formats import REASONING_TAGS
+from tests.client.gateway.test_reasoning import ending_at
+from tests.faults.gguf.test_late_inputs import rig, snapshots
+from tests.gguf_swarm.linked_swarm import HEAD, PLAIN, PROMPT, SAMPLED, TEXT
+
+__all__ = ["rig", "snapshots"]
+
+TAGS = REASONING_TAGS["<think>"]
+ANSWER_TOKENS = 12
+
+
+@pytest.mark.parametrize("mode", [PLAIN, HEAD, {}], ids=["plain", "head", "default"])
+async def test_the_answer_continues_the_closed_reasoning_and_is_cached(rig, mode):
+    uncut = list((await rig.ordinary(**PLAIN, **SAMPLED)).token_ids)
+    closing = rig.client.target.encode(TAGS.closes)
+    structure = OutputStructure(OutputFormat(TAGS, is_thinking=True))
+    first_uses = [place for place in range(8, len(uncut)) if uncut[place] not in uncut[:place]]
+    for place in first_uses[:4]:  # An end token may be any row of a frame.
+        reasoning, caller = uncut[:place] + closing, f"{mode} {place}"
+        options = {"max_new_tokens": len(reasoning) + ANSWER_TOKENS, "structure": structure, "caller": caller}
+        with ending_at(rig.client, uncut[place]):
+            expected = await rig.ordinary([*PROMPT, *reasoning], max_new_tokens=ANSWER_TOKENS, **PLAIN, **SAMPLED)
+            async with rig.client.question(PROMPT, **options, **mode, **SAMPLED) as (chunks, answers):
+                streamed = [token.id async for chunk in chunks for token in chunk.tokens]
+        assert streamed == [*reasoning, *expected.token_ids]
+        assert answers.result.stats.reroutes == 0
+        assert answers.result.stats.late_frames or not mode
+        next_turn = await rig.generate([*PROMPT, *streamed, *TEXT[:5]], max_new_tokens=1, caller=caller, **mode)
+        assert next_turn.stats.cached_tokens >= len(PROMPT) + len(streamed) - 1

@@ -66,7 +66,7 @@ def cheapest_remedy(source: Model, machines: Sequence[SwarmMachine], tokens: int
 def _plan_reaching(source: Model, machines: Sequence[SwarmMachine], tokens: int) -> SwarmPlan | None:
     """Return what the machines come to, if that has `tokens` of context.
 
-    Nodes first keep their layers if they can, and later move for a faster split. The context must hold in both.
+    Nodes keep their layers if they can, and that is the price to name. The context must also hold if they later move.
     """
     try:
         kept = plan_swarm(source, machines, is_patient=False)
@@ -77,9 +77,8 @@ def _plan_reaching(source: Model, machines: Sequence[SwarmMachine], tokens: int)
         moved = plan_swarm(source, [replace(machine, holding=None) for machine in machines], is_patient=False)
     except UsageError:  # The model cannot have a quantised KV cache.
         return None
-    if (moved.tokens_per_second or 0.0) <= (kept.tokens_per_second or 0.0):
-        return kept
-    return moved if moved.context_length >= tokens else None
+    may_move = (moved.tokens_per_second or 0.0) > (kept.tokens_per_second or 0.0)
+    return None if may_move and moved.context_length < tokens else kept
 
 
 def _changed(machine: SwarmMachine, change: Change, tokens: int) -> SwarmMachine:

@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from dsd_core.backends.llama_cpp.planning import shared_gpus
 from dsd_core.backends.llama_cpp.planning.devices import GPU
 from dsd_core.backends.llama_cpp.planning.machine import MachineMemory
-from dsd_core.backends.memory_planning import gpu_bytes_of, on_machine
+from dsd_core.backends.memory_planning import gpu_bytes_of, machine_at_load, on_machine
 from dsd_core.backends.stated_machine import machine_of
 from dsd_core.errors import Code, DsdError
 from dsd_core.sizes import GIB, format_bytes
@@ -50,8 +50,9 @@ class Reading:
 class Shortage:
     """Decides from successive readings whether a shortage lasts, or is over."""
 
-    def __init__(self, at_plan: Reading | None = None) -> None:
-        self._least_free = at_plan.free_bytes if at_plan and at_plan.is_short else math.inf
+    def __init__(self, earlier: Reading | None = None) -> None:
+        """`earlier` is the reading with which the span was planned or loaded."""
+        self._least_free = earlier.free_bytes if earlier and earlier.is_short else math.inf
         """The least free memory that was seen during the shortage."""
         self._free_probes = 0
         self.pause_rounds = 0
@@ -85,23 +86,26 @@ class ShortageWatch:
         """Return when the node should reload, which is never without a shortage.
 
         If the span `follows_shortage`, only probes count as evidence of another. An estimate that is too high would otherwise
-        differ from the plan's reading for ever.
+        differ from the earlier readings for ever.
         """
         planned = machine_of(self._plan.runtime)
         if planned and any(device.kind == GPU for device in planned.devices):
             at_plan = await asyncio.to_thread(self._judge, planned)
+            earlier = at_plan
+            if at_plan.gains and not at_plan.is_short and (at_load := machine_at_load(self._span)):
+                # Some memory had gone by the time of the load. It may be back before the node is idle enough for a probe.
+                earlier = await asyncio.to_thread(self._judge, at_load)
             try:
-                # If the planned memory would gain, some of it had gone by the time of the load.
-                if (at_plan.is_short or at_plan.gains) and await self._watch(planned, None if follows_shortage else at_plan):
+                if (at_plan.is_short or at_plan.gains) and await self._watch(planned, None if follows_shortage else earlier):
                     log.info("the GPU's memory is free again, so the layers are reloaded")
                     return
             finally:
                 self._status.lacks_gpu_memory = False
         await asyncio.Event().wait()
 
-    async def _watch(self, planned: MachineMemory, at_plan: Reading | None) -> bool:
+    async def _watch(self, planned: MachineMemory, earlier: Reading | None) -> bool:
         """Probe until the shortage is over, or return False if there is none."""
-        shortage = Shortage(at_plan)
+        shortage = Shortage(earlier)
         while shortage.is_worth_watching and not shortage.is_over:
             await self._wait_until_idle(shortage.pause_rounds)
             try:

@@ -51,6 +51,11 @@ def gpu_bytes_of(span: Span) -> dict[str, int]:
     return span.gpu_bytes() if isinstance(span, LlamaSpan) else {}
 
 
+def machine_at_load(span: Span) -> MachineMemory | None:
+    """Return the memory that was free when a span was laid out, if its runtime plans its own."""
+    return span.machine_at_load if isinstance(span, LlamaSpan) else None
+
+
 def with_memory_of(runtime: Runtime, earlier: Runtime) -> Runtime:
     """Return a runtime that plans with the memory that was free for an `earlier` one, wherever that was more."""
     if not (isinstance(runtime, GgufRuntime) and isinstance(earlier, GgufRuntime)):

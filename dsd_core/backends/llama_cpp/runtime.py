@@ -206,10 +206,13 @@ class GgufRuntime:
             return self._load(layers, progress)
         # The download may take an hour, after which other memory is free.
         with closing(self.download(layers, progress)), without_projectors(self.device):
-            return self._load_planned(layers, progress)
+            now = self._machine_now()
+            span = self._load_planned(now, layers, progress)
+        span.machine_at_load = now
+        return span
 
-    def _load_planned(self, layers: range, progress: Progress | None) -> LlamaSpan:
-        planner = self._planner_now(layers)
+    def _load_planned(self, now: MachineMemory, layers: range, progress: Progress | None) -> LlamaSpan:
+        planner = self._planner_for(now, layers)
         attempts = planner.attempts(layers)
         if (layout := next(attempts, None)) is None:
             if self.options.expert_cache_bytes:
@@ -221,7 +224,7 @@ class GgufRuntime:
             span = self._load_first_that_fits(planner, layout, attempts, progress)
         except UnsupportedModel as error:
             log.warning("%s; trying an f16 KV cache instead of q8_0", error.cause)
-            return self._with_kv_type("f16")._load_planned(layers, progress)
+            return self._with_kv_type("f16")._load_planned(now, layers, progress)
         log.info("the KV cache is q8_0, since f16 would cost context or speed; --kv-cache-type f16 prevents that")
         return span
 
@@ -257,13 +260,17 @@ class GgufRuntime:
             return None
         return span
 
-    def _planner_now(self, layers: range) -> MemoryPlanner:
-        """Return the planner for the memory that is free now."""
+    def _machine_now(self) -> MachineMemory:
+        """Return the planned machine with the memory that is free now."""
+        assert self.machine is not None
+        before = self.machine
+        now = MachineMemory.probe(before.wanted) if before.gpus else MachineMemory.of(before.wanted, before.devices)
+        return replace(now, speeds=before.speeds, prefill_speeds=before.prefill_speeds)
+
+    def _planner_for(self, now: MachineMemory, layers: range) -> MemoryPlanner:
         assert self.machine is not None
         assert self.workload is not None
-        before, workload = self.machine, self.workload
-        now = MachineMemory.probe(before.wanted) if before.gpus else MachineMemory.of(before.wanted, before.devices)
-        hardware = self._hardware(replace(now, speeds=before.speeds, prefill_speeds=before.prefill_speeds))
+        before, workload, hardware = self.machine, self.workload, self._hardware(now)
         # What has gone since the plan may be the draft model or the second node, which must not be counted twice.
         gone = (self._hardware(before).fast_bytes or 0) - (hardware.fast_bytes or 0)
         hardware = hardware.without(-min(max(0, gone), workload.drafter_bytes + self.options.reserved))

@@ -31,6 +31,14 @@ async def until_peer(member, holds):
     return peer
 
 
+def watch(plan, span, status=None, sessions=None):
+    sessions = sessions or SimpleNamespace(admitted=0, is_idle=lambda: True)
+    service = SimpleNamespace(sessions=sessions, has_waiting_request=False)
+    loaded = SimpleNamespace(plan=plan, scheduler=SimpleNamespace(span=span), service=service)
+    watching = shortage.ShortageWatch(loaded, status or SimpleNamespace(lacks_gpu_memory=False), 0.001, may_move=False)
+    return asyncio.create_task(watching.until_memory_returns(follows_shortage=False))
+
+
 async def test_a_node_that_starts_beside_a_game_says_so_and_reloads_once_after_it(rig):
     machine = rig.machine(gaming_pc(8))
     with ExitStack() as game:
@@ -58,19 +66,13 @@ async def test_a_span_that_is_loaded_after_a_game_has_begun_waits_for_its_memory
     monkeypatch.setattr(shared_gpus, "probe_beside", lambda *given: probes.append(found := probe(*given)) or found)
     status, sessions = SimpleNamespace(lacks_gpu_memory=False), SimpleNamespace(admitted=0, is_idle=lambda: True)
 
-    def watch(span):
-        service = SimpleNamespace(sessions=sessions, has_waiting_request=False)
-        loaded = SimpleNamespace(plan=plan, scheduler=SimpleNamespace(span=span), service=service)
-        watching = shortage.ShortageWatch(loaded, status, 0.001, may_move=False)
-        return asyncio.create_task(watching.until_memory_returns(follows_shortage=False))
-
     with machine.entered(), ExitStack() as game:
         source = find_model(str(rig.model("Qwen3-8B", layers=12)))
         plan = plan_runtime(source, source.runtime("cuda"), DEFAULT_SIZING)
         free = machine.card.free_bytes
         game.enter_context(machine.card.filled(leaving=3 * GIB))
         with closing(plan.runtime.load(plan.all_layers)) as span:
-            watching = watch(span)
+            watching = watch(plan, span, status, sessions)
             await eventually(lambda: status.lacks_gpu_memory, START_SECONDS)
             sessions.is_idle = lambda: False
             game.close()
@@ -83,10 +85,22 @@ async def test_a_span_that_is_loaded_after_a_game_has_begun_waits_for_its_memory
 
         probes.clear()
         with closing(plan.runtime.load(plan.all_layers)) as span, machine.card.filled(leaving=GIB // 2):
-            watching = watch(span)
+            watching = watch(plan, span, status, sessions)
             await asyncio.wait([watching], timeout=3)
             assert (watching.done(), probes) == (False, []), "a game that begins later causes no probe and no reload"
             watching.cancel()
+
+
+async def test_a_game_that_was_there_for_the_load_but_ends_before_the_first_probe_still_causes_a_reload(rig):
+    machine = rig.machine(gaming_pc(8))
+    with machine.entered():
+        source = find_model(str(rig.model("Qwen3-0.6B", layers=4)))
+        plan = plan_runtime(source, source.runtime("auto"), DEFAULT_SIZING)
+        with machine.card.filled(leaving=GIB // 3):
+            span = plan.runtime.load(plan.all_layers)
+        with closing(span):
+            assert not span.layout.gpus
+            await eventually(watch(plan, span).done, 30)
 
 
 async def test_a_pc_that_joined_beside_a_game_takes_its_share_of_the_layers_after_it(rig):

@@ -21,6 +21,7 @@ class Candidate:
     context: int
     layer_units: float
     """One token's time in a conversation that has half of the needed context."""
+    uses_gpu: bool
 
 
 def prefers_quantised(plain: Candidate | None, quantised: Candidate | None, needed: int, last_type: str) -> bool:
@@ -30,6 +31,8 @@ def prefers_quantised(plain: Candidate | None, quantised: Candidate | None, need
     """
     if quantised is None or plain is None:
         return quantised is not None
+    if not quantised.uses_gpu:  # As on a machine without one, q8_0 would save no time.
+        return False
     if last_type == "q8_0":
         return True
     slack = CONTEXT_SLACK if last_type == "f16" else 1.0

@@ -233,7 +233,7 @@ class MemoryPlanner:
         if (layout := self._filled_for_target(span)) is None:
             return None
         depth_units = self._packer.depth_units(layout, self.hardware, context // 2)
-        return Candidate(self.context_tokens(layout), layout.layer_units + depth_units)
+        return Candidate(self.context_tokens(layout), layout.layer_units + depth_units, bool(layout.gpus))
 
     def _filled_for_target(self, span: range) -> MemoryLayout | None:
         layout = self._for_target(span, self.hardware)

@@ -49,6 +49,11 @@ def test_a_machine_without_a_gpu_keeps_f16(tmp_path):
     assert plan_of(qwen3_8b(tmp_path), pc(9)).planner.parts.quantised is None
 
 
+def test_a_span_that_gets_nothing_of_a_full_gpu_keeps_f16(tmp_path):
+    layout, _ = layout_of(qwen3_8b(tmp_path), 0.2)
+    assert (layout.gpus, layout.quantises_kv) == ((), False)
+
+
 @pytest.mark.parametrize(
     ("changes", "is_private", "setting"),
     [({}, True, "auto"), ({}, False, "f16"), ({"deterministic": True}, True, "f16"), ({"role": Role.DRAFTER}, True, "f16")],

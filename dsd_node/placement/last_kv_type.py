@@ -6,7 +6,8 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Literal
 
-from dsd_core.backends.memory_planning import with_workload
+from dsd_core.backends.llama_cpp.planning.shared_gpus import held_by_others, without_others
+from dsd_core.backends.memory_planning import machine_at_load, on_machine, with_workload
 from dsd_core.errors import StorageFull, UsageError
 from dsd_core.model.interface import Span
 from dsd_core.network.private_json import read_json, write_json
@@ -45,11 +46,12 @@ def load_with_last_kv_type(
     quantised = replace(plain, kv_cache_type="q8_0")
     last_type = next((choice.kv_cache_type for choice in earlier if choice in (plain, quantised)), "")
     workload = replace(plan.planner.workload, last_kv_type=last_type)
-    span = load(replace(plan, runtime=with_workload(plan.runtime, workload)), layers)
+    plan = replace(plan, runtime=with_workload(plan.runtime, workload))
+    span = load(plan, layers)
 
     layout = plan.layout_of(span)
     chosen = quantised if layout and layout.quantises_kv else plain
-    if chosen not in earlier:
+    if chosen not in earlier and not _is_due_to_shortage(plan, span, is_quantised=chosen is quantised):
         others = [choice for choice in earlier if choice.model != chosen.model]
         _write(data_dir / FILE, [chosen, *others][:MAX_MODELS])
     return span
@@ -66,3 +68,11 @@ def _write(path: Path, choices: list[Choice]) -> None:
         write_json(path, asdict(_ChoicesFile(1, choices)))
     except (StorageFull, UsageError) as error:
         log.warning("%s", error)
+
+
+def _is_due_to_shortage(plan: ServingPlan, span: Span, *, is_quantised: bool) -> bool:
+    """Return whether the span would have had the other type without a game or the like. That choice must not outlast it."""
+    if (machine := machine_at_load(span)) is None or not held_by_others(machine):
+        return False
+    layout = replace(plan, runtime=on_machine(plan.runtime, without_others(machine))).planner.layout(span.layers)
+    return layout is not None and layout.quantises_kv != is_quantised

@@ -132,6 +132,24 @@ def test_a_restart_keeps_the_type_although_the_free_memory_differs_a_little(rig,
         assert is_quantised(0.97, context=8192), "with other settings the planner chooses anew"
 
 
+def test_a_type_that_a_game_has_forced_does_not_outlast_it(rig, tmp_path):
+    """A mixture always spills on this card, so it never has the ample memory that ends a remembered q8_0."""
+    machine, path = rig.machine(pc(6)), rig.model("Qwen3-30B-A3B", 16)
+    machine.card.set_time_scale(0)
+
+    def is_quantised():
+        plan = serving_plan.plan_serving(str(path), "auto", "auto", None, ())
+        span = load_with_last_kv_type(lambda each, layers: each.runtime.load(layers), tmp_path, plan, plan.all_layers)
+        with closing(span):
+            print(span.layout.describe())
+            return span.layout.quantises_kv
+
+    with machine.entered():
+        with machine.card.filled(leaving=2 * GIB):
+            assert is_quantised()
+        assert not is_quantised()
+
+
 async def test_a_prefix_on_the_disk_is_kept_but_not_read_by_a_node_with_the_other_type(rig, tiny):
     path, machine = tiny(DENSE), rig.machine(COMPUTING)
     with machine.entered():

@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from dsd_core.backends.llama_cpp.planning import shared_gpus
 from dsd_core.backends.llama_cpp.planning.devices import GPU
 from dsd_core.backends.llama_cpp.planning.machine import MachineMemory
-from dsd_core.backends.memory_planning import gpu_bytes_of, machine_at_load, on_machine
+from dsd_core.backends.memory_planning import gpu_bytes_of, machine_at_load, on_machine, preferring_like
 from dsd_core.backends.stated_machine import machine_of
 from dsd_core.errors import Code, DsdError
 from dsd_core.sizes import GIB, format_bytes
@@ -149,7 +149,8 @@ class ShortageWatch:
         return Reading(shared_gpus.free_gpu_bytes(machine), is_short, self._gains_from(machine))
 
     def _gains_from(self, machine: MachineMemory) -> bool:
-        plan = replace(self._plan, runtime=on_machine(self._plan.runtime, machine))
+        runtime = preferring_like(self._plan.runtime, self._span)
+        plan = replace(self._plan, runtime=on_machine(runtime, machine))
         budget, planned_budget = (sum(gpu.budget for gpu in each.planner.hardware.gpus) for each in (plan, self._plan))
         if self._wants_layers and budget >= planned_budget + MIN_RETURNED_BYTES:
             return True

@@ -56,6 +56,13 @@ def machine_at_load(span: Span) -> MachineMemory | None:
     return span.machine_at_load if isinstance(span, LlamaSpan) else None
 
 
+def preferring_like(runtime: Runtime, span: Span) -> Runtime:
+    """Return a runtime whose planner prefers the type of KV cache that the planner of `span` did."""
+    if isinstance(runtime, GgufRuntime) and runtime.workload and isinstance(span, LlamaSpan):
+        return with_workload(runtime, replace(runtime.workload, last_kv_type=span.last_kv_type))
+    return runtime
+
+
 def with_memory_of(runtime: Runtime, earlier: Runtime) -> Runtime:
     """Return a runtime that plans with the memory that was free for an `earlier` one, wherever that was more."""
     if not (isinstance(runtime, GgufRuntime) and isinstance(earlier, GgufRuntime)):

@@ -208,7 +208,7 @@ class GgufRuntime:
         with closing(self.download(layers, progress)), without_projectors(self.device):
             now = self._machine_now()
             span = self._load_planned(now, layers, progress)
-        span.machine_at_load = now
+        span.machine_at_load, span.last_kv_type = now, self.workload.last_kv_type
         return span
 
     def _load_planned(self, now: MachineMemory, layers: range, progress: Progress | None) -> LlamaSpan:

@@ -1,18 +1,23 @@
 """Spans really load with the q8_0 KV cache and the spilled feed-forward weights that the planner has chosen."""
 
 from contextlib import closing
+from dataclasses import replace
 from functools import cache
+from types import SimpleNamespace
 
 import httpx
 import pytest
 
 from dsd_core.backends.llama_cpp.source import find
+from dsd_core.backends.memory_planning import with_workload
+from dsd_core.backends.stated_machine import machine_of
 from dsd_core.model.output_error import relative_error
 from dsd_core.pipelines.memory.objective import TARGET_CONTEXT
 from dsd_core.sizes import GIB
 from dsd_node.cut_check import run_spans
 from dsd_node.placement import serving_plan
 from dsd_node.placement.last_kv_type import load_with_last_kv_type
+from dsd_node.shortage import ShortageWatch
 from dsd_node.sizing import DEFAULT_OPTIONS, Sizing
 from testbed.emulation.virtual_gpu.machine import pc
 from testbed.emulation.virtual_gpu.swarm import dsd_up_computing
@@ -148,6 +153,18 @@ def test_a_type_that_a_game_has_forced_does_not_outlast_it(rig, tmp_path):
         with machine.card.filled(leaving=2 * GIB):
             assert is_quantised()
         assert not is_quantised()
+
+
+def test_a_remembered_type_is_no_sign_of_a_shortage(rig):
+    machine, path = rig.machine(pc(6)), rig.model("Qwen3-30B-A3B", 16)
+    machine.card.set_time_scale(0)
+    with machine.entered():
+        plan = serving_plan.plan_serving(str(path), "auto", "auto", None, ())
+        remembering = with_workload(plan.runtime, replace(plan.planner.workload, last_kv_type="q8_0"))
+        with closing(remembering.load(plan.all_layers)) as span:
+            assert (span.layout.quantises_kv, plan.planner.layout(plan.all_layers).quantises_kv) == (True, False)
+            loaded = SimpleNamespace(plan=plan, scheduler=SimpleNamespace(span=span), service=None)
+            assert not ShortageWatch(loaded, None, 1.0, may_move=False)._judge(machine_of(plan.runtime)).gains
 
 
 async def test_a_prefix_on_the_disk_is_kept_but_not_read_by_a_node_with_the_other_type(rig, tiny):

@@ -6,8 +6,28 @@
                       |                    |    |
                       +-------Wanted-------+----+  after the pause, or after LaneFailed
 
-docs/DESIGN.md lists the transitions. `sweep.py` says which pipelines are still to be tried, `wakes.py` which are loading for
-the request, and `waits.py` how long it waits after a sweep.
+A warm pipeline has the conversation cached. The transitions are:
+
+    IDLE, WAITING  a lane is wanted, probes show a change, or the pause is over: PROBING, or at once the pipeline that
+                   expects the request
+    PROBING        the best pipeline is untried: OPENING, or QUEUED if it is full
+                   a warm or waking pipeline is worth waiting for: WAITING
+                   a warm pipeline is back from an absence that explains its failure: OPENING
+                   a waking pipeline has lost a stage: OPENING another, which wakes its stages too
+                   there is no pipeline, or the sweep is over: QUEUED if one was full, else WAITING; FAILED if no wait can help
+    OPENING        a stage refuses: PROBING
+                   the lane opens: IDLE, or RACING if a warm pipeline was passed over
+    RACING         the cold lane answers, or it is too late for the warm pipeline: IDLE
+                   the warm pipeline returns early in the prefill: IDLE; the cold lane is closed, so another is wanted
+    QUEUED         the stages admit the request, or a lane has opened on another pipeline: OPENING
+                   the queue stands still: PROBING if there is another pipeline. After the timeout, the request waits only
+                   if a stage is unhealthy
+    WAITING        the request's one budget for all its waits is spent: FAILED
+
+A silent stage is awaited only if the sweep has tried every pipeline without it.
+
+`sweep.py` says which pipelines are still to be tried, `wakes.py` which are loading for the request, and `waits.py` how long
+it waits after a sweep.
 """
 
 import math

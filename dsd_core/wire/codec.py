@@ -34,6 +34,8 @@ from dsd_core.wire.v1 import stage_pb2
 
 MAX_FRAME_ROWS = 512
 """Maximum rows per frame. Longer prompts use chunked prefill, and other sessions are scheduled between the chunks."""
+MAX_TREE_TOKEN_ID = (1 << 32) - 1
+"""The highest id that a frame, or a message on the workers' link, can hold."""
 MAX_TOP_COUNT_V1 = 8
 """Maximum top tokens per verdict in protocol 1."""
 MAX_BIASES = 1024
@@ -161,6 +163,8 @@ def _ahead_to_wire(ahead: FrameAhead) -> stage_pb2.FrameAhead:
 def _ahead_from_wire(message: stage_pb2.FrameAhead) -> FrameAhead:
     if not 1 <= message.rows <= 1 + MAX_HEAD_DEPTH or len(message.end_tokens) > MAX_END_TOKENS:
         raise ProtocolError(f"a frame that is sent ahead has 1 to {1 + MAX_HEAD_DEPTH} rows and {MAX_END_TOKENS} end tokens")
+    if message.first + message.rows - 1 > MAX_TREE_TOKEN_ID:
+        raise ProtocolError(f"a frame that is sent ahead has ids up to {MAX_TREE_TOKEN_ID}")
     return FrameAhead(
         TreeTokenId(message.parent),
         TreeTokenId(message.first),

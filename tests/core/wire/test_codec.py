@@ -202,7 +202,9 @@ def test_an_announcement_round_trips(ahead: FrameAhead) -> None:
     assert frame_from_wire(frame_to_wire(announcing, NO_TIME), vocab_size=10) == announcing
 
 
-@pytest.mark.parametrize("fields", [{"rows": 0}, {"rows": 10}, {"rows": 1, "end_tokens": [0] * 65}])
+@pytest.mark.parametrize(
+    "fields", [{"rows": 0}, {"rows": 10}, {"rows": 1, "end_tokens": [0] * 65}, {"rows": 2, "first": (1 << 32) - 1}]
+)
 def test_an_announcement_beyond_the_limits_is_refused(fields: dict[str, Any]) -> None:
     with pytest.raises(ProtocolError, match="sent ahead"):
         frame_from_wire(stage_pb2.Frame(following=stage_pb2.FrameAhead(**fields)), vocab_size=10)

@@ -13,7 +13,6 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from benchmarks.drafts import trimming
 from dsd_client import Client
 from dsd_client.bench.timed_run import _chat_prompt
 from dsd_core.backends.llama_cpp.ipc import worker_warnings
@@ -23,6 +22,7 @@ from dsd_core.backends.llama_cpp.source import find
 from dsd_core.gguf.draft_heads import plan_head
 from dsd_node.cut_check import run_spans
 from dsd_node.llama_setup.self_test import compare_with_cpu
+from testbed.emulation.virtual_gpu import real_head
 from testbed.emulation.virtual_gpu.hollow_model import Q4_K, Q6_K
 from testbed.processes import spawn
 from tests.core.backends.llama_cpp.heads import tiny_heads
@@ -142,8 +142,8 @@ def test_a_head_drafts_as_on_the_cpu(case, gpu, tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("matrix_type", [Q6_K, Q4_K])
 def test_trimmed_and_batched_steps_agree_with_plain_ones_on_a_quantised_lm_head(matrix_type, tmp_path):
-    model = replace(trimming.MODEL, layers=4, width=256, ffn_width=256, heads=4, delta_heads=16, types=(Q4_K, matrix_type))
-    source = find(str(trimming.write_model(model, tmp_path / "mtp.gguf")))
+    model = replace(real_head.MODEL, layers=4, width=256, ffn_width=256, heads=4, delta_heads=16, types=(Q4_K, matrix_type))
+    source = find(str(real_head.write_model(model, tmp_path / "mtp.gguf")))
     plan = plan_head(source.weights, source.weights, source.cutter)
     with closing(source.runtime("vulkan").with_head(plan).load(range(model.layers))) as span:
         assert (len(plan.file.ranges), span.draft_head.step_fault) == (3, "")

@@ -34,5 +34,7 @@ def split_command(line: str) -> tuple[str, str]:
         return name, argument
     if "\n" in line or not re.fullmatch(r"/([A-Za-z]+|\?)", name):
         return "", ""
+    if name == "/think" and len(argument.split()) > 1:
+        return "", ""  # Qwen3 and SmolLM3 read this word in a message, and an effort is one word.
     is_command = not argument or name in OLLAMA_COMMANDS or get_close_matches(name.lower(), NAMES, cutoff=MIN_SIMILARITY)
     return (name, argument) if is_command else ("", "")

@@ -74,6 +74,7 @@ def test_text_is_not_taken_for_a_command(text):
         ("/save \t my file.md", ("/save", "my file.md")),
         ("/system\nBe brief.\nRhyme.", ("/system", "Be brief.\nRhyme.")),
         ("/sytem be brief", ("/sytem", "be brief")),
+        ("/think low", ("/think", "low")),
         ("/MODEL qwen", ("/MODEL", "qwen")),
         ("/set parameter seed 1", ("/set", "parameter seed 1")),
     ],

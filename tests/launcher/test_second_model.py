@@ -9,6 +9,7 @@ from click.testing import CliRunner
 from dsd_core.address import Address
 from dsd_core.errors import UsageError
 from dsd_core.home_files import State
+from dsd_core.model.memory_options import MemoryOptions
 from dsd_core.network.access.invitation import Invitation
 from dsd_core.network.joining.join_token import JoinToken
 from dsd_launcher import supervisor
@@ -69,7 +70,7 @@ def test_the_second_node_takes_none_of_the_first_nodes_settings(home, monkeypatc
     assert CliRunner().invoke(node_cli, program.arguments).exit_code == 0
     (config,) = configs
     assert (config.model, config.layers, config.memory, config.name) == ("org/small", "0:2", 1 << 30, "desk")
-    assert (config.sizing, config.draft_head, config.listen.port > 41001) == (Sizing(2048, 4), "off", True)
+    assert (config.sizing, config.draft_head, config.listen.port > 41001) == (Sizing(2048, 4, MemoryOptions()), "off", True)
     assert (config.relay.nodes, config.port_mapping, config.lan) == (0, False, False), "only the first relays or maps ports"
     assert config.idle_unload_seconds is config.hours is config.announce is config.metrics is None
 

@@ -51,6 +51,7 @@ def test_hidden_states_out_of_range_are_refused(value):
     assert read(message([4, 5], states_with(value)), is_first=False)[0] is None
 
 
+@pytest.mark.sampled("core")
 def test_a_damaged_message_is_refused_or_gives_valid_inputs():
     random, accepted = Random(0), 0
     for _ in range(count(2000, 50_000)):

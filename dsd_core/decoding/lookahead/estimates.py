@@ -34,7 +34,8 @@ HOP_SECONDS = 0.001
 GRAPH_BUILD_SECONDS = 0.0015
 """The host time in which a hybrid's stage is assumed to build a graph, until that is measured."""
 LATE_SHARE = 0.5
-"""The share of a round's host time that late inputs are assumed to save, until that is measured."""
+"""The share of a round's host time that late inputs save, as on the test bed. The client cannot time it by a round trip:
+it sends such a frame when the first pass has begun, so the host would seem to cost nothing, and few drafts to be best."""
 MAX_OTHER_SESSIONS = 32
 """The most waiting sessions that count, so that a false report is soon forgotten."""
 SMOOTHING = 1 / 8
@@ -80,8 +81,6 @@ class Estimates:
     _advertised_slowest: float = 1.0
     _other_sessions: float = 0.0
     _network: LowQuantile = field(default_factory=LowQuantile)
-    _late_network: LowQuantile | None = None
-    """The same time besides the passes, for frames whose inputs came late."""
     _lateness: Lateness = Lateness.IMPOSSIBLE
     sharing: Sharing = UNSHARED
     """Describes how the latest frame's passes were shared with other sessions."""
@@ -123,7 +122,7 @@ class Estimates:
 
     def assume(self, costs: PipelineCosts) -> None:
         """Start over from what a pipeline advertises. A stage without a curve counts as the average of the others."""
-        self._late_network, self._lateness = None, Lateness.IMPOSSIBLE
+        self._lateness = Lateness.IMPOSSIBLE
         self.costs, curves = costs, [curve for curve in costs.stages if curve is not None]
         usual = fmean(curve.seconds(1) for curve in curves) if curves else 1.0
         seconds = [curve.seconds(1) if curve else usual for curve in costs.stages] or [usual]
@@ -219,9 +218,7 @@ class Estimates:
         """What late inputs save a round, or 0 while the pipeline takes none."""
         if self._lateness is Lateness.IMPOSSIBLE:
             return 0.0
-        if self._late_network is None:
-            return LATE_SHARE * self._frame_host_seconds * (len(self.costs.stages) + 1)
-        return max(0.0, self._network.seconds - self._late_network.seconds)
+        return LATE_SHARE * self._frame_host_seconds * (len(self.costs.stages) + 1)
 
     def service(self, rows: int) -> float:
         """Predict the seconds for which a frame of so many rows occupies the bottleneck, with the turns of other sessions."""
@@ -330,10 +327,8 @@ class Estimates:
                 self._slowest_share = share
         if is_usual:
             is_alone = time.sharing.decoding < 2 and not frames
-            if time.lateness is Lateness.USED:
-                self._late_network = self._late_network or LowQuantile()
-                self._late_network.add(seconds - total)
-            elif is_alone or seconds - total < self._network.seconds:  # A wait for other frames, even its own, is no latency.
+            shows_latency = is_alone or seconds - total < self._network.seconds  # A wait for other frames is no latency.
+            if shows_latency and time.lateness is not Lateness.USED:
                 self._network.add(seconds - total)
             self._slowest_share += SMOOTHING * (share - self._slowest_share)
             frames *= 1 - self._slowest_share  # Only other stages compete.

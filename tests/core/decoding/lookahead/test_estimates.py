@@ -3,7 +3,7 @@ import random
 import pytest
 
 from dsd_core.decoding.costs import CostCurve, PipelineCosts
-from dsd_core.decoding.frames import ComputeTime
+from dsd_core.decoding.frames import ComputeTime, Lateness
 from dsd_core.decoding.lookahead.estimates import Estimates
 
 
@@ -27,6 +27,15 @@ def test_queueing_does_not_distort_the_costs() -> None:
     assert measured.draft_seconds == pytest.approx(0.002, rel=0.02)
     assert estimates.drafter.seconds(3) == pytest.approx(0.0028, rel=0.02)
     assert estimates.round_trip(5) == pytest.approx(0.080, rel=0.02)
+
+
+def test_the_short_round_trips_of_late_frames_do_not_hide_the_hosts_time() -> None:
+    estimates = Estimates()
+    estimates.assume(PipelineCosts(network_seconds=0.001))
+    for seconds, lateness in [(0.031, Lateness.POSSIBLE)] * 2 + [(0.019, Lateness.USED)] * 100:
+        estimates.on_answered(1, seconds, ComputeTime(0.020, 0.010, lateness=lateness), is_usual=True)
+    measured = estimates.measurements()
+    assert (measured.network_seconds, measured.late_seconds) == pytest.approx((0.011, 0.005))
 
 
 def test_the_cost_of_a_row_is_learnt_only_from_frames_of_several_sizes() -> None:

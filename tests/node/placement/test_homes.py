@@ -243,15 +243,15 @@ def test_a_load_that_runs_out_of_memory_is_retried_with_ever_smaller_layouts(
 ) -> None:
     tried: list[MemoryLayout] = []
 
-    def load(runtime: GgufRuntime, layers: range, progress: None) -> MemoryLayout:
+    def load(runtime: GgufRuntime, layers: range, progress: None) -> SimpleNamespace:
         tried.append(layout := runtime.options.layout)
         if layout.host_experts < 48:
             raise OutOfCapacity("llama.cpp cannot load it (cudaMalloc failed: out of memory)", "close other programs")
-        return layout
+        return SimpleNamespace(layout=layout)
 
     monkeypatch.setattr(GgufRuntime, "_load", load)
     monkeypatch.setattr(MachineMemory, "probe", lambda wanted: GAMING_PC)
-    loaded = plan_of(qwen3_30b_a3b(tmp_path), GAMING_PC).runtime.load(range(48))
+    loaded = plan_of(qwen3_30b_a3b(tmp_path), GAMING_PC).runtime.load(range(48)).layout
     experts = [layout.host_experts for layout in tried]
     assert experts == sorted(set(experts))
     assert len(caplog.messages) == len(tried) - 1 > 1
@@ -259,10 +259,10 @@ def test_a_load_that_runs_out_of_memory_is_retried_with_ever_smaller_layouts(
 
 
 def test_a_span_is_laid_out_for_the_memory_that_a_game_has_left(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(GgufRuntime, "_load", lambda runtime, layers, progress: runtime.options.layout)
+    monkeypatch.setattr(GgufRuntime, "_load", lambda runtime, layers, progress: SimpleNamespace(layout=runtime.options.layout))
     monkeypatch.setattr(MachineMemory, "probe", lambda wanted: pc(60, ("cuda", 4, 300)))
     plan = plan_of(qwen3_8b(tmp_path), GAMING_PC)
-    assert (plan.planner.layout(range(36)).spills, plan.runtime.load(range(36)).spills) == (False, True)
+    assert (plan.planner.layout(range(36)).spills, plan.runtime.load(range(36)).layout.spills) == (False, True)
 
 
 def test_cpu_moe_keeps_all_experts_on_the_host_although_they_would_fit(tmp_path: Path) -> None:

@@ -29,7 +29,7 @@ class HostTimes:
         return (self.head_round - self.plain_round) / MEASURED_DRAFTS
 
 
-HOST_TIMES = HostTimes(plain_round=0.0035, head_round=0.0095)
+HOST_TIMES = HostTimes(plain_round=0.0042, head_round=0.0121)
 STAGE_SECONDS = HOST_TIMES.per_stage
 """All nodes split by this figure. So once it has been released, another one needs a new `profile.SPLIT_RULE`."""
 ROUTING_SECONDS = 0.00008

@@ -4,9 +4,11 @@ import asyncio
 import socket
 from collections.abc import Callable
 from contextlib import closing
+from functools import partial
 from typing import cast
 
 from dsd_core.address import Address
+from dsd_core.network.dialing import dial
 from dsd_core.network.relaying.origins import Origin, forwarding
 from dsd_core.network.relaying.token_bucket import Bandwidth
 
@@ -122,7 +124,7 @@ class Forwarder:
         """Open a connection, which the caller must close. Raises OSError, which includes TimeoutError."""
         loop = asyncio.get_running_loop()
         async with asyncio.timeout(CONNECT_SECONDS):
-            _, connection = await loop.create_connection(lambda: Connection(self), address.host, address.port)
+            _, connection = await dial(address, partial(loop.create_connection, lambda: Connection(self)))
         return connection
 
     async def adopt(self, connected: socket.socket) -> Connection:

@@ -16,6 +16,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from dsd_core.address import Address
 from dsd_core.errors import NoPeers, ProtocolError, Refused, TimedOut
 from dsd_core.membership.ids import PeerId
+from dsd_core.network.dialing import dial
 from dsd_core.network.identity import Identity
 from dsd_core.network.tls.leaf import SERVER_NAME, client_leaf, peer_behind_client, peer_behind_server, server_leaf
 from dsd_core.network.tls.trust_anchor import anchor_of, open_ca
@@ -75,7 +76,7 @@ async def _certificate_at(address: Address, name: str) -> bytes:
     """Shake hands over a plain connection. uvloop's TLS transport logs a traceback if its handshake is cancelled."""
     incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
     tls = _unverified().wrap_bio(incoming, outgoing, server_hostname=name)
-    reader, writer = await asyncio.open_connection(address.host, address.port)
+    reader, writer = await dial(address, asyncio.open_connection)
     try:
         while not _shake_hands(tls):
             if writer.is_closing():

@@ -142,6 +142,7 @@ async def test_a_revoked_member_loses_its_link_and_gets_no_other(start, revoked)
     outcast, member = nodes[revoked], nodes[1 - revoked]
     start.members.remove(outcast.id)
     await eventually(lambda: not outcast.worker.links._links and not member.worker.links._links)
+    await eventually(lambda: outcast.links.link_to(member.id) is None)  # Its worker's thread reports the loss.
     want(outcast, member)
     want(member, outcast)
     await settled(*nodes)

@@ -74,14 +74,14 @@ def _kinds(results: Sequence[Result]) -> list[str]:
 
 
 def _print_against_rpc(decoded: Sequence[Result]) -> None:
-    """Print the geometric means of the requests' TPOT and TTFT, on DSD and on RPC's best single setting, with their ratios."""
+    """Print the geometric means of the requests' times, on DSD and on RPC's best single setting, with their ratios."""
     timings = {(each.system, each.task): each.timing for each in decoded}
     rivals = sorted({system for system, _ in timings if system.startswith("RPC")})
     tasks = [task for system, task in timings if system == DSD and all((rival, task) in timings for rival in rivals)]
     if not (rivals and tasks):
         return
     best = min(rivals, key=lambda rival: geometric_mean(timings[rival, task].tpot for task in tasks))
-    for name, seconds_of in (("TPOT", attrgetter("tpot")), ("TTFT", attrgetter("ttft"))):
+    for name, seconds_of in (("TPOT", attrgetter("tpot")), ("TTFT", attrgetter("ttft")), ("whole turn", attrgetter("seconds"))):
         own_ms = [1000 * seconds_of(timings[DSD, task]) for task in tasks]
         rival_ms = [1000 * seconds_of(timings[best, task]) for task in tasks]
         speed, low, high = mean_ratio(list(map(truediv, rival_ms, own_ms)))

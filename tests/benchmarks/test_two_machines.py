@@ -65,6 +65,7 @@ def test_the_report_compares_with_the_best_rpc_and_names_the_worst_request(capsy
         "ms per token of all users: 4": "",
     }
     assert "DSD's TPOT is 50.0 ms, and 100.0 with RPC 8:both3: 2.00 times the speed (95 %: 2.00 to 2.00)." in printed
+    assert "DSD's whole turn is 50.0 ms, and 100.0 with RPC 8:both3: 2.00 times the speed" in printed
     assert "The worst request had 0.90 times the speed of plain decoding. 2 of 2 texts agree." in printed
 
 

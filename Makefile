@@ -24,9 +24,9 @@ quick: WORKERS = 2
 quick: $(INSTALLED) style types
 	$(PYTEST) --tier=quick
 
-# tests/tiers.py orders the files; xdist would run those with one long test last.
+# The plugin orders the files by their times; xdist would run those with one long test last.
 test: $(INSTALLED) $(FETCHED) check
-	$(PYTEST) --no-loadscope-reorder --tier=test
+	$(PYTEST) --no-loadscope-reorder -p tests.runner.file_times --tier=test
 
 check: $(INSTALLED) style types proto-check
 
@@ -88,7 +88,7 @@ release: test
 	@$(BUILD_LLAMA) $(GROUPS)
 	@$(RUNNER) --release
 
-# Copies the times of this version's `make faults` and `make release` into tests/runner/durations.json; commit it.
+# Copies the times of the latest `make test`, `make faults` and `make release` into tests/runner/durations.json; commit it.
 durations: $(INSTALLED)
 	@$(RUNNER) --save-durations
 

@@ -11,7 +11,7 @@ lane in which `tests/runner` runs a long test. Of a test marked `rotating`, `mak
 
 import gc
 import re
-from collections import Counter, defaultdict
+from collections import defaultdict
 from enum import Enum
 from functools import cache
 from pathlib import Path
@@ -35,8 +35,6 @@ FOLDER_MARKERS = {
 }
 NO_RETRY = ("test_failover.py", "test_relay_kills.py", "test_leaks.py", "test_storage.py", "faults/week/*.py")
 """The files that get the marker `no_retry`. A lost frame, or a process that never exits, shows there as a timeout."""
-SLOW_FILES = {TESTS / "end_to_end" / f"test_{name}.py" for name in ("mixed_releases", "failover", "short_week", "demo")}
-"""Files with one long test, which an order by the number of tests would run last."""
 NOT_APPLICABLE = "not applicable: "
 """The start of a skip reason that a fault group accepts: nothing that could be installed would make the test run."""
 ROTATION = 3
@@ -139,9 +137,7 @@ def pytest_collection_modifyitems(config, items):
         resting = resting_cases(items, turn)
         config.hook.pytest_deselected(items=list(resting))
         items[:] = [item for item in items if item not in resting]
-    yield
-    if tier == "test":
-        start_slow_files_first(items)
+    return (yield)
 
 
 def resting_cases(items, turn):
@@ -170,12 +166,6 @@ def lane_of(item):
     if item.get_closest_marker("wall_time"):
         return Lane.ALONE
     return Lane.WAITING if item.get_closest_marker("waits") else Lane.COMPUTING
-
-
-def start_slow_files_first(items):
-    """Put the slow files first and then those with most tests, so that the workers finish together."""
-    sizes = Counter(item.path for item in items)
-    items.sort(key=lambda item: (item.path not in SLOW_FILES, -sizes[item.path]))
 
 
 def tiers_of(item):

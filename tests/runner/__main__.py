@@ -13,7 +13,7 @@ import time
 from pathlib import Path
 
 from tests import zygote, zygote_process
-from tests.runner import durations, release, report
+from tests.runner import durations, file_times, release, report
 from tests.runner.jobs import Job, Kind, find_jobs, slice_of
 from tests.runner.record import Record, Result, Status, git, working_tree
 from tests.runner.run import Settings, in_order, open_jobs, run
@@ -92,8 +92,10 @@ def run_open_jobs(jobs: list[Job], record: Record, given: argparse.Namespace, de
 
 
 def save_durations(root: Path, tree: str) -> None:
+    recorded = {Kind.TEST: file_times.recorded(root)}
     for kind, jobs in ((Kind.FAULTS, find_jobs(root)), (Kind.RELEASE, release.JOBS)):
-        measured = Record(root, tree, kind).times(jobs)
+        recorded[kind] = jobs, Record(root, tree, kind).times(jobs)
+    for kind, (jobs, measured) in recorded.items():
         durations.update(root, kind, jobs, measured)
         print(f"make {kind}: {len(measured)} of {len(jobs)} jobs have a recorded time, which is now in {durations.FILE}")
 

@@ -19,10 +19,10 @@ def seconds_of(times: Times, job: Job) -> float | None:
 
 
 def read(root: Path) -> dict[Kind, Times]:
-    """Return the times of `make faults` and of `make release`. They differ for one file, since each selects its own cases."""
+    """Return the times of `make faults`, `make release` and `make test`. Each selects its own cases of a file."""
     file = root / FILE
     stored = json.loads(file.read_text()) if file.exists() else {}
-    return {kind: stored.get(kind, {}) for kind in (Kind.FAULTS, Kind.RELEASE)}
+    return {kind: stored.get(kind, {}) for kind in (Kind.FAULTS, Kind.RELEASE, Kind.TEST)}
 
 
 def update(root: Path, kind: Kind, jobs: Collection[Job], measured: Times) -> None:

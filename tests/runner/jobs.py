@@ -34,6 +34,7 @@ class Kind(StrEnum):
     NIGHT = "night"
     SLICE = "slice"
     RELEASE = "release"
+    TEST = "test"
 
 
 @dataclass(frozen=True)

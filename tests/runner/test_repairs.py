@@ -96,7 +96,7 @@ def test_a_release_runs_its_list_anew_on_each_tree_and_says_whether_make_faults_
     assert "make faults for 1.0.0 is complete: 2 of 2 files passed" in suite.output
     suite.run("--save-durations")
     stored = json.loads((tmp_path / durations.FILE).read_text())
-    assert {kind: len(times) for kind, times in stored.items()} == {"faults": 2, "release": 1}
+    assert {kind: len(times) for kind, times in stored.items()} == {"faults": 2, "release": 1, "test": 0}
 
 
 @pytest.mark.parametrize(

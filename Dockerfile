@@ -1,12 +1,15 @@
 # A node or a client: `docker build --tag dsd . && docker run --rm dsd dsd-node --help`
-FROM python:3.11-slim
+# Another base needs Python 3.11 or newer with pip, and Debian's apt-get.
+ARG BASE=python:3.11-slim
+FROM $BASE
 
 ENV PIP_NO_CACHE_DIR=1 PIP_DISABLE_PIP_VERSION_CHECK=1 PYTHONDONTWRITEBYTECODE=1
 WORKDIR /src
 COPY constraints.txt .
 # Each build of PyTorch has its own index: cpu, or one for CUDA such as cu130. Its dependencies come with the project below.
 ARG TORCH_BUILD=cpu
-RUN pip install --no-deps --constraint constraints.txt --index-url "https://download.pytorch.org/whl/$TORCH_BUILD" torch
+ARG TORCH_INDEX=https://download.pytorch.org/whl/$TORCH_BUILD
+RUN pip install --no-deps --constraint constraints.txt --index-url "$TORCH_INDEX" torch
 COPY pyproject.toml README.md LICENSE ./
 COPY dsd_core dsd_core
 COPY dsd_node dsd_node

@@ -58,6 +58,9 @@ jobs:
       - name: Install Vulkan's loader
         if: matrix.group == 'install' || matrix.group == 'gguf'
         run: DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends libvulkan1
+      - name: Install the tools that build the image
+        if: matrix.group == 'install'
+        run: DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends buildah debootstrap
       - name: Install PowerShell and uv
         if: matrix.group == 'install' || matrix.group == 'clients'
         run: |

@@ -139,7 +139,8 @@ def test_the_nvidia_override_sets_a_build_argument_of_the_dockerfile_for_every_n
     nodes = {name for name, service in SERVICES.items() if service["command"].startswith("dsd-node start")}
     assert set(override) == {"setup", *nodes}
     [argument] = {name for service in override.values() for name in service["build"]["args"]}
-    assert re.search(rf"(?m)^ARG {argument}=cpu\nRUN pip install .*/\${argument}\b", (ROOT / "Dockerfile").read_text())
+    steps = rf"(?m)^ARG {argument}=cpu\nARG (\w+)=https://.*/\${argument}\nRUN pip install .*--index-url .\$\1\b"
+    assert re.search(steps, (ROOT / "Dockerfile").read_text())
 
 
 def merged_services(*files: str) -> dict[str, Any]:

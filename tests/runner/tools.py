@@ -18,7 +18,7 @@ NEEDS = {
     "differential": "micromamba unshare",
     "web": "chromium nginx caddy",
     "benchmarks": f"{NAMESPACES} cc bwrap",
-    "install": f"{NAMESPACES} curl npm uv pwsh c++ micromamba libvulkan1",
+    "install": f"{NAMESPACES} curl npm uv pwsh c++ micromamba libvulkan1 buildah debootstrap",
     "windows": f"{NAMESPACES} micromamba wine x86_64-w64-mingw32-gcc",
     "home": f"{NAMESPACES} chromium nginx",
     "weights": f"{NAMESPACES} chromium",

@@ -26,7 +26,7 @@ quick: $(INSTALLED) style types
 
 # The plugin orders the files by their times; xdist would run those with one long test last.
 test: $(INSTALLED) $(FETCHED) check
-	$(PYTEST) --no-loadscope-reorder -p tests.runner.file_times --tier=test
+	$(PYTEST) --no-loadscope-reorder -p tests.tiers -p tests.runner.file_times --tier=test
 
 check: $(INSTALLED) style types proto-check
 

@@ -1,5 +1,6 @@
 """`make test` records each file's times, and starts the longest file first."""
 
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -20,7 +21,7 @@ def test_it():
 
 
 def files_in_their_order(root):
-    command = [sys.executable, "-m", "pytest", "-v", "-p", file_times.__name__, "--rootdir", root, "-c", "/dev/null", root]
+    command = [sys.executable, "-m", "pytest", "-v", "-p", file_times.__name__, "--rootdir", root, "-c", os.devnull, root]
     printed = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True, timeout=60).stdout
     return [Path(line.partition("::")[0]).name for line in printed.splitlines() if " PASSED" in line]
 

@@ -1,4 +1,4 @@
-"""The Dockerfile's image runs the services of docker-compose.yml, each in a network namespace. Docker's engine takes no part."""
+"""The Dockerfile's image runs the services of docker-compose.yml in network namespaces, without Docker's engine."""
 
 import json
 import re
@@ -110,7 +110,8 @@ def test_the_image_runs_the_compose_files_swarm_without_root_and_its_gateway_ans
 
     def call(path, *options):
         url = f"http://127.0.0.1:4180/v1/{path}"
-        return json.loads(compose.hosts["gateway"].run("curl", "--silent", "--noproxy", "*", "--max-time", "120", url, *options))
+        curl = "curl", "--silent", "--noproxy", "*", "--max-time", "120"
+        return json.loads(compose.hosts["gateway"].run(*curl, url, *options))
 
     authorised = "--header", f"Authorization: Bearer {key}"
     assert "error" in call("models")

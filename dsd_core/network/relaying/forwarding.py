@@ -4,7 +4,6 @@ import asyncio
 import socket
 from collections.abc import Callable
 from contextlib import closing
-from functools import partial
 from typing import cast
 
 from dsd_core.address import Address
@@ -122,9 +121,11 @@ class Forwarder:
 
     async def connect(self, address: Address) -> Connection:
         """Open a connection, which the caller must close. Raises OSError, which includes TimeoutError."""
-        loop = asyncio.get_running_loop()
         async with asyncio.timeout(CONNECT_SECONDS):
-            _, connection = await dial(address, partial(loop.create_connection, lambda: Connection(self)))
+            return await dial(address, self._connect_to)
+
+    async def _connect_to(self, ip: str, port: int) -> Connection:
+        _, connection = await asyncio.get_running_loop().create_connection(lambda: Connection(self), ip, port)
         return connection
 
     async def adopt(self, connected: socket.socket) -> Connection:

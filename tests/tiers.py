@@ -57,8 +57,16 @@ def groups_of(file: Path) -> set[str]:
 
 
 def groups_of_folder(file: Path) -> set[str]:
-    markers = (marker for folder, marker in FOLDER_MARKERS.items() if file.is_relative_to(TESTS / folder))
-    return {group for marker in markers for group in marker.args}
+    return {group for marker in markers_of_path(file) for group in marker.args}
+
+
+@cache
+def markers_of_path(file: Path) -> list[pytest.MarkDecorator]:
+    """Return the markers that a file gets by its folder or name. They are cached, since pathlib is slow and tests are many."""
+    markers = [marker for folder, marker in FOLDER_MARKERS.items() if file.is_relative_to(TESTS / folder)]
+    if any(map(file.match, NO_RETRY)):
+        markers.append(pytest.mark.no_retry)
+    return markers
 
 
 def lanes_of(file: Path) -> list[Lane]:
@@ -122,11 +130,8 @@ def pytest_ignore_collect(collection_path, config):
 @pytest.hookimpl(wrapper=True)
 def pytest_collection_modifyitems(config, items):
     for item in items:
-        for folder, marker in FOLDER_MARKERS.items():
-            if item.path.is_relative_to(TESTS / folder):
-                item.add_marker(marker, append=False)
-        if any(map(item.path.match, NO_RETRY)):
-            item.add_marker(pytest.mark.no_retry)
+        for marker in markers_of_path(item.path):
+            item.add_marker(marker, append=False)
     tier = config.getoption("tier")
     if tier == "test":
         require_visible_markers(items)

@@ -26,7 +26,6 @@ pytestmark = pytest.mark.scaled("core")
 
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGES = ("dsd_core", "dsd_node", "dsd_client", "dsd_training", "benchmarks")
-FILES = [path for package in PACKAGES for path in sorted((ROOT / package).rglob("*.py"))]
 
 MODULES = {"pickle", "cPickle", "_pickle", "marshal", "shelve", "dill", "cloudpickle", "joblib", "yaml", "jsonpickle"}
 CALLS = {"eval", "exec", "compile", "__import__"}
@@ -50,9 +49,11 @@ def dangers(code: str) -> Iterator[str]:
                     yield str(keyword.arg)
 
 
-@pytest.mark.parametrize("path", FILES, ids=lambda path: str(path.relative_to(ROOT)))
-def test_no_source_file_uses_pickle_eval_or_similar(path: Path) -> None:
-    assert list(dangers(path.read_text("utf-8"))) == []
+@pytest.mark.parametrize("package", PACKAGES)
+def test_no_source_file_uses_pickle_eval_or_similar(package: str) -> None:
+    files = sorted((ROOT / package).rglob("*.py"))
+    assert files
+    assert [(path, danger) for path in files for danger in dangers(path.read_text("utf-8"))] == []
 
 
 @pytest.mark.parametrize(

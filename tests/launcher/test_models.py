@@ -88,7 +88,8 @@ def test_every_local_model_is_listed_with_its_size_under_a_name_that_opens_it(us
         assert (source.name, source.weights.are_local, model["is_supported"]) == (model["name"], True, True)
     assert models[0]["size_bytes"] == (user / ".ollama" / "models" / "blobs" / f"sha256-{DIGEST}").stat().st_size
     assert sorted(user.glob("[.d]*/**/*")) == before
-    assert all(f"  {name} " in listed(user) for name in (*LOCAL_NAMES, *CATALOGUE))
+    text = listed(user)
+    assert all(f"  {name} " in text for name in (*LOCAL_NAMES, *CATALOGUE))
 
 
 def test_every_catalogue_model_of_4b_or_more_has_a_draft_model(user):

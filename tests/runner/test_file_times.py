@@ -16,7 +16,7 @@ BUSY_CHILD = f"""
 import subprocess, sys
 
 def test_it():
-    subprocess.run([sys.executable, "-c", "import time\\\\nwhile time.process_time() < {BUSY_SECONDS}: pass"], check=True)
+    subprocess.run([sys.executable, "-c", "import time\\nwhile time.process_time() < {BUSY_SECONDS}: pass"], check=True)
 """
 
 

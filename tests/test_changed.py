@@ -8,6 +8,7 @@ from tests.changed import EVERY_GROUP, ROOT, TOUCHED, Change, changed_files, tou
 from tests.tiers import GROUPS
 
 
+@pytest.mark.sampled("commands")
 @pytest.mark.parametrize(
     ("paths", "groups"),
     [

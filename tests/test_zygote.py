@@ -39,6 +39,7 @@ def test_a_forked_command_has_the_same_output_and_exit_code(arguments: list[str]
     assert forked.returncode == code
 
 
+@pytest.mark.faults("commands")
 def test_a_command_uses_its_own_hub_cache(tmp_path: Path) -> None:
     program = "from dsd_client import Client; from huggingface_hub import constants; print(constants.HF_HOME)"
     for home in (tmp_path / "first", tmp_path / "second"):
@@ -58,6 +59,7 @@ def test_the_hub_cache_does_not_depend_on_the_test_that_starts_the_zygote(tmp_pa
         zygote._zygotes.popitem()[1].end()
 
 
+@pytest.mark.faults("commands")
 def test_a_forked_command_has_its_own_directory_session_and_exit_status(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "dsd_node", "start", "--listen", "127.0.0.1:0", "--no-lan", "--json", "--data-dir", "here"]
     with spawn(command, stop=KILL, cwd=tmp_path, stdout=subprocess.PIPE, start_new_session=True) as node:

@@ -8,6 +8,7 @@ from dsd_core.gguf import span_files
 from tests.core.backends.llama_cpp.tiny_models import write_model
 
 
+@pytest.mark.faults("benchmarks")
 def test_only_deterministic_passes_equal_single_rows(tmp_path, monkeypatch):
     monkeypatch.setattr(span_files, "root", lambda: tmp_path)
     runtime = find_model(str(write_model(tmp_path / "tiny.gguf", "llama"))).runtime("cpu")

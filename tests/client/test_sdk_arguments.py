@@ -53,6 +53,7 @@ async def test_a_timeout_ends_a_stalled_request_and_frees_its_session(clients, o
     assert len((await client.generate(prompt, max_tokens=2, timeout=60)).token_ids) == 2
 
 
+@pytest.mark.faults("sessions")
 @simulated
 async def test_a_timeout_carries_the_partial_text_and_never_interrupts_the_reader(clients, prompt):
     chunks = (await clients(1, "none")).stream(prompt, max_tokens=400, timeout=0.5)

@@ -355,6 +355,7 @@ def test_adaptive_acceptance_is_exact_on_loopback_and_says_so(
     assert all(note in switched for note in ("no such rule", "Acceptance is late", "there is no latency to hide"))
 
 
+@pytest.mark.faults("commands")
 def test_chat_exits_with_code_3_when_no_peer_is_reachable(join: list[str], nodes: LocalSwarm, commands: Commands) -> None:
     chat = commands.start("dsd-client", "chat", "--join", "127.0.0.1:1", "--model", join[-1])
     assert ended(chat).code == 3

@@ -37,6 +37,7 @@ def nothing_left(commands: Commands, seconds: float = 10.0) -> bool:
     return not commands.left_behind()
 
 
+@pytest.mark.faults("benchmarks")
 def test_the_demo_answers_and_compares(commands: Commands) -> None:
     # Four processes import PyTorch, which takes a slow host a minute of CPU time while other tests start theirs.
     found = ended(commands.start("dsd-client", "demo", "--delay", "2", "--no-chat"), 3 * SECONDS)

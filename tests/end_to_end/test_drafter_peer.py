@@ -67,6 +67,7 @@ def test_drafting_falls_back_to_ngram_lookup_when_the_peer_is_killed_or_frozen(
     assert "Traceback" not in found.err
 
 
+@pytest.mark.faults("commands")
 def test_a_drafter_node_refuses_a_partial_span(commands: Commands, drafter: TinyModel) -> None:
     found = commands.run("dsd-node", "start", "--role", "drafter", "--model", str(drafter), "--layers", "0:2")
     assert "a drafter holds a whole model" in found.assert_failed(8)

@@ -144,6 +144,7 @@ def test_an_out_of_range_value_exits_with_code_2(generate: Generate, option: lis
     assert found.out == ""
 
 
+@pytest.mark.faults("commands")
 def test_an_unreachable_peer_exits_with_code_3(commands: Commands, target: TinyModel) -> None:
     with socket.create_server(("127.0.0.1", 0)) as bound:
         address = f"127.0.0.1:{bound.getsockname()[1]}"
@@ -275,6 +276,7 @@ def test_the_json_ready_line_has_the_address_join_token_and_layers(commands: Com
     assert "Traceback" not in found.err
 
 
+@pytest.mark.faults("commands")
 def test_ctrl_c_stops_a_node_with_code_130(commands: Commands, target: TinyModel) -> None:
     node = commands.start("dsd-node", "start", "--model", str(target), "--listen", "127.0.0.1:0")
     assert node.stderr is not None
@@ -318,6 +320,7 @@ def test_ctrl_c_interrupts_a_stalled_hub_request(commands: Commands, tmp_path: P
 # -- help --------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.sampled("commands")
 @pytest.mark.parametrize(("program", "command"), [("dsd_node", "start"), ("dsd_client", "generate"), ("dsd_launcher", "up")])
 @pytest.mark.parametrize("line", ["--help", "--version", "COMMAND --help"])
 def test_help_and_version_import_no_heavy_modules(program: str, command: str, line: str) -> None:

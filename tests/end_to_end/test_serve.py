@@ -57,5 +57,6 @@ def test_a_second_signal_ends_serve_and_its_streams_with_an_error(
     assert "told to stop" in last
 
 
+@pytest.mark.faults("commands")
 def test_beyond_loopback_a_key_is_required(commands: Commands) -> None:
     assert "--api-key" in commands.run("dsd-client", "serve", "--host", "0.0.0.0", "--port", "0").assert_failed(2)

@@ -31,6 +31,7 @@ def start(*arguments: str):
     return spawn(command, stop=KILL, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
 
 
+@pytest.mark.faults("core")
 @COMPRESSIONS
 async def test_a_node_refuses_a_decompression_bomb_within_bounded_memory(compression: grpc.Compression) -> None:
     with start("serve") as victim:
@@ -61,6 +62,7 @@ async def bomber(compression: grpc.Compression) -> AsyncIterator[str]:
     await server.stop(None)
 
 
+@pytest.mark.faults("core")
 @COMPRESSIONS
 async def test_a_client_refuses_a_decompression_bomb_within_bounded_memory(compression: grpc.Compression) -> None:
     async with bomber(compression) as address:

@@ -175,6 +175,7 @@ async def test_remember_fills_the_draft_cache_on_a_pipeline_with_a_head(stages, 
     assert len(memory.successors) > 0
 
 
+@pytest.mark.faults("gguf")
 async def test_taps_cross_the_network_only_for_sessions_that_use_them(client, stages, headed, monkeypatch):
     def counted():
         registries = [node.metrics._registry for node in stages.nodes[:2]]

@@ -116,6 +116,7 @@ async def test_a_second_chat_resumes_from_the_end_of_the_system_prompt(client: C
     assert 200 < answer.result.stats.cached_tokens == min(computed)
 
 
+@pytest.mark.faults("gguf")
 async def test_the_question_after_a_tool_loop_resumes_from_the_question_before_it(client: Client, hybrid: TinyHybrid) -> None:
     async def ask(prompt: list[int], is_tool_step: bool = False) -> int:
         result = await client.generate(prompt, max_new_tokens=1, speculation="off", is_tool_step=is_tool_step)

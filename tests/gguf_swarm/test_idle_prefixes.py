@@ -25,6 +25,7 @@ def machines(target, tmp_path, monkeypatch):
     return Machines(target, [range(4)], tmp_path)
 
 
+@pytest.mark.faults("gguf")
 async def test_canaries_and_calibration_copy_nothing_but_notice_a_frozen_worker(machines, monkeypatch):
     monkeypatch.setattr(cache, "SAVE_AFTER_SECONDS", 0.1)
     requests, ask = Counter(), WorkerProcess.ask

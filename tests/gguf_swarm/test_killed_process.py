@@ -76,6 +76,7 @@ async def test_an_idle_session_is_freed_after_the_worker_is_killed(new_swarm: In
     await asyncio.wait([tidying])
 
 
+@pytest.mark.faults("gguf")
 async def test_health_recovers_after_the_worker_is_killed(new_swarm: InProcessSwarm, target: Twin) -> None:
     node = await new_swarm.start(target, range(LAYERS))
     health, said = HealthService(node.engine), list[int]()

@@ -1,5 +1,7 @@
 """A conversation stays on its GPU between turns. tests/faults/depth has the cases of full size."""
 
+import pytest
+
 from dsd_client import Client
 from testbed.emulation.virtual_gpu.machine import pc
 from tests.virtual_gpu import Planned
@@ -7,6 +9,7 @@ from tests.virtual_gpu import Planned
 HISTORY, NEW_MESSAGE, ANSWER_TOKENS = list(range(1000, 7000)), list(range(20_000, 20_100)), 8
 
 
+@pytest.mark.faults("gguf")
 async def test_a_next_turn_computes_its_new_tokens_and_moves_no_kv_cache(rig, new_swarm):
     machine, model = rig.machine(pc(12)), Planned(rig.model("Qwen3-30B-A3B", layers=1))
     machine.card.set_time_scale(0)

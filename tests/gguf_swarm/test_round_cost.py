@@ -105,6 +105,7 @@ async def per_round(rig, monkeypatch, **options):
     return dict(+typical)
 
 
+@pytest.mark.faults("gguf")
 async def test_a_hybrids_probe_is_one_pass_like_a_round(rig):
     engine = rig[1].nodes[0].engine
     before = await engine.run(engine.span.graph_counts)
@@ -119,6 +120,7 @@ async def test_a_plain_round_takes_one_request_per_stage_and_few_calls(rig, monk
     assert counts == {"compute": 1, "sample": 1, "readout": 1}
 
 
+@pytest.mark.faults("gguf")
 async def test_the_heads_steps_take_no_further_request_and_few_calls(rig, monkeypatch):
     counts = await per_round(rig, monkeypatch, speculation="blocking", lookahead=3, head_drafts="only")
     assert counts.pop("event loops") + counts.pop("compute threads") < 1430

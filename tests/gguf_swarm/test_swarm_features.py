@@ -25,6 +25,7 @@ async def test_a_dead_stage_is_replaced_without_changing_the_output(
     await failover.test_a_dead_stage_is_replaced_without_changing_the_output(replicas, target, drafter, 1, standby, speculation)
 
 
+@pytest.mark.faults("gguf")
 async def test_sessions_move_off_a_draining_stage(
     replicas: InProcessSwarm, target: Twin, drafter: Twin  # noqa: F811
 ) -> None:

@@ -7,6 +7,7 @@ import urllib.request
 from pathlib import Path
 
 import psutil
+import pytest
 
 from tests.core.gguf.twin import Twin
 from tests.end_to_end.conftest import Commands, commands, ended  # noqa: F401  # a fixture
@@ -16,6 +17,7 @@ PROMPT = "question: how many shells"
 SECONDS = 30.0
 
 
+@pytest.mark.faults("gguf")
 def test_gguf_commands_run_without_torch(commands: Commands, target: Twin, tmp_path: Path) -> None:  # noqa: F811
     def start(*arguments: str, **options: object) -> subprocess.Popen[str]:
         return commands.start("tests.without_torch", *arguments, **options)

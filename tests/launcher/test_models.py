@@ -79,6 +79,7 @@ def listed(user, *options):
     return CliRunner().invoke(cli, ["models", f"--data-dir={user / 'home'}", *options], catch_exceptions=False).stdout
 
 
+@pytest.mark.faults("gguf")
 def test_every_local_model_is_listed_with_its_size_under_a_name_that_opens_it(user):
     before = sorted(user.glob("[.d]*/**/*"))
     models = [model for model in json.loads(listed(user, "--json"))["models"] if model["source"] != "catalogue"]
@@ -92,6 +93,7 @@ def test_every_local_model_is_listed_with_its_size_under_a_name_that_opens_it(us
     assert all(f"  {name} " in text for name in (*LOCAL_NAMES, *CATALOGUE))
 
 
+@pytest.mark.faults("gguf")
 def test_every_catalogue_model_of_4b_or_more_has_a_draft_model(user):
     models = {model["name"]: model for model in json.loads(listed(user, "--json"))["models"] if model["name"] in CATALOGUE}
     assert [name for name in CATALOGUE if not models[name]["drafter"]] == ["smollm2", "qwen2.5-coder-1.5b"]
@@ -148,6 +150,7 @@ def test_the_swarms_model_is_listed_with_the_drafter_that_its_machines_have(user
     assert (served.drafter, served.draft_head) == drafts
 
 
+@pytest.mark.faults("gguf")
 def test_fit_counts_only_machines_that_follow_switches_and_includes_the_kv_cache(user):
     follower = record_of(Identity.ephemeral(), machine=MachineInfo(memory_bytes=4 << 30), switch=SwitchInfo())
     follower = replace(follower, placement=PlacementInfo(model_bytes=123))
@@ -186,10 +189,12 @@ def test_a_local_model_is_too_large_exactly_where_a_switch_is_refused(user, mach
     assert fit_of(name, swarm_with(*[budgets[-1]] * machines)) is True
 
 
+@pytest.mark.faults("gguf")
 def test_a_model_whose_header_is_unknown_fits_only_with_room_on_every_machine(user):
     assert [fit_of("qwen3-8b", swarm_with(*[(6 << 30) // count] * count)) for count in (1, 8)] == [True, None]
 
 
+@pytest.mark.faults("gguf")
 def test_a_model_that_a_gpus_machine_could_spill_is_not_called_too_large(user):
     records = swarm_with(8 << 30, gpu="RTX 4060")
     assert [fit_of(name, records) for name in ("qwen3-8b", "qwen3-coder-30b", "qwen3.5-397b")] == [True, None, False]
@@ -211,6 +216,7 @@ def test_a_lookup_table_that_stays_on_the_disk_needs_no_memory(user):
     assert rough_fits("12/47+12/47")["qwen3.8-flash-next"] == (True, True)
 
 
+@pytest.mark.faults("gguf")
 def test_a_local_model_is_listed_with_the_plan_that_dsd_plan_gives(user, monkeypatch):
     monkeypatch.setenv("DSD_MEMORY", "1GB")
     monkeypatch.setenv("DSD_DEVICE", "cpu")
@@ -222,6 +228,7 @@ def test_a_local_model_is_listed_with_the_plan_that_dsd_plan_gives(user, monkeyp
     assert re.search(rf"{name} .*\n +{summary}", listed(user))
 
 
+@pytest.mark.faults("gguf")
 def test_before_the_first_up_the_fit_is_that_of_this_machine(user, monkeypatch):
     monkeypatch.setenv("DSD_MEMORY", "8GB")
     monkeypatch.setenv("DSD_DEVICE", "cpu")

@@ -129,6 +129,7 @@ ENDINGS = {
 """The options that are saved after each ending, and the function that brings it about."""
 
 
+@pytest.mark.sampled("commands")
 @pytest.mark.parametrize("ending", ENDINGS)
 def test_however_a_start_ends_no_limit_is_rolled_back_and_what_is_not_saved_is_named(machine, ending):
     kept, prepare = ENDINGS[ending]

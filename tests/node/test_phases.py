@@ -109,6 +109,7 @@ async def two_slow_stages(world, unloaded):
     return stages.values()
 
 
+@pytest.mark.faults("simulation")
 @pytest.mark.parametrize("unloaded", [{"first"}, {"last"}, {"first", "last"}], ids=lambda names: "+".join(sorted(names)))
 @simulated
 async def test_a_request_keeps_a_stage_loaded_while_it_waits_for_another(world, unloaded):
@@ -119,6 +120,7 @@ async def test_a_request_keeps_a_stage_loaded_while_it_waits_for_another(world, 
         await world.until(lambda: all(stage.state == "unloaded" for stage in stages), seconds=30)
 
 
+@pytest.mark.faults("simulation")
 @simulated
 async def test_an_open_conversation_outwaits_its_timeout_for_stages_that_wake(world):
     stages = await two_slow_stages(world, set())

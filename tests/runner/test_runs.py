@@ -21,6 +21,7 @@ long = pytest.mark.faults("commands")
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="not applicable: only Linux finds what a job leaves behind")
 
 
+@pytest.mark.faults("commands")
 def test_a_run_lists_passes_failures_and_skips(tmp_path):
     suite = Suite(tmp_path, a=PASSES, b="def test_fails(): assert 1 == 2", c="def test_skips(): pytest.skip('no nginx')")
     assert suite.run() == (1, "1 of 3 files passed, 1 failed, 1 skipped")
@@ -163,6 +164,7 @@ def test_the_slice_installs_nothing_tolerates_skips_and_ends_like_pytest(tmp_pat
     assert (code, last_line.startswith("1 failed, 0 passed, 1 skipped in ")) == (1, True)
 
 
+@pytest.mark.faults("commands")
 def test_a_rotating_test_runs_a_third_of_its_cases_except_at_night(tmp_path):
     cases = """
     @pytest.mark.rotating
@@ -187,6 +189,7 @@ def test_a_run_fails_if_the_source_changes_meanwhile(tmp_path):
     assert suite.run() == (1, "1 of 1 files passed, 0 failed")
 
 
+@pytest.mark.faults("commands")
 def test_a_second_call_beside_a_running_one_is_refused(tmp_path):
     suite = Suite(tmp_path, a="def test_sleeps(): time.sleep(600)")
     with suite.start():

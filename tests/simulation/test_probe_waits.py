@@ -22,6 +22,7 @@ async def chosen(world, client, wishes):
     return " ".join(names[stage.peer] for stage in await client._swarm.pipeline(client.target.shape, wishes))
 
 
+@pytest.mark.sampled("simulation")
 @pytest.mark.parametrize(
     ("strikes", "expected"),
     [

@@ -1,3 +1,4 @@
+import pytest
 import torch
 
 from dsd_training.muon import Muon, orthogonalise
@@ -11,6 +12,7 @@ def test_orthogonalisation_brings_singular_values_near_one() -> None:
         assert values.max() < 1.4
 
 
+@pytest.mark.faults("core")
 def test_muon_steps_approach_the_minimum() -> None:
     torch.manual_seed(0)
     goal, weight = torch.randn(8, 8), torch.nn.Parameter(torch.zeros(8, 8))

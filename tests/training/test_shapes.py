@@ -1,5 +1,6 @@
 from pathlib import Path
 
+import pytest
 import torch
 
 from dsd_core.toy_model import TARGET
@@ -16,6 +17,7 @@ def test_narrowing_preserves_distances_between_token_embeddings() -> None:
     assert torch.allclose(torch.cdist(ours[:64], ours[:64]), torch.cdist(theirs[:64], theirs[:64]), atol=1e-3)
 
 
+@pytest.mark.faults("core")
 def test_an_export_replaces_the_folder_and_leaves_nothing_beside_it(tmp_path: Path) -> None:
     model = new_model(drafter_config(), seed=0)
     (tmp_path / "drafter").mkdir()

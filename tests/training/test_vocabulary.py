@@ -42,6 +42,7 @@ def test_both_models_have_the_same_tokenizer() -> None:
     assert (TARGET / "tokenizer.json").read_bytes() == (DRAFTER / "tokenizer.json").read_bytes()
 
 
+@pytest.mark.faults("core")
 def test_the_chat_template_renders_the_training_text_format() -> None:
     turns = [{"role": "user", "content": "1 + 1?"}, {"role": "assistant", "content": " 2"}, {"role": "user", "content": "Why?"}]
     text = AutoTokenizer.from_pretrained(TARGET).apply_chat_template(turns, tokenize=False, add_generation_prompt=True)

@@ -81,6 +81,7 @@ def admits(family, tags, grammar, text):
     return allowed is not None and tokenizer.eos_token_id in allowed
 
 
+@pytest.mark.sampled("core")
 @pytest.mark.parametrize("name", OUTPUTS)
 def test_calls_pass_the_grammar_and_are_parsed(family, tags, name):
     form, output, (tokenizer, _) = OutputFormat(calls=getattr(forms, name)), OUTPUTS[name], tokenizer_of(family, tags)

@@ -239,6 +239,7 @@ def test_a_control_token_spelled_in_a_schema_stays_text(form: CallFormat) -> Non
     assert tokens("x") == tokens("<tool_call>") == tokens("<|tool_call>")
 
 
+@pytest.mark.sampled("core")
 @pytest.mark.parametrize("thoughts", REASONING_TAGS.values(), ids=REASONING_TAGS)
 @pytest.mark.parametrize("tags_are_tokens", [False, True])
 def test_the_schema_applies_only_after_the_reasoning(thoughts: ReasoningTags, tags_are_tokens: bool) -> None:

@@ -136,7 +136,7 @@ NOT_CONTROL = st.text().filter(lambda text: not any(control in text for control 
 ORDINARY = NOT_CONTROL | st.sampled_from([" ", "\n\nhi ", "<|im_", "|>", "<br>", "< think >", "日本語 🙂", "  two  spaces  "])
 
 
-@pytest.mark.sampled("core")
+@pytest.mark.faults("core")
 @settings(max_examples=50, deadline=None, derandomize=True, database=None)
 @given(contents=st.lists(ORDINARY, min_size=1, max_size=4))
 @pytest.mark.parametrize("role", ["user", "assistant"])

@@ -27,6 +27,7 @@ def test_the_format_is_detected(name):
     assert chat_support(tokenizer).understood
 
 
+@pytest.mark.sampled("core")
 @families
 def test_a_turn_in_the_history_passes_the_grammar_and_is_parsed_at_any_split(name):
     model, remark = model_of(name), "On it." * FAMILIES[name].has_text_beside_calls
@@ -40,6 +41,7 @@ def test_a_turn_in_the_history_passes_the_grammar_and_is_parsed_at_any_split(nam
             assert summary(parts_of(form, [text[:split], text[split:]])) == turn, split
 
 
+@pytest.mark.sampled("core")
 @families
 def test_the_grammar_enforces_the_tool_choice_and_the_schemas(name):
     model = model_of(name)

@@ -75,6 +75,7 @@ def test_segments_have_the_tokens_of_the_whole_text_however_control_tokens_match
         check_edited_chats(target_of(tokenizer_of(backend(), flags)), monkeypatch)
 
 
+@pytest.mark.sampled("core")
 def test_segments_have_the_tokens_of_the_whole_text_in_each_family(family_model, monkeypatch):  # noqa: F811
     with closing(TargetModel.of(family_model.source)) as target:
         check_edited_chats(target, monkeypatch)

@@ -66,6 +66,7 @@ def with_template(family_model):
     return lambda source: TargetModel("tiny", base.shape, WithTemplate(source, base.tokenizer), base.end_tokens, base.sampling)
 
 
+@pytest.mark.sampled("core")
 @pytest.mark.parametrize("name", TEMPLATES)
 def test_every_text_reaches_the_prompt_once(with_template, name, request):
     target = with_template(TEMPLATES[name])

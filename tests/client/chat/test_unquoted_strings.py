@@ -77,6 +77,7 @@ def nearly(text: str, chance: random.Random) -> str:
     return text
 
 
+@pytest.mark.sampled("core")
 @pytest.mark.parametrize("form", [FUNCTIONS, GEMMA], ids=["Coder", "Gemma"])
 @pytest.mark.parametrize("rule", [*TEXTS, *PATTERNS])
 def test_unquoted_strings_obey_the_same_formats_and_patterns_as_json(form: CallFormat, rule: str) -> None:

@@ -164,6 +164,7 @@ def serve(server, *requests):
     return outcomes, server._span.graph_counts().passes - before
 
 
+@pytest.mark.faults("sessions")
 def test_a_batch_takes_one_pass_per_level_and_one_sessions_failure_spares_the_others(server):
     def fail(*_):
         raise OutOfCapacity("no memory")
@@ -174,11 +175,13 @@ def test_a_batch_takes_one_pass_per_level_and_one_sessions_failure_spares_the_ot
     assert serve(server, {"session": 1}) == (["no memory"], 1)
 
 
+@pytest.mark.faults("sessions")
 def test_a_batch_waits_for_no_chunk_of_a_prompt(server, monkeypatch):
     monkeypatch.setattr("dsd_core.decoding.drafting.draft_tree.CHUNK", 8)
     assert serve(server, {"added": TRUNK * 6}, {}, {"added": TRUNK * 6}) == ([None, 3, None], 3)
 
 
+@pytest.mark.faults("sessions")
 def test_a_session_that_another_of_its_batch_evicts_prefills_later(server, monkeypatch):
     serve(server, {"added": TRUNK * 6})
     monkeypatch.setattr("dsd_core.decoding.drafting.draft_tree.CHUNK", 8)
@@ -186,6 +189,7 @@ def test_a_session_that_another_of_its_batch_evicts_prefills_later(server, monke
     assert serve(server, {"added": TRUNK * 6}, {}) == ([None, 3], 3)
 
 
+@pytest.mark.faults("sessions")
 def test_a_fixed_draft_length_is_not_cut_short_by_the_rest_of_its_batch(server):
     assert serve(server, {}, *[{"least": 1.0}] * 3) == ([3, 1, 1, 1], 3)
 
@@ -249,6 +253,7 @@ async def test_a_callers_next_turn_prefills_only_its_new_tokens(source, requests
     assert drafted[1] == drafted[2]
 
 
+@pytest.mark.sampled("sessions")
 @pytest.mark.parametrize(("spare_prefixes", "kept"), [(0.5, "c"), (12, "bc"), (100, "abc")])
 def test_swapped_prefixes_take_only_a_share_of_the_available_host_memory(twin, monkeypatch, spare_prefixes, kept):
     with closing(twin.runtime().load(range(LAYERS))) as span:
@@ -279,6 +284,7 @@ async def test_a_frozen_worker_does_not_hold_up_the_end_of_a_request(source, mon
     await asyncio.wait(source._span.closing)
 
 
+@pytest.mark.faults("sessions")
 async def test_the_reply_to_a_cancelled_request_reaches_no_other_session(source):
     cancelled, other = await source.open(GREEDY, 100), await source.open(GREEDY, 100)
     for each in (cancelled, other):

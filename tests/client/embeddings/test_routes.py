@@ -250,6 +250,7 @@ async def test_ollama_s_client_gets_the_same_vectors_and_finds_the_model(ollamas
         assert (await ollamas.show(name)).capabilities == ["embedding"]
 
 
+@pytest.mark.sampled("sessions")
 @pytest.mark.parametrize(
     ("fields", "status", "words"),
     [

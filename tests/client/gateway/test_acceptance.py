@@ -46,6 +46,7 @@ async def asking(scripted, **options):
         yield ask
 
 
+@pytest.mark.faults("sessions")
 @pytest.mark.parametrize(("options", "other"), [({}, "adaptive"), ({"acceptance": "adaptive"}, "exact")])
 async def test_a_request_overrides_the_gateways_rule_in_every_api(scripted, options, other):
     async with asking(scripted, **options) as ask:
@@ -56,6 +57,7 @@ async def test_a_request_overrides_the_gateways_rule_in_every_api(scripted, opti
         assert await ask("/api/chat", **CHAT, options={"num_predict": 2, "temperature": 1, "acceptance": other}) == (other, "")
 
 
+@pytest.mark.faults("sessions")
 async def test_a_greedy_request_is_told_that_it_has_no_bound_in_every_api(scripted):
     greedy = {"temperature": 0, "options": {"num_predict": 2, "temperature": 0}}
     async with asking(scripted, acceptance="adaptive") as ask:
@@ -83,6 +85,7 @@ async def test_a_request_offers_the_modes_that_dsd_up_does(scripted):
             assert await ask("/v1/completions", prompt="hi", dsd={"acceptance": mode}) == (mode, "")
 
 
+@pytest.mark.faults("sessions")
 async def test_a_request_is_exact_if_it_can_have_no_prose(scripted):
     code, structured = (("exact", f"{what} is verified exactly") for what in ("a code completion", "structured output"))
     async with asking(scripted, acceptance="adaptive") as ask:
@@ -97,6 +100,7 @@ async def test_a_request_is_exact_if_it_can_have_no_prose(scripted):
         assert await ask("/v1/chat/completions", **TOOLS) == ("adaptive", "")
 
 
+@pytest.mark.sampled("sessions")
 @pytest.mark.parametrize(
     ("rule", "undetected", "reason"),
     [

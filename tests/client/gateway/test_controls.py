@@ -166,6 +166,7 @@ async def test_neither_an_api_key_nor_loopback_suffices_to_manage_members(client
     assert ([each.status_code for each in responses], wishes) == ([403] * 3, [])
 
 
+@pytest.mark.faults("sessions")
 async def test_the_members_routes_are_in_the_schema_but_not_on_the_port_of_paired_devices(client):
     paths = app_of(client, None)[0].openapi()["paths"]
     paired = httpx.ASGITransport(create_app(Gateway(client, GatewayConfig(controls=RecordingControls())), "key"))

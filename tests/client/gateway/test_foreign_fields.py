@@ -207,6 +207,7 @@ async def test_truncation_keeps_an_agents_task_and_whole_calls(api):
     assert prompt.count("<tool_call>") == prompt.count("<tool_response>") < 12
 
 
+@pytest.mark.faults("sessions")
 async def test_tool_choice_none_hits_the_prefix_cache_and_makes_no_call(api):
     tag = api.gateway.client.target.tokenizer.get_vocab()["<tool_call>"]
     eager = {"tools": [{"type": "function", "function": {"name": "f"}}], "logit_bias": {str(tag): 100}}

@@ -48,6 +48,7 @@ async def test_a_later_turn_hits_the_prefix_cache_for_the_same_caller_only(keepi
         assert await say(tom, keeping, talk) == (second, _, 0), "what is kept of one caller serves no other"
 
 
+@pytest.mark.faults("sessions")
 async def test_concurrent_continuations_of_one_chat_match_sequential_ones(keeping: ServedGateway) -> None:
     async with keeping.openai("mia") as mia:
         answer, asked, _ = await say(mia, keeping, FIRST)

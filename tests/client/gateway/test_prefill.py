@@ -8,6 +8,7 @@ from tests.client.gateway.conftest import served
 from tests.client.session.test_long_prompts import PROMPT, caching, slow_down  # noqa: F401  # a fixture
 
 
+@pytest.mark.sampled("sessions")
 @pytest.mark.parametrize("max_tokens", [1, 8])
 async def test_four_choices_prefill_once(caching, target, max_tokens):  # noqa: F811
     passes = [slow_down(node, 0.0) for node in caching.nodes]
@@ -17,6 +18,7 @@ async def test_four_choices_prefill_once(caching, target, max_tokens):  # noqa: 
     assert all(len(PROMPT) < sum(rows) < len(PROMPT) + 4 * max_tokens for rows in passes)
 
 
+@pytest.mark.faults("sessions")
 async def test_a_response_is_created_before_the_prefill_and_reports_progress(caching, target, monkeypatch):  # noqa: F811
     monkeypatch.setattr(generation, "PROGRESS_SECONDS", 0.0)
     async with Client(caching.addresses, str(target), "none") as client, served(client) as gateway, gateway.openai() as openai:

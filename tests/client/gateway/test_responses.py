@@ -43,6 +43,7 @@ async def test_a_response_equals_the_chat_completion(openai: AsyncOpenAI, model:
     assert led.output_text == chat.choices[0].message.content
 
 
+@pytest.mark.faults("sessions")
 async def test_stream_events_come_in_openais_order(openai: AsyncOpenAI, model: str) -> None:
     whole = await openai.responses.create(model=model, **ASKED)
     async with openai.responses.stream(model=model, **ASKED) as stream:

@@ -99,6 +99,7 @@ async def test_a_required_or_named_tool_choice_yields_a_valid_call(openai: Async
             assert (choice, called.function.name, called.function.arguments) == ("required", "stop", "{}")
 
 
+@pytest.mark.faults("sessions")
 async def test_tool_choice_does_not_change_the_prompt_length(openai: AsyncOpenAI, model: str) -> None:
     """A changed prompt would miss the prefix cache."""
     choices: list[Any] = ["auto", "required", {"type": "function", "function": {"name": "stop"}}]

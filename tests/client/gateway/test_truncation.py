@@ -21,6 +21,7 @@ def tool_steps(turn):
     return [call, {"type": "function_call_output", "call_id": f"c{turn}", "output": f"{turn}: " + "7" * 50}], []
 
 
+@pytest.mark.faults("sessions")
 @pytest.mark.parametrize(
     ("path", "turns"), [(CHAT, questions), pytest.param(RESPONSES, tool_steps, marks=pytest.mark.faults("clients"))]
 )

@@ -36,6 +36,7 @@ OtherFiles = Callable[..., Path]
 # -- ends --------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.sampled("sessions")
 @pytest.mark.parametrize("new_tokens", [1, 2, 7])
 @pytest.mark.parametrize("speculation", ["off", "blocking", "streaming"])
 async def test_the_output_has_exactly_max_new_tokens(

@@ -226,6 +226,7 @@ async def test_sessions_move_off_a_draining_stage(
     await replicas.is_free()
 
 
+@pytest.mark.faults("sessions")
 @simulated
 async def test_a_draining_node_refuses_new_sessions(new_swarm: InProcessSwarm, target: TinyModel) -> None:
     node = await new_swarm.start(target, range(LAYERS))

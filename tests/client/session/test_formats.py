@@ -73,6 +73,7 @@ async def ask(nodes, model=MODEL, **options):
         return await client.generate(PROMPT, max_new_tokens=8)
 
 
+@pytest.mark.faults("sessions")
 async def test_only_the_slow_hop_is_compressed_and_stats_and_status_say_so(nodes, bandwidths, sent):
     bandwidths[nodes[1].peer] = FAST
     async with Client([node.address for node in nodes], MODEL, "ngram", audit=None) as client:
@@ -83,6 +84,7 @@ async def test_only_the_slow_hop_is_compressed_and_stats_and_status_say_so(nodes
     assert "fp32/rot8 activations" in summary(results[0].stats)
 
 
+@pytest.mark.sampled("sessions")
 @pytest.mark.parametrize("reason", ["--activations fp32", "--deterministic", "an older stage"])
 async def test_one_stage_keeps_the_whole_pipeline_uncompressed(nodes, sent, monkeypatch, reason):
     service = nodes[1].service

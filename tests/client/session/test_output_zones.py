@@ -104,6 +104,7 @@ def assert_only_prose_is_relaxed(script, *arguments, **options):
     assert relaxed_in(script, *arguments, **options) == [" large"] * script.count(FREE)
 
 
+@pytest.mark.sampled("sessions")
 @modes
 @pytest.mark.parametrize("has_tags", [False, True])
 @pytest.mark.parametrize("name", [name for name, form in vars(forms).items() if isinstance(form, forms.CallFormat)])
@@ -176,6 +177,7 @@ def test_a_fence_that_reasoning_leaves_open_does_not_invert_the_next_one(mode):
     assert_only_prose_is_relaxed(f"<think>So{FREE}\n```\nx\n</think>\n```\n{MISS}", mode, OutputStructure(OutputFormat(THINK)))
 
 
+@pytest.mark.sampled("sessions")
 @modes
 @pytest.mark.parametrize("has_classes", [True, False])
 @pytest.mark.parametrize("delimiter", ["</think>", "<think>", "<tool_call>", " functools", "`", "~"])

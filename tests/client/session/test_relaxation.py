@@ -145,12 +145,14 @@ async def test_adaptive_acceptance_works_without_token_classes_and_notes_it(
     assert result.stats.relaxed > 0
 
 
+@pytest.mark.faults("sessions")
 async def test_nothing_is_relaxed_in_a_fence_that_the_prompt_opened(client, target, prompt):
     fenced = [*target.tokenizer.encode("```\n"), *prompt]
     assert (await ask(client, fenced, WARM, **DRAFTING)).stats.relaxed == 0
     assert (await ask(client, fenced, WARM, **DRAFTING | {"acceptance": "fixed"})).stats.relaxed > 0
 
 
+@pytest.mark.sampled("sessions")
 @pytest.mark.parametrize(("seconds", "mode"), [(0.003, "exact"), (0.05, "adaptive")])
 async def test_lookup_drafts_are_relaxed_between_homes_but_not_on_wifi(swarms, target, prompt, monkeypatch, seconds, mode):
     monkeypatch.setattr(relaxation_module, "network_seconds", lambda _: seconds)
@@ -266,6 +268,7 @@ async def test_the_latency_factor_follows_the_network_time(
     assert far.stats.relaxed > 0
 
 
+@pytest.mark.sampled("sessions")
 @pytest.mark.parametrize(
     "options",
     [

@@ -38,6 +38,7 @@ def deletions_in(source):
     return count
 
 
+@pytest.mark.faults("core")
 def test_only_the_owner_deletes_stored_files():
     paths = [path for package in ("dsd_core", "dsd_node", "dsd_client", "dsd_launcher") for path in modules(package)]
     others = [path for path in paths if path.parent != ROOT / "dsd_core" / "retention"]

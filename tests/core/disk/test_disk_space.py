@@ -63,6 +63,7 @@ def test_removing_a_local_model_frees_its_layers_and_keeps_the_users_file(tmp_pa
         remove_model(str(file))
 
 
+@pytest.mark.faults("core")
 def test_layers_that_a_node_stores_are_listed_under_the_models_name(tmp_path):
     find_model("dsd-embedded:Q8_0").runtime("cpu").download(range(2))
     [listed] = json.loads(dsd("models", "--json", f"--data-dir={tmp_path}"))["disk"]["models"]

@@ -243,6 +243,7 @@ def test_the_converted_tokenizer_matches_the_original(worded: tuple[Path, Tokeni
         assert ours.encode(text) == theirs.encode(text).ids, repr(text)
 
 
+@pytest.mark.faults("gguf")
 def test_conversion_keeps_the_end_tokens_and_sampling_defaults(copy: Path, tokenizer: PreTrainedTokenizerFast) -> None:
     pytest.importorskip("xllamacpp", reason="llama.cpp is not installed")
     advice = {"eos_token_id": [0, 5], "do_sample": True, "temperature": 0.5, "top_k": 20}

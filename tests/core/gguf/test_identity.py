@@ -169,6 +169,7 @@ def test_a_stage_without_a_fingerprint_is_judged_by_its_manifest():
         require_model(said, address, shape)
 
 
+@pytest.mark.faults("gguf")
 def test_a_crashed_worker_does_not_reload_a_replaced_file(tmp_path):
     pytest.importorskip("xllamacpp", reason="llama.cpp is not installed")
     stored = Stored(write_model(tmp_path / "m.gguf", {"tokenizer.ggml.model": "none", "llama.vocab_size": 48}), "")

@@ -69,6 +69,7 @@ def refusal(kind, action=start):
     return str(refused.value)
 
 
+@pytest.mark.sampled("core")
 @pytest.mark.parametrize("scheme", ["socks", "socks5", "socks5h"])
 @pytest.mark.parametrize("variable", ["ALL_PROXY", "http_proxy"])
 def test_every_request_goes_through_a_socks_proxy(hub, socks, monkeypatch, scheme, variable):
@@ -84,6 +85,7 @@ def test_every_request_goes_through_a_socks_proxy(hub, socks, monkeypatch, schem
 BROKEN = ["socks://{}", "socks5h://a:sesame@{}", "socks4://a:sesame@{}", "http://a:sesame/x@{}", "a:sesame@{}", "http://[{}"]
 
 
+@pytest.mark.sampled("core")
 @pytest.mark.parametrize("proxy", BROKEN)
 def test_a_broken_proxy_is_named_and_stops_neither_an_exempt_hub_nor_a_stored_model(hub, closed, monkeypatch, proxy):
     monkeypatch.setenv("ALL_PROXY", proxy.format(closed))

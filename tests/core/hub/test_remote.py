@@ -275,6 +275,7 @@ def assert_fetched_whole(source: ModelSource, hub: Hub) -> None:
     assert not list(source.repository.directory.parent.parent.rglob("*.incomplete"))
 
 
+@pytest.mark.sampled("core")
 @pytest.mark.parametrize("number", sorted(StorageFull.NUMBERS))
 def test_a_full_disk_is_not_reported_as_a_hub_failure(hub: Hub, monkeypatch: pytest.MonkeyPatch, number: int) -> None:
     def no_room(*_: object, **__: object) -> str:

@@ -5,6 +5,7 @@ import subprocess
 import sys
 
 import grpc.aio
+import pytest
 
 from dsd_core.address import Address
 from dsd_core.network.identity import Identity
@@ -34,6 +35,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.faults("core")
 async def test_closing_the_last_channel_of_a_private_swarm_during_a_call_does_not_deadlock():
     transport, server = Secure(Identity.ephemeral(), KnownPeers(None)), grpc.aio.server()
     port = transport.listen(server, Address("127.0.0.1", 0))

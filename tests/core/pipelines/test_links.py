@@ -30,6 +30,7 @@ def order(home):
     return "".join(stages)
 
 
+@pytest.mark.sampled("core")
 @pytest.mark.parametrize("arrival", ["".join(each) for each in permutations("abs")])
 def test_the_slowest_uplink_goes_last_whenever_it_joins(arrival):
     rows = {"a": FAST, "b": USUAL, "s": SLOW}

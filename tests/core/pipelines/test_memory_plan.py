@@ -3,6 +3,8 @@
 import random
 from dataclasses import replace
 
+import pytest
+
 from dsd_core.pipelines.memory.hardware import Gpu, Hardware
 from dsd_core.pipelines.memory.memory_plan import MemoryPlanner, Workload
 from dsd_core.pipelines.memory.model_parts import Ends, LayerParts, ModelParts
@@ -28,6 +30,7 @@ def random_case(seed):
     return parts, hardware, Workload(4096, 4, draw.choice([1, 4]), 131_072, draw.choice([0, 500 * MB])), span
 
 
+@pytest.mark.faults("core")
 def test_every_layout_has_each_layer_once_and_keeps_within_every_budget():
     spilled = 0
     for seed in range(100):

@@ -116,6 +116,7 @@ async def test_reachability_is_only_a_warning_without_peers(config: NodeConfig, 
     assert findings["reachable"][0] == "warning"
 
 
+@pytest.mark.faults("commands")
 async def test_too_little_memory_and_a_missing_model_are_errors(
     config: NodeConfig, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -136,6 +137,7 @@ async def test_explicit_layers_are_checked_for_validity_and_memory(
         assert (await found(replace(config, layers=wrong), capsys))["layers"][0] == "wrong"
 
 
+@pytest.mark.faults("commands")
 async def test_an_invalid_cut_is_reported_with_a_valid_one(
     config: NodeConfig, capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:

@@ -530,6 +530,7 @@ FAULTS = {
 }
 
 
+@pytest.mark.sampled("commands")
 @pytest.mark.parametrize("fault", FAULTS)
 def test_a_failure_is_one_line_and_leaves_the_previous_install(fault, server, machine, monkeypatch, request):
     setup("--yes")

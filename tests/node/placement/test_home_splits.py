@@ -32,6 +32,7 @@ def test_two_equal_machines_split_a_mixture_evenly_reach_the_target_context_and_
     assert SplitChoice(count).choose(serving).spans == split.spans
 
 
+@pytest.mark.faults("sessions")
 def test_a_second_card_at_home_takes_the_layers_that_would_spill_and_a_slow_laptop_none(tmp_path):
     plan = plan_of(llama_70b(tmp_path), pc(40, CARD_24))
     one = member("a", plan, 0.0007, "RTX 3090")

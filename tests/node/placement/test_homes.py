@@ -87,6 +87,7 @@ HOMES = {
 }
 
 
+@pytest.mark.sampled("sessions")
 @pytest.mark.parametrize("home", HOMES.values(), ids=list(HOMES))
 def test_a_home_serves_the_whole_model_and_spills_only_what_it_must(home: Home, tmp_path: Path) -> None:
     plan = plan_of(home.model(tmp_path), home.machine)

@@ -93,6 +93,7 @@ def room_for(target: TinyModel, layers: range) -> int:
     return plan_serving(str(target), "cpu", "auto", None, ()).size.span_bytes(layers)
 
 
+@pytest.mark.faults("sessions")
 async def test_a_joining_node_adopts_the_model_and_serves_the_missing_layers(target: TinyModel, nodes: Nodes) -> None:
     async with stopped(nodes):
         (first,) = await nodes.start(config((), model=str(target), layers="0:1"))

@@ -25,6 +25,7 @@ def spans_of(found):
     return {stage.machine: stage.plan.layout.span for stage in found.stages}
 
 
+@pytest.mark.faults("core")
 @pytest.mark.parametrize(("home", "machines"), [("16+12", 2), ("24+8", 1)])
 def test_a_large_mixture_gets_its_head_and_an_agents_context(target, home, machines):
     found = target(MIXTURE).forecast(home)

@@ -90,6 +90,7 @@ async def test_an_idle_conversation_without_prefix_caching_gives_way_and_then_go
             await ask(client, b"c" * 700, 4)
 
 
+@pytest.mark.sampled("simulation")
 @pytest.mark.parametrize("threat", ["drain", "preemption"])
 @simulated
 async def test_a_session_is_not_idle_while_a_later_stage_prefills_it(world, monkeypatch, threat):
@@ -118,6 +119,7 @@ async def test_a_session_that_waits_for_a_hung_gpu_gives_way_to_its_replacement(
     last.kill()
 
 
+@pytest.mark.faults("simulation")
 @pytest.mark.parametrize("stages", [2, 4])
 @simulated
 async def test_a_session_is_not_idle_once_a_stalled_stage_prefills_it_again(world, monkeypatch, stages):

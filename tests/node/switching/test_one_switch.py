@@ -1,5 +1,7 @@
 """One switch of models from end to end. `make faults-weights` has the failures."""
 
+import pytest
+
 from dsd_client import Client
 from dsd_node.switching.requests import Step
 from tests.node.placement.test_hours import survey_until
@@ -8,6 +10,7 @@ from tests.node.switching.swarm import LARGE, SMALL, started
 __all__ = ["started"]
 
 
+@pytest.mark.faults("sessions")
 async def test_two_nodes_switch_to_a_model_that_needs_both(started, monkeypatch):
     monkeypatch.setattr("dsd_node.placement.moves.STALE_ROUTE_SECONDS", 0.0)
     monkeypatch.setattr("dsd_node.membership.gossip.MIN_CALL_SECONDS", 60.0)  # A busy host must not make a node seem dead.

@@ -77,6 +77,7 @@ def test_further_chats_resume_near_the_end_of_their_system_prompt(span, second, 
             candidates_after(model, text + random.integers(4, VOCABULARY, 4400).tolist())
 
 
+@pytest.mark.faults("gguf")
 @pytest.mark.parametrize("span", ["plain"], indirect=True)
 def test_four_agents_that_drop_long_answers_keep_one_prefix_each(span, monkeypatch):
     for name in ("decoding.drafting.window.MIN_TAIL_TOKENS", "model.drafter_memory.MIN_SHARE_TOKENS"):

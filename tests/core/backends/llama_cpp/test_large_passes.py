@@ -73,6 +73,7 @@ def test_a_large_vocabulary_neither_shrinks_a_first_spans_pass_nor_takes_memory(
     assert 1024 * int(re.search(r"VmHWM:\s*(\d+)", status)[1]) < 4 * vocab_size * 2048 / 4
 
 
+@pytest.mark.faults("gguf")
 def test_a_pass_that_does_not_fit_is_retried_smaller_and_all_sessions_go_on(llama, with_little_memory, passes):
     with closing(Chain(llama)) as whole:
         expected = prefill(whole, whole.open(500), 0, 500)

@@ -17,6 +17,7 @@ def line(kv_caches, start, stop):
     return Frame(kv_caches, range(start + 1, stop + 1), range(start, stop), [5 + row for row in range(start, stop)])
 
 
+@pytest.mark.faults("gguf")
 @pytest.mark.parametrize("family", ["qwen3", *(pytest.param(name, marks=pytest.mark.faults("gguf")) for name in SLOW_FAMILIES)])
 @pytest.mark.rotating
 def test_only_the_last_span_times_plain_passes_and_its_sessions_are_unchanged(family, tmp_path):
@@ -33,6 +34,7 @@ def test_only_the_last_span_times_plain_passes_and_its_sessions_are_unchanged(fa
     np.testing.assert_allclose(found, expected, atol=0.02)
 
 
+@pytest.mark.faults("gguf")
 def test_a_pass_reuses_the_graph_only_after_one_of_its_size_and_a_resize_keeps_the_counts(tmp_path):
     with closing(Chain(tiny_models.write("qwen3", tmp_path / "model.gguf"))) as chain:
         (span,), kv_caches = chain.spans, chain.open()

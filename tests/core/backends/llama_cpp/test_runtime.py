@@ -51,6 +51,7 @@ def test_split_spans_give_the_logits_of_the_unsplit_model(runtime: GgufRuntime) 
     np.testing.assert_array_equal(scores(runtime, range(2), range(2, 4)), scores(runtime, range(4)))
 
 
+@pytest.mark.faults("gguf")
 def test_a_closed_spans_file_is_removed_as_stale(runtime: GgufRuntime) -> None:
     span = runtime.load(range(1, 2))
     span_files.remove_stale(0)

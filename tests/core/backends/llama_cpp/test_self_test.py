@@ -47,6 +47,7 @@ def test_a_rejected_draft_that_changes_the_logits_fails_the_self_test(
         assert span._worker.ended
 
 
+@pytest.mark.faults("gguf")
 def test_recurrent_state_missing_from_the_header_fails_the_self_test(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delitem(FAMILIES, "deepseek4")
     with pytest.raises(UnsupportedModel, match=r"^[^\n]*rollback[^\n]*; choose another"), tiny_hybrid("deepseek4", tmp_path):

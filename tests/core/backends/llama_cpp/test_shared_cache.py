@@ -61,6 +61,7 @@ class Cells:
         return len(self.ids)
 
 
+@pytest.mark.sampled("gguf")
 @pytest.mark.parametrize("seed", range(count(2, 10, 100)))
 def test_the_shared_lengths_are_those_of_the_cells(seed):
     random, shared, caches = np.random.default_rng(seed), SharedCells(), [Cells([object()])]

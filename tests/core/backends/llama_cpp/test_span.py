@@ -233,6 +233,7 @@ def test_a_span_that_crashes_llama_cpp_on_load_is_refused(tmp_path: Path) -> Non
         LlamaSpan(file)
 
 
+@pytest.mark.faults("gguf")
 def test_layers_that_do_not_fit_are_refused_before_they_are_read(tmp_path: Path) -> None:
     file = SpanFile(tmp_path / "nothing.gguf", range(LAYERS), LAYERS, WIDTH, VOCABULARY, 512, 1, 1 << 60, "", "")
     file.path.touch()

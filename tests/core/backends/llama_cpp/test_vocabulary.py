@@ -215,6 +215,7 @@ def test_closing_ends_all_workers_and_encoding_starts_a_new_one(qwen: Pair) -> N
     assert ours.encode("the fox") == theirs.encode("the fox")
 
 
+@pytest.mark.faults("gguf")
 def test_a_stuck_long_text_does_not_block_a_short_one_and_is_interrupted_by_close(qwen: Pair) -> None:
     ours, theirs = qwen
     long = "the fox " * MAX_SHARED_BYTES

@@ -34,6 +34,7 @@ print(json.dumps({"weights": span.weight_bytes, "resident": status("VmRSS") - be
 """
 
 
+@pytest.mark.faults("core")
 def test_a_middle_span_has_neither_embedding_nor_norm_nor_head(llama: Tiny) -> None:
     decoder = load_decoder(llama.source, range(1, 3), torch.float32, CPU, None)
     assert isinstance(decoder.base.embed_tokens, nn.Identity)
@@ -82,6 +83,7 @@ def test_an_error_of_the_progress_callback_ends_the_load(llama: Tiny) -> None:
     assert len(calls) == 1
 
 
+@pytest.mark.sampled("core")
 def test_parameters_are_those_of_the_whole_model(tiny: Tiny) -> None:
     decoder = load_decoder(tiny.source, range(LAYERS), torch.float32, CPU, None)
     expected = dict(tiny.model.base_model.named_parameters())

@@ -35,6 +35,7 @@ def test_chunked_prefill_across_spans_gives_the_unsplit_models_logits(
     assert_same_scores(torch.cat(scores), tiny.logits(tokens))
 
 
+@pytest.mark.sampled("core")
 def test_skipping_unrequested_rows_does_not_change_the_other_logits(
     tiny: Tiny, open_session: OpenSession, tokens: list[int]
 ) -> None:

@@ -22,6 +22,7 @@ def new_rows(count: int, first: float) -> torch.Tensor:
     return (torch.arange(count) + first).view(1, 1, count, 1).expand(1, 3, count, 4).contiguous()
 
 
+@pytest.mark.faults("core")
 def test_a_kv_store_allocates_the_predicted_bytes(llama: Tiny) -> None:
     span = Span.load(llama.source, range(0, 2), dtype="bf16")
     store = span.reserve(10)

@@ -101,6 +101,7 @@ def disturb(span: Span) -> None:
     session.memory.close()
 
 
+@pytest.mark.sampled("core")
 @pytest.mark.parametrize("is_disturbed", [False, True])
 def test_a_resumed_session_gives_the_logits_of_an_uninterrupted_one(span: Span, is_disturbed: bool) -> None:
     expected = []

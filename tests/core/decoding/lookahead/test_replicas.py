@@ -83,6 +83,7 @@ def plain_ms():
     return Replicas(Plain(), FAST, USELESS, 1).run(TOKENS).milliseconds
 
 
+@pytest.mark.sampled("core")
 @BAD_DRAFTERS
 @pytest.mark.parametrize("candidates", [1, 4])
 @pytest.mark.parametrize("lanes", [1, 2, 4, 7])

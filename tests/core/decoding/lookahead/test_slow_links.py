@@ -70,10 +70,12 @@ def test_a_slow_link_that_nobody_advertised_is_learnt_from_its_sender():
     assert tpot(LinkedWorld(TWO_MBITS, is_advertised=False)) < 0.75 * unaware
 
 
+@pytest.mark.faults("core")
 def test_a_link_that_slows_down_in_mid_answer_is_not_mistaken_for_latency():
     assert tpot(LinkedWorld(TWENTY_MBITS, TWO_MBITS)) < 0.9 * tpot(LinkedWorld(TWENTY_MBITS, TWO_MBITS, is_reported=False))
 
 
+@pytest.mark.faults("core")
 def test_drafts_return_when_a_link_recovers():
     world = LinkedWorld(TWO_MBITS, TWENTY_MBITS)
     world.run(300)

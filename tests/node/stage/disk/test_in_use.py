@@ -73,6 +73,7 @@ async def test_a_session_that_stays_open_between_turns_is_saved(machines):
     await assert_cached(restarted, PROMPT)
 
 
+@pytest.mark.faults("failover")
 async def test_agents_that_never_pause_are_saved(machines, monkeypatch):
     monkeypatch.setattr(cache, "SAVE_AFTER_SECONDS", 1000.0)
     monkeypatch.setattr(cache, "MAX_UNSAVED_SECONDS", 0.2)

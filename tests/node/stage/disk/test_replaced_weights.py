@@ -44,6 +44,7 @@ async def ask(client, **options):
     return result.stats.cached_tokens, [token.log_prob for token in result.tokens]
 
 
+@pytest.mark.faults("gguf")
 @pytest.mark.parametrize(
     ("backend", "spans"),
     [

@@ -155,6 +155,7 @@ def test_arbitrary_tap_bits_do_not_affect_other_sessions(headed, session):
         assert distance(all_logits(head, victim), expected) < TOLERANCE
 
 
+@pytest.mark.faults("gguf")
 def test_the_head_is_reloaded_when_the_worker_restarts(headed, session):
     expected, (memory, _) = headed.head_logits(TEXT[:20]), session(TEXT[:20])
     headed.whole._worker._process.kill()

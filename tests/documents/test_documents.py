@@ -167,6 +167,13 @@ def test_the_pages_that_code_and_messages_name_exist() -> None:
     assert named <= set(DOCUMENTS)
 
 
+def test_the_readmes_commands_need_neither_git_nor_an_operator_that_windows_powershell_lacks() -> None:
+    scripts = [block for language in ("sh", "console", "powershell") for block in blocks("README.md", language)]
+    lines = "".join(scripts).splitlines()
+    assert len(lines) > 10
+    assert [line for line in lines if re.search(r"\bgit\b|&&|\|\||\?\?|\\$", line)] == []
+
+
 def test_the_readme_links_to_every_page() -> None:
     readme = (ROOT / "README.md").read_text()
     assert [name for name in DOCUMENTS if name.startswith("docs/") and f"]({name})" not in readme] == []

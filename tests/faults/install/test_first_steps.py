@@ -1,6 +1,7 @@
 """The README's first steps as they are printed: the installer, `dsd up` on two PCs of a LAN, and a call to real SmolLM2."""
 
 import json
+import os
 import shutil
 import subprocess
 
@@ -16,12 +17,21 @@ __all__ = ["lan"]
 
 
 @pytest.fixture
-def installed(tmp_path):
-    """The folder with the commands of a real install. The clone is this checkout, so that uncommitted changes count."""
-    if missing := [tool for tool in ("uv", "curl") if not shutil.which(tool)]:
+def without_git(tmp_path, monkeypatch):
+    git = tmp_path / "broken/git"
+    git.parent.mkdir()
+    git.write_text("#!/bin/sh\nexit 127\n")
+    git.chmod(0o755)
+    monkeypatch.setenv("PATH", str(git.parent), prepend=os.pathsep)
+
+
+@pytest.fixture
+def installed(tmp_path, without_git):
+    """The folder with the commands of a real install. Its source is this checkout, so that uncommitted changes count."""
+    if missing := [tool for tool in ("uv", "curl", "pwsh") if not shutil.which(tool)]:
         pytest.skip(f"{' and '.join(missing)} not found")
     commands = [line.partition("#")[0].strip() for line in blocks("README.md", "sh")[0].splitlines()]
-    assert commands == ["git clone URL dsd && cd dsd", "sh install.sh"]
+    assert commands == ["sh install.sh", "powershell -ExecutionPolicy Bypass -File install.ps1"]
     home = tmp_path / "installed"
     home.mkdir()
     user.install(home)
@@ -60,3 +70,7 @@ def test_two_pcs_answer_with_smollm2_after_the_readmes_first_commands(smollm2, l
         print(f"{pc.directory.name}: {response}")
         assert "smollm2" in response["model"].lower()
         assert "Paris" in response["choices"][0]["message"]["content"]
+
+    [script] = blocks("README.md", "powershell")
+    with second.start("pwsh", "-NoProfile", "-Command", script, stdout=subprocess.PIPE) as shell:
+        assert "Paris" in shell.communicate(timeout=SECONDS)[0]

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from operator import attrgetter, truediv
+from operator import truediv
 from statistics import geometric_mean, median
 
 from rich.console import Console
@@ -81,12 +81,19 @@ def _print_against_rpc(decoded: Sequence[Result]) -> None:
     if not (rivals and tasks):
         return
     best = min(rivals, key=lambda rival: geometric_mean(timings[rival, task].tpot for task in tasks))
-    for name, seconds_of in (("TPOT", attrgetter("tpot")), ("TTFT", attrgetter("ttft")), ("whole turn", attrgetter("seconds"))):
-        own_ms = [1000 * seconds_of(timings[DSD, task]) for task in tasks]
-        rival_ms = [1000 * seconds_of(timings[best, task]) for task in tasks]
+    lengths = {task: timings[DSD, task].tokens for task in tasks}
+    for name in ("TPOT", "TTFT", "whole turn"):
+        own_ms = [_times_ms(timings[DSD, task], lengths[task])[name] for task in tasks]
+        rival_ms = [_times_ms(timings[best, task], lengths[task])[name] for task in tasks]
         speed, low, high = mean_ratio(list(map(truediv, rival_ms, own_ms)))
         times = f"{geometric_mean(own_ms):.1f} ms, and {geometric_mean(rival_ms):.1f} with {best}"
         print(f"Over all requests, DSD's {name} is {times}: {speed:.2f} times the speed (95 %: {low:.2f} to {high:.2f}).")
+
+
+def _times_ms(timing: Timing, tokens: int) -> dict[str, float]:
+    """Return a request's times by their names. Answers differ in length, so the whole turn is that of `tokens` tokens."""
+    turn = timing.ttft + (tokens - 1) * timing.tpot
+    return {"TPOT": 1000 * timing.tpot, "TTFT": 1000 * timing.ttft, "whole turn": 1000 * turn}
 
 
 def _print_against_plain(results: Sequence[Result]) -> None:

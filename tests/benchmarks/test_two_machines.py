@@ -65,8 +65,13 @@ def test_the_report_compares_with_the_best_rpc_and_names_the_worst_request(capsy
         "ms per token of all users: 4": "",
     }
     assert "DSD's TPOT is 50.0 ms, and 100.0 with RPC 8:both3: 2.00 times the speed (95 %: 2.00 to 2.00)." in printed
-    assert "DSD's whole turn is 50.0 ms, and 100.0 with RPC 8:both3: 2.00 times the speed" in printed
     assert "The worst request had 0.90 times the speed of plain decoding. 2 of 2 texts agree." in printed
+
+
+def test_a_shorter_answer_does_not_shorten_the_rivals_whole_turn(capsys):
+    own = [result(DSD, "decode", kind, 0.05, tokens=10) for kind in KINDS]
+    print_report([*own, *(result(str(Rival.parse("8")), "decode", kind, 0.1, tokens=2) for kind in KINDS)])
+    assert "DSD's whole turn is 500.0 ms, and 1000.0 with RPC 8: 2.00 times the speed" in capsys.readouterr().out
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="not applicable: network namespaces")

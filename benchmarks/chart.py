@@ -20,14 +20,15 @@ ROOT = Path(__file__).parents[1]
 PAGE, CHART = ROOT / "BENCHMARKS.md", ROOT / "docs/speed.svg"
 HEADER = "| setup | test bed |"
 PANELS = {
-    "emulated LAN": "Emulated GPUs on a LAN, random weights",
+    "emulated LAN": "Emulated GPUs on a wired LAN, random weights",
+    "emulated Wi-Fi": "Emulated GPUs on emulated Wi-Fi, random weights",
     "emulated homes": "Emulated GPUs in several homes, random weights",
     "real": "Real weights and computation, on two CPU cores",
 }
 """The title for each value of the table's column "test bed", in the order of the chart."""
 BAR_HEIGHT = 0.38
-INCHES_PER_ROW = 0.62
-LABEL_MARGIN = 0.75
+INCHES_PER_ROW = 0.58
+LABEL_MARGIN = 0.85
 """The width that the labels get beside the longest bar, as a share of it."""
 
 
@@ -52,7 +53,7 @@ class Comparison:
 
     @property
     def verdict(self) -> str:
-        return f"{self.speed:.{2 if self.speed < 2 else 1}f} times as fast" + ": a tie" * self.is_tie
+        return "a tie" if self.is_tie else f"{self.speed:.{2 if self.speed < 2 else 1}f}x as fast"
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,6 +62,7 @@ class Row:
     test_bed: str
     tpot: Comparison
     ttft: Comparison
+    turn: Comparison
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,8 +100,9 @@ def read_rows(page: str) -> list[Row]:
     for line in list(takewhile(bool, lines))[2:]:
         setup, test_bed, *cells = (cell.strip(" *") for cell in line.split("|")[1:-1])
         tpot = Comparison.parse(*cells[:3], unit_seconds=0.001)
-        ttft = Comparison.parse(*cells[3:], unit_seconds=1)
-        rows.append(Row(setup, test_bed, tpot, ttft))
+        ttft = Comparison.parse(*cells[3:6], unit_seconds=1)
+        turn = Comparison.parse(*cells[6:], unit_seconds=1)
+        rows.append(Row(setup, test_bed, tpot, ttft, turn))
     return rows
 
 
@@ -108,16 +111,18 @@ def draw(rows: Sequence[Row], path: Path) -> None:
     from matplotlib.figure import Figure
 
     panels = {title: [row for row in rows if row.test_bed == test_bed] for test_bed, title in PANELS.items()}
-    figure = Figure(figsize=(11, 2.2 + INCHES_PER_ROW * len(rows)), layout="constrained")
-    grid = figure.subplots(len(panels), 2, sharey="row", height_ratios=[len(shown) for shown in panels.values()])
-    for (rates, waits), (title, shown) in zip(grid, panels.items(), strict=True):
+    figure = Figure(figsize=(12, 2.2 + INCHES_PER_ROW * len(rows)), layout="constrained")
+    grid = figure.subplots(len(panels), 3, sharey="row", height_ratios=[len(shown) for shown in panels.values()])
+    for (rates, waits, turns), (title, shown) in zip(grid, panels.items(), strict=True):
         _draw_bars(rates, [Bars.of_rate(row.tpot) for row in shown])
         _draw_bars(waits, [Bars.of_wait(row.ttft) for row in shown])
+        _draw_bars(turns, [Bars.of_wait(row.turn) for row in shown])
         rates.set_title(title, loc="left", fontsize=11, fontweight="bold")
         rates.set_yticks(range(len(shown)), [row.setup for row in shown])
         rates.set_ylim(len(shown) - 0.5, -0.5)
-    rates.set_xlabel("tokens per second of each answer (more is better)")
-    waits.set_xlabel("seconds to the first token (less is better)")
+    rates.set_xlabel("tokens per second of each answer\n(more is better)")
+    waits.set_xlabel("seconds to the first token\n(less is better)")
+    turns.set_xlabel("seconds for a whole turn\n(less is better)")
     figure.legend(*rates.get_legend_handles_labels(), frameon=False, loc="outside lower center", ncols=3)
     with rc_context({"svg.hashsalt": "dsd", "svg.fonttype": "none"}):  # The same results give the same file.
         figure.savefig(path, metadata={"Date": None})

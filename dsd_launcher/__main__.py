@@ -118,7 +118,7 @@ def up(
 
     The swarm, the model, --deterministic and the options that take a value are saved, so `dsd up` alone resumes. An empty
     value, as in --memory=, forgets an option. While it runs, a second `dsd up` changes --memory, --context-length, --drafter,
-    --also, --idle-unload or --auto-switch.
+    --also, --reasoning, --idle-unload or --auto-switch.
 
     The further settings in config.toml apply too; `dsd config show` lists them.
     """

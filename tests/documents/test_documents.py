@@ -174,6 +174,12 @@ def test_the_readmes_commands_need_neither_git_nor_an_operator_that_windows_powe
     assert [line for line in lines if re.search(r"\bgit\b|&&|\|\||\?\?|\\$", line)] == []
 
 
+def test_no_command_has_a_comment_which_zsh_would_pass_as_arguments() -> None:
+    lines = "".join(block for page in DOCUMENTS for language in ("sh", "bash") for block in blocks(page, language)).splitlines()
+    assert len(lines) > 10
+    assert [line for line in lines if " # " in line] == []
+
+
 def test_the_readme_links_to_every_page() -> None:
     readme = (ROOT / "README.md").read_text()
     assert [name for name in DOCUMENTS if name.startswith("docs/") and f"]({name})" not in readme] == []

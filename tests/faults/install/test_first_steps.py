@@ -30,7 +30,7 @@ def installed(tmp_path, without_git):
     """The folder with the commands of a real install. Its source is this checkout, so that uncommitted changes count."""
     if missing := [tool for tool in ("uv", "curl", "pwsh") if not shutil.which(tool)]:
         pytest.skip(f"{' and '.join(missing)} not found")
-    commands = [line.partition("#")[0].strip() for line in blocks("README.md", "sh")[0].splitlines()]
+    commands = [block.strip() for block in blocks("README.md", "sh")[:2]]
     assert commands == ["sh install.sh", "powershell -ExecutionPolicy Bypass -File install.ps1"]
     home = tmp_path / "installed"
     home.mkdir()

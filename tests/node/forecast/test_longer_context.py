@@ -57,7 +57,9 @@ def test_nodes_that_cannot_choose_a_quantised_kv_cache_are_told_to_set_it():
 def test_a_memory_limit_is_named_if_it_is_what_costs_the_speed():
     desk, den = running("12+12")
     remedy = cheapest_remedy(model_named(MODEL), [changed(desk, unbudgeted_bytes=8 * GIB), den], 2 * TOKENS)
-    assert (remedy.change.all_memory, remedy.plan.spilled_bytes) == (("desk",), 0)
+    assert remedy.change.all_memory == ("desk",)
+    spilling = [stage.machine for stage in remedy.plan.stages if stage.spilled_bytes]
+    assert spilling == ["den"], "the plan is that of the present split, in which den gains no memory"
 
 
 def test_machines_that_cannot_have_the_context_get_no_command_that_would_be_refused():

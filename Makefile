@@ -16,11 +16,11 @@ demo: $(INSTALLED)
 	@$(BIN)/dsd-client demo
 
 # Markers assign the tests to tiers (tests/tiers.py).
-# Three workers on two cores, since the tests mostly wait. Tests of one file share a swarm, so they stay on one worker.
-WORKERS = 3
+# A third worker on two cores gains no time, and repeats the imports and the collection.
+# Tests of one file share a swarm, so they stay on one worker.
+WORKERS = 2
 PYTEST = $(BIN)/python -m pytest --numprocesses $(WORKERS) --dist loadfile
 
-quick: WORKERS = 2
 quick: $(INSTALLED) style types
 	$(PYTEST) --tier=quick
 

@@ -9,6 +9,7 @@ import pytest
 from dsd_core.backends.llama_cpp.kv_cache.occupancy import CELL_STEP
 from dsd_core.backends.llama_cpp.planning.devices import GPU, INTEGRATED, Device
 from dsd_core.backends.llama_cpp.planning.offload import Offload
+from dsd_core.backends.llama_cpp.planning.other_processes import FULL_CARD_BYTES
 from dsd_core.backends.llama_cpp.recurrent.checkpoints import PROMPT_TAIL
 from dsd_core.backends.llama_cpp.span import INITIAL_CELLS
 from dsd_core.backends.llama_cpp.worker import context as worker_context
@@ -29,6 +30,11 @@ DRIVERS = pytest.mark.parametrize("spills", [True, False], ids=["spilling", "fai
 
 def used_bytes(card):
     return card.total_bytes - card.free_bytes
+
+
+def full_at(spills):
+    """Return the free bytes at which a card counts as full. A driver that spills does so before the last byte is taken."""
+    return FULL_CARD_BYTES if spills else 0
 
 
 def before_first_call(monkeypatch, owner, name, action):
@@ -83,13 +89,14 @@ async def test_on_a_full_mac_finished_conversations_do_not_enlarge_the_cache(rig
 @DRIVERS
 def test_a_load_beside_a_starting_game_ends_with_a_smaller_plan(rig, spills, monkeypatch, caplog):
     machine = rig.machine(MachineSpec((CardSpec(8, spills=spills),)))
+    left = full_at(spills) + GIB
     with ExitStack() as game:
-        before_first_call(monkeypatch, Offload, "request", lambda: game.enter_context(machine.card.filled(leaving=GIB)))
+        before_first_call(monkeypatch, Offload, "request", lambda: game.enter_context(machine.card.filled(leaving=left)))
         with span_on(machine, rig.model("Qwen3-8B", layers=12), range(12), context=4096) as span:
             print(span.layout.describe(), caplog.messages[0])
             assert span.layout.gpus
             assert span.layout.host_ffn
-            assert machine.card.free_bytes > 0
+            assert machine.card.free_bytes > full_at(spills)
     assert "trying a smaller plan" in caplog.messages[0]
     assert ("spill" in caplog.text, bool(machine.card.counts().failed_allocations)) == (spills, not spills)
 
@@ -97,14 +104,14 @@ def test_a_load_beside_a_starting_game_ends_with_a_smaller_plan(rig, spills, mon
 @pytest.mark.parametrize(("name", "spills"), [(DENSE, False), (DENSE, True), (SLIDING, True), (HYBRID, True)])
 def test_a_cache_that_is_allocated_beside_a_starting_game_takes_what_is_left(rig, name, spills, monkeypatch):
     machine = rig.machine(MachineSpec((CardSpec(16, spills=spills),)))
-    card = machine.card
+    card, left = machine.card, full_at(spills) + 800 * MIB
     with span_on(machine, rig.model(name, layers=4), range(4)) as span, ExitStack() as game:
-        before_first_call(monkeypatch, span, "_rebuild", lambda: game.enter_context(card.filled(leaving=800 * MIB)))
+        before_first_call(monkeypatch, span, "_rebuild", lambda: game.enter_context(card.filled(leaving=left)))
         span.preallocate(ALL_MEMORY)
         span.reserve(300)
         print(f"{span._cells} of {span._planned_cells} cells")
         assert INITIAL_CELLS < span._cells < span._planned_cells
-        assert (card.free_bytes > 0, span.max_pass_rows) == (True, span.layout.pass_rows)
+        assert (card.free_bytes > full_at(spills), span.max_pass_rows) == (True, span.layout.pass_rows)
 
 
 @DRIVERS

@@ -16,8 +16,7 @@ from tests.faults.nat.programs import ROOT, SECONDS
 __all__ = ["lan"]
 
 
-@pytest.fixture
-def without_git(tmp_path, monkeypatch):
+def break_git(tmp_path, monkeypatch):
     git = tmp_path / "broken/git"
     git.parent.mkdir()
     git.write_text("#!/bin/sh\nexit 127\n")
@@ -26,7 +25,7 @@ def without_git(tmp_path, monkeypatch):
 
 
 @pytest.fixture
-def installed(tmp_path, without_git):
+def installed(tmp_path, monkeypatch):
     """The folder with the commands of a real install. Its source is this checkout, so that uncommitted changes count."""
     if missing := [tool for tool in ("uv", "curl", "pwsh") if not shutil.which(tool)]:
         pytest.skip(f"{' and '.join(missing)} not found")
@@ -34,6 +33,7 @@ def installed(tmp_path, without_git):
     assert commands == ["sh install.sh", "powershell -ExecutionPolicy Bypass -File install.ps1"]
     home = tmp_path / "installed"
     home.mkdir()
+    break_git(tmp_path, monkeypatch)
     user.install(home)
     yield home / ".local/bin"
     shutil.rmtree(home)

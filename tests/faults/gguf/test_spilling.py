@@ -7,9 +7,11 @@ import pytest
 from dsd_core.backends.find import find_model
 from dsd_core.backends.llama_cpp.native import library
 from dsd_core.backends.llama_cpp.planning import device_speeds
+from dsd_core.model.memory_options import MemoryOptions
 from dsd_core.model.output_error import TOLERANCE, relative_error
 from dsd_node.cut_check import run_spans
 from dsd_node.placement import serving_plan
+from dsd_node.sizing import Sizing
 from tests.faults.gguf.test_real_families import GRANITE
 from tests.faults.software_gpu import driver_environment, vulkan_libraries
 
@@ -18,6 +20,8 @@ DENSE, MIXTURE = "HuggingFaceTB/SmolLM2-135M-Instruct:F16", f"{GRANITE}:Q8_0"
 TOY = "dsd-embedded:Q8_0"
 F16_TOLERANCE = 0.02
 """With quantised weights, a CPU also quantises the activations, which explains ten times as much."""
+F16_KV_CACHE = Sizing(options=MemoryOptions().with_kv_setting("f16"))
+"""That of the CPU's logits. On these budgets the planner would choose q8_0, which changes them."""
 
 
 @pytest.fixture(scope="module")
@@ -67,7 +71,7 @@ class Recording:
 
 
 def layouts_with_the_cpus_logits(name, device, memory, border=None):
-    plan = serving_plan.plan_serving(name, device, "auto", memory, ())
+    plan = serving_plan.plan_serving(name, device, "auto", memory, (), sizing=F16_KV_CACHE)
     runtime, layers = Recording(plan.runtime), plan.all_layers
     error = relative_error(run_spans(runtime, [layers[:border], layers[border:]] if border else [layers]), cpu_logits(name))
     print(f"{[layout.describe() for layout in runtime.layouts]} differ from the CPU by {error:.3f}")
@@ -76,7 +80,7 @@ def layouts_with_the_cpus_logits(name, device, memory, border=None):
 
 
 def test_a_dense_model_with_feed_forward_weights_on_the_host(untimed, in_float32):
-    [layout] = layouts_with_the_cpus_logits(DENSE, "vulkan,cpu", 190 * MIB)
+    [layout] = layouts_with_the_cpus_logits(DENSE, "vulkan,cpu", 330 * MIB)
     assert layout.device == "vulkan"
     assert (layout.cpu_layers, layout.host_ffn > 0) == (0, True)
 

@@ -231,7 +231,7 @@ async def test_a_hybrids_head_drafts_and_its_replays_are_counted(tmp_path, capsy
     sizes = f"--targets hybrid-head --profile moe-cuda --depths 1 --runs 1 --attempts 1 --tokens 32 --models {tmp_path}"
     files = f"--tokenizer={vocabulary}", f"--template={template}"
     await main(["agent_turns", *files, *sizes.split(), "--flags=--speculation blocking --lookahead 2"])
-    _, _, (_, passes, _, replayed) = rows_of(capsys.readouterr().out)
+    _, _, (_, passes, _, replayed, _) = rows_of(capsys.readouterr().out)
     assert float(passes) < 0.8, "the head's drafts are mostly right"
     assert float(replayed) > 0
 

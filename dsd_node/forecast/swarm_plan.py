@@ -79,6 +79,8 @@ class SwarmPlan:
     alone_machine: str = ""
     alone_context_length: int = 0
     alone_spilled_bytes: int = 0
+    alone_is_comparable: bool = True
+    """False if some of the machines behind the two rates were timed, and the speed of others is assumed."""
     kv_conversion_seconds: float = 0.0
     """What q8_0 KV caches add to a round with drafts, in a conversation that fills the context."""
 
@@ -124,7 +126,7 @@ def plan_swarm(
         tokens_per_second=estimate_rate(pipeline),
         kv_conversion_seconds=sum(stage.conversion_seconds(context_length) for stage in pipeline),
     )
-    return _with_best_single_machine(planned, outline, plans)
+    return _with_best_single_machine(planned, pipeline, outline, plans)
 
 
 def _taking_part(outline: Outline, machines: Sequence[SwarmMachine]) -> list[SwarmMachine]:
@@ -143,18 +145,27 @@ def _plans_of(outline: Outline, machines: Sequence[SwarmMachine]) -> dict[SwarmM
     return {each: plan_on(each.resources, each.has_second_model, each.has_distant_peers) for each in machines}
 
 
-def _with_best_single_machine(planned: SwarmPlan, outline: Outline, plans: Mapping[SwarmMachine, ServingPlan]) -> SwarmPlan:
+def _with_best_single_machine(
+    planned: SwarmPlan, pipeline: Sequence[PlannedStage], outline: Outline, plans: Mapping[SwarmMachine, ServingPlan]
+) -> SwarmPlan:
     wholes = ((machine, plan.stage_planner.plan(plan.all_layers)) for machine, plan in plans.items())
     stages = [_stage(outline, machine, plans[machine], whole) for machine, whole in wholes if whole]
     if (best := max(stages, key=lambda stage: estimate_rate([stage]), default=None)) is None:
         return planned
+    timed = [_is_timed(stage.machine.resources) for stage in (best, *pipeline)]
     return replace(
         planned,
         alone_tokens_per_second=estimate_rate([best]),
         alone_machine=best.machine.name,
         alone_context_length=best.plan.context,
         alone_spilled_bytes=best.plan.layout.spilled_bytes,
+        alone_is_comparable=all(timed) or not any(timed),
     )
+
+
+def _is_timed(resources: Resources) -> bool:
+    """Return whether the speed of a machine's main device was measured."""
+    return bool(resources.gpus[0].bytes_per_second if resources.gpus else resources.host_bytes_per_second)
 
 
 def _present_pipeline(outline: Outline, plans: Mapping[SwarmMachine, ServingPlan]) -> list[PlannedStage]:

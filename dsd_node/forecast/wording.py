@@ -93,7 +93,7 @@ def _expert_caches(plan: SwarmPlan) -> dict[str, list[str]]:
 def _drafts(plan: SwarmPlan) -> str:
     drafting = " and ".join(stage.machine for stage in plan.stages if stage.has_drafter)
     sources = [f"the {plan.draft_head} head"] * bool(plan.draft_head) + [f"a draft model on {drafting}"] * bool(drafting)
-    drafts = ", and ".join(sources) or "only recall"
+    drafts = ", and ".join(sources) or "only the draft cache"
     if plan.head_problem:
         return f"{drafts}; the model's head is left out of this plan, because {plan.head_problem}"
     return f"{drafts}; the model's head does not fit" if plan.lacks_memory_for_head else drafts
@@ -122,12 +122,14 @@ def _speed(plan: SwarmPlan) -> str:
         return f"{speed}, and no machine holds it alone"
     if [stage.machine for stage in plan.stages] == [plan.alone_machine]:
         return f"{speed}, on one machine"
+    if not plan.alone_is_comparable:
+        return speed
     return f"{speed}, and {format_rate(plan.alone_tokens_per_second)} on {plan.alone_machine} alone"
 
 
 def _verdict(plan: SwarmPlan) -> list[str]:
     """Say so if the further machines add no speed."""
-    if len(plan.stages) == 1 or not one_machine_is_as_fast(plan):
+    if len(plan.stages) == 1 or not plan.alone_is_comparable or not one_machine_is_as_fast(plan):
         return []
     spills = f" and {format_bytes(plan.alone_spilled_bytes)} in RAM" * (plan.alone_spilled_bytes > 0)
     return [f"so that machine alone may be as fast, with a context of {plan.alone_context_length:,} tokens{spills}"]

@@ -137,6 +137,21 @@ def test_a_machine_that_adds_nothing_is_left_out_and_a_tie_is_called_one():
     assert tie["estimate"][1].startswith("so that machine alone may be as fast")
 
 
+def timed(machine, bytes_per_second):
+    gpus = tuple(replace(gpu, bytes_per_second=bytes_per_second) for gpu in machine.resources.gpus)
+    return replace(machine, resources=replace(machine.resources, gpus=gpus))
+
+
+def test_a_timed_machine_is_not_compared_with_one_whose_speed_is_assumed():
+    source = model_named("qwen3-8b")
+    first, last = holding(source, pcs("24+12"), 18)
+    partly = plan_swarm(source, [first, timed(last, 50 * 10**9)])
+    assert plan_rows(partly)["estimate"] == [f"about {partly.tokens_per_second:.0f} tokens/s"]
+    assert plan_summary(partly).endswith(" tokens/s")
+    both = plan_rows(plan_swarm(source, [timed(first, 700 * 10**9), timed(last, 50 * 10**9)]))["estimate"]
+    assert (both[0].endswith("on 24 GB PC alone"), both[1].startswith("so that machine alone")) == (True, True)
+
+
 @pytest.mark.parametrize(("kv_cache_type", "context"), [("auto", 40_960), ("f16", 32_512)])
 def test_no_second_machine_joins_for_the_last_few_tokens_of_the_target_context(kv_cache_type, context):
     plan = plan_swarm(model_named("qwen3-8b"), pcs("12+mac16", kv_cache_type=kv_cache_type))

@@ -1,6 +1,6 @@
 """Hollow files of true size, under the names that the catalogue's models, heads, projectors and drafters have on the hub.
 
-Shapes and tensor types are the published ones, except that Qwen3.8's types are chosen to match its file's size, and
+Shapes and tensor types are the published ones, except that Qwen3.8's types are chosen to match its files' sizes, and
 MiniMax M2.7 has the tensors of M2. The vocabularies are generated. The DFlash and EAGLE-3 heads have only their large
 tensors, so they can be planned but not loaded.
 """
@@ -17,7 +17,7 @@ from testbed.emulation.virtual_gpu.hollow_file import HollowFile
 from testbed.emulation.virtual_gpu.hollow_model import F32, MODELS, Q4_K, Q6_K, Q8_0, HollowModel
 from testbed.emulation.virtual_gpu.vocabulary import GEMMA4, QWEN3, SMOLLM2
 
-F16, Q4_0, Q5_1, Q5_K, BF16 = 1, 2, 7, 13, 30
+F16, Q4_0, Q5_1, Q5_K, IQ3_S, IQ4_XS, BF16 = 1, 2, 7, 13, 21, 23, 30
 QWEN_MOE, GEMMA, GPT_OSS = "Qwen3.6-35B-A3B", "gemma-4-26B-A4B-it", "gpt-oss-120b"
 GEMMA_WIDTH, GEMMA_LAYERS = 2816, 30
 SMALL_REPOSITORY = "bartowski/SmolLM2-135M-Instruct-GGUF"
@@ -72,6 +72,13 @@ def _dense_layer(inputs: int, width: int, queries: int, keys: int, inner: int) -
 def _one_model(name: str, quantisation: str, model: HollowModel, types: Mapping[str, int] | None = None) -> Files:
     file = _file(model.metadata(name), _retyped(model.tensors(), types or {}), is_drafter=model.is_drafter)
     return {f"{name}-{quantisation}.gguf": file}
+
+
+def _qwen_dense() -> Files:
+    name, model = "Qwen3.8-27B", MODELS["Qwen3.5-27B-MTP"]
+    usual = {"ffn_down": Q4_K, "ssm_out|attn_qkv|attn_gate": Q5_K, "alpha|beta": Q8_0}
+    smaller = {"^output": Q5_K, "embd": Q4_K, "attn_v": Q6_K, "alpha|beta|eh_proj": Q8_0, "ffn_gate": IQ3_S, "": IQ4_XS}
+    return {**_one_model(name, "UD-Q4_K_M", model, usual), **_one_model(name, "UD-IQ4_XS", model, smaller)}
 
 
 def _qwen_moe() -> Files:
@@ -188,12 +195,11 @@ def _gpt_oss() -> Files:
     return {**_one_model(GPT_OSS, "MXFP4", model), f"eagle3-{GPT_OSS}-Q8_0.gguf": _file(metadata, tensors)}
 
 
-_QWEN_DENSE_TYPES = {"ffn_down": Q4_K, "ssm_out|attn_qkv|attn_gate": Q5_K, "alpha|beta": Q8_0}
 _SMOLLM2 = HollowModel("llama", SMOLLM2, 30, 576, 9, 3, 64, 1536, 8192, is_drafter=True, types=(Q8_0, Q8_0))
 REPOSITORIES: Mapping[str, Callable[[], Files]] = {
     f"unsloth/{QWEN_MOE}-GGUF": _qwen_moe,
     f"ggml-org/{QWEN_MOE}-GGUF": _qwen_moe_heads,
-    "unsloth/Qwen3.8-27B-GGUF": partial(_one_model, "Qwen3.8-27B", "UD-Q4_K_M", MODELS["Qwen3.5-27B-MTP"], _QWEN_DENSE_TYPES),
+    "unsloth/Qwen3.8-27B-GGUF": _qwen_dense,
     f"unsloth/{GEMMA}-GGUF": _gemma,
     f"ggml-org/{GEMMA}-GGUF": _gemma_head,
     f"ggml-org/{GPT_OSS}-GGUF": _gpt_oss,

@@ -43,8 +43,6 @@ ACCEPTANCE = 0.75
 """The share of drafts that are accepted. Code has more, and chat fewer."""
 MAX_DRAFTS = 6
 SHORT_CONVERSATION_TOKENS = 1024
-MAX_UNCONVERTED_ROWS = 2
-"""A pass of up to this many rows attends to a quantised KV cache as it is."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,13 +55,13 @@ class StagePass:
     routed_layers: int = 0
     """How many of its layers are mixtures of experts."""
     conversion_seconds: float = 0.0
-    """The time to convert a quantised KV cache to f16."""
+    """The time to convert a quantised KV cache to f16, which CUDA does in every pass with kv_rows."""
 
     def seconds(self, rows: int) -> float:
         gpu_share, cpu_share = (ROUTED_ROW_SHARE, ROUTED_ROW_SHARE) if self.routed_layers else (GPU_ROW_SHARE, CPU_ROW_SHARE)
         on_gpu = (self.gpu_seconds + ROUTING_SECONDS * self.routed_layers) * (1 + gpu_share * (rows - 1))
         on_cpu = self.cpu_seconds * (1 + cpu_share * (rows - 1))
-        return on_gpu + on_cpu + self.conversion_seconds * (rows > MAX_UNCONVERTED_ROWS)
+        return on_gpu + on_cpu + self.conversion_seconds
 
 
 def tokens_per_second(

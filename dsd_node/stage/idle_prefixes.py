@@ -1,7 +1,8 @@
 """Swaps idle prefixes out of a KV cache in which they would slow other requests.
 
-Without llama.cpp's kv_rows, a pass attends up to the highest cell in use, whoever holds it. What that costs differs much
-between backends, since some skip masked cells. So a stage measures it, and swaps only if a request's passes repay the copies.
+Without llama.cpp's kv_rows, a pass attends up to the highest cell in use, whoever holds it. With kv_rows, CUDA still
+converts a quantised KV cache up to that cell. What either costs differs much between backends, since some skip masked cells.
+So a stage measures it, and swaps only if a request's passes repay the copies.
 All prefixes leave, also the request's own: it then comes back into the lowest cells.
 """
 

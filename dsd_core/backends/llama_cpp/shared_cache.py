@@ -27,6 +27,7 @@ from dsd_core.errors import DsdError, OutOfCapacity
 from dsd_core.gguf.span_file import SpanFile
 from dsd_core.model.block_files import Bytes, fits_in_host_memory
 from dsd_core.model.interface import SessionKvCache
+from dsd_core.model.memory_options import MemoryOptions
 from dsd_core.model.prefix_archive import SavedPrefix, block_ranges
 from dsd_core.model.swapping import LONG_PREFIX_TOKENS, PREFILL_COST, Allocation, SwappingSpan
 
@@ -54,6 +55,7 @@ class SharedCacheSpan(SwappingSpan):
     _sampling: BatchSampling
     _block_tokens: int
     _has_kv_rows = False
+    _options: MemoryOptions
     draft_head: LlamaHead | None
 
     def __init__(self, file: SpanFile) -> None:
@@ -155,7 +157,9 @@ class SharedCacheSpan(SwappingSpan):
         return not can_swap or self._is_cheaper_to_drop(kv_cache)
 
     def slowing_prefixes(self) -> list[LlamaSessionCache]:
-        return self._prefixes if self._file.family.can_restore and not self._has_kv_rows else []
+        # CUDA converts a quantised KV cache to f16 up to the highest cell in use, before kv_rows picks a sequence's cells.
+        skips_idle_cells = self._has_kv_rows and self._options.kv_cache_type == "f16"
+        return self._prefixes if self._file.family.can_restore and not skips_idle_cells else []
 
     def prefix_cells(self) -> int:
         prefixes = self._prefixes

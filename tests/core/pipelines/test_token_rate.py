@@ -54,6 +54,6 @@ def test_drafts_gain_less_on_a_cpu_and_a_slow_drafter_is_not_used():
     assert gain(on_gpu, 0.003) > gain(on_cpu, 0.003) > gain(experts_on_cpu, 0.003) > gain(on_gpu, 1.0) == 1
 
 
-def test_a_quantised_kv_cache_is_converted_only_for_more_than_two_rows():
+def test_a_quantised_kv_cache_is_converted_in_every_pass():
     plain, quantised = StagePass(0.05), StagePass(0.05, conversion_seconds=0.01)
-    assert [quantised.seconds(rows) - plain.seconds(rows) for rows in (1, 2, 3, 7)] == pytest.approx([0, 0, 0.01, 0.01])
+    assert [quantised.seconds(rows) - plain.seconds(rows) for rows in (1, 2, 3, 7)] == pytest.approx([0.01] * 4)

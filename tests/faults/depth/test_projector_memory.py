@@ -1,6 +1,7 @@
 """The projector of a model's true size shares a card with a span and a draft model, and never costs the KV cache memory."""
 
 import re
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from unittest.mock import Mock
@@ -10,6 +11,9 @@ import pytest
 
 from dsd_core.backends.find import find_model
 from dsd_core.backends.llama_cpp.drafter.loading import has_given_way, start_worker
+from dsd_core.backends.llama_cpp.drafter.loan import borrow
+from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess
+from dsd_core.backends.llama_cpp.projector.loan import projector_loan
 from dsd_core.backends.llama_cpp.projector.source import find_projector
 from dsd_core.errors import DsdError
 from dsd_core.model.compute_thread import ComputeThread
@@ -140,6 +144,30 @@ def test_a_growing_session_and_a_new_span_take_the_projectors_memory(rig, machin
         assert free - machine.card.free_bytes > GIB, "it has returned to the card"
         span.grow(session, span.layout.tokens)
     assert not machine.card.counts().failed_allocations
+
+
+def test_a_long_conversation_waits_for_memory_that_the_driver_returns_late(rig):
+    machine = rig.machine(MachineSpec((CardSpec(5, spills=True),)))
+    with (
+        span_on(machine, rig.model("Qwen3-8B", layers=8), range(8)) as span,
+        closing(WorkerProcess.start()) as borrower,
+        ExitStack() as memory,
+    ):
+        memory.enter_context(machine.card.filled(leaving=GIB))
+        driver = threading.Timer(1.0, memory.close)
+        end = borrower.end
+
+        def end_and_return_memory_late(*arguments):
+            end(*arguments)
+            driver.start()
+
+        borrower.end = end_and_return_memory_late
+        borrow(projector_loan(), borrower)
+        tokens = span.layout.tokens * 7 // 8
+        assert span.kv_bytes(tokens) > machine.card.free_bytes
+        with closing(span.reserve(tokens)) as session:
+            assert session.capacity == tokens
+        driver.join()
 
 
 def test_the_draft_model_lends_its_memory_until_the_projector_is_unloaded(machine, drafter, projector):

@@ -9,6 +9,7 @@ The node and its clients are separate programs. They agree through two file lock
 import logging
 import threading
 import time
+from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 
@@ -26,7 +27,57 @@ RECLAIMED, BORROWED = "reclaimed.lock", "borrowed.lock"
 POLL_SECONDS = 0.2
 RETURN_SECONDS = 5.0
 """How long a node waits for its memory. If a frozen client keeps it, the KV cache takes what is free, as beside a game."""
+DRIVER_LAG_SECONDS = 1.5
+"""How long a driver typically keeps the memory of a process that has ended, at most, as Ollama's scheduler states it."""
+MIN_RETURNED_BYTES = 32 << 20
+"""A smaller rise in free memory may be a window that has closed. A worker's driver context alone is larger."""
 GAVE_WAY = "the draft model has given its memory to a long context or an image"
+
+FreeBytes = Callable[[], int]
+"""Measures the free memory of the lender's GPUs."""
+
+
+class Recall:
+    """A lender's wait for its memory. Create it before taking the lock that ends the borrowers.
+
+    A driver frees a process's memory some time after its end. A lender that cannot measure `free_bytes` waits the typical lag.
+    """
+
+    def __init__(self, directory: Path, free_bytes: FreeBytes | None) -> None:
+        self._directory = directory
+        self._free_bytes = free_bytes
+        self._had_borrowers = is_borrowed(directory)
+        self._free_before = free_bytes() if free_bytes and self._had_borrowers else None
+        self._deadline = time.monotonic() + RETURN_SECONDS
+
+    def wait(self, insist: Callable[[], None] = lambda: None) -> bool:
+        """Wait until the borrowers have ended and their memory is free, and return whether there were any.
+
+        `insist` is called for as long as one still runs.
+        """
+        while is_borrowed(self._directory) and self._pause(POLL_SECONDS):
+            self._had_borrowers = True
+            insist()
+        if self._free_bytes and self._free_before is not None:
+            self._wait_for_rise(self._free_bytes, self._free_before)
+        elif self._had_borrowers:
+            self._pause(DRIVER_LAG_SECONDS)
+        return self._had_borrowers
+
+    def _wait_for_rise(self, free_bytes: FreeBytes, before: int) -> None:
+        """Poll until the free memory has risen, and rises no further."""
+        previous = free_bytes()
+        while self._pause(POLL_SECONDS):
+            latest = free_bytes()
+            if before + MIN_RETURNED_BYTES <= latest <= previous:
+                return
+            previous = latest
+
+    def _pause(self, seconds: float) -> bool:
+        """Sleep, but not past the deadline. Return False if that has passed already."""
+        left = self._deadline - time.monotonic()
+        time.sleep(max(0.0, min(seconds, left)))
+        return left > 0
 
 
 class DrafterLoan:
@@ -53,25 +104,28 @@ class DrafterLoan:
         """Return whether a KV cache of this size takes no memory that the drafter may be using."""
         return self._directory is None or self.is_reclaimed or cache_bytes <= self.limit
 
-    def reclaim_for(self, cache_bytes: int) -> None:
-        """Have the drafter unloaded if a KV cache of this size needs its memory, and wait for that."""
+    def reclaim_for(self, cache_bytes: int, free_bytes: FreeBytes | None = None) -> None:
+        """Have the drafter unloaded if a KV cache of this size needs its memory, and wait for that memory."""
         if self._directory is None or self.allows(cache_bytes):
             return
         log.info("the KV cache takes the draft model's memory")
+        recall = Recall(self._directory, free_bytes)
         try:
             self._reclaim = Lease.take(self._directory / RECLAIMED, alone=True)
         except OSError as error:
             log.warning("cannot ask the draft model for its memory (%s); run `dsd up --drafter recall`", error)
             return
-        deadline = time.monotonic() + RETURN_SECONDS
-        while Lease.is_held(self._directory / BORROWED) and time.monotonic() < deadline:
-            time.sleep(POLL_SECONDS)
+        recall.wait()
 
     def lend_beside(self, cache_bytes: int) -> None:
         """Let the drafter load again if it fits beside the KV cache that is allocated now."""
         if cache_bytes <= self.limit and (lock := self._reclaim):
             self._reclaim = None
             lock.close()
+
+
+def is_borrowed(directory: Path) -> bool:
+    return Lease.is_held(directory / BORROWED)
 
 
 def is_reclaimed(directory: Path | None) -> bool:

@@ -147,7 +147,10 @@ class WorkerProcess:
             self._lock.release()
 
     def end(self, reason: str, code: Code | None = None) -> None:
-        """Kill the worker from any thread, and wait until its memory is free. Its caller gets PeerLost with `reason`."""
+        """Kill the worker from any thread, and wait for its end. Its caller gets PeerLost with `reason`.
+
+        A GPU's driver may free its memory a moment later.
+        """
         self._stderr_tail.append(reason)
         self._end_code = code
         self._process.kill()

@@ -2,11 +2,12 @@
 
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
+from functools import partial
 
-from dsd_core.backends.llama_cpp.drafter.loan import borrow
+from dsd_core.backends.llama_cpp.drafter.loan import borrow, is_borrowed
 from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess
 from dsd_core.backends.llama_cpp.planning.devices import CPU, Device, choose, devices_in
-from dsd_core.backends.llama_cpp.projector.loan import drafter_loan, is_borrowed, projector_loan, recalled, wait_until_lent
+from dsd_core.backends.llama_cpp.projector.loan import drafter_loan, projector_loan, recalled, wait_until_lent
 from dsd_core.sizes import format_bytes
 
 HEADROOM_BYTES = 512 << 20
@@ -40,7 +41,7 @@ class GpuPlace:
             borrow(projector_loan(), worker, GAVE_WAY)
         place = self._on_emptiest_gpu(worker, weight_bytes)
         if place is None and self._may_displace_drafter and is_borrowed(drafter_loan()):
-            self._drafter_recall.enter_context(recalled(drafter_loan()))
+            self._drafter_recall.enter_context(recalled(drafter_loan(), partial(_free_bytes, worker)))
             place = self._on_emptiest_gpu(worker, weight_bytes)
             self._may_displace_drafter = place is not None
         return place
@@ -63,3 +64,7 @@ class GpuPlace:
             self.missing_bytes = least_weights - for_weights
             return None
         return Place(gpu, holds_weights=for_weights >= weight_bytes)
+
+
+def _free_bytes(worker: WorkerProcess) -> int:
+    return sum(device.free_bytes for device in devices_in(worker.ask("devices", wanted="auto")) if device.kind != CPU)

@@ -12,7 +12,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext, supp
 from pathlib import Path
 
 from dsd_core import data_dirs
-from dsd_core.backends.llama_cpp.drafter.loan import BORROWED, POLL_SECONDS, RECLAIMED, RETURN_SECONDS, is_reclaimed
+from dsd_core.backends.llama_cpp.drafter.loan import POLL_SECONDS, RECLAIMED, RETURN_SECONDS, FreeBytes, Recall, is_reclaimed
 from dsd_core.retention.lease import Lease
 
 DIRECTORY = "gpu-loans"
@@ -28,24 +28,21 @@ def drafter_loan() -> Path:
     return data_dirs.default(DIRECTORY) / "drafter"
 
 
-def is_borrowed(directory: Path) -> bool:
-    return Lease.is_held(directory / BORROWED)
-
-
 @contextmanager
-def recalled(directory: Path) -> Iterator[bool]:
-    """End the borrowers, and admit none during the block. Yield whether there were any.
+def recalled(directory: Path, free_bytes: FreeBytes | None = None) -> Iterator[bool]:
+    """End the borrowers, wait for their memory, and admit none during the block. Yield whether there were any.
 
     It never waits for another holder of the lock, who has the same aim, nor for long for a frozen borrower.
     """
-    lock, deadline = _try_recall(directory), time.monotonic() + RETURN_SECONDS
+    recall = Recall(directory, free_bytes)
+    lock = _try_recall(directory)
+
+    def insist() -> None:
+        nonlocal lock
+        lock = lock or _try_recall(directory)  # A borrower's probe may have been in the way.
+
     try:
-        had_borrowers = False
-        while is_borrowed(directory) and time.monotonic() < deadline:
-            had_borrowers = True
-            time.sleep(POLL_SECONDS)
-            lock = lock or _try_recall(directory)  # A borrower's probe may have been in the way.
-        yield had_borrowers
+        yield recall.wait(insist)
     finally:
         if lock:
             lock.close()

@@ -12,7 +12,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from dsd_core.backends.llama_cpp.ipc import process
+from dsd_core.backends.llama_cpp.ipc import piped_process, process
 from dsd_core.backends.llama_cpp.ipc.messages import Message, read, write
 from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess
 from dsd_core.backends.llama_cpp.native import library
@@ -111,3 +111,13 @@ def test_a_worker_exits_when_its_parent_is_killed() -> None:
     while is_alive(pid):
         assert time.monotonic() < deadline
         time.sleep(0.01)
+
+
+@pytest.mark.skipif(sys.prefix == sys.base_prefix, reason="it needs a venv")
+def test_a_process_bypasses_the_venvs_launcher_and_stays_in_the_venv(tmp_path, monkeypatch):
+    monkeypatch.setattr(piped_process, "VENV_HAS_LAUNCHER", True)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    (tmp_path / "whereabouts.py").write_text("import os, sys\nprint(os.getpid(), sys.prefix)")
+    with piped_process.spawn("whereabouts", stderr=subprocess.DEVNULL, defaults={}) as child:
+        assert child.args[0] == sys._base_executable
+        assert child.stdout.read().decode().strip() == f"{child.pid} {sys.prefix}"

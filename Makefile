@@ -52,7 +52,7 @@ llama: $(INSTALLED)
 bench: $(INSTALLED)
 	$(BIN)/python -m benchmarks
 
-GROUPS := core simulation grammars sessions commands failover load audits gguf depth nat differential clients agents web openapi releases benchmarks install windows home weights images week
+GROUPS := core simulation grammars sessions commands failover load audits gguf cuda depth nat differential clients agents web openapi releases benchmarks install windows home weights images week
 FAULTS := $(addprefix faults-,$(GROUPS))
 .PHONY: $(FAULTS)
 

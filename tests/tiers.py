@@ -20,18 +20,16 @@ import pytest
 
 TESTS = Path(__file__).parent
 GROUPS = (
-    "core", "simulation", "grammars", "sessions", "commands", "failover", "load", "audits", "gguf", "depth", "nat",
+    "core", "simulation", "grammars", "sessions", "commands", "failover", "load", "audits", "gguf", "cuda", "depth", "nat",
     "differential", "clients", "agents", "web", "openapi", "releases", "benchmarks", "install", "windows", "home", "weights",
     "images", "week",
 )  # fmt: skip
+FOLDER_GROUPS = "gguf", "cuda", "depth", "nat", "differential", "install", "windows", "home", "weights", "images", "week"
 FOLDER_MARKERS = {
     **{f"core/{name}": pytest.mark.quick for name in ("activations", "cli", "decoding", "membership", "pipelines", "wire")},
     "core/prefix_cache": pytest.mark.quick,
     **dict.fromkeys(("client/chat", "client/terminal", "test_layers.py"), pytest.mark.quick),
-    **{
-        f"faults/{group}": pytest.mark.faults(group)
-        for group in ("gguf", "depth", "nat", "differential", "install", "windows", "home", "weights", "images", "week")
-    },
+    **{f"faults/{group}": pytest.mark.faults(group) for group in FOLDER_GROUPS},
 }
 NO_RETRY = ("test_failover.py", "test_relay_kills.py", "test_leaks.py", "test_storage.py", "faults/week/*.py")
 """The files that get the marker `no_retry`. A lost frame, or a process that never exits, shows there as a timeout."""

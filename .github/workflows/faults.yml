@@ -20,7 +20,7 @@ jobs:
       fail-fast: false
       matrix:
         group:
-          [core, simulation, grammars, sessions, commands, failover, load, audits, gguf, depth, nat,
+          [core, simulation, grammars, sessions, commands, failover, load, audits, gguf, cuda, depth, nat,
            differential, clients, agents, web, openapi, releases, benchmarks, install, windows, home, weights, images, week]
     # Network namespaces and mounts need root. Debian has the packages under the names that tests/faults/README.md gives.
     container:
@@ -58,6 +58,9 @@ jobs:
       - name: Install Vulkan's loader
         if: matrix.group == 'install' || matrix.group == 'gguf'
         run: DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends libvulkan1
+      - name: Install the compiler of the emulated CUDA card
+        if: matrix.group == 'cuda'
+        run: DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends clang-19
       - name: Install the tools that build the image
         if: matrix.group == 'install'
         run: DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends buildah debootstrap

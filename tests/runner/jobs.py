@@ -18,8 +18,8 @@ SHARDS = {"tests/faults/week/test_week.py": 2}
 """The files that would outlast all others as one job, and the number of jobs that share their tests."""
 SLICE_JOBS = 24
 """It is about a twentieth of all, and somewhat more than fit into CI's five minutes."""
-GROUPS_NOT_IN_SLICE = ("install", "depth")
-"""The first downloads in every test, and the second needs 30 GB of disk."""
+GROUPS_NOT_IN_SLICE = ("install", "depth", "cuda")
+"""The first downloads in every test, the second needs 30 GB of disk, and the third compiles for minutes."""
 LARGE_DOWNLOADS = (
     "tests/faults/gguf/test_makers_model.py", "tests/faults/gguf/test_real_families.py",
     "tests/faults/images/test_api_smolvlm.py", "tests/faults/images/test_smolvlm.py",

@@ -11,6 +11,7 @@ NEEDS = {
     "commands": "curl",
     "load": "root",
     "gguf": "micromamba npm cc c++ libvulkan1",
+    "cuda": "c++ clang++-19",
     "depth": "cc",
     "nat": f"{NAMESPACES} cc miniupnpd",
     "clients": "root npm uv",
@@ -30,7 +31,7 @@ RELEASE_NEEDS = f"{NAMESPACES} curl c++ uv pwsh"
 DEBIAN_PACKAGES = {
     "ip": "iproute2", "nft": "nftables", "sysctl": "procps", "cc": "gcc", "c++": "g++", "miniupnpd": "miniupnpd-nftables",
     "nginx": "nginx-light", "bwrap": "bubblewrap", "unshare": "util-linux",
-    "wine": "wine wine64", "x86_64-w64-mingw32-gcc": "gcc-mingw-w64-x86-64-win32",
+    "clang++-19": "clang-19", "wine": "wine wine64", "x86_64-w64-mingw32-gcc": "gcc-mingw-w64-x86-64-win32",
 }  # fmt: skip
 """The packages whose name is not that of their program."""
 OTHER_REMEDIES = {

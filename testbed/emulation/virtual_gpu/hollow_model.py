@@ -14,7 +14,7 @@ from testbed.emulation.virtual_gpu.hollow_file import HollowFile
 from testbed.emulation.virtual_gpu.vocabulary import GPT_OSS, LLAMA3, MINIMAX, QWEN3, QWEN35, Vocabulary
 
 F32, Q8_0, Q4_K, Q6_K, MXFP4 = 0, 8, 12, 14, 39
-DELTA_HEAD, DELTA_KEY_HEADS, CONV_KERNEL, ATTENTION_INTERVAL = 128, 16, 4, 4
+DELTA_HEAD, CONV_KERNEL, ATTENTION_INTERVAL = 128, 4, 4
 """The gated delta net of all Qwen3.5 models. Every fourth layer has attention instead."""
 
 
@@ -33,6 +33,7 @@ class HollowModel:
     active_experts: int = 0
     delta_heads: int = 0
     """The value heads of a hybrid's recurrent layers."""
+    delta_key_heads: int = 16
     mtp_layers: int = 0
     is_drafter: bool = False
     """A drafter has tied embeddings, and a mark in its first weights by which the virtual GPU knows it."""
@@ -73,7 +74,7 @@ class HollowModel:
                 "ssm.inner_size": self.delta_heads * DELTA_HEAD,
                 "ssm.state_size": DELTA_HEAD,
                 "ssm.time_step_rank": self.delta_heads,
-                "ssm.group_count": DELTA_KEY_HEADS,
+                "ssm.group_count": self.delta_key_heads,
                 "full_attention_interval": ATTENTION_INTERVAL,
                 "rope.dimension_count": 64,
                 "rope.dimension_sections": np.array([11, 11, 10, 0], np.int32),
@@ -124,7 +125,7 @@ class HollowModel:
 
     def _delta_net(self) -> dict[str, TensorShape]:
         low, values = self.types[0], self.delta_heads * DELTA_HEAD
-        channels = 2 * DELTA_KEY_HEADS * DELTA_HEAD + values
+        channels = 2 * self.delta_key_heads * DELTA_HEAD + values
         return {
             "attn_qkv.weight": TensorShape(low, (self.width, channels)),
             "attn_gate.weight": TensorShape(low, (self.width, values)),

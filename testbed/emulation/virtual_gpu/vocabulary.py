@@ -108,6 +108,7 @@ SMOLLM2 = _like_qwen(49_152, 49_000)
 GEMMA4 = _like_qwen(262_144, 262_000)
 GPT_OSS = _like_qwen(201_088, 199_998)
 MINIMAX = _like_qwen(200_064, 200_000)
+MINIATURE = _like_qwen(4096, 4000)
 LLAMA3 = Vocabulary(
     128_256,
     "llama-bpe",

@@ -16,6 +16,9 @@ from dsd_core.gguf.format import TensorShape, Value, encode, lay_out
 from testbed.emulation.random_gguf import byte_tokenizer, wanted_tensors
 
 VOCABULARY, CHAT_VOCABULARY, WINDOW = 96, 260, 8
+HEAD_SIZE_VARIABLE = "TINY_MODELS_HEAD_SIZE"
+HEAD_SIZE = int(os.environ.get(HEAD_SIZE_VARIABLE, "24"))
+"""The default size of attention heads. It is a variable since subprocesses write the models, and CUDA needs larger heads."""
 F32, I32, F8 = 0, 26, 43
 WINDOWED = {"attention.sliding_window": WINDOW, "rope.freq_base_swa": 5000.0}
 PATTERN = "attention.sliding_window_pattern"
@@ -55,9 +58,8 @@ GEMMA4 = {
 }  # fmt: skip
 BASE: Mapping[str, Value] = {
     "vocab_size": VOCABULARY, "context_length": 512, "embedding_length": 96, "feed_forward_length": 128,
-    "attention.head_count": 4, "attention.head_count_kv": 2, "attention.key_length": 24, "attention.value_length": 24,
-    "rope.dimension_count": 24, "rope.freq_base": 10000.0, "attention.layer_norm_rms_epsilon": 1e-5,
-    "attention.layer_norm_epsilon": 1e-5,
+    "attention.head_count": 4, "attention.head_count_kv": 2, **dict.fromkeys(WIDE, HEAD_SIZE),
+    "rope.freq_base": 10000.0, "attention.layer_norm_rms_epsilon": 1e-5, "attention.layer_norm_epsilon": 1e-5,
 }  # fmt: skip
 
 

@@ -48,6 +48,9 @@ class LinkingWorker(Protocol):
     def is_up(self, link: int) -> bool:
         """Return whether a link has been made, and has neither broken nor been dropped since."""
 
+    def probe(self, link: int) -> None:
+        """Begin to test whether the other worker still has a link. If it does not, `is_up` soon turns False."""
+
     def drop(self, link: int) -> None:
         """Close a link, or give up making it. A wait on it ends at both workers."""
 

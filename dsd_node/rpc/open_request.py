@@ -67,7 +67,7 @@ def _ring(request: stage_pb2.OpenSessionRequest, options: SessionOptions, span: 
     if (next_stage := next_stage_of(request)) is not None:
         return Ring(request.session_id, source, next_stage[1], next_stage[0])
     first = peer_of(request.ring.peer)
-    return Ring(request.session_id, source, first, () if first == source else _paths(request.ring.addresses))
+    return Ring(request.session_id, source, first, _paths(request.ring.addresses))
 
 
 def require_layers(request: stage_pb2.OpenSessionRequest, layers: range) -> None:

@@ -94,7 +94,7 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         """The connections to downstream stages."""
         self.uplink = Uplink(transport, self.channels)
         self.links = BandwidthMeter(transport, self.uplink)
-        self.worker_links = WorkerLinks(linking_worker(scheduler.span), self.channels, transport.peer_id)
+        self.worker_links = WorkerLinks(linking_worker(scheduler.span), self.channels, transport)
         self.sessions = SessionTable(scheduler, quotas, keep_seconds, disk)
         self._kv_allocator, self._admission = self.sessions.allocator, self.sessions.admission
         self._opener = SessionOpener(

@@ -51,7 +51,8 @@ class LateFrames:
         self._has_voided = False
         """Whether the latest pass was void. What it has fed to the next frame is then on the links, and would void that too."""
         self._overtaken = 0
-        self._route()  # The link is made during the prefill.
+        self._is_decoding = False
+        self._begin_request()
 
     def lateness(self, tree: StageTree) -> Lateness:
         """Return whether the session's next frame could be computed from late inputs."""
@@ -86,6 +87,8 @@ class LateFrames:
 
     async def settle(self, tree: StageTree, frame: Frame, hidden: HiddenStates | None, upstream: Lateness) -> None:
         """Keep the started pass if it is that of an arriving frame, or else void it. Call this right before `tree.register`."""
+        if frame.nodes:
+            self._note_frame(frame)
         if (started := self._started) is None:
             return
         was_waiting = not started.awaited.inputs.done()
@@ -117,14 +120,32 @@ class LateFrames:
         if started is not None:
             self._scheduler.release_waiting(started.queued)
 
+    def _note_frame(self, frame: Frame) -> None:
+        """Notice the next prompt of a chat that keeps its session open."""
+        was_decoding = self._is_decoding
+        self._is_decoding = frame.nodes[0].wants_verdict
+        if was_decoding and not self._is_decoding:
+            self._begin_request()
+
+    def _begin_request(self) -> None:
+        """Have the links made, tested or moved during the prefill."""
+        ring = self._options.ring
+        if ring is None or self._links is None:
+            return
+        self._links.review(ring.target_paths, ring.target)
+        if ring.source != ring.target:
+            self._links.review((), ring.source)
+
     def _route(self) -> tuple[LinkedSession, LinkedSession] | None:
         """Return the links from which inputs come and to which results go, or None while one is lacking."""
         ring = self._options.ring
         if ring is None or self._links is None:
             return None
         source, target = self._links.link_to(ring.source), self._links.link_to(ring.target)
-        if target is None and ring.target_paths:
+        if target is None:
             self._links.want(ring.target_paths, ring.target)
+        if source is None:
+            self._links.want((), ring.source)
         if source is None or target is None:
             return None
         return LinkedSession(source, ring.session_id), LinkedSession(target, ring.session_id)

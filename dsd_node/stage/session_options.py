@@ -19,7 +19,6 @@ class Ring:
     source: PeerId
     target: PeerId
     target_paths: Paths
-    """Empty if it is left to the target to make the link."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -1,7 +1,8 @@
 """Links this stage's worker to those of its neighbours on a private swarm's LAN. Nothing ever waits for a link.
 
-The node that wants a link calls `LinkWorkers` with a fresh certificate. The other has its worker listen, and answers with the
-port and its own certificate. If both call at once, the call of the lower peer id goes first.
+A node that lacks a link, or knows a faster path for it, calls `LinkWorkers` with a fresh certificate. The other has its worker
+listen, and answers with the port and its own certificate. If both call at once, the call of the lower peer id goes first. A new
+link replaces the old one at both ends.
 """
 
 import asyncio
@@ -30,6 +31,7 @@ from dsd_core.network.rpc.stubs import stage_stub
 from dsd_core.network.status import error_of, errors_of
 from dsd_core.network.tls.leaf import MAX_CERTIFICATE_BYTES
 from dsd_core.network.tls.link_keys import LinkKey, new_link_key
+from dsd_core.network.transport import Transport
 from dsd_core.tasks import TaskSet, cancel_all
 from dsd_core.wire.v1 import stage_pb2
 
@@ -38,7 +40,7 @@ log = logging.getLogger(__name__)
 ATTEMPT_SECONDS = 30.0
 """The deadline of an attempt. A worker's first link waits for the end of a pass, and the other node's call may go first."""
 MIN_RETRY_SECONDS, MAX_RETRY_SECONDS = 1.0, 60.0
-"""The pause after a failure, which doubles with each further one."""
+"""The pause after a failure, which doubles with each further one. A new request ends it."""
 CHECK_SECONDS = 1.0
 """The interval at which the links of revoked, banned and departed peers are dropped."""
 SLOWER = "answers are slower without a link between the machines' workers"
@@ -47,20 +49,25 @@ SLOWER = "answers are slower without a link between the machines' workers"
 @dataclass(slots=True)
 class _Neighbour:
     link: int | None = None
+    host: str = ""
+    """The neighbour's IP address on that link."""
     calling: asyncio.Task[None] | None = None
     listening: asyncio.Task[None] | None = None
     retry_at: float = -math.inf
     retry_seconds: float = 0.0
     problem: str = ""
+    """Set if a link cannot be made until somebody acts."""
 
 
 class WorkerLinks:
     """The links of one span. Its owner must close it before `channels`."""
 
-    def __init__(self, worker: LinkingWorker | None, channels: SharedChannels, own_id: PeerId) -> None:
+    def __init__(self, worker: LinkingWorker | None, channels: SharedChannels, transport: Transport) -> None:
         self._worker = worker
         self._channels = channels
-        self._own_id, self._port = own_id, 0
+        self._networks = transport.links
+        self._own_id = transport.peer_id
+        self._port = 0
         self._is_member: Callable[[PeerId], bool] = lambda _: False
         self._neighbours: dict[PeerId, _Neighbour] = {}
         """Only members, so that clients cannot fill it."""
@@ -86,11 +93,26 @@ class WorkerLinks:
         return neighbour.link if self._worker.is_up(neighbour.link) else None
 
     def want(self, paths: Paths, peer: PeerId) -> None:
-        """Begin to link to a peer in the background, unless that is done, under way, impossible, or has just failed."""
-        if self._worker is None or self.link_to(peer) is not None or (neighbour := self._neighbour(peer)) is None:
+        """Begin to link to a peer in the background, unless that is done, under way, impossible, or has just failed.
+
+        Without `paths`, those in the peer's record are used.
+        """
+        if self.link_to(peer) is not None or (neighbour := self._neighbour(peer)) is None:
             return
-        if not _is_running(neighbour.calling) and asyncio.get_running_loop().time() >= neighbour.retry_at:
-            neighbour.calling = self._tasks.start(self._attempt(self._worker, paths, peer, neighbour))
+        if asyncio.get_running_loop().time() >= neighbour.retry_at:
+            self._begin_call(paths, peer, neighbour)
+
+    def review(self, paths: Paths, peer: PeerId) -> None:
+        """Do as `want` for a new request, but despite earlier failures. Probe an existing link, and move it to a faster path."""
+        if self._worker is None or (neighbour := self._neighbour(peer)) is None:
+            return
+        neighbour.retry_at = -math.inf
+        neighbour.retry_seconds = 0.0
+        link = self.link_to(peer)
+        if link is not None:
+            self._worker.probe(link)
+        if link is None or self._networks.faster_hosts(peer, neighbour.host):
+            self._begin_call(paths, peer, neighbour)
 
     def report_broken(self, peer: PeerId, link: int) -> None:
         """Drop a link that has not delivered, so that the next `want` makes another."""
@@ -110,6 +132,11 @@ class WorkerLinks:
 
     # -- the calling node ----------------------------------------------------------------------------------------------
 
+    def _begin_call(self, paths: Paths, peer: PeerId, neighbour: _Neighbour) -> None:
+        if self._worker is not None and not _is_running(neighbour.calling):
+            if paths := paths or self._networks.paths_to(peer):
+                neighbour.calling = self._tasks.start(self._attempt(self._worker, paths, peer, neighbour))
+
     async def _attempt(self, worker: LinkingWorker, paths: Paths, peer: PeerId, neighbour: _Neighbour) -> None:
         try:
             async with asyncio.timeout(ATTEMPT_SECONDS):
@@ -124,26 +151,28 @@ class WorkerLinks:
                 log.log(logging.WARNING if is_news else logging.DEBUG, "%s", neighbour.problem)
 
     async def _call(self, worker: LinkingWorker, paths: Paths, peer: PeerId, neighbour: _Neighbour) -> None:
-        if await self._is_linked_by(neighbour.listening, peer):  # If a firewall stops that call, this one may get through.
-            return
+        await _end_of(neighbour.listening)  # If a firewall stops that call, this one may get through.
         await worker.prepare()  # The other worker listens only for a few seconds.
         shared = await self._channels.shortest(paths, peer)
         with errors_of(shared.address.host, _call_error), shared as channel:
             host = await _lan_host(shared.address)
             key = await asyncio.to_thread(new_link_key)
+            if self.link_to(peer) is not None and host not in self._networks.faster_hosts(peer, neighbour.host):
+                return
             request = stage_pb2.LinkWorkersRequest(certificate=key.certificate, host=host)
             reply = await stage_stub(channel).LinkWorkers(request, timeout=ATTEMPT_SECONDS)
-        if await self._is_linked_by(neighbour.listening, peer):
-            return
+        await _end_of(neighbour.listening)
         if not 0 < reply.port < 1 << 16:
-            raise Refused("the other node has a link that this one has lost")
-        link = next(self._numbers)
+            if self.link_to(peer) is None:
+                raise Refused("the other node has a link that this one has lost")
+            return
+        link = next(self._numbers)  # Even if there is a link by now: an unused listener would hold the port for seconds.
         try:
             await worker.connect(link, Address(host, reply.port), _keys(key, reply.certificate))
         except asyncio.CancelledError:
             worker.drop(link)
             raise
-        self._replace(neighbour, link)
+        self._replace(neighbour, link, host)
 
     # -- the called node -----------------------------------------------------------------------------------------------
 
@@ -155,18 +184,19 @@ class WorkerLinks:
             raise Refused("workers are linked only between the GGUF stages of a private swarm")
         if origin.relay or not is_on_lan(origin.host) or not is_on_lan(request.host):
             raise Refused("workers are linked only on a LAN")
-        worker, key = self._worker, await asyncio.to_thread(new_link_key)
+        worker = self._worker
+        earlier_link = neighbour.link
+        key = await asyncio.to_thread(new_link_key)
         keys = _keys(key, request.certificate)
-        goes_first = self._own_id < peer and _is_running(neighbour.calling)
-        if goes_first and await self._is_linked_by(neighbour.calling, peer):
+        if self._own_id < peer and _is_running(neighbour.calling):
+            await _end_of(neighbour.calling)
+        if self.link_to(peer) not in (None, earlier_link):
             return stage_pb2.LinkWorkersResponse()
-        if neighbour.listening is not None:
-            await asyncio.wait([neighbour.listening])
+        await _end_of(neighbour.listening)
         if _is_running(neighbour.listening) or self._neighbours.get(peer) is not neighbour:
             raise Refused("another call has overtaken this one")
         port: asyncio.Future[int | DsdError] = asyncio.get_running_loop().create_future()
-        hosts = request.host, _own_host_towards(origin.host)
-        neighbour.listening = self._tasks.start(self._listen(worker, hosts, keys, neighbour, port))
+        neighbour.listening = self._tasks.start(self._listen(worker, request.host, origin.host, keys, neighbour, port))
         steps: list[asyncio.Future[Any]] = [port, neighbour.listening]
         await asyncio.wait(steps, return_when=asyncio.FIRST_COMPLETED)
         outcome = port.result() if port.done() else TimedOut("the worker has not begun to listen")
@@ -177,13 +207,14 @@ class WorkerLinks:
     async def _listen(
         self,
         worker: LinkingWorker,
-        hosts: tuple[str, str],
+        dialled: str,
+        caller: str,
         keys: LinkKeys,
         neighbour: _Neighbour,
         port: "asyncio.Future[int | DsdError]",
     ) -> None:
         """Listen on the host that the caller has dialled. A container does not have that one, and takes its own."""
-        dialled, own = hosts
+        own = _own_host_towards(caller)
         link = next(self._numbers)
         try:
             async with asyncio.timeout(ATTEMPT_SECONDS), self._port_in_use:
@@ -196,7 +227,7 @@ class WorkerLinks:
                     link = next(self._numbers)
                     port.set_result(await worker.listen(link, self._address_on(own), keys))
                 await worker.accept(link)
-            self._replace(neighbour, link)
+            self._replace(neighbour, link, caller)
         except (DsdError, TimeoutError) as error:
             log.debug("no worker has linked to this one: %r", error)
             if isinstance(error, DsdError) and not port.done():
@@ -218,16 +249,11 @@ class WorkerLinks:
                 self._watching.start(self._watch_members())
         return self._neighbours.get(peer)
 
-    async def _is_linked_by(self, attempt: asyncio.Task[None] | None, peer: PeerId) -> bool:
-        """Wait for the end of an attempt, if any, and return whether there is a link."""
-        if attempt is not None:
-            await asyncio.wait([attempt])
-        return self.link_to(peer) is not None
-
-    def _replace(self, neighbour: _Neighbour, link: int | None) -> None:
+    def _replace(self, neighbour: _Neighbour, link: int | None, host: str = "") -> None:
         if neighbour.link is not None and self._worker is not None:
             self._worker.drop(neighbour.link)
         neighbour.link = link
+        neighbour.host = host
         if link is not None:
             neighbour.problem, neighbour.retry_at, neighbour.retry_seconds = "", -math.inf, 0.0
 
@@ -243,6 +269,11 @@ class WorkerLinks:
 
 def _is_running(task: asyncio.Task[None] | None) -> bool:
     return task is not None and not task.done()
+
+
+async def _end_of(attempt: asyncio.Task[None] | None) -> None:
+    if attempt is not None:
+        await asyncio.wait([attempt])
 
 
 def _call_error(failure: grpc.aio.AioRpcError, host: str) -> DsdError:

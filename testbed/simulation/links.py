@@ -72,6 +72,10 @@ class FakeLinks:
     def is_up(self, link: int) -> bool:
         return link in self._sockets
 
+    def probe(self, link: int) -> None:
+        if (socket := self._sockets.get(link)) is not None:
+            socket.send(lambda: None, b"")
+
     def drop(self, link: int) -> None:
         if (socket := self._sockets.pop(link, None)) is not None:
             socket.close()

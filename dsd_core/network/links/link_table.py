@@ -11,11 +11,12 @@ from dataclasses import dataclass, field
 
 from dsd_core.address import Address
 from dsd_core.membership.ids import PeerId
-from dsd_core.membership.links import Adapter, Link, shared_links
+from dsd_core.membership.links import Adapter, Link, link_rank, shared_links
 from dsd_core.membership.nat_report import MAX_REPORTED_PEERS
 from dsd_core.membership.record import PeerRecord
 from dsd_core.membership.table import MAX_MEMBERS
 from dsd_core.network.links.interfaces import local_adapters
+from dsd_core.network.links.paths import Paths, advertised_paths
 from dsd_core.network.links.scopes import Scope, scope_of
 from dsd_core.network.punching.puncher import Puncher
 
@@ -64,6 +65,15 @@ class LinkTable:
     def shared(self, peer: PeerId) -> dict[Address, Link]:
         """Return the peer's addresses on this machine's networks, the fastest first."""
         return shared_links(self.own, self._peers[peer].record.adapters) if peer in self._peers else {}
+
+    def faster_hosts(self, peer: PeerId, host: str) -> list[str]:
+        """Return the peer's hosts on faster links than that of `host`. Any link beats a host that is on none."""
+        ranks = {address.host: link_rank(link) for address, link in self.shared(peer).items()}
+        return [other for other, rank in ranks.items() if host not in ranks or rank < ranks[host]]
+
+    def paths_to(self, peer: PeerId) -> Paths:
+        """Return the paths in a peer's record, or none for an unknown peer."""
+        return advertised_paths(self._peers[peer].record) if peer in self._peers else ()
 
     async def preferred(self, peer: PeerId) -> list[Address]:
         """Return the addresses to try before the advertised ones, in order. A peer with one, advertised adapter has none."""

@@ -53,7 +53,7 @@ async def start(monkeypatch):
         cleanup.push_async_callback(server.stop, None)
         channels = SharedChannels(transport)
         cleanup.push_async_callback(channels.close)
-        links = WorkerLinks(worker.handle, channels, transport.peer_id)
+        links = WorkerLinks(worker.handle, channels, transport)
         links.enable(address.port, start.members.__contains__)
         cleanup.push_async_callback(links.close)
         service._transport, service.worker_links = transport, links

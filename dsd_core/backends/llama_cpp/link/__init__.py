@@ -1,7 +1,7 @@
 """Direct connections between the workers of two nodes.
 
     node A  <------- gRPC: certificates and the port ------->  node B        dsd_node/stage/worker_links.py
-      | control connection: listen, connect, drop, release       |           handle.py in the node, control.py in the worker
+      | control connection: listen, connect, drop and so on      |           handle.py in the node, control.py in the worker
     worker A  <------- mutual TLS: whole messages ---------->  worker B      handshake.py, then links.py and stream.py
 
 A worker's pipes are busy during a pass, and Windows cannot wait for a pipe and a socket at once. So the control connection is a

@@ -2,7 +2,7 @@
 
     from the node                                   to the node
     listen, connect    link, address, keys          listening    link, port
-    drop               link                         up           link
+    drop, probe        link                         up           link
     release            wait                         down         link; with the error's fields if it never came up
 """
 
@@ -25,6 +25,8 @@ OPEN_CONTROL = "open control"
 """The request on the pipe that names the node's loopback port. The reply has the port from which the worker has connected."""
 CHECK_SECONDS = 1.0
 """The interval at which idle links are checked. Watching them would wake this thread for every message."""
+PROBE_SECONDS = 0.05
+"""How soon after a probe they are checked. A slower reply is seen by the next check."""
 
 
 def open_control(links: Links, request: Message) -> Message:
@@ -46,6 +48,7 @@ class _Control:
         self._writing, self._adding = threading.Lock(), threading.Lock()
         self._attempts: dict[int, threading.Event] = {}
         """The links that are being made. The node's `drop` sets the event."""
+        self._check_seconds = CHECK_SECONDS
         links.on_down = lambda link: self._tell("down", link)
 
     def run(self) -> None:
@@ -53,7 +56,8 @@ class _Control:
         unfinished = b""
         with self._connection, suppress(OSError):
             while True:
-                if not select.select([self._connection], [], [], CHECK_SECONDS)[0]:
+                if not select.select([self._connection], [], [], self._check_seconds)[0]:
+                    self._check_seconds = CHECK_SECONDS
                     self._links.drop_closed()
                     continue
                 if not (received := self._connection.recv(1 << 16)):
@@ -70,6 +74,9 @@ class _Control:
             self._links.release(command["wait"])
         elif command["kind"] == "drop":
             self._drop(command["link"])
+        elif command["kind"] == "probe":
+            self._links.probe(command["link"])
+            self._check_seconds = PROBE_SECONDS
         else:
             self._attempts[command["link"]] = threading.Event()
             threading.Thread(target=self._make, args=[command], name="link handshake", daemon=True).start()

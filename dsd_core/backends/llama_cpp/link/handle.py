@@ -61,6 +61,10 @@ class LinkHandle:
     def is_up(self, link: int) -> bool:
         return self._control is not None and link in self._control.up
 
+    def probe(self, link: int) -> None:
+        if control := self._control:
+            control.send(kind="probe", link=link)
+
     def drop(self, link: int) -> None:
         if control := self._control:
             control.forget(link, _lost())

@@ -18,7 +18,7 @@ from dsd_core.model.worker_link import MAX_MESSAGE_BYTES
 class _Link:
     stream: MessageStream
     in_use: threading.Lock = field(default_factory=threading.Lock)
-    """Keeps the socket from being closed, and its descriptor from being reused, while the main thread has it."""
+    """Keeps the socket from being closed, and its descriptor from being reused, while a thread has it."""
 
 
 class Links:
@@ -104,9 +104,12 @@ class Links:
 
     def drop_closed(self) -> None:
         """Drop the idle links that the other end has closed, so that no pass has to find that out."""
-        for link, found in list(self._links.items()):
-            if found.stream.is_closed_by_peer():
-                self.drop(link)
+        for link in list(self._links):
+            self._use_if_idle(link, MessageStream.read_ahead)
+
+    def probe(self, link: int) -> None:
+        """Make a link that the other end has lost without a word visible to `drop_closed`, one round trip from now."""
+        self._use_if_idle(link, MessageStream.probe)
 
     def close(self) -> None:
         for link in list(self._links):
@@ -114,6 +117,19 @@ class Links:
         self._bell.close()
         self._bell_push.close()
         self._is_open.release()
+
+    def _use_if_idle(self, link: int, use: Callable[[MessageStream], None]) -> None:
+        """Drop the link if `use` fails. A link that the main thread is using shows its end there."""
+        found = self._links.get(link)
+        if found is None or not found.in_use.acquire(blocking=False):
+            return
+        try:
+            try:
+                use(found.stream)
+            finally:
+                found.in_use.release()
+        except OSError:
+            self.drop(link)
 
     def _ring(self) -> None:
         with suppress(OSError):  # Earlier rings fill the socket, or all links are closed.

@@ -127,6 +127,7 @@ def _as_json(
         "problem": str(found.problem) if found.problem else None,
         "missing_memory_bytes": found.missing_memory_bytes,
         "context_length": found.context_length,
+        "late_inputs": list(found.late_inputs),
         "departed": [_machine(each.record) | {"left_at": each.at} for each in found.departed],
         "without_layers": [_machine(each) | {"is_paused": each.is_paused} for each in records if each.role is Role.RELAY],
         "sole_relay": _machine(relay[0]) if relay else None,

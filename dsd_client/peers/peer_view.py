@@ -9,6 +9,7 @@ from itertools import zip_longest
 from typing import Any
 
 from dsd_client.peers.contact import Contact
+from dsd_client.peers.late_inputs_view import describe_late_inputs
 from dsd_client.peers.pipeline_choice import select_pipeline
 from dsd_client.peers.relay_view import nat_paths, saturated_relays
 from dsd_client.peers.stage import Stage
@@ -252,6 +253,8 @@ class Survey:
     """The tokens that this client's next request may use on its pipeline; None if there is no pipeline."""
     saturated_relays: Mapping[str, float] = field(default_factory=dict, hash=False)
     """The limit in Mbit/s of each of `relays` that has lately reached it."""
+    late_inputs: Sequence[str] = ()
+    """Sentences on whether this client's pipeline has late inputs, and if not, why not. Only a LAN gets any."""
 
 
 async def survey(swarm: Swarm, model: ModelShape) -> Survey:
@@ -296,7 +299,12 @@ async def survey(swarm: Swarm, model: ModelShape) -> Survey:
     departed = [departure for departure in swarm.roster.informants.departed if departure.record.peer not in serving]
     limits = [stage.max_session_tokens for stage in answers.values() if isinstance(stage, Stage) and stage.contact in route]
     context = min([model.max_positions, *(limit for limit in limits if limit is not None)]) if route else None
-    return Survey(listing(peers), problem, relays, missing, departed, context, saturated_relays(relays, swarm.dialler.records))
+    peers = listing(peers)
+    stages = {stage.contact: stage for stage in answers.values() if isinstance(stage, Stage)}
+    names = {PeerId(peer.peer_id): peer.name or peer.address for peer in peers if peer.peer_id}
+    late_inputs = describe_late_inputs([stages[contact] for contact in route], names)
+    saturated = saturated_relays(relays, swarm.dialler.records)
+    return Survey(peers, problem, relays, missing, departed, context, saturated, late_inputs)
 
 
 def _with_weak_points(peers: Sequence[PeerView], records: Mapping[PeerId, PeerRecord], num_layers: int) -> list[PeerView]:

@@ -104,6 +104,10 @@ def prefill_seconds(stages: Sequence[Stage], tokens: int) -> float:
     return tokens * max([*(stage.prefill_row_seconds for stage in stages), *slow_links(stages).values()])
 
 
+def is_lan_hop(sender: Stage, receiver: Stage) -> bool:
+    return _round_trip(sender, receiver) < LAN_ROUND_TRIP
+
+
 def _measured_bandwidth(sender: Stage, receiver: Stage) -> float | None:
     """Return a link's bytes per second. An unmeasured one counts as the sender's typical slow link, which is its uplink."""
     measured = bandwidths_from_wire(sender.description)
@@ -111,7 +115,7 @@ def _measured_bandwidth(sender: Stage, receiver: Stage) -> float | None:
         return bandwidth
     slow = [each for each in measured.values() if each < AMPLE_BANDWIDTH]
     # The uplink says nothing of a neighbour on the LAN, and must not get that hop compressed.
-    is_spared = follows_links((sender, receiver)) and _round_trip(sender, receiver) < LAN_ROUND_TRIP
+    is_spared = follows_links((sender, receiver)) and is_lan_hop(sender, receiver)
     return median(slow) if slow and not is_spared else None
 
 

@@ -42,6 +42,7 @@ def render(model: str, num_layers: int, found: Survey, drafters: Sequence[PeerRe
             notes.append(f"relay {address} is saturated at {megabits:g} Mbit/s; raise its --relay-bandwidth, or add a relay")
     notes += map(describe_departure, found.departed)
     if found.problem is None:
+        notes += found.late_inputs
         notes += describe_weak_points(found.peers)
         notes += [f"context length: {found.context_length:,} tokens"] if found.context_length else []
         notes.append(f"all {num_layers} layers of {model} are covered")

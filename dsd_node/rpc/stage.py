@@ -135,6 +135,7 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
             platform=self._platform,
             has_queue=True,
             load=self.sessions.load(),
+            late_inputs=self.worker_links.report(),
         )
         description.MergeFrom(service)
         description.MergeFrom(describe_formats(self._source, self._scheduler, self._activations(), self._is_deterministic))

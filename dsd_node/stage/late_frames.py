@@ -19,7 +19,9 @@ from dsd_core.model.interface import SessionKvCache
 from dsd_core.model.late_inputs import LinkedSession
 from dsd_core.model.replay import to_replay
 from dsd_core.wire.hidden import HiddenStates
+from dsd_core.wire.v1.stage_pb2 import LateInputsReport
 from dsd_node.stage.batch import Awaited, Computed, QueuedFrame
+from dsd_node.stage.late_tally import LateTally, Obstacle
 from dsd_node.stage.scheduler import Scheduler
 from dsd_node.stage.session_options import SessionOptions
 from dsd_node.stage.worker_links import WorkerLinks
@@ -52,11 +54,24 @@ class LateFrames:
         """Whether the latest pass was void. What it has fed to the next frame is then on the links, and would void that too."""
         self._overtaken = 0
         self._is_decoding = False
+        self._tally = LateTally()
+        self._obstacle: Obstacle | None = None
+        """Why the next frame has no late inputs, if it turns out to have none."""
         self._begin_request()
 
     def lateness(self, tree: StageTree) -> Lateness:
         """Return whether the session's next frame could be computed from late inputs."""
-        return Lateness.POSSIBLE if self._route() and self._scheduler.is_alone(tree) else Lateness.IMPOSSIBLE
+        if self._options.ring is None:
+            has_images = bool(self._options.images)
+            self._obstacle = LateInputsReport.OBSTACLE_IMAGES if has_images else LateInputsReport.OBSTACLE_NOT_REQUESTED
+        elif self._route() is None:
+            self._obstacle = LateInputsReport.OBSTACLE_NO_LINK
+        elif not self._scheduler.is_alone(tree):
+            self._obstacle = LateInputsReport.OBSTACLE_OTHER_SESSIONS
+        else:
+            self._obstacle = LateInputsReport.OBSTACLE_NOT_ANNOUNCED
+            return Lateness.POSSIBLE
+        return Lateness.IMPOSSIBLE
 
     def target_for(self, frame: Frame) -> LinkedSession | None:
         """Return where the last stage sends the next tokens after an ordinary frame, if it does."""
@@ -65,6 +80,8 @@ class LateFrames:
 
     def begin(self, tree: StageTree, ahead: FrameAhead) -> bool:
         """Plan an announced frame, and let the worker wait for its inputs. Return False if that cannot be done now."""
+        if self._obstacle == LateInputsReport.OBSTACLE_NOT_ANNOUNCED:
+            self._obstacle = LateInputsReport.OBSTACLE_MISSED
         route = self._route()
         follows_void, self._has_voided = self._has_voided, False
         if route is None or follows_void or self._started is not None or not self._scheduler.is_alone(tree):
@@ -87,10 +104,14 @@ class LateFrames:
 
     async def settle(self, tree: StageTree, frame: Frame, hidden: HiddenStates | None, upstream: Lateness) -> None:
         """Keep the started pass if it is that of an arriving frame, or else void it. Call this right before `tree.register`."""
+        if self._started is not None:
+            await self._keep_or_void(self._started, tree, frame, hidden, upstream)
         if frame.nodes:
-            self._note_frame(frame)
-        if (started := self._started) is None:
-            return
+            self._count(frame)
+
+    async def _keep_or_void(
+        self, started: _Started, tree: StageTree, frame: Frame, hidden: HiddenStates | None, upstream: Lateness
+    ) -> None:
         was_waiting = not started.awaited.inputs.done()
         if was_waiting:
             self._scheduler.release_waiting(started.queued)
@@ -120,12 +141,21 @@ class LateFrames:
         if started is not None:
             self._scheduler.release_waiting(started.queued)
 
-    def _note_frame(self, frame: Frame) -> None:
-        """Notice the next prompt of a chat that keeps its session open."""
+    def _count(self, frame: Frame) -> None:
+        """Add a decode frame to the tally of its answer. A chat that keeps its session open follows it with another prompt."""
         was_decoding = self._is_decoding
         self._is_decoding = frame.nodes[0].wants_verdict
         if was_decoding and not self._is_decoding:
+            self._tally = LateTally()
             self._begin_request()
+        if not self._is_decoding or self._obstacle is None or self._links is None:
+            return
+        self._links.latest_answer = self._tally
+        if self._confirmed is not None and self._confirmed[0] is frame:
+            self._tally.add_late_frame()
+            self._obstacle = LateInputsReport.OBSTACLE_NOT_ANNOUNCED
+        else:
+            self._tally.add_ordinary_frame(self._obstacle)
 
     def _begin_request(self) -> None:
         """Have the links made, tested or moved during the prefill."""

@@ -21,7 +21,7 @@ import grpc.aio
 
 from dsd_core.address import Address, link_port
 from dsd_core.errors import AddressInUse, DsdError, NoPeers, ProtocolError, Refused, StorageFull, TimedOut
-from dsd_core.membership.ids import PeerId
+from dsd_core.membership.ids import PeerId, public_bytes_of
 from dsd_core.model.worker_link import LinkingWorker, LinkKeys
 from dsd_core.network.links.paths import Paths, PunchedAddress, RelayAddress
 from dsd_core.network.links.scopes import is_on_lan
@@ -34,6 +34,7 @@ from dsd_core.network.tls.link_keys import LinkKey, new_link_key
 from dsd_core.network.transport import Transport
 from dsd_core.tasks import TaskSet, cancel_all
 from dsd_core.wire.v1 import stage_pb2
+from dsd_node.stage.late_tally import LateTally
 
 log = logging.getLogger(__name__)
 
@@ -55,8 +56,14 @@ class _Neighbour:
     listening: asyncio.Task[None] | None = None
     retry_at: float = -math.inf
     retry_seconds: float = 0.0
+    failure: str = ""
+    """Why the latest call has failed, if no link has been made since."""
     problem: str = ""
-    """Set if a link cannot be made until somebody acts."""
+    """The same, if no link can be made until somebody acts."""
+
+    def end_pause(self) -> None:
+        self.retry_at = -math.inf
+        self.retry_seconds = 0.0
 
 
 class WorkerLinks:
@@ -75,6 +82,7 @@ class WorkerLinks:
         self._port_in_use = asyncio.Lock()
         """One listener at a time, so that each gets the port that a firewall has been opened for."""
         self._tasks, self._watching = TaskSet(), TaskSet()
+        self.latest_answer = LateTally()
 
     def enable(self, port: int, is_member: Callable[[PeerId], bool]) -> None:
         """Allow links. `port` is the node's own, and `is_member` says whether a peer is a node of its private swarm now."""
@@ -84,6 +92,17 @@ class WorkerLinks:
     def problem(self) -> str:
         """One line on a link that cannot be made until somebody acts, or ""."""
         return next((each.problem for each in self._neighbours.values() if each.problem), "")
+
+    def report(self) -> stage_pb2.LateInputsReport:
+        """Describe the links, and their use in the latest answer. A stage of a public swarm reveals nothing of its requests."""
+        if self._worker is None:
+            return stage_pb2.LateInputsReport(lacks_worker=True)
+        if not self._is_member(self._own_id):
+            return stage_pb2.LateInputsReport(is_public=True)
+        report = self.latest_answer.to_wire()
+        for peer, neighbour in self._neighbours.items():
+            report.links.add(peer=public_bytes_of(peer), is_up=self.link_to(peer) is not None, failure=neighbour.failure)
+        return report
 
     def link_to(self, peer: PeerId) -> int | None:
         """Return the number by which the worker knows its link to a peer's worker, or None while there is none."""
@@ -103,11 +122,10 @@ class WorkerLinks:
             self._begin_call(paths, peer, neighbour)
 
     def review(self, paths: Paths, peer: PeerId) -> None:
-        """Do as `want` for a new request, but despite earlier failures. Probe an existing link, and move it to a faster path."""
+        """Do as `want` for a new request, but despite earlier failures. Probe a link, and move it to a faster path."""
         if self._worker is None or (neighbour := self._neighbour(peer)) is None:
             return
-        neighbour.retry_at = -math.inf
-        neighbour.retry_seconds = 0.0
+        neighbour.end_pause()
         link = self.link_to(peer)
         if link is not None:
             self._worker.probe(link)
@@ -133,9 +151,10 @@ class WorkerLinks:
     # -- the calling node ----------------------------------------------------------------------------------------------
 
     def _begin_call(self, paths: Paths, peer: PeerId, neighbour: _Neighbour) -> None:
-        if self._worker is not None and not _is_running(neighbour.calling):
-            if paths := paths or self._networks.paths_to(peer):
-                neighbour.calling = self._tasks.start(self._attempt(self._worker, paths, peer, neighbour))
+        if self._worker is None or _is_running(neighbour.calling):
+            return
+        if paths := paths or self._networks.paths_to(peer):
+            neighbour.calling = self._tasks.start(self._attempt(self._worker, paths, peer, neighbour))
 
     async def _attempt(self, worker: LinkingWorker, paths: Paths, peer: PeerId, neighbour: _Neighbour) -> None:
         try:
@@ -145,8 +164,10 @@ class WorkerLinks:
             neighbour.retry_seconds = min(max(MIN_RETRY_SECONDS, 2 * neighbour.retry_seconds), MAX_RETRY_SECONDS)
             neighbour.retry_at = asyncio.get_running_loop().time() + neighbour.retry_seconds
             log.debug("no link to the worker of %s: %r", paths[0], error)
-            is_lasting = isinstance(error, NoPeers | ProtocolError | StorageFull)
-            if is_lasting and self.link_to(peer) is None:
+            if self.link_to(peer) is not None:
+                return
+            neighbour.failure = str(error) or f"{paths[0]} did not link within {ATTEMPT_SECONDS:.0f} seconds"
+            if isinstance(error, NoPeers | ProtocolError | StorageFull):
                 is_news, neighbour.problem = not neighbour.problem, f"{SLOWER}: {error}"
                 log.log(logging.WARNING if is_news else logging.DEBUG, "%s", neighbour.problem)
 
@@ -255,7 +276,8 @@ class WorkerLinks:
         neighbour.link = link
         neighbour.host = host
         if link is not None:
-            neighbour.problem, neighbour.retry_at, neighbour.retry_seconds = "", -math.inf, 0.0
+            neighbour.failure = neighbour.problem = ""
+            neighbour.end_pause()
 
     async def _watch_members(self) -> None:
         while True:

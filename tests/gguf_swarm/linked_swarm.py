@@ -46,6 +46,10 @@ class Rig:
             node.service.worker_links.want((Address.parse(other.address),), other.peer)
         await eventually(lambda: all(node.service.worker_links.link_to(other.peer) for node, other in ends))
 
+    async def status(self):
+        """Return what `dsd status --details` says of late inputs."""
+        return " ".join((await self.client.survey()).late_inputs)
+
     async def passes(self):
         """Return the forward passes of each stage so far."""
         return [(await node.engine.run(node.engine.span.graph_counts)).passes for node in self.swarm.nodes]

@@ -225,6 +225,7 @@ class DescribeResponse(google.protobuf.message.Message):
     LOAD_FIELD_NUMBER: builtins.int
     CACHED_TOKENS_FIELD_NUMBER: builtins.int
     WAKE_MILLIS_FIELD_NUMBER: builtins.int
+    LATE_INPUTS_FIELD_NUMBER: builtins.int
     protocol_version: builtins.int
     """The stage's newest protocol version."""
     model: builtins.str
@@ -333,6 +334,10 @@ class DescribeResponse(google.protobuf.message.Message):
 
     @property
     def load(self) -> global___Load: ...
+    @property
+    def late_inputs(self) -> global___LateInputsReport:
+        """For display only. Stages up to 0.11.0 send none."""
+
     def __init__(
         self,
         *,
@@ -381,15 +386,104 @@ class DescribeResponse(google.protobuf.message.Message):
         load: global___Load | None = ...,
         cached_tokens: builtins.int | None = ...,
         wake_millis: builtins.int = ...,
+        late_inputs: global___LateInputsReport | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_cached_tokens", b"_cached_tokens", "_rewind_tokens", b"_rewind_tokens", "cached_tokens", b"cached_tokens", "head", b"head", "images", b"images", "load", b"load", "platform", b"platform", "rewind_tokens", b"rewind_tokens"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_cached_tokens", b"_cached_tokens", "_rewind_tokens", b"_rewind_tokens", "accepts_prunes", b"accepts_prunes", "activations", b"activations", "cached_tokens", b"cached_tokens", "compute_dtype", b"compute_dtype", "cpu_tag", b"cpu_tag", "dials_relays", b"dials_relays", "downstream_bandwidths", b"downstream_bandwidths", "downstream_peers", b"downstream_peers", "draining", b"draining", "dtype", b"dtype", "end_layer", b"end_layer", "fingerprint", b"fingerprint", "first_layer", b"first_layer", "follows_link", b"follows_link", "gpu_tags", b"gpu_tags", "has_disk_cache", b"has_disk_cache", "has_queue", b"has_queue", "head", b"head", "hidden_size", b"hidden_size", "images", b"images", "llguidance", b"llguidance", "load", b"load", "manifest_hash", b"manifest_hash", "max_positions", b"max_positions", "max_taps", b"max_taps", "model", b"model", "most_capacity", b"most_capacity", "num_layers", b"num_layers", "oldest_protocol_version", b"oldest_protocol_version", "pass_micros", b"pass_micros", "pass_rows", b"pass_rows", "passes_taps", b"passes_taps", "platform", b"platform", "prefers_chains", b"prefers_chains", "prefill_row_micros", b"prefill_row_micros", "protocol_version", b"protocol_version", "rewind_tokens", b"rewind_tokens", "rollback_rows", b"rollback_rows", "sessions_grow", b"sessions_grow", "shares_prefixes", b"shares_prefixes", "state_width", b"state_width", "vocab_size", b"vocab_size", "wake_millis", b"wake_millis", "weight_bits", b"weight_bits", "weights_id", b"weights_id"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_cached_tokens", b"_cached_tokens", "_rewind_tokens", b"_rewind_tokens", "cached_tokens", b"cached_tokens", "head", b"head", "images", b"images", "late_inputs", b"late_inputs", "load", b"load", "platform", b"platform", "rewind_tokens", b"rewind_tokens"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_cached_tokens", b"_cached_tokens", "_rewind_tokens", b"_rewind_tokens", "accepts_prunes", b"accepts_prunes", "activations", b"activations", "cached_tokens", b"cached_tokens", "compute_dtype", b"compute_dtype", "cpu_tag", b"cpu_tag", "dials_relays", b"dials_relays", "downstream_bandwidths", b"downstream_bandwidths", "downstream_peers", b"downstream_peers", "draining", b"draining", "dtype", b"dtype", "end_layer", b"end_layer", "fingerprint", b"fingerprint", "first_layer", b"first_layer", "follows_link", b"follows_link", "gpu_tags", b"gpu_tags", "has_disk_cache", b"has_disk_cache", "has_queue", b"has_queue", "head", b"head", "hidden_size", b"hidden_size", "images", b"images", "late_inputs", b"late_inputs", "llguidance", b"llguidance", "load", b"load", "manifest_hash", b"manifest_hash", "max_positions", b"max_positions", "max_taps", b"max_taps", "model", b"model", "most_capacity", b"most_capacity", "num_layers", b"num_layers", "oldest_protocol_version", b"oldest_protocol_version", "pass_micros", b"pass_micros", "pass_rows", b"pass_rows", "passes_taps", b"passes_taps", "platform", b"platform", "prefers_chains", b"prefers_chains", "prefill_row_micros", b"prefill_row_micros", "protocol_version", b"protocol_version", "rewind_tokens", b"rewind_tokens", "rollback_rows", b"rollback_rows", "sessions_grow", b"sessions_grow", "shares_prefixes", b"shares_prefixes", "state_width", b"state_width", "vocab_size", b"vocab_size", "wake_millis", b"wake_millis", "weight_bits", b"weight_bits", "weights_id", b"weights_id"]) -> None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_cached_tokens", b"_cached_tokens"]) -> typing.Literal["cached_tokens"] | None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_rewind_tokens", b"_rewind_tokens"]) -> typing.Literal["rewind_tokens"] | None: ...
 
 global___DescribeResponse = DescribeResponse
+
+@typing.final
+class LateInputsReport(google.protobuf.message.Message):
+    """Whether a stage takes late inputs, and if not, why not."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    class _Obstacle:
+        ValueType = typing.NewType("ValueType", builtins.int)
+        V: typing_extensions.TypeAlias = ValueType
+
+    class _ObstacleEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[LateInputsReport._Obstacle.ValueType], builtins.type):
+        DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+        OBSTACLE_UNSPECIFIED: LateInputsReport._Obstacle.ValueType  # 0
+        OBSTACLE_IMAGES: LateInputsReport._Obstacle.ValueType  # 1
+        OBSTACLE_NOT_REQUESTED: LateInputsReport._Obstacle.ValueType  # 2
+        """The session has no `ring`, or one that it cannot use."""
+        OBSTACLE_NO_LINK: LateInputsReport._Obstacle.ValueType  # 3
+        OBSTACLE_OTHER_SESSIONS: LateInputsReport._Obstacle.ValueType  # 4
+        OBSTACLE_MISSED: LateInputsReport._Obstacle.ValueType  # 5
+        """The frame was announced, but its inputs did not come before it."""
+        OBSTACLE_NOT_ANNOUNCED: LateInputsReport._Obstacle.ValueType  # 6
+
+    class Obstacle(_Obstacle, metaclass=_ObstacleEnumTypeWrapper):
+        """Why a frame has had no late inputs."""
+
+    OBSTACLE_UNSPECIFIED: LateInputsReport.Obstacle.ValueType  # 0
+    OBSTACLE_IMAGES: LateInputsReport.Obstacle.ValueType  # 1
+    OBSTACLE_NOT_REQUESTED: LateInputsReport.Obstacle.ValueType  # 2
+    """The session has no `ring`, or one that it cannot use."""
+    OBSTACLE_NO_LINK: LateInputsReport.Obstacle.ValueType  # 3
+    OBSTACLE_OTHER_SESSIONS: LateInputsReport.Obstacle.ValueType  # 4
+    OBSTACLE_MISSED: LateInputsReport.Obstacle.ValueType  # 5
+    """The frame was announced, but its inputs did not come before it."""
+    OBSTACLE_NOT_ANNOUNCED: LateInputsReport.Obstacle.ValueType  # 6
+
+    @typing.final
+    class Link(google.protobuf.message.Message):
+        """The link to the worker of a stage that has been a neighbour in some session."""
+
+        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+        PEER_FIELD_NUMBER: builtins.int
+        IS_UP_FIELD_NUMBER: builtins.int
+        FAILURE_FIELD_NUMBER: builtins.int
+        peer: builtins.bytes
+        """That stage's public key."""
+        is_up: builtins.bool
+        failure: builtins.str
+        """Why this stage's latest attempt has failed, if no link has been made since."""
+        def __init__(
+            self,
+            *,
+            peer: builtins.bytes = ...,
+            is_up: builtins.bool = ...,
+            failure: builtins.str = ...,
+        ) -> None: ...
+        def ClearField(self, field_name: typing.Literal["failure", b"failure", "is_up", b"is_up", "peer", b"peer"]) -> None: ...
+
+    LACKS_WORKER_FIELD_NUMBER: builtins.int
+    IS_PUBLIC_FIELD_NUMBER: builtins.int
+    LINKS_FIELD_NUMBER: builtins.int
+    FRAMES_FIELD_NUMBER: builtins.int
+    LATE_FRAMES_FIELD_NUMBER: builtins.int
+    OBSTACLE_FIELD_NUMBER: builtins.int
+    lacks_worker: builtins.bool
+    """The span does not run on llama.cpp. The message then has no other field."""
+    is_public: builtins.bool
+    """The swarm is not private. The message then has no other field."""
+    frames: builtins.int
+    """The decode frames of the latest answer, those with late inputs, and the commonest obstacle for the others."""
+    late_frames: builtins.int
+    obstacle: global___LateInputsReport.Obstacle.ValueType
+    @property
+    def links(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___LateInputsReport.Link]: ...
+    def __init__(
+        self,
+        *,
+        lacks_worker: builtins.bool = ...,
+        is_public: builtins.bool = ...,
+        links: collections.abc.Iterable[global___LateInputsReport.Link] | None = ...,
+        frames: builtins.int = ...,
+        late_frames: builtins.int = ...,
+        obstacle: global___LateInputsReport.Obstacle.ValueType = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["frames", b"frames", "is_public", b"is_public", "lacks_worker", b"lacks_worker", "late_frames", b"late_frames", "links", b"links", "obstacle", b"obstacle"]) -> None: ...
+
+global___LateInputsReport = LateInputsReport
 
 @typing.final
 class Load(google.protobuf.message.Message):

@@ -189,6 +189,36 @@ async def test_a_link_that_breaks_in_an_answer_changes_no_token_and_is_made_agai
     assert (await rig.generate(**mode, **SAMPLED)).stats.late_frames
 
 
+@MODES
+async def test_workers_that_dial_at_once_in_every_answer_end_with_one_link_and_change_no_token(rig, mode):
+    expected, (first, last) = await rig.ordinary(**mode, **SAMPLED), rig.swarm.nodes
+    ends = [(first.service.worker_links, last.peer), (last.service.worker_links, first.peer)]
+    for _ in range(4):
+        for links, peer in ends:
+            links.report_broken(peer, links.link_to(peer))
+        result = await rig.generate(**mode, **SAMPLED)
+        assert (result.token_ids, result.stats.reroutes) == (expected.token_ids, 0)
+        await eventually(lambda: all(links.link_to(peer) and not links._tasks for links, peer in ends))
+        assert [len(node.engine.span.linking_worker._control.up) for node in rig.swarm.nodes] == [1, 1]
+
+
+async def test_the_status_says_why_the_latest_answer_had_no_late_inputs(rig, monkeypatch):
+    result = await rig.generate(**PLAIN)
+    assert (await rig.status()).startswith(f"late inputs are on: {result.stats.late_frames} of the latest answer's 39 frames")
+    await rig.ordinary(**PLAIN)
+    assert "because its client did not ask for them" in await rig.status()
+    await asyncio.gather(*[rig.generate(**PLAIN) for _ in range(3)])
+    assert "because other requests ran at the same time" in await rig.status()
+    with changed_frames(lambda frame: replace(frame, feeds_next=False, following=None)):
+        await rig.generate(**PLAIN)
+    assert "because its drafts were" in await rig.status()
+    with monkeypatch.context() as patch:
+        patch.setattr(late_frames, "MAX_OVERTAKEN_FRAMES", TOKENS)
+        with changed_frames(lambda frame: replace(frame, feeds_next=False)):
+            await rig.generate(**PLAIN)
+    assert "because the workers' link did not deliver them" in await rig.status()
+
+
 async def test_sessions_that_decode_together_send_nothing_ahead_and_get_their_own_answers(rig):
     prompts = [TEXT[start : start + 20] for start in (0, 200, 400)]
     expected = [(await rig.ordinary(prompt, **PLAIN, **SAMPLED)).token_ids for prompt in prompts]
@@ -226,3 +256,4 @@ async def test_a_head_that_taps_earlier_stages_keeps_the_ordinary_path(tmp_path)
     async with linked("eagle3-llama", SPANS, tmp_path) as rig:
         assert (await rig.generate(**PLAIN)).stats.late_frames
         assert not (await rig.generate(**HEAD)).stats.late_frames
+        assert "off while the draft head is in use" in await rig.status()

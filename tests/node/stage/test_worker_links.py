@@ -105,6 +105,50 @@ async def test_wishes_from_both_sides_end_in_one_link(start, head_start, lower_f
     assert [len(node.worker.links._links) for node in (one, other)] == [1, 1]
 
 
+async def test_a_call_that_arrives_after_the_other_has_linked_leaves_one_link_and_no_listener(start, monkeypatch):
+    one, other = await start(), await start()
+    answer, has_called, is_linked = one.links.answer, asyncio.Event(), asyncio.Event()
+
+    async def late_answer(*arguments):
+        has_called.set()
+        await is_linked.wait()
+        return await answer(*arguments)
+
+    monkeypatch.setattr(one.links, "answer", late_answer)
+    monkeypatch.setattr(handshake, "LISTEN_SECONDS", 600.0)
+    monkeypatch.setattr(other.links, "_own_id", "z" * 52)  # Its own call must not go first.
+    want(other, one)
+    await has_called.wait()
+    want(one, other)
+    await eventually(lambda: one.links.link_to(other.id))
+    is_linked.set()
+    await settled(one, other)
+    assert are_linked(one, other)
+    await eventually(lambda: [len(node.worker.links._links) for node in (one, other)] == [1, 1])
+
+
+async def test_a_new_request_keeps_a_working_link_and_calls_nobody(start):
+    one, other = await start(), await start()
+    one.links.review(other.paths, other.id)
+    await settled(one, other)
+    link = one.links.link_to(other.id)
+    one.links.review(other.paths, other.id)
+    assert not one.links._tasks
+    assert other.worker.links.receive(other.links.link_to(one.id), 1, time.monotonic() + 30) == b""
+    assert one.links.link_to(other.id) == link
+
+
+async def test_a_stage_reports_its_links_and_their_failures_only_in_a_private_swarm(start):
+    one, other, older = await start(), await start(), await start(is_older=True)
+    want(one, other)
+    want(one, older)
+    await settled(one, other)
+    linked, failed = one.links.report().links
+    assert (linked.is_up, linked.failure, failed.is_up, "older release" in failed.failure) == (True, "", False, True)
+    start.members.clear()
+    assert one.links.report() == stage_pb2.LateInputsReport(is_public=True)
+
+
 async def test_three_stages_form_a_ring(start):
     nodes = [await start() for _ in range(3)]
     hops = list(zip(nodes, nodes[1:] + nodes[:1], strict=True))
@@ -149,7 +193,7 @@ async def test_a_revoked_member_loses_its_link_and_gets_no_other(start, revoked)
     assert (outcast.links.link_to(member.id), member.links.link_to(outcast.id)) == (None, None)
 
 
-async def test_an_older_peer_is_named_and_not_asked_again_at_once(start, monkeypatch):
+async def test_an_older_peer_is_named_and_asked_again_only_for_the_next_request(start, monkeypatch):
     monkeypatch.setattr(worker_links, "MIN_RETRY_SECONDS", 60.0)
     one, older = await start(), await start(is_older=True)
     want(one, older)
@@ -157,6 +201,8 @@ async def test_an_older_peer_is_named_and_not_asked_again_at_once(start, monkeyp
     assert "127.0.0.1 runs an older release" in one.links.problem
     want(one, older)
     assert not one.links._tasks
+    one.links.review(older.paths, older.id)
+    assert one.links._tasks
 
 
 @pytest.mark.faults("sessions")

@@ -142,6 +142,35 @@ async def test_a_node_learns_that_an_idle_link_has_closed(monkeypatch):
         await eventually(lambda: not one.handle.is_up(1))
 
 
+async def test_a_node_learns_of_an_end_behind_unread_messages(monkeypatch):
+    monkeypatch.setattr(control, "CHECK_SECONDS", 0.01)
+    async with two_workers() as (one, other):
+        other.links.send(1, b"the tokens after an answer's last")
+        other.links.drop(1)
+        await eventually(lambda: not one.handle.is_up(1))
+
+
+async def test_a_check_keeps_the_latest_messages_and_spares_one_that_is_in_use(pair):
+    one, other = pair
+    messages = [bytes([number]) * 9 for number in range(stream.MAX_UNREAD_MESSAGES + 3)]
+    one.links.send(1, messages[0])
+    in_use = other.links.receive(1, 1, time.monotonic() + PATIENCE)
+    write_raw(one, b"".join(map(framed, [*messages[1:], b""])) + framed(b"half a message")[:9])
+    unread = other.links._links[1].stream._unread
+    await eventually(lambda: other.links.drop_closed() or messages[-1] in unread)
+    write_raw(one, framed(b"half a message")[9:])
+    expected = [*messages[-stream.MAX_UNREAD_MESSAGES :], b"half a message"]
+    assert ([receive(other) for _ in expected], in_use) == (expected, messages[0])
+
+
+async def test_a_probe_is_an_empty_message(pair):
+    one, other = pair
+    received = await waiting(other)
+    one.handle.probe(1)
+    assert await received == b""
+    assert one.handle.is_up(1)
+
+
 async def test_a_worker_links_again_after_its_control_connection_has_broken(pair):
     one, other = pair
     one.hang_up()

@@ -12,7 +12,7 @@ import segno
 from dsd_client.gateway.web.controls import Pairing, PairingLink
 from dsd_core.errors import AddressInUse, UsageError
 from dsd_core.network import private_file
-from dsd_core.network.links.interfaces import local_hosts
+from dsd_core.network.links.interfaces import hosts_for_devices
 from dsd_core.network.private_json import write_json
 from dsd_launcher.home import Home
 from dsd_launcher.output import show
@@ -46,7 +46,7 @@ def read_pairing(home: Home) -> Pairing | None:
 
 def pairing_link(home: Home) -> PairingLink:
     """Let devices pair, unless they already can, and return how. Raises DsdError."""
-    hosts = [host for host in local_hosts() if ":" not in host][:MAX_LINKS]
+    hosts = [host for host in hosts_for_devices() if ":" not in host][:MAX_LINKS]
     if not hosts:
         raise UsageError("this machine is on no network that a phone could reach", "connect it, and try again")
     if (pairing := read_pairing(home)) is None:
@@ -74,6 +74,7 @@ def pair(home: Home) -> None:
     show(f"\nScan this with a phone on the same network, or open:\n\n    {offered['link']}\n")
     if offered["other_links"]:
         show("From this machine's other networks:\n\n" + "".join(f"    {link}\n" for link in offered["other_links"]))
+    show(f"If the page does not open, allow TCP port {pairing.port} in this machine's firewall.")
     show("Anyone who has the link can use the swarm. `dsd pair --forget` locks all paired devices out.")
 
 

@@ -6,7 +6,7 @@ from functools import partial
 
 from dsd_core.address import Address
 from dsd_core.home_files import Phase, State
-from dsd_core.network.links.interfaces import local_hosts
+from dsd_core.network.links.interfaces import hosts_for_devices
 from dsd_core.reporting.swarm_news import SwarmNews
 from dsd_core.sizes import format_bytes
 from dsd_core.waiting import Reason
@@ -237,7 +237,7 @@ class Progress:
 def _lan_urls(url: str) -> list[str]:
     """Return the addresses at which other devices reach a page that listens on all of this machine's."""
     port, has_ipv6 = int(url.rpartition(":")[2]), "[::]" in url
-    return [f"http://{Address(host, port)}" for host in local_hosts() if has_ipv6 or ":" not in host][:MAX_LAN_URLS]
+    return [f"http://{Address(host, port)}" for host in hosts_for_devices() if has_ipv6 or ":" not in host][:MAX_LAN_URLS]
 
 
 def _describe_drafts(drafts: Message) -> str:

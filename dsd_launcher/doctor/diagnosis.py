@@ -31,8 +31,9 @@ SLOW_FACTOR, SLOW_SECONDS = 4.0, 0.1
 
 def diagnose(facts: Facts) -> list[Finding]:
     """Return the findings, worst first. Within a level, a check precedes those that would only show its consequences."""
-    checks = (_refusals, _machine, _disk, _launcher, _cut_off, _address, _absences, _node, _problems, _paths, _layers)
-    found = [finding for check in (*checks, _second_model, _releases, _bottleneck, _relays) for finding in check(facts)]
+    checks = [_refusals, _machine, _disk, _launcher, _cut_off, _address, _absences, _node, _problems, _paths, _layers]
+    checks += [_second_model, _pairing, _releases, _bottleneck, _relays]
+    found = [finding for check in checks for finding in check(facts)]
     found = [replace(each, says=printable(each.says), machine=printable(each.machine)) for each in found]
     return sorted(dict.fromkeys(found), key=lambda finding: list(Level).index(finding.level))
 
@@ -92,6 +93,12 @@ def _second_model(facts: Facts) -> Iterator[Finding]:
         is_starting = phase in (Phase.STARTING, Phase.LOADING)
         level = Level.OK if phase == Phase.SERVING else Level.NOTE if is_starting else Level.WARNING
         yield Finding("--also", level, f"{phase}: {facts.state.second_detail}", facts.name)
+
+
+def _pairing(facts: Facts) -> Iterator[Finding]:
+    """No member can test this port, since only paired devices connect to it."""
+    if facts.state and (port := facts.state.paired_port):
+        yield Finding("pairing", Level.NOTE, f"if a phone cannot connect, allow TCP port {port} in the firewall", facts.name)
 
 
 def _cut_off(facts: Facts) -> Iterator[Finding]:

@@ -34,6 +34,7 @@ async def test_a_phone_pairs_is_remembered_and_is_locked_out(browser, tmp_path):
         link = re.search(r"http://\S+", shown)[0]
         address, _, key = on_loopback(link).partition("#key=")
         assert scan(shown.partition("\n\n")[0]) == link
+        assert f"allow TCP port {httpx.URL(link).port} in this machine's firewall" in shown
 
         with_key = {"Authorization": f"Bearer {key}"}
         assert (await http.get(f"{url}/v1/models")).status_code == 200

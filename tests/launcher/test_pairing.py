@@ -21,7 +21,7 @@ def scan(text):
 
 @pytest.fixture
 def home(tmp_path, monkeypatch):
-    monkeypatch.setattr(pairing, "local_hosts", lambda: ["192.168.178.110", "fd00::1", "100.64.0.7"])
+    monkeypatch.setattr(pairing, "hosts_for_devices", lambda: ["192.168.178.110", "fd00::1", "100.64.0.7"])
     return Home(tmp_path / "home")
 
 
@@ -44,7 +44,7 @@ def test_a_damaged_pairing_admits_nobody(home, content):
 
 
 def test_a_machine_without_a_network_opens_no_port(home, monkeypatch):
-    monkeypatch.setattr(pairing, "local_hosts", list)
+    monkeypatch.setattr(pairing, "hosts_for_devices", list)
     with pytest.raises(UsageError, match="no network"):
         pairing.pairing_link(home)
     assert pairing.read_pairing(home) is None

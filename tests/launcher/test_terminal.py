@@ -123,7 +123,7 @@ def test_the_advice_for_more_context_names_the_machines_that_limit_it():
 
 
 def test_a_page_on_all_addresses_is_shown_with_those_of_the_lan(tmp_path, monkeypatch, capsys):
-    monkeypatch.setattr(progress, "local_hosts", lambda: ["192.0.2.5", "2001:db8::5"])
+    monkeypatch.setattr(progress, "hosts_for_devices", lambda: ["192.0.2.5", "2001:db8::5"])
     with closing(Output(tmp_path / "log", verbose=False)) as output:
         Progress(State(), output, lambda url: None).on_gateway_event({"event": "listening", "url": "http://0.0.0.0:4180"})
     assert capsys.readouterr().out == "page: http://127.0.0.1:4180, and from other devices http://192.0.2.5:4180\n"

@@ -124,6 +124,16 @@ async def test_a_healthy_club_gets_no_warning_on_any_machine(club):
 
 @slow
 @simulated
+async def test_a_machine_with_paired_devices_names_their_port(club):
+    await club.start()
+    facts = await club.facts(club.north)
+    facts.state.paired_port = 4280
+    [note] = [each for each in diagnose(facts) if each.level != "ok"]
+    assert (note.level, "allow TCP port 4280 in the firewall" in note.says) == ("note", True)
+
+
+@slow
+@simulated
 async def test_a_machine_without_power_is_named_before_and_after_the_club_notices(club):
     await club.start()
     club.south.kill()

@@ -70,19 +70,32 @@ class Interface:
 
 def local_hosts() -> list[str]:
     """Return this machine's usable IP addresses, the best first, or none if it has no network."""
-    interfaces = [
+    return rank(_interfaces(), _default_routes())
+
+
+def hosts_for_devices() -> list[str]:
+    """Return the addresses to show to a person who wants to reach this machine from another device, the best first."""
+    return rank_for_devices(_interfaces(), _default_routes())
+
+
+def _interfaces() -> list[Interface]:
+    return [
         Interface(f"{adapter.nice_name} {ip.nice_name}", ip_address(ip.ip if isinstance(ip.ip, str) else ip.ip[0]))
         for adapter in ifaddr.get_adapters()
         for ip in adapter.ips
     ]
-    return rank(interfaces, [source for host in _BEYOND_ANY_LAN if (source := _source_of_route_to(host))])
+
+
+def _default_routes() -> list[str]:
+    return [source for host in _BEYOND_ANY_LAN if (source := _source_of_route_to(host))]
 
 
 def rank(interfaces: Iterable[Interface], default_routes: Sequence[str]) -> list[str]:
     """Order the usable addresses of `interfaces`. `default_routes` has the source addresses of those routes, IPv4 first.
 
-    The default route's address leads. A record has only three, so one address of each kind and IP version precedes a second
-    of any: a LAN, Tailscale and IPv6 all fit, however many other interfaces there are.
+    The default route's address leads, unless it is a VPN's, which the LAN cannot reach. A record has only three, so one
+    address of each kind and IP version precedes a second of any: a LAN, Tailscale and IPv6 all fit, however many other
+    interfaces there are.
     """
     usable = [each for each in interfaces if _is_usable(each.ip)]
     usable = [each for each in usable if not each.ip.is_link_local] or usable
@@ -97,10 +110,23 @@ def rank(interfaces: Iterable[Interface], default_routes: Sequence[str]) -> list
         is_default = str(each.ip) in default_routes
         # A default route through a virtual switch, as with Hyper-V, leads to the real LAN.
         kind = Kind.LAN if is_default and each.kind is Kind.VIRTUAL else each.kind
-        leads = is_default and not keys
+        leads = is_default and kind is Kind.LAN and not keys
         keys[str(each.ip)] = (not leads, kind is Kind.VIRTUAL, seen[kind, each.ip.version], each.ip.version, kind)
         seen[kind, each.ip.version] += 1
     return sorted(keys, key=keys.__getitem__)
+
+
+def rank_for_devices(interfaces: Sequence[Interface], default_routes: Sequence[str]) -> list[str]:
+    """Like `rank`, without the networks of containers and VMs, and without a VPN that carries all traffic to its provider.
+
+    The kinds are guessed from names, so all addresses are returned if no other is left.
+    """
+    ranked = rank(interfaces, default_routes)
+    providers = {each.name for each in interfaces if each.kind is Kind.TUNNEL and str(each.ip) in default_routes}
+    routed = {each.name for each in interfaces if str(each.ip) in default_routes}
+    inner = {each.name for each in interfaces if each.kind is Kind.VIRTUAL} - routed
+    closed = {str(each.ip) for each in interfaces if each.name in providers | inner}
+    return [host for host in ranked if host not in closed] or ranked
 
 
 def local_adapters() -> tuple[Adapter, ...]:

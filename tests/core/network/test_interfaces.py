@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from dsd_core.network.links import interfaces
-from dsd_core.network.links.interfaces import Interface, rank
+from dsd_core.network.links.interfaces import Interface, rank, rank_for_devices
 
 LINUX = [
     ("lo", "127.0.0.1"),
@@ -38,16 +38,32 @@ MACOS = [("bridge100", "192.168.64.1"), ("utun3", "10.8.0.2"), ("utun4", "100.64
     [
         (LINUX, ["192.168.1.2", "2001:db8::abcd"], ["192.168.1.2", "100.64.0.1", "2001:db8::abcd", "10.1.0.2", "172.17.0.1"]),
         (WINDOWS, ["192.168.1.2"], ["192.168.1.2", "10.147.17.2", "10.5.0.2"]),
-        (WINDOWS, ["10.5.0.2"], ["10.5.0.2", "192.168.1.2", "10.147.17.2"]),
+        (WINDOWS, ["10.5.0.2"], ["192.168.1.2", "10.147.17.2", "10.5.0.2"]),
+        (MACOS, ["100.64.0.1"], ["192.168.1.2", "100.64.0.1", "10.8.0.2"]),
         (HYPER_V, ["192.168.1.2"], ["192.168.1.2", "172.20.0.1"]),
         (MACOS, [], ["192.168.1.2", "100.64.0.1", "10.8.0.2", "192.168.64.1"]),
         ([("clat", "192.0.0.2"), ("en0", "2001:db8::2")], ["192.0.0.2", "2001:db8::2"], ["2001:db8::2"]),
         ([("bridge0", "169.254.1.2"), ("bridge0", "fe80::1")], [], ["169.254.1.2"]),
     ],
 )
-def test_the_default_route_ranks_first_and_each_kind_of_network_is_in_the_top_three(adapters, default_routes, best):
+def test_the_lan_ranks_first_and_each_kind_of_network_is_in_the_top_three(adapters, default_routes, best):
     ranked = rank([Interface(name, ip_address(ip)) for name, ip in adapters], default_routes)
     assert ranked[: max(3, len(best))] == best
+
+
+@pytest.mark.parametrize(
+    ("adapters", "default_routes", "shown"),
+    [
+        (WINDOWS, ["10.5.0.2"], ["192.168.1.2", "10.147.17.2"]),
+        ([*MACOS, ("utun3", "fd00::2")], ["10.8.0.2"], ["192.168.1.2", "100.64.0.1"]),
+        (MACOS, ["192.168.1.2"], ["192.168.1.2", "100.64.0.1", "10.8.0.2"]),
+        (HYPER_V, ["192.168.1.2"], ["192.168.1.2"]),
+        ([("ppp0", "203.0.113.7")], ["203.0.113.7"], ["203.0.113.7"]),
+    ],
+    ids=["a provider's VPN", "its IPv6 address", "one's own VPN", "a virtual switch", "nothing else"],
+)
+def test_a_person_is_shown_no_address_that_other_devices_cannot_reach(adapters, default_routes, shown):
+    assert rank_for_devices([Interface(name, ip_address(ip)) for name, ip in adapters], default_routes) == shown
 
 
 def test_a_machine_without_a_network_has_no_address():

@@ -268,7 +268,7 @@ def _cut(plan: ServingPlan) -> Finding:
 def check_firewall(listen: Address) -> list[Finding]:
     """Check the system's own blocks. They cannot stop a node on loopback, but `dsd up` on this machine would meet them."""
     levels = {True: Level.OK, None: Level.WARNING, False: Level.WARNING if listen.is_loopback else Level.WRONG}
-    return [Finding("firewall", levels[is_open], says) for is_open, says in check_system_firewall()]
+    return [Finding("firewall", levels[is_open], says) for is_open, says in check_system_firewall(listen.port)]
 
 
 async def _network(config: NodeConfig) -> list[Finding]:

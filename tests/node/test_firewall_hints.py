@@ -14,38 +14,59 @@ from dsd_node.membership import blocked_peers
 from dsd_node.membership.blocked_peers import BlockedPeers
 from dsd_node.node_config import NodeConfig
 from dsd_node.node_status import NodeStatus
-from dsd_node.reachability import system_firewall
-from dsd_node.reachability.system_firewall import PROBE_ROUNDS, check_system_firewall, judge_windows, watch_local_network
+from dsd_node.reachability import system_firewall, windows_firewall
+from dsd_node.reachability.system_firewall import PROBE_ROUNDS, check_system_firewall, watch_local_network
+from dsd_node.reachability.windows_firewall import Network, Rule, judge_windows
 from testbed.simulation.world import simulated
 
 PYTHON, PYTHONW = r"C:\Python312\python.exe", r"C:\Python312\pythonw.exe"
-HOME, CAFE = {"name": "home", "category": "Private"}, {"name": "café", "category": "Public"}
+HOME, CAFE = Network("home", "Private"), Network("café", "Public")
 
 
-def rule(program, profile="Private, Public"):
-    return {"name": "Python", "profile": profile, "program": program}
+def rule(action, fields, state="Active=TRUE|Dir=In"):
+    return f"v2.30|Action={action}|{state}|{fields}|Name=Python|"
 
 
-@pytest.mark.parametrize(
-    ("blocked", "networks", "verdicts"),
-    [
-        ([rule(PYTHON.lower()), rule(PYTHON.lower())], [HOME], [False]),
-        ([rule(PYTHONW, "Any")], [HOME], [False]),
-        ([rule(PYTHON, "Public")], [HOME], [True]),
-        ([rule(PYTHON, "Public")], [CAFE], [False, None]),
-        ([rule(r"C:\Other\python.exe"), rule(None)], [HOME], [True]),
-        ([None], [None], [True]),
-    ],
-    ids=["cancelled prompt", "the service", "another profile", "public network", "another program", "nothing"],
-)
-def test_windows_block_rules_count_only_for_this_python_on_an_active_network(blocked, networks, verdicts):
-    outcomes = judge_windows({"blocked": blocked, "networks": networks}, [PYTHON, PYTHONW])
+ALLOWED = rule("Allow", f"Protocol=6|Profile=Private|App={PYTHON.lower()}|Defer=User")
+WINDOWS_CASES = {
+    "an accepted prompt": ([ALLOWED], [HOME], [True]),
+    "no rule": ([], [HOME], [None]),
+    "a cancelled prompt": ([rule("Block", f"Protocol={each}|App={PYTHON.lower()}") for each in (6, 17)], [HOME, CAFE], [False]),
+    "the service is blocked": ([ALLOWED, rule("Block", f"App={PYTHONW}")], [HOME], [False]),
+    "a block in another profile": ([ALLOWED, rule("Block", f"Profile=Public|App={PYTHON}")], [HOME], [True]),
+    "another program is blocked": ([ALLOWED, rule("Block", r"App=C:\Other\python.exe")], [HOME], [True]),
+    "a public network": ([ALLOWED], [CAFE], [None]),
+    "allowed in public too": ([rule("Allow", f"Profile=Private|Profile=Public|App={PYTHON}")], [HOME, CAFE], [True]),
+    "an open port": ([rule("Allow", "Protocol=6|LPort=80|LPort=4100")], [CAFE], [True]),
+    "an open range": ([rule("Allow", "Protocol=6|LPort2_10=IPTLSIn|LPort2_10=4000-4300")], [HOME], [True]),
+    "another port": ([rule("Allow", f"Protocol=6|LPort=41000|App={PYTHON}")], [HOME], [None]),
+    "the port of another program": ([rule("Allow", "Protocol=6|LPort=4100|App=System")], [HOME], [None]),
+    "only UDP": ([rule("Allow", f"Protocol=17|App={PYTHON}")], [HOME], [None]),
+    "a Store app": ([rule("Allow", "AppPkgId=S-1-15-2-1")], [HOME], [None]),
+    "a disabled rule": ([rule("Allow", f"App={PYTHON}", "Active=FALSE|Dir=In")], [HOME], [None]),
+    "an outbound rule": ([rule("Allow", f"App={PYTHON}", "Active=TRUE|Dir=Out"), ""], [HOME], [None]),
+    "the firewall is off": ([rule("Block", f"App={PYTHON}")], [Network("home", "Private", has_firewall=False)], [True]),
+}
+
+
+@pytest.mark.parametrize(("rules", "networks", "verdicts"), WINDOWS_CASES.values(), ids=WINDOWS_CASES)
+def test_windows_admits_a_python_that_a_rule_allows_and_none_blocks(rules, networks, verdicts):
+    outcomes = judge_windows(list(map(Rule, rules)), networks, [PYTHON, PYTHONW], 4100)
     assert [is_open for is_open, _ in outcomes] == verdicts
+
+
+def test_windows_names_the_network_without_a_rule_and_the_need_for_an_administrator(monkeypatch):
+    listing = '{"networks": [{"name": "café", "category": "Public"}, {"name": "work", "category": "DomainAuthenticated"}]}'
+    registry = {"FirewallRules": {"a": ALLOWED}, "PublicProfile": {"EnableFirewall": 1}, "DomainProfile": {"EnableFirewall": 0}}
+    monkeypatch.setattr(windows_firewall.subprocess, "run", lambda *_, **__: SimpleNamespace(stdout=listing.encode()))
+    monkeypatch.setattr(windows_firewall, "_registry_values", registry.get)
+    [(is_open, says)] = check_system_firewall(4100, "win32")
+    assert (is_open, "public network 'café'" in says, "needs an administrator" in says) == (None, True, True)
 
 
 def test_windows_without_powershell_gets_a_hint_and_no_error(tmp_path, monkeypatch):
     monkeypatch.setenv("PATH", str(tmp_path))
-    [(is_open, says)] = check_system_firewall("win32")
+    [(is_open, says)] = check_system_firewall(4100, "win32")
     assert (is_open, "wf.msc" in says) == (None, True)
 
 
@@ -57,7 +78,7 @@ def test_macos_denial_of_the_local_network_is_recognised_by_its_error(monkeypatc
 
     monkeypatch.setattr(system_firewall, "local_hosts", lambda: ["127.0.0.1"])
     monkeypatch.setattr(system_firewall.socket, "socket", Refusing)
-    [outcome] = check_system_firewall("darwin")
+    [outcome] = check_system_firewall(4100, "darwin")
     assert (outcome[0], "Local Network" in outcome[1]) == (is_open, True)
 
 

@@ -37,6 +37,7 @@ def main(command: click.Command, program: str, *, terminated: int = TERMINATED) 
     `terminated`, and a broken pipe on stdout silently with 1.
     """
     os.environ.update(_OWN_VARIABLES)  # This precedes gRPC's import.
+    _drop_unusable_key_log()
     standard_streams.prepare_streams()
     ErrorText.absent_flags = frozenset(os.environ.get(child_process.ABSENT_FLAGS_VARIABLE, "").split())
     stop_signals.handle_console_events(supervised=child_process.watch_parent())
@@ -64,6 +65,23 @@ def main(command: click.Command, program: str, *, terminated: int = TERMINATED) 
         sys.exit(1)
     finally:
         gc.freeze()  # Skips the final garbage collection, which takes a second with torch loaded.
+
+
+def _drop_unusable_key_log() -> None:
+    """Unset an SSLKEYLOGFILE that is no writable file, as Avast's is not. Python could otherwise create no TLS context."""
+    path = os.environ.get("SSLKEYLOGFILE")
+    if path and not _is_writable_file(path):
+        del os.environ["SSLKEYLOGFILE"]
+
+
+def _is_writable_file(path: str) -> bool:
+    """Create the file if it is missing. Only a trial tells on Windows, where `os.access` ignores permissions."""
+    flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | getattr(os, "O_NONBLOCK", 0)  # Opening a pipe could block.
+    try:
+        os.close(os.open(path, flags, 0o600))
+    except OSError:
+        return False
+    return os.path.isfile(path)
 
 
 def users_environment() -> dict[str, str]:

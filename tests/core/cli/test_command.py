@@ -1,6 +1,7 @@
 """How a command exits on an error or a signal."""
 
 import os
+import ssl
 import subprocess
 import sys
 
@@ -56,3 +57,14 @@ def test_sighup_stops_a_command_unless_it_was_started_with_sighup_ignored(before
 def test_a_bug_keeps_its_traceback(monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(ValueError, match="a bug"):
         leave_with(ExceptionGroup("unhandled", [ValueError("a bug")]), monkeypatch)
+
+
+@pytest.mark.parametrize(("name", "is_kept"), [("keys.log", True), ("missing/keys.log", False), (".", False)])
+def test_a_key_log_that_cannot_be_opened_breaks_no_tls_context(name, is_kept, tmp_path, monkeypatch):
+    monkeypatch.setattr(sys, "argv", ["dsd"])
+    monkeypatch.setattr("gc.freeze", lambda: None)
+    monkeypatch.setattr(os, "environ", {**os.environ, "SSLKEYLOGFILE": str(tmp_path / name)})
+    contexts = []
+    with pytest.raises(SystemExit, match="0"):
+        command.main(click.Command("dsd", callback=lambda: contexts.append(ssl.create_default_context())), "dsd")
+    assert contexts[0].keylog_filename == (str(tmp_path / name) if is_kept else None)

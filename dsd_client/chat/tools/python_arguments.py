@@ -9,7 +9,15 @@ from dsd_core.chat.tool_formats import PYTHON_LITERALS
 KEYWORD = re.compile(r"\s*,?\s*(?:(?P<end>(?=\)))|(?P<name>[^=,)\s][^=]*)=)")
 """Matches what follows an argument: the end of the call, or the next one's name."""
 PIECE = re.compile(r"""\s*(?:(?P<quote>["'])|(?P<sign>[{}\[\],:])|(?P<word>[\w.+-]+)(?=[\s,)\]}]))""")
-ESCAPE = re.compile(r"""\\(?:(?P<json>["\\/bfnrt]|u[0-9a-fA-F]{4})|(?P<quote>')|(?!u[0-9a-fA-F]{0,3}\Z|\Z))""")
+ESCAPE = re.compile(
+    r"""\\(?:
+        (?P<json>["\\/bfnrt]|u[0-9a-fA-F]{4})
+        |(?P<code_point>x[0-9a-fA-F]{2}|U00(?:0[0-9a-fA-F]|10)[0-9a-fA-F]{4})
+        |(?P<quote>')
+        |(?!(?:x[0-9a-fA-F]?|u[0-9a-fA-F]{0,3}|U[0-9a-fA-F]{0,7})?\Z)
+    )""",
+    re.VERBOSE,
+)
 """Matches a complete escape sequence, or else a backslash that certainly starts none, and so stands for itself."""
 
 
@@ -43,7 +51,7 @@ class PythonArguments:
             return "}" if self._count else "{}", keyword.end()
         sign = ", " if self._count else "{"
         self._count, self._in_value = self._count + 1, True
-        return f'{sign}{json.dumps(keyword["name"])}: ', keyword.end()
+        return f"{sign}{json.dumps(keyword['name'])}: ", keyword.end()
 
     def _piece(self, held: str, start: int) -> tuple[str, int] | None:
         if (piece := PIECE.match(held, start)) is None:
@@ -64,4 +72,6 @@ class PythonArguments:
             return escaped(plain[0]), plain.end()
         if (escape := ESCAPE.match(held, start)) is None:
             return None
+        if code_point := escape["code_point"]:
+            return json.dumps(chr(int(code_point[1:], 16)))[1:-1], escape.end()
         return escape[0] if escape["json"] else escape["quote"] or escaped("\\"), escape.end()

@@ -91,11 +91,14 @@ def not_cached(repository_id: str, error: Exception | None = None) -> ModelNotFo
         return ModelUnavailable(f"{repository_id} is not in the local cache and {obstacle.cause}", *obstacle.remedies)
     if error and (refusal := _refusal(error)):
         return ModelNotFound(f"{repository_id} cannot be downloaded: {refusal.cause}", *refusal.remedies)
-    what_to_do = suggest_name(repository_id, known_models(repository_id), "check the name, or go online once to fetch it")
+    known = known_models(repository_id)
+    remedies = ["go online once to fetch it"]
+    if repository_id not in known:
+        remedies.append(suggest_name(repository_id, known, "check the name"))
     kind = ModelNotFound if constants.HF_HUB_OFFLINE else ModelUnavailable
     if link := broken_link(Path(constants.HF_HUB_CACHE)):
         return kind(f"{repository_id} is not in the local cache ({link})", "connect its drive", OTHER_HOME)
-    return kind(f"{repository_id} is not in the local cache and the hub cannot be reached", what_to_do)
+    return kind(f"{repository_id} is not in the local cache and the hub cannot be reached", *remedies)
 
 
 def _is_about_cache(error: OSError) -> bool:

@@ -13,8 +13,11 @@ MIN_SIMILARITY = 0.6
 
 
 def suggest_name(name: str, known: Iterable[str], otherwise: str) -> str:
-    """Return "did you mean ...?" with the closest known name, or `otherwise` if none is similar enough."""
-    by_lower = {each.lower(): each for each in known if each != name}
+    """Return "did you mean ...?" with the closest known name, or `otherwise` if `name` is known or none is similar."""
+    names = list(known)
+    if name in names:
+        return otherwise
+    by_lower = {each.lower(): each for each in names}
     near = get_close_matches(name.lower(), by_lower, n=1, cutoff=MIN_SIMILARITY)
     return f"did you mean {by_lower[near[0]]}?" if near else otherwise
 

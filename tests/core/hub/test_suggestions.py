@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 from huggingface_hub import constants
 
+from dsd_core.backends.find import find_model
 from dsd_core.backends.pytorch.model import resolve
 from dsd_core.errors import ModelNotFound
 from dsd_core.hub.names import strip_hub_url
@@ -16,6 +17,17 @@ def test_the_closest_name_is_suggested_ignoring_case() -> None:
     assert suggest_name("qwen/qwen3-8b", known, "look again") == "did you mean Qwen/Qwen3-8B?"
     for name in ("meta-llama/other", "Qwen/Qwen3-8B@of-another-revision"):
         assert suggest_name(name.partition("@")[0], known[:1], "look again") == "look again"
+
+
+def test_a_known_name_is_not_corrected() -> None:
+    assert suggest_name("Qwen/Qwen3-8B", ["Qwen/Qwen3-8B", "Qwen/Qwen3-4B"], "look again") == "look again"
+
+
+def test_offline_a_catalogue_model_only_needs_the_network(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path))
+    monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
+    with pytest.raises(ModelNotFound, match=r"cannot be reached; go online once to fetch it$"):
+        find_model("qwen3.8-27b")
 
 
 def test_a_misspelt_path_suggests_a_sibling_model_directory(tmp_path: Path) -> None:

@@ -145,8 +145,11 @@ class Handler(BaseHTTPRequestHandler):
 
 
 def etag(path: Path) -> str:
-    """As the hub's: of a large file its checksum."""
-    return hashlib.sha256(path.read_bytes()).hexdigest() if path.suffix == ".safetensors" else path.name
+    """Return a file's ETag as the hub does: the checksum of a large file, and git's object id of a small one."""
+    content = path.read_bytes()
+    if path.suffix == ".safetensors":
+        return hashlib.sha256(content).hexdigest()
+    return hashlib.sha1(b"blob %d\0%b" % (len(content), content)).hexdigest()
 
 
 class _Server(ThreadingHTTPServer):

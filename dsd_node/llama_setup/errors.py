@@ -20,7 +20,11 @@ class BuildFaulty(BuildUnusable):
 
 
 class GlibcTooOld(BuildUnusable):
-    """The CUDA archives cannot be loaded on this distribution. The error has its own remedy, since no driver helps."""
+    """A backend's archives cannot be loaded on this distribution. The error has its own remedy, since no driver helps."""
+
+
+class NoArchiveLoads(GlibcTooOld):
+    """The distribution is too old for the archives of every backend, so trying another is in vain."""
 
 
 class Unattended(UsageError):

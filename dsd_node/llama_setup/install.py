@@ -19,9 +19,8 @@ from dsd_core.backends.llama_cpp.native.backend_libraries import UNBLOCK, is_blo
 from dsd_core.backends.llama_cpp.native.installed_build import RELEASE_TAGS, SETUP, Record
 from dsd_core.errors import DsdError, ErrorText, StorageFull, UsageError
 from dsd_core.file_lock import try_lock
-from dsd_core.install_command import install_command
 from dsd_core.retention.deletion import Kind, delete_folder
-from dsd_node.llama_setup import archives, hardware, self_test, wheel_comparison
+from dsd_node.llama_setup import archives, glibc, hardware, self_test, wheel_comparison
 from dsd_node.llama_setup.download import download, fetch_assets
 from dsd_node.llama_setup.errors import (
     BuildFaulty,
@@ -29,6 +28,7 @@ from dsd_node.llama_setup.errors import (
     Declined,
     DownloadFailed,
     GlibcTooOld,
+    NoArchiveLoads,
     NotPublished,
     Unattended,
     WrongContent,
@@ -43,11 +43,6 @@ MAX_SLOWDOWN = 1.1
 """The time of llama.cpp 1.0 relative to the wheel's up to which it is preferred, for what the self-test does not measure."""
 BACKENDS = {"NVIDIA": ("cuda", "vulkan"), "AMD": ("vulkan",), "Intel": ("vulkan",), "Apple": ("metal",)}
 """The backends to try for each vendor, in order. Vulkan needs only the graphics driver, unlike ROCm and SYCL."""
-CUDA_ARCHIVE_GLIBC, CUDA_WHEEL_GLIBC = (2, 38), (2, 35)
-"""The oldest glibc for llama.cpp's CUDA archives, built on Ubuntu 24.04, and for the wheel's CUDA build, built on 22.04."""
-CUDA_WHEEL_INDEX = "https://xorbitsai.github.io/xllamacpp/whl/cu128"
-"""The index that xllamacpp's README names for CUDA 12.8, which supports more GPUs and drivers than CUDA 13."""
-COMPILE = 'compile llama.cpp, as "Compiling llama.cpp" in docs/GPUS.md describes'
 
 
 class Setup:
@@ -89,7 +84,7 @@ class Setup:
         if sys.platform != "darwin":
             return "choose another --backend, or compile it"
         if not hardware.gpu_vendors():  # An Intel Mac has no archive that DSD installs.
-            return COMPILE
+            return glibc.COMPILE
         return f"run `{SETUP} --backend metal --no-wheel`, whose build also serves nodes with `--device cpu`"
 
     def _use_choice(self) -> None:
@@ -122,7 +117,7 @@ class Setup:
                 with self._directory():
                     self._save(Record())
                 return click.echo(f"The wheel stays in use, and runs on the GPU: {error.cause}.")
-            if isinstance(error, BuildUnusable | Unattended):
+            if isinstance(error, BuildUnusable | Unattended) and not isinstance(error, NoArchiveLoads):
                 self._offer_cpu_build()
             raise
 
@@ -132,18 +127,21 @@ class Setup:
         if self._record.gpu_library or sys.platform == "darwin":
             return
         try:
+            target = Target.of_this_machine()
+            glibc.require_for_arm(target, "cpu")
             with self._directory():
-                self._use("cpu", Target.of_this_machine())
+                self._use("cpu", target)
         except Declined:
             pass
         except DsdError as error:
             if self._no_wheel:
                 raise
             stays = ". The wheel stays in use" if library.packaged_libraries() and not self._record.library else ""
-            click.echo(f"The cpu build is not installed: {error.cause}{stays}.")
+            click.echo(f"The cpu build is not installed: {error}{stays}.")
 
     def _use_first_of(self, backends: Sequence[str]) -> None:
         target = Target.of_this_machine()
+        glibc.require_for_arm(target, backends[0])
         with self._directory():
             first_error: DsdError | None = None
             for backend in backends[:-1]:
@@ -198,7 +196,7 @@ class Setup:
             if outcome.is_faulty or backend == "cpu":  # Without a driver, nodes fall back to the CPU by themselves.
                 self._save(Record(self._record.choice))
         if backend == "cuda":
-            _require_glibc_for_cuda()
+            glibc.require_for_cuda()
         return self._fetch_first(backend, target, cuda)
 
     def _fetch_first(self, backend: str, target: Target, cuda: hardware.CudaDriver | None) -> None:
@@ -344,19 +342,6 @@ class Setup:
             if error.errno in StorageFull.NUMBERS:
                 raise StorageFull(f"cannot write to {root} ({error.strerror})", "free disk space") from None
             raise UsageError(f"cannot write to {root} ({error.strerror})", "check its owner and permissions") from None
-
-
-def _require_glibc_for_cuda() -> None:
-    """Raise GlibcTooOld, with another way to get a CUDA build, if the archives would not load."""
-    glibc = hardware.glibc_version()
-    if glibc is None or glibc >= CUDA_ARCHIVE_GLIBC:
-        return
-    needed, present = (".".join(map(str, version)) for version in (CUDA_ARCHIVE_GLIBC, glibc))
-    remedies = [COMPILE]
-    if glibc >= CUDA_WHEEL_GLIBC:
-        wheel = install_command("--force-reinstall", "--no-deps", "--index-url", CUDA_WHEEL_INDEX, library.REQUIREMENT)
-        remedies.insert(0, f"install the wheel's CUDA build with `{wheel}` and run `{SETUP} --backend auto`")
-    raise GlibcTooOld(f"llama.cpp's CUDA archives need glibc {needed}, and this system has {present}", *remedies)
 
 
 def _test(path: Path, backend: str) -> self_test.Outcome:

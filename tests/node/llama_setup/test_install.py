@@ -10,7 +10,7 @@ import os
 import re
 import shlex
 import sys
-from contextlib import closing
+from contextlib import closing, nullcontext
 from dataclasses import replace
 from types import SimpleNamespace
 
@@ -20,9 +20,10 @@ from click.testing import CliRunner
 from dsd_core.backends.llama_cpp.native import backend_libraries, installed_build, library
 from dsd_core.backends.llama_cpp.native.installed_build import RELEASE_TAGS, Record, read_record, write_record
 from dsd_core.errors import StorageFull, UsageError
+from dsd_core.install_command import install_command
 from dsd_core.retention.lease import Lease
 from dsd_node.commands import setup as command
-from dsd_node.llama_setup import build_status, hardware, install, release, self_test, wheel_comparison
+from dsd_node.llama_setup import build_status, glibc, hardware, install, release, self_test, wheel_comparison
 from dsd_node.llama_setup.errors import BuildUnusable, DownloadFailed
 from dsd_node.llama_setup.self_test import Outcome
 from tests.node.llama_setup.release_server import CPU, CUDA, CUDART, METAL, TAG, VULKAN, release_server, tar_of
@@ -386,7 +387,7 @@ def test_on_ubuntu_22_04_the_advice_leads_to_the_cuda_wheel(has_vulkan, server, 
         assert not has_vulkan
         assert "driver" not in said
     installing, next_command = map(shlex.split, re.findall("`(.*?)`", said))
-    assert installing[-3:] == ["--index-url", install.CUDA_WHEEL_INDEX, library.REQUIREMENT]
+    assert installing[-3:] == ["--index-url", glibc.CUDA_WHEEL_INDEX, library.REQUIREMENT]
     request.getfixturevalue("gpu_wheel")
     machine.outcomes["vulkan"] = replace(machine.outcomes["vulkan"], speedup=0.7)
     assert next_command[:2] == ["dsd", "setup"]
@@ -399,6 +400,34 @@ def test_a_glibc_too_old_for_the_cuda_wheel_is_not_sent_to_it(server, machine):
     with pytest.raises(BuildUnusable, match=r"this system has 2\.31; compile llama\.cpp, [^;]*$"):
         setup("--yes", "--backend", "cuda")
     assert server.downloads == []
+
+
+@pytest.mark.parametrize(
+    ("vendors", "version", "settings"),
+    [([], "2.36", []), (["NVIDIA"], "2.35", ["CMAKE_ARGS=-DGGML_CUDA=on"])],
+    ids=["Raspberry Pi OS 12", "JetPack 6"],
+)
+def test_an_older_arm_system_downloads_nothing_and_is_told_once_how_to_compile(
+    vendors, version, settings, server, machine, monkeypatch, capsys
+):
+    monkeypatch.setattr(release.platform, "machine", lambda: "aarch64")
+    machine.vendors, machine.libc = vendors, ("glibc", version)
+    with pytest.raises(BuildUnusable) if vendors else nullcontext() as refusal:
+        install.Setup(None, os.environ["DSD_RELEASES"], yes=True, dry_run=False).run()
+    said = capsys.readouterr().out + (str(refusal.value) if refusal else "")
+    [advised] = map(shlex.split, re.findall("`(.*?)`", said))
+    assert advised == [*settings, *shlex.split(install_command(library.SOURCE_PACKAGE))]
+    assert f"Arm archives need glibc 2.38, and this system has {version}" in said
+    assert (server.listed, server.downloads, library.VARIABLE in said) == ([], [], True)
+
+
+def test_an_arm_system_with_a_recent_glibc_gets_its_archive(server, machine, monkeypatch):
+    monkeypatch.setattr(release.platform, "machine", lambda: "aarch64")
+    machine.vendors, machine.libc = ["AMD"], ("glibc", "2.38")
+    name = VULKAN.replace("x64", "arm64")
+    server.archives[name] = server.archives[VULKAN]
+    setup("--yes")
+    assert server.downloads == [name]
 
 
 @pytest.fixture

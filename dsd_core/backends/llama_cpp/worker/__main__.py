@@ -40,6 +40,8 @@ from dsd_core.backends.llama_cpp.worker.sampler import WorkerSampler
 from dsd_core.backends.llama_cpp.worker.silent_failures import end_on_callback_errors
 from dsd_core.errors import DsdError
 
+PARENT_CHECK_MILLISECONDS = 1000
+"""How long a busy worker may outlive its parent on macOS. Each check briefly takes the GIL."""
 PIPE_BYTES = 512 << 10
 
 HANDLER_FACTORIES: tuple[Callable[[Library], dict[str, RequestHandler]], ...] = (
@@ -127,12 +129,13 @@ def _requests_from(stream: BinaryIO) -> Iterator[Message]:
         yield message
 
 
-def _end_with_input() -> None:
-    """Exit as soon as the parent closes stdin. This runs in a thread, since stdin is not read during a request."""
+def _end_with_parent(parent: int) -> None:
+    """Exit once the process `parent` closes stdin or dies. This runs in a thread, since stdin is not read during a request."""
     if sys.platform != "win32":
         waiting = select.poll()
-        waiting.register(0, 0)  # an empty mask reports only hang-ups and errors
-        waiting.poll()
+        waiting.register(0, 0)  # On Linux, an empty mask reports only hang-ups and errors. On macOS it reports nothing.
+        while os.getppid() == parent and not waiting.poll(PARENT_CHECK_MILLISECONDS):
+            pass
         os._exit(0)
 
 
@@ -158,7 +161,7 @@ def main() -> None:
         kernel.disable_error_dialogs()
         kernel.disable_power_throttling()
     else:
-        threading.Thread(target=_end_with_input, name="end of input", daemon=True).start()
+        threading.Thread(target=_end_with_parent, args=(os.getppid(),), name="end of parent", daemon=True).start()
     serve(Path(sys.argv[1]), _requests_from(os.fdopen(0, "rb", buffering=1 << 16)), replies)
 
 

@@ -127,10 +127,16 @@ def _encode_segment(values: NDArray[np.float32], bits: int) -> list[NDArray[np.u
     blocks *= _TO_UNITS[scales][:, :, None]
     np.rint(blocks, out=blocks)
 
-    cells = blocks @ _FORWARD  # One small product per row, for which BLAS starts no threads.
+    cells = _rotate(blocks, _FORWARD)
     cells += np.float32(_CELLS)
     codes = _code_of_cell(bits).take(cells.astype(np.intp), mode="clip").reshape(rows, -1)
     return [positions.view(np.uint8), outliers.astype("<u2").view(np.uint8), scales, *_pack(codes, bits)]
+
+
+def _rotate(blocks: NDArray[np.float32], rotation: NDArray[np.float32]) -> NDArray[np.float32]:
+    """Multiply blocks [rows, blocks, BLOCK_VALUES] by a rotation: one small product per row, so BLAS starts no threads."""
+    with np.errstate(all="ignore"):  # With Arm's SME, as on Apple's M4, numpy warns although the product is finite.
+        return blocks @ rotation
 
 
 def _decode_segment(coded: NDArray[np.uint8], width: int, bits: int) -> NDArray[np.float32]:
@@ -144,7 +150,8 @@ def _decode_segment(coded: NDArray[np.uint8], width: int, bits: int) -> NDArray[
     _require_in_range(outliers)
 
     codes = _unpack(coded[:, scales_at + block_count :], block_count * BLOCK_VALUES, bits)
-    blocks = _levels(bits).take(codes, mode="clip").reshape(rows, block_count, BLOCK_VALUES) @ _BACKWARD
+    levels = _levels(bits).take(codes, mode="clip").reshape(rows, block_count, BLOCK_VALUES)
+    blocks = _rotate(levels, _BACKWARD)
     blocks *= _SCALES[coded[:, scales_at : scales_at + block_count]][:, :, None]
     values: NDArray[np.float32] = blocks.reshape(rows, -1)
     values[np.arange(rows)[:, None], positions] += outliers

@@ -118,3 +118,16 @@ def test_the_wire_format_of_protocol_7_is_frozen(bits):
         values, data, decoded = frozen["values"], frozen[f"coded{bits}"].tobytes(), frozen[f"decoded{bits}"]
     assert rotated.encode(values, bits) == data
     assert np.array_equal(rotated.decode(data, *values.shape, bits), decoded)
+
+
+def test_a_processor_whose_products_set_false_error_flags_causes_no_warning(monkeypatch):
+    class Flagging(np.ndarray):
+        def __rmatmul__(self, blocks):
+            np.ones(1) / 0
+            return blocks @ np.asarray(self)
+
+    values = states(0, 2, 576)
+    expected = round_trip(values, 6)
+    for name in ("_FORWARD", "_BACKWARD"):
+        monkeypatch.setattr(rotated, name, getattr(rotated, name).view(Flagging))
+    assert np.array_equal(round_trip(values, 6), expected)

@@ -26,6 +26,20 @@ function Restore-Install {
     try { Remove-Tree $work } catch { Write-Verbose "A virus scanner may hold a file in $work; the next run removes it." }
 }
 
+# Installs a Python with uv, and returns its real path. uv itself would go through a junction, which fails over SSH (error 448).
+# Python 3.13 is the first with a fine clock on Windows, and the Microsoft Store's Python redirects its writes.
+function Install-Python($uv) {
+    $env:UV_PYTHON_INSTALL_BIN, $env:UV_PYTHON_INSTALL_REGISTRY = '0', '0'
+    $failure = "cannot set up Python: uv has put none into $env:UV_PYTHON_INSTALL_DIR"
+    try { Invoke-Step 'set up Python' $uv @('python', 'install', '--quiet', '3.13') }
+    catch { $failure = $_ }  # Perhaps only the junction has failed.
+    $newest = Get-ChildItem -LiteralPath $env:UV_PYTHON_INSTALL_DIR -ErrorAction Ignore |
+        Where-Object Name -Match '^cpython-3\.13\.\d+-' | Sort-Object { [version]$_.Name.Split('-')[1] } | Select-Object -Last 1
+    if (-not $newest) { throw $failure }
+    $env:UV_PYTHON_INSTALL_DIR = $null  # Otherwise uv recognises its own Python, and returns to the junction.
+    Join-Path $newest.FullName $(if ($exe) { 'python.exe' } else { 'bin/python3' })
+}
+
 # A running node locks its files. The environment's python.exe is a launcher, so this check's parent is left out too.
 $listRunning = @'
 import os, psutil, sys
@@ -34,7 +48,8 @@ print(*(p.pid for p in psutil.process_iter(['cmdline']) if p.pid not in (os.getp
 '@
 
 $saved = @{}
-'PATH', 'UV_CACHE_DIR', 'UV_PYTHON_INSTALL_DIR', 'UV_NO_WRAP', 'UV_INSTALL_DIR', 'UV_NO_MODIFY_PATH', 'UV_TOOL_BIN_DIR' |
+'PATH', 'UV_CACHE_DIR', 'UV_PYTHON_INSTALL_DIR', 'UV_PYTHON_INSTALL_BIN', 'UV_PYTHON_INSTALL_REGISTRY',
+    'UV_NO_WRAP', 'UV_INSTALL_DIR', 'UV_NO_MODIFY_PATH', 'UV_TOOL_BIN_DIR' |
     ForEach-Object { $saved[$_] = [Environment]::GetEnvironmentVariable($_) }
 $lock = $null
 Push-Location
@@ -78,9 +93,8 @@ try {
     # An environment cannot be moved, so the new one is built in place while the previous one waits aside.
     try { [IO.Directory]::Move([IO.Directory]::CreateDirectory($venv).FullName, $previous) }
     catch { throw "a program is using $venv; stop it, then run the installer again" }
-    # Python 3.13 is the first with a fine clock on Windows, and the Microsoft Store's Python redirects its writes.
-    $version = if ($env:UV_PYTHON) { '--python', $env:UV_PYTHON } else { '--python', '3.13', '--managed-python' }
-    Invoke-Step 'set up Python' $uv (@('venv', '--quiet', '--no-project', $venv) + $version)
+    $interpreter = if ($env:UV_PYTHON) { $env:UV_PYTHON } else { Install-Python $uv }
+    Invoke-Step 'set up Python' $uv @('venv', '--quiet', '--no-project', $venv, '--python', $interpreter)
     $options += '--quiet', '--python', $python, '--only-binary', ':all:', '--no-binary', 'dsd', '--constraints', 'constraints.txt'
     Invoke-Step 'install DSD' $uv (@('pip', 'install', '.[gguf,upnp]') + $options)
     Invoke-Step 'start the new version' $python @('-I', '-c', 'import dsd_client.client, dsd_node.node')

@@ -23,6 +23,13 @@ restore() {
     rm -rf "$work"
 }
 
+# require_macos MAJOR MINOR WHAT: on an older macOS, uv would only blame some package for lacking a wheel.
+require_macos() {
+    version=$(sw_vers -productVersion)
+    echo "$version" | awk -F. -v major="$1" -v minor="$2" '{ exit !($1 > major || ($1 == major && $2 >= minor)) }' ||
+        fail "$3 needs macOS $1.$2 or newer, and this Mac has $version; update macOS"
+}
+
 install_uv() {
     script=$(if command -v curl >/dev/null; then curl -fsSL "$1"; else wget -O- "$1"; fi) &&
         printf '%s\n' "$script" | UV_INSTALL_DIR="$bin" UV_NO_MODIFY_PATH=1 sh
@@ -39,10 +46,12 @@ for argument do
         *) source=$argument ;;
     esac
 done
-case $(uname -s) in
+system=$(uname -s)
+case $system in
     Linux) ;;
-    Darwin) [ -n "${UV_PYTHON:-}" ] || export UV_MANAGED_PYTHON=1 ;; # Upgrades of Homebrew's Python break its environments.
-    *) fail "install.sh does not support $(uname -s); on Windows, run install.ps1" ;;
+    Darwin) require_macos 13 3 DSD
+        [ -n "${UV_PYTHON:-}" ] || export UV_MANAGED_PYTHON=1 ;; # Upgrades of Homebrew's Python break its environments.
+    *) fail "install.sh does not support $system; on Windows, run install.ps1" ;;
 esac
 for name in $commands; do
     if [ -e "$bin/$name" ] && ! grep -q "from dsd_" "$bin/$name"; then fail "$bin/$name is another program; rename it first"; fi
@@ -59,6 +68,7 @@ print(*(p.pid for p in psutil.process_iter(["cmdline"])
         if p.pid != os.getpid() and (p.info["cmdline"] or [""])[0].startswith(sys.prefix + os.sep)))' 2>/dev/null) || true
 [ -z "$running" ] || fail "DSD is running (process $running); stop it (dsd down), then run the installer again"
 if [ -z "$torch" ] && [ -e "$venv/bin/torchrun" ]; then torch=yes; fi
+if [ "$system" = Darwin ] && [ "$torch" = yes ]; then require_macos 14 0 "PyTorch, which --no-torch leaves out,"; fi
 
 trap restore EXIT
 trap 'exit 130' HUP INT TERM
@@ -89,6 +99,9 @@ fi
 # An environment cannot be moved, so the new one is built in place while the previous one waits aside.
 if [ -d "$venv" ]; then run "move $venv" mv "$venv" "$previous"; else run "write to $root" mkdir "$previous"; fi
 run "set up Python" uv venv --quiet --no-project --python "${UV_PYTHON:->=3.11,<3.14}" "$venv"
+if [ "$system" = Darwin ] && [ "$("$venv/bin/python" -I -c 'import platform; print(platform.machine())')" = x86_64 ]; then
+    fail "DSD needs Apple silicon, but this Python is for Intel; on such a Mac, use a terminal, uv and Python without Rosetta"
+fi
 run "install DSD" uv pip install --quiet --python "$venv/bin/python" --only-binary :all: --no-binary dsd \
     --constraints constraints.txt "$@" '.[gguf,upnp]'
 run "start the new version" "$venv/bin/python" -I -c 'import dsd_client.client, dsd_node.node'

@@ -7,6 +7,7 @@ import os
 import shutil
 import signal
 import subprocess
+import sys
 import time
 
 import pytest
@@ -215,6 +216,22 @@ def test_the_documented_commands_uninstall(upgrading):
     assert list((upgrading.home / ".local/bin").iterdir()) == []
 
 
+def test_powershell_uses_the_real_path_of_uvs_python_even_if_its_junction_fails(tmp_path, cache):
+    user = User("install.ps1", tmp_path, cache)
+    del user.environment["UV_PYTHON"]
+    failing = "echo 'error: untrusted mount point (os error 448)' >&2; exit 2"
+    user.shim("uv", f'if [ "$1" = python ]; then {failing}; fi; echo "$*" >>"{tmp_path}/calls"; exec "{tool("uv")}" "$@"')
+    assert user.install().stderr == "error: cannot set up Python: untrusted mount point (os error 448)\n"
+    pythons = [user.root / f"python/cpython-{version}-windows/bin/python3" for version in ("3.13", "3.13.9", "3.13.10")]
+    for python in pythons:
+        python.parent.mkdir(parents=True)
+        python.symlink_to(os.path.realpath(sys.executable))
+    ended = user.install()
+    assert ended.returncode == 0, ended
+    assert f"--python {pythons[-1]}\n" in (tmp_path / "calls").read_text()
+    assert user.release() == "first"
+
+
 @pytest.fixture
 def posix_user(tmp_path, cache):
     return User("install.sh", tmp_path, cache)
@@ -230,6 +247,26 @@ def test_a_missing_uv_is_installed(posix_user):
     ended = user.install(PATH=str(user.shims))
     assert ended.returncode == 0, ended
     assert user.release() == "first"
+
+
+@pytest.mark.parametrize(
+    ("version", "flags", "processor", "cause"),
+    [
+        ("12.7.6", [], "arm64", "DSD needs macOS 13.3 or newer, and this Mac has 12.7.6"),
+        ("13.2.1", [], "arm64", "DSD needs macOS 13.3"),
+        ("13.3", ["--torch"], "arm64", "--no-torch leaves out, needs macOS 14.0"),
+        ("26.0", ["--torch"], "x86_64", "this Python is for Intel"),
+        ("13.3", [], "arm64", "cannot install DSD: accepted"),
+    ],
+)
+def test_a_mac_that_is_too_old_or_has_an_intel_python_is_told_so(posix_user, version, flags, processor, cause):
+    posix_user.shim("uname", "echo Darwin")
+    posix_user.shim("sw_vers", f"echo {version}")
+    posix_user.shim("interpreter", f"echo {processor}")
+    create = f'for venv do :; done; mkdir -p "$venv/bin"; cp "{posix_user.shims}/interpreter" "$venv/bin/python"'
+    posix_user.shim("uv", f'if [ "$1" = pip ]; then echo accepted; exit 1; fi; {create}')
+    [line] = posix_user.install(*flags).stderr.splitlines()
+    assert cause in line
 
 
 def test_an_unknown_platform_and_another_program_named_dsd_are_refused(posix_user):

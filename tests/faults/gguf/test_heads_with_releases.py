@@ -45,6 +45,8 @@ def home(tmp_path, monkeypatch):
         ("51a1bf0e", "eagle3", 1, True),
         ("8752fe44", "mtp", 2, True),
         ("8752fe44", "eagle3", 1, True),
+        ("71a823b3", "mtp", 2, True),
+        ("71a823b3", "eagle3", 1, True),
     ],
     indirect=["released"],
 )

@@ -25,7 +25,7 @@ async def ask(model, sources, folder, prompt, **options):
 
 
 @pytest.mark.usefixtures("wheel")  # A stored prefix is valid only for the library that has computed it.
-@pytest.mark.parametrize("released", ["4234d094", "6cc9b577", "51a1bf0e", "8752fe44"], indirect=True)
+@pytest.mark.parametrize("released", ["4234d094", "6cc9b577", "51a1bf0e", "8752fe44", "71a823b3"], indirect=True)
 @pytest.mark.parametrize(("family", "upgraded"), [("qwen35", 0), ("deepseek4", 1)])
 @pytest.mark.rotating
 async def test_an_upgraded_stage_continues_from_its_disk_beside_an_old_one(family, upgraded, released, tmp_path):  # noqa: F811
@@ -37,7 +37,7 @@ async def test_an_upgraded_stage_continues_from_its_disk_beside_an_old_one(famil
 
 
 @pytest.mark.usefixtures("wheel")
-@pytest.mark.parametrize("released", ["51a1bf0e", "8752fe44"], indirect=True)
+@pytest.mark.parametrize("released", ["51a1bf0e", "8752fe44", "71a823b3"], indirect=True)
 @pytest.mark.parametrize(("family", "first_chat_tokens"), [("qwen35-long", 1500), ("gemma3-long", 5500)])
 async def test_an_upgraded_stage_restores_a_system_prompts_checkpoint(family, first_chat_tokens, released, tmp_path):  # noqa: F811
     """The first chat is so long that only the checkpoint in `dsd-prefix-3` leads back to the system prompt."""

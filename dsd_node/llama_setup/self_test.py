@@ -13,7 +13,7 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
 import dsd_node
-from dsd_core.backends.llama_cpp.gpu_check.serving_check import DeviceFault, HeadFault, StepFault, check_serving
+from dsd_core.backends.llama_cpp.gpu_check.serving_check import DeviceFault, GraphFault, HeadFault, StepFault, check_serving
 from dsd_core.backends.llama_cpp.ipc.process import gpus_of, preferred_library
 from dsd_core.backends.llama_cpp.native import library
 from dsd_core.backends.llama_cpp.native.installed_build import SETUP
@@ -23,11 +23,18 @@ from dsd_node.llama_setup.build_status import NO_DEVICE, load_error
 TIMEOUT_SECONDS = 900.0
 """A driver may take minutes to compile a build's kernels on first use."""
 
+WAYS_OUT = {
+    DeviceFault: "use --device cpu",
+    HeadFault: "pass --draft-head off",
+    StepFault: "accept slower drafts",
+    GraphFault: "accept slower passes",
+}
+
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
     passed: bool
-    """Whether nodes can use the build. That is so even if its draft heads are faulty, since they are optional."""
+    """Whether nodes can use the build. That is so even if its draft heads or graph keys are faulty, since both are optional."""
     says: str
     is_faulty: bool = False
     """Whether the GPU computed wrong results or crashed, as opposed to being absent or full."""
@@ -46,9 +53,8 @@ def compare_with_cpu(device: str) -> Outcome:
     try:
         tested, error = check_serving(device, fallback=gpus[0].name)
     except DeviceFault as fault:
-        is_usable = isinstance(fault, HeadFault)
-        way_out = "pass --draft-head off" if is_usable else "use --device cpu"
-        remedy = f"update the driver and run {SETUP}, or {'accept slower drafts' if isinstance(fault, StepFault) else way_out}"
+        is_usable = isinstance(fault, HeadFault | GraphFault)
+        remedy = f"update the driver and run {SETUP}, or {WAYS_OUT[type(fault)]}"
         return Outcome(is_usable, f"{listed}; in the self-test, {fault.cause}", is_faulty=True, remedy=remedy)
     except DsdError as failure:  # A crash here is one of the CPU's reference, so the build itself is broken.
         has_crashed = any(isinstance(each, PeerLost) for each in (failure, failure.__cause__))

@@ -11,6 +11,8 @@ from dsd_node.commands import doctor
 from dsd_node.llama_setup.self_test import compare_with_cpu
 from testbed.emulation.virtual_gpu.card import CardSpec
 from testbed.emulation.virtual_gpu.machine import MachineSpec
+from tests.faults.gguf.test_graph_keys import FAULTS as GRAPH_FAULTS
+from tests.faults.gguf.test_graph_keys import FAULTY_WORKER
 
 ON_GPU = """
 import os
@@ -120,14 +122,27 @@ def test_wrong_batched_or_trimmed_steps_only_cost_speed(machine, name):
     assert_noticed(cause, "or accept slower drafts")
 
 
+@pytest.mark.parametrize("cause", GRAPH_FAULTS)
+def test_faulty_graph_keys_only_cost_speed(machine, cause):
+    machine.patch_workers(FAULTY_WORKER.format(GRAPH_FAULTS[cause]))
+    outcome = compare_with_cpu("auto")
+    assert outcome.passed
+    assert outcome.is_faulty
+    assert f"all results are correct, but passes that keep their CUDA graphs {cause}" in outcome.says
+    assert outcome.remedy.endswith("or accept slower passes")
+
+
 def test_a_stale_replayed_graph_is_noticed(machine):
     machine.card.replay_stale_graphs()
     assert_noticed("repeated decode passes differ", "use --device cpu")
 
 
-def test_a_failed_metal_pass_is_noticed(machine):
+def test_a_failed_metal_pass_is_noticed(rig):
+    machine = rig.machine(MachineSpec((CardSpec(4, "MTL", computes=True),)))
+    machine.card.set_time_scale(0)
     machine.card.fail_graph(3)
-    assert_noticed("the GPU failed a pass", "use --device cpu")
+    with machine.entered():
+        assert_noticed("the GPU failed a pass", "use --device cpu")
 
 
 def test_a_full_temporary_directory_is_one_line_and_no_fault_of_the_gpu(machine, monkeypatch):

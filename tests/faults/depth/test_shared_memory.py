@@ -12,7 +12,7 @@ from dsd_core.backends.llama_cpp.planning.offload import Offload
 from dsd_core.backends.llama_cpp.planning.other_processes import FULL_CARD_BYTES
 from dsd_core.backends.llama_cpp.recurrent.checkpoints import PROMPT_TAIL
 from dsd_core.backends.llama_cpp.span import INITIAL_CELLS
-from dsd_core.backends.llama_cpp.worker import context as worker_context
+from dsd_core.backends.llama_cpp.worker import gpu_memory
 from dsd_core.errors import OutOfCapacity
 from dsd_core.model import host_memory
 from dsd_core.pipelines.memory.memory_plan import REQUEST_SHARE
@@ -148,6 +148,6 @@ def test_a_full_card_is_no_reason_to_refuse_a_cache_of_the_same_size(rig, spills
     ids=["CUDA", "beyond Vulkan's budget", "nearly full", "no figures", "integrated", "Metal"],
 )
 def test_only_a_discrete_card_with_figures_and_nothing_free_counts_as_spilling(name, kind, total, free, is_spill, monkeypatch):
-    monkeypatch.setattr(worker_context, "log_error", lambda text: None)
-    span = SimpleNamespace(_query_gpus=lambda: [Device(name, "", kind, 0, total, free)])
-    assert worker_context._Span._has_spilled(span) == is_spill
+    monkeypatch.setattr(gpu_memory, "log_error", lambda text: None)
+    memory = SimpleNamespace(_query_gpus=lambda: [Device(name, "", kind, 0, total, free)])
+    assert gpu_memory.GpuMemory.has_spilled(memory) == is_spill

@@ -12,6 +12,8 @@ from dsd_core.backends.llama_cpp.heads.bfloat16 import from_bfloat16
 from dsd_core.backends.llama_cpp.native import library
 from dsd_core.backends.llama_cpp.source import find
 from dsd_core.model.interface import Taps, TreeRows, compute_alone
+from dsd_core.model.output_error import values_of
+from dsd_core.wire.hidden import DType, HiddenStates
 from testbed.emulation.virtual_gpu.card import CardSpec
 from testbed.emulation.virtual_gpu.machine import Machine, MachineSpec, build_backend
 from tests.core.gguf.tiny_models import write
@@ -56,8 +58,8 @@ def spans(backend, tmp_path):
 class Rounds:
     """A session after its prompt, of whose frames the tip and one draft are committed."""
 
-    def __init__(self, span):
-        self._span, self._kv_cache = span, span.reserve(100)
+    def __init__(self, span, capacity=100):
+        self._span, self._kv_cache = span, span.reserve(capacity)
         steps = np.arange(12)
         compute_alone(span, TreeRows(self._kv_cache, steps + 1, steps, steps, (), steps, None, [11]))
         self._frame, self._depth = [12], 11
@@ -102,6 +104,17 @@ def test_the_piece_before_an_exit_keeps_its_id_as_long_as_its_graph(spans):
         for rows in (3, 3, 3, 2, 2, 3):
             session.compute(rows)
         assert [each.has_known_ids for each in card.counts().passes] == [False, True, True, False, True, False]
+
+
+@pytest.mark.parametrize("family", ["qwen35", "qwen4exp", "glm5-next"])
+def test_a_later_stage_does_not_pause_for_the_views_before_its_entry(spans, family):
+    with spans(family, range(4, 8)) as (card, gpu, cpu):
+        steps, noise = np.arange(3), np.random.default_rng(0).standard_normal((3, gpu.hidden_size), np.float32)
+        hidden = HiddenStates(DType.FLOAT32, 3, gpu.hidden_size, noise.tobytes())
+        launches = card._log.read_text().count("graph ")  # A model without RoPE has no counted passes.
+        frames = {span: TreeRows(span.reserve(3), steps + 1, steps, steps, (), steps, hidden, range(3)) for span in (gpu, cpu)}
+        assert_close(*(values_of(compute_alone(span, rows)) for span, rows in frames.items()))
+        assert card._log.read_text().count("graph ") == launches + 1
 
 
 @pytest.mark.parametrize(

@@ -1,5 +1,6 @@
 """`test_head.py` and `test_trimmed_steps.py` of `tests/core/backends/llama_cpp/heads/` with every kind of head."""
 
+import os
 from contextlib import closing
 from dataclasses import replace
 
@@ -30,6 +31,7 @@ from tests.core.backends.llama_cpp.heads.tiny_heads import (
     inputs_of,
     tiny_target,
 )
+from tests.faults.gguf.test_catch_up import WHOLE_CATCH_UP, drafts_in_rounds
 
 pytestmark = pytest.mark.rotating
 
@@ -45,6 +47,16 @@ CASES = [
 def headed(request, tmp_path_factory):
     with headed_model(request.param, tmp_path_factory.mktemp("headed")) as model:
         yield model
+
+
+def test_a_catch_up_pass_that_stops_early_leaves_the_drafts_bit_for_bit(headed, tmp_path, monkeypatch):
+    with closing(headed.whole.reserve(40)) as kv_cache:
+        inputs = inputs_of(headed.whole, kv_cache, TEXT[:40])
+    with closing(headed.runtime(head=True).load(SPANS[-1])) as shortened:
+        (tmp_path / "sitecustomize.py").write_text(WHOLE_CATCH_UP)
+        monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+        with closing(headed.runtime(head=True).load(SPANS[-1])) as whole:
+            np.testing.assert_array_equal(drafts_in_rounds(shortened, inputs), drafts_in_rounds(whole, inputs))
 
 
 def test_an_eagle3_head_may_own_or_borrow_the_embedding_and_the_lm_head(tmp_path, monkeypatch):

@@ -7,7 +7,6 @@ operation of ggml, whose threads each multiply a slice of the weights. A thread 
 import ctypes as C
 from collections.abc import Iterator
 from contextlib import contextmanager
-from itertools import count
 from typing import Any
 
 import numpy as np
@@ -17,7 +16,7 @@ from dsd_core.backends.llama_cpp.native.layouts import Batch, Tensor
 from dsd_core.backends.llama_cpp.native.library import P
 from dsd_core.backends.llama_cpp.native.private_abi import CustomOperation, CustomParams
 from dsd_core.backends.llama_cpp.worker.batch import memory_at
-from dsd_core.backends.llama_cpp.worker.graph_runner import GraphRunner, GraphSplit
+from dsd_core.backends.llama_cpp.worker.graph_runner import GraphRunner, GraphSplit, operation_number
 from dsd_core.gguf.conversion.numbers import F16, F32
 
 ENVIRONMENT = {"OPENBLAS_NUM_THREADS": "1", "MKL_NUM_THREADS": "1"}
@@ -44,9 +43,7 @@ class Blas:
     def __init__(self, calls: Any) -> None:
         calls.declare(_SIGNATURES)
         self._calls, self._runner = calls, GraphRunner(calls)
-        self._mul_mat, self._custom = (
-            next(number for number in count() if calls.ggml_op_name(number) == name) for name in (b"MUL_MAT", b"CUSTOM")
-        )
+        self._mul_mat, self._custom = operation_number(calls, b"MUL_MAT"), operation_number(calls, b"CUSTOM")
         self._params = CustomParams(CustomOperation(self._multiply), ALL_THREADS, None)
         self._operands: dict[int, tuple[int, NDArray[np.float32], NDArray[np.float32]]] = {}
         """For each product's node: the address of its weights [out, in], its input [rows, in] and its output [rows, out]."""

@@ -44,6 +44,10 @@ class StepFault(HeadFault):
     """A draft head's batched or trimmed steps are wrong on the device. Nodes notice that too, and run plain steps."""
 
 
+class GraphFault(DeviceFault):
+    """Passes that keep a CUDA graph for each shape are wrong on the device. Nodes notice that too, and keep only one."""
+
+
 @dataclass(frozen=True, slots=True)
 class _Reference:
     """The CPU's results for a whole model."""
@@ -69,26 +73,29 @@ def check_serving(device: str, fallback: str) -> tuple[str, float]:
     reference = _reference((runtime.with_head(head) if head else runtime).on_devices([cpu]), texts)
     *earlier, last = layers[:2], layers[2:-2], layers[-2:]
     upstream: Results = {}
+    graph_faults: list[str] = []
     for span in earlier:
-        upstream = _run(runtime, span, list(Part), reference, upstream)
-    results = _run(runtime, last, [part for part in Part if part is not Part.HEAD], reference, upstream)
+        upstream = _run(runtime, span, list(Part), reference, upstream, graph_faults)
+    results = _run(runtime, last, [part for part in Part if part is not Part.HEAD], reference, upstream, graph_faults)
     errors = [_largest_error(results, reference)]
 
     with ExitStack() as cleanup:
         hybrid = None
         if not runtime.cutter.quirks.is_early:  # Such a release serves no hybrid on a GPU.
             hybrid = _hybrid_on(runtime, cleanup.enter_context(_temporary_hybrid(toy.shape.vocab_size)))
-            errors.append(_check_hybrid(hybrid, texts))
+            errors.append(_check_hybrid(hybrid, texts, graph_faults))
 
         if head:  # It comes last, so that a fault here means that all else works.
             try:
-                results = _run(runtime.with_head(head), last, [Part.HEAD], reference, upstream)
+                results = _run(runtime.with_head(head), last, [Part.HEAD], reference, upstream, graph_faults)
                 errors.append(_largest_error(results, reference))
                 step_fault = _step_fault(hybrid) if hybrid else ""
             except DeviceFault as fault:
                 raise HeadFault(fault.cause) from fault
             if step_fault:
                 raise StepFault(f"the draft head is correct, but {step_fault}")
+    if graph_faults:
+        raise GraphFault(f"all results are correct, but {graph_faults[0]}")
     return runtime.device, max(errors)
 
 
@@ -141,13 +148,13 @@ def _step_fault(hybrid: GgufRuntime) -> str:
         return span.draft_head.step_fault or ""
 
 
-def _check_hybrid(runtime: GgufRuntime, texts: Sequence[Text]) -> float:
+def _check_hybrid(runtime: GgufRuntime, texts: Sequence[Text], graph_faults: list[str]) -> float:
     """Test the hybrid. Unlike the toy's, its second span gets its input in the middle of the graph."""
     assert runtime.machine is not None, "a runtime knows its machine"
     reference, layers = _reference(runtime.on_devices([runtime.machine.cpu]), texts), range(runtime.shape.num_layers)
     try:
-        upstream = _run(runtime, layers[:2], HYBRID_PARTS, reference, {})
-        return _largest_error(_run(runtime, layers[2:], HYBRID_PARTS, reference, upstream), reference)
+        upstream = _run(runtime, layers[:2], HYBRID_PARTS, reference, {}, graph_faults)
+        return _largest_error(_run(runtime, layers[2:], HYBRID_PARTS, reference, upstream, graph_faults), reference)
     except DeviceFault as fault:
         raise DeviceFault(f"with a hybrid model, {fault.cause}") from fault
 
@@ -168,10 +175,22 @@ def _prefill(span: LlamaSpan, text: Text, tapped_layers: tuple[int, ...]) -> Out
         return compute_alone(span, rows)
 
 
-def _run(runtime: GgufRuntime, layers: range, parts: Sequence[Part], reference: _Reference, upstream: Results) -> Results:
-    """Load a span and run parts of the script on it. One span at a time needs the least of a GPU that is nearly full."""
+def _run(
+    runtime: GgufRuntime,
+    layers: range,
+    parts: Sequence[Part],
+    reference: _Reference,
+    upstream: Results,
+    graph_faults: list[str],
+) -> Results:
+    """Load a span and run parts of the script on it. One span at a time needs the least of a GPU that is nearly full.
+
+    Each load tests the graph keys, and adds to `graph_faults` if the span has to do without them.
+    """
     with _blaming("the load of the draft head" if runtime.head else "the load of a span"):
         span = runtime.load(layers)
+    if span.graph_fault:
+        graph_faults.append(span.graph_fault)
     with closing(span):
         script, results = ServingScript(span, reference.texts, reference.tapped_layers, upstream), {}
         for part in parts:

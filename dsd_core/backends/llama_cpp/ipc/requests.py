@@ -126,6 +126,14 @@ class CheckInvariance(Request):
 
 
 @dataclass(frozen=True, kw_only=True)
+class UseGraphKeys(Request):
+    """Let each shape of a pass keep its CUDA graph. The cache must be empty. The reply has the relative `error` of a trial."""
+
+    KIND = "use graph keys"
+    starts: bool
+
+
+@dataclass(frozen=True, kw_only=True)
 class CountGraphs(Request):
     """The reply has `passes`, the forward passes so far, and `reused`, those that reused a graph."""
 

@@ -8,9 +8,10 @@ computes, and ggml finds the tensors by name, once for each graph that llama.cpp
 import ctypes as C
 import math
 import sys
+from collections import defaultdict
 from collections.abc import Callable, Collection, Hashable, Iterator
 from contextlib import ExitStack, contextmanager
-from functools import partial
+from functools import cache, partial
 from itertools import count
 from typing import Any, NamedTuple
 
@@ -27,7 +28,8 @@ from dsd_core.backends.llama_cpp.native.private_abi import (
     POINTER_BYTES,
     Graph,
 )
-from dsd_core.backends.llama_cpp.worker.batch import memory_at
+from dsd_core.backends.llama_cpp.worker.batch import address_of, memory_at
+from dsd_core.backends.llama_cpp.worker.graph_keys import GraphKeys
 from dsd_core.errors import UnsupportedModel
 
 SUCCESS, FAILED = 0, -1
@@ -40,6 +42,8 @@ SIZING_NODES = 32
 Vulkan limits the FLOPs of a submission by those of the previous graph, so that a slow GPU's driver does not time out. After a
 graph without products there is no limit, so the next one must be this short.
 """
+IDLE_OPERATIONS = (b"NONE", b"RESHAPE", b"VIEW", b"PERMUTE", b"TRANSPOSE")
+"""The operations that only describe memory in another way, and compute nothing."""
 _piece_ids = count(1 << 63)
 """Ids for graphs, apart from ggml's own. CUDA replays a graph whose id it knows without comparing its nodes."""
 
@@ -76,10 +80,13 @@ class Replacement(NamedTuple):
 class GraphSplit:
     """The nodes that one device computes in a row, and how far the current pass has got. It lasts as long as its graph."""
 
-    def __init__(self, calls: Any, backend: int, graph: int, compute: Callable[[int, int], int]) -> None:
+    def __init__(
+        self, calls: Any, backend: int, graph: int, compute: Callable[[int, int], int], keys: GraphKeys | None
+    ) -> None:
+        """With `keys`, each piece of it begins with the no-op of its shape."""
         self._calls = calls
         self._backend = backend
-        self._address = graph
+        self.address = graph
         self._graph = Graph.from_address(graph)
         self._compute = compute
         self._id: int = self._graph.uid
@@ -87,10 +94,11 @@ class GraphSplit:
         self._names: tuple[bytes, ...] = ()
         self._found: list[FoundTensor] = []
         """Those of `_names` that it has."""
-        self._pieces = {(0, self._length): self._graph}
-        """The graph of each range of nodes that has been launched."""
-        self._variants: dict[Hashable, tuple[Graph, object]] = {}
-        """The graphs of `finish_replacing`, with the memory that they point to."""
+        self._keys = keys.of(self._shape()) if keys and self._length else None
+        self._pieces: dict[Hashable, Graph] = {} if self._keys else {(0, self._length): self._graph}
+        """The graph of each range of nodes that has been launched, and of each key of `finish_replacing`."""
+        self._memory: list[object] = []
+        """What those graphs point to."""
         self._done = 0
         self._status = SUCCESS
         self._is_vulkan: bool = calls.ggml_backend_name(backend).startswith(b"Vulkan")
@@ -104,7 +112,7 @@ class GraphSplit:
     def run(self, handler: Callable[["GraphSplit"], None]) -> int:
         """Let `handler` compute it, and return a ggml_status."""
         self._done, self._status, self._sizing_stop = 0, SUCCESS, self._length
-        if self._length:  # `IdleHead` empties those after the exit.
+        if self._length:  # `empty_split` has left it none.
             handler(self)
         return self._status
 
@@ -125,12 +133,9 @@ class GraphSplit:
 
     def second_sources(self, operation: int) -> set[int]:
         """Return the addresses of the second operands of all its nodes with this ggml_op."""
-        nodes = self.nodes
-        first = int(nodes.min())
-        # A graph's tensors lie in one block, so numpy can gather a field of each.
-        words = _array_at(first, (int(nodes.max()) - first + C.sizeof(Tensor)) // 4, np.int32)
-        matching = nodes[words[(nodes - first + Tensor.op.offset) // 4] == operation]
-        return set(words.view(np.intp)[(matching - first + Tensor.src.offset) // C.sizeof(P) + 1].tolist())
+        words, starts = self._words()
+        matching = starts[words.view(np.int32)[2 * starts + Tensor.op.offset // 4] == operation]
+        return set(words[matching + Tensor.src.offset // POINTER_BYTES + 1].tolist())
 
     def launch(self, stop: int) -> None:
         """Start the nodes before the index `stop` that have not run yet, without waiting for them."""
@@ -157,21 +162,38 @@ class GraphSplit:
 
     def finish_replacing(self, place: int, key: Hashable, build: Callable[[], Replacement]) -> None:
         """Start the whole split, with other nodes instead of the one at `place`. They are built once for each `key`."""
-        if key not in self._variants:
-            nodes, replacement = self.nodes.tolist(), build()
-            nodes[place : place + 1] = replacement.nodes
-            variant, pointers = Graph.from_buffer_copy(self._graph), (P * len(nodes))(*nodes)
-            variant.nodes, variant.n_nodes, variant.uid = C.addressof(pointers), len(nodes), next(_piece_ids)
-            self._variants[key] = variant, (pointers, replacement)
-        self._status, self._done = self._compute(self._backend, C.addressof(self._variants[key][0])), self._length
+        if key not in self._pieces:
+            nodes, replacement = self.nodes, build()
+            self._memory.append(replacement)
+            self._add_piece(key, nodes[:place], replacement.nodes, nodes[place + 1 :])
+        self._status, self._done = self._compute(self._backend, C.addressof(self._pieces[key])), self._length
 
     def _cut(self, start: int, stop: int) -> Graph:
-        piece = self._pieces[start, stop] = Graph.from_buffer_copy(self._graph)
-        piece.nodes, piece.n_nodes, piece.uid = piece.nodes + start * POINTER_BYTES, stop - start, next(_piece_ids)
+        return self._add_piece((start, stop), self.nodes[start:stop])
+
+    def _add_piece(self, name: Hashable, *parts: NDArray[np.intp] | list[int]) -> Graph:
+        """Return a new graph of the nodes in `parts`."""
+        nodes = np.concatenate(([self._keys.node_for(name)], *parts) if self._keys else parts)
+        self._memory.append(nodes)
+        piece = self._pieces[name] = Graph.from_buffer_copy(self._graph)
+        piece.nodes, piece.n_nodes, piece.uid = address_of(nodes), len(nodes), next(_piece_ids)
         return piece
 
+    def _words(self) -> tuple[NDArray[np.intp], NDArray[np.intp]]:
+        """Return the block in which a graph's tensors lie, and each node's index in it, so that numpy can gather a field."""
+        nodes = self.nodes
+        first = int(nodes.min())
+        length = (int(nodes.max()) - first + C.sizeof(Tensor)) // POINTER_BYTES
+        return _array_at(first, length, np.intp), (nodes - first) // POINTER_BYTES
+
+    def _shape(self) -> Hashable:
+        """Return a checksum of the nodes. Their rows tell the tokens, logits and KV cells, and their addresses the states."""
+        words, starts = self._words()
+        rows, addresses = words[Tensor.ne.offset // POINTER_BYTES + 1 :], words[Tensor.data.offset // POINTER_BYTES :]
+        return self._length, int(rows.take(starts).sum()), int(addresses.take(starts).sum())
+
     def _search(self, name: bytes) -> FoundTensor | None:
-        if not (tensor := self._calls.ggml_graph_get_tensor(self._address, name)):
+        if not (tensor := self._calls.ggml_graph_get_tensor(self.address, name)):
             return None
         nodes = C.string_at(self._graph.nodes, self._length * POINTER_BYTES)
         offset = nodes.find(pointer := tensor.to_bytes(POINTER_BYTES, sys.byteorder))
@@ -182,7 +204,8 @@ class GraphSplit:
         return FoundTensor(place, name, tensor, math.prod(found.ne[:]), is_first)
 
     def _computes_before(self, place: int) -> bool:
-        return any(Tensor.from_address(int(node)).flags & COMPUTE_FLAG for node in self.nodes[:place])
+        idle, earlier = idle_operations(self._calls), (Tensor.from_address(int(node)) for node in self.nodes[:place])
+        return any(node.flags & COMPUTE_FLAG and node.op not in idle for node in earlier)
 
 
 class GraphRunner:
@@ -201,6 +224,12 @@ class GraphRunner:
         self._error: Exception | None = None
         self._splits: dict[int, GraphSplit] = {}
         """The splits of the latest graph, by their address."""
+        self.uses_graph_keys = False
+        """Whether each shape of the graphs to come keeps its own CUDA graph (`graph_keys.py`)."""
+        self._cuda_slots: dict[int, tuple[P, int | None]] = {}
+        """The entries of `_slots` for CUDA's backends."""
+        self._keys: defaultdict[int, GraphKeys] = defaultdict(GraphKeys)
+        """The keys of each split, by its address, which tells its place in the graph."""
 
     @property
     def backends(self) -> Collection[int]:
@@ -213,6 +242,7 @@ class GraphRunner:
         `on_backend` is given the address of each one before llama.cpp uses it.
         """
         self._computes, self._slots, self._splits = {}, [], {}
+        self._cuda_slots, self._keys = {}, defaultdict(GraphKeys)
         with ExitStack() as undo:
             for device in known_devices(self._calls):
                 original = _InitBackend(P.from_address(device + INIT_BACKEND * POINTER_BYTES).value or 0)
@@ -225,7 +255,8 @@ class GraphRunner:
     def decode(self, context: int | None, batch: Batch, handler: Callable[[GraphSplit], None] | None) -> int:
         """Run llama_decode, and return its result. `handler` computes every split; its exception is raised here."""
         self._handler, self._error = handler or GraphSplit.finish, None
-        slots = self._slots if handler else []
+        keyed_slots = self._cuda_slots.values() if self.uses_graph_keys else ()
+        slots = self._slots if handler else keyed_slots
         for slot, _ in slots:
             slot.value = self._hook_address
         try:
@@ -244,6 +275,8 @@ class GraphRunner:
                 is_known = pointers[BACKEND_DEVICE] == device
                 self._computes[backend] = _GraphCompute(pointers[GRAPH_COMPUTE] or 0) if is_known else None
                 self._slots.append((P.from_address(backend + GRAPH_COMPUTE * POINTER_BYTES), pointers[GRAPH_COMPUTE]))
+                if is_known and self._calls.ggml_backend_name(backend).startswith(b"CUDA"):
+                    self._cuda_slots[backend] = self._slots[-1]
                 if is_known and on_backend is not None:
                     on_backend(backend)
             return backend
@@ -256,7 +289,8 @@ class GraphRunner:
             if split is not None and not split.is_current():
                 split, self._splits = None, {}
             if split is None:
-                split = self._splits[graph] = GraphSplit(self._calls, backend, graph, self._computes[backend])
+                keys = self._keys[graph] if self.uses_graph_keys and backend in self._cuda_slots else None
+                split = self._splits[graph] = GraphSplit(self._calls, backend, graph, self._computes[backend], keys)
             return split.run(self._handler)
         except Exception as error:  # ctypes would only print it
             self._error = error
@@ -271,6 +305,17 @@ def known_devices(calls: Any) -> list[int]:
         if P.from_address(device + DEVICE_REGISTRY * POINTER_BYTES).value != calls.ggml_backend_dev_backend_reg(device):
             raise _unknown_layout()
     return devices
+
+
+@cache
+def operation_number(calls: Any, name: bytes) -> int:
+    """Return the ggml_op of a name such as ROPE. The numbers differ between releases."""
+    return next(operation for operation in count() if calls.ggml_op_name(operation) == name)
+
+
+@cache
+def idle_operations(calls: Any) -> frozenset[int]:
+    return frozenset(operation_number(calls, name) for name in IDLE_OPERATIONS)
 
 
 @contextmanager

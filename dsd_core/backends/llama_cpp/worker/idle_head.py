@@ -112,10 +112,7 @@ class IdleHead:
         self._drop_logits(graph)
         self._unused_nodes = split.nodes + split.n_nodes * POINTER_BYTES if is_unused or exit else 0
         if is_unused:
-            inputs = C.c_uint32.from_address(graph + SPLIT_INPUTS)
-            if inputs.value <= MAX_SOURCES * split.n_nodes:  # A fork may have a pointer there, and then keeps its copies.
-                inputs.value = 0
-            split.n_nodes = 0
+            empty_split(graph)
 
     def _drop_logits(self, graph: int) -> None:
         """Disable the graph nodes that compute the logits, from the last one back to the LM head's matrix product.
@@ -138,3 +135,11 @@ class IdleHead:
         else:
             self._calls.ggml_backend_synchronize(backend)
             self._calls.ggml_backend_tensor_get(tensor, target, offset, nbytes)
+
+
+def empty_split(graph: int) -> None:
+    """Take the nodes and the inputs from the split whose graph is at this address, so that nothing is computed or copied."""
+    split, inputs = Graph.from_address(graph), C.c_uint32.from_address(graph + SPLIT_INPUTS)
+    if inputs.value <= MAX_SOURCES * split.n_nodes:  # A fork may have a pointer there, and then keeps its copies.
+        inputs.value = 0
+    split.n_nodes = 0

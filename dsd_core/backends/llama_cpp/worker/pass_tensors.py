@@ -12,8 +12,7 @@ An entry that begins its split is not computed at all, which spares the device a
 
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
-from functools import cache, partial
-from itertools import count
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -23,7 +22,7 @@ from dsd_core.backends.llama_cpp.ipc.requests import LoadWeights
 from dsd_core.backends.llama_cpp.native.layouts import Tensor
 from dsd_core.backends.llama_cpp.native.library import setup_advice
 from dsd_core.backends.llama_cpp.worker.batch import address_of
-from dsd_core.backends.llama_cpp.worker.graph_runner import GraphSplit
+from dsd_core.backends.llama_cpp.worker.graph_runner import GraphSplit, operation_number
 from dsd_core.errors import UnsupportedModel
 
 States = NDArray[np.float32]
@@ -209,14 +208,8 @@ class PassTensors:
         """Overwrite the positions that a split's RoPE nodes read with those of the current micro-batch."""
         rows = self._held.get(self._marker, range(0))
         values = np.ascontiguousarray(positions[rows.start : rows.stop].T)
-        for tensor in split.second_sources(_rope_operation(self._calls)):
+        for tensor in split.second_sources(operation_number(self._calls, b"ROPE")):
             if self._calls.ggml_nbytes(tensor) == values.nbytes:
                 split.wait()
                 self._calls.ggml_backend_tensor_set(tensor, values.ctypes.data, 0, values.nbytes)
                 self._held[POSITIONS] = rows
-
-
-@cache
-def _rope_operation(calls: Any) -> int:
-    """Return the number of GGML_OP_ROPE, which differs between releases."""
-    return next(operation for operation in count() if calls.ggml_op_name(operation) == b"ROPE")

@@ -30,6 +30,7 @@ from testbed.emulation.virtual_gpu.hollow_hub import hub_of_this_process
 ROOT = Path(__file__).parents[2]
 SIZING, README = "docs/SIZING.md", "README.md"
 README_MODEL, README_HOME = "qwen3.8-27b", "11.6+11"
+SMALLER_FILE = f"{README_MODEL}:{CATALOGUE[README_MODEL].smaller_quantisation}"
 
 
 @cache
@@ -108,6 +109,7 @@ TABLES = (
             "23.6": ": one of 24 GB",
         },
     ),
+    ModelTable("cards, with the smaller file", (SMALLER_FILE,), dict.fromkeys(("11+11", "11.6+11", "11.6+7.6"), "")),
     Table(
         "GPUs, GB",
         ("qwen3.6-35b", "gemma4-26b", "gpt-oss-120b"),
@@ -189,7 +191,7 @@ async def main(arguments: Sequence[str] | None = None) -> None:
 
 def print_tables(home_part: str, model_part: str) -> None:
     for whole in TABLES:
-        table = type(whole)(whole.title, [name for name in whole.models if model_part.lower() in name], whole.homes)
+        table = type(whole)(whole.title, [name for name in whole.models if model_part.lower() in name.lower()], whole.homes)
         homes = [home for home in table.homes if home_part in home]
         if table.models and homes:
             print(f"\n{table.heading}\n{'|---' * (table.heading.count('|') - 1)}|")

@@ -17,6 +17,8 @@ class Entry:
     """The repository of that head, if the model's own has none. Its licence must allow commercial use."""
     disk_gigabytes: float = 0.0
     """The part of the file that is a lookup table, which llama.cpp reads from the disk row by row."""
+    smaller_quantisation: str = ""
+    """That of a smaller file in its repository, which the advice for a longer context may name; or ""."""
 
     @property
     def loaded_bytes(self) -> int:
@@ -34,7 +36,7 @@ CATALOGUE = {
     "qwen3.6-35b": Entry(
         "unsloth/Qwen3.6-35B-A3B-GGUF:Q4_K_M", 22.13, 2.0, "Qwen3.5-0.8B", "mtp", "ggml-org/Qwen3.6-35B-A3B-GGUF"
     ),
-    "qwen3.8-27b": Entry("unsloth/Qwen3.8-27B-GGUF:Q4_K_M", 16.46, 4.8, "Qwen3.5-0.8B", "mtp"),
+    "qwen3.8-27b": Entry("unsloth/Qwen3.8-27B-GGUF:Q4_K_M", 16.46, 4.8, "Qwen3.5-0.8B", "mtp", smaller_quantisation="IQ4_XS"),
     "gemma4-12b": Entry("unsloth/gemma-4-12b-it-GGUF:Q4_K_M", 7.12, 2.5, "gemma-4-E2B"),
     "gemma4-26b": Entry(
         "unsloth/gemma-4-26B-A4B-it-GGUF:Q4_K_M", 16.95, 1.6, "Qwen3-0.6B", "dflash", "ggml-org/gemma-4-26B-A4B-it-GGUF"
@@ -60,6 +62,13 @@ CATALOGUE = {
     ),
 }
 """Q4_K_M also selects a file named UD-Q4_K_M, if a repository has only that."""
+
+
+def smaller_file_in(repository_id: str) -> str | None:
+    """Return the short name of a repository's smaller file, such as qwen3.8-27b:IQ4_XS, if the catalogue has one."""
+    entry = entry_in(repository_id)
+    names = (f"{name}:{each.smaller_quantisation}" for name, each in CATALOGUE.items() if each is entry)
+    return next(names) if entry and entry.smaller_quantisation else None
 
 
 def entry_in(repository_id: str) -> Entry | None:

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from dsd_core.model.interface import Model
 from dsd_core.reporting.memory_advice import price_of_context
 from dsd_core.sizes import format_bytes
-from dsd_node.forecast.longer_context import Change, Remedy, cheapest_remedy
+from dsd_node.forecast.longer_context import MIN_GAIN, Change, Remedy, SmallerFile, cheapest_remedy, smaller_file_remedy
 from dsd_node.forecast.machines import SwarmMachine
 from dsd_node.forecast.swarm_plan import SwarmPlan, plan_swarm
 from dsd_node.forecast.wording import format_rate
@@ -20,20 +20,35 @@ class ContextAdvisor:
     machines: Sequence[SwarmMachine]
 
     def remedy(self, tokens: int) -> str:
-        """Plan the cheapest way to a context of `tokens`, and name its commands, machines and price."""
+        """Plan the cheapest way to a context of `tokens`, and name its commands, machines and price.
+
+        If a smaller file is cheaper still, it follows as an alternative, since it changes the answers.
+        """
         present = self._present_plan()
         if not present.stages:
             return unplanned_advice(tokens)
-        if (remedy := cheapest_remedy(self.source, self.machines, tokens)) is None:
-            return "these machines have no memory for that; add one, or choose a smaller model with `dsd models`"
-        if not (steps := _steps(remedy.change, tokens)):
+        remedy = cheapest_remedy(self.source, self.machines, tokens)
+        if remedy is None:
+            advice = "these machines have no memory for that; add one, or choose a smaller model with `dsd models`"
+        elif steps := _steps(remedy.change, tokens):
+            advice = f"{', and '.join(steps)}: {_outcome(remedy, present)}"
+        else:
             return "their settings allow it, so the machines may still be moving layers, or lack memory; see `dsd status`"
-        return f"{', and '.join(steps)}: {_outcome(remedy, present)}"
+        smaller = self._cheaper_file(remedy, present, tokens)
+        return f"{advice}. {_alternative(smaller, tokens)}" if smaller else advice
 
     def speed(self) -> str:
         """Return the estimated tokens per second, or "" if the swarm cannot be planned."""
         rate = self._present_plan().tokens_per_second
         return format_rate(rate) if rate else ""
+
+    def _cheaper_file(self, remedy: Remedy | None, present: SwarmPlan, tokens: int) -> SmallerFile | None:
+        """Return a smaller file if the present one has no `remedy`, or if it wins back speed that the `remedy` costs."""
+        worthwhile_rate = MIN_GAIN * remedy.tokens_per_second if remedy else 0.0
+        if worthwhile_rate > (present.tokens_per_second or 0.0):
+            return None
+        smaller = smaller_file_remedy(self.source, self.machines, tokens)
+        return smaller if smaller and smaller.remedy.tokens_per_second >= worthwhile_rate else None
 
     def _present_plan(self) -> SwarmPlan:
         return plan_swarm(self.source, self.machines, is_patient=False)
@@ -50,6 +65,14 @@ def _steps(change: Change, tokens: int) -> list[str]:
         f"run `dsd up --context-length {tokens}`": change.context_length,
     }
     return [f"{step} on {' and '.join(sorted(names))}" for step, names in steps.items() if names]
+
+
+def _alternative(smaller: SmallerFile, tokens: int) -> str:
+    plan = smaller.remedy.plan
+    switch = f"run `dsd use {smaller.name}` on the founder, which downloads {format_bytes(plan.download_bytes)}"
+    steps = ", and ".join([switch, *_steps(smaller.remedy.change, tokens)])
+    outcome = f"{plan.context_length:,} tokens at {format_rate(smaller.remedy.tokens_per_second)} tokens/s"
+    return f"Or {steps}: this smaller file has {outcome}, but its fewer bits change the answers"
 
 
 def _outcome(remedy: Remedy, present: SwarmPlan) -> str:

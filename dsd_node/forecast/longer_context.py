@@ -3,7 +3,11 @@
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
-from dsd_core.errors import UsageError
+from dsd_core.backends.find import find_model
+from dsd_core.errors import DsdError, UsageError
+from dsd_core.hub.catalogue import smaller_file_in
+from dsd_core.hub.listing import Listing
+from dsd_core.hub.names import HubName, expand_short_name
 from dsd_core.model.interface import Model
 from dsd_core.pipelines.partition.splits import MAX_SEARCHED
 from dsd_node.forecast.machines import SwarmMachine
@@ -34,6 +38,15 @@ class Remedy:
         return self.plan.tokens_per_second or 0.0
 
 
+@dataclass(frozen=True, slots=True)
+class SmallerFile:
+    """The same model with fewer bits per weight, and the way to the context with it."""
+
+    name: str
+    """As `dsd use` takes it, with the present model's settings."""
+    remedy: Remedy
+
+
 def cheapest_remedy(source: Model, machines: Sequence[SwarmMachine], tokens: int) -> Remedy | None:
     """Return the fastest way for these machines to a context of `tokens`, or None if they have none. Raises DsdError."""
 
@@ -61,6 +74,23 @@ def cheapest_remedy(source: Model, machines: Sequence[SwarmMachine], tokens: int
         if fewer and fewer.tokens_per_second >= best.tokens_per_second:
             best = fewer
     return best
+
+
+def smaller_file_remedy(source: Model, machines: Sequence[SwarmMachine], tokens: int) -> SmallerFile | None:
+    """Plan a context of `tokens` with the catalogue's smaller file of a model.
+
+    Return None if there is no such file, if the hub does not answer at once, or if that file does not reach the context either.
+    """
+    hub = HubName.parse(expand_short_name(source.name)) if source.revision else None
+    if hub is None or (file := smaller_file_in(hub.repository_id)) is None:
+        return None
+    name = f"{file}{source.shape.settings}"
+    try:
+        Listing.find_optional(hub.repository_id).require_hub()  # Reading the header would retry for minutes.
+        remedy = cheapest_remedy(find_model(name), machines, tokens)
+    except DsdError:
+        return None
+    return SmallerFile(name, remedy) if remedy else None
 
 
 def _plan_reaching(source: Model, machines: Sequence[SwarmMachine], tokens: int) -> SwarmPlan | None:

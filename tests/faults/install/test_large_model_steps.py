@@ -127,7 +127,7 @@ def answer_to(pc, content):
 def follow_the_advice_for_claude_code(pcs):
     by_name, launching = {pc.directory.name: pc for pc in pcs}, ["dsd", "launch", "claude"]
     warning = run_in_another_terminal(pcs[0], launching)
-    found = re.search(r"which needs 65,536; run `(.*?)` on (.*?): the plan then has .* (\d+) tokens/s", warning)
+    found = re.search(r"which needs 65,536; run `(.*?)` on (.*?): the plan then has .*? (\d+) tokens/s", warning)
     assert found, warning
     *others, last = names = found[2].split(" and ")
     assert sorted(names) == sorted(CARDS)

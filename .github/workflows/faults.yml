@@ -61,6 +61,9 @@ jobs:
       - name: Install the compiler of the emulated CUDA card
         if: matrix.group == 'cuda'
         run: DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends clang-19
+      - name: Install the emulator for Arm
+        if: matrix.group == 'gguf'
+        run: DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends qemu-user
       - name: Install the tools that build the image
         if: matrix.group == 'install'
         run: DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends buildah debootstrap

@@ -56,6 +56,26 @@ jobs:
           $env:DSD_LLAMA_LIBRARY = & $python -c 'from dsd_core.backends.llama_cpp.native import library; print(library.find())'
           & $python -m pytest tests/faults/windows/smoke
 
+  arm:
+    name: install and smoke tests on Arm64
+    runs-on: ubuntu-24.04-arm
+    timeout-minutes: 30
+    env:
+      SMOKE_NEEDS_LOCKED_RELEASE: "1"
+    steps:
+      - uses: actions/checkout@v4
+      - run: sh install.sh --yes
+      - name: Install llama.cpp's archive, whose failure the installer forgives
+        run: ~/.local/bin/dsd setup --no-wheel --yes
+      - name: Run the smoke tests
+        run: |
+          export PATH="$PATH:$HOME/.local/bin"
+          python="$HOME/.local/lib/dsd/env/bin/python"
+          uv pip install --python "$python" --constraints constraints.txt pytest
+          DSD_LLAMA_LIBRARY=$("$python" -c 'from dsd_core.backends.llama_cpp.native import library; print(library.find())')
+          export DSD_LLAMA_LIBRARY
+          "$python" -m pytest tests/faults/windows/smoke
+
   macos:
     name: lint, install and smoke tests on macOS
     runs-on: macos-latest

@@ -10,7 +10,7 @@ NAMESPACES = "root ip nft sysctl"
 NEEDS = {
     "commands": "curl",
     "load": "root",
-    "gguf": "micromamba npm cc c++ libvulkan1",
+    "gguf": "micromamba npm cc c++ libvulkan1 qemu-aarch64",
     "cuda": "c++ clang++-19",
     "depth": "cc",
     "nat": f"{NAMESPACES} cc miniupnpd",
@@ -30,7 +30,7 @@ RELEASE_NEEDS = f"{NAMESPACES} curl c++ uv pwsh"
 """The release list needs less than its groups do."""
 DEBIAN_PACKAGES = {
     "ip": "iproute2", "nft": "nftables", "sysctl": "procps", "cc": "gcc", "c++": "g++", "miniupnpd": "miniupnpd-nftables",
-    "nginx": "nginx-light", "bwrap": "bubblewrap", "unshare": "util-linux",
+    "nginx": "nginx-light", "bwrap": "bubblewrap", "unshare": "util-linux", "qemu-aarch64": "qemu-user",
     "clang++-19": "clang-19", "wine": "wine wine64", "x86_64-w64-mingw32-gcc": "gcc-mingw-w64-x86-64-win32",
 }  # fmt: skip
 """The packages whose name is not that of their program."""

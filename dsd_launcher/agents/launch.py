@@ -50,7 +50,7 @@ def launch(home: Home, name: str, arguments: Sequence[str], url: str | None, mod
         problem = f"a context of {endpoint.context_length:,} tokens is too short for {name}, which needs {agent.min_context:,}"
         advice = _advice(home if is_swarms_model else None, endpoint, agent.min_context)
         click.echo(f"warning: {problem}; {printable(advice)}", err=True)
-    settings, environment = agent.settings(endpoint, home.directory)
+    settings, environment = agent.settings(endpoint, home.directory, arguments)
     direct = ",".join(filter(None, [os.environ.get("no_proxy") or os.environ.get("NO_PROXY"), urlsplit(url).hostname]))
     _become([program, *settings, *arguments], {**users_environment(), "NO_PROXY": direct, "no_proxy": direct, **environment})
 
@@ -85,7 +85,9 @@ def _ask_gateway(url: str, key: str, model: str | None) -> Endpoint:
             is_for_agent = kinds.get("output_modalities") != ["embeddings"] and (model or not entry.get("is_second"))
             if is_for_agent and (context := int(entry["context_length"])):
                 takes_images = "image" in kinds.get("input_modalities", ())
-                return Endpoint(url, key, entry["id"], context, takes_images, entry.get("meta", {}).get("n_ctx_train", context))
+                max_positions = entry.get("meta", {}).get("n_ctx_train", context)
+                reasoning = str(entry.get("default_reasoning", "")) or None
+                return Endpoint(url, key, entry["id"], context, takes_images, max_positions, reasoning)
     except HTTPError as error:
         raise _refusal(url, error) from None
     except (OSError, HTTPException, ValueError, LookupError, TypeError):

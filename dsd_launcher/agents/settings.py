@@ -2,12 +2,13 @@
 
 import json
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from dsd_core.errors import UsageError
 from dsd_core.network.private_json import write_json
+from dsd_launcher.agents.claude_effort import effort_settings
 
 KEY_VARIABLE = "DSD_AGENT_KEY"
 OPENCODE_VARIABLE = "OPENCODE_CONFIG_CONTENT"
@@ -28,6 +29,8 @@ class Endpoint:
     takes_images: bool
     max_positions: int
     """The model's own context length, which no swarm exceeds."""
+    reasoning: str | None = None
+    """The gateway's default reasoning setting, if it has one."""
 
     @property
     def output_tokens(self) -> int:
@@ -43,11 +46,14 @@ class Agent:
     npm_package: str
     min_context: int
     """The tokens for its first prompt, the context that it keeps free, and a few files."""
-    settings: Callable[[Endpoint, Path], Settings]
-    """It may write into the given directory of DSD's."""
+    configure: Callable[[Endpoint, Path, Sequence[str]], Settings]
+
+    def settings(self, endpoint: Endpoint, directory: Path, arguments: Sequence[str] = ()) -> Settings:
+        """Return the settings for a run with the user's `arguments`. This may write into DSD's `directory`."""
+        return self.configure(endpoint, directory, arguments)
 
 
-def _claude(endpoint: Endpoint, directory: Path) -> Settings:
+def _claude(endpoint: Endpoint, directory: Path, users_arguments: Sequence[str]) -> Settings:
     environment = {
         "ANTHROPIC_BASE_URL": endpoint.url,
         "ANTHROPIC_AUTH_TOKEN": endpoint.key,
@@ -63,14 +69,16 @@ def _claude(endpoint: Endpoint, directory: Path) -> Settings:
         "CLAUDE_ENABLE_STREAM_WATCHDOG": "0",
         "CLAUDE_ASYNC_AGENT_STALL_TIMEOUT_MS": str(SUBAGENT_WAIT_MS),
     }
+    effort = effort_settings(endpoint.reasoning, endpoint.model, users_arguments)
+    environment |= effort.get("env", {})
     # The user's settings.json overrides the environment, and may name another server. Only --settings overrides that.
     file = directory / "claude-settings.json"
     # Auto mode has Anthropic's server approve commands. Without it, Claude Code asks the user.
-    write_json(file, {"env": environment, "disableAutoMode": "disable"})
+    write_json(file, {**effort, "env": environment, "disableAutoMode": "disable"})
     return ["--settings", str(file)], environment
 
 
-def _codex(endpoint: Endpoint, directory: Path) -> Settings:
+def _codex(endpoint: Endpoint, directory: Path, users_arguments: Sequence[str]) -> Settings:
     values = {
         "model": endpoint.model,
         "model_context_window": endpoint.context_length,
@@ -84,7 +92,7 @@ def _codex(endpoint: Endpoint, directory: Path) -> Settings:
     return arguments, {KEY_VARIABLE: endpoint.key}
 
 
-def _opencode(endpoint: Endpoint, directory: Path) -> Settings:
+def _opencode(endpoint: Endpoint, directory: Path, users_arguments: Sequence[str]) -> Settings:
     model = {
         "limit": {"context": endpoint.context_length, "output": endpoint.output_tokens},
         # Every model takes PDFs, as their text. opencode withholds each kind of file that is not listed here.

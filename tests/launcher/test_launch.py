@@ -2,12 +2,14 @@
 
 import asyncio
 import json
+from pathlib import Path
 
 import pytest
 
 from dsd_client import Client
 from dsd_core.errors import ModelNotFound, NoPeers, Refused, UsageError
 from dsd_launcher.agents import launch
+from dsd_launcher.agents.claude_effort import EFFORT_VARIABLE, effort_settings
 from dsd_launcher.agents.settings import AGENTS, OPENCODE_VARIABLE, Endpoint
 from dsd_launcher.home import Home
 from tests.client.gateway.conftest import served
@@ -30,6 +32,15 @@ def start(tmp_path, monkeypatch):
     return run
 
 
+@pytest.fixture
+def claude_home(tmp_path, monkeypatch):
+    """A project's directory, in which Claude Code has no settings yet. The user's own are in `own`."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("CLAUDE_CONFIG_DIR", str(tmp_path / "own"))
+    monkeypatch.delenv(EFFORT_VARIABLE, raising=False)
+    return tmp_path
+
+
 async def test_a_short_context_gets_a_warning_and_the_key_is_on_no_command_line(start, one_stage, target, capsys):
     async with Client(one_stage.addresses, str(target), "none") as client, served(client, api_key=KEY) as gateway:
         for agent in AGENTS:
@@ -50,6 +61,47 @@ async def test_no_agent_starts_with_a_wrong_key_or_before_the_swarm_serves(start
         with pytest.raises(error) as refusal:
             await start("claude", gateway.url)
     assert KEY not in str(refusal.value)
+
+
+async def test_claude_code_starts_with_the_effort_of_the_gateway(start, one_stage, target, claude_home):
+    async with Client(one_stage.addresses, str(target), "none") as client, served(client, reasoning=lambda: "low") as gateway:
+        for model in None, gateway.model:
+            command, environment = await start("claude", gateway.url, model)
+            assert json.loads(await asyncio.to_thread(Path(command[2]).read_bytes))["effortLevel"] == "low"
+            assert EFFORT_VARIABLE not in environment, "it would override /effort"
+
+
+@pytest.mark.parametrize(
+    ("default", "expected"),
+    [
+        (None, {}),
+        ("on", {}),
+        ("minimal", {"effortLevel": "low"}),
+        ("max", {"effortLevel": "xhigh"}),
+        ("off", {"effortLevel": "low", "alwaysThinkingEnabled": False}),
+        ("2000", {"env": {EFFORT_VARIABLE: "auto"}}),
+    ],
+)
+def test_each_reasoning_setting_has_its_form_for_claude_code(claude_home, default, expected):
+    assert effort_settings(default, "model", []) == expected
+
+
+@pytest.mark.parametrize("file", ["own/settings.json", ".claude/settings.json", ".claude/settings.local.json"])
+def test_an_effort_in_the_users_files_stays(claude_home, file):
+    (claude_home / file).parent.mkdir()
+    level = {"effortLevel": "high"}
+    for settings in level, {"modelSettings": {"model": level}}, {"env": {EFFORT_VARIABLE: "high"}}:
+        (claude_home / file).write_text(json.dumps(settings))
+        assert effort_settings("low", "model", []) == {}
+    for text in json.dumps({"modelSettings": {"another": level, "model": {}}}), '{"env": 7}', "[]", "{ // broken":
+        (claude_home / file).write_text(text)
+        assert effort_settings("low", "model", []) == {"effortLevel": "low"}
+
+
+def test_an_effort_in_the_users_arguments_or_environment_stays(claude_home, monkeypatch):
+    assert effort_settings("2000", "model", ["--effort", "high"]) == effort_settings("off", "model", ["--effort=high"]) == {}
+    monkeypatch.setenv(EFFORT_VARIABLE, "high")
+    assert effort_settings("2000", "model", []) == {}
 
 
 def test_a_missing_agent_gets_its_install_command(tmp_path, monkeypatch):

@@ -4,7 +4,7 @@ from dsd_client.gateway.models.model_cards import ModelCard
 from dsd_client.gateway.openai.schemas import Model
 
 
-def model_entry(card: ModelCard) -> Model:
+def model_entry(card: ModelCard, default_reasoning: str | None = None) -> Model:
     entry: Model = {
         "id": card.name,
         "object": "model",
@@ -22,6 +22,8 @@ def model_entry(card: ModelCard) -> Model:
     }
     if card.is_second:
         entry["is_second"] = True
+    if default_reasoning is not None and not card.embeds:
+        entry["default_reasoning"] = default_reasoning
     if card.embeds:
         entry["architecture"] = {"input_modalities": ["text"], "output_modalities": ["embeddings"]}
     elif card.takes_images is not None:

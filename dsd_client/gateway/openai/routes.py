@@ -40,11 +40,12 @@ def openai_routes(gateway: Gateway) -> APIRouter:
         cards = await list_cards(gateway)
         if not is_anthropic_request(request.scope):  # That API has no embeddings.
             cards += await embedding_cards(gateway)
-        return {"object": "list", "data": [model_entry(card) for card in cards], "has_more": False}
+        reasoning = await asyncio.to_thread(gateway.config.reasoning)
+        return {"object": "list", "data": [model_entry(card, reasoning) for card in cards], "has_more": False}
 
     @routes.get("/v1/models/{name:path}")
     async def one_model(name: str) -> Model:
-        return model_entry(await find_any_card(gateway, name))
+        return model_entry(await find_any_card(gateway, name), await asyncio.to_thread(gateway.config.reasoning))
 
     return routes
 

@@ -146,6 +146,7 @@ class Model(TypedDict):
     architecture: NotRequired[Architecture]
     capabilities: NotRequired[Capabilities]
     is_second: NotRequired[bool]
+    default_reasoning: NotRequired[str]
 
 
 class Models(TypedDict):

@@ -1,0 +1,52 @@
+"""Passes the gateway's default of reasoning on to Claude Code, which would otherwise override it with the effort `high`."""
+
+import json
+import os
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from dsd_client.chat.reasoning_setting import OFF
+
+EFFORT_VARIABLE = "CLAUDE_CODE_EFFORT_LEVEL"
+LEVEL, SWITCH = "effortLevel", "alwaysThinkingEnabled"
+LEVELS = {OFF: "low", "minimal": "low", "low": "low", "medium": "medium", "high": "high", "xhigh": "xhigh", "max": "xhigh"}
+"""The nearest level that its settings take. A model that cannot stop reasoning gets the lowest instead."""
+
+
+def effort_settings(default: str | None, model: str, arguments: Sequence[str]) -> dict[str, Any]:
+    """Return what `--settings` needs for the reasoning setting `default`: nothing, if the user has set an effort.
+
+    A level is only the session's first, so `/effort` changes it.
+    """
+    users_files = list(_users_settings())
+    has_flag = any(argument.partition("=")[0] == "--effort" for argument in arguments)
+    if default is None or has_flag or os.environ.get(EFFORT_VARIABLE) or any(_has_effort(each, model) for each in users_files):
+        return {}
+    if default.isdecimal():  # It has no budget of its own. With `auto` it sends no effort, so the gateway's budget holds.
+        return {"env": {EFFORT_VARIABLE: "auto"}}
+    settings: dict[str, Any] = {LEVEL: LEVELS[default]} if default in LEVELS else {}
+    if default == OFF and not any(SWITCH in each for each in users_files):
+        settings[SWITCH] = False
+    return settings
+
+
+def _has_effort(settings: Mapping[str, Any], model: str) -> bool:
+    """`/effort` saves its level for the model."""
+    of_model = _section(_section(settings, "modelSettings"), model)
+    return bool(settings.get(LEVEL) or of_model.get(LEVEL) or _section(settings, "env").get(EFFORT_VARIABLE))
+
+
+def _section(settings: Mapping[str, Any], name: str) -> Mapping[str, Any]:
+    section = settings.get(name)
+    return section if isinstance(section, dict) else {}
+
+
+def _users_settings() -> Iterator[Mapping[str, Any]]:
+    """Yield the files that `--settings` overrides. Claude Code itself reports one that it cannot read."""
+    own = Path(os.environ.get("CLAUDE_CONFIG_DIR") or os.path.expanduser("~/.claude"))
+    for file in own / "settings.json", Path(".claude/settings.json"), Path(".claude/settings.local.json"):
+        with suppress(OSError, ValueError, RecursionError):
+            if isinstance(settings := json.loads(file.read_bytes()), dict):
+                yield settings

@@ -1,0 +1,81 @@
+"""Under `dsd launch`, Claude Code follows the gateway's default of reasoning, unless its user sets an effort."""
+
+import json
+import os
+import sys
+
+import pytest
+import pytest_asyncio
+
+from dsd_client.gateway.engine import preprocessor
+from tests.faults.clients.interactive_agents import CLAUDE, TITLES, launched
+from tests.faults.clients.isolated_gateway import API_KEY, scripted_gateway
+from tests.faults.clients.scripted_model import CHAT_TEMPLATE, answer
+from tests.faults.clients.test_coding_agents import ANSWER, QUESTION, claude, project  # noqa: F401 (fixtures)
+from tests.releases import ROOT
+
+pytestmark = pytest.mark.faults("agents")
+
+AGAIN, REPEATED = "Say it once more.", "I have said it."
+TEMPLATE = "{% if enable_thinking is not false %}Effort: {{ reasoning_effort }}.{% endif %}" + CHAT_TEMPLATE
+
+
+@pytest.fixture(scope="module")
+def saved():
+    """The gateway's default is its last item."""
+    return [None]
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="session")
+async def gateway(smollm2, quiet, tmp_path_factory, saved):
+    script = [answer(QUESTION, ANSWER), answer(AGAIN, REPEATED), *TITLES]
+    async with scripted_gateway(script, tmp_path_factory.mktemp("model"), TEMPLATE, reasoning=lambda: saved[-1]) as running:
+        yield running
+
+
+@pytest.fixture
+def rendered(monkeypatch):
+    """The switch, effort and budget of each request that has tools, which a title's has not."""
+    seen, prepare_chat = [], preprocessor.prepare_chat
+
+    def record(client, messages, tools, schema, variables, **options):
+        if tools.told:
+            seen.append(tuple(variables.get(name) for name in ("enable_thinking", "reasoning_effort", "reasoning_budget")))
+        return prepare_chat(client, messages, tools, schema, variables, **options)
+
+    monkeypatch.setattr(preprocessor, "prepare_chat", record)
+    return seen
+
+
+@pytest.mark.parametrize(
+    ("default", "arguments", "expected"),
+    [
+        ("low", [], (True, "low", None)),
+        ("2000", [], (True, None, 2000)),
+        ("off", [], (False, "low", -1)),
+        ("2000", ["--effort", "medium"], (True, "medium", None)),
+    ],
+)
+async def test_claude_code_gets_the_default(claude, project, gateway, saved, rendered, default, arguments, expected):  # noqa: F811
+    saved.append(default)
+    env = {"PATH": f"{claude.parent}:{os.environ['PATH']}", "PYTHONPATH": str(ROOT), "DSD_API_KEY": API_KEY}
+    command = sys.executable, "-m", "dsd_launcher", "launch", "--url", gateway.url, "claude", *arguments
+    asked = "-p", "--output-format", "json", QUESTION
+    printed = await gateway.namespace.run(*command, *asked, home=project.parent, cwd=project, env=env)
+    assert (json.loads(printed)["result"], rendered) == (ANSWER, [expected])
+
+
+async def test_the_effort_command_wins_now_and_in_the_next_session(claude, gateway, saved, rendered, tmp_path):  # noqa: F811
+    saved.append("low")
+    async with launched(CLAUDE, claude, gateway, tmp_path) as terminal:
+        await terminal.submit(QUESTION)
+        await terminal.shows(ANSWER)
+        await terminal.hides(CLAUDE.busy)
+        await terminal.submit("/effort medium")
+        await terminal.until(lambda: "medium" in (tmp_path / ".claude/settings.json").read_text())
+        await terminal.submit(AGAIN)
+        await terminal.shows(REPEATED)
+    env = {"PATH": f"{claude.parent}:{os.environ['PATH']}", "PYTHONPATH": str(ROOT), "DSD_API_KEY": API_KEY}
+    command = sys.executable, "-m", "dsd_launcher", "launch", "--url", gateway.url, "claude", "-p", QUESTION
+    await gateway.namespace.run(*command, home=tmp_path, cwd=tmp_path / "project", env=env)
+    assert [effort for _, effort, _ in rendered] == ["low", "medium", "medium"]

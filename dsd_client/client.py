@@ -559,6 +559,7 @@ class Client:
         stop: Sequence[str] = (),
         marks: Collection[int] = (),
         structure: OutputStructure | None = None,
+        settings: Mapping[str, int] | None = None,
         at_once: bool = True,
         **options: Unpack[ConversationOptions],
     ) -> AsyncIterator[tuple[AsyncGenerator[Chunk, None], AnswerStream]]:
@@ -573,7 +574,11 @@ class Client:
             self.conversation(
                 positions=positions, at_once=at_once, answer_at=answer_at, beginning=tokens, **options
             ) as answers,
-            aclosing(answers.ask(tokens, max_new_tokens=max_new_tokens, stop=stop, marks=marks, structure=structure)) as chunks,
+            aclosing(
+                answers.ask(
+                    tokens, max_new_tokens=max_new_tokens, stop=stop, marks=marks, structure=structure, settings=settings
+                )
+            ) as chunks,
         ):
             yield chunks, answers
 

@@ -131,16 +131,20 @@ class Stats:
     """Those of `frames` that travelled ahead of their inputs, which the stages' workers then supplied to each other."""
 
     cache_miss: str = ""
-    """Why much of the caller's earlier text was prefilled again: "prompt_changed", "evicted" or "pipeline_moved"; else ""."""
+    """Why much of the caller's earlier text was prefilled again, or "": "prompt_changed", "settings_changed", "evicted" or
+    "pipeline_moved"."""
 
     prompt_changed_at: int | None = None
-    """With "prompt_changed", the index of the first token that differs from the caller's earlier prompt."""
+    """After either change, the index of the first token that differs from the caller's earlier prompt."""
 
     cache_note: str = ""
     """The same in words, such as "the prompt changed at token 812"."""
 
     decode_tokens_per_second: float = 0.0
     """The speed after the first token, so without queueing and prefill; 0 if the whole completion came at once."""
+
+    reasoning_closed: bool = field(default=False, kw_only=True)
+    """Whether DSD closed the reasoning, to leave room for the answer before the token limit or the context's end."""
 
     @property
     def verified(self) -> int:

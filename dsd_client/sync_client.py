@@ -392,9 +392,12 @@ class SyncAnswers:
         stop: Sequence[str] = (),
         marks: Collection[int] = (),
         structure: OutputStructure | None = None,
+        settings: Mapping[str, int] | None = None,
     ) -> Iterator[Chunk]:
         """Stream the completion of `prompt`, which is the whole context. Closing the iterator or Ctrl-C cancels it."""
-        chunks = self._answers.ask(prompt, max_new_tokens=max_new_tokens, stop=stop, marks=marks, structure=structure)
+        chunks = self._answers.ask(
+            prompt, max_new_tokens=max_new_tokens, stop=stop, marks=marks, structure=structure, settings=settings
+        )
         return self._client._iterate(chunks)
 
 

@@ -1,6 +1,6 @@
 """The client interface that the chat layer depends on."""
 
-from collections.abc import AsyncGenerator, Collection, Sequence
+from collections.abc import AsyncGenerator, Collection, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import Protocol, Unpack
 
@@ -49,5 +49,6 @@ class TextGenerator(Protocol):
         stop: Sequence[str],
         marks: Collection[int],
         structure: OutputStructure,
+        settings: Mapping[str, int],
         **options: Unpack[ConversationOptions],
     ) -> AbstractAsyncContextManager[tuple[AsyncGenerator[Chunk, None], ResultSource]]: ...

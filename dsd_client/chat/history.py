@@ -14,6 +14,7 @@ from dsd_client.chat.image_marks import ImageMarks, encode_marked, images_in
 from dsd_client.chat.output_format import OutputFormat, detect_reasoning_format
 from dsd_client.chat.output_parser import OutputParser, OutputPart, reasoning_in, text_in
 from dsd_client.chat.prompt_encoder import PromptEncoder
+from dsd_client.chat.prompt_settings import prompt_settings
 from dsd_client.chat.reasoning_effort import EFFORT, SWITCH
 from dsd_client.chat.rendering import Ending, MessageOffsets, render_with_offsets
 from dsd_client.chat.saved_chats import SavedChat
@@ -26,6 +27,7 @@ from dsd_client.token_cache import TokenCache
 from dsd_core.chat.template import USER, template_source
 from dsd_core.decoding.images import is_image_token
 
+REASONING = "reasoning_content"
 END = 64
 """The number of characters at the end of a prompt that are checked for a reasoning tag written by the template."""
 SUSPECT_CHARACTERS_PER_TOKEN = 8
@@ -64,6 +66,8 @@ class ChatHistory:
     dropped: int = 0
     """The number of oldest messages that prompts leave out. They are still saved and exported."""
     _offsets: MessageOffsets = field(default_factory=MessageOffsets, compare=False)
+    reasoning_from: int = 0
+    """The index of the first message whose reasoning prompts keep. That of earlier ones is still saved and exported."""
 
     @property
     def stop(self) -> tuple[str, ...]:
@@ -86,9 +90,9 @@ class ChatHistory:
             self._tokens = self._encode(self._text)
         return self._as_prompt(self._tokens)
 
-    def prompt_without_oldest(self, count: int) -> list[int]:
-        """Leave the oldest `count` messages out of this and later prompts, and return the prompt's token ids."""
-        self.dropped = count
+    def shorter_prompt(self, dropped: int, reasoning_from: int) -> list[int]:
+        """Leave old messages and reasoning out of this and later prompts, and return the prompt's token ids."""
+        self.dropped, self.reasoning_from = dropped, reasoning_from
         self._render()
         self._tokens = self._encode(self._text)
         return self._as_prompt(self._tokens)
@@ -113,6 +117,16 @@ class ChatHistory:
     def boundaries(self, prompt: Sequence[int]) -> tuple[int, ...]:
         """Return the token counts at which later prompts are likely to branch off from `prompt`, which is the last one."""
         return find_boundaries(self._text, self._offsets, prompt, self._control, self._encode)
+
+    @property
+    def settings(self) -> Mapping[str, int]:
+        """The `prompt_settings` of the template variables."""
+        return prompt_settings(self.target.tokenizer, self._known_variables)
+
+    @property
+    def dropped_reasoning(self) -> int:
+        """The number of messages that prompts have without their reasoning."""
+        return sum(REASONING in message for message in self.messages[self.dropped : self.reasoning_from])
 
     @property
     def image_count(self) -> int:
@@ -148,11 +162,11 @@ class ChatHistory:
         shape = self.target.shape
         is_same = saved.manifest == shape.manifest_hash and max(saved.tokens, default=0) < shape.vocab_size
         self._tokens, self._text = (list(saved.tokens), saved.text) if is_same else ([], "")
-        self._images, self.dropped = (), 0
+        self._images, self.dropped, self.reasoning_from = (), 0, 0
 
     def forget(self) -> None:
         self.messages.clear()
-        self.dropped = 0
+        self.dropped = self.reasoning_from = 0
         self.token_cache = TokenCache()
         self._tokens.clear()
         self._text, self._images, self._marks = "", (), None
@@ -160,6 +174,7 @@ class ChatHistory:
     def forget_last_turn(self) -> None:
         """Drop the last message: a user's that got no completion, or a completion that is to be replaced."""
         self.messages.pop()
+        self.reasoning_from = min(self.reasoning_from, len(self.messages))
         self._tokens.clear()
         self._text, self._images, self._marks = "", (), None
 
@@ -180,7 +195,9 @@ class ChatHistory:
 
     @property
     def _prompt_messages(self) -> list[dict[str, Any]]:
-        return self._system_messages + self.messages[self.dropped :]
+        older = self.messages[self.dropped : self.reasoning_from]
+        bare = [{name: value for name, value in message.items() if name != REASONING} for message in older]
+        return self._system_messages + bare + self.messages[self.dropped + len(bare) :]
 
     @property
     def _system_messages(self) -> list[dict[str, Any]]:
@@ -197,7 +214,7 @@ class ChatHistory:
             text = text.removeprefix(piece)
         parts += [*reader.push(text), *reader.flush()]
         thoughts = reasoning_in(parts)
-        return {"content": text_in(parts), **({"reasoning_content": thoughts} if thoughts else {})}
+        return {"content": text_in(parts), **({REASONING: thoughts} if thoughts else {})}
 
     def _detokenizer(self) -> Detokenizer:
         tokenizer = self.target.tokenizer

@@ -12,6 +12,9 @@ from dsd_client.results import Token
 from dsd_core.errors import UsageError
 from dsd_core.grammar.schema import Schema, is_valid
 
+CLOSED_REASONING = "the reasoning was closed to leave room for the answer; lower the reasoning effort, or allow more tokens"
+"""The warning for `Stats.reasoning_closed`."""
+
 
 @dataclass(frozen=True, slots=True)
 class OutputStructure:
@@ -24,6 +27,8 @@ class OutputStructure:
     """The grammar that enforces this structure and nothing else, so that it leaves prose and reasoning free."""
     is_infill: bool = field(default=False, kw_only=True)
     """Whether the output fills a gap in a file."""
+    reserves_answer: bool = field(default=False, kw_only=True)
+    """Whether reasoning is closed while the token limit still leaves room for the answer."""
 
     @property
     def has_schemas(self) -> bool:

@@ -10,6 +10,7 @@ from typing import Any
 from dsd_client.chat.generator import TextGenerator
 from dsd_client.chat.history import ChatHistory
 from dsd_client.chat.messages import FunctionTool, InvalidRequest, Message, has_image, to_template_messages
+from dsd_client.chat.old_reasoning import Room, shorten, without_old_reasoning
 from dsd_client.chat.output_format import OutputFormat, tag_ids
 from dsd_client.chat.output_parser import OutputParser
 from dsd_client.chat.output_structure import OutputStructure
@@ -19,7 +20,6 @@ from dsd_client.chat.reminders import is_tool_step
 from dsd_client.chat.rendering import Ending
 from dsd_client.chat.tools.grammar import completion_grammar, no_call_grammar
 from dsd_client.chat.tools.schemas import constrain_tools
-from dsd_client.chat.truncation import truncate
 from dsd_client.surrogates import replace_surrogates
 from dsd_client.token_cache import TokenCache
 from dsd_core.chat.tool_formats import TAGGED, detect_tool_format
@@ -51,10 +51,15 @@ class PreparedChat:
     dropped_images: int = 0
     """The images that became notes, or went with their messages."""
     boundaries: tuple[int, ...] = ()
+    dropped_reasoning: int = 0
+    """The messages that are in the prompt without their reasoning."""
+    settings: Mapping[str, int] = field(default_factory=dict)
+    """See `prompt_settings`."""
+    reserves_answer: bool = False
 
     @property
     def structure(self) -> OutputStructure:
-        return OutputStructure(self.form, self.tools, self.schema, grammar=self.grammar)
+        return OutputStructure(self.form, self.tools, self.schema, grammar=self.grammar, reserves_answer=self.reserves_answer)
 
     def reader(self) -> OutputParser:
         return OutputParser(self.form, self.tools)
@@ -115,12 +120,18 @@ async def prepare_chat(
     token_cache: TokenCache | None = None,
     fills_context: bool = False,
     allow_oversized: bool = False,
+    drops_turns: bool = True,
+    max_new_tokens: int | None = None,
+    has_own_budget: bool = False,
 ) -> PreparedChat:
     """Render and tokenize a chat request, and build its grammar. Messages in `token_cache` are not tokenized again.
 
-    `answer` is the JSON schema of a completion without tool calls, and `template` holds extra chat template variables. Old
-    turns are dropped from a prompt of more than `truncate_to` tokens; see `truncate` for `fills_context`. Raises PromptTooLong
-    for one of far more than `context` tokens unless `allow_oversized`, InvalidRequest with the field at fault, or a DsdError.
+    `answer` is the JSON schema of a completion without tool calls, and `template` holds extra chat template variables.
+    Unless the request `has_own_budget` of reasoning, room is reserved for the answer.
+
+    With `truncate_to`, old reasoning makes room for `max_new_tokens`, and if `drops_turns`, old turns are dropped from a prompt
+    that is still longer; see `shorten`. Raises PromptTooLong for one of far more than `context` tokens unless
+    `allow_oversized`, InvalidRequest with the field at fault, or a DsdError.
     """
     if not messages:
         raise InvalidRequest("there are no messages", "messages", "write one")
@@ -139,8 +150,10 @@ async def prepare_chat(
         if images is not None:
             await history.read_images()
         if truncate_to is not None:
-            history = await asyncio.to_thread(truncate, history, truncate_to, context, fills_context=fills_context)
-        prompt, boundaries = await asyncio.to_thread(_tokenize, history, None if allow_oversized else context)
+            assert context is not None, "cuts are spaced by the context length"
+            room = Room(context, truncate_to, max_new_tokens, fills_context)
+            history = await asyncio.to_thread(shorten if drops_turns else without_old_reasoning, history, room)
+        prompt, boundaries, settings = await asyncio.to_thread(_tokenize, history, None if allow_oversized else context)
     except UsageError as error:
         raise InvalidRequest(ErrorText.of(error), "messages") from None
     form = await asyncio.to_thread(lambda: history.output_format)  # Detecting a format renders the template.
@@ -164,12 +177,15 @@ async def prepare_chat(
         grammar = completion_grammar(form, tag_ids(target.tokenizer)) if form.budget else None
     sent_images = sum(has_image(part) for message in messages if isinstance(message.content, list) for part in message.content)
     marks, dropped = form.marks(target.tokenizer), (len(turns) - len(history.messages), sent_images - history.image_count)
-    return PreparedChat(prompt, history.stop, form, grammar, schemas, marks, answer, is_tool_step(turns), *dropped, boundaries)
+    return PreparedChat(
+        prompt, history.stop, form, grammar, schemas, marks, answer, is_tool_step(turns), *dropped, boundaries,
+        dropped_reasoning=history.dropped_reasoning, settings=settings, reserves_answer=not has_own_budget,
+    )  # fmt: skip
 
 
-def _tokenize(history: ChatHistory, context: int | None) -> tuple[list[int], tuple[int, ...]]:
+def _tokenize(history: ChatHistory, context: int | None) -> tuple[list[int], tuple[int, ...], Mapping[str, int]]:
     prompt = history.whole_prompt(context)
-    return prompt, history.boundaries(prompt)
+    return prompt, history.boundaries(prompt), history.settings
 
 
 def _require_continuable(last: Message, *, is_constrained: bool) -> None:

@@ -36,7 +36,7 @@ def truncate(history: ChatHistory, max_tokens: int, context: int | None = None, 
     With `fills_context`, the prompt may exceed `max_tokens` to keep a whole history, a long document or the previous turn.
     """
     most_tokens = max(max_tokens, context - context // MIN_COMPLETION_DIVISOR) if fills_context and context else max_tokens
-    if _fits(history, most_tokens):
+    if fits(history, most_tokens):
         return history
     roles = [message["role"] for message in history.messages]
     last_user = max((index for index, role in enumerate(roles) if role == "user"), default=-1)
@@ -49,9 +49,10 @@ def truncate(history: ChatHistory, max_tokens: int, context: int | None = None, 
             if is_kept and (message["role"] != "tool" or message["tool_call_id"] in calls):
                 kept.append(message)
                 calls.update(call["id"] for call in message.get("tool_calls", ()))
-        return replace(history, messages=kept)
+        dropped = len(history.messages) - len(kept)
+        return replace(history, messages=kept, reasoning_from=max(0, history.reasoning_from - dropped))
 
-    fitting = _first_true(starts[:-1], lambda start: _fits(starting_at(start), max_tokens))
+    fitting = _first_true(starts[:-1], lambda start: fits(starting_at(start), max_tokens))
     offsets, cut = list(accumulate(map(_size, history.messages), initial=0)), starts[-1]
     if fitting < len(starts) - 1:
         prompt_budget = max_tokens if context is None else context - context // COMPLETION_DIVISOR
@@ -60,14 +61,14 @@ def truncate(history: ChatHistory, max_tokens: int, context: int | None = None, 
         places = [offsets[start] for start in starts]
         cut = starts[stable_cut(places, offsets[-1], fitting, step=step, max_share=MAX_DROPPED_SHARE)]
     if fills_context and context and len(starts) > 1:
-        if cut == starts[-1] and _fits(starting_at(starts[-2]), context - 1):
+        if cut == starts[-1] and fits(starting_at(starts[-2]), context - 1):
             cut = starts[-2]
         # A document is a message that is longer than all that follows the cut.
         kept_size = offsets[-1] - offsets[cut]
         documents = [index for index in range(cut) if offsets[index + 1] - offsets[index] > kept_size]
         if documents:
             turn = starts[max(0, bisect_right(starts, documents[-1]) - 1)]
-            cut = next((start for start in (turn, documents[-1]) if _fits(starting_at(start), most_tokens)), cut)
+            cut = next((start for start in (turn, documents[-1]) if fits(starting_at(start), most_tokens)), cut)
     return starting_at(cut)
 
 
@@ -92,9 +93,9 @@ def _first_overflow(history: ChatHistory, max_tokens: int) -> int | None:
     def overflows(end: int) -> bool:
         # Without an encoder, since old images may have been dropped from the request.
         earlier = ChatHistory(history.target, history.system, history.messages[:end], history.tools, history.variables)
-        earlier.token_cache = history.token_cache
+        earlier.token_cache, earlier.reasoning_from = history.token_cache, history.reasoning_from
         try:
-            return not _fits(earlier, max_tokens)
+            return not fits(earlier, max_tokens)
         except UsageError:  # A template may refuse a beginning that was never a request, such as one before a greeting.
             return False
 
@@ -114,14 +115,15 @@ def _first_true(items: Sequence[int], test: Callable[[int], bool]) -> int:
 
 
 def _size(message: Mapping[str, Any]) -> int:
-    """Return about how many characters dropping a message saves. Reasoning is left out, as templates do in earlier turns."""
+    """Return about how many characters dropping a message saves. Its reasoning has gone before."""
     if message["role"] == "system":
         return 0
     calls = json.dumps([call["function"] for call in message["tool_calls"]]) if "tool_calls" in message else ""
     return MESSAGE_CHARACTERS + len(message["content"]) + len(calls) + IMAGE_CHARACTERS * len(message.get("images", ()))
 
 
-def _fits(history: ChatHistory, max_tokens: int) -> bool:
+def fits(history: ChatHistory, max_tokens: int) -> bool:
+    """Test whether the prompt has at most `max_tokens`, without tokenizing all of a far longer one."""
     try:
         return len(history.whole_prompt(max_tokens)) <= max_tokens
     except PromptTooLong:

@@ -14,15 +14,16 @@ from dsd_client.chat.output_format import tag_ids
 from dsd_client.chat.output_parser import OutputParser
 from dsd_client.chat.output_structure import OutputStructure
 from dsd_client.chat.reasoning_budget import with_budget
+from dsd_client.chat.reasoning_effort import BUDGET
 from dsd_client.chat.reasoning_setting import parse_setting, with_default
 from dsd_client.chat.saved_chats import SavedChat, SavedChats
 from dsd_client.chat.tools.grammar import completion_grammar
 from dsd_client.commands.chat_attachments import Attachments, NextAttachments, dragged_file_command
 from dsd_client.commands.chat_commands import HELP, NAMES, split_command
-from dsd_client.commands.chat_context import cut_answer_notice, offer_truncation, too_long_notice
+from dsd_client.commands.chat_context import cut_answer_notice, drop_old_reasoning, offer_truncation, too_long_notice
 from dsd_client.commands.chat_files import export, list_saved, resume_latest, show_last_turn
 from dsd_client.commands.chat_models import absolute_name, open_client, with_model
-from dsd_client.commands.chat_reasoning import DEFAULT, describe_reasoning, missing_answer_notice
+from dsd_client.commands.chat_reasoning import CLOSED_NOTICE, DEFAULT, DROPPED_NOTICE, describe_reasoning, missing_answer_notice
 from dsd_client.commands.generate import summary
 from dsd_client.commands.options import GenerationOptions
 from dsd_client.commands.prompt_text import is_typed, piped_lines
@@ -318,6 +319,9 @@ class _Chat:
 
     def _answer(self, prompt: Sequence[int]) -> None:
         """Answer the last message. If the context is too short for that, offer to answer without the oldest turns."""
+        if lean := drop_old_reasoning(self.history, self._client.context_length, self.options.limit):
+            prompt = lean
+            self._note(DROPPED_NOTICE)
         while True:
             try:
                 result = self._complete(prompt)
@@ -327,6 +331,8 @@ class _Chat:
                     raise
             else:
                 limit = self._max_tokens(prompt)
+                if result.stats.reasoning_closed:
+                    self._note(CLOSED_NOTICE)
                 is_cut = result.finish_reason is FinishReason.LENGTH
                 notice = missing_answer_notice(self.history.messages[-1], is_cut=is_cut)
                 if notice and (not is_cut or limit == self.options.limit):
@@ -352,15 +358,18 @@ class _Chat:
         target = self._client.target
         bounds = self.history.variables, target.tokenizer, target.end_tokens, target.shape.max_positions
         form = with_budget(self.history.output_format, *bounds)
-        structure = OutputStructure(form, grammar=completion_grammar(form, tag_ids(target.tokenizer)) if form.budget else None)
-        answers = self._open(prompt, structure.grammar)
+        grammar = completion_grammar(form, tag_ids(target.tokenizer)) if form.budget else None
+        structure = OutputStructure(form, grammar=grammar, reserves_answer=BUDGET not in self.history.variables)
+        answers = self._open(prompt, grammar)
         stop = (*self.options.stop, *self.history.stop)
         reader, marks = OutputParser(form), form.marks(target.tokenizer)
         peers: tuple[str, ...] = ()
         try:
             with self._screen.answering() as show:
-                limit = self._max_tokens(prompt)
-                for chunk in answers.ask(prompt, max_new_tokens=limit, stop=stop, marks=marks, structure=structure):
+                limit, settings = self._max_tokens(prompt), self.history.settings
+                for chunk in answers.ask(
+                    prompt, max_new_tokens=limit, stop=stop, marks=marks, structure=structure, settings=settings
+                ):
                     show(chunk, reader.read(chunk.tokens, chunk.rest))
                     peers = chunk.route
                 show(Chunk((), peers), reader.flush())

@@ -1,12 +1,13 @@
 """What `dsd-client chat` says and offers when a conversation fills the context."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 import click
 
 from dsd_client.capacity import prompt_too_long, with_longer_context
-from dsd_client.chat.history import ChatHistory
+from dsd_client.chat.history import REASONING, ChatHistory
+from dsd_client.chat.old_reasoning import Room, without_old_reasoning
 from dsd_client.chat.truncation import COMPLETION_DIVISOR, truncate
 from dsd_client.documents.files import Document
 from dsd_core.errors import PromptTooLong
@@ -37,20 +38,33 @@ def too_long_notice(history: ChatHistory, said: str, documents: Sequence[Documen
     return f"The conversation is full: {with_longer_context('use /clear, or send a shorter message', error)}."
 
 
+def drop_old_reasoning(history: ChatHistory, context_length: Callable[[], int], max_new_tokens: int | None) -> list[int] | None:
+    """Return the prompt without the earlier turns' reasoning, or None if that still leaves enough of the context."""
+    if not any(REASONING in message for message in history.messages[history.reasoning_from :]):
+        return None
+    context = context_length()  # This may take a round trip.
+    reserve = min(max_new_tokens or context, context // COMPLETION_DIVISOR)
+    lean = without_old_reasoning(history, Room(context, context - reserve, max_new_tokens))
+    return None if lean is history else history.shorter_prompt(history.dropped, lean.reasoning_from)
+
+
 def offer_truncation(history: ChatHistory, context: int, cut_tokens: int = 0) -> list[int] | None:
-    """Offer to drop the oldest turns. Return the shorter prompt, or None if the user declines or it would not help.
+    """Offer to drop old reasoning and turns. Return the shorter prompt, or None if the user declines or it would not help.
 
     If the context has cut the last answer after `cut_tokens`, that answer is dropped too, and the next may be twice as long.
     """
     asked = history.messages[:-1] if cut_tokens else history.messages
     max_tokens = max(1, context - max(context // COMPLETION_DIVISOR, 2 * cut_tokens))
-    kept = truncate(replace(history, messages=asked, dropped=0), max_tokens, context)
+    whole = replace(history, messages=asked)
+    bare = replace(whole, reasoning_from=len(asked))
+    kept = truncate(replace(bare, dropped=0), max_tokens, context)
     dropped = len(asked) - len(kept.messages)
     turns = sum(message["role"] == "user" for message in asked[history.dropped : dropped])
-    if not turns or len(kept.whole_prompt()) >= context:
+    is_shorter = turns or len(bare.whole_prompt()) < len(whole.whole_prompt())
+    if not is_shorter or len(kept.whole_prompt()) >= context:
         return None
-    oldest = "turn" if turns == 1 else f"{turns} turns"
-    question = f"The conversation is full. Drop its oldest {oldest} from the context, and answer{' again' * bool(cut_tokens)}?"
+    oldest = {0: "earlier reasoning", 1: "oldest turn"}.get(turns, f"oldest {turns} turns")
+    question = f"The conversation is full. Drop its {oldest} from the context, and answer{' again' * bool(cut_tokens)}?"
     try:
         if not click.confirm(question, default=True):
             return None
@@ -59,4 +73,4 @@ def offer_truncation(history: ChatHistory, context: int, cut_tokens: int = 0) ->
         return None
     if cut_tokens:
         history.forget_last_turn()
-    return history.prompt_without_oldest(dropped)
+    return history.shorter_prompt(max(dropped, history.dropped), len(asked))

@@ -7,6 +7,8 @@ from dsd_client.chat.reasoning_setting import OFF, ON, reasoning_offer
 
 DEFAULT = "default"
 """The argument of /think that leaves the reasoning to the model's template."""
+CLOSED_NOTICE = "[The reasoning was closed to leave room for the answer; lower /think to let it end by itself.]"
+DROPPED_NOTICE = "[Earlier reasoning has left the context, to make room. All questions and answers stay.]"
 
 
 def describe_reasoning(tokenizer: Any, setting: str | None) -> str:

@@ -181,17 +181,21 @@ class Conversation:
         end_tokens: frozenset[TokenId] = frozenset(),
         zones: Zones | None = None,
         is_exact: bool = False,
+        *,
+        is_resumed: bool = False,
     ) -> AsyncGenerator[tuple[CommittedToken, ...], None]:
         """Generate tokens after `prompt`, which is the whole context, and yield them as they are committed.
 
-        Closing the iterator early cancels the request and leaves the conversation usable. Failures raise DsdError.
+        `is_resumed` says that `prompt` ends with the last request's output, which goes on. Closing the iterator early cancels
+        the request and leaves the conversation usable. Failures raise DsdError.
         """
         self.finish_reason = None
-        self.heard.clear()
+        if not is_resumed:
+            self.heard.clear()
         self._note_progress()
         tokens = packed(prompt)
         self._act(Ask(tokens, max_new_tokens, end_tokens, zones, is_exact))
-        self._unshared_prompt = tokens
+        self._unshared_prompt = () if is_resumed else tokens
         asked = self._asked = object()
         self._committed.clear()
         try:

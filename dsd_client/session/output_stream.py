@@ -3,7 +3,7 @@
 import asyncio
 from array import array
 from collections import Counter
-from collections.abc import AsyncGenerator, Collection, Sequence
+from collections.abc import AsyncGenerator, Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -17,7 +17,7 @@ from dsd_client.session.output_zones import OutputZones
 from dsd_client.session.prefix_index import PrefixIndex
 from dsd_client.session.relaxation import Relaxation
 from dsd_client.session.tracing import Traced, begin
-from dsd_client.session.unclosed_reasoning import with_closed_reasoning
+from dsd_client.session.unclosed_reasoning import ReasoningCloser
 from dsd_client.target_model import TargetModel
 from dsd_core.caller_errors import as_usage_error
 from dsd_core.decoding.choice.target import ChoiceRule
@@ -91,11 +91,13 @@ class AnswerStream:
         stop: Sequence[str] = (),
         marks: Collection[int] = (),
         structure: OutputStructure | None = None,
+        settings: Mapping[str, int] | None = None,
     ) -> AsyncGenerator[Chunk, None]:
         """Generate a completion of `prompt`, and yield its chunks as they are committed.
 
         `prompt` is the whole context; only tokens that the stages lack are sent. `marks` are special tokens to keep in the
-        text. `structure` separates free text, where `stop` applies, from structured output.
+        text. `structure` separates free text, where `stop` applies, from structured output. `settings` are a chat's
+        `prompt_settings`, which explain a miss of the prefix cache.
 
         Closing the iterator early cancels the request and leaves the partial output in `result`. A failure raises a DsdError
         whose `text` and `token_ids` hold the output so far.
@@ -126,10 +128,16 @@ class AnswerStream:
         reason = FinishReason.CANCELLED
         failure: Exception | None = None
         trace = self._conversation.trace = begin(self._traced, max_new_tokens)
-        answer = self._conversation.answer(prompt, max_new_tokens, self._target.end_tokens, zones, not relaxation.is_lossy)
-        if structure.form.thoughts is not None and self._rule.grammar is None:  # A grammar demands the closing tag itself.
-            request = structure.form, prompt, self._tokens, max_new_tokens
-            answer = with_closed_reasoning(answer, self._conversation, self._target, *request)
+        is_exact, closer = not relaxation.is_lossy, None
+        has_callers_grammar = self._rule.grammar is not None and self._rule.grammar.text != structure.grammar
+        if structure.form.thoughts is None or has_callers_grammar:
+            answer = self._conversation.answer(prompt, max_new_tokens, self._target.end_tokens, zones, is_exact)
+        else:
+            closer = ReasoningCloser(
+                self._conversation, self._target, structure, prompt, self._tokens, max_new_tokens, self._matcher, zones,
+                is_exact, has_drift_budget=relaxation.drift_budget is not None,
+            )  # fmt: skip
+            answer = closer.tokens()
         try:
             async for committed in answer:
                 clock.commit(len(committed))
@@ -157,20 +165,21 @@ class AnswerStream:
             await answer.aclose()
             self._flush(text)
             stats = clock.stats(self._rule, self._tokens, self._relaxed(relaxation))
-            stats = self._with_cache_miss(stats, prompt, clock.started)
+            stats = replace(stats, reasoning_closed=closer is not None and closer.has_closed_at_limit)
+            stats = self._with_cache_miss(stats, prompt, clock.started, settings or {})
             self._result = Result(tuple(self._tokens), self._text, reason, stats, text.stop_string)
             self._conversation.trace = None
             if trace:
                 trace.end(self._result, self._conversation.route, failure)
             self._offer_for_audit(prompt, stats.cached_tokens)
 
-    def _with_cache_miss(self, stats: Stats, prompt: Sequence[int], began: float) -> Stats:
+    def _with_cache_miss(self, stats: Stats, prompt: Sequence[int], began: float, settings: Mapping[str, int]) -> Stats:
         """Record an answered prompt in the caller's history, and add the reason if it has missed the prefix cache."""
         heard = self._conversation.heard
         stages = next((heard[judge] for judge, _ in reversed(self._claims) if judge in heard), None)
         if self._kept is None or stages is None:
             return stats
-        if (miss := self._kept.answered(prompt, stages, stats.cached_tokens, began, self._boundaries)) is None:
+        if (miss := self._kept.answered(prompt, stages, stats.cached_tokens, began, self._boundaries, settings)) is None:
             return stats
         return replace(stats, cache_miss=miss.reason.value, prompt_changed_at=miss.changed_at, cache_note=str(miss))
 

@@ -8,7 +8,7 @@ import asyncio
 import hashlib
 import hmac
 import secrets
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -25,7 +25,7 @@ from dsd_core.membership.ids import PeerId, public_bytes_of
 from dsd_core.model.swapping import LONG_PREFIX_TOKENS
 from dsd_core.network import private_file
 from dsd_core.prefix_cache.eviction import EvictionOrder, Usage, expired
-from dsd_core.prefix_cache.history import PromptHistory
+from dsd_core.prefix_cache.history import NO_SETTINGS, PromptHistory
 from dsd_core.prefix_cache.misses import MIN_MISSED_TOKENS, Checkpointing, Miss, explain_miss
 
 SECRET_FILE = "context_secret"
@@ -108,8 +108,9 @@ class PrefixIndex:
         trees.setdefault(pipeline, PrefixTree()).add(entry, new, prompt_tokens - GENERATION_PROMPT_TOKENS)
 
     def answered(
-        self, prompt: Sequence[int], stages: Sequence[Stage], cached_tokens: int, began: float, boundaries: Sequence[int] = ()
-    ) -> Miss | None:
+        self, prompt: Sequence[int], stages: Sequence[Stage], cached_tokens: int, began: float, boundaries: Sequence[int] = (),
+        settings: Mapping[str, int] = NO_SETTINGS,
+    ) -> Miss | None:  # fmt: skip
         """Record that `stages` have answered a prompt, and return why they missed much that this caller had sent by `began`."""
         history, tokens = self._callers.history, as_array(prompt, 0, -1).astype(np.uint32)
         pipeline = tuple((stage.name, stage.span) for stage in stages)
@@ -117,9 +118,9 @@ class PrefixIndex:
         miss = None
         if len(tokens) - cached_tokens >= MIN_MISSED_TOKENS and all(stage.description.shares_prefixes for stage in stages):
             earlier = [sent for sent in history.similar(self._caller, tokens, COMPARED_PROMPTS) if sent.at <= began]
-            miss = explain_miss(tokens, cached_tokens, pipeline, earlier, _checkpointing(stages, boundaries))
+            miss = explain_miss(tokens, cached_tokens, pipeline, earlier, _checkpointing(stages, boundaries), settings)
         seconds = _lifetime(on_disk=all(stage.description.has_disk_cache for stage in stages))
-        history.record(self._caller, tokens, _now(), seconds, pipeline=pipeline)
+        history.record(self._caller, tokens, _now(), seconds, pipeline=pipeline, settings=settings)
         return miss
 
     def known(self, prompt: Sequence[TokenId]) -> dict[PipelinePeers, int]:

@@ -1,80 +1,205 @@
-"""Gets an answer from a model that ends its turn within its reasoning, by writing the closing tag in place of the end token.
+"""Gets an answer from a model that does not close its reasoning, by writing the closing tag for it.
 
-A grammar could mask that token, but would cost a mask for every token of every chat. This costs a parse of the finished
-output, and one short prefill in the same session where it happens.
+    |-------------------- reasoning --------------------| closing tag |------ answer ------|
+                                                        ^ an end token, or the start of the reserve      ^ the token limit
+
+A grammar could force that tag, but would cost a mask for every token of every chat. Here the completion is generated in
+stretches within one session, and the first ends before the reserve. Each stretch only appends to the committed tokens, so no
+stage prefills or rolls back anything, and a request that ends within the first pays only for a parse of its output.
 """
 
 import asyncio
+import re
+from array import array
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
+from functools import lru_cache
+from typing import Any
 
 from dsd_client.chat.control_tokens import ControlTokens
-from dsd_client.chat.output_format import OutputFormat
-from dsd_client.chat.output_parser import OutputParser
+from dsd_client.chat.output_format import tokens_in
+from dsd_client.chat.output_parser import OutputParser, text_in
+from dsd_client.chat.output_structure import OutputStructure
 from dsd_client.results import Token
 from dsd_client.session.driver import Conversation
 from dsd_client.target_model import TargetModel
+from dsd_core.chat.reasoning_formats import PROBE_ANSWER, ReasoningTags, render_probe_turn
+from dsd_core.decoding.choice.zones import Zones
 from dsd_core.decoding.events import CommittedToken, Origin
 from dsd_core.decoding.frames import Candidate
 from dsd_core.decoding.ids import TokenId
+from dsd_core.grammar.matcher import Matcher
 
 Commits = AsyncGenerator[tuple[CommittedToken, ...], None]
 
-
-async def with_closed_reasoning(
-    answer: Commits,
-    conversation: Conversation,
-    target: TargetModel,
-    form: OutputFormat,
-    prompt: Sequence[int],
-    output: Sequence[Token],
-    max_new_tokens: int,
-) -> Commits:
-    """Yield the tokens of `answer`. If it ends within its reasoning, close that once, and yield what follows.
-
-    `output` is the caller's list of the tokens that were yielded so far, with their text.
-    """
-    end: CommittedToken | None = None
-    async with aclosing(answer):
-        async for committed in answer:
-            if committed[-1].token in target.end_tokens:
-                committed, end = committed[:-1], committed[-1]
-            if committed:
-                yield committed
-    if end is None:
-        return
-    closing = await asyncio.to_thread(_missing_tag, target, form, output)
-    tokens_left = max_new_tokens - len(output) - len(closing)
-    if not closing or tokens_left < 1:
-        yield (end,)
-        return
-    first, *others = (_forced(TokenId(token), end) for token in closing)
-    yield replace(first, judge=end.judge), *others  # An audit still checks that the model chose to end here.
-
-    counts, heard = conversation.session.counts, dict(conversation.heard)
-    of_request = counts.prompt_tokens, counts.cached_tokens
-    continued = [*prompt, *(token.id for token in output)]
-    try:
-        async with aclosing(conversation.answer(continued, tokens_left, target.end_tokens, is_exact=True)) as rest:
-            async for committed in rest:
-                yield committed
-    finally:
-        counts.prompt_tokens, counts.cached_tokens = of_request
-        conversation.heard.update(heard)  # The lanes that verified the reasoning may have sent nothing since.
+MIN_LIMIT = 1024
+"""The lowest token limit that has a reserve. Whoever sets a lower one wants a short sample, or measures speed."""
+RESERVE_DIVISOR, MAX_RESERVE = 4, 4096
+"""The reserve for the answer is the token limit divided by this number, but at most so many tokens."""
+WORD_SEARCH_TOKENS = 8
+"""How far the end of a word is looked for. A template strips white space from reasoning, and punctuation merges with a line
+break. The next turn's prompt would then differ, and a hybrid model would prefill all the reasoning again."""
+MAX_SINGLE_STEPS = 48
+"""The most tokens that are generated one by one, while the output is within a character, a tag or a message's header."""
 
 
-def _missing_tag(target: TargetModel, form: OutputFormat, output: Sequence[Token]) -> list[int]:
-    """Return the tokens that lead from the reasoning to the content, or none unless `output` ends within its reasoning."""
-    parser = OutputParser(form)
-    parser.read(output)
-    if form.thoughts is None or not parser.is_thinking:
-        return []
-    text = form.thoughts.closes + form.thoughts.content
-    return ControlTokens.of(target.tokenizer).encode(text, target, add_special_tokens=False, continues=True)
+def answer_reserve(limit: int) -> int:
+    """Return how many of a completion's `limit` tokens its reasoning must leave for the answer."""
+    return min(limit // RESERVE_DIVISOR, MAX_RESERVE) if limit >= MIN_LIMIT else 0
 
 
-def _forced(token: TokenId, end: CommittedToken) -> CommittedToken:
+@dataclass
+class ReasoningCloser:
+    """Generates one completion of a model with known reasoning tags."""
+
+    conversation: Conversation
+    target: TargetModel
+    structure: OutputStructure
+    prompt: Sequence[int]
+    output: Sequence[Token]
+    """The caller's list of the tokens that were yielded so far, with their text."""
+    limit: int
+    matcher: Matcher | None
+    """The grammar of `structure`, if it has one. The stages apply it to the forced tokens too."""
+    zones: Zones | None
+    is_exact: bool
+    has_drift_budget: bool
+    has_closed_at_limit: bool = field(default=False, init=False)
+
+    def __post_init__(self) -> None:
+        assert self.structure.form.thoughts is not None
+        self._tags: ReasoningTags = self.structure.form.thoughts
+        self._parser = OutputParser(self.structure.form, self.structure.tools)
+        self._parsed = 0
+        """The tokens of `output` that the parser has read."""
+        self._has_answer = False
+        self._latest: CommittedToken | None = None
+        self._end: CommittedToken | None = None
+        """The end token that the model has chosen. It is held back, since the closing tag may replace it."""
+
+    async def tokens(self) -> Commits:
+        """Yield the completion's tokens as they are committed."""
+        for part in (self._up_to_reserve, self._close_at_reserve, self._rest, self._replace_end, self._rest):
+            async with aclosing(part()) as commits:
+                async for committed in commits:
+                    yield committed
+        if self._end is not None:
+            yield (self._end,)
+
+    @property
+    def _reserve(self) -> int:
+        return answer_reserve(self.limit) if self.structure.reserves_answer else 0
+
+    def _up_to_reserve(self) -> Commits:
+        parts = tokens_in(f"\n{self._tags.closes}{self._tags.content}", self.structure.form.token_ids)
+        margin = WORD_SEARCH_TOKENS + sum(len(part) if isinstance(part, str) else 1 for part in parts)
+        return self._stretch(self.limit - self._reserve - margin if self._reserve else self.limit)
+
+    async def _close_at_reserve(self) -> Commits:
+        """Go on token by token until the answer has begun, and write the closing tag where reasoning allows it."""
+        if self._end is not None or not self._reserve:
+            return
+        closings = await asyncio.to_thread(self._closings)
+        for step in range(MAX_SINGLE_STEPS):
+            await asyncio.to_thread(self._parse)
+            if self._parser.is_thinking and self._is_break(needs_word=step < WORD_SEARCH_TOKENS) and self._allows(closings[0]):
+                self.has_closed_at_limit = True
+                yield self._force(closings.pop(0))
+                await asyncio.to_thread(self._parse)
+            is_answering = self._has_answer and not self._parser.is_thinking
+            if is_answering or not closings:
+                return
+            async with aclosing(self._stretch(1)) as commits:
+                async for committed in commits:
+                    yield committed
+            if self._end is not None:
+                return
+
+    def _rest(self) -> Commits:
+        return self._stretch(self.limit - len(self.output))
+
+    async def _replace_end(self) -> Commits:
+        """Write the closing tag in place of an end token within the reasoning. A grammar demands that tag itself."""
+        if self._end is None or self.matcher is not None:
+            return
+        await asyncio.to_thread(self._parse)
+        if not self._parser.is_thinking:
+            return
+        closing = await asyncio.to_thread(self._encode, self._tags.closes + self._tags.content)
+        if len(self.output) + len(closing) >= self.limit:
+            return
+        end, self._end, self.is_exact = self._end, None, True
+        first, *others = (_forced(token, end) for token in closing)
+        yield replace(first, judge=end.judge), *others  # An audit still checks that the model chose to end here.
+
+    async def _stretch(self, count: int) -> Commits:
+        """Yield up to `count` further tokens, unless the model has ended its turn."""
+        if self._end is not None or count < 1:
+            return
+        is_resumed, end_tokens = bool(self.output), self.target.end_tokens
+        text = [*self.prompt, *(token.id for token in self.output)] if is_resumed else self.prompt
+        is_exact = self.is_exact or (is_resumed and self.has_drift_budget)  # The session would spend the budget anew.
+        counts = self.conversation.session.counts
+        of_request = counts.prompt_tokens, counts.cached_tokens
+        answer = self.conversation.answer(text, count, end_tokens, self.zones, is_exact, is_resumed=is_resumed)
+        try:
+            async with aclosing(answer):
+                async for committed in answer:
+                    self._latest = committed[-1]
+                    if self._latest.token in end_tokens:
+                        committed, self._end = committed[:-1], self._latest
+                    if committed:
+                        yield committed
+        finally:
+            if is_resumed:
+                counts.prompt_tokens, counts.cached_tokens = of_request
+
+    def _parse(self) -> None:
+        parts = self._parser.read(self.output[self._parsed :])
+        self._parsed = len(self.output)
+        self._has_answer |= bool(text_in(parts).strip() or self._parser.calls)
+
+    def _is_break(self, *, needs_word: bool) -> bool:
+        """Test whether the output ends outside any character and tag, and if `needs_word`, with a letter or a digit."""
+        text = self.output[-1].text
+        return text[-1:].isalnum() and not self._parser.held if needs_word else bool(text) and not self._parser.held.strip()
+
+    def _closings(self) -> list[list[TokenId]]:
+        """Return what to write each time that reasoning is found.
+
+        The content's header would rule out a tool call, so it is written only if the model reasons once more.
+        """
+        closes = _gap_before_closing(self.target.tokenizer, self._tags) + self._tags.closes
+        may_call_instead = self.structure.form.calls is not None and self._tags.content
+        return [self._encode(text) for text in [*([closes] if may_call_instead else []), closes + self._tags.content]]
+
+    def _allows(self, closing: Sequence[TokenId]) -> bool:
+        if self.matcher is None:
+            return True
+        closed = array("q", [*(token.id for token in self.output), *closing])
+        return self.matcher.valid_length(closed) == len(closed)
+
+    def _force(self, closing: Sequence[TokenId]) -> tuple[CommittedToken, ...]:
+        assert self._latest is not None, "the first stretch has tokens"
+        if self.zones is not None:
+            for token in closing:
+                self.zones.push(token)
+        return tuple(_forced(token, self._latest) for token in closing)
+
+    def _encode(self, text: str) -> list[TokenId]:
+        control = ControlTokens.of(self.target.tokenizer)
+        return list(map(TokenId, control.encode(text, self.target, add_special_tokens=False, continues=True)))
+
+
+@lru_cache(maxsize=8)
+def _gap_before_closing(tokenizer: Any, tags: ReasoningTags) -> str:
+    """Return the white space that the template writes between earlier reasoning and its closing tag."""
+    gap = re.search(rf"{PROBE_ANSWER['reasoning_content']}(\s*){re.escape(tags.closes)}", render_probe_turn(tokenizer))
+    return gap[1] if gap else ""
+
+
+def _forced(token: TokenId, latest: CommittedToken) -> CommittedToken:
     """Return a token that is certain, as under a grammar. No lane has chosen it, so it has no judge."""
-    verdict = replace(end.verdict, top=(Candidate(token, log_prob=0.0, score=0.0),))
+    verdict = replace(latest.verdict, top=(Candidate(token, log_prob=0.0, score=0.0),))
     return CommittedToken(token, Origin.BONUS, verdict, judge=None)

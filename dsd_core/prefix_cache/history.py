@@ -4,9 +4,10 @@ This is MQ's history buffer. Without it, a batch job would evict each turn of a 
 A caller's prompt is only ever compared with that caller's own.
 """
 
-from collections.abc import Hashable
-from dataclasses import dataclass
+from collections.abc import Hashable, Mapping
+from dataclasses import dataclass, field
 from itertools import islice
+from types import MappingProxyType
 from typing import Generic, TypeVar
 
 from dsd_core.decoding.prefix_hashes import BLOCK, GENERATION_PROMPT_TOKENS
@@ -19,6 +20,7 @@ MAX_PROMPTS, MAX_TOKENS = 1024, 1 << 22
 """The limits of a history, across all callers. So many tokens take up to 32 MiB."""
 MAX_ALIKE = 8
 """Beyond so many prompts with one beginning, further ones are taken for the rows of a batch job, and do not count as reuse."""
+NO_SETTINGS: Mapping[str, int] = MappingProxyType({})
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -28,6 +30,8 @@ class SentPrompt:
     reuse: Reuse
     pipeline: Hashable = None
     """The pipeline that has computed it, in a client's history."""
+    settings: Mapping[str, int] = field(default_factory=dict)
+    """The settings that have shaped its text: each one's name in a message, and a hash of its effect."""
 
 
 class PromptHistory(Generic[Caller]):
@@ -44,8 +48,9 @@ class PromptHistory(Generic[Caller]):
         return len(self._order)
 
     def record(
-        self, caller: Caller, prompt: Tokens, now: float, seconds: float, known: Reuse = Reuse.NONE, pipeline: Hashable = None
-    ) -> Reuse:
+        self, caller: Caller, prompt: Tokens, now: float, seconds: float, known: Reuse = Reuse.NONE, pipeline: Hashable = None,
+        settings: Mapping[str, int] = NO_SETTINGS,
+    ) -> Reuse:  # fmt: skip
         """Hold a prompt for `seconds` in place of those that it continues, and return its reuse: at least the `known` one."""
         if not len(prompt):
             return known
@@ -54,7 +59,7 @@ class PromptHistory(Generic[Caller]):
         for earlier in continued:
             self._remove(earlier)
         self._make_room(caller, len(prompt), now)
-        sent = SentPrompt(prompt, now, reuse, pipeline)
+        sent = SentPrompt(prompt, now, reuse, pipeline, settings)
         self._trees.setdefault(caller, PrefixTree()).add(sent, prompt, len(_stem(prompt)))
         self._order.add(caller, sent, Usage(len(prompt), len(prompt), now, reuse))
         self._expiries[sent] = now + seconds

@@ -1,6 +1,6 @@
 """Explains why a request has prefilled much of what its caller sent before. It looks only at that caller's own prompts."""
 
-from collections.abc import Hashable, Sequence
+from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 
@@ -9,7 +9,7 @@ import numpy as np
 from dsd_core.decoding.prefix import common_prefix
 from dsd_core.decoding.prefix_hashes import BLOCK, GENERATION_PROMPT_TOKENS
 from dsd_core.decoding.prefix_tree import Tokens
-from dsd_core.prefix_cache.history import SentPrompt
+from dsd_core.prefix_cache.history import NO_SETTINGS, SentPrompt
 
 MIN_MISSED_TOKENS = 2 * BLOCK
 """Fewer tokens are prefilled again without any fault, since lookups and checkpoints work in blocks."""
@@ -19,6 +19,7 @@ SAMPLES, SAMPLE_TOKENS = 8, 24
 
 class MissReason(StrEnum):
     PROMPT_CHANGED = "prompt_changed"
+    SETTINGS_CHANGED = "settings_changed"
     EVICTED = "evicted"
     PIPELINE_MOVED = "pipeline_moved"
 
@@ -30,11 +31,15 @@ class Miss:
     """About how many tokens were prefilled although they had been sent before."""
     changed_at: int | None = None
     """The index of the first token that differs from the earlier prompt, if that is the reason."""
+    settings: tuple[str, ...] = ()
+    """The names of the settings that have changed it, if any have."""
 
     def __str__(self) -> str:
         match self.reason:
             case MissReason.PROMPT_CHANGED:
                 return f"the prompt changed at token {self.changed_at}"
+            case MissReason.SETTINGS_CHANGED:
+                return f"{' and '.join(self.settings)} changed"
             case MissReason.EVICTED:
                 return "the prefix was evicted"
             case MissReason.PIPELINE_MOVED:
@@ -63,20 +68,23 @@ def explain_miss(
     pipeline: Hashable,
     earlier: Sequence[SentPrompt],
     checkpointing: Checkpointing | None = None,
+    settings: Mapping[str, int] = NO_SETTINGS,
 ) -> Miss | None:
     """Return the largest cause for which `pipeline` had only `cached_tokens` of a prompt, or None if it missed little."""
     misses = []
     for sent in earlier:
         common = common_prefix(sent.tokens, prompt)
         lost = common - cached_tokens
+        changed = tuple(sorted({name for name, _ in settings.items() ^ sent.settings.items()}))
+        change = MissReason.SETTINGS_CHANGED if changed else MissReason.PROMPT_CHANGED
         if sent.pipeline != pipeline:
             misses.append(Miss(MissReason.PIPELINE_MOVED, lost))
         elif checkpointing and checkpointing.blames_change(len(sent.tokens), common, cached_tokens):
-            misses.append(Miss(MissReason.PROMPT_CHANGED, lost, common))
+            misses.append(Miss(change, lost, common, changed))
         else:
             misses.append(Miss(MissReason.EVICTED, lost))
         if lost >= 0:  # Otherwise another prompt has provided more than this one could.
-            misses.append(Miss(MissReason.PROMPT_CHANGED, _tokens_found(sent.tokens[common:], prompt[common:]), common))
+            misses.append(Miss(change, _tokens_found(sent.tokens[common:], prompt[common:]), common, changed))
     # If two pipelines have had the prefix, it is missing because this one has lost it.
     largest = max(misses, key=lambda miss: (miss.tokens, miss.reason is not MissReason.PIPELINE_MOVED), default=None)
     return largest if largest and largest.tokens >= MIN_MISSED_TOKENS else None

@@ -7,7 +7,7 @@ from typing import Annotated, Any, Literal
 from pydantic import Field, StrictBool, model_validator
 
 from dsd_client.chat.messages import MISPLACED, Body, Message, Text, text_of
-from dsd_client.chat.reasoning_effort import reasoning_variables
+from dsd_client.chat.reasoning_effort import BUDGET, reasoning_variables
 from dsd_client.chat.rendering import Ending
 from dsd_client.gateway.anthropic.blocks import InputMessage, ReadableBlock
 from dsd_client.gateway.anthropic.tools import MessagesToolChoice, Tool, choose_tools
@@ -66,7 +66,9 @@ class CountTokensRequest(Body):
         if is_prefilled and not messages[-1].text:  # An empty prefill is the same as none.
             messages, is_prefilled = messages[:-1], False
         ending = Ending.CONTINUED if is_prefilled else Ending.NEW_TURN
-        chat = Chat(messages, choose_tools(self.tools or (), self.tool_choice), self._template_variables(), ending)
+        tools = choose_tools(self.tools or (), self.tool_choice)
+        budgets = self.thinking.budget_tokens if self.thinking else None, (self.chat_template_kwargs or {}).get(BUDGET)
+        chat = Chat(messages, tools, self._template_variables(), ending, has_own_budget=budgets != (None, None))
         schema = (self.output_config and self.output_config.format) or self.output_format
         names = {
             "response_format": "output_format" if schema is self.output_format else "output_config.format",

@@ -9,7 +9,7 @@ from functools import partial
 from dsd_client.capacity import KvCacheTooSmall, prompt_too_long, reduced_capacity
 from dsd_client.chat.output_format import OutputFormat
 from dsd_client.chat.output_parser import OutputParser
-from dsd_client.chat.output_structure import OutputStructure
+from dsd_client.chat.output_structure import CLOSED_REASONING, OutputStructure
 from dsd_client.client import Client
 from dsd_client.conversation_options import ConversationOptions
 from dsd_client.gateway.engine.admission import Admission, Turn
@@ -61,6 +61,8 @@ class GenerationRequest:
     marks: frozenset[int] = frozenset()
     """Ids of the special tokens that are kept in the output text."""
     structure: OutputStructure | None = None
+    settings: Mapping[str, int] = field(default_factory=dict)
+    """A chat's `prompt_settings`."""
     prompt_logprobs: int | None = None
     """Number of top log-probabilities to report per prompt token, or None if the prompts are not scored."""
     is_unlimited: bool = False
@@ -71,7 +73,8 @@ class GenerationRequest:
     """Whether the encoding of images yields events. They open a stream before the stages may refuse it with a status."""
     prepared_for: ServedModel | None = None
     truncated: Mapping[str, int] = field(default_factory=dict)
-    """The numbers of `messages`, `images`, `files` and `tokens` that were cut from the input, where any were."""
+    """The numbers of `messages`, `images`, `files` and `tokens` that were cut from the input, and of messages that lost their
+    `reasoning`, where there were any."""
     warnings: Sequence[str] = ()
     """What was not read of the request's files."""
     sender: Hashable = None
@@ -245,7 +248,8 @@ class CompletionGroup:
                     await self._prefilled[prompt].wait()  # If the first choice fails instead, the whole request ends.
                 finished = await self._complete_in_turn(index)
                 no_answer = NO_ANSWER if await self._lacks_answer(finished.result) else None
-                warnings = (*self._request.warnings, *filter(None, [self._slow_encoding, no_answer]))
+                closed = CLOSED_REASONING if finished.result.stats.reasoning_closed else None
+                warnings = (*self._request.warnings, *filter(None, [self._slow_encoding, closed, no_answer]))
                 await self._events.put(replace(finished, truncated=self._request.truncated, warnings=warnings))
         except Exception as error:  # Unexpected errors must reach the reader too, or it would wait forever.
             await self._events.put(error)
@@ -331,6 +335,7 @@ class CompletionGroup:
             stop=request.stop,
             marks=request.marks,
             structure=request.structure,
+            settings=request.settings,
             **options,
         ) as (chunks, answers):
             async for chunk in chunks:

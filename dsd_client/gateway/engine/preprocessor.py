@@ -122,17 +122,20 @@ class Preprocessor:
             request = replace(request, max_tokens=self._config.max_new_tokens or -1)
         rendered = await self._render(request, chat, caller, context, allow_oversized)
         dropped = Counter(messages=rendered.dropped_messages, images=rendered.dropped_images)
+        dropped["reasoning"] = rendered.dropped_reasoning
         generation = await self._generation(request, [rendered.prompt], caller, context, dropped)
         generation.options["grammar"] = rendered.grammar
         generation.options["is_tool_step"] = rendered.is_tool_step
         generation.options["boundaries"] = rendered.boundaries
-        return replace(generation, stop=(*generation.stop, *rendered.stop), marks=rendered.marks, structure=rendered.structure)
+        stop = (*generation.stop, *rendered.stop)
+        return replace(generation, stop=stop, marks=rendered.marks, structure=rendered.structure, settings=rendered.settings)
 
     async def _render(
         self, request: InferenceRequest, chat: Chat, caller: str, context: int, allow_oversized: bool = False
     ) -> PreparedChat:
         tokenizer, asked = self._client.target.tokenizer, chat.template_variables
         variables = await asyncio.to_thread(lambda: with_default(tokenizer, asked, self._config.reasoning()))
+        may_shorten = chat.truncate or chat.drops_reasoning
         return await prepare_chat(
             self._client,
             chat.messages,
@@ -140,12 +143,15 @@ class Preprocessor:
             request.schema,
             variables,
             ending=chat.ending,
-            truncate_to=_truncated_length(request, context) if chat.truncate else None,
+            truncate_to=_truncated_length(request, context) if may_shorten else None,
             # Truncation spaces its cuts by the swarm's context length.
-            context=context if chat.truncate else self._max_positions,
+            context=context if may_shorten else self._max_positions,
             token_cache=self._client.token_cache(caller),
             fills_context=request.fills_context,
             allow_oversized=allow_oversized,
+            drops_turns=chat.truncate,
+            max_new_tokens=request.max_tokens if request.max_tokens is not None and request.max_tokens >= 0 else None,
+            has_own_budget=chat.has_own_budget,
         )
 
     async def _raw(
@@ -238,8 +244,9 @@ class Preprocessor:
         if remaining < (0 if request.prompt_logprobs and request.max_tokens == 0 else 1):
             # No setting lengthens a second model's context.
             raise prompt_too_long(longest, context, context if self._model.is_second else self._max_positions)
-        if truncated := dict(+dropped):
-            counts = ", ".join(f"{count} of its {kind}" for kind, count in truncated.items())
+        truncated = dict(+dropped)
+        if truncated.keys() - {"reasoning"}:  # Many templates leave old reasoning out anyway.
+            counts = ", ".join(f"{count} of its {kind}" for kind, count in truncated.items() if kind != "reasoning")
             log.warning("a request was truncated: the model does not see %s (the context length is %d)", counts, context)
         default_limit = min(self._config.max_new_tokens or MAX_NEW_TOKENS, remaining)
         limit = default_limit if request.max_tokens is None else request.max_tokens

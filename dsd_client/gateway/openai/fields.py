@@ -11,7 +11,7 @@ from typing import Annotated, Any, ClassVar, Literal, Self
 from pydantic import AfterValidator, Field, Strict, StrictBool, WithJsonSchema, field_validator, model_validator
 
 from dsd_client.chat.messages import Body, Message, Text
-from dsd_client.chat.reasoning_effort import reasoning_variables
+from dsd_client.chat.reasoning_effort import BUDGET, reasoning_variables
 from dsd_client.chat.rendering import Ending
 from dsd_client.chat.request import ToolChoice
 from dsd_client.gateway.protocol.extension import DsdOptions
@@ -260,7 +260,9 @@ class TemplateFields(Body):
     chat_template_kwargs: dict[str, Any] | None = Field(None, description="Extension. Variables of the model's template.")
     continue_final_message: StrictBool | None = Field(None, description="vLLM's. Continue the assistant's last message.")
     add_generation_prompt: StrictBool | None = Field(None, description="vLLM's. false opens no turn for the assistant.")
-    truncation: Literal["auto", "disabled"] | None = Field(None, description="auto drops old turns that do not fit.")
+    truncation: Literal["auto", "reasoning", "disabled"] | None = Field(
+        None, description="auto drops old reasoning, and then old turns, from a full context. reasoning drops no turns."
+    )
 
     @model_validator(mode="after")
     def _require_one_ending(self) -> Self:
@@ -283,10 +285,24 @@ class TemplateFields(Body):
         is_thinking = thinking.type != "disabled" if thinking else self.thinking
         switches = (is_thinking, self.enable_thinking, reasoning.enabled, effort != "none" if effort else None)
         enabled = next((bool(switch) for switch in switches if switch is not None), None)
-        budgets = [reasoning.max_tokens, thinking.budget_tokens if thinking else None]
-        budgets += [self.reasoning_budget_tokens, self.thinking_budget_tokens, self.thinking_token_budget]
-        budget = min((each for each in budgets if each is not None and each >= 0), default=None)
+        budget = min((each for each in self._budgets if each >= 0), default=None)
         return reasoning_variables(enabled, effort, budget) | (self.chat_template_kwargs or {})
 
+    @property
+    def _budgets(self) -> list[int]:
+        budgets = [self.reasoning_budget_tokens, self.thinking_budget_tokens, self.thinking_token_budget]
+        budgets.append(self.reasoning.max_tokens if self.reasoning else None)
+        budgets.append(self.thinking.budget_tokens if isinstance(self.thinking, ThinkingSwitch) else None)
+        return [budget for budget in budgets if budget is not None]
+
     def _chat(self, messages: Sequence[Message], tools: ToolChoice) -> Chat:
-        return Chat(messages, tools, self.template_variables, self.ending, truncate=self.truncation == "auto")
+        variables = self.template_variables
+        return Chat(
+            messages,
+            tools,
+            variables,
+            self.ending,
+            truncate=self.truncation == "auto",
+            drops_reasoning=self.truncation == "reasoning",
+            has_own_budget=bool(self._budgets) or variables.get(BUDGET) is not None,
+        )

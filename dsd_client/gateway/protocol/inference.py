@@ -26,7 +26,11 @@ class Chat:
     template_variables: Mapping[str, Any] = field(default_factory=dict)
     ending: Ending = Ending.NEW_TURN
     truncate: bool = False
-    """Whether to drop the oldest turns if the prompt does not fit the context."""
+    """Whether to drop old reasoning, and then the oldest turns, if the prompt leaves too little of the context."""
+    drops_reasoning: bool = False
+    """Whether to drop old reasoning even without `truncate`."""
+    has_own_budget: bool = False
+    """Whether the caller has bounded the reasoning, or has asked for no bound. Then no room is reserved for the answer."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -27,6 +27,7 @@ def telemetry(answers: Sequence[Finished]) -> Json:
         **totals,
         **_acceptance(stats),
         **_cache_miss(stats),
+        "reasoning_closed": any(one.reasoning_closed for one in stats),
         "tokens_per_second": totals["new_tokens"] / seconds if seconds > 0 else 0.0,
         "decode_tokens_per_second": fmean(speeds) if speeds else 0.0,
         "acceptance": totals["accepted"] / verified if verified else None,

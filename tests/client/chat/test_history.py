@@ -170,7 +170,7 @@ def test_dropped_messages_leave_the_prompt_but_are_saved_and_restored(target: Ta
     history.prompt("hello")
     history.add_completion(" hi", tokens(target, " hi"))
     history.prompt("and now?")
-    shorter = history.prompt_without_oldest(2)
+    shorter = history.shorter_prompt(2, 0)
     assert shorter == ChatHistory(target, "be kind").prompt("and now?")
     history.add_completion(" good", tokens(target, " good"))
     history.restore(saved := history.as_saved_chat("tiny"))

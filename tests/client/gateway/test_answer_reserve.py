@@ -1,0 +1,176 @@
+"""Reasoning is closed while the limit leaves room for an answer. The model is a random hybrid, which never closes its own."""
+
+import asyncio
+import json
+from contextlib import asynccontextmanager
+
+import httpx
+import pytest
+import pytest_asyncio
+
+from dsd_client import Client
+from dsd_client.chat.output_structure import CLOSED_REASONING
+from dsd_client.session import unclosed_reasoning
+from dsd_client.session.unclosed_reasoning import answer_reserve
+from tests.client.gateway.conftest import served
+from tests.client.gateway.scripted import events_in
+from tests.gguf_swarm.test_hybrid import computed, halves, hybrid  # noqa: F401 (fixtures)
+
+TEMPLATE = (
+    "Effort: {{ reasoning_effort | default('high') }}.{{ tools | tojson if tools }}{% for m in messages %}[{{ m.role }}]"
+    "{% if m.role == 'assistant' %}<think>{{ m.reasoning_content | trim }}\n</think>{% endif %}{{ m.content }}"
+    "{% endfor %}{% if add_generation_prompt %}[assistant]<think>{% endif %}"
+)
+"""Like Qwen3.8's, it begins with the effort, keeps reasoning, and writes a line break before the closing tag."""
+HI = [{"role": "user", "content": "Hi"}]
+CHAT, LIMIT = "/v1/chat/completions", 128
+OLLAMA = {"think": True, "options": {"num_predict": LIMIT}}
+APIS = {
+    CHAT: ({"messages": HI, "max_tokens": LIMIT}, lambda body: body["choices"][0]["message"]["content"]),
+    "/v1/responses": ({"input": "Hi", "max_output_tokens": LIMIT}, lambda body: body["output"][1]["content"][0]["text"]),
+    "/v1/messages": (
+        {"messages": HI, "max_tokens": LIMIT, "thinking": {"type": "adaptive"}},
+        lambda body: body["content"][1]["text"],
+    ),
+    "/api/chat": ({"messages": HI, **OLLAMA}, lambda body: body["message"]["content"]),
+    "/api/generate": ({"prompt": "Hi", **OLLAMA}, lambda body: body["response"]),
+}
+"""Each route's request, and how the answer is read from its response."""
+NOTE = {"type": "object", "properties": {"n": {"enum": [5, 6]}}, "required": ["n"], "additionalProperties": False}
+slow = pytest.mark.faults("gguf")
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="session")
+async def client(halves, hybrid):  # noqa: F811
+    async with Client(halves.addresses, str(hybrid), "ngram", audit=None) as opened:
+        opened.target.tokenizer.chat_template = TEMPLATE
+        yield opened
+
+
+@pytest.fixture
+def low_limits(monkeypatch):
+    monkeypatch.setattr(unclosed_reasoning, "MIN_LIMIT", LIMIT)
+
+
+@asynccontextmanager
+async def asking(client, **config):
+    async with served(client, **config) as gateway, httpx.AsyncClient(base_url=gateway.url, timeout=120) as http:
+
+        async def ask(body, path=CHAT):
+            return (await http.post(path, json={"stream": False, **body})).raise_for_status()
+
+        yield ask
+
+
+@pytest.mark.parametrize(("limit", "reserve"), [(1023, 0), (1024, 256), (8248, 2062), (16_384, 4096), (200_000, 4096)])
+def test_the_reserve_is_a_quarter_of_the_limit_but_at_most_4096_tokens(limit, reserve):
+    assert answer_reserve(limit) == reserve
+
+
+@slow
+@pytest.mark.parametrize("path", APIS)
+async def test_every_api_gets_an_answer_and_is_told_why(client, low_limits, path):
+    body, answer_in = APIS[path]
+    async with asking(client) as ask:
+        whole = (await ask(body, path)).json()
+        lines = (await ask(body | {"stream": True}, path)).text.splitlines()
+    assert LIMIT // 4 <= len(answer_in(whole)) <= LIMIT // 4 + 10  # Each character is a token.
+    events = events_in(lines) or list(map(json.loads, lines))
+    bodies = [event["response"] for event in events[-1:]] if path == "/v1/responses" else events
+    last = [each["dsd"] for each in bodies if "dsd" in each][-1]
+    for stats in whole["dsd"], last:
+        assert (stats["reasoning_closed"], stats["warnings"], stats["new_tokens"]) == (True, [CLOSED_REASONING], LIMIT)
+
+
+@slow
+@pytest.mark.parametrize("speculation", ["off", "blocking", "streaming"])
+async def test_a_hybrid_prefills_nothing_again_in_this_turn_or_the_next(client, hybrid, computed, speculation):  # noqa: F811
+    chat = [{"role": "user", "content": f"{speculation}: " + "Which ferry? " * 20}]
+    reply = None
+    async for chunk in client.stream_chat(chat, max_new_tokens=1024, speculation=speculation):
+        if reply is None:
+            computed.clear()
+        reply = chunk.answer
+    stats = reply.result.stats
+    assert (stats.reasoning_closed, reply.warnings, stats.new_tokens) == (True, (CLOSED_REASONING,), 1024)
+    assert 256 <= len(reply.text) <= 266
+    after_closing = computed[next(index for index, position in enumerate(computed) if position > stats.prompt_tokens + 740) :]
+    assert min(after_closing) > stats.prompt_tokens + 700
+
+    chat += [{"role": "assistant", "content": reply.text, "reasoning_content": reply.thoughts}, *HI]
+    later = await client.chat(chat, max_new_tokens=1, speculation=speculation)
+    assert later.result.stats.cached_tokens >= stats.prompt_tokens + 1020
+
+
+@slow
+async def test_the_end_of_the_context_is_a_limit_too(client):
+    context = await client.context_length()
+    async with asking(client) as ask:
+        whole = (await ask({"messages": [{"role": "user", "content": "7" * (context - 1100)}]})).json()
+    assert (whole["dsd"]["reasoning_closed"], whole["usage"]["total_tokens"]) == (True, context)
+    assert len(whole["choices"][0]["message"]["content"]) >= whole["usage"]["completion_tokens"] // 4
+
+
+@slow
+async def test_a_schema_and_a_call_are_valid_after_closed_reasoning(client, low_limits):
+    body = {"messages": HI, "max_tokens": 400}
+    tools = [{"type": "function", "function": {"name": "note", "parameters": NOTE}}]
+    shaped = {"type": "json_schema", "json_schema": {"name": "note", "schema": NOTE}}
+    async with asking(client) as ask:
+        answer = (await ask(body | {"response_format": shaped})).json()
+        called = (await ask(body | {"tools": tools, "tool_choice": "required"})).json()
+        free = (await ask(body | {"tools": tools})).json()
+    assert [each["dsd"]["reasoning_closed"] for each in (answer, called, free)] == [True] * 3
+    assert [each["choices"][0]["finish_reason"] for each in (answer, called)] == ["stop", "tool_calls"]
+    assert json.loads(answer["choices"][0]["message"]["content"])["n"] in (5, 6)
+    assert json.loads(called["choices"][0]["message"]["tool_calls"][0]["function"]["arguments"])["n"] in (5, 6)
+    assert free["choices"][0]["message"]["content"]
+
+
+@slow
+@pytest.mark.parametrize(
+    ("path", "fields", "is_closed"),
+    [
+        (CHAT, {"reasoning_budget_tokens": -1}, False),
+        (CHAT, {"reasoning": {"max_tokens": 500}}, False),
+        (CHAT, {"chat_template_kwargs": {"reasoning_budget": -1}}, False),
+        (CHAT, {"max_tokens": LIMIT - 1}, False),
+        (CHAT, {"n": 2, "logprobs": True, "presence_penalty": 1, "stop": ["never"]}, True),
+        (CHAT, {"messages": [*HI, {"role": "assistant", "reasoning_content": "Hm"}], "continue_final_message": True}, True),
+        ("/v1/messages", {"thinking": {"type": "enabled", "budget_tokens": 500}}, False),
+        ("/v1/messages", {"thinking": None}, True),
+    ],
+)
+@pytest.mark.parametrize("default", [None, "500"])
+async def test_only_an_own_budget_or_a_low_limit_leaves_reasoning_open(client, low_limits, default, path, fields, is_closed):
+    async with asking(client, reasoning=lambda: default) as ask:
+        assert (await ask(APIS[path][0] | fields, path)).json()["dsd"]["reasoning_closed"] == is_closed
+
+
+@slow
+async def test_an_answer_that_has_begun_keeps_its_tokens_and_statistics(client, hybrid, monkeypatch):  # noqa: F811
+    monkeypatch.setattr(client.target.tokenizer, "chat_template", TEMPLATE.replace("[assistant]<think>", "[assistant]"))
+    today = (await client.chat(HI, max_new_tokens=LIMIT, speculation="off")).result
+    monkeypatch.setattr(unclosed_reasoning, "MIN_LIMIT", LIMIT)
+    crossing = (await client.chat(HI, max_new_tokens=LIMIT, speculation="off")).result
+    assert (crossing.token_ids, crossing.finish_reason) == (today.token_ids, today.finish_reason)
+    assert (crossing.stats.prompt_tokens, crossing.stats.reasoning_closed) == (today.stats.prompt_tokens, False)
+
+
+@slow
+async def test_leaving_the_stream_after_the_closing_tag_ends_the_request(client, halves, low_limits):  # noqa: F811
+    stream = client.stream_chat(HI, max_new_tokens=4 * LIMIT)
+    while not (await anext(stream)).text:
+        pass
+    await stream.aclose()
+    assert (await asyncio.wait_for(client.chat(HI, max_new_tokens=LIMIT), 60)).text
+
+
+@slow
+async def test_a_miss_after_a_change_of_effort_names_the_effort(client):
+    chat = [{"role": "user", "content": " ".join(map(str, range(150)))}]
+    async with asking(client) as ask:
+        await ask({"messages": chat, "max_tokens": 1, "reasoning_effort": "low"})
+        changed = (await ask({"messages": chat, "max_tokens": 1, "reasoning_effort": "medium"})).json()["dsd"]
+    assert (changed["cache_miss"], changed["cache_note"]) == ("settings_changed", "the reasoning effort changed")
+    assert (changed["cached_tokens"], changed["prompt_changed_at"] <= len("Effort: ") + 1) == (0, True)

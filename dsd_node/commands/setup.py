@@ -13,7 +13,7 @@ MIRROR_HELP = "A mirror that answers URL/TAG like GitHub's release API. [default
     type=click.Choice(["auto", "cuda", "rocm", "vulkan", "metal", "cpu"]),
     help="The build to use; cpu removes the GPU build. [default: the last choice, or else auto]",
 )
-@click.option("--no-wheel", is_flag=True, help="Use the build even if the wheel is faster. The newest models need it.")
+@click.option("--no-wheel", is_flag=True, help="Use the build even if the bundled one is faster. The newest models need it.")
 @click.option("-y", "--yes", is_flag=True, help="Download without asking. Without a terminal, only large builds need this.")
 @click.option("--dry-run", is_flag=True, help="Show what would be downloaded, and change nothing.")
 @click.option("--releases", metavar="URL", help=MIRROR_HELP)
@@ -22,7 +22,7 @@ def setup(backend: str | None, yes: bool, dry_run: bool, releases: str | None, n
     """Install the llama.cpp build for this machine's GPU or CPU.
 
     It is checked against its published SHA-256, and used only if it passes a self-test and is at most a tenth slower than the
-    wheel, which stays, and takes over if the build fails. Run this again after upgrading DSD or changing the GPU.
+    bundled one, which stays, and takes over if it fails. Run this again after upgrading DSD or changing the GPU.
     """
     from dsd_node.llama_setup.install import Setup
 

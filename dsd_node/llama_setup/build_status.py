@@ -64,7 +64,7 @@ def unused_cpu_build() -> str | None:
         return None
     if preferred_library(library.candidates()) == record.library or not (cause := load_error(record.library)):
         return None
-    return f"the wheel is in use, because llama.cpp's cpu build fails ({cause}); run {SETUP}"
+    return f"the bundled build is in use, because llama.cpp's cpu build fails ({cause}); run {SETUP}"
 
 
 def kernels_in_use() -> str:

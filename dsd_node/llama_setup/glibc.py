@@ -35,7 +35,7 @@ def require_for_cuda() -> None:
     if glibc < CUDA_WHEEL_GLIBC:
         raise GlibcTooOld(_describe("CUDA", glibc), _compile_with_command("cuda"))
     command = install_command("--force-reinstall", "--no-deps", "--index-url", CUDA_WHEEL_INDEX, library.REQUIREMENT)
-    remedy = f"install the wheel's CUDA build with `{command}` and run `{SETUP} --backend auto`"
+    remedy = f"replace the bundled build by its CUDA variant with `{command}` and run `{SETUP} --backend auto`"
     raise GlibcTooOld(_describe("CUDA", glibc), remedy, COMPILE)
 
 

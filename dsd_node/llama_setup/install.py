@@ -73,7 +73,7 @@ class Setup:
         except DownloadFailed as error:
             if self._record.library or not library.packaged_libraries():
                 raise
-            raise DownloadFailed(ErrorText.of(error).after("the wheel stays in use")) from None
+            raise DownloadFailed(ErrorText.of(error).after("the bundled build stays in use")) from None
         if self._no_wheel and not self._dry_run and self._record.tag != RELEASE_TAGS[0]:
             raise BuildUnusable(f"llama.cpp {RELEASE_TAGS[0]} is not installed", self._remedy_without_release())
         if not library.packaged_libraries() and not installed_build.read_record().library:
@@ -116,7 +116,7 @@ class Setup:
             if not (self._no_wheel or has_working_build) and _wheel_uses_gpu():
                 with self._directory():
                     self._save(Record())
-                return click.echo(f"The wheel stays in use, and runs on the GPU: {error.cause}.")
+                return click.echo(f"The bundled build stays in use, and runs on the GPU: {error.cause}.")
             if isinstance(error, BuildUnusable | Unattended) and not isinstance(error, NoArchiveLoads):
                 self._offer_cpu_build()
             raise
@@ -136,7 +136,7 @@ class Setup:
         except DsdError as error:
             if self._no_wheel:
                 raise
-            stays = ". The wheel stays in use" if library.packaged_libraries() and not self._record.library else ""
+            stays = ". The bundled build stays in use" if library.packaged_libraries() and not self._record.library else ""
             click.echo(f"The cpu build is not installed: {error}{stays}.")
 
     def _use_first_of(self, backends: Sequence[str]) -> None:
@@ -275,9 +275,9 @@ class Setup:
         if self._no_wheel or self._choice == backend != "cpu":
             return None
         if tag != RELEASE_TAGS[0]:  # It has nothing but its speed to offer.
-            return BuildUnusable(f"it is no faster than the wheel ({outcome.says})") if outcome.speedup <= 1 else None
+            return BuildUnusable(f"it is no faster than the bundled build ({outcome.says})") if outcome.speedup <= 1 else None
         if outcome.speedup * MAX_SLOWDOWN < 1:
-            return BuildUnusable(f"it is over a tenth slower than the wheel ({outcome.says})")
+            return BuildUnusable(f"it is over a tenth slower than the bundled build ({outcome.says})")
         return None
 
     def _install(self, tag: str, backend: str, assets: Sequence[Asset]) -> None:
@@ -353,7 +353,7 @@ def _test(path: Path, backend: str) -> self_test.Outcome:
         return outcome
     timed = wheel_comparison.run_in_child(path, "auto")
     if not timed.passed:  # The CPU has confirmed this build's results, so this is no reason to prefer the wheel.
-        return replace(outcome, says=f"{outcome.says}; it could not be timed against the wheel ({timed.says})")
+        return replace(outcome, says=f"{outcome.says}; it could not be timed against the bundled build ({timed.says})")
     return replace(outcome, says=f"{outcome.says}; {timed.says}", speedup=timed.speedup)
 
 

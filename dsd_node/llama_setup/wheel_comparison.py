@@ -76,12 +76,12 @@ def compare_with_wheel(folder: Path, width: int = WIDTH, device: str = "cpu") ->
             wheel = _load(model, packaged, device, [layers], spans) if packaged else None
         if wheel is None:
             is_finite = bool(np.isfinite(build.logits).all())
-            return Outcome(is_finite, f"{kernels}; {'no wheel works here' if is_finite else 'its logits are not finite'}")
+            return Outcome(is_finite, f"{kernels}; {'the bundled build fails' if is_finite else 'its logits are not finite'}")
         error = relative_error(build.logits, wheel.logits)
         if not error <= TOLERANCE:  # NaN is wrong too
-            return Outcome(False, f"its logits differ from the wheel's by {error:.0%} ({kernels})")
+            return Outcome(False, f"its logits differ from the bundled build's by {error:.0%} ({kernels})")
         prefill, decode = (_speedup(build.span, wheel.span, rows) for rows in (PREFILL_ROWS, 1))
-    says = f"it prefills {prefill:.2f} and decodes {decode:.2f} times as fast as the wheel"
+    says = f"it prefills {prefill:.2f} and decodes {decode:.2f} times as fast as the bundled build"
     return Outcome(True, f"{kernels}; {says}" if device == "cpu" else says, speedup=math.sqrt(prefill * decode))
 
 

@@ -40,8 +40,8 @@ float *llama_get_logits(void *context) {
 """A library that is the real one, but for two statements."""
 FAULTS = {
     "crashes": ("__builtin_trap();", "", "llama.cpp ended"),
-    "computes wrongly": ("", "for (int i = 0; i < 128; i++) logits[i] = 0;", "its logits differ from the wheel's by"),
-    "is slow": ("usleep(batch.rows == 1 ? 1000000 : 0);", "", "it is over a tenth slower than the wheel"),
+    "computes wrongly": ("", "for (int i = 0; i < 128; i++) logits[i] = 0;", "its logits differ from the bundled build's by"),
+    "is slow": ("usleep(batch.rows == 1 ? 1000000 : 0);", "", "it is over a tenth slower than the bundled build"),
 }
 
 
@@ -87,7 +87,7 @@ def test_a_node_uses_the_build_until_it_no_longer_loads(machine, libraries, tmp_
     assert "need llama.cpp 1.0; run dsd setup --no-wheel" in machine.run(*plan).stderr
 
     machine.server.archives = {CPU: tar_of(libraries, compression=0)}
-    assert "times as fast as the wheel. Nodes and clients use it" in machine.setup("--no-wheel")
+    assert "times as fast as the bundled build. Nodes and clients use it" in machine.setup("--no-wheel")
     assert "need llama.cpp 1.0" not in machine.run(*plan).stderr
     [(level, says)] = findings(machine, "libraries", "llama.cpp")
     assert (level, "kernels with AVX" in says, f"1.0.0-dev ({RELEASE_TAGS[0]}, cpu)" in says) == ("ok", True, True)
@@ -98,7 +98,7 @@ def test_a_node_uses_the_build_until_it_no_longer_loads(machine, libraries, tmp_
     library.resolve().write_text("damaged")
     with machine.node() as (_, library, warnings):
         assert "xllamacpp" in library.name
-        assert ["the wheel is in use" in line and "file too short" in line for line in warnings] == [True]
+        assert ["the bundled build is in use" in line and "file too short" in line for line in warnings] == [True]
     [(level, says)] = findings(machine, "libraries")
     assert (level, "xllamacpp" in says) == ("warning", True)
 
@@ -107,7 +107,7 @@ def test_a_build_with_another_layout_is_refused_and_the_wheel_stays(machine, bui
     moved = compiled(tmp_path / "moved", OTHER_LAYOUTS["graph_compute"][1], built, "-Wl,-rpath,$ORIGIN")
     machine.server.archives = {CPU: tar_of(libraries | {"libllama.so": moved.read_bytes()}, compression=0)}
     line = machine.setup().splitlines()[-1]
-    assert line.endswith("another layout of ggml_backend, which is not a supported release. The wheel stays in use.")
+    assert line.endswith("another layout of ggml_backend, which is not a supported release. The bundled build stays in use.")
     assert [path.name for path in machine.builds.iterdir()] == ["setup.lock"]
 
 

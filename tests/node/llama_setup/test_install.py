@@ -164,7 +164,7 @@ def test_a_mac_gets_1_0_unasked_unless_it_is_over_a_tenth_slower(speedup, tag, s
     machine.outcomes["metal"] = Outcome(True, "ok", speedup=speedup)
     last_line = setup().splitlines()[-1]
     assert (server.downloads, read_record().tag) == ([METAL], tag)
-    assert ("The wheel stays in use" in last_line and "over a tenth slower" in last_line) == (not tag)
+    assert ("The bundled build stays in use" in last_line and "over a tenth slower" in last_line) == (not tag)
     setup("--no-wheel")
     assert read_record().tag == TAG
     assert "nothing to download" in setup(), "a later measurement does not undo the choice"
@@ -173,7 +173,7 @@ def test_a_mac_gets_1_0_unasked_unless_it_is_over_a_tenth_slower(speedup, tag, s
 @pytest.mark.usefixtures("mac")
 def test_a_correct_build_that_cannot_be_timed_is_installed_and_says_so(monkeypatch):
     monkeypatch.setattr(wheel_comparison, "run_in_child", lambda path, device: Outcome(False, "the GPU is full"))
-    assert "could not be timed against the wheel (the GPU is full)" in setup().splitlines()[-1]
+    assert "could not be timed against the bundled build (the GPU is full)" in setup().splitlines()[-1]
     assert read_record().tag == TAG
 
 
@@ -181,7 +181,7 @@ def test_a_correct_build_that_cannot_be_timed_is_installed_and_says_so(monkeypat
 def test_a_mac_does_not_trade_its_wheel_for_an_earlier_release_that_is_no_faster(server, machine):
     server.archives[METAL.replace(TAG, RELEASE_TAGS[1])] = tar_of({"libllama.so": b"earlier"})
     machine.outcomes = {"metal": Outcome(False, "wrong", is_faulty=True), "earlier": Outcome(True, "ok", speedup=0.99)}
-    assert "no faster than the wheel" in setup()
+    assert "no faster than the bundled build" in setup()
     assert read_record() == Record()
 
 
@@ -197,8 +197,8 @@ def test_a_bad_download_leaves_the_wheel_and_one_line_that_says_so(kind, fault, 
     else:
         request.getfixturevalue(kind)
         lines = setup().splitlines()
-    [line] = [line for line in lines if "wheel" in line]
-    assert re.search("[Tt]he wheel stays in use", line)
+    [line] = [line for line in lines if "bundled build" in line]
+    assert re.search("[Tt]he bundled build stays in use", line)
     assert {"failed": "HTTP 500", "cut": "ended after 50", "tampered": "SHA-256"}[fault] in line
     assert (read_record(), [path for path in files() if path.is_dir()]) == (Record(), [])
 
@@ -241,7 +241,7 @@ def test_a_faster_cpu_build_is_kept_until_it_fails(server, machine):
 @pytest.mark.parametrize(
     ("outcome", "cause"),
     [
-        (Outcome(True, "0.9 times", speedup=0.9), "it is over a tenth slower than the wheel (0.9 times)"),
+        (Outcome(True, "0.9 times", speedup=0.9), "it is over a tenth slower than the bundled build (0.9 times)"),
         (Outcome(False, "its logits differ", is_faulty=True), "its logits differ"),
         (None, "answered with HTTP 500"),
     ],
@@ -391,7 +391,7 @@ def test_on_ubuntu_22_04_the_advice_leads_to_the_cuda_wheel(has_vulkan, server, 
     request.getfixturevalue("gpu_wheel")
     machine.outcomes["vulkan"] = replace(machine.outcomes["vulkan"], speedup=0.7)
     assert next_command[:2] == ["dsd", "setup"]
-    assert "The wheel stays in use, and runs on the GPU" in setup(*next_command[2:])
+    assert "The bundled build stays in use, and runs on the GPU" in setup(*next_command[2:])
     assert (read_record(), CUDA in server.downloads) == (Record(), False)
 
 

@@ -14,7 +14,7 @@ from typing import Any
 
 ERROR_SYSTEM_INTEGRITY_POLICY_VIOLATION = 4551
 BLOCKED = "Smart App Control or a company's policy blocks llama.cpp's unsigned DLLs, with error 4551"
-UNBLOCK = "turn it off in Windows Security > App & browser control, which may be permanent, or run DSD in WSL"
+UNBLOCK = "turn it off in Windows Security > App & browser control, or run DSD in WSL"
 """Smart App Control has no exceptions for single files."""
 
 

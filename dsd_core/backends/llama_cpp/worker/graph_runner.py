@@ -44,6 +44,7 @@ graph without products there is no limit, so the next one must be this short.
 """
 IDLE_OPERATIONS = (b"NONE", b"RESHAPE", b"VIEW", b"PERMUTE", b"TRANSPOSE")
 """The operations that only describe memory in another way, and compute nothing."""
+ADDRESS_SPACE_BYTES = 1 << 56
 _piece_ids = count(1 << 63)
 """Ids for graphs, apart from ggml's own. CUDA replays a graph whose id it knows without comparing its nodes."""
 
@@ -133,9 +134,9 @@ class GraphSplit:
 
     def second_sources(self, operation: int) -> set[int]:
         """Return the addresses of the second operands of all its nodes with this ggml_op."""
-        words, starts = self._words()
-        matching = starts[words.view(np.int32)[2 * starts + Tensor.op.offset // 4] == operation]
-        return set(words[matching + Tensor.src.offset // POINTER_BYTES + 1].tolist())
+        nodes = self.nodes
+        operations = _fields_of(nodes, Tensor.op.offset).astype(np.int32)  # It is the lower half of its word.
+        return set(_fields_of(nodes[operations == operation], Tensor.src.offset + POINTER_BYTES).tolist())
 
     def launch(self, stop: int) -> None:
         """Start the nodes before the index `stop` that have not run yet, without waiting for them."""
@@ -179,18 +180,11 @@ class GraphSplit:
         piece.nodes, piece.n_nodes, piece.uid = address_of(nodes), len(nodes), next(_piece_ids)
         return piece
 
-    def _words(self) -> tuple[NDArray[np.intp], NDArray[np.intp]]:
-        """Return the block in which a graph's tensors lie, and each node's index in it, so that numpy can gather a field."""
-        nodes = self.nodes
-        first = int(nodes.min())
-        length = (int(nodes.max()) - first + C.sizeof(Tensor)) // POINTER_BYTES
-        return _array_at(first, length, np.intp), (nodes - first) // POINTER_BYTES
-
-    def _shape(self) -> Hashable:
+    def _shape(self) -> int:
         """Return a checksum of the nodes. Their rows tell the tokens, logits and KV cells, and their addresses the states."""
-        words, starts = self._words()
-        rows, addresses = words[Tensor.ne.offset // POINTER_BYTES + 1 :], words[Tensor.data.offset // POINTER_BYTES :]
-        return self._length, int(rows.take(starts).sum()), int(addresses.take(starts).sum())
+        nodes = self.nodes
+        rows, addresses = _fields_of(nodes, Tensor.ne.offset + POINTER_BYTES), _fields_of(nodes, Tensor.data.offset)
+        return hash((rows + addresses).tobytes())
 
     def _search(self, name: bytes) -> FoundTensor | None:
         if not (tensor := self._calls.ggml_graph_get_tensor(self.address, name)):
@@ -338,6 +332,17 @@ def wrap(struct: int, index: int, prototype: Any, function: Callable[..., Any]) 
     hook = prototype(partial(function, prototype(slot.value) if slot.value else None))
     slot.value = P.from_buffer(hook).value
     return hook
+
+
+def _fields_of(tensors: NDArray[np.intp], offset: int) -> NDArray[np.intp]:
+    """Return the word at a byte offset in each of the tensors at these addresses."""
+    return _address_space(offset).take(tensors // POINTER_BYTES)
+
+
+@cache
+def _address_space(start: int) -> NDArray[np.intp]:
+    """Return all memory from the address `start` on as words. Only those of known tensors may be read."""
+    return np.frombuffer((C.c_char * ADDRESS_SPACE_BYTES).from_address(start), np.intp)
 
 
 def _array_at(address: int, length: int, dtype: type[np.generic]) -> NDArray[Any]:

@@ -1,7 +1,8 @@
 """Keeps a passing shortage of GPU memory, as beside a game, from becoming the node's plan.
 
-A node whose plan or span has suffered from one says so, and probes the GPUs while it is idle. It reloads once the memory has
-stayed free. It never reloads because memory has gone, and only for clearly more than it has seen, so never back and forth.
+A node whose plan or span has suffered from one says so, and reads the GPUs while it is idle: through NVML, or else with
+a probe in a worker. It reloads once the memory has stayed free. It never reloads because memory has gone, and only for clearly
+more than it has seen, so never back and forth.
 """
 
 import asyncio
@@ -28,8 +29,10 @@ MIN_RETURNED_BYTES = GIB
 """Less is within what a desktop takes and returns, and within the error of the estimate of the node's own use."""
 MIN_SPEEDUP, MIN_CONTEXT_GAIN = 1.1, 1.25
 """A reload costs the KV cache's contents, so it must gain one of these factors."""
-FIRST_PAUSE_ROUNDS, MAX_PAUSE_ROUNDS = 10, 60
+FIRST_PAUSE_ROUNDS, MAX_PAUSE_ROUNDS = 10, 600
 """The pause between two probes doubles while nothing changes, since each briefly takes a driver context from the game."""
+MAX_NVML_PAUSE_ROUNDS = 60
+"""A reading of NVML takes nothing from the game, and only costs two memory plans."""
 FREE_PROBES = 3
 """How many probes in a row must find the memory free. A game frees its memory between two levels too."""
 QUIET_ROUNDS = 20
@@ -106,10 +109,14 @@ class ShortageWatch:
     async def _watch(self, planned: MachineMemory, earlier: Reading | None) -> bool:
         """Probe until the shortage is over, or return False if there is none."""
         shortage = Shortage(earlier)
+        max_pause_rounds = MAX_PAUSE_ROUNDS
         while shortage.is_worth_watching and not shortage.is_over:
-            await self._wait_until_idle(shortage.pause_rounds)
+            await self._wait_until_idle(min(shortage.pause_rounds, max_pause_rounds))
+            own_bytes = self._own_bytes()
+            by_nvml = await asyncio.to_thread(shared_gpus.read_beside, planned, own_bytes)
+            max_pause_rounds = MAX_NVML_PAUSE_ROUNDS if by_nvml else MAX_PAUSE_ROUNDS
             try:
-                machine = await asyncio.to_thread(shared_gpus.probe_beside, planned, self._own_bytes())
+                machine = by_nvml or await asyncio.to_thread(shared_gpus.probe_beside, planned, own_bytes)
             except DsdError as error:
                 log.debug("the GPUs cannot be probed now: %s", error)
                 if error.code == Code.MEMORY_RECALLED:

@@ -40,3 +40,9 @@ def test_memory_that_only_wavers_causes_no_reload_and_ever_fewer_probes():
     seeded = random.Random(1)
     shortage = after(None, *(Reading(4 * GIB + seeded.randrange(GIB), is_short=True, gains=True) for _ in range(200)))
     assert (shortage.is_over, shortage.pause_rounds) == (False, MAX_PAUSE_ROUNDS)
+
+
+def test_the_probes_back_off_to_ten_minutes_and_hurry_once_the_memory_is_back():
+    pauses = [after(GAME, *[GAME] * count).pause_rounds for count in range(1, 9)]
+    assert pauses == [10, 20, 40, 80, 160, 320, 600, 600]
+    assert after(GAME, *[GAME] * 9, FREE).pause_rounds == 10

@@ -28,7 +28,7 @@ def nvmlDeviceGetHandleByPciBusId(bus_id: bytes) -> Card:
 
 
 def nvmlDeviceGetMemoryInfo(card: Card) -> SimpleNamespace:
-    return SimpleNamespace(free=max(UNUSED_BYTES, card.free_bytes))
+    return SimpleNamespace(free=max(UNUSED_BYTES, card.free_bytes), total=card.total_bytes)
 
 
 def _cards() -> list[Card]:

@@ -5,12 +5,16 @@ from contextlib import ExitStack, closing
 from types import SimpleNamespace
 
 import httpx
+import pytest
 
 from dsd_core.backends.find import find_model
-from dsd_core.backends.llama_cpp.planning import shared_gpus
+from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess
+from dsd_core.backends.llama_cpp.planning import other_processes, shared_gpus
+from dsd_core.backends.llama_cpp.planning.machine import MachineMemory
 from dsd_node import shortage
 from dsd_node.placement.serving_plan import plan_runtime
 from dsd_node.sizing import DEFAULT_SIZING
+from testbed.emulation.virtual_gpu import system_tools
 from testbed.emulation.virtual_gpu.card import GIB, CardSpec
 from testbed.emulation.virtual_gpu.machine import MachineSpec, gaming_pc
 from testbed.emulation.virtual_gpu.swarm import START_SECONDS, Conversation, dsd_up
@@ -89,6 +93,33 @@ async def test_a_span_that_is_loaded_after_a_game_has_begun_waits_for_its_memory
             await asyncio.wait([watching], timeout=3)
             assert (watching.done(), probes) == (False, []), "a game that begins later causes no probe and no reload"
             watching.cancel()
+
+
+@pytest.mark.parametrize("left_bytes", [3 * GIB, 0], ids=["part", "all"])
+@pytest.mark.parametrize("spills", [False, True], ids=["linux", "windows"])
+async def test_with_nvml_a_shortage_and_its_end_start_no_process(rig, monkeypatch, spills, left_bytes):
+    machine, status = rig.machine(MachineSpec((CardSpec(8, spills=spills),))), SimpleNamespace(lacks_gpu_memory=False)
+    monkeypatch.setattr(other_processes, "_nvml", lambda: system_tools)
+    pauses, wait = [], shortage.ShortageWatch._wait_until_idle
+    monkeypatch.setattr(shortage.ShortageWatch, "_wait_until_idle", lambda own, rounds: pauses.append(rounds) or wait(own, 1))
+    with machine.entered(), ExitStack() as game:
+        game.enter_context(machine.card.filled(leaving=left_bytes))
+        source = find_model(str(rig.model("Qwen3-8B", layers=12)))
+        plan = plan_runtime(source, source.runtime("auto"), DEFAULT_SIZING)
+        with closing(plan.runtime.load(plan.all_layers)) as span:
+            monkeypatch.setattr(WorkerProcess, "start", lambda *_, **__: pytest.fail("a worker was started"))
+            watching = watch(plan, span, status)
+            await eventually(lambda: watching.done() or len(pauses) > 9, START_SECONDS)
+            assert (watching.done(), status.lacks_gpu_memory, max(pauses)) == (False, True, 60)
+            game.close()
+            await eventually(watching.done, START_SECONDS)
+            assert (watching.result(), status.lacks_gpu_memory) == (None, False)
+
+
+def test_a_card_that_nvml_does_not_know_is_left_to_a_probe(rig, monkeypatch):
+    monkeypatch.setattr(other_processes, "_nvml", lambda: system_tools)
+    with rig.machine(MachineSpec((CardSpec(8, "ROCm"),))).entered():
+        assert shared_gpus.read_beside(MachineMemory.probe("auto"), {}) is None
 
 
 async def test_a_game_that_was_there_for_the_load_but_ends_before_the_first_probe_still_causes_a_reload(rig):

@@ -13,6 +13,7 @@ from dsd_core.backends.llama_cpp.native.library import Library
 from dsd_core.backends.llama_cpp.planning.other_processes import (
     KEPT_FREE_BYTES,
     MetalMemory,
+    bus_id_of,
     free_on_windows,
     is_windows_driver,
 )
@@ -49,6 +50,8 @@ class Device:
     """Whether this is a CPU that a BLAS backend assists."""
     kept_free_bytes: int = 0
     """The part of `free_bytes` that must stay free, or the driver pages to system memory."""
+    bus_id: str = ""
+    """The PCI address of a card whose memory was queried. NVML numbers the cards differently from CUDA and Vulkan."""
 
     @property
     def backend(self) -> str:
@@ -79,24 +82,26 @@ def devices_of(library: Library, wanted: str = "all", *, in_pass: bool = False) 
         if kind in (CPU, GPU, INTEGRATED):
             name = _plain_name(calls.ggml_backend_dev_name(handle).decode())
             free, total = C.c_size_t(), C.c_size_t()
+            bus_id = ""
             if wanted in ("auto", "all") or name in _names(wanted):
                 calls.ggml_backend_dev_memory(handle, C.byref(free), C.byref(total))
+                bus_id = bus_id_of(calls, handle) if kind == GPU and name != "metal" else ""
             description = calls.ggml_backend_dev_description(handle).decode(errors="replace")
             uses_blas = kind == CPU and has_accelerator(library)
             kept_free = KEPT_FREE_BYTES if kind == GPU and is_windows_driver() else 0
-            device = Device(name, description, kind, index, total.value, free.value, uses_blas, kept_free)
-            found.append(replace(device, free_bytes=_free_beside_others(library, device, in_pass=in_pass)))
+            device = Device(name, description, kind, index, total.value, free.value, uses_blas, kept_free, bus_id)
+            found.append(replace(device, free_bytes=_free_beside_others(device, in_pass=in_pass)))
     return found
 
 
-def _free_beside_others(library: Library, device: Device, *, in_pass: bool) -> int:
+def _free_beside_others(device: Device, *, in_pass: bool) -> int:
     """Return a device's free bytes, with all processes counted as far as the system tells."""
     if device.kind != GPU or not device.has_plausible_memory:
         return device.free_bytes
     if device.backend == "metal":
         return _metal_memory.free_bytes(device.total_bytes, device.free_bytes, in_pass=in_pass)
     if is_windows_driver():
-        return free_on_windows(library.calls, library.calls.ggml_backend_dev_get(device.index), device.free_bytes)
+        return free_on_windows(device.bus_id, device.free_bytes)
     return device.free_bytes
 
 

@@ -11,7 +11,7 @@ import subprocess
 from contextlib import suppress
 from functools import cache
 from importlib import import_module
-from typing import Any
+from typing import Any, NamedTuple
 from xml.parsers.expat import ExpatError
 
 FULL_CARD_BYTES = 608 << 20
@@ -35,19 +35,31 @@ class _DeviceProperties(C.Structure):
     )
 
 
+class CardMemory(NamedTuple):
+    free_bytes: int
+    total_bytes: int
+
+
 def is_windows_driver() -> bool:
     return platform.system() == "Windows" or "microsoft" in platform.release().lower()
 
 
-def free_on_windows(calls: Any, device: int, own_free: int) -> int:
+def free_on_windows(bus_id: str, own_free: int) -> int:
     """Return a discrete card's free bytes. Only NVIDIA's tell more than `own_free`, llama.cpp's figure."""
-    if (nvml := _nvml()) is None or (bus_id := _bus_id(calls, device)) is None:
-        return own_free
+    memory = nvml_memory(bus_id)
+    return own_free if memory is None else min(own_free, memory.free_bytes)
+
+
+def nvml_memory(bus_id: str) -> CardMemory | None:
+    """Return a card's memory with all processes counted, or None if NVML does not know it. It takes no driver context."""
+    if not bus_id or (nvml := _nvml()) is None:
+        return None
     try:
-        free: int = nvml.nvmlDeviceGetMemoryInfo(nvml.nvmlDeviceGetHandleByPciBusId(bus_id)).free
+        memory = nvml.nvmlDeviceGetMemoryInfo(nvml.nvmlDeviceGetHandleByPciBusId(bus_id.encode()))
     except nvml.NVMLError:  # It is another maker's card.
-        return own_free
-    return min(own_free, free) if free >= FULL_CARD_BYTES else 0
+        return None
+    is_full = is_windows_driver() and memory.free < FULL_CARD_BYTES
+    return CardMemory(0 if is_full else memory.free, memory.total)
 
 
 class MetalMemory:
@@ -88,10 +100,10 @@ def _nvml() -> Any:
 
 
 @cache
-def _bus_id(calls: Any, device: int) -> bytes | None:
-    """Return a device's PCI address, such as 0000:01:00.0. NVML numbers the cards differently from CUDA and Vulkan."""
+def bus_id_of(calls: Any, device: int) -> str:
+    """Return a device's PCI address, such as 0000:01:00.0, or "". It queries the memory, and so takes a driver context."""
     calls.declare({"ggml_backend_dev_get_props": (None, C.c_void_p, C.POINTER(_DeviceProperties))})
     properties = _DeviceProperties()
     calls.ggml_backend_dev_get_props(device, properties)
-    bus_id: bytes | None = properties.device_id
-    return bus_id
+    bus_id: bytes = properties.device_id or b""
+    return bus_id.decode(errors="replace")

@@ -8,6 +8,7 @@ from dsd_core.backends.llama_cpp.drafter.loan import borrow
 from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess
 from dsd_core.backends.llama_cpp.planning.devices import GPU, Device, devices_in
 from dsd_core.backends.llama_cpp.planning.machine import MachineMemory
+from dsd_core.backends.llama_cpp.planning.other_processes import nvml_memory
 from dsd_core.backends.llama_cpp.projector.loan import drafter_loan, projector_loan, recalled
 
 MAX_DESKTOP_BYTES = 5 << 29
@@ -23,7 +24,7 @@ def held_by_others(machine: MachineMemory) -> dict[str, int]:
 
 def has_unreadable_gpu(machine: MachineMemory) -> bool:
     """Return whether a GPU reports no memory at all. CUDA does so if the card is too full for another process."""
-    return machine.wanted == "auto" and any(device.kind == GPU and not device.total_bytes for device in machine.devices)
+    return bool(_unreadable(machine))
 
 
 def free_gpu_bytes(machine: MachineMemory) -> int:
@@ -35,8 +36,23 @@ def without_others(machine: MachineMemory) -> MachineMemory:
     return _with_more(machine, {name: nbytes - USUAL_DESKTOP_BYTES for name, nbytes in held_by_others(machine).items()})
 
 
+def read_beside(planned: MachineMemory, own_bytes: Mapping[str, int]) -> MachineMemory | None:
+    """Return `planned` with the GPU memory that would be free now without the node's `own_bytes`, by NVML.
+
+    Returns None unless NVML knows each card that the node may use.
+    """
+    read = {}
+    for card in (*_cards(planned), *_unreadable(planned)):
+        if (memory := nvml_memory(card.bus_id)) is None:
+            return None
+        total_bytes = card.total_bytes or memory.total_bytes
+        read[card.name] = replace(card, free_bytes=min(memory.free_bytes, total_bytes), total_bytes=total_bytes)
+    devices = tuple(read.get(device.name, device) for device in planned.devices)
+    return _with_more(replace(planned, devices=devices), own_bytes) if read else None
+
+
 def probe_beside(planned: MachineMemory, own_bytes: Mapping[str, int]) -> MachineMemory:
-    """Return `planned` with the GPU memory that would be free now without the node's `own_bytes`. Raises DsdError.
+    """Do the same for any GPU, with a worker. Raises DsdError.
 
     The probe takes a driver context for a moment, so a KV cache may end it as it ends a projector.
     """
@@ -57,6 +73,10 @@ def without_borrowers() -> Iterator[None]:
 def _cards(machine: MachineMemory) -> list[Device]:
     """Return the GPUs whose free memory counts other processes. An integrated GPU's does not."""
     return [gpu for gpu in machine.gpus if gpu.kind == GPU and gpu.has_plausible_memory]
+
+
+def _unreadable(machine: MachineMemory) -> list[Device]:
+    return [device for device in machine.devices if machine.wanted == "auto" and device.kind == GPU and not device.total_bytes]
 
 
 def _with_more(machine: MachineMemory, nbytes: Mapping[str, int]) -> MachineMemory:

@@ -9,6 +9,7 @@ from typing import TypeVar
 
 from dsd_core import waiting
 from dsd_core.address import Address
+from dsd_core.backends.load_attempt import LoadAbandoned as LoadAbandoned
 from dsd_core.cli.events import Events
 from dsd_core.errors import DsdError
 from dsd_core.membership.departures import Departure
@@ -25,10 +26,6 @@ Result = TypeVar("Result")
 
 PROGRESS_SECONDS = 1.0
 """The shortest interval between two `loading` or `reading` events."""
-
-
-class LoadAbandoned(Exception):
-    """Ends a download from within its progress callback, because the node wants other layers by now, or none."""
 
 
 class NodeStatus:

@@ -8,13 +8,14 @@ import gc
 import sys
 from contextlib import AbstractAsyncContextManager
 
+from dsd_core.backends.load_attempt import LoadAbandoned
 from dsd_core.model.host_memory import trim_heap
 from dsd_core.pipelines.partition.leaving import HAND_OVER_SECONDS
 from dsd_core.tasks import in_background
 from dsd_core.waiting import Reason
 from dsd_node.control import AT_ONCE_FILE, PAUSE_FILE, PAUSE_HAND_OVER_SECONDS
 from dsd_node.node_config import NodeConfig
-from dsd_node.node_status import LoadAbandoned, NodeStatus
+from dsd_node.node_status import NodeStatus
 
 POLL_ROUNDS = 0.5
 """The clock is polled like the files, since it jumps after a suspend, and when the time zone changes."""

@@ -9,14 +9,15 @@ from functools import partial
 from typing import TypeAlias, TypeVar
 from weakref import WeakSet
 
+from dsd_core.backends.load_attempt import LoadAbandoned, LoadAttempt
 from dsd_core.disk.span_copies import remove_copies
 from dsd_core.errors import DsdError
 from dsd_core.membership.record import is_same_model
 from dsd_core.model.interface import Progress, Span
 from dsd_core.retention.in_use import FileClaim, LastServed
-from dsd_core.tasks import cancel_all
+from dsd_core.tasks import cancel_all, in_background
 from dsd_node.draft_head import AUTO, OFF, load_with_head
-from dsd_node.node_status import LoadAbandoned, NodeStatus
+from dsd_node.node_status import NodeStatus
 from dsd_node.placement.current_model import CurrentModel
 from dsd_node.placement.last_kv_type import load_with_last_kv_type
 from dsd_node.placement.moves import Mover
@@ -106,7 +107,7 @@ class SpanLoader:
 
     async def _load_latest(self, mover: Mover | None) -> Span:
         if mover is None:
-            return await self._load_now(self._current.plan, self._current.layers)
+            return await self._load_now(self._current.plan, self._current.layers, LoadAttempt())
         while True:
             await mover.wait_for_download()
             if (span := await self._load_unless_moved(mover)) is not None:
@@ -115,7 +116,8 @@ class SpanLoader:
 
     async def _load_unless_moved(self, mover: Mover) -> Span | None:
         layers = self._current.layers
-        loading = asyncio.create_task(self._load_now(mover.plan_to_load, layers))
+        attempt = LoadAttempt()
+        loading = asyncio.create_task(self._load_now(mover.plan_to_load, layers, attempt))
         moving = asyncio.create_task(mover.next_move())
         try:
             await asyncio.wait([loading, moving], return_when=asyncio.FIRST_COMPLETED)
@@ -124,16 +126,23 @@ class SpanLoader:
             self.keep_downloads()
             mover.begin(moving.result())
             self._status.abandoned_layers = layers
-            with suppress(LoadAbandoned, DsdError):
+            await asyncio.to_thread(attempt.abandon)
+            with suppress(LoadAbandoned, DsdError):  # The thread only has to release its files, or to end a download's chunk.
                 (await loading).close()
             self._status.abandoned_layers = None
             return None
         finally:
             await cancel_all([loading, moving])
 
-    async def _load_now(self, plan: ServingPlan, layers: range) -> Span:
+    async def _load_now(self, plan: ServingPlan, layers: range, attempt: LoadAttempt) -> Span:
         load = partial(load_with_last_kv_type, self._load, self._current.config.data_dir)
-        return await self._status.retry(partial(asyncio.to_thread, self._work, load, plan, layers))
+        work = partial(self._work, load, plan, layers)
+        async with in_background(self._abandon_on_pause(attempt)):
+            return await self._status.retry(partial(asyncio.to_thread, attempt.run, work))
+
+    async def _abandon_on_pause(self, attempt: LoadAttempt) -> None:
+        await self._status.pausing.wait()
+        await asyncio.to_thread(attempt.abandon)
 
     def _head_of(self, plan: ServingPlan) -> str:
         """Return the --draft-head for a plan. A named head was trained for the model that the node started with."""

@@ -22,6 +22,7 @@ from dsd_core.backends.llama_cpp.recurrent.span import RecurrentSpan
 from dsd_core.backends.llama_cpp.self_test import check_rollback, check_state_reset
 from dsd_core.backends.llama_cpp.sliding_window import WindowedSpan
 from dsd_core.backends.llama_cpp.span import MIN_CELLS, LlamaSpan
+from dsd_core.backends.load_attempt import abandonable
 from dsd_core.errors import DsdError, OutOfCapacity, PeerLost, UnsupportedModel, UsageError
 from dsd_core.gguf import span_files, span_links
 from dsd_core.gguf.cuts import Cut, Cutter
@@ -291,16 +292,19 @@ class GgufRuntime:
         file, claim = self._store(layers, progress)
         with ExitStack() as on_failure:
             on_failure.callback(claim.close)
-            span = _span_class(file)(
-                file, self.device, deterministic=self.is_deterministic, options=options, on_read=self.on_read
-            )
-            if not file.family.is_listed:
-                check_rollback(span, self.cutter.model.architecture)
-            if isinstance(span, RecurrentSpan) and self.chosen.kind != CPU:
-                check_state_reset(span, self.device)
-                span.check_snapshots()
+            with abandonable():
+                span = self._checked_span(file, options)
             on_failure.pop_all()
         claim.attach_to(span)
+        return span
+
+    def _checked_span(self, file: SpanFile, options: MemoryOptions) -> LlamaSpan:
+        span = _span_class(file)(file, self.device, deterministic=self.is_deterministic, options=options, on_read=self.on_read)
+        if not file.family.is_listed:
+            check_rollback(span, self.cutter.model.architecture)
+        if isinstance(span, RecurrentSpan) and self.chosen.kind != CPU:
+            check_state_reset(span, self.device)
+            span.check_snapshots()
         return span
 
     def download(self, layers: range, progress: Progress | None = None) -> FileClaim:

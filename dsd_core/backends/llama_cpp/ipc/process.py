@@ -21,6 +21,7 @@ from dsd_core.backends.llama_cpp.ipc.worker_warnings import WARNING_MARK, log_wa
 from dsd_core.backends.llama_cpp.native import library
 from dsd_core.backends.llama_cpp.planning.devices import CPU, Device, devices_in
 from dsd_core.backends.llama_cpp.planning.other_processes import METAL_RESIDENCY
+from dsd_core.backends.load_attempt import end_if_abandoned
 from dsd_core.errors import Code, DsdError, PeerLost, TimedOut
 from dsd_core.gguf.quirks import NO_QUIRKS, Quirks
 
@@ -108,6 +109,7 @@ class WorkerProcess:
             return _OwnProcess(cls.own_handler)
         process = cls(path or preferred_library(library.candidates()), environment)
         try:
+            end_if_abandoned(process.close)
             process._take_ready(process._exchange(None, WORKER_TIMEOUT_SECONDS))
         except BaseException:
             process.close()

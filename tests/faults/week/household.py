@@ -4,6 +4,7 @@ import hashlib
 import math
 import time
 from collections import Counter
+from collections.abc import Callable
 from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, field
 
@@ -39,12 +40,14 @@ class Reply:
     at: float = 0.0
     route: tuple = ()
     """The hosts of the pipeline that has answered."""
+    late_frames: int = 0
 
 
 @dataclass
 class Happenings:
     """What the present step has done, for the checks that follow it."""
 
+    step: Callable | None = None
     replies: list = field(default_factory=list)
     removed: list = field(default_factory=list)
     """Each machine and model's name for which `dsd rm` has succeeded."""

@@ -28,6 +28,15 @@ def test_a_week_on_a_calm_host_runs_into_no_short_deadline(tmp_path):
     assert not [what for what in week.household.counts if what.startswith(EXCUSED_BY_LOAD)]
 
 
+def test_the_workers_link_is_back_by_the_second_answer_after_each_kind_of_break(tmp_path):
+    breaks = "lose_worker_link desk", "lose_worker_link laptop", "pause laptop, resume laptop", "kill desk, up desk"
+    steps = ", ".join(["chat desk", *(f"{each}, chat desk, chat desk" for each in breaks)])
+    with closing(Week(tmp_path, seed=0)) as week:
+        for report in week.live(steps.split(", ")):
+            pytest.fail(report, pytrace=False)
+    assert sum(count for what, count in week.household.counts.items() if "late inputs" in what) == 1 + 2 * len(breaks)
+
+
 def test_every_layer_affects_the_answers():
     prompt = prompt_of([{"role": "user", "content": "the quick brown fox jumps over the lazy dog " * 4}])
     model = Model("first")

@@ -9,13 +9,14 @@ from tests.faults.nat.programs import ROOT
 from tests.faults.week.checks.answers import Answers
 from tests.faults.week.checks.deadlines import Deadlines
 from tests.faults.week.checks.files import Files
+from tests.faults.week.checks.late_inputs import LateInputs
 from tests.faults.week.checks.prefix_cache import PrefixCache
 from tests.faults.week.checks.programs import Programs
 from tests.faults.week.household import Happenings, Household, Violation
 from tests.faults.week.steps import access, disk, links, memory, models, power, searching, talking  # noqa: F401 - they register
 from tests.faults.week.steps.step import KINDS
 
-CHECKS = (Answers, Files, PrefixCache, Deadlines, Programs)
+CHECKS = (Answers, Files, PrefixCache, LateInputs, Deadlines, Programs)
 
 
 class Week:
@@ -50,7 +51,7 @@ class Week:
         """Take one step, and return the violations that follow it."""
         household, (name, *words) = self.household, step.split()
         pcs = {pc.name: pc for pc in household.pcs}
-        household.happened, began_at = Happenings(), time.monotonic()
+        household.happened, began_at = Happenings(KINDS[name].act), time.monotonic()
         self.taken.append(step)
         try:
             KINDS[name].act(household, Random(f"{self._seed} {len(self.taken)}"), *(pcs.get(word, word) for word in words))

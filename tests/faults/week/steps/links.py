@@ -1,4 +1,4 @@
-"""Links turn bad for a while."""
+"""Links turn bad for a while, or break."""
 
 from contextlib import ExitStack
 
@@ -22,3 +22,11 @@ def bad_links(household, random, pc):
             repairs.callback(host.run, "nft", "delete table inet loss")
         for _ in range(2):
             chat(household, random, pc)
+
+
+@step(weight=1.5, choices=lambda household: [(pc,) for pc in household.running if household.can_answer])
+def lose_worker_link(household, random, pc):
+    """A machine loses its workers' connections, and no packet tells the other end."""
+    pc.host.filter("tcp sport 4110 drop; tcp dport 4110 drop")
+    pc.host.run("ss", "-K", "( sport = :4110 or dport = :4110 )")
+    pc.host.run("nft", "delete table inet faults")

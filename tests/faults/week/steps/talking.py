@@ -58,7 +58,8 @@ def ask(household, conversation, *, calls=False, model=None):
     prompt = prompt_of(conversation.messages, conversation.tools)
     hosts = (address.rpartition(":")[0] for address in response["dsd"]["route"])
     route = tuple(conversation.pc.host.ip if host == "127.0.0.1" else host for host in hosts)
-    household.happened.replies.append(Reply(conversation, prompt, message, response["usage"], household.requests[-1][1], route))
+    ended_at, late_frames = household.requests[-1][1], response["dsd"].get("late_frames", 0)
+    household.happened.replies.append(Reply(conversation, prompt, message, response["usage"], ended_at, route, late_frames))
     conversation.messages.append(message)
     return None
 

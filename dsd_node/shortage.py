@@ -116,7 +116,7 @@ class ShortageWatch:
             by_nvml = await asyncio.to_thread(shared_gpus.read_beside, planned, own_bytes)
             max_pause_rounds = MAX_NVML_PAUSE_ROUNDS if by_nvml else MAX_PAUSE_ROUNDS
             try:
-                machine = by_nvml or await asyncio.to_thread(shared_gpus.probe_beside, planned, own_bytes)
+                machine = await asyncio.to_thread(shared_gpus.probe_beside, planned, own_bytes) if by_nvml is None else by_nvml
             except DsdError as error:
                 log.debug("the GPUs cannot be probed now: %s", error)
                 if error.code == Code.MEMORY_RECALLED:

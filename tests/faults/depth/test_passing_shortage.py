@@ -50,7 +50,7 @@ async def test_a_node_that_starts_beside_a_game_says_so_and_reloads_once_after_i
         async with dsd_up(rig, rig.model("Qwen3-0.6B", layers=4), [machine], "--drafter=recall") as [pc]:
             peer = await until_peer(pc, lambda peer: peer.get("problem_code") == "gpu_memory")
             assert "cuda" not in peer["layout"]
-            assert "other programs have 8.0 GiB of cuda" in pc.log
+            assert "other programs have 7.7 GiB of cuda" in pc.log
             status, doctor = await asyncio.gather(pc.dsd("status"), pc.dsd("doctor"))
             assert SAYS in status.stdout
             [finding] = [line for line in doctor.stdout.splitlines() if SAYS in line]

@@ -6,6 +6,7 @@ from tests.faults.week.household import Violation
 from tests.faults.week.steps import talking
 
 NO_LINK, NO_LINK_IN_ANSWER = "have no link between their workers", "the workers had no link"
+REASON = re.compile(r"late inputs (?:were off: .*? because|are off.*?:) ((?:\S+ ){4})")
 CHECKED_ANSWERS = 2
 
 
@@ -41,8 +42,9 @@ class LateInputs:
         household = self._household
         if (said := self._status(pc)) is None:
             return
-        household.counts["answers after a fault whose lack of late inputs the status explains"] += 1
-        if not re.search("late inputs (are|were) off", said):
+        if reason := REASON.search(said):
+            household.counts[f"answers without late inputs after a fault: {reason[1]}"] += 1
+        else:
             yield f"an answer on {pc} has had no late inputs, and `dsd status --details` gives no reason: {said}"
         if self._answers == 1:
             household.wait_until(lambda: NO_LINK not in (self._status(pc) or ""), "the workers' link after one answer")

@@ -25,7 +25,7 @@ OBSTACLES = {
     LateInputsReport.OBSTACLE_OTHER_SESSIONS: "other requests ran at the same time",
     LateInputsReport.OBSTACLE_MISSED: "the workers' link did not deliver them before the frames, or other work came between",
     LateInputsReport.OBSTACLE_NOT_ANNOUNCED: (
-        "its drafts were lookups, a draft model's, trees, in flight together or more than a hybrid's snapshots, "
+        "its schedule counted on lookups, a draft model, trees, frames in flight or more drafts than a hybrid has snapshots, "
         "or it had several lanes or adaptive acceptance"
     ),
 }

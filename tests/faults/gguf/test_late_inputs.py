@@ -211,7 +211,7 @@ async def test_the_status_says_why_the_latest_answer_had_no_late_inputs(rig, mon
     assert "because other requests ran at the same time" in await rig.status()
     with changed_frames(lambda frame: replace(frame, feeds_next=False, following=None)):
         await rig.generate(**PLAIN)
-    assert "because its drafts were" in await rig.status()
+    assert "because its schedule counted on" in await rig.status()
     with monkeypatch.context() as patch:
         patch.setattr(late_frames, "MAX_OVERTAKEN_FRAMES", TOKENS)
         with changed_frames(lambda frame: replace(frame, feeds_next=False)):

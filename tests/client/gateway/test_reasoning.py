@@ -13,6 +13,7 @@ from dsd_client.__main__ import cli
 from dsd_client.chat.output_format import OutputFormat
 from dsd_client.chat.output_parser import OutputParser, text_in
 from dsd_client.chat.output_structure import OutputStructure
+from dsd_client.commands.chat_reasoning import CLOSED_NOTICE, DROPPED_NOTICE
 from dsd_client.gateway.engine.generation import NO_ANSWER
 from dsd_client.session.auditing import Auditor
 from dsd_core.chat.reasoning_formats import REASONING_TAGS
@@ -82,6 +83,33 @@ async def test_the_chat_follows_its_flag_and_think(reasoning_swarm, tmp_path):
     assert chats["four"]["text"].startswith("Effort: xhigh.")
     assert [bool(chats[name]["messages"][1]["content"]) for name in ("one", "two", "three")] == [False, True, True]
     assert done.stderr.count("The token limit was reached during reasoning") == 2
+
+
+@pytest.mark.faults("commands")
+async def test_the_chat_closes_reasoning_and_then_drops_it_from_a_full_context(reasoning_swarm, tmp_path, monkeypatch):
+    monkeypatch.setattr("dsd_client.session.unclosed_reasoning.MIN_LIMIT", 64)
+    addresses, model = reasoning_swarm
+    options = [*(f"--join={each}" for each in addresses), f"--model={model}", f"--data-dir={tmp_path}", "--drafter=none"]
+    done = await asyncio.to_thread(CliRunner().invoke, cli, ["chat", *options, "--temperature=0"], input="one\ntwo\n")
+    assert (done.exit_code, done.stderr.count(CLOSED_NOTICE), done.stderr.count(DROPPED_NOTICE)) == (0, 2, 1), done.stderr
+    [saved] = [json.loads(file.read_bytes()) for file in tmp_path.glob("talks/*")]
+    _, first, _, second = saved["messages"]
+    assert all(reply["content"] and reply["reasoning_content"] for reply in (first, second))
+    assert saved["text"].startswith(f"Effort: xhigh.[user]one[assistant]{first['content']}[user]two")
+
+
+@pytest.mark.faults("sessions")
+@pytest.mark.parametrize("truncation", ["auto", "reasoning"])
+async def test_truncation_drops_old_reasoning_and_keeps_every_turn(reasoner, truncation):
+    context = await reasoner.context_length()
+    messages = [*HI, {"role": "assistant", "content": "Go.", "reasoning_content": "7" * context}, *HI]
+    async with gateway_of(reasoner) as http:
+        assert (await http.post(CHAT, json={"messages": messages})).status_code == 400
+        body = {"messages": messages, "truncation": truncation, "max_tokens": 1}
+        assert (await http.post(CHAT, json=body)).json()["dsd"]["truncated"] == {"reasoning": 1}
+        assert reasoner.prompts[-1] == "Effort: xhigh.[user]Hi[assistant]Go.[user]Hi[assistant]<think>"
+        messages[1]["content"] = "7" * context
+        assert (await http.post(CHAT, json=body)).status_code == (200 if truncation == "auto" else 400)
 
 
 # -- an end token within the reasoning -------------------------------------------------------------------------------------

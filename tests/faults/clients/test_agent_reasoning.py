@@ -1,4 +1,4 @@
-"""Under `dsd launch`, Claude Code follows the gateway's default of reasoning, unless its user sets an effort."""
+"""Real agents get an answer after endless reasoning, and Claude Code follows the gateway's default under `dsd launch`."""
 
 import json
 import os
@@ -10,13 +10,14 @@ import pytest_asyncio
 from dsd_client.gateway.engine import preprocessor
 from tests.faults.clients.interactive_agents import CLAUDE, TITLES, launched
 from tests.faults.clients.isolated_gateway import API_KEY, scripted_gateway
-from tests.faults.clients.scripted_model import CHAT_TEMPLATE, answer
-from tests.faults.clients.test_coding_agents import ANSWER, QUESTION, claude, project  # noqa: F401 (fixtures)
+from tests.faults.clients.scripted_model import CHAT_TEMPLATE, Step, answer
+from tests.faults.clients.test_coding_agents import ANSWER, QUESTION, ask_claude, ask_codex, claude, codex, project  # noqa: F401 (fixtures)
 from tests.releases import ROOT
 
 pytestmark = pytest.mark.faults("agents")
 
 AGAIN, REPEATED = "Say it once more.", "I have said it."
+LIMIT = 1024
 TEMPLATE = "{% if enable_thinking is not false %}Effort: {{ reasoning_effort }}.{% endif %}" + CHAT_TEMPLATE
 
 
@@ -79,3 +80,16 @@ async def test_the_effort_command_wins_now_and_in_the_next_session(claude, gatew
     command = sys.executable, "-m", "dsd_launcher", "launch", "--url", gateway.url, "claude", "-p", QUESTION
     await gateway.namespace.run(*command, home=tmp_path, cwd=tmp_path / "project", env=env)
     assert [effort for _, effort, _ in rendered] == ["low", "medium", "medium"]
+
+
+@pytest.mark.parametrize("agent", ["claude", "codex"])
+async def test_one_request_gets_an_answer_after_endless_reasoning(agent, request, smollm2, project, tmp_path):  # noqa: F811
+    endless = Step(QUESTION, ["<think>", " Or else, perhaps"], is_endless=True)
+    closed = Step("No prompt has this cue.", ["</think>", ANSWER])
+    program = request.getfixturevalue(agent)
+    async with scripted_gateway([endless, closed], tmp_path, max_new_tokens=LIMIT) as gateway:
+        if agent == "claude":
+            final, _ = await ask_claude(program, gateway, project, CLAUDE_CODE_MAX_OUTPUT_TOKENS=str(LIMIT))
+        else:
+            final, _ = await ask_codex(program, gateway, project)
+        assert (final, gateway.total("dsd_gateway_answers_total")) == (ANSWER, 1)

@@ -1,9 +1,10 @@
-"""An end token within the reasoning is replaced while a draft head and late inputs run ahead of it, also on a hybrid."""
+"""Reasoning is closed at an end token or before the limit, while a draft head and late inputs run ahead, also on a hybrid."""
 
 import pytest
 
 from dsd_client.chat.output_format import OutputFormat
 from dsd_client.chat.output_structure import OutputStructure
+from dsd_client.session import unclosed_reasoning
 from dsd_core.chat.reasoning_formats import REASONING_TAGS
 from tests.client.gateway.test_reasoning import ending_at
 from tests.faults.gguf.test_late_inputs import rig, snapshots
@@ -12,7 +13,7 @@ from tests.gguf_swarm.linked_swarm import HEAD, PLAIN, PROMPT, SAMPLED, TEXT
 __all__ = ["rig", "snapshots"]
 
 TAGS = REASONING_TAGS["<think>"]
-ANSWER_TOKENS = 12
+ANSWER_TOKENS, LIMIT = 12, 64
 
 
 @pytest.mark.parametrize("mode", [PLAIN, HEAD, {}], ids=["plain", "head", "default"])
@@ -33,3 +34,22 @@ async def test_the_answer_continues_the_closed_reasoning_and_is_cached(rig, mode
         assert answers.result.stats.late_frames or not mode
         next_turn = await rig.generate([*PROMPT, *streamed, *TEXT[:5]], max_new_tokens=1, caller=caller, **mode)
         assert next_turn.stats.cached_tokens >= len(PROMPT) + len(streamed) - 1
+
+
+@pytest.mark.parametrize("mode", [PLAIN, HEAD, {}], ids=["plain", "head", "default"])
+async def test_reasoning_that_is_closed_before_the_limit_has_the_usual_tokens_and_is_cached(rig, mode, monkeypatch):
+    monkeypatch.setattr(unclosed_reasoning, "MIN_LIMIT", LIMIT)
+    uncut = list((await rig.ordinary(max_new_tokens=LIMIT, **PLAIN, **SAMPLED)).token_ids)
+    closing, caller = rig.client.target.encode(TAGS.closes), f"{mode} at the limit"
+    structure = OutputStructure(OutputFormat(TAGS, is_thinking=True), reserves_answer=True)
+    options = {"max_new_tokens": LIMIT, "structure": structure, "caller": caller}
+    async with rig.client.question(PROMPT, **options, **mode, **SAMPLED) as (chunks, answers):
+        streamed = [token.id async for chunk in chunks for token in chunk.tokens]
+    place = next(place for place in range(LIMIT) if streamed[place : place + len(closing)] == closing)
+    reasoning = uncut[:place] + closing
+    expected = await rig.ordinary([*PROMPT, *reasoning], max_new_tokens=LIMIT - len(reasoning), **PLAIN, **SAMPLED)
+    assert streamed == [*reasoning, *expected.token_ids]
+    stats = answers.result.stats
+    assert (stats.reasoning_closed, stats.reroutes, stats.prompt_tokens) == (True, 0, len(PROMPT))
+    next_turn = await rig.generate([*PROMPT, *streamed, *TEXT[:5]], max_new_tokens=1, caller=caller, **mode)
+    assert next_turn.stats.cached_tokens >= len(PROMPT) + len(streamed) - 1

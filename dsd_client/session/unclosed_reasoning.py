@@ -40,8 +40,10 @@ RESERVE_DIVISOR, MAX_RESERVE = 4, 4096
 WORD_SEARCH_TOKENS = 8
 """How far the end of a word is looked for. A template strips white space from reasoning, and punctuation merges with a line
 break. The next turn's prompt would then differ, and a hybrid model would prefill all the reasoning again."""
+MAX_BREAK_SEARCH_TOKENS = 16
+"""How far the end of a character or a tag is looked for. A model may write invalid bytes, or hidden tokens, without end."""
 MAX_SINGLE_STEPS = 48
-"""The most tokens that are generated one by one, while the output is within a character, a tag or a message's header."""
+"""The most tokens that are generated one by one. That also covers the headers after a closing tag."""
 
 
 def answer_reserve(limit: int) -> int:
@@ -103,7 +105,8 @@ class ReasoningCloser:
         closings = await asyncio.to_thread(self._closings)
         for step in range(MAX_SINGLE_STEPS):
             await asyncio.to_thread(self._parse)
-            if self._parser.is_thinking and self._is_break(needs_word=step < WORD_SEARCH_TOKENS) and self._allows(closings[0]):
+            is_due = step >= MAX_BREAK_SEARCH_TOKENS or self._is_break(needs_word=step < WORD_SEARCH_TOKENS)
+            if self._parser.is_thinking and is_due and self._allows(closings[0]):
                 self.has_closed_at_limit = True
                 yield self._force(closings.pop(0))
                 await asyncio.to_thread(self._parse)

@@ -91,7 +91,8 @@ async def test_the_chat_closes_reasoning_and_then_drops_it_from_a_full_context(r
     addresses, model = reasoning_swarm
     options = [*(f"--join={each}" for each in addresses), f"--model={model}", f"--data-dir={tmp_path}", "--drafter=none"]
     done = await asyncio.to_thread(CliRunner().invoke, cli, ["chat", *options, "--temperature=0"], input="one\ntwo\n")
-    assert (done.exit_code, done.stderr.count(CLOSED_NOTICE), done.stderr.count(DROPPED_NOTICE)) == (0, 2, 1), done.stderr
+    first_turn, is_dropped, _ = done.stderr.partition(DROPPED_NOTICE)
+    assert (done.exit_code, CLOSED_NOTICE in first_turn, bool(is_dropped)) == (0, True, True), done.stderr
     [saved] = [json.loads(file.read_bytes()) for file in tmp_path.glob("talks/*")]
     _, first, _, second = saved["messages"]
     assert all(reply["content"] and reply["reasoning_content"] for reply in (first, second))

@@ -85,6 +85,12 @@ async def test_reasoning_ends_with_a_whole_character_and_if_possible_a_word(thou
     assert (before[-1] in "🙂aß漢", answer) == (True, "Forty.")
 
 
+async def test_reasoning_that_never_shows_a_whole_character_is_closed_too():
+    model = model_of("LFM2.5")
+    tokens, _ = await completed(model, model.form(), "\N{REPLACEMENT CHARACTER}", model.tokens("Forty."))
+    assert model.read(tokens)[1] == "Forty."
+
+
 async def test_a_model_that_reasons_once_more_gets_the_header_of_its_answer():
     model = model_of("Inkling")
     tokens, stretches = await completed(model, model.form(), "so it is. ", None, model.tokens("Forty."))

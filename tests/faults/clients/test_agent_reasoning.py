@@ -73,6 +73,8 @@ async def test_the_effort_command_wins_now_and_in_the_next_session(claude, gatew
         await terminal.shows(ANSWER)
         await terminal.hides(CLAUDE.busy)
         await terminal.submit("/effort medium")
+        await terminal.shows("Yes, switch to medium")
+        await terminal.press("Enter")
         await terminal.until(lambda: "medium" in (tmp_path / ".claude/settings.json").read_text())
         await terminal.submit(AGAIN)
         await terminal.shows(REPEATED)

@@ -26,6 +26,7 @@ async function offer() {
     qrCode(rows),
     create("p", "", "Scan this with a phone on the same network, or open:"),
     ...[link, ...others].map(linkRow),
+    create("p", "hint", `If the page does not open, allow TCP port ${new URL(link).port} in this machine's firewall.`),
     create("p", "hint", "Anyone who has this link can use the swarm."),
     button("", null, "Lock all paired devices out", () => show(unpair)),
   ];

@@ -23,6 +23,7 @@ from tests.client.gateway.chat_page import (
     stream,
 )
 from tests.client.gateway.conftest import client, served, served_gateway
+from tests.client.gateway.page_storage import saved_turns, until_saved, version_1_keys
 from tests.client.gateway.test_page import MARKDOWN
 
 pytestmark = pytest.mark.faults("web")
@@ -30,7 +31,7 @@ pytestmark = pytest.mark.faults("web")
 __all__ = ["browser", "client", "page", "served_gateway"]
 
 FAILURE = {"error": {"message": "the swarm is gone", "code": "no_peers"}}
-SAVED = "Object.keys(localStorage).filter(key => key.startsWith('dsd.conversation.'))"
+
 
 
 # -- conversations -------------------------------------------------------------------------------------------------------
@@ -54,7 +55,7 @@ async def test_conversations_can_be_created_reopened_and_deleted(page):
     await page.click("#conversations [aria-current]")
     await page.evaluate("window.confirm = () => true")
     await page.click("#conversations li:first-child .delete")
-    assert await page.texts(".turn") == []
+    await page.until("!document.querySelector('.turn')")
     await page.reload()
     assert await page.texts("#conversations a") == ["second"]
 
@@ -118,7 +119,7 @@ async def test_copy_buttons_put_the_answer_or_code_on_the_clipboard(page, has_cl
         assert await page.evaluate("realClipboard.readText()") == text
 
 
-@pytest.mark.parametrize("how", ["stop", "reload", "new chat", "broken connection"])
+@pytest.mark.parametrize("how", ["stop", "reload", "broken connection"])
 async def test_an_interrupted_answer_is_kept(page, how):
     await script_answers(page)
     await send(page, "first")
@@ -128,15 +129,11 @@ async def test_an_interrupted_answer_is_kept(page, how):
             await page.click("#send")
         case "reload":
             await page.reload()
-        case "new chat":
-            await page.click("#new-chat")
-            assert await page.texts(".turn") == []
-            await page.evaluate("history.back()")
         case _:
             await page.evaluate("answer.error(new TypeError('network error'))")
     await page.until(f"{IS_IDLE} && document.querySelector('.actions')")
     broke = "the connection to the gateway broke before the answer ended"
-    ending = broke if how == "broken connection" else "Stopped"
+    ending = {"stop": "Stopped", "reload": "Interrupted", "broken connection": broke}[how]
     assert await page.texts(".content p, .error, .stats span") == ["half of", ending]
     await exchange(page, "go on", "the rest")
     assert await last_messages(page) == [("user", "first"), ("assistant", "half of"), ("user", "go on")]
@@ -151,6 +148,7 @@ async def test_a_failed_turn_is_left_out_of_later_requests(page):
 
 async def test_two_tabs_share_their_conversations(browser, page, served_gateway):
     await exchange(page, "first", "one")
+    await until_saved(page, "one")
     other = await browser.tab(await page.evaluate("location.href"), page.context)
     await exchange(other, "second", "two")
     await page.until("document.querySelectorAll('.content p').length === 2")
@@ -175,19 +173,7 @@ async def test_version_1_conversations_open_beside_damaged_and_newer_entries(pag
     await page.click("#colours")
     await page.until("document.querySelector('.content .accepted')")
     assert await page.texts("#system-preview, .content span") == ["Be brief.", "He", "llo"]
-    assert len(await page.evaluate(SAVED)) == 4
-
-
-async def test_full_storage_is_reported_and_the_chat_goes_on(page):
-    await page.evaluate(
-        "for (let size = 1 << 22; size; size >>= 1) try { localStorage.setItem(size, 'x'.repeat(size)) } catch {}"
-    )
-    await exchange(page, "first", "one")
-    assert "not saved" in (await page.texts("#notice"))[0]
-    await page.evaluate("localStorage.clear()")
-    await exchange(page, "second", "two")
-    assert await page.texts("#notice, .content p") == ["one", "two", ""]
-    assert len(await page.evaluate(SAVED)) == 1
+    assert len(await version_1_keys(page)) == 4
 
 
 async def test_a_full_conversation_names_the_setting_that_would_fit(page):
@@ -227,8 +213,7 @@ async def test_an_answer_shows_the_speed_of_decoding_and_an_older_one_says_that_
     await exchange(page, "first", "one", {"choices": [], "dsd": stats})
     await page.reload()
     assert await page.texts(".stats span") == ["101\xa0tokens", "50.0 tokens/s"]
-    [saved] = await page.evaluate(f"{SAVED}.map(key => JSON.parse(localStorage.getItem(key)))")
-    assert saved["turns"][0]["stats"] == stats
+    assert [turn["stats"] for turn in await saved_turns(page)] == [stats]
 
     older = VERSION_1.replace('{"new_tokens": 2}', '{"new_tokens": 2, "tokens_per_second": 4}')
     await page.evaluate(f"localStorage.setItem('dsd.conversation.a1', {older!r})")

@@ -9,6 +9,7 @@ import pytest
 from tests.client.documents.test_pdfs import GOOD, PARTLY_SCANNED, SCAN_WARNING, SCANNED
 from tests.client.gateway.chat_page import browser, exchange, last_messages, next_frames, page, script_answers, send, stream
 from tests.client.gateway.conftest import client, served_gateway
+from tests.client.gateway.page_storage import lose_attachments, restore
 from tests.client.gateway.test_documents import SCAN_CAUSE, SHOWN
 from tests.faults.images.test_page_images import STORED_KEYS, attach, drop, start
 from tests.faults.test_page_machines import assert_fits, until_text
@@ -21,15 +22,6 @@ FROZEN = Path(__file__).parents[1] / "stored_formats" / "documents" / "browser.j
 RELEASED = Path(__file__).parents[1] / "stored_formats" / "51a1bf0e" / "browser.json"
 WITH_WARNINGS = Path(__file__).parents[1] / "stored_formats" / "8752fe44" / "browser.json"
 TOO_LONG = {"error": {"message": "too long", "code": "context_length_exceeded"}}
-STORE = """new Promise((done) => {
-    const request = indexedDB.open('dsd', 1);
-    request.onupgradeneeded = () => request.result.createObjectStore('images');
-    request.onsuccess = () => {
-        const transaction = request.result.transaction('images', 'readwrite');
-        for (const [key, text] of Object.entries(%s)) transaction.objectStore('images').put(new Blob([text]), key);
-        transaction.oncomplete = () => done(request.result.close());
-    };
-})"""
 
 
 def written(path, content):
@@ -96,8 +88,8 @@ async def test_a_message_waits_for_its_files_and_is_not_sent_without_one(page, s
 async def test_a_conversation_that_0_9_0_stored_opens_with_its_documents(page):
     frozen = json.loads(RELEASED.read_text("utf-8"))
     [conversation] = (key.removeprefix("dsd.conversation.") for key in frozen["localStorage"])
-    await page.evaluate(STORE % json.dumps(frozen["indexedDB"]))
-    await page.evaluate(f"Object.assign(localStorage, {json.dumps(frozen['localStorage'])}); location.hash = '{conversation}'")
+    await restore(page, frozen)
+    await page.evaluate(f"location.hash = '{conversation}'")
     await until_text(page, ".assistant .content", "Hello")
     assert await page.texts(".document :is(b, .hint)") == ["my notes.txt", "Text", "a.pdf", "PDF, 1 page"]
     files = "[File: my notes.txt]\nSea.\n[End of file]\n[File: a.pdf]\n[Page 1]\nSand.\n[End of file]"
@@ -106,21 +98,22 @@ async def test_a_conversation_that_0_9_0_stored_opens_with_its_documents(page):
 
 async def test_a_stored_conversation_keeps_its_warnings_and_its_speed_of_decoding(page):
     frozen = json.loads(WITH_WARNINGS.read_text("utf-8"))
-    await page.evaluate(STORE % json.dumps(frozen["indexedDB"]))
-    await page.evaluate(f"Object.assign(localStorage, {json.dumps(frozen['localStorage'])}); location.hash = 'a1'")
+    await restore(page, frozen)
+    await page.evaluate("location.hash = 'a1'")
     await until_text(page, ".turn .unread", "a.pdf: Not read on page 2: scanned text or full-page pictures.")
     assert "50.0 tokens/s" in await page.texts(".stats span")
 
 
 async def test_a_conversation_stored_with_documents_opens_and_a_lost_one_becomes_a_note(page):
     frozen = json.loads(FROZEN.read_text("utf-8"))
-    await page.evaluate(STORE % json.dumps(frozen["indexedDB"]))
-    await page.evaluate(f"Object.assign(localStorage, {json.dumps(frozen['localStorage'])}); location.hash = 'a1'")
+    await restore(page, frozen)
+    await page.evaluate("location.hash = 'a1'")
+    await page.reload()
     await until_text(page, "#conversations a", "a.pdf")
     assert await page.texts(".document :is(b, .hint)") == ["a.pdf", "PDF, 1 page"]
     assert await start(page, "Why?") == ["[File: a.pdf]\n[Page 1]\nSand.\n[End of file]", "Why?"]
     await stream(page, "So.")
-    await page.call("Storage.clearDataForOrigin", origin=await page.evaluate("origin"), storageTypes="indexeddb")
+    await lose_attachments(page)
     await page.reload()
     await until_text(page, ".document .hint", "No longer stored")
     await page.until("document.querySelector('#ready.yes')")

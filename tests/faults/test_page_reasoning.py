@@ -53,7 +53,7 @@ async def reasoning_fields(page):
     """Send a message, and return the fields of its request that concern reasoning."""
     await exchange(page, "Hi", "Hello")
     request = await page.evaluate("requests.at(-1)")
-    return {name: value for name, value in request.items() if name not in ("messages", "stream", "dsd")}
+    return {name: value for name, value in request.items() if name not in ("messages", "stream", "truncation", "dsd")}
 
 
 async def end_with(page, reason):

@@ -1,160 +1,192 @@
-// The open conversation: sending, stopping, regenerating, and keeping it saved.
+// The open conversation: its turns on the screen, and what the user does with them.
 
+import * as answers from "./answers.js";
 import { saveAttachment } from "./attachment_store.js";
 import { takeAttachments, whenAttached } from "./attachments.js";
-import { complete, messagesOf, newTurn } from "./completion.js";
+import { canContinue, newConversation, newId } from "./conversation.js";
+import * as store from "./conversation_store.js";
 import { byId } from "./dom.js";
-import { findRemedy } from "./full_context.js";
+import { diagnose, fillsContext, needsDiagnosis, noteContextLength, remedyFor } from "./full_context.js";
 import { drawHistory } from "./history.js";
-import { modelField } from "./models.js";
 import { showRoute } from "./pipeline.js";
-import { reasoningFields } from "./reasoning.js";
 import { follow, scrollToEnd } from "./scrolling.js";
-import { sampling } from "./settings.js";
-import * as storage from "./storage.js";
+import { loadSettings, saveSetting } from "./storage.js";
 import { TurnView } from "./turn_view.js";
 
-const NOT_SAVED = "This conversation is not saved: the browser's storage is full or blocked. Delete old conversations.";
+const BLOCKED = "The browser's storage is blocked, so conversations are not saved, and saved ones may be missing. Allow this site to store data.";
+const NOT_SAVED = "is not saved: the browser's storage is full or blocked. Delete old conversations.";
 const ATTACHMENT_NOT_SAVED = "An attachment is not saved, and will be gone after a reload: the browser's storage is full or blocked.";
+const TOO_MANY = `${answers.MAX_RUNNING} answers are running in other conversations. Wait for one of them, or stop it.`;
 const IME_KEY_CODE = 229; // of every key that an input method has handled, such as the Enter that confirms a word
+const SILENCE_MILLISECONDS = 5000; // after which another tab's answer counts as interrupted
 
 const message = byId("message");
-let contextLength = Infinity; // in tokens
 let isWaiting = false; // the gateway has not found its swarm yet
-let conversation = null;
+let isBlocked = false; // IndexedDB could not be read, and has not been written since
+let conversation = newConversation(loadSettings().system ?? "");
+let opening = null; // the promise of the conversation that is being loaded
 let views = []; // one for each turn
-let running = null; // the running completion: its AbortController, and the turn that it replaces
-let remedies = new WeakMap(); // by turn: what `findRemedy` has found for one that filled the context
+let frame = 0; // the requested animation frame: tokens may arrive faster than the display refreshes
+let elsewhere = 0; // the timer that runs while another tab writes the last turn
+
+const running = () => answers.runningAnswer(conversation.id);
 
 export function setContextLength(tokens) {
-  if (tokens === contextLength) return; // a redraw at every poll would take the focus from the turn's buttons
-  contextLength = tokens;
-  remedies = new WeakMap();
-  drawLastTurn();
+  if (noteContextLength(tokens)) drawLastTurn(); // a redraw at every poll would take the focus from the turn's buttons
 }
 
 /** While the gateway waits, a message can be written but not sent. */
 export function setWaiting(waits) {
   isWaiting = waits;
-  setRunning(running);
+  drawSend();
 }
 
-// -- opening and saving ------------------------------------------------------------------------------------------------------
+// -- opening -----------------------------------------------------------------------------------------------------------------
 
-/** Open the conversation that the URL names, or a new one. */
-function open() {
-  stop();
-  const saved = storage.loadConversation(location.hash.slice(1));
-  conversation = saved ?? storage.newConversation(storage.loadSettings().system ?? "");
+/** Open the conversation that the URL names, or a new one. An answer in the previous one goes on. */
+async function open() {
+  const id = location.hash.slice(1);
+  const loading = id ? storeOpened.then(() => answers.runningAnswer(id)?.conversation ?? store.loadConversation(id)) : null;
+  opening = loading;
+  byId("turns").ariaBusy = "true";
+  const saved = loading && (await loading);
+  if (opening !== loading) return;
+  opening = null;
+  conversation = saved ?? newConversation(loadSettings().system ?? "");
   byId("system-prompt").value = byId("system-preview").textContent = conversation.system;
   byId("notice").textContent = "";
-  drawHistory(conversation.id, onChanged);
-  drawTurns();
+  byId("turns").ariaBusy = "false";
+  endElsewhere();
+  drawAll();
   scrollToEnd();
 }
 
-function save() {
-  if (!conversation.turns.length) return;
-  conversation.updated = Date.now();
-  byId("notice").textContent = storage.saveConversation(conversation) ? "" : NOT_SAVED;
-  drawHistory(conversation.id, onChanged);
+/** Follow a deletion, or a change in another tab. A running answer is dropped unsaved, or it would undo the change. */
+function onChange(id) {
+  answers.abandon(id);
+  drawList();
+  if (id === location.hash.slice(1)) open();
 }
 
-/** Follow a deletion, or a change in another tab. A running completion is dropped unsaved, or it would undo the change. */
-function onChanged(id) {
-  if (id !== conversation.id) return drawHistory(conversation.id, onChanged);
-  running?.controller.abort();
-  setRunning(null);
-  open();
+/** Show what another tab has received of its answer. */
+function onProgress(id, index, turn) {
+  if (id !== conversation.id || running()) return;
+  if (index !== conversation.turns.length - 1) return open();
+  Object.assign(conversation.turns[index], turn);
+  endElsewhere();
+  elsewhere = setTimeout(() => {
+    endElsewhere();
+    drawLastTurn();
+  }, SILENCE_MILLISECONDS);
+  drawLastTurn();
+}
+
+function endElsewhere() {
+  clearTimeout(elsewhere);
+  elsewhere = 0;
 }
 
 // -- drawing -----------------------------------------------------------------------------------------------------------------
+
+function drawAll() {
+  drawList();
+  drawSend();
+  drawTurns();
+}
+
+function drawList() {
+  drawHistory(conversation.id, onChange);
+  drawUnsaved();
+}
+
+function drawUnsaved() {
+  const refused = store.refusedIds();
+  const other = store.listConversations().find(({ id }) => refused.includes(id));
+  const subject = refused.includes(conversation.id) ? "This conversation" : other && `"${other.title}"`;
+  const text = isBlocked ? BLOCKED : subject ? `${subject} ${NOT_SAVED}` : "";
+  if (byId("unsaved").textContent !== text) byId("unsaved").textContent = text; // a screen reader announces every assignment
+}
+
+function drawSend() {
+  byId("send").textContent = running() ? "Stop" : "Send";
+  byId("send").disabled = isWaiting && !running();
+}
 
 function drawTurns() {
   const showsOrigins = byId("colours").checked;
   byId("legend").hidden = !showsOrigins;
   views = conversation.turns.map((turn) => new TurnView(turn, showsOrigins));
   for (const view of views.slice(0, -1)) view.drawEnded();
+  for (const view of views.slice(0, conversation.firstReasoning)) view.markReasoningDropped();
   if (conversation.firstTurn) views[conversation.firstTurn]?.element.classList.add("first-in-context");
   byId("turns").replaceChildren(...views.map((view) => view.element));
   drawLastTurn();
 }
 
-function drawLastTurn(progress) {
+function drawLastTurn() {
+  cancelAnimationFrame(frame);
   const turn = conversation.turns.at(-1);
-  showRoute(turn?.route ?? [], running !== null);
+  showRoute(turn?.route ?? [], Boolean(running()));
   if (!turn) return;
-  if (running) views.at(-1).drawRunning(progress);
+  if (running()) views.at(-1).drawRunning(running().progress);
+  else if (elsewhere) views.at(-1).drawRunning({ isElsewhere: true });
   else drawEnded(turn);
   follow();
 }
 
 function drawEnded(turn) {
+  if (needsDiagnosis(turn)) diagnose(conversation).then(drawLastTurn);
   const isFull = fillsContext(turn);
-  if (isFull && !remedies.has(turn) && contextLength < Infinity) diagnose(turn).then(() => drawLastTurn());
-  const { firstTurn, tooLong } = remedies.get(turn) ?? {};
-  const offer = firstTurn && { turns: firstTurn - conversation.firstTurn, accept: () => truncate(firstTurn) };
-  views.at(-1).drawEnded({ regenerate, isFull, tooLong, offer });
+  const { firstTurn, tooLong } = remedyFor(turn);
+  const offer = firstTurn !== undefined && { turns: firstTurn - conversation.firstTurn, accept: () => truncate(firstTurn) };
+  views.at(-1).drawEnded({ regenerate, resume: canContinue(turn) && !isFull && resume, isFull, tooLong, offer });
 }
 
-const fillsContext = ({ error, stats }) => error?.code === "context_length_exceeded" || stats.prompt_tokens + stats.new_tokens >= contextLength;
-
-/** Find the remedy for the last turn. */
-async function diagnose(turn, signal) {
-  const found = remedies.set(turn, {}); // a changed context length replaces the map, and so discards this result
-  found.set(turn, await findRemedy({ ...conversation, turns: [...conversation.turns] }, signal));
-}
-
-function setRunning(completion) {
-  running = completion;
-  byId("send").textContent = running ? "Stop" : "Send";
-  byId("send").disabled = isWaiting && !running;
-}
+answers.listen({
+  onProgress(id) {
+    if (id !== conversation.id) return;
+    cancelAnimationFrame(frame);
+    frame = requestAnimationFrame(drawLastTurn);
+  },
+  onEnd(id) {
+    drawList();
+    if (id !== conversation.id) return;
+    drawSend();
+    drawLastTurn();
+  },
+});
 
 // -- generating --------------------------------------------------------------------------------------------------------------
 
-/** Add a turn and stream its answer. `replaced` is the turn that comes back if no new answer arrives. */
-async function generate(input, replaced) {
-  const controller = new AbortController();
-  const turn = newTurn(input);
-  conversation.turns.push(turn);
-  history.replaceState(null, "", `#${conversation.id}`);
-  setRunning({ controller, replaced });
-  save();
-  drawTurns();
-  scrollToEnd();
-
-  let frame = 0; // tokens may arrive faster than the display refreshes
-  const request = { messages: await messagesOf(conversation), ...modelField(), ...sampling(), ...reasoningFields() };
-  await complete(turn, request, controller.signal, (progress) => {
-    cancelAnimationFrame(frame);
-    frame = requestAnimationFrame(() => drawLastTurn(progress));
-  });
-  cancelAnimationFrame(frame);
-  if (running?.controller === controller && fillsContext(turn)) await diagnose(turn, controller.signal);
-  if (running?.controller === controller) stop();
+/** Return whether one more answer may start, and otherwise say why not. */
+function mayStart() {
+  byId("notice").textContent = answers.isAtLimit() ? TOO_MANY : "";
+  return !answers.isAtLimit() && !opening;
 }
 
-/** End the running completion, if any, and save what has arrived. */
-function stop() {
-  if (!running) return;
-  const { controller, replaced } = running;
-  controller.abort();
-  setRunning(null);
-  const turn = conversation.turns.at(-1);
-  if (replaced?.content.text && !turn.content.text) Object.assign(turn, replaced, { error: turn.error });
-  save();
-  drawLastTurn();
+function showStart() {
+  history.replaceState(null, "", `#${conversation.id}`);
+  endElsewhere();
+  drawAll();
+  scrollToEnd();
 }
 
 function regenerate() {
-  const replaced = conversation.turns.pop();
-  generate(replaced, replaced);
+  if (!mayStart()) return;
+  answers.regenerate(conversation);
+  showStart();
 }
 
-/** Leave the turns before `firstTurn` out of the context, and regenerate. They stay on the page. */
+function resume() {
+  if (!mayStart()) return;
+  answers.resume(conversation);
+  showStart();
+}
+
+/** Leave all earlier reasoning and the turns before `firstTurn` out of the context, and regenerate. They stay on the page. */
 function truncate(firstTurn) {
-  conversation.firstTurn = firstTurn;
+  if (!mayStart()) return;
+  Object.assign(conversation, { firstTurn, firstReasoning: conversation.turns.length - 1 });
   regenerate();
 }
 
@@ -167,7 +199,7 @@ function fitMessageField() {
 
 /** Put an attachment into the store, and return its key. */
 function keep(blob) {
-  const key = `${conversation.id}.${storage.newId()}`;
+  const key = `${conversation.id}.${newId()}`;
   saveAttachment(key, blob).then((isSaved) => {
     if (!isSaved) byId("notice").textContent = ATTACHMENT_NOT_SAVED;
   });
@@ -176,16 +208,18 @@ function keep(blob) {
 
 byId("composer").addEventListener("submit", async (event) => {
   event.preventDefault();
-  if (running) return stop();
+  if (running()) return answers.stop(conversation.id);
   const isComplete = await whenAttached();
-  if (!isComplete || running || isWaiting) return;
+  await opening;
+  if (!isComplete || running() || isWaiting || !mayStart()) return;
   const [prompt, attached] = [message.value.trim(), takeAttachments()];
   const images = attached.images.map(keep);
   const documents = attached.documents.map(({ blob, ...described }) => ({ key: keep(blob), ...described }));
   if (!prompt && !images.length && !documents.length) return;
   message.value = "";
   fitMessageField();
-  generate({ prompt, images: images.length ? images : undefined, documents: documents.length ? documents : undefined });
+  answers.ask(conversation, { prompt, images: images.length ? images : undefined, documents: documents.length ? documents : undefined });
+  showStart();
 });
 
 message.addEventListener("input", fitMessageField);
@@ -193,11 +227,10 @@ message.addEventListener("keydown", (event) => {
   if (event.key !== "Enter" || event.shiftKey) return;
   if (event.isComposing || event.keyCode === IME_KEY_CODE) return; // Safari ends the composition before this event
   event.preventDefault();
-  if (!running) byId("composer").requestSubmit();
+  if (!running()) byId("composer").requestSubmit();
 });
 
 byId("new-chat").addEventListener("click", () => {
-  stop();
   if (location.hash) history.pushState(null, "", location.pathname);
   open();
   message.focus();
@@ -205,17 +238,26 @@ byId("new-chat").addEventListener("click", () => {
 
 byId("system-prompt").addEventListener("input", ({ target }) => {
   conversation.system = byId("system-preview").textContent = target.value.trim();
-  storage.saveSetting("system", conversation.system);
-  save();
+  saveSetting("system", conversation.system);
+  if (conversation.turns.length) store.saveConversation(conversation);
+  drawList();
 });
 
-byId("colours").checked = storage.loadSettings().colours === true;
+byId("colours").checked = loadSettings().colours === true;
 byId("colours").addEventListener("change", ({ target }) => {
-  storage.saveSetting("colours", target.checked);
+  saveSetting("colours", target.checked);
   drawTurns();
 });
 
+function onWritten() {
+  isBlocked &&= store.refusedIds().length > 0;
+  drawUnsaved();
+}
+
+const storeOpened = store.openStore({ onWritten, onChange, onList: drawList, onProgress }).then((isReadable) => {
+  isBlocked = !isReadable;
+  drawList();
+  byId("conversations").ariaBusy = "false";
+});
 addEventListener("hashchange", open);
-addEventListener("pagehide", stop);
-storage.onChangeElsewhere(onChanged);
 open();

@@ -2,31 +2,24 @@
 
 import { loadAttachment } from "./attachment_store.js";
 import { MAX_IMAGES } from "./attachments.js";
+import { hasOutput, isLeftOut } from "./conversation.js";
 import { dataUrl } from "./documents.js";
 import { streamChat } from "./gateway.js";
 
 const MAX_IMAGE_BYTES = 21 * 2 ** 20; // in base64, they leave 4 MiB of the gateway's 32 for text
 const MIN_RATE_SECONDS = 0.2; // of decoding before a running answer shows its speed, since accepted drafts arrive in bursts
+const STATS = [
+  "new_tokens", "prompt_tokens", "cached_tokens", "cache_note", "truncated", "reasoning_closed",
+  "tokens_per_second", "decode_tokens_per_second", "seconds_to_first_token", "acceptance",
+];
 const NO_IMAGE = "[This message had an image, which is no longer shown.]";
 const NO_DOCUMENT = "[This message had a file, which is no longer shown.]";
 
 /**
- * Create a turn without an answer. `images` are keys of the attachment store, and `documents` each have a `key`, if it has any.
- * `origins` splits an output's text into runs of [token origin, length].
- * `finish` stays "stopped" unless the gateway ends the answer, so a turn that is saved in mid-stream is already correct.
+ * Return the chat messages that precede the last turn's answer, and with `isContinued` also its beginning. Of the reasoning
+ * that is sent, the model's template decides what it keeps.
  */
-export function newTurn({ prompt, images, documents }) {
-  const output = () => ({ text: "", origins: [] });
-  return { prompt, images, documents, reasoning: output(), content: output(), finish: "stopped", error: null, stats: {}, route: [] };
-}
-
-const hasOutput = ({ reasoning, content }) => Boolean(reasoning.text || content.text);
-
-/** Return whether later requests leave a turn out. If the gateway has refused its message, it would refuse them too. */
-export const isLeftOut = (turn) => Boolean(turn.error) && !hasOutput(turn);
-
-/** Return the chat messages that precede the last turn's answer. The model's template decides which reasoning it keeps. */
-export async function messagesOf({ system, firstTurn, turns }) {
+export async function messagesOf({ system, firstTurn, firstReasoning, turns }, isContinued = false) {
   const sent = [...turns.slice(firstTurn, -1).filter((turn) => !isLeftOut(turn)), turns.at(-1)];
   const urls = await imageUrls(sent.flatMap((turn) => turn.images ?? []));
   const imagePart = (key) => (urls.has(key) ? { type: "image_url", image_url: { url: urls.get(key) } } : { type: "text", text: NO_IMAGE });
@@ -35,8 +28,9 @@ export async function messagesOf({ system, firstTurn, turns }) {
     const [{ images, reasoning, content }, text] = [turn, texts[index]];
     const parts = images?.length && [...images.map(imagePart), ...(text ? [{ type: "text", text }] : [])];
     const question = { role: "user", content: parts || text };
-    const answer = { role: "assistant", content: content.text, ...(reasoning.text && { reasoning_content: reasoning.text }) };
-    return hasOutput(turn) && turn !== sent.at(-1) ? [question, answer] : [question];
+    const hasReasoning = reasoning.text && turns.indexOf(turn) >= firstReasoning;
+    const answer = { role: "assistant", content: content.text, ...(hasReasoning && { reasoning_content: reasoning.text }) };
+    return hasOutput(turn) && (isContinued || turn !== sent.at(-1)) ? [question, answer] : [question];
   });
   return [...(system ? [{ role: "system", content: system }] : []), ...messages];
 }
@@ -61,14 +55,21 @@ async function imageUrls(keys) {
   return urls;
 }
 
-/** Stream an answer into `turn`, and call `onProgress({prefill, stall})` after each event. A failure is recorded in the turn. */
+/**
+ * Stream an answer into `turn`, after what it already has, and call `onProgress({prefill, stall})` after each event. A failure is
+ * recorded in the turn.
+ */
 export async function complete(turn, request, signal, onProgress) {
   const pending = []; // tokens whose text has not arrived; that of tags such as </think> never does
   const startedAt = performance.now();
   let first = null; // the time and the tokens of the first chunk, from which the speed of decoding counts
   let tokens = 0;
+  const earlier = turn.stats.new_tokens ?? 0; // of an answer that is continued
+  // In a full context, the gateway leaves out old reasoning. Whether a turn goes too is for the user to decide.
+  const body = { ...request, stream: true, truncation: "reasoning", dsd: { tokens: true } };
   try {
-    for await (const { prefill, stall, choices, dsd = {} } of streamChat({ ...request, stream: true, dsd: { tokens: true } }, signal)) {
+    for await (const { prefill, stall, choices, dsd = {} } of streamChat(body, signal)) {
+      signal.throwIfAborted(); // events that were already read must not reach a turn that has ended
       const { delta, finish_reason: finish } = choices?.[0] ?? {};
       pending.push(...(dsd.tokens ?? []));
       append(turn.reasoning, delta?.reasoning_content, pending);
@@ -77,15 +78,12 @@ export async function complete(turn, request, signal, onProgress) {
       turn.route = dsd.route ?? turn.route;
       tokens += dsd.tokens?.length ?? 0;
       if (dsd.new_tokens !== undefined) {
-        const { new_tokens, tokens_per_second, seconds_to_first_token, acceptance, prompt_tokens, cached_tokens } = dsd;
-        turn.stats = { new_tokens, tokens_per_second, seconds_to_first_token, acceptance, prompt_tokens, cached_tokens };
-        turn.stats.decode_tokens_per_second = dsd.decode_tokens_per_second;
-        if (dsd.cache_note) turn.stats.cache_note = dsd.cache_note;
+        turn.stats = finalStats(dsd, earlier);
       } else if (dsd.tokens?.length) {
         const now = performance.now();
         first ??= { at: now, tokens };
         const decodeSeconds = (now - first.at) / 1000;
-        turn.stats = { new_tokens: tokens, tokens_per_second: (1000 * tokens) / (now - startedAt) };
+        turn.stats = { new_tokens: earlier + tokens, tokens_per_second: (1000 * tokens) / (now - startedAt) };
         turn.stats.decode_tokens_per_second = decodeSeconds < MIN_RATE_SECONDS ? 0 : (tokens - first.tokens) / decodeSeconds;
       }
       onProgress({ prefill, stall });
@@ -93,6 +91,12 @@ export async function complete(turn, request, signal, onProgress) {
   } catch (error) {
     if (!signal.aborted) turn.error = { message: error.message, code: error.code, longerContext: error.longer_context };
   }
+}
+
+/** Return what a turn keeps of a response's last `dsd` object. `earlier` tokens of the answer were in the request's prompt. */
+function finalStats(dsd, earlier) {
+  const stats = Object.fromEntries(STATS.filter((name) => dsd[name] !== undefined).map((name) => [name, dsd[name]]));
+  return earlier ? { ...stats, new_tokens: stats.new_tokens + earlier, prompt_tokens: stats.prompt_tokens - earlier } : stats;
 }
 
 /** Append `text` to an output, and consume the pending tokens that produced it. */

@@ -1,37 +1,67 @@
 // Finds out what helps when a conversation has filled the context, by counting tokens. Nothing is offered on a guess.
 
 import { loadAttachment } from "./attachment_store.js";
-import { isLeftOut, messagesOf } from "./completion.js";
+import { messagesOf } from "./completion.js";
+import { isLeftOut } from "./conversation.js";
 import { post } from "./gateway.js";
 import { modelField } from "./models.js";
 import { reasoningFields } from "./reasoning.js";
 
+const MIN_GAIN_SHARE = 1 / 8; // of the context, for which it is worth asking again without the earlier reasoning
 const ANSWER_SHARE = 1 / 8; // of the context, which forgetting turns should leave free
 const TIMEOUT_MILLISECONDS = 60000; // the largest file has half a million tokens
 
+let contextLength = Infinity; // in tokens
+let remedies = new WeakMap(); // by turn: what `findRemedy` has found for one that filled the context
+
+/** Return whether the context length has changed. */
+export function noteContextLength(tokens) {
+  if (tokens === contextLength) return false;
+  contextLength = tokens;
+  remedies = new WeakMap();
+  return true;
+}
+
+export const fillsContext = ({ error, stats }) => error?.code === "context_length_exceeded" || stats.prompt_tokens + stats.new_tokens >= contextLength;
+
+export const needsDiagnosis = (turn) => fillsContext(turn) && !remedies.has(turn) && contextLength < Infinity;
+
+export const remedyFor = (turn) => (fillsContext(turn) && remedies.get(turn)) || {};
+
+/** Find the remedy for the last turn, which has filled the context. */
+export async function diagnose(conversation, signal) {
+  const turn = conversation.turns.at(-1);
+  const found = remedies.set(turn, {}); // a changed context length replaces the map, and so discards this result
+  found.set(turn, await findRemedy({ ...conversation, turns: [...conversation.turns] }, signal).catch(() => ({})));
+}
+
 /**
- * Return `{firstTurn}` if the last turn fits once the turns before that one are left out, `{tooLong}` with a sentence if it
- * exceeds the context by itself, and `{}` if neither holds or the gateway cannot count.
+ * Return `{firstTurn}` if the last turn fits once all earlier reasoning and the turns before that one are left out, `{tooLong}`
+ * with a sentence if it exceeds the context by itself, and `{}` if neither holds. Rejects if the gateway cannot count.
  */
-export async function findRemedy(conversation, stopped) {
+async function findRemedy(conversation, stopped) {
   const signal = AbortSignal.any([AbortSignal.timeout(TIMEOUT_MILLISECONDS), ...(stopped ? [stopped] : [])]);
   const tokenize = (fields) => post("tokenize", { ...fields, ...modelField() }, {}, signal);
-  const countFrom = async (firstTurn) => tokenize({ messages: await messagesOf({ ...conversation, firstTurn }), ...reasoningFields() });
   const { turns } = conversation;
   const last = turns.length - 1;
-  try {
-    const { count: alone, max_model_len: context } = await countFrom(last);
-    if (alone >= context) return { tooLong: await describeTooLong(conversation, context, tokenize) };
-    // An answer that was cut should have room for twice its length.
-    const earlier = [...turns.keys()].filter((index) => index >= conversation.firstTurn && index < last && !isLeftOut(turns[index]));
-    const most = context - Math.max(ANSWER_SHARE * context, 2 * (turns[last].stats.new_tokens ?? 0));
-    for (let kept = Math.floor(earlier.length / 2); kept > 0; kept = Math.floor(kept / 2)) {
-      if ((await countFrom(earlier.at(-kept))).count <= most) return { firstTurn: earlier.at(-kept) };
-    }
-    return earlier.length ? { firstTurn: last } : {};
-  } catch {
-    return {};
+  const countFrom = async (firstTurn) => {
+    const messages = await messagesOf({ ...conversation, firstTurn, firstReasoning: last });
+    return tokenize({ messages, ...reasoningFields() });
+  };
+  const { count: alone, max_model_len: context } = await countFrom(last);
+  if (alone >= context) return { tooLong: await describeTooLong(conversation, context, tokenize) };
+  // The gateway has dropped all old reasoning before it refuses a prompt, but an answer may be cut while some is left.
+  const { prompt_tokens: prompt, new_tokens: cut = 0 } = turns[last].stats;
+  const hadReasoning = cut > 0 && turns.slice(Math.max(conversation.firstTurn, conversation.firstReasoning), last).some((turn) => turn.reasoning.text);
+  const gain = hadReasoning ? prompt - (await countFrom(conversation.firstTurn)).count : 0;
+  if (gain > 0 && gain >= Math.min(MIN_GAIN_SHARE * context, cut)) return { firstTurn: conversation.firstTurn };
+  // An answer that was cut should have room for twice its length.
+  const earlier = [...turns.keys()].filter((index) => index >= conversation.firstTurn && index < last && !isLeftOut(turns[index]));
+  const most = context - Math.max(ANSWER_SHARE * context, 2 * cut);
+  for (let kept = Math.floor(earlier.length / 2); kept > 0; kept = Math.floor(kept / 2)) {
+    if ((await countFrom(earlier.at(-kept))).count <= most) return { firstTurn: earlier.at(-kept) };
   }
+  return earlier.length ? { firstTurn: last } : {};
 }
 
 /** Name the longest part of the last turn, with its tokens. */

@@ -1,15 +1,14 @@
 // The list of saved conversations. The URL's fragment names the open one, so links, reloads and Back all work.
 
+import { runningAnswer } from "./answers.js";
+import { deleteConversation, listConversations } from "./conversation_store.js";
 import { button, byId, create } from "./dom.js";
-import { deleteConversation, listConversations } from "./storage.js";
-
-const MAX_TITLE_CHARACTERS = 80;
 
 /** Draw the list. `onDelete` is called with the id of a conversation that the user has deleted. */
 export function drawHistory(openId, onDelete) {
-  const items = listConversations().map(({ id, turns }) => {
-    const title = (turns[0].prompt || turns[0].documents?.[0]?.name || "Image").slice(0, MAX_TITLE_CHARACTERS);
+  const items = listConversations().map(({ id, title }) => {
     const link = Object.assign(create("a", "", title), { href: `#${id}`, title, dir: "auto" });
+    if (runningAnswer(id)) Object.assign(link, { className: "running", ariaDescription: "An answer is running" });
     if (id === openId) link.ariaCurrent = "page";
     link.addEventListener("click", () => byId("history").hidePopover());
     const remove = button("quiet delete", "delete", "", () => {

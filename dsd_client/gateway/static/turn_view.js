@@ -1,7 +1,7 @@
 // Displays one turn: the user's message, and the answer with its reasoning, statistics and buttons.
 
 import { loadAttachment } from "./attachment_store.js";
-import { isLeftOut } from "./completion.js";
+import { isLeftOut } from "./conversation.js";
 import { documentCard, warningsOf } from "./documents.js";
 import { button, copyButton, create, picture, update } from "./dom.js";
 import { count, duration } from "./format.js";
@@ -10,11 +10,12 @@ import { renderMarkdown } from "./markdown.js";
 const ORIGINS = new Set(["accepted", "relaxed", "recovered", "bonus"]);
 const FULL = "This conversation is full: it has reached the context length.";
 const CUT_BY_CONTEXT = "The answer was cut, because the context is full. Shorten the message, or ask for a shorter answer.";
-const ENDINGS = { stopped: "Stopped", length: "Reached the token limit" };
+const ENDINGS = { stopped: "Stopped", interrupted: "Interrupted", length: "Reached the token limit" };
 const NO_ANSWER = {
   length: "The token limit was reached during the reasoning. Raise Max tokens in the settings, or lower the reasoning.",
   stop: "The model ended its turn without an answer. Try again, or lower the reasoning.",
 };
+const REASONING_CLOSED = "The reasoning was ended early, to leave room for the answer within Max tokens or the context.";
 const LEFT_OUT = "Later messages are sent without this one.";
 
 export class TurnView {
@@ -36,8 +37,13 @@ export class TurnView {
     this.element = create("li", "turn", thumbnails(turn.images), documentCards(turn.documents), ...warnings, question, this.leftOut, answer);
   }
 
+  /** Say that requests no longer carry this turn's reasoning. */
+  markReasoningDropped() {
+    this.details.firstChild.textContent = "Reasoning (the model no longer sees it)";
+  }
+
   /** Draw a running turn. `prefill` is its progress, if the gateway reports any, and `stall` why it has stopped. */
-  drawRunning({ prefill, stall } = {}) {
+  drawRunning({ prefill, stall, isElsewhere } = {}) {
     this.drawOutputs();
     Object.assign(this.content, { ariaLive: "polite", ariaBusy: "true" }); // screen readers wait for the whole answer
     // The reasoning is open while it streams. Acting only on a change leaves the user's own choice alone.
@@ -45,23 +51,26 @@ export class TurnView {
     if (isReasoning !== this.isReasoning) this.details.open = this.isReasoning = isReasoning;
     if (stall) {
       this.status.replaceChildren(Object.assign(create("span", "stall", `Waiting: ${stall}`), { role: "status" }));
-    } else if (this.turn.stats.new_tokens) {
-      this.status.replaceChildren(statsLine(this.turn.stats));
+    } else if (isElsewhere) {
+      update(this.status, [create("span", "waiting", "Running in another tab")]);
     } else if (prefill) {
       const bar = Object.assign(create("progress"), { max: prefill.total, value: prefill.done });
       const [step, unit] = prefill.step === "encode" ? ["Encoding images", "tiles"] : ["Prefill", "tokens"];
       this.status.replaceChildren(create("label", "prefill", bar, `${step}: ${prefill.done} of ${prefill.total} ${unit}`));
       if (prefill.note) this.status.append(create("p", "hint", `Slow: ${prefill.note}.`));
+    } else if (this.turn.stats.new_tokens) {
+      this.status.replaceChildren(statsLine(this.turn.stats));
     } else {
       update(this.status, [create("span", "waiting", "Waiting for the first token")]);
     }
   }
 
   /**
-   * Draw a turn that has ended. Only the last turn has `regenerate` and `isFull`. If the context is full, `tooLong` may say
-   * that this turn alone exceeds it, or `offer` has the number of `turns` whose loss would help, and the function to `accept` that.
+   * Draw a turn that has ended. Only the last turn has `regenerate` and `isFull`, and `resume` if it can be continued. If the
+   * context is full, `tooLong` may say that this turn alone exceeds it. Or `offer` has the number of `turns` whose loss would help,
+   * which is 0 if that of their reasoning does, and the function to `accept` that.
    */
-  drawEnded({ regenerate, isFull, tooLong, offer } = {}) {
+  drawEnded({ regenerate, resume, isFull, tooLong, offer } = {}) {
     const { content, error, finish, stats } = this.turn;
     this.drawOutputs();
     this.content.ariaBusy = "false";
@@ -72,13 +81,15 @@ export class TurnView {
     const actions = create(
       "div",
       "actions",
+      resume && button("resume", "play", "Continue", resume),
       content.text && copyButton(content.text),
       regenerate && button("quiet regenerate", "again", content.text ? "Regenerate" : "Try again", regenerate),
       statsLine(stats, !problem && !lacksAnswer && ENDINGS[finish]),
     );
-    const remedy = offer && button("truncate", null, `Forget its oldest ${offer.turns > 1 ? `${offer.turns} turns` : "turn"} and ask again`, offer.accept);
+    const remedy = offer && button("truncate", null, `Forget its ${lossOf(offer)} and ask again`, offer.accept);
     const note = problem ? create("div", "error", create("p", "", problem), remedy) : lacksAnswer && create("p", "no-answer", lacksAnswer);
-    this.status.replaceChildren(...(note ? [note] : []), actions);
+    const closed = stats.reasoning_closed && create("p", "reasoning-closed", REASONING_CLOSED);
+    this.status.replaceChildren(...[closed, note, actions].filter(Boolean));
   }
 
   drawOutputs() {
@@ -90,6 +101,11 @@ export class TurnView {
       else renderMarkdown(container, output.text);
     }
   }
+}
+
+function lossOf({ turns }) {
+  if (turns === 0) return "earlier reasoning";
+  return turns === 1 ? "oldest turn" : `oldest ${turns} turns`;
 }
 
 /** Return a row of a turn's images, or null if it has none. Each has its final height before it loads. */
@@ -138,6 +154,7 @@ function statsLine(stats, ending) {
     stats.seconds_to_first_token && `TTFT ${duration(stats.seconds_to_first_token)}`,
     typeof stats.acceptance === "number" && `${Math.round(100 * stats.acceptance)}% of drafts accepted`,
     stats.cached_tokens && count(stats.cached_tokens, "cached token"),
+    stats.truncated?.reasoning && `without the reasoning of ${count(stats.truncated.reasoning, "earlier turn")}`,
     stats.cache_note && `cache miss: ${stats.cache_note}`,
   ];
   return create("span", "stats", ...fields.filter(Boolean).map((field) => create("span", "", field)));

@@ -28,6 +28,7 @@ SWITCHES = [
     "--remote-debugging-pipe",
     "--window-size=1280,800",
 ]
+LISTS_ARE_LOADED = "!document.querySelector(':is(ol, ul)[aria-busy=true]')"
 CENTRE = """element => {
     element.scrollIntoView({block: 'nearest'});
     const {left, top, width, height} = element.getBoundingClientRect();
@@ -89,15 +90,17 @@ class Browser:
         finally:
             await self.call("Target.disposeBrowserContext", browserContextId=context)
 
-    async def tab(self, url: str, context: str) -> "Page":
-        """Open a page in the profile `context`."""
-        target = (await self.call("Target.createTarget", url="about:blank", browserContextId=context))["targetId"]
+    async def tab(self, url: str, context: str | None = None) -> "Page":
+        """Open a page in the profile `context`, or in the one on the disk."""
+        profile = {"browserContextId": context} if context else {}
+        target = (await self.call("Target.createTarget", url="about:blank", **profile))["targetId"]
         session = (await self.call("Target.attachToTarget", targetId=target, flatten=True))["sessionId"]
         page = self._pages[session] = Page(self, session, context)
         for domain in ("Page", "Runtime", "Log"):
             await page.call(f"{domain}.enable")
         await page.call("Page.navigate", url=url)
         await page.until("document.readyState === 'complete' && location.href !== 'about:blank'")
+        await page.until(LISTS_ARE_LOADED)
         return page
 
     async def call(self, method: str, session: str | None = None, **params: Any) -> dict[str, Any]:
@@ -128,7 +131,7 @@ class Browser:
 class Page:
     """A tab. `complaints` collects uncaught exceptions, failed requests and content security policy violations."""
 
-    def __init__(self, browser: Browser, session: str, context: str) -> None:
+    def __init__(self, browser: Browser, session: str, context: str | None) -> None:
         self.context = context
         self.complaints: list[str] = []
         self._browser = browser
@@ -162,6 +165,7 @@ class Page:
         self._loaded.clear()
         await self.call("Page.reload")
         await asyncio.wait_for(self._loaded.wait(), SECONDS)
+        await self.until(LISTS_ARE_LOADED)
 
     async def texts(self, selector: str) -> list[str]:
         return await self.evaluate(f"[...document.querySelectorAll({selector!r})].map(one => one.textContent)")

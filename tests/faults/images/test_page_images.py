@@ -9,6 +9,7 @@ from PIL import Image
 from dsd_client.images.files import MAX_IMAGES, file_bytes
 from tests.client.gateway.chat_page import browser, exchange, next_frames, page, ready_page, script_answers, send, stream
 from tests.client.gateway.conftest import client, served, served_gateway
+from tests.client.gateway.page_storage import lose_attachments
 from tests.client.images.test_decoding import BLUE, RED, corners, near, picture, saved
 from tests.faults.test_page import VERSION_1
 from tests.faults.test_page_machines import assert_fits, is_visible, until_text
@@ -18,6 +19,7 @@ __all__ = ["browser", "client", "page", "served_gateway"]
 SMALL = saved(picture(), "PNG")
 STORED_KEYS = """new Promise((done) => indexedDB.open('dsd').onsuccess = ({target}) => {
     target.result.transaction('images').objectStore('images').getAllKeys().onsuccess = ({target}) => done(target.result.length);
+    target.result.close();
 })"""
 
 
@@ -108,7 +110,7 @@ async def test_an_image_needs_no_text_and_a_lost_one_becomes_a_note(seeing):
     assert [part["type"] for part in content] == ["image_url"]
     await stream(seeing, "A flag.")
     assert await seeing.texts("#conversations a") == ["Image"]
-    await seeing.call("Storage.clearDataForOrigin", origin=await seeing.evaluate("origin"), storageTypes="indexeddb")
+    await lose_attachments(seeing)
     await seeing.reload()
     await until_text(seeing, ".images .hint", "This image is no longer stored.")
     await seeing.until("document.querySelector('#ready.yes')")

@@ -1,0 +1,39 @@
+// JSON in localStorage and sessionStorage. Every access throws if the user has blocked site data, and the page then works without.
+
+class WebStorage {
+  #name;
+
+  constructor(name) {
+    this.#name = name;
+  }
+
+  /** Return what follows `prefix` in the keys that have it. */
+  namesAfter(prefix) {
+    const keys = this.#attempt(Object.keys) ?? [];
+    return keys.filter((key) => key.startsWith(prefix)).map((key) => key.slice(prefix.length));
+  }
+
+  /** Return a value, or null if it is missing or damaged. */
+  read(key) {
+    return this.#attempt((storage) => JSON.parse(storage.getItem(key)));
+  }
+
+  write(key, value) {
+    this.#attempt((storage) => storage.setItem(key, JSON.stringify(value)));
+  }
+
+  remove(key) {
+    this.#attempt((storage) => storage.removeItem(key));
+  }
+
+  #attempt(act) {
+    try {
+      return act(globalThis[this.#name]);
+    } catch {
+      return null;
+    }
+  }
+}
+
+export const local = new WebStorage("localStorage");
+export const session = new WebStorage("sessionStorage");

@@ -120,7 +120,7 @@ async def test_deleting_a_conversation_ends_its_answer(page):
     await page.click("#new-chat")
     await page.evaluate("window.confirm = () => true; document.querySelector('#conversations .delete').click()")
     assert await page.evaluate("answer.desiredSize") is None  # The request is aborted.
-    await until_saved(page)
+    await page.until("!document.querySelector('#conversations a')")
     await page.reload()
     assert (await page.texts("#conversations a"), await saved_turns(page)) == ([], [])
 

@@ -18,8 +18,8 @@ let listeners = {};
 
 /**
  * Read the list of conversations, and resolve with false if IndexedDB is blocked. `given` has the listeners. `onWritten()` follows
- * each write of this tab. Another tab's change or deletion calls `onChange(id)`, and `onList()` once the list shows it. Its
- * running answer calls `onProgress(id, index, turn)`.
+ * each write of this tab. Another tab's change or deletion calls `onChange(id)`, and its running answer
+ * `onProgress(id, index, turn)`. `onList()` follows once the list shows such a change, or a deletion by this tab.
  */
 export async function openStore(given) {
   listeners = given;
@@ -59,14 +59,14 @@ export function saveProgress(conversation) {
   write(conversation, { id, index: turns.length - 1, turn: turns.at(-1) });
 }
 
-/** Delete a conversation, and then try the refused ones again. */
+/** Delete a conversation, and then try the refused ones again. It stays in the list until a reload can no longer undo that. */
 export async function deleteConversation(id) {
-  summaries.delete(id);
-  unsaved.delete(id);
+  forgetUnsaved(id);
   local.remove(VERSION_1 + id);
   await Promise.allSettled([deleteRecords(id), deleteAttachments(id)]);
   tabs.postMessage({ id });
   for (const refused of refusedIds()) write(unsaved.get(refused).conversation);
+  await relist(id);
 }
 
 /** Keep the unsaved conversations for this tab's next page. A page that unloads cannot wait for IndexedDB. */
@@ -103,9 +103,13 @@ function summarize(conversation) {
   if (conversation) summaries.set(conversation.id, { id: conversation.id, title: titleOf(conversation), updated: conversation.updated });
 }
 
-async function followChange(id) {
+function followChange(id) {
   forgetUnsaved(id);
   listeners.onChange(id);
+  relist(id);
+}
+
+async function relist(id) {
   const conversation = await loadConversation(id);
   if (conversation) summarize(conversation);
   else summaries.delete(id);

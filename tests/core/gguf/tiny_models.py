@@ -17,8 +17,8 @@ from testbed.emulation.random_gguf import byte_tokenizer, wanted_tensors
 
 VOCABULARY, CHAT_VOCABULARY, WINDOW = 96, 260, 8
 HEAD_SIZE_VARIABLE = "TINY_MODELS_HEAD_SIZE"
-HEAD_SIZE = int(os.environ.get(HEAD_SIZE_VARIABLE, "24"))
-"""The default size of attention heads. It is a variable since subprocesses write the models, and CUDA needs larger heads."""
+HEAD_SIZE, HYBRID_HEAD_SIZE = (int(os.environ.get(HEAD_SIZE_VARIABLE, usual)) for usual in (24, 16))
+"""The default sizes of attention heads. CUDA needs larger ones, and a variable reaches the subprocesses that write models."""
 F32, I32, F8 = 0, 26, 43
 WINDOWED = {"attention.sliding_window": WINDOW, "rope.freq_base_swa": 5000.0}
 PATTERN = "attention.sliding_window_pattern"
@@ -162,7 +162,8 @@ def by_layer(*period: int, layers: int = 8) -> np.ndarray[Any, np.dtype[np.int32
 
 def hybrid(settings: Mapping[str, Value], layers: int = 8, architecture: str = "") -> Tiny:
     """Mamba layers need an inner size of twice the width, and some biases."""
-    narrow = {"embedding_length": 64, "rope.dimension_count": 16, **under("attention", key_length=16, value_length=16)}
+    heads = under("attention", key_length=HYBRID_HEAD_SIZE, value_length=HYBRID_HEAD_SIZE)
+    narrow = {"embedding_length": 64, "rope.dimension_count": 16, **heads}
     without = r"(?<!probs_b)(?<!ssm_dt)(?<!conv1d)(?<!k_norm)\.bias|rope_factors|^cls\."
     if "expert_count" not in settings:
         without += r"|_exps|gate_inp\.|ffw_norm_"

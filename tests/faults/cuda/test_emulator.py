@@ -21,6 +21,7 @@ def test_without_a_fault_a_changed_graph_gives_its_new_result(card):
     assert float(run().stdout) == 3 * NUMBER
     counts = card.take_counts()
     assert (counts.direct_kernels, counts.captures, counts.graph_launches, counts.graph_kernels) == (2, 1, 2, 2)
+    assert counts.waits == counts.copies == 5, "one upload, and four results"
 
 
 @pytest.mark.parametrize("fault", ["reused-id", "dropped-wait"])

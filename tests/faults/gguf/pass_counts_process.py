@@ -1,6 +1,7 @@
-"""Prints as JSON what decode passes hand to a GPU, in DSD and in llama.cpp alone. The argument is a folder for the models.
+"""Prints as JSON what decode passes hand to a GPU, in DSD and in llama.cpp alone.
 
-It takes the halves of each tiny model. The real backend splits and reorders their graphs, but no node is computed.
+The arguments are the device, a folder for the models, and optionally their families. It takes the halves of each tiny model.
+The real backend splits and reorders their graphs, but no node is computed.
 """
 
 import ctypes as C
@@ -18,7 +19,6 @@ import numpy as np
 from dsd_core.backends.llama_cpp.ipc.messages import Message
 from dsd_core.backends.llama_cpp.ipc.worker_warnings import ROUTINE
 from dsd_core.backends.llama_cpp.native import library
-from dsd_core.backends.llama_cpp.native.layouts import Tensor
 from dsd_core.backends.llama_cpp.native.private_abi import Graph
 from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.backends.llama_cpp.source import find
@@ -40,6 +40,9 @@ class Launches:
     def __init__(self, calls):
         self.graphs = []
         """For each graph: whether it is the GPU's, its length, and whether it has a matrix product."""
+        self.operations = set()
+        """The names of the operations in all graphs."""
+        calls.declare({"ggml_op_desc": (C.c_char_p, P)})
         self._calls = calls
         self._hooks = [wrap(each, graph_runner.INIT_BACKEND, C.CFUNCTYPE(P, P, P), self._init) for each in known_devices(calls)]
 
@@ -50,9 +53,10 @@ class Launches:
 
     def _record(self, _, backend, address):
         graph = Graph.from_address(address)
-        operations = {Tensor.from_address(node).op for node in (P * graph.n_nodes).from_address(graph.nodes)}
-        has_product = any(b"MUL_MAT" in self._calls.ggml_op_name(operation) for operation in operations)
-        self.graphs.append((self._calls.ggml_backend_name(backend) != b"CPU", graph.n_nodes, has_product))
+        operations = {self._calls.ggml_op_desc(node).decode() for node in (P * graph.n_nodes).from_address(graph.nodes)}
+        is_gpus = self._calls.ggml_backend_name(backend) != b"CPU"
+        self.graphs.append((is_gpus, graph.n_nodes, any("MUL_MAT" in operation for operation in operations)))
+        self.operations |= operations
         return graph_runner.SUCCESS
 
     def count(self, decode, reused):
@@ -71,8 +75,8 @@ class Launches:
         }
 
 
-def in_dsd(opened, launches, file):
-    with closing(Stage(opened, file, "vulkan")) as stage:
+def in_dsd(opened, launches, file, device):
+    with closing(Stage(opened, file, device)) as stage:
         span = stage._ask["load"].__self__
 
         def decode(rows, start):
@@ -100,21 +104,23 @@ def in_llama_cpp(calls, launches, file):
     return counts
 
 
-def survey(opened, launches, path, warnings):
+def survey(opened, launches, path, device, warnings):
     model, sums = find(str(path)), {"dsd": Counter(), "llama.cpp": Counter()}
     runtime, warned = GgufRuntime(PROCESSOR, model.shape, model.weights, model.cutter), set()
+    launches.operations.clear()
     for layers in halves_of(model):
         file, _ = runtime.span_file(layers)
         sums["llama.cpp"].update(in_llama_cpp(opened.calls, launches, file))
         warnings.clear()
-        sums["dsd"].update(in_dsd(opened, launches, file))
+        sums["dsd"].update(in_dsd(opened, launches, file, device))
         warned |= {line for line in warnings if not ROUTINE.search(line)}
     fallbacks = re.findall(r"this model's (\w+), so that part of its layers falls back", " ".join(warned))
-    return {**sums, "spans": len(halves_of(model)), "warnings": sorted(warned), "fallbacks": fallbacks}
+    found = {"warnings": sorted(warned), "fallbacks": fallbacks, "operations": sorted(launches.operations)}
+    return {**sums, "spans": len(halves_of(model)), **found}
 
 
 def main():
-    warnings, found, folder = [], {}, Path(sys.argv[1])
+    warnings, found, device, folder = [], {}, sys.argv[1], Path(sys.argv[2])
 
     @library.OnLog
     def on_log(level, text, data):
@@ -124,9 +130,9 @@ def main():
     span_files.root = lambda: folder
     opened = library.open_library(library.find(), on_log)
     launches = Launches(opened.calls)
-    for family in sys.argv[2:] or ALL:
+    for family in sys.argv[3:] or ALL:
         make(opened, family, path := folder / f"{family}.gguf")
-        found[family] = survey(opened, launches, path, warnings)
+        found[family] = survey(opened, launches, path, device, warnings)
     print(json.dumps(found), flush=True)
     os._exit(0)  # The devices still point to the hooks.
 

@@ -1,6 +1,7 @@
 """llama.cpp 1.0's Vulkan backend on Mesa's software driver, with fusion on. The weights are random.
 
-The driver runs commands one after the other, so these tests show neither races nor speed.
+The driver runs commands one after the other, so these tests show neither races nor speed. Some of them
+also run on the emulated CUDA card (`faults/cuda/`).
 """
 
 import json
@@ -79,7 +80,7 @@ def warnings(caplog, monkeypatch):
 
 @pytest.fixture(scope="module")
 def work(gpu, tmp_path_factory):
-    return json.loads(python("-m", "tests.faults.gguf.pass_counts_process", tmp_path_factory.mktemp("models")).stdout)
+    return json.loads(python("-m", "tests.faults.gguf.pass_counts_process", gpu.name, tmp_path_factory.mktemp("models")).stdout)
 
 
 def test_no_family_builds_more_graphs_or_launches_more_than_llama_cpp_alone(work):
@@ -119,9 +120,9 @@ def test_two_halves_give_the_logits_of_the_whole_model_on_the_cpu(family, tmp_pa
     assert any("falls back to the CPU" in line for line in warnings()) == bool(warnings()) == (family in FALLBACKS)
 
 
-def test_a_hybrid_rolls_its_states_back(tmp_path, rollbacks, warnings):  # noqa: F811
+def test_a_hybrid_rolls_its_states_back(gpu, tmp_path, rollbacks, warnings):  # noqa: F811
     with tiny_hybrid("qwen35", tmp_path) as model, ExitStack() as spans:
-        chain = [spans.enter_context(closing(model.source.runtime("vulkan").load(layers))) for layers in model.halves]
+        chain = [spans.enter_context(closing(model.source.runtime(gpu.name).load(layers))) for layers in model.halves]
         rollbacks.clear()  # those of the self-test
         errors = chain_errors(chain, model.whole, rounds=12)
     assert errors.max() < ROUNDING
@@ -141,11 +142,11 @@ def test_a_head_drafts_as_on_the_cpu(case, gpu, tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("matrix_type", [Q6_K, Q4_K])
-def test_trimmed_and_batched_steps_agree_with_plain_ones_on_a_quantised_lm_head(matrix_type, tmp_path):
+def test_trimmed_and_batched_steps_agree_with_plain_ones_on_a_quantised_lm_head(matrix_type, gpu, tmp_path):
     model = replace(real_head.MODEL, layers=4, width=256, ffn_width=256, heads=4, delta_heads=16, types=(Q4_K, matrix_type))
     source = find(str(real_head.write_model(model, tmp_path / "mtp.gguf")))
     plan = plan_head(source.weights, source.weights, source.cutter)
-    with closing(source.runtime("vulkan").with_head(plan).load(range(model.layers))) as span:
+    with closing(source.runtime(gpu.name).with_head(plan).load(range(model.layers))) as span:
         assert (len(plan.file.ranges), span.draft_head.step_fault) == (3, "")
 
 
@@ -154,12 +155,12 @@ def test_the_self_test_passes():
     assert (outcome.passed, outcome.is_faulty) == (True, False), outcome.says
 
 
-async def test_two_healthy_nodes_answer_a_chat_like_the_cpu_and_print_no_warning(tmp_path):
+async def test_two_healthy_nodes_answer_a_chat_like_the_cpu_and_print_no_warning(gpu, tmp_path):
     with tiny_hybrid("qwen35", tmp_path) as model, ExitStack() as nodes:
         addresses = []
         for layers in model.halves:
-            options = ["--model", str(model), "--device=vulkan", f"--layers={layers.start}:{layers.stop}", "--no-lan", "--json"]
-            options += ["--listen=127.0.0.1:0", f"--data-dir={tmp_path / str(layers.start)}", "--context-length=256"]
+            options = ["--model", str(model), f"--device={gpu.name}", f"--layers={layers.start}:{layers.stop}", "--no-lan"]
+            options += ["--json", "--listen=127.0.0.1:0", f"--data-dir={tmp_path / str(layers.start)}", "--context-length=256"]
             log = nodes.enter_context((tmp_path / f"{layers.start}.log").open("w"))
             command = [sys.executable, "-m", "dsd_node", "start", *options]
             node = nodes.enter_context(spawn(command, stdout=subprocess.PIPE, stderr=log))

@@ -1,9 +1,10 @@
-"""Why a few rows of a mixture's logits differ widely between Vulkan and the CPU, and that no check rejects either backend.
+"""Why a few rows of a mixture's logits differ widely between a GPU and the CPU, and that no check rejects either backend.
 
 Rounding decides a near tie between two experts, or two tokens of sparse attention, the other way. The weights are random.
+The GPU is Vulkan's here, and CUDA's in `faults/cuda/`.
 """
 
-from contextlib import closing
+from contextlib import closing, contextmanager
 from types import SimpleNamespace
 
 import numpy as np
@@ -37,36 +38,53 @@ def narrowest_margin(path):
     return (rows[:, chosen - 1] - rows[:, chosen]).min() / np.ptp(scores[scores > MASKED]) if len(rows) else np.inf
 
 
-@pytest.fixture(scope="module", params=["gemma4-moe", "deepseek4"])
-def traced(request, gpu, tmp_path_factory):  # noqa: F811
-    """The logits [rows, vocabulary] on Vulkan, on the CPU, and on the CPU with Vulkan's choices."""
-    folder = tmp_path_factory.mktemp("traced")
-    model = find(str(write(request.param, folder / "tiny.gguf")))
+@contextmanager
+def tracing(model, device, folder, name):
+    """Yield the whole model, whose choices go to `folder / name`. Once those named "replay" exist, it takes them instead."""
     hook = f"import pathlib, tests.faults.gguf.choice_tracing as tracing; tracing.install(pathlib.Path({str(folder)!r}))"
     (folder / "sitecustomize.py").write_text(hook)
-
-    def logits(device, name, texts):
-        with closing(model.runtime(device).load(range(model.shape.num_layers))) as span:
-            (folder / "record").mkdir()
-            found = np.concatenate([prefill(span, text, len(text)).copy() for text in texts])
-        (folder / "record").rename(folder / name)
-        return found
-
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("PYTHONPATH", f"{folder}:{CHECKOUT}")
         patch.setattr(span_files, "root", lambda: folder / "spans")
-        # Only one row in hundreds has a near tie, and the software driver is slow. So the CPU looks for them first.
-        logits("cpu", "candidates", CANDIDATES)
-        paths = sorted((folder / "candidates").iterdir(), key=lambda path: int(path.stem))
-        margins = np.reshape([*map(narrowest_margin, paths)], (len(CANDIDATES), -1)).min(axis=1)
-        texts = CANDIDATES[margins.argsort()[:TRACED_TEXTS]]
-        cpu, vulkan, replayed = (logits(*run, texts) for run in (("cpu", "cpu"), ("vulkan", "replay"), ("cpu", "replayed")))
-    return SimpleNamespace(model=model, folder=folder, cpu=cpu, vulkan=vulkan, replayed=replayed)
+        with closing(model.runtime(device).load(range(model.shape.num_layers))) as span:
+            (folder / "record").mkdir()
+            yield span
+    (folder / "record").rename(folder / name)
+
+
+def assert_choices_differ_only_at_near_ties(folder):
+    """Compare the CPU's choices, named "replayed", with the GPU's, named "replay"."""
+    for path in (folder / "replayed").iterdir():
+        with np.load(path) as on_cpu, np.load(folder / "replay" / path.name) as on_gpu:
+            scores = np.maximum(on_cpu["scores"], MASKED)
+            own, other = (np.sort(np.take_along_axis(scores, each["ids"], 1)) for each in (on_cpu, on_gpu))
+            if on_cpu["ids"].shape[1] == scores.shape[1] <= EXPERTS:  # Experts are ranked, and their order is the choice.
+                own, other = (np.take_along_axis(scores, each["ids"], 1) for each in (on_cpu, on_gpu))
+        assert abs(own - other).max() <= NEAR_TIE * np.ptp(scores[scores > MASKED]), path
+
+
+@pytest.fixture(scope="module", params=["gemma4-moe", "deepseek4"])
+def traced(request, gpu, tmp_path_factory):  # noqa: F811
+    """The logits [rows, vocabulary] on the GPU, on the CPU, and on the CPU with the GPU's choices."""
+    folder = tmp_path_factory.mktemp("traced")
+    model = find(str(write(request.param, folder / "tiny.gguf")))
+
+    def logits(device, name, texts):
+        with tracing(model, device, folder, name) as span:
+            return np.concatenate([prefill(span, text, len(text)).copy() for text in texts])
+
+    # Only one row in hundreds has a near tie, and a GPU's stand-in is slow. So the CPU looks for them first.
+    logits("cpu", "candidates", CANDIDATES)
+    paths = sorted((folder / "candidates").iterdir(), key=lambda path: int(path.stem))
+    margins = np.reshape([*map(narrowest_margin, paths)], (len(CANDIDATES), -1)).min(axis=1)
+    texts = CANDIDATES[margins.argsort()[:TRACED_TEXTS]]
+    cpu, on_gpu, replayed = (logits(*run, texts) for run in (("cpu", "cpu"), (gpu.name, "replay"), ("cpu", "replayed")))
+    return SimpleNamespace(model=model, folder=folder, cpu=cpu, gpu=on_gpu, replayed=replayed)
 
 
 @pytest.mark.rotating
-def test_the_outliers_vanish_when_the_cpu_takes_vulkans_choices(traced):
-    errors, replayed = (abs(each - traced.vulkan).max(axis=1) for each in (traced.cpu, traced.replayed))
+def test_the_outliers_vanish_when_the_cpu_takes_the_gpus_choices(traced):
+    errors, replayed = (abs(each - traced.gpu).max(axis=1) for each in (traced.cpu, traced.replayed))
     print(f"{(errors > ROUNDING).sum()} of {len(errors)} rows are off, by up to {errors.max():.2f}; then {replayed.max():.3f}")
     assert np.median(errors) < ROUNDING < errors.max()
     assert replayed.max() < ROUNDING
@@ -74,13 +92,7 @@ def test_the_outliers_vanish_when_the_cpu_takes_vulkans_choices(traced):
 
 @pytest.mark.rotating
 def test_the_backends_choose_differently_only_at_near_ties(traced):
-    for path in (traced.folder / "replayed").iterdir():
-        with np.load(path) as on_cpu, np.load(traced.folder / "replay" / path.name) as on_vulkan:
-            scores = np.maximum(on_cpu["scores"], MASKED)
-            own, other = (np.sort(np.take_along_axis(scores, each["ids"], 1)) for each in (on_cpu, on_vulkan))
-            if on_cpu["ids"].shape[1] == scores.shape[1] <= EXPERTS:  # Experts are ranked, and their order is the choice.
-                own, other = (np.take_along_axis(scores, each["ids"], 1) for each in (on_cpu, on_vulkan))
-        assert abs(own - other).max() <= NEAR_TIE * np.ptp(scores[scores > MASKED]), path
+    assert_choices_differ_only_at_near_ties(traced.folder)
 
 
 @pytest.mark.rotating
@@ -88,10 +100,10 @@ def test_an_audit_by_either_backend_passes_every_choice_of_the_other(traced):
     """The samplings share a case, so that all rotating tests of a turn need the same traced model."""
     for params in (SamplingParams(temperature=0), SamplingParams(temperature=1, seed=1)):
         rule, tolerance = ChoiceRule(params, top_count=CHECKED_CANDIDATES), tolerance_nats([traced.model.arithmetic], params)
-        for position, rows in enumerate(zip(traced.cpu, traced.vulkan, strict=True)):
+        for position, rows in enumerate(zip(traced.cpu, traced.gpu, strict=True)):
             one, other = (verdict(ROOT, row, rule, position=position) for row in rows)
             assert severity(one.choice, other, tolerance) is severity(other.choice, one, tolerance) is Severity.TIE, params
-    gaps = traced.cpu - traced.vulkan
+    gaps = traced.cpu - traced.gpu
     likely = np.take_along_axis(gaps, np.argsort(traced.cpu)[:, -CHECKED_CANDIDATES:], 1)
     print(f"the gap between two likely tokens moves by up to {np.ptp(likely, axis=1).max():.2f}")
 

@@ -2,7 +2,7 @@
 
 import re
 
-WEIGHT_TYPES = "Q4_0", "Q5_0", "Q5_1", "Q8_0", "Q4_K", "Q5_K", "Q6_K", "IQ4_XS", "MXFP4"
+WEIGHT_TYPES = "Q4_0", "Q5_0", "Q5_1", "Q8_0", "Q4_K", "Q5_K", "Q6_K", "IQ3_S", "IQ4_XS", "MXFP4"
 """The quantisations whose matrix products are built. Each costs compile time, and what is left out aborts with its name."""
 HEAD_SIZES = 64, 72, 128, 256, 512
 """The head sizes whose flash attention is built."""

@@ -26,6 +26,8 @@ jobs:
           python-version: "3.11"
           cache: pip
           cache-dependency-path: constraints.txt
+      - name: Install the compiler of the emulated CUDA card
+        run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends clang-19
       - name: Check what the release breaks
         env:
           TAG: ${{ inputs.tag }}

@@ -19,6 +19,7 @@ from dsd_core.gguf.families import FAMILIES
 from tests.core.gguf.tiny_models import ALL, LARGE
 from tests.releases import ROOT
 from tests.upstream.archives import PublishedRelease, download_library, lock_conflicts, missing_builds
+from tests.upstream.cuda import cuda_failures, why_not_tried
 from tests.upstream.probes import layout_failures
 from tests.upstream.source import Source, architecture_of
 
@@ -63,8 +64,12 @@ def check(options: argparse.Namespace, work: Path) -> bool:
 
     families = options.families or [name for name in ALL if architecture_of(name) in FAMILIES and _is_tiny(name)]
     families = [name for name in families if architecture_of(name) in source.architectures]
-    for subject, failures in run_library(_library(options, published, source, work), source, families, work):
+    path = _library(options, published, source, work)
+    environment = _environment(path, source, work)
+    for subject, failures in run_library(path, source, families, environment):
         report.add(subject, failures)
+    if not report.failures:
+        report.add("CUDA", try_cuda(path, source, work, environment))
     if report.failures:
         print(f"Failures: {report.failures}. The lock file is unchanged.")
         return False
@@ -78,16 +83,11 @@ def check(options: argparse.Namespace, work: Path) -> bool:
     return True
 
 
-def run_library(path: Path, source: Source, families: list[str], work: Path) -> Iterator[tuple[str, list[str]]]:
+def run_library(path: Path, source: Source, families: list[str], variables: dict[str, str]) -> Iterator[tuple[str, list[str]]]:
     """Yield the subject and the failures of each check in `library_checks.py`."""
     print(f"Running {path} ...", flush=True)
-    (folder := work / "models").mkdir()
-    if source.listed_release is None:
-        (folder / "sitecustomize.py").write_text(ADMIT_RELEASE.format(*source.versions))
-    environment = {library.VARIABLE: str(path), "PYTHONPATH": f"{folder}{os.pathsep}{ROOT}", "HF_HOME": str(folder)}
-    environment |= {"OMP_NUM_THREADS": "1", "GGML_NO_BACKTRACE": "1"}
-    command = [sys.executable, "-m", "tests.upstream.library_checks", folder, *families]
-    with subprocess.Popen(command, cwd=ROOT, env=os.environ | environment, stdout=subprocess.PIPE) as process:
+    command = [sys.executable, "-m", "tests.upstream.library_checks", variables["HF_HOME"], *families]
+    with subprocess.Popen(command, cwd=ROOT, env=os.environ | variables, stdout=subprocess.PIPE) as process:
         for subject, found in map(json.loads, process.stdout):
             if subject != "version":
                 yield subject, found
@@ -96,6 +96,24 @@ def run_library(path: Path, source: Source, families: list[str], work: Path) -> 
                 raise UsageError(f"{path} is llama.cpp {found[0]} with ggml {found[1]}", "name a build of this source")
     if process.returncode:
         yield "library", [f"its checks ended with exit code {process.returncode}"]
+
+
+def try_cuda(path: Path, source: Source, work: Path, environment: dict[str, str]) -> list[str]:
+    ggml = source.root / "ggml"
+    if reason := why_not_tried(ggml):
+        print(f"The CUDA backend is not tried, because {reason}.", flush=True)
+        return []
+    print("Compiling the CUDA backend for the emulated card, which takes some minutes.", flush=True)
+    return cuda_failures(ggml, path, work / "cuda", work, environment)
+
+
+def _environment(path: Path, source: Source, work: Path) -> dict[str, str]:
+    """Return the variables with which a process loads the library, and keeps its models in `work`."""
+    (folder := work / "models").mkdir()
+    if source.listed_release is None:
+        (folder / "sitecustomize.py").write_text(ADMIT_RELEASE.format(*source.versions))
+    environment = {library.VARIABLE: str(path), "PYTHONPATH": f"{folder}{os.pathsep}{ROOT}", "HF_HOME": str(folder)}
+    return environment | {"OMP_NUM_THREADS": "1", "GGML_NO_BACKTRACE": "1"}
 
 
 def _is_tiny(name: str) -> bool:

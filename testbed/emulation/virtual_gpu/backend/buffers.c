@@ -97,6 +97,20 @@ static size_t size_on_device(BufferType *type, const Tensor *tensor) {
     return ggml_nbytes(tensor) + (expands ? 2 * (ggml_nelements(tensor->src[1]) + ggml_nelements(tensor->src[2])) : 0);
 }
 
+/* On llama.cpp 1.0, CUDA fuses the weighted sum of experts. Its inputs stay until its end, which enlarges the compute buffer. */
+void keep_fused_inputs(Stream *stream, Graph *graph, Lifetimes *lifetimes) {
+    if (strncmp(card_of(stream->device)->state->name, "CUDA", 4)) return;
+    Tensor *weighted = NULL;
+    for (int i = 0; i < ggml_graph_n_nodes(graph); i++) {
+        Tensor *node = ggml_graph_nodes(graph)[i];
+        if (is_op(node, "MUL") && strstr(node->name, "ffn_moe_weighted")) weighted = node;
+        if (!weighted || !strstr(node->name, "ffn_moe_out")) continue;
+        lifetimes->extend(lifetimes->scheduler, weighted->src[0], node);
+        lifetimes->extend(lifetimes->scheduler, weighted->src[1], node);
+        weighted = NULL;
+    }
+}
+
 static const char *type_name(BufferType *type) { return is_pinned(type) ? "Virtual_Host" : card_of(type->device)->state->name; }
 static size_t alignment(BufferType *type) { return ALIGNMENT; }
 

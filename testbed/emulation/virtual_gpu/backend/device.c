@@ -43,7 +43,7 @@ static Stream *open_stream(Device *device, const char *options) {
     *stream = (Stream){
         .guid = "dsd virtual gpu", .name = stream_name, .free = close_stream, .set_async = set_async, .get_async = get_async,
         .synchronize = synchronize, .compute = compute_graph, .record_event = queue_event, .wait_for_event = queue_event,
-        .device = device, .context = state};
+        .optimize = ggml_flash_attn_ext_rows ? keep_fused_inputs : NULL, .device = device, .context = state};
     return stream;
 }
 

@@ -55,6 +55,9 @@ struct BufferType {
     void *context;
 };
 
+/* The scheduler's function that keeps a tensor allocated until a later node has been computed. */
+typedef struct { void (*extend)(void *scheduler, Tensor *, Tensor *until); void *scheduler; } Lifetimes;
+
 struct Stream {
     const char *guid; /* 16 bytes */
     const char *(*name)(Stream *);
@@ -67,7 +70,7 @@ struct Stream {
     int (*compute)(Stream *, Graph *);
     void (*record_event)(Stream *, Event *);
     void (*wait_for_event)(Stream *, Event *);
-    void *optimize;
+    void (*optimize)(Stream *, Graph *, Lifetimes *);
     Device *device;
     void *context;
 };
@@ -123,5 +126,6 @@ size_t ggml_nbytes(const Tensor *);
 int64_t ggml_nelements(const Tensor *);
 int64_t ggml_nrows(const Tensor *);
 size_t ggml_row_size(int type, int64_t elements);
+__attribute__((weak)) Tensor *ggml_flash_attn_ext_rows(); /* It is null before llama.cpp 1.0. */
 bool ggml_is_empty(const Tensor *);
 bool ggml_is_quantized(int type);

@@ -1,6 +1,8 @@
 /* Logs each graph, and keeps the card busy for its roofline time: the slower of reading its operands and of its arithmetic. */
 #include "virtual_gpu.h"
 
+#define LENGTH(array) (sizeof(array) / sizeof *(array))
+
 enum { MAX_PROBES = 8, FIRST_REPLAY = 2 /* CUDA replays a graph from its third equal run on. */ };
 static const double KERNEL_LAUNCH_SECONDS = 1e-6;
 
@@ -20,6 +22,20 @@ static double seconds_of(const Tensor *node, const CardState *card) {
         return KERNEL_LAUNCH_SECONDS;
     }
     return fmax(bytes / card->bandwidth, operations / card->flops);
+}
+
+static uint64_t with_layout(uint64_t sum, const Tensor *tensor) {
+    for (int i = 0; i < 4; i++) sum = hash(sum + tensor->ne[i]) + tensor->nb[i];
+    return hash(sum + (uintptr_t)tensor->data);
+}
+
+/* Adds what CUDA compares with a node's previous run. A source matters too: of an input, such as the mask, no node tells. */
+static uint64_t with_node(uint64_t sum, const Tensor *node) {
+    sum = with_layout(sum + node->op, node);
+    for (size_t i = 0; i < LENGTH(node->op_params); i++) sum = sum * 1048573 + node->op_params[i];
+    for (size_t i = 0; i < LENGTH(node->src); i++)
+        if (node->src[i]) sum = with_layout(sum, node->src[i]);
+    return sum;
 }
 
 /* Returns the record of a graph's previous run. Like CUDA, it knows a graph by its first node. */
@@ -62,7 +78,7 @@ int compute_graph(Stream *stream, Graph *graph) {
     double seconds = 0;
     for (int i = 0; i < count; i++) {
         const Tensor *node = nodes[i];
-        shape = hash(shape + node->op + (uintptr_t)node->data + node->ne[0] * 3 + node->ne[1] * 1021 + node->ne[2] * 1048573);
+        shape = with_node(shape, node);
         seconds += seconds_of(node, card->state);
         if (is_op(node, "ROPE")) rows = node->ne[2];
         if (is_op(node, "FLASH_ATTN_EXT")) cells = fmax(cells, node->src[1]->ne[1]);

@@ -58,6 +58,7 @@ void wait_for(Card *);
 
 /* buffers.c */
 void init_buffer_types(Card *);
+void keep_fused_inputs(Stream *, Graph *, Lifetimes *);
 
 /* copies.c */
 extern Role role; /* of the model that this process ran last */

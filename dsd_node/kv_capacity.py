@@ -4,6 +4,7 @@ import logging
 import math
 
 from dsd_core.errors import OutOfCapacity
+from dsd_core.membership.record import REQUEST_SHARE
 from dsd_core.model.interface import Span, tokens_within
 from dsd_core.reporting.swarm_news import AGENT_TOKENS
 from dsd_core.sizes import GIB
@@ -16,13 +17,13 @@ MIN_CONTEXT_TOKENS = 256
 """The shortest context length that is worth serving. A chat template and a short exchange take about this much."""
 
 
-def require_usable_kv_cache(span: Span, budget: int, max_positions: int, config: NodeConfig) -> None:
-    """Raise OutOfCapacity unless a new client can reserve MIN_CONTEXT_TOKENS tokens of a KV cache of `budget` bytes."""
+def require_usable_kv_cache(span: Span, budget: KvBudget, max_positions: int, config: NodeConfig) -> None:
+    """Raise OutOfCapacity unless a new client can reserve MIN_CONTEXT_TOKENS tokens of the KV cache."""
     tokens = min(MIN_CONTEXT_TOKENS, max_positions)
-    if context_length(span, budget, config, stranger=True) >= tokens:
+    if context_length(span, budget, stranger=True) >= tokens:
         return
     least, full = (_memory_gib(span, length, config) for length in (tokens, max_positions))
-    remedy = "raise --memory" if _is_capped(span, budget, config) else "free some memory"
+    remedy = "raise --memory" if _is_capped(span, budget.total, config) else "free some memory"
     raise OutOfCapacity(
         f"layers {span.layers.start}:{span.layers.stop} leave no usable KV cache: they need at least {least} GiB of memory for "
         f"a context of {tokens} tokens, and {full} GiB for {max_positions}",
@@ -30,17 +31,19 @@ def require_usable_kv_cache(span: Span, budget: int, max_positions: int, config:
     )
 
 
-def warn_of_short_context(span: Span, budget: int, max_positions: int, config: NodeConfig, *, is_private: bool = False) -> None:
-    """Log a warning if a KV cache of `budget` bytes limits requests to less than agents or the owner need.
+def warn_of_short_context(
+    span: Span, budget: KvBudget, max_positions: int, config: NodeConfig, *, is_private: bool = False
+) -> None:
+    """Log a warning if the KV cache limits requests to less than agents or the owner need.
 
     Only in a public swarm does a client's first request get less than its later ones.
     """
-    new, known = (min(max_positions, context_length(span, budget, config, stranger=stranger)) for stranger in (True, False))
+    new, known = (min(max_positions, context_length(span, budget, stranger=stranger)) for stranger in (True, False))
     ample = min(max_positions, max(AGENT_TOKENS, config.sizing.context_length))
     if (known if is_private else new) >= ample:
         return
     memory = "free some memory"
-    if _is_capped(span, budget, config):
+    if _is_capped(span, budget.total, config):
         memory = f"raise --memory ({_memory_gib(span, max_positions, config)} for all)"
     layers = "serve fewer --layers" if config.layers else "raise --context-length to take fewer layers"
     whose, first = "a request", "" if is_private else f" (a client's first: {new})"
@@ -48,13 +51,22 @@ def warn_of_short_context(span: Span, budget: int, max_positions: int, config: N
         whose, known, first = "a client's first request", new, ""
     log.warning(
         "the KV cache holds %d tokens, so %s may use %d of the model's %d%s; for more, %s, or %s",
-        tokens_within(span, budget), whose, known, max_positions, first, memory, layers,
+        cache_tokens(span, budget, is_private=is_private), whose, known, max_positions, first, memory, layers,
     )  # fmt: skip
 
 
-def context_length(span: Span, budget: int, config: NodeConfig, *, stranger: bool) -> int:
-    """Return the tokens that one session may reserve of a KV cache of `budget` bytes."""
-    return tokens_within(span, KvBudget(budget, config.peer_share).max_reservation(stranger=stranger))
+def context_length(span: Span, budget: KvBudget, *, stranger: bool) -> int:
+    """Return the tokens that one session may reserve."""
+    return tokens_within(span, budget.max_reservation(stranger=stranger))
+
+
+def cache_tokens(span: Span, budget: KvBudget, *, is_private: bool) -> int:
+    """Return the tokens of the KV cache. Snapshots are part of the budget, but add none.
+
+    Clients up to 0.11.0 take REQUEST_SHARE of these tokens for the context, so that must never be more than a request gets.
+    """
+    share = 1.0 if is_private else REQUEST_SHARE
+    return min(tokens_within(span, budget.total), int(context_length(span, budget, stranger=False) / share))
 
 
 def _memory_gib(span: Span, tokens: int, config: NodeConfig) -> float:

@@ -17,6 +17,7 @@ from dsd_core.backends.capabilities import compute_dtype, gguf_architecture
 from dsd_core.backends.llama_cpp.ipc.process import SPIN_ALONE, SPIN_SHARED, SPIN_VARIABLE
 from dsd_core.backends.llama_cpp.native.fallback import fallback_note
 from dsd_core.backends.llama_cpp.planning.dry_run import require_loadable
+from dsd_core.backends.load_attempt import LoadAbandoned
 from dsd_core.cli.stop_signals import DRAIN_SECONDS, stop_signal
 from dsd_core.disk.sweeping import sweep_daily
 from dsd_core.errors import DsdError, ErrorText, InvalidSpan, OutOfCapacity
@@ -44,7 +45,7 @@ from dsd_node.membership.machine_report import published_name
 from dsd_node.metrics import Metrics
 from dsd_node.model_warnings import warn_about_model
 from dsd_node.node_config import NodeConfig, parse_layers
-from dsd_node.node_status import LoadAbandoned, NodeStatus
+from dsd_node.node_status import NodeStatus
 from dsd_node.pauses import Pauses, release_memory
 from dsd_node.phase import NodePhase
 from dsd_node.placement.current_model import Cause, CurrentModel, Move
@@ -292,7 +293,7 @@ class Node:
         async with AsyncExitStack() as unload:
             unload.callback(self._late.remove_awaited)
             try:
-                loaded = await self._load(unload)  # A pause ends it at its next progress report.
+                loaded = await self._load(unload)  # A pause ends it.
             except DsdError as error:
                 if earlier:
                     # The desktop may have taken the memory meanwhile. The old layers are still on the disk.
@@ -381,7 +382,7 @@ class Node:
             elif isinstance(change, Move):
                 self._status.phase = NodePhase.DRAINING
                 if change.cause is Cause.IDLE:
-                    stage = UnloadedStage(loaded, self._transport, self._quotas, self._current.config, self._load_seconds)
+                    stage = UnloadedStage(loaded, self._transport, self._quotas, self._load_seconds)
                     self._unloaded = _Unloaded(stage, scheduler.costs, change)
                 self._begin(change)
                 seconds = _drain_seconds(change.cause)
@@ -452,8 +453,8 @@ class Node:
         self._go_on(NodePhase.MOVING if isinstance(change, Move) else NodePhase.WAKING, stop)
 
     def _context_tokens(self, loaded: Loaded) -> int:
-        """Return the context length that clients get. It exceeds the plan's if more memory has turned out to be free."""
-        granted = context_length(loaded.scheduler.span, self._quotas.total_bytes, self._current.config, stranger=False)
+        """Return the context length that clients get. It is the plan's, unless less memory has turned out to be free."""
+        granted = context_length(loaded.scheduler.span, self._quotas.budget, stranger=False)
         return min(granted, loaded.plan.source.shape.max_positions)
 
     def _remember(self, loaded: Loaded, records: Sequence[PeerRecord]) -> None:

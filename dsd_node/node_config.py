@@ -8,7 +8,7 @@ from dsd_core.address import Address
 from dsd_core.errors import InvalidSpan, UsageError
 from dsd_core.hub.names import HubName
 from dsd_core.membership.recommendation import WITHDRAWN
-from dsd_core.membership.record import Role
+from dsd_core.membership.record import REQUEST_SHARE, Role
 from dsd_core.wire.records import MAX_MODEL_CHARACTERS
 from dsd_node.limits.hours import Hours
 from dsd_node.limits.quotas import PEER_SHARE
@@ -100,9 +100,11 @@ class NodeConfig:
 
     def for_planning(self, *, is_private: bool) -> "NodeConfig":
         """Return the settings to plan with. The planner must not quantise a KV cache where others compare the logits."""
-        if is_private and self.role is Role.TARGET and not self.deterministic:
-            return self
-        return replace(self, sizing=replace(self.sizing, options=replace(self.sizing.options, may_quantise_kv=False)))
+        options = self.sizing.options
+        may_quantise = options.may_quantise_kv and is_private and self.role is Role.TARGET and not self.deterministic
+        options = replace(options, may_quantise_kv=may_quantise, has_snapshots=not self.deterministic)
+        options = replace(options, request_share=1.0 if is_private else REQUEST_SHARE)
+        return replace(self, sizing=replace(self.sizing, options=options))
 
     def __post_init__(self) -> None:
         if self.recommend_drafter and self.recommend_drafter != WITHDRAWN:

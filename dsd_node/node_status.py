@@ -9,7 +9,7 @@ from typing import TypeVar
 
 from dsd_core import waiting
 from dsd_core.address import Address
-from dsd_core.backends.load_attempt import LoadAbandoned as LoadAbandoned
+from dsd_core.backends.load_attempt import LoadAbandoned
 from dsd_core.cli.events import Events
 from dsd_core.errors import DsdError
 from dsd_core.membership.departures import Departure

@@ -29,6 +29,7 @@ from dsd_core.hub.file_stamp import file_stamp
 from dsd_core.hub.names import is_commit, strip_hub_url
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.orders import OrderedModel
+from dsd_core.membership.profile import SPLIT_RULE
 from dsd_core.membership.record import is_same_model
 from dsd_core.model.interface import Span
 from dsd_core.model_settings import ModelSettings
@@ -147,6 +148,8 @@ class _Entry:
     """The `file_stamp` of each of the model's own files, by its path."""
     upgrade: UpgradeWatch | None = None
     """None if 0.9.0 or an earlier release has written the entry."""
+    split_rule: int = 0
+    """The `SPLIT_RULE` of the release that has written it; 0 up to 0.11.0."""
 
     def is_intact(self) -> bool:
         with suppress(DsdError):
@@ -207,7 +210,7 @@ def _write_stored_span(
     upgrade = _watch_upgrade(data_dir, span, other_contexts)
     try:
         stamps = {os.path.abspath(path): file_stamp(path) for path in source_files(source)}
-        entries = [_Entry(span, source.weights_id, span_files, stamps, upgrade), *others][:MAX_STORED_MODELS]
+        entries = [_Entry(span, source.weights_id, span_files, stamps, upgrade, SPLIT_RULE), *others][:MAX_STORED_MODELS]
         write_json(data_dir / SPANS_FILE, {"version": 1, "spans": [_to_json(entry) for entry in entries]})
     except DsdError as error:
         log.warning("%s", error)
@@ -218,7 +221,9 @@ def _watch_upgrade(data_dir: Path, span: StoredSpan, other_contexts: Sequence[in
     last = next((entry for entry in _read_entries(data_dir) if is_same_model(entry.span.model, span.model)), None)
     if last is None:
         return UpgradeWatch()
-    watch = last.upgrade or UpgradeWatch.begin(last.span.context_tokens, other_contexts, span.loaded_at)
+    watch = last.upgrade or UpgradeWatch()
+    if last.split_rule < SPLIT_RULE and watch.until < span.loaded_at:
+        watch = UpgradeWatch.begin(last.span.context_tokens, other_contexts, span.loaded_at)
     return watch.after_load(span.context_tokens, other_contexts, span.loaded_at)
 
 

@@ -16,6 +16,7 @@ from dsd_core.tasks import cancel_all
 from dsd_core.wire.activations import Activations
 from dsd_core.wire.v1 import drafter_pb2_grpc, stage_pb2_grpc
 from dsd_node.kv_capacity import require_usable_kv_cache, warn_of_short_context
+from dsd_node.limits.kv_budget import KvBudget
 from dsd_node.limits.quotas import Quotas
 from dsd_node.metrics import Metrics
 from dsd_node.node_config import NodeConfig
@@ -97,8 +98,9 @@ class SpanServices:
     def _grant_kv_cache(self, plan: ServingPlan, span: Span) -> None:
         """Budget the memory that the weights leave. Raises OutOfCapacity if no request could use it."""
         config, max_positions = self.config, plan.source.shape.max_positions
-        budget = plan.kv_budget(span, kv_budget_bytes(span, plan.source), config.memory)
+        total = plan.kv_budget(span, kv_budget_bytes(span, plan.source), config.memory)
+        budget = KvBudget(total, config.peer_share, plan.request_bytes(span, total))
         require_usable_kv_cache(span, budget, max_positions, config)
         if config.role is Role.TARGET:
             warn_of_short_context(span, budget, max_positions, config, is_private=self.quotas.is_private)
-        self.quotas.grant(budget)
+        self.quotas.grant(budget.total, budget.request_bytes)

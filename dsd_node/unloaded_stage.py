@@ -18,7 +18,6 @@ from dsd_core.network.transport import Transport
 from dsd_core.wire.v1 import stage_pb2
 from dsd_node.kv_capacity import context_length
 from dsd_node.limits.quotas import Quotas
-from dsd_node.node_config import NodeConfig
 from dsd_node.rpc.health import SERVICES
 from dsd_node.rpc.late_services import STAGE_SERVICE, LateServices
 from dsd_node.rpc.stage import Context
@@ -35,17 +34,17 @@ class UnloadedStage:
     A session gets the refusal of a loading node, after which clients of every release wait and try again.
     """
 
-    def __init__(self, loaded: Loaded, transport: Transport, quotas: Quotas, config: NodeConfig, load_seconds: float) -> None:
+    def __init__(self, loaded: Loaded, transport: Transport, quotas: Quotas, load_seconds: float) -> None:
         """Keep nothing of `loaded` that refers to its span."""
-        span, budget = loaded.scheduler.span, quotas.total_bytes
+        span, budget = loaded.scheduler.span, quotas.budget
         self.is_wanted = asyncio.Event()
         """Set by the first request for a session."""
         self._transport = transport
         self._quotas = quotas
         self._description = loaded.service.describe(transport.peer_id)
-        self._description.load.CopyFrom(stage_pb2.Load(free_tokens=tokens_within(span, budget)))  # Its sessions end with it.
+        self._description.load.CopyFrom(stage_pb2.Load(free_tokens=tokens_within(span, budget.total)))  # No session lasts.
         self._description.wake_millis = round(1000 * load_seconds)
-        self._context_tokens = {stranger: context_length(span, budget, config, stranger=stranger) for stranger in (False, True)}
+        self._context_tokens = {stranger: context_length(span, budget, stranger=stranger) for stranger in (False, True)}
         self._device = loaded.scheduler.device
         self._uses_cpu = loaded.scheduler.uses_cpu
         self.refusal = ""

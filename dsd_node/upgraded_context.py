@@ -1,11 +1,10 @@
-"""The announcement of a context that the upgrade from 0.9.0 or earlier has shortened."""
+"""The announcement of a context that an upgrade of the memory planner has shortened."""
 
 import logging
 from collections.abc import Iterable
 from dataclasses import dataclass
 
 from dsd_core.membership.record import PeerRecord, Role, State, is_same_model
-from dsd_core.pipelines.memory.memory_plan import REQUEST_SHARE
 from dsd_node.placement.serving_plan import ServingPlan
 
 log = logging.getLogger(__name__)
@@ -47,7 +46,7 @@ def contexts_of_other_stages(plan: ServingPlan, layers: range, records: Iterable
     serving = (record for record in records if record.role is Role.TARGET and record.state is State.SERVING)
     stages = (each for each in serving if is_same_model(each.holding, plan.source.shape) and not each.placement.is_spare)
     others = (record for record in stages if set(layers).isdisjoint(record.holding.span))
-    return [int(REQUEST_SHARE * record.capacity.total_positions) for record in others if record.capacity.total_positions]
+    return [record.capacity.context_tokens for record in others if record.capacity.total_positions]
 
 
 def announce_price_of_head(plan: ServingPlan, layers: range) -> None:

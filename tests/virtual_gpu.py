@@ -12,7 +12,7 @@ from dsd_core.backends.llama_cpp.heads.source import find_head
 from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.backends.llama_cpp.source import find
 from dsd_core.backends.llama_cpp.span import LlamaSpan
-from dsd_core.pipelines.memory.memory_plan import Workload
+from dsd_core.pipelines.memory.workload import Workload
 from testbed.emulation.virtual_gpu.machine import Machine
 from testbed.emulation.virtual_gpu.rig import Rig, open_rig
 

@@ -20,8 +20,9 @@ from dsd_core.membership.record import Capacity, MachineInfo, PeerRecord, Placem
 from dsd_core.membership.traffic import MAX_DISTANT_PEERS, Traffic
 from dsd_core.network.identity import Identity
 from dsd_core.pipelines.memory.hardware import Hardware
-from dsd_core.pipelines.memory.memory_plan import MemoryPlanner, Workload
+from dsd_core.pipelines.memory.memory_plan import MemoryPlanner
 from dsd_core.pipelines.memory.tiers import SpanEstimate, profile_of
+from dsd_core.pipelines.memory.workload import Workload
 from dsd_core.pipelines.partition.members import Speed
 from dsd_core.pipelines.routes.routing import ROWS_PER_ROUND
 from dsd_core.pipelines.routes.ways import TYPICAL_FRAME_TOKENS

@@ -14,7 +14,6 @@ from dsd_core.membership.record import PeerRecord
 from dsd_core.network.status import tokens_within_quota
 from dsd_core.pipelines.absence import is_worth_waiting
 from dsd_core.pipelines.failover.timers import MEASUREMENT_TTL_SECONDS
-from dsd_core.pipelines.memory.memory_plan import REQUEST_SHARE
 from dsd_core.pipelines.memory.tiers import span_tables
 
 
@@ -79,8 +78,8 @@ class UsualContext:
         model = stages[0].model
         limits: dict[PeerName, tuple[range, float]]
         limits = {stage.name: (stage.span, stage.max_session_tokens or model.max_positions) for stage in stages}
-        totals = {stage.name: stage.record.capacity.total_positions for stage in stages if stage.record}
-        share = min((limits[name][1] / total for name, total in totals.items() if total), default=REQUEST_SHARE)
+        totals = {stage.name: stage.record.capacity.context_tokens for stage in stages if stage.record}
+        share = min((limits[name][1] / total for name, total in totals.items() if total), default=1.0)
         for record in records:
             span, seen = record.holding.span, self.known.last_seen([record.peer])
             stated = seen[0].max_session_tokens if seen and seen[0].span == span else None
@@ -106,9 +105,9 @@ class UsualContext:
 
 
 def _estimated_limit(record: PeerRecord, share: float) -> float:
-    """Estimate a stage's session limit in tokens. The other stages grant this client that `share` of their KV cache."""
+    """Estimate a stage's session limit in tokens. The other stages grant this client that `share` of their context."""
     if record.capacity.total_positions:
-        return round(share * record.capacity.total_positions)
+        return round(share * record.capacity.context_tokens)
     if not record.swarm:  # In a public swarm some newcomer is always loading.
         return 0
     span = record.holding.span

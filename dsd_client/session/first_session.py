@@ -11,12 +11,11 @@ from dsd_client.session.lane_link import LaneLink
 from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.decoding.ids import LaneId, TokenId
 from dsd_core.errors import DsdError
-from dsd_core.pipelines.memory.memory_plan import REQUEST_SHARE
 
 
 async def run_first_session(swarm: Swarm, rule: ChoiceRule, wishes: RouteConstraints, wanted: int, least: int) -> bool:
     """Compute one token on a pipeline whose full quota holds `wanted` tokens, or else `least`. Return whether one did."""
-    quotas = {each: REQUEST_SHARE * each.record.capacity.total_positions for each in swarm.stages.present() if each.record}
+    quotas = {each: each.record.capacity.context_tokens for each in swarm.stages.present() if each.record}
     for tokens in (wanted, least):
         with suppress(DsdError, TimeoutError):
             stages = select_pipeline([stage for stage, quota in quotas.items() if quota >= tokens], wishes=wishes)

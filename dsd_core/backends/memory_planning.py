@@ -11,7 +11,8 @@ from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.backends.llama_cpp.span import LlamaSpan
 from dsd_core.model.interface import Runtime, Span
 from dsd_core.pipelines.memory.hardware import Hardware
-from dsd_core.pipelines.memory.memory_plan import MemoryPlanner, Workload
+from dsd_core.pipelines.memory.memory_plan import MemoryPlanner
+from dsd_core.pipelines.memory.workload import Workload
 
 
 def filling_machine(runtime: Runtime, workload: Workload, timer: Timer) -> tuple[Runtime, int | None]:

@@ -9,7 +9,7 @@ from dsd_core.gguf.llama_version import V1_0, LlamaVersion
 from dsd_core.model.interface import Runtime
 from dsd_core.model.memory_options import MemoryOptions
 from dsd_core.pipelines.memory.hardware import Hardware
-from dsd_core.pipelines.memory.memory_plan import Workload
+from dsd_core.pipelines.memory.workload import Workload
 from dsd_core.wire.hidden import DType
 
 

@@ -61,6 +61,8 @@ class Family:
     """Predicate for models of this architecture that can be served whole but never split."""
     is_recurrent: bool = False
     """Whether layers keep a state from which llama.cpp cannot remove the latest tokens."""
+    has_snapshots: bool = False
+    """Whether llama.cpp 1.0 can keep that state after each row of a pass, and go back to one of them."""
     can_restore: bool = True
     """Whether the logits stay correct after llama.cpp has saved and restored the KV cache."""
     can_be_deterministic: bool = True
@@ -83,6 +85,7 @@ def _has_linked_layers(model: Hyperparameters) -> bool:
 PLAIN = Family()
 OVER_TOKENS = Family(entry="embd")
 GRANITE = Family(scales_embeddings=True)
+ROLLS_BACK = Family(is_recurrent=True, has_snapshots=True)
 UNLISTED = Family(never=lambda _: True, is_listed=False)
 
 FAMILIES: Mapping[str, Family] = {
@@ -117,17 +120,16 @@ FAMILIES: Mapping[str, Family] = {
     "muse-glimmer": Family(entry="embd_norm", period=4),
     "laguna": Family(entry="embd", period=4, is_first_global=True),
     "hy_v4": Family(entry="hc_init"),
-    **dict.fromkeys(("qwen35", "qwen35moe", "bailingmoe3"), Family(entry="model.input_embed", is_recurrent=True)),
-    **dict.fromkeys(("qwen3next", "lfm2", "lfm2moe", "kimi-linear"), Family(entry="model.embed_tokens", is_recurrent=True)),
+    **dict.fromkeys(("qwen35", "qwen35moe", "bailingmoe3"), replace(ROLLS_BACK, entry="model.input_embed")),
+    **dict.fromkeys(("lfm2", "lfm2moe"), replace(ROLLS_BACK, entry="model.embed_tokens")),
+    **dict.fromkeys(("qwen3next", "kimi-linear"), Family(entry="model.embed_tokens", is_recurrent=True)),
     **dict.fromkeys(("granitehybrid", "jamba", "falcon-h1", "mamba", "mamba2"), Family(entry="embd", is_recurrent=True)),
-    **dict.fromkeys(
-        ("nemotron_h", "nemotron_h_moe"), Family(entry="embd", exit="nemotron_h_block_out-{last}", is_recurrent=True)
-    ),
-    "qwen4exp": Family(entry="hc_init", exit="l_last-{last}", is_recurrent=True, can_restore=False, can_be_deterministic=False),
-    "glm5-next": Family(entry="hc_init", is_recurrent=True, can_be_deterministic=False),
-    "deepseek4": Family(entry="hc_init", exit="h_nextn", layer_output="l_last-{last}", is_recurrent=True, shares_cells=False),
-    "deepseek41": Family(
-        entry="hc_init", merged_streams=("hc_attn_pre-0", "hc_out"), is_recurrent=True, shares_cells=False,
+    **dict.fromkeys(("nemotron_h", "nemotron_h_moe"), replace(ROLLS_BACK, entry="embd", exit="nemotron_h_block_out-{last}")),
+    "qwen4exp": replace(ROLLS_BACK, entry="hc_init", exit="l_last-{last}", can_restore=False, can_be_deterministic=False),
+    "glm5-next": replace(ROLLS_BACK, entry="hc_init", can_be_deterministic=False),
+    "deepseek4": replace(ROLLS_BACK, entry="hc_init", exit="h_nextn", layer_output="l_last-{last}", shares_cells=False),
+    "deepseek41": replace(
+        ROLLS_BACK, entry="hc_init", merged_streams=("hc_attn_pre-0", "hc_out"), shares_cells=False,
         can_be_deterministic=False, min_version=V1_0,
     ),
     # Each layer attends to the outputs of all earlier blocks of layers, for which a span's graph has no inputs.

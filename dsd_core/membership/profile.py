@@ -1,10 +1,15 @@
 """The part of a peer record that says what a span would cost on a machine. See `dsd_core/pipelines/memory/tiers.py`."""
 
+from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import pairwise
+from statistics import fmean
 
 MAX_POINTS = 12
 """The most points of a curve. A record with two profiles must stay below the size that every release accepts."""
-SPLIT_RULE = 1
+MAX_STEPS, MAX_PERCENT = 8, 255
+"""The most steps of a surcharge, and its highest value. Each step takes two bytes."""
+SPLIT_RULE = 2
 """The version of this release's rule for splits. A change to what `partition/split_choice.py` chooses needs a new one."""
 
 
@@ -21,6 +26,8 @@ class Point:
 
 Curve = tuple[Point, ...]
 """Points by increasing length. The values between them are interpolated."""
+Steps = tuple[tuple[int, int], ...]
+"""Pairs of a length and a percentage, by increasing length. Each holds up to the next length; before the first, it is 0."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,3 +44,15 @@ class Profile:
     """The lengths of the last spans for which the machine lacks the memory for the model's draft head."""
     rule: int = 0
     """The newest rule by which the machine can split; 0 up to 0.10.0."""
+    surcharges: tuple[Steps, ...] = ((), (), ())
+    """For each of the three curves, what the score adds to a span's time, in percent. Only rule 2 reads them."""
+
+
+def steps_of(percentages: Sequence[tuple[int, float]]) -> Steps:
+    """Approximate a percentage for each length by the MAX_STEPS largest jumps, and the means between them."""
+    values = [value for _, value in percentages]
+    jumps = [abs(later - earlier) for earlier, later in pairwise([0.0, *values])]
+    largest = sorted(range(len(jumps)), key=lambda index: -jumps[index])[:MAX_STEPS]
+    starts = sorted(index for index in largest if jumps[index] >= 0.5)
+    means = ((start, fmean(values[start:stop])) for start, stop in pairwise([*starts, len(values)]))
+    return tuple((percentages[start][0], min(MAX_PERCENT, round(mean))) for start, mean in means)

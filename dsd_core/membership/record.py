@@ -14,6 +14,10 @@ from dsd_core.membership.profile import Profile
 from dsd_core.membership.resources import Resources
 from dsd_core.membership.traffic import Traffic
 
+REQUEST_SHARE = 7 / 8
+"""The share of a node's KV cells that one request may use in a public swarm, where a stranger could otherwise lock all others
+out. Up to 0.11.0, it held in any swarm."""
+
 
 class Role(Enum):
     """The role of a peer's model in speculative decoding."""
@@ -110,6 +114,13 @@ class Capacity:
     frame_seconds: float = 0.0
     """The fixed compute time per frame. Like `node_seconds`, it is 0 until measured."""
     node_seconds: float = 0.0
+    request_positions: int = 0
+    """The most tokens that one request may use; 0 if the peer does not say."""
+
+    @property
+    def context_tokens(self) -> int:
+        """The most tokens that one request may use, as stated, or else as releases up to 0.11.0 grant."""
+        return self.request_positions or int(REQUEST_SHARE * self.total_positions)
 
 
 @dataclass(frozen=True, slots=True)

@@ -21,6 +21,10 @@ class MemoryOptions:
     """Whether the memory planner may choose q8_0 in place of f16."""
     rotates_kv: bool = field(default=True, kw_only=True)
     """Whether llama.cpp may rotate keys and values before it quantises them, which loses less precision."""
+    request_share: float = field(default=1.0, kw_only=True)
+    """The share of the planned KV cells that one request may use: all of them, except in a public swarm."""
+    has_snapshots: bool = field(default=True, kw_only=True)
+    """Whether the memory planner may count on llama.cpp to roll recurrent states back."""
     cpu_moe: bool = False
     """Whether the experts of a mixture stay in host memory when the layers run on a GPU."""
     swa_full: bool = False

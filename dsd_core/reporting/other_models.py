@@ -6,7 +6,6 @@ from dataclasses import dataclass
 from dsd_core.errors import ErrorText
 from dsd_core.membership.departures import Departure
 from dsd_core.membership.record import ModelIdentity, PeerRecord, State, is_same_model
-from dsd_core.pipelines.memory.memory_plan import REQUEST_SHARE
 from dsd_core.pipelines.model_mismatch import MAX_NAME_CHARACTERS, covers
 from dsd_core.pipelines.needs import served_models
 from dsd_core.reporting.missing_machines import describe_leaving, machine_name
@@ -68,8 +67,7 @@ def describe_second_models(records: Sequence[PeerRecord], departed: Sequence[Dep
 
 
 def _running(name: str, holders: Sequence[PeerRecord], *, is_second: bool) -> OtherModel:
-    cache_tokens = min(record.capacity.total_positions for record in holders)
-    context_length = min(holders[0].holding.max_positions, int(cache_tokens * REQUEST_SHARE))
+    context_length = min(holders[0].holding.max_positions, *(record.capacity.context_tokens for record in holders))
     return OtherModel(name, sorted(map(machine_name, holders)), is_second, context_length or None)
 
 

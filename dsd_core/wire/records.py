@@ -187,6 +187,7 @@ def _required_fields(record: PeerRecord) -> peer_pb2.PeerRecord:
             total_positions=capacity.total_positions,
             frame_micros=capacity.frame_seconds * 1e6,
             node_micros=capacity.node_seconds * 1e6,
+            request_positions=capacity.request_positions,
         ),
         measured_peers=b"".join(record.round_trips),
         round_trip_micros=[min(int(seconds * 1e6), 2**32 - 1) for seconds in record.round_trips.values()],
@@ -329,7 +330,8 @@ def _capacity(said: peer_pb2.Capacity) -> Capacity:
         raise ProtocolError("a peer record has more free KV capacity than total capacity")
     if not (0 <= said.frame_micros < math.inf and 0 <= said.node_micros < math.inf):
         raise ProtocolError("a peer record has a negative or non-finite compute time")
-    return Capacity(said.free_positions, said.total_positions, said.frame_micros / 1e6, said.node_micros / 1e6)
+    seconds = said.frame_micros / 1e6, said.node_micros / 1e6
+    return Capacity(said.free_positions, said.total_positions, *seconds, min(said.request_positions, said.total_positions))
 
 
 def _placement(said: peer_pb2.PeerRecord) -> PlacementInfo:

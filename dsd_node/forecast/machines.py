@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 from dsd_core.backends.llama_cpp.planning.devices import CPU, GPU, INTEGRATED, Device
 from dsd_core.backends.llama_cpp.planning.machine import MachineMemory
 from dsd_core.errors import DsdError, UsageError
-from dsd_core.membership.record import Holding, PeerRecord, Role, State
+from dsd_core.membership.record import REQUEST_SHARE, Holding, PeerRecord, Role, State
 from dsd_core.membership.resources import Resources
 from dsd_core.model.host_memory import usable_bytes, without_headroom
 from dsd_core.model.memory_options import MemoryOptions
@@ -144,7 +144,8 @@ def _states_ram(record: PeerRecord) -> bool:
 
 def _assumed_resources(record: PeerRecord) -> Resources:
     """Describe a node that states only its budget on the GPUs, or else on the CPU. No such node chooses a q8_0 KV cache."""
-    budget, sizing = record.machine.memory_bytes, Sizing(options=MemoryOptions(), drafter=record.sharing.drafter or None)
+    budget = record.machine.memory_bytes
+    sizing = Sizing(options=MemoryOptions(request_share=REQUEST_SHARE), drafter=record.sharing.drafter or None)
     if not record.machine.gpu:
         return resources_for(Hardware(budget, counts_transients=False), sizing)
     host_budget = without_headroom((USUAL_RAM_GIB - TAKEN_RAM_GIB) * GIB)

@@ -7,6 +7,7 @@ import numpy as np
 
 from dsd_core.backends.siblings import AUTO
 from dsd_core.backends.stated_machine import has_llama_cpp_1_0, machine_of
+from dsd_core.membership.record import REQUEST_SHARE
 from dsd_core.membership.resources import MAX_GPUS, GpuResources, Resources
 from dsd_core.model.memory_options import AUTO_KV_TYPE, KV_CACHE_BITS, MemoryOptions
 from dsd_core.pipelines.memory.hardware import CPU_BYTES_PER_SECOND, GPU_BYTES_PER_SECOND, Gpu, Hardware
@@ -61,6 +62,8 @@ def resources_for(hardware: Hardware, sizing: Sizing, speeds: dict[str, float] |
         swa_full=sizing.options.swa_full,
         wants_drafter=sizing.drafter is not None,
         expert_cache_bytes=sizing.options.expert_cache_bytes,
+        grants_all_cells=sizing.options.request_share == 1,
+        lacks_snapshots=not sizing.options.has_snapshots,
     )
 
 
@@ -83,6 +86,8 @@ def sizing_of(resources: Resources) -> Sizing:
     kv_setting = resources.kv_cache_type if resources.kv_cache_type in (AUTO_KV_TYPE, *KV_CACHE_BITS) else "f16"
     options = MemoryOptions(cpu_moe=resources.cpu_moe, swa_full=resources.swa_full, drafter_loan=Path())
     options = replace(options.with_kv_setting(kv_setting), expert_cache_bytes=resources.expert_cache_bytes)
+    request_share = 1.0 if resources.grants_all_cells else REQUEST_SHARE
+    options = replace(options, request_share=request_share, has_snapshots=not resources.lacks_snapshots)
     drafter = AUTO if resources.wants_drafter else None
     return Sizing(resources.context_length, resources.sessions, options, resources.min_sessions, drafter)
 

@@ -6,6 +6,7 @@ from dataclasses import dataclass, replace
 from dsd_core.backends.capabilities import drafted_vocabulary_share
 from dsd_core.backends.stated_machine import machine_of
 from dsd_core.pipelines.memory.layout import GpuShare, MemoryLayout
+from dsd_core.pipelines.memory.objective import SNAPSHOT_PRICES
 from dsd_core.pipelines.memory.stage_plan import StagePlan
 from dsd_core.pipelines.partition.forecast import LAN_ROUND_TRIP_SECONDS
 from dsd_core.pipelines.token_rate import (
@@ -44,9 +45,9 @@ class PlannedStage:
 
     def conversion_seconds(self, tokens: int) -> float:
         """Return the time in which its GPUs convert a quantised KV cache of `tokens` tokens to f16."""
-        parts = self.serving.stage_planner.parts.of_layout(self.layout)
-        reading = (parts.attended_bytes(layers, tokens) / self.speed_of(gpu) for gpu, layers in self.layout.gpu_layers())
-        return parts.kv_conversion * sum(reading)
+        packer = self.serving.planner.packer_of(self.layout)
+        reading = (packer.attended_bytes(layers, tokens) / self.speed_of(gpu) for gpu, layers in self.layout.gpu_layers())
+        return packer.parts.kv_conversion * sum(reading)
 
 
 def estimate_rate(pipeline: Sequence[PlannedStage]) -> float:
@@ -57,7 +58,14 @@ def estimate_rate(pipeline: Sequence[PlannedStage]) -> float:
     steps = [_drafter_step(stage) for stage in pipeline if stage.drafter_weights]
     if last.plan.has_head:
         steps.append(_head_step(last))
-    return round(tokens_per_second(passes, network_seconds, min(steps, default=None)), 1)
+    drafting = tokens_per_second(passes, network_seconds, min(steps, default=None)) / max(map(_snapshot_price, pipeline))
+    return round(max(drafting, tokens_per_second(passes, network_seconds, None)), 1)
+
+
+def _snapshot_price(stage: PlannedStage) -> float:
+    """Return the factor by which a stage's recurrent states slow rounds with drafts."""
+    has_states = any(layer.session_bytes for layer in stage.serving.stage_planner.parts.layers)
+    return SNAPSHOT_PRICES[stage.layout.snapshots] if has_states else 1.0
 
 
 def _pass_of(stage: PlannedStage) -> StagePass:

@@ -6,7 +6,7 @@ from functools import cache
 from statistics import median
 
 from dsd_core.backends.capabilities import with_head_of
-from dsd_core.backends.stated_machine import file_bytes, head_kind_of
+from dsd_core.backends.stated_machine import file_bytes, has_llama_cpp_1_0, head_kind_of
 from dsd_core.membership.record import is_same_model
 from dsd_core.membership.resources import Resources
 from dsd_core.model.interface import Model
@@ -50,6 +50,13 @@ class StageReport:
     ffn_layers: int = 0
     """The layers on a GPU whose feed-forward weights lie in host memory."""
     kv_cache_type: str = "f16"
+    snapshots: int = 0
+    """The rejected drafts that its recurrent states can take back without a replay."""
+    cells: int = 0
+    """The size of its KV cache."""
+    sequences: int = 0
+    """The sequences that have `snapshots`; 0 without any."""
+    pass_rows: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,7 +89,7 @@ class SwarmPlan:
     alone_is_comparable: bool = True
     """False if some of the machines behind the two rates were timed, and the speed of others is assumed."""
     kv_conversion_seconds: float = 0.0
-    """What q8_0 KV caches add to a round with drafts, in a conversation that fills the context."""
+    """What q8_0 KV caches add to a round, in a conversation that fills the context."""
 
 
 def plan_swarm(
@@ -142,7 +149,11 @@ def _plans_of(outline: Outline, machines: Sequence[SwarmMachine]) -> dict[SwarmM
         plan = outline.plan_on(resources, has_second_model=has_second_model)
         return plan.across_homes() if is_distant and plan.with_head else plan
 
-    return {each: plan_on(each.resources, each.has_second_model, each.has_distant_peers) for each in machines}
+    def resources_of(machine: SwarmMachine) -> Resources:
+        lacks_snapshots = machine.is_own and not has_llama_cpp_1_0(outline.runtime)
+        return replace(machine.resources, lacks_snapshots=machine.resources.lacks_snapshots or lacks_snapshots)
+
+    return {each: plan_on(resources_of(each), each.has_second_model, each.has_distant_peers) for each in machines}
 
 
 def _with_best_single_machine(
@@ -235,6 +246,10 @@ def _report(outline: Outline, stage: PlannedStage) -> StageReport:
         expert_cache_problem=cache.problem,
         ffn_layers=max(0, layout.host_ffn - layout.cpu_layers),
         kv_cache_type="q8_0" if layout.quantises_kv else stage.serving.sizing.options.kv_cache_type,
+        snapshots=layout.snapshots,
+        cells=layout.tokens,
+        sequences=layout.sequences if layout.snapshots else 0,
+        pass_rows=layout.pass_rows,
     )
 
 

@@ -6,9 +6,10 @@ and waits if there is none. Nothing is admitted while one waits. Any other sessi
 Fairness quotas can delay a session, but cannot keep it from finishing:
 
     per-peer share    counts allocated bytes. A peer above its share may still open sessions, within a budget reduced to
-                      `REQUEST_SHARE`. A fixed-size session must fit in the share, since it uses little of its allocation.
+                      `REQUEST_SHARE` unless it is alone. A fixed-size session must fit in the share, since it uses little
+                      of its allocation.
     unknown peers     must be safe among themselves within three quarters of the budget, which leaves the rest to known peers.
-    one session       has at most `REQUEST_SHARE`. Otherwise it could lock out all others.
+    one session       has at most the planned context. In a public swarm, that leaves others a part of the KV cache.
 
 The prefix cache counts as free memory here.
 """
@@ -19,7 +20,7 @@ from enum import Enum, auto
 
 from dsd_core.errors import OutOfCapacity
 from dsd_core.membership.ids import PeerId
-from dsd_core.pipelines.memory.memory_plan import REQUEST_SHARE
+from dsd_core.membership.record import REQUEST_SHARE
 from dsd_node.limits.old_peers import OldPeers
 
 UNKNOWN_PEERS_SHARE = 0.75
@@ -72,8 +73,10 @@ class Full:
 class KvBudget:
     """A node's KV cache budget, with the allocation and reservation of each session."""
 
-    def __init__(self, total: int, peer_share: float) -> None:
+    def __init__(self, total: int, peer_share: float, request_bytes: int | None = None) -> None:
         self.total = total
+        self.request_bytes = request_bytes
+        """The most that one session of a known peer may reserve; None for REQUEST_SHARE of the total."""
         self._peer_share = peer_share
         self.sessions: dict[bytes, KvAllocation] = {}
         self.old_peers = OldPeers()
@@ -92,7 +95,10 @@ class KvBudget:
 
     def max_reservation(self, *, stranger: bool) -> int:
         """Return the maximum bytes that one session may reserve."""
-        return max(share_of(self.total, self._peer_share, stranger=stranger), int(self._capacity(stranger) * REQUEST_SHARE))
+        most = int(self._capacity(stranger) * REQUEST_SHARE)
+        if self.request_bytes is not None:
+            most = min(most, self.request_bytes) if stranger else self.request_bytes
+        return max(share_of(self.total, self._peer_share, stranger=stranger), most)
 
     def ask(self, owner: PeerId, first: int, most: int | None = None, *, stranger: bool) -> KvAllocation:
         """Build the allocation request of a session that starts with `first` bytes and may grow to `most`.
@@ -185,7 +191,8 @@ class KvBudget:
             return Full(f"you hold {own} bytes of KV cache here, and may hold {share}", by_share)
 
         # What admission leaves free lets elastic sessions grow.
-        part = REQUEST_SHARE if by_share and not (asking.is_elastic and asking.held) else 1.0
+        is_alone = not others.keys() - {session_id}
+        part = REQUEST_SHARE if by_share and not (is_alone or (asking.is_elastic and asking.held)) else 1.0
         is_exhausted = more + sum(holding.held for holding in others.values()) > self.total
         if is_exhausted or self._needed(others, session_id, asking) > self.total * part:
             given = self.total - self.free

@@ -129,9 +129,10 @@ class Quotas:
         self.version = 0
         """Changes whenever a peer's `max_reservation` may have shrunk."""
 
-    def grant(self, kv_bytes: int) -> None:
-        """Set the KV cache budget in bytes, which is known only after the weights have been loaded."""
+    def grant(self, kv_bytes: int, request_bytes: int | None = None) -> None:
+        """Set the KV cache budget and one request's limit in bytes, which are known only after the weights have been loaded."""
         self.budget.total = kv_bytes
+        self.budget.request_bytes = request_bytes
         self.version += 1
 
     def __contains__(self, session_id: bytes) -> bool:

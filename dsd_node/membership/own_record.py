@@ -12,6 +12,7 @@ from dsd_core.model.interface import Model, Runtime, tokens_within
 from dsd_core.pipelines.routes.ways import TYPICAL_FRAME_TOKENS
 from dsd_core.wire.hidden import DType
 from dsd_core.wire.records import MAX_MODEL_CHARACTERS
+from dsd_node.kv_capacity import cache_tokens, context_length
 from dsd_node.limits.quotas import Quotas
 from dsd_node.stage.scheduler import Scheduler
 
@@ -88,9 +89,11 @@ def _capacity(scheduler: Scheduler, quotas: Quotas) -> Capacity:
     curve = scheduler.costs.curve()
     single, typical = (curve.seconds(1), curve.seconds(TYPICAL_FRAME_TOKENS)) if curve else (0.0, 0.0)
     per_row = min(single, max(0.0, typical - single) / (TYPICAL_FRAME_TOKENS - 1))
+    total = cache_tokens(scheduler.span, quotas.budget, is_private=quotas.is_private)
     return Capacity(
-        free_positions=tokens_within(scheduler.span, quotas.free_bytes),
-        total_positions=tokens_within(scheduler.span, quotas.total_bytes),
+        free_positions=min(total, tokens_within(scheduler.span, quotas.free_bytes)),
+        total_positions=total,
+        request_positions=context_length(scheduler.span, quotas.budget, stranger=False),
         frame_seconds=single - per_row,
         node_seconds=per_row,
     )

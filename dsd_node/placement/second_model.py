@@ -11,10 +11,9 @@ from functools import cache
 from dsd_core.backends.find import find_model, found_name
 from dsd_core.errors import DsdError, OutOfCapacity, UsageError
 from dsd_core.hub.names import announced_name
-from dsd_core.membership.record import is_same_model
+from dsd_core.membership.record import REQUEST_SHARE, is_same_model
 from dsd_core.model_settings import split_name
-from dsd_core.pipelines.memory.layout import PASS_ROWS
-from dsd_core.pipelines.memory.memory_plan import CACHE_STEP, REQUEST_SHARE
+from dsd_core.pipelines.memory.layout import CACHE_STEP, PASS_ROWS
 from dsd_core.pipelines.memory.packing import Demand, Packer
 from dsd_core.reporting.memory_advice import more_memory
 from dsd_core.sizes import format_bytes

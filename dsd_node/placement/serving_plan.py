@@ -10,6 +10,7 @@ from dsd_core.backends.capabilities import runtime_sending, with_head_of
 from dsd_core.backends.find import find_pinned, find_wanted
 from dsd_core.backends.memory_planning import filling_machine, planner_of, with_memory_of, with_workload
 from dsd_core.backends.siblings import AUTO, NO_DRAFTER, DrafterSize, can_give_way, drafter_size
+from dsd_core.backends.stated_machine import has_llama_cpp_1_0
 from dsd_core.errors import DsdError
 from dsd_core.membership.ids import Handle, PeerId, handle_of
 from dsd_core.membership.names import clean_name
@@ -21,10 +22,11 @@ from dsd_core.model.interface import Model, Runtime, Span
 from dsd_core.model.shape import ModelShape
 from dsd_core.network.banned_peers import BannedPeers
 from dsd_core.pipelines.memory.layout import MemoryLayout
-from dsd_core.pipelines.memory.memory_plan import MemoryPlanner, Workload
+from dsd_core.pipelines.memory.memory_plan import MemoryPlanner
 from dsd_core.pipelines.memory.model_parts import ModelSize
 from dsd_core.pipelines.memory.stage_plan import StagePlanner
 from dsd_core.pipelines.memory.tiers import SpanEstimate
+from dsd_core.pipelines.memory.workload import Workload
 from dsd_core.pipelines.needs import SwarmModel, held_models, ordered_model
 from dsd_core.pipelines.partition.members import SpanHolder, Speed, median_speed, members_of
 from dsd_core.pipelines.partition.rebalancing import Rebalancer
@@ -143,9 +145,18 @@ class ServingPlan:
             return max(0, budget)
         # A GPU has allocated its compute buffers by now, and its free bytes leave out the draft model's. A CPU's do neither.
         unseen = (layout.reserved_bytes + self.planner.large_pass_bytes(layout)) * (memory is not None or not layout.gpus)
-        planned, free = span.kv_bytes(layout.tokens), span.free_bytes()
+        planned, free = span.kv_bytes(layout.tokens) + self.planner.shared_cache_bytes(layout), span.free_bytes()
         lent = layout.reserved_bytes * bool(layout.cache_beside_drafter)  # After a move, the draft model is loaded already.
         return max(budget - unseen, planned if free is None else min(planned, free + lent))
+
+    def request_bytes(self, span: Span, budget: int) -> int:
+        """Return how much of a KV cache `budget` one request may reserve. The plan sets that, unless the model does."""
+        usual = int(budget * self.planner.workload.request_share)
+        if (layout := self.layout_of(span)) is None:
+            return usual
+        context = self.planner.context_tokens(layout)
+        planned = min(budget, span.kv_bytes(context))
+        return planned if context < self.source.shape.max_positions else max(planned, usual)
 
     def with_memory_of(self, first: "ServingPlan") -> "ServingPlan":
         """Return the plan with the memory that was free for `first`, since the span that is loaded now will be unloaded.
@@ -255,7 +266,8 @@ def plan_serving(
         states = next((each for each in DType if each.value == wanted.dtype), None)
         dtype = "auto" if states and not has_older else wanted.dtype
     runtime = runtime_sending(source, device, states, dtype) if states else source.runtime(device, dtype)
-    sizing = replace(sizing, options=replace(sizing.options, budget=memory))
+    has_snapshots = sizing.options.has_snapshots and has_llama_cpp_1_0(runtime)
+    sizing = replace(sizing, options=replace(sizing.options, budget=memory, has_snapshots=has_snapshots))
     return plan_runtime(source, runtime.with_memory(sizing.options), sizing)
 
 
@@ -294,4 +306,6 @@ def workload_of(source: Model, sizing: Sizing, drafts: DrafterSize) -> Workload:
         drafter_spares_context=drafts.is_general,
         drafter_may_spill=is_named or sizing.second_model is None,
         is_drafter_named=is_named,
+        request_share=sizing.options.request_share,
+        has_snapshots=sizing.options.has_snapshots,
     )

@@ -20,7 +20,6 @@ from dsd_core.gguf.weights import Weights
 from dsd_core.model.memory_options import MemoryOptions
 from dsd_core.pipelines.memory.hardware import CPU_BYTES_PER_SECOND
 from dsd_core.pipelines.memory.layout import PASS_ROWS
-from dsd_core.pipelines.memory.memory_plan import REQUEST_SHARE
 from dsd_core.pipelines.memory.objective import AGENT_CONTEXT, AGENT_SLOWDOWN, TARGET_CONTEXT, UPLOAD_PASS_ROWS
 from dsd_core.pipelines.memory.packing import Demand, Packer
 from dsd_core.pipelines.memory.stage_plan import StagePlanner
@@ -42,6 +41,8 @@ MODELS = {
 }
 """The file of each model, and that of its draft head unless the model's own has it."""
 HOP_SECONDS = STAGE_SECONDS + LAN_ROUND_TRIP_SECONDS
+DRAFTS_BY_HAND = 3
+"""The drafts per round that an expert would ask for. A hybrid needs a snapshot for each."""
 MAC_BYTES_PER_SECOND, MAC_FREE_RAM_GIB = 90e9, 11
 UP = Sizing(options=MemoryOptions(may_quantise_kv=True, drafter_loan=Path("drafter")), drafter=AUTO)
 """The sizing of `dsd up` without options."""
@@ -108,7 +109,8 @@ class HollowTarget:
         machine, layers = self.machine(card), range(self._model.shape.num_layers)
         assert machine.planner.head_parts is not None
         plain, with_head = Packer(machine.planner.parts), Packer(machine.planner.head_parts)
-        demands = [Demand(math.ceil(context / REQUEST_SHARE), 1, rows) for rows in (PASS_ROWS, upload_rows)]
+        snapshots = DRAFTS_BY_HAND * any(layer.snapshot_bytes for layer in plain.parts.layers)
+        demands = [Demand(context, 1, rows, snapshots) for rows in (PASS_ROWS, upload_rows)]
 
         def seconds(span: range) -> float:
             is_last = span.stop == len(layers)

@@ -8,8 +8,10 @@ import pytest
 
 from dsd_core.address import Address
 from dsd_core.errors import OutOfCapacity
+from dsd_core.membership.record import REQUEST_SHARE, Capacity
 from dsd_node.commands.start import serve
-from dsd_node.kv_capacity import GIB, require_usable_kv_cache, warn_of_short_context
+from dsd_node.kv_capacity import GIB, cache_tokens, context_length, require_usable_kv_cache, warn_of_short_context
+from dsd_node.limits.kv_budget import KvBudget
 from dsd_node.node_config import NodeConfig
 from tests.conftest import LAYERS
 
@@ -20,7 +22,7 @@ SPAN = SimpleNamespace(layers=range(32), weight_bytes=5 * GIB, kv_bytes=lambda t
 def given(memory_gib, layers="0:32"):
     memory = int(memory_gib * GIB)
     config = NodeConfig("model", layers, Address("127.0.0.1", 0), memory=memory)
-    return SPAN, max(0, memory - SPAN.weight_bytes), MAX_POSITIONS, config
+    return SPAN, KvBudget(max(0, memory - SPAN.weight_bytes), config.peer_share), MAX_POSITIONS, config
 
 
 def test_the_refusal_names_amounts_of_memory_that_suffice(caplog):
@@ -66,10 +68,19 @@ def test_a_context_that_suffices_for_agents_is_no_cause_for_a_warning_unless_mor
     assert "a request may use 114688 of the model's 262144" in caplog.text
 
 
+@pytest.mark.parametrize(("is_private", "context"), [(True, 32_000), (False, 28_000)])
+def test_snapshots_add_no_advertised_token_so_an_older_client_is_told_no_more_than_it_gets(is_private, context):
+    budget = KvBudget(SPAN.kv_bytes(32_000 + 17_000), 0.25, SPAN.kv_bytes(context))
+    total = cache_tokens(SPAN, budget, is_private=is_private)
+    assert (total, context_length(SPAN, budget, stranger=False)) == (32_000, context)
+    assert Capacity(0, total).context_tokens == REQUEST_SHARE * total <= context
+    assert Capacity(0, total, request_positions=context).context_tokens == context
+
+
 def test_a_lack_of_free_memory_is_not_blamed_on_the_memory_option():
     span, _, max_positions, config = given(64)
     with pytest.raises(OutOfCapacity, match="free some memory"):
-        require_usable_kv_cache(span, 0, max_positions, config)
+        require_usable_kv_cache(span, KvBudget(0, config.peer_share), max_positions, config)
 
 
 async def test_a_node_without_kv_cache_never_reports_ready(target, capsys):

@@ -34,7 +34,7 @@ def load(tmp_path, monkeypatch):
         write_placed_span(tmp_path, plan, span, context, others)
         if is_released:
             stored = json.loads((tmp_path / SPANS_FILE).read_text())
-            del stored["spans"][0]["upgrade"]
+            del stored["spans"][0]["upgrade"], stored["spans"][0]["split_rule"]
             (tmp_path / SPANS_FILE).write_text(json.dumps(stored))
 
     return load
@@ -76,6 +76,16 @@ def test_a_watch_is_read_as_it_was_first_stored(load, tmp_path, caplog):
     stored["spans"][0]["upgrade"] = {"context": 39_000, "until": 1_800_604_800}
     (tmp_path / SPANS_FILE).write_text(json.dumps(stored))
     load(20_000)
+    assert caplog.messages == [WARNING]
+
+
+def test_an_upgrade_from_0_11_0_is_watched_although_its_own_watch_has_ended(load, tmp_path, caplog):
+    load(39_000)
+    stored = json.loads((tmp_path / SPANS_FILE).read_text())
+    assert stored["spans"][0].pop("split_rule") == 2
+    (tmp_path / SPANS_FILE).write_text(json.dumps(stored))
+    load(20_000)
+    load(10_000)
     assert caplog.messages == [WARNING]
 
 

@@ -14,7 +14,7 @@ from dsd_node.__main__ import cli
 from dsd_node.commands.saved_options import read_options
 from dsd_node.serving_history import _watch_upgrade, read_stored_spans
 from dsd_node.switching.requests import REPORT_FILE, Step, read_report
-from dsd_node.upgraded_context import UpgradeWatch
+from dsd_node.upgraded_context import WATCHED_SECONDS, UpgradeWatch
 from tests.stored_formats.test_187da2ea import private_copy
 
 pytestmark = pytest.mark.quick
@@ -32,7 +32,8 @@ def test_a_stored_span_keeps_its_watch_of_the_upgrade(home, caplog):
     watched, ended = read_stored_spans(home.node_dir)
     assert (watched.layers, ended.layers) == (range(16, 30), range(16, 30))
     assert _watch_upgrade(home.node_dir, watched, []) == UpgradeWatch(context=8192, until=1_800_604_800)
-    assert _watch_upgrade(home.node_dir, replace(ended, context_tokens=4096), []) == UpgradeWatch()
+    anew = UpgradeWatch(ended.context_tokens, ended.loaded_at + WATCHED_SECONDS)
+    assert _watch_upgrade(home.node_dir, ended, []) == anew, "a later release plans by another rule"
     assert not caplog.messages
 
     _watch_upgrade(home.node_dir, replace(watched, context_tokens=4096), [])

@@ -12,7 +12,6 @@ from dsd_client.gateway.models.served_model import ServedModel, advertised_name
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.errors import DsdError
 from dsd_core.membership.record import ModelIdentity, State
-from dsd_core.pipelines.memory.memory_plan import REQUEST_SHARE
 from dsd_core.pipelines.needs import SwarmModel
 from dsd_core.pipelines.switch.stored import StoredModel
 
@@ -109,7 +108,7 @@ async def _describe_other(gateway: Gateway, name: str, model: SwarmModel, *, may
             async with asyncio.timeout(LOAD_SECONDS):
                 return replace(await _describe_loaded(gateway, await router.load(model, name)), name=name)
     max_positions = min((record.holding.max_positions for record in holders), default=0)
-    capacities = [int(record.capacity.total_positions * REQUEST_SHARE) or max_positions for record in holders]
+    capacities = [record.capacity.context_tokens or max_positions for record in holders]
     return ModelCard(
         name=name,
         digest=_digest(model),

@@ -11,7 +11,6 @@ from dsd_core.cli.events import Events
 from dsd_core.errors import DsdError, Refused
 from dsd_core.home_files import Phase
 from dsd_core.membership.record import PeerRecord, State
-from dsd_core.pipelines.memory.memory_plan import REQUEST_SHARE
 from dsd_core.pipelines.partition.leaving import can_do_without
 from dsd_core.reporting.missing_machines import (
     describe_departure,
@@ -86,7 +85,7 @@ def _place_of(record: PeerRecord) -> tuple[str, int, int, int, bool]:
 def _context_limits(records: Sequence[PeerRecord]) -> dict[str, int]:
     """Return the tokens of the longest request that each stage admits, by a description of its machine."""
     stages = (record for record in records if record.capacity.total_positions and not record.placement.is_spare)
-    return {describe_machine(record): int(record.capacity.total_positions * REQUEST_SHARE) for record in stages}
+    return {describe_machine(record): record.capacity.context_tokens for record in stages}
 
 
 def _whole_copies(records: Sequence[PeerRecord]) -> int:

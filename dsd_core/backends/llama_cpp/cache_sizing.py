@@ -1,7 +1,8 @@
 """Decides whether a span's KV cache evicts cached prefixes, grows or shrinks.
 
-llama.cpp can resize it only through host memory. So a stage's GPU gets all of it at the first request, and elsewhere it doubles
-as the sessions' reservations grow. A Mac gets only what other programs have left, and beyond that grows in smaller steps.
+llama.cpp can resize it only through host memory. So a stage's GPU gets all that its layout names at the first request, and
+elsewhere it doubles as the sessions' reservations grow. A Mac gets only what other programs have left, and beyond that grows in
+smaller steps.
 """
 
 from abc import abstractmethod
@@ -24,11 +25,11 @@ from dsd_core.backends.llama_cpp.projector.loan import projector_loan, recalled
 from dsd_core.backends.llama_cpp.shared_cache import SharedCacheSpan
 from dsd_core.backends.llama_cpp.worker import head_cells
 from dsd_core.errors import DsdError, OutOfCapacity
+from dsd_core.membership.record import REQUEST_SHARE
 from dsd_core.model.block_files import fits_in_host_memory
 from dsd_core.model.memory_options import MemoryOptions
 from dsd_core.model.swapping import Allocation
 from dsd_core.pipelines.memory.layout import MemoryLayout
-from dsd_core.pipelines.memory.memory_plan import REQUEST_SHARE
 
 PREALLOCATED_CONTEXTS, MAX_PREALLOCATED_CELLS = 4, 1 << 18
 """A GPU gets cells for at most this many full contexts ahead of need. llama.cpp scans all cells whenever a draft is dropped,
@@ -135,8 +136,8 @@ class ResizingSpan(SharedCacheSpan):
     def _may_grow_for(self, occupancy: Occupancy) -> bool:
         """Return whether a larger KV cache is worth its memory, although cached prefixes would take part of it."""
         # The longest conversation and a short chat beside it count as needed, or each chat would cost it a prefill.
-        needed = self._needs_after_resize(Occupancy([max(occupancy.capacities, default=0), CELL_STEP]))
-        is_affordable = self._is_affordable(self._needs_after_resize(occupancy), occupancy.copied_bytes, needed)
+        needed = self._due(Occupancy([max(occupancy.capacities, default=0), CELL_STEP]))
+        is_affordable = self._is_affordable(self._due(occupancy), occupancy.copied_bytes, needed)
         return len(occupancy.capacities) <= self._max_resident and is_affordable
 
     def _require_fit(self, allocation: Allocation, occupancy: Occupancy) -> None:
@@ -146,12 +147,13 @@ class ResizingSpan(SharedCacheSpan):
         if self._holds(occupancy):
             return
         size = self._needs_after_resize(occupancy)
-        if not self._loan.allows(self._cache_bytes(size)):
+        due_bytes = self._cache_bytes(self._due(occupancy))
+        if not self._loan.allows(due_bytes):
             with self._copying(self._allocated_bytes):  # The wait is the beginning of a resize.
-                self._loan.reclaim_for(self._cache_bytes(size))
+                self._loan.reclaim_for(due_bytes, self._free_gpu_bytes if self._gpus else None)
             self._offload.update(self.send(AskFree()).fields["free"])
         with self._without_projector():
-            if not self._fits(size, occupancy.copied_bytes):
+            if not self._fits(self._as_planned(size), occupancy.copied_bytes):
                 self._loan.lend_beside(self._allocated_bytes)
                 raise self._refusal(allocation.tokens, size)
 
@@ -160,10 +162,13 @@ class ResizingSpan(SharedCacheSpan):
         """Keep projectors off the GPUs during the block, since they borrow whatever the KV cache has not allocated yet."""
         with ExitStack() as recall:
             with self._copying(self._allocated_bytes):  # The wait is the beginning of a resize.
-                had_projector = bool(self._gpus) and recall.enter_context(recalled(projector_loan()))
+                had_projector = bool(self._gpus) and recall.enter_context(recalled(projector_loan(), self._free_gpu_bytes))
             if had_projector:
                 self._offload.update(self.send(AskFree()).fields["free"])
             yield
+
+    def _free_gpu_bytes(self) -> int:
+        return sum(self.send(AskFree()).fields["free"])
 
     def _refusal(self, tokens: int, size: CacheSize) -> OutOfCapacity:
         need = f"{tokens} tokens need {self.kv_bytes(tokens)} bytes, more than is left"
@@ -175,12 +180,16 @@ class ResizingSpan(SharedCacheSpan):
         """Estimate what the span takes of each GPU now, by name: its plan, with the KV cache that is allocated. Thread-safe."""
         if (layout := self.layout) is None:
             return {gpu.name: (self.weight_bytes + self._allocated_bytes) // len(self._gpus) for gpu in self._gpus}
-        unallocated = self.kv_bytes(layout.tokens) - self._allocated_bytes
+        unallocated = self._planned_bytes(layout) - self._allocated_bytes
         return {gpu.name: max(0, gpu.nbytes - unallocated * gpu.layers // len(layout.span)) for gpu in layout.gpus}
+
+    def _planned_bytes(self, layout: MemoryLayout) -> int:
+        return self._cache_bytes(self._with_headroom(CacheSize(layout.tokens, self._initial_sequences), layout.sessions))
 
     def preallocate(self, nbytes: int) -> None:
         most = min(PREALLOCATED_CONTEXTS * self._file.max_positions, MAX_PREALLOCATED_CELLS) if self._gpus else 0
-        if self.layout and any(gpu.shares_host_memory for gpu in self._gpus):  # Other programs live in the same memory.
+        is_unified = any(gpu.shares_host_memory for gpu in self._gpus)  # Other programs live in the same memory.
+        if self.layout and (is_unified or self.layout.tokens < self._file.max_positions):
             most = min(most, self.layout.tokens)
         self._planned_cells = round_cells(bisect_right(range(1, most + 1), nbytes, key=self.kv_bytes))
         if not nbytes:
@@ -201,6 +210,20 @@ class ResizingSpan(SharedCacheSpan):
             occupancy = replace(occupancy, shared=0)
         size = self._needs(replace(occupancy, shared=occupancy.shared - occupancy.truncated))
         return replace(size, cells=max(size.cells, self._initial_cells))
+
+    def _due(self, occupancy: Occupancy) -> CacheSize:
+        """Return the smallest KV cache for `occupancy` that has what the plan promises its sessions."""
+        return self._needs_after_resize(occupancy)
+
+    def _as_planned(self, size: CacheSize) -> CacheSize:
+        """Leave out the sequences of an earlier burst. Their lists of cells come out of the headroom, and not the context."""
+        is_planned = self.layout is not None and size.cells <= self.layout.tokens and not self._file.state_bytes
+        return replace(size, sequences=self._initial_sequences) if is_planned else size
+
+    def _is_planned(self, size: CacheSize) -> bool:
+        """Return whether the layout provides for all of a KV cache but its cells."""
+        planned = self._with_headroom(CacheSize(0, 0), self.layout.sessions if self.layout else 0)
+        return size.window_cells <= planned.window_cells
 
     def _with_headroom(self, size: CacheSize, sessions: int = 0) -> CacheSize:
         """Round up what sessions need besides cells, so that resizes stay rare, and provide it for at least `sessions`."""
@@ -226,7 +249,7 @@ class ResizingSpan(SharedCacheSpan):
         """Return what kv_rows adds to the GPUs' compute buffers beyond the plan, whose headroom covers the first lists."""
         if not (self._has_kv_rows and self._gpus):
             return 0
-        further_sequences = max(0, size.sequences - self._initial_sequences)
+        further_sequences = max(0, size.sequences - max(self._initial_sequences, self.layout.sequences if self.layout else 0))
         indices = size.cells * further_sequences * len(self._gpus)
         head_grows = self._file.head is not None and not self._file.head.cells
         if head_grows and self.layout:
@@ -274,10 +297,11 @@ class ResizingSpan(SharedCacheSpan):
             cells = max(2 * self._cells, needed.cells * 3 // 2) if needed.cells > self._cells else self._cells
             return widest(self._with_headroom(needed), cells) or widest(needed, cells) or needed
         alone = widest(self._with_headroom(needed, 1), self._planned_cells) or needed
-        # Further conversations get windows and states from what one request could not use, and never from other programs.
-        context = min(self._file.max_positions, REQUEST_SHARE * alone.cells)
+        # Beyond the plan, windows and states come from what one request could not use, and never from other programs.
+        usable = self._options.request_share * self.layout.tokens if self.layout else REQUEST_SHARE * alone.cells
+        context = min(self._file.max_positions, usable, alone.cells)
         sizes = (widest(size, alone.cells, is_needed=False) for size in self._roomier(needed))
-        return next((size for size in sizes if size and size.cells >= context), alone)
+        return next((size for size in sizes if size and (size.cells >= context or self._is_planned(size))), alone)
 
     def _shrink(self) -> None:
         """Shrink the KV cache if no session is active, unless it has its planned size and leaves a drafter its memory."""

@@ -37,9 +37,10 @@ from dsd_core.model.shape import ModelShape
 from dsd_core.pipelines.memory.expert_cache import NEEDS_1_0, plan_expert_cache
 from dsd_core.pipelines.memory.hardware import Hardware
 from dsd_core.pipelines.memory.layout import MemoryLayout
-from dsd_core.pipelines.memory.memory_plan import MemoryPlanner, Workload
+from dsd_core.pipelines.memory.memory_plan import MemoryPlanner
 from dsd_core.pipelines.memory.model_parts import ModelParts, ModelSize
 from dsd_core.pipelines.memory.packing import MASK_BYTES
+from dsd_core.pipelines.memory.workload import Workload
 from dsd_core.retention.in_use import FileClaim
 from dsd_core.retention.lease import Lease
 from dsd_core.wire.hidden import DType

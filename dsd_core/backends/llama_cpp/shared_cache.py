@@ -224,7 +224,8 @@ class SharedCacheSpan(SwappingSpan):
             capacities.append(max(allocation.tokens, restored))
         shared = sum(self._shared.covered([each for each in others if each.is_kept], held))
         truncated = sum(max(0, each.capacity - capacities[-1]) for each in set(resident).difference(others))
-        return Occupancy(capacities, shared, sum(each.nbytes for each in resident), truncated)
+        prefixes = sum(each.is_kept for each in others)
+        return Occupancy(capacities, shared, sum(each.nbytes for each in resident), truncated, prefixes)
 
     def _unshare(self, kv_cache: LlamaSessionCache, length: int) -> None:
         """Note that a KV cache no longer shares the cells after its first `length` tokens."""

@@ -43,6 +43,8 @@ CHECKPOINT_BEFORE, CHECKPOINT_AFTER = BLOCK + 16, 16
 """How far from a prompt's end a next turn may diverge: within the answer's header, or at the start of a hashed block."""
 MIN_WINDOWS = 5
 """The fewest windows of a long session, which then has four sequences for its branches."""
+BRANCH_SEQUENCES = MIN_WINDOWS - 3
+"""Those that it has for further branches beside one cached prefix. More prefixes never take them."""
 MAX_WINDOWS = 256
 """llama.cpp's limit on `n_seq_max`. If more windows are needed, the sliding layers get as many cells as the global ones."""
 FIRST_GUARD = MAX_WINDOWS // 2
@@ -256,7 +258,8 @@ class WindowedSpan(LlamaSpan, CheckpointingSpan):
 
     def _needs(self, occupancy: Occupancy) -> CacheSize:
         filled = sum(min(capacity, self._max_tokens) for capacity in occupancy.capacities)
-        least = (len(occupancy.capacities) + 1) * self._window  # a sequence each, and the scratch
+        # Each takes a sequence, and so does the scratch. Cached prefixes must leave the sessions some for their branches.
+        least = (len(occupancy.capacities) + 1 + BRANCH_SEQUENCES * (occupancy.prefixes > 1)) * self._window
         return replace(super()._needs(occupancy), window_cells=max(filled, least))
 
     def _needs_after_resize(self, occupancy: Occupancy) -> CacheSize:

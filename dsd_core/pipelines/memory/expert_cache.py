@@ -11,6 +11,7 @@ from itertools import accumulate
 from dsd_core.errors import ErrorText
 from dsd_core.pipelines.memory.layout import GpuShare, MemoryLayout
 from dsd_core.pipelines.memory.memory_plan import MemoryPlanner
+from dsd_core.pipelines.memory.packing import Demand
 from dsd_core.sizes import format_bytes
 
 NEEDS_CUDA = "it needs a GGUF model whose layers lie on one NVIDIA card, with CUDA"
@@ -90,7 +91,6 @@ def _spare_host_bytes(planner: MemoryPlanner, static: MemoryLayout) -> int | Non
 
 def _gpu_with_cache(planner: MemoryPlanner, static: MemoryLayout, growth: int) -> GpuShare:
     """Return the GPU's share with `growth` more bytes. The KV cache gives those up only beyond its planned size."""
-    (share,), parts, span = static.gpus, planner.parts.of_layout(static), static.span
-    layers, sessions = parts.layers[span.start + static.cpu_layers : span.stop], planner.workload.min_sessions
-    planned = sum(parts.cache_bytes(layer, static.tokens, sessions, static.pass_rows) for layer in layers)
+    (share,) = static.gpus
+    planned = planner.packer_of(static).cache_bytes(static.span[static.cpu_layers :], Demand.of(static))
     return replace(share, nbytes=share.nbytes + growth, cache_limit=max(planned, share.cache_limit - max(0, growth)))

@@ -5,7 +5,6 @@ layers    | on the CPU | on GPUs, with experts or feed-forward weights on the ho
 """
 
 from dataclasses import dataclass
-from enum import IntEnum
 from itertools import accumulate, pairwise
 
 from dsd_core.sizes import format_bytes
@@ -14,16 +13,8 @@ PASS_ROWS = 512
 """The usual rows of the largest forward pass. With all weights on the device, larger passes are no faster."""
 TILE_ROWS = 64
 """Rows of a flash attention tile on a CPU. Shorter passes use other kernels: they attend more slowly, and upload no experts."""
-
-
-class Tier(IntEnum):
-    """How far a span has spilled."""
-
-    GPUS = 0
-    HOST_WEIGHTS = 1
-    """Experts or feed-forward weights lie in host memory."""
-    CPU_LAYERS = 2
-    CPU_ONLY = 3
+CACHE_STEP = 256
+"""The granularity of a KV cache, in cells."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,7 +38,7 @@ class MemoryLayout:
     """How many of the span's first layers keep their routed experts in host memory; 0 if they have none."""
     pass_rows: int
     tokens: int
-    """The capacity of the KV cache, for all sessions together."""
+    """The cells of the KV cache, for all sessions together."""
     host_bytes: int
     """The host memory at the peak, without what a GPU in unified memory takes."""
     layer_units: float
@@ -68,20 +59,21 @@ class MemoryLayout:
     host_ffn: int = 0
     """How many of a dense span's first layers keep their feed-forward weights in host memory."""
     quantises_kv: bool = False
-    """Whether the planner has chosen a q8_0 KV cache (`kv_cache_type.py`)."""
+    """Whether the planner has chosen a q8_0 KV cache."""
+    sessions: int = 1
+    """The conversations whose recurrent states or sliding windows it holds at once."""
+    snapshots: int = 0
+    """The earlier recurrent states that each sequence keeps, so that as many rejected drafts need no replay."""
+
+    @property
+    def sequences(self) -> int:
+        """The sequences that have snapshots: one for each conversation, and one for all their drafts."""
+        return self.sessions + 1
 
     @property
     def host_layers(self) -> int:
         """How many of the span's first layers have weights in host memory."""
         return max(self.cpu_layers, self.host_experts, self.host_ffn)
-
-    @property
-    def tier(self) -> Tier:
-        if not self.spills:
-            return Tier.GPUS
-        if not self.gpus:
-            return Tier.CPU_ONLY
-        return Tier.CPU_LAYERS if self.cpu_layers else Tier.HOST_WEIGHTS
 
     @property
     def device(self) -> str:
@@ -117,5 +109,6 @@ class MemoryLayout:
             on_host.append(f"{weights} of {start}:{first + self.host_layers} in host memory")
         host = [f"{' and '.join(on_host)} ({format_bytes(self.host_bytes)})"] if on_host else []
         cache = [f"{format_bytes(self.expert_cache_bytes)} of the GPU as expert cache"] if self.expert_cache_bytes else []
+        snapshots = [f"{self.snapshots} snapshots"] if self.snapshots else []
         kv_cache = ["q8_0 KV cache"] if self.quantises_kv else []
-        return ", ".join([*on_gpus, *host, *cache, *kv_cache])
+        return ", ".join([*on_gpus, *host, *cache, *snapshots, *kv_cache])

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from statistics import fmean
 
-from dsd_core.pipelines.memory.layout import PASS_ROWS, MemoryLayout
+from dsd_core.pipelines.memory.layout import PASS_ROWS
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,6 +36,8 @@ class LayerParts:
     """The checkpoints of one session, if the layer lies in a GPU's own memory."""
     feed_forward: int = 0
     """In a model without experts, the part of `weights` that can lie in host memory while the layer attends on a GPU."""
+    snapshot_bytes: int = 0
+    """One recurrent state, if llama.cpp can keep snapshots of it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,22 +95,14 @@ class ModelParts:
     """The weights of the LM head, all of which a token reads."""
     state_cells: int = 0
     """The KV cells that the recurrent states of a session add for their sliding windows. Masks span them too."""
+    session_states: int = 0
+    """How many states of `session_bytes` can serve as sequences and snapshots. The others are checkpoints."""
     repeated: tuple[int, ...] = ()
     """The layer of each further run, if a token passes some layers several times."""
     kv_conversion: float = 0.0
     """The further bytes that a GPU moves in a pass for each byte of a quantised KV cache that it attends to; 0 for f16."""
     quantised: "ModelParts | None" = None
     """The same model with a q8_0 KV cache, if the planner may choose that."""
-
-    def of_layout(self, layout: MemoryLayout) -> "ModelParts":
-        """Return the parts with the type of KV cache that a layout has."""
-        return self.quantised if self.quantised and layout.quantises_kv else self
-
-    def attended_bytes(self, layers: range, tokens: int) -> int:
-        """Return the KV cache that a pass over `layers` reads, in a conversation of `tokens` tokens."""
-        held = self.layers[layers.start : layers.stop]
-        in_window = min(tokens, self.window_tokens)
-        return sum(layer.token_bytes * tokens + layer.window_token_bytes * in_window for layer in held)
 
     @property
     def inseparable_layers(self) -> int:
@@ -142,10 +136,11 @@ class ModelParts:
         saved = self.saved_input_bytes(tokens * sessions, sessions) + checkpoints
         return experts + self.host_ends.nbytes(starts=True, ends=True) + saved
 
-    def cache_bytes(self, layer: LayerParts, tokens: int, sessions: int, pass_rows: int = PASS_ROWS) -> int:
+    def cache_bytes(self, layer: LayerParts, tokens: int, sessions: int, pass_rows: int = PASS_ROWS, snapshots: int = 0) -> int:
         """Return the KV cache and states in `layer` of `sessions` sessions that hold `tokens` tokens altogether."""
         in_windows = min(tokens, sessions * self.window_tokens + max(0, pass_rows - PASS_ROWS))
-        states = layer.session_bytes * sessions * (tokens > 0)
+        further_states = max(0, (sessions + 1) * (1 + snapshots) - sessions * self.session_states)
+        states = (layer.session_bytes * sessions + layer.snapshot_bytes * further_states) * (tokens > 0)
         return layer.token_bytes * tokens + layer.window_token_bytes * in_windows + states
 
     def saved_input_bytes(self, tokens: int, sessions: int) -> int:

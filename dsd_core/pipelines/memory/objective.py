@@ -1,14 +1,11 @@
-"""The objective of memory planning and of the split: the lowest predicted time per token.
+"""The score by which a node chooses a span's layout (`layout_search.py`), and a swarm its split (`context_choice.py`).
 
-A draft head or a draft model divides that time by a fixed gain. Context and large passes may then add to it, in this order:
+    score = the time per token at USUAL_DEPTH * the prices of a short context, of few snapshots, and of the pass size
 
-    TARGET_CONTEXT      up to TARGET_SLOWDOWN
-    AGENT_CONTEXT       up to AGENT_SLOWDOWN
-    UPLOAD_PASS_ROWS    up to UPLOAD_SLOWDOWN, where passes upload weights
-    anything further    up to SURPLUS_SLOWDOWN, all of it together
-
-A node applies this to its span (`memory_plan.py`, `stage_plan.py`), and the swarm to its cuts (`partition/context_choice.py`).
+The lowest score wins. A draft head or a draft model divides it by a fixed gain.
 """
+
+import math
 
 HEAD_GAIN = 1.5
 """The factor by which a draft head counts as shortening the time per token. It is between the measured gains of a mixture of
@@ -18,34 +15,37 @@ DRAFTER_GAIN = 1.3
 Between homes it may then take SURPLUS_SLOWDOWN."""
 
 TARGET_CONTEXT = 32_768
-"""The tokens of one request that a node aims at first. A coding agent's first prompt alone has up to half as many."""
-TARGET_SLOWDOWN = 4 / 3
-"""The factor by which that may slow decoding. Most large models run only with weights in slower memory."""
+"""Below this, half the context counts as twice the time. A coding agent's first prompt alone has up to half as many tokens."""
+AGENT_CONTEXT, AGENT_SLOWDOWN = 65_536, 1.2
+"""The context that coding agents need, and what it is worth beyond TARGET_CONTEXT."""
+CONTEXT_LEVELS = (AGENT_CONTEXT, TARGET_CONTEXT, 24_576, 16_384, 12_288, 8192, 6144, 4096)
+"""The contexts that are scored. Memory beyond the chosen one still lengthens the context."""
+USUAL_DEPTH = 8192
+"""The conversation that is scored. At twice this, an 8B model would rather lose TARGET_CONTEXT than pay for q8_0."""
 CONTEXT_SLACK = 1.1
 """Contexts within this factor count as equal."""
 MIN_CONTEXT_GAIN = 1.5
-"""The factor by which a context below TARGET_CONTEXT must grow to be worth a move of layers, or a q8_0 KV cache."""
-
-AGENT_CONTEXT = 65_536
-"""The context that coding agents need."""
-AGENT_SLOWDOWN = 1.2
-
-UPLOAD_PASS_ROWS = 2048
-"""The rows of a pass that uploads weights. They make a prefill several times faster than the usual 512."""
-UPLOAD_SLOWDOWN = 1.2
-
-SURPLUS_CONTEXT = 131_072
-"""The longest context that is worth any time. A coding agent's median request has nearly as many tokens."""
+"""The factor by which a context below TARGET_CONTEXT must grow to be worth a move of layers."""
 SURPLUS_SLOWDOWN = 1.1
-"""The one allowance for further context, for larger passes, and for the even split that prefills faster. A node that holds the
-whole model spends it on its memory. A pipeline spends it on its cuts, since a stage cannot know what the others spend."""
+"""What a split may pay for a context beyond its level, or for the even cuts that prefill faster."""
+
+SNAPSHOT_PRICES = {4: 1.0, 3: 1.01, 2: 1.095, 0: 1.34}
+"""A hybrid's time per token by the snapshots of its recurrent states, as raced on emulated cards (BENCHMARKS.md). Three drafts
+are the most that usually pay, and a single snapshot would suit only frames that are too short to pay."""
+PASS_PRICES = {512: 1.0, 256: 1.02, 128: 1.5, 64: 2.0}
+"""The price of each pass size, for its slower prefill. Below 256 rows, a GPU is no longer saturated."""
+UPLOAD_PASS_ROWS = 2048
+UPLOAD_PASS_PRICES = {UPLOAD_PASS_ROWS: 1.0, 1024: 1.1, 512: 1.2, 256: 1.4, 128: 2.0, 64: 3.0}
+"""The same for passes that upload weights from host memory. A large one spreads that time over more rows."""
+
+
+def context_price(context: float) -> float:
+    """Return the factor by which a context counts as slowing the tokens, compared with AGENT_CONTEXT."""
+    if context < TARGET_CONTEXT:
+        return AGENT_SLOWDOWN * TARGET_CONTEXT / context
+    return math.pow(AGENT_SLOWDOWN, math.log2(AGENT_CONTEXT / min(context, AGENT_CONTEXT)))
 
 
 def context_level(context: float) -> int:
-    """Return the longest of the contexts that the objective asks for which `context` reaches, or 0."""
+    """Return TARGET_CONTEXT or AGENT_CONTEXT, whichever is the longest that `context` reaches, or 0."""
     return max((level for level in (TARGET_CONTEXT, AGENT_CONTEXT) if context >= level), default=0)
-
-
-def context_kept_by_head(context: float) -> float:
-    """Return how much of a `context` must remain beside a draft head: TARGET_CONTEXT, or most of a shorter one."""
-    return min(TARGET_CONTEXT, 3 / 4 * context)

@@ -8,6 +8,7 @@ weights count here as experts that every token reads, so its attention and its K
 from bisect import bisect_left, bisect_right
 from dataclasses import astuple, dataclass, replace
 from itertools import accumulate
+from typing import Any
 
 from dsd_core.pipelines.memory.hardware import Hardware
 from dsd_core.pipelines.memory.layout import PASS_ROWS, GpuShare, MemoryLayout
@@ -19,6 +20,8 @@ MASK_BYTES = 2
 """Bytes of the attention mask per row and cached token. A GPU has one copy and the host another."""
 QUEUED_PASSES = 8
 """The passes' worth of hidden states that a stage of a pipeline may have queued, merged or unsent."""
+CPU_ATTENTION_FACTOR = 4
+"""How often a CPU reads a KV cache in a pass: once for each row, and a round usually has three drafts."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,16 +29,22 @@ class Demand:
     """What a span needs memory for, besides its weights."""
 
     tokens: int
-    """The capacity of the KV cache, for all sessions together."""
+    """The cells of the KV cache, for all sessions together."""
     sessions: int
     pass_rows: int
+    snapshots: int = 0
+
+    @classmethod
+    def of(cls, layout: MemoryLayout) -> "Demand":
+        return cls(layout.tokens, layout.sessions, layout.pass_rows, layout.snapshots)
 
 
 class Packer:
     """Lays out the spans of one model. Every sum over layers takes constant time, since placement asks about many spans."""
 
-    def __init__(self, parts: ModelParts) -> None:
+    def __init__(self, parts: ModelParts, *, quantises_kv: bool = False) -> None:
         self.parts = parts
+        self._quantises_kv = quantises_kv
         self._is_dense = any(layer.feed_forward for layer in parts.layers)
         layers = list(map(_with_ffn_as_experts, parts.layers))
         self._sums = [[0, *accumulate(column)] for column in zip(*map(astuple, layers), strict=True)]
@@ -90,16 +99,22 @@ class Packer:
         counts = cpu_stop - span.start, host_experts
         units = self._units(span, hardware, seconds)
         layout = MemoryLayout(span, used, *counts, demand.pass_rows, demand.tokens, host, units, spills=spilled > 0)
-        return replace(layout, spilled_bytes=weights, host_ffn=host_ffn)
+        return self._completed(layout, demand, weights, host_ffn)
 
     def depth_units(self, layout: MemoryLayout, hardware: Hardware, tokens: int) -> float:
         """Return the layer units that a conversation of `tokens` tokens adds to a pass, beyond attending to f16 on a GPU."""
-        parts, speeds = self.parts, {gpu.name: gpu.bytes_per_second for gpu in hardware.gpus}
-        seconds = parts.attended_bytes(layout.span[: layout.cpu_layers], tokens) / hardware.host_bytes_per_second
+        speeds = {gpu.name: gpu.bytes_per_second for gpu in hardware.gpus}
+        on_cpu = self.attended_bytes(layout.span[: layout.cpu_layers], tokens)
+        seconds = CPU_ATTENTION_FACTOR * on_cpu / hardware.host_bytes_per_second if speeds else 0.0
         for gpu, layers in layout.gpu_layers():
-            seconds += parts.kv_conversion * parts.attended_bytes(layers, tokens) / speeds[gpu.name]
+            seconds += self.parts.kv_conversion * self.attended_bytes(layers, tokens) / speeds[gpu.name]
         unspilled = self._unspilled_seconds(layout.span, hardware)
         return len(layout.span) * seconds / unspilled if unspilled else 0.0
+
+    def attended_bytes(self, layers: range, tokens: int) -> int:
+        """Return the KV cache that a pass over `layers` reads, in a conversation of `tokens` tokens."""
+        held = self._sum(layers.start, layers.start + len(layers))
+        return held.token_bytes * tokens + held.window_token_bytes * min(tokens, self.parts.window_tokens)
 
     def _has_cpu_moe(self, hardware: Hardware) -> bool:
         return hardware.experts_on_host and not self._is_dense
@@ -117,6 +132,8 @@ class Packer:
             held, experts = self._sum(start, stop), self._sum(min(stop, max(start, experts_stop)), stop).experts
             return held.weights + experts + self._cache(held, demand) + buffers + upload + head * (stop == span.stop)
 
+        if len(hardware.gpus) == 1 and nbytes(span.stop) > hardware.gpus[0].budget:
+            return None
         shares = []
         for gpu in hardware.gpus:
             count = bisect_right(range(start + 1, span.stop + 1), gpu.budget, key=nbytes)
@@ -147,7 +164,11 @@ class Packer:
         units = self._units(span, hardware, (read.weights + read.experts * parts.active_share) / hardware.host_bytes_per_second)
         spills = bool(hardware.gpus)
         layout = MemoryLayout(span, (), len(span), 0, demand.pass_rows, demand.tokens, host, units, spills, hardware.host_name)
-        return replace(layout, spilled_bytes=(held.weights + held.experts) * spills)
+        return self._completed(layout, demand, (held.weights + held.experts) * spills, 0)
+
+    def _completed(self, layout: MemoryLayout, demand: Demand, spilled_bytes: int, host_ffn: int) -> MemoryLayout:
+        cache: dict[str, Any] = {"quantises_kv": self._quantises_kv, "sessions": demand.sessions, "snapshots": demand.snapshots}
+        return replace(layout, spilled_bytes=spilled_bytes, host_ffn=host_ffn, **cache)
 
     def _working_bytes(self, span: range, hardware: Hardware, demand: Demand) -> int:
         """Return the host memory that a span needs besides weights, activations and KV cache."""
@@ -191,7 +212,7 @@ class Packer:
         return LayerParts(*[sums[stop] - sums[start] for sums in self._read_sums])
 
     def _cache(self, layers: LayerParts, demand: Demand) -> int:
-        return self.parts.cache_bytes(layers, demand.tokens, demand.sessions, demand.pass_rows)
+        return self.parts.cache_bytes(layers, demand.tokens, demand.sessions, demand.pass_rows, demand.snapshots)
 
 
 def _with_ffn_as_experts(layer: LayerParts) -> LayerParts:

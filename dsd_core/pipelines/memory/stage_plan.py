@@ -6,10 +6,14 @@ from functools import cached_property
 from dsd_core.membership.profile import Profile
 from dsd_core.pipelines.memory.hardware import Hardware
 from dsd_core.pipelines.memory.layout import MemoryLayout
-from dsd_core.pipelines.memory.memory_plan import MemoryPlanner, Workload
+from dsd_core.pipelines.memory.memory_plan import MemoryPlanner
 from dsd_core.pipelines.memory.model_parts import ModelParts
-from dsd_core.pipelines.memory.objective import HEAD_GAIN, context_kept_by_head, context_level
+from dsd_core.pipelines.memory.objective import context_level
 from dsd_core.pipelines.memory.tiers import SpanEstimate, profile_of
+from dsd_core.pipelines.memory.workload import Workload
+
+MIN_SURCHARGE_UNITS = 1e-6
+"""Anything less is rounding."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,7 +31,8 @@ class StagePlanner:
         self.parts, self.head_parts, self.hardware = parts, head_parts, hardware
         self.workload = replace(workload, has_head=head_parts is not None)
         self._plain = MemoryPlanner(parts, hardware, self.workload)
-        self._with_head = MemoryPlanner(head_parts, hardware, self.workload) if head_parts else None
+        workloads = self.workload, replace(self.workload, spills_for_head=True)
+        self._with_head = [MemoryPlanner(head_parts, hardware, each) for each in workloads] if head_parts else []
         self._headless = MemoryPlanner(parts, hardware, replace(workload, has_head=False))
         """For a last span without the head. Earlier stages expect the head until they see the last one's claim."""
         self._num_layers = len(parts.layers)
@@ -45,13 +50,12 @@ class StagePlanner:
 
     def head_planner(self, span: range) -> MemoryPlanner | None:
         """Return the planner of `span` with the head, or None unless that gains more than its memory costs."""
-        if self._with_head is None or span.stop < self._num_layers or (alone := self._plain.for_target(span)) is None:
+        if not self._with_head or span.stop < self._num_layers or (plain := self._plain.best(span)) is None:
             return None
-        kept = int(context_kept_by_head(self._plain.context_tokens(alone)))
-        planner = self._with_head.keeping(kept)
-        if (layout := planner.for_target(span)) is None or planner.context_tokens(layout) < kept:
-            return None
-        return planner if planner.token_units(layout) <= HEAD_GAIN * planner.token_units(alone) else None
+        for planner in self._with_head if span.start == 0 else self._with_head[:1]:
+            if (drafting := planner.best(span)) and self._plain.search.gains_from_head(plain, drafting, self.hardware):
+                return planner
+        return None
 
     @cached_property
     def reach(self) -> bytes:
@@ -62,7 +66,7 @@ class StagePlanner:
     def profile(self) -> Profile:
         """The costs of the spans within `reach`. They take up to a few seconds for a large model that spills."""
         profile = profile_of(self._estimate, self.reach)
-        if self._with_head is None:
+        if not self._with_head:
             return profile
         count = self._num_layers
         last_plans = (self.plan(range(start, count)) for start in range(count) if start + self.reach[start] == count)
@@ -72,11 +76,10 @@ class StagePlanner:
     def _estimate(self, span: range) -> SpanEstimate | None:
         if (plan := self.plan(span)) is None:
             return None
-        context, units = plan.context, plan.layout.layer_units
-        if len(span) == self._num_layers:  # Or a split would look faster only because it buys no surplus.
-            units -= (self.head_planner(span) or self._plain).surplus_units(span)
-        # What the last spilled layer leaves over jumps up and down, which no short curve can follow. And no split should
-        # quantise a KV cache for a surplus of context.
-        if plan.layout.spills or (plan.layout.quantises_kv and context < self.workload.max_context):
+        context, layout = plan.context, plan.layout
+        planner = self._with_head[0] if plan.has_head else self._plain
+        surcharge = planner.search.surcharge_units(layout, self.hardware) if layout.gpus else 0.0
+        # What a spilled layer, a snapshot or q8_0 leaves over jumps up and down, which no short curve can follow.
+        if layout.spills or (surcharge > MIN_SURCHARGE_UNITS and context < self.workload.max_context):
             context = max(min(context, self.workload.context_length), context_level(context) or context)
-        return SpanEstimate(units, context, plan.layout.spills)
+        return SpanEstimate(layout.layer_units, context, layout.spills, surcharge)

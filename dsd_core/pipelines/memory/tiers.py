@@ -11,7 +11,7 @@ from itertools import pairwise
 import numpy as np
 from numpy.typing import NDArray
 
-from dsd_core.membership.profile import MAX_POINTS, SPLIT_RULE, Curve, Point, Profile
+from dsd_core.membership.profile import MAX_POINTS, SPLIT_RULE, Curve, Point, Profile, Steps, steps_of
 from dsd_core.pipelines.memory.objective import AGENT_CONTEXT, context_level
 
 TOLERANCE = 0.005
@@ -35,28 +35,32 @@ class SpanEstimate:
     """The tokens that one session may use."""
     spills: bool = False
     """A part of the span lies in slower memory."""
+    surcharge_units: float = 0.0
+    """What the score adds to `layer_units` for a q8_0 KV cache, few snapshots or small passes."""
 
 
 def profile_of(estimate: Callable[[range], SpanEstimate | None], reach: bytes) -> Profile:
     """Describe a machine by the estimates for one span of each length and kind. `estimate` gives None for an unusable span."""
     count = len(reach)
 
-    def curve(spans_of: Callable[[int], Iterable[range]]) -> Curve:
-        points = []
+    def curve(spans_of: Callable[[int], Iterable[range]]) -> tuple[Curve, Steps]:
+        points, surcharges = [], []
         for length in range(1, count + 1):
             estimates = (estimate(span) for span in spans_of(length) if length <= reach[span.start])
             if found := next(filter(None, estimates), None):
                 # Rounded as on the wire, so that a node plans with the same figures as its peers.
                 points.append(Point(length, max(0.01, round(found.layer_units, 2)), max(1, found.context)))
-        return _simplified(points)
+                surcharges.append((length, 100 * found.surcharge_units / found.layer_units))
+        return _simplified(points), steps_of(surcharges)
 
     def middle_spans(length: int) -> list[range]:
         starts = sorted(range(1, count - length), key=lambda start: abs(2 * start + length - count))
         return [range(start, start + length) for start in starts]
 
-    first = curve(lambda length: [range(length)] if length < count else [])
-    last = curve(lambda length: [range(count - length, count)])
-    return Profile(first, curve(middle_spans), last, AGENT_CONTEXT, rule=SPLIT_RULE)
+    first, first_steps = curve(lambda length: [range(length)] if length < count else [])
+    middle, middle_steps = curve(middle_spans)
+    last, last_steps = curve(lambda length: [range(count - length, count)])
+    return Profile(first, middle, last, AGENT_CONTEXT, rule=SPLIT_RULE, surcharges=(first_steps, middle_steps, last_steps))
 
 
 @lru_cache(maxsize=32)

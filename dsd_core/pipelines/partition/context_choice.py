@@ -1,12 +1,12 @@
 """How much time per token a split gives up for its context.
 
 All nodes of a swarm must choose the same split. So they follow the newest rule that every node which can move knows: the
-objective (`memory/objective.py`), the same as 0.10.0 applies it, or the rule of 0.9.0 and earlier.
+score (`memory/objective.py`), the rule of 0.11.0, that of 0.10.0, or that of 0.9.0 and earlier.
 """
 
 import math
 from collections.abc import Callable, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 import numpy as np
 
@@ -15,17 +15,20 @@ from dsd_core.membership.profile import SPLIT_RULE
 from dsd_core.pipelines.memory.objective import (
     AGENT_CONTEXT,
     AGENT_SLOWDOWN,
+    CONTEXT_LEVELS,
     CONTEXT_SLACK,
     MIN_CONTEXT_GAIN,
     SURPLUS_SLOWDOWN,
     TARGET_CONTEXT,
-    TARGET_SLOWDOWN,
+    context_price,
 )
 from dsd_core.pipelines.memory.tiers import layer_units, span_tables
 from dsd_core.pipelines.partition.members import SpanHolder
-from dsd_core.pipelines.partition.splits import RELEASED_STAGE_SECONDS, Bounds, Split, SplitSearch
+from dsd_core.pipelines.partition.splits import RELEASED_STAGE_SECONDS, TIE_SECONDS, Bounds, Split, SplitSearch
 from dsd_core.pipelines.token_rate import STAGE_SECONDS
 
+TARGET_SLOWDOWN = 4 / 3
+"""The most that TARGET_CONTEXT may slow a model which one machine holds without spilling. Up to 0.11.0, it held for any."""
 DOUBLING_SLOWDOWN = 1.25
 """How much slower a split may be for twice the context below TARGET_CONTEXT, up to TARGET_SLOWDOWN in all."""
 MIN_TOKEN_SECONDS = 0.01
@@ -45,8 +48,8 @@ def follows_objective(members: Sequence[SpanHolder]) -> bool:
 def rule_of(members: Sequence[SpanHolder]) -> type["ContextChoice"]:
     if not follows_objective(members):
         return ReleasedContextChoice
-    is_current = all(each.profile.rule >= SPLIT_RULE for each in members if each.profile)
-    return ContextChoice if is_current else StrictContextChoice
+    oldest = min((each.profile.rule for each in members if each.profile), default=SPLIT_RULE)
+    return (StrictContextChoice, ContextChoice, ScoredContextChoice)[min(oldest, SPLIT_RULE)]
 
 
 def target_context(members: Sequence[SpanHolder], wanted: int = TARGET_CONTEXT) -> float:
@@ -56,11 +59,23 @@ def target_context(members: Sequence[SpanHolder], wanted: int = TARGET_CONTEXT) 
     return min(wanted, max((point.context for point in points), default=math.inf))
 
 
+@dataclass(frozen=True, slots=True)
+class HeadContest:
+    """The cost of the best split, and of the best that loads the draft head, without the head's gain."""
+
+    plain: float
+    drafting: float
+    bounds: Bounds
+    """What a serving split must meet to stand in for either."""
+
+
 class ContextChoice:
-    """Weighs context against time by the objective, for the splits of some or all of `members`."""
+    """Weighs context against time, for the splits of some or all of `members`. It is the rule of 0.11.0: do not change it."""
 
     stage_seconds = STAGE_SECONDS
     """The hosts' time for each stage, with which to search for splits under this rule."""
+    is_scored = False
+    """Whether that search counts the stages' surcharges."""
 
     def __init__(self, search: SplitSearch, members: Sequence[SpanHolder]) -> None:
         self._search = search
@@ -117,6 +132,13 @@ class ContextChoice:
         """Return a context for which a serving split may take TARGET_SLOWDOWN although `fair_seconds` is less, if any."""
         return None
 
+    def head_contest(self, members: Sequence[SpanHolder], best: Split, with_head: SplitSearch) -> HeadContest | None:
+        """Compare the splits of this search with those of `with_head`. Return None if either has none to compare."""
+        context = self.for_target(members, best).context
+        bounds = Bounds(min(TARGET_CONTEXT, 3 / 4 * context))
+        fastest, drafting = self._search.fastest(members, bounds), with_head.fastest(members, bounds)
+        return HeadContest(fastest.seconds, drafting.seconds, bounds) if fastest and drafting else None
+
     def _agent_seconds(self, shorter: Split, split: Split) -> float:
         """Return the time per token that AGENT_CONTEXT is worth in `split`, given the fastest with a `shorter` context."""
         hop = LAN_HOP_MARGIN * (self.stage_seconds + USUAL_LAN_ROUND_TRIP) if len(split.spans) > len(shorter.spans) else 0.0
@@ -164,6 +186,56 @@ class ContextChoice:
         layers = math.ceil(self._search.num_layers / len(stages))
         even = self._search.fastest(stages, Bounds(context, layers=layers), in_order=in_order)
         return even if even and even.seconds <= limit else split
+
+
+class ScoredContextChoice(ContextChoice):
+    """Of the fastest splits for each level of context, chooses the one with the lowest score, as a stage chooses its layout."""
+
+    is_scored = True
+
+    def _with_whole_target(self, members: Sequence[SpanHolder], best: Split, *, in_order: bool) -> Split:
+        splits = [best]
+        for level in sorted(min(level, self._agent_context) for level in CONTEXT_LEVELS):
+            if splits[-1].context >= level:
+                continue
+            if (longer := self._search.fastest(members, Bounds(level), in_order=in_order)) is None:
+                break
+            splits.append(longer)
+        return min(splits, key=lambda split: self._score(members, split))
+
+    def fair_seconds(self, members: Sequence[SpanHolder], present: Split, best: Split) -> float:
+        tie = self._score(members, self.for_target(members, best)) / self._price(members, present)
+        return max(tie, super().fair_seconds(members, present, best))
+
+    def head_contest(self, members: Sequence[SpanHolder], best: Split, with_head: SplitSearch) -> HeadContest | None:
+        if (fastest := with_head.fastest(members)) is None:
+            return None
+        plain = self.for_target(members, best)
+        drafting = ScoredContextChoice(with_head, members).for_target(members, fastest)
+        bounds = Bounds(min(plain.context, drafting.context, self.target) / MIN_CONTEXT_GAIN)
+        return HeadContest(self._score(members, plain), self._score(members, drafting), bounds)
+
+    def _evened(self, stages: Sequence[SpanHolder], split: Split, limit: float, *, in_order: bool) -> Split:
+        """A faster prefill is worth no snapshot and no q8_0 KV cache, and saving those makes no further spill worth it."""
+        even = super()._evened(stages, split, limit, in_order=in_order)
+        saved = split.surcharge_seconds - even.surcharge_seconds
+        return even if saved >= -TIE_SECONDS and even.seconds + saved <= limit else split
+
+    def _agent_seconds(self, shorter: Split, split: Split) -> float:
+        """A model's own limit below AGENT_CONTEXT is worth only its price, and not a further stage at any price."""
+        if self._agent_context < AGENT_CONTEXT:
+            return shorter.seconds * context_price(self.target) / context_price(self._agent_context)
+        return super()._agent_seconds(shorter, split)
+
+    def _score(self, members: Sequence[SpanHolder], split: Split) -> float:
+        return split.seconds * self._price(members, split)
+
+    def _price(self, members: Sequence[SpanHolder], split: Split) -> float:
+        price = context_price(self.firm_context(split))
+        whole = range(self._search.num_layers)
+        profiles = (each.profile for each in members if split.spans.get(each.peer) == whole)
+        is_unspilled_whole = any(layer_units(profile, whole, len(whole)) <= len(whole) for profile in profiles)
+        return min(price, TARGET_SLOWDOWN * context_price(self.target)) if is_unspilled_whole else price
 
 
 class StrictContextChoice(ContextChoice):

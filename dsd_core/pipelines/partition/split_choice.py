@@ -14,14 +14,8 @@ The result depends only on the members' records, so all nodes find the same.
 from collections.abc import Sequence, Set
 from functools import lru_cache, partial
 
-from dsd_core.pipelines.memory.objective import (
-    CONTEXT_SLACK,
-    HEAD_GAIN,
-    MIN_CONTEXT_GAIN,
-    TARGET_SLOWDOWN,
-    context_kept_by_head,
-)
-from dsd_core.pipelines.partition.context_choice import ContextChoice, follows_objective, rule_of
+from dsd_core.pipelines.memory.objective import CONTEXT_SLACK, HEAD_GAIN, MIN_CONTEXT_GAIN
+from dsd_core.pipelines.partition.context_choice import TARGET_SLOWDOWN, ContextChoice, follows_objective, rule_of
 from dsd_core.pipelines.partition.flow import Connections
 from dsd_core.pipelines.partition.hops import transfer_noise
 from dsd_core.pipelines.partition.members import ESTIMATE_ERROR, SpanHolder
@@ -54,6 +48,7 @@ class SplitChoice:
         """Return the split to aim for, or None if there is none. With `balances`, throughput counts too."""
         rule = rule_of(members)
         search = partial(SplitSearch, self._num_layers, self._refused, stage_seconds=rule.stage_seconds)
+        search = partial(search, is_scored=rule.is_scored)
         choice, with_head = _RuledChoice(search(), rule), search(needs_head=True)
         if follows_objective(members) and choice.is_head_worth_it(members, with_head):
             choice = _RuledChoice(with_head, rule)
@@ -102,16 +97,13 @@ class _RuledChoice:
         may_lack_head = any(each.profile and each.profile.headless_lengths for each in members)
         if not may_lack_head or (best := self._search.fastest(members)) is None:
             return False
-        context = self._rule(self._search, members).for_target(members, best).context
-        bounds = Bounds(context_kept_by_head(context))
-        fastest, drafting = self._search.fastest(members, bounds), with_head.fastest(members, bounds)
-        if fastest is None or drafting is None:
+        if (contest := self._rule(self._search, members).head_contest(members, best, with_head)) is None:
             return False
         # A serving split has the benefit of the doubt, or noise around the gain would move layers back and forth.
         pinned, gain = [each.pinned(each.span) for each in members], HEAD_GAIN
-        if self._search.fastest(pinned, bounds):
-            gain *= MIN_SPEEDUP if with_head.fastest(pinned, bounds) else 1 / MIN_SPEEDUP
-        return drafting.seconds <= gain * fastest.seconds
+        if self._search.fastest(pinned, contest.bounds):
+            gain *= MIN_SPEEDUP if with_head.fastest(pinned, contest.bounds) else 1 / MIN_SPEEDUP
+        return contest.drafting <= gain * contest.plain
 
     def _spares(self, members: Sequence[SpanHolder], present: Split, split: Split) -> set[str]:
         """Return the machines that `split` adds to `present`, unless they clearly gain even if their estimates flatter them."""

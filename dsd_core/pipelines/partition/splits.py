@@ -50,6 +50,8 @@ class Split:
     """The part of `seconds` that each hop between stages spends on sending hidden states."""
     busiest_seconds: float = 0.0
     """One token's time on the busiest machine, drafting included."""
+    surcharge_seconds: float = 0.0
+    """The part of `seconds` that only the score adds, if the search counts it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,7 +83,7 @@ class SplitSearch:
     """Finds splits of one model. `refused` are the spans at which it cannot be cut.
 
     With `needs_head`, a node is the last stage only with spans for which it loads the draft head. `stage_seconds` is the
-    time that a stage adds to a round besides its forward pass.
+    time that a stage adds to a round besides its forward pass. With `is_scored`, the profiles' surcharges count as time.
     """
 
     def __init__(
@@ -91,9 +93,11 @@ class SplitSearch:
         *,
         needs_head: bool = False,
         stage_seconds: float = RELEASED_STAGE_SECONDS,
+        is_scored: bool = False,
     ) -> None:
         self.num_layers, self.refused, self.needs_head = num_layers, frozenset(refused), needs_head
         self.stage_seconds = stage_seconds
+        self._is_scored = is_scored
         boundaries = np.arange(num_layers + 1)
         self._starts, self._stops = boundaries[:, None], boundaries[None, :]
         self._lengths = self._stops - self._starts
@@ -154,7 +158,13 @@ class SplitSearch:
             seconds = overlapped_seconds(seconds, compute[0], busiest)
         context = min(span_tables(members[index].profile, count)[1][span.start, span.stop] for index, span in path)
         spans, transfers = {members[index].peer: span for index, span in path}, network.transfers[order[:-1], order[1:]]
-        return Split(spans, float(seconds), float(context), max(compute), tuple(transfers.tolist()), busiest)
+        surcharge = float(sum(self._surcharges(members[index])[span.start, span.stop] for index, span in path))
+        figures = float(seconds) + surcharge, float(context), max(compute), tuple(transfers.tolist())
+        return Split(spans, *figures, busiest, surcharge)
+
+    def _surcharges(self, member: SpanHolder) -> Seconds:
+        profile = member.profile if self._is_scored else None
+        return _surcharge_table(profile, self.num_layers) * member.speed.layer_seconds
 
     def _evenest(self, order: Sequence[SpanHolder], bounds: Bounds) -> Bounds:
         """Return `bounds` with the lowest limit on a machine's time that all of `order` can meet."""
@@ -205,7 +215,7 @@ class SplitSearch:
         """Return the member's cost for each span, shape [first layer, end layer]; infinite for those that it cannot serve."""
         compute = self._compute(member, bounds.context)
         unevenness = EVEN_SHARE * compute * self._divisors / self.num_layers
-        costs = compute + self.stage_seconds + self._change(member, prices) + unevenness
+        costs = compute + self.stage_seconds + self._change(member, prices) + unevenness + self._surcharges(member)
         if draft_seconds(member):  # Of equally fast splits, the one in which the drafter's machine comes first wins.
             costs += TIE_SECONDS * (self._starts > 0)
         return np.where(self._fits(member, bounds), costs, math.inf)
@@ -225,3 +235,21 @@ def _compute_table(
     units, contexts = span_tables(profile, num_layers)
     compute = units * speed.layer_seconds + (boundaries == num_layers) * speed.head_seconds
     return np.where(fits & (contexts >= context), compute, math.inf)
+
+
+@lru_cache(maxsize=32)
+def _surcharge_table(profile: Profile | None, num_layers: int) -> Seconds:
+    """Return the layer units that the score adds to each span, shape [first layer, end layer].
+
+    The whole model has none, since what one machine can serve well enough is no reason to take a second.
+    """
+    boundaries = np.arange(num_layers + 1)
+    starts, stops = boundaries[:, None], boundaries[None, :]
+    percentages = np.zeros((3, num_layers + 1))
+    for kind, steps in enumerate((profile or Profile()).surcharges):
+        for length, percentage in steps:
+            percentages[kind, length:num_layers] = percentage
+    kinds = np.where(stops == num_layers, 2, np.where(starts == 0, 0, 1))
+    lengths = np.maximum(0, stops - starts)
+    table: Seconds = percentages[kinds, lengths] / 100 * span_tables(profile, num_layers)[0]
+    return table

@@ -13,9 +13,8 @@ result depends only on the members' records, so all nodes find the same.
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from dsd_core.pipelines.memory.objective import TARGET_SLOWDOWN
 from dsd_core.pipelines.memory.tiers import span_tables
-from dsd_core.pipelines.partition.context_choice import target_context
+from dsd_core.pipelines.partition.context_choice import TARGET_SLOWDOWN, target_context
 from dsd_core.pipelines.partition.disjoint import DisjointPipelines, Pipeline
 from dsd_core.pipelines.partition.flow import MIN_RATE, Connections, Flow
 from dsd_core.pipelines.partition.gaps import fill_gaps

@@ -389,6 +389,8 @@ class Resources(google.protobuf.message.Message):
     WANTS_DRAFTER_FIELD_NUMBER: builtins.int
     NAMED_DRAFTER_BYTES_FIELD_NUMBER: builtins.int
     EXPERT_CACHE_BYTES_FIELD_NUMBER: builtins.int
+    GRANTS_ALL_CELLS_FIELD_NUMBER: builtins.int
+    LACKS_SNAPSHOTS_FIELD_NUMBER: builtins.int
     host_budget: builtins.int
     """Either is absent if there is no such limit."""
     spill_budget: builtins.int
@@ -407,6 +409,10 @@ class Resources(google.protobuf.message.Message):
     wants_drafter: builtins.bool
     named_drafter_bytes: builtins.int
     expert_cache_bytes: builtins.int
+    grants_all_cells: builtins.bool
+    """One request may use all KV cells, and not only 7/8 as up to 0.11.0."""
+    lacks_snapshots: builtins.bool
+    """Its llama.cpp cannot roll recurrent states back, or it is deterministic."""
     @property
     def gpus(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Resources.Gpu]: ...
     def __init__(
@@ -429,9 +435,11 @@ class Resources(google.protobuf.message.Message):
         wants_drafter: builtins.bool = ...,
         named_drafter_bytes: builtins.int = ...,
         expert_cache_bytes: builtins.int = ...,
+        grants_all_cells: builtins.bool = ...,
+        lacks_snapshots: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_host_budget", b"_host_budget", "_spill_budget", b"_spill_budget", "host_budget", b"host_budget", "spill_budget", b"spill_budget"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_host_budget", b"_host_budget", "_spill_budget", b"_spill_budget", "context_length", b"context_length", "counts_transients", b"counts_transients", "cpu_moe", b"cpu_moe", "expert_cache_bytes", b"expert_cache_bytes", "gpus", b"gpus", "host_budget", b"host_budget", "host_bytes_per_second", b"host_bytes_per_second", "kv_cache_type", b"kv_cache_type", "min_sessions", b"min_sessions", "named_drafter_bytes", b"named_drafter_bytes", "sessions", b"sessions", "spill_budget", b"spill_budget", "spreads", b"spreads", "swa_full", b"swa_full", "unbudgeted_bytes", b"unbudgeted_bytes", "wants_drafter", b"wants_drafter", "wants_head", b"wants_head"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_host_budget", b"_host_budget", "_spill_budget", b"_spill_budget", "context_length", b"context_length", "counts_transients", b"counts_transients", "cpu_moe", b"cpu_moe", "expert_cache_bytes", b"expert_cache_bytes", "gpus", b"gpus", "grants_all_cells", b"grants_all_cells", "host_budget", b"host_budget", "host_bytes_per_second", b"host_bytes_per_second", "kv_cache_type", b"kv_cache_type", "lacks_snapshots", b"lacks_snapshots", "min_sessions", b"min_sessions", "named_drafter_bytes", b"named_drafter_bytes", "sessions", b"sessions", "spill_budget", b"spill_budget", "spreads", b"spreads", "swa_full", b"swa_full", "unbudgeted_bytes", b"unbudgeted_bytes", "wants_drafter", b"wants_drafter", "wants_head", b"wants_head"]) -> None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_host_budget", b"_host_budget"]) -> typing.Literal["host_budget"] | None: ...
     @typing.overload
@@ -454,6 +462,9 @@ class Profile(google.protobuf.message.Message):
         LENGTHS_FIELD_NUMBER: builtins.int
         CENTILAYERS_FIELD_NUMBER: builtins.int
         CONTEXT_TOKENS_FIELD_NUMBER: builtins.int
+        SURCHARGES_FIELD_NUMBER: builtins.int
+        surcharges: builtins.bytes
+        """What the split's score adds to a span's time, as pairs of bytes: a length, and a percentage that holds from there on."""
         @property
         def lengths(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
         @property
@@ -468,8 +479,9 @@ class Profile(google.protobuf.message.Message):
             lengths: collections.abc.Iterable[builtins.int] | None = ...,
             centilayers: collections.abc.Iterable[builtins.int] | None = ...,
             context_tokens: collections.abc.Iterable[builtins.int] | None = ...,
+            surcharges: builtins.bytes = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["centilayers", b"centilayers", "context_tokens", b"context_tokens", "lengths", b"lengths"]) -> None: ...
+        def ClearField(self, field_name: typing.Literal["centilayers", b"centilayers", "context_tokens", b"context_tokens", "lengths", b"lengths", "surcharges", b"surcharges"]) -> None: ...
 
     FIRST_FIELD_NUMBER: builtins.int
     MIDDLE_FIELD_NUMBER: builtins.int
@@ -825,11 +837,14 @@ class Capacity(google.protobuf.message.Message):
     TOTAL_POSITIONS_FIELD_NUMBER: builtins.int
     FRAME_MICROS_FIELD_NUMBER: builtins.int
     NODE_MICROS_FIELD_NUMBER: builtins.int
+    REQUEST_POSITIONS_FIELD_NUMBER: builtins.int
     free_positions: builtins.int
     total_positions: builtins.int
     frame_micros: builtins.float
     """A frame of n rows takes frame_micros + n * node_micros. Both are zero until measured."""
     node_micros: builtins.float
+    request_positions: builtins.int
+    """The most tokens that one request of a known client may use. Up to 0.11.0 it is absent, and about 7/8 of `total_positions`."""
     def __init__(
         self,
         *,
@@ -837,8 +852,9 @@ class Capacity(google.protobuf.message.Message):
         total_positions: builtins.int = ...,
         frame_micros: builtins.float = ...,
         node_micros: builtins.float = ...,
+        request_positions: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["frame_micros", b"frame_micros", "free_positions", b"free_positions", "node_micros", b"node_micros", "total_positions", b"total_positions"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["frame_micros", b"frame_micros", "free_positions", b"free_positions", "node_micros", b"node_micros", "request_positions", b"request_positions", "total_positions", b"total_positions"]) -> None: ...
 
 global___Capacity = Capacity
 

@@ -11,9 +11,10 @@ from statistics import median
 
 from dsd_core.membership.traffic import MAX_DISTANT_PEERS
 from dsd_core.pipelines.memory.hardware import Hardware
-from dsd_core.pipelines.memory.memory_plan import MemoryPlanner, Workload
+from dsd_core.pipelines.memory.memory_plan import MemoryPlanner
 from dsd_core.pipelines.memory.model_parts import LayerParts, ModelParts, ModelSize
 from dsd_core.pipelines.memory.tiers import SpanEstimate, profile_of
+from dsd_core.pipelines.memory.workload import Workload
 from dsd_core.pipelines.partition.flow import Connections
 from dsd_core.pipelines.partition.members import SpanHolder
 from dsd_core.pipelines.partition.own_speed import MIN_SAMPLES, OwnSpeed

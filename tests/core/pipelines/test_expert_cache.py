@@ -8,8 +8,9 @@ from hypothesis import strategies as st
 
 from dsd_core.pipelines.memory.expert_cache import NEEDS_CUDA, plan_expert_cache
 from dsd_core.pipelines.memory.hardware import Gpu, Hardware
-from dsd_core.pipelines.memory.memory_plan import MemoryPlanner, Workload
+from dsd_core.pipelines.memory.memory_plan import MemoryPlanner
 from dsd_core.pipelines.memory.model_parts import Ends, LayerParts, ModelParts
+from dsd_core.pipelines.memory.workload import Workload
 from dsd_core.sizes import GIB, MIB
 
 LAYER = LayerParts(64 * MIB, GIB, token_bytes=1024)

@@ -6,9 +6,10 @@ from dataclasses import replace
 import pytest
 
 from dsd_core.pipelines.memory.hardware import Gpu, Hardware
-from dsd_core.pipelines.memory.memory_plan import MemoryPlanner, Workload
+from dsd_core.pipelines.memory.memory_plan import MemoryPlanner
 from dsd_core.pipelines.memory.model_parts import Ends, LayerParts, ModelParts
 from dsd_core.pipelines.memory.packing import Demand, Packer
+from dsd_core.pipelines.memory.workload import Workload
 
 MB = 1 << 20
 

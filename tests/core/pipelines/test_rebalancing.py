@@ -293,10 +293,10 @@ def test_another_speed_test_does_not_bring_back_a_machine_that_an_idle_swarm_has
     """Beside GPUs that seem as slow as itself, a CPU is worth its longer context."""
     home = Home(SIZE)
     gpus = [
-        home.place(Computer(name, 20, CPU.scaled(0.2), gpu="RTX", kv_bytes=1e-5), span)
+        home.place(Computer(name, 20, CPU.scaled(0.2), gpu="RTX", kv_bytes=3.6e-6), span)
         for name, span in (("a", range(12)), ("b", range(12, 24)))
     ]
-    home.place(Computer("cpu", 20, CPU, kv_bytes=1e-5), range(24, 36))
+    home.place(Computer("cpu", 20, CPU, kv_bytes=3.6e-6), range(24, 36))
     monkeypatch.setattr(home, "_time_requests", lambda node: None)
     for node in home.nodes.values():
         node.record = replace(node.record, is_provisional=True)

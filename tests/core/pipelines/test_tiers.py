@@ -5,17 +5,19 @@ from functools import partial
 
 import pytest
 
-from dsd_core.membership.profile import MAX_POINTS
+from dsd_core.membership.profile import MAX_POINTS, MAX_STEPS
 from dsd_core.pipelines.memory.hardware import Gpu, Hardware
-from dsd_core.pipelines.memory.memory_plan import MemoryPlanner, Workload
+from dsd_core.pipelines.memory.memory_plan import MemoryPlanner
 from dsd_core.pipelines.memory.model_parts import Ends, LayerParts, ModelParts, ModelSize
 from dsd_core.pipelines.memory.objective import AGENT_CONTEXT, TARGET_CONTEXT, context_level
 from dsd_core.pipelines.memory.tiers import SpanEstimate, profile_of, span_tables
+from dsd_core.pipelines.memory.workload import Workload
 from dsd_core.pipelines.partition.members import SpanHolder, Speed
 from dsd_core.pipelines.partition.own_speed import OwnSpeed
 from dsd_core.pipelines.partition.placement import Resources, choose_span
 from dsd_core.pipelines.partition.split_choice import SplitChoice
 from dsd_core.wire.profiles import profile_from_bytes, profile_to_bytes
+from dsd_core.wire.v1 import peer_pb2
 from tests.core.pipelines.rounds import Computer, Home, reach_of
 from tests.core.pipelines.test_rebalancing import home_of, lie, moves, widths
 
@@ -135,7 +137,7 @@ def test_of_equally_fast_splits_the_one_with_the_longest_context_is_taken():
         (40_500, 2.0, AGENT_CONTEXT, 29),
         (40_500, 4.0, AGENT_CONTEXT, 30),
         (57_000, 4.0, TARGET_CONTEXT, 48),
-        (40_500, 20.0, 0, 39),  # One layer fewer than the most more than doubles the context, for 9 %.
+        (40_500, 20.0, TARGET_CONTEXT, 34),  # Half the context counts as twice the time.
     ],
 )
 def test_some_speed_is_given_up_for_a_longer_context_but_not_much(memory, slower, level, fast_layers):
@@ -154,7 +156,7 @@ def test_a_fast_model_that_fits_one_machine_takes_a_short_hop_for_an_agents_cont
     assert moves(home) <= 1
 
 
-@pytest.mark.parametrize(("memory", "kv_bytes", "slowdowns"), [(40_500, 0.005, (7, 5.5)), (48_400, 0.0009, (32, 24))])
+@pytest.mark.parametrize(("memory", "kv_bytes", "slowdowns"), [(40_500, 0.005, (7, 5.5)), (48_400, 0.0009, (26, 20))])
 def test_a_speed_that_wavers_around_the_price_of_the_target_context_moves_no_layers(memory, kv_bytes, slowdowns):
     slow = replace(PC, name="b", gpu="", speed=GPU.scaled(min(slowdowns)))
     home = home_of(replace(PC, memory=memory, kv_bytes=kv_bytes), slow, size=SIZE, apart=0)
@@ -228,3 +230,34 @@ def test_a_node_of_a_large_swarm_spills_only_if_no_span_fits_otherwise(without_s
 def test_a_node_of_an_earlier_release_is_not_asked_for_an_even_split():
     home = home_of(replace(PC, is_earlier_release=True), replace(PC, name="b"), size=SIZE)
     assert (widths(home), moves(home)) == ({"a": 28, "b": 20}, 0)
+
+
+def test_surcharges_keep_their_largest_steps_and_survive_the_wire():
+    def estimate(span):
+        jitter = 0.004 * (len(span) % 3)
+        return SpanEstimate(len(span), TARGET_CONTEXT, surcharge_units=len(span) * (jitter + 0.1 * (len(span) >= 30)))
+
+    found = profile_of(estimate, reach_of(SIZE, 100_000))
+    assert profile_from_bytes(profile_to_bytes(found)) == found
+    assert all(len(steps) <= MAX_STEPS and dict(steps)[30] == 10 for steps in found.surcharges)
+
+
+@pytest.mark.parametrize("surcharges", [b"\x01", b"\x02\x01\x02\x01", bytes(range(2 * MAX_STEPS + 2))])
+def test_a_profile_with_malformed_surcharges_counts_as_absent(surcharges):
+    said = peer_pb2.Profile.FromString(profile_to_bytes(profile(PC)))
+    said.last.surcharges = surcharges
+    assert profile_from_bytes(said.SerializeToString()) is None
+
+
+@pytest.mark.parametrize(("rule", "fast_layers"), [(2, 29), (1, 40)])
+def test_only_the_scored_rule_gives_layers_away_for_a_stages_snapshots(rule, fast_layers):
+    def member(name, speed, tight_layers):
+        def estimate(span):
+            return SpanEstimate(len(span), AGENT_CONTEXT, surcharge_units=0.1 * len(span) * (len(span) >= tight_layers))
+
+        reach = bytes(min(40, 48 - start) for start in range(48))
+        stated = replace(profile_of(estimate, reach), rule=rule)
+        return SpanHolder(name, range(0), speed, reach, False, profile=stated, gpu=name)
+
+    split = SplitChoice(48).choose([member("a", GPU, 30), member("b", GPU.scaled(1.1), 48)])
+    assert len(split.spans["a"]) == fast_layers

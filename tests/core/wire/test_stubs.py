@@ -99,6 +99,7 @@ _FIELD = re.compile(r"^\s*(?:optional )?(repeated )?([\w.]+) (\w+) = (\d+);", re
 
 
 def _fields_of_schema(schema: str) -> dict[str, set[tuple[str, int, str, bool]]]:
+    schema = re.sub(r"^  enum \w+ \{.*?^  \}", "", schema, flags=re.M | re.S)
     flat = re.sub(r"^  (message \w+ \{.*?^  \})", "", schema, flags=re.M | re.S)
     bodies = re.findall(r"^message (\w+) \{(.*?)\}", flat, re.M | re.S)
     bodies += re.findall(r"^  message (\w+) \{(.*?)\}", schema, re.M | re.S)

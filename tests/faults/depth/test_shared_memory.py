@@ -14,8 +14,8 @@ from dsd_core.backends.llama_cpp.recurrent.checkpoints import PROMPT_TAIL
 from dsd_core.backends.llama_cpp.span import INITIAL_CELLS
 from dsd_core.backends.llama_cpp.worker import gpu_memory
 from dsd_core.errors import OutOfCapacity
+from dsd_core.membership.record import REQUEST_SHARE
 from dsd_core.model import host_memory
-from dsd_core.pipelines.memory.memory_plan import REQUEST_SHARE
 from testbed.emulation.virtual_gpu.card import GIB, MIB, CardSpec
 from testbed.emulation.virtual_gpu.machine import MachineSpec, mac
 from tests.core.backends.llama_cpp.recurrent.random_trees import prefill

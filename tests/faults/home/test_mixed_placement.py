@@ -25,6 +25,7 @@ SIZE = ModelSize((1,) * 12)
 WITHOUT_TRAFFIC = "0d49802", "5111c3e3"
 WITHOUT_VALUED_CONTEXT = *WITHOUT_TRAFFIC, "60bcc9ec"
 BEFORE_OBJECTIVE, VALUED_BEFORE_OBJECTIVE = "51a1bf0e", 131_072
+BEFORE_SCORE = "71a823b3"
 DECIDER = """
 import dataclasses, pickle, sys
 try:
@@ -88,6 +89,8 @@ def join(released):
         node = home.join(replace(computer, reports_traffic=not (is_old and released.name.startswith(WITHOUT_TRAFFIC))))
         if is_old:
             node.rebalancer = ReleasedRebalancer(process, computer, trusts_new_speeds=is_early)
+            rule = int(released.name.startswith(BEFORE_SCORE))
+            node.record = replace(node.record, profile=replace(node.record.profile, rule=rule))
         if is_old and released.name.startswith(RELEASES[: RELEASES.index(BEFORE_OBJECTIVE) + 1]):
             valued = 0 if is_early else VALUED_BEFORE_OBJECTIVE
             node.record = replace(node.record, profile=replace(node.record.profile, valued_context=valued))

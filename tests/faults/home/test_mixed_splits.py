@@ -8,17 +8,22 @@ from dataclasses import astuple, replace
 
 import pytest
 
+from dsd_core.membership.profile import Profile
 from dsd_core.pipelines.partition.members import SpanHolder
 from dsd_core.pipelines.partition.split_choice import SplitChoice
 from dsd_core.wire.profiles import profile_to_bytes
 from testbed.placement.gaming_homes import HOMES, MODELS, HollowTarget
-from tests.faults.home.test_mixed_placement import BEFORE_OBJECTIVE, VALUED_BEFORE_OBJECTIVE
+from tests.faults.home.test_mixed_placement import BEFORE_OBJECTIVE, BEFORE_SCORE, VALUED_BEFORE_OBJECTIVE
 from tests.releases import environment, released
 
 __all__ = ["released"]
 
-STATED = {BEFORE_OBJECTIVE: {"valued_context": VALUED_BEFORE_OBJECTIVE, "headless_lengths": frozenset()}, "8752fe44": {}}
-"""How the profiles of each release differ from today's, besides their rule."""
+STATED = {
+    BEFORE_OBJECTIVE: {"rule": 0, "valued_context": VALUED_BEFORE_OBJECTIVE, "headless_lengths": frozenset()},
+    "8752fe44": {"rule": 0},
+    BEFORE_SCORE: {"rule": 1},
+}
+"""How the profiles of each release differ from today's, besides their lack of surcharges."""
 CHOOSER = """
 import pickle, sys
 from dsd_core.pipelines.partition.members import SpanHolder, Speed
@@ -52,7 +57,7 @@ def random_members(machines, draw):
 
 def with_one_released(members, draw, stated):
     old = draw.choice(members)
-    profile = replace(old.profile, rule=0, **stated)
+    profile = replace(old.profile, surcharges=Profile().surcharges, **stated)
     return [replace(each, profile=profile) if each is old else each for each in members]
 
 
@@ -65,7 +70,7 @@ def choose(members, balances):
     return split and dict(split.spans)
 
 
-@pytest.mark.parametrize(("released", "stated"), STATED.items(), indirect=["released"], ids=["0.9.0", "0.10.0"])
+@pytest.mark.parametrize(("released", "stated"), STATED.items(), indirect=["released"], ids=["0.9.0", "0.10.0", "0.11.0"])
 @pytest.mark.parametrize("model", MODELS)
 def test_both_releases_choose_the_same_split(released, stated, model, tmp_path):
     target, draw = HollowTarget(model, tmp_path), random.Random(model)

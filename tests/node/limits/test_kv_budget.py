@@ -14,8 +14,10 @@ import pytest
 
 from dsd_core.errors import OutOfCapacity
 from dsd_core.membership.ids import PeerId
-from dsd_core.pipelines.memory.memory_plan import REQUEST_SHARE
+from dsd_core.membership.record import REQUEST_SHARE
+from dsd_node.limits.admission import SessionAdmission
 from dsd_node.limits.kv_budget import UNKNOWN_PEERS_SHARE, KvBudget
+from dsd_node.limits.quotas import Limits, Quotas
 from tests import scale
 
 pytestmark = pytest.mark.scaled("core")
@@ -347,3 +349,27 @@ def test_idle_sessions_are_preempted_only_if_that_unblocks_a_waiting_session() -
     assert shares.to_preempt(quiet, b"d") == [b"b"]
     assert shares.to_preempt([b"c"], b"d") == [], "that would not be enough"
     assert shares.to_preempt(quiet, b"e", shares.ask(ALICE, 800, 900, stranger=False)) == [b"b"]
+
+
+def test_a_request_that_may_use_the_whole_cache_waits_until_it_is_alone_and_holds_up_later_ones() -> None:
+    admission = SessionAdmission(quotas := Quotas(Limits(is_private=True)))
+    quotas.grant(8000, 8000)
+    admission.open(b"short", quotas.ask(BOB, 100, 8000).elastic(), 0.0)
+    whole, later = admission.join(b"whole", ALICE, 8000, 0.0), admission.join(b"later", BOB, 100, 0.0)
+    admission.schedule(1.0)
+    assert (whole.admitted_at, later.admitted_at) == (None, None)
+    admission.close(b"short", 2.0)
+    admission.schedule(2.0)
+    assert (whole.admitted_at, later.admitted_at, quotas.free_bytes) == (2.0, None, 0)
+    admission.open(b"whole", quotas.ask(ALICE, 8000, 8000).elastic(), 3.0)
+    admission.close(b"whole", 4.0)
+    admission.schedule(4.0)
+    assert later.admitted_at == 4.0
+
+
+@pytest.mark.parametrize("is_elastic", [True, False], ids=["today's client", "an early one"])
+def test_a_lone_session_grows_into_the_whole_cache(is_elastic: bool) -> None:
+    shares = KvBudget(8000, 0.25, 8000)
+    asked = shares.ask(ALICE, 100, 8000, stranger=False)
+    assert shares.open(b"a", asked.elastic() if is_elastic else asked) is None
+    assert shares.grow(b"a", 8000)

@@ -6,7 +6,8 @@ import pytest
 
 from dsd_core.address import Address
 from dsd_core.membership.record import Role
-from dsd_core.pipelines.memory.objective import AGENT_CONTEXT, TARGET_CONTEXT
+from dsd_core.pipelines.memory.objective import AGENT_CONTEXT, AGENT_SLOWDOWN, TARGET_CONTEXT
+from dsd_core.pipelines.memory.packing import Demand
 from dsd_node.node_config import NodeConfig
 from dsd_node.sizing import DEFAULT_OPTIONS, Sizing
 from tests.core.gguf.real_sizes import qwen3_30b_a3b, qwen35_27b
@@ -75,9 +76,14 @@ def test_a_dense_model_spills_all_feed_forward_weights_before_any_layer(tmp_path
     assert f"feed-forward weights of 0:{layouts[0].host_ffn} in host memory" in layouts[0].describe()
 
 
-def test_no_layer_attends_on_the_cpu_for_the_context_of_agents(tmp_path):
-    layout, context = layout_of(qwen35_27b(tmp_path), 9.5)
-    assert (layout.cpu_layers, TARGET_CONTEXT <= context < AGENT_CONTEXT) == (0, True)
+def test_layers_attend_on_the_cpu_for_the_context_of_agents_only_at_its_price(tmp_path):
+    model = qwen35_27b(tmp_path)
+    layout, context = layout_of(model, 9.5)
+    plan = plan_of(model, pc(60, ("cuda", 9.5, 300)))
+    demand = replace(Demand.of(layout), tokens=TARGET_CONTEXT)
+    shorter = plan.planner.packer_of(layout).fastest(layout.span, plan.planner.hardware, demand)
+    assert (shorter.cpu_layers, layout.cpu_layers > 0, context >= AGENT_CONTEXT) == (0, True, True)
+    assert layout.layer_units <= AGENT_SLOWDOWN * shorter.layer_units
 
 
 def test_cpu_moe_leaves_a_dense_model_on_the_gpu(tmp_path):

@@ -26,15 +26,15 @@ def spans_of(found):
 
 
 @pytest.mark.faults("core")
-@pytest.mark.parametrize(("home", "machines"), [("16+12", 2), ("24+8", 1)])
-def test_a_large_mixture_gets_its_head_and_an_agents_context(target, home, machines):
+@pytest.mark.parametrize(("home", "machines", "upload_rows"), [("16+12", 2, set()), ("24+8", 1, {UPLOAD_PASS_ROWS})])
+def test_a_large_mixture_gets_its_head_and_an_agents_context(target, home, machines, upload_rows):
     found = target(MIXTURE).forecast(home)
     assert found.has_head
     assert found.context >= AGENT_CONTEXT
     assert len(found.stages) == machines, "one PC is faster on 24+8, and a surplus of context is worth no second"
     assert not found.has_drafter
     assert found.spilled_bytes < 4 * GIB
-    assert {stage.plan.layout.pass_rows for stage in found.stages if stage.plan.layout.uploads} == {UPLOAD_PASS_ROWS}
+    assert {stage.plan.layout.pass_rows for stage in found.stages if stage.plan.layout.uploads} == upload_rows
 
 
 @pytest.mark.faults("core")
@@ -64,9 +64,8 @@ def test_machines_that_serve_their_plan_keep_it_although_their_speeds_waver(targ
 
 @pytest.mark.faults("core")
 def test_large_passes_are_not_charged_to_the_context(target):
-    """With passes of 512 rows, 65,536 tokens cost Gemma less than a fifth; with passes of 2,048 rows they cost more."""
-    found = target("gemma4-26b").forecast("12+12")
-    assert target("gemma4-26b").by_hand("12+12").context == AGENT_CONTEXT <= found.context
+    found = target("gemma4-26b").forecast("12+8")
+    assert target("gemma4-26b").by_hand("12+8").context == AGENT_CONTEXT <= found.context
     assert {stage.plan.layout.pass_rows for stage in found.stages if stage.plan.layout.uploads} == {UPLOAD_PASS_ROWS}
 
 

@@ -111,7 +111,7 @@ def test_the_plans_limit_admits_the_promised_context_of_sliding_layers(cards, tm
     monkeypatch.setattr(LlamaSpan, "_run", lambda *_: None)
     plan = plan_of(gemma3_27b(tmp_path), machine)
     node = plan.runtime.load(plan.all_layers)
-    assert node.layout.tokens > plan.summary(node)["context_tokens"] > 10_000
-    kv_cache = node.reserve(node.layout.tokens - 256)
+    assert node.layout.tokens == plan.summary(node)["context_tokens"] > 10_000
+    kv_cache = node.reserve(node.layout.tokens)
     with pytest.raises(OutOfCapacity):
         node.grow(kv_cache, int(1.25 * node.layout.tokens))

@@ -7,6 +7,7 @@ from dsd_core.gguf.draft_heads import MASK_TOKEN, plan_head
 from dsd_core.gguf.format import TensorShape, encode, lay_out
 from dsd_core.gguf.local_file import LocalFile
 from dsd_core.gguf.weights import Weights
+from dsd_core.pipelines.memory.memory_plan import CONVERSATIONS_SHARE
 from dsd_core.pipelines.memory.objective import TARGET_CONTEXT
 from tests.core.gguf.real_sizes import attention, mlp
 from tests.node.placement.home_models import Q8_0, gemma4_26b
@@ -41,4 +42,4 @@ def test_the_head_comes_before_a_context_that_no_agent_needs(gib, start, tmp_pat
     plan, span = plan_of(gemma4_26b(tmp_path), pc(28, ("cuda", gib, 800))), range(start, 30)
     stage = plan.expecting_head(plan.runtime.with_head(dflash_head(plan, tmp_path / "head.gguf"))).stage_planner.plan(span)
     assert stage.has_head
-    assert TARGET_CONTEXT <= stage.context <= plan.estimate(span).context
+    assert TARGET_CONTEXT <= stage.context <= plan.estimate(span).context / (1 - CONVERSATIONS_SHARE)

@@ -41,6 +41,8 @@ class Occupancy:
     """The bytes that a resize would copy through host memory."""
     truncated: int = 0
     """The cells beyond its new capacity that a prefix holds until a session has taken it over."""
+    prefixes: int = 0
+    """How many of `capacities` are those of cached prefixes."""
 
     @property
     def cells(self) -> int:

@@ -5,7 +5,7 @@ import platform
 import re
 import sys
 from collections import Counter
-from dataclasses import replace
+from dataclasses import astuple, replace
 from functools import cached_property
 
 from dsd_core.backends.llama_cpp.kv_cache.session_kv import MAX_SAVED_INPUTS
@@ -17,12 +17,13 @@ from dsd_core.errors import UsageError
 from dsd_core.gguf.cuts import EMBEDDING, HEAD, PER_LAYER_EMBEDDING, WINDOW, Cut, Cutter
 from dsd_core.gguf.format import TENSOR_TYPES
 from dsd_core.gguf.hyperparameters import Hyperparameters
-from dsd_core.gguf.recurrent import MAX_CHECKPOINTS, reserved_states
+from dsd_core.gguf.recurrent import MAX_CHECKPOINTS, SEQUENCES_PER_SESSION, STATES_PER_SESSION, reserved_states
 from dsd_core.gguf.shared_kv import KV_SOURCES
 from dsd_core.gguf.span_file import SpanFile
 from dsd_core.model.memory_options import KV_CACHE_BITS, MemoryOptions
 from dsd_core.pipelines.memory.layout import PASS_ROWS
 from dsd_core.pipelines.memory.model_parts import Ends, LayerParts, ModelParts
+from dsd_core.pipelines.memory.packing import Demand
 
 PATTERNED = ("gemma4", "mimo2", "step35", "flint", "kolibri1")
 """Architectures whose sliding layers llama.cpp reads from the file, besides those with a default period."""
@@ -53,7 +54,7 @@ score pools of tokens for each sequence, and their figures are for the sequences
 UPLOADED_TENSORS = 2
 """How many weight tensors from host memory a GPU's compute buffer holds at a time."""
 KV_CONVERSION = (KV_CACHE_BITS["q8_0"] + KV_CACHE_BITS["f16"]) / KV_CACHE_BITS["q8_0"]
-"""For a pass of more than two rows, CUDA reads a q8_0 KV cache and writes it as f16, and only then attends (`fattn.cu`)."""
+"""In every pass with kv_rows, CUDA reads a q8_0 KV cache and writes it as f16, and only then attends (`fattn.cu`)."""
 
 
 class Footprint:
@@ -86,6 +87,7 @@ class Footprint:
             feed_forward[_part(name)] += tensor.nbytes * (is_dense and _is_feed_forward(name))
         weights[PER_LAYER_EMBEDDING] -= self._lazy_bytes
         is_in_host = not self._on_gpu or self._device.shares_host_memory
+        plans_snapshots = cutter.family.has_snapshots and cutter.family.shares_cells  # Separate caches take what is spare.
         layers = tuple(
             LayerParts(
                 weights[f"blk.{layer}"],
@@ -95,6 +97,7 @@ class Footprint:
                 session_bytes=reserved_states(is_in_host=is_in_host) * cutter.state_bytes[layer],
                 host_session_bytes=0 if is_in_host else MAX_CHECKPOINTS * cutter.state_bytes[layer],
                 feed_forward=feed_forward[f"blk.{layer}"],
+                snapshot_bytes=cutter.state_bytes[layer] * plans_snapshots,
             )
             for layer in range(cutter.num_layers)
         )
@@ -126,6 +129,7 @@ class Footprint:
             full_masks=1 + (_has_window_mask(cutter) and not any(self._windows)),
             lm_head_bytes=head,
             state_cells=reserved_states(is_in_host=is_in_host) * cutter.state_cells * cutter.family.shares_cells,
+            session_states=SEQUENCES_PER_SESSION if is_in_host else STATES_PER_SESSION,
             repeated=tuple(cutter.repeated),
             kv_conversion=KV_CONVERSION * self._is_cache_quantised,
         )
@@ -174,7 +178,7 @@ class Footprint:
         in_layers[-1] += weights.total()
         widest = max((features for _, features in self._blas_matrices()), default=0)
         parts = self.parts
-        tokens, rows = (self._layout.tokens, self._layout.pass_rows) if self._layout else (TYPICAL_TOKENS, PASS_ROWS)
+        demand = Demand.of(self._layout) if self._layout else Demand(TYPICAL_TOKENS, 1, PASS_ROWS)
         return replace(
             file,
             weight_bytes=file.weight_bytes - lazy_bytes,
@@ -183,7 +187,7 @@ class Footprint:
             window=max(self._windows[layer] for layer in layers),
             window_position_bytes=sum(self._position_bytes[layer] for layer in layers if self._windows[layer]),
             layer_weight_bytes=tuple(in_layers),
-            layer_cache_bytes=tuple(parts.cache_bytes(parts.layers[layer], tokens, 1, rows) for layer in layers),
+            layer_cache_bytes=tuple(parts.cache_bytes(parts.layers[layer], *astuple(demand)) for layer in layers),
             inseparable_layers=parts.inseparable_layers,
             host_weight_bytes=host_bytes,
             holes=tuple(holes),

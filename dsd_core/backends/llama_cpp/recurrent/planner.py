@@ -7,7 +7,7 @@ Prompt chunks of unequal length need a pass each.
 
 llama.cpp keeps one graph, which holds the sequences' ids, the addresses of their states, and the numbers of rows and logits. So
 the rounds of one session or group reuse it while their frames keep their sizes. Groups that take turns, and frames in flight,
-reuse none.
+reuse none: llama.cpp builds each of their graphs anew, although CUDA replays it (`worker/graph_keys.py`).
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence

@@ -1,18 +1,24 @@
 """Decides how many sequences and snapshots the context of a span with recurrent layers gets.
 
-llama.cpp allocates a state for every sequence of a context, used or not, so the number of sequences follows the sessions.
-Snapshots multiply those states. No session needs them, so they get only the memory that the KV cache can spare.
+llama.cpp allocates a state for every sequence of a context, used or not, and snapshots multiply those states. The layout names
+both. Cached prefixes beyond its sequences are swapped out. Running sessions beyond them take memory from the snapshots or the
+cells, which returns once they have ended.
 """
 
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import replace
 from itertools import product
 
+from dsd_core.backends.llama_cpp.ipc.requests import AskFree
 from dsd_core.backends.llama_cpp.kv_cache.occupancy import CacheSize, Occupancy, round_cells
+from dsd_core.backends.llama_cpp.kv_cache.session_kv import LlamaSessionCache
 from dsd_core.backends.llama_cpp.span import INITIAL_SEQUENCES, MAX_RESIDENT_WITH_STATE, MAX_SEQUENCES, LlamaSpan
 from dsd_core.errors import OutOfCapacity
 from dsd_core.gguf.recurrent import MAX_CHECKPOINTS, MAX_SNAPSHOTS, SEQUENCES_PER_SESSION, STATES_PER_SESSION, reserved_states
 from dsd_core.model.replay import ReplayingSpan
+from dsd_core.model.swapping import Allocation
+from dsd_core.pipelines.memory.layout import MemoryLayout
 
 BUFFERED_LAYER_STATES = 2
 """The compute buffer per sequence, in states of an average layer. Qwen3.5-27B took about this on a virtual GPU."""
@@ -35,7 +41,21 @@ class StateSizingSpan(LlamaSpan, ReplayingSpan):
 
     @property
     def rollback_rows(self) -> int:
-        return self._size.snapshots if self._is_serving else MAX_SNAPSHOTS * self._can_roll_back
+        """The snapshots that a new session would get. Beside running ones, it may get fewer."""
+        is_in_use = len(self._kv_caches) > len(self._prefixes)
+        is_allocated = self._is_serving and (is_in_use or not self._planned_snapshots)
+        return self._size.snapshots if is_allocated else self._most_snapshots
+
+    @property
+    def _planned_snapshots(self) -> int:
+        return self.layout.snapshots if self.layout and self._can_roll_back else 0
+
+    @property
+    def _most_snapshots(self) -> int:
+        """The plan leaves out those of separate caches, which take what is spare, as a span without a layout does."""
+        if self.layout and self._file.family.shares_cells:
+            return self._planned_snapshots
+        return MAX_SNAPSHOTS * self._can_roll_back
 
     def kv_bytes(self, tokens: int) -> int:
         return super().kv_bytes(tokens) + reserved_states(is_in_host=self._is_in_host) * self._file.state_bytes
@@ -73,24 +93,70 @@ class StateSizingSpan(LlamaSpan, ReplayingSpan):
             sequences = self._size.sequences
         return replace(super()._needs_after_resize(occupancy), sequences=sequences)
 
+    def _due(self, occupancy: Occupancy) -> CacheSize:
+        size, sequences = self._needs_after_resize(occupancy), len(occupancy.capacities) + 1
+        snapshots = self._planned_snapshots or self._size.snapshots * self._file.family.shares_cells
+        is_within_plan = not (self.layout and self._planned_cells) or sequences <= self.layout.sequences
+        return replace(size, sequences=sequences, snapshots=snapshots) if snapshots and is_within_plan else size
+
+    def _is_planned(self, size: CacheSize) -> bool:
+        return 0 < size.snapshots <= self._planned_snapshots
+
+    def _planned_bytes(self, layout: MemoryLayout) -> int:
+        sequences = layout.sequences if layout.snapshots else layout.sessions * STATES_PER_SESSION
+        return self._cache_bytes(CacheSize(layout.tokens, sequences, snapshots=layout.snapshots))
+
     def _may_grow_for(self, occupancy: Occupancy) -> bool:
-        """Separate caches lose every state when their number changes, so a cached prefix never raises it."""
+        """A cached prefix takes no snapshots. Nor does it add to separate caches, which then lose every state."""
+        if self._planned_snapshots and not self._due(occupancy).snapshots:
+            return False
         keeps_states = self._file.family.shares_cells or self._needs(occupancy).sequences <= self._size.sequences
         return keeps_states and super()._may_grow_for(occupancy)
 
+    def displaced_by(self, allocation: Allocation) -> list[LlamaSessionCache]:
+        if self._regains_snapshots(allocation):
+            return self._leaving_for_snapshots(allocation)
+        return super().displaced_by(allocation)
+
+    def _ensure_capacity(self, allocation: Allocation) -> None:
+        if self._regains_snapshots(allocation):
+            for prefix in self._leaving_for_snapshots(allocation):
+                self._evict(prefix)
+            with suppress(OutOfCapacity), self._without_projector():
+                self._grow_for(allocation)
+        super()._ensure_capacity(allocation)
+
+    def _regains_snapshots(self, allocation: Allocation) -> bool:
+        """Return whether the KV cache lacks planned snapshots, and can have them once its cached prefixes have left.
+
+        A running session tries that only in a cache that was resized for others, since a driver may refuse what looks free.
+        """
+        if not (self.layout and self._is_serving) or self._size.snapshots >= self._planned_snapshots or self._worker.ended:
+            return False
+        is_running = allocation.replaces_source and allocation.source not in (*self._prefixes, *self._stored)
+        occupancy = self._occupancy(allocation, self._leaving_for_snapshots(allocation))
+        was_crowded = self._size.sequences > self.layout.sequences
+        if len(occupancy.capacities) > self.layout.sessions or (is_running and not was_crowded):
+            return False
+        self._offload.update(self.send(AskFree()).fields["free"])
+        return self._fits(self._due(occupancy), occupancy.copied_bytes)
+
+    def _leaving_for_snapshots(self, allocation: Allocation) -> list[LlamaSessionCache]:
+        return [each for each in self._prefixes if not (allocation.replaces_source and each is allocation.source)]
+
     def _roomier(self, needed: CacheSize) -> Iterator[CacheSize]:
-        """Yield sizes with snapshots, and then without, with ever fewer sequences for drafts and further conversations."""
+        """Yield sizes with ever fewer snapshots, each with ever fewer sequences for drafts and further conversations."""
         count = needed.sequences // self._session_sequences
         spare = max(count // 4, self._is_serving * (self._max_resident if self._gpus else SPARE_SEQUENCES))
-        snapshots = range(MAX_SNAPSHOTS * (self._is_serving and self._can_roll_back), MIN_SNAPSHOTS - 1, -1)
+        snapshots = range(self._most_snapshots * self._is_serving, MIN_SNAPSHOTS - 1, -1)
         if not self._file.family.shares_cells:
             counts = range(self._max_resident if self._planned_cells and not self._kv_caches else count, count - 1, -1)
             for conversations, each in product(counts, [*snapshots[:1], 0]):
                 yield replace(needed, sequences=conversations * self._session_sequences, snapshots=each)
             return
-        for sequences, each in product(range(count + spare, count, -1), snapshots):
-            if each > MIN_SNAPSHOTS or sequences == count + 1:
-                yield replace(needed, sequences=sequences, snapshots=each)
+        most = max(self.layout.sequences, count + 1 + count // 4) if self.layout else count + spare
+        for each, sequences in product(snapshots, range(most, count, -1)):
+            yield replace(needed, sequences=sequences, snapshots=each)
         for further in range(spare - self._is_serving, 0, -1):
             yield replace(needed, sequences=(count + further) * SEQUENCES_PER_SESSION)
 

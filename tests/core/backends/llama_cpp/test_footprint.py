@@ -15,7 +15,8 @@ from dsd_core.gguf.recurrent import MAX_CHECKPOINTS
 from dsd_core.gguf.span_file import SpanFile
 from dsd_core.model.memory_options import MemoryOptions
 from dsd_core.pipelines.memory.hardware import Gpu, Hardware
-from dsd_core.pipelines.memory.memory_plan import MemoryPlanner, Workload
+from dsd_core.pipelines.memory.memory_plan import MemoryPlanner
+from dsd_core.pipelines.memory.workload import Workload
 from dsd_core.pipelines.partition.placement import Resources, choose_span
 from tests.core.backends.llama_cpp.tiny_models import PROCESSOR
 from tests.core.gguf import real_sizes

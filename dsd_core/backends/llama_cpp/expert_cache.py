@@ -49,6 +49,12 @@ class SpanExpertCache:
     def collect_counts(self) -> None:
         self._rebuild()
 
+    def discard_counts(self) -> None:
+        """Replace the context, and forget its counts. Those of a self-test's made-up rows would mislead."""
+        earlier = self._counts.copy()
+        self._rebuild()
+        self._counts = earlier
+
     def stats(self) -> ExpertCacheStats:
         nbytes = 0 if self.problem else self._nbytes
         counts = self._counts["hits"], self._counts["misses"], self._counts["uploaded_bytes"]

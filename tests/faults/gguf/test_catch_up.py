@@ -32,7 +32,8 @@ def drafts_in_rounds(span, inputs):
     with closing(span.reserve(len(inputs) + 1)) as kv_cache:
         for start, stop in pairwise((0, 35, 37, len(inputs))):
             feed(span.draft_head, kv_cache, inputs[start:stop])
-            logits += [all_logits(span.draft_head, kv_cache, draft) for draft in (None, 50)]
+            first = all_logits(span.draft_head, kv_cache)
+            logits += [first, all_logits(span.draft_head, kv_cache, int(first.argmax()))]
     assert np.isfinite(np.max(logits, axis=1)).all()
     return np.array(logits)
 

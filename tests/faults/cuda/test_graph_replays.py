@@ -14,6 +14,7 @@ import pytest
 
 from dsd_core.backends.llama_cpp import span as span_module
 from dsd_core.backends.llama_cpp.heads.source import find_head
+from dsd_core.backends.llama_cpp.source import find
 from dsd_core.gguf import span_files
 from dsd_core.model.interface import TreeRows, compute_alone
 from testbed.emulation.cuda.cards import Cards
@@ -40,10 +41,10 @@ def dry_card(backend, tmp_path, monkeypatch):
 class Session:
     """A session on a chain of spans, after its prompt. Of each frame, the tip and one draft are committed."""
 
-    def __init__(self, chain, number):
-        self._chain, self._number = [(span, span.reserve(128)) for span in chain], number
+    def __init__(self, chain, number, prompt_rows=PROMPT_ROWS):
+        self._chain, self._number = [(span, span.reserve(prompt_rows + 120)) for span in chain], number
         self._committed, self._rejected, self._depth, self._next_id = 0, [], 0, 1
-        list(self.passes(PROMPT_ROWS, committed=PROMPT_ROWS))
+        list(self.passes(prompt_rows, committed=prompt_rows))
 
     def passes(self, rows, committed=2):
         """Yield the output of each span's pass over the next frame."""
@@ -51,7 +52,7 @@ class Session:
         parents, tokens = np.array([self._committed, *ids[:-1]]), 300 + 7 * ids + self._number
         keep = int(ids[0] if self._committed else ids[-1])
         for span, kv_cache in self._chain:
-            frame = TreeRows(kv_cache, ids, parents, positions, self._rejected, tokens, hidden, range(rows), keep=keep)
+            frame = TreeRows(kv_cache, ids, parents, positions, self._rejected, tokens, hidden, range(rows)[-4:], keep=keep)
             output = compute_alone(span, frame)
             hidden = output.hidden
             yield output
@@ -83,6 +84,18 @@ def test_most_passes_replay_a_graph(dry_card, miniature, workload):
     print(f"{workload}: of {PASSES} passes, the stages replay {with_keys} with keys, and {without} without")
     assert with_keys.min() >= MIN_REPLAYED * PASSES
     assert without.max() < PASSES / 4
+
+
+def test_a_dense_models_sessions_of_unequal_depth_replay_in_turn(dry_card, rig):
+    """Only the masks of their graphs differ, and those are no nodes."""
+    with closing(find(str(rig.model("Qwen3-8B", layers=2))).runtime("cuda").load(range(2))) as span:
+        sessions = [Session([span], 0, prompt_rows=600), Session([span], 1)]
+        replayed = []
+        for session in sessions * 4:
+            dry_card.take_counts()
+            list(session.passes(4))
+            replayed.append(dry_card.take_counts().is_replayed)
+    assert replayed == [False] * 4 + [True] * 4
 
 
 def test_replayed_shapes_give_the_same_logits_bit_for_bit(card, miniature):

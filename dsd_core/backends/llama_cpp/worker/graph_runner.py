@@ -44,6 +44,8 @@ graph without products there is no limit, so the next one must be this short.
 """
 IDLE_OPERATIONS = (b"NONE", b"RESHAPE", b"VIEW", b"PERMUTE", b"TRANSPOSE")
 """The operations that only describe memory in another way, and compute nothing."""
+MASK_SOURCE = 3
+"""The index of the mask among the operands of flash attention."""
 ADDRESS_SPACE_BYTES = 1 << 56
 _piece_ids = count(1 << 63)
 """Ids for graphs, apart from ggml's own. CUDA replays a graph whose id it knows without comparing its nodes."""
@@ -134,9 +136,7 @@ class GraphSplit:
 
     def second_sources(self, operation: int) -> set[int]:
         """Return the addresses of the second operands of all its nodes with this ggml_op."""
-        nodes = self.nodes
-        operations = _fields_of(nodes, Tensor.op.offset).astype(np.int32)  # It is the lower half of its word.
-        return set(_fields_of(nodes[operations == operation], Tensor.src.offset + POINTER_BYTES).tolist())
+        return set(_sources_of(self.nodes, operation, 1).tolist())
 
     def launch(self, stop: int) -> None:
         """Start the nodes before the index `stop` that have not run yet, without waiting for them."""
@@ -181,10 +181,11 @@ class GraphSplit:
         return piece
 
     def _shape(self) -> int:
-        """Return a checksum of the nodes. Their rows tell the tokens, logits and KV cells, and their addresses the states."""
+        """Return a checksum of the nodes' rows, their addresses, which tell the recurrent states, and the masks' KV cells."""
         nodes = self.nodes
         rows, addresses = _fields_of(nodes, Tensor.ne.offset + POINTER_BYTES), _fields_of(nodes, Tensor.data.offset)
-        return hash((rows + addresses).tobytes())
+        masks = _sources_of(nodes, operation_number(self._calls, b"FLASH_ATTN_EXT"), MASK_SOURCE)
+        return hash(((rows + addresses).tobytes(), _fields_of(masks, Tensor.ne.offset).tobytes()))
 
     def _search(self, name: bytes) -> FoundTensor | None:
         if not (tensor := self._calls.ggml_graph_get_tensor(self.address, name)):
@@ -334,6 +335,13 @@ def wrap(struct: int, index: int, prototype: Any, function: Callable[..., Any]) 
     return hook
 
 
+def _sources_of(nodes: NDArray[np.intp], operation: int, index: int) -> NDArray[np.intp]:
+    """Return the address of the operand `index` of each of the nodes that has this ggml_op, and such an operand."""
+    operations = _fields_of(nodes, Tensor.op.offset).astype(np.int32)  # It is the lower half of its word.
+    sources = _fields_of(nodes[operations == operation], Tensor.src.offset + index * POINTER_BYTES)
+    return sources[sources.nonzero()]
+
+
 def _fields_of(tensors: NDArray[np.intp], offset: int) -> NDArray[np.intp]:
     """Return the word at a byte offset in each of the tensors at these addresses."""
     return _address_space(offset).take(tensors // POINTER_BYTES)
@@ -342,7 +350,7 @@ def _fields_of(tensors: NDArray[np.intp], offset: int) -> NDArray[np.intp]:
 @cache
 def _address_space(start: int) -> NDArray[np.intp]:
     """Return all memory from the address `start` on as words. Only those of known tensors may be read."""
-    return np.frombuffer((C.c_char * ADDRESS_SPACE_BYTES).from_address(start), np.intp)
+    return np.frombuffer(memoryview((C.c_char * ADDRESS_SPACE_BYTES).from_address(start)), np.intp)
 
 
 def _array_at(address: int, length: int, dtype: type[np.generic]) -> NDArray[Any]:

@@ -95,10 +95,11 @@ class KvBudget:
 
     def max_reservation(self, *, stranger: bool) -> int:
         """Return the maximum bytes that one session may reserve."""
-        most = int(self._capacity(stranger) * REQUEST_SHARE)
-        if self.request_bytes is not None:
-            most = min(most, self.request_bytes) if stranger else self.request_bytes
-        return max(share_of(self.total, self._peer_share, stranger=stranger), most)
+        share = share_of(self.total, self._peer_share, stranger=stranger)
+        usual = max(share, int(self._capacity(stranger) * REQUEST_SHARE))
+        if self.request_bytes is None:
+            return usual
+        return min(usual, self.request_bytes) if stranger else self.request_bytes
 
     def ask(self, owner: PeerId, first: int, most: int | None = None, *, stranger: bool) -> KvAllocation:
         """Build the allocation request of a session that starts with `first` bytes and may grow to `most`.

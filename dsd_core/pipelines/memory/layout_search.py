@@ -6,7 +6,6 @@ is then scored again, so that what large passes cost counts against neither a co
 """
 
 import math
-from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from itertools import product
 
@@ -65,28 +64,20 @@ class LayoutSearch:
             return self.packers[0]
         plain, quantised = self.packers
         needed = max(objective.TARGET_CONTEXT, self._workload.context_length)
-        contexts = [context for context in self._contexts if context <= needed]
-        rival = self.best_with(plain, span, hardware, contexts, margin=F16_MARGINS.get(self._workload.last_kv_type, 1.0))
-        better = self.best_with(quantised, span, hardware, contexts, below=rival.score if rival else math.inf)
-        return quantised if better and (better.layout.gpus or rival is None) else plain
+        rival = self.best_with(plain, span, hardware, needed, margin=F16_MARGINS.get(self._workload.last_kv_type, 1.0))
+        other = self.best_with(quantised, span, hardware, needed)
+        return quantised if other and (rival is None or (other.layout.gpus and other.score < rival.score)) else plain
 
     def best_with(
-        self,
-        packer: Packer,
-        span: range,
-        hardware: Hardware,
-        contexts: Sequence[int] = (),
-        *,
-        margin: float = 1.0,
-        below: float = math.inf,
+        self, packer: Packer, span: range, hardware: Hardware, longest: float = math.inf, *, margin: float = 1.0
     ) -> Scored | None:
-        """Return the best layout with one type of KV cache, if it scores `below` that. `margin` multiplies each context."""
+        """Return the best layout with one type of KV cache, among contexts up to `longest`. `margin` multiplies each."""
         if (smallest := packer.fastest(span, hardware, replace(self.least, pass_rows=TILE_ROWS))) is None:
             return None
         least_units = self._deep_units(smallest, hardware)
         most_units = self._unspilled_units(span, hardware)
-        best = None
-        for context in contexts or self._contexts:
+        best, below = None, math.inf
+        for context in (each for each in self._contexts if each <= longest):
             price = objective.context_price(context)
             if least_units * price >= below:
                 break
@@ -127,7 +118,7 @@ class LayoutSearch:
 
     def surcharge_units(self, layout: MemoryLayout, hardware: Hardware) -> float:
         """Return the layer units that the score adds to a layout's time for all but its context."""
-        return self._priced_units(layout, hardware) - layout.layer_units - self._fixed_units(layout.span)
+        return round(self._priced_units(layout, hardware) - layout.layer_units - self._fixed_units(layout.span), 6)
 
     def _unspilled_units(self, span: range, hardware: Hardware) -> float | None:
         """Return the layer units of a whole model that the GPUs can hold, or None for any other span.

@@ -8,7 +8,6 @@ weights count here as experts that every token reads, so its attention and its K
 from bisect import bisect_left, bisect_right
 from dataclasses import astuple, dataclass, replace
 from itertools import accumulate
-from typing import Any
 
 from dsd_core.pipelines.memory.hardware import Hardware
 from dsd_core.pipelines.memory.layout import PASS_ROWS, GpuShare, MemoryLayout
@@ -167,8 +166,8 @@ class Packer:
         return self._completed(layout, demand, (held.weights + held.experts) * spills, 0)
 
     def _completed(self, layout: MemoryLayout, demand: Demand, spilled_bytes: int, host_ffn: int) -> MemoryLayout:
-        cache: dict[str, Any] = {"quantises_kv": self._quantises_kv, "sessions": demand.sessions, "snapshots": demand.snapshots}
-        return replace(layout, spilled_bytes=spilled_bytes, host_ffn=host_ffn, **cache)
+        layout = replace(layout, spilled_bytes=spilled_bytes, host_ffn=host_ffn)
+        return replace(layout, quantises_kv=self._quantises_kv, sessions=demand.sessions, snapshots=demand.snapshots)
 
     def _working_bytes(self, span: range, hardware: Hardware, demand: Demand) -> int:
         """Return the host memory that a span needs besides weights, activations and KV cache."""

@@ -12,9 +12,6 @@ from dsd_core.pipelines.memory.objective import context_level
 from dsd_core.pipelines.memory.tiers import SpanEstimate, profile_of
 from dsd_core.pipelines.memory.workload import Workload
 
-MIN_SURCHARGE_UNITS = 1e-6
-"""Anything less is rounding."""
-
 
 @dataclass(frozen=True, slots=True)
 class StagePlan:
@@ -80,6 +77,6 @@ class StagePlanner:
         planner = self._with_head[0] if plan.has_head else self._plain
         surcharge = planner.search.surcharge_units(layout, self.hardware) if layout.gpus else 0.0
         # What a spilled layer, a snapshot or q8_0 leaves over jumps up and down, which no short curve can follow.
-        if layout.spills or (surcharge > MIN_SURCHARGE_UNITS and context < self.workload.max_context):
+        if layout.spills or (surcharge and context < self.workload.max_context):
             context = max(min(context, self.workload.context_length), context_level(context) or context)
         return SpanEstimate(layout.layer_units, context, layout.spills, surcharge)

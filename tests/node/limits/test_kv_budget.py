@@ -373,3 +373,7 @@ def test_a_lone_session_grows_into_the_whole_cache(is_elastic: bool) -> None:
     asked = shares.ask(ALICE, 100, 8000, stranger=False)
     assert shares.open(b"a", asked.elastic() if is_elastic else asked) is None
     assert shares.grow(b"a", 8000)
+
+
+def test_no_peer_share_lets_a_request_exceed_the_planned_context() -> None:
+    assert KvBudget(1000, 1.0, 800).max_reservation(stranger=False) == 800
